@@ -14,7 +14,7 @@ use bizra_domain::inference::fairness::RecentClientUsage;
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
 use bizra_domain::inference::route::{BackendLoad, RouteCandidate, RouteStep};
 use bizra_domain::inference::{Tier, route};
-use bizra_domain::ledger::{ApiKeyLimits, LOCAL, UsageCounters, UsageUpperBound};
+use bizra_domain::ledger::{ApiKeyLimits, LOCAL, RequestTokenUpperBound, UsageCounters};
 use bizra_domain::rate::ClientIdentity;
 use bizra_omega::actors::hunter;
 use bizra_omega::messages::addr::Deadline;
@@ -65,7 +65,7 @@ async fn charges(node: &ActorHandles, keys: &[ClientIdentity]) {
                 .accounts
                 .reserve_token_budget(
                     key,
-                    UsageUpperBound { model: None, input_max: 9, output_max: 9 },
+                    RequestTokenUpperBound { model: None, input_max: 9, output_max: 9 },
                 )
                 .await;
             bill = Some(Box::new(hold.unwrap().create_usage_charge(

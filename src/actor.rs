@@ -39,15 +39,15 @@ use crate::trace;
 /// Fatal error that ends the current run (incarnation) of an actor. Invalid input gets an error reply instead.
 pub type ActorError = Box<dyn Error + Send + Sync + 'static>;
 
-/// Sampling interval of the mailbox latency: at most one in this many messages carries a send timestamp.
+/// Sampling rate for measuring how long messages wait in a mailbox: at most one in this many is timestamped.
 const TIMESTAMP_EVERY: u64 = 8;
 
 /// Time that an actor may spend handling messages before it yields to other Tokio tasks. Tokio itself forces a yield
 /// only every 128 messages, which can take several milliseconds.
 const YIELD_AFTER: Duration = Duration::from_micros(500);
 
-/// A supervised actor. The implementing type holds the dependencies needed to start an incarnation (one run of the actor,
-/// until it restarts); [`Actor::State`] holds the data that a restart discards.
+/// A supervised actor. The implementing type holds the dependencies needed to start an incarnation (one run of the
+/// actor, until it restarts); [`Actor::State`] holds the data that a restart discards.
 pub trait Actor: Send + Sync + Sized + 'static {
     /// Message type that the actor accepts.
     type Msg: ActorMessage;
@@ -58,8 +58,8 @@ pub trait Actor: Send + Sync + Sized + 'static {
     const STARTS_INLINE: bool = false;
     /// Whether the node shuts down when this actor exhausts its restart budget.
     const IS_CRITICAL: bool = false;
-    /// Mailbox capacity: the longest acceptable wait divided by the time per message (Little's law). The default suits
-    /// messages that take a few milliseconds.
+    /// Maximum number of pending messages. Choose it as the longest acceptable wait divided by the time to handle one
+    /// message (Little's law). The default suits messages that take a few milliseconds.
     const MAILBOX_CAPACITY: usize = 64;
 
     /// Creates the actor's state at each start or restart. Must finish within the supervisor's start timeout.
@@ -94,8 +94,8 @@ pub trait Actor: Send + Sync + Sized + 'static {
 
     /// Cleans up before a graceful exit. Not called when the actor fails or is killed.
     ///
-    /// If `is_supervisor_requested`, the supervisor requested the stop, and all messages and spawned work have finished. Otherwise
-    /// the actor stopped itself, its work is aborted, and the next incarnation is about to start.
+    /// If `is_supervisor_requested`, the supervisor requested the stop, and all messages and spawned work have
+    /// finished. Otherwise the actor stopped itself, its work is aborted, and the next incarnation is about to start.
     fn stop(
         &self,
         state: &mut Self::State,
@@ -141,22 +141,22 @@ impl ActorMessageContext {
 
     /// Returns storage for the current request that survives a restart of the actor, so that the retried request can
     /// resume where it stopped. Starts as `T::default()`; every attempt must use the same `T`.
-    pub fn call_state_across_restarts<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
-        self.permit.call_state_across_restarts()
+    pub fn request_state_kept_across_restarts<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+        self.permit.request_state_kept_across_restarts()
     }
 
-    /// Spawns `work` as a task of this incarnation. The task holds the message's permit, so the mailbox stays bounded,
-    /// and a graceful stop waits for it.
+    /// Spawns `work` as a background task of the actor's current run (incarnation). The message counts against the
+    /// mailbox capacity until the task ends, and a graceful stop waits for the task.
     ///
     /// The task is aborted when the incarnation ends; an idempotent message is then resent to the next one. If it
-    /// panics or runs well past the deadline, the actor is restarted, so use [`ActorMessageContext::spawn_reply`] for work
-    /// that waits on something outside the node.
+    /// panics or runs well past the deadline, the actor is restarted, so use [`ActorMessageContext::spawn_reply`] for
+    /// work that waits on something outside the node.
     pub fn spawn(self, work: impl Future<Output = ()> + Send + 'static) {
         self.spawn_boxed(Box::pin(work), false);
     }
 
-    /// Like [`ActorMessageContext::spawn`], but replies with the output of `work`, and drops `work` if the caller cancels
-    /// first.
+    /// Like [`ActorMessageContext::spawn`], but replies with the output of `work`, and drops `work` if the caller
+    /// cancels first.
     pub fn spawn_reply<T: Send + 'static>(
         self,
         mut reply: Reply<T>,
@@ -170,14 +170,14 @@ impl ActorMessageContext {
         });
     }
 
-    /// Like [`ActorMessageContext::spawn`], for a write that must not be interrupted: it runs to completion and replies even
-    /// if the incarnation ends. An overdue write is reported but causes no restart.
+    /// Like [`ActorMessageContext::spawn`], for a write that must not be interrupted: it runs to completion and replies
+    /// even if the actor stops or restarts. Missing the deadline is reported, but does not restart the actor.
     pub fn spawn_uncancellable(self, work: impl Future<Output = ()> + Send + 'static) {
         self.spawn_boxed(Box::pin(work), true);
     }
 
-    /// Like [`ActorMessageContext::spawn`], but runs blocking `work` and replies with its result. Threads cannot be aborted:
-    /// a restart releases the caller and the permit, and leaves the thread running.
+    /// Runs `work` on a blocking thread and replies with its result. A thread cannot be aborted, so if the actor
+    /// restarts, the thread runs on, but the caller stops waiting for it and its mailbox capacity is freed.
     pub fn spawn_blocking<T: Send + 'static>(
         self,
         reply: Reply<T>,
@@ -188,11 +188,11 @@ impl ActorMessageContext {
 
     /// Spawns `work` as a tracked task of the actor. Not generic, to avoid monomorphizing the task for every message
     /// type.
-    fn spawn_boxed(self, work: BoxFuture<'static, ()>, is_durable: bool) {
+    fn spawn_boxed(self, work: BoxFuture<'static, ()>, is_uncancellable: bool) {
         let Self { actor, kind, deadline, permit, heartbeat } = self;
         let tracked = heartbeat.track_spawned_task(HandlerSpawnedTask {
             kind,
-            is_durable,
+            is_durable: is_uncancellable,
             deadline: deadline.instant(),
         });
         let tasks = heartbeat.tasks.clone();
@@ -202,7 +202,7 @@ impl ActorMessageContext {
             tokio::select! {
                 biased;
                 () = heartbeat.ended.cancelled() => {
-                    if is_durable {
+                    if is_uncancellable {
                         drop((permit, tracked));
                         // The panic hook logs a panic, and no actor is left to fail.
                         let _ = work.await;
@@ -232,9 +232,9 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
 
 /// Joins the tasks of a batch and concatenates their results by index. Propagates panics. Dropping the future aborts
 /// the tasks that can be aborted.
-pub async fn join_in_order<T: 'static>(mut parts: JoinSet<(usize, Vec<T>)>) -> Vec<T> {
-    let mut done = Vec::with_capacity(parts.len());
-    while let Some(part) = parts.join_next().await {
+pub async fn join_in_order<T: 'static>(mut indexed_tasks: JoinSet<(usize, Vec<T>)>) -> Vec<T> {
+    let mut done = Vec::with_capacity(indexed_tasks.len());
+    while let Some(part) = indexed_tasks.join_next().await {
         done.push(output_or_panic(part).await);
     }
     done.sort_unstable_by_key(|(number, _)| *number);
@@ -504,7 +504,7 @@ impl<A: Actor> ActorRunner<A> {
         }
         if state.is_stamp_due && self.heartbeat.heartbeat_count().is_multiple_of(TIMESTAMP_EVERY) {
             state.is_stamp_due = false;
-            permit.request_queue_time_sample();
+            permit.request_timestamp_on_next_message();
         }
         if message.is_abandoned() || deadline.instant() <= started {
             self.meter.skipped.inc();
@@ -559,9 +559,9 @@ impl<A: Actor> ActorRunner<A> {
         myself: &ActorRef<MailboxItem<A::Msg>>,
     ) -> Result<(), ActorError> {
         match fault {
-            InjectableFault::Panic => std::panic::panic_any("injected: panic".to_owned()),
-            InjectableFault::Error => return Err("injected: error".into()),
-            InjectableFault::Stop => myself.stop(Some("injected: stop".to_owned())),
+            InjectableFault::Panic => std::panic::panic_any("injected test panic".to_owned()),
+            InjectableFault::Error => return Err("injected test fault".into()),
+            InjectableFault::Stop => myself.stop(Some("injected test stop".to_owned())),
             InjectableFault::Kill => myself.kill(),
             // Handled by the caller, which can wait.
             InjectableFault::Freeze => {}
@@ -578,9 +578,9 @@ impl<A: Actor> ractor::Actor for ActorRunner<A> {
     async fn pre_start(
         &self,
         myself: ActorRef<Self::Msg>,
-        announce: Self::Arguments,
+        register_with_supervisor: Self::Arguments,
     ) -> Result<Self::State, ActorProcessingErr> {
-        announce(myself.get_cell());
+        register_with_supervisor(myself.get_cell());
         let inner = self.actor.start().await?;
         if let Some(processes) = A::child_processes(&inner) {
             let _ = self.heartbeat.processes.set(Arc::downgrade(&processes));

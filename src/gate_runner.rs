@@ -65,23 +65,23 @@ impl GateRunner {
         self.constitution.load_full()
     }
 
-    /// Makes `next` the active constitution (gate policy) for all later evaluations. `origin` names where it was read
-    /// from.
+    /// Makes `new_constitution` the active constitution (gate policy) for all later evaluations. `source_name` names
+    /// where it was read from.
     ///
     /// # Errors
-    /// When `next` is not a valid successor of the active constitution.
+    /// When `new_constitution` differs from the active constitution but does not have a higher version.
     pub fn set_constitution(
         &self,
-        next: Constitution,
-        origin: &str,
+        new_constitution: Constitution,
+        source_name: &str,
     ) -> Result<Arc<Constitution>, ConstitutionError> {
-        let next = Arc::new(next);
+        let new_constitution = Arc::new(new_constitution);
         loop {
             let before = self.constitution.load();
-            next.check_upgrade_from(&before, origin)?;
-            let found = self.constitution.compare_and_swap(&*before, Arc::clone(&next));
+            new_constitution.check_upgrade_from(&before, source_name)?;
+            let found = self.constitution.compare_and_swap(&*before, Arc::clone(&new_constitution));
             if Arc::ptr_eq(&found, &before) {
-                return Ok(next);
+                return Ok(new_constitution);
             }
         }
     }
@@ -133,16 +133,19 @@ impl GateEvaluator {
 
     /// Whether evaluating `inputs` takes less than half a millisecond, so that a handler may do it inline.
     pub fn is_small_batch(&self, inputs: &[GateInput]) -> bool {
-        let bytes = inputs.iter().map(|input| input.work_bytes(&self.constitution, self.profile));
+        let bytes = inputs
+            .iter()
+            .map(|input| input.estimated_bytes_to_scan(&self.constitution, self.profile));
         inputs.len() > BATCH_MAX
             || (inputs.len() <= INLINE_INPUTS_MAX && bytes.sum::<usize>() <= INLINE_BYTES_MAX)
     }
 
-    /// Runs the gates on `inputs` and returns one receipt each, in order. Uses all cores unless the batch is small
-    /// ([`Self::is_small_batch`]).
+    /// Runs the gates on `inputs` and returns one receipt each, in order. Inputs are checked in parallel unless the
+    /// batch is small ([`Self::is_small_batch`]).
     pub async fn run_gates_on_batch(&self, inputs: Vec<GateInput>) -> Vec<GateCheckReceipt> {
         if inputs.len() > BATCH_MAX {
-            let reason = format!("a batch has at most {BATCH_MAX} inputs");
+            let reason =
+                format!("too many inputs in one gate check batch; the limit is {BATCH_MAX}");
             let refuse = |input| self.rejection_receipt(input, RejectCode::RejectQuota, &reason);
             return inputs.into_iter().map(refuse).collect();
         }
@@ -176,7 +179,7 @@ impl GateEvaluator {
         })
     }
 
-    /// Builds a rejection receipt without running any gate.
+    /// Builds a gate check result (receipt) that rejects `input`, without running any gate.
     pub fn rejection_receipt(
         &self,
         input: GateInput,
@@ -215,21 +218,21 @@ impl GateEvaluator {
         receipts
     }
 
-    /// Runs `gates`, and turns a panic into a rejection of this one input.
+    /// Runs `run_gates`, and turns a panic into a rejection of this one input.
     fn run_catching_panic(
         &self,
         input: GateInput,
-        gates: impl Fn(GateInput) -> GateCheckReceipt,
+        run_gates: impl Fn(GateInput) -> GateCheckReceipt,
     ) -> GateCheckReceipt {
         let content = input.content.clone();
-        catch_unwind(AssertUnwindSafe(|| gates(input))).unwrap_or_else(|_| {
+        catch_unwind(AssertUnwindSafe(|| run_gates(input))).unwrap_or_else(|_| {
             // The panic hook has logged the message; this needs investigation.
             error!(
                 profile = self.profile.as_str(),
                 "a gate panicked; rejecting the content it was checking"
             );
             let digest = self.constitution.digest();
-            let reason = "a gate failed; the node's log says why";
+            let reason = "internal error: a gate (content check) panicked; see the node's log";
             GateCheckReceipt::rejected_without_checks(
                 self.profile,
                 digest,
@@ -243,22 +246,22 @@ impl GateEvaluator {
 
 /// Counts only the last gate verdict of `receipt` in the metrics. Call this after appending a verdict to a receipt
 /// whose earlier verdicts are already counted.
-pub fn record_last_verdict_metric(meter: &GateMeter, receipt: &GateCheckReceipt) {
+pub fn count_last_verdict_in_metrics(meter: &GateMeter, receipt: &GateCheckReceipt) {
     let mut passed = [0; Gate::ALL.len()];
     count_verdicts(meter, receipt.verdicts().last(), &mut passed);
     meter.record_pass_counts(&passed);
 }
 
 /// Adds gate verdicts to the metrics: failures go to `meter` immediately, and passes, the common case, accumulate in
-/// `passed`.
+/// `pass_counts_by_gate`.
 fn count_verdicts<'v>(
     meter: &GateMeter,
     verdicts: impl IntoIterator<Item = &'v GateVerdict>,
-    passed: &mut [u64; Gate::ALL.len()],
+    pass_counts_by_gate: &mut [u64; Gate::ALL.len()],
 ) {
     for verdict in verdicts {
         match verdict.code {
-            None if verdict.passed => passed[verdict.gate as usize] += 1,
+            None if verdict.passed => pass_counts_by_gate[verdict.gate as usize] += 1,
             None => meter.record_verdict(verdict.gate.as_str(), "unavailable"),
             Some(code) => meter.record_verdict(verdict.gate.as_str(), code.as_str()),
         }

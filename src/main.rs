@@ -39,7 +39,7 @@ const WATCHDOG_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// Interval between checks whether the self-signed certificate of `http.lan` needs renewal.
 const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Time to wait for the backends' models at startup, after which the addresses are reported without a model.
+/// Timeout for listing the models at startup. On timeout, the startup summary omits the default model.
 const MODEL_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 fn main() -> ExitCode {
@@ -127,7 +127,8 @@ fn return_freed_memory_to_os() {
     }
 }
 
-/// Whether a file starts with the GGUF magic. An unreadable file passes, so that the node reports the error.
+/// Whether a file starts with the GGUF magic. Also true for an unreadable file, so that the I/O error is reported
+/// later, when the model is loaded.
 fn is_gguf(path: &Path) -> bool {
     let mut begin = [0; 4];
     let read = File::open(path).and_then(|mut file| file.read_exact(&mut begin));
@@ -171,7 +172,7 @@ async fn run(
         watchdog_enabled().map(|wait| interval((wait / 2).max(WATCHDOG_INTERVAL_MIN)));
     let mut renewal = interval(CERTIFICATE_CHECK_INTERVAL);
     // Part of the loop, so that a slow model server does not delay signals.
-    let mut announcing = pin!(announce(&node, hints, is_for_people).fuse());
+    let mut announcing = pin!(report_startup_summary(&node, hints, is_for_people).fuse());
     loop {
         tokio::select! {
             () = &mut announcing => {}
@@ -201,7 +202,7 @@ async fn run(
     }
 }
 
-/// Returns labelled commands to try next.
+/// Returns the suggested commands for the startup summary, as (label, text) pairs.
 fn usage_hints(config: &Config) -> Vec<(&'static str, String)> {
     let data_dir = &config.node.data_dir;
     let bizra = match std::env::home_dir().is_some_and(|home| home.join(".bizra") == *data_dir) {
@@ -215,8 +216,13 @@ fn usage_hints(config: &Config) -> Vec<(&'static str, String)> {
     hints
 }
 
-/// Reports the node's addresses and default model: as a table on standard error if `is_for_people`, otherwise in the log.
-async fn announce(node: &Node, hints: Vec<(&'static str, String)>, is_for_people: bool) {
+/// Reports the node's addresses and default model: as a table on standard error if `prints_table`, otherwise in the
+/// log.
+async fn report_startup_summary(
+    node: &Node,
+    hints: Vec<(&'static str, String)>,
+    prints_table: bool,
+) {
     let models = node.handles().inference.models(Deadline::after(MODEL_LIST_TIMEOUT)).await;
     let mut models = models.unwrap_or_default();
     models.retain(|it| it.is_available && it.forms.contains(&InferenceRequestKind::Chat));
@@ -226,7 +232,7 @@ async fn announce(node: &Node, hints: Vec<(&'static str, String)>, is_for_people
     });
     let model = model.map(|name| ("Model", name));
     let lines = model.into_iter().chain(node.connection_summary()).chain(hints);
-    if is_for_people {
+    if prints_table {
         let table: String = lines.map(|(label, text)| format!("  {label:<13}{text}\n")).collect();
         let _ = write!(std::io::stderr().lock(), "\n{table}\n");
     } else {

@@ -25,7 +25,7 @@ mod routing;
 mod sockets;
 
 pub use actors::{ActorCallMeter, ActorLabel, MessageHandlerLabels, RestartLabels};
-pub use federation::{FederationMeter, ProposalOutcomeLabel, SpotCheckResultLabel};
+pub use federation::{FederationMeter, PeerModelCheckResultLabel, ProposalOutcomeLabel};
 pub use gates::{GateLabels, GateMeter};
 pub use http::{HttpLabels, HttpResponseLabels};
 pub(crate) use inference::GenerationStats;
@@ -35,11 +35,11 @@ pub use inference::{
 pub use ledger::UsageLedgerMeter;
 pub use models::ModelPullMeter;
 pub use patterns::PatternMeter;
-pub use preferences::{PreferenceEffectLabel, PreferenceMeter};
+pub use preferences::{PreferenceMeter, PreferenceUpdateOutcomeLabel};
 pub use process::StoreStatus;
 pub use proofs::{
-    AuditMeter, AuditOutcomeLabel, EnvelopeCheckLabel, EnvelopeMeter, EnvelopeRejectionLabels,
-    SealFailureLabel,
+    AuditMeter, AuditOutcomeLabel, EnvelopeMeter, EnvelopeRejectionLabels,
+    EnvelopeSigningFailureLabel, EnvelopeVerificationModeLabel,
 };
 pub use routing::RoutingMeter;
 pub use sockets::{CloseReasonLabel, DirectionLabel};

@@ -283,8 +283,8 @@ async fn start_actors<T>(
     let (membership, books) = (MembershipWatchSender::default(), Arc::downgrade(&store));
     let charge = move |debit| drop(books.upgrade().map(|store| store.record_usage(debit)));
     let (replica, leases) = match database {
-        Some(_) => Some(store.prepare_replica().await?).unzip(),
-        None if store.service_membership()?.is_some() && !config.cluster.detached => {
+        Some(_) => Some(store.prepare_replica_id_and_budget_leases().await?).unzip(),
+        None if store.cluster_membership()?.is_some() && !config.cluster.detached => {
             return Err(StartError::ReplicaWithoutDatabase);
         }
         None => (None, None),
@@ -377,13 +377,15 @@ async fn start_actors<T>(
         store: Arc::clone(&store),
         data_dir: data_dir.clone(),
         accounts: accounts.clone(),
-        set_token: Arc::new(move |token| auth.iter().for_each(|it| it.set_shared_token(token))),
+        set_token: Arc::new(move |token| {
+            auth.iter().for_each(|it| it.set_token_shared_by_replicas(token))
+        }),
         identity: identity.clone(),
         gossip: gossip.clone(),
         envelope_age_ms_max: config.store.retention().and_then(|it| it.age_ms_max),
     });
     if let Some(actor) = &cluster_actor {
-        Box::pin(actor.join_if_new()).await.map_err(|error| StartError::JoinService(error.0))?;
+        Box::pin(actor.join_if_new()).await.map_err(|error| StartError::JoinCluster(error.0))?;
     }
     let (cluster_child, cluster) =
         cluster_actor.map(|actor| plan.actor_spec(cluster::NAME, move || actor.clone())).unzip();
@@ -413,7 +415,7 @@ async fn start_actors<T>(
     };
     let (consensus_child, consensus) =
         plan.actor_spec(consensus::NAME, move || consensus_actor.clone());
-    let documents = pattern_memory::DocumentDeps {
+    let documents = pattern_memory::DocumentIndexingDependencies {
         edge: Some(edge),
         accounts: accounts.clone(),
         account_chunks_max: config.patterns.account_chunks_max,
@@ -514,7 +516,8 @@ async fn start_actors<T>(
     ]);
     let (http_child, opened) = build_http_actor(&plan, &handles, &metrics, embedder.id().clone());
     children.extend(http_child);
-    let app = InProcessClient::state(config, handles, metrics.clone(), embedder.id().clone());
+    let app =
+        InProcessClient::build_app_state(config, handles, metrics.clone(), embedder.id().clone());
     let settings = plan.supervisor_settings();
     let root =
         RootSupervisor::start(supervisor, settings, children).await.map_err(StartError::Actors)?;
@@ -529,7 +532,8 @@ impl Node {
         self.http_listener.address
     }
 
-    /// Returns labelled lines that tell a user how to connect: URLs and, with `http.lan`, the certificate's fingerprint.
+    /// Returns (label, text) pairs for the startup summary that tell a user how to connect: URLs and, with `http.lan`,
+    /// the certificate's fingerprint.
     pub fn connection_summary(&self) -> Vec<(&'static str, String)> {
         self.http_listener.connection_summary()
     }
@@ -672,7 +676,7 @@ fn build_metrics(config: &Config, store: &Arc<Store>) -> Metrics {
     metrics
 }
 
-/// Returns the most urgent store problem that makes a working node `degraded`.
+/// Returns the most urgent database problem for which the health check reports `degraded`, if any.
 fn store_degraded_reason(store: &Store) -> Option<String> {
     if store.current_write_elapsed() > WRITE_OVERDUE {
         let seconds = store.current_write_elapsed().as_secs();
@@ -685,7 +689,8 @@ fn store_degraded_reason(store: &Store) -> Option<String> {
             "{loss}. Restore a backup, or stop the node and accept the loss: bizra restore --accept"
         ));
     }
-    let remark = match (store.duplicate_identity_seen_ms(), store.database_copy_detected_ms()) {
+    let remark = match (store.other_node_using_own_key_seen_ms(), store.database_copy_detected_ms())
+    {
         (Some(_), _) => "another node signs with this node's private key; stop one of them",
         (None, Some(_)) => {
             "this node's database is a copy, so consensus is disabled and it lacks API key revocations made since; see: bizra restore --help"

@@ -66,7 +66,7 @@ pub struct LivenessSettings {
 /// Settings of one supervisor, plus the node's shared metrics and event bus.
 #[derive(Clone, Debug)]
 pub struct SupervisorSettings {
-    /// Restart intensity and backoff of the group.
+    /// Limit on restarts per time window across all children, and the backoff between restarts.
     pub rules: SupervisorRestartPolicy,
     /// Heartbeat and start timeouts.
     pub watch: LivenessSettings,
@@ -190,7 +190,7 @@ impl Supervisor {
                     self.ready.send_replace(true);
                 }
                 SupervisorAction::Ended(outcome) => {
-                    return self.on_group_exit(outcome, myself, state);
+                    return self.on_supervision_group_exit(outcome, myself, state);
                 }
             }
         }
@@ -210,8 +210,11 @@ impl Supervisor {
         let mut launching = spec.launch.launch(myself.get_cell(), generation, announce);
         let limit = self.settings.watch.start;
         let myself = myself.clone();
-        let at_once =
-            if spec.launch.starts_on_first_poll() { (&mut launching).now_or_never() } else { None };
+        let at_once = if spec.launch.starts_without_awaiting() {
+            (&mut launching).now_or_never()
+        } else {
+            None
+        };
         let finish = move |live: Result<ChildHandle, String>| {
             if live.is_err() {
                 known.remove_by_child_and_generation(child, generation).inspect(ActorCell::kill);
@@ -347,7 +350,7 @@ impl Supervisor {
         child: usize,
         generation: u64,
         exit_kind: ActorExitKind,
-        text: String,
+        exit_message: String,
         myself: &SupervisorRef,
         state: &mut SupervisorState,
     ) -> Result<(), ActorProcessingErr> {
@@ -358,18 +361,21 @@ impl Supervisor {
         if matches!(exit_kind, ActorExitKind::Killed | ActorExitKind::Normal) {
             spec.launch.mark_killed(generation);
         }
-        spec.launch.detach_incarnation(generation, false);
+        spec.launch.detach_exited_actor_instance(generation, false);
         spec.mark_exited();
         state.present[child] = None;
         let was_expected = state.group.state(child) == Some(ChildState::Stopping);
         if was_expected {
             self.publish_actor_event(child, generation, ActorLifecycleChange::Stopped);
         } else {
-            warn!(actor = spec.name.as_str(), generation, reason = %text, class = exit_kind.as_str(),
+            warn!(actor = spec.name.as_str(), generation, reason = %exit_message, class = exit_kind.as_str(),
                 "actor ended");
-            state.last_reason = format!("actor {} ended: {text}", spec.name);
-            let failure =
-                ActorFailure { class: exit_kind.as_str(), text, at_ms: clock::now_unsigned_ms() };
+            state.last_reason = format!("actor {} ended: {exit_message}", spec.name);
+            let failure = ActorFailure {
+                class: exit_kind.as_str(),
+                text: exit_message,
+                at_ms: clock::now_unsigned_ms(),
+            };
             self.publish_failure(child, generation, &failure);
             state.failures[child].truncate(FAILURES_MAX - 1);
             state.failures[child].insert(0, failure);
@@ -385,11 +391,11 @@ impl Supervisor {
                     actor = spec.name.as_str(),
                     "actor failed too often: restart budget exhausted, retrying at a slow interval"
                 );
-                spec.launch.detach_incarnation(generation, true);
+                spec.launch.detach_exited_actor_instance(generation, true);
             }
             // A group that ends may be started again by the supervisor above it.
             Some(ChildState::Done) if state.group.is_stopping_or_stopped() => {}
-            Some(ChildState::Done) => spec.launch.detach_incarnation(generation, true),
+            Some(ChildState::Done) => spec.launch.detach_exited_actor_instance(generation, true),
             _ if !was_expected => {
                 self.settings.metrics.record_restart(spec.name.as_str(), exit_kind.as_str())
             }
@@ -398,7 +404,7 @@ impl Supervisor {
         Ok(())
     }
 
-    fn on_group_exit(
+    fn on_supervision_group_exit(
         &self,
         outcome: GroupExitReason,
         myself: &SupervisorRef,
@@ -511,9 +517,9 @@ impl ractor::Actor for Supervisor {
     async fn pre_start(
         &self,
         myself: SupervisorRef,
-        announce: RegisterActorCellFn,
+        register_cell: RegisterActorCellFn,
     ) -> Result<SupervisorState, ActorProcessingErr> {
-        announce(myself.get_cell());
+        register_cell(myself.get_cell());
         let children = self.children.iter().map(|spec| (spec.rules, spec.last_generation()));
         let (clock, counts) = PeriodicTickCounter::start(self.tick_interval());
         Ok(SupervisorState {

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::{env, fs};
 
-/// Sources that affect the output: the engine, detokenization, the kernels and the dependency versions.
+/// Source paths that are hashed into the engine's build id, because they affect generated text: the engine,
+/// detokenization, the kernels and the dependency versions.
 const SOURCES: [&str; 4] =
     ["src", "../domain/src/text_stream.rs", "../kernels/src", "../../Cargo.lock"];
 

@@ -346,7 +346,7 @@ impl AgentRuntime {
         self.find_agent(&id).await
     }
 
-    /// Appends an event to the agent's inbox and waits for the reply of the turn that handles it.
+    /// Appends an event to the agent's inbox, waits until the agent has handled it, and returns the agent's reply.
     async fn post_event_and_await_reply(
         &self,
         agent: &str,
@@ -424,7 +424,7 @@ impl AgentRuntime {
             }
             Some(NextAgentStep::Offer(ticket)) => self.migrate(&record, ticket).await,
             Some(NextAgentStep::QueryDecision(peer)) => {
-                self.resolve_in_doubt_migration(&record, peer).await
+                self.query_peer_for_migration_outcome(&record, peer).await
             }
             None => Ok(()),
         };
@@ -479,8 +479,8 @@ impl AgentRuntime {
         Ok(())
     }
 
-    /// Runs one invocation (turn) of a WebAssembly agent in its sandbox process. After a crash, retries from the agent's
-    /// last saved state in a new process.
+    /// Runs one invocation (turn) of a WebAssembly agent in its sandbox process. After a crash, retries from the
+    /// agent's last saved state in a new process.
     async fn run_turn_in_sandbox(
         self: &Arc<Self>,
         record: &Arc<AgentRecord>,
@@ -532,7 +532,7 @@ impl AgentRuntime {
     async fn seal_payload(
         &self,
         payload: Value,
-        proofs: &[(String, String)],
+        parent_ids_and_hashes: &[(String, String)],
     ) -> Result<SealedEnvelope, AgentError> {
         let deadline = Deadline::after(CALL_TIMEOUT);
         let parent = |(id, hash): &(String, String)| {
@@ -548,7 +548,7 @@ impl AgentRuntime {
             timestamp_ms: clock::now_ms(),
             ttl_s: TTL_S_MAX,
             audience: None,
-            provenance: proofs.iter().filter_map(parent).take(PARENTS_MAX).collect(),
+            provenance: parent_ids_and_hashes.iter().filter_map(parent).take(PARENTS_MAX).collect(),
             constitution: constitution.digest(),
             gates: None,
             payload,

@@ -27,7 +27,7 @@ pub struct AuditActor {
 impl Actor for AuditActor {
     type Msg = AuditMsg;
     const IS_CRITICAL: bool = true;
-    /// Mailbox size: about 50 ms of batched audit log writes.
+    /// Maximum number of pending messages: as many as the audit log can write in about 50 ms.
     const MAILBOX_CAPACITY: usize = 256;
     /// No actor state: everything is in the audit log.
     type State = ();

@@ -106,7 +106,8 @@ struct BackendAnswer {
     text: String,
     thoughts: String,
     reasoning_blocks: Vec<serde_json::Value>,
-    /// Estimated tokens of the whole answer, including its prefix. Used if the server reports no count.
+    /// Estimated token count of the whole answer, including any text generated before it was resumed. Used if the
+    /// server reports no count.
     estimated_tokens: usize,
     end: GenerationEndEvent,
     time_to_first_token: Duration,

@@ -1,4 +1,4 @@
-//! Actor that makes a node one replica of a service, through a shared PostgreSQL database (ADR 0029).
+//! Actor that makes a node one replica of a cluster, through a shared PostgreSQL database (ADR 0029).
 //!
 //! It has three connections, so that neither a backlog of envelopes nor a large report delays a revocation: `sync`
 //! exchanges keys and leases, `upload` copies usage and envelopes, and `archive` serves reads. Answers use none of them.
@@ -63,7 +63,7 @@ pub struct ClusterActor {
     pub data_dir: PathBuf,
     /// API keys and budgets that requests are checked against.
     pub accounts: ClientAccounts,
-    /// Receiver of the service's token.
+    /// Receiver of the cluster's token.
     pub set_token: Arc<SetTokenFn>,
     /// Identity actor, which signs the uploaded checkpoints.
     pub identity: Addr<IdentityMsg>,
@@ -74,12 +74,12 @@ pub struct ClusterActor {
 }
 
 impl ClusterActor {
-    /// Joins the service, unless this node has joined one before: imports its API keys, and adopts the service's keys and token.
+    /// Joins the cluster, unless this node has joined one before: imports its API keys, and adopts the cluster's keys and token.
     ///
     /// # Errors
-    /// If the database is unreachable, or one of the node's keys has the name of a different key of the service.
+    /// If the database is unreachable, or one of the node's keys has the name of a different key of the cluster.
     pub async fn join_if_new(&self) -> Result<(), ClusterError> {
-        if self.store.run_blocking(Store::service_membership).await?.is_none() {
+        if self.store.run_blocking(Store::cluster_membership).await?.is_none() {
             SyncSession::open(self).await?.sync(self, SyncPhase::Running).await?;
         }
         Ok(())
@@ -290,7 +290,7 @@ impl ClusterService {
     async fn sync_periodically(self: Arc<Self>) {
         loop {
             match self.sync(SyncPhase::Running).await {
-                Ok(()) => wait_for_next_round(self.actor.accounts.sync_wanted()).await,
+                Ok(()) => wait_for_next_round(self.actor.accounts.cluster_sync_notifier()).await,
                 Err(_) => sleep(INTERVAL).await,
             }
         }

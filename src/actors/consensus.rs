@@ -72,8 +72,8 @@ pub struct ConsensusStateAcrossRestarts {
 }
 
 impl ConsensusStateAcrossRestarts {
-    /// Creates the shared state. The double-signing guard file is stored in `data_dir`. `witness_interval` is the minimum
-    /// interval between transparency log checkpoints submitted for witnessing.
+    /// Creates the shared state. The double-signing guard file is stored in `data_dir`. `witness_interval` is the
+    /// minimum interval between transparency log checkpoints submitted for witnessing.
     pub fn new(
         membership: MembershipWatchSender,
         data_dir: PathBuf,
@@ -92,7 +92,7 @@ impl ConsensusStateAcrossRestarts {
     }
 }
 
-/// Notice that a validator's gates rejected a proposed pattern.
+/// Notice from a validator that its content checks (gates) rejected a pattern (stored text) proposed for a vote.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct ProposalObjection {
     proposal: Digest,
@@ -233,7 +233,7 @@ impl ConsensusActor {
     async fn propose(
         &self,
         proposal: PatternProposal,
-        last: &Mutex<u64>,
+        last_decision_height: &Mutex<u64>,
         deadline: Deadline,
     ) -> Result<RecordedProposal, ConsensusError> {
         let status = self.status(deadline).await?;
@@ -255,9 +255,9 @@ impl ConsensusActor {
             self.sign(SignaturePurpose::Proposal, proposal.signing_bytes(), deadline).await?;
         let at_ms = (self.now_ms)();
         let (receipt, constitution) = self.run_gates(&proposal, signed.public_key, at_ms).await?;
-        let refusal = rejection_outcome(&receipt, &constitution)?;
+        let refusal = proposal_rejection_from_gate_results(&receipt, &constitution)?;
         if let Some(code) = receipt.rejection_code()
-            && proposal.has_harmful_pattern_id()
+            && proposal.pattern_id_fails_harm_scan()
         {
             // Not stored: the name would appear in listings of rejected proposals.
             let reason = receipt.rejection_reason().unwrap_or_default();
@@ -290,12 +290,13 @@ impl ConsensusActor {
             ))
             .await;
         }
-        let locked = timeout_at(deadline.instant(), last.lock()).await;
-        let mut last =
+        let locked = timeout_at(deadline.instant(), last_decision_height.lock()).await;
+        let mut last_decision_height =
             locked.map_err(|_| unavailable_error("timed out waiting for earlier proposals"))?;
         // The loop ends by the deadline, because signing does.
         loop {
-            let (height, id, digest) = (*last + 1, proposal.id(), constitution.digest());
+            let (height, id, digest) =
+                (*last_decision_height + 1, proposal.id(), constitution.digest());
             let decide = |key| {
                 ProposalDecision::new(height, id, digest, at_ms, key).map_err(unavailable_error)
             };
@@ -305,11 +306,11 @@ impl ConsensusActor {
                 recorded(proposal.clone(), ProposalOutcome::Committed(Box::new(certificate)))?;
             match self.persist(&record).await? {
                 SaveProposalOutcome::New => {
-                    *last = height;
+                    *last_decision_height = height;
                     return Ok(record);
                 }
                 SaveProposalOutcome::Existing(known) => return Ok(*known),
-                SaveProposalOutcome::Conflict(known) => *last = known,
+                SaveProposalOutcome::Conflict(known) => *last_decision_height = known,
             }
         }
     }
@@ -348,7 +349,8 @@ impl ConsensusActor {
             .ok_or_else(|| unavailable_error("the proposal record is no longer stored"))
     }
 
-    /// Sends a command to the consensus driver task. If that task stops, retries with the one that the restarted actor spawns.
+    /// Sends a command to the consensus driver task. If that task stops, retries with the one that the restarted actor
+    /// spawns.
     async fn call_driver<T>(
         &self,
         deadline: Deadline,
@@ -389,8 +391,8 @@ impl ConsensusActor {
         }
     }
 
-    /// Runs this node's gates on the patterns proposed in `transactions`. Fails without running them unless `sender` is a
-    /// validator.
+    /// Runs this node's content checks (gates) on the patterns that `transactions` propose. Fails immediately if
+    /// `sender` is not a consensus validator.
     async fn check_transactions(
         &self,
         sender: PublicKey,
@@ -404,8 +406,9 @@ impl ConsensusActor {
             }
             let proposal = offer.parse_proposal().map_err(|_| None)?;
             let judged = self.run_gates(&proposal, author, (self.now_ms)()).await;
-            let refused = judged
-                .and_then(|(receipt, constitution)| rejection_outcome(&receipt, &constitution));
+            let refused = judged.and_then(|(receipt, constitution)| {
+                proposal_rejection_from_gate_results(&receipt, &constitution)
+            });
             if let Some(ProposalOutcome::Rejected { reason, .. }) = refused.map_err(|_| None)? {
                 return Err(Some(ProposalObjection { proposal: proposal.id().0.into(), reason }));
             }
@@ -445,16 +448,16 @@ impl ConsensusActor {
         Ok((receipt, Arc::clone(judge.constitution())))
     }
 
-    /// Builds a proposal decision with `decide` and signs it with the node's active key. If the active key is no longer
-    /// `key`, the decision is rebuilt for the new one.
+    /// Builds a proposal decision with `build_decision_for_key` and signs it with the node's active key. If the active
+    /// key is no longer `key`, the decision is rebuilt for the new one.
     async fn sign_proposal_decision(
         &self,
-        decide: impl Fn(PublicKey) -> Result<ProposalDecision, ConsensusError>,
+        build_decision_for_key: impl Fn(PublicKey) -> Result<ProposalDecision, ConsensusError>,
         mut key: PublicKey,
         deadline: Deadline,
     ) -> Result<SignedProposalDecision, ConsensusError> {
         loop {
-            let decision = decide(key)?;
+            let decision = build_decision_for_key(key)?;
             let statement = decision.signing_bytes().map_err(unavailable_error)?;
             let signed = self.sign(SignaturePurpose::Vote, &statement, deadline).await?;
             if signed.public_key == key {
@@ -512,16 +515,20 @@ impl ConsensusActor {
     }
 }
 
-/// Returns the rejection of a proposal if the gate verdicts in `receipt` fail the constitution's voting rules, or
-/// `None` if it passes. A temporary failure is returned as an error, so that it is not stored as a rejection.
-fn rejection_outcome(
+/// Returns the rejection to record if a proposal failed the content checks in `receipt` or a quorum rule of the
+/// constitution (policy file); `None` if it passed. A temporary failure is returned as an error instead, so that the
+/// proposal can be retried.
+fn proposal_rejection_from_gate_results(
     receipt: &GateCheckReceipt,
     constitution: &Constitution,
 ) -> Result<Option<ProposalOutcome>, ConsensusError> {
     let reason = receipt.rejection_reason().unwrap_or_default();
     match receipt.rejection_code() {
         None if receipt.passed() => Ok(constitution.first_violated_quorum_rule(1, 1).map(|rule| {
-            let reason = format!("{}: cannot be satisfied by a single validator", rule.name);
+            let reason = format!(
+                "{}: this quorum rule requires more approval than this node's own vote provides",
+                rule.name
+            );
             ProposalOutcome::Rejected { code: rule.id.clone(), reason }
         })),
         None | Some(RejectCode::RejectQuota | RejectCode::RejectTimeout) => {

@@ -52,8 +52,8 @@ const LARGE_BYTES: usize = 16 << 10;
 /// Maximum attempts to sign an envelope. Signing is retried if a user changes the active key in the meantime.
 const SIGN_ATTEMPTS_MAX: usize = 3;
 
-/// Number of recent conversation turns searched to detect that an envelope is a retry of a stored one, which must get
-/// the same turn number.
+/// Number of a conversation's latest turns that are searched for the id of the envelope being signed. A match means
+/// that the request is a retry, which must reuse the stored turn number.
 const RETRIED_TURNS_MAX: usize = 64;
 
 /// Timeout for fetching the active key from the identity actor at startup. On timeout, the first envelope fetches it.
@@ -66,7 +66,7 @@ pub struct EnvelopeActor {
     pub identity: Addr<IdentityMsg>,
     /// Gate chain actor, which checks the payloads of incoming envelopes.
     pub gates: Addr<GateChainMsg>,
-    /// Store for the envelope log and nonces, shared by all incarnations.
+    /// Database of the envelope log and the replay protection nonces, shared across actor restarts.
     pub store: Arc<Store>,
     /// Capacity limits of the nonce cache that detects replayed envelopes.
     pub limits: ReplayWindowLimits,
@@ -97,7 +97,7 @@ impl Actor for EnvelopeActor {
     type Msg = EnvelopeMsg;
     type State = Arc<EnvelopeService>;
     const IS_CRITICAL: bool = true;
-    /// Mailbox size: about 50 ms of batched commits at 200 microseconds each.
+    /// Maximum number of pending messages: about 50 ms of work, at 200 microseconds to store one envelope.
     const MAILBOX_CAPACITY: usize = 256;
 
     async fn start(&self) -> Result<Arc<EnvelopeService>, ActorError> {
@@ -134,7 +134,7 @@ impl Actor for EnvelopeActor {
         match message {
             EnvelopeMsg::Create { draft, bill, reply } => context.spawn_uncancellable(async move {
                 let sealed = service.create(*draft, bill, deadline).await;
-                service.report_seal_result(&sealed);
+                service.record_seal_metrics_and_event(&sealed);
                 reply.send(sealed);
             }),
             EnvelopeMsg::Verify { bytes, requires_fresh, reply } => context.spawn(async move {
@@ -175,7 +175,7 @@ impl Actor for EnvelopeActor {
                 reply.send(
                     service
                         .store
-                        .erase_envelopes_and_rewrite(erasure)
+                        .erase_envelopes_and_compact(erasure)
                         .await
                         .map_err(map_write_error),
                 );
@@ -225,7 +225,7 @@ impl EnvelopeService {
             spawn_blocking_if_large(is_large, move || draft.into_unsigned_envelope(&key)).await?;
         let (sealed, entry) = self.sign(unsigned, key, deadline).await?;
         let (head, id) = (sealed.head, sealed.head.id);
-        let attribution = charge.as_ref().map(|bill| bill.attribution(turn));
+        let attribution = charge.as_ref().map(|bill| bill.to_answer_metadata(turn));
         let appended =
             self.store.append_envelope(head, entry, sealed.to_bytes(), attribution).await;
         match appended.map_err(map_write_error)? {
@@ -275,13 +275,14 @@ impl EnvelopeService {
         ))
     }
 
-    /// Verifies an envelope. Returns the report, and the envelope's id if its own checks (excluding provenance) passed.
+    /// Verifies an envelope and returns the report. Also returns the envelope's id if the envelope itself is valid,
+    /// even if the check of the parent envelopes that it cites fails.
     async fn verify(
         &self,
         bytes: Bytes,
-        requires_fresh: bool,
+        rejects_expired: bool,
     ) -> (VerifyReport, Option<EnvelopeId>) {
-        let options = VerifyOptions { requires_fresh, ..VerifyOptions::default() };
+        let options = VerifyOptions { requires_fresh: rejects_expired, ..VerifyOptions::default() };
         let (report, verified) = self.verify_on_blocking_pool_if_large(bytes, options).await;
         match verified {
             Some(verified) => {
@@ -292,7 +293,7 @@ impl EnvelopeService {
         }
     }
 
-    async fn verify_many(&self, items: Vec<Bytes>, requires_fresh: bool) -> Vec<VerifyReport> {
+    async fn verify_many(&self, items: Vec<Bytes>, rejects_expired: bool) -> Vec<VerifyReport> {
         let bytes: usize = items.iter().map(Bytes::len).sum();
         if items.len() > BATCH_MAX || bytes > BATCH_BYTES_MAX {
             let mut report = VerifyReport::default();
@@ -302,8 +303,10 @@ impl EnvelopeService {
             report.record_failure("batch", RejectCode::RejectQuota, error);
             return vec![report; items.len()];
         }
-        let (store, options) =
-            (Arc::clone(&self.store), VerifyOptions { requires_fresh, ..VerifyOptions::default() });
+        let (store, options) = (
+            Arc::clone(&self.store),
+            VerifyOptions { requires_fresh: rejects_expired, ..VerifyOptions::default() },
+        );
         // Use the same timestamp for the whole batch.
         let now_ms = (self.now_ms)();
         batch::verify_all(items, move |bytes| {
@@ -316,7 +319,8 @@ impl EnvelopeService {
         .await
     }
 
-    /// Like [`EnvelopeService::verify`], but also checks the audience, records the nonce and runs the gates.
+    /// Verifies an incoming envelope and accepts it at most once. Beyond [`EnvelopeService::verify`], checks that this
+    /// node may receive it, records its nonce against replay attacks, and runs the content checks (gates).
     async fn verify_and_consume_nonce(
         &self,
         bytes: Bytes,
@@ -454,7 +458,7 @@ impl EnvelopeService {
         let store = Arc::clone(&self.store);
         run_blocking(move || {
             if is_own && matches!(store.find_envelope_summary(verified.id), Ok(None)) {
-                store.record_duplicate_identity(verified.timestamp_ms);
+                store.record_other_node_using_own_key(verified.timestamp_ms);
             }
             add_provenance_check_to_report(&mut report, &store, &verified);
             report
@@ -518,8 +522,10 @@ impl EnvelopeService {
         let Some((index, hashes, checkpoint)) = proven.map_err(unavailable_error)? else {
             return Ok(None);
         };
-        let witnessed =
-            self.store.run_blocking(move |store| store.prove_witnessed_inclusion(index)).await;
+        let witnessed = self
+            .store
+            .run_blocking(move |store| store.prove_inclusion_in_cosigned_checkpoint(index))
+            .await;
         if let Some(witnessed) = witnessed.map_err(unavailable_error)? {
             return Ok(Some(witnessed));
         }

@@ -27,7 +27,7 @@ pub const NAME: &str = "gate-chain";
 /// Actor that runs the gates and maintains sender reputations.
 #[derive(Clone, Debug)]
 pub struct GateChainActor {
-    /// Runs the gates under the active constitution.
+    /// Runner of the content checks (gates), configured by the current constitution (policy file).
     pub gates: GateRunner,
     /// Path from which the constitution is reloaded; `None` for the built-in constitution.
     pub file: Option<PathBuf>,
@@ -42,7 +42,7 @@ impl Actor for GateChainActor {
     /// Copy of the actor, with a fresh limit on concurrent gate checks.
     type State = Arc<Self>;
     const IS_CRITICAL: bool = true;
-    /// Mailbox size: about 1 ms of gate checks at half a microsecond each.
+    /// Maximum number of pending messages: about 1 ms of work, at half a microsecond per content check.
     const MAILBOX_CAPACITY: usize = 2048;
     const STARTS_INLINE: bool = true;
 

@@ -56,7 +56,7 @@ pub struct GossipActor {
     /// Slots in the inference router's backend list. Each federation member that serves models is assigned to one, so
     /// that requests can be routed to it.
     pub peer_slots: Vec<PeerRoutingEntry>,
-    /// Backend for the node's own models, which spot-check the answers of other members.
+    /// Backend that runs this node's own models. Used to test whether a peer's answer came from the model it claims.
     pub edge: Addr<BackendMsg>,
     /// Installed models, which members may be allowed to copy.
     pub models: ModelStore,

@@ -36,8 +36,8 @@ impl Actor for HttpActor {
         match message {}
     }
 
-    async fn check_health(&self, accepting: &mut AcceptLoops) -> Result<(), ActorError> {
-        if accepting.has_exited() {
+    async fn check_health(&self, accept_loops: &mut AcceptLoops) -> Result<(), ActorError> {
+        if accept_loops.has_exited() {
             return Err("HTTP accept loop exited".into());
         }
         Ok(())
@@ -45,11 +45,11 @@ impl Actor for HttpActor {
 
     /// Drains connections only on node shutdown, not on an actor restart: closing a keep-alive connection races with
     /// the client's next request.
-    async fn stop(&self, accepting: &mut AcceptLoops, is_supervisor_requested: bool) {
+    async fn stop(&self, accept_loops: &mut AcceptLoops, is_supervisor_requested: bool) {
         if !is_supervisor_requested {
             return;
         }
-        let cut = self.server.shutdown(accepting).await;
+        let cut = self.server.shutdown(accept_loops).await;
         if cut > 0 {
             tracing::warn!(
                 connections = cut,

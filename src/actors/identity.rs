@@ -25,14 +25,14 @@ const TASK_ITEMS: usize = 8;
 /// Actor that signs, verifies and manages the node's identity keys.
 #[derive(Clone, Debug)]
 pub struct IdentityActor {
-    /// Keystore, shared by all incarnations so that two never write concurrently. Each incarnation reloads the files.
+    /// Keystore, shared across actor restarts so that it has only one writer. Its files are reloaded at each restart.
     pub keystore: Arc<Keystore>,
 }
 
 impl Actor for IdentityActor {
     type Msg = IdentityMsg;
     const IS_CRITICAL: bool = true;
-    /// Mailbox size: about 5 ms of signatures at 20 microseconds each.
+    /// Maximum number of pending messages: about 5 ms of work, at 20 microseconds per signature.
     const MAILBOX_CAPACITY: usize = 256;
     /// No actor state: everything is in the keystore, including writes that were in flight before a restart.
     type State = ();

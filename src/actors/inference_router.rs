@@ -29,7 +29,7 @@ use bizra_domain::inference::{
     AnswerChunk, BackendError, GenerationResult, InferenceError, InferenceRequest, ModelInfo, Tier,
     breaker, estimate, retry, route,
 };
-use bizra_domain::ledger::{LOCAL, UsageCounters, UsageUpperBound, member_account_name};
+use bizra_domain::ledger::{LOCAL, RequestTokenUpperBound, UsageCounters, member_account_name};
 use bizra_domain::rate::ClientIdentity;
 use bizra_gates::gate::{GateCheckReceipt, GateInput};
 use bizra_gates::profile::{Gate, GateProfile};
@@ -74,8 +74,8 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// remaining time, capped at this value.
 const DEADLINE_RESERVE_MAX: Duration = Duration::from_secs(5);
 
-/// Delay after a router restart for requests that had not started streaming, so that interrupted streams are admitted to
-/// the backends first.
+/// Delay after a router restart for requests that had not started streaming, so that interrupted streams are admitted
+/// to the backends first.
 const REQUEUE_DELAY: Duration = Duration::from_millis(5);
 
 /// Backend that the router can send requests to, whose name is taken from `addr`. Several backends may serve one tier.
@@ -147,7 +147,7 @@ impl BackendAddr {
 
     /// Whether this backend is a peer slot that no federation member currently occupies. Such a slot is neither tried
     /// nor listed.
-    fn is_vacant_peer_slot(&self) -> bool {
+    fn is_peer_slot_without_peer(&self) -> bool {
         matches!(self, Self::Peer(place) if place.is_vacant())
     }
 
@@ -158,24 +158,26 @@ impl BackendAddr {
         key.map_or_else(|| place.name().to_owned(), |key| member_account_name(key.node_id()))
     }
 
-    /// Whether the request, the routing rules and the API key's allow-list `members` all permit this backend.
+    /// Whether the request, the routing rules and the API key's allow-list `allowed_peer_ids` all permit this backend.
     fn is_allowed_for_request(
         &self,
         request: &InferenceRequest,
         rules: &RoutingRules,
-        members: Option<&[String]>,
+        allowed_peer_ids: Option<&[String]>,
     ) -> bool {
         request.backend.as_ref().is_none_or(|it| self.has_name(it))
             && self.is_local_or_allowed_peer(&rules.members)
-            && members.is_none_or(|ids| self.is_local_or_allowed_peer(ids))
+            && allowed_peer_ids.is_none_or(|ids| self.is_local_or_allowed_peer(ids))
     }
 
-    /// Whether this backend is not another federation member, or is a member whose id is in `ids`.
-    fn is_local_or_allowed_peer(&self, ids: &[String]) -> bool {
+    /// Whether this backend is not another federation member, or is a member whose id is in `allowed_peer_ids`.
+    fn is_local_or_allowed_peer(&self, allowed_peer_ids: &[String]) -> bool {
         let Self::Peer(place) = self else { return true };
         let Some(link) = place.current_peer() else { return false };
         let node_id = link.public_key.node_id().to_hex();
-        ids.iter().any(|id| id == "*" || *id == link.peer_id || id.eq_ignore_ascii_case(&node_id))
+        allowed_peer_ids
+            .iter()
+            .any(|id| id == "*" || *id == link.peer_id || id.eq_ignore_ascii_case(&node_id))
     }
 
     async fn models(&self, deadline: Deadline) -> Result<Option<Vec<ModelInfo>>, CallError> {
@@ -190,12 +192,16 @@ impl BackendAddr {
         deadline: Deadline,
         request: Box<InferenceRequest>,
         chunks: Option<mpsc::Sender<AnswerChunk>>,
-        until: Deadline,
+        generation_deadline: Deadline,
         timeouts: PeerInferenceTimeouts,
     ) -> Result<Result<GenerationResult, BackendError>, CallError> {
         match self {
-            Self::Actor(addr) => addr.generate(deadline, request, chunks, until).await,
-            Self::Peer(place) => Ok(peer::generate(place, &request, chunks, until, timeouts).await),
+            Self::Actor(addr) => {
+                addr.generate(deadline, request, chunks, generation_deadline).await
+            }
+            Self::Peer(place) => {
+                Ok(peer::generate(place, &request, chunks, generation_deadline, timeouts).await)
+            }
         }
     }
 }
@@ -280,7 +286,7 @@ impl RoutingRules {
     }
 }
 
-/// Routes prompts to backends and seals the answers.
+/// Actor that routes inference requests to backends, and has their answers signed and stored.
 #[derive(Clone, Debug)]
 pub struct InferenceRouterActor {
     gates: Addr<GateChainMsg>,
@@ -339,7 +345,7 @@ struct PlannedRequest {
     input: Vec<(&'static str, GateCheckReceipt)>,
     conversation: ConversationPrefixHash,
     plan: RoutePlan,
-    /// Deadline for generation, which leaves time to run the output gates and seal.
+    /// Deadline for generation. It is earlier than the caller's, to leave time for checking and signing the answer.
     until: Deadline,
 }
 
@@ -382,7 +388,7 @@ impl InferenceRouterActor {
         Self { redactor: Some(Arc::new(redactor)), ..self }
     }
 
-    /// Makes the first backend's concurrency limit follow `concurrency_limit`.
+    /// Updates the concurrency limit of the first backend whenever the watched value `concurrency_limit` changes.
     #[must_use]
     pub fn with_dynamic_concurrency_limit(self, concurrency_limit: watch::Receiver<usize>) -> Self {
         Self { first_parallel: Some(concurrency_limit), ..self }
@@ -445,7 +451,8 @@ impl Actor for InferenceRouterActor {
                 mut reply,
             } => {
                 let (deadline, events) = (context.deadline(), self.events.clone());
-                let kept = context.call_state_across_restarts::<Mutex<Option<GenerationJob>>>();
+                let kept =
+                    context.request_state_kept_across_restarts::<Mutex<Option<GenerationJob>>>();
                 context.spawn(async move {
                     let mut kept = kept.lock().await;
                     if kept.as_ref().is_some_and(|job| !job.log.has_streamed()) {
@@ -578,7 +585,8 @@ impl RouterService {
         deadline: Deadline,
     ) -> Result<Arc<TokenBudgetHold>, InferenceError> {
         if request.model.is_none()
-            && (request.form.is_encoder_task() || request.form == InferenceRequestKind::Infill)
+            && (request.form.is_embedding_or_rerank()
+                || request.form == InferenceRequestKind::Infill)
         {
             request.model = Some(
                 self.default_model(request, client, deadline.capped_to_timeout(STEP_TIMEOUT))
@@ -601,7 +609,7 @@ impl RouterService {
                 *asked = same;
             }
         }
-        let demand = UsageUpperBound {
+        let demand = RequestTokenUpperBound {
             model: request.model.as_deref(),
             input_max: estimate::prompt_tokens_upper_bound(request),
             output_max: request.max_tokens,
@@ -609,7 +617,7 @@ impl RouterService {
         let hold = self.accounts.reserve_token_budget(client, demand).await?;
         request.never_external |= self
             .accounts
-            .budgets()
+            .lock_key_registry()
             .key_for_client(client)
             .is_some_and(|key| key.terms.never_external);
         (request.model, request.max_tokens) =
@@ -679,7 +687,7 @@ impl RouterService {
                 }
                 // 31 bits, which every server accepts.
                 let seed = u32::from_le_bytes(random_bytes()?) >> 1;
-                log.default_seed = request.is_sampled().then_some(seed.into());
+                log.default_seed = request.uses_random_sampling().then_some(seed.into());
                 none.insert(
                     self.run_input_gates_and_plan_route(request, gate_inputs, hold, deadline)
                         .await?,
@@ -765,7 +773,7 @@ impl RouterService {
         if let Some(used) = generated.sampling.take() {
             request.sampling = *used;
         }
-        generated.prune_tool_calls(request);
+        generated.drop_truncated_and_excess_tool_calls(request);
         // With a prefix, only the member that has the whole answer can validate its format.
         if request.prefix.is_none() {
             generated.check_output_constraints(request).map_err(InferenceError::Format)?;
@@ -910,12 +918,12 @@ impl RouterService {
     }
 
     /// Runs the gates of `profile` on each named text in `contents`. Returns the verdicts by name, and whether a
-    /// moderation model is configured. If a gate refuses, the error names the text and includes `advice`.
+    /// moderation model is configured. If a gate refuses, the error names the text and includes `refusal_hint`.
     async fn run_gates(
         &self,
         profile: GateProfile,
         contents: Vec<(&'static str, GateInput)>,
-        advice: &str,
+        refusal_hint: &str,
         caller: (&InferenceRequest, &TokenBudgetHold),
         deadline: Deadline,
     ) -> Result<(Vec<(&'static str, GateCheckReceipt)>, bool), InferenceError> {
@@ -928,8 +936,14 @@ impl RouterService {
         if let Some(terms) = meaning
             && receipts.iter().all(|(_, receipt)| receipt.passed())
         {
-            Box::pin(self.run_moderation_gate(terms, &mut receipts, advice, caller, deadline))
-                .await?;
+            Box::pin(self.run_moderation_gate(
+                terms,
+                &mut receipts,
+                refusal_hint,
+                caller,
+                deadline,
+            ))
+            .await?;
         }
         let Some((name, refusal)) = receipts.iter().find(|(_, receipt)| !receipt.passed()) else {
             return Ok((receipts, meaning.is_some()));
@@ -949,13 +963,15 @@ impl RouterService {
         let reason = refusal.rejection_reason().unwrap_or_else(|| "no gate gave a verdict".into());
         Err(InferenceError::Refused {
             code: refusal.rejection_code().unwrap_or(RejectCode::RejectInternal),
-            reason: format!("the gates refused {content}: {reason}.{advice} {REFUSAL_ADVICE}"),
+            reason: format!(
+                "the gates refused {content}: {reason}.{refusal_hint} {REFUSAL_ADVICE}"
+            ),
             receipt: Box::new(refusal.to_json()),
         })
     }
 }
 
-/// Advice appended to a gate refusal.
+/// Hint appended to the error message when a content check (gate) refuses a text.
 const REFUSAL_ADVICE: &str =
     "Do not retry this request. Rephrase it, or change what the constitution allows";
 
@@ -970,7 +986,7 @@ fn hide_error_details_from_non_owner(
     client: ClientIdentity,
     accounts: &ClientAccounts,
 ) -> InferenceError {
-    if !client.is_api_key_or_member() {
+    if !client.is_api_key_or_federation_peer() {
         return error;
     }
     let redacted =

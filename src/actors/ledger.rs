@@ -38,7 +38,7 @@ pub struct LedgerActor {
     pub store: Arc<Store>,
     /// Current federation membership, used to look up the names and public keys of peer nodes.
     pub membership: MembershipWatchSender,
-    /// Cluster actor of a replica, whose keys and usage are in the shared database.
+    /// Actor that accesses the cluster's shared database of API keys and usage; `None` unless this node is a replica.
     pub cluster: Option<Addr<ClusterMsg>>,
     /// Serializes changes to API keys, also across actor restarts, so that disk and memory stay consistent.
     pub write_lock: Arc<Mutex<()>>,
@@ -58,7 +58,7 @@ impl Actor for LedgerActor {
         let _changing = self.write_lock.lock().await;
         let stored =
             self.store.run_blocking(|store| store.load_api_key_registry(clock::now_ms())).await?;
-        self.accounts.budgets().replace_keys(stored);
+        self.accounts.lock_key_registry().replace_keys(stored);
         Ok(())
     }
 
@@ -90,7 +90,7 @@ impl Actor for LedgerActor {
                 reply.send(ledger.revoke_api_key_by_name(&name, deadline).await)
             }),
             LedgerMsg::Keys { reply } => context.spawn_blocking(reply, move || {
-                let keys: Vec<_> = ledger.accounts.budgets().keys().cloned().collect();
+                let keys: Vec<_> = ledger.accounts.lock_key_registry().keys().cloned().collect();
                 keys.into_iter().map(|key| ledger.accounts.key_status(key)).collect()
             }),
             LedgerMsg::Pay { bill, reply } => context.spawn_uncancellable(async move {
@@ -118,8 +118,8 @@ impl Actor for LedgerActor {
 }
 
 impl LedgerActor {
-    /// Locks the keys for a change. A replica first loads the changes that were made through other replicas.
-    async fn begin_key_change(
+    /// Takes the lock for modifying API keys. In a cluster, also loads the key changes that other nodes have made.
+    async fn lock_and_refresh_api_keys(
         &self,
         deadline: Deadline,
     ) -> Result<MutexGuard<'_, ()>, ClusterError> {
@@ -130,8 +130,8 @@ impl LedgerActor {
         Ok(changing)
     }
 
-    /// Stores a new, changed or revoked key and puts that into force.
-    async fn commit_key_change(
+    /// Persists the creation, update or revocation of an API key, and applies it to subsequent requests.
+    async fn commit_api_key_change(
         &self,
         key: StoredApiKey,
         is_revoked: bool,
@@ -147,7 +147,7 @@ impl LedgerActor {
             let mut batch = KeyValueWriteBatch::default();
             batch.put(KeyValueTable::Keys, &key.name, &key);
             self.store.write_rows(batch).await.map_err(ledger_unavailable_error)?;
-            self.accounts.budgets().insert(key.clone());
+            self.accounts.lock_key_registry().insert(key.clone());
         }
         Ok(self.accounts.key_status(key))
     }
@@ -161,7 +161,7 @@ impl LedgerActor {
         let mut drawn = [0; 24];
         getrandom::fill(&mut drawn).map_err(ledger_unavailable_error)?;
         let secret = format!("{KEY_PREFIX}{}", to_hex(&drawn));
-        let _changing = self.begin_key_change(deadline).await?;
+        let _changing = self.lock_and_refresh_api_keys(deadline).await?;
         let key = self
             .persist_api_key(
                 StoredApiKey {
@@ -182,8 +182,8 @@ impl LedgerActor {
         deadline: Deadline,
         edit: impl FnOnce(&mut StoredApiKey),
     ) -> Result<ApiKeyStatus, UsageLedgerError> {
-        let _changing = self.begin_key_change(deadline).await?;
-        let mut key = self.accounts.budgets().key(name)?.clone();
+        let _changing = self.lock_and_refresh_api_keys(deadline).await?;
+        let mut key = self.accounts.lock_key_registry().key(name)?.clone();
         edit(&mut key);
         self.persist_api_key(key, deadline).await
     }
@@ -193,8 +193,8 @@ impl LedgerActor {
         key: StoredApiKey,
         deadline: Deadline,
     ) -> Result<ApiKeyStatus, UsageLedgerError> {
-        self.accounts.budgets().validate_key(&key)?;
-        self.commit_key_change(key, false, deadline).await
+        self.accounts.lock_key_registry().validate_key(&key)?;
+        self.commit_api_key_change(key, false, deadline).await
     }
 
     async fn revoke_api_key_by_name(
@@ -202,9 +202,9 @@ impl LedgerActor {
         name: &str,
         deadline: Deadline,
     ) -> Result<ApiKeyStatus, UsageLedgerError> {
-        let _changing = self.begin_key_change(deadline).await?;
-        let key = self.accounts.budgets().key(name)?.clone();
-        self.commit_key_change(key, true, deadline).await
+        let _changing = self.lock_and_refresh_api_keys(deadline).await?;
+        let key = self.accounts.lock_key_registry().key(name)?.clone();
+        self.commit_api_key_change(key, true, deadline).await
     }
 
     fn members(&self) -> Vec<Validator> {

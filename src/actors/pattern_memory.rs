@@ -23,7 +23,7 @@ use bizra_domain::pattern::{
 };
 use job::{PatternChange, PatternWriteJob};
 use service::unavailable_error;
-pub use service::{DocumentDeps, PatternService, PatternServiceDeps};
+pub use service::{DocumentIndexingDependencies, PatternService, PatternServiceDeps};
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
@@ -261,23 +261,25 @@ impl PatternMemoryActor {
         loop {
             ticks.tick().await;
             self.service.flush_search_hit_counts().await;
-            self.service.forget_documents_of_revoked_keys().await;
+            self.service.delete_documents_of_revoked_keys().await;
             self.poll_proposals(&mut unheard).await;
         }
     }
 
-    /// Asks the consensus actor for the outcome of each pending pattern proposal. `unknown_since` maps each proposal
-    /// that it has no record of to the time when that was first noticed.
-    async fn poll_proposals(&self, unknown_since: &mut HashMap<ProposalId, Instant>) {
+    /// Asks the consensus actor for the outcome of each pending pattern proposal. `first_found_missing_at` maps each
+    /// proposal that it has no record of to the time when that was first noticed.
+    async fn poll_proposals(&self, first_found_missing_at: &mut HashMap<ProposalId, Instant>) {
         let proposed = self.service.pending_proposals().await;
-        unknown_since.retain(|known, _| proposed.iter().any(|(_, proposal)| proposal == known));
+        first_found_missing_at
+            .retain(|known, _| proposed.iter().any(|(_, proposal)| proposal == known));
         for (id, proposal) in proposed {
             let on_event = match self.find_proposal(proposal, Deadline::after(LOOKUP_TIMEOUT)).await
             {
                 Ok(Some(record)) => self.record_proposal_outcome(id, &record).await.map(drop),
                 // It may still be in flight; after a while it is considered lost.
                 Ok(None) => {
-                    let since = *unknown_since.entry(proposal).or_insert_with(Instant::now);
+                    let since =
+                        *first_found_missing_at.entry(proposal).or_insert_with(Instant::now);
                     if since.elapsed() < PROPOSAL_LOST_AFTER {
                         continue;
                     }

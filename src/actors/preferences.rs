@@ -70,12 +70,12 @@ impl Actor for PreferencesActor {
             PreferencesMsg::Observe { subject, choice, reply } => {
                 context.spawn_uncancellable(async move {
                     // Continues if the caller disconnects, so that a started observation is always recorded.
-                    reply.send(preferences.record_choice(subject, choice).await);
+                    reply.send(preferences.record_observed_preference(subject, choice).await);
                 })
             }
             PreferencesMsg::Set { subject, choice, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(preferences.set_choice(subject, choice).await);
+                    reply.send(preferences.set_active_preference(subject, choice).await);
                 })
             }
             PreferencesMsg::Forget { subject, selection, reply } => {
@@ -101,7 +101,7 @@ impl Actor for PreferencesActor {
 }
 
 impl PreferencesActor {
-    async fn record_choice(
+    async fn record_observed_preference(
         &self,
         subject: PreferenceSubjectId,
         choice: ValidatedPreference,
@@ -123,7 +123,7 @@ impl PreferencesActor {
         Ok(observed)
     }
 
-    async fn set_choice(
+    async fn set_active_preference(
         &self,
         subject: PreferenceSubjectId,
         choice: ValidatedPreference,

@@ -24,26 +24,27 @@ pub struct StoreActor {
     pub store: Arc<Store>,
 }
 
-/// State of one incarnation of the store actor.
+/// State of the store actor, recreated at each restart.
 #[derive(Debug)]
 pub struct StoreState {
     writer: WriterThread,
-    searches: SearchQueue,
+    searches: ConversationSearchQueue,
 }
 
 /// Queue of conversation searches. A search reads all of an account's conversations, so only one runs at a time, and
 /// accounts take turns.
 #[derive(Debug, Default)]
-struct SearchQueue {
-    /// Held during a search. Tokio's mutex is granted in the order of arrival.
+struct ConversationSearchQueue {
+    /// Lock held by the running search. Tokio's mutex is fair, so searches run in order of arrival.
     running: Arc<Mutex<()>>,
-    /// Held by the one search of each account that runs or waits for `running`.
+    /// Per-account locks that a search acquires before `running`, so that one account cannot fill the queue.
     by_account: HashMap<String, Arc<Mutex<()>>>,
 }
 
-impl SearchQueue {
-    /// Returns a future that waits for the turn of a search of `account`. The turn lasts until its output is dropped.
-    fn turn(
+impl ConversationSearchQueue {
+    /// Returns a future that resolves once `account` may run a search. Other searches wait until the returned guards
+    /// are dropped.
+    fn acquire_search_locks(
         &mut self,
         account: String,
     ) -> impl Future<Output = [OwnedMutexGuard<()>; 2]> + Send + use<> {
@@ -61,7 +62,10 @@ impl Actor for StoreActor {
     const STARTS_INLINE: bool = true;
 
     async fn start(&self) -> Result<StoreState, ActorError> {
-        Ok(StoreState { writer: self.store.restart_writer()?, searches: SearchQueue::default() })
+        Ok(StoreState {
+            writer: self.store.restart_writer()?,
+            searches: ConversationSearchQueue::default(),
+        })
     }
 
     async fn handle(
@@ -75,7 +79,8 @@ impl Actor for StoreActor {
             // With `spawn_reply`, a slow read is no reason to restart this critical actor.
             StoreMsg::ListConversations { owners, search, reply } => {
                 let account = owners.first().cloned().unwrap_or_default();
-                let turn = (!search.trim().is_empty()).then(|| state.searches.turn(account));
+                let turn = (!search.trim().is_empty())
+                    .then(|| state.searches.acquire_search_locks(account));
                 let deadline = context.deadline();
                 context.spawn_reply(reply, async move {
                     let turn = OptionFuture::from(turn).await;
@@ -129,10 +134,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_search_waits_for_only_one_search_of_another_account() {
-        let mut queue = SearchQueue::default();
-        let running = queue.turn("alice".to_owned()).await;
-        let mut alice = Box::pin(queue.turn("alice".to_owned()));
-        let mut bob = Box::pin(queue.turn("bob".to_owned()));
+        let mut queue = ConversationSearchQueue::default();
+        let running = queue.acquire_search_locks("alice".to_owned()).await;
+        let mut alice = Box::pin(queue.acquire_search_locks("alice".to_owned()));
+        let mut bob = Box::pin(queue.acquire_search_locks("bob".to_owned()));
         assert!(alice.as_mut().now_or_never().is_none() && bob.as_mut().now_or_never().is_none());
         drop(running);
         assert!(alice.as_mut().now_or_never().is_none());

@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 /// Maximum bytes of text extracted from one PDF: about 250,000 tokens.
 const TEXT_BYTES_MAX: usize = 1 << 20;
 
-/// Last line of a text that was cut at the size limit.
+/// Note appended to extracted PDF text that was truncated at the size limit.
 pub const TRUNCATION_NOTE: &str = "[The rest of this PDF was left out.]";
 
 /// Maximum cached PDF extraction results. A coding agent resends each PDF with every request, and the backend's prompt
@@ -32,7 +32,7 @@ pub type PdfExtractionResult = Result<Arc<str>, &'static str>;
 #[derive(Debug)]
 pub struct PdfReader {
     permits: Semaphore,
-    /// Single-permit semaphore of each client with a running or queued extraction.
+    /// Per-client semaphores that limit each client to one PDF extraction at a time.
     client_permits: Mutex<HashMap<ClientIdentity, Weak<Semaphore>>>,
     /// Extraction results by PDF digest, least recently used first.
     cache: Mutex<VecDeque<(Digest, PdfExtractionResult)>>,
@@ -94,10 +94,10 @@ impl PdfReader {
         turn
     }
 
-    fn cached_extraction(&self, key: Digest) -> Option<PdfExtractionResult> {
+    fn cached_extraction(&self, pdf_digest: Digest) -> Option<PdfExtractionResult> {
         let mut cache = self.cache();
         let entry =
-            cache.iter().position(|it| it.0 == key).and_then(|index| cache.remove(index))?;
+            cache.iter().position(|it| it.0 == pdf_digest).and_then(|index| cache.remove(index))?;
         cache.push_back(entry.clone());
         Some(entry.1)
     }

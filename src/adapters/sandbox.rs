@@ -53,8 +53,8 @@ pub struct SandboxBinaryLocator {
 
 impl SandboxBinaryLocator {
     /// Creates a locator. Without a configured path it searches next to this executable, then in the `PATH`.
-    pub fn new(configured: Option<PathBuf>) -> Self {
-        Self { configured, probed: Mutex::default() }
+    pub fn new(configured_path: Option<PathBuf>) -> Self {
+        Self { configured: configured_path, probed: Mutex::default() }
     }
 
     /// Returns the path of a working `bizra-sandbox` binary. Searches on every call, so installing it needs no restart.
@@ -152,23 +152,23 @@ struct SandboxInner {
 }
 
 impl Sandbox {
-    /// Starts a sandbox process and compiles `component` in it. Returns the sandbox and the names of the interfaces
-    /// that the component imports.
+    /// Starts a sandbox process and compiles `wasm_component` in it. Returns the sandbox and the names of the
+    /// interfaces that the component imports.
     ///
     /// # Errors
     /// [`AgentError::Invalid`] if the component is rejected or takes over ten minutes; otherwise as [`Sandbox::run`].
     pub async fn start(
         program: &Path,
-        component: Bytes,
+        wasm_component: Bytes,
     ) -> Result<(Self, Vec<String>), AgentError> {
-        if component.len() > CODE_BYTES_MAX {
+        if wasm_component.len() > CODE_BYTES_MAX {
             return Err(AgentError::Invalid(format!(
                 "the WebAssembly component exceeds {CODE_BYTES_MAX} bytes"
             )));
         }
         let sandbox = Self::spawn(program).map_err(spawn_error)?;
         let compile = async |mut channel: SandboxChannel| {
-            channel.send(component).await?;
+            channel.send(wasm_component).await?;
             decode::<CompileResult>(&channel.receive().await?)
         };
         let imports =
@@ -196,11 +196,11 @@ impl Sandbox {
     /// if it or the node ran out of threads or descriptors.
     pub async fn run(
         &self,
-        turn: &AgentInvocationInput,
+        invocation: &AgentInvocationInput,
         host: &dyn AgentHost,
     ) -> Result<AgentInvocationOutcome, AgentError> {
         let run = async |mut channel: SandboxChannel| {
-            channel.send(encode(turn)?).await?;
+            channel.send(encode(invocation)?).await?;
             let mut frame = channel.receive().await?;
             loop {
                 let call = match decode(&frame)? {
@@ -219,7 +219,7 @@ impl Sandbox {
         };
         // The sandbox enforces the timeout itself, so lateness means that it or the whole machine stalled.
         self.request_with_timeout(
-            turn.timeout.saturating_add(FROZEN_AFTER),
+            invocation.timeout.saturating_add(FROZEN_AFTER),
             AgentError::Crashed,
             run,
         )
@@ -277,12 +277,12 @@ impl Sandbox {
 }
 
 /// Waits until the process exits, freezes or is to be killed, and reaps it.
-async fn monitor_process(mut child: Child, shared: Arc<SandboxInner>) {
+async fn monitor_process(mut child: Child, sandbox: Arc<SandboxInner>) {
     let pid = child.id();
     let is_frozen = tokio::select! {
         _ = child.wait() => false,
-        () = shared.kill.notified() => false,
-        Ok(()) = wait_until_unresponsive(&shared.control) => true,
+        () = sandbox.kill.notified() => false,
+        Ok(()) = wait_until_unresponsive(&sandbox.control) => true,
     };
     let _ = child.start_kill();
     let status = child.wait().await;
@@ -299,16 +299,20 @@ async fn monitor_process(mut child: Child, shared: Arc<SandboxInner>) {
     };
     let reason = format!("{status} {}", String::from_utf8_lossy(&stderr)).trim().to_owned();
     warn!(pid, reason, "sandbox process exited; the agent's next invocation starts a new one");
-    let _ = shared.exit.set(SandboxExit { code, reason, at_ms: clock::now_unsigned_ms() });
+    let _ = sandbox.exit.set(SandboxExit { code, reason, at_ms: clock::now_unsigned_ms() });
 }
 
 /// Pings the sandbox process, and returns when it fails to answer. Returns an error if the control socket closes.
-async fn wait_until_unresponsive(control: &UnixStream) -> io::Result<()> {
+async fn wait_until_unresponsive(control_socket: &UnixStream) -> io::Result<()> {
     loop {
         sleep(PING_INTERVAL).await;
         let ping = async {
-            control.async_io(Interest::WRITABLE, || Ok(rustix::io::write(control, &[0])?)).await?;
-            control.async_io(Interest::READABLE, || Ok(rustix::io::read(control, &mut [0])?)).await
+            control_socket
+                .async_io(Interest::WRITABLE, || Ok(rustix::io::write(control_socket, &[0])?))
+                .await?;
+            control_socket
+                .async_io(Interest::READABLE, || Ok(rustix::io::read(control_socket, &mut [0])?))
+                .await
         };
         let Ok(echoed) = timeout(FROZEN_AFTER, ping).await else { return Ok(()) };
         if echoed? == 0 {

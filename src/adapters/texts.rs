@@ -79,7 +79,7 @@ impl Resolve for PublicOnlyDnsResolver {
             let public: Vec<_> = found.filter(|it| is_public_ip(it.ip())).collect();
             if public.is_empty() {
                 return Err(
-                    "the host name resolves to a private network; to allow the agent access, grant the IP address instead"
+                    "the host name resolves to a private network; to allow access, put the IP address instead of the name in the agent's allowed hosts"
                         .into(),
                 );
             }

@@ -163,7 +163,7 @@ pub(super) async fn send(
 
 /// Terminates an agent.
 ///
-/// An agent that is on another node is only abandoned: it keeps running there and cannot return.
+/// An agent that has migrated to another node is not stopped: it keeps running there, but can no longer migrate back.
 #[utoipa::path(
     post,
     path = "/api/v1/agents/{agent}/kill",

@@ -70,7 +70,8 @@ pub(in crate::http) struct MessagesRequest {
     /// Model id from `/v1/models`. If `auto` or omitted, the node chooses.
     #[schema(min_length = 1, max_length = 256)]
     model: Option<String>,
-    /// Tools that the model may call. Anthropic's server tools are omitted, or rejected if there is no other tool.
+    /// Tools that the model may call. Tools that only Anthropic's servers can run, such as web search, are omitted, or
+    /// rejected if there is no other tool.
     tools: Option<Vec<AnthropicTool>>,
     /// Tool use policy: `{"type": "auto"}`, `any`, `none`, or `tool` with a `name`.
     tool_choice: Option<AnthropicToolChoice>,
@@ -248,8 +249,8 @@ pub(super) fn parse_request(
         thinking: request.thinking.clone(),
         effort: request.output_config["effort"].clone(),
         cache_control: body["cache_control"].clone(),
-        system_breakpoint: last_cache_breakpoint(&body["system"]),
-        tools_breakpoint: last_cache_breakpoint(&body["tools"]),
+        system_breakpoint: last_prompt_cache_breakpoint(&body["system"]),
+        tools_breakpoint: last_prompt_cache_breakpoint(&body["tools"]),
         ..AnthropicRequestOptions::default()
     };
     let (mut tools, mut server_tools) = (Vec::new(), Vec::new());
@@ -284,8 +285,8 @@ pub(super) fn parse_request(
         .filter(|_| !headers.contains_key(X_CLAUDE_CODE_SESSION_ID));
     for (index, message) in request.messages.into_iter().enumerate() {
         let (breakpoint, reasoning_blocks) = (
-            last_cache_breakpoint(&message.content),
-            backend_signed_thinking_blocks(&message.content),
+            last_prompt_cache_breakpoint(&message.content),
+            thinking_blocks_signed_by_provider(&message.content),
         );
         add_message(
             &mut history,
@@ -301,7 +302,7 @@ pub(super) fn parse_request(
     }
     let (raw, mut substitutions) =
         history.finish().map_err(|error| to_anthropic_error_path(error.into()))?;
-    substitutions.omit_server_tools(&server_tools, !tools.is_empty())?;
+    substitutions.record_omitted_provider_hosted_tools(&server_tools, !tools.is_empty())?;
     let raw = how.apply_to(raw)?;
     let choice = request.tool_choice.as_ref();
     let tool_choice = match choice.map(|choice| (choice.r#type.as_str(), &choice.name)) {
@@ -345,13 +346,17 @@ pub(super) fn parse_request(
     Ok((
         ParsedGenerationRequest {
             substitutions,
-            ..ParsedGenerationRequest::with_compat_defaults(raw, request.model, request.stream)
+            ..ParsedGenerationRequest::with_third_party_api_defaults(
+                raw,
+                request.model,
+                request.stream,
+            )
         },
         has_thoughts,
     ))
 }
 
-fn last_cache_breakpoint(blocks: &Value) -> CacheBreakpoint {
+fn last_prompt_cache_breakpoint(blocks: &Value) -> CacheBreakpoint {
     let mut trailing_lines = 0;
     for block in blocks.as_array().into_iter().flatten().rev() {
         if let Some(control) = block.get("cache_control") {
@@ -364,7 +369,7 @@ fn last_cache_breakpoint(blocks: &Value) -> CacheBreakpoint {
 
 /// Returns the `thinking` and `redacted_thinking` blocks that came from an upstream provider and can be sent back to
 /// it. Skips blocks that this node produced: their `signature` is only a message id, which a provider cannot verify.
-fn backend_signed_thinking_blocks(blocks: &Value) -> Vec<Value> {
+fn thinking_blocks_signed_by_provider(blocks: &Value) -> Vec<Value> {
     let signed = |block: &Value| match (block["type"].as_str()?, block["signature"].as_str()) {
         (THINKING, Some(signature)) if !signature.is_empty() && !signature.starts_with("msg_") => {
             Some(
@@ -384,13 +389,13 @@ fn add_message(
     history: &mut ChatHistoryBuilder<'_>,
     message: AnthropicMessage,
     json_path: &str,
-    is_new_input: bool,
+    is_message_to_answer: bool,
 ) -> Result<(), ApiError> {
     let role = Role::from_name(&message.role).filter(|role| *role != Role::Tool);
     let role = role.ok_or_else(|| {
         invalid_field(format!("{json_path}.role"), "role must be user, assistant or system")
     })?;
-    let source = if is_new_input {
+    let source = if is_message_to_answer {
         MessageContentOrigin::NewInput
     } else {
         MessageContentOrigin::Earlier(role)
@@ -547,13 +552,13 @@ enum BlockDelta {
 
 /// Anthropic content block type for reasoning.
 ///
-/// Unless a backend signed the block, its `signature` is the message id, which identifies the signed envelope that
-/// holds the hash of the reasoning.
+/// Anthropic's format requires a `signature` in such a block. If the backend supplied none, the node uses the message
+/// id, with which a client can look up the answer's signed envelope.
 const THINKING: &str = "thinking";
 
 /// Maps the finish reason to Anthropic's `stop_reason`.
-fn stop_reason(fields: &FinishedCompletion) -> &'static str {
-    match (fields.finish_reason, &fields.stop_sequence) {
+fn stop_reason(completion: &FinishedCompletion) -> &'static str {
+    match (completion.finish_reason, &completion.stop_sequence) {
         ("length", _) => "max_tokens",
         ("tool_calls", _) => "tool_use",
         (_, Some(_)) => "stop_sequence",
@@ -562,13 +567,13 @@ fn stop_reason(fields: &FinishedCompletion) -> &'static str {
 }
 
 /// Builds Anthropic's `usage` object, where `input_tokens` excludes cached tokens.
-fn token_usage_json(parts: &FinishedCompletion) -> Value {
-    let cached = parts.cached_tokens.unwrap_or(0);
+fn token_usage_json(completion: &FinishedCompletion) -> Value {
+    let cached = completion.cached_tokens.unwrap_or(0);
     json!({
-        "input_tokens": parts.prompt_tokens.saturating_sub(cached),
+        "input_tokens": completion.prompt_tokens.saturating_sub(cached),
         "cache_read_input_tokens": cached,
         "cache_creation_input_tokens": 0,
-        "output_tokens": parts.completion_tokens,
+        "output_tokens": completion.completion_tokens,
     })
 }
 
@@ -608,12 +613,12 @@ impl ResponseEncoder for AnthropicEncoder {
         (self.model, self.prompt_tokens) = (model, prompt_tokens);
     }
 
-    fn reasoning_delta(&mut self, thought: String) -> String {
+    fn reasoning_delta(&mut self, reasoning: String) -> String {
         if !self.has_thoughts {
             return String::new();
         }
         let begun = || json!({ "type": THINKING, "thinking": "", "signature": "" });
-        self.encode_delta(THINKING, begun, BlockDelta::Thinking { thinking: thought })
+        self.encode_delta(THINKING, begun, BlockDelta::Thinking { thinking: reasoning })
     }
 
     fn reasoning_block(&mut self, mut block: Value) -> String {
@@ -663,7 +668,7 @@ impl ResponseEncoder for AnthropicEncoder {
     }
 
     /// Sends a `ping` event, because Anthropic's clients do not count SSE comments as activity.
-    fn encode_keep_alive(&mut self, _: &str) -> String {
+    fn encode_keep_alive(&mut self, _comment: &str) -> String {
         self.encode_event("ping", json!({}))
     }
 

@@ -68,7 +68,8 @@ pub struct AppStateArgs {
     pub started: Instant,
     /// Data directory, used to report free space in `/status`.
     pub data_dir: PathBuf,
-    /// Whether faults other than `error` may be injected. Default: false.
+    /// Whether the fault injection API may also make actors panic, stop, freeze or die, besides returning an error.
+    /// Default: false.
     pub may_inject_faults: bool,
     /// Id of the embedding model that the node uses to index stored patterns (short texts searched by similarity).
     pub embedder: EmbedderId,

@@ -131,19 +131,22 @@ impl TokenAuthPolicy {
         }
     }
 
-    /// Replaces the token with the one that `make` returns; the old one is rejected from then on. Blocks while `make`
-    /// runs.
+    /// Replaces the token with the one that `create_token` returns; the old one is rejected from then on. Blocks while
+    /// `create_token` runs.
     ///
     /// # Errors
-    /// The error of `make`; the old token then stays valid.
-    pub fn replace_token<E>(&self, make: impl FnOnce() -> Result<BearerToken, E>) -> Result<(), E> {
+    /// The error of `create_token`; the old token then stays valid.
+    pub fn replace_token<E>(
+        &self,
+        create_token: impl FnOnce() -> Result<BearerToken, E>,
+    ) -> Result<(), E> {
         let _replacing = self.replacing.lock().unwrap_or_else(PoisonError::into_inner);
-        self.token.store(Arc::new(make()?));
+        self.token.store(Arc::new(create_token()?));
         Ok(())
     }
 
-    /// Replaces the token with the one that all replicas of the service share.
-    pub(crate) fn set_shared_token(&self, token: &str) {
+    /// Replaces the token with the one that all replicas of the cluster share.
+    pub(crate) fn set_token_shared_by_replicas(&self, token: &str) {
         self.token.store(Arc::new(BearerToken::new(token.to_owned().into())));
     }
 

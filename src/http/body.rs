@@ -28,7 +28,8 @@ use crate::http::error_shape::ErrorFormat;
 use crate::http::limits::HttpLimits;
 use crate::http::memory::DOCUMENTS;
 
-/// Size in bytes above which a JSON body is parsed on a blocking thread and its values are counted.
+/// Size in bytes above which a JSON body is parsed on a blocking thread and checked against the limit on the number of
+/// JSON values.
 const LARGE_BYTES: usize = 1 << 20;
 
 /// Maximum bytes allocated for a body before any of it has arrived.
@@ -90,7 +91,7 @@ async fn read_and_parse<T: Send + 'static>(
     let shape = ErrorFormat::of(&request);
     require_json_content_type(shape, request.headers())?;
     let (parts, body) = request.into_parts();
-    let bytes = match parts.extensions.get::<IsBodyBuffered>() {
+    let bytes = match parts.extensions.get::<BufferedBodyMarker>() {
         Some(_) => body.collect().await.map(Collected::to_bytes).unwrap_or_default(),
         None => read_body(&parts.headers, body, bytes_max, limits, None).await?,
     };
@@ -133,10 +134,11 @@ impl FromRequest<AppState> for RawBody {
 
 /// Request extension that marks a body as being in memory and within its limits.
 #[derive(Clone, Copy, Debug)]
-struct IsBodyBuffered;
+struct BufferedBodyMarker;
 
 /// Buffers the whole JSON body, so that the handler's timeout starts after the upload. A body that is not JSON is left
-/// unread for the handler to reject. A large body is charged to `permit`.
+/// unread for the handler to reject. The size of a large body is reserved from the shared memory budget through
+/// `permit`.
 ///
 /// # Errors
 /// The size, timeout and encoding errors of [`JsonBody`].
@@ -158,7 +160,7 @@ pub(super) async fn buffer_json_body(
     let bytes_max = if has_prompt { limits.prompt_bytes_max } else { limits.body_bytes_max };
     let bytes = read_body(request.headers(), body, bytes_max, limits, Some(permit)).await?;
     request.headers_mut().remove(CONTENT_ENCODING);
-    request.extensions_mut().insert(IsBodyBuffered);
+    request.extensions_mut().insert(BufferedBodyMarker);
     *request.body_mut() = AxumBody::from(bytes);
     Ok(request)
 }

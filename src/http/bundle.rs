@@ -32,10 +32,10 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     ]
 }
 
-/// Exports an answer as a bundle.
+/// Exports an answer as a proof bundle that can be verified offline.
 ///
 /// A bundle has the question, the answer, its envelope, and the transparency log's proof with any cosignatures. The
-/// envelope log has no prompts, so the question is read from the request that you send again.
+/// node does not store prompts, so to include the question, send the original request again.
 #[utoipa::path(
     post,
     path = "/api/v1/pci/envelope/{id}/bundle",
@@ -71,13 +71,14 @@ pub(super) async fn export_bundle(
         })?;
         (bundle.question, bundle.salt) = (Some(question), Some(salt));
     }
-    Ok(Json(with_log_proof(&app, deadline, id, bundle).await?))
+    Ok(Json(add_transparency_log_proof(&app, deadline, id, bundle).await?))
 }
 
 /// Exports every turn of a conversation.
 ///
-/// Returns the bundles, without questions, of the conversation that an answer belongs to, oldest first. Clients name
-/// their conversation in a header such as `x-session-id`. Erased turns are missing, which verification reports.
+/// Returns a proof bundle for each answer in the same conversation as the given answer, oldest first. The bundles do
+/// not contain the prompts. Clients identify a conversation with a header such as `x-session-id`. Erased answers are
+/// left out, and verification reports the gap.
 #[utoipa::path(
     get,
     path = "/api/v1/pci/envelope/{id}/conversation",
@@ -105,7 +106,7 @@ pub(super) async fn export_conversation(
         let error = "this answer is not part of a conversation: its request had no header such as x-session-id";
         ApiError::new(StatusCode::NOT_FOUND, "NO_CONVERSATION", error)
     })?;
-    let ids = list_turns(&app, deadline, link.id).await?;
+    let ids = list_conversation_envelope_ids(&app, deadline, link.id).await?;
     let (mut bundles, mut bytes) = (Vec::new(), 0);
     for id in ids.iter().rev() {
         let logged = find_log_entry(&app, deadline, client, Ok(Path(id.to_string()))).await?;
@@ -119,14 +120,15 @@ pub(super) async fn export_conversation(
         }
         if let Some(bundle) = bundle_from_log_entry(logged) {
             let bundle = Bundle { salt: None, ..bundle };
-            bundles.push(with_log_proof(&app, deadline, *id, bundle).await?);
+            bundles.push(add_transparency_log_proof(&app, deadline, *id, bundle).await?);
         }
     }
     Ok(Json(bundles))
 }
 
-/// Lists the answers of a conversation, newest first; one more than [`TURNS_MAX`] if it is longer.
-async fn list_turns(
+/// Lists the envelope ids of a conversation's answers, newest first. Returns at most [`TURNS_MAX`] + 1 ids, so that the
+/// caller can detect a conversation that is too long.
+async fn list_conversation_envelope_ids(
     app: &AppState,
     deadline: Deadline,
     conversation: String,
@@ -137,7 +139,7 @@ async fn list_turns(
     let turns = cluster.turns(deadline, conversation, TURNS_MAX + 1).await??;
     // One replica's turns would verify as a conversation without gaps.
     if turns.windows(2).any(|pair| pair[0].0 != pair[1].0) {
-        let error = "several replicas answered this conversation, and each chains only its own turns; export the answers one \
+        let error = "cannot prove that this conversation is complete, because several replicas served it; export the answers one \
                      by one, and enable session affinity in the load balancer";
         return Err(ApiError::new(StatusCode::CONFLICT, "CONVERSATION_SPLIT", error));
     }
@@ -172,14 +174,17 @@ async fn verify_bundle_from_response(
     if (envelope.id, *envelope.content_hash.as_bytes())
         != (logged.head.id, logged.head.content_hash)
     {
-        return Err(invalid_field("response", "this is the response with another envelope"));
+        return Err(invalid_field(
+            "response",
+            "the envelope in `response` is not the one whose id is in the URL",
+        ));
     }
     Ok(Bundle { question: None, salt: bundle.salt.or(logged.salt), ..bundle })
 }
 
 /// Adds to `bundle` the proof that its envelope is in the transparency log. If the signing key has changed since, also
 /// adds the rotation records that link the old key to the current one; if there are none, the proof is left out.
-async fn with_log_proof(
+async fn add_transparency_log_proof(
     app: &AppState,
     deadline: Deadline,
     id: EnvelopeId,

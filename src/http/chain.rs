@@ -4,7 +4,7 @@ use axum::Json;
 use axum::extract::rejection::QueryRejection;
 use axum::extract::{Query, State};
 use bizra_api::chain::{
-    BlockPage, ChainStatus, DraftGenesisRequest, SignGenesisRequest, ValidatorVoteRequest,
+    BlockPage, ChainStatus, DraftGenesisRequest, SignGenesisRequest, ValidatorSetChangeRequest,
 };
 use serde::Deserialize;
 use utoipa::IntoParams;
@@ -130,7 +130,7 @@ async fn sign_genesis(
 #[utoipa::path(
     post,
     path = "/api/v1/federation/motions/admit",
-    request_body = ValidatorVoteRequest,
+    request_body = ValidatorSetChangeRequest,
     responses(
         (status = 200, body = ChainStatus),
         (status = 409, description = "This node is not a validator, or the motion would change nothing."),
@@ -139,7 +139,7 @@ async fn sign_genesis(
 async fn vote_to_add_validator(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(subject): JsonBody<ValidatorVoteRequest>,
+    JsonBody(subject): JsonBody<ValidatorSetChangeRequest>,
 ) -> Result<Json<ChainStatus>, ApiError> {
     Ok(Json(app.handles.consensus.back(deadline, GovernanceChange::Admit(subject.node_id)).await??))
 }
@@ -148,7 +148,7 @@ async fn vote_to_add_validator(
 #[utoipa::path(
     post,
     path = "/api/v1/federation/motions/expel",
-    request_body = ValidatorVoteRequest,
+    request_body = ValidatorSetChangeRequest,
     responses(
         (status = 200, body = ChainStatus),
         (status = 409, description = "This node is not a validator, or the motion would change nothing."),
@@ -157,7 +157,7 @@ async fn vote_to_add_validator(
 async fn vote_to_remove_validator(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(subject): JsonBody<ValidatorVoteRequest>,
+    JsonBody(subject): JsonBody<ValidatorSetChangeRequest>,
 ) -> Result<Json<ChainStatus>, ApiError> {
     Ok(Json(app.handles.consensus.back(deadline, GovernanceChange::Expel(subject.node_id)).await??))
 }

@@ -67,7 +67,7 @@ pub(super) async fn reload_constitution(
 
 /// Checks a content's scores, signature and provenance against the constitution's rules.
 ///
-/// A rule whose input is missing is indeterminate, never compliant.
+/// If the request omits a value that a rule needs, that rule is reported as indeterminate instead of compliant.
 #[utoipa::path(
     post,
     path = "/api/v1/constitution/check",

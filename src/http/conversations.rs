@@ -17,7 +17,7 @@ use crate::http::body::JsonBody;
 use crate::http::error::ApiError;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
-/// Maximum length of a search, in characters. Each word is looked for in all of the account's text.
+/// Maximum length of a search query, in characters. Each word costs a scan of all the account's conversations.
 const SEARCH_CHARS_MAX: usize = 200;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -79,10 +79,11 @@ async fn list_conversations(
 ) -> Result<Json<ConversationList>, ApiError> {
     let search = query?.0.search.unwrap_or_default();
     if search.chars().count() > SEARCH_CHARS_MAX {
-        let error = format!("search must have at most {SEARCH_CHARS_MAX} characters");
+        let error =
+            format!("the `search` parameter must have at most {SEARCH_CHARS_MAX} characters");
         return Err(ApiError::bad_request("OUT_OF_RANGE", error));
     }
-    let owners = app.handles.accounts.budgets().conversation_owners(client);
+    let owners = app.handles.accounts.lock_key_registry().accessible_conversation_owner_ids(client);
     let conversations = app.handles.store.list_conversations(deadline, owners, search).await??;
     Ok(Json(ConversationList { conversations }))
 }
@@ -100,7 +101,7 @@ async fn read_conversation(
     IdentifiedClient(client): IdentifiedClient,
     path: Result<Path<ConversationPathParams>, PathRejection>,
 ) -> Result<Json<SavedConversation>, ApiError> {
-    let owners = app.handles.accounts.budgets().conversation_owners(client);
+    let owners = app.handles.accounts.lock_key_registry().accessible_conversation_owner_ids(client);
     Ok(Json(app.handles.store.read_conversation(deadline, owners, conversation_id(path)?).await??))
 }
 
@@ -127,7 +128,7 @@ async fn save_conversation(
     JsonBody(conversation): JsonBody<SavedConversation>,
 ) -> Result<Json<ConversationSummary>, ApiError> {
     let (id, conversation) = (conversation_id(path)?, Arc::new(conversation));
-    let owners = app.handles.accounts.budgets().conversation_owners(client);
+    let owners = app.handles.accounts.lock_key_registry().accessible_conversation_owner_ids(client);
     Ok(Json(app.handles.store.save_conversation(deadline, owners, id, conversation).await??))
 }
 
@@ -147,7 +148,7 @@ async fn delete_conversation(
     path: Result<Path<ConversationPathParams>, PathRejection>,
 ) -> Result<Json<ConversationSummary>, ApiError> {
     let id = conversation_id(path)?;
-    let owners = app.handles.accounts.budgets().conversation_owners(client);
+    let owners = app.handles.accounts.lock_key_registry().accessible_conversation_owner_ids(client);
     Ok(Json(app.handles.store.delete_conversation(deadline, owners, id).await??))
 }
 

@@ -82,8 +82,8 @@ pub(in crate::http) struct DecisionModelResponse {
 
 /// Answers yes/no, multiple-choice and rating questions about a text with probabilities.
 ///
-/// Requires a decision model; see `decides` in `/api/v1/inference/models`. The response has a signed proof in `bizra`,
-/// whose text is the JSON of `answers`.
+/// Requires a decision model (a classifier), marked with `decides` in `/api/v1/inference/models`. The response field
+/// `bizra` holds a signed envelope over the JSON of `answers`.
 #[utoipa::path(
     post,
     path = "/v1/systemone",
@@ -121,7 +121,7 @@ fn parse_request(body: Value) -> Result<ParsedGenerationRequest, ApiError> {
         form: InferenceRequestKind::Decision,
         ..RawInferenceRequest::default()
     };
-    Ok(ParsedGenerationRequest::with_compat_defaults(raw, model, None))
+    Ok(ParsedGenerationRequest::with_third_party_api_defaults(raw, model, None))
 }
 
 /// Encodes the response of a decision model, which is never streamed.

@@ -47,7 +47,7 @@ impl ExtractedPdfTexts {
             if let Some(values) = value.as_array() {
                 left.extend(values);
             } else if let Some(encoded) = embedded_file_base64(value) {
-                let text = read_base64_file(encoded, reader, client, deadline).await;
+                let text = extract_text_from_base64_file(encoded, reader, client, deadline).await;
                 texts.insert(domain_separated_digest(encoded.as_bytes()), text);
             } else {
                 left.extend(
@@ -68,7 +68,7 @@ impl ExtractedPdfTexts {
 }
 
 /// Returns the text of a PDF or a UTF-8 file that is given in base64.
-pub(super) async fn read_base64_file(
+pub(super) async fn extract_text_from_base64_file(
     encoded: &str,
     reader: &PdfReader,
     client: ClientIdentity,
@@ -80,7 +80,7 @@ pub(super) async fn read_base64_file(
         }
         Ok(bytes) => String::from_utf8(bytes)
             .map(Into::into)
-            .map_err(|_| "the node reads PDFs and UTF-8 text"),
+            .map_err(|_| "unsupported file type; only PDFs and UTF-8 text are supported"),
         Err(_) => Err("the file data is not valid base64"),
     }
 }

@@ -7,8 +7,9 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bizra_api::envelope::{
-    Attestation, CreatedEnvelope, EnvelopeCreateRequest, EnvelopeLogPage, EnvelopeLookup,
-    EraseEnvelopesRequest, EraseResponse, UnvalidatedParentRef, VerifyEnvelopeResponse,
+    Attestation, CreatedEnvelope, EnvelopeCreateRequest, EnvelopeLogPage, EnvelopeLookupResponse,
+    EraseEnvelopesRequest, EraseEnvelopesResponse, UnvalidatedParentEnvelopeRef,
+    VerifyEnvelopeResponse,
 };
 use bizra_api::schema::{EnvelopeIdText, TimeText, UnverifiedEnvelopeJson};
 use bizra_domain::ledger::ledger_account_name;
@@ -32,7 +33,7 @@ use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::{JsonBody, RawBody};
-use crate::http::error::{ApiError, into_response_type, invalid_hex};
+use crate::http::error::{ApiError, deserialize_as_api_response, invalid_hex};
 use crate::http::openai::CHOICES_MAX;
 use crate::http::page::{next_cursor, validate_page_size};
 use crate::http::request_id::{RequestId, random_bytes};
@@ -128,14 +129,15 @@ impl EnvelopeHeaderParams {
         let audience = request.audience.as_deref().map(NodeId::from_hex).transpose();
         let audience = audience.map_err(|error| invalid_hex("$.audience", &error))?;
         let parents = request.provenance.iter().flatten().enumerate();
-        let provenance = parents.map(|(at, it)| parse_parent(at, it)).collect::<Result<_, _>>()?;
+        let provenance =
+            parents.map(|(at, it)| parse_parent_envelope_ref(at, it)).collect::<Result<_, _>>()?;
         Ok(Self { ttl_s, audience, provenance })
     }
 }
 
-fn parse_parent(
+fn parse_parent_envelope_ref(
     index: usize,
-    request: &UnvalidatedParentRef,
+    request: &UnvalidatedParentEnvelopeRef,
 ) -> Result<ParentEnvelopeRef, ApiError> {
     let path = |field: &str| format!("$.provenance[{index}].{field}");
     Ok(ParentEnvelopeRef {
@@ -201,7 +203,7 @@ pub(super) async fn verify(
     if report.code == Some(RejectCode::RejectSchema) {
         check_is_json(&body)?;
     }
-    Ok(Json(into_response_type(report.to_json())?))
+    Ok(Json(deserialize_as_api_response(report.to_json())?))
 }
 
 /// Looks up a signed envelope in this node's log of issued envelopes.
@@ -216,7 +218,7 @@ pub(super) async fn verify(
     params(("id" = EnvelopeIdText, Path, description = "Id of the envelope."), ExportFormatQuery),
     responses(
         (status = 200, content(
-            (EnvelopeLookup = "application/json"), (Attestation = "application/vnd.dsse.envelope.v1+json"),
+            (EnvelopeLookupResponse = "application/json"), (Attestation = "application/vnd.dsse.envelope.v1+json"),
         )),
         (status = 404, description = "Envelope not found on this node."),
     ),
@@ -237,9 +239,9 @@ pub(super) async fn get_envelope(
         return Ok(([(CONTENT_TYPE, DSSE)], attestation).into_response());
     }
     let logged = find_log_entry(&app, deadline, client, id).await?;
-    let head = into_response_type(logged.head.to_json())?;
+    let head = deserialize_as_api_response(logged.head.to_json())?;
     let envelope = logged.envelope.map(|sealed| sealed.to_value());
-    Ok(Json(EnvelopeLookup { head, issued: true, envelope }).into_response())
+    Ok(Json(EnvelopeLookupResponse { head, issued: true, envelope }).into_response())
 }
 
 const DSSE: &str = "application/vnd.dsse.envelope.v1+json";
@@ -290,7 +292,7 @@ pub(super) async fn export_attestation(
     let signed = signed
         .first()
         .ok_or_else(|| ApiError::internal("the identity actor returned no signature"))?;
-    Ok(Json(into_response_type(statement.into_dsse(signed))?))
+    Ok(Json(deserialize_as_api_response(statement.into_dsse(signed))?))
 }
 
 /// Returns a transparency log inclusion proof for an envelope.
@@ -318,7 +320,8 @@ pub(super) async fn inclusion_proof(
     Ok(([(CONTENT_TYPE, TEXT)], proof.to_string()).into_response())
 }
 
-/// Returns an envelope's inclusion proof, and the signing keys of the node or replica in whose log it is.
+/// Returns an envelope's inclusion proof, and the public keys of the node or replica whose transparency log contains
+/// the envelope.
 pub(super) async fn find_inclusion_proof(
     app: &AppState,
     deadline: Deadline,
@@ -344,7 +347,7 @@ pub(super) async fn find_log_entry(
         (own, _) => own,
     };
     let may_read = |it: &LoggedEnvelope| {
-        app.handles.accounts.budgets().may_read_envelope(client, it.owner.as_deref())
+        app.handles.accounts.lock_key_registry().may_read_envelope(client, it.owner.as_deref())
     };
     logged.filter(may_read).ok_or_else(|| envelope_not_found(id))
 }
@@ -370,15 +373,16 @@ fn envelope_not_found(id: EnvelopeId) -> ApiError {
 
 /// Erases the stored content of signed envelopes.
 ///
-/// Afterwards no file of the store contains their text: answers are also removed from saved conversations, and `key`
-/// and `all` delete whole conversations. The hashes remain, so the transparency log and the copies that clients hold
-/// stay valid. The store is rewritten, which needs as much free space as it has data.
+/// Afterwards no file of the store contains their text: answers are also removed from saved conversations, and erasing
+/// by API key (`key`) or erasing everything (`all`) deletes whole conversations. The hashes remain, so the transparency
+/// log and the copies that clients hold stay valid. The database is then compacted, which temporarily needs free disk
+/// space equal to its size.
 #[utoipa::path(
     post,
     path = "/api/v1/pci/envelopes/erase",
     request_body = EraseEnvelopesRequest,
     responses(
-        (status = 200, body = EraseResponse),
+        (status = 200, body = EraseEnvelopesResponse),
         (status = 404, description = "Envelope or API key not found; nothing was erased."),
         (status = 507, description = "Insufficient disk space to rewrite the store (`DISK_FULL`)."),
     ),
@@ -388,7 +392,7 @@ pub(super) async fn erase_envelopes(
     RequestDeadline(deadline): RequestDeadline,
     IdentifiedClient(client): IdentifiedClient,
     JsonBody(request): JsonBody<EraseEnvelopesRequest>,
-) -> Result<Json<EraseResponse>, ApiError> {
+) -> Result<Json<EraseEnvelopesResponse>, ApiError> {
     let mut unknown_key = None;
     let erasure = match (request.ids, request.key, request.all) {
         (Some(texts), None, None) => {
@@ -400,7 +404,8 @@ pub(super) async fn erase_envelopes(
             EnvelopesToErase::Ids(ids)
         }
         (None, Some(name), None) => {
-            let known = app.handles.accounts.budgets().key(&name).map(|key| key.ledger_account());
+            let known =
+                app.handles.accounts.lock_key_registry().key(&name).map(|key| key.ledger_account());
             unknown_key = known.is_err().then(|| name.clone());
             EnvelopesToErase::Owner(known.unwrap_or_else(|_| ledger_account_name(&name)))
         }
@@ -418,7 +423,7 @@ pub(super) async fn erase_envelopes(
         // Evidence holds copies of answers that members gave. Delete it first, so that the rewrite covers it.
         app.handles.gossip.forget_evidence(deadline).await??;
         let erased = app.handles.envelope.erase(deadline, erasure).await??;
-        EraseResponse { erased, pending_replicas: Vec::new() }
+        EraseEnvelopesResponse { erased, pending_replicas: Vec::new() }
     };
     if let Some(name) =
         unknown_key.filter(|_| response.erased == 0 && response.pending_replicas.is_empty())
@@ -446,7 +451,7 @@ pub(super) struct EnvelopeLogQueryParams {
     after: Option<String>,
 }
 
-/// Lists the envelopes that this node, or any replica of its service, issued.
+/// Lists the envelopes that this node, or any replica of its cluster, issued.
 ///
 /// Newest first. Pass `next` as `after` to get the next page; it is null on the last page.
 #[utoipa::path(
@@ -468,7 +473,8 @@ pub(super) async fn list_issued_envelopes(
         None => app.handles.envelope.log(deadline, page).await??,
     };
     let next = next_cursor(&heads, limit, |last| last.id.to_string());
-    let envelopes = into_response_type(heads.iter().map(EnvelopeSummary::to_json).collect())?;
+    let envelopes =
+        deserialize_as_api_response(heads.iter().map(EnvelopeSummary::to_json).collect())?;
     Ok(Json(EnvelopeLogPage { envelopes, next }))
 }
 
@@ -477,7 +483,7 @@ impl EnvelopeLogQueryParams {
         let limit = validate_page_size(self.limit, PAGE_MAX)?;
         let since = self.since.as_deref().map(str::parse::<jiff::Timestamp>).transpose();
         let since = since.map_err(|_| {
-            let error = "since must be a timestamp such as 2026-01-31T12:00:00Z";
+            let error = "the `since` parameter must be a timestamp such as 2026-01-31T12:00:00Z";
             ApiError::bad_request("INVALID_TIME", error).with_details("since")
         })?;
         let after = self.after.as_deref().map(|id| parse_envelope_id("after", id)).transpose()?;
@@ -489,9 +495,9 @@ impl EnvelopeLogQueryParams {
     }
 }
 
-fn parse_envelope_id(name: &str, text: &str) -> Result<EnvelopeId, ApiError> {
+fn parse_envelope_id(field_path: &str, text: &str) -> Result<EnvelopeId, ApiError> {
     EnvelopeId::from_text(text).ok_or_else(|| {
-        invalid_hex(name, &"an envelope id must be pci_ followed by 32 lower-case hex digits")
+        invalid_hex(field_path, &"an envelope id must be pci_ followed by 32 lower-case hex digits")
     })
 }
 

@@ -18,7 +18,7 @@ use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::error::ApiError;
-use crate::http::ledger::calling_key;
+use crate::http::ledger::api_key_of_client;
 use crate::http::page::validate_page_size;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
@@ -42,13 +42,14 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     ]
 }
 
-/// Prefixes of the compatible APIs' response ids. Without one, 32 hex digits may be a hash in an answer's text.
+/// Prefixes of OpenAI and Anthropic response ids. A search term is treated as a response id only if it has one of these
+/// prefixes, because bare hex digits could also be text in an answer.
 const RESPONSE_ID_PREFIXES: [&str; 4] = ["chatcmpl-", "cmpl-", "resp_", "msg_"];
 
-/// Largest cursor: the largest integer that every JSON parser reads exactly.
+/// Maximum value of the pagination cursor: the largest integer that every JSON parser reads exactly.
 const CURSOR_MAX: u64 = (1 << 53) - 1;
 
-/// Query parameters of a search.
+/// Query parameters for searching the stored envelopes (signed answers).
 #[derive(Debug, Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 struct SearchQuery {
@@ -73,7 +74,7 @@ impl SearchQuery {
         }
         let before = self.before.unwrap_or(CURSOR_MAX);
         if before > CURSOR_MAX {
-            let error = format!("before must be at most {CURSOR_MAX}");
+            let error = format!("the pagination cursor `before` must be at most {CURSOR_MAX}");
             return Err(ApiError::bad_request("OUT_OF_RANGE", error).with_details("before"));
         }
         let is_response_id = RESPONSE_ID_PREFIXES.iter().any(|it| text.starts_with(it));
@@ -122,7 +123,7 @@ async fn search_all(
     Ok(Json(page))
 }
 
-/// Returns a member's ledger account, and the name that the usage report shows for it.
+/// Returns the account under which a federation peer's usage is recorded, and its display name in the usage report.
 fn member_account_and_name(peer: &Peer) -> Option<(String, String)> {
     let key = public_key_from_peer_id(peer.peer_id.as_deref()?)?;
     Some((
@@ -147,7 +148,7 @@ async fn search_own(
     query: Result<Query<SearchQuery>, QueryRejection>,
 ) -> Result<Json<EnvelopeSearchPage>, ApiError> {
     let Query(query) = query?;
-    let owner = client_storage_id(client, &calling_key(&app, client)?.ledger_account());
+    let owner = client_storage_id(client, &api_key_of_client(&app, client)?.ledger_account());
     let search = query.into_search(SearchScope::Client(owner))?;
     Ok(Json(run_search(&app, deadline, search).await?))
 }

@@ -283,11 +283,11 @@ pub(super) fn invalid_hex(path: &str, error: &impl ToString) -> ApiError {
     ApiError::bad_request("INVALID_HEX", error.to_string()).with_details(path)
 }
 
-/// Reads a record that defines its own JSON form, for storage or signing, as the type that the API documents.
+/// Deserializes the JSON of a stored or signed record into the API response type `T`.
 ///
 /// # Errors
-/// 500 if the two disagree.
-pub(super) fn into_response_type<T: DeserializeOwned + serde::Serialize>(
+/// 500 if the JSON does not match `T`.
+pub(super) fn deserialize_as_api_response<T: DeserializeOwned + serde::Serialize>(
     record: Value,
 ) -> Result<T, ApiError> {
     let response =

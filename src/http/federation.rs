@@ -26,7 +26,7 @@ use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::{JsonBody, OptionalBody};
-use crate::http::error::{ApiError, into_response_type, invalid_hex};
+use crate::http::error::{ApiError, deserialize_as_api_response, invalid_hex};
 use crate::http::page::{next_cursor, validate_page_size};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
@@ -419,7 +419,7 @@ pub(super) async fn find_proposal(
         let error = format!("proposal not found: {id}");
         ApiError::new(StatusCode::NOT_FOUND, "PROPOSAL_UNKNOWN", error)
     })?;
-    Ok(Json(into_response_type(record.to_json())?))
+    Ok(Json(deserialize_as_api_response(record.to_json())?))
 }
 
 /// Query parameters for listing proposals.
@@ -456,12 +456,12 @@ pub(super) async fn list_proposals(
     let records = app.handles.consensus.list(deadline, page).await??;
     let next = next_cursor(&records, limit, |last| last.id().to_string());
     let proposals =
-        into_response_type(records.iter().map(RecordedProposal::summary_json).collect())?;
+        deserialize_as_api_response(records.iter().map(RecordedProposal::summary_json).collect())?;
     Ok(Json(ProposalPage { proposals, next }))
 }
 
-fn parse_proposal_id(name: &str, text: &str) -> Result<ProposalId, ApiError> {
+fn parse_proposal_id(field_path: &str, text: &str) -> Result<ProposalId, ApiError> {
     ProposalId::from_text(text).ok_or_else(|| {
-        invalid_hex(name, &"a proposal id must be prop_ followed by 64 lower-case hex digits")
+        invalid_hex(field_path, &"a proposal id must be prop_ followed by 64 lower-case hex digits")
     })
 }

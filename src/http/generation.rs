@@ -7,7 +7,7 @@ use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::{RawInferenceRequest, SEED_MAX};
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{InferenceError, InferenceRequest, ModelLoadOptions};
-use bizra_domain::pattern::sources::PromptSources;
+use bizra_domain::pattern::sources::RetrievedPromptContext;
 use bizra_domain::rate::ClientIdentity;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
@@ -47,8 +47,8 @@ pub(super) struct AnswerWithRequestChanges {
 pub(super) struct AppliedRequestChanges {
     /// Preferences added to the system prompt, if requested.
     pub(super) preferences: Option<AppliedPreferences>,
-    /// Sources recalled into the messages, if requested.
-    pub(super) memory: Option<PromptSources>,
+    /// Passages retrieved from the client's documents and stored texts and added to the prompt, if requested.
+    pub(super) memory: Option<RetrievedPromptContext>,
     /// Request content that the model cannot read and that was replaced or omitted.
     pub(super) substitutions: UnreadableContentSubstitutions,
 }
@@ -68,7 +68,7 @@ pub(super) trait ResponseEncoder: Send + 'static {
     fn record_model_and_prompt_tokens(&mut self, _model: String, _prompt_tokens: usize) {}
 
     /// Encodes a non-empty chunk of reasoning. Returns an empty string if the API does not support reasoning.
-    fn reasoning_delta(&mut self, _thought: String) -> String {
+    fn reasoning_delta(&mut self, _reasoning: String) -> String {
         String::new()
     }
 
@@ -117,9 +117,9 @@ pub(super) struct ParsedGenerationRequest {
 }
 
 impl ParsedGenerationRequest {
-    /// Builds a request with the defaults of the compatible APIs: the model `auto` lets the node choose, and a missing
-    /// `max_tokens` means no limit.
-    pub(super) fn with_compat_defaults(
+    /// Builds a request with the defaults of the OpenAI, Anthropic and Ollama APIs: the model `auto` lets the node
+    /// choose, and a missing `max_tokens` means no limit.
+    pub(super) fn with_third_party_api_defaults(
         raw: RawInferenceRequest,
         model: Option<String>,
         is_stream: Option<bool>,
@@ -140,7 +140,7 @@ pub(super) struct GenerationRequestContext {
     timeout: ClientTimeout,
     /// Whether the client forbids backends outside its own network, with the header `x-bizra-external: never`.
     pub(super) never_external: bool,
-    /// Id by which the client names its conversation.
+    /// Conversation id that the client sent in a header such as `x-session-id`.
     session_id: Option<String>,
 }
 
@@ -228,23 +228,23 @@ impl GenerationRequestContext {
         })
     }
 
-    /// Adds the preferences and the recalled sources that the request or its API key asks for. This follows validation, so
-    /// they do not count toward the limit on a prompt's characters.
-    async fn personalize(
+    /// Adds the user's preferences and retrieved document passages to the prompt, if the request or its API key enables
+    /// them. Runs after validation, so the added text does not count toward the prompt length limit.
+    async fn add_preferences_and_retrieved_passages(
         &self,
         request: &mut InferenceRequest,
         wants_memory: Option<bool>,
-        preferences_of: Option<(&'static str, String)>,
+        preference_user_path_and_name: Option<(&'static str, String)>,
     ) -> Result<AppliedRequestChanges, ApiError> {
         let Self { app, client, deadline, .. } = self;
         let is_chat = request.form == InferenceRequestKind::Chat;
         if wants_memory == Some(true) && !is_chat {
-            let error = "memory is only supported in chat requests";
+            let error = "document retrieval (`bizra.memory`) is only supported in chat requests";
             return Err(bad_request_at_json_path("UNSUPPORTED_PARAMETER", "bizra.memory", error));
         }
         let (key_has_memory, key_has_preferences) = match client {
             ClientIdentity::Key(_) if is_chat => {
-                let keys = app.handles.accounts.budgets();
+                let keys = app.handles.accounts.lock_key_registry();
                 keys.key_for_client(*client)
                     .map(|key| (key.terms.memory, key.terms.preferences))
                     .unwrap_or_default()
@@ -253,9 +253,10 @@ impl GenerationRequestContext {
         };
         let (uses_memory, mut edits) =
             (wants_memory.unwrap_or(key_has_memory), AppliedRequestChanges::default());
-        if uses_memory || key_has_preferences || preferences_of.is_some() {
-            let named = preferences_of.as_ref().map(|(path, name)| (*path, name.as_str()));
-            let subject = preferences::resolve_subject(app, *client, named)?;
+        if uses_memory || key_has_preferences || preference_user_path_and_name.is_some() {
+            let named =
+                preference_user_path_and_name.as_ref().map(|(path, name)| (*path, name.as_str()));
+            let subject = preferences::resolve_preference_subject(app, *client, named)?;
             let soon = deadline.capped_to_timeout(app.limits.request_timeout);
             let (system, applied) = preferences::add_preferences_to_system_prompt(
                 app,
@@ -268,7 +269,8 @@ impl GenerationRequestContext {
         }
         if uses_memory {
             edits.memory = Some(
-                Box::pin(memory::add_sources_to_chat(app, *deadline, *client, request)).await?,
+                Box::pin(memory::add_retrieved_passages_to_chat(app, *deadline, *client, request))
+                    .await?,
             );
         }
         Ok(edits)
@@ -300,7 +302,9 @@ impl GenerationRequestContext {
         (request.backend, request.session_id) = (backend, self.session_id.clone());
         let edits = AppliedRequestChanges {
             substitutions,
-            ..self.personalize(&mut request, wants_memory, preferences_of).await?
+            ..self
+                .add_preferences_and_retrieved_passages(&mut request, wants_memory, preferences_of)
+                .await?
         };
         if runs_tools {
             return Box::pin(tool_loop::run_tool_call_loop(
@@ -380,19 +384,23 @@ pub(super) fn set_envelope_header(headers: &mut HeaderMap, id: EnvelopeId) {
 pub(super) fn sse_event(name: Option<&str>, data: &impl Serialize) -> String {
     // Compact JSON has no raw line breaks, so one `data` line is enough.
     match name {
-        Some(name) => framed_json(&["event: ", name, "\ndata: "], data, "\n\n"),
-        None => framed_json(&["data: "], data, "\n\n"),
+        Some(name) => json_with_prefix_and_suffix(&["event: ", name, "\ndata: "], data, "\n\n"),
+        None => json_with_prefix_and_suffix(&["data: "], data, "\n\n"),
     }
 }
 
-/// Serializes `data` as compact JSON between `before` and `after`, in one buffer.
-pub(super) fn framed_json(before: &[&str], data: &impl Serialize, after: &str) -> String {
-    /// Enough for the event of one token.
+/// Serializes `data` as compact JSON between `prefixes` and `suffix`, in one buffer.
+pub(super) fn json_with_prefix_and_suffix(
+    prefixes: &[&str],
+    data: &impl Serialize,
+    suffix: &str,
+) -> String {
+    /// Initial buffer size in bytes; fits a typical stream event that carries one token.
     const CAPACITY: usize = 320;
     let mut event = Vec::with_capacity(CAPACITY);
-    before.iter().for_each(|it| event.extend_from_slice(it.as_bytes()));
+    prefixes.iter().for_each(|it| event.extend_from_slice(it.as_bytes()));
     // Cannot fail: events have only string keys, and `serde_json` writes UTF-8.
     let _ = serde_json::to_writer(&mut event, data);
-    event.extend_from_slice(after.as_bytes());
+    event.extend_from_slice(suffix.as_bytes());
     String::from_utf8(event).unwrap_or_default()
 }

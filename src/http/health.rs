@@ -103,8 +103,8 @@ pub(super) struct HealthSnapshot {
 pub(super) type HealthCache = SingleFlight<HealthSnapshot>;
 
 impl HealthSnapshot {
-    /// Returns the cached snapshot, or takes a new one if it is stale. A snapshot in which the actors timed out is also
-    /// shared with all waiting callers.
+    /// Returns the cached snapshot, or takes a new one if it is stale. Concurrent callers share one snapshot, even if
+    /// its queries to the actors timed out.
     async fn cached_or_capture(app: &AppState) -> Arc<(Instant, Self)> {
         app.health_cache().get_or_compute(SNAPSHOT_AGE_MAX, Self::capture(app)).await
     }
@@ -217,7 +217,7 @@ pub(super) async fn health_alias(
 #[utoipa::path(get, path = "/api/v1/health", responses((status = 200, body = Health)))]
 pub(super) async fn health(
     State(app): State<AppState>,
-    MaySeeDiagnostics(may_know): MaySeeDiagnostics,
+    MaySeeDiagnostics(may_see_diagnostics): MaySeeDiagnostics,
 ) -> Result<Json<Health>, ApiError> {
     let seen = HealthSnapshot::cached_or_capture(&app).await;
     let sight = &seen.1;
@@ -229,7 +229,7 @@ pub(super) async fn health(
         requests_failed: app.metrics.server_error_count(),
         actors: sight.actors.clone(),
         inference_ready: sight.is_inference_ready,
-        reason: sight.reason.clone().filter(|_| may_know),
+        reason: sight.reason.clone().filter(|_| may_see_diagnostics),
     };
     match sight.condition {
         HealthCondition::Healthy | HealthCondition::Degraded => Ok(Json(health)),
@@ -259,7 +259,7 @@ pub(super) async fn liveness_probe() -> Json<ProbeResponse> {
 #[utoipa::path(get, path = "/readyz", responses((status = 200, body = ProbeResponse)))]
 pub(super) async fn readiness_probe(
     State(app): State<AppState>,
-    MaySeeDiagnostics(may_know): MaySeeDiagnostics,
+    MaySeeDiagnostics(may_see_diagnostics): MaySeeDiagnostics,
 ) -> Result<Json<ProbeResponse>, ApiError> {
     let refused = |reason: String| Err(ApiError::unavailable("NOT_READY", reason));
     if app.readiness.is_draining() {
@@ -267,7 +267,7 @@ pub(super) async fn readiness_probe(
     }
     match &HealthSnapshot::cached_or_capture(&app).await.1.not_ready_reason {
         None => Ok(Json(ProbeResponse { status: "ready".to_owned() })),
-        Some(reason) if may_know => refused(reason.clone()),
+        Some(reason) if may_see_diagnostics => refused(reason.clone()),
         Some(_) => refused(REDACTED_REASON.to_owned()),
     }
 }

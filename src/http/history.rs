@@ -60,36 +60,39 @@ pub(super) enum SubstitutionAction {
 pub(super) struct UnreadableContentSubstitutions(pub(super) Vec<ContentSubstitution>);
 
 impl UnreadableContentSubstitutions {
-    /// Records that `count` parts of type `kind` were replaced or omitted, the first at the JSON path `param`.
+    /// Records that `count` parts of type `kind` were replaced or omitted, the first at the JSON path `json_path`.
     pub(super) fn record_substitution(
         &mut self,
         kind: &str,
         action: SubstitutionAction,
-        param: &str,
+        json_path: &str,
         count: usize,
     ) {
         let r#type = format!("{kind:.TYPE_CHARS_MAX$}");
         let same = self.0.iter().position(|it| it.r#type == r#type && it.action == action);
         match same.or((self.0.len() >= SUBSTITUTIONS_MAX).then_some(SUBSTITUTIONS_MAX - 1)) {
             Some(index) => self.0[index].count += count,
-            None if count > 0 => {
-                self.0.push(ContentSubstitution { r#type, action, param: param.to_owned(), count })
-            }
+            None if count > 0 => self.0.push(ContentSubstitution {
+                r#type,
+                action,
+                param: json_path.to_owned(),
+                count,
+            }),
             None => {}
         }
     }
 
     /// Records that the request's provider-hosted tools (such as web search) are not passed to the model. Each entry of
-    /// `tools` is a field path and a tool type.
+    /// `tool_paths_and_types` is a field path and a tool type.
     ///
     /// # Errors
     /// 400 if the request has no other tool, because the model would make up the tool's results.
-    pub(super) fn omit_server_tools(
+    pub(super) fn record_omitted_provider_hosted_tools(
         &mut self,
-        tools: &[(String, String)],
+        tool_paths_and_types: &[(String, String)],
         has_other_tools: bool,
     ) -> Result<(), ApiError> {
-        for (place, kind) in tools {
+        for (place, kind) in tool_paths_and_types {
             if !has_other_tools {
                 let error = format!(
                     "{kind:.TYPE_CHARS_MAX$} is a provider-hosted tool, which this node does not support; use a tool that the client runs"
@@ -504,7 +507,7 @@ pub(super) fn take_string(
     }
 }
 
-/// Joins texts with line breaks, without copying a single one.
+/// Joins texts with line breaks. If there is only one text, returns it without copying.
 fn join_lines(texts: Vec<String>) -> String {
     <[String; 1]>::try_from(texts).map_or_else(|texts| texts.join("\n"), |[text]| text)
 }

@@ -5,9 +5,9 @@ use axum::Json;
 use axum::extract::State;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bizra_api::identity::{
-    ActivateIdentityRequest, IdentityGenerateRequest, IdentityResponse, IdentityWithRotation,
-    KeystoreResponse, MessageSignature, RotateIdentityRequest, SignRequest, SignatureVerdict,
-    SignatureVerifyRequest,
+    ActivateIdentityRequest, IdentityGenerateRequest, IdentityResponse, KeystoreResponse,
+    MessageSignature, RotateIdentityRequest, SignRequest, SignatureVerdict, SignatureVerifyRequest,
+    SigningKeyWithRotationRecord,
 };
 use bizra_os::clock;
 use bizra_proof::id::NodeId;
@@ -50,7 +50,7 @@ pub(super) async fn list(
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<KeystoreResponse>, ApiError> {
     let all = app.handles.identity.list(deadline).await?;
-    let recorded = |info: IdentityInfo| IdentityWithRotation {
+    let recorded = |info: IdentityInfo| SigningKeyWithRotationRecord {
         rotation: info.rotation.as_ref().map(|record| record.to_json()),
         identity: info.into(),
     };
@@ -87,7 +87,7 @@ pub(super) async fn activate(
     path = "/api/v1/identity/rotate",
     request_body = Option<RotateIdentityRequest>,
     responses(
-        (status = 200, body = IdentityWithRotation),
+        (status = 200, body = SigningKeyWithRotationRecord),
         (status = 409, description = "The keystore is full."),
     ),
 )]
@@ -95,11 +95,11 @@ pub(super) async fn rotate(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     OptionalBody(request): OptionalBody<RotateIdentityRequest>,
-) -> Result<Json<IdentityWithRotation>, ApiError> {
+) -> Result<Json<SigningKeyWithRotationRecord>, ApiError> {
     let at_ms = clock::now_ms();
     let rotated = app.handles.identity.rotate(deadline, request.label.clone(), at_ms).await??;
     let rotation = Some(rotated.rotation.to_json());
-    Ok(Json(IdentityWithRotation { identity: rotated.new.into(), rotation }))
+    Ok(Json(SigningKeyWithRotationRecord { identity: rotated.new.into(), rotation }))
 }
 
 /// Generates a signing key.

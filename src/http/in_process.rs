@@ -32,7 +32,7 @@ pub struct InProcessClient(Router);
 
 impl InProcessClient {
     /// Creates the handler state for in-process calls, which is separate from that of the listener.
-    pub(crate) fn state(
+    pub(crate) fn build_app_state(
         config: &Config,
         handles: ActorHandles,
         metrics: Metrics,

@@ -204,7 +204,7 @@ pub(super) async fn models(
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<DiscoveredModelList>, ApiError> {
     let mut models = app.allowed_models(client, deadline).await?;
-    if client.is_api_key_or_member() {
+    if client.is_api_key_or_federation_peer() {
         // The note of an unavailable model can contain a path or an address.
         models.iter_mut().filter(|it| !it.is_available).for_each(|it| it.note = None);
     }

@@ -69,18 +69,18 @@ async fn current_key(
     State(app): State<AppState>,
     IdentifiedClient(client): IdentifiedClient,
 ) -> Result<Json<ApiKeyStatus>, ApiError> {
-    Ok(Json(app.handles.accounts.key_status(calling_key(&app, client)?)))
+    Ok(Json(app.handles.accounts.key_status(api_key_of_client(&app, client)?)))
 }
 
 /// Returns the API key that authenticated `client`.
 ///
 /// # Errors
 /// 404 if the request has no API key.
-pub(super) fn calling_key(
+pub(super) fn api_key_of_client(
     app: &AppState,
     client: ClientIdentity,
 ) -> Result<StoredApiKey, ApiError> {
-    let key = app.handles.accounts.budgets().key_for_client(client).cloned();
+    let key = app.handles.accounts.lock_key_registry().key_for_client(client).cloned();
     Ok(key.ok_or(UsageLedgerError::Key(ApiKeyManagementError::Unknown))?)
 }
 
@@ -98,7 +98,7 @@ async fn current_key_usage(
     query: Result<Query<UsageQuery>, QueryRejection>,
 ) -> Result<Json<KeyUsageReport>, ApiError> {
     let days = query?.validated_days()?;
-    let account = calling_key(&app, client)?.ledger_account();
+    let account = api_key_of_client(&app, client)?.ledger_account();
     Ok(Json(app.handles.ledger.account_usage(deadline, account, days).await??))
 }
 
@@ -124,9 +124,9 @@ async fn create_api_key(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     path: Result<Path<ApiKeyPathParams>, PathRejection>,
-    JsonBody(terms): JsonBody<ApiKeyLimits>,
+    JsonBody(limits): JsonBody<ApiKeyLimits>,
 ) -> Result<Json<CreatedApiKey>, ApiError> {
-    Ok(Json(app.handles.ledger.create_key(deadline, path?.0.name, terms).await??))
+    Ok(Json(app.handles.ledger.create_key(deadline, path?.0.name, limits).await??))
 }
 
 /// Replaces the limits of an API key.
@@ -147,9 +147,9 @@ async fn replace_key_limits(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     path: Result<Path<ApiKeyPathParams>, PathRejection>,
-    JsonBody(terms): JsonBody<ApiKeyLimits>,
+    JsonBody(limits): JsonBody<ApiKeyLimits>,
 ) -> Result<Json<ApiKeyStatus>, ApiError> {
-    Ok(Json(app.handles.ledger.change_key(deadline, path?.0.name, terms).await??))
+    Ok(Json(app.handles.ledger.change_key(deadline, path?.0.name, limits).await??))
 }
 
 /// Reactivates an API key that was restored from a backup.
@@ -189,7 +189,7 @@ async fn revoke_api_key(
         return Ok(Json(revoked));
     }
     // A later key of the same name may belong to another person.
-    let subject = PreferenceSubjectId::of_key(Some(&revoked.name));
+    let subject = PreferenceSubjectId::from_api_key_name(Some(&revoked.name));
     let forgotten =
         app.handles.preferences.forget(deadline, subject, PreferencesToDelete::All).await;
     if !matches!(forgotten, Ok(Ok(_))) {

@@ -45,7 +45,7 @@ pub struct HttpLimits {
     /// Timeout from a request's headers to its response (504). Also the timeout for receiving a body, on every route
     /// (408). Default 30 s.
     pub request_timeout: Duration,
-    /// Response timeout for requests that use a model without generating, such as counting tokens. Default 120 s.
+    /// Response timeout for requests that use a model without generating text, such as counting tokens. Default 120 s.
     pub act_timeout: Duration,
     /// Timeout from receiving a prompt to the end of its answer. On expiry the text so far is returned, or 504 if there
     /// is none. Default one day: generation may continue as long as tokens arrive and the client waits.

@@ -84,7 +84,7 @@ pub(super) async fn mcp(
     headers: HeaderMap,
     JsonBody(request): JsonBody<McpRequest>,
 ) -> Result<Response, ApiError> {
-    let is_stateless = match uses_stateless_protocol(&headers, &request) {
+    let is_stateless = match uses_stateless_mcp_version(&headers, &request) {
         Ok(is_stateless) => is_stateless,
         Err(error) => {
             let answer = McpResponse {
@@ -145,7 +145,7 @@ pub(super) async fn mcp(
 ///
 /// # Errors
 /// A JSON-RPC error for an unknown revision or a mismatched header.
-fn uses_stateless_protocol(headers: &HeaderMap, request: &McpRequest) -> Result<bool, Value> {
+fn uses_stateless_mcp_version(headers: &HeaderMap, request: &McpRequest) -> Result<bool, Value> {
     let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let param = |pointer: &str| request.params.as_ref()?.pointer(pointer)?.as_str();
     let in_body = param("/_meta/io.modelcontextprotocol~1protocolVersion");

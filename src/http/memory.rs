@@ -16,9 +16,9 @@ use bizra_api::memory::{
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::route::find_model;
 use bizra_domain::ledger::{ApiKeyDenial, account_from_client_storage_id};
-use bizra_domain::pattern::document::{DocumentId, MemoryAccount};
+use bizra_domain::pattern::document::{DocumentId, MemoryAccessScope};
 use bizra_domain::pattern::sources::{
-    PromptSources, SOURCES_PER_TURN, SourceQuery, insert_sources,
+    RetrievalQuery, RetrievedPromptContext, SOURCES_PER_TURN, insert_retrieved_passages,
 };
 use bizra_domain::pattern::{CONTENT_BYTES_MAX, PatternError, RECALL_MAX};
 use bizra_domain::rate::ClientIdentity;
@@ -33,7 +33,7 @@ use utoipa_axum::routes;
 use crate::adapters::pdf::TRUNCATION_NOTE;
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::{JsonBody, read_json_body_with_limit};
-use crate::http::documents::{EXTRACT_TIMEOUT, read_base64_file};
+use crate::http::documents::{EXTRACT_TIMEOUT, extract_text_from_base64_file};
 use crate::http::error::{ApiError, bad_request_at_json_path};
 use crate::http::generation::sse_event;
 use crate::http::openapi::events;
@@ -43,7 +43,7 @@ use crate::http::stream::X_ACCEL_BUFFERING;
 use crate::messages::addr::Deadline;
 use crate::messages::pattern_memory::DocumentProgress;
 
-/// Path of the documents, whose request bodies may be as large as a prompt.
+/// URL path of the document upload endpoint. It has the same raised body size limit as the chat endpoints.
 pub(super) const DOCUMENTS: &str = "/api/v1/memory/documents";
 
 /// Interval between the progress events of an upload, which also keep its connection open.
@@ -71,7 +71,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 
 /// Extractor for the account whose documents the caller reads and writes.
 #[derive(Debug)]
-struct CallerAccount(MemoryAccount);
+struct CallerAccount(MemoryAccessScope);
 
 impl FromRequestParts<AppState> for CallerAccount {
     type Rejection = ApiError;
@@ -82,17 +82,22 @@ impl FromRequestParts<AppState> for CallerAccount {
     }
 }
 
-fn account_of(app: &AppState, client: ClientIdentity) -> Result<MemoryAccount, ApiError> {
-    Ok(app.handles.accounts.budgets().memory_account(client).ok_or(ApiKeyDenial::Key)?)
+fn account_of(app: &AppState, client: ClientIdentity) -> Result<MemoryAccessScope, ApiError> {
+    Ok(app.handles.accounts.lock_key_registry().memory_account(client).ok_or(ApiKeyDenial::Key)?)
 }
 
-/// Applies the limits of the client's API key before a model works for it, and returns its account.
-fn admit(
+/// Checks the rate limit and budget of the client's API key before a document upload or search, and returns the account
+/// that owns the client's documents.
+fn check_key_limits_and_get_account(
     app: &AppState,
     client: ClientIdentity,
-    is_counted: bool,
-) -> Result<MemoryAccount, ApiError> {
-    app.handles.accounts.budgets().admit_without_tokens(client, is_counted, clock::now_ms())?;
+    counts_toward_rate_limit: bool,
+) -> Result<MemoryAccessScope, ApiError> {
+    app.handles.accounts.lock_key_registry().check_limits_for_zero_token_request(
+        client,
+        counts_toward_rate_limit,
+        clock::now_ms(),
+    )?;
     account_of(app, client)
 }
 
@@ -145,7 +150,7 @@ async fn add_document(
 ) -> Result<Response, ApiError> {
     let AddDocumentRequest { name, text, data, stream } =
         read_json_body_with_limit(request, app.limits.prompt_bytes_max, &app.limits).await?;
-    let document = DocumentId::new(&admit(&app, client, true)?, &name)?;
+    let document = DocumentId::new(&check_key_limits_and_get_account(&app, client, true)?, &name)?;
     let (sender, progress) = watch::channel(DocumentProgress::default());
     let readiness = app.readiness.clone();
     let work = Box::pin(async move {
@@ -194,20 +199,22 @@ async fn add_document(
     Ok((headers, Body::from_stream(events)).into_response())
 }
 
-/// Returns the whole text of a document that was sent as `text` or as base64 `data`.
+/// Returns the text of an uploaded document, given either as plain text or as a base64-encoded file.
 async fn document_text(
     app: &AppState,
     client: ClientIdentity,
     text: Option<String>,
-    data: Option<String>,
+    file_base64: Option<String>,
 ) -> Result<Arc<str>, ApiError> {
-    let text = match (text, data) {
+    let text = match (text, file_base64) {
         (Some(text), None) => Ok(text.into()),
-        (None, Some(data)) => {
+        (None, Some(file_base64)) => {
             let deadline = Deadline::after(EXTRACT_TIMEOUT).instant();
-            read_base64_file(&data, app.pdf_reader(), client, deadline).await
+            extract_text_from_base64_file(&file_base64, app.pdf_reader(), client, deadline).await
         }
-        _ => Err("send either text or data"),
+        _ => Err(
+            "a document needs exactly one of the fields `text` (plain text) and `data` (a base64 file)",
+        ),
     };
     let whole = text.and_then(|text: Arc<str>| match text.ends_with(TRUNCATION_NOTE) {
         true => Err("the PDF has more than 1 MiB of text; split it"),
@@ -240,9 +247,9 @@ async fn delete_document(
     }
 }
 
-/// Searches the caller's memory as a chat with `memory` would, without generating an answer.
+/// Returns the passages that retrieval-augmented chat would use for a query, without generating an answer.
 ///
-/// Covers the caller's documents and, unless the caller has an API key, the node's other patterns.
+/// Covers the caller's documents and, unless the caller has an API key, the other texts (patterns) stored on the node.
 #[utoipa::path(
     post,
     path = "/api/v1/memory/search",
@@ -264,36 +271,38 @@ async fn search_memory(
     }
     let limit = Some(limit.unwrap_or(SOURCES_PER_TURN)).filter(|it| (1..=RECALL_MAX).contains(it));
     let limit = limit.ok_or(PatternError::Limit)?;
-    let account = admit(&app, client, true)?;
+    let account = check_key_limits_and_get_account(&app, client, true)?;
     let found =
         app.handles.pattern_memory.search_sources(deadline, account, query, limit).await??;
     let sources = found.sources.into_iter().map(|it| MemorySource::new(it, None)).collect();
     Ok(Json(MemorySearchResponse { sources, rerank_model: found.rerank_model }))
 }
 
-/// Recalls the client's sources for a chat, and inserts them into its messages.
+/// Retrieves relevant passages from the client's documents and stored texts, and inserts them into the chat messages.
 ///
-/// This precedes the router, so gates, redaction, budgets and the limits on where a request may go all treat the sources
-/// as part of the prompt.
-pub(super) async fn add_sources_to_chat(
+/// Runs before routing, so that gates, redaction, token budgets and backend restrictions apply to the passages too.
+pub(super) async fn add_retrieved_passages_to_chat(
     app: &AppState,
     deadline: Deadline,
     client: ClientIdentity,
     request: &mut InferenceRequest,
-) -> Result<PromptSources, ApiError> {
-    let (account, deadline) =
-        (admit(app, client, false)?, deadline.capped_to_timeout(app.limits.act_timeout));
+) -> Result<RetrievedPromptContext, ApiError> {
+    let (account, deadline) = (
+        check_key_limits_and_get_account(app, client, false)?,
+        deadline.capped_to_timeout(app.limits.act_timeout),
+    );
     let models = app.allowed_models(client, deadline).await?;
     let model = match &request.model {
         Some(name) => find_model(&models, name),
         None => models.iter().filter(|it| !it.is_encoder()).min_by_key(|it| it.is_demo),
     };
-    let Some(query) = SourceQuery::new(request, &account, model.and_then(|it| it.context_length))
+    let Some(query) =
+        RetrievalQuery::new(request, &account, model.and_then(|it| it.context_length))
     else {
-        return Ok(PromptSources::default());
+        return Ok(RetrievedPromptContext::default());
     };
     let chosen =
         app.handles.pattern_memory.choose_sources(deadline, account, Box::new(query)).await??;
-    insert_sources(request, &chosen.sources);
+    insert_retrieved_passages(request, &chosen.sources);
     Ok(chosen)
 }

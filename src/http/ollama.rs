@@ -40,7 +40,7 @@ use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::error_shape::ErrorFormat;
 use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
-    framed_json,
+    json_with_prefix_and_suffix,
 };
 use crate::http::history::{
     ChatHistoryBuilder, MessageContentOrigin, ParsedMessageContent, UnreadableContentSubstitutions,
@@ -265,7 +265,7 @@ pub(super) async fn chat(
     let request: ChatRequest = parse_request(body)?;
     if request.messages.is_empty() {
         // Ollama clients load or unload a model by sending no messages.
-        return request.options.load_or_unload(&generation, false).await;
+        return request.options.handle_model_load_or_unload_request(&generation, false).await;
     }
     let (parsed, encoder) = convert_chat_request(request)?;
     generation.generate_response(parsed, encoder).await
@@ -330,7 +330,7 @@ pub(super) async fn generate(
         .flatten()
         .all(String::is_empty)
     {
-        return request.options.load_or_unload(&generation, true).await;
+        return request.options.handle_model_load_or_unload_request(&generation, true).await;
     }
     let (parsed, encoder) = convert_generate_request(request)?;
     generation.generate_response(parsed, encoder).await
@@ -375,7 +375,7 @@ fn parse_request<T: DeserializeOwned>(body: Value) -> Result<T, ApiError> {
     }
     for name in ["context", "template"] {
         if body[name].as_str() != Some("") && !body[name].is_null() {
-            let error = "context and template are not supported: the node stores no conversations and always uses the model's template; send messages to /api/chat";
+            let error = "the `context` and `template` parameters are not supported: the node stores no conversations and always uses the model's template; send messages to /api/chat";
             return Err(bad_request_at_json_path("UNSUPPORTED_PARAMETER", name, error));
         }
     }
@@ -389,7 +389,7 @@ impl OllamaMessage {
         history: &mut ChatHistoryBuilder<'_>,
         pending_calls: &mut VecDeque<ToolCall>,
         json_path: &str,
-        is_new_input: bool,
+        is_message_to_answer: bool,
     ) -> Result<(), ApiError> {
         let unknown = || {
             invalid_field(
@@ -398,7 +398,7 @@ impl OllamaMessage {
             )
         };
         let role = Role::from_name(&self.role).ok_or_else(unknown)?;
-        let source = if is_new_input {
+        let source = if is_message_to_answer {
             MessageContentOrigin::NewInput
         } else {
             MessageContentOrigin::Earlier(role)
@@ -407,7 +407,7 @@ impl OllamaMessage {
         for (index, data) in self.images.iter().flatten().enumerate() {
             let place = format!("{json_path}.images[{index}]");
             match history.decode_image(data, &place, source) {
-                Err(error) if !is_new_input => {
+                Err(error) if !is_message_to_answer => {
                     content.push(history.substitute_placeholder_text("image", &place, &error))
                 }
                 image => content.images.push(image?),
@@ -453,7 +453,7 @@ impl OllamaMessage {
 
 impl OllamaCommonRequestFields {
     /// Handles a request without a prompt, which in Ollama's API loads the model, or unloads it if `keep_alive` is 0.
-    async fn load_or_unload(
+    async fn handle_model_load_or_unload_request(
         self,
         generation: &GenerationRequestContext,
         is_generate_endpoint: bool,
@@ -503,7 +503,7 @@ impl OllamaCommonRequestFields {
         };
         let model = self.model.clone().unwrap_or_else(|| AUTO.to_owned());
         let raw = RawInferenceRequest { format: format.or(raw.format), ..raw };
-        let asked = ParsedGenerationRequest::with_compat_defaults(
+        let asked = ParsedGenerationRequest::with_third_party_api_defaults(
             raw,
             self.model,
             self.stream.or(Some(true)),
@@ -545,12 +545,12 @@ async fn apply_model_keep_alive(
 }
 
 /// Rewrites the error's field path to the field names of the Ollama API.
-fn rewrite_error_field_path(error: ApiError, is_single_prompt: bool) -> ApiError {
+fn rewrite_error_field_path(error: ApiError, is_generate_endpoint: bool) -> ApiError {
     let Some(field) = error.details().and_then(|place| place.strip_prefix("$.")) else {
         return error;
     };
     let place = match field {
-        "prompt" | "history" | "images" if !is_single_prompt => "messages".to_owned(),
+        "prompt" | "history" | "images" if !is_generate_endpoint => "messages".to_owned(),
         "response_format" => "format".to_owned(),
         "reasoning_effort" => "think".to_owned(),
         "max_tokens" => "options.num_predict".to_owned(),
@@ -571,7 +571,7 @@ struct OllamaEncoder {
 }
 
 impl OllamaEncoder {
-    fn response_line(&self, text: String, calls: Vec<Value>) -> Value {
+    fn response_line(&self, text: String, tool_calls: Vec<Value>) -> Value {
         let mut line = json!({
             "model": self.model, "created_at": format_timestamp(clock::now_ms()), "done": false,
         });
@@ -580,19 +580,23 @@ impl OllamaEncoder {
             return line;
         }
         line["message"] = json!({ "role": "assistant", "content": text });
-        if !calls.is_empty() {
-            line["message"]["tool_calls"] = calls.into();
+        if !tool_calls.is_empty() {
+            line["message"]["tool_calls"] = tool_calls.into();
         }
         line
     }
 
     /// Returns the field of `line` that holds the reasoning.
-    fn thinking_field<'l>(&self, line: &'l mut Value) -> &'l mut Value {
+    fn reasoning_field_mut<'l>(&self, line: &'l mut Value) -> &'l mut Value {
         if self.is_single { &mut line["thinking"] } else { &mut line["message"]["thinking"] }
     }
 
     /// Builds the final line, including the text and reasoning unless they were already streamed.
-    fn final_line(&mut self, finished: AnswerWithRequestChanges, is_text_sent: bool) -> Value {
+    fn final_response_line(
+        &mut self,
+        finished: AnswerWithRequestChanges,
+        was_text_streamed: bool,
+    ) -> Value {
         let total = finished.answer.elapsed;
         let generated = &finished.answer.generated;
         let (first, all) = (generated.time_to_first_token, generated.duration);
@@ -606,7 +610,7 @@ impl OllamaEncoder {
         };
         let calls = parts.calls.into_iter().map(call).collect();
         let mut line =
-            self.response_line(if is_text_sent { String::new() } else { parts.text }, calls);
+            self.response_line(if was_text_streamed { String::new() } else { parts.text }, calls);
         let more = json!({
             "done": true,
             "done_reason": if parts.finish_reason == "length" { "length" } else { "stop" },
@@ -621,8 +625,8 @@ impl OllamaEncoder {
         for (key, value) in more.as_object().into_iter().flatten() {
             line[key] = value.clone();
         }
-        if !(is_text_sent || parts.thoughts.is_empty()) {
-            *self.thinking_field(&mut line) = parts.thoughts.into();
+        if !(was_text_streamed || parts.thoughts.is_empty()) {
+            *self.reasoning_field_mut(&mut line) = parts.thoughts.into();
         }
         if !parts.logprobs.is_empty() {
             line["logprobs"] = listed_logprobs(&parts.logprobs).into();
@@ -635,48 +639,52 @@ impl ResponseEncoder for OllamaEncoder {
     const CONTENT_TYPE: &str = "application/x-ndjson";
 
     fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
-        self.final_line(finished, false).into()
+        self.final_response_line(finished, false).into()
     }
 
     fn start(&mut self, _: EnvelopeId) -> String {
         String::new()
     }
 
-    fn record_model_and_prompt_tokens(&mut self, model: String, _: usize) {
+    fn record_model_and_prompt_tokens(&mut self, model: String, _prompt_tokens: usize) {
         self.model = model;
     }
 
-    fn reasoning_delta(&mut self, thought: String) -> String {
+    fn reasoning_delta(&mut self, reasoning: String) -> String {
         let mut line = self.response_line(String::new(), Vec::new());
-        *self.thinking_field(&mut line) = thought.into();
+        *self.reasoning_field_mut(&mut line) = reasoning.into();
         format!("{line}\n")
     }
 
     fn text_delta(&mut self, text: String) -> String {
         #[derive(Serialize)]
-        struct Line<'l> {
+        struct TextDeltaJsonLine<'l> {
             model: &'l str,
             created_at: Option<String>,
             done: bool,
             #[serde(flatten)]
-            text: LineText,
+            text: GenerateOrChatText,
         }
         #[derive(Serialize)]
         #[serde(rename_all = "lowercase")]
-        enum LineText {
+        enum GenerateOrChatText {
             Response(String),
             Message { role: &'static str, content: String },
         }
         let text = match self.is_single {
-            true => LineText::Response(text),
-            false => LineText::Message { role: "assistant", content: text },
+            true => GenerateOrChatText::Response(text),
+            false => GenerateOrChatText::Message { role: "assistant", content: text },
         };
         let created_at = format_timestamp(clock::now_ms());
-        framed_json(&[], &Line { model: &self.model, created_at, done: false, text }, "\n")
+        json_with_prefix_and_suffix(
+            &[],
+            &TextDeltaJsonLine { model: &self.model, created_at, done: false, text },
+            "\n",
+        )
     }
 
     fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
-        format!("{}\n", self.final_line(finished, true))
+        format!("{}\n", self.final_response_line(finished, true))
     }
 
     fn encode_stream_error(&mut self, error: ApiError) -> String {
@@ -688,7 +696,7 @@ impl ResponseEncoder for OllamaEncoder {
     }
 
     /// Returns a line with empty text, as Ollama itself sends, because its clients parse every line as JSON.
-    fn encode_keep_alive(&mut self, _: &str) -> String {
+    fn encode_keep_alive(&mut self, _comment: &str) -> String {
         self.text_delta(String::new())
     }
 }
@@ -724,7 +732,7 @@ pub(super) async fn tags(
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<OllamaModels>, ApiError> {
     let models = app.allowed_models(client, deadline).await?;
-    let all = auto_pseudo_model(&models).into_iter().chain(models);
+    let all = model_info_for_auto_routing(&models).into_iter().chain(models);
     Ok(Json(OllamaModels { models: all.map(|model| ollama_model_list_entry(&model)).collect() }))
 }
 
@@ -741,7 +749,7 @@ pub(super) async fn list_loaded_models(
 }
 
 /// Returns the `auto` pseudo-model, with the properties of the first model that is not an encoder (such as an embedding model).
-fn auto_pseudo_model(models: &[ModelInfo]) -> Option<ModelInfo> {
+fn model_info_for_auto_routing(models: &[ModelInfo]) -> Option<ModelInfo> {
     Some(ModelInfo { name: AUTO.to_owned(), ..models.iter().find(|it| !it.is_encoder())?.clone() })
 }
 
@@ -825,7 +833,7 @@ pub(super) async fn show(
     JsonBody(request): JsonBody<OllamaShowOrDeleteRequest>,
 ) -> Result<Json<OllamaShowResponse>, ApiError> {
     let mut models = app.allowed_models(client, deadline).await?;
-    models.extend(auto_pseudo_model(&models));
+    models.extend(model_info_for_auto_routing(&models));
     let named = [request.model, request.name].into_iter().flatten().find(|it| !it.is_empty());
     let model = named.and_then(|name| find_model(&models, &name)).ok_or_else(|| {
         let error = "model not found; GET /api/tags lists the available models";

@@ -63,8 +63,8 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 
 /// Creates a chat completion (OpenAI API).
 ///
-/// The response has a signed proof in `bizra`. Unlisted parameters that would affect the output (`guided_regex`, audio)
-/// are rejected by name; others are ignored.
+/// The response has a signed proof in `bizra`. Unsupported parameters that would affect the output (`guided_regex`,
+/// audio) cause an error that names them; other unknown parameters are ignored.
 ///
 /// With `"stream": true`, the response is server-sent events: chunks, then `[DONE]`. The chunk with a `finish_reason`
 /// carries the proof and the log probabilities, and tool calls come directly before it.

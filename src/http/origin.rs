@@ -82,8 +82,8 @@ impl OriginAllowlist {
         })
     }
 
-    /// Also allows the names `hosts`, but only over TLS. This is for names that others can rebind, as anybody on the LAN
-    /// can with mDNS: they cannot serve a page under the node's certificate.
+    /// Also allows the names `hosts`, but only over TLS. Intended for mDNS names, which anybody on the LAN can spoof:
+    /// TLS prevents DNS rebinding, because an attacker lacks the node's certificate key.
     #[must_use]
     pub fn with_tls_hosts(self, hosts: Vec<String>) -> Self {
         Self { tls_hosts: hosts, ..self }

@@ -12,12 +12,13 @@ use crate::http::error::{ApiError, invalid_field};
 
 /// Parsing and validation of [`GenerationParameters`], with HTTP errors.
 pub(super) trait GenerationParametersExt: Sized {
-    /// Parses the parameters, rejecting unsupported ones that would affect the output. Parameters in `read_elsewhere`
-    /// are exempt, because the caller handles them.
+    /// Parses the parameters, rejecting unsupported ones that would affect the output. Parameters in
+    /// `fields_handled_by_caller` are exempt, because the caller handles them.
     ///
     /// # Errors
     /// 400 for an unsupported value, 422 for a wrong type; both name the parameter.
-    fn from_request_body(body: &Value, read_elsewhere: &[&str]) -> Result<Self, ApiError>;
+    fn from_request_body(body: &Value, fields_handled_by_caller: &[&str])
+    -> Result<Self, ApiError>;
 
     /// Copies these sampling and output parameters into the inference request `raw`, which already holds the prompt.
     ///
@@ -27,8 +28,12 @@ pub(super) trait GenerationParametersExt: Sized {
 }
 
 impl GenerationParametersExt for GenerationParameters {
-    fn from_request_body(body: &Value, read_elsewhere: &[&str]) -> Result<Self, ApiError> {
-        let unserved = UNSUPPORTED.iter().filter(|(name, _)| !read_elsewhere.contains(name));
+    fn from_request_body(
+        body: &Value,
+        fields_handled_by_caller: &[&str],
+    ) -> Result<Self, ApiError> {
+        let unserved =
+            UNSUPPORTED.iter().filter(|(name, _)| !fields_handled_by_caller.contains(name));
         for (name, changes_nothing) in unserved {
             let value = &body[*name];
             if !value.is_null() && !changes_nothing(value, body) {
@@ -259,31 +264,31 @@ const UNSUPPORTED: &[(&str, NoOpParameterPredicate)] = &[
     ("vllm_xargs", is_empty_array_or_object),
 ];
 
-fn always_false(_: &Value, _: &Value) -> bool {
+fn always_false(_parameter: &Value, _request_body: &Value) -> bool {
     false
 }
 
-fn is_empty_array_or_object(value: &Value, _: &Value) -> bool {
+fn is_empty_array_or_object(value: &Value, _request_body: &Value) -> bool {
     value.as_array().is_some_and(Vec::is_empty) || value.as_object().is_some_and(|it| it.is_empty())
 }
 
-fn is_empty_string(value: &Value, _: &Value) -> bool {
+fn is_empty_string(value: &Value, _request_body: &Value) -> bool {
     value == ""
 }
 
-fn is_false(value: &Value, _: &Value) -> bool {
+fn is_false(value: &Value, _request_body: &Value) -> bool {
     *value == json!(false)
 }
 
-fn is_zero(value: &Value, _: &Value) -> bool {
+fn is_zero(value: &Value, _request_body: &Value) -> bool {
     value.as_f64() == Some(0.0)
 }
 
-fn is_one(value: &Value, _: &Value) -> bool {
+fn is_one(value: &Value, _request_body: &Value) -> bool {
     value.as_f64() == Some(1.0)
 }
 
-fn is_minus_one(value: &Value, _: &Value) -> bool {
+fn is_minus_one(value: &Value, _request_body: &Value) -> bool {
     value.as_f64() == Some(-1.0)
 }
 

@@ -7,11 +7,11 @@ use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
 use bizra_api::patterns::{
-    DeletePatternResponse, FeedbackRequest, FeedbackResponse, FeedbackSignRequest,
-    FeedbackSignature, LearnBatchRequest, LearnBatchResponse, LearnPatternRequest, LearnResponse,
+    DeletePatternResponse, FeedbackRequest, FeedbackResponse, FeedbackSignature,
     PatternConsensusDecision, PatternListResponse, PatternResponse, PatternSearchHit,
     PatternSearchRequest, PatternSearchResponse, PatternStatsResponse, ProposePatternResponse,
-    RECALL_DEFAULT,
+    RECALL_DEFAULT, SignPatternFeedbackRequest, StorePatternBatchRequest,
+    StorePatternBatchResponse, StorePatternRequest, StorePatternResponse,
 };
 use bizra_api::schema::PatternIdText;
 use bizra_domain::pattern::feedback::{PatternFeedback, feedback_signing_bytes};
@@ -68,13 +68,13 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 /// Stores a pattern: a short text with tags and an embedding, which can later be found by similarity.
 ///
 /// The pattern is persisted before the response is sent. An exact duplicate changes nothing. A near-duplicate (cosine
-/// similarity of at least 0.98, same tags) counts as further evidence for the existing pattern.
+/// similarity of at least 0.98, same tags) is merged into the existing pattern.
 #[utoipa::path(
     post,
     path = "/api/v1/patterns",
-    request_body = LearnPatternRequest,
+    request_body = StorePatternRequest,
     responses(
-        (status = 200, body = LearnResponse),
+        (status = 200, body = StorePatternResponse),
         (status = 409, description = "Pattern memory is full and no pattern can be evicted."),
         (status = 507, description = "Insufficient disk space (`DISK_FULL`)."),
     ),
@@ -82,8 +82,8 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 pub(super) async fn learn(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(request): JsonBody<LearnPatternRequest>,
-) -> Result<Json<LearnResponse>, ApiError> {
+    JsonBody(request): JsonBody<StorePatternRequest>,
+) -> Result<Json<StorePatternResponse>, ApiError> {
     let lessons = vec![request.into_pattern_draft()?];
     let learned = learn_patterns(&app, deadline, lessons).await?.pop();
     let learned = learned.ok_or_else(|| {
@@ -91,7 +91,7 @@ pub(super) async fn learn(
             "the pattern memory actor returned no result for a request to store a pattern",
         )
     })??;
-    Ok(Json(LearnResponse::from_insert_report(&learned, clock::now_ms())))
+    Ok(Json(StorePatternResponse::from_insert_report(&learned, clock::now_ms())))
 }
 
 /// Stores a batch of patterns (short texts that can later be found by similarity).
@@ -101,22 +101,22 @@ pub(super) async fn learn(
 #[utoipa::path(
     post,
     path = "/api/v1/patterns/batch",
-    request_body = LearnBatchRequest,
+    request_body = StorePatternBatchRequest,
     responses(
-        (status = 200, body = LearnBatchResponse),
+        (status = 200, body = StorePatternBatchResponse),
         (status = 507, description = "Insufficient disk space (`DISK_FULL`)."),
     ),
 )]
 pub(super) async fn learn_batch(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(request): JsonBody<LearnBatchRequest>,
-) -> Result<Json<LearnBatchResponse>, ApiError> {
+    JsonBody(request): JsonBody<StorePatternBatchRequest>,
+) -> Result<Json<StorePatternBatchResponse>, ApiError> {
     if !(1..=BATCH_MAX).contains(&request.patterns.len()) {
         let error = format!("batch must contain 1 to {BATCH_MAX} patterns");
         return Err(ApiError::bad_request("BATCH_TOO_LARGE", error).with_details("$.patterns"));
     }
-    let read = |(at, lesson): (usize, LearnPatternRequest)| {
+    let read = |(at, lesson): (usize, StorePatternRequest)| {
         lesson
             .into_pattern_draft()
             .map_err(|error| to_api_error(&error, &format!("$.patterns[{at}]")))
@@ -125,10 +125,10 @@ pub(super) async fn learn_batch(
     let learned = learn_patterns(&app, deadline, lessons).await?;
     let now_ms = clock::now_ms();
     let results = learned.into_iter().map(|learned| match learned {
-        Ok(learned) => LearnResponse::from_insert_report(&learned, now_ms),
-        Err(error) => LearnResponse::refused(to_api_error(&error, "$").code(), &error),
+        Ok(learned) => StorePatternResponse::from_insert_report(&learned, now_ms),
+        Err(error) => StorePatternResponse::refused(to_api_error(&error, "$").code(), &error),
     });
-    Ok(Json(LearnBatchResponse { results: results.collect() }))
+    Ok(Json(StorePatternBatchResponse { results: results.collect() }))
 }
 
 type PatternLearnResults = Vec<Result<PatternInsertReport, PatternError>>;
@@ -323,14 +323,14 @@ pub(super) async fn feedback(
     post,
     path = "/api/v1/patterns/{id}/feedback/sign",
     params(("id" = PatternIdText, Path, description = "Id of the pattern.")),
-    request_body = FeedbackSignRequest,
+    request_body = SignPatternFeedbackRequest,
     responses((status = 200, body = FeedbackRequest)),
 )]
 pub(super) async fn sign_feedback(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     id: Result<Path<String>, PathRejection>,
-    JsonBody(request): JsonBody<FeedbackSignRequest>,
+    JsonBody(request): JsonBody<SignPatternFeedbackRequest>,
 ) -> Result<Json<FeedbackRequest>, ApiError> {
     let id = id_from_path(id)?;
     let number = request.number.unwrap_or(clock::now_unsigned_ms());
@@ -428,8 +428,8 @@ fn id_from_path(id: Result<Path<String>, PathRejection>) -> Result<PatternId, Ap
     parse_pattern_id("id", &id?.0)
 }
 
-fn parse_pattern_id(name: &str, text: &str) -> Result<PatternId, ApiError> {
+fn parse_pattern_id(field_path: &str, text: &str) -> Result<PatternId, ApiError> {
     PatternId::from_text(text).ok_or_else(|| {
-        invalid_hex(name, &"pattern id must be pat_ followed by 32 lower-case hex digits")
+        invalid_hex(field_path, &"pattern id must be pat_ followed by 32 lower-case hex digits")
     })
 }

@@ -6,9 +6,9 @@ use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
 use bizra_api::preferences::{
     AppliedPreferences, DeletePreferencesRequest, DeletePreferencesResponse, OwnPreferences,
-    PreferenceResponse, PreferenceSubjectPage, PreferenceSubjectSummary, PreferencesOfSubject,
-    PromptPreviewRequest, PromptPreviewResponse, RecordPreferenceRequest, RecordPreferenceResponse,
-    SetPreferenceRequest,
+    PreferenceResponse, PromptPreviewRequest, PromptPreviewResponse, RecordPreferenceRequest,
+    RecordPreferenceResponse, SetPreferenceRequest, UserPreferenceCounts, UserPreferenceCountsPage,
+    UserPreferencesResponse,
 };
 use bizra_api::schema::SubjectText;
 use bizra_domain::ledger::ApiKeyDenial;
@@ -67,11 +67,12 @@ async fn own_preferences(
     RequestDeadline(deadline): RequestDeadline,
     IdentifiedClient(client): IdentifiedClient,
 ) -> Result<Json<OwnPreferences>, ApiError> {
-    let stored = preferences_of(&app, deadline, resolve_subject(&app, client, None)?).await?;
+    let stored =
+        preferences_of(&app, deadline, resolve_preference_subject(&app, client, None)?).await?;
     let automatic = app
         .handles
         .accounts
-        .budgets()
+        .lock_key_registry()
         .key_for_client(client)
         .is_some_and(|key| key.terms.preferences || key.terms.memory);
     let choices =
@@ -82,7 +83,7 @@ async fn own_preferences(
     Ok(Json(OwnPreferences { stored, automatic, choices: choices.collect() }))
 }
 
-/// Sets or clears a preference directly, and returns all preferences of the subject.
+/// Sets or clears a preference of a subject (a user), and returns all of that user's preferences.
 ///
 /// The value is active at once. An API key can only set its own preferences.
 #[utoipa::path(
@@ -90,7 +91,7 @@ async fn own_preferences(
     path = "/api/v1/preferences/set",
     request_body = SetPreferenceRequest,
     responses(
-        (status = 200, body = PreferencesOfSubject),
+        (status = 200, body = UserPreferencesResponse),
         (status = 403, description = "The value resembles an instruction, a secret or personal data \
                                       (`PREFERENCE_REFUSED`), the subject is not the API key's, or the host or origin \
                                       is not allowed."),
@@ -104,9 +105,10 @@ async fn set_preference(
     RequestDeadline(deadline): RequestDeadline,
     IdentifiedClient(client): IdentifiedClient,
     JsonBody(request): JsonBody<SetPreferenceRequest>,
-) -> Result<Json<PreferencesOfSubject>, ApiError> {
+) -> Result<Json<UserPreferencesResponse>, ApiError> {
     let SetPreferenceRequest { subject, r#type, key, value } = request;
-    let subject = resolve_subject(&app, client, subject.as_deref().map(|it| ("$.subject", it)))?;
+    let subject =
+        resolve_preference_subject(&app, client, subject.as_deref().map(|it| ("$.subject", it)))?;
     let setting = PreferenceSetting::parse(PreferenceKind::parse(&r#type)?, key.as_deref())?;
     let preferences = &app.handles.preferences;
     if let Some(value) = value {
@@ -159,13 +161,13 @@ pub(super) async fn record_choice(
     get,
     path = "/api/v1/preferences/of/{subject}",
     params(("subject" = SubjectText, Path, description = "Subject name.")),
-    responses((status = 200, body = PreferencesOfSubject)),
+    responses((status = 200, body = UserPreferencesResponse)),
 )]
 pub(super) async fn list_subject_preferences(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     subject: Result<Path<String>, PathRejection>,
-) -> Result<Json<PreferencesOfSubject>, ApiError> {
+) -> Result<Json<UserPreferencesResponse>, ApiError> {
     let Path(subject) = subject?;
     let subject = parse_preference_subject_id("subject", &subject)?;
     preferences_of(&app, deadline, subject).await.map(Json)
@@ -175,10 +177,10 @@ async fn preferences_of(
     app: &AppState,
     deadline: Deadline,
     subject: PreferenceSubjectId,
-) -> Result<PreferencesOfSubject, ApiError> {
+) -> Result<UserPreferencesResponse, ApiError> {
     let profile = app.handles.preferences.find(deadline, subject.clone()).await??;
     let preferences = profile.entries().into_iter().map(PreferenceResponse::from).collect();
-    Ok(PreferencesOfSubject { subject: subject.to_string(), preferences })
+    Ok(UserPreferencesResponse { subject: subject.to_string(), preferences })
 }
 
 /// Pagination parameters for listing the subjects (users) that have preferences.
@@ -198,26 +200,26 @@ pub(super) struct PreferenceSubjectsQuery {
     get,
     path = "/api/v1/preferences",
     params(PreferenceSubjectsQuery),
-    responses((status = 200, body = PreferenceSubjectPage)),
+    responses((status = 200, body = UserPreferenceCountsPage)),
 )]
 pub(super) async fn list_preference_subjects(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     query: Result<Query<PreferenceSubjectsQuery>, QueryRejection>,
-) -> Result<Json<PreferenceSubjectPage>, ApiError> {
+) -> Result<Json<UserPreferenceCountsPage>, ApiError> {
     let Query(PreferenceSubjectsQuery { limit, after }) = query?;
     let limit = validate_page_size(limit, PAGE_MAX)?;
     let after = after.map(|after| parse_preference_subject_id("after", &after)).transpose()?;
     let page = PreferenceSubjectPagination { limit, after };
     let found = app.handles.preferences.list(deadline, page).await??;
-    let listed = found.into_iter().map(|(subject, profile)| PreferenceSubjectSummary {
+    let listed = found.into_iter().map(|(subject, profile)| UserPreferenceCounts {
         subject: subject.to_string(),
         values: profile.len(),
         active: profile.active_entries().len(),
     });
-    let subjects: Vec<PreferenceSubjectSummary> = listed.collect();
+    let subjects: Vec<UserPreferenceCounts> = listed.collect();
     let next = next_cursor(&subjects, limit, |last| last.subject.clone());
-    Ok(Json(PreferenceSubjectPage { subjects, next }))
+    Ok(Json(UserPreferenceCountsPage { subjects, next }))
 }
 
 /// Deletes some or all preferences of a subject (a user).
@@ -238,7 +240,7 @@ pub(super) async fn delete_preferences(
     let selection = match (kind, key) {
         (None, None) => PreferencesToDelete::All,
         (None, Some(_)) => {
-            let error = "`key` names a custom preference, so `type` must be custom";
+            let error = "the `key` field is only allowed if the preference `type` is `custom`";
             return Err(ApiError::bad_request("INVALID_PREFERENCE", error).with_details("$.type"));
         }
         (Some(kind), None) => PreferencesToDelete::Kind(kind),
@@ -250,7 +252,7 @@ pub(super) async fn delete_preferences(
     Ok(Json(DeletePreferencesResponse { subject: subject.to_string(), forgotten }))
 }
 
-/// Previews a system prompt with a subject's preferences appended.
+/// Previews a system prompt with a user's preferences appended.
 ///
 /// Returns the same text that `inference/generate` uses with `preferences_of`, without generating anything.
 #[utoipa::path(
@@ -270,8 +272,8 @@ pub(super) async fn preview_system_prompt(
     Ok(Json(PromptPreviewResponse { system, applied }))
 }
 
-/// Appends a subject's preferences to `system`, and returns the result and the applied preferences. The appended text does
-/// not count against the prompt length limit.
+/// Appends a user's preferences to the system prompt `system`, and returns the result and the applied preferences. The
+/// appended text does not count against the prompt length limit.
 ///
 /// # Errors
 /// Errors of the preferences actor.
@@ -288,21 +290,23 @@ pub(super) async fn add_preferences_to_system_prompt(
     Ok((system, AppliedPreferences { subject: subject.to_string(), text, applied, left_out }))
 }
 
-/// Returns the subject that a request names, given as (JSON path, name), or else the client's own.
+/// Returns the user (subject) whose preferences apply: the one named in the request, or by default the caller.
+/// `requested_path_and_name` holds the JSON path of the request field, for errors, and the user name.
 ///
 /// # Errors
 /// 400 for an invalid name, 403 if an API key names another subject than its own.
-pub(super) fn resolve_subject(
+pub(super) fn resolve_preference_subject(
     app: &AppState,
     client: ClientIdentity,
-    named: Option<(&str, &str)>,
+    requested_path_and_name: Option<(&str, &str)>,
 ) -> Result<PreferenceSubjectId, ApiError> {
-    let key = app.handles.accounts.budgets().key_for_client(client).map(|key| key.name.clone());
-    if key.is_none() && client.is_api_key_or_member() {
+    let key =
+        app.handles.accounts.lock_key_registry().key_for_client(client).map(|key| key.name.clone());
+    if key.is_none() && client.is_api_key_or_federation_peer() {
         return Err(ApiKeyDenial::Key.into());
     }
-    let own = PreferenceSubjectId::of_key(key.as_deref());
-    match named {
+    let own = PreferenceSubjectId::from_api_key_name(key.as_deref());
+    match requested_path_and_name {
         None => Ok(own),
         Some((json_path, name)) if key.is_some() && name != own.as_str() => {
             let error =

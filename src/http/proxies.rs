@@ -85,7 +85,10 @@ impl TrustedProxies {
         };
         let mut hops = named(&X_FORWARDED_FOR);
         if hops.is_empty() {
-            hops = named(&FORWARDED).iter().map(|hop| forwarded_for(hop).to_owned()).collect();
+            hops = named(&FORWARDED)
+                .iter()
+                .map(|hop| for_parameter_of_forwarded_hop(hop).to_owned())
+                .collect();
         }
         // An unparsable hop ends the chain, since earlier hops cannot be trusted.
         let hops = hops.iter().rev().map_while(|hop| parse_forwarded_ip(hop));
@@ -118,7 +121,7 @@ fn has_loopback_host(headers: &HeaderMap) -> bool {
 }
 
 /// Returns the `for` parameter of one hop in a `Forwarded` header (RFC 7239).
-fn forwarded_for(hop: &str) -> &str {
+fn for_parameter_of_forwarded_hop(hop: &str) -> &str {
     let pairs = hop.split(';').filter_map(|pair| pair.trim().split_once('='));
     let mut named = pairs.filter(|(name, _)| name.eq_ignore_ascii_case("for"));
     named.next().map(|(_, value)| value.trim_matches('"')).unwrap_or_default()

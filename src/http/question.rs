@@ -4,7 +4,7 @@ use std::io::{self, Write};
 
 use bizra_api::memory::{AppliedMemory, MemorySource};
 use bizra_domain::inference::request::RequestLimits;
-use bizra_domain::pattern::sources::insert_sources;
+use bizra_domain::pattern::sources::insert_retrieved_passages;
 use bizra_domain::preference::append_preferences;
 use bizra_domain::rate::ClientIdentity;
 use bizra_proof::question::Question;
@@ -22,7 +22,7 @@ use crate::http::{anthropic, inference, infill, ollama, openai};
 /// compare it with the prompt hash in a signed envelope.
 ///
 /// The API format of `body` is unknown, so this returns one candidate per format that parses. `response` is the node's
-/// response to the request, and supplies any preferences and recalled sources that the node added.
+/// response to the request, and supplies any preferences and retrieved passages that the node added.
 ///
 /// # Errors
 /// If `body` is valid in no API format: the parse error of the likeliest format.
@@ -57,14 +57,14 @@ pub(super) async fn reconstruct_model_inputs(
     let preferences = changes["preferences"]["text"].as_str();
     let memory = AppliedMemory::deserialize(&changes["memory"]).unwrap_or_default();
     let sources: Vec<_> =
-        memory.sources.into_iter().filter_map(MemorySource::into_recalled).collect();
+        memory.sources.into_iter().filter_map(MemorySource::into_recalled_source).collect();
     let limits = RequestLimits { prompt_chars_max: usize::MAX, ..RequestLimits::default() };
     let (mut questions, mut first_error) = (Vec::new(), None);
     for parsed in parsed {
         match parsed.and_then(|it| Ok(it.raw.validate(&limits)?)) {
             Ok(mut request) => {
                 request.system = append_preferences(request.system.take(), preferences);
-                insert_sources(&mut request, &sources);
+                insert_retrieved_passages(&mut request, &sources);
                 questions.push(request.to_question());
                 questions.extend((request.omit_images() > 0).then(|| request.to_question()));
             }

@@ -145,7 +145,11 @@ impl HttpRateLimiter {
         &self,
         peer: Option<PeerAddr>,
         headers: &HeaderMap,
-        act: impl FnOnce(&mut ClientTokenBuckets<5>, ClientIdentity, u64) -> Result<(), Duration>,
+        take_from_bucket: impl FnOnce(
+            &mut ClientTokenBuckets<5>,
+            ClientIdentity,
+            u64,
+        ) -> Result<(), Duration>,
     ) -> Result<(), Duration> {
         if classify_caller_location(peer, headers) == CallerNetworkLocation::Loopback
             && !self.0.is_loopback_limited
@@ -156,6 +160,6 @@ impl HttpRateLimiter {
         let client = ClientIdentity::from(peer.map_or(nowhere, |PeerAddr(address)| address.ip()));
         let now_ns = u64::try_from(self.0.started.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let mut buckets = self.0.buckets.lock().unwrap_or_else(PoisonError::into_inner);
-        act(&mut buckets, client, now_ns)
+        take_from_bucket(&mut buckets, client, now_ns)
     }
 }

@@ -145,10 +145,10 @@ async fn validate_and_dispatch_request(
     response
 }
 
-fn cors_preflight_response(caller: &AllowedOrigin, request: &Request) -> Option<Response> {
+fn cors_preflight_response(origin: &AllowedOrigin, request: &Request) -> Option<Response> {
     let asks = request.method() == Method::OPTIONS
         && request.headers().contains_key("access-control-request-method");
-    let (status, headers) = caller.preflight_response(request.headers()).filter(|_| asks)?;
+    let (status, headers) = origin.preflight_response(request.headers()).filter(|_| asks)?;
     Some((status, headers, axum::Json(serde_json::json!({}))).into_response())
 }
 
@@ -230,7 +230,7 @@ impl RequestLogGuard {
         labels: HttpLabels,
         id: RequestId,
         span: Span,
-        is_probe: bool,
+        logs_failures_only: bool,
     ) -> Self {
         Self {
             metrics: metrics.clone(),
@@ -238,7 +238,7 @@ impl RequestLogGuard {
             id,
             started: Instant::now(),
             status: CLIENT_CLOSED_REQUEST,
-            is_probe,
+            is_probe: logs_failures_only,
             code: RequestLogErrorCode::default(),
             permit: None,
             span,

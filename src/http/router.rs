@@ -260,15 +260,15 @@ fn unique_route_names(routes: &[Route]) -> Vec<String> {
     routes.iter().map(of).collect()
 }
 
-/// Returns a gzip layer for responses from 8 KiB; smaller ones cost more time than they save. Use it only for routes
-/// without secrets: the size of a response compressed together with client input leaks its content (BREACH).
+/// Returns a gzip layer for responses of at least 8 KiB; smaller ones cost more time than they save. Use it only for
+/// routes without secrets: the size of a response compressed together with client input leaks its content (BREACH).
 fn gzip_layer() -> CompressionLayer<impl Predicate> {
     CompressionLayer::new()
         .quality(CompressionLevel::Fastest)
         .compress_when(DefaultPredicate::new().and(SizeAbove::new(8 * 1024)))
 }
 
-/// Returns the corrected target for a `/v1` path with extra slashes, which clients produce when joining URLs.
+/// Returns a `/v1` request path without its redundant slashes, which clients produce when joining URLs.
 fn normalized_path(uri: &Uri) -> Option<String> {
     let parts = uri.path().split('/').filter(|part| !part.is_empty());
     let path = parts.fold(String::new(), |path, part| path + "/" + part);
@@ -310,7 +310,12 @@ fn router_with_auth_and_timeouts(app: &AppState, groups: &[RouteGroup]) -> Route
 
 /// Middleware that authorizes a request and enforces its deadline.
 async fn authorize_and_enforce_deadline(
-    State((app, class, is_for_keys, wait)): State<(AppState, AccessClass, bool, Duration)>,
+    State((app, class, allows_api_keys, route_timeout)): State<(
+        AppState,
+        AccessClass,
+        bool,
+        Duration,
+    )>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, ApiError> {
@@ -320,7 +325,7 @@ async fn authorize_and_enforce_deadline(
     if class != AccessClass::Open {
         client = app.identify_client(peer, request.headers())?;
         match client {
-            ClientIdentity::Key(_) if !is_for_keys => return Err(api_key_not_allowed_error()),
+            ClientIdentity::Key(_) if !allows_api_keys => return Err(api_key_not_allowed_error()),
             ClientIdentity::Anonymous => app
                 .authorize(class, peer, request.headers())
                 .map_err(|error| ollama::rewrite_401_for_ollama_cli(error, request.headers()))?,
@@ -340,7 +345,7 @@ async fn authorize_and_enforce_deadline(
                 request = body::buffer_json_body(request, &app.limits, &mut permit).await?
             }
         }
-        let deadline = Deadline::after(wait);
+        let deadline = Deadline::after(route_timeout);
         request.extensions_mut().insert(RequestDeadline(deadline));
         let answer = CALLER.clone().run_as_caller(next.run(request));
         let answer = tokio::time::timeout_at(deadline.instant() + DEADLINE_GRACE, answer);

@@ -66,9 +66,9 @@ const TLS_HANDSHAKE: u8 = 22;
 /// Handling of plain HTTP connections to a server that uses TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PlainHttpPolicy {
-    /// They fail the TLS handshake.
+    /// Plain HTTP connections are closed, because they fail the TLS handshake.
     Close,
-    /// Those from this machine are served, and all others are referred to HTTPS.
+    /// Plain HTTP is served to clients on this machine. Remote clients get a redirect to HTTPS or an error.
     ServeLoopback,
 }
 
@@ -208,7 +208,7 @@ impl HttpServer {
         app: Router,
         limits: HttpLimits,
         metrics: Metrics,
-        readiness: ServerShutdownState,
+        shutdown_state: ServerShutdownState,
     ) -> Self {
         let permits = Arc::new(Semaphore::new(limits.connections_max));
         let peers = PerClientConnectionLimiter::new(limits.connections_per_client_max);
@@ -220,7 +220,7 @@ impl HttpServer {
             app,
             limits,
             metrics,
-            readiness,
+            readiness: shutdown_state,
             permits,
             peers,
             tls: OnceLock::new(),
@@ -249,23 +249,23 @@ impl HttpServer {
 
     /// Shuts down permanently: accepts the connections in the listen backlog, closes the listeners, then runs
     /// [`HttpServer::drain`].
-    pub async fn shutdown(&self, accepting: &mut AcceptLoops) -> usize {
+    pub async fn shutdown(&self, accept_loops: &mut AcceptLoops) -> usize {
         self.0.readiness.mark_draining();
-        accepting.0.shutdown().await;
+        accept_loops.0.shutdown().await;
         let listeners = std::mem::take(&mut *self.0.listeners());
         for listener in listeners.into_iter().filter_map(Arc::into_inner) {
             if let Err(error) = self.0.accept_backlog(listener) {
                 tracing::warn!(%error, "failed to accept pending connections during shutdown");
             }
         }
-        self.drain(accepting).await
+        self.drain(accept_loops).await
     }
 
     /// Stops accepting, lets in-flight requests finish within the grace period, and closes all connections. Returns the
     /// number of connections that were force-closed.
-    pub async fn drain(&self, accepting: &mut AcceptLoops) -> usize {
+    pub async fn drain(&self, accept_loops: &mut AcceptLoops) -> usize {
         self.0.readiness.mark_draining();
-        accepting.0.shutdown().await;
+        accept_loops.0.shutdown().await;
         self.0.connections.close();
         self.0.shutdown_stage.send_modify(|steps| *steps += 1);
         let ended = timeout(self.0.limits.stop_grace, self.0.connections.wait());
@@ -390,13 +390,13 @@ fn plain_http_router(peer: PeerAddr, app: Router) -> Router {
     if peer.0.ip().to_canonical().is_loopback() {
         app
     } else {
-        Router::new().fallback(refer_to_https)
+        Router::new().fallback(redirect_to_https_or_reject)
     }
 }
 
 /// Answers a plain HTTP request from another machine. A browser, which assumes `http://` for a typed address, is
 /// redirected. An API client gets an error instead, since it would follow a redirect and keep sending its key in the clear.
-async fn refer_to_https(request: Request<Body>) -> Response {
+async fn redirect_to_https_or_reject(request: Request<Body>) -> Response {
     let host = request.headers().get(HOST).and_then(|it| Authority::try_from(it.as_bytes()).ok());
     match host.filter(|_| request.uri().path() == "/") {
         Some(host) => Redirect::temporary(&format!("https://{host}/")).into_response(),

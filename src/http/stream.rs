@@ -31,7 +31,7 @@ use crate::messages::inference_router::{GenerationProgress, SealedAnswer};
 /// Chunks buffered for a slow client before backpressure pauses generation.
 const BUFFERED_CHUNKS_MAX: usize = 64;
 
-/// Size in bytes at which a write stops taking in further events that are ready.
+/// Soft limit, in bytes, on the stream events that are batched into one socket write.
 const WRITE_BYTES_MAX: usize = 32 << 10;
 
 /// Maximum wait for the first chunk before the response headers are sent.
@@ -178,8 +178,8 @@ fn spawn_generation(
 }
 
 impl<S: ResponseEncoder> StreamingResponseState<S> {
-    /// Waits for an event, and returns it together with all that are ready by then, for one write. Returns `None` at the
-    /// end of the stream.
+    /// Waits for the next stream event, and batches it with any others that are already available. Returns `None` at
+    /// the end of the stream.
     async fn next_encoded_events(&mut self) -> Option<String> {
         // Created outside the loop, so that chunks which the encoder omits cannot postpone the keep-alive.
         let mut keep_alive = std::pin::pin!(tokio::time::sleep(KEEP_ALIVE_INTERVAL));
@@ -239,7 +239,7 @@ impl<S: ResponseEncoder> StreamingResponseState<S> {
     }
 }
 
-async fn join_generation(work: &mut GenerationTask) -> Result<Box<SealedAnswer>, ApiError> {
-    let ended = (&mut work.0).await;
+async fn join_generation(task: &mut GenerationTask) -> Result<Box<SealedAnswer>, ApiError> {
+    let ended = (&mut task.0).await;
     ended.map_err(|error| ApiError::internal(format!("generation task failed: {error}")))?
 }

@@ -74,7 +74,7 @@ pub(super) async fn cosigned_checkpoint(
     Ok(([(CONTENT_TYPE, TEXT), (CACHE_CONTROL, CACHE_REVALIDATE)], note).into_response())
 }
 
-/// Returns the verifier key for checkpoints.
+/// Returns the public key that verifies the transparency log's signed checkpoints.
 ///
 /// Uses the signed note key format, which contains the node's public key. Confirm the key out of band before relying on it.
 #[utoipa::path(
@@ -92,7 +92,7 @@ pub(super) async fn verifier_key(
         .into_response())
 }
 
-/// Lists the replicas of this service with their public keys.
+/// Lists the replicas of this cluster with their public keys.
 ///
 /// Each replica signs with its own key. Give this document to verifiers, through a channel that they trust, for
 /// `bizra envelope verify --signer FILE`.
@@ -107,7 +107,7 @@ pub(super) async fn list_replicas(
     MaySeeDiagnostics(may_see_names): MaySeeDiagnostics,
 ) -> Result<Json<ReplicaList>, ApiError> {
     let cluster = app.handles.cluster.as_ref().ok_or_else(|| {
-        let error = "this node is not a replica, because cluster.postgres_url is not set; its own key is at /log/key";
+        let error = "cannot list replicas: this node is not in a cluster (cluster.postgres_url is not set); its own public key is at /log/key";
         ApiError::new(StatusCode::NOT_FOUND, "NOT_A_REPLICA", error)
     })?;
     let mut list = cluster.replicas(deadline).await??;
@@ -137,7 +137,7 @@ pub(super) async fn tile(
 ) -> Result<Response, ApiError> {
     let Path(path) = path?;
     let unknown = || {
-        let error = "the transparency log has no such tile";
+        let error = "the transparency log has no tile (block of Merkle tree hashes or entries) at this path";
         ApiError::new(StatusCode::NOT_FOUND, "TILE_UNKNOWN", error)
     };
     let (tile, are_entries) = Tile::from_path(&path).ok_or_else(unknown)?;

@@ -73,7 +73,8 @@ pub(super) const FILES: &[(&str, &str)] = files![
 ];
 
 /// Content Security Policy: same-origin resources only, no inline code, and Trusted Types, so that model output becomes
-/// markup only through the sanitizer. A worker takes its policy from its own script's response.
+/// markup only through the sanitizer. A web worker does not inherit the page's policy, but uses the one sent with its
+/// script.
 const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \

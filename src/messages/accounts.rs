@@ -13,8 +13,8 @@ use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::route::{find_model, is_same_model};
 use bizra_domain::ledger::{
-    ApiKeyDenial, ApiKeyRegistry, LedgerEntry, OWNER, PrivateAnswerMetadata, StoredApiKey,
-    TokenReservation, UsageCounters, UsageUpperBound, client_storage_id,
+    ApiKeyDenial, ApiKeyRegistry, LedgerEntry, OWNER, PrivateAnswerMetadata,
+    RequestTokenUpperBound, StoredApiKey, TokenReservation, UsageCounters, client_storage_id,
 };
 use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
@@ -66,26 +66,26 @@ impl Default for ClientAccounts {
 }
 
 impl ClientAccounts {
-    /// Creates the registry of API keys and budgets. `charge` records the token usage of an answer that never got a
-    /// signed envelope, and must not block.
+    /// Creates the registry of API keys and budgets. `write_ledger_entry` records the token usage of an answer that
+    /// never got a signed envelope, and must not block.
     pub fn new(
-        budgets: ApiKeyRegistry,
+        key_registry: ApiKeyRegistry,
         meter: UsageLedgerMeter,
-        charge: impl Fn(LedgerEntry) + Send + Sync + 'static,
+        write_ledger_entry: impl Fn(LedgerEntry) + Send + Sync + 'static,
     ) -> Self {
         Self(Arc::new(ClientAccountsInner {
-            budgets: Mutex::new(budgets),
+            budgets: Mutex::new(key_registry),
             settled: Notify::new(),
             sync_wanted: Arc::default(),
             needs_lease_urgently: AtomicBool::default(),
             waiting: Mutex::default(),
             revocations: watch::Sender::new(()),
             meter,
-            charge: Box::new(charge),
+            charge: Box::new(write_ledger_entry),
         }))
     }
 
-    pub(crate) fn budgets(&self) -> MutexGuard<'_, ApiKeyRegistry> {
+    pub(crate) fn lock_key_registry(&self) -> MutexGuard<'_, ApiKeyRegistry> {
         self.0.budgets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -94,18 +94,19 @@ impl ClientAccounts {
     /// # Errors
     /// [`ApiKeyDenial::Key`], [`ApiKeyDenial::Expired`] or [`ApiKeyDenial::Suspended`].
     pub fn authenticate(&self, secret: &[u8]) -> Result<ClientIdentity, ApiKeyDenial> {
-        self.budgets().authenticate(secret, clock::now_ms())
+        self.lock_key_registry().authenticate(secret, clock::now_ms())
     }
 
     /// Stops accepting a revoked key, closes its WebSockets and drops its metrics.
     pub(crate) fn remove_key(&self, key: &StoredApiKey) {
-        self.budgets().remove(key);
+        self.lock_key_registry().remove(key);
         self.0.meter.remove_account(&key.ledger_account());
         self.notify_revocation();
     }
 
-    /// Returns the signal that makes a replica sync its keys and leases before the next periodic turn.
-    pub(crate) fn sync_wanted(&self) -> &Arc<Notify> {
+    /// Returns the notifier that makes this replica synchronize its API keys and budget shares with the shared database
+    /// immediately, instead of at the next interval.
+    pub(crate) fn cluster_sync_notifier(&self) -> &Arc<Notify> {
         &self.0.sync_wanted
     }
 
@@ -129,9 +130,10 @@ impl ClientAccounts {
         self.0.revocations.subscribe()
     }
 
-    /// Returns the [`InferenceRequest::cache_salt`] of a client's requests; `None` for the node's owner.
+    /// Returns the salt that isolates a client's prompt cache from other clients' ([`InferenceRequest::cache_salt`]);
+    /// `None` for the node's owner.
     pub fn cache_salt(&self, client: ClientIdentity) -> Option<String> {
-        let budgets = self.budgets();
+        let budgets = self.lock_key_registry();
         if budgets.may_read_envelope(client, Some(OWNER)) {
             return None;
         }
@@ -144,7 +146,7 @@ impl ClientAccounts {
     pub(crate) fn key_status(&self, key: StoredApiKey) -> ApiKeyStatus {
         let now_ms = clock::now_ms();
         let (tokens_today, tokens_reserved) =
-            self.budgets().spent_and_reserved_tokens(&key.ledger_account(), now_ms);
+            self.lock_key_registry().spent_and_reserved_tokens(&key.ledger_account(), now_ms);
         ApiKeyStatus {
             expired: key.terms.is_expired(now_ms),
             suspended: key.is_suspended,
@@ -157,12 +159,12 @@ impl ClientAccounts {
 
     /// Returns the models that a client may use; `None` means all.
     pub fn allowed_models(&self, client: ClientIdentity) -> Option<Vec<String>> {
-        self.budgets().key_for_client(client)?.terms.allowed_models()
+        self.lock_key_registry().key_for_client(client)?.terms.allowed_models()
     }
 
     /// Returns the federation peers that may serve a client's requests; `None` means all.
     pub fn allowed_peers(&self, client: ClientIdentity) -> Option<Vec<String>> {
-        self.budgets().key_for_client(client)?.terms.allowed_members.clone()
+        self.lock_key_registry().key_for_client(client)?.terms.allowed_members.clone()
     }
 
     /// Removes the models that `client` may not use. An allowlist entry is matched against model aliases only if no model
@@ -178,19 +180,20 @@ impl ClientAccounts {
     }
 
     /// Reserves tokens until the returned hold is dropped. If the client's other requests have reserved the remaining
-    /// budget, waits for them, since most use far less than they reserve. A replica also waits for a larger lease.
+    /// budget, waits for them, since most use far less than they reserve. In a cluster, also waits for this replica to
+    /// obtain a larger share (lease) of the budget.
     ///
     /// # Errors
     /// [`ApiKeyDenial`].
     pub async fn reserve_token_budget(
         &self,
         client: ClientIdentity,
-        demand: UsageUpperBound<'_>,
+        usage_max: RequestTokenUpperBound<'_>,
     ) -> Result<Arc<TokenBudgetHold>, ApiKeyDenial> {
         let (mut place, mut lease_wanted_at) = (None, None);
         loop {
             let settled = self.0.settled.notified();
-            let reserved = self.budgets().reserve(client, demand, clock::now_ms());
+            let reserved = self.lock_key_registry().reserve(client, usage_max, clock::now_ms());
             let may_wait = match reserved {
                 Err(ApiKeyDenial::LeasePending) => {
                     let waited = lease_wanted_at.get_or_insert_with(Instant::now).elapsed();
@@ -211,7 +214,7 @@ impl ClientAccounts {
                 continue;
             }
             let reservation = reserved.inspect_err(|_| {
-                self.budgets()
+                self.lock_key_registry()
                     .account_of(client)
                     .inspect(|account| self.0.meter.record_request(account, "denied"));
             })?;
@@ -282,7 +285,7 @@ impl TokenBudgetHold {
 
     /// Returns a copy of this token reservation that charges nothing to the client. Used for extra model calls that the
     /// node itself makes for the request, which are still queued under the client's identity.
-    pub fn unbilled_copy(&self) -> Arc<Self> {
+    pub fn clone_without_billing(&self) -> Arc<Self> {
         Arc::new(Self {
             accounts: ClientAccounts::default(),
             client: self.client,
@@ -311,7 +314,9 @@ impl TokenBudgetHold {
 
     fn settle_reservation(&self, usage: UsageCounters, outcome: &'static str) {
         let (meter, account) = (&self.accounts.0.meter, &self.reservation.account);
-        self.accounts.budgets().settle_reservation(&self.reservation, usage.total_tokens());
+        self.accounts
+            .lock_key_registry()
+            .settle_reservation(&self.reservation, usage.total_tokens());
         self.accounts.wake_budget_waiters();
         meter.record_request(account, outcome);
         meter.record_tokens(account, usage.total_tokens());
@@ -378,13 +383,13 @@ impl PendingUsageCharge {
     }
 
     /// Returns the metadata to store with a signed answer: the client that it belongs to, the usage charge, the prompt
-    /// hash salt, and its position (`turn`) in the conversation.
-    pub fn attribution(&self, turn: Option<u64>) -> PrivateAnswerMetadata {
+    /// hash salt, and its position (`conversation_turn`) in the conversation.
+    pub fn to_answer_metadata(&self, conversation_turn: Option<u64>) -> PrivateAnswerMetadata {
         PrivateAnswerMetadata {
             owner: Some(self.requesting_client_id()),
             debit: self.debit.clone(),
             salt: self.salt,
-            turn: self.conversation.clone().zip(turn),
+            turn: self.conversation.clone().zip(conversation_turn),
         }
     }
 

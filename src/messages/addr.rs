@@ -14,7 +14,7 @@ use std::task::Poll;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use binding::{AddrBindingState, AddrIncarnationTracker, KilledIncarnationSet};
+use binding::{AddrBindingState, KilledActorInstanceSet, RunningActorInstanceTracker};
 use callers::PendingCallCounts;
 use mail::MailboxLimit;
 pub use mail::MailboxPermit;
@@ -74,10 +74,10 @@ impl Deadline {
         if timeout < self.remaining() { Self::after(timeout) } else { self }
     }
 
-    /// Returns this deadline moved earlier by `reserve`.
+    /// Returns this deadline moved earlier by `margin`.
     #[must_use]
-    pub fn earlier_by(self, reserve: Duration) -> Self {
-        Self(self.0.checked_sub(reserve).unwrap_or(self.0))
+    pub fn earlier_by(self, margin: Duration) -> Self {
+        Self(self.0.checked_sub(margin).unwrap_or(self.0))
     }
 
     /// Returns the deadline as a Tokio `Instant`.
@@ -181,8 +181,8 @@ struct Mailbox<M: ActorMessage> {
     limit: Arc<MailboxLimit>,
     /// Currently running actor instance, readable without a lock. Written only under the lock of `binding`.
     live: ArcSwapOption<ActorIncarnation<M>>,
-    binding: watch::Sender<AddrIncarnationTracker>,
-    killed: Mutex<KilledIncarnationSet>,
+    binding: watch::Sender<RunningActorInstanceTracker>,
+    killed: Mutex<KilledActorInstanceSet>,
     callers: PendingCallCounts,
     meter: ActorCallMeter,
 }
@@ -210,9 +210,10 @@ enum SendOutcome<T> {
 }
 
 impl<M: ActorMessage> Addr<M> {
-    /// Creates an unbound address whose mailbox holds at most `mailbox_capacity` messages, including those being handled.
+    /// Creates an address with no running actor yet. Its mailbox holds at most `mailbox_capacity` messages, including
+    /// those being handled.
     pub fn new(name: &str, mailbox_capacity: usize, meter: ActorCallMeter) -> Self {
-        let (succession, _) = watch::channel(AddrIncarnationTracker::default());
+        let (succession, _) = watch::channel(RunningActorInstanceTracker::default());
         Self {
             mailbox: Arc::new(Mailbox {
                 name: name.into(),
@@ -286,7 +287,7 @@ impl<M: ActorMessage> Addr<M> {
                     if permit.has_handler_started() && !is_idempotent {
                         return Err(self.actor_down_error());
                     }
-                    if permit.may_have_caused_crash() {
+                    if permit.is_handler_started_and_not_aborted() {
                         blamed.push(generation);
                     }
                     generation
@@ -390,13 +391,13 @@ impl<M: ActorMessage> Addr<M> {
             });
             let in_time = tokio::time::timeout(RESEND_BACKOFF, changed).await.is_ok();
             // If it is stopping, keep waiting: its supervisor will rebind or close the address.
-            if in_time || !self.is_incarnation_stopping(generation) {
+            if in_time || !self.is_actor_instance_stopping(generation) {
                 return;
             }
         }
     }
 
-    fn is_incarnation_stopping(&self, generation: u64) -> bool {
+    fn is_actor_instance_stopping(&self, generation: u64) -> bool {
         let live = self.mailbox.live.load();
         let same = live.as_ref().filter(|live| live.generation == generation);
         same.is_none_or(|live| live.actor.get_status() >= ActorStatus::Draining)
@@ -424,21 +425,21 @@ impl<M: ActorMessage> Addr<M> {
             if is_due {
                 self.mailbox.live.store(Some(Arc::new(ActorIncarnation { generation, actor })));
                 // The previous incarnation may have died with the timestamped message.
-                self.mailbox.limit.request_wait_time_sample();
+                self.mailbox.limit.request_timestamp_on_next_message();
             }
             is_due
         });
     }
 
     /// Records that the actor instance with start count `generation` was killed from outside, so that the exit is not
-    /// blamed on the message that it was handling. Call before [`Addr::detach_incarnation`].
+    /// blamed on the message that it was handling. Call before [`Addr::detach_exited_actor_instance`].
     pub(crate) fn mark_killed(&self, generation: u64) {
         self.mailbox.killed.lock().unwrap_or_else(PoisonError::into_inner).add(generation);
     }
 
     /// Detaches the exited actor instance `generation` from this address. Callers wait for the restart, or fail
     /// immediately if `is_final_exit`.
-    pub(crate) fn detach_incarnation(&self, generation: u64, is_final_exit: bool) {
+    pub(crate) fn detach_exited_actor_instance(&self, generation: u64, is_final_exit: bool) {
         self.mailbox.binding.send_if_modified(|now| {
             let is_current = now.record_exit(generation, is_final_exit);
             if is_current {

@@ -1,8 +1,8 @@
-//! Requests to the cluster actor, which connects a replica to the PostgreSQL database of its service.
+//! Requests to the cluster actor, which connects a replica to the PostgreSQL database of its cluster.
 
 use std::ops::RangeInclusive;
 
-use bizra_api::envelope::{EnvelopeSearchPage, EraseResponse};
+use bizra_api::envelope::{EnvelopeSearchPage, EraseEnvelopesResponse};
 use bizra_api::replicas::ReplicaList;
 use bizra_domain::envelope_search::EnvelopeSearch;
 use bizra_domain::ledger::{ApiKeyManagementError, LedgerEntry, StoredApiKey};
@@ -60,6 +60,6 @@ requests! {
         /// Searches the envelopes of all replicas, with a limit on the work per call.
         search => Search { search: EnvelopeSearch } -> Result<EnvelopeSearchPage, ClusterError>;
         /// Erases envelopes from the database, and makes every replica erase its own copies.
-        erase => Erase { erasure: EnvelopesToErase } -> Result<EraseResponse, ClusterError>, once;
+        erase => Erase { erasure: EnvelopesToErase } -> Result<EraseEnvelopesResponse, ClusterError>, once;
     }
 }

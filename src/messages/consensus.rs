@@ -29,7 +29,7 @@ pub enum ConsensusError {
     /// Consensus is disabled because the node's database is a copy or a restored backup: voting could contradict the
     /// original node's votes.
     #[error(
-        "this node's database is a copy, so consensus is disabled; once the original node is retired, stop \
+        "this node's database is a copy or a restored backup, so consensus is disabled to prevent double voting; once the original node is retired, stop \
          the node and run: bizra restore --accept"
     )]
     Copied,

@@ -13,10 +13,11 @@ use bytes::Bytes;
 use crate::messages::accounts::PendingUsageCharge;
 use crate::messages::requests::requests;
 
-/// Maximum envelopes per batch.
+/// Maximum number of envelopes in one verification batch.
 pub const BATCH_MAX: usize = 1024;
 
-/// Maximum bytes per batch: a full batch of ordinary envelopes, or a few dozen of the largest.
+/// Maximum total size in bytes of the envelopes in one verification batch: a full batch of ordinary envelopes, or a few
+/// dozen of the largest.
 pub const BATCH_BYTES_MAX: usize = 64 << 20;
 
 requests! {

@@ -101,22 +101,22 @@ impl Event {
     }
 }
 
-/// [`events::ActorEvent`] as the node publishes it.
+/// Event for an actor's start, failure or restart: [`events::ActorEvent`] with the node's actor name type.
 pub type ActorEvent = events::ActorEvent<ActorName>;
 
-/// [`events::InferenceEvent`] as the node publishes it.
+/// Event for the start or end of a generation: [`events::InferenceEvent`] with static strings.
 pub type InferenceEvent = events::InferenceEvent<&'static str>;
 
-/// [`events::EnvelopeEvent`] as the node publishes it.
+/// Event for a signed, verified or rejected envelope: [`events::EnvelopeEvent`] with static strings.
 pub type EnvelopeEvent = events::EnvelopeEvent<&'static str>;
 
-/// [`events::ConsensusEvent`] as the node publishes it.
+/// Event for a submitted or decided proposal: [`events::ConsensusEvent`] with static strings.
 pub type ConsensusEvent = events::ConsensusEvent<&'static str>;
 
-/// [`events::PatternEvent`] as the node publishes it.
+/// Event for a change to a stored pattern: [`events::PatternEvent`] with static strings.
 pub type PatternEvent = events::PatternEvent<&'static str>;
 
-/// [`events::AnomalyAlertEvent`] as the node publishes it.
+/// Event for an opened or resolved alert: [`events::AnomalyAlertEvent`] with static strings.
 pub type AnomalyAlertEvent = events::AnomalyAlertEvent<&'static str>;
 
 /// An event as the subscribers of its topic receive it.
@@ -167,14 +167,17 @@ impl TopicChannel {
 }
 
 impl EventBus {
-    /// Creates an event bus that counts the events dropped for slow subscribers in `missed`.
-    pub fn new(missed: Counter) -> Self {
+    /// Creates an event bus that counts the events dropped for slow subscribers in `dropped_events_counter`.
+    pub fn new(dropped_events_counter: Counter) -> Self {
         let channel = |_| TopicChannel {
             sender: broadcast::channel(LAG_MAX).0,
             state: Mutex::default(),
             has_publisher: AtomicBool::new(false),
         };
-        Self(Arc::new(EventBusInner { topics: Topic::ALL.iter().map(channel).collect(), missed }))
+        Self(Arc::new(EventBusInner {
+            topics: Topic::ALL.iter().map(channel).collect(),
+            missed: dropped_events_counter,
+        }))
     }
 
     /// Publishes an event with the current time.

@@ -17,7 +17,7 @@ pub enum ConstitutionReloadError {
     /// The constitution's file cannot be read.
     #[error("{0}")]
     File(String),
-    /// The new constitution is invalid, or is not a valid successor of the active one.
+    /// The new constitution is invalid, or differs from the active one without having a higher version.
     #[error(transparent)]
     Document(#[from] ConstitutionError),
 }

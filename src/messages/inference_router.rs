@@ -23,7 +23,7 @@ pub struct SealedAnswer {
     pub requested_tier: Option<Tier>,
     /// Backend tier (edge, local or pool) that answered.
     pub tier: Tier,
-    /// Whether the router fell back to a lower backend tier than the one requested.
+    /// Whether the router fell back to a lower backend tier than requested, in the order `pool`, `local`, `edge`.
     pub is_degraded: bool,
     /// Every backend that was tried, in order.
     pub attempts: Vec<BackendAttempt>,
@@ -52,7 +52,7 @@ pub enum GenerationProgress {
     Chunk(AnswerChunk),
 }
 
-/// Recommended tier for a prompt.
+/// Backend tier (`edge`, `local` or `pool`) recommended for a prompt, based on its estimated complexity.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TierRecommendation {
     /// Recommended tier.
@@ -72,7 +72,7 @@ pub struct BackendInfo {
     pub name: String,
     /// Backend type, such as `edge` or `ollama`.
     pub kind: &'static str,
-    /// Tier of the backend's models.
+    /// Routing tier: `edge` (run by this node), `local` (a separate model server) or `pool` (typically a peer).
     pub tier: Tier,
     /// Whether other nodes of the federation may use this backend.
     pub is_shared: bool,

@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use bizra_domain::federation::{ProposalError, RecordedProposal};
-use bizra_domain::pattern::document::{DocumentId, DocumentSummary, MemoryAccount};
+use bizra_domain::pattern::document::{DocumentId, DocumentSummary, MemoryAccessScope};
 use bizra_domain::pattern::feedback::PatternFeedback;
-use bizra_domain::pattern::sources::{PromptSources, RecalledSource, SourceQuery};
+use bizra_domain::pattern::sources::{RetrievalQuery, RetrievedPassage, RetrievedPromptContext};
 use bizra_domain::pattern::table::PatternInsertReport;
 use bizra_domain::pattern::view::{NearDuplicate, PatternMemoryStats, RecallQuery};
 use bizra_domain::pattern::{
@@ -51,11 +51,12 @@ requests! {
         /// Deletes a document, and returns its number of chunks; 0 if there is no such document.
         forget_document => ForgetDocument { account: String, name: String } -> Result<usize, PatternMemoryError>, once;
         /// Returns up to `limit` patterns that an account may read, most relevant to `text` first.
-        search_sources => SearchSources { account: MemoryAccount, text: String, limit: usize }
-            -> Result<SourceSearchResult, PatternMemoryError>;
-        /// Chooses the sources of a chat request, and remembers them for its later turns.
-        choose_sources => ChooseSources { account: MemoryAccount, query: Box<SourceQuery> }
-            -> Result<PromptSources, PatternMemoryError>;
+        search_sources => SearchSources { account: MemoryAccessScope, text: String, limit: usize }
+            -> Result<PassageSearchResult, PatternMemoryError>;
+        /// Retrieves the passages to insert into a chat prompt, and caches the selection for the conversation's later
+        /// turns.
+        choose_sources => ChooseSources { account: MemoryAccessScope, query: Box<RetrievalQuery> }
+            -> Result<RetrievedPromptContext, PatternMemoryError>;
     }
 }
 
@@ -68,7 +69,7 @@ pub struct DocumentProgress {
     pub chunks: usize,
 }
 
-/// The documents of an account, and the models that serve them.
+/// The documents of an account, and the embedding and rerank models used to search them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DocumentListing {
     /// Documents, by name.
@@ -81,11 +82,11 @@ pub struct DocumentListing {
     pub rerank_model: Option<String>,
 }
 
-/// Matches of a search in an account's memory.
+/// Passages found by a similarity search over the documents and stored texts that an account may read.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct SourceSearchResult {
+pub struct PassageSearchResult {
     /// Matches, most relevant first, numbered from 1.
-    pub sources: Vec<RecalledSource>,
+    pub sources: Vec<RetrievedPassage>,
     /// Model that reranked the matches, if any did.
     pub rerank_model: Option<String>,
 }
@@ -149,7 +150,7 @@ pub enum PatternMemoryError {
     Model {
         /// Name of the model.
         model: String,
-        /// Cause, which may name files of this machine.
+        /// Error message of the model. May contain local file paths.
         reason: String,
     },
     /// A document cannot be searched, because the model that embedded it is gone.

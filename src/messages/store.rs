@@ -9,8 +9,9 @@ use bizra_domain::conversation::{ConversationError, ConversationSummary};
 use crate::messages::requests::requests;
 
 requests! {
-    /// Requests for saved conversations. `owners` comes from
-    /// [`bizra_domain::ledger::ApiKeyRegistry::conversation_owners`]. Changes are persisted before the reply.
+    /// Requests for saved conversations. `owners` lists the ids of the accounts whose conversations the caller may
+    /// access; see [`bizra_domain::ledger::ApiKeyRegistry::accessible_conversation_owner_ids`]. Changes are persisted before the
+    /// reply.
     StoreMsg {
         /// Lists the conversations that contain every word of `search`, most recently saved first.
         list_conversations => ListConversations { owners: Vec<String>, search: String } -> Result<Vec<ConversationSummary>, ConversationError>;

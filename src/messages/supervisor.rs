@@ -52,7 +52,8 @@ pub struct ActorInfo {
     pub waiting: usize,
     /// Mailbox capacity.
     pub waiting_max: usize,
-    /// Type of the message that the actor is handling. A message that is past its deadline is reported in preference.
+    /// Type of the message that the actor is handling. If a background task is past its deadline, the type of that
+    /// task's message is reported instead.
     pub handling: Option<&'static str>,
     /// Handler statistics since the actor last started, by message kind.
     pub handled: Vec<HandledMessageTotals>,
@@ -89,7 +90,7 @@ pub enum InjectFaultError {
     CannotFreezeRoot,
     /// Child processes can only be killed, not frozen.
     #[error(
-        "only a kill can be injected into an engine or agent; to freeze an engine, send SIGSTOP to its process"
+        "fault injection can only kill an engine or agent process; to freeze an engine, send SIGSTOP to its process"
     )]
     CannotFreezeProcess,
 }

@@ -184,9 +184,9 @@ impl Metrics {
     }
 
     /// Sets the gauge of how often the actor has started, and clears its backoff gauge.
-    pub fn set_actor_start_count(&self, actor: &str, generation: u64) {
+    pub fn set_actor_start_count(&self, actor: &str, start_count: u64) {
         let label = actor_label(actor);
-        self.0.actors.generation.get_or_create(&label).set(saturating_gauge_value(generation));
+        self.0.actors.generation.get_or_create(&label).set(saturating_gauge_value(start_count));
         self.0.actors.paused_seconds.get_or_create(&label).set(0.0);
     }
 

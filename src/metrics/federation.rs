@@ -20,7 +20,7 @@ pub struct ProposalOutcomeLabel {
 
 /// Prometheus label for whether a peer's answer came from the model that the peer claimed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct SpotCheckResultLabel {
+pub struct PeerModelCheckResultLabel {
     /// Result of the check: `own` if the peer's answer came from the model that the peer named, `foreign` if not.
     pub found: &'static str,
 }
@@ -29,7 +29,7 @@ pub struct SpotCheckResultLabel {
 #[derive(Clone, Debug, Default)]
 pub struct FederationMeter {
     peers: Gauge,
-    checks: Family<SpotCheckResultLabel, Counter>,
+    checks: Family<PeerModelCheckResultLabel, Counter>,
     height: Gauge,
     proposals: Family<ProposalOutcomeLabel, Counter>,
 }
@@ -42,7 +42,7 @@ pub(super) fn register(registry: &mut Registry) -> FederationMeter {
     federation.register("answer_checks", help, meter.checks.clone());
     // An empty family would not be exported.
     for found in ["own", "foreign"] {
-        drop(meter.checks.get_or_create(&SpotCheckResultLabel { found }));
+        drop(meter.checks.get_or_create(&PeerModelCheckResultLabel { found }));
     }
     let consensus = registry.sub_registry_with_prefix("consensus");
     consensus.register("height", "Height of the latest decision", meter.height.clone());
@@ -64,10 +64,10 @@ impl FederationMeter {
         self.peers.set(saturating_gauge_value(peers));
     }
 
-    /// Counts a check of whether a peer's answer came from the claimed model; `is_claimed_model` if it did.
-    pub(crate) fn record_model_spot_check(&self, is_claimed_model: bool) {
-        let found = if is_claimed_model { "own" } else { "foreign" };
-        self.checks.get_or_create(&SpotCheckResultLabel { found }).inc();
+    /// Counts a check of whether a peer's answer came from the claimed model.
+    pub(crate) fn record_model_spot_check(&self, peer_used_claimed_model: bool) {
+        let found = if peer_used_claimed_model { "own" } else { "foreign" };
+        self.checks.get_or_create(&PeerModelCheckResultLabel { found }).inc();
     }
 
     /// Raises the gauge of the consensus block height to `height`. Heights may arrive out of order.

@@ -10,7 +10,7 @@ use crate::metrics::{Metrics, saturating_gauge_value};
 
 /// Prometheus label for the effect that an observed user choice had on the stored preferences.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct PreferenceEffectLabel {
+pub struct PreferenceUpdateOutcomeLabel {
     /// Effect of the observed choice: `new`, `confirmed`, `activated`, `switched`, or `full` if a capacity limit
     /// rejected it.
     pub effect: &'static str,
@@ -20,7 +20,7 @@ pub struct PreferenceEffectLabel {
 #[derive(Clone, Debug, Default)]
 pub struct PreferenceMeter {
     subjects: Gauge,
-    observations: Family<PreferenceEffectLabel, Counter>,
+    observations: Family<PreferenceUpdateOutcomeLabel, Counter>,
     forgotten: Counter,
     told: Counter,
     left_out: Counter,
@@ -48,18 +48,18 @@ impl Metrics {
 
 impl PreferenceMeter {
     /// Sets the number of users (subjects) that have stored preferences.
-    pub(crate) fn set_user_count(&self, subjects: u64) {
-        self.subjects.set(saturating_gauge_value(subjects));
+    pub(crate) fn set_user_count(&self, count: u64) {
+        self.subjects.set(saturating_gauge_value(count));
     }
 
-    /// Counts an observed user choice by its effect on the stored preferences; see [`PreferenceEffectLabel`].
+    /// Counts an observed user choice by its effect on the stored preferences; see [`PreferenceUpdateOutcomeLabel`].
     pub(crate) fn record_observation(&self, effect: &'static str) {
-        self.observations.get_or_create(&PreferenceEffectLabel { effect }).inc();
+        self.observations.get_or_create(&PreferenceUpdateOutcomeLabel { effect }).inc();
     }
 
     /// Counts deleted preference values.
-    pub(crate) fn record_deleted_values(&self, values: usize) {
-        self.forgotten.inc_by(u64::try_from(values).unwrap_or(u64::MAX));
+    pub(crate) fn record_deleted_values(&self, count: usize) {
+        self.forgotten.inc_by(u64::try_from(count).unwrap_or(u64::MAX));
     }
 
     /// Counts the preferences that were written into a model's prompt, and those omitted for lack of space.

@@ -109,8 +109,11 @@ impl Metrics {
     }
 
     /// Sets the callback that updates the backend gauges before each scrape, replacing the previous one.
-    pub(crate) fn set_backend_gauge_updater(&self, set: impl Fn() + Send + Sync + 'static) {
-        self.0.sources.backends.store(Some(Arc::new(Box::new(set))));
+    pub(crate) fn set_backend_gauge_updater(
+        &self,
+        update_gauges: impl Fn() + Send + Sync + 'static,
+    ) {
+        self.0.sources.backends.store(Some(Arc::new(Box::new(update_gauges))));
     }
 
     /// Sets the source of the number of dropped log lines.

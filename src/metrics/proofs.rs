@@ -9,14 +9,14 @@ use crate::metrics::Metrics;
 
 /// Label: reason why sealing an envelope failed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct SealFailureLabel {
+pub struct EnvelopeSigningFailureLabel {
     /// Reason why an envelope could not be sealed: `invalid`, `unavailable` or `disk_full`.
     pub reason: &'static str,
 }
 
 /// Prometheus label for the type of envelope check: `verify`, or `consume` (with replay protection).
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct EnvelopeCheckLabel {
+pub struct EnvelopeVerificationModeLabel {
     /// Type of check: `verify`, or `consume`, which also records the envelope's nonce to prevent replay attacks.
     pub check: &'static str,
 }
@@ -80,8 +80,8 @@ impl Metrics {
 #[derive(Clone, Debug)]
 pub struct EnvelopeMeter {
     made: Counter,
-    not_made: Family<SealFailureLabel, Counter>,
-    verified: Family<EnvelopeCheckLabel, Counter>,
+    not_made: Family<EnvelopeSigningFailureLabel, Counter>,
+    verified: Family<EnvelopeVerificationModeLabel, Counter>,
     refused: Family<EnvelopeRejectionLabels, Counter>,
 }
 
@@ -91,18 +91,29 @@ impl EnvelopeMeter {
         self.made.inc();
     }
 
-    /// Counts a failure to seal; for the reasons see [`SealFailureLabel`].
+    /// Counts a failure to sign and store an envelope; for the reasons see [`EnvelopeSigningFailureLabel`].
     pub(crate) fn record_seal_failure(&self, reason: &'static str) {
-        self.not_made.get_or_create(&SealFailureLabel { reason }).inc();
+        self.not_made.get_or_create(&EnvelopeSigningFailureLabel { reason }).inc();
     }
 
     /// Counts a verification, with the reject code if it failed.
-    pub(crate) fn record_verification(&self, check: &'static str, code: Option<&'static str>) {
-        match code {
-            None => self.verified.get_or_create(&EnvelopeCheckLabel { check }).inc(),
-            Some(code) => {
-                self.refused.get_or_create(&EnvelopeRejectionLabels { check, code }).inc()
-            }
+    pub(crate) fn record_verification(
+        &self,
+        verification_mode: &'static str,
+        reject_code: Option<&'static str>,
+    ) {
+        match reject_code {
+            None => self
+                .verified
+                .get_or_create(&EnvelopeVerificationModeLabel { check: verification_mode })
+                .inc(),
+            Some(reject_code) => self
+                .refused
+                .get_or_create(&EnvelopeRejectionLabels {
+                    check: verification_mode,
+                    code: reject_code,
+                })
+                .inc(),
         };
     }
 }

@@ -13,7 +13,7 @@ use crate::metrics::{BackendLabel, Metrics, saturating_gauge_value};
 
 /// Labels: backend and circuit breaker state.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct BreakerLabels {
+struct CircuitBreakerLabels {
     /// The backend's name.
     backend: String,
     /// `closed`, `half_open` or `open`.
@@ -23,7 +23,7 @@ struct BreakerLabels {
 /// Routing metrics: queues, circuit breakers and retries; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct RoutingMeter {
-    breaker: Family<BreakerLabels, Gauge>,
+    breaker: Family<CircuitBreakerLabels, Gauge>,
     running: Family<BackendLabel, Gauge>,
     queued: Family<BackendLabel, Gauge>,
     shed: Family<BackendLabel, Counter>,
@@ -80,10 +80,15 @@ impl RoutingMeter {
         drop(self.queue_seconds.get_or_create(&label));
     }
 
-    /// Sets a backend's circuit breaker state. `states` lists all possible states.
-    pub fn set_circuit_breaker_state(&self, backend: &str, state: &str, states: [&'static str; 3]) {
-        for known in states {
-            let labels = BreakerLabels { backend: backend.to_owned(), state: known };
+    /// Sets a backend's circuit breaker state. `all_states` lists all possible states.
+    pub fn set_circuit_breaker_state(
+        &self,
+        backend: &str,
+        state: &str,
+        all_states: [&'static str; 3],
+    ) {
+        for known in all_states {
+            let labels = CircuitBreakerLabels { backend: backend.to_owned(), state: known };
             self.breaker.get_or_create(&labels).set(i64::from(known == state));
         }
     }
@@ -99,9 +104,9 @@ impl RoutingMeter {
         self.shed.get_or_create(&backend_label(backend)).inc();
     }
 
-    /// Counts a retry, or with `is_allowed` false, a retry denied by the retry budget.
-    pub fn record_retry(&self, backend: &str, is_allowed: bool) {
-        let counter = if is_allowed { &self.retries } else { &self.retries_refused };
+    /// Counts a retry of a backend request, as either performed or denied by the retry budget.
+    pub fn record_retry(&self, backend: &str, is_within_retry_budget: bool) {
+        let counter = if is_within_retry_budget { &self.retries } else { &self.retries_refused };
         counter.get_or_create(&backend_label(backend)).inc();
     }
 

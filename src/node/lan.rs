@@ -29,19 +29,20 @@ const DAY_S: u64 = 86_400;
 const VALIDITY_S: u64 = 820 * DAY_S;
 /// Remaining validity below which the certificate is renewed.
 const RENEWAL_S: u64 = 30 * DAY_S;
-/// Maximum former addresses that a new certificate retains, for a machine that moves between networks.
+/// Maximum number of previous IP addresses kept in a renewed certificate, so that it stays valid when the machine
+/// returns to an earlier network.
 const FORMER_ADDRESSES_MAX: usize = 16;
 
 /// Host names and IP addresses under which other machines reach this one.
 #[derive(Clone, Debug)]
-pub(super) struct LanNames {
+pub(super) struct LanHostNamesAndAddresses {
     /// Lowercase DNS names, those of `http.hosts` first.
     pub(super) hosts: Vec<String>,
     /// Addresses that the node listens on, without loopback.
     pub(super) addresses: Vec<IpAddr>,
 }
 
-impl LanNames {
+impl LanHostNamesAndAddresses {
     /// Reads the host name and the addresses of the network interfaces.
     pub(super) fn detect(http: &HttpConfig) -> Self {
         let own = machine::hostname().to_ascii_lowercase();
@@ -74,7 +75,7 @@ impl LanNames {
     }
 }
 
-/// Whether an interface is a bridge of Docker, Podman or libvirt, which comes and goes and is not part of the LAN.
+/// Whether an interface is a bridge of Docker, Podman or libvirt, which is temporary and not part of the LAN.
 fn is_container_bridge(name: &str) -> bool {
     let is_docker_network = name.strip_prefix("br-").is_some_and(|id| id.len() == 12);
     is_docker_network || ["docker", "podman", "virbr"].iter().any(|it| name.starts_with(it))
@@ -88,8 +89,8 @@ pub(super) struct LanCertificate {
 }
 
 impl LanCertificate {
-    /// Describes the certificate for `names`. Touches no file.
-    pub(super) fn new(data_dir: &Path, names: &LanNames) -> Self {
+    /// Creates a handle to the self-signed certificate for `names`, without reading or writing its files.
+    pub(super) fn new(data_dir: &Path, names: &LanHostNamesAndAddresses) -> Self {
         Self { data_dir: data_dir.to_owned(), names: names.subject_alt_names() }
     }
 
@@ -110,7 +111,7 @@ impl LanCertificate {
     /// Any other failure to load the files, which are then left as they are, or a failure to write them.
     pub(super) fn renew_if_needed(&self, now_s: u64) -> Result<bool, StartError> {
         let old = match self.load() {
-            Ok(tls) => CertificateScope::parse(&tls.certificate()),
+            Ok(tls) => CertificateNamesAndValidity::parse(&tls.certificate()),
             Err(StartError::Tls(TlsError::Unusable { .. })) => None,
             Err(StartError::Tls(TlsError::File { source, .. }))
                 if source.kind() == ErrorKind::NotFound =>
@@ -135,7 +136,7 @@ impl LanCertificate {
         let former = old.into_iter().flat_map(|old| old.names);
         let former = former.filter(|it| it.parse::<IpAddr>().is_ok() && !self.names.contains(it));
         let names = self.names.iter().cloned().chain(former.take(FORMER_ADDRESSES_MAX)).collect();
-        self.write_new(names, now_s)
+        self.generate_and_save(names, now_s)
             .map_err(|error| StartError::LanCertificate(error.to_string()))?;
         if is_replacement {
             let file = self.path();
@@ -144,7 +145,11 @@ impl LanCertificate {
         Ok(true)
     }
 
-    fn write_new(&self, names: Vec<String>, now_s: u64) -> Result<(), Box<dyn std::error::Error>> {
+    fn generate_and_save(
+        &self,
+        names: Vec<String>,
+        now_s: u64,
+    ) -> Result<(), Box<dyn std::error::Error>> {
         let mut subject = DistinguishedName::new();
         subject.push(DnType::OrganizationName, "bizra");
         subject.push(DnType::CommonName, format!("{:.64}", names.first().map_or("", |it| it)));
@@ -166,13 +171,13 @@ impl LanCertificate {
 }
 
 /// Subject alternative names and validity period (Unix seconds) of a certificate.
-struct CertificateScope {
+struct CertificateNamesAndValidity {
     names: Vec<String>,
     not_before_s: u64,
     not_after_s: u64,
 }
 
-impl CertificateScope {
+impl CertificateNamesAndValidity {
     fn parse(der: &[u8]) -> Option<Self> {
         let (_, certificate) = x509_parser::parse_x509_certificate(der).ok()?;
         let names = &certificate.subject_alternative_name().ok()??.value.general_names;
@@ -201,7 +206,7 @@ mod tests {
 
     fn certificate(dir: &Path, address: &str) -> LanCertificate {
         let (hosts, addresses) = (vec!["gpu.local".to_owned()], vec![address.parse().unwrap()]);
-        LanCertificate::new(dir, &LanNames { hosts, addresses })
+        LanCertificate::new(dir, &LanHostNamesAndAddresses { hosts, addresses })
     }
 
     #[test]

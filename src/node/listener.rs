@@ -23,7 +23,7 @@ use crate::http::token;
 use crate::messages::handles::ActorHandles;
 use crate::metrics::Metrics;
 use crate::node::StartError;
-use crate::node::lan::{LanCertificate, LanNames};
+use crate::node::lan::{LanCertificate, LanHostNamesAndAddresses};
 use crate::node::plan::ChildSpecBuilder;
 use crate::supervisor::ChildSpec;
 
@@ -35,7 +35,7 @@ pub(super) struct BoundListener {
     ollama_listener: Option<TcpListener>,
     address: SocketAddr,
     tls: Option<ReloadableTlsConfig>,
-    lan: Option<LanNames>,
+    lan: Option<LanHostNamesAndAddresses>,
     self_signed: Option<LanCertificate>,
     pub(super) auth: TokenAuthPolicy,
     origins: OriginAllowlist,
@@ -49,7 +49,7 @@ impl BoundListener {
         mut tls: Option<ReloadableTlsConfig>,
     ) -> Result<Self, StartError> {
         let token = token::read_or_create_token(&config.node.data_dir)?;
-        let lan = config.http.lan.then(|| LanNames::detect(&config.http));
+        let lan = config.http.lan.then(|| LanHostNamesAndAddresses::detect(&config.http));
         let lan_hosts = lan.as_ref().map(|it| it.hosts.clone()).unwrap_or_default();
         let origins = OriginAllowlist::new(&config.http.hosts, &config.http.origins)?
             .with_tls_hosts(lan_hosts);
@@ -86,7 +86,7 @@ impl BoundListener {
     /// Returns the child spec of the HTTP actor, and the node's handle to the listener.
     pub(super) fn into_child_spec(
         self,
-        plan: &ChildSpecBuilder<'_>,
+        spec_builder: &ChildSpecBuilder<'_>,
         config: &Config,
         handles: &ActorHandles,
         metrics: &Metrics,
@@ -134,7 +134,7 @@ impl BoundListener {
             server.use_tls(tls.clone(), plain);
         }
         let (child, _) =
-            plan.actor_spec(http::NAME, move || http::HttpActor { server: server.clone() });
+            spec_builder.actor_spec(http::NAME, move || http::HttpActor { server: server.clone() });
         (child, RunningListener { address_file, address, readiness, tls, lan, self_signed })
     }
 }
@@ -148,26 +148,27 @@ pub(super) struct RunningListener {
     readiness: ServerShutdownState,
     tls: Option<ReloadableTlsConfig>,
     /// Names of this machine, if `http.lan` is set.
-    lan: Option<LanNames>,
+    lan: Option<LanHostNamesAndAddresses>,
     self_signed: Option<LanCertificate>,
 }
 
 impl RunningListener {
     /// Writes the address file that local clients use to find the node.
     pub(super) fn write_address_file(&self) {
-        self.address_file
-            .write_url_and_fingerprint(self.local_tls().map(ReloadableTlsConfig::fingerprint));
+        self.address_file.write_url_and_fingerprint(
+            self.tls_config_for_local_clients().map(ReloadableTlsConfig::fingerprint),
+        );
     }
 
-    /// Returns the TLS settings for clients on this machine; `None` if they use plain HTTP, which spares them trusting a
-    /// self-signed certificate.
-    fn local_tls(&self) -> Option<&ReloadableTlsConfig> {
+    /// Returns the TLS settings for clients on this machine; `None` if they use plain HTTP, so that they need not trust
+    /// a self-signed certificate.
+    fn tls_config_for_local_clients(&self) -> Option<&ReloadableTlsConfig> {
         self.tls.as_ref().filter(|_| self.lan.is_none() || !self.address.ip().is_unspecified())
     }
 
-    /// Returns labelled lines that tell a user how to connect.
+    /// Returns (label, text) pairs for the startup summary that tell a user how to connect.
     pub(super) fn connection_summary(&self) -> Vec<(&'static str, String)> {
-        let url = local_client_url(self.address, self.local_tls().is_some());
+        let url = local_client_url(self.address, self.tls_config_for_local_clients().is_some());
         let mut lines = vec![("Web UI", url.clone()), ("OpenAI API", url + "/v1")];
         let Some((lan, tls)) = self.lan.as_ref().zip(self.tls.as_ref()) else { return lines };
         let port = self.address.port();

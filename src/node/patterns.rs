@@ -9,7 +9,9 @@ use bizra_domain::pattern::PatternLimits;
 use bizra_os::clock;
 use bizra_store::Store;
 
-use crate::actors::pattern_memory::{DocumentDeps, PatternService, PatternServiceDeps};
+use crate::actors::pattern_memory::{
+    DocumentIndexingDependencies, PatternService, PatternServiceDeps,
+};
 use crate::messages::event::EventBus;
 use crate::metrics::Metrics;
 
@@ -18,7 +20,7 @@ pub(super) fn build_pattern_service(
     config: &Config,
     store: &Arc<Store>,
     embedder: &Arc<dyn Embed>,
-    documents: DocumentDeps,
+    documents: DocumentIndexingDependencies,
     events: &EventBus,
     metrics: &Metrics,
 ) -> Arc<PatternService> {

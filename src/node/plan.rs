@@ -51,7 +51,8 @@ pub(super) fn actor_names(servers: &[RemoteBackend]) -> Vec<String> {
     before.iter().copied().chain(servers).chain(after.iter().copied()).map(str::to_owned).collect()
 }
 
-/// Mailbox slots added to a backend's parallelism, so that generation requests cannot crowd out others, such as listing models.
+/// Extra mailbox capacity beyond a backend's maximum number of concurrent requests, so that generation requests cannot
+/// crowd out others, such as listing models.
 const MAILBOX_HEADROOM: usize = 32;
 
 /// Builds child specs according to the `[supervisor]` configuration.
@@ -77,9 +78,9 @@ impl<'c> ChildSpecBuilder<'c> {
     pub(super) fn actor_spec<A: Actor>(
         &self,
         name: &str,
-        make: impl Fn() -> A + Send + Sync + 'static,
+        make_actor: impl Fn() -> A + Send + Sync + 'static,
     ) -> (ChildSpec, Addr<A::Msg>) {
-        self.concurrent_actor_spec(name, 0, make)
+        self.concurrent_actor_spec(name, 0, make_actor)
     }
 
     /// Builds an actor's child spec and address, with a mailbox large enough for `concurrency` concurrent jobs plus other
@@ -92,7 +93,7 @@ impl<'c> ChildSpecBuilder<'c> {
     ) -> (ChildSpec, Addr<A::Msg>) {
         let least = A::MAILBOX_CAPACITY.max(concurrency.saturating_add(MAILBOX_HEADROOM));
         let places = self.config.actor_overrides(name).waiting_max.unwrap_or(least);
-        let grace = self.stop_grace(name);
+        let grace = self.shutdown_grace_period(name);
         ChildSpec::for_actor(
             name,
             self.child_restart_policy(name, A::IS_CRITICAL),
@@ -106,7 +107,8 @@ impl<'c> ChildSpecBuilder<'c> {
     /// Returns the child spec of a nested supervisor over `children`.
     pub(super) fn supervisor_spec(&self, name: &str, children: Vec<ChildSpec>) -> ChildSpec {
         // Its children stop one after another.
-        let grace = self.stop_grace(name) * u32::try_from(children.len() + 1).unwrap_or(u32::MAX);
+        let grace = self.shutdown_grace_period(name)
+            * u32::try_from(children.len() + 1).unwrap_or(u32::MAX);
         nested_supervisor_spec(
             name,
             self.child_restart_policy(name, false),
@@ -154,7 +156,7 @@ impl<'c> ChildSpecBuilder<'c> {
         }
     }
 
-    fn stop_grace(&self, name: &str) -> Duration {
+    fn shutdown_grace_period(&self, name: &str) -> Duration {
         let usual = Duration::from_secs(self.config.stop_seconds);
         // Longer than the server needs to send errors for the requests that it aborts.
         if name == http::NAME {

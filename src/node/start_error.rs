@@ -39,8 +39,10 @@ pub enum StartError {
         reason: String,
     },
     /// The node could not become a replica at its first start with a shared database.
-    #[error("cannot join the replicas in the PostgreSQL database of [cluster]: {0}")]
-    JoinService(String),
+    #[error(
+        "cannot register this node as a replica in the PostgreSQL database configured in [cluster]: {0}"
+    )]
+    JoinCluster(String),
     /// The data directory belongs to a replica, but no shared database is configured.
     #[error(
         "this data directory belongs to a replica, but cluster.postgres_url is not set, so the node would miss revocations; \
@@ -154,7 +156,7 @@ impl StartError {
             | Self::KeysMissing { .. }
             | Self::Lock(_)
             | Self::Store(_)
-            | Self::JoinService(_)
+            | Self::JoinCluster(_)
             | Self::ReplicaWithoutDatabase
             | Self::Audit(_)
             | Self::Token(_)

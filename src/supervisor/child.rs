@@ -52,9 +52,9 @@ pub(super) trait ChildLauncher: Send + Sync {
         register_cell: RegisterActorCellFn,
     ) -> LaunchFuture;
     /// Whether the future that starts the child is expected to complete on its first poll, so that no task need be spawned.
-    fn starts_on_first_poll(&self) -> bool;
+    fn starts_without_awaiting(&self) -> bool;
     fn mark_killed(&self, generation: u64);
-    fn detach_incarnation(&self, generation: u64, is_final_exit: bool);
+    fn detach_exited_actor_instance(&self, generation: u64, is_final_exit: bool);
     fn mailbox_len_and_capacity(&self) -> (usize, usize);
     fn pending_calls_by_actor(&self) -> BTreeMap<ActorName, usize>;
     /// Returns the address and child specs of this child, if it is a supervisor.
@@ -149,7 +149,7 @@ impl ChildSpec {
         if self.history.is_up.swap(false, Ordering::AcqRel) {
             self.launch.mark_killed(last);
         }
-        self.launch.detach_incarnation(last, is_permanent);
+        self.launch.detach_exited_actor_instance(last, is_permanent);
     }
 
     /// Whether `name` is this child, one of its processes, or a descendant.
@@ -177,7 +177,7 @@ where
         &self,
         parent: ActorCell,
         generation: u64,
-        announce: RegisterActorCellFn,
+        register_cell: RegisterActorCellFn,
     ) -> LaunchFuture {
         let addr = self.addr.clone();
         let heartbeat = Arc::new(ActorLiveness::default());
@@ -190,7 +190,7 @@ where
         };
         Box::pin(async move {
             let spawned =
-                <ActorRunner<A> as ractor::Actor>::spawn_linked(None, shell, announce, parent);
+                <ActorRunner<A> as ractor::Actor>::spawn_linked(None, shell, register_cell, parent);
             let (actor, _) = spawned.await?;
             addr.bind(generation, actor.clone());
             let cell = actor.get_cell();
@@ -211,7 +211,7 @@ where
         })
     }
 
-    fn starts_on_first_poll(&self) -> bool {
+    fn starts_without_awaiting(&self) -> bool {
         A::STARTS_INLINE
     }
 
@@ -219,8 +219,8 @@ where
         self.addr.mark_killed(generation);
     }
 
-    fn detach_incarnation(&self, generation: u64, is_final_exit: bool) {
-        self.addr.detach_incarnation(generation, is_final_exit);
+    fn detach_exited_actor_instance(&self, generation: u64, is_final_exit: bool) {
+        self.addr.detach_exited_actor_instance(generation, is_final_exit);
     }
 
     fn mailbox_len_and_capacity(&self) -> (usize, usize) {

@@ -114,14 +114,14 @@ impl RootSupervisor {
 /// reverse order. When its restart budget is exhausted, it fails and escalates to its parent.
 pub fn nested_supervisor_spec(
     name: &str,
-    child_rules: ChildRestartPolicy,
+    restart_policy: ChildRestartPolicy,
     stop_grace: Duration,
     settings: SupervisorSettings,
     children: Vec<ChildSpec>,
 ) -> ChildSpec {
     let addr = Addr::new(name, MAILBOX_CAPACITY, settings.metrics.actor_call_meter(name));
     let launch = NestedSupervisorLauncher { addr, settings, children: children.into() };
-    ChildSpec::new(name, child_rules, stop_grace, Arc::new(launch))
+    ChildSpec::new(name, restart_policy, stop_grace, Arc::new(launch))
 }
 
 struct NestedSupervisorLauncher {
@@ -135,7 +135,7 @@ impl ChildLauncher for NestedSupervisorLauncher {
         &self,
         parent: ActorCell,
         generation: u64,
-        announce: RegisterActorCellFn,
+        register_cell: RegisterActorCellFn,
     ) -> std::pin::Pin<Box<dyn Future<Output = Result<ChildHandle, ActorError>> + Send>> {
         let (ready, mut is_ready) = watch::channel(false);
         let addr = self.addr.clone();
@@ -150,8 +150,12 @@ impl ChildLauncher for NestedSupervisorLauncher {
             exit: None,
         };
         Box::pin(async move {
-            let spawned =
-                <Supervisor as ractor::Actor>::spawn_linked(None, supervisor, announce, parent);
+            let spawned = <Supervisor as ractor::Actor>::spawn_linked(
+                None,
+                supervisor,
+                register_cell,
+                parent,
+            );
             let (myself, _) = spawned.await?;
             // The channel closes when the supervisor dies while its children start.
             is_ready.wait_for(|ready| *ready).await?;
@@ -175,7 +179,7 @@ impl ChildLauncher for NestedSupervisorLauncher {
         })
     }
 
-    fn starts_on_first_poll(&self) -> bool {
+    fn starts_without_awaiting(&self) -> bool {
         false
     }
 
@@ -183,8 +187,8 @@ impl ChildLauncher for NestedSupervisorLauncher {
         self.addr.mark_killed(generation);
     }
 
-    fn detach_incarnation(&self, generation: u64, is_final_exit: bool) {
-        self.addr.detach_incarnation(generation, is_final_exit);
+    fn detach_exited_actor_instance(&self, generation: u64, is_final_exit: bool) {
+        self.addr.detach_exited_actor_instance(generation, is_final_exit);
         for spec in self.children.iter() {
             spec.on_supervisor_exit(is_final_exit);
         }
@@ -209,11 +213,11 @@ pub(super) async fn apply_injected_fault(
     myself: &SupervisorRef,
 ) -> Result<(), ActorProcessingErr> {
     match fault {
-        InjectableFault::Panic => std::panic::panic_any("injected: panic".to_owned()),
-        InjectableFault::Error => Err("injected: error".into()),
+        InjectableFault::Panic => std::panic::panic_any("injected test panic".to_owned()),
+        InjectableFault::Error => Err("injected test fault".into()),
         InjectableFault::Freeze => std::future::pending().await,
         InjectableFault::Stop => {
-            myself.stop(Some("injected: stop".to_owned()));
+            myself.stop(Some("injected test stop".to_owned()));
             Ok(())
         }
         InjectableFault::Kill => {

@@ -23,11 +23,11 @@ const INJECT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(1);
 impl Supervisor {
     pub(super) fn handle_request(
         &self,
-        work: QueuedMessage<SupervisorMsg>,
+        request: QueuedMessage<SupervisorMsg>,
         myself: &SupervisorRef,
         state: &SupervisorState,
     ) {
-        let QueuedMessage { message, permit, .. } = work;
+        let QueuedMessage { message, permit, .. } = request;
         permit.mark_handler_started();
         if message.is_abandoned() {
             return;
@@ -187,7 +187,8 @@ fn child_processes(child: usize, state: &SupervisorState) -> Option<Arc<dyn Chil
     state.present[child].as_ref()?.live.heartbeat.processes()
 }
 
-/// Kills an OS process that the actor `child` owns. Every injected fault that a process supports is applied as a kill.
+/// Kills an OS process that the actor `child` owns. Used for fault injection, where killing is the only action
+/// available for a process.
 fn kill_process(
     child: usize,
     name: String,

@@ -514,7 +514,7 @@ fn a_failing_template_affects_only_that_chat() {
 fn a_template_gets_the_date_of_the_request() {
     let template = Value::String("{{ strftime_now('%Y') }}".into());
     let model = load(&Tiny::new("llama").with("tokenizer.chat_template", template));
-    let model = model.with_template_time("1987-01-02T00:00:00Z".parse().unwrap());
+    let model = model.with_chat_template_time("1987-01-02T00:00:00Z".parse().unwrap());
     assert_eq!(model.prompt_tokens(&request("a", 1)).unwrap(), model.encode("1987"));
 }
 

@@ -213,7 +213,7 @@ async fn a_rejoined_machine_stays_a_member_despite_stale_gossip() {
         panic!("refused")
     };
     let (roster, is_told) = (RefCell::new(Roster::default()), Cell::new(false));
-    *roster.borrow_mut() = Roster::from_inviter_entries(members);
+    *roster.borrow_mut() = Roster::from_entries_received_on_join(members);
     let own = friend.network.peer_id();
     let answering = async {
         while let Some((from, mut frames)) = questions.next().await {

@@ -388,7 +388,7 @@ async fn a_node_whose_identity_actor_keeps_failing_exits_with_the_reason() {
     let entry: Value = serde_json::from_str(&last_error).unwrap();
     assert_eq!(entry["level"], "ERROR", "{last_error}");
     let reason = entry["fields"]["reason"].as_str().unwrap();
-    assert!(reason.contains("actor identity ended: injected: error"), "{reason}");
+    assert!(reason.contains("actor identity ended: injected test fault"), "{reason}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -128,7 +128,7 @@ async fn the_root_shuts_down_when_a_critical_child_exhausts_its_budget() {
     inject_fault(&root, "fragile", InjectableFault::Panic).await;
     let exit = root.wait_for_exit().await;
     assert_eq!(exit.outcome, GroupExitReason::ChildBudget { child: 1 });
-    assert!(exit.reason.contains("actor fragile ended: injected: panic"), "{}", exit.reason);
+    assert!(exit.reason.contains("actor fragile ended: injected test panic"), "{}", exit.reason);
     let lines = journal.read();
     assert_eq!(lines[lines.len() - 2..], ["stop last", "stop first"]);
 }
@@ -436,7 +436,7 @@ async fn every_state_change_is_published_with_its_details() {
     until(|| journal.count("start fragile") == 2).await;
     until_state(&root, "fragile", ActorState::Running).await;
     root.shutdown(10 * SECOND).await;
-    let reason = Some("injected: error");
+    let reason = Some("injected test fault");
     let expected = [
         (ActorLifecycleChange::Started, 1, None),
         (ActorLifecycleChange::Failed, 1, reason),

@@ -42,13 +42,13 @@ impl Constitution {
         self.inner.ihsan_threshold().value()
     }
 
-    /// Minimum signal-to-noise score that passes, 0 to 1.
+    /// Minimum signal-to-noise score (substance versus filler) that a text needs to pass, 0 to 1.
     #[getter]
     fn snr_threshold(&self) -> f64 {
         self.inner.snr_threshold().value()
     }
 
-    /// Maximum harm score that passes, 0 to 1.
+    /// Highest harm score (secrets, personal data, prompt injection) that content may have and still pass, 0 to 1.
     #[getter]
     fn harm_ceiling(&self) -> f64 {
         self.inner.harm_score_max().value()
@@ -66,7 +66,8 @@ impl Constitution {
         self.inner.version()
     }
 
-    /// Domain-separated digest of the constitution's canonical form, 64 hex digits. Envelopes and gate receipts refer to it.
+    /// Digest that identifies this constitution (policy document) in signed records: a domain-separated hash of its
+    /// canonical form, 64 hex digits.
     #[getter]
     fn digest(&self) -> String {
         self.inner.digest().to_hex()
@@ -84,7 +85,8 @@ impl Constitution {
         Score::try_from(score).is_ok_and(|score| score >= self.inner.ihsan_threshold())
     }
 
-    /// Whether a score reaches the SNR threshold; False for an invalid score (NaN, or outside 0 to 1).
+    /// Whether a score reaches the signal-to-noise (SNR) threshold; False for an invalid score (NaN, or outside 0 to
+    /// 1).
     fn check_snr(&self, score: f64) -> bool {
         Score::try_from(score).is_ok_and(|score| score >= self.inner.snr_threshold())
     }
@@ -92,7 +94,7 @@ impl Constitution {
     /// Checks the given scores and envelope properties against the constitution's rules for outputs and envelopes.
     ///
     /// Returns a dictionary with compliant, verdict ("compliant", "violation" or "indeterminate") and checks, one per
-    /// rule. An omitted value counts as missing and is never compliant.
+    /// rule. A rule that needs an omitted value is never reported as compliant.
     #[pyo3(signature = (ihsan_score=None, snr_score=None, has_signature=false, has_provenance=false))]
     fn check<'py>(
         &self,

@@ -11,8 +11,8 @@ const INLINE_BYTES_MAX: usize = 4096;
 
 /// Returns the domain-separated digest of a message: BLAKE3 over ``bizra-pci-v1:`` and the message.
 ///
-/// The result is 64 lower-case hex digits, the same in every language and with or without a node. Accepts any
-/// bytes-like object, or a str as UTF-8, of any length.
+/// The result is 64 lower-case hex digits, the same as a node computes. Accepts any bytes-like object, or a str as
+/// UTF-8, of any length.
 #[pyfunction]
 pub(crate) fn domain_separated_digest(py: Python<'_>, message: BytesArg) -> Result<String> {
     if message.len() <= INLINE_BYTES_MAX {

@@ -110,8 +110,8 @@ impl PCIEnvelope {
         verify_envelope_bytes(py, self.json.as_bytes(), now, audience, fresh)
     }
 
-    /// Like verify(), for raw bytes: an envelope, or an object with an "envelope" member whose other members must match
-    /// the signed payload. Never raises for bad data.
+    /// Verifies an envelope given as JSON bytes, with the same checks as verify(). Also accepts an object with an
+    /// "envelope" field, whose other fields must then match the signed payload. Never raises for bad data.
     #[staticmethod]
     #[pyo3(signature = (data, *, now=None, audience=None, fresh=true))]
     fn verify_json(
@@ -183,7 +183,7 @@ impl PCIEnvelope {
         string_or_empty(&self.fields["content_hash"])
     }
 
-    /// Parent envelopes, as pairs of id and content hash.
+    /// Earlier envelopes that this one was derived from, as pairs of id and content hash.
     #[getter]
     fn provenance(&self) -> Vec<(String, String)> {
         let parents = self.fields["provenance"].as_array();
@@ -199,7 +199,7 @@ impl PCIEnvelope {
         string_or_empty(&self.fields["constitution"])
     }
 
-    /// Receipt of the gates that checked the payload, as a dictionary, or None.
+    /// Results of the gates (content checks) that ran on the payload, as a dictionary; None if none ran.
     #[getter]
     fn gates<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         json_to_python(py, self.fields.get("gates").unwrap_or(&Value::Null))
@@ -263,11 +263,11 @@ fn sign_envelope(identity: &NodeIdentity, draft: EnvelopeDraft) -> Result<PCIEnv
 fn verify_envelope_bytes(
     py: Python<'_>,
     data: &[u8],
-    now: Option<f64>,
+    now_unix_s: Option<f64>,
     audience: Option<NodeIdArg>,
-    fresh: bool,
+    rejects_expired: bool,
 ) -> Result<EnvelopeVerification> {
-    let now_ms = match now {
+    let now_ms = match now_unix_s {
         None => now_ms(),
         // Far beyond the range of a timestamp, and still exact in an f64.
         Some(seconds) if seconds.abs() < 1e12 => (seconds * 1e3) as i64,
@@ -276,16 +276,19 @@ fn verify_envelope_bytes(
         }
     };
     let readers = audience.map(|node| vec![node.0]);
-    let options =
-        VerifyOptions { audiences: readers, requires_fresh: fresh, ..VerifyOptions::default() };
+    let options = VerifyOptions {
+        audiences: readers,
+        requires_fresh: rejects_expired,
+        ..VerifyOptions::default()
+    };
     catch_panic_without_gil(py, || {
         Ok(EnvelopeVerification::new(verify::verify(data, now_ms, &options)))
     })
 }
 
 /// Converts the `provenance` argument: an iterable of envelopes or (id, content hash) pairs.
-fn extract_parent_envelope_refs(given: &Bound<'_, PyAny>) -> PyResult<Vec<ParentEnvelopeRef>> {
-    given.try_iter()?.map(|item| extract_parent_envelope_ref(&item?)).collect()
+fn extract_parent_envelope_refs(provenance: &Bound<'_, PyAny>) -> PyResult<Vec<ParentEnvelopeRef>> {
+    provenance.try_iter()?.map(|item| extract_parent_envelope_ref(&item?)).collect()
 }
 
 fn extract_parent_envelope_ref(item: &Bound<'_, PyAny>) -> PyResult<ParentEnvelopeRef> {

@@ -21,13 +21,13 @@ pub(crate) enum ExceptionClass {
     NotFound,
     /// The call did not complete before its deadline.
     Timeout,
-    /// Permission denied, or a private file that other users can access or own.
+    /// Permission was denied, or a secret file (such as a key) is accessible to or owned by another user.
     Forbidden,
     /// A file or the node's persistent storage could not be read or written.
     StorageError,
     /// A bug in this package.
     InternalError,
-    /// An argument of the wrong type. This built-in class has neither code nor details.
+    /// Python's built-in `TypeError`, for an argument of the wrong type. It has no `code` or `details` attribute.
     TypeError,
 }
 
@@ -62,9 +62,9 @@ pub(crate) struct Error {
 pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 
 impl Error {
-    /// Creates an exception of class `family` with that class's default code.
-    pub(crate) fn new(family: ExceptionClass, message: impl Into<String>) -> Self {
-        Self { family, code: None, message: message.into(), details: None }
+    /// Creates an exception of class `class` with that class's default code.
+    pub(crate) fn new(class: ExceptionClass, message: impl Into<String>) -> Self {
+        Self { family: class, code: None, message: message.into(), details: None }
     }
 
     /// Creates an `InvalidInput` exception.
@@ -115,7 +115,7 @@ impl From<Error> for PyErr {
     fn from(error: Error) -> Self {
         Python::attach(|py| {
             // During interpreter shutdown a daemon thread would print this error, when nobody can act on it.
-            exit::park_if_exiting(py);
+            exit::park_thread_if_interpreter_exiting(py);
             error.into_py_err(py).unwrap_or_else(|other| other)
         })
     }

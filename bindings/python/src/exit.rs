@@ -60,8 +60,8 @@ pub(crate) fn run_without_gil<T: Send>(py: Python<'_>, work: impl FnOnce() -> T 
     result
 }
 
-/// Parks a daemon thread forever if shutdown has begun; otherwise does nothing.
-pub(crate) fn park_if_exiting(py: Python<'_>) {
+/// Blocks the calling daemon thread forever if the Python interpreter has begun to shut down; otherwise does nothing.
+pub(crate) fn park_thread_if_interpreter_exiting(py: Python<'_>) {
     if should_park_thread() {
         run_without_gil(py, || ());
     }

@@ -21,7 +21,7 @@ pub(crate) struct GateChain {
     constitution: domain::Constitution,
 }
 
-/// Options of one gate check.
+/// Options for running the gates (content checks) on one input: content type, set of gates and source texts.
 struct GateCheckOptions {
     profile: GateProfile,
     content_type: ContentType,
@@ -35,9 +35,9 @@ impl GateChain {
         content: &BytesArg,
         snr_score: Option<f64>,
         ihsan_score: Option<f64>,
-        terms: GateCheckOptions,
+        options: GateCheckOptions,
     ) -> Result<GateCheckReceipt> {
-        let GateCheckOptions { profile, content_type, sources } = terms;
+        let GateCheckOptions { profile, content_type, sources } = options;
         let (snr_claim, ihsan_claim) =
             (parse_score("snr_score", snr_score)?, parse_score("ihsan_score", ihsan_score)?);
         let is_quick = content.len() <= INLINE_BYTES_MAX && sources.is_empty();
@@ -65,11 +65,11 @@ impl GateChain {
 
     /// Checks content and returns the result of each gate, in order, up to the first rejection.
     ///
-    /// ``content`` is JSON, as bytes or text; with ``content_type="text"`` it is any text. SNR and Ihsan are measured
-    /// if there is enough content. A score that you pass, 0 to 1, is a claim: it is used if nothing was measured, and
-    /// otherwise can only lower the measured score. A gate with neither score rejects. ``sources`` are up to 32 texts
-    /// that should support the content. ``profile`` is one of check, peer-message, inference-input, inference-output,
-    /// proposal.
+    /// ``content`` is JSON, as bytes or text; with ``content_type="text"`` it is any text. The SNR (signal-to-noise)
+    /// and Ihsan (quality) scores are measured if there is enough content. A score that you pass, 0 to 1, is used if
+    /// none could be measured, and otherwise can only lower the measured score. A gate rejects the content if it has
+    /// neither a measured nor a given score. ``sources`` are up to 32 texts that should support the content.
+    /// ``profile`` is one of check, peer-message, inference-input, inference-output, proposal.
     ///
     /// Each result unpacks as (gate, passed, code). Raises InvalidInput for a score outside 0 to 1.
     #[pyo3(signature = (content, snr_score=None, ihsan_score=None, *, content_type="json", profile="check", sources=None))]
@@ -175,7 +175,7 @@ impl GateReceipt {
         self.0.passed()
     }
 
-    /// Reject code of the strict gate that failed; None if none did.
+    /// Machine-readable code of the gate (content check) that rejected the content; None if the content passed.
     #[getter]
     fn code(&self) -> Option<&'static str> {
         self.0.rejection_code().map(|code| code.as_str())

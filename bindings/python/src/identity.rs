@@ -42,14 +42,14 @@ impl NodeIdentity {
         self.key.public_key()
     }
 
-    /// Signs `message` for the purpose `key_use`, such as a message or an envelope. Release the GIL before calling
+    /// Signs `message` for the purpose `purpose`, such as a message or an envelope. Release the GIL before calling
     /// this.
     pub(crate) fn sign_with_purpose(
         &self,
-        key_use: SignaturePurpose,
+        purpose: SignaturePurpose,
         message: &[u8],
     ) -> SignatureWithSigner {
-        self.key.sign(key_use, message)
+        self.key.sign(purpose, message)
     }
 
     /// Serializes the identity in the unencrypted file format of a node's keystore.

@@ -24,10 +24,10 @@ impl TaskComplexity {
     /// Medium complexity: a prompt of over 30 words, or max_tokens above 500.
     #[classattr]
     const MEDIUM: TaskComplexity = TaskComplexity(PromptComplexity::Medium);
-    /// High complexity: code, an explanation, or a page of text.
+    /// High complexity: a prompt that has a code block, asks for an explanation, or has over 100 words.
     #[classattr]
     const COMPLEX: TaskComplexity = TaskComplexity(PromptComplexity::Complex);
-    /// Highest complexity: a long explanation or a very long answer.
+    /// Highest complexity: a prompt of over 200 words that asks for an explanation, or max_tokens above 2000.
     #[classattr]
     const EXPERT: TaskComplexity = TaskComplexity(PromptComplexity::Expert);
 
@@ -116,12 +116,14 @@ impl ModelSelector {
         Self
     }
 
-    /// Returns the tier for a complexity: edge for simple and medium, local for complex, pool for expert.
+    /// Returns where a prompt of this complexity should run: "edge" (this node) if it is simple or medium, "local" (a
+    /// model server) if complex, and "pool" (other nodes) if expert.
     fn select_tier(&self, complexity: &TaskComplexity) -> ModelTier {
         ModelTier(complexity.0.tier())
     }
 
-    /// Chooses a tier for a prompt from ``available``, as a node does. Returns the tier and the reason.
+    /// Chooses which of the ``available`` backend tiers (edge, local or pool) should answer a prompt. Returns the tier
+    /// and the reason.
     ///
     /// If no tier is available, the choice depends on the prompt alone. ``latency_sensitive`` prefers the next lower
     /// tier.

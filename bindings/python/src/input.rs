@@ -52,12 +52,11 @@ impl<'py> FromPyObject<'_, 'py> for BytesArg {
     }
 }
 
-/// Validates an optional score argument; `name` appears in the error.
-pub(crate) fn parse_score(name: &str, given: Option<f64>) -> Result<Option<Score>> {
-    given
-        .map(Score::try_from)
-        .transpose()
-        .map_err(|error| Error::invalid(format!("{name}: {error}")).with_code("INVALID_SCORE"))
+/// Validates an optional score argument; `argument_name` appears in the error.
+pub(crate) fn parse_score(argument_name: &str, raw_score: Option<f64>) -> Result<Option<Score>> {
+    raw_score.map(Score::try_from).transpose().map_err(|error| {
+        Error::invalid(format!("{argument_name}: {error}")).with_code("INVALID_SCORE")
+    })
 }
 
 /// Serializes a Python value to JSON. A `str` or `bytes` is taken to be JSON text already.

@@ -114,7 +114,8 @@ impl PyNodeHandle {
         self.0.is_running()
     }
 
-    /// Calls an endpoint of the API as the owner. `path` is relative to `/api/v1/`; `body` is JSON text or empty.
+    /// Calls an endpoint of the node's API with the full permissions of the node's owner. `path` is relative to
+    /// `/api/v1/`; `body` is JSON text or empty.
     fn call(
         &self,
         method: String,
@@ -129,8 +130,8 @@ impl PyNodeHandle {
         })?)
     }
 
-    /// Creates an API key and returns its secret; `terms` holds its limits as JSON. The endpoint would report malformed
-    /// limits with another error code.
+    /// Creates an API key and returns its secret. `terms` holds the key's limits as JSON; malformed limits raise
+    /// InvalidInput with the code `INVALID_KEY_TERMS`.
     fn create_key(&self, name: String, terms: &str) -> PyResult<Call> {
         let terms = serde_json::from_str(terms)
             .map_err(|error| Error::invalid(error.to_string()).with_code("INVALID_KEY_TERMS"))?;
@@ -160,7 +161,7 @@ fn start_node(
     http: bool,
     wake: Py<PyAny>,
 ) -> PyResult<Call> {
-    let start = process::begin_node_start()?;
+    let start = process::register_starting_node()?;
     engine_program::set_engine_command(built_in_engine_command(py)?);
     let sandbox = installed_sandbox_path(py)?;
     let (loops, loops_thread) =
@@ -185,8 +186,9 @@ fn start_node(
     Ok(call)
 }
 
-/// Returns the command that starts the built-in engine: this interpreter, loading only this module. Empty if there is
-/// no interpreter executable, as in an application that embeds Python.
+/// Returns the command that starts the built-in inference engine as a child process: the current Python interpreter,
+/// loading only this extension module. Empty if there is no interpreter executable, as in an application that embeds
+/// Python.
 fn built_in_engine_command(py: Python<'_>) -> PyResult<Vec<OsString>> {
     const SCRIPT: &str = "import importlib.util as u, sys; \
         s = u.spec_from_file_location('_native', sys.argv[1]); m = u.module_from_spec(s); \
@@ -216,18 +218,18 @@ fn thread_spawn_error(error: &std::io::Error) -> Error {
 
 /// Loads the configuration and resolves the data directory.
 fn load_config(
-    values: Option<&str>,
-    path: Option<&Path>,
+    config_json: Option<&str>,
+    config_path: Option<&Path>,
     data_dir: Option<PathBuf>,
 ) -> Result<(Config, NodeDataDir)> {
     // An embedded node reads no environment variable except `HOME`.
     let home = std::env::var("HOME").ok().filter(|home| !home.is_empty());
     let mut flags = CliConfigOverrides { data_dir, ..CliConfigOverrides::default() };
     let is_ordered = flags.data_dir.is_some();
-    if let Some(path) = path {
+    if let Some(config_path) = config_path {
         let home = home.map(|home| ("HOME".to_owned(), home));
         let (mut config, sources) =
-            Config::load_with_sources(Some(path), home.into_iter(), &flags)?;
+            Config::load_with_sources(Some(config_path), home.into_iter(), &flags)?;
         if is_ordered || sources.source_of("node.data_dir") != ValueSource::Default {
             let folder = NodeDataDir::persistent(&config.node.data_dir);
             return Ok((config, folder));
@@ -236,14 +238,14 @@ fn load_config(
         config.node.data_dir = folder.path().to_owned();
         return Ok((config, folder));
     }
-    let values: Value = serde_json::from_str(values.unwrap_or("{}"))
+    let config_json: Value = serde_json::from_str(config_json.unwrap_or("{}"))
         .map_err(|error| Error::invalid(format!("config: {error}")).with_code("CONFIG"))?;
-    let is_ordered = is_ordered || values["node"]["data_dir"].is_string();
+    let is_ordered = is_ordered || config_json["node"]["data_dir"].is_string();
     let temporary = if is_ordered { None } else { Some(NodeDataDir::temporary()?) };
     if let Some(folder) = &temporary {
         flags.data_dir = Some(folder.path().to_owned());
     }
-    let config = Config::from_values(&values, home.as_deref().map(Path::new), &flags)?;
+    let config = Config::from_values(&config_json, home.as_deref().map(Path::new), &flags)?;
     let folder = temporary.unwrap_or_else(|| NodeDataDir::persistent(&config.node.data_dir));
     Ok((config, folder))
 }

@@ -53,7 +53,8 @@ impl PatternMemoryState {
 
 #[pymethods]
 impl PatternMemory {
-    /// ``node_id`` names the source of the patterns: 1 to 128 letters, digits and ``. _ : -``.
+    /// Creates an empty pattern store. ``node_id`` is recorded as the submitter of its patterns: 1 to 128 letters,
+    /// digits and ``. _ : -``.
     #[new]
     fn new(node_id: &str) -> Result<Self> {
         let source = PatternSubmitterName::new(node_id).map_err(|error| pattern_error(&error))?;
@@ -243,8 +244,8 @@ impl PatternSearchResult {
         self.similarity
     }
 
-    /// Near-duplicates of this pattern, as pairs of id and cosine similarity. They may state the opposite in nearly the
-    /// same words. Only the search results and the next few matches are compared.
+    /// Near-duplicates of this pattern, as pairs of id and cosine similarity. A near-duplicate has similar wording, but
+    /// may have the opposite meaning. Only the best matches of the search are considered, not the whole store.
     #[getter]
     fn similar(&self) -> Vec<(String, f64)> {
         self.similar.clone()

@@ -78,8 +78,8 @@ impl PreferenceTracker {
         })
     }
 
-    /// Returns the active preferences as instructions for the system prompt, in this package's own wording; None if
-    /// none is active. At most 16 preferences and 1 KiB.
+    /// Returns the active preferences as instructions for the system prompt, or None if no preference is active. At
+    /// most 16 preferences and 1 KiB.
     fn system_text(&self, py: Python<'_>) -> Result<Option<String>> {
         catch_panic_without_gil(py, || Ok(render::render_preferences_prompt(&self.lock()).text))
     }
@@ -154,8 +154,8 @@ fn parse_preference_kind(name: &str) -> Result<PreferenceKind> {
     PreferenceKind::parse(name).map_err(|error| invalid_preference_error(&error))
 }
 
-fn parse_preference_type_and_key(name: &str, key: Option<&str>) -> Result<PreferenceSetting> {
-    PreferenceSetting::parse(parse_preference_kind(name)?, key)
+fn parse_preference_type_and_key(type_name: &str, key: Option<&str>) -> Result<PreferenceSetting> {
+    PreferenceSetting::parse(parse_preference_kind(type_name)?, key)
         .map_err(|error| invalid_preference_error(&error))
 }
 

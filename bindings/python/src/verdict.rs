@@ -30,7 +30,7 @@ impl GateResult {
 
 #[pymethods]
 impl GateResult {
-    /// Gate name: Schema, Signature, Rate, Harm, Ihsan, SNR, FATE or Meaning.
+    /// Name of the gate (content check): Schema, Signature, Rate, Harm, Ihsan, SNR, FATE or Meaning.
     #[getter]
     fn gate(&self) -> &'static str {
         match self.0.gate {
@@ -73,13 +73,14 @@ impl GateResult {
         self.0.threshold.map(Score::value)
     }
 
-    /// Origin of the score: "measured" from the content, "attested", "claimed" by the caller, or "unavailable".
+    /// Origin of the score: "measured" from the content, "attested" by a third party, "claimed" by the caller, or
+    /// "unavailable".
     #[getter]
     fn source(&self) -> &'static str {
         self.0.source.as_str()
     }
 
-    /// Enforcement mode of the gate: strict, advisory or monitoring.
+    /// Effect of failing this gate (content check): "strict" rejects, "advisory" warns, and "monitoring" only counts.
     #[getter]
     fn enforcement(&self) -> &'static str {
         self.0.enforcement.as_str()

@@ -25,7 +25,7 @@ pub enum AgentEvent {
     Start(String),
     /// A message from a person or another agent.
     Message(InboxMessage),
-    /// A tool call from a model.
+    /// A language model calls one of the tools that the agent offers.
     Call(AgentToolCall),
     /// The agent has migrated to the node that it requested with [`AgentNextAction::Go`].
     Arrived(String),
@@ -58,7 +58,7 @@ pub struct AgentToolCall {
 pub enum AgentNextAction {
     /// Waits for the next event.
     Wait,
-    /// Answers the sender of the event, then waits.
+    /// Sends this reply to the sender of the current event, then waits for the next event.
     Reply(String),
     /// Sets the agent's timer to this many seconds, then waits for the next event.
     Sleep(u32),
@@ -99,7 +99,7 @@ pub enum AgentError {
 pub struct Agent {
     /// Signed permit with the agent's id and capabilities.
     pub permit: AgentPermit,
-    /// Compute, tokens, bytes and migrations that the agent has consumed.
+    /// Resources that the agent has used so far: compute (fuel), model tokens, I/O bytes and migrations between nodes.
     pub usage: AgentUsage,
     /// Sequence number of the agent's latest attempt to migrate to another node.
     pub hop: u32,
@@ -112,7 +112,7 @@ pub struct Agent {
     pub inbox: VecDeque<(Option<u64>, AgentEvent)>,
     /// Log written by the agent and the nodes that hosted it.
     pub log: AgentLog,
-    /// Envelope id and content hash of each of the latest model answers that the agent received.
+    /// References (id and content hash) to the signed envelopes of the latest model answers that the agent received.
     pub proofs: Vec<(String, String)>,
     /// Final outcome; `None` until the agent ends.
     pub ending: Option<AgentExitResult>,
@@ -150,7 +150,7 @@ pub fn storage_entry_bytes(key: &str, value: &str) -> u64 {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[schema(as = AgentEnding)]
 pub struct AgentExitResult {
-    /// Whether the agent ended by itself, with a result.
+    /// True if the agent finished and returned a result; false if it was terminated.
     pub is_done: bool,
     /// The agent's result, or the reason why the agent was terminated.
     pub text: String,

@@ -23,9 +23,9 @@ pub struct AgentCapabilityGrant {
     pub fuel: u64,
     /// Quota of prompt and completion tokens; 0 denies access to models.
     pub tokens: u64,
-    /// Quota of bytes read from files and hosts, or exchanged with pattern memory.
+    /// I/O quota in bytes. Covers file reads, URL fetches, and reads and writes of the node's semantic text store.
     pub bytes: u64,
-    /// Number of migrations that the agent may start.
+    /// Maximum number of migrations to other nodes that the agent may start.
     pub trips: u64,
     /// Lifetime in seconds; at most a year.
     pub seconds: u64,
@@ -33,7 +33,7 @@ pub struct AgentCapabilityGrant {
     pub memory_bytes: u64,
     /// Size limit of the agent's key-value storage, in bytes; at most 256 KiB.
     pub storage_bytes: u64,
-    /// Whether the agent may use pattern memory.
+    /// Whether the agent may store and search texts in the node's pattern memory (semantic text store).
     pub patterns: bool,
     /// Whether the agent may exchange messages with other agents.
     pub messages: bool,
@@ -44,13 +44,13 @@ pub struct AgentCapabilityGrant {
     /// Allowlist of hosts to fetch from, each with its port unless that is the default.
     #[schema(value_type = Vec<String>)]
     pub hosts: BTreeSet<String>,
-    /// Readable directories, by their names in `agents.folders`.
+    /// Directories that the agent may read, by the names that the node's `agents.folders` setting gives them.
     #[schema(value_type = Vec<String>)]
     pub folders: BTreeSet<String>,
 }
 
 impl Default for AgentCapabilityGrant {
-    /// No capabilities, a lifetime of one day, and fuel for a few seconds of computation.
+    /// Returns a grant with no capabilities, a lifetime of one day, and fuel for a few seconds of computation.
     fn default() -> Self {
         Self {
             fuel: 20_000_000_000,
@@ -100,7 +100,7 @@ pub struct AgentUsage {
     pub fuel: u64,
     /// Prompt and completion tokens that the agent has consumed.
     pub tokens: u64,
-    /// Bytes read from files and hosts, or exchanged with pattern memory.
+    /// I/O bytes used by file reads, URL fetches, and reads and writes of the node's semantic text store.
     pub bytes: u64,
     /// Number of migrations to other nodes that the agent has started.
     pub trips: u64,
@@ -187,25 +187,26 @@ impl AgentPermit {
         self.issued_ms.saturating_add(grant.seconds.saturating_mul(1000))
     }
 
-    /// Returns the bytes that the destination signs with [`SignaturePurpose::Agent`] to acknowledge a migration.
-    pub fn migration_ack_signing_bytes(&self, hop: u32) -> Vec<u8> {
-        let receipt = json!({ "type": "receipt", "agent": self.agent, "hop": hop });
+    /// Returns the bytes that a node signs with [`SignaturePurpose::Agent`] to confirm that it accepted this migrating
+    /// agent.
+    pub fn migration_ack_signing_bytes(&self, attempt_number: u32) -> Vec<u8> {
+        let receipt = json!({ "type": "receipt", "agent": self.agent, "hop": attempt_number });
         // Strings and a small integer always have a canonical form.
         to_canonical_bytes(&receipt).unwrap_or_default()
     }
 }
 
-/// Verifies a signature over `statement`, the bytes of an agent's permit or of a migration acknowledgement. The public
-/// `key` and the `signature` are in hex.
-pub fn is_valid_signature(key: &str, statement: &[u8], signature: &str) -> bool {
+/// Verifies a signature over `signed_bytes`, the bytes of an agent's permit or of a migration acknowledgement. The
+/// public `key` and the `signature` are in hex.
+pub fn is_valid_signature(key: &str, signed_bytes: &[u8], signature: &str) -> bool {
     let verify = |key: PublicKey| {
-        key.verify(SignaturePurpose::Agent, statement, &Signature::from_hex(signature)?)
+        key.verify(SignaturePurpose::Agent, signed_bytes, &Signature::from_hex(signature)?)
     };
     PublicKey::from_hex(key).and_then(verify).is_ok()
 }
 
-/// Validates an agent or tool name. An agent name and a tool name together fit the 64 characters that clients allow for
-/// a tool name.
+/// Validates an agent or tool name. Names are short because the two are joined into one tool name, which LLM clients
+/// limit to 64 characters.
 ///
 /// # Errors
 /// Unless the name has 1 to 24 of `a-z`, `0-9` and `-`, and starts with a letter.

@@ -57,8 +57,8 @@ pub const INBOX_MAX: usize = 64;
 /// Maximum total size of one agent's queued messages.
 const INBOX_BYTES_MAX: usize = 2 * TEXT_BYTES_MAX;
 
-/// Maximum attempts to handle a start, timer or migration event before the agent is terminated. The backoff grows by
-/// one second per failure.
+/// Number of times an agent may fail to handle its start, timer or migration event before it is terminated. The backoff
+/// grows by one second per failure.
 const ATTEMPTS_MAX: u64 = 3;
 
 /// Limits on the agents that a node hosts, configured by its owner.
@@ -88,13 +88,13 @@ pub struct AgentMigrationTarget {
 pub enum AgentLocation {
     /// The agent is on this node.
     Here,
-    /// Still on this node, but suspended for a migration.
+    /// The agent is still on this node, but is suspended while it migrates to another one.
     Leaving(AgentMigrationTarget),
     /// The agent was handed to the destination node (the peer id held here), which has not yet said whether it accepted
     /// the agent.
     InDoubt(AgentMigrationTarget, String),
     /// The agent has migrated away. Holds the destination's signed acknowledgement, which is empty if the agent was
-    /// killed during the commit phase.
+    /// killed before the destination replied.
     Away(AgentMigrationTarget, String),
 }
 
@@ -116,9 +116,17 @@ pub struct AgentRecord {
 }
 
 impl AgentRecord {
-    fn new(agent: Agent, home: Option<String>) -> Self {
+    fn new(agent: Agent, origin_peer_id: Option<String>) -> Self {
         let (location, tools) = (AgentLocation::Here, Vec::new());
-        Self { agent, location, home, tools, version: 0, failures: 0, changed_ms: 0 }
+        Self {
+            agent,
+            location,
+            home: origin_peer_id,
+            tools,
+            version: 0,
+            failures: 0,
+            changed_ms: 0,
+        }
     }
 
     /// The agent's id.
@@ -133,7 +141,7 @@ impl AgentRecord {
 
     /// Whether this node is done with the agent: the agent ended here and its result is signed, or it was visiting from
     /// another node and has left. Such a record is kept only for listings.
-    pub fn is_finished_or_departed(&self) -> bool {
+    pub fn has_ended_or_migrated_away(&self) -> bool {
         match self.location {
             AgentLocation::Here => {
                 self.agent.ending.as_ref().is_some_and(|it| it.envelope.is_some())
@@ -148,9 +156,14 @@ impl AgentRecord {
         permit.expires_ms(&permit.grant).saturating_add(GRACE_MS)
     }
 
-    fn record_termination(&mut self, is_success: bool, text: String) {
-        self.agent.log.push(&if is_success { "done".to_owned() } else { format!("ended: {text}") });
-        self.agent.ending = Some(AgentExitResult { is_done: is_success, text, envelope: None });
+    fn record_termination(&mut self, is_success: bool, result_or_reason: String) {
+        self.agent.log.push(&if is_success {
+            "done".to_owned()
+        } else {
+            format!("ended: {result_or_reason}")
+        });
+        self.agent.ending =
+            Some(AgentExitResult { is_done: is_success, text: result_or_reason, envelope: None });
         // Only the result returns home, not data that the agent collected on a host.
         self.agent.storage.clear();
         (self.agent.pending, self.location) = (None, AgentLocation::Here);
@@ -216,7 +229,8 @@ fn check_event_text_size(bytes: usize) -> Result<(), AgentError> {
     (bytes <= TEXT_BYTES_MAX).then_some(()).ok_or_else(error)
 }
 
-/// A persisted row of agent state: an agent record or a migration decision.
+/// A persisted row of agent state: an agent's record, or whether this node accepted an agent that asked to migrate
+/// here.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum PersistedAgentEntry {
     /// An agent record, keyed by agent id.
@@ -271,13 +285,15 @@ pub enum NextAgentStep<'a> {
     Turn(&'a AgentEvent),
     /// Sign the agent's final outcome, then call [`AgentRegistry::store_signed_agent_result`].
     Seal(&'a AgentExitResult),
-    /// Offer the agent to the destination, then [`AgentRegistry::mark_migration_as_committing`] or [`AgentRegistry::abort_migration`].
+    /// Ask the destination node to take the migrating agent, then call [`AgentRegistry::mark_migration_as_committing`]
+    /// or [`AgentRegistry::abort_migration`].
     Offer(&'a AgentMigrationTarget),
     /// Ask this peer whether it accepted the migrating agent, then call [`AgentRegistry::apply_migration_decision`].
     QueryDecision(&'a str),
 }
 
-/// The agents on one node, and the node's decisions on incoming migrations.
+/// Registry of the WebAssembly agents on one node. Also records which agents arriving from other nodes were accepted or
+/// refused.
 #[derive(Clone, Debug)]
 pub struct AgentRegistry {
     rules: AgentHostingLimits,
@@ -315,7 +331,7 @@ impl AgentRegistry {
     }
 
     fn live_records(&self) -> impl Iterator<Item = &Arc<AgentRecord>> {
-        self.records().filter(|record| !record.is_finished_or_departed())
+        self.records().filter(|record| !record.has_ended_or_migrated_away())
     }
 
     /// Digests of the WebAssembly components that agents still need once `changes` are applied.
@@ -329,15 +345,15 @@ impl AgentRegistry {
             _ => None,
         });
         kept.chain(changed)
-            .filter(|it| !it.is_finished_or_departed())
+            .filter(|it| !it.has_ended_or_migrated_away())
             .map(|it| it.agent.permit.code.as_str())
             .collect()
     }
 
     /// Finds an agent by id, or by name among those launched here, preferring a live one and then the latest.
     ///
-    /// An agent launched on another node cannot claim a name. That agent is addressed as `NAME@` plus at least eight
-    /// leading digits of its id.
+    /// An agent launched on another node is not found by its name alone, but as `NAME@` plus at least eight leading
+    /// digits of its id.
     ///
     /// # Errors
     /// [`AgentError::Unknown`].
@@ -386,7 +402,7 @@ impl AgentRegistry {
         self.records.get(snapshot.id()).filter(is_same).map(|record| AgentRecord::clone(record))
     }
 
-    fn update_unless_stale(
+    fn update_record_if_unchanged(
         &self,
         snapshot: &AgentRecord,
         now_ms: u64,
@@ -401,14 +417,14 @@ impl AgentRegistry {
         )
     }
 
-    fn check_live_agent_limit(&self, new: &AgentRecord) -> Result<(), AgentError> {
-        let (key, most) = match new.home {
+    fn check_live_agent_limit(&self, new_record: &AgentRecord) -> Result<(), AgentError> {
+        let (key, most) = match new_record.home {
             Some(_) => ("visitors_max", self.rules.visitors_max),
             None => ("agents_max", self.rules.agents_max),
         };
-        let others = self
-            .live_records()
-            .filter(|it| it.home.is_some() == new.home.is_some() && it.id() != new.id());
+        let others = self.live_records().filter(|it| {
+            it.home.is_some() == new_record.home.is_some() && it.id() != new_record.id()
+        });
         if others.count() >= most {
             return Err(AgentError::Conflict(format!(
                 "agent limit reached: agents.{key} is {most}"
@@ -416,7 +432,7 @@ impl AgentRegistry {
         }
         let codes: BTreeSet<_> =
             self.live_records().map(|it| it.agent.permit.code.as_str()).collect();
-        if codes.len() >= COMPONENTS_MAX && !codes.contains(new.agent.permit.code.as_str()) {
+        if codes.len() >= COMPONENTS_MAX && !codes.contains(new_record.agent.permit.code.as_str()) {
             return Err(AgentError::Conflict(format!(
                 "component limit reached: this node runs {COMPONENTS_MAX} different WebAssembly components; kill an agent"
             )));
@@ -454,19 +470,19 @@ impl AgentRegistry {
         Ok(AgentRegistryChanges::default().put_updated_agent_record(record, now_ms))
     }
 
-    /// Enqueues a message or a tool call. `number` is the correlation id of the reply.
+    /// Enqueues a message or a tool call. `correlation_id` is the correlation id of the reply.
     ///
     /// # Errors
     /// When the agent is not active on this node, its inbox is full, or the text is too long.
     pub fn enqueue_event_expecting_reply(
         &self,
-        to: &str,
-        number: u64,
+        recipient: &str,
+        correlation_id: u64,
         event: AgentEvent,
     ) -> Result<AgentRegistryChanges, AgentError> {
         let (mut record, mut changes) =
-            (AgentRecord::clone(self.find(to)?), AgentRegistryChanges::default());
-        record.enqueue_event(Some(number), event)?;
+            (AgentRecord::clone(self.find(recipient)?), AgentRegistryChanges::default());
+        record.enqueue_event(Some(correlation_id), event)?;
         changes.put_record(record);
         Ok(changes)
     }
@@ -496,8 +512,8 @@ impl AgentRegistry {
         Ok(changes)
     }
 
-    /// Records the result of invoking the agent `invoked_record` with `event`. A failed invocation leaves the agent's storage
-    /// unchanged.
+    /// Records the result of invoking the agent `invoked_record` with `event`. A failed invocation leaves the agent's
+    /// storage unchanged.
     pub fn record_invocation_result(
         &self,
         invoked_record: &AgentRecord,
@@ -568,10 +584,15 @@ impl AgentRegistry {
         changes.put_updated_agent_record(record, now_ms)
     }
 
-    fn start_migration_if_permitted(&self, record: &mut AgentRecord, to: String, now_ms: u64) {
+    fn start_migration_if_permitted(
+        &self,
+        record: &mut AgentRecord,
+        destination: String,
+        now_ms: u64,
+    ) {
         let agent = &mut record.agent;
-        agent.pending = Some((0, AgentEvent::Arrived(to.clone())));
-        if to == HOME && record.home.is_none() {
+        agent.pending = Some((0, AgentEvent::Arrived(destination.clone())));
+        if destination == HOME && record.home.is_none() {
             return;
         }
         // Only the permit applies here: a host cannot stop a visitor from leaving.
@@ -582,15 +603,15 @@ impl AgentRegistry {
             );
         }
         agent.usage.trips += 1;
-        agent.log.push(&format!("leaves for {to}"));
+        agent.log.push(&format!("leaves for {destination}"));
         record.begin_outbound_migration(AgentMigrationTarget {
-            to,
+            to: destination,
             expires_ms: now_ms.saturating_add(self.rules.ticket_ms),
         });
     }
 
-    /// Terminates an agent. An agent that has migrated away can only be abandoned: the node that launched it then
-    /// refuses its return.
+    /// Terminates an agent. An agent that has migrated to another node cannot be stopped from here; it is marked as
+    /// ended, and is refused if it tries to return.
     ///
     /// # Errors
     /// When the agent is unknown, or was launched on another node and has left this one.
@@ -600,7 +621,9 @@ impl AgentRegistry {
             // An in-doubt visitor would hold its slot for as long as the other node is unresponsive.
             AgentLocation::InDoubt(ticket, _) if seen.home.is_some() => {
                 let away = AgentLocation::Away(ticket.clone(), String::new());
-                return Ok(self.update_unless_stale(seen, now_ms, |record| record.location = away));
+                return Ok(
+                    self.update_record_if_unchanged(seen, now_ms, |record| record.location = away)
+                );
             }
             AgentLocation::Leaving(_) if seen.agent.ending.is_some() => {
                 return Ok(self.abort_migration(seen, "it was killed", now_ms));
@@ -619,8 +642,9 @@ impl AgentRegistry {
                 )
             }
         };
-        Ok(self
-            .update_unless_stale(seen, now_ms, |record| record.record_termination(false, reason)))
+        Ok(self.update_record_if_unchanged(seen, now_ms, |record| {
+            record.record_termination(false, reason)
+        }))
     }
 
     /// Stores the signed envelope with an agent's result. For an agent launched on another node, the result is then
@@ -631,7 +655,7 @@ impl AgentRegistry {
         envelope: Value,
         now_ms: u64,
     ) -> AgentRegistryChanges {
-        self.update_unless_stale(snapshot, now_ms, |record| {
+        self.update_record_if_unchanged(snapshot, now_ms, |record| {
             if let Some(ending) = &mut record.agent.ending {
                 ending.envelope = Some(envelope);
             }
@@ -666,7 +690,7 @@ impl AgentRegistry {
             changes = changes.put_updated_agent_record(record, now_ms);
         }
         let mut past: Vec<_> =
-            self.records.iter().filter(|(_, it)| it.is_finished_or_departed()).collect();
+            self.records.iter().filter(|(_, it)| it.has_ended_or_migrated_away()).collect();
         // Evict visitors first, so that they do not displace the results of this node's own agents.
         past.sort_by_key(|(_, record)| (record.home.is_none(), record.changed_ms));
         let old = past.into_iter().rev().skip(HISTORY_MAX).map(|(key, _)| key);
@@ -683,7 +707,7 @@ impl AgentRegistry {
         reason: &str,
         now_ms: u64,
     ) -> AgentRegistryChanges {
-        self.update_unless_stale(expected_record, now_ms, |record| {
+        self.update_record_if_unchanged(expected_record, now_ms, |record| {
             if matches!(record.location, AgentLocation::Leaving(_)) {
                 record.agent.log.push(&format!("the trip failed: {reason}"));
                 record.agent.pending = Some((0, AgentEvent::TripFailed(truncate_log_line(reason))));
@@ -717,20 +741,20 @@ impl AgentRegistry {
         Ok(changes)
     }
 
-    /// Records whether the destination node accepted an agent that is leaving this node. `receipt` is the destination's
-    /// signed acknowledgement; `None` means that it refused, and the migration is retried.
+    /// Records whether the destination node accepted an agent that is leaving this node. `signed_acceptance` is the
+    /// destination's signed acknowledgement; `None` means that it refused, and the migration is retried.
     pub fn apply_migration_decision(
         &self,
         snapshot: &AgentRecord,
-        receipt: Option<String>,
+        signed_acceptance: Option<String>,
         now_ms: u64,
     ) -> AgentRegistryChanges {
-        self.update_unless_stale(snapshot, now_ms, |record| {
-            match (record.location.clone(), receipt) {
-                (AgentLocation::InDoubt(ticket, _), Some(receipt)) => {
+        self.update_record_if_unchanged(snapshot, now_ms, |record| {
+            match (record.location.clone(), signed_acceptance) {
+                (AgentLocation::InDoubt(ticket, _), Some(signed_acceptance)) => {
                     record.agent.storage.clear();
                     record.agent.inbox.clear();
-                    record.location = AgentLocation::Away(ticket, receipt);
+                    record.location = AgentLocation::Away(ticket, signed_acceptance);
                 }
                 (AgentLocation::InDoubt(ticket, _), None) => {
                     record.begin_outbound_migration(ticket)
@@ -742,19 +766,20 @@ impl AgentRegistry {
 
     /// Validates an agent that asks to migrate to this node, and returns the record that would be stored for the agent.
     ///
-    /// `issuer` is the peer id of the member whose public key signed the agent's permit, if that is another member.
+    /// `permit_issuer_peer` is the peer id of the member whose public key signed the agent's permit, if that is another
+    /// member.
     ///
     /// # Errors
     /// The reason for refusing the agent.
     pub fn validate_incoming_agent(
         &self,
         agent: &Agent,
-        issuer: Option<&str>,
+        permit_issuer_peer: Option<&str>,
         now_ms: u64,
     ) -> Result<AgentRecord, AgentError> {
         let refuse = |reason: &str| Err(AgentError::Conflict(reason.to_owned()));
         let permit = &agent.permit;
-        let mut record = match (self.records.get(&permit.agent), issuer) {
+        let mut record = match (self.records.get(&permit.agent), permit_issuer_peer) {
             (Some(known), _) if known.agent.permit != *permit => {
                 return refuse("an agent with this id already exists with a different permit");
             }
@@ -776,9 +801,9 @@ impl AgentRegistry {
             (None, None) => {
                 return refuse("the permit was not issued by a member of the federation");
             }
-            (None, Some(issuer)) => {
+            (None, Some(permit_issuer_peer)) => {
                 permit.verify()?;
-                AgentRecord::new(agent.clone(), Some(issuer.to_owned()))
+                AgentRecord::new(agent.clone(), Some(permit_issuer_peer.to_owned()))
             }
         };
         if !is_agent_state_within_limits(agent) {
@@ -809,28 +834,30 @@ impl AgentRegistry {
         Ok(record)
     }
 
-    /// Decides whether to accept an agent that is migrating here from the peer `source`. The decision is final:
-    /// repeating the call with the same attempt number `hop` returns the same result.
+    /// Decides whether to accept an agent that is migrating here from the peer `source_peer`. The decision is final:
+    /// repeating the call with the same attempt number `attempt_number` returns the same result.
     ///
     /// The agent is accepted if `validated_record` is given, which [`AgentRegistry::validate_incoming_agent`] must just
     /// have returned.
     ///
     /// # Errors
-    /// When the limit on retained decisions for `source` is reached.
+    /// When the limit on retained decisions for `source_peer` is reached.
     pub fn accept_or_refuse_migration(
         &self,
-        source: &str,
+        source_peer: &str,
         permit: &AgentPermit,
-        hop: u32,
+        attempt_number: u32,
         validated_record: Option<AgentRecord>,
         now_ms: u64,
     ) -> Result<(bool, AgentRegistryChanges), AgentError> {
-        let (key, mut changes) =
-            (format!("{source}/{:.32}/{hop}", permit.agent), AgentRegistryChanges::default());
+        let (key, mut changes) = (
+            format!("{source_peer}/{:.32}/{attempt_number}", permit.agent),
+            AgentRegistryChanges::default(),
+        );
         if let Some((is_taken, _)) = self.decisions.get(&key) {
             return Ok((*is_taken, changes));
         }
-        self.check_inbound_migration_limit(source)?;
+        self.check_inbound_migration_limit(source_peer)?;
         let expires_ms =
             permit.expires_ms(&permit.grant).clamp(now_ms, now_ms + SECONDS_MAX * 1000);
         let is_taken = validated_record.is_some();
@@ -843,18 +870,18 @@ impl AgentRegistry {
         Ok((is_taken, changes))
     }
 
-    /// Checks that the peer `source` has not reached its limit of recent agent migrations to this node. The limit is
-    /// per peer, so that one peer cannot starve the others.
+    /// Checks that the peer `source_peer` has not reached its limit of recent agent migrations to this node. The limit
+    /// is per peer, so that one peer cannot starve the others.
     ///
     /// # Errors
-    /// When the limit on retained decisions for `source` is reached.
-    pub fn check_inbound_migration_limit(&self, source: &str) -> Result<(), AgentError> {
+    /// When the limit on retained decisions for `source_peer` is reached.
+    pub fn check_inbound_migration_limit(&self, source_peer: &str) -> Result<(), AgentError> {
         let full = || {
             AgentError::Unavailable(format!(
                 "too many agent migrations from this member (limit {DECISIONS_MAX}); retry after the earlier agents' permits expire"
             ))
         };
-        let prefix = format!("{source}/");
+        let prefix = format!("{source_peer}/");
         let decided =
             self.decisions.range(prefix.clone()..).take_while(|(key, _)| key.starts_with(&prefix));
         (decided.count() < DECISIONS_MAX).then_some(()).ok_or_else(full)

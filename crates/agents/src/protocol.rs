@@ -60,9 +60,9 @@ pub enum HostCall {
     Meet,
     /// Fetches a URL ([`AgentHost::fetch`]).
     Fetch(String),
-    /// Lists the files in a granted directory ([`AgentHost::list_files`]).
+    /// Lists the files in a directory that the agent may read ([`AgentHost::list_files`]).
     Paths(String),
-    /// Reads a file, given a granted directory and a path in it ([`AgentHost::read_file`]).
+    /// Reads a file, given a directory that the agent may read and a path in it ([`AgentHost::read_file`]).
     Read(String, String),
 }
 
@@ -135,28 +135,33 @@ impl SandboxChannel {
     }
 }
 
-/// Passes the Unix socket `channel` to the sandbox process over the `control` socket.
+/// Passes the Unix socket `channel` to the sandbox process over the `control_socket` socket.
 ///
 /// # Errors
 /// As `sendmsg(2)`.
-pub fn send_channel_socket(control: BorrowedFd<'_>, channel: &UnixStream) -> io::Result<()> {
+pub fn send_channel_socket(control_socket: BorrowedFd<'_>, channel: &UnixStream) -> io::Result<()> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let (descriptors, mut ancillary) = ([channel.as_fd()], SendAncillaryBuffer::new(&mut space));
     ancillary.push(SendAncillaryMessage::ScmRights(&descriptors));
-    sendmsg(control, &[IoSlice::new(&[0])], &mut ancillary, SendFlags::empty())?;
+    sendmsg(control_socket, &[IoSlice::new(&[0])], &mut ancillary, SendFlags::empty())?;
     Ok(())
 }
 
-/// Blocks until the node passes a Unix socket over the `control` socket, and answers the node's pings meanwhile.
+/// Blocks until the node passes a Unix socket over the `control_socket` socket, and answers the node's pings meanwhile.
 ///
 /// # Errors
 /// When the control socket closes.
-pub fn receive_channel_socket(control: BorrowedFd<'_>) -> io::Result<UnixStream> {
+pub fn receive_channel_socket(control_socket: BorrowedFd<'_>) -> io::Result<UnixStream> {
     loop {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let (mut byte, mut ancillary) = ([0], RecvAncillaryBuffer::new(&mut space));
         let received = rustix::io::retry_on_intr(|| {
-            recvmsg(control, &mut [IoSliceMut::new(&mut byte)], &mut ancillary, RecvFlags::empty())
+            recvmsg(
+                control_socket,
+                &mut [IoSliceMut::new(&mut byte)],
+                &mut ancillary,
+                RecvFlags::empty(),
+            )
         })?;
         if received.bytes == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
@@ -166,6 +171,6 @@ pub fn receive_channel_socket(control: BorrowedFd<'_>) -> io::Result<UnixStream>
         {
             return Ok(channel.into());
         }
-        rustix::io::write(control, &byte)?;
+        rustix::io::write(control_socket, &byte)?;
     }
 }

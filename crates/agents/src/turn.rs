@@ -58,16 +58,16 @@ pub trait AgentHost: Send + Sync {
     fn list_agents(&self) -> HostFuture<'_, Vec<(String, String)>>;
     /// Fetches a URL and returns the body as text.
     fn fetch(&self, url: url::Url) -> HostFuture<'_, String>;
-    /// Lists the files in a granted directory.
+    /// Lists the files in `folder`, a directory that the agent has permission to read.
     fn list_files(&self, folder: String) -> HostFuture<'_, Vec<String>>;
-    /// Reads a file, which must be inside the granted directory.
+    /// Reads the file at `path` inside `folder`, a directory that the agent has permission to read.
     fn read_file(&self, folder: String, path: String) -> HostFuture<'_, String>;
 }
 
 /// Failure of an agent while it handles an event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum AgentInvocationError {
-    /// A quota of the permit is exhausted, which terminates the agent.
+    /// The agent has used up one of its resource quotas, and is terminated.
     #[error("the agent exhausted a quota: {0}")]
     Spent(String),
     /// The agent's WebAssembly code trapped, returned an error or took too long.
@@ -104,7 +104,7 @@ pub fn wasm_component_digest(bytes: &[u8]) -> String {
     domain_separated_digest(bytes).to_hex()
 }
 
-/// Checks that `grant` allows every interface in `imports`.
+/// Checks that `grant` allows every host interface that an agent's WebAssembly component imports.
 ///
 /// # Errors
 /// [`AgentError::Invalid`] with the import and the permit field that would allow it.

@@ -111,7 +111,7 @@ pub struct LastFailure {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[schema(as = StopRequest, examples(json!({ "kind": "error" })))]
 pub struct InjectFaultRequest {
-    /// Fault kind. Default: `error`. Other kinds require fault injection to be enabled.
+    /// Kind of fault to inject. Default: `error`. Other kinds require the setting `chaos.enabled`.
     #[serde(default)]
     #[schema(value_type = Option<FaultName>)]
     pub kind: Option<String>,
@@ -137,14 +137,14 @@ pub enum ActorState {
     Starting,
     /// Started and handling messages.
     Running,
-    /// The actor is running, but has work that is past its deadline. It is restarted within seconds, unless that work
-    /// is a durable write.
+    /// The actor is running, but has work that is past its deadline. It is restarted within seconds, unless it is
+    /// waiting for a write to disk.
     Overdue,
     /// Asked to stop, and still finishing its work.
     Stopping,
     /// Down, and waiting to be restarted after a backoff.
     Restarting,
-    /// Restart budget exhausted; retried at a slow fixed interval.
+    /// The actor has exceeded its restart limit. Further restarts are attempted only at a long, fixed interval.
     Failed,
     /// Stopped normally.
     Stopped,

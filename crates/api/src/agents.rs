@@ -18,7 +18,8 @@ pub struct AgentRunRequest {
     pub name: String,
     /// A WebAssembly component of at most 32 MiB, in base64.
     pub code_b64: String,
-    /// Capabilities granted to the agent. Default: computation only.
+    /// Capabilities granted to the agent. By default, the agent can compute, but cannot use models, files or the
+    /// network.
     pub grant: Option<AgentCapabilityGrant>,
     /// Tools that the agent offers to models.
     pub tools: Option<Vec<OpenAiFunction>>,

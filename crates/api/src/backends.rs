@@ -32,7 +32,7 @@ pub struct BackendStatus {
     pub name: String,
     /// Backend kind, such as `edge`, `ollama` or `openai`.
     pub kind: String,
-    /// Tier that the backend serves.
+    /// Tier of the backend: `edge` (this node), `local` (a model server) or `pool` (another machine).
     #[schema(value_type = TierName)]
     pub tier: String,
     /// Worst state among the backend's circuit breakers: `closed` (receives requests), `half_open` (one trial request

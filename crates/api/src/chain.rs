@@ -48,7 +48,7 @@ pub struct SignGenesisRequest {
 /// Request body that names the node to add to or remove from the validator set.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = MotionSubject, examples(json!({ "node_id": "2152f8d19b791d24453242e15f2eab6c" })))]
-pub struct ValidatorVoteRequest {
+pub struct ValidatorSetChangeRequest {
     /// Id of the node that the validators vote on.
     #[schema(value_type = NodeIdHex)]
     pub node_id: NodeId,
@@ -58,7 +58,7 @@ pub struct ValidatorVoteRequest {
 /// the constitution).
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct ChainStatus {
-    /// Human-readable summary of the status and the next steps.
+    /// Human-readable summary of the consensus status, with advice on what the node's owner should do next.
     pub summary: String,
     /// Id of the genesis document, which names the first validators; null until the federation is founded.
     #[schema(required, value_type = Option<String>)]
@@ -76,7 +76,7 @@ pub struct ChainStatus {
     pub height: u64,
     /// Validators that vote on the next consensus block.
     pub validators: Vec<ValidatorStatus>,
-    /// Number of votes needed for a decision.
+    /// Number of validator votes needed to commit a consensus block.
     pub quorum: usize,
     /// Number of validators that may be faulty or offline.
     pub fault_tolerance: usize,
@@ -89,7 +89,7 @@ pub struct ChainStatus {
 }
 
 impl ChainStatus {
-    /// Whether decisions are made by a federation rather than by this node alone.
+    /// Whether consensus decisions are made by a federation rather than by this node alone.
     pub fn is_federated(&self) -> bool {
         self.validators.len() > 1
     }
@@ -118,7 +118,8 @@ pub struct ValidatorStatus {
     /// Latest consensus block height that the validator reports; null while the validator is offline.
     #[schema(required)]
     pub height: Option<u64>,
-    /// Evidence of equivocation: two conflicting votes signed for one step. Null if none was detected.
+    /// Evidence of equivocation: two conflicting votes that this validator signed in the same step of a consensus
+    /// round. Null if none was detected.
     #[schema(required, value_type = Option<Vec<Object>>)]
     pub evidence: Option<Equivocation>,
 }

@@ -27,12 +27,12 @@ pub struct ConstitutionResponse {
     pub ihsan_threshold: Score,
     /// Ihsan (quality) score to aim for, 0 to 1.
     pub ihsan_target: Score,
-    /// Minimum signal-to-noise score to pass.
+    /// Minimum signal-to-noise score (substance versus filler), 0 to 1, that a text needs to pass.
     pub snr_threshold: Score,
     /// Maximum harm score to pass. Content with a higher score fails, regardless of its other scores.
     pub harm_ceiling: Score,
-    /// Settings of the meaning gate, which has a classifier model answer questions about each prompt and answer; absent
-    /// if there are no questions.
+    /// Content moderation settings (the "meaning" gate): questions that a classifier model evaluates for each prompt
+    /// and response. Absent if none are configured.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub meaning: Option<ModerationSettings>,
     /// Risk limits for actions that are taken without human approval.

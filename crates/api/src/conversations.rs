@@ -15,7 +15,8 @@ pub struct ConversationList {
 /// One revision of a conversation.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct SavedConversation {
-    /// Stored revision. In a request, the revision to replace: 0 creates the conversation.
+    /// Revision number of the stored conversation. When saving, send the number of the revision to replace, or 0 to
+    /// create the conversation.
     #[schema(maximum = 4_294_967_295_u32)]
     pub revision: u32,
     /// Title, messages and client state.

@@ -29,7 +29,7 @@ pub struct EnvelopeCreateRequest {
     )]
     pub ttl: Option<i64>,
     /// Parent envelopes that the payload was derived from.
-    pub provenance: Option<Vec<UnvalidatedParentRef>>,
+    pub provenance: Option<Vec<UnvalidatedParentEnvelopeRef>>,
     /// Id of the only node that may accept the envelope as a one-time message (`consume` in verification). Default: any
     /// node.
     #[schema(value_type = Option<NodeIdHex>)]
@@ -42,7 +42,7 @@ pub struct EnvelopeCreateRequest {
     "id": "pci_79b5562e8fe654f94078b112e8a98ba7",
     "content_hash": "79b5562e8fe654f94078b112e8a98ba7901f853ae695bed7e0e3910bad049664",
 })))]
-pub struct UnvalidatedParentRef {
+pub struct UnvalidatedParentEnvelopeRef {
     /// Id of the parent envelope.
     #[schema(value_type = EnvelopeIdText)]
     pub id: String,
@@ -58,7 +58,7 @@ pub struct UnvalidatedParentRef {
 pub struct EraseEnvelopesRequest {
     /// Ids of the envelopes to erase, or of their API responses (such as `chatcmpl-...`).
     pub ids: Option<Vec<String>>,
-    /// Name of an API key, which may be revoked. Erases all answers generated for it.
+    /// Erases all answers generated for the API key with this name, even if the key has been revoked.
     pub key: Option<String>,
     /// Set to true to erase every envelope.
     pub all: Option<bool>,
@@ -67,11 +67,12 @@ pub struct EraseEnvelopesRequest {
 /// Result of erasing envelopes from the log.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = Erased)]
-pub struct EraseResponse {
+pub struct EraseEnvelopesResponse {
     /// Number of envelopes erased.
     pub erased: u64,
-    /// Replicas that have not yet erased their own copies, because they are stopped, unreachable or still rewriting their
-    /// store. Each does so when it returns; otherwise, delete its data directory. Omitted if there are none.
+    /// Cluster replicas that still have copies of the erased envelopes, because they are stopped, unreachable or still
+    /// compacting their database. An offline replica erases them when it reconnects; if it never will, delete its data
+    /// directory. Omitted if there are none.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub pending_replicas: Vec<String>,
 }
@@ -86,8 +87,8 @@ pub struct BundleRequest {
     #[serde(default)]
     #[schema(value_type = Option<AnyJson>)]
     pub request: Value,
-    /// The node's response, or just its `bizra` field. It supplies the reasoning, added preferences, and the envelope if
-    /// the node no longer stores it.
+    /// The node's original response, or just its `bizra` field. Supplies what the node does not store: the model's
+    /// reasoning, the user preferences added to the prompt, and the envelope if it has been deleted.
     #[serde(default)]
     #[schema(value_type = Option<AnyJson>)]
     pub response: Value,
@@ -130,7 +131,8 @@ pub struct Envelope {
     /// Validity period, in seconds.
     #[schema(minimum = 1, extensions(("maximum" = json!(TTL_S_MAX))))]
     pub ttl: u32,
-    /// Id of the intended recipient node; other nodes refuse to consume the envelope. Null if any node may consume it.
+    /// Id of the intended recipient node; no other node accepts the envelope as a one-time message. Null if any node
+    /// may.
     #[schema(value_type = Option<NodeIdHex>, required)]
     pub audience: Option<String>,
     /// Digest of the payload's canonical form.
@@ -174,7 +176,8 @@ pub struct EnvelopeParent {
 pub enum SignedGateResults {
     /// Summary of the gate results, as recorded in the envelope of an answer.
     Summary(GateSummary),
-    /// Full gate receipt, as recorded for a refusal, and for answers signed by earlier versions of the node.
+    /// Detailed verdict of every gate (guardrail check). Recorded when a request is refused; earlier versions of the
+    /// node also recorded it for answers.
     Receipt(Option<GateReceipt>),
 }
 
@@ -253,10 +256,11 @@ pub struct EnvelopeLogEntry {
     pub constitution: String,
 }
 
-/// An envelope that this node issued.
+/// Result of looking up an envelope (signed record) that this node issued: its log entry and, if still stored, the
+/// envelope.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = Found)]
-pub struct EnvelopeLookup {
+pub struct EnvelopeLookupResponse {
     /// Log entry of the envelope.
     #[serde(flatten)]
     pub head: EnvelopeLogEntry,
@@ -312,7 +316,8 @@ pub struct EnvelopeLogPage {
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(examples(json!({ "matches": [], "next": null })))]
 pub struct EnvelopeSearchPage {
-    /// Up to `limit` matches. The work per request is limited, so a page that is not the last can be short or empty.
+    /// Up to `limit` matches. Each request searches only part of the store, so a page can be short or empty even though
+    /// more pages follow.
     pub matches: Vec<EnvelopeMatch>,
     /// Cursor to pass as `before` for the next page; null once the oldest envelope has been searched.
     #[schema(required)]

@@ -134,12 +134,12 @@ pub enum InferenceEvent<S = String> {
         tier: S,
         /// The model that answered.
         model: String,
-        /// Latency from arrival at the router to the sealed answer, in milliseconds.
+        /// Latency from arrival at the router until the answer was signed and stored, in milliseconds.
         ms: u64,
         /// Tokens generated.
         tokens: usize,
     },
-    /// The gates refused the prompt or the answer.
+    /// A gate (guardrail check) refused the prompt or the answer.
     Refused {
         /// Request id.
         request_id: String,
@@ -172,7 +172,7 @@ pub enum InferenceEvent<S = String> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "what", rename_all = "snake_case")]
 pub enum EnvelopeEvent<S = String> {
-    /// An envelope was sealed by this node and persisted.
+    /// This node signed and stored an envelope.
     Made {
         /// Envelope id.
         id: String,
@@ -203,14 +203,14 @@ pub enum ConsensusEvent<S = String> {
         /// block.
         round: u32,
     },
-    /// A validator signed two conflicting votes for one step.
+    /// A validator signed two conflicting votes in the same step of a consensus round.
     Equivocated {
         /// Node id of the validator.
         node_id: String,
         /// Display name of the validator that signed conflicting votes.
         name: String,
     },
-    /// A proposal passed the gates, was persisted, and is put to the vote.
+    /// A proposed pattern (stored text) passed the guardrail checks and was saved; the validators now vote on it.
     Proposal {
         /// Proposal id.
         proposal_id: String,
@@ -228,18 +228,18 @@ pub enum ConsensusEvent<S = String> {
     },
 }
 
-/// Event about a pattern. Never includes its content.
+/// Event about a pattern (a stored text with an embedding). Never includes its content.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "what", rename_all = "snake_case")]
 pub enum PatternEvent<S = String> {
-    /// A new pattern was learned.
+    /// A new pattern (a short text with an embedding) was stored.
     Learned {
         /// Pattern id.
         id: String,
         /// Name of the node or client that submitted the pattern.
         source: String,
     },
-    /// Another source submitted the same pattern, which adds evidence for it.
+    /// A different node or client submitted a pattern that was already stored, which increased its count of submitters.
     Merged {
         /// Pattern id.
         id: String,

@@ -63,7 +63,7 @@ pub struct FederationStatus {
     pub validators: usize,
     /// Number of Byzantine validators that can be tolerated.
     pub fault_tolerance: usize,
-    /// Number of votes needed for a decision.
+    /// Number of validator votes needed for a consensus decision.
     pub quorum: usize,
 }
 
@@ -139,7 +139,7 @@ pub struct ProposeRequest {
     /// Embedding vector of the pattern.
     #[schema(value_type = Vec<EmbeddingNumber>, min_items = 1)]
     pub pattern_embedding: Vec<f64>,
-    /// Id of the node that observed the pattern.
+    /// Id of the node that the proposed pattern comes from.
     #[schema(value_type = NodeIdHex)]
     pub source_node: String,
     /// Confidence of the source node in the pattern. A value below the minimum is rejected with 403
@@ -191,7 +191,7 @@ pub struct ProposalSummary {
     pub status: String,
     /// Name of the pattern.
     pub pattern_id: String,
-    /// Node that observed the pattern.
+    /// Node that the proposed pattern (a short text with an embedding) comes from.
     #[schema(value_type = NodeIdHex)]
     pub source_node: String,
     /// Confidence of the source node in the pattern.
@@ -241,7 +241,7 @@ pub struct ProposedPattern {
     /// Embedding vector of the pattern.
     #[schema(value_type = Vec<EmbeddingNumber>)]
     pub pattern_embedding: Vec<f64>,
-    /// Node that observed the pattern.
+    /// Node that the proposed pattern (a short text with an embedding) comes from.
     #[schema(value_type = NodeIdHex)]
     pub source_node: String,
     /// Confidence of the source node in the pattern.
@@ -264,7 +264,7 @@ pub struct Proposer {
     /// Public key of the proposer.
     #[schema(value_type = PublicKeyHex)]
     pub public_key: String,
-    /// Signature over the canonical form of the proposal, with the proposal domain tag.
+    /// The proposer's signature over a domain separation prefix and the proposal's canonical JSON.
     #[schema(value_type = SignatureHex)]
     pub signature: String,
 }
@@ -275,7 +275,8 @@ pub struct Vote {
     /// Public key of the validator.
     #[schema(value_type = PublicKeyHex)]
     pub public_key: String,
-    /// Signature over the domain separation tag for votes and the certificate's canonical JSON, without its votes.
+    /// The validator's signature over a domain separation prefix and the canonical JSON of the commit certificate,
+    /// excluding its `votes` field.
     #[schema(value_type = SignatureHex)]
     pub signature: String,
 }
@@ -329,10 +330,10 @@ pub struct BlockCertificate {
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(untagged)]
 #[schema(as = AnyCertificate)]
-pub enum SoloOrFederatedCertificate {
-    /// Certificate of a standalone node.
+pub enum ProposalCommitCertificate {
+    /// Commit certificate signed by a node that decided the proposal alone.
     Solo(DecisionCertificate),
-    /// Certificate of a federation.
+    /// Commit certificate of the consensus block that contains the proposal, signed by a federation's validators.
     Federated(BlockCertificate),
 }
 
@@ -353,6 +354,6 @@ pub struct ProposalRecord {
     #[schema(value_type = GateReceipt)]
     pub gates: serde_json::Value,
     /// Signed votes that prove that the proposal was committed; null unless committed.
-    #[schema(value_type = Option<SoloOrFederatedCertificate>, required)]
+    #[schema(value_type = Option<ProposalCommitCertificate>, required)]
     pub certificate: Option<serde_json::Value>,
 }

@@ -23,14 +23,14 @@ pub struct GatesCheckRequest {
     /// Content as base64-encoded bytes.
     #[schema(value_type = Option<Base64Text>)]
     pub content_b64: Option<String>,
-    /// `text/plain` or `application/json`. Default: JSON if `sender_id` or `envelope_id` marks the content as an
-    /// envelope payload, otherwise text.
+    /// `text/plain` or `application/json`. Default: JSON if `sender_id` or `envelope_id` is set, otherwise text.
     #[schema(pattern = "^(text/plain|application/json)(;.*)?$")]
     pub content_type: Option<String>,
-    /// Signal-to-noise score claimed by the author. It can only lower the measured score.
+    /// Signal-to-noise score claimed by the author. If the node also measures this score, the lower of the two is used.
     #[schema(value_type = Option<Score>)]
     pub snr_score: Option<f64>,
-    /// Ihsan (quality) score claimed by the content's author. It can only lower the measured score.
+    /// Ihsan (quality) score claimed by the content's author. If the node also measures this score, the lower of the
+    /// two is used.
     #[schema(value_type = Option<Score>)]
     pub ihsan_score: Option<f64>,
     /// Id of the content's sender. If set, the content is treated as the payload of a signed envelope.
@@ -48,7 +48,7 @@ pub struct GatesCheckRequest {
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = GatesChecked)]
 pub struct GatesCheckResponse {
-    /// Whether no strict gate rejected the content.
+    /// True unless a blocking ("strict") gate rejected the content.
     pub passed: bool,
     /// Alias of `passed`, for older clients.
     pub all_passed: bool,
@@ -58,9 +58,9 @@ pub struct GatesCheckResponse {
     /// Machine-readable rejection code of the first strict (blocking) gate that failed.
     #[schema(value_type = Option<RejectCodeName>, required)]
     pub code: Option<String>,
-    /// Warnings from advisory gates.
+    /// Warnings from failed gates (guardrail checks) in advisory mode, which do not reject the content.
     pub warnings: Vec<String>,
-    /// Gate profile that selected the gates that ran.
+    /// Named set of gates (guardrail checks) that was run.
     pub profile: GateProfile,
     /// Result of each gate, in order.
     pub results: Vec<SingleGateResult>,
@@ -118,9 +118,9 @@ pub struct SingleGateResult {
     pub threshold: Option<Score>,
     /// Origin of the gate's score, such as measured by the node or claimed by the caller.
     pub source: ScoreSource,
-    /// Enforcement level, which determines the effect of a failure.
+    /// Effect of failing the gate: `strict` refuses the content, `advisory` warns, and `monitoring` only counts.
     pub enforcement: Enforcement,
-    /// Name of the scorer that measured the score.
+    /// Name of the algorithm that computed the gate's score.
     #[schema(required, example = "snr-text")]
     pub scorer: Option<String>,
     /// Version of the scorer.
@@ -143,7 +143,7 @@ pub struct SingleGateResult {
     "gates": [],
 })))]
 pub struct GateReceipt {
-    /// Gate profile, which selects the gates that ran.
+    /// Name of the set of gates (guardrail checks) that was run, such as `inference-output`.
     #[schema(value_type = GateProfile)]
     pub profile: String,
     /// Whether the content passed all strict (blocking) gates.

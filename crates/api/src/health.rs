@@ -33,13 +33,13 @@ pub struct Health {
     pub requests_served: u64,
     /// Requests that failed with a 5xx status since the node started.
     pub requests_failed: u64,
-    /// State of each actor, by name. At most 100 ms old, like `status` and `inference_ready`.
+    /// State of each actor, by name. This field, `status` and `inference_ready` are cached for up to 100 ms.
     #[schema(value_type = BTreeMap<String, ActorStateName>)]
     pub actors: JsonText,
-    /// Whether a prompt would be answered now.
+    /// Whether the node can serve inference requests now.
     pub inference_ready: bool,
-    /// Reason why the node is unhealthy, unless the only cause is a missing actor or backend. Always null for remote
-    /// callers without the token.
+    /// Reason why the node is unhealthy. Null if the only problem is an unavailable actor or backend, and for remote
+    /// callers without the owner's API token.
     #[schema(required)]
     pub reason: Option<String>,
 }

@@ -50,7 +50,7 @@ impl From<IdentityInfo> for IdentityResponse {
 /// A signing key of the node, with the record of its rotation.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = IdentityRecorded)]
-pub struct IdentityWithRotation {
+pub struct SigningKeyWithRotationRecord {
     /// Public information about the key.
     #[serde(flatten)]
     pub identity: IdentityResponse,
@@ -64,7 +64,7 @@ pub struct IdentityWithRotation {
 #[schema(as = Keystore)]
 pub struct KeystoreResponse {
     /// Signing keys, the active one first.
-    pub identities: Vec<IdentityWithRotation>,
+    pub identities: Vec<SigningKeyWithRotationRecord>,
 }
 
 /// Request to make a key in the keystore the node's active signing key.
@@ -94,8 +94,8 @@ pub struct SignRequest {
     /// Message as base64-encoded bytes.
     #[schema(value_type = Option<Base64Text>)]
     pub message_b64: Option<String>,
-    /// Whether to sign `bizra-message-v1:` followed by the message, which standard Ed25519 tools can verify, instead of
-    /// the message's digest, which older nodes expect. Default: false.
+    /// If true, signs `bizra-message-v1:` followed by the message, so that standard Ed25519 tools can verify the
+    /// signature. If false (the default), signs the message's digest, as older nodes expect.
     pub raw: Option<bool>,
 }
 

@@ -46,7 +46,8 @@ pub struct PromptWithRoutingOptions {
     /// Subject (user name) whose stored preferences are appended to `system`. Default: none.
     #[schema(value_type = Option<SubjectText>)]
     pub preferences_of: Option<String>,
-    /// Whether to answer from the caller's documents and preferences. Default: as the API key says, or else false.
+    /// Whether to add relevant passages of the caller's stored documents (RAG) and the caller's preferences to the
+    /// prompt. Default: the API key's `memory` setting, otherwise false.
     pub memory: Option<bool>,
     /// Backend tier to run on (`edge`, `local` or `pool`), case-insensitive. Default: chosen from the prompt's
     /// estimated complexity.
@@ -77,7 +78,7 @@ pub struct GeneratedAnswer {
     /// Generated text, without the prompt or the stop sequence.
     #[schema(example = " the number of bytes.")]
     pub text: String,
-    /// Reasoning before the text; absent if the model returned none separately.
+    /// The model's reasoning (thinking) output; absent unless the model returned it separately from the answer.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(required = false)]
     pub reasoning: String,
@@ -90,10 +91,10 @@ pub struct GeneratedAnswer {
     /// Kind of backend that answered: `edge` (this node), `local` (a model server) or `pool` (another machine).
     #[schema(value_type = TierName)]
     pub tier: String,
-    /// Requested tier; null if none was requested.
+    /// Backend tier that the client asked for (`edge`, `local` or `pool`); null if none was requested.
     #[schema(value_type = Option<TierName>, required)]
     pub requested_tier: Option<String>,
-    /// Whether a lower tier than the requested one served the request.
+    /// Whether the request fell back to a lower backend tier than requested. From high to low: `pool`, `local`, `edge`.
     pub degraded: bool,
     /// The backends that were tried, in order.
     pub attempts: Vec<BackendAttemptSummary>,
@@ -122,11 +123,11 @@ pub struct GeneratedAnswer {
     /// envelope.
     #[schema(required)]
     pub preferences: Option<AppliedPreferences>,
-    /// Sources that were recalled into the prompt; absent unless `memory` was on.
+    /// Stored passages that were retrieved and added to the prompt (RAG); absent unless `memory` was enabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub memory: Option<AppliedMemory>,
-    /// Scores of the failed gates and of the moderation model, by checked part (such as `input`) and gate. Not covered by
-    /// the signature; absent if there are none.
+    /// Scores from the moderation model and from guardrail checks (gates) that failed, keyed by the checked text (such
+    /// as `input`), then by gate name. Not covered by the signature; absent if there are none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = AnyJson, required = false)]
     pub scores: GateScores,
@@ -171,7 +172,7 @@ pub struct DiscoveredModelList {
 pub struct DiscoveredModel {
     /// Model name.
     pub name: String,
-    /// Tier that the model runs on.
+    /// Tier that the model runs on: `edge` (this node), `local` (a model server) or `pool` (another machine).
     #[schema(value_type = TierName)]
     pub tier: String,
     /// Name of the backend that serves the model.
@@ -207,7 +208,8 @@ pub struct DiscoveredModel {
     pub reads_images: bool,
     /// Whether this is a decision model (a classifier for `/v1/systemone`), according to its backend.
     pub decides: bool,
-    /// Any of `completion`, `tools`, `vision`, `insert`, `embedding`, `rerank` and `decision`.
+    /// Features that the model supports: any of `completion`, `tools`, `vision`, `insert`, `embedding`, `rerank` and
+    /// `decision`.
     pub capabilities: Vec<String>,
     /// Time at which the model is unloaded unless it is used again; `null` if it is not loaded or stays loaded.
     #[schema(required, value_type = Option<EpochMs>)]
@@ -269,7 +271,7 @@ pub struct RecommendTierRequest {
     "available": ["Edge"],
 })))]
 pub struct RecommendTierResponse {
-    /// Recommended tier.
+    /// Recommended backend tier: edge (this node), local (a model server) or pool (another machine).
     #[schema(value_type = TierName)]
     pub recommended_tier: String,
     /// Estimated complexity of the prompt.
@@ -277,7 +279,7 @@ pub struct RecommendTierResponse {
     pub complexity: String,
     /// Reason for the recommendation.
     pub reasoning: String,
-    /// Tiers that could serve the prompt now.
+    /// Backend tiers (`edge`, `local`, `pool`) that are currently available for the prompt.
     #[schema(value_type = Vec<TierName>)]
     pub available: Vec<String>,
 }

@@ -12,11 +12,11 @@ pub struct ApiKeyStatus {
     /// Name chosen by the node's owner.
     pub name: String,
     /// Limits and permissions of the key.
-    #[serde(deserialize_with = "deserialize_known_limits")]
+    #[serde(deserialize_with = "deserialize_limits_ignoring_unknown")]
     pub terms: ApiKeyLimits,
     /// Whether the key has expired.
     pub expired: bool,
-    /// Whether the key was restored from a backup and is rejected until confirmed.
+    /// Whether the key was restored from a backup and is disabled until the owner runs `bizra keys confirm`.
     pub suspended: bool,
     /// Tokens used since midnight UTC.
     pub tokens_today: u64,
@@ -46,7 +46,7 @@ impl std::fmt::Debug for CreatedApiKey {
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(examples(json!({ "usage": [], "daily": [], "balanced": true })))]
 pub struct UsageReport {
-    /// One line for each account, machine and model.
+    /// Token usage, with one row per combination of account, machine and model.
     pub usage: Vec<UsageReportRow>,
     /// Totals of each day that has usage, newest first.
     #[serde(default)]
@@ -59,7 +59,7 @@ pub struct UsageReport {
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(examples(json!({ "usage": [], "daily": [] })))]
 pub struct KeyUsageReport {
-    /// One line for each machine and model.
+    /// Token usage, with one row per combination of machine and model.
     pub usage: Vec<UsageReportRow>,
     /// Totals of each day that has usage, newest first.
     pub daily: Vec<DailyUsage>,
@@ -91,7 +91,7 @@ pub struct UsageReportRow {
     pub usage: UsageCounters,
 }
 
-/// Tokens served between this node and another member, in each direction.
+/// Number of LLM tokens that this node and one other federation member have each processed for the other.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MemberBalance {
     /// Name of the member's machine, chosen by that machine's owner.
@@ -126,9 +126,11 @@ pub struct MemberUsageBalances {
     pub members: Vec<MemberBalance>,
 }
 
-/// Reads the limits in a response, without those that only a newer node knows. A request must not contain any, since the
-/// node would not enforce them.
-fn deserialize_known_limits<'de, D: Deserializer<'de>>(json: D) -> Result<ApiKeyLimits, D::Error> {
+/// Deserializes an API key's limits, ignoring fields that this version does not know. Use it only for responses: in a
+/// request, an unknown limit must be an error, since the node would not enforce it.
+fn deserialize_limits_ignoring_unknown<'de, D: Deserializer<'de>>(
+    json: D,
+) -> Result<ApiKeyLimits, D::Error> {
     let mut limits = Map::<String, Value>::deserialize(json)?;
     limits.retain(|name, value| ApiKeyLimits::deserialize(json!({ name: value })).is_ok());
     ApiKeyLimits::deserialize(Value::Object(limits)).map_err(serde::de::Error::custom)

@@ -4,7 +4,7 @@
 //! ([`ErrorBody`](crate::error::ErrorBody)).
 
 use bizra_domain::pattern::document::{DocumentSummary, NAME_CHARS_MAX};
-use bizra_domain::pattern::sources::{RecalledSource, SOURCES_PER_TURN};
+use bizra_domain::pattern::sources::{RetrievedPassage, SOURCES_PER_TURN};
 use bizra_domain::pattern::{CONTENT_BYTES_MAX, PatternId, RECALL_MAX};
 use bizra_proof::envelope::format_timestamp;
 use bizra_proof::question::Salt;
@@ -48,7 +48,7 @@ pub struct DocumentResponse {
     pub chunks: usize,
     /// Size of the stored text, in bytes.
     pub bytes: u64,
-    /// Embedder of the chunks: the model's name, `@` and the start of its digest.
+    /// Model that embedded the document's chunks. Its name has the form `MODEL@DIGEST_PREFIX`.
     pub embedder: Embedder,
     /// Time at which the document was added.
     #[schema(value_type = TimeText)]
@@ -67,12 +67,12 @@ impl From<DocumentSummary> for DocumentResponse {
 /// The caller's documents.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct DocumentListResponse {
-    /// Account that owns the documents: `owner`, `key:NAME`, or `anonymous` for callers on this machine without credentials
-    /// once the node has API keys.
+    /// Account that owns the documents: `owner`, `key:NAME`, or `anonymous`. A local caller without credentials is
+    /// `anonymous` if the node has any API keys.
     pub account: String,
     /// Documents, by name.
     pub documents: Vec<DocumentResponse>,
-    /// Maximum number of chunks of all the caller's documents.
+    /// Maximum total number of document chunks that the caller may store.
     pub chunks_max: usize,
     /// Model that embeds new documents; null if none is installed.
     #[schema(required)]
@@ -91,7 +91,7 @@ pub struct DeleteDocumentResponse {
     pub chunks: usize,
 }
 
-/// Request to search the caller's memory as a chat would.
+/// Request to search the caller's stored documents and texts, with the same retrieval that chat requests use (RAG).
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[schema(examples(json!({ "query": "When is the boiler serviced?" })))]
 pub struct MemorySearchRequest {
@@ -103,7 +103,7 @@ pub struct MemorySearchRequest {
     pub limit: Option<usize>,
 }
 
-/// Results of a search of the caller's memory.
+/// Results of a search of the caller's stored documents and texts.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MemorySearchResponse {
     /// Matches, most relevant first.
@@ -113,20 +113,22 @@ pub struct MemorySearchResponse {
     pub rerank_model: Option<String>,
 }
 
-/// A recalled chunk of a document, or a pattern.
+/// Passage found by semantic search: a chunk of a document, or a pattern (a short stored text).
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MemorySource {
-    /// Number by which an answer cites the source, as in `[1]`. Numbers continue through a conversation.
+    /// Number by which an answer cites the source, as in `[1]`. Numbering does not restart in later turns of a
+    /// conversation.
     pub number: usize,
-    /// Index of the user message that the source was put in front of, counting only user messages, from 0.
+    /// Zero-based index, among the user messages, of the message to which this retrieved passage was prepended.
     pub turn: usize,
-    /// Id of the pattern.
+    /// Id of the pattern (stored text) that holds this passage.
     #[schema(value_type = PatternIdText)]
     pub pattern: String,
-    /// Name of the document; null for a pattern that is not part of one.
+    /// Name of the document that the passage comes from; null for a text that was stored on its own.
     #[schema(required)]
     pub document: Option<String>,
-    /// Hex SHA-256 of the answer's salt followed by `text`, as in the envelope's `source_hashes`; absent in search results.
+    /// Salted hash of this passage, as signed in the answer's `source_hashes`: the hex SHA-256 of the answer's `salt`
+    /// followed by `text`. Absent in search results.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub hash: Option<String>,
     /// The reranker's score, or else the cosine similarity. Higher is more relevant.
@@ -136,17 +138,19 @@ pub struct MemorySource {
 }
 
 impl MemorySource {
-    /// Describes a source; `salt` is that of the answer whose prompt had it, if any.
-    pub fn new(source: RecalledSource, salt: Option<Salt>) -> Self {
-        let RecalledSource { number, turn, pattern, document, score, text } = source;
+    /// Converts a retrieved passage to its API form. If it was used for an answer, pass that answer's `salt` to include
+    /// the passage's salted hash.
+    pub fn new(source: RetrievedPassage, salt: Option<Salt>) -> Self {
+        let RetrievedPassage { number, turn, pattern, document, score, text } = source;
         let hash = salt.map(|salt| salt.hash(&text));
         Self { number, turn, pattern: pattern.to_string(), document, hash, score, text }
     }
 
-    /// Converts back, to rebuild a prompt from a saved response; `None` if the pattern id is malformed.
-    pub fn into_recalled(self) -> Option<RecalledSource> {
+    /// Converts this passage from its API form to a [`RetrievedPassage`], for rebuilding the prompt of a saved response;
+    /// `None` if the pattern id is malformed.
+    pub fn into_recalled_source(self) -> Option<RetrievedPassage> {
         let Self { number, turn, pattern, document, score, text, .. } = self;
-        Some(RecalledSource {
+        Some(RetrievedPassage {
             number,
             turn,
             pattern: PatternId::from_text(&pattern)?,
@@ -157,10 +161,10 @@ impl MemorySource {
     }
 }
 
-/// The sources that were added to a prompt.
+/// Stored passages that were retrieved and added to a prompt (RAG).
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct AppliedMemory {
-    /// All sources of the prompt, including those of earlier turns. Empty if nothing matched.
+    /// All retrieved passages in the prompt, including those retrieved for earlier messages. Empty if nothing matched.
     pub sources: Vec<MemorySource>,
     /// Number of matches that did not fit the model's context window.
     pub left_out: usize,

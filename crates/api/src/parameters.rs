@@ -17,7 +17,8 @@ use crate::schema::{
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[schema(examples(json!({ "max_tokens": 16, "temperature": 0.0 })))]
 pub struct GenerationParameters {
-    /// Maximum tokens to generate; must not be 0. A negative or too large value means as many as fit.
+    /// Maximum tokens to generate; must not be 0. A negative or too large value means as many as fit in the context
+    /// window.
     #[schema(value_type = Option<MaxTokens>)]
     pub max_tokens: Option<i64>,
     /// OpenAI's newer name for `max_tokens`.
@@ -118,9 +119,9 @@ pub struct OpenAiJsonSchemaWrapper {
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(untagged, expecting = "stop must be a string or a list of strings")]
 pub enum StopStrings {
-    /// One sequence.
+    /// A single stop sequence.
     One(String),
-    /// A list of sequences.
+    /// A list of stop sequences.
     Several(Vec<String>),
 }
 
@@ -131,8 +132,8 @@ pub struct BizraRequestExtensions {
     /// Subject (user name) whose stored preferences are appended to the system prompt. Chat only.
     #[schema(value_type = Option<SubjectText>)]
     pub preferences_of: Option<String>,
-    /// Whether to answer from the caller's documents and preferences. Chat only. Default: as the API key says, or else
-    /// false.
+    /// Whether to add relevant passages of the caller's stored documents (RAG) and the caller's preferences to the
+    /// prompt. Chat requests only. Default: the API key's `memory` setting, otherwise false.
     pub memory: Option<bool>,
     /// Backend tier (`edge`, `local` or `pool`), case-insensitive. Default: chosen from the prompt's estimated complexity.
     #[schema(pattern = "^([Ee][Dd][Gg][Ee]|[Nn][Aa][Nn][Oo]|[Ll][Oo][Cc][Aa][Ll]|\

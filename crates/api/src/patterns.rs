@@ -26,7 +26,7 @@ use crate::schema::{
 /// Default number of search results.
 pub const RECALL_DEFAULT: usize = 10;
 
-/// Source name recorded for a pattern if the request gives none.
+/// Submitter name recorded for a stored pattern if the request gives none.
 const SOURCE_DEFAULT: &str = "local";
 
 /// Identity of an embedding model. Vectors of different embedders are never compared.
@@ -58,7 +58,7 @@ impl From<&EmbedderId> for Embedder {
 #[schema(as = PatternLesson, examples(json!({
     "content": "Ask before you delete.", "tags": ["style"], "source": "laptop",
 })))]
-pub struct LearnPatternRequest {
+pub struct StorePatternRequest {
     /// Text of the pattern; must not be blank. The length limit is in UTF-8 bytes.
     #[schema(min_length = 1, pattern = r"\S", extensions(("maxLength" = json!(CONTENT_BYTES_MAX))))]
     pub content: String,
@@ -76,7 +76,7 @@ pub struct LearnPatternRequest {
     pub embedder: Option<Embedder>,
 }
 
-impl LearnPatternRequest {
+impl StorePatternRequest {
     /// Validates the request.
     ///
     /// # Errors
@@ -91,10 +91,10 @@ impl LearnPatternRequest {
 /// Request to store several patterns (short texts with embeddings) at once.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[schema(as = PatternBatch, examples(json!({ "patterns": [{ "content": "Ask first." }] })))]
-pub struct LearnBatchRequest {
+pub struct StorePatternBatchRequest {
     /// Patterns to store, processed in order.
     #[schema(min_items = 1)]
-    pub patterns: Vec<LearnPatternRequest>,
+    pub patterns: Vec<StorePatternRequest>,
 }
 
 /// Pattern search request: either a query text, or an embedding with its embedder.
@@ -147,7 +147,7 @@ impl PatternSearchRequest {
     }
 }
 
-/// Signature that authenticates feedback.
+/// Signature that proves who gave positive or negative feedback on a stored pattern.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = FeedbackSignature)]
 pub struct FeedbackSignature {
@@ -178,7 +178,7 @@ pub struct FeedbackRequest {
 /// Request for the node to sign positive or negative feedback on a pattern with its own key.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[schema(as = FeedbackSignRequest, examples(json!({ "positive": true })))]
-pub struct FeedbackSignRequest {
+pub struct SignPatternFeedbackRequest {
     /// Whether the feedback is positive.
     pub positive: bool,
     /// Sequence number of the feedback; must exceed that of the signer's previous feedback. Default: the current time
@@ -190,11 +190,12 @@ pub struct FeedbackSignRequest {
 /// Result of storing one pattern (a short text with an embedding).
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = PatternLearned)]
-pub struct LearnResponse {
+pub struct StorePatternResponse {
     /// ID of the resulting pattern; null if rejected.
     #[schema(value_type = Option<PatternIdText>, required)]
     pub id: Option<String>,
-    /// Whether the pattern was new, a duplicate, merged into a similar one, or refused.
+    /// Whether the pattern was `new`, already submitted by this source (`known`) or by another (`merged`), or
+    /// `refused`.
     #[schema(value_type = LessonOutcomeName)]
     pub outcome: String,
     /// Similar stored patterns, nearest first. A pattern with similar wording may still have the opposite meaning.
@@ -202,7 +203,7 @@ pub struct LearnResponse {
     /// Confidence score of the stored pattern, 0 to 1, which feedback raises or lowers.
     #[schema(value_type = Option<Score>, required)]
     pub confidence: Option<f64>,
-    /// Number of sources that have reported the pattern.
+    /// Number of distinct nodes or clients that have submitted this pattern.
     #[schema(required)]
     pub evidence: Option<u64>,
     /// Patterns evicted to make space for this one.
@@ -216,22 +217,22 @@ pub struct LearnResponse {
     pub error: Option<String>,
 }
 
-impl LearnResponse {
-    /// Describes a stored pattern, with its confidence at `now_ms` (Unix milliseconds).
-    pub fn from_insert_report(learned: &PatternInsertReport, now_ms: i64) -> Self {
+impl StorePatternResponse {
+    /// Builds the response for a pattern that was stored, with its confidence at `now_ms` (Unix milliseconds).
+    pub fn from_insert_report(report: &PatternInsertReport, now_ms: i64) -> Self {
         Self {
-            id: Some(learned.pattern.id.to_string()),
-            outcome: learned.learning.as_str().to_owned(),
-            similar: to_similar_patterns(&learned.similar),
-            confidence: Some(learned.pattern.confidence_at(now_ms).value()),
-            evidence: Some(learned.pattern.evidence),
-            evicted: learned.evicted.iter().map(PatternId::to_string).collect(),
+            id: Some(report.pattern.id.to_string()),
+            outcome: report.learning.as_str().to_owned(),
+            similar: to_similar_patterns(&report.similar),
+            confidence: Some(report.pattern.confidence_at(now_ms).value()),
+            evidence: Some(report.pattern.evidence),
+            evicted: report.evicted.iter().map(PatternId::to_string).collect(),
             code: None,
             error: None,
         }
     }
 
-    /// Describes a pattern of a batch that was not stored.
+    /// Builds the entry of a batch response for a pattern that was rejected with `error`.
     pub fn refused(code: &str, error: &PatternError) -> Self {
         Self {
             id: None,
@@ -258,12 +259,12 @@ pub struct SimilarPattern {
     pub similarity: f64,
 }
 
-/// Results of learning a batch of patterns.
+/// Results of storing several patterns (short texts with embeddings) at once.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = PatternsLearned)]
-pub struct LearnBatchResponse {
+pub struct StorePatternBatchResponse {
     /// One result per pattern, in request order.
-    pub results: Vec<LearnResponse>,
+    pub results: Vec<StorePatternResponse>,
 }
 
 /// Consensus decision by which the validators endorsed ("elevated") a pattern.
@@ -312,7 +313,7 @@ pub struct PatternResponse {
     /// Topic tags.
     #[schema(value_type = Vec<TagText>)]
     pub tags: Vec<String>,
-    /// Source that first reported the pattern.
+    /// Name of the node or client that first submitted the pattern.
     #[schema(value_type = SourceText)]
     pub source: String,
     /// Embedder that produced the pattern's embedding.
@@ -320,21 +321,21 @@ pub struct PatternResponse {
     /// Current confidence score of the pattern, 0 to 1, which feedback raises or lowers.
     #[schema(value_type = Score)]
     pub confidence: f64,
-    /// Number of sources that have reported the pattern.
+    /// Number of distinct nodes or clients that have submitted this pattern.
     #[schema(minimum = 1)]
     pub evidence: u64,
     /// Count of positive feedback.
     pub positive: u64,
     /// Count of negative feedback.
     pub negative: u64,
-    /// Count of signed positive feedback.
+    /// Number of positive ratings of the pattern that carried a valid signature.
     pub signed_positive: u64,
     /// Number of distinct public keys that signed positive feedback on the pattern.
     pub signers: usize,
     /// Number of times the pattern was returned by a search, submitted again or given feedback; persisted every few
     /// seconds.
     pub uses: u64,
-    /// Time at which the pattern was learned.
+    /// Time at which the pattern was first stored.
     #[schema(value_type = TimeText)]
     pub learned_at: Option<String>,
     /// Time at which the pattern was last used.
@@ -354,7 +355,7 @@ pub struct PatternResponse {
 }
 
 impl PatternResponse {
-    /// Describes a pattern, with its confidence and age at `now_ms` (Unix milliseconds).
+    /// Converts a stored pattern to its API form, with its confidence and age at `now_ms` (Unix milliseconds).
     pub fn from_pattern(pattern: &Pattern, content: Option<String>, now_ms: i64) -> Self {
         let (signed_positive, signers) = pattern.signed_upvote_and_signer_counts();
         let age_ms = now_ms.saturating_sub(pattern.learned_at_ms).max(0);
@@ -375,7 +376,7 @@ impl PatternResponse {
             used_at: format_timestamp(pattern.used_at_ms),
             age_seconds: age_ms.unsigned_abs() / 1000,
             pinned: pattern.is_pinned,
-            candidate: pattern.is_proposable(now_ms),
+            candidate: pattern.can_be_proposed_to_consensus(now_ms),
             is_elevated: pattern.elevation.is_some(),
             elevation: pattern.elevation.map(PatternConsensusDecision::from),
         }
@@ -429,7 +430,7 @@ pub struct PatternListResponse {
 /// Number of stored patterns whose vectors come from one embedding model.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = PatternEmbedder)]
-pub struct PatternCountForEmbedder {
+pub struct PatternCountPerEmbeddingModel {
     /// Embedding model that produced the vectors.
     pub embedder: Embedder,
     /// Number of stored patterns embedded by this model.
@@ -463,12 +464,12 @@ pub struct PatternStatsResponse {
     /// Memory used by the vectors and their index, in bytes.
     pub index_bytes: u64,
     /// Number of stored patterns per embedding model.
-    pub embedders: Vec<PatternCountForEmbedder>,
+    pub embedders: Vec<PatternCountPerEmbeddingModel>,
 }
 
 impl From<PatternMemoryStats> for PatternStatsResponse {
     fn from(it: PatternMemoryStats) -> Self {
-        let embedder = |(id, patterns): &(Arc<EmbedderId>, usize)| PatternCountForEmbedder {
+        let embedder = |(id, patterns): &(Arc<EmbedderId>, usize)| PatternCountPerEmbeddingModel {
             embedder: Embedder::from(&**id),
             patterns: *patterns,
         };

@@ -14,7 +14,7 @@ use crate::schema::{PreferenceEffectName, PreferenceTypeName, SubjectText, TimeT
 #[schema(as = PreferenceObservation,
     examples(json!({ "subject": "ann", "type": "style", "value": "formal" })))]
 pub struct RecordPreferenceRequest {
-    /// Subject (user name) that made the choice.
+    /// Name of the user whose preference was observed.
     #[schema(value_type = SubjectText)]
     pub subject: String,
     /// Category of the preference, such as `style` or `custom`.
@@ -31,14 +31,15 @@ pub struct RecordPreferenceRequest {
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[schema(examples(json!({ "type": "language", "value": "German" })))]
 pub struct SetPreferenceRequest {
-    /// Subject (user name). Default: the caller's, which is the name of its API key, or `owner`.
+    /// Name of the user whose preference to set. Default: the name of the caller's API key, or `owner`.
     #[schema(value_type = Option<SubjectText>)]
     pub subject: Option<String>,
     /// Category of the preference, such as `style` or `custom`.
     pub r#type: String,
     /// Name of a custom preference: at most three words of `a-z` and `0-9`, joined by `_`.
     pub key: Option<String>,
-    /// New value, as for an observation; null clears the preference.
+    /// New value: one of the preference type's predefined values, or at most three plain words for a custom preference.
+    /// Null clears the preference.
     // With `deserialize_with`, a missing field is an error rather than a deletion.
     #[serde(deserialize_with = "Option::deserialize")]
     #[schema(required)]
@@ -48,12 +49,13 @@ pub struct SetPreferenceRequest {
 /// The caller's preferences, and the values that it may choose.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct OwnPreferences {
-    /// The caller's subject and its values.
+    /// The caller's user name and stored preference values.
     #[serde(flatten)]
-    pub stored: PreferencesOfSubject,
-    /// Whether the caller's API key applies them to every chat. Otherwise they apply to requests with `memory`.
+    pub stored: UserPreferencesResponse,
+    /// Whether the caller's API key is set to add these preferences to every chat request. If false, they are added
+    /// only to requests that enable `memory`.
     pub automatic: bool,
-    /// For each type other than `custom`, the allowed values.
+    /// Allowed values of each preference type, except `custom`.
     pub choices: BTreeMap<String, Vec<String>>,
 }
 
@@ -86,7 +88,7 @@ pub struct PreferenceResponse {
     /// True if this value is added to the user's system prompts. A value becomes active at a confidence of 0.7; to
     /// replace an active value, it must also exceed that value's confidence by 0.1.
     pub active: bool,
-    /// Time of the last observation.
+    /// Time at which the user last chose this value.
     #[schema(value_type = TimeText)]
     pub observed_at: String,
 }
@@ -110,7 +112,7 @@ impl From<PreferenceWithConfidence> for PreferenceResponse {
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = PreferenceObserved)]
 pub struct RecordPreferenceResponse {
-    /// Subject (user name) that made the choice.
+    /// Name of the user whose preference was observed.
     #[schema(value_type = SubjectText)]
     pub subject: String,
     /// Effect of the recorded choice on the preference, such as adding or activating a value.
@@ -124,7 +126,7 @@ pub struct RecordPreferenceResponse {
 /// All learned preferences of one subject (a user).
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = PreferencesOfSubject)]
-pub struct PreferencesOfSubject {
+pub struct UserPreferencesResponse {
     /// Name of the subject (user) that the preferences belong to.
     #[schema(value_type = SubjectText)]
     pub subject: String,
@@ -136,7 +138,7 @@ pub struct PreferencesOfSubject {
 /// Name and preference counts of one subject (a user), as returned in lists.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = PreferenceSubject)]
-pub struct PreferenceSubjectSummary {
+pub struct UserPreferenceCounts {
     /// Name of the subject (user) that the preferences belong to.
     #[schema(value_type = SubjectText)]
     pub subject: String,
@@ -150,9 +152,9 @@ pub struct PreferenceSubjectSummary {
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = PreferenceSubjects,
     examples(json!({ "subjects": [{ "subject": "ann", "values": 3, "active": 1 }], "next": null })))]
-pub struct PreferenceSubjectPage {
+pub struct UserPreferenceCountsPage {
     /// Up to `limit` subjects (users), with their preference counts.
-    pub subjects: Vec<PreferenceSubjectSummary>,
+    pub subjects: Vec<UserPreferenceCounts>,
     /// Cursor to pass as `after` for the next page; null on the last page.
     #[schema(value_type = Option<SubjectText>, required)]
     pub next: Option<String>,
@@ -183,7 +185,7 @@ pub struct DeletePreferencesResponse {
     pub forgotten: usize,
 }
 
-/// Request to append a subject's preferences to a system prompt.
+/// Request to preview a system prompt with a user's stored preferences appended.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[schema(as = PreferenceApplyRequest,
     examples(json!({ "subject": "ann", "system": "You are a careful assistant." })))]

@@ -87,8 +87,8 @@ value_schemas! {
         .examples(["laptop"]);
     /// Cosine similarity of two embeddings, -1 to 1.
     SimilarityNumber: number_schema().minimum(Some(-1.0)).maximum(Some(1.0)).examples([json!(0.93)]);
-    /// Outcome of storing a pattern (a short text with an embedding): `new`, `known` (exact duplicate), `merged` (into
-    /// a near-duplicate, as further evidence) or `refused` (no capacity; in batches only).
+    /// Outcome of storing a pattern (a short text with an embedding): `new`, `known` (already submitted by the same
+    /// source), `merged` (already submitted by another source) or `refused` (no capacity; in batches only).
     LessonOutcomeName: string_enum_schema(["new", "known", "merged", "refused"]);
     /// Status of a pattern that was proposed for a consensus vote.
     ProposalStatusName: string_enum_schema(["pending", "committed", "rejected", "expired"]);
@@ -115,7 +115,8 @@ value_schemas! {
         .additional_properties(Some(number_schema().minimum(Some(-100)).maximum(Some(100))))
         .max_properties(Some(LOGIT_BIASES_MAX))
         .examples([json!({ "50256": -100 })]);
-    /// Maximum tokens to generate; must not be 0. A negative or too large value means as many as fit.
+    /// Maximum tokens to generate; must not be 0. A negative or too large value means as many as fit in the context
+    /// window.
     MaxTokens: integer_schema()
         .minimum(Some(-INTEGER_MAX))
         .maximum(Some(INTEGER_MAX))
@@ -146,7 +147,7 @@ value_schemas! {
     );
     /// Kind of fault to inject into an actor.
     FaultName: string_enum_schema(InjectableFault::ALL.map(InjectableFault::as_str));
-    /// Subject of preferences: a client-chosen name for a person or program.
+    /// Client-chosen name of the user (a person or program) that preferences are stored for.
     SubjectText: string_schema()
         .pattern(Some(format!("^[A-Za-z0-9][A-Za-z0-9._-]{{0,{}}}$", SUBJECT_CHARS_MAX - 1)))
         .examples(["ann"]);

@@ -24,12 +24,12 @@ pub enum ClientMessage {
     Ping,
     /// Requests a [`ServerMessage::Status`].
     Status,
-    /// Starts the events of a topic.
+    /// Subscribes to the events of a topic.
     Subscribe {
         /// Topic name, as listed in the welcome frame.
         topic: String,
     },
-    /// Stops the events of a topic.
+    /// Unsubscribes from the events of a topic.
     Unsubscribe {
         /// Topic name.
         topic: String,
@@ -43,7 +43,7 @@ pub enum ClientMessage {
     },
     /// Starts a streamed generation.
     Generate(Box<InferenceGenerateRequest>),
-    /// Cancels the call or generation with the frame's id.
+    /// Cancels the running call or generation that has the same `id` as this message.
     Cancel,
 }
 
@@ -98,7 +98,7 @@ pub enum ServerMessage {
         /// Response body of the endpoint.
         data: Value,
     },
-    /// Chunk of a generation.
+    /// Chunk of generated text in a streamed answer.
     Token(TextDeltaEvent),
     /// Last frame of a successful generation.
     Done(Box<GeneratedAnswer>),
@@ -115,7 +115,7 @@ pub enum ServerMessage {
         /// HTTP status; absent for an error within a stream.
         #[serde(skip_serializing_if = "Option::is_none")]
         status: Option<u16>,
-        /// Id of the HTTP request; absent if the command did not become one.
+        /// Id of the HTTP request that the node made for this WebSocket command; absent if it made none.
         #[serde(skip_serializing_if = "Option::is_none")]
         request_id: Option<String>,
         /// Seconds to wait before a retry.
@@ -132,7 +132,7 @@ pub enum ServerMessage {
 pub struct EventFrame {
     /// Topic name.
     pub topic: String,
-    /// Sequence number within the topic: gapless, from 1 at node start.
+    /// Sequence number of the event within its topic. Starts at 1 when the node starts, and has no gaps.
     pub seq: u64,
     /// Time of the event, in Unix milliseconds.
     pub at: u64,

@@ -87,7 +87,7 @@ impl AnthropicServer {
         model: &str,
         request: &InferenceRequest,
     ) -> Result<AnthropicStream, ServerError> {
-        let mut post = upstream::json_post_with_hash_capture(
+        let mut post = upstream::build_json_post_and_record_body_hash(
             &self.client,
             format!("{}messages", self.url),
             to_compact_bytes(&request_body(model, request)),

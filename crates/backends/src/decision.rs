@@ -13,7 +13,7 @@ use crate::upstream::request_json;
 
 /// Sends a classification request to `model` and returns the probability of each possible answer.
 ///
-/// `questions` is a JSON object with `state` (the input to classify) and `questions`; it is posted to `path` under
+/// `questions_json` is a JSON object with `state` (the input to classify) and `questions`; it is posted to `path` under
 /// `url`. The text of the returned stream is the response's `answers` object as JSON.
 ///
 /// # Errors
@@ -23,13 +23,13 @@ pub(super) async fn query_decision_model(
     url: &Url,
     path: &str,
     model: &str,
-    questions: &str,
+    questions_json: &str,
     timeout: Duration,
 ) -> Result<OpenAiStream, ServerError> {
     let mut url = url.clone();
     url.set_path(&format!("{}{path}", url.path()));
     // The input may come from a peer and be malformed; the server validates it and reports the error.
-    let mut body: Map<String, Value> = serde_json::from_str(questions).unwrap_or_default();
+    let mut body: Map<String, Value> = serde_json::from_str(questions_json).unwrap_or_default();
     body.insert("model".to_owned(), model.into());
     let answer = request_json(client, url, Some(&Value::Object(body)), model, timeout).await?;
     let Some(answers) = answer.get("answers").filter(|answers| answers.is_object()) else {

@@ -131,17 +131,17 @@ impl ModelServer {
         }
     }
 
-    /// Lists the server's models. `known` is the previous listing, whose details are reused for unchanged Ollama
-    /// models.
+    /// Lists the server's models. `cached_models` is the previous listing, whose details are reused for unchanged
+    /// Ollama models.
     ///
     /// # Errors
     /// If there is no response within [`ServerTimeouts::probe`], or the response is not a model list.
     pub async fn models(
         &self,
-        known: &[ServerModelInfo],
+        cached_models: &[ServerModelInfo],
     ) -> Result<Vec<ServerModelInfo>, ServerError> {
         match self {
-            Self::Ollama(server) => server.models(known).await,
+            Self::Ollama(server) => server.models(cached_models).await,
             Self::OpenAi(server) => server.models().await,
             Self::Anthropic(server) => server.models().await,
         }
@@ -152,7 +152,7 @@ impl ModelServer {
     ///
     /// # Errors
     /// If the server is unreachable or rejects the request.
-    pub async fn load_or_unload_model(
+    pub async fn set_model_keep_alive_if_supported(
         &self,
         model: &ServerModelInfo,
         keep_alive: Option<KeepAlive>,
@@ -167,7 +167,11 @@ impl ModelServer {
 
     /// Whether the server can resume an interrupted answer to `request` from its already generated part, `prefix`. Many
     /// servers cannot, and start a new answer instead.
-    pub fn can_prefill(&self, request: &InferenceRequest, prefix: &AnswerPrefix) -> bool {
+    pub fn can_resume_from_prefix(
+        &self,
+        request: &InferenceRequest,
+        prefix: &AnswerPrefix,
+    ) -> bool {
         let continues_chat = match self {
             // Ollama's templates close the reasoning block of the last message.
             Self::Ollama(_) => !prefix.text.trim().is_empty(),
@@ -203,7 +207,7 @@ impl ModelServer {
             ])));
         }
         let prefilled = request.prefix.as_ref().map(|prefix| {
-            let mut next = request.clone().with_prefix_as_prefill(prefix.tokens);
+            let mut next = request.clone().with_partial_answer_as_prefill(prefix.tokens);
             if self.kind() == ServerKind::Ollama && !prefix.thoughts.is_empty() {
                 // Otherwise Ollama's parser would treat the rest of the text as reasoning.
                 next.reasoning_effort = Some("none");

@@ -239,7 +239,7 @@ impl ModelStore {
     }
 
     /// Returns the record of the first undamaged model for which `is_wanted` is true.
-    pub fn find_undamaged_record(
+    pub fn find_intact_model_record(
         &self,
         is_wanted: impl Fn(&InstalledModel, &ModelRecord) -> bool,
     ) -> Option<ModelRecord> {
@@ -294,7 +294,7 @@ impl ModelStore {
 
     /// Returns the path from which an engine loads the model.
     fn model_path(&self, record: &ModelRecord) -> PathBuf {
-        match snapshot_symlink_names(record).first() {
+        match shard_and_projector_file_names(record).first() {
             Some(first) => self.snapshots_dir().join(record.file_set_digest()).join(first),
             None => self.blob_path(&record.sha256),
         }
@@ -365,7 +365,7 @@ impl ModelStore {
         (self.free)(dir)
     }
 
-    /// Checks that `needed_bytes` more bytes fit on the disk above the free-space reserve.
+    /// Checks that writing `needed_bytes` would still leave the configured minimum of disk space free.
     fn ensure_free_space(&self, needed_bytes: u64) -> Result<(), ModelStoreError> {
         Ok(check_disk_space(needed_bytes, self.free_bytes_min, self.free_bytes())?)
     }
@@ -403,7 +403,7 @@ impl ModelStore {
 
 /// Returns the file names under which an engine loads a multi-file model's GGUF shards and vision projector, in that
 /// order. The store creates symlinks with these names. Empty for a single-file model.
-fn snapshot_symlink_names(record: &ModelRecord) -> Vec<String> {
+fn shard_and_projector_file_names(record: &ModelRecord) -> Vec<String> {
     let mut names: Vec<String> = match (record.shards.len(), record.projector) {
         (0, None) => return Vec::new(),
         (0, Some(_)) => vec!["weights.gguf".to_owned()],

@@ -145,7 +145,7 @@ impl OllamaServer {
     async fn describe_model(
         &self,
         model: LocalModel,
-        tag: Option<&OllamaListedModel>,
+        listed_model: Option<&OllamaListedModel>,
     ) -> Result<ServerModelInfo, ServerError> {
         let show = self.with_probe_timeout(self.ollama.show_model_info(model.name.clone())).await;
         // A model that was removed since, or that the server cannot describe, is still listed.
@@ -168,10 +168,12 @@ impl OllamaServer {
             |what: &str| capabilities.is_some_and(|words| words.iter().any(|word| word == what));
         let can = |what: &str| capabilities.is_none_or(<[_]>::is_empty) || says(what);
         Ok(ServerModelInfo {
-            digest: tag.and_then(|tag| tag.digest.clone()).filter(|digest| is_digest(digest)),
+            digest: listed_model
+                .and_then(|it| it.digest.clone())
+                .filter(|digest| is_digest(digest)),
             parameters: fact("general.parameter_count"),
-            quantization: tag
-                .and_then(|tag| tag.details.quantization_level.clone())
+            quantization: listed_model
+                .and_then(|it| it.details.quantization_level.clone())
                 .filter(|level| !level.is_empty() && level.len() <= 32),
             context_length: fact(".context_length").and_then(|tokens| tokens.try_into().ok()),
             forms: enabled_request_kinds(&[
@@ -221,7 +223,7 @@ impl OllamaServer {
         let mut wanted =
             ModelContextSizes::required_tokens(prompt_tokens, request.max_tokens).max(asked);
         loop {
-            if self.contexts.should_query_loaded_size(model, wanted) {
+            if self.contexts.should_query_loaded_context_size(model, wanted) {
                 let running = self.loaded_models().await.into_iter().find(|tag| tag.name == model);
                 self.contexts.record_reported_sizes(
                     model,
@@ -275,9 +277,9 @@ impl OllamaServer {
         &self,
         model: &str,
         task: &EmbedOrRerankInput,
-        load: ModelLoadOptions,
+        load_options: ModelLoadOptions,
     ) -> Result<GenerationEndEvent, ServerError> {
-        let keep_alive = load.keep_alive.map(KeepAlive::seconds);
+        let keep_alive = load_options.keep_alive.map(KeepAlive::seconds);
         let embed = async |inputs: &[String], truncate: bool| {
             let mut body = json!({ "model": model, "input": inputs, "keep_alive": keep_alive });
             body["truncate"] = truncate.into();
@@ -335,21 +337,22 @@ impl OllamaServer {
             .await
     }
 
-    /// Asks the decision model (classifier) `model` for the answer probabilities of `questions`; see [`query_decision_model`].
+    /// Asks the classifier `model` for the probability of each possible answer to the questions in `questions_json`;
+    /// see [`query_decision_model`].
     ///
     /// # Errors
     /// As [`query_decision_model`].
     pub(super) async fn query_decision_model(
         &self,
         model: &str,
-        questions: &str,
+        questions_json: &str,
     ) -> Result<OpenAiStream, ServerError> {
         query_decision_model(
             &self.client,
             &self.url,
             "v1/systemone",
             model,
-            questions,
+            questions_json,
             self.timeouts.first_token,
         )
         .await
@@ -361,7 +364,7 @@ impl OllamaServer {
         body: &serde_json::Value,
     ) -> Result<Response, ServerError> {
         let wait = self.timeouts.first_token;
-        let send = crate::upstream::json_post_with_hash_capture(
+        let send = crate::upstream::build_json_post_and_record_body_hash(
             &self.client,
             format!("{}api/{endpoint}", self.url),
             bizra_proof::json::to_compact_bytes(body),
@@ -404,7 +407,7 @@ struct OllamaListedModel {
     digest: Option<String>,
     #[serde(default)]
     details: OllamaListedModelDetails,
-    /// Memory that the model uses, in bytes. Set only for a loaded model, as are the fields after it.
+    /// Memory that the model uses, in bytes. This and the following fields are set only for a loaded model.
     #[serde(default)]
     size: u64,
     #[serde(default)]

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, ServerError};
 use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
 use bizra_domain::inference::role_order::{
-    STRICTEST, contains_all_messages, role_order_variants, roles_alternate,
+    STRICTEST, contains_all_messages, rearrangements_for_strict_chat_templates, roles_alternate,
 };
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{FinishReason, InferenceRequest};
@@ -60,8 +60,9 @@ struct DetectedCapabilities {
     supports_stream_usage: AtomicBool,
     /// Whether the server is llama.cpp.
     is_llama_cpp: AtomicBool,
-    /// Cache of the message layout that the server accepts, by model name, as an index into [`role_order_variants`].
-    /// Needed for chat templates that require user and assistant messages to alternate.
+    /// Cache of the message layout that the server accepts, by model name, as an index into
+    /// [`rearrangements_for_strict_chat_templates`]. Needed for chat templates that require user and assistant messages
+    /// to alternate.
     arrangement: Mutex<HashMap<String, usize>>,
 }
 
@@ -188,8 +189,13 @@ impl OpenAiServer {
             ..ResponsePostprocessOptions::default()
         };
         match messages_if_roles_do_not_alternate(request).filter(|_| !self.is_llama_cpp()) {
-            Some(turns) => self.send_with_role_order_fallback(model, turns, body, expected).await,
-            None => self.send_with_parameter_fallback(model, request.form, body, expected).await,
+            Some(turns) => {
+                self.send_retrying_with_merged_messages(model, turns, body, expected).await
+            }
+            None => {
+                self.send_retrying_without_rejected_parameters(model, request.form, body, expected)
+                    .await
+            }
         }
     }
 
@@ -200,8 +206,9 @@ impl OpenAiServer {
         request: &InferenceRequest,
         body: &mut Map<String, Value>,
     ) -> Result<(), ServerError> {
-        for turns in
-            messages_if_roles_do_not_alternate(request).into_iter().flat_map(role_order_variants)
+        for turns in messages_if_roles_do_not_alternate(request)
+            .into_iter()
+            .flat_map(rearrangements_for_strict_chat_templates)
         {
             let messages: Value = turns.iter().map(|it| message_json(it.into(), true)).collect();
             let asked = json!({ "model": body.get("model"), "messages": messages, "tools": body.get("tools") });
@@ -229,7 +236,7 @@ impl OpenAiServer {
     /// first error if every attempt fails.
     ///
     /// Servers other than llama.cpp do not expose their chat template, and report a template error as 400 or 500.
-    async fn send_with_role_order_fallback(
+    async fn send_retrying_with_merged_messages(
         &self,
         model: &str,
         turns: Vec<ChatMessage>,
@@ -237,7 +244,10 @@ impl OpenAiServer {
         postprocess: ResponsePostprocessOptions,
     ) -> Result<OpenAiStream, ServerError> {
         let known = || self.capabilities.arrangement.lock().unwrap_or_else(PoisonError::into_inner);
-        let (first, all) = (known().get(model).copied().unwrap_or(0), role_order_variants(turns));
+        let (first, all) = (
+            known().get(model).copied().unwrap_or(0),
+            rearrangements_for_strict_chat_templates(turns),
+        );
         let mut first_refusal = None;
         for (index, turns) in all.iter().enumerate().skip(first) {
             // Any other error, such as out of memory, gets only one more attempt.
@@ -251,7 +261,7 @@ impl OpenAiServer {
                 turns.iter().map(|it| message_json(it.into(), false)).collect(),
             );
             match self
-                .send_with_parameter_fallback(
+                .send_retrying_without_rejected_parameters(
                     model,
                     InferenceRequestKind::Chat,
                     body.clone(),
@@ -299,7 +309,8 @@ impl OpenAiServer {
     }
 
     /// Removes the stop strings from `body` if the server is llama.cpp, and returns them so that the node detects them
-    /// itself. At `max_tokens`, llama.cpp loses text that it withheld as a possible start of a stop string.
+    /// itself. This avoids a llama.cpp bug: it buffers text that might begin a stop string, and drops that text if
+    /// generation ends at `max_tokens`.
     pub(crate) fn take_stop_strings(
         &self,
         request: &InferenceRequest,
@@ -377,21 +388,22 @@ impl OpenAiServer {
         upstream::request_json(&self.client, url, body, "", self.timeouts.first_token).await
     }
 
-    /// Asks the decision model (classifier) `model` for the answer probabilities of `questions`; see [`query_decision_model`].
+    /// Asks the classifier `model` for the probability of each possible answer to the questions in `questions_json`;
+    /// see [`query_decision_model`].
     ///
     /// # Errors
     /// As [`query_decision_model`].
     pub(super) async fn query_decision_model(
         &self,
         model: &str,
-        questions: &str,
+        questions_json: &str,
     ) -> Result<OpenAiStream, ServerError> {
         query_decision_model(
             &self.client,
             &self.url,
             "systemone",
             model,
-            questions,
+            questions_json,
             self.timeouts.first_token,
         )
         .await
@@ -401,7 +413,7 @@ impl OpenAiServer {
     ///
     /// # Errors
     /// As [`generate`](Self::generate).
-    pub(super) async fn send_with_parameter_fallback(
+    pub(super) async fn send_retrying_without_rejected_parameters(
         &self,
         model: &str,
         kind: InferenceRequestKind,
@@ -453,7 +465,7 @@ impl OpenAiServer {
     ) -> Result<Response, ServerError> {
         let wait =
             if streaming.streams { self.timeouts.first_token } else { NON_STREAMING_TIMEOUT };
-        let send = upstream::json_post_with_hash_capture(
+        let send = upstream::build_json_post_and_record_body_hash(
             &self.client,
             format!("{}{}", self.url, endpoint_path(kind)),
             object_to_compact_bytes(body),

@@ -29,7 +29,7 @@ pub(super) const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// Maximum text of one answer, in bytes, so that it fits in a signed envelope after JSON escaping.
 pub(super) const TEXT_BYTES_MAX: usize = 512 * 1024;
 
-/// Maximum log probabilities kept per answer; above any real answer's token count.
+/// Maximum number of per-token log probabilities kept for one answer. Real answers have fewer tokens than this.
 pub(super) const LOGPROBS_MAX: usize = 1 << 16;
 
 /// Maximum bytes read of a model server's error response.
@@ -145,7 +145,8 @@ impl ServerModelInfo {
     }
 }
 
-/// Returns the request kinds (chat, embedding, ...) that are paired with `true` in `flags`. Chat implies completion.
+/// Returns the request kinds (chat, embedding, ...) that are paired with `true` in `flags`. If chat is enabled, text
+/// completion is included too.
 pub fn enabled_request_kinds(flags: &[(InferenceRequestKind, bool)]) -> Vec<InferenceRequestKind> {
     let set = flags.iter().filter(|(_, is_set)| *is_set);
     set.flat_map(|(form, _)| {
@@ -236,7 +237,7 @@ pub(super) async fn request_json(
     request_timeout: Duration,
 ) -> Result<Value, ServerError> {
     let request = match body {
-        Some(body) => json_post_with_hash_capture(client, url, to_compact_bytes(body)),
+        Some(body) => build_json_post_and_record_body_hash(client, url, to_compact_bytes(body)),
         None => client.get(url),
     };
     let work = async {
@@ -334,7 +335,7 @@ pub async fn capture_request_body_hash<T>(work: impl Future<Output = T>) -> (T, 
 
 /// Builds a POST request with the JSON text `body`. Every request with a prompt must use this, so that [`capture_request_body_hash`] can
 /// hash the exact bytes sent and [`with_client_headers`] applies.
-pub(super) fn json_post_with_hash_capture(
+pub(super) fn build_json_post_and_record_body_hash(
     client: &Client,
     url: impl reqwest::IntoUrl,
     body: Vec<u8>,

@@ -75,11 +75,11 @@ pub(super) enum AgentCommand {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum AgentTemplate {
-    /// Word counter that handles messages and tool calls
+    /// Example agent in Rust that counts the words in messages and tool calls
     Rust,
-    /// Word counter written in Python
+    /// Example agent in Python that counts words
     Python,
-    /// Summarises a directory on the node that stores it
+    /// Agent that moves to the node that has a directory, and summarises its files there
     Summarise,
     /// Prompts the models of several nodes and compares their answers
     Compare,
@@ -134,7 +134,7 @@ pub(super) async fn run(
                 agent = client.get(&["agents", &id, "logs"]).await?;
             }
             drop(spinner);
-            output.print_response(&client, &agent, format_ending)?;
+            output.print_response(&client, &agent, format_exit_result)?;
             Ok(u8::from(agent["state"] != "done"))
         }
         AgentCommand::Send { agent, text } => {
@@ -154,14 +154,14 @@ pub(super) async fn run(
             let client = target.client()?;
             let details = client.get(&["agents", &agent, "logs"]).await?;
             output.print_response(&client, &details, |it: &AgentDetails| {
-                let result = (it.summary.state == "done").then(|| format_ending(it));
+                let result = (it.summary.state == "done").then(|| format_exit_result(it));
                 it.log.iter().map(|line| printable_text(line)).chain(result).collect()
             })
         }
         AgentCommand::Kill { agent } => {
             let client = target.client()?;
             let killed = client.post(&["agents", &agent, "kill"], &json!({})).await?;
-            output.print_response(&client, &killed, format_ending)
+            output.print_response(&client, &killed, format_exit_result)
         }
         AgentCommand::Tools => {
             let body = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/list" });
@@ -198,7 +198,7 @@ fn format_agent_table(list: &AgentList) -> String {
     show::format_rows(&header, rows)
 }
 
-fn format_ending(agent: &AgentDetails) -> String {
+fn format_exit_result(agent: &AgentDetails) -> String {
     agent.ending.as_ref().map(|it| printable_text(&it.text)).unwrap_or_default()
 }
 

@@ -72,7 +72,7 @@ pub(super) struct CommonArgs {
     /// API token [default: read from the data directory]
     #[arg(long, global = true, env = "BIZRA_TOKEN", hide_env_values = true)]
     pub(super) token: Option<String>,
-    /// Print JSON instead of text; responses of the node are passed through
+    /// Print JSON instead of text; the node's responses are printed unchanged
     #[arg(long, global = true)]
     pub(super) json: bool,
 }
@@ -86,7 +86,7 @@ pub(super) enum Command {
     Run(RunArgs),
     /// Download or update a model; resumes an interrupted pull
     Pull(PullArgs),
-    /// List the models of the node and its backends; without a running node, the installed ones
+    /// List the models of the node and its backends; if no node is running, list the installed models
     #[command(visible_alias = "ls")]
     List,
     /// List the models that are loaded in memory
@@ -229,8 +229,8 @@ pub(super) enum EnvelopeCommand {
         /// Verifier key of the transparency log, as served at /log/key [default: the envelope's signer]
         #[arg(long, value_name = "KEY")]
         log_key: Option<String>,
-        /// Also require the log checkpoint to be cosigned by a federation's validators; takes the output of bizra
-        /// genesis export or bizra federation block export
+        /// Also require a federation's validators to have cosigned the transparency log; takes a file with the output
+        /// of bizra federation genesis export or bizra federation block export
         #[arg(long, value_name = "FILE")]
         witnesses: Option<PathBuf>,
     },
@@ -278,7 +278,7 @@ pub(super) enum EnvelopeCommand {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum LogCommand {
-    /// Check that the transparency log extends the last saved checkpoint; exit code 1 if it was rewritten
+    /// Check that the transparency log has only been appended to since the last check; exit code 1 if it was rewritten
     Check {
         /// File that stores the log's last checkpoint and key; created on first use
         file: PathBuf,
@@ -303,7 +303,7 @@ pub(super) struct EnvelopeExportArgs {
     /// Print an in-toto statement in a DSSE envelope instead, for tools such as cosign
     #[arg(long, group = "format", conflicts_with_all = ["prompt", "request"])]
     pub(super) dsse: bool,
-    /// Print only the tlog-proof of inclusion in the node's transparency log
+    /// Print only the proof that the answer is in the node's transparency log (tlog-proof format)
     #[arg(long, group = "format", conflicts_with_all = ["prompt", "request"])]
     pub(super) proof: bool,
 }
@@ -311,7 +311,7 @@ pub(super) struct EnvelopeExportArgs {
 // Arguments of `envelope replay` and `envelope check`: a signed answer and its original request.
 #[derive(Debug, Args)]
 pub(super) struct AnswerVerificationArgs {
-    /// File with a bundle, or with a response that contains an envelope; - reads standard input
+    /// File with an exported answer (a bundle), or with a response that contains an envelope; - reads standard input
     pub(super) file: PathBuf,
     /// Model that generated the answer: a GGUF file or the name of an installed model [default: the installed model
     /// named in the answer, otherwise the built-in demo]
@@ -406,10 +406,11 @@ pub(super) enum GatesCommand {
         /// Content type; application/json requires valid JSON
         #[arg(long, value_name = "TYPE")]
         content_type: Option<String>,
-        /// Gate profile, the named set of gates to run [default: check if --ihsan is given, otherwise inference-output]
+        /// Gate profile, the named set of gates to run [default: 'check' if --ihsan is given, otherwise
+        /// 'inference-output']
         #[arg(long)]
         profile: Option<String>,
-        /// File with a source text that must support the content; repeatable
+        /// File with a source text to check the content's claims against; repeatable
         #[arg(long = "source", value_name = "FILE")]
         sources: Vec<PathBuf>,
     },
@@ -585,12 +586,13 @@ pub(super) enum FederationCommand {
     },
     /// Leave the federation
     Leave,
-    /// Create and sign the genesis document that starts consensus; lists its signers by default
+    /// Create and sign the genesis document, which names the first consensus validators; lists its signers by default
     Genesis {
         #[command(subcommand)]
         command: Option<GenesisCommand>,
     },
-    /// List validators and open motions, or vote for a motion; motions need more than half of the validators
+    /// List validators and open motions (changes to the validators or the constitution), or vote for one; a motion
+    /// needs more than half of the votes
     Vote {
         #[command(subcommand)]
         command: Option<VoteCommand>,
@@ -620,7 +622,8 @@ pub(super) enum FederationCommand {
     Proposal {
         /// Proposal id: prop_ followed by 64 hex digits
         id: String,
-        /// Verify the signatures, gate receipt and commit certificate on this machine; exit code 1 if one is invalid
+        /// Verify the proposal's signatures, guardrail results and validator votes on this machine; exit code 1 if one
+        /// is invalid
         #[arg(long)]
         verify: bool,
     },

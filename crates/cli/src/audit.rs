@@ -104,7 +104,7 @@ pub(super) fn print_last_records(
 
 impl AuditFiles {
     fn from_directory(dir: &Path) -> Result<Self, CliError> {
-        let anchor = read_expected_log_bounds(&dir.join(ANCHOR_NAME))?;
+        let anchor = read_expected_hash_chain_bounds(&dir.join(ANCHOR_NAME))?;
         let first_kept = anchor.map_or(0, |anchor| anchor.first.seq);
         let mut paths = Vec::new();
         for entry in std::fs::read_dir(dir).map_err(|error| file_read_error(dir, &error))? {
@@ -127,11 +127,11 @@ impl AuditFiles {
     }
 
     /// Selects a single audit log file, such as an archive or a copy. Only the live file (`FILE_NAME`) is checked for
-    /// truncation against the anchor file.
+    /// truncation, using the separately stored position of the log's last record.
     fn from_single_file(path: &Path) -> Result<Self, CliError> {
         let mut anchor = None;
         if path.file_name().is_some_and(|name| name == FILE_NAME) {
-            anchor = read_expected_log_bounds(&path.with_file_name(ANCHOR_NAME))?;
+            anchor = read_expected_hash_chain_bounds(&path.with_file_name(ANCHOR_NAME))?;
         }
         Ok(Self { paths: vec![path.to_owned()], anchor })
     }
@@ -191,7 +191,7 @@ impl AuditFiles {
 }
 
 impl AuditReport {
-    fn to_json(&self, is_anchored: bool) -> Value {
+    fn to_json(&self, was_truncation_checked: bool) -> Value {
         let (file, line, problem) = match &self.broken {
             Some((file, line, problem)) => {
                 (json!(file.display().to_string()), json!(line), json!(problem))
@@ -205,7 +205,7 @@ impl AuditReport {
             "first": self.first_seq,
             "last": head.seq,
             "hash": bytes::to_hex(&head.hash),
-            "end_known": is_anchored,
+            "end_known": was_truncation_checked,
             "unfinished_bytes": self.torn_bytes,
             "file": file,
             "line": line,
@@ -213,7 +213,7 @@ impl AuditReport {
         })
     }
 
-    fn to_text(&self, is_anchored: bool) -> String {
+    fn to_text(&self, was_truncation_checked: bool) -> String {
         let head = self.head.unwrap_or(AuditChainHead::START);
         let mut text = match (&self.broken, self.records) {
             (Some(broken), _) => format!("{}\n", format_hash_chain_error(broken)),
@@ -231,7 +231,7 @@ impl AuditReport {
                 self.torn_bytes
             ));
         }
-        if !is_anchored {
+        if !was_truncation_checked {
             text.push_str("records before and after this file were not checked\n");
         }
         text
@@ -268,7 +268,7 @@ fn read_hash_chain_start(path: Option<&Path>) -> Result<AuditChainHead, CliError
     Ok(first.and_then(Result::ok).map_or(AuditChainHead::START, |record| record.previous_head()))
 }
 
-fn read_expected_log_bounds(path: &Path) -> Result<Option<AuditChainBounds>, CliError> {
+fn read_expected_hash_chain_bounds(path: &Path) -> Result<Option<AuditChainBounds>, CliError> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(AuditChainBounds::from_bytes(&bytes)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),

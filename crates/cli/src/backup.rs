@@ -78,9 +78,9 @@ pub(super) struct RestoreArgs {
     /// File with the passphrase of the backup [default: node.passphrase_file, or prompt]
     #[arg(long, value_name = "FILE", requires = "from")]
     passphrase_file: Option<PathBuf>,
-    /// Confirm that the node that was backed up is no longer running, so that this node may vote in consensus. Without
-    /// a backup directory, gives this confirmation for an earlier restore or copy, and acknowledges any data loss that
-    /// the health check reports
+    /// Confirm that the node that was backed up is no longer running, so that this node may vote in consensus. If no
+    /// backup directory is given, applies to a data directory that was restored or copied earlier, and also
+    /// acknowledges any data loss that the health check reports
     #[arg(long)]
     accept: bool,
 }
@@ -226,7 +226,7 @@ fn copy_file(from: &Path, to: &Path, name: &str) -> Result<(), CliError> {
 pub(super) async fn restore(
     args: &RestoreArgs,
     target: &NodeConnectionOptions,
-    say: &mut CommandOutputStreams<'_>,
+    output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let bizra_config::NodeConfig { data_dir, passphrase_file } = target.config()?.node;
     let _lock = DirLock::acquire(&data_dir)?;
@@ -248,9 +248,9 @@ pub(super) async fn restore(
     let budgets = store.load_api_key_registry(clock::now_ms())?;
     let suspended: Vec<_> =
         budgets.keys().filter(|key| key.is_suspended).map(|key| key.name.as_str()).collect();
-    if !suspended.is_empty() && !say.is_json {
+    if !suspended.is_empty() && !output.is_json {
         writeln!(
-            say.errors,
+            output.errors,
             "API keys are suspended, since some may have been revoked after the backup. Start the node, then re-enable the valid ones with: bizra keys confirm {}",
             suspended.join(" ")
         )?;
@@ -263,7 +263,7 @@ pub(super) async fn restore(
         "decides_on_proposals": store.database_copy_detected_ms().is_none(),
     });
     store.close();
-    say.print(&answer, show::format_key_value_lines)
+    output.print(&answer, show::format_key_value_lines)
 }
 
 fn restore_files(

@@ -58,10 +58,11 @@ pub(super) enum GenesisCommand {
 
 #[derive(Debug, Args)]
 pub(super) struct GenesisSigningArgs {
-    /// Sign even though this node has signed another genesis draft; that draft must then never be completed
+    /// Sign even though this node has signed another genesis draft; make sure that the other draft never gets enough
+    /// signatures
     #[arg(long)]
     instead: bool,
-    /// First back up this founder's key to a passphrase-encrypted file, and test that it can be restored
+    /// Before signing, back up this node's signing key to a passphrase-encrypted file, and test that it can be restored
     #[arg(long, value_name = "FILE")]
     keep_key: Option<PathBuf>,
     /// File with the passphrase for --keep-key [default: prompt]
@@ -122,9 +123,10 @@ pub(super) async fn run_genesis(
                 .await?
         }
         Some(GenesisCommand::Export) => {
-            return output.print(&json!(require_genesis(&target.client()?).await?.genesis), |it| {
-                format!("{it}\n")
-            });
+            return output.print(
+                &json!(fetch_chain_status_requiring_genesis(&target.client()?).await?.genesis),
+                |it| format!("{it}\n"),
+            );
         }
         Some(GenesisCommand::Verify { file }) => {
             let document = deserialize_json_value::<SignedGenesis>(read_json(&file)?);
@@ -216,12 +218,16 @@ fn format_genesis(signed: &SignedGenesis) -> String {
 pub(super) async fn run_vote_command(
     command: Option<VoteCommand>,
     client: &NodeClient,
-    say: &mut CommandOutputStreams<'_>,
+    output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let Some(command) = command else {
-        return say.print_response(client, &client.get(CHAIN_PATH).await?, format_validator_status);
+        return output.print_response(
+            client,
+            &client.get(CHAIN_PATH).await?,
+            format_validator_status,
+        );
     };
-    let status = require_genesis(client).await?;
+    let status = fetch_chain_status_requiring_genesis(client).await?;
     let (motion, body) = match command {
         VoteCommand::Admit { node } => {
             ("admit", json!({ "node_id": fetch_member_node_id(&node, client).await? }))
@@ -233,7 +239,7 @@ pub(super) async fn run_vote_command(
         }
         VoteCommand::Constitution => ("constitution", json!({})),
     };
-    say.print_response(
+    output.print_response(
         client,
         &client.post(&["federation", "motions", motion], &body).await?,
         format_validator_status,
@@ -292,7 +298,7 @@ async fn export_chain(
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let status = require_genesis(client).await?;
+    let status = fetch_chain_status_requiring_genesis(client).await?;
     writeln!(output.out, "{}", json!(status.genesis))?;
     let mut after = 0;
     while after < status.height {
@@ -351,7 +357,9 @@ pub(super) fn verify_chain(
 }
 
 /// Fetches the status of the federation's blockchain, and fails if there is no genesis document yet.
-async fn require_genesis(client: &NodeClient) -> Result<ChainStatus, CliError> {
+async fn fetch_chain_status_requiring_genesis(
+    client: &NodeClient,
+) -> Result<ChainStatus, CliError> {
     let status: ChainStatus = client.get_as(CHAIN_PATH).await?;
     if status.federation.is_none() {
         Err(CliError::Usage(show::format_cell(&status.summary)))

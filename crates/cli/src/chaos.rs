@@ -59,7 +59,7 @@ pub(crate) async fn run_chaos_test(
     diagnostics: &mut dyn Write,
 ) -> Result<ChaosReport, CliError> {
     let before = collect_leaf_actors(&client.get_as(&["actors"]).await?);
-    let actors = select_actors(plan, &before)?;
+    let actors = select_fault_target_actors(plan, &before)?;
     let names = printable::escape_line(&actors.join(", "));
     writeln!(diagnostics, "bizra: seed {}, actors: {names}", plan.seed)?;
 
@@ -96,7 +96,7 @@ pub(crate) async fn run_chaos_test(
     // Report the measurements even if the node did not survive the run.
     let count = |tree: &LeafActors| {
         let counted =
-            tree.iter().filter(|(name, _)| !is_child_process_name(name) || actors.contains(name));
+            tree.iter().filter(|(name, _)| !is_engine_or_agent_name(name) || actors.contains(name));
         counted.map(|(_, leaf)| leaf.restarts).sum::<u64>()
     };
     let restarts = match client.get_as(&["actors"]).await {
@@ -144,18 +144,21 @@ fn collect_leaf_actors(tree: &ActorTree) -> LeafActors {
 }
 
 /// Whether `name` refers to a child process of an actor (an inference engine or an agent), which is named `ACTOR:NAME`.
-fn is_child_process_name(name: &str) -> bool {
+fn is_engine_or_agent_name(name: &str) -> bool {
     name.contains(':')
 }
 
-fn select_actors(plan: &ChaosPlan, leaves: &LeafActors) -> Result<Vec<String>, CliError> {
+fn select_fault_target_actors(
+    plan: &ChaosPlan,
+    leaves: &LeafActors,
+) -> Result<Vec<String>, CliError> {
     let known = || leaves.keys().cloned().collect::<Vec<_>>();
     if let Some(name) = plan.actors.iter().find(|name| !leaves.contains_key(*name)) {
         let known = known().join(", ");
         return Err(CliError::Usage(format!("unknown actor {name}; available: {known}")));
     }
     let actors = if plan.actors.is_empty() {
-        known().into_iter().filter(|name| !is_child_process_name(name)).collect()
+        known().into_iter().filter(|name| !is_engine_or_agent_name(name)).collect()
     } else {
         plan.actors.clone()
     };
@@ -302,12 +305,13 @@ async fn inject_actor_fault(
     }
 }
 
-/// Waits up to `RECOVERY_TIMEOUT` for the actor to restart, that is, to run with a start count above `incarnation`.
+/// Waits up to `RECOVERY_TIMEOUT` for the actor to restart, that is, to run with a start count above
+/// `start_count_at_fault`.
 async fn wait_for_recovery(
     client: NodeClient,
     actor: String,
     kind: InjectableFault,
-    incarnation: u64,
+    start_count_at_fault: u64,
     injected_at: Instant,
 ) -> InjectedFault {
     let mut recovered = None;
@@ -315,7 +319,7 @@ async fn wait_for_recovery(
         if let Ok(tree) = client.get_as(&["actors"]).await
             && let Some(leaf) = collect_leaf_actors(&tree).get(&actor)
             && leaf.is_running
-            && leaf.incarnation > incarnation
+            && leaf.incarnation > start_count_at_fault
         {
             recovered = Some(injected_at.elapsed());
         } else {
@@ -359,10 +363,14 @@ mod tests {
         let edge = LeafActor { is_running: false, incarnation: 9, restarts: 8 };
         assert_eq!(leaves.keys().collect::<Vec<_>>(), ["edge", "identity"]);
         assert_eq!(leaves["edge"], edge);
-        assert_eq!(select_actors(&plan(1, &[]), &leaves).unwrap(), ["edge", "identity"]);
-        assert_eq!(select_actors(&plan(1, &["edge"]), &leaves).unwrap(), ["edge"]);
-        let error = select_actors(&plan(1, &["inference"]), &leaves).unwrap_err().to_string();
+        assert_eq!(
+            select_fault_target_actors(&plan(1, &[]), &leaves).unwrap(),
+            ["edge", "identity"]
+        );
+        assert_eq!(select_fault_target_actors(&plan(1, &["edge"]), &leaves).unwrap(), ["edge"]);
+        let error =
+            select_fault_target_actors(&plan(1, &["inference"]), &leaves).unwrap_err().to_string();
         assert_eq!(error, "unknown actor inference; available: edge, identity");
-        assert!(select_actors(&plan(1, &[]), &LeafActors::new()).is_err());
+        assert!(select_fault_target_actors(&plan(1, &[]), &LeafActors::new()).is_err());
     }
 }

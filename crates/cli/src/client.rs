@@ -201,7 +201,8 @@ impl NodeClient {
         self.send_to_url(method, self.url(path, &[]), body, timeout).await
     }
 
-    /// Returns the URL of `path` below the base URL, for APIs other than the native one.
+    /// Returns the URL of `path` below the base URL, for endpoints outside `/api/v1`, such as the OpenAI- and
+    /// Ollama-compatible ones.
     fn root_url(&self, path: &str) -> Url {
         let mut url = self.url.clone();
         if let Ok(mut segments) = url.path_segments_mut() {
@@ -306,8 +307,8 @@ impl NodeClient {
         Ok(self.get_as::<DiscoveredModelList>(&["inference", "models"]).await?.models)
     }
 
-    /// Loads a model and returns its listed name. It stays loaded for `keep_alive_s` seconds without requests, by
-    /// default as the node is configured; 0 unloads it instead.
+    /// Loads a model and returns its listed name. `keep_alive_s` is the idle time in seconds after which the model is
+    /// unloaded: `None` uses the node's default, and 0 unloads it now.
     ///
     /// # Errors
     /// Fails if the node is unreachable, or does not have the model or cannot load it.
@@ -317,13 +318,13 @@ impl NodeClient {
         keep_alive_s: Option<u32>,
     ) -> Result<String, CliError> {
         #[derive(Deserialize)]
-        struct Loaded {
+        struct LoadModelResponse {
             model: String,
         }
         let body = json!({ "model": model, "keep_alive": keep_alive_s });
         let url = self.root_url("api/generate");
         let response = self.send_to_url(Method::POST, url, Some(&body), LOAD_TIMEOUT).await?;
-        Ok(self.parse::<Loaded>(&require_ok(response)?)?.model)
+        Ok(self.parse::<LoadModelResponse>(&require_ok(response)?)?.model)
     }
 
     /// Opens a WebSocket and subscribes to the events of `topics`.
@@ -362,7 +363,7 @@ impl NodeClient {
         let request = self.build_request(Method::POST, url, Some(body));
         let Ok(response) = tokio::time::timeout(response_timeout, self.execute(request)).await
         else {
-            let reason = "timed out".to_owned();
+            let reason = "the request timed out".to_owned();
             return Err(CliError::Unreachable { url: self.base_url(), reason });
         };
         let response = response?;
@@ -409,7 +410,7 @@ impl NodeClient {
         }
         let mut reason = "connection closed".to_owned();
         if error.is_timeout() {
-            reason = "timed out".to_owned();
+            reason = "the request timed out".to_owned();
         }
         // The root cause comes from the OS and is the most specific.
         let mut cause = std::error::Error::source(error);
@@ -425,9 +426,9 @@ impl NodeClient {
 }
 
 impl NodeSseStream {
-    /// Returns the error for the stream of an answer that ends before its last event.
+    /// Returns the error to report when a streamed answer ends without its final event.
     pub(super) fn ended_early_error() -> CliError {
-        let error = "the stream ended before the signed envelope arrived";
+        let error = "the stream ended before the signed envelope arrived, so the answer is unsigned and may be incomplete";
         CliError::StreamInterrupted { body: json!({ "error": error, "code": "STREAM_ENDED" }) }
     }
 

@@ -170,43 +170,43 @@ pub(super) struct CommandOutputStreams<'a> {
 }
 
 impl CommandOutputStreams<'_> {
-    /// Prints the command result `answer` as JSON with `--json`, otherwise formatted by `show`. Returns exit code 0.
+    /// Prints the command's `result` as JSON with `--json`, otherwise formatted by `format_text`. Returns exit code 0.
     pub(super) fn print(
         &mut self,
-        answer: &Value,
-        show: impl FnOnce(&Value) -> String,
+        result: &Value,
+        format_text: impl FnOnce(&Value) -> String,
     ) -> Result<u8, CliError> {
         let text = if self.is_json {
-            printable::format_terminal_safe_json(answer, true)
+            printable::format_terminal_safe_json(result, true)
         } else {
-            show(answer)
+            format_text(result)
         };
         self.out.write_all(text.as_bytes())?;
         self.out.flush()?;
         Ok(0)
     }
 
-    /// Prints a response of the node: unchanged with `--json`, otherwise parsed and formatted by `show`. Returns exit
-    /// code 0.
+    /// Prints a response of the node: unchanged with `--json`, otherwise parsed and formatted by `format_text`. Returns
+    /// exit code 0.
     pub(super) fn print_response<T: DeserializeOwned>(
         &mut self,
         client: &NodeClient,
         body: &Value,
-        show: impl FnOnce(&T) -> String,
+        format_text: impl FnOnce(&T) -> String,
     ) -> Result<u8, CliError> {
-        let text = if self.is_json { String::new() } else { show(&client.parse(body)?) };
+        let text = if self.is_json { String::new() } else { format_text(&client.parse(body)?) };
         self.print(body, |_| text)
     }
 
-    /// Prints a JSON result and returns exit code 0 if its boolean field `key` is `true`, otherwise 1.
+    /// Prints a JSON result and returns exit code 0 if its boolean field `success_field` is `true`, otherwise 1.
     pub(super) fn print_pass_fail_result(
         &mut self,
-        answer: &Value,
-        key: &str,
-        show: impl FnOnce(&Value) -> String,
+        result: &Value,
+        success_field: &str,
+        format_text: impl FnOnce(&Value) -> String,
     ) -> Result<u8, CliError> {
-        self.print(answer, show)?;
-        Ok(u8::from(answer[key] != Value::Bool(true)))
+        self.print(result, format_text)?;
+        Ok(u8::from(result[success_field] != Value::Bool(true)))
     }
 }
 
@@ -280,13 +280,13 @@ const ERASE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3600);
 
 async fn run_health(
     client: &NodeClient,
-    say: &mut CommandOutputStreams<'_>,
+    output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     match client.get(&["health"]).await {
-        Ok(health) => say.print_response(client, &health, show::format_health),
+        Ok(health) => output.print_response(client, &health, show::format_health),
         // A 503 response still names the unhealthy actor.
         Err(CliError::Refused { status: 503, body }) if body["status"].is_string() => {
-            say.print_response(client, &body, show::format_health)?;
+            output.print_response(client, &body, show::format_health)?;
             Ok(1)
         }
         Err(error) => Err(error),
@@ -331,11 +331,11 @@ async fn run_constitution(
 async fn run_gates(
     command: GatesCommand,
     target: &NodeConnectionOptions,
-    say: &mut CommandOutputStreams<'_>,
+    output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let (content, snr, ihsan, content_type, profile, sources) = match command {
         GatesCommand::Redact { file } => {
-            return print_with_secrets_redacted(&read_text(&file)?, target, say);
+            return print_with_secrets_redacted(&read_text(&file)?, target, output);
         }
         GatesCommand::Check { content, snr, ihsan, content_type, profile, sources } => {
             (content, snr, ihsan, content_type, profile, sources)
@@ -355,7 +355,7 @@ async fn run_gates(
     };
     let client = target.client()?;
     let checked = client.post(&["pci", "gates", "check"], &body).await?;
-    say.print_response(&client, &checked, show::format_gate_results)?;
+    output.print_response(&client, &checked, show::format_gate_results)?;
     Ok(u8::from(checked["passed"] != true))
 }
 
@@ -369,7 +369,7 @@ fn print_with_secrets_redacted(
     let redactor =
         target.config()?.inference.redaction.redactor([0; 32]).map_err(CliError::Usage)?;
     let mut found = bizra_gates::redaction::SensitiveValues::default();
-    redactor.find_sensitive_values(text, &mut found);
+    redactor.collect_secrets_and_pii(text, &mut found);
     let placeholders = redactor
         .derive_placeholders(found, "")
         .map_err(|error| CliError::Usage(error.to_string()))?;
@@ -391,7 +391,7 @@ fn print_with_secrets_redacted(
 async fn run_chaos_command(
     args: ChaosArgs,
     target: &NodeConnectionOptions,
-    say: &mut CommandOutputStreams<'_>,
+    output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let client = target.client()?;
     let all_but_freeze = vec![
@@ -409,8 +409,8 @@ async fn run_chaos_command(
         kinds: if args.kind.is_empty() { all_but_freeze } else { args.kind },
         seed: args.seed.unwrap_or(fresh_seed),
     };
-    let report = chaos::run_chaos_test(&plan, &client, say.errors).await?;
-    say.print(&report.to_json(), |_| report.to_text())?;
+    let report = chaos::run_chaos_test(&plan, &client, output.errors).await?;
+    output.print(&report.to_json(), |_| report.to_text())?;
     Ok(u8::from(!report.passed()))
 }
 

@@ -42,7 +42,8 @@ enum PeerAnswer {
         model_digest: Value,
         envelope_id: String,
     },
-    /// Counts as disagreement; otherwise a dishonest peer could pass by failing.
+    /// The peer returned an error. This counts as disagreeing with the majority, so that a dishonest peer cannot avoid
+    /// detection by returning errors.
     Failed {
         error: String,
     },
@@ -57,7 +58,7 @@ impl PeerAnswer {
     }
 }
 
-/// Answers of one member, with the number that match the majority's and the number that failed.
+/// One peer's answers to the test prompts, with counts of those that match the majority answer and of failed requests.
 #[derive(Debug, Serialize)]
 struct PeerAgreement<'a> {
     name: &'a str,
@@ -68,7 +69,8 @@ struct PeerAgreement<'a> {
     answers: Vec<&'a PeerAnswer>,
 }
 
-/// Runs `bizra federation compare`. Returns exit code 0 if every peer gives the majority answer on more than half of the prompts.
+/// Runs `bizra federation compare`. Returns exit code 0 if every peer gives the majority answer on more than half of
+/// the prompts.
 pub(super) async fn run_compare_command(
     model: &str,
     mut prompts: Vec<String>,
@@ -136,30 +138,31 @@ async fn generate_on_peer(
     answered.await.unwrap_or_else(|error: CliError| PeerAnswer::Failed { error: error.to_text() })
 }
 
-/// Summarises how often `peer` agreed with the majority answer. Each of `rounds` holds all peers' answers to one
-/// prompt, with this peer's at index `peer_index`.
+/// Summarises how often `peer` agreed with the majority answer. Each of `answers_per_prompt` holds all peers' answers
+/// to one prompt, with this peer's at index `peer_index`.
 fn summarize_peer_agreement<'a>(
     peer: &'a Peer,
     peer_index: usize,
-    rounds: &'a [Vec<PeerAnswer>],
+    answers_per_prompt: &'a [Vec<PeerAnswer>],
 ) -> PeerAgreement<'a> {
     let is_of_majority = |round: &&Vec<PeerAnswer>| {
         let text = round[peer_index].text();
         text.is_some() && 2 * round.iter().filter(|it| it.text() == text).count() > round.len()
     };
-    let agreeing = rounds.iter().filter(is_of_majority).count();
-    let answers: Vec<_> = rounds.iter().map(|round| &round[peer_index]).collect();
+    let agreeing = answers_per_prompt.iter().filter(is_of_majority).count();
+    let answers: Vec<_> = answers_per_prompt.iter().map(|round| &round[peer_index]).collect();
     let failed = answers.iter().filter(|it| it.text().is_none()).count();
-    let (name, node_id, agrees) = (&peer.name, &peer.node_id, 2 * agreeing > rounds.len());
+    let (name, node_id, agrees) =
+        (&peer.name, &peer.node_id, 2 * agreeing > answers_per_prompt.len());
     PeerAgreement { name, node_id, agreeing, failed, agrees, answers }
 }
 
 fn format_agreement_table(
     peers: &[Peer],
-    machines: &[PeerAgreement<'_>],
+    agreements: &[PeerAgreement<'_>],
     prompt_count: usize,
 ) -> String {
-    let rows = peers.iter().zip(machines).map(|(peer, it)| {
+    let rows = peers.iter().zip(agreements).map(|(peer, it)| {
         let digest = match it.answers.first() {
             Some(PeerAnswer::Signed { model_digest, .. }) => show::format_cell(model_digest),
             _ => String::new(),

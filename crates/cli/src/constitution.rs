@@ -8,13 +8,13 @@ use serde_json::json;
 
 /// Validates the constitution in `input` and prints its version and digest, or the error.
 ///
-/// `origin` names the input in messages. Returns exit code 0 if it is valid, otherwise 1.
+/// `input_name` names the input in messages. Returns exit code 0 if it is valid, otherwise 1.
 ///
 /// # Errors
 /// Fails if `out` cannot be written.
 pub(crate) fn validate_and_print(
     input: &mut dyn Read,
-    origin: &str,
+    input_name: &str,
     out: &mut dyn Write,
     is_json: bool,
 ) -> io::Result<u8> {
@@ -22,8 +22,8 @@ pub(crate) fn validate_and_print(
     // Read one extra byte so that the parser detects an oversized document.
     let read = input.take(DOCUMENT_BYTES_MAX as u64 + 1).read_to_string(&mut text);
     let parsed = read
-        .map_err(|error| format!("{origin}: {error}"))
-        .and_then(|_| Constitution::parse(origin, &text).map_err(|error| error.to_string()));
+        .map_err(|error| format!("{input_name}: {error}"))
+        .and_then(|_| Constitution::parse(input_name, &text).map_err(|error| error.to_string()));
     match parsed {
         Ok(constitution) => {
             let (version, digest) = (constitution.version(), constitution.digest());

@@ -140,7 +140,7 @@ pub(super) async fn run(
             findings.push(models::check_embedding_model(&config.embedding).await);
             let servers = servers::probe_model_servers(&config.inference).await;
             findings.extend(servers.iter().map(servers::ProbedModelServer::to_finding));
-            let is_served = servers::any_local_server_has_models(&servers);
+            let is_served = servers::any_local_tier_server_has_models(&servers);
             findings.push(models::check_engine(&config));
             findings.push(check_sandbox(&config));
             findings.extend(models::check_edge_models(
@@ -234,7 +234,7 @@ fn machine_json(machine: &MachineResources) -> Value {
 }
 
 /// Returns, as JSON, the size of the largest model that this machine can run.
-fn largest_model_json(machine: &MachineResources) -> Value {
+fn max_runnable_model_size_json(machine: &MachineResources) -> Value {
     let Some(LargestRunnableModel { weights, bound, tokens_per_second }) =
         largest_runnable_model(machine)
     else {

@@ -23,7 +23,9 @@ use serde_json::json;
 
 use crate::commands::{CommandOutputStreams, read_text};
 use crate::envelope::{CANNOT_CHECK, INVALID, VALID};
-use crate::replay::{describe_evidence, load_answer_checker, resolve_model_arg_to_path};
+use crate::replay::{
+    format_model_check_evidence, load_provenance_checker, resolve_model_arg_to_path,
+};
 use crate::target::NodeConnectionOptions;
 
 /// Number of concurrent requests to the server under test.
@@ -33,7 +35,8 @@ const PARALLEL: usize = 4;
 /// honest server fails it occasionally; this limit is ten times that false positive rate.
 const REFUSED_SHARE_MAX: f64 = 0.05;
 
-/// Templates of open-ended test prompts, which leave a model many plausible next tokens. `@` stands for one of [`SUBJECTS`].
+/// Templates of open-ended test prompts, which leave a model many plausible next tokens. `@` stands for one of
+/// [`SUBJECTS`].
 const TASKS: [&str; 4] = [
     "Write a story about @.",
     "Write an essay on @.",
@@ -90,7 +93,7 @@ pub(super) async fn run(
 ) -> Result<u8, CliError> {
     let config = target.config()?;
     let source = ModelSource::Path(resolve_model_arg_to_path(&config, &args.model));
-    let (mut checker, header) = load_answer_checker(source, &config)
+    let (mut checker, header) = load_provenance_checker(source, &config)
         .map_err(|reason| CliError::Usage(format!("--model {}: {reason}", args.model.display())))?;
     let failed = |error: ServerError| CliError::Usage(format!("{} {error}", args.url));
     let options = ConnectOptions {
@@ -165,10 +168,9 @@ pub(super) async fn run(
             let checking = checker.check(request, &answer, Timestamp::now());
             let checked = Spinner::during("Running the model on an answer", checking).await;
             let may_have_own_template = header.has_template && !server.is_llama_cpp();
-            let (verdict, detail) = match checked
-                .as_ref()
-                .map(|it| (it.verdict_given_template(may_have_own_template), describe_evidence(it)))
-            {
+            let (verdict, detail) = match checked.as_ref().map(|it| {
+                (it.verdict_given_template(may_have_own_template), format_model_check_evidence(it))
+            }) {
                 Ok((ModelCheckVerdict::Accepted, detail)) => ("accepted", detail),
                 Ok((ModelCheckVerdict::Refused, detail)) => ("not accepted", detail),
                 Ok((ModelCheckVerdict::CannotCheck(reason), _)) => {
@@ -201,16 +203,16 @@ pub(super) async fn run(
 }
 
 /// Decides whether a server runs the model that it claims, and returns the exit code and the message to print.
-/// `requested` is the number of test answers requested, and `weighed` has the result for each one that could be
-/// checked.
+/// `requested_answer_count` is the number of test answers requested, and `evidence_per_answer` has the result for each
+/// one that could be checked.
 fn decide_model_check_verdict(
-    weighed: &[ModelCheckEvidence],
-    requested: usize,
+    evidence_per_answer: &[ModelCheckEvidence],
+    requested_answer_count: usize,
 ) -> (u8, &'static str) {
-    let refused = weighed.iter().filter(|it| it.weight() >= REFUSAL_LOG_RATIO).count();
+    let refused = evidence_per_answer.iter().filter(|it| it.weight() >= REFUSAL_LOG_RATIO).count();
     // Fitting answers must not outweigh those of a server that cheats now and then.
-    let has_many_refused = refused as f64 > REFUSED_SHARE_MAX * weighed.len() as f64;
-    match weighed.iter().map(ModelCheckEvidence::weight).sum::<f64>() {
+    let has_many_refused = refused as f64 > REFUSED_SHARE_MAX * evidence_per_answer.len() as f64;
+    match evidence_per_answer.iter().map(ModelCheckEvidence::weight).sum::<f64>() {
         total if total >= REFUSAL_LOG_RATIO || has_many_refused && refused > 1 => (
             INVALID,
             "not accepted: the server does not run this model file with the requested parameters",
@@ -218,7 +220,7 @@ fn decide_model_check_verdict(
         total
             if total <= -REFUSAL_LOG_RATIO
                 && !has_many_refused
-                && 2 * weighed.len() > requested =>
+                && 2 * evidence_per_answer.len() > requested_answer_count =>
         {
             (VALID, "accepted: the answers are those of this model file")
         }

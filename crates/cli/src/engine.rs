@@ -21,11 +21,11 @@ pub(super) enum EngineCommand {
     List,
     /// Install or update llama.cpp for this machine's GPU; it runs every GGUF model, with tool calls and images
     Install {
-        /// Build variant [default: the first one for this machine that starts]
+        /// Build variant of llama.cpp [default: try those that suit this machine, and keep the first that starts]
         #[arg(long, value_parser = PossibleValuesParser::new(LlamaCppBuild::ALL.map(LlamaCppBuild::as_str)).map(parse_llama_cpp_build))]
         build: Option<LlamaCppBuild>,
     },
-    /// Benchmark speculative decoding on file rewrites, and enable it for the model if it is faster
+    /// Benchmark speculative decoding on a code editing task, and enable it for the model if it is faster
     Tune {
         /// Model name, as shown by bizra models [default: the node's default model]
         model: Option<String>,

@@ -37,7 +37,8 @@ pub(crate) const UNREADABLE: u8 = 2;
 /// Exit code: the test of whether an answer came from its model was inconclusive. (Code 3 means that no node is running.)
 pub(crate) const CANNOT_CHECK: u8 = 4;
 
-/// Maximum length of the first line by which a saved stream is recognized.
+/// Maximum bytes of an input file's first line that are parsed to detect a saved streaming response, which cannot be
+/// verified as an envelope.
 const STREAM_LINE_BYTES_MAX: usize = 1024;
 
 /// Display order of the envelope's fields. The payload is printed last.
@@ -61,7 +62,7 @@ const DISPLAY_FIELDS: [&str; 12] = [
 pub(crate) struct EnvelopeVerifyOptions {
     /// Whether an envelope past its TTL is rejected.
     pub requires_fresh: bool,
-    /// Ids of the nodes of which one must have signed the envelope; `None` accepts any signer.
+    /// Node ids that are accepted as the envelope's signer; `None` accepts any signer.
     pub signer: Option<Vec<NodeId>>,
     /// Inputs for verifying inclusion in a transparency log.
     pub log: InclusionProofInputs,
@@ -82,7 +83,7 @@ pub(super) fn parse_signer(text: &str) -> Result<Vec<NodeId>, CliError> {
     };
     let one = NodeId::from_hex(text).ok().or_else(|| of_key(text));
     one.map(|id| vec![id]).or_else(of_file).ok_or_else(|| {
-        let reason = "--signer must be a node id or public key, as shown by bizra identity list, or a file saved from /log/replicas";
+        let reason = "--signer must be a node id or public key, as shown by bizra identity list, or a file with the response of GET /log/replicas";
         CliError::Usage(reason.to_owned())
     })
 }
@@ -100,14 +101,14 @@ pub(crate) struct InclusionProofInputs {
 }
 
 impl InclusionProofInputs {
-    /// Reads a transparency log inclusion proof from `file`, and the validator sets from the exported chain at
+    /// Reads a transparency log inclusion proof from `proof_file`, and the validator sets from the exported chain at
     /// `witnesses`.
     ///
     /// # Errors
-    /// Fails if a file cannot be read, or `key` or the chain is invalid.
+    /// Fails if a file cannot be read, or `log_key` or the chain is invalid.
     pub(super) fn read(
-        file: Option<&Path>,
-        key: Option<&str>,
+        proof_file: Option<&Path>,
+        log_key: Option<&str>,
         witnesses: Option<&Path>,
     ) -> Result<Self, CliError> {
         let (chain, mut witnesses) = (witnesses, Vec::new());
@@ -118,13 +119,13 @@ impl InclusionProofInputs {
             });
             replayed?.map_err(|reason| CliError::Usage(format!("--witnesses: {reason}")))?;
         }
-        let key = key.map(parse_log_key).transpose()?;
+        let log_key = log_key.map(parse_log_key).transpose()?;
         // Lossy decoding is fine: invalid UTF-8 cannot be a valid proof.
-        let proof = file
+        let proof = proof_file
             .map(|it| Ok::<_, CliError>(read_envelope_bytes(&mut *open_input(it)?)?))
             .transpose()?;
         let proof = proof.map(|it| String::from_utf8_lossy(&it).into_owned());
-        Ok(Self { proof, key, witnesses })
+        Ok(Self { proof, key: log_key, witnesses })
     }
 
     /// Verifies that an otherwise valid envelope is included in the transparency log, and adds the result to `report`.
@@ -157,7 +158,7 @@ impl InclusionProofInputs {
             let checkpoint = signed.checkpoint;
             if self.key.is_some_and(|key| key.log != checkpoint.log) {
                 let error =
-                    "the inclusion proof belongs to a different log than --log-key".to_owned();
+                    "the inclusion proof belongs to a different transparency log than the one that --log-key identifies".to_owned();
                 return Err((RejectCode::RejectSignature, error));
             }
             let place = format!("entry {} of {}", proof.index + 1, checkpoint.size);
@@ -366,9 +367,9 @@ fn write_question_and_answer(
     writeln!(out)
 }
 
-fn read_json_file(flag: &str, file: &Path) -> Result<Value, CliError> {
+fn read_json_file(cli_flag_name: &str, file: &Path) -> Result<Value, CliError> {
     serde_json::from_str(&read_text(file)?)
-        .map_err(|error| CliError::Usage(format!("{flag}: {error}")))
+        .map_err(|error| CliError::Usage(format!("{cli_flag_name}: {error}")))
 }
 
 impl OriginalPromptArgs {

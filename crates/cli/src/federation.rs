@@ -31,57 +31,59 @@ const SHORT_ID_DIGITS: usize = 8;
 pub(super) async fn run(
     command: FederationCommand,
     target: &NodeConnectionOptions,
-    say: &mut CommandOutputStreams<'_>,
+    output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     match command {
         FederationCommand::Status => {
             let status = target.client()?.get(&["federation", "status"]).await?;
-            say.print(&status, show::format_key_value_lines)
+            output.print(&status, show::format_key_value_lines)
         }
-        FederationCommand::Peers => list_peers(&target.client()?, say).await,
-        FederationCommand::Remove { node } => remove_member(&node, &target.client()?, say).await,
+        FederationCommand::Peers => list_peers(&target.client()?, output).await,
+        FederationCommand::Remove { node } => remove_member(&node, &target.client()?, output).await,
         FederationCommand::Rename { name } => {
             let renamed =
                 target.client()?.post(&["federation", "name"], &MachineName { name }).await?;
-            say.print(&renamed, show::format_key_value_lines)
+            output.print(&renamed, show::format_key_value_lines)
         }
         FederationCommand::Forgive { node } => {
-            restore_member_trust(&node, &target.client()?, say).await
+            restore_member_trust(&node, &target.client()?, output).await
         }
         FederationCommand::Compare { model, prompts } => {
-            compare::run_compare_command(&model, prompts, &target.client()?, say).await
+            compare::run_compare_command(&model, prompts, &target.client()?, output).await
         }
-        FederationCommand::Leave => leave(&target.client()?, say).await,
-        FederationCommand::Genesis { command } => chain::run_genesis(command, target, say).await,
+        FederationCommand::Leave => leave(&target.client()?, output).await,
+        FederationCommand::Genesis { command } => chain::run_genesis(command, target, output).await,
         FederationCommand::Vote { command } => {
-            chain::run_vote_command(command, &target.client()?, say).await
+            chain::run_vote_command(command, &target.client()?, output).await
         }
-        FederationCommand::Block(command) => chain::run_block_command(command, target, say).await,
+        FederationCommand::Block(command) => {
+            chain::run_block_command(command, target, output).await
+        }
         FederationCommand::Pool(command) => {
-            ledger::run_pool_command(command, &target.client()?, say).await
+            ledger::run_pool_command(command, &target.client()?, output).await
         }
         FederationCommand::Propose { file } => {
             let proposal = read_json(&file)?;
             let client = target.client()?;
             if lacks_quorum(&client).await {
                 writeln!(
-                    say.errors,
+                    output.errors,
                     "Waiting for a quorum of validators. The proposal may still be decided if you cancel."
                 )?;
             }
             let proposed = client.post(&["federation", "propose"], &proposal).await?;
-            say.print(&proposed, show::format_key_value_lines)
+            output.print(&proposed, show::format_key_value_lines)
         }
         FederationCommand::Proposals { limit, after } => {
             let mut query = vec![("limit", limit.to_string())];
             query.extend(after.map(|after| ("after", after)));
             let client = target.client()?;
             let page = client.get_with_query(&["federation", "proposals"], &query).await?;
-            say.print_response(&client, &page, format_proposal_table)
+            output.print_response(&client, &page, format_proposal_table)
         }
         FederationCommand::Proposal { id, verify: false } => {
             let record = target.client()?.get(&["federation", "proposals", &id]).await?;
-            say.print(&record, show::format_key_value_lines)
+            output.print(&record, show::format_key_value_lines)
         }
         FederationCommand::Proposal { id, verify: true } => {
             let record = target.client()?.get(&["federation", "proposals", &id]).await?;
@@ -92,9 +94,9 @@ pub(super) async fn run(
                 verdict["reason"] =
                     json!("the node returned a different proposal than the requested one");
             }
-            say.print_pass_fail_result(&verdict, "valid", show::format_key_value_lines)
+            output.print_pass_fail_result(&verdict, "valid", show::format_key_value_lines)
         }
-        FederationCommand::Verify { file } => say.print_pass_fail_result(
+        FederationCommand::Verify { file } => output.print_pass_fail_result(
             &verify_consensus_decision(&read_json(&file)?),
             "valid",
             show::format_key_value_lines,
@@ -218,7 +220,7 @@ pub(super) async fn set_member_blocked(
     node: &str,
     is_blocked: bool,
     client: &NodeClient,
-    say: &mut CommandOutputStreams<'_>,
+    output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let node_id = fetch_member_node_id(node, client).await?;
     let path = ["federation", "peers", &node_id, "block"];
@@ -226,7 +228,7 @@ pub(super) async fn set_member_blocked(
         true => (client.post(&path, &json!({})).await?, "blocked on this node"),
         false => (client.delete(&path).await?, "no longer blocked"),
     };
-    say.print_response(client, &peer, |peer| format!("{} is {state}.\n", peer_label(peer)))
+    output.print_response(client, &peer, |peer| format!("{} is {state}.\n", peer_label(peer)))
 }
 
 /// Restores trust in a federation member whose answers failed verification.

@@ -81,22 +81,19 @@ pub(super) async fn run(
     })
 }
 
-fn alert_to_table_rows(finding: &AnomalyAlert, url: &str) -> Vec<Vec<String>> {
-    let most = finding.evidence.iter().map(|it| it.value).fold(f32::MIN_POSITIVE, f32::max);
+fn alert_to_table_rows(alert: &AnomalyAlert, node_url: &str) -> Vec<Vec<String>> {
+    let most = alert.evidence.iter().map(|it| it.value).fold(f32::MIN_POSITIVE, f32::max);
     let bar = |value: f32| char::from_u32(0x2581 + ((7.0 * value / most).round() as u32).min(7));
-    let bars: String = finding.evidence.iter().filter_map(|it| bar(it.value)).collect();
-    let title = format!("{} {}", finding.id, show::format_cell(&finding.severity));
+    let bars: String = alert.evidence.iter().filter_map(|it| bar(it.value)).collect();
+    let title = format!("{} {}", alert.id, show::format_cell(&alert.severity));
     let rows = [
-        (&*title, Some(finding.summary.clone())),
-        (
-            "  found",
-            Some(format!("{}  {bars}  {}", format_time_ago(finding.since_ms), finding.rule)),
-        ),
-        ("  resolved", finding.resolved_ms.map(format_time_ago)),
-        ("  silenced", finding.silenced.as_ref().map(|it| it.reason.clone())),
-        ("  perhaps", Some(finding.innocent.clone())),
-        ("  to do", Some(finding.remedy.clone())),
-        ("  see", Some(format!("{url}{}", finding.link))),
+        (&*title, Some(alert.summary.clone())),
+        ("  found", Some(format!("{}  {bars}  {}", format_time_ago(alert.since_ms), alert.rule))),
+        ("  resolved", alert.resolved_ms.map(format_time_ago)),
+        ("  silenced", alert.silenced.as_ref().map(|it| it.reason.clone())),
+        ("  perhaps", Some(alert.innocent.clone())),
+        ("  to do", Some(alert.remedy.clone())),
+        ("  see", Some(format!("{node_url}{}", alert.link))),
     ];
     rows.into_iter().filter_map(|(name, text)| Some(vec![name.to_owned(), text?])).collect()
 }

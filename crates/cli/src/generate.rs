@@ -23,7 +23,8 @@ use crate::{patterns, show};
 /// Timeout for a complete answer, or for the start of a stream. A large model on a small machine takes minutes.
 pub(super) const GENERATE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Arguments of `bizra generate`. Ranges are validated by the node, whose limits may differ.
+/// Arguments of `bizra generate`. Numeric values are validated by the node rather than here, since limits can differ
+/// between nodes.
 #[derive(Debug, Args)]
 pub(super) struct GenerateArgs {
     /// Prompt; - reads standard input
@@ -35,7 +36,7 @@ pub(super) struct GenerateArgs {
     /// Apply the learned answer preferences of this subject (user name); see `bizra preferences`
     #[arg(long, value_name = "SUBJECT")]
     preferences_of: Option<String>,
-    /// Answer from your documents, patterns and preferences, and list the sources
+    /// Add your preferences and relevant stored documents and patterns to the prompt (RAG), and list the sources
     #[arg(long)]
     memory: bool,
     /// Backend tier: edge (this node), local (a model server) or pool (another machine) [default: chosen from the
@@ -90,7 +91,7 @@ pub(super) struct GenerateArgs {
 pub(super) async fn run(
     args: GenerateArgs,
     client: &NodeClient,
-    say: &mut CommandOutputStreams<'_>,
+    output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     if let Some(out) = args.out.as_deref().filter(|out| out.symlink_metadata().is_ok()) {
         let text = format!("--out: {} already exists", out.display());
@@ -111,7 +112,7 @@ pub(super) async fn run(
             tier: args.tier,
             model: args.model,
             memory: args.memory.then_some(true),
-            stream: Some(!say.is_json),
+            stream: Some(!output.is_json),
             ..PromptWithRoutingOptions::default()
         },
         generation: GenerationParameters {
@@ -129,27 +130,27 @@ pub(super) async fn run(
         },
     });
     let answered = async {
-        if say.is_json {
+        if output.is_json {
             client.post_with_timeout(&["inference", "generate"], &body, GENERATE_TIMEOUT).await
         } else {
-            print_stream(client, &body, say).await
+            print_stream(client, &body, output).await
         }
     };
     let answer = tokio::select! {
         answer = answered => answer?,
         interrupted = tokio::signal::ctrl_c() => {
             interrupted?;
-            if !say.is_json {
-                writeln!(say.out)?;
-                say.out.flush()?;
+            if !output.is_json {
+                writeln!(output.out)?;
+                output.out.flush()?;
             }
-            writeln!(say.errors, "bizra: interrupted; generation cancelled")?;
+            writeln!(output.errors, "bizra: interrupted; generation cancelled")?;
             return Ok(EXIT_INTERRUPTED);
         }
     };
     if let Some(out) = args.out {
         let request = Some(&body).filter(|_| !args.no_question);
-        let mut saved = export_bundle(client, request, &answer, say).await?;
+        let mut saved = export_bundle(client, request, &answer, output).await?;
         if let (true, Some(fields)) = (args.no_question, saved.as_object_mut()) {
             fields.remove("salt");
         }
@@ -158,20 +159,20 @@ pub(super) async fn run(
             printable::format_terminal_safe_json(&saved, true).as_bytes(),
         )?;
     }
-    if say.is_json {
-        return say.print(&answer, |_| String::new());
+    if output.is_json {
+        return output.print(&answer, |_| String::new());
     }
     let answer: GeneratedAnswer = client.parse(&answer)?;
     if let Some(memory) = &answer.memory {
-        write!(say.errors, "{}", patterns::format_sources(&memory.sources))?;
+        write!(output.errors, "{}", patterns::format_retrieved_sources(&memory.sources))?;
     }
     let machine = serving_peer_name(client, &answer).await;
-    writeln!(say.errors, "{}", show::format_generation_summary(&answer, machine.as_deref()))?;
+    writeln!(output.errors, "{}", show::format_generation_summary(&answer, machine.as_deref()))?;
     Ok(0)
 }
 
-/// Returns the bundle of `response`, with the question if `request` is given. If the node cannot provide one, warns and
-/// returns `response`, which verifies too, so that the answer is never lost.
+/// Asks the node to export `response` as a bundle (the answer with its proofs), including the prompt if `request` is
+/// given. If that fails, prints a warning and returns `response` itself, whose signature can still be verified.
 pub(super) async fn export_bundle(
     client: &NodeClient,
     request: Option<&Value>,

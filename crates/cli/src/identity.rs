@@ -5,8 +5,8 @@ use std::io::Read;
 use std::path::Path;
 
 use bizra_api::identity::{
-    ActivateIdentityRequest, IdentityGenerateRequest, IdentityResponse, IdentityWithRotation,
-    KeystoreResponse, RotateIdentityRequest, SignRequest, SignatureVerifyRequest,
+    ActivateIdentityRequest, IdentityGenerateRequest, IdentityResponse, KeystoreResponse,
+    RotateIdentityRequest, SignRequest, SignatureVerifyRequest, SigningKeyWithRotationRecord,
 };
 use bizra_config::{Config, ValueSource};
 use bizra_os::{clock, private_file};
@@ -74,7 +74,7 @@ pub(super) async fn run_identity_command(
             }
             SigningKeyAccess::Directory(directory) => {
                 let all = directory.unlock_keystore()?.read_identities()?;
-                let identities = all.iter().map(|it| IdentityWithRotation {
+                let identities = all.iter().map(|it| SigningKeyWithRotationRecord {
                     identity: it.info.clone().into(),
                     rotation: it.info.rotation.as_ref().map(|record| record.to_json()),
                 });
@@ -114,7 +114,7 @@ pub(super) async fn run_identity_command(
                 SigningKeyAccess::Directory(directory) => {
                     let rotated = directory.unlock_keystore()?.rotate(label, clock::now_ms())?;
                     let rotation = Some(rotated.rotation.to_json());
-                    json!(IdentityWithRotation { identity: rotated.new.into(), rotation })
+                    json!(SigningKeyWithRotationRecord { identity: rotated.new.into(), rotation })
                 }
             };
             output.print(&rotated, show::format_key_rotation)
@@ -198,8 +198,8 @@ fn run_keystore_command(
     }
 }
 
-fn no_identity_error(directory: &OfflineKeystore) -> CliError {
-    let dir = directory.config.node.data_dir.display();
+fn no_identity_error(keystore: &OfflineKeystore) -> CliError {
+    let dir = keystore.config.node.data_dir.display();
     CliError::Usage(format!("no identity in {dir}; create one with: bizra identity generate"))
 }
 

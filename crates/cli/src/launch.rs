@@ -35,7 +35,7 @@ pub(super) struct LaunchArgs {
     arguments: Vec<OsString>,
 }
 
-/// Coding agent that can be configured without a configuration file.
+/// Coding agent that `bizra launch` can start and connect to the node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum CodingAgent {
     /// Claude Code
@@ -120,7 +120,7 @@ fn choose_model<'m>(
             ))
         }),
         None => models.find(|model| can_run_coding_agent(model)).ok_or_else(|| {
-            let error = "no suitable model: an agent needs tool calls and a context of 16,384 tokens or \
+            let error = "no suitable model: a coding agent needs tool call support and a context of 16,384 tokens or \
                          more. Run bizra engine install, then \
                          bizra models pull qwen3.5:9b. Or choose a model with --model";
             CliError::Usage(error.to_owned())

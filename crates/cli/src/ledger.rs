@@ -83,10 +83,10 @@ pub(super) struct KeyLimitsArgs {
     /// Fail requests instead of sending them to an external backend [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     never_external: Option<bool>,
-    /// Answer every chat from the key's documents and preferences [default: false]
+    /// Add this key's preferences and relevant stored documents to every chat prompt (RAG) [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     memory: Option<bool>,
-    /// Apply the key's preferences to every chat [default: false]
+    /// Add the answer preferences stored for this key to every chat's system prompt [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     preferences: Option<bool>,
 }
@@ -112,7 +112,9 @@ fn parse_expiry(text: &str) -> Result<Value, &'static str> {
     match at {
         Ok(at) if at > Timestamp::now() => Ok(format!("{at:.0}").into()),
         Ok(_) => Err("the expiry time is in the past"),
-        Err(_) => Err("expected a time such as 30d, 2027-01-31 or 2027-01-31T12:00:00Z, or none"),
+        Err(_) => Err(
+            "expected a duration (30d), a date (2027-01-31), a time (2027-01-31T12:00:00Z), or 'none' for no expiry",
+        ),
     }
 }
 
@@ -292,10 +294,10 @@ fn format_key_table(keys: &[ApiKeyStatus]) -> String {
 pub(super) async fn print_usage_report(
     days: u32,
     client: &NodeClient,
-    say: &mut CommandOutputStreams<'_>,
+    output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let body = client.get_with_query(&["usage"], &[("days", days.to_string())]).await?;
-    say.print_response(client, &body, |it: &UsageReport| {
+    output.print_response(client, &body, |it: &UsageReport| {
         let warning = "The ledger does not balance: the store is corrupt.\n";
         format_usage_table(&it.usage) + if it.balanced { "" } else { warning }
     })?;
@@ -337,11 +339,11 @@ pub(super) enum PoolCommand {
 pub(super) async fn run_pool_command(
     command: PoolCommand,
     client: &NodeClient,
-    say: &mut CommandOutputStreams<'_>,
+    output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let balance = client.get(&["pool", "balance"]).await?;
     let PoolCommand::Levies { assess } = command else {
-        return say.print_response(client, &balance, |all: &MemberUsageBalances| {
+        return output.print_response(client, &balance, |all: &MemberUsageBalances| {
             let rows = all
                 .members
                 .iter()
@@ -369,7 +371,7 @@ pub(super) async fn run_pool_command(
     let names = members.iter().map(|it| it.name.as_str()).chain(["this node"]);
     let lines = names.zip(&accounts).zip(yearly_tax_transfers(&accounts));
     let lines = lines.map(|((name, account), change)| json!({ "name": name, "balance": account.0, "change": i64::try_from(change).ok() }));
-    say.print(&json!({ "levies": lines.collect::<Value>() }), |it| {
+    output.print(&json!({ "levies": lines.collect::<Value>() }), |it| {
         show::format_json_array_as_table(
             &it["levies"],
             &["NAME", "BALANCE", "CHANGE"],

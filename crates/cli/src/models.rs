@@ -79,7 +79,7 @@ pub(super) enum ModelsCommand {
 
 #[derive(Debug, Args)]
 pub(super) struct PullArgs {
-    /// hf.co/OWNER/REPO, optionally with :QUANT; or a name from bizra models list
+    /// Model to download: hf.co/OWNER/REPO, optionally with :QUANT; or a name from bizra models list
     #[arg(value_name = "MODEL", value_parser = parse_model_name_arg)]
     name: ModelName,
     /// Download from this federation member instead of the model hub
@@ -133,11 +133,11 @@ pub(super) async fn run(
             drop(spinner);
             let installed =
                 pull_with_progress(&plan, &store, &hub, output.is_json, output.errors).await?;
-            print_model_and_offer_llama_cpp(&config, &installed, output).await
+            print_model_and_offer_engine_install(&config, &installed, output).await
         }
         ModelsCommand::Import { file, name, link } => {
             let installed = import(file, name, link, store, catalogue, output).await?;
-            print_model_and_offer_llama_cpp(&config, &installed, output).await
+            print_model_and_offer_engine_install(&config, &installed, output).await
         }
         ModelsCommand::Verify { name } => {
             let stop = StopFlag::default();
@@ -162,7 +162,8 @@ fn open_store(config: &Config) -> Result<(ModelStore, ModelCatalogue), CliError>
     Ok((ModelStore::from_config(config), catalogue))
 }
 
-/// Lists the model store and the catalogue: those of the node at `--url`, or else those of the data directory.
+/// Lists installed and downloadable models. Asks the node at `--url` if that is given, and otherwise reads the local
+/// data directory.
 async fn fetch_store_listing(
     target: &NodeConnectionOptions,
 ) -> Result<ModelStoreListing, CliError> {
@@ -194,7 +195,7 @@ async fn has_federation_peers(target: &NodeConnectionOptions) -> bool {
     fetch_peers(&client).await.is_ok_and(|peers| !peers.is_empty())
 }
 
-async fn print_model_and_offer_llama_cpp(
+async fn print_model_and_offer_engine_install(
     config: &Config,
     installed: &InstalledModel,
     output: &mut CommandOutputStreams<'_>,
@@ -210,15 +211,15 @@ async fn print_model_and_offer_llama_cpp(
 async fn run_models_command_via_api(
     command: ModelsCommand,
     target: &NodeConnectionOptions,
-    say: &mut CommandOutputStreams<'_>,
+    output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let client = &target.client()?;
     match command {
         ModelsCommand::List => {
-            say.print_response(client, &client.get(&["models"]).await?, format_model_table)
+            output.print_response(client, &client.get(&["models"]).await?, format_model_table)
         }
         ModelsCommand::Pull(PullArgs { name, from }) => {
-            pull_on_node(&name, from, client, say).await
+            pull_on_node(&name, from, client, output).await
         }
         ModelsCommand::Import { .. } => {
             let text = "cannot import remotely; run this on the node's machine, without --url";
@@ -227,22 +228,22 @@ async fn run_models_command_via_api(
         ModelsCommand::Verify { name } => {
             let body = ModelVerifyRequest { name: name.map(|name| name.as_str().to_owned()) };
             let found = client.post(&["models", "verify"], &body).await?;
-            say.print_response(client, &found, format_model_integrity_report)?;
+            output.print_response(client, &found, format_model_integrity_report)?;
             Ok(u8::from(found["ok"] != true))
         }
         ModelsCommand::Rm { name, force } => {
-            say.print(&remove_model(&name, force, target).await?, show::format_key_value_lines)
+            output.print(&remove_model(&name, force, target).await?, show::format_key_value_lines)
         }
     }
 }
 
 async fn pull_on_node(
     name: &ModelName,
-    from: Option<String>,
+    source_peer: Option<String>,
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let pull = await_pull_on_node(name, from, client, output).await?;
+    let pull = await_pull_on_node(name, source_peer, client, output).await?;
     output.print(&pull, show::format_key_value_lines)?;
     Ok(u8::from(pull["state"] != "done"))
 }
@@ -251,11 +252,11 @@ async fn pull_on_node(
 /// JSON. If the CLI is interrupted, the download continues on the node.
 pub(super) async fn await_pull_on_node(
     name: &ModelName,
-    from: Option<String>,
+    source_peer: Option<String>,
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<Value, CliError> {
-    let request = ModelPullRequest { name: name.as_str().to_owned(), from };
+    let request = ModelPullRequest { name: name.as_str().to_owned(), from: source_peer };
     let mut body = client.post(&["models", "pull"], &request).await?;
     let mut display = ProgressDisplay::new(name.as_str(), output.is_json);
     while body["state"] == "queued" || body["state"] == "running" {

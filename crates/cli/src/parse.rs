@@ -45,7 +45,7 @@ const MOVED_TO_FEDERATION: [&str; 9] =
 /// Returns the usage error, or the help or version text to print.
 pub(crate) fn parse(mut args: Vec<OsString>) -> Result<BizraArgs, clap::Error> {
     // In `bizra help vote`, the name follows `help`.
-    let name_index = command_index(&args).map(|at| at + usize::from(args[at] == "help"));
+    let name_index = subcommand_position(&args).map(|at| at + usize::from(args[at] == "help"));
     if let Some(at) = name_index
         && args.get(at).is_some_and(|arg| MOVED_TO_FEDERATION.iter().any(|name| *arg == *name))
     {
@@ -59,7 +59,7 @@ pub(crate) fn parse(mut args: Vec<OsString>) -> Result<BizraArgs, clap::Error> {
 }
 
 /// Returns the position of the command's name in `args`, after the program name and any global options.
-pub(crate) fn command_index(args: &[OsString]) -> Option<usize> {
+pub(crate) fn subcommand_position(args: &[OsString]) -> Option<usize> {
     let globals = CommonArgs::augment_args(Command::new("bizra")).allow_external_subcommands(true);
     let matches = globals.try_get_matches_from(args).ok()?;
     let rest = matches.subcommand()?.1.get_many::<OsString>("").map_or(0, Iterator::count);

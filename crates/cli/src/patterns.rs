@@ -10,8 +10,8 @@ use bizra_api::memory::{
     MemorySearchRequest, MemorySearchResponse, MemorySource,
 };
 use bizra_api::patterns::{
-    FeedbackRequest, FeedbackResponse, FeedbackSignRequest, LearnPatternRequest,
-    PatternListResponse, PatternSearchRequest, PatternSearchResponse, ProposePatternResponse,
+    FeedbackRequest, FeedbackResponse, PatternListResponse, PatternSearchRequest,
+    PatternSearchResponse, ProposePatternResponse, SignPatternFeedbackRequest, StorePatternRequest,
 };
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable::escape_line;
@@ -33,12 +33,12 @@ const PROGRESS_TEMPLATE: &str = "{msg} {wide_bar} {pos}/{len} chunks, {eta} left
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PatternsCommand {
-    /// Add a text or documents to memory, for chats to recall
+    /// Store a text or documents in the node's memory, from which chats retrieve context
     Learn {
         /// Pattern text; - reads standard input
         #[arg(required_unless_present = "files")]
         content: Option<String>,
-        /// Text, Markdown or PDF files to add as private documents; each replaces the document with its file name
+        /// Text, Markdown or PDF files to add as private documents; a stored document of the same name is replaced
         #[arg(long = "file", value_name = "FILE", num_args = 1.., conflicts_with_all = ["content", "tags", "source"])]
         files: Vec<PathBuf>,
         /// Name of the document, if there is one file [default: the file name]
@@ -53,7 +53,7 @@ pub(super) enum PatternsCommand {
     },
     /// List your documents
     Documents,
-    /// Show the sources that a chat would get for a question, from your documents and patterns
+    /// Show the passages of your documents and patterns that a chat would retrieve for a question
     Search {
         /// Question; - reads standard input
         query: String,
@@ -198,15 +198,15 @@ pub(super) async fn run(
             let found =
                 client.post_with_timeout(&["memory", "search"], &body, MODEL_TIMEOUT).await?;
             output.print_response(client, &found, |it: &MemorySearchResponse| {
-                format_sources(&it.sources)
+                format_retrieved_sources(&it.sources)
             })
         }
         PatternsCommand::Learn { content: Some(content), tags, source, .. } => {
-            let body = LearnPatternRequest {
+            let body = StorePatternRequest {
                 content: text_or_stdin(content)?,
                 tags,
                 source,
-                ..LearnPatternRequest::default()
+                ..StorePatternRequest::default()
             };
             output.print(&client.post(&["patterns"], &body).await?, show::format_key_value_lines)
         }
@@ -244,7 +244,7 @@ pub(super) async fn run(
             output.print_response(client, &counted, format_feedback_response)
         }
         PatternsCommand::SignFeedback { id, verdict } => {
-            let body = FeedbackSignRequest { positive: verdict.is_positive(), number: None };
+            let body = SignPatternFeedbackRequest { positive: verdict.is_positive(), number: None };
             let signed = client.post(&["patterns", &id, "feedback", "sign"], &body).await?;
             // Always JSON, because the output is the input of `feedback --signed`.
             output.print(&signed, |signed| {
@@ -284,8 +284,9 @@ async fn add_documents(
     };
     let mut names = HashSet::new();
     if let Some(twice) = files.iter().map(name_of).find(|it| !names.insert(it.clone())) {
-        let error =
-            format!("two files would both be named {twice}; add them one by one with --name");
+        let error = format!(
+            "two files would get the same document name, {twice}; add each separately with its own --name"
+        );
         return Err(CliError::Usage(error));
     }
     for file in files {
@@ -317,7 +318,7 @@ async fn add_documents(
 async fn upload_document(
     request: &AddDocumentRequest,
     client: &NodeClient,
-    bar: &ProgressBar,
+    progress_bar: &ProgressBar,
 ) -> Result<Value, CliError> {
     let mut events = client
         .post_for_event_stream(&["memory", "documents"], &json!(request), MODEL_TIMEOUT)
@@ -328,8 +329,8 @@ async fn upload_document(
         match event.name.as_str() {
             "progress" => {
                 let DocumentProgressEvent { embedded, chunks } = client.parse(&data)?;
-                bar.set_length(chunks as u64);
-                bar.set_position(embedded as u64);
+                progress_bar.set_length(chunks as u64);
+                progress_bar.set_position(embedded as u64);
             }
             "done" => return Ok(data),
             "error" => return Err(CliError::UploadFailed { body: data }),
@@ -346,21 +347,26 @@ fn format_documents(documents: &[DocumentResponse]) -> String {
     show::format_rows(&["NAME", "CHUNKS", "BYTES", "ADDED", "EMBEDDER"], rows)
 }
 
-/// Formats the sources of an answer or a search as a table.
-pub(super) fn format_sources(sources: &[MemorySource]) -> String {
+/// Formats the document passages and patterns retrieved for an answer or a search as a table.
+pub(super) fn format_retrieved_sources(sources: &[MemorySource]) -> String {
     if sources.is_empty() {
         return "no sources: nothing in your memory matches\n".to_owned();
     }
     let rows = sources.iter().map(|it| {
         let text = it.text.split_whitespace().collect::<Vec<_>>().join(" ");
         let origin = it.document.as_ref().unwrap_or(&it.pattern);
-        show::row![format!("[{}]", it.number), format!("{:.2}", it.score), origin, preview(&text)]
+        show::row![
+            format!("[{}]", it.number),
+            format!("{:.2}", it.score),
+            origin,
+            truncate_for_table_cell(&text)
+        ]
     });
     show::format_rows(&["SOURCE", "SCORE", "FROM", "TEXT"], rows)
 }
 
 /// Truncates a text to fit a table cell.
-fn preview(content: &str) -> String {
+fn truncate_for_table_cell(content: &str) -> String {
     let cut: String = content.chars().take(PREVIEW_CHARS_MAX).collect();
     if cut.len() < content.len() { cut + "..." } else { cut }
 }
@@ -377,7 +383,7 @@ fn format_search_results(found: &PatternSearchResponse) -> String {
             it.confidence,
             it.id,
             it.tags,
-            preview(it.content.as_deref().unwrap_or_default())
+            truncate_for_table_cell(it.content.as_deref().unwrap_or_default())
         ]
     });
     show::format_rows(&["SIMILARITY", "CONFIDENCE", "ID", "TAGS", "CONTENT"], rows)
@@ -392,7 +398,7 @@ fn format_pattern_page(page: &PatternListResponse) -> String {
             it.evidence,
             it.id,
             it.source,
-            preview(it.content.as_deref().unwrap_or_default())
+            truncate_for_table_cell(it.content.as_deref().unwrap_or_default())
         ]
     });
     show::format_rows(&header, rows) + &show::next_page_hint(page.next.as_deref())

@@ -1,8 +1,8 @@
 //! `bizra preferences`: manages the answer preferences that a node has learned for each subject (user).
 
 use bizra_api::preferences::{
-    DeletePreferencesRequest, PreferenceSubjectPage, PreferencesOfSubject, PromptPreviewRequest,
-    PromptPreviewResponse, RecordPreferenceRequest, SetPreferenceRequest,
+    DeletePreferencesRequest, PromptPreviewRequest, PromptPreviewResponse, RecordPreferenceRequest,
+    SetPreferenceRequest, UserPreferenceCountsPage, UserPreferencesResponse,
 };
 use bizra_domain::preference::PreferenceKind;
 use bizra_terminal::error::CliError;
@@ -16,14 +16,14 @@ use crate::show;
 
 #[derive(Debug, Subcommand)]
 pub(super) enum PreferencesCommand {
-    /// Set a preference directly; it applies to chats with memory, and to API keys with --preferences
+    /// Set a user's response preference; it applies to chats that enable memory, and to API keys with --preferences
     Set {
         /// Subject (user): the name of an API key, or owner
         subject: String,
         /// Preference type
         #[arg(value_name = "TYPE", value_parser = preference_type_parser())]
         kind: String,
-        /// New value; for types with a fixed vocabulary, an invalid value lists the allowed ones
+        /// New value; if the preference type allows only certain values, the error for any other value lists them
         value: String,
         /// The name of a custom preference
         #[arg(long)]
@@ -37,7 +37,7 @@ pub(super) enum PreferencesCommand {
         /// Preference type
         #[arg(value_name = "TYPE", value_parser = preference_type_parser())]
         kind: String,
-        /// Chosen value; for types with a fixed vocabulary, an invalid value lists the allowed ones
+        /// Chosen value; if the preference type allows only certain values, the error for any other value lists them
         value: String,
         /// The name of a custom preference
         #[arg(long)]
@@ -142,9 +142,9 @@ fn format_system_prompt(preview: &PromptPreviewResponse) -> String {
         .unwrap_or_default()
 }
 
-fn format_preference_table(known: &PreferencesOfSubject) -> String {
+fn format_preference_table(subject_preferences: &UserPreferencesResponse) -> String {
     let header = ["TYPE", "KEY", "VALUE", "CONFIDENCE", "OBSERVED", "ACTIVE", "LAST"];
-    let rows = known.preferences.iter().map(|it| {
+    let rows = subject_preferences.preferences.iter().map(|it| {
         show::row![
             it.r#type,
             it.key,
@@ -158,7 +158,7 @@ fn format_preference_table(known: &PreferencesOfSubject) -> String {
     show::format_rows(&header, rows)
 }
 
-fn format_preference_subjects(page: &PreferenceSubjectPage) -> String {
+fn format_preference_subjects(page: &UserPreferenceCountsPage) -> String {
     let rows = page.subjects.iter().map(|it| show::row![it.subject, it.values, it.active]);
     show::format_rows(&["SUBJECT", "VALUES", "ACTIVE"], rows)
         + &show::next_page_hint(page.next.as_deref())

@@ -46,14 +46,14 @@ use crate::target::NodeConnectionOptions;
 pub(super) enum ProvenanceCheckMethod {
     /// Generate the answer again and compare the two texts.
     Regenerate,
-    /// Run the model over the answer's tokens, and apply a likelihood ratio test.
+    /// Compute the model's probability for each token of the answer, and decide by a likelihood ratio test.
     Check,
 }
 
 /// Failed or inconclusive result of testing whether an answer came from the model that it names.
 #[derive(Debug)]
 enum ProvenanceCheckFailure {
-    /// A step of the test found a mismatch; holds the step's name and the details.
+    /// A verification step showed that the answer is not what its signer claims; holds the step's name and the details.
     Refuted(&'static str, String),
     /// The test is inconclusive; holds the reason.
     CannotCheck(String),
@@ -72,7 +72,8 @@ struct AnswerProvenanceCheck {
     evidence: Option<ModelCheckEvidence>,
 }
 
-/// Verifies the envelope in the given file, tests whether the named model generated its answer, and returns the exit code.
+/// Verifies the envelope in the given file, tests whether the named model generated its answer, and returns the exit
+/// code.
 ///
 /// # Errors
 /// Fails if a file cannot be read, the question is missing, or the report cannot be written.
@@ -127,8 +128,9 @@ pub(super) async fn run(
                 }
             };
             // Some chat templates include the current date.
-            let made = Timestamp::from_millisecond(envelope.timestamp_ms).unwrap_or_default();
-            let testing = test.run(&bundle, &questions, args.model, made);
+            let answered_at =
+                Timestamp::from_millisecond(envelope.timestamp_ms).unwrap_or_default();
+            let testing = test.run(&bundle, &questions, args.model, answered_at);
             Spinner::during("Running the model on the answer", testing).await
         }
     };
@@ -166,8 +168,8 @@ pub(super) async fn run(
 }
 
 /// Parses the original API request `body` of a signed answer, and returns the model inputs that it may have produced. A
-/// `bizra-api` child process does the parsing. `response` is the saved answer, as JSON.
-fn parse_request_body(body: &Value, response: &[u8]) -> Result<Vec<Question>, CliError> {
+/// `bizra-api` child process does the parsing. `saved_response_json` is the saved answer, as JSON.
+fn parse_request_body(body: &Value, saved_response_json: &[u8]) -> Result<Vec<Question>, CliError> {
     let usage = |reason: &dyn std::fmt::Display| {
         CliError::Usage(format!("cannot parse the original request: {reason}"))
     };
@@ -180,7 +182,7 @@ fn parse_request_body(body: &Value, response: &[u8]) -> Result<Vec<Question>, Cl
             .stdout(Stdio::piped())
             .spawn()?;
         // The child reads all its input before it writes.
-        let pair = [format!("[{body},").as_bytes(), response, b"]"].concat();
+        let pair = [format!("[{body},").as_bytes(), saved_response_json, b"]"].concat();
         child.stdin.take().map_or(Ok(()), |mut input| input.write_all(&pair))?;
         std::io::Result::Ok(serde_json::from_slice::<Result<_, String>>(
             &child.wait_with_output()?.stdout,
@@ -195,11 +197,11 @@ impl AnswerProvenanceCheck {
         bundle: &Bundle,
         questions: &[Question],
         model: Option<PathBuf>,
-        made: Timestamp,
+        answered_at: Timestamp,
     ) -> Result<(), ProvenanceCheckFailure> {
         let payload = AnswerPayload::from_value(&bundle.envelope["payload"])
             .map_err(inconclusive_check_error)?;
-        if let Some(reason) = self.unsupported_reason(&payload, bundle, questions) {
+        if let Some(reason) = self.unverifiable_reason(&payload, bundle, questions) {
             return Err(inconclusive_check_error(reason));
         }
         let requests = questions
@@ -218,15 +220,21 @@ impl AnswerProvenanceCheck {
         generated.reasoning.clone_from(&bundle.reasoning);
         match self.method {
             ProvenanceCheckMethod::Check => {
-                self.check(source, &request, &ClaimedAnswer::from(&generated), made).await
+                self.run_likelihood_ratio_test(
+                    source,
+                    &request,
+                    &ClaimedAnswer::from(&generated),
+                    answered_at,
+                )
+                .await
             }
             ProvenanceCheckMethod::Regenerate => {
-                self.regenerate(&source, &request, &payload, made).await
+                self.regenerate_and_compare(&source, &request, &payload, answered_at).await
             }
         }
     }
 
-    fn unsupported_reason(
+    fn unverifiable_reason(
         &self,
         payload: &AnswerPayload,
         bundle: &Bundle,
@@ -262,19 +270,20 @@ impl AnswerProvenanceCheck {
         })
     }
 
-    /// Selects the model `given` by the user, else the installed one that `payload` names, else the built-in demo model.
-    /// Fails unless the selected model's digest matches the one in `payload`.
+    /// Selects the model to verify an answer with: `model_arg` (from `--model`), else the installed one that the signed
+    /// answer `payload` names, else the built-in demo model. Fails unless the selected model's digest matches the one
+    /// in `payload`.
     fn find_model(
         &mut self,
         payload: &AnswerPayload,
-        given: Option<PathBuf>,
+        model_arg: Option<PathBuf>,
     ) -> Result<ModelSource, ProvenanceCheckFailure> {
         let signed = payload
             .model_digest
             .as_deref()
             .ok_or_else(|| inconclusive_check_error("the envelope names no model digest"))?;
         let installed = || find_installed_model(&self.config, Path::new(&payload.model));
-        let path = given
+        let path = model_arg
             .as_deref()
             .map(|it| resolve_model_arg_to_path(&self.config, it))
             .or_else(installed);
@@ -283,12 +292,12 @@ impl AnswerProvenanceCheck {
             true => compute_legacy_model_digest(&source),
             false => compute_model_digest(&source, None).map(|it| it.digest),
         };
-        let name = given.as_deref().unwrap_or(Path::new(&payload.model)).display();
+        let name = model_arg.as_deref().unwrap_or(Path::new(&payload.model)).display();
         match found.map_err(|error| {
             inconclusive_check_error(format!("cannot read the model {name}: {error}"))
         })? {
             found if found == signed => self.passed.push(("model", found)),
-            found if given.is_some() => {
+            found if model_arg.is_some() => {
                 return Err(ProvenanceCheckFailure::Refuted(
                     "model",
                     format!("digest is {found}, but the envelope names {signed}"),
@@ -304,35 +313,40 @@ impl AnswerProvenanceCheck {
         Ok(source)
     }
 
-    async fn check(
+    async fn run_likelihood_ratio_test(
         &mut self,
         source: ModelSource,
         request: &InferenceRequest,
         answer: &ClaimedAnswer,
-        made: Timestamp,
+        answered_at: Timestamp,
     ) -> Result<(), ProvenanceCheckFailure> {
         let (mut checker, _) =
-            load_answer_checker(source, &self.config).map_err(inconclusive_check_error)?;
-        let evidence = Box::pin(checker.check(request, answer, made))
+            load_provenance_checker(source, &self.config).map_err(inconclusive_check_error)?;
+        let evidence = Box::pin(checker.check(request, answer, answered_at))
             .await
             .map_err(inconclusive_check_error)?;
         self.evidence = Some(evidence);
         match evidence.verdict() {
-            ModelCheckVerdict::Accepted => self.passed.push(("text", describe_evidence(&evidence))),
+            ModelCheckVerdict::Accepted => {
+                self.passed.push(("text", format_model_check_evidence(&evidence)))
+            }
             ModelCheckVerdict::Refused => {
-                return Err(ProvenanceCheckFailure::Refuted("text", describe_evidence(&evidence)));
+                return Err(ProvenanceCheckFailure::Refuted(
+                    "text",
+                    format_model_check_evidence(&evidence),
+                ));
             }
             ModelCheckVerdict::CannotCheck(reason) => return Err(inconclusive_check_error(reason)),
         }
         Ok(())
     }
 
-    async fn regenerate(
+    async fn regenerate_and_compare(
         &mut self,
         source: &ModelSource,
         request: &InferenceRequest,
         payload: &AnswerPayload,
-        made: Timestamp,
+        answered_at: Timestamp,
     ) -> Result<(), ProvenanceCheckFailure> {
         if !request.is_deterministic() {
             return Err(inconclusive_check_error(
@@ -353,7 +367,7 @@ impl AnswerProvenanceCheck {
                 None => format!("build not recorded; running {ours}"),
             },
         ));
-        let text = regenerate_answer_text(&*engine, request, payload, made)
+        let text = regenerate_answer_text(&*engine, request, payload, answered_at)
             .await
             .map_err(inconclusive_check_error)?;
         let Some(at) =
@@ -375,7 +389,7 @@ impl AnswerProvenanceCheck {
 }
 
 /// Formats the result of the statistical test of whether a given model generated an answer, as one line.
-pub(super) fn describe_evidence(evidence: &ModelCheckEvidence) -> String {
+pub(super) fn format_model_check_evidence(evidence: &ModelCheckEvidence) -> String {
     let ModelCheckEvidence { tokens, impossible_tokens, log_likelihood_ratio, discrepancy, .. } =
         *evidence;
     let odds = match log_likelihood_ratio.abs() / std::f64::consts::LN_10 {
@@ -404,11 +418,12 @@ pub(super) fn describe_evidence(evidence: &ModelCheckEvidence) -> String {
     }
 }
 
-/// Creates a checker that tests whether answers came from the model at `source`, and returns it with the model's header.
+/// Creates a checker that tests whether answers came from the model at `source`, and returns it with the model's
+/// header.
 ///
 /// # Errors
 /// The reason why no engine can run the model.
-pub(super) fn load_answer_checker(
+pub(super) fn load_provenance_checker(
     source: ModelSource,
     config: &Config,
 ) -> Result<(AnswerChecker, ModelHeaderInfo), String> {
@@ -440,7 +455,7 @@ async fn regenerate_answer_text(
         offset = offset.saturating_add(part.text_bytes);
         let Some(sent) = signed.get(..offset).filter(|sent| text.starts_with(sent)) else { break };
         let prefix = AnswerPrefix { text: sent.to_owned(), ..AnswerPrefix::default() };
-        if text != signed && engine.can_prefill(request, &prefix) {
+        if text != signed && engine.can_resume_from_prefix(request, &prefix) {
             let rest = InferenceRequest { prefix: Some(Box::new(prefix)), ..request.clone() };
             text = sent.to_owned() + &generate_text(engine, &rest, created_at).await?;
         }
@@ -463,25 +478,27 @@ pub(super) fn resolve_model_arg_to_path(config: &Config, model: &Path) -> PathBu
 }
 
 /// Starts the same kind of inference engine (built-in or llama.cpp) that generated a signed answer, since another
-/// engine may produce different text. `recorded` is the engine id from the answer's envelope.
+/// engine may produce different text. `recorded_engine_id` is the engine id from the answer's envelope.
 async fn start_engine_named_in_envelope(
-    recorded: Option<&str>,
+    recorded_engine_id: Option<&str>,
     source: &ModelSource,
     config: &Config,
 ) -> Result<Box<dyn EngineProcess>, String> {
-    let Some(theirs) = recorded.filter(|engine| !build_id::is_built_in_engine_id(engine)) else {
+    let Some(engine_id) =
+        recorded_engine_id.filter(|engine| !build_id::is_built_in_engine_id(engine))
+    else {
         let engine = BuiltInEngine::start_standalone(source).await;
         return Ok(Box::new(engine.map_err(|error| error.to_string())?));
     };
     let ModelSource::Path(path) = source else {
         return Err(format!(
-            "the answer was generated by the engine {theirs}, which needs a model file; pass it with --model"
+            "the answer was generated by the engine {engine_id}, which needs a model file; pass it with --model"
         ));
     };
     let edge = EdgeConfig { engine: EngineSelection::LlamaServer, ..config.inference.edge.clone() };
     let settings = LlamaServerSettings::from_config(&edge, &config.node.data_dir);
     let settings = settings.ok_or_else(|| {
-        format!("the answer was generated by engine {theirs}, which is not installed")
+        format!("the answer was generated by engine {engine_id}, which is not installed")
     })?;
     // Use a single slot, because batching with other requests changes floating-point results.
     let settings = LlamaServerSettings { parallel: 1, ..settings };

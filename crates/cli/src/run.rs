@@ -11,19 +11,19 @@ use bizra_terminal::printable;
 use bizra_terminal::spinner::Spinner;
 use clap::Args;
 use conversation::Conversation;
-use editor::{HELP, LineEditor, split_command, strip_block_quotes};
+use editor::{HELP, LineEditor, split_command, strip_triple_quotes};
 use jiff::Timestamp;
 
 use crate::client::NodeClient;
 use crate::commands::{CommandOutputStreams, read_text};
 use crate::models::{self, canonical_name, everyday};
-use crate::serve::ChildNode;
+use crate::serve::ChildNodeProcess;
 use crate::target::{NodeConnectionOptions, running_node_address};
 
 mod conversation;
 mod editor;
 
-/// Model name that lets the node choose.
+/// Special model name that lets the node choose which model answers.
 const AUTO: &str = "auto";
 
 const EXAMPLES: &str = "\
@@ -78,11 +78,11 @@ pub(super) async fn run(
             Some(model) => find_or_download_model(&model, target, yes).await?,
             None => None,
         };
-        _temporary_node = Some(ChildNode::start(&data_dir, file).await?);
+        _temporary_node = Some(ChildNodeProcess::start(&data_dir, file).await?);
     }
     let client = target.client()?;
     if let Some(model) = &model {
-        offer_pull(model, yes, target, output).await?;
+        offer_download_if_missing(model, yes, target, output).await?;
     }
     let model = model.map_or(AUTO.to_owned(), |it| canonical_name(&it));
     if model == AUTO && client.models().await?.iter().all(|it| it.name == DEMO_NAME) {
@@ -121,10 +121,10 @@ async fn chat(
     writeln!(output.errors, "Chatting with {name}. /help lists the commands, Ctrl-D exits.")?;
     while let Some((same_editor, input)) = editor.read().await? {
         editor = same_editor;
-        let outcome = match (split_command(&input), strip_block_quotes(&input)) {
+        let outcome = match (split_command(&input), strip_triple_quotes(&input)) {
             (Some(("bye" | "exit" | "quit", _)), _) => break,
             (Some((name, argument)), _) => tokio::select! {
-                outcome = run_command(name, argument, &mut conversation, output) => outcome,
+                outcome = run_slash_command(name, argument, &mut conversation, output) => outcome,
                 _ = tokio::signal::ctrl_c() => Ok(()),
             },
             (None, "") => continue,
@@ -141,7 +141,7 @@ async fn chat(
 }
 
 /// Runs the slash command `/name argument`. Ollama's `/set system` and `/load` work too.
-async fn run_command(
+async fn run_slash_command(
     name: &str,
     argument: &str,
     conversation: &mut Conversation,
@@ -159,7 +159,7 @@ async fn run_command(
         }
         ("system", "") => conversation.system.clone().unwrap_or("No system prompt.".to_owned()),
         ("system", text) => {
-            let text = Some(strip_block_quotes(text)).filter(|it| !matches!(*it, "" | "\"\""));
+            let text = Some(strip_triple_quotes(text)).filter(|it| !matches!(*it, "" | "\"\""));
             conversation.system = text.map(str::to_owned);
             format!("{} the system prompt.", if text.is_some() { "Set" } else { "Removed" })
         }
@@ -188,32 +188,35 @@ async fn run_command(
         }
         ("save", file) => {
             let dated = || Timestamp::now().strftime("chat-%Y%m%d-%H%M%S.md").to_string().into();
-            let file = path_argument(file).unwrap_or_else(dated);
+            let file = parse_path_argument(file).unwrap_or_else(dated);
             conversation.save(&file)?;
             format!("Saved {}.", file.display())
         }
-        ("proof", file) => return conversation.prove(path_argument(file).as_deref(), output).await,
+        ("proof", file) => {
+            return conversation.prove(parse_path_argument(file).as_deref(), output).await;
+        }
         _ => return Err(CliError::Usage(format!("unknown command /{name}; /help lists them"))),
     };
     Ok(writeln!(output.out, "{}", printable::escape_multiline_text(&reply))?)
 }
 
-/// Parses the file name after a slash command, where no shell expands `~`; `None` if it is empty.
-fn path_argument(text: &str) -> Option<PathBuf> {
+/// Parses the path argument of a chat slash command, expanding `~` as a shell would; `None` if it is empty.
+fn parse_path_argument(text: &str) -> Option<PathBuf> {
     match text.strip_prefix("~/").zip(std::env::home_dir()) {
         Some((rest, home)) => Some(home.join(rest)),
         None => (!text.is_empty()).then(|| text.into()),
     }
 }
 
-/// Loads a model ahead of the first message, and returns its listed name, escaped for the terminal.
+/// Loads a model ahead of the first message, and returns its name as the node lists it, escaped for the terminal.
 async fn load_model(client: &NodeClient, model: &str) -> Result<String, CliError> {
     let name = Spinner::during("Loading the model", client.load_model(model, None)).await?;
     Ok(printable::escape_line(&name))
 }
 
-/// Offers to download `model` if the running node lacks it. The node itself reports a name that cannot be pulled.
-async fn offer_pull(
+/// Offers to download `model` if the running node lacks it. Does nothing if no download is known for that name; the
+/// node then rejects the chat request.
+async fn offer_download_if_missing(
     model: &str,
     assume_yes: bool,
     target: &NodeConnectionOptions,
@@ -234,7 +237,7 @@ async fn offer_pull(
         }
         return Ok(());
     }
-    let listed = everyday::find_stored(&name, target).await.map(|it| it.name);
+    let listed = everyday::find_installed_or_catalogue_model(&name, target).await.map(|it| it.name);
     let on_hub = models::parse_model_name_arg(&name).ok().filter(|it| it.hub_reference().is_some());
     let question = format!("The node does not have {name}. Download it there now?");
     if let Some(name) = listed.or(on_hub)

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
 use crate::commands::CommandOutputStreams;
-use crate::parse::command_index;
+use crate::parse::subcommand_position;
 use crate::target::{NodeConnectionOptions, running_node_address};
 
 const SERVER: &str = "bizra-api";
@@ -21,13 +21,13 @@ const SERVER: &str = "bizra-api";
 /// Timeout for node startup, which does not include loading the model.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Time that a stopping node gets beyond its own `supervisor.shutdown_seconds`.
+/// Extra time to wait for a node to exit, in addition to its shutdown timeout `supervisor.shutdown_seconds`.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
 
 /// Interval for polling whether the node has started or stopped.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-fn find_server() -> Result<PathBuf, CliError> {
+fn find_server_binary() -> Result<PathBuf, CliError> {
     find_sibling_binary(SERVER).ok_or_else(|| {
         CliError::Usage(format!(
             "{SERVER} not found next to bizra or in PATH; cargo build --release builds both"
@@ -38,10 +38,10 @@ fn find_server() -> Result<PathBuf, CliError> {
 /// Runs `bizra serve`: replaces this process with the server, and passes on all options. Returns only on failure.
 pub(super) fn exec_server() -> Result<u8, CliError> {
     let mut args: Vec<_> = std::env::args_os().collect();
-    if let Some(at) = command_index(&args) {
+    if let Some(at) = subcommand_position(&args) {
         args.remove(at);
     }
-    Err(Command::new(find_server()?).args(args.iter().skip(1)).exec().into())
+    Err(Command::new(find_server_binary()?).args(args.iter().skip(1)).exec().into())
 }
 
 /// Shuts down the node that runs on the data directory, as SIGTERM does, and waits until it has exited.
@@ -87,12 +87,12 @@ pub(super) async fn stop_node(
 }
 
 /// Child node process that is stopped on drop.
-pub(super) struct ChildNode(Child);
+pub(super) struct ChildNodeProcess(Child);
 
-impl ChildNode {
+impl ChildNodeProcess {
     /// Starts a node on a free port with the default model file `model`, and waits until it listens.
     pub(super) async fn start(data_dir: &Path, model: Option<PathBuf>) -> Result<Self, CliError> {
-        let program = find_server()?;
+        let program = find_server_binary()?;
         let mut command = Command::new(&program);
         command.arg("--data-dir").arg(data_dir).args(["--port", "0", "--log-format", "text"]);
         if let Some(model) = model {
@@ -124,7 +124,7 @@ impl ChildNode {
     }
 }
 
-impl Drop for ChildNode {
+impl Drop for ChildNodeProcess {
     fn drop(&mut self) {
         // Shut down gracefully and wait, so that the next node finds the data directory unlocked.
         if matches!(self.0.try_wait(), Ok(None)) {

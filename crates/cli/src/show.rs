@@ -45,8 +45,8 @@ pub(crate) fn model_state(model: &DiscoveredModel) -> &'static str {
 }
 
 /// Formats an object as aligned key-value lines. Omits nulls, empty arrays and nested objects; `--json` shows those.
-pub(crate) fn format_key_value_lines(answer: &Value) -> String {
-    let Some(members) = answer.as_object() else { return format!("{answer}\n") };
+pub(crate) fn format_key_value_lines(json_object: &Value) -> String {
+    let Some(members) = json_object.as_object() else { return format!("{json_object}\n") };
     let says = |value: &Value| match value {
         Value::Null | Value::Object(_) => false,
         Value::Array(items) => !items.is_empty(),
@@ -149,8 +149,9 @@ pub(crate) fn format_envelope_log(page: &EnvelopeLogPage) -> String {
 }
 
 /// Returns the `--after` hint for the next page, or an empty string on the last page.
-pub(super) fn next_page_hint(next: Option<&str>) -> String {
-    next.map(|next| format!("for more: --after {}\n", printable::escape_line(next)))
+pub(super) fn next_page_hint(next_cursor: Option<&str>) -> String {
+    next_cursor
+        .map(|next_cursor| format!("for more: --after {}\n", printable::escape_line(next_cursor)))
         .unwrap_or_default()
 }
 
@@ -179,9 +180,12 @@ pub(crate) fn format_models(list: &DiscoveredModelList) -> String {
 }
 
 /// Formats a one-line summary of a generation: model, tier or peer, token counts, finish reason and speed.
-pub(crate) fn format_generation_summary(answer: &GeneratedAnswer, machine: Option<&str>) -> String {
+pub(crate) fn format_generation_summary(
+    answer: &GeneratedAnswer,
+    peer_name: Option<&str>,
+) -> String {
     let GeneratedAnswer { model, prompt_tokens, completion_tokens, finish_reason, .. } = answer;
-    let (place, rate) = (machine.unwrap_or(&answer.tier), answer.tokens_per_second);
+    let (place, rate) = (peer_name.unwrap_or(&answer.tier), answer.tokens_per_second);
     let mut line = format!(
         "[{model} on {place}, {prompt_tokens} + {completion_tokens} tokens, {finish_reason}, {rate:.1} tokens/s"
     );

@@ -15,22 +15,24 @@ use crate::client::NodeClient;
 use crate::commands::CommandOutputStreams;
 use crate::show;
 
-/// Checks that the node's transparency log is consistent with the checkpoint in `file`, then saves the new checkpoint there.
+/// Checks that the node's transparency log is consistent with the checkpoint in `checkpoint_file`, then saves the new
+/// checkpoint there.
 ///
-/// If `file` does not exist, the node is trusted on first use. `new_key` replaces the saved verifier key. Returns exit
-/// code 1, leaving `file` unchanged, if the log was rewritten.
+/// If `checkpoint_file` does not exist, the node is trusted on first use. `new_key` replaces the saved verifier key.
+/// Returns exit code 1, leaving `checkpoint_file` unchanged, if the log was rewritten.
 ///
 /// # Errors
-/// Fails if the node is unreachable, its checkpoint is not signed by the expected key, or `file` cannot be read or
-/// written.
+/// Fails if the node is unreachable, its checkpoint is not signed by the expected key, or `checkpoint_file` cannot be
+/// read or written.
 pub(super) async fn check_log_consistency(
-    file: &Path,
+    checkpoint_file: &Path,
     new_key: Option<LogVerifierKey>,
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let failed = |reason: String| CliError::Usage(format!("{}: {reason}", file.display()));
-    let kept = match fs::read_to_string(file) {
+    let failed =
+        |reason: String| CliError::Usage(format!("{}: {reason}", checkpoint_file.display()));
+    let kept = match fs::read_to_string(checkpoint_file) {
         Ok(text) => Some(parse_checkpoint_file(&text).map_err(&failed)?),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
         Err(error) => return Err(failed(error.to_string())),
@@ -69,9 +71,9 @@ pub(super) async fn check_log_consistency(
         }
     };
     if is_continued {
-        let name = file.file_name().and_then(|name| name.to_str());
+        let name = checkpoint_file.file_name().and_then(|name| name.to_str());
         let name = name.ok_or_else(|| failed("not a valid file name".to_owned()))?;
-        let dir = file.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let dir = checkpoint_file.parent().filter(|dir| !dir.as_os_str().is_empty());
         let text = format!("{log_key}\n\n{}", now.note);
         private_file::write(dir.unwrap_or(Path::new(".")), name, text.as_bytes())?;
     }

@@ -35,8 +35,7 @@ pub(super) async fn run_dashboard(
     output: &CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     if output.is_json || !stdin().is_terminal() || !stdout().is_terminal() {
-        let error =
-            "top needs a terminal; for a snapshot, use bizra status, actors, models or peers";
+        let error = "the dashboard (bizra top) needs a terminal; for non-interactive output, use bizra status, actors, models or peers";
         return Err(CliError::Usage(error.to_owned()));
     }
     // A node that is down may still come up, but a usage error is permanent.
@@ -50,7 +49,7 @@ pub(super) async fn run_dashboard(
         .into_iter()
         .collect::<Result<Vec<_>, _>>()?;
     let mut screen = TerminalGuard::open()?;
-    let mut keys = spawn_event_reader();
+    let mut keys = spawn_terminal_event_reader();
     let mut work = BackgroundTasks::new(target.clone());
     let is_coloured = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let mut app = Dashboard::new(is_coloured);
@@ -100,7 +99,7 @@ impl Drop for TerminalGuard {
 
 /// Spawns a thread that forwards terminal events until the terminal closes. The blocking read cannot be cancelled, so
 /// the thread is never joined.
-fn spawn_event_reader() -> mpsc::Receiver<Event> {
+fn spawn_terminal_event_reader() -> mpsc::Receiver<Event> {
     let (sender, receiver) = mpsc::channel(CHANNEL_CAPACITY);
     std::thread::spawn(move || {
         while let Ok(event) = event::read() {

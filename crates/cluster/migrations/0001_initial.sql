@@ -1,7 +1,7 @@
 -- Every operation is one function from JSON to JSON. It takes one round trip and is one transaction, so a replica that
 -- is cut off holds no lock. The arguments and results are the types in src/protocol.rs.
 
-CREATE TABLE service (
+CREATE TABLE cluster_info (
     is_singleton boolean PRIMARY KEY DEFAULT true CHECK (is_singleton),
     id uuid NOT NULL DEFAULT gen_random_uuid(),
     owner_token text NOT NULL,
@@ -125,7 +125,7 @@ DECLARE
     new api_keys := jsonb_populate_record(NULL::api_keys, request);
     other text;
 BEGIN
-    UPDATE service SET revision = revision + 1 RETURNING revision INTO new.revision;
+    UPDATE cluster_info SET revision = revision + 1 RETURNING revision INTO new.revision;
     NOTIFY bizra_sync;
     IF EXISTS (SELECT FROM api_keys WHERE digest = new.digest) THEN
         UPDATE api_keys SET (tokens_per_day, record, revision) = (new.tokens_per_day, new.record, new.revision)
@@ -141,7 +141,7 @@ BEGIN
 END $$;
 
 CREATE FUNCTION put_token(request jsonb) RETURNS jsonb LANGUAGE sql AS $$
-    UPDATE service SET owner_token = request #>> '{}';
+    UPDATE cluster_info SET owner_token = request #>> '{}';
     NOTIFY bizra_sync;
     SELECT NULL::jsonb
 $$;
@@ -149,19 +149,19 @@ $$;
 CREATE FUNCTION register(request jsonb) RETURNS jsonb LANGUAGE plpgsql AS $$
 DECLARE
     me text := request ->> 'replica';
-    service_id text;
+    cluster_id text;
     my_epoch bigint;
     key jsonb;
 BEGIN
-    INSERT INTO service (owner_token) VALUES (request ->> 'owner_token') ON CONFLICT DO NOTHING;
-    SELECT id INTO service_id FROM service FOR UPDATE;
+    INSERT INTO cluster_info (owner_token) VALUES (request ->> 'owner_token') ON CONFLICT DO NOTHING;
+    SELECT id INTO cluster_id FROM cluster_info FOR UPDATE;
     IF EXISTS (SELECT FROM envelopes WHERE id = (request ->> 'first_envelope')::bytea AND replica <> me) THEN
         RAISE 'this data directory is a copy of another replica from before it joined, so its usage would count twice; use an empty one';
     END IF;
     FOR key IN SELECT jsonb_array_elements(request -> 'keys') LOOP
         CONTINUE WHEN EXISTS (SELECT FROM api_keys WHERE digest = key ->> 'digest');
         CONTINUE WHEN put_key(key) = '"stored"';
-        IF service_id IS DISTINCT FROM request ->> 'service' THEN
+        IF cluster_id IS DISTINCT FROM request ->> 'cluster' THEN
             RAISE 'this node and the other replicas have different API keys named %; revoke one of them', key ->> 'name';
         END IF;
     END LOOP;
@@ -170,7 +170,7 @@ BEGIN
     RETURNING epoch INTO my_epoch;
     INSERT INTO logs (replica, last_erasure) SELECT me, coalesce(max(id), 0) FROM erasures ON CONFLICT DO NOTHING;
     RETURN jsonb_build_object(
-        'service', service_id, 'epoch', my_epoch, 'last_erasure', (SELECT last_erasure FROM logs WHERE replica = me));
+        'cluster', cluster_id, 'epoch', my_epoch, 'last_erasure', (SELECT last_erasure FROM logs WHERE replica = me));
 END $$;
 
 CREATE FUNCTION sync(request jsonb) RETURNS jsonb LANGUAGE plpgsql AS $$
@@ -240,7 +240,7 @@ BEGIN
                             coalesce(sum(requests) FILTER (WHERE replica <> me), 0) AS requests_elsewhere,
                             coalesce(sum(granted - spent) FILTER (WHERE granted > spent AND replica <> ALL (live)), 0) AS stranded
                         FROM quotas q WHERE (q.day, q.account) = (changed.day, changed.account)) AS sums))
-        FROM service);
+        FROM cluster_info);
 END $$;
 
 CREATE FUNCTION upload(request jsonb) RETURNS jsonb LANGUAGE plpgsql AS $$

@@ -1,9 +1,9 @@
-//! The state that replicas of one service share in PostgreSQL: API keys, the owner's token, budget leases, usage, and an
+//! The state that replicas of one cluster share in PostgreSQL: API keys, the owner's token, budget leases, usage, and an
 //! archive of every replica's envelopes and transparency log. The schema is in `migrations`.
 //!
 //! # Example
 //!
-//! List the replicas of a service.
+//! List the replicas of a cluster.
 //!
 //! ```
 //! use bizra_cluster::{ConnectionSettings, DatabaseError};

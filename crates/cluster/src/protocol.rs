@@ -3,7 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bizra_domain::ledger::{LedgerEntry, QuotaReport, QuotaUpdate, StoredApiKey};
+use bizra_domain::ledger::{LedgerEntry, QuotaUpdate, ReplicaUsageReport, StoredApiKey};
 use bizra_domain::replica::{ReplicaState, StoredEnvelope};
 use bizra_proof::digest::Digest;
 use bizra_proof::envelope::log::EnvelopesToErase;
@@ -78,9 +78,9 @@ pub struct RegisterRequest<'a> {
     pub replica: &'a str,
     /// Name for operators: the host name.
     pub name: String,
-    /// Id of the service that the replica belonged to so far.
-    pub service: Option<&'a str>,
-    /// The replica's token, which becomes the service's if the database is empty.
+    /// Id of the cluster that the replica belonged to so far.
+    pub cluster: Option<&'a str>,
+    /// The replica's token, which becomes the cluster's if the database is empty.
     pub owner_token: OwnerToken,
     /// The replica's API keys; those that the database has never had are imported.
     pub keys: Vec<ApiKeyRow>,
@@ -91,8 +91,8 @@ pub struct RegisterRequest<'a> {
 /// Response to a [`RegisterRequest`].
 #[derive(Debug, Deserialize)]
 pub struct RegisterResponse {
-    /// Random id of the service, created with the schema.
-    pub service: String,
+    /// Random id of the cluster, created with the schema.
+    pub cluster: String,
     /// Fencing token, valid until the replica registers again.
     pub epoch: u64,
     /// Id of the latest erasure that the replica has confirmed, or that came before it joined.
@@ -121,7 +121,7 @@ pub struct SyncRequest<'a> {
     /// Current UTC day on the replica, counted from the Unix epoch.
     pub day: u32,
     /// Accounts whose spending or lease has changed.
-    pub reports: Vec<QuotaReport>,
+    pub reports: Vec<ReplicaUsageReport>,
     /// Whether leases may shrink: the smaller ones are on the replica's disk, so a restart cannot revive the old ones.
     pub may_release: bool,
     /// Whether to make all replicas sync now, so that they release budget for a waiting request.
@@ -137,7 +137,7 @@ pub struct SyncRequest<'a> {
 pub struct SyncResponse {
     /// Cursor for the next request.
     pub cursor: SyncCursor,
-    /// Current token of the service.
+    /// Current token of the cluster.
     pub owner_token: OwnerToken,
     /// Changed API keys by digest, with `None` for a revoked one. After revision 0, these are all valid keys.
     #[serde(deserialize_with = "deserialize_keys")]
@@ -353,7 +353,7 @@ impl From<SigningKeyRow> for IdentityInfo {
     }
 }
 
-/// A replica that has ever joined the service.
+/// A replica that has ever joined the cluster.
 #[derive(Debug, Deserialize)]
 pub struct ReplicaRow {
     /// Id of the replica's transparency log, in hex.

@@ -31,7 +31,7 @@ pub struct AgentsConfig {
     pub mcp: BTreeMap<String, McpServerConfig>,
 }
 
-/// The transport to an MCP server.
+/// Connection settings of an MCP server: a local command (stdio) or an HTTP URL.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
     untagged,

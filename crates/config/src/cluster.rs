@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::RedactedString;
 
-/// Database that makes this node a replica of a service. Without a URL, the node stands alone.
+/// Database that makes this node a replica of a cluster. Without a URL, the node stands alone.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterConfig {

@@ -7,7 +7,8 @@ use super::load::{ConfigError, ConfigOverride, ValueSource, get_dotted_key, not_
 
 /// Prefix of the node's environment variables.
 const PREFIX: &str = "BIZRA_";
-/// Separator between section and key, which marks a variable as a configuration override.
+/// Separator between section and key in an environment variable such as `BIZRA_HTTP__PORT`. It marks the variable as a
+/// configuration override.
 const SEPARATOR: &str = "__";
 /// Alternative environment variable names and the configuration keys they set, lowest precedence first.
 /// `BIZRA_SECTION__KEY` overrides them all.
@@ -54,14 +55,18 @@ pub(super) fn overrides_from_env(
             values.as_table()?.contains_key(rest).then(|| format!("{section}{SEPARATOR}{rest}"))
         });
         if let Some(meant) = within {
-            let reason = format!("is not recognized; use {PREFIX}{}", meant.to_ascii_uppercase());
+            let reason = format!(
+                "this environment variable is not recognized; use {PREFIX}{}",
+                meant.to_ascii_uppercase()
+            );
             let from = ValueSource::Variable(name.clone());
             return Err(ConfigError::Value { from, key, reason });
         }
         let has_it = |section: &Value| section.as_table().is_some_and(|it| it.contains_key(&key));
         if let Some((section, _)) = defaults.iter().find(|(_, section)| has_it(section)) {
             let meant = format!("{section}{SEPARATOR}{key}").to_ascii_uppercase();
-            let reason = format!("is not recognized; use {PREFIX}{meant}");
+            let reason =
+                format!("this environment variable is not recognized; use {PREFIX}{meant}");
             return Err(ConfigError::Value {
                 from: ValueSource::Variable(name.clone()),
                 key,

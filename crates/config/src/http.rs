@@ -15,8 +15,8 @@ pub struct HttpConfig {
     /// Address to listen on; `localhost` is read as 127.0.0.1.
     #[serde(deserialize_with = "deserialize_host")]
     pub host: IpAddr,
-    /// Whether to share the node with the local network: listens on all IPv4 addresses unless `host` names another than
-    /// loopback, allows the machine's own names as `Host`, and uses a self-signed certificate unless `tls_cert` is set.
+    /// Whether to serve the local network. If set, a loopback `host` is replaced by 0.0.0.0, this machine's host names
+    /// are accepted in the `Host` header, and TLS uses a self-signed certificate unless `tls_cert` is set.
     pub lan: bool,
     /// Port to listen on; 0 lets the system choose.
     pub port: u16,
@@ -41,7 +41,8 @@ pub struct HttpConfig {
     pub idle_seconds: u64,
     /// Timeout for a whole request, including its body, in seconds.
     pub request_seconds: u64,
-    /// Timeout for generating an answer, in seconds; 0 means no limit while tokens arrive and the client waits.
+    /// Timeout for generating an answer, in seconds; with 0, generation continues for up to a day, as long as tokens
+    /// arrive and the client stays connected.
     pub generate_seconds: u64,
     /// Time for which the node still accepts connections after shutdown begins, in seconds.
     pub drain_seconds: u64,
@@ -122,7 +123,7 @@ pub struct RateLimitConfig {
     pub act_per_second: u32,
     /// Requests per second to endpoints that use the node's signing keys.
     pub privileged_per_second: u32,
-    /// Burst size, in seconds' worth of each rate.
+    /// Burst allowance, in seconds: a client may send its per-second limit times this many requests at once.
     pub burst_seconds: u32,
     /// Requests with an invalid API token allowed per client and minute; further ones get HTTP 429.
     pub bad_tokens_per_minute: u32,

@@ -97,9 +97,9 @@ pub struct Config {
     pub inference: InferenceConfig,
     /// Settings for computing text embeddings.
     pub embedding: EmbeddingConfig,
-    /// Pattern memory.
+    /// Capacity limits of the store of texts that are retrieved by similarity (pattern memory).
     pub patterns: PatternsConfig,
-    /// Learned response preferences.
+    /// Limits on the stored per-user preferences for how models should answer.
     pub preferences: PreferencesConfig,
     /// Anomaly detection.
     pub hunter: HunterConfig,
@@ -168,7 +168,7 @@ impl Default for LoggingConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum LogFormat {
-    /// Text on a terminal, JSON elsewhere.
+    /// Logs as text if the output is a terminal, and as JSON otherwise.
     #[default]
     Auto,
     /// One line of text per event.
@@ -234,10 +234,10 @@ impl Default for SupervisorConfig {
 
 impl SupervisorConfig {
     /// Returns the time that in-flight HTTP requests get to finish at shutdown, at least one second. This is the
-    /// shutdown timeout minus `drain` (during which connections are still accepted) and the time to stop the other
-    /// actors.
-    pub fn http_shutdown_grace_period(&self, drain: Duration) -> Duration {
-        let rest = 2 * self.stop_seconds + 1 + drain.as_secs();
+    /// shutdown timeout minus `drain_period` (during which connections are still accepted) and the time to stop the
+    /// other actors.
+    pub fn http_shutdown_grace_period(&self, drain_period: Duration) -> Duration {
+        let rest = 2 * self.stop_seconds + 1 + drain_period.as_secs();
         Duration::from_secs(self.shutdown_seconds.saturating_sub(rest).max(1))
     }
 
@@ -249,9 +249,10 @@ impl SupervisorConfig {
         found.map(|(_, limits)| *limits).unwrap_or_default()
     }
 
-    /// Returns the first name under `supervisor.actors` that is not in `names`.
-    pub fn find_unknown_actor<S: AsRef<str>>(&self, names: &[S]) -> Option<&str> {
-        let is_known = |key: &str| names.iter().any(|name| actor_names_match(key, name.as_ref()));
+    /// Returns the first name under `supervisor.actors` that is not in `known_actor_names`.
+    pub fn find_unknown_actor<S: AsRef<str>>(&self, known_actor_names: &[S]) -> Option<&str> {
+        let is_known =
+            |key: &str| known_actor_names.iter().any(|name| actor_names_match(key, name.as_ref()));
         self.actors.keys().map(String::as_str).find(|key| !is_known(key))
     }
 }
@@ -420,8 +421,8 @@ pub struct EdgeConfig {
     pub llama_server: Option<PathBuf>,
     /// Memory budget for loaded models and their contexts, in bytes; 0 means most of the available RAM.
     pub memory_bytes: u64,
-    /// Maximum concurrent requests; further ones are queued. 0 means 4 with llama.cpp's server, and 1 with the built-in
-    /// engine, which uses all cores for each request.
+    /// Maximum concurrent requests; further ones are queued. 0 selects the engine's default: 4 for llama.cpp's server,
+    /// and 1 for the built-in engine, where a single request already uses all CPU cores.
     pub parallel: usize,
     /// Threads per request; 0 means all cores.
     pub threads: usize,
@@ -454,12 +455,13 @@ impl Default for EdgeConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum SpeculativeDecoding {
-    /// Enabled for the models for which `bizra engine tune` measured a speedup.
+    /// Speculative decoding is enabled only for models on which `bizra engine tune` measured a speedup.
     #[default]
     Auto,
     /// No speculative decoding.
     None,
-    /// N-gram lookup: drafts the tokens that followed an earlier occurrence of the last 24 tokens.
+    /// N-gram lookup without a draft model: if the last 24 tokens occurred earlier, the tokens that followed them there
+    /// are used as the draft.
     NgramMod,
 }
 
@@ -561,8 +563,8 @@ pub struct GossipConfig {
     pub member_requests_per_minute: u32,
     /// Whether the node announces itself by mDNS, so that members on the local network find it at a new address.
     pub mdns: bool,
-    /// Maximum share of time spent verifying other members' answers with this node's copy of the model, in percent; 0
-    /// disables verification.
+    /// Maximum percentage of time that this node spends checking whether other members' answers came from the model
+    /// that they claim; 0 disables the checks.
     pub check_percent: u32,
     /// Minimum interval, in seconds, between requests to the federation's validators to cosign the current state
     /// (checkpoint) of this node's transparency log.

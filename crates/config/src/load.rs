@@ -172,7 +172,7 @@ impl Config {
 pub struct ConfigValueSources(ConfigLayers);
 
 impl ConfigValueSources {
-    /// Returns the source of the dotted `key`, or of a key nested under it.
+    /// Returns the file, environment variable or flag that set `key` (such as `http.port`) or a key nested under it.
     pub fn source_of(&self, key: &str) -> ValueSource {
         self.0.source(key)
     }
@@ -415,7 +415,8 @@ pub(super) fn get_dotted_key<'a>(table: &'a Table, key: &str) -> Option<&'a Valu
     parts.try_fold(first, |value, part| value.get(part))
 }
 
-/// Sets the dotted `key`, creating its sections. A non-table value in a section's position is replaced.
+/// Sets the dotted `key`, creating its sections. If a section's name already holds a plain value, that value is
+/// replaced by a table.
 fn set_dotted_key(table: &mut Table, key: &str, value: Value) {
     match key.split_once('.') {
         None => {

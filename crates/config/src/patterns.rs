@@ -2,7 +2,8 @@
 
 use serde::{Deserialize, Serialize};
 
-/// Capacity limits of pattern memory. Beyond them, the lowest-scoring patterns are evicted.
+/// Capacity limits for stored patterns (texts retrieved by similarity). When a limit is exceeded, the lowest-scoring
+/// patterns are evicted.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct PatternsConfig {

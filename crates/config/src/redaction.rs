@@ -88,15 +88,16 @@ impl Default for RedactionConfig {
 }
 
 impl RedactionConfig {
-    /// Builds the configured redactor, with placeholders keyed by `key`. Reads the rule and literals files.
+    /// Builds the configured redactor, which replaces secrets by placeholders derived from a hash keyed with
+    /// `placeholder_hash_key`. Reads the rule and literals files.
     ///
     /// # Errors
     /// A message that names the invalid setting and the reason.
-    pub fn redactor(&self, key: [u8; 32]) -> Result<Redactor, String> {
+    pub fn redactor(&self, placeholder_hash_key: [u8; 32]) -> Result<Redactor, String> {
         let bad = |name: &str, reason: &dyn std::fmt::Display| {
             format!("inference.redaction.{name}: {reason}")
         };
-        let mut redactor = Redactor::new(key);
+        let mut redactor = Redactor::new(placeholder_hash_key);
         for name in &self.personal {
             let unknown = || {
                 bad(

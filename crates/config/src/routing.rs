@@ -14,7 +14,8 @@ pub struct PoolConfig {
     /// Federation members that must not see secrets, by peer id or node id; `*` is every member. Secrets are redacted
     /// from the requests sent to them.
     pub external: Vec<String>,
-    /// Timeout for a member that makes no progress, before or after the first token, in milliseconds.
+    /// Maximum time to wait for a federation member to make progress on a request, both before and after its first
+    /// token, in milliseconds.
     pub first_token_ms: u64,
 }
 

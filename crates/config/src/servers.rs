@@ -9,7 +9,8 @@ use zeroize::Zeroizing;
 
 use super::{ModelServerHeaders, empty_is_none};
 
-/// Maximum model servers in each configured list, since each runs as its own actor.
+/// Maximum number of model servers per configured list (Ollama, OpenAI or Anthropic). Limited because the node runs one
+/// actor per server.
 const SERVERS_MAX: usize = 32;
 
 /// Connection settings of one model server.
@@ -98,14 +99,14 @@ impl Default for ModelServerConfig {
     }
 }
 
-/// Routing tier of a model server: on this site, or remote.
+/// Routing tier of a model server, which decides when the router uses it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServerTier {
-    /// The server is on this machine or at the same site.
+    /// The server is an ordinary backend of this node. This is the default, even for a cloud provider.
     #[default]
     Local,
-    /// The server is remote, outside this site.
+    /// The router treats the server as a remote machine, in the same tier as other federation members.
     Pool,
 }
 
@@ -164,7 +165,8 @@ mod api_key {
     }
 }
 
-/// Deserializes a list of servers. Other values are rejected without being echoed, since they may contain a key.
+/// Deserializes a list of servers. The error for a value that is not a list does not quote it, since it may contain an
+/// API key.
 pub(super) fn deserialize_server_list<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<ModelServerConfig>, D::Error> {
@@ -188,7 +190,7 @@ pub(super) fn deserialize_server_list<'de, D: Deserializer<'de>>(
             let mut servers = Vec::new();
             while let Some(server) = items.next_element()? {
                 if servers.len() == SERVERS_MAX {
-                    let reason = format!("has more than {SERVERS_MAX} servers");
+                    let reason = format!("the list has more than {SERVERS_MAX} servers");
                     return Err(serde::de::Error::custom(reason));
                 }
                 servers.push(server);

@@ -42,11 +42,11 @@ impl RatioMillionths {
         f64::from(self.0) / f64::from(MILLION)
     }
 
-    fn new(share: f64) -> Option<Self> {
+    fn new(ratio: f64) -> Option<Self> {
         // NaN fails the range check.
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "0 to 10^6")]
-        let millionths = || (share * f64::from(MILLION)).round() as u32;
-        (0.0..=1.0).contains(&share).then(|| Self(millionths()))
+        let millionths = || (ratio * f64::from(MILLION)).round() as u32;
+        (0.0..=1.0).contains(&ratio).then(|| Self(millionths()))
     }
 }
 

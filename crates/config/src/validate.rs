@@ -128,7 +128,7 @@ fn validate_websocket(config: &Config) -> Result<(), InvalidConfigValue> {
     check_range("ws.silent_seconds", ws.silent_seconds, 1..=SECONDS_MAX)?;
     if ws.silent_seconds <= ws.ping_seconds {
         let reason = format!(
-            "is {}, too short for a pong to arrive: ping_seconds is {}",
+            "the idle timeout is {} s, but must exceed the ping interval (ping_seconds is {})",
             ws.silent_seconds, ws.ping_seconds
         );
         return Err(invalid_value_error("ws.silent_seconds", reason));
@@ -187,7 +187,7 @@ fn validate_supervisor(config: &Config) -> Result<(), InvalidConfigValue> {
     check_range("supervisor.backoff_max_ms", rules.backoff_max_ms, 1..=MS_MAX)?;
     if rules.backoff_max_ms < rules.backoff_min_ms {
         let reason = format!(
-            "is {}, less than backoff_min_ms {}",
+            "the maximum backoff is {}, less than the minimum (backoff_min_ms {})",
             rules.backoff_max_ms, rules.backoff_min_ms
         );
         return Err(invalid_value_error("supervisor.backoff_max_ms", reason));
@@ -212,7 +212,9 @@ fn validate_supervisor(config: &Config) -> Result<(), InvalidConfigValue> {
         }
         let is_twin = |other: &&String| *other != name && super::actor_names_match(other, name);
         if let Some(twin) = rules.actors.keys().find(is_twin) {
-            let reason = format!("is the same actor as {twin:?}");
+            let reason = format!(
+                "this section configures the same actor as {twin:?}, since - and _ are equivalent in names"
+            );
             return Err(invalid_value_error(format!("supervisor.actors.{name}"), reason));
         }
     }
@@ -228,7 +230,7 @@ fn validate_inference(config: &Config) -> Result<(), InvalidConfigValue> {
             || alias.strip_suffix('*').unwrap_or(alias).contains('*')
         {
             let reason = format!(
-                "{alias:?} = {model:?} must map a name, or a prefix ending in *, to a model"
+                "the model alias {alias:?} = {model:?} must map a name, or a prefix ending in *, to a model"
             );
             return Err(invalid_value_error("inference.aliases", reason));
         }
@@ -273,7 +275,9 @@ fn validate_inference(config: &Config) -> Result<(), InvalidConfigValue> {
         return Err(invalid_value_error("inference.ollama.url", reason));
     }
     if inference.edge.models.len() > MODELS_MAX {
-        let reason = format!("has more than {MODELS_MAX} files; put them in the models directory");
+        let reason = format!(
+            "the model list has more than {MODELS_MAX} files; put them in the models directory"
+        );
         return Err(invalid_value_error("inference.edge.models", reason));
     }
     if inference.edge.models.iter().any(|path| path.as_os_str().is_empty()) {
@@ -354,9 +358,12 @@ fn validate_model_settings(
 /// Maximum number of files in `inference.edge.models`.
 const MODELS_MAX: usize = 256;
 
-fn validate_servers(list: &str, servers: &[ModelServerConfig]) -> Result<(), InvalidConfigValue> {
+fn validate_servers(
+    list_config_key: &str,
+    servers: &[ModelServerConfig],
+) -> Result<(), InvalidConfigValue> {
     for (index, server) in servers.iter().enumerate() {
-        let key = |key: &str| format!("{list}[{index}].{key}");
+        let key = |key: &str| format!("{list_config_key}[{index}].{key}");
         if !is_valid_server_name(&server.name) {
             let reason = "must be 1 to 32 characters of a-z, 0-9 and hyphens, beginning with a letter or digit";
             return Err(invalid_value_error(key("name"), format!("{:?} {reason}", server.name)));
@@ -387,7 +394,8 @@ fn validate_servers(list: &str, servers: &[ModelServerConfig]) -> Result<(), Inv
                 format!("{proxy:?} is not of the form http://host:port"),
             ));
         }
-        let key_header = if list == "inference.anthropic" { "x-api-key" } else { "authorization" };
+        let key_header =
+            if list_config_key == "inference.anthropic" { "x-api-key" } else { "authorization" };
         let has_key = server.api_key.is_some() || server.api_key_file.is_some();
         if has_key && server.headers.names().any(|name| name == key_header) {
             let reason =
@@ -402,7 +410,7 @@ fn validate_servers(list: &str, servers: &[ModelServerConfig]) -> Result<(), Inv
             let reason = "needs a host name in url, not an IP address";
             return Err(invalid_value_error(key("dns_discovery"), reason));
         }
-        validate_server_limits(&format!("{list}[{index}]"), server)?;
+        validate_server_limits(&format!("{list_config_key}[{index}]"), server)?;
     }
     Ok(())
 }

@@ -20,14 +20,14 @@ use malachite::{ConsensusMsg, Effect, Input, LocallyProposedValue, Resume, Signe
 
 const HEIGHTS: u64 = 100;
 
-fn run_replicas(count: usize) {
-    let (keys, genesis) = common::federation(count);
+fn bench_consensus_replicas(validator_count: usize) {
+    let (keys, genesis) = common::federation(validator_count);
     let (chain, now) = (BlockchainState::from_genesis(&genesis).unwrap(), ClockReading::default());
     let mut all: Vec<_> =
         keys.iter().map(|key| Replica::new(key.clone(), chain.clone(), Vec::new(), None)).collect();
-    let others = |from| (0..count).filter(move |to| *to != from);
+    let others = |from| (0..validator_count).filter(move |to| *to != from);
     let status = all[0].status_message_for(keys[0].public_key());
-    let pairs = (0..count).flat_map(|from| others(from).map(move |to| (from, to)));
+    let pairs = (0..validator_count).flat_map(|from| others(from).map(move |to| (from, to)));
     let mut queue: VecDeque<_> = pairs.map(|(from, to)| (from, to, status.clone())).collect();
     for height in 1..=HEIGHTS {
         let mut at = 0;
@@ -44,8 +44,8 @@ fn run_replicas(count: usize) {
     }
 }
 
-fn run_malachite(count: usize) {
-    let (keys, genesis) = common::federation(count);
+fn bench_bare_malachite_library(validator_count: usize) {
+    let (keys, genesis) = common::federation(validator_count);
     let chain = BlockchainState::from_genesis(&genesis).unwrap();
     let (validators, id) = (chain.validator_keys(), chain.federation);
     for height in 1..=HEIGHTS {
@@ -53,7 +53,7 @@ fn run_malachite(count: usize) {
             validators.iter().map(|own| initial_state(*own, &validators, height)).unzip();
         let mut queue: VecDeque<(usize, Input<BftContext>)> =
             starts.into_iter().enumerate().collect();
-        let mut has_decided = vec![false; count];
+        let mut has_decided = vec![false; validator_count];
         while let Some((at, input)) = queue.pop_front() {
             if has_decided[at] {
                 continue;
@@ -94,7 +94,9 @@ fn run_malachite(count: usize) {
                             SignedConsensusMsg::Proposal(proposal) => Input::Proposal(proposal),
                         };
                         queue.extend(
-                            (0..count).filter(|to| *to != at).map(|to| (to, input.clone())),
+                            (0..validator_count)
+                                .filter(|to| *to != at)
+                                .map(|to| (to, input.clone())),
                         );
                     }
                     Effect::Decide(..) => has_decided[at] = true,
@@ -113,7 +115,9 @@ fn main() {
             run(count);
             HEIGHTS as f64 / began.elapsed().as_secs_f64()
         };
-        let mut pairs: Vec<_> = (0..9).map(|_| (rate(run_replicas), rate(run_malachite))).collect();
+        let mut pairs: Vec<_> = (0..9)
+            .map(|_| (rate(bench_consensus_replicas), rate(bench_bare_malachite_library)))
+            .collect();
         pairs.sort_by(|a, b| (a.0 / a.1).total_cmp(&(b.0 / b.1)));
         let (ours, alone) = pairs[pairs.len() / 2];
         println!(

@@ -78,12 +78,12 @@ impl types::Context for BftContext {
     /// Selects the validator that proposes a block: round-robin by height plus round.
     fn select_proposer<'a>(
         &self,
-        MalachiteNewtype(all): &'a Self::ValidatorSet,
+        MalachiteNewtype(validators): &'a Self::ValidatorSet,
         height: MalachiteNewtype<u64>,
         round: Round,
     ) -> &'a MalachiteNewtype<PublicKey> {
         let turn = height.0 + u64::from(round.as_u32().unwrap_or_default());
-        &all[(turn % all.len() as u64) as usize]
+        &validators[(turn % validators.len() as u64) as usize]
     }
 
     fn new_proposal(
@@ -92,9 +92,10 @@ impl types::Context for BftContext {
         round: Round,
         value: MalachiteNewtype<Digest>,
         valid_round: Round,
-        by: MalachiteNewtype<PublicKey>,
+        validator: MalachiteNewtype<PublicKey>,
     ) -> MalachiteBallot {
-        let ballot = new_ballot(BallotStep::Propose, height, round, NilOrVal::Val(value.0), by);
+        let ballot =
+            new_ballot(BallotStep::Propose, height, round, NilOrVal::Val(value.0), validator);
         Ballot { valid_round: valid_round.as_u32(), ..ballot }.into()
     }
 
@@ -102,20 +103,20 @@ impl types::Context for BftContext {
         &self,
         height: MalachiteNewtype<u64>,
         round: Round,
-        id: NilOrVal<Digest>,
-        by: MalachiteNewtype<PublicKey>,
+        block_id: NilOrVal<Digest>,
+        validator: MalachiteNewtype<PublicKey>,
     ) -> MalachiteBallot {
-        new_ballot(BallotStep::Prevote, height, round, id, by).into()
+        new_ballot(BallotStep::Prevote, height, round, block_id, validator).into()
     }
 
     fn new_precommit(
         &self,
         height: MalachiteNewtype<u64>,
         round: Round,
-        id: NilOrVal<Digest>,
-        by: MalachiteNewtype<PublicKey>,
+        block_id: NilOrVal<Digest>,
+        validator: MalachiteNewtype<PublicKey>,
     ) -> MalachiteBallot {
-        new_ballot(BallotStep::Precommit, height, round, id, by).into()
+        new_ballot(BallotStep::Precommit, height, round, block_id, validator).into()
     }
 }
 

@@ -103,8 +103,8 @@ impl ReplicaMessage {
 
 /// I/O that a consensus replica asks its caller to perform, in field order: disk writes, then network messages.
 ///
-/// **No message may be sent before the first three fields are durable.** If they cannot be written, the replica must be
-/// dropped.
+/// **No message may be sent before `blocks`, `wal` and `guard` are safely on disk.** If they cannot be written, the
+/// replica must be dropped.
 #[derive(Debug, Default)]
 pub struct ReplicaEffects {
     /// Blocks to persist together with [`Replica::chain`]. If there are any, the write-ahead log must be cleared.

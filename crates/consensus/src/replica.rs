@@ -23,8 +23,8 @@ const BUFFERED_MAX: usize = 16;
 const QUOTA_MS_PER_BYTE: i64 = 4;
 const QUOTA_BURST_MS: i64 = (8 << 20) * QUOTA_MS_PER_BYTE;
 
-/// Time after an empty block during which a new consensus round starts only for a transaction, in milliseconds. Keeps a
-/// malicious validator from filling the blockchain with empty blocks.
+/// Cooldown after an empty block, in milliseconds. During it, voting on a new block starts only if a transaction is
+/// pending, so that a malicious validator cannot fill the blockchain with empty blocks.
 const COOLDOWN_MS: u64 = 10_000;
 
 /// One node's consensus state machine: follows the chain of blocks, and votes on the next one if the node is a
@@ -46,7 +46,7 @@ pub struct Replica {
     /// Latest vote or proposal seen from each validator.
     last_seen: BTreeMap<PublicKey, SignedBallot>,
     equivocators: BTreeSet<PublicKey>,
-    /// Accepted pending transaction of each validator.
+    /// Validated transactions that wait for inclusion in a block, at most one per submitting validator.
     mempool: BTreeMap<PublicKey, Transaction>,
     /// Unprocessed messages by sender, each with whether its transactions passed this node's own checks.
     inbox: BTreeMap<PublicKey, VecDeque<(ReplicaMessage, bool)>>,
@@ -90,7 +90,9 @@ impl Replica {
             cooldown_until_ms: 0,
             effects: ReplicaEffects::default(),
         };
-        last_signed_ballot.into_iter().for_each(|ballot| replica.record_own_ballot(ballot));
+        last_signed_ballot
+            .into_iter()
+            .for_each(|ballot| replica.abstain_if_own_ballot_was_lost(ballot));
         // A crash may have come between writing the log and the guard, and the log's votes will be resent.
         replica.effects.guard = replica.guard.filter(|last| Some(*last) != last_signed_ballot);
         replica
@@ -120,7 +122,7 @@ impl Replica {
     pub fn submit(&mut self, operation: TransactionPayload) -> Result<(), ChainError> {
         let (chain, own) = (&self.chain, *self.key.public_key());
         chain.check_transaction_payload(&own, &operation)?;
-        if !self.has_block_space_quota(&own) {
+        if !self.is_within_chain_growth_quota(&own) {
             return Err(ChainError::Rule(
                 "this node has exhausted its block space quota; try again in a few minutes"
                     .to_owned(),
@@ -146,14 +148,14 @@ impl Replica {
         }
     }
 
-    /// Handles a consensus message from a member. `approves_transactions` is whether this node approves of the message's
-    /// [transactions](ReplicaMessage::transactions), which must also satisfy the chain's rules.
+    /// Handles a consensus message from a member. `transactions_passed_local_checks` is whether this node approves of
+    /// the message's [transactions](ReplicaMessage::transactions), which must also satisfy the chain's rules.
     pub fn handle_peer_message(
         &mut self,
         now: ClockReading,
         from: PublicKey,
         message: ReplicaMessage,
-        approves_transactions: bool,
+        transactions_passed_local_checks: bool,
     ) {
         let (height, is_validator) = (self.chain.height, self.chain.validator(&from).is_some());
         match message {
@@ -163,7 +165,7 @@ impl Replica {
                     && self.is_newer_than_last_signed_ballot(&signed.ballot)
                     && signed.is_valid(self.chain.federation)
                 {
-                    self.record_own_ballot(signed.ballot);
+                    self.abstain_if_own_ballot_was_lost(signed.ballot);
                 }
                 self.status_received.extend(is_validator.then_some(from));
                 if theirs > height {
@@ -197,7 +199,7 @@ impl Replica {
                 if waiting.len() == BUFFERED_MAX {
                     waiting.pop_front();
                 }
-                waiting.push_back((message, approves_transactions));
+                waiting.push_back((message, transactions_passed_local_checks));
             }
             _ => {}
         }
@@ -235,7 +237,7 @@ impl Replica {
         self.effects.messages.push((Some(from), ReplicaMessage::Fetch(self.chain.height + 1)));
     }
 
-    fn has_block_space_quota(&self, author: &PublicKey) -> bool {
+    fn is_within_chain_growth_quota(&self, author: &PublicKey) -> bool {
         self.quota_restored_ms
             .get(author)
             .is_none_or(|at_ms| at_ms.saturating_sub(self.now.wall_ms) <= QUOTA_BURST_MS)
@@ -247,7 +249,7 @@ impl Replica {
 
     /// Handles a vote or proposal signed with this replica's own key. If it is newer than the last one that the replica
     /// remembers, stored state was lost, so the replica abstains at that height to avoid signing a conflicting vote.
-    fn record_own_ballot(&mut self, ballot: Ballot) {
+    fn abstain_if_own_ballot_was_lost(&mut self, ballot: Ballot) {
         if self.is_newer_than_last_signed_ballot(&ballot) {
             (self.guard, self.effects.guard) = (Some(ballot), Some(ballot));
             self.abstain(
@@ -318,10 +320,13 @@ impl Replica {
     fn validate_message(
         &mut self,
         message: ReplicaMessage,
-        is_locally_accepted: bool,
+        transactions_passed_local_checks: bool,
     ) -> Option<WalEntry> {
-        let is_acceptable = is_locally_accepted
-            && message.transactions().iter().all(|it| self.has_block_space_quota(&it.author));
+        let is_acceptable = transactions_passed_local_checks
+            && message
+                .transactions()
+                .iter()
+                .all(|it| self.is_within_chain_growth_quota(&it.author));
         let is_pooled = |it: &Transaction| self.mempool.get(&it.author) == Some(it);
         match message {
             ReplicaMessage::Transaction(it) => {

@@ -68,7 +68,7 @@ pub(crate) struct ConsensusEffectHandler {
     pub(crate) now_ms: u64,
     /// Votes and proposals that this validator signed at this block height, in order.
     signed: Vec<Ballot>,
-    /// First validly signed ballot for each validator, round and step.
+    /// First validly signed vote or proposal for each validator, round and step, kept to detect double signing.
     seen: BTreeMap<(PublicKey, u32, BallotStep), SignedBallot>,
     /// Queue of votes and proposals whose signatures have been verified, for the replica to read.
     pub(crate) verified: Vec<SignedBallot>,
@@ -132,20 +132,24 @@ impl VotingRounds {
         Ok(rounds)
     }
 
-    /// Whether a proposal of block `id` is signed by the round's proposer, is not too many rounds ahead, and is within the
-    /// consensus library's cap on proposals per round.
-    pub(crate) fn is_admissible_proposal(&mut self, signed: &SignedBallot, id: Digest) -> bool {
+    /// Whether a proposal of block `block_id` is signed by the round's proposer, is not too many rounds ahead, and is
+    /// within the consensus library's cap on proposals per round.
+    pub(crate) fn is_admissible_proposal(
+        &mut self,
+        signed: &SignedBallot,
+        block_id: Digest,
+    ) -> bool {
         let Ballot { height, round, step, block, validator, .. } = signed.ballot;
-        (step, block) == (BallotStep::Propose, Some(id))
+        (step, block) == (BallotStep::Propose, Some(block_id))
             && self.host.is_round_within_lookahead_limit(round)
             && self.core.get_proposer(MalachiteNewtype(height), round.into()).0 == validator
-            && !self.core.exceeds_per_round_cap(MalachiteNewtype(height), round.into(), &id)
+            && !self.core.exceeds_per_round_cap(MalachiteNewtype(height), round.into(), &block_id)
             && self.host.verify_ballot(signed)
     }
 
     /// Whether a polka (a quorum of prevotes) is known for the block in this round.
-    pub(crate) fn has_prevote_quorum(&self, round: u32, id: Digest) -> bool {
-        self.core.polka_certificate(round.into(), &id).is_some()
+    pub(crate) fn has_prevote_quorum(&self, round: u32, block_id: Digest) -> bool {
+        self.core.polka_certificate(round.into(), &block_id).is_some()
     }
 
     /// Resends consensus messages that peers may have missed. Replaces the consensus library's own resend timer, which
@@ -366,7 +370,9 @@ impl ConsensusEffectHandler {
             // Each proposal carries its block.
             Effect::RestreamProposal(..) => {}
             other => {
-                return Err(format!("unsupported effect from the consensus library: {other:?}"));
+                return Err(format!(
+                    "the consensus library requested an unsupported operation: {other:?}"
+                ));
             }
         }
         Ok(Resume::Continue)

@@ -29,8 +29,8 @@ pub const CLOCK_AHEAD_MS_MAX: i64 = 300_000;
 
 /// Maximum number of open governance motions that one validator supports; supporting another drops the oldest.
 const BACKED_MOTIONS_MAX: usize = 8;
-/// Maximum number of transparency logs that the chain tracks per validator. A validator starts a new log whenever it runs
-/// from a copy of its database, such as a restored backup.
+/// Maximum number of transparency logs that the chain tracks per validator. A validator starts a new log whenever it
+/// runs from a copy of its database, such as a restored backup.
 const LOGS_MAX: usize = 8;
 
 /// Quorum size for a validator set: more than two thirds.
@@ -71,7 +71,7 @@ pub enum ChainError {
     Malformed,
     /// The block or transaction has the wrong federation, height or parent, or its header does not match its body.
     #[error(
-        "the block or transaction does not follow block {0} of this federation, or was modified"
+        "the block or transaction does not extend this federation's blockchain at height {0}, or was modified"
     )]
     NotNextBlock(u64),
     /// The author of the transaction or block is not in the validator set.
@@ -117,7 +117,7 @@ pub struct PendingGovernanceMotion {
     pub backers: Vec<PublicKey>,
 }
 
-/// The latest committed checkpoint of a transparency log.
+/// The latest signed Merkle root (checkpoint) of a validator's transparency log that the blockchain has recorded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CommittedCheckpoint {
     /// Public key of the validator that owns the transparency log.
@@ -180,7 +180,7 @@ impl BlockchainState {
     }
 
     /// Number of supporters needed to pass a governance motion: more than half of the validators.
-    pub fn motion_majority_threshold(&self) -> usize {
+    pub fn votes_needed_to_pass_motion(&self) -> usize {
         self.validators.len() / 2 + 1
     }
 
@@ -227,14 +227,15 @@ impl BlockchainState {
         })
     }
 
-    /// Validates a candidate for the next block. Transactions for which `is_checked` is true are not validated again.
+    /// Validates a candidate for the next block. Transactions for which `is_already_validated` is true are not
+    /// validated again.
     ///
     /// # Errors
     /// The first rule violation.
     pub fn check_block(
         &self,
         Block { header, transactions }: &Block,
-        is_checked: impl Fn(&Transaction) -> bool,
+        is_already_validated: impl Fn(&Transaction) -> bool,
     ) -> Result<(), ChainError> {
         self.validator(&header.maker).ok_or(ChainError::NotValidator)?;
         if *header != self.build_header(header.maker, header.at_ms, transactions)? {
@@ -247,7 +248,7 @@ impl BlockchainState {
         }
         transactions
             .iter()
-            .filter(|it| !is_checked(it))
+            .filter(|it| !is_already_validated(it))
             .try_for_each(|it| self.check_transaction(it))
     }
 
@@ -319,7 +320,7 @@ impl BlockchainState {
         &self,
         author: &PublicKey,
         new_checkpoint: &Checkpoint,
-        consistency: &[Digest],
+        consistency_proof: &[Digest],
     ) -> Result<(), ChainError> {
         let origin = new_checkpoint.origin();
         let Some((log, old)) = self.logs.get(&origin).zip(self.latest_log_checkpoint(&origin))
@@ -334,7 +335,7 @@ impl BlockchainState {
         if log.author != *author {
             return Err(rule_violation("another validator has a transparency log of this name"));
         }
-        let proof: Vec<_> = consistency.iter().map(|hash| *hash.as_bytes()).collect();
+        let proof: Vec<_> = consistency_proof.iter().map(|hash| *hash.as_bytes()).collect();
         if !is_valid_consistency_proof(
             (old.size, &old.root),
             (new_checkpoint.size, &new_checkpoint.root),
@@ -394,7 +395,7 @@ impl BlockchainState {
             backers.push(voter);
         }
         // A validator can leave without a majority.
-        if backers.len() < self.motion_majority_threshold()
+        if backers.len() < self.votes_needed_to_pass_motion()
             && *motion != GovernanceMotion::Expel(voter)
         {
             self.motions.push(PendingGovernanceMotion { motion: motion.clone(), backers });

@@ -27,7 +27,7 @@ use serde_json::{Value, json};
 
 use crate::federation::ProposalId;
 
-/// Value of the `type` field in the JSON of a signed decision (certificate).
+/// Value of the JSON `type` field that identifies a node's signed acceptance of a pattern proposal.
 pub const TYPE: &str = "bizra-decision-v1";
 
 /// Summary of the consensus decisions in a node's database: the latest height and the number of accepted patterns.
@@ -76,7 +76,7 @@ pub enum SignedDecisionError {
 }
 
 impl ProposalDecision {
-    /// Creates the decision of `validator` on `proposal` at `height`, which counts from 1.
+    /// Creates an unsigned record that `validator` accepted `proposal`. `height` is its sequence number, from 1.
     ///
     /// # Errors
     /// [`SignedDecisionError::Member`] if the height or the time is out of range.

@@ -12,8 +12,8 @@ use utoipa::openapi::Ref;
 pub const CONVERSATIONS_MAX: usize = 1000;
 /// Maximum size of one conversation as JSON, images included.
 pub const CONVERSATION_BYTES_MAX: usize = 8 << 20;
-/// Maximum number of messages and of JSON values in the metadata of one conversation. Each takes about 100 bytes once
-/// parsed, however short its text.
+/// Maximum number of messages plus JSON metadata values in one conversation. Bounds memory use, since even a tiny value
+/// takes about 100 bytes once parsed.
 pub const CONVERSATION_VALUES_MAX: usize = 100_000;
 /// Maximum total size of an account's conversations as JSON.
 pub const ACCOUNT_BYTES_MAX: usize = 128 << 20;
@@ -29,7 +29,8 @@ pub struct ConversationContent {
     pub title: String,
     /// Messages in the order of their creation, including those that an edit replaced.
     pub messages: Vec<SavedMessage>,
-    /// Client state that the node stores unread, such as the system prompt and sampling settings.
+    /// Client-defined data that the node stores without interpreting it, such as the system prompt and sampling
+    /// settings.
     #[serde(default)]
     #[schema(schema_with = metadata_schema)]
     pub metadata: Value,
@@ -41,16 +42,18 @@ pub struct ConversationContent {
 pub struct SavedMessage {
     /// Author, such as `user` or `assistant`.
     pub role: String,
-    /// Text, which a search looks through.
+    /// Text of the message. Conversation search matches against it.
     pub text: String,
     /// Id of the answer's envelope. Erasing that envelope empties `text` and `metadata`.
     #[serde(default)]
     pub envelope_id: Option<String>,
-    /// Index of the message that this one follows. Messages with the same parent are versions of each other.
+    /// Index of the message that this one follows. Messages with the same parent are alternative branches, such as
+    /// edits or regenerated answers.
     #[serde(default)]
     #[schema(maximum = 4_294_967_295_u32)]
     pub parent: Option<u32>,
-    /// Client state that the node stores unread, such as images, reasoning, tool calls and the proof.
+    /// Client-defined data that the node stores without interpreting it, such as images, reasoning, tool calls and the
+    /// proof.
     #[serde(default)]
     #[schema(schema_with = metadata_schema)]
     pub metadata: Value,
@@ -70,7 +73,7 @@ pub struct ConversationSummary {
     pub id: String,
     /// Title of the conversation.
     pub title: String,
-    /// Number of changes so far, from 1.
+    /// Revision number of the conversation: 1 at the first save, and incremented by each change.
     pub revision: u32,
     /// Time of the last save, in Unix milliseconds.
     pub updated_ms: i64,
@@ -84,7 +87,7 @@ pub enum ConversationError {
     /// The account has no conversation with this id.
     #[error("conversation not found; it was deleted, or belongs to another account")]
     NotFound,
-    /// The save does not replace the stored revision.
+    /// Write conflict: the revision being saved does not directly follow the stored one.
     #[error(
         "the conversation was changed or deleted elsewhere; load it again, or save it under a new id"
     )]
@@ -113,13 +116,16 @@ pub enum ConversationError {
 }
 
 impl ConversationSummary {
-    /// Checks that this new revision may be saved in an account that has the conversations `stored`.
+    /// Checks that this revision of a conversation may be saved, given the account's already stored conversations.
     ///
     /// # Errors
     /// [`ConversationError::Conflict`] unless it directly follows the stored revision, or the limit that it exceeds.
-    pub fn check_save(&self, stored: &[Self]) -> Result<(), ConversationError> {
-        let previous = stored.iter().find(|it| it.id == self.id);
-        let others = || stored.iter().filter(|it| it.id != self.id);
+    pub fn check_revision_and_size_limits(
+        &self,
+        account_conversations: &[Self],
+    ) -> Result<(), ConversationError> {
+        let previous = account_conversations.iter().find(|it| it.id == self.id);
+        let others = || account_conversations.iter().filter(|it| it.id != self.id);
         if previous.map_or(0, |it| it.revision).checked_add(1) != Some(self.revision) {
             Err(ConversationError::Conflict)
         } else if self.title.chars().count() > TITLE_CHARS_MAX {
@@ -147,11 +153,12 @@ fn count_values(value: &Value) -> usize {
 }
 
 impl ConversationContent {
-    /// Checks that reading this content back takes a bounded amount of memory.
+    /// Checks the limit on the number of messages and JSON values, which bounds the memory needed to load the
+    /// conversation.
     ///
     /// # Errors
     /// [`ConversationError::TooLarge`] above [`CONVERSATION_VALUES_MAX`].
-    pub fn check_value_count(&self) -> Result<(), ConversationError> {
+    pub fn check_json_value_count_limit(&self) -> Result<(), ConversationError> {
         let metadata = self.messages.iter().map(|it| &it.metadata).chain([&self.metadata]);
         let count: usize = metadata.map(count_values).sum();
         if count > CONVERSATION_VALUES_MAX { Err(ConversationError::TooLarge) } else { Ok(()) }
@@ -164,11 +171,12 @@ impl ConversationContent {
         query.to_lowercase().split_whitespace().all(|word| texts.iter().any(|it| it.contains(word)))
     }
 
-    /// Empties the answers whose envelope id `is_erased`, and returns whether there were any.
-    pub fn erase_answers(&mut self, is_erased: impl Fn(&str) -> bool) -> bool {
+    /// Clears each saved answer whose signed envelope was erased, as reported by `is_envelope_erased`. Returns whether
+    /// any answer was cleared.
+    pub fn erase_answers(&mut self, is_envelope_erased: impl Fn(&str) -> bool) -> bool {
         let mut is_changed = false;
         for message in &mut self.messages {
-            if message.envelope_id.as_deref().is_some_and(&is_erased) {
+            if message.envelope_id.as_deref().is_some_and(&is_envelope_erased) {
                 (message.text, message.metadata) = (String::new(), Value::Null);
                 is_changed = true;
             }
@@ -191,10 +199,13 @@ mod tests {
         let by_size = (ACCOUNT_BYTES_MAX / CONVERSATION_BYTES_MAX, CONVERSATION_BYTES_MAX);
         for (count, size_bytes) in [(CONVERSATIONS_MAX, 1), by_size] {
             let stored: Vec<_> = (0..count).map(|id| summary(id, 1, size_bytes)).collect();
-            assert_eq!(summary(0, 2, size_bytes).check_save(&stored), Ok(()));
+            assert_eq!(summary(0, 2, size_bytes).check_revision_and_size_limits(&stored), Ok(()));
             let added = summary(count, 1, 1);
-            assert_eq!(added.check_save(&stored), Err(ConversationError::AccountFull));
-            assert_eq!(added.check_save(&stored[1..]), Ok(()));
+            assert_eq!(
+                added.check_revision_and_size_limits(&stored),
+                Err(ConversationError::AccountFull)
+            );
+            assert_eq!(added.check_revision_and_size_limits(&stored[1..]), Ok(()));
         }
     }
 }

@@ -14,19 +14,19 @@ pub mod ngram;
 /// This is the size limit of a pattern, and about the input limit of hosted embedding models (8192 tokens).
 pub const TEXT_BYTES_MAX: usize = 32 * 1024;
 
-/// Identifier of a text embedder and its vector space. Any change to the vectors changes at least one field.
+/// Identifier of a text embedder and its vector space. Embeddings are comparable only if their embedder ids are equal.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct EmbedderId {
     /// Embedder name; includes a digest of the files for a model loaded from disk.
     pub name: String,
-    /// Incremented whenever the vector of any text changes.
+    /// Version of the embedding algorithm. Must be incremented by any code change that alters its output.
     pub version: u32,
     /// Number of components per vector.
     pub dimension: usize,
 }
 
 impl EmbedderId {
-    /// Name of the model, without the `@` and digest that follow it.
+    /// Returns the `MODEL` part of an embedder name of the form `MODEL@DIGEST`.
     pub fn model_name(&self) -> &str {
         self.name.rsplit_once('@').map_or(&self.name, |(model, _)| model)
     }
@@ -41,7 +41,7 @@ impl Display for EmbedderId {
 /// Error from embedding a text.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum EmbedError {
-    /// The text is blank, or its hashed n-grams cancel out to the zero vector, which natural text does not do.
+    /// The text is blank, or its embedding is the zero vector, which cannot be normalized.
     #[error("cannot embed the text: it is blank or yields a zero vector")]
     Empty,
     /// The text exceeds [`TEXT_BYTES_MAX`].
@@ -70,7 +70,7 @@ pub trait Embed: Send + Sync + Debug {
     fn embed(&self, text: &str) -> Result<Vec<f32>, EmbedError>;
 }
 
-/// Scales the vector `vector` to unit length (L2 norm) and converts it to `f32`.
+/// Scales `vector` to unit length (L2 norm) and converts it to `f32`.
 ///
 /// # Errors
 /// [`EmbedError::Empty`] if the norm is zero or not finite.

@@ -15,7 +15,7 @@ pub enum LlamaCppBuild {
     Vulkan,
     /// Upstream's prebuilt llama.cpp release for CPUs only.
     Cpu,
-    /// conda-forge's package, whose solver picks CUDA, Vulkan or Metal.
+    /// The llama.cpp package from conda-forge. The package manager selects its CUDA, Vulkan or Metal variant.
     CondaForge,
 }
 

@@ -14,7 +14,7 @@ pub const QUERY_CHARS_MAX: usize = 200;
 /// Maximum length of a preview, in characters, without its ellipses.
 const PREVIEW_CHARS_MAX: usize = 200;
 
-/// Characters that a preview shows before the match.
+/// Number of characters that a search result's preview shows before the matched word.
 const CONTEXT_CHARS: usize = 30;
 
 /// The envelopes that a search may read.
@@ -44,10 +44,10 @@ impl SearchScope {
 pub struct EnvelopeSearch {
     /// The envelopes to search.
     pub scope: SearchScope,
-    /// Words that must each occur in an envelope's text or model, begin its id, or name its account. Case is ignored.
-    /// Empty matches everything.
+    /// Search words, case-insensitive. Each word must occur in the envelope's text or model name, be a prefix of its
+    /// id, or name its account. An empty string matches every envelope.
     pub text: String,
-    /// Exclusive upper bound on the index in the transparency log.
+    /// Pagination cursor: only envelopes with a lower index in the transparency log are returned.
     pub before: u64,
     /// Maximum number of matches.
     pub limit: usize,
@@ -56,9 +56,10 @@ pub struct EnvelopeSearch {
 /// An entry of the envelope log that matches a search.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct EnvelopeMatch {
-    /// Index in the transparency log. With replicas, the position in their shared archive.
+    /// Index of the envelope in the node's transparency log or, in a cluster, in the archive that all replicas share.
     pub index: u64,
-    /// Time from which retention counts, in Unix milliseconds. It can lag after the node was offline for days.
+    /// Start of the envelope's retention period, in Unix milliseconds. It can be earlier than the actual time of
+    /// storage if the node had been offline for days.
     pub stored_ms: i64,
     /// Account that requested the answer: `owner` for the token, `anonymous` for a local client without credentials,
     /// `key:NAME`, `agent:NAME` or `member:` followed by a member. Null if the envelope is not an answer.
@@ -69,7 +70,7 @@ pub struct EnvelopeMatch {
     pub envelope: Option<EnvelopePreview>,
 }
 
-/// Summary of a stored envelope. It has no part of the question, because a node stores only the question's hash.
+/// Summary of a stored envelope. The prompt is not included, because a node stores only its hash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct EnvelopePreview {
     /// Envelope id.
@@ -82,18 +83,19 @@ pub struct EnvelopePreview {
     /// Model that answered; null if the envelope is not an answer.
     #[schema(required)]
     pub model: Option<String>,
-    /// Up to 200 characters of the text and the tool calls, or of the JSON of any other payload. They start shortly
-    /// before the first search word. An ellipsis marks each cut.
+    /// Excerpt of up to 200 characters from the answer's text and tool calls, or from the payload's JSON if it is not
+    /// an answer. It starts shortly before the first search word, and an ellipsis marks omitted text.
     pub preview: String,
 }
 
 impl EnvelopeSearch {
-    /// Whether every envelope in the scope matches, even an erased one.
+    /// Whether the search has no words, and so matches every envelope in its scope, even an erased one.
     pub fn matches_everything(&self) -> bool {
         self.text.trim().is_empty()
     }
 
-    /// Returns the summary of a signed envelope that `account` requested, or `None` if it does not match the search text.
+    /// Returns the summary of a signed envelope that `account` requested, or `None` if it does not match the search
+    /// text.
     pub fn preview_if_matching(
         &self,
         envelope: &Value,
@@ -141,8 +143,8 @@ fn answer_text(payload: &Value) -> String {
     })
 }
 
-/// Folds case one character for one, so that a position in the result is also a position in `text`. Upper case, since
-/// Greek has two lower-case sigmas.
+/// Converts `text` to upper case for case-insensitive search. Each character maps to exactly one character, so
+/// character positions are preserved. Lower case would not work, because Greek has two lower-case sigmas.
 fn fold_case(text: &str) -> String {
     if text.is_ascii() {
         return text.to_ascii_uppercase();

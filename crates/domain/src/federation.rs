@@ -28,7 +28,7 @@ const ID_PREFIX: &str = "prop_";
 /// Maximum length of a pattern id, in characters.
 pub const PATTERN_ID_CHARS_MAX: usize = 128;
 
-/// Maximum embedding dimension, that of the largest embedders in use.
+/// Maximum embedding dimension, chosen to fit the largest common embedding models.
 pub const DIMENSIONS_MAX: usize = 4096;
 
 /// Maximum magnitude of an embedding component. Typical values are around 1; the limit keeps derived values far from
@@ -127,7 +127,7 @@ pub enum ProposalError {
     #[error("confidence: {0}")]
     Confidence(ScoreError),
     /// The confidence is below the minimum for a proposal, [`proposal_confidence_min`].
-    #[error("confidence {found} is below the minimum of {least} for a proposal",
+    #[error("the pattern's confidence {found} is below the minimum of {least} for a proposal",
         found = .0.value(), least = proposal_confidence_min().value())]
     LowConfidence(Score),
     /// The proposed pattern's text is too long.
@@ -231,7 +231,7 @@ impl PatternProposal {
         &self.pattern_id
     }
 
-    /// The node that observed the pattern, as claimed by the proposer.
+    /// Id of the node where the pattern originated, as claimed by the proposer.
     pub fn source_node_id(&self) -> NodeId {
         self.source
     }
@@ -250,7 +250,7 @@ impl PatternProposal {
 
     /// Returns `true` if the pattern id contains harmful content, such as a secret or personal data. The id is checked
     /// separately because it is stored even if the proposal is rejected.
-    pub fn has_harmful_pattern_id(&self) -> bool {
+    pub fn pattern_id_fails_harm_scan(&self) -> bool {
         harm::scan_for_harm(&self.pattern_id).overall_score() > Score::ZERO
     }
 
@@ -310,10 +310,10 @@ impl PatternProposal {
 
 /// Reads a JSON string field that may be absent or null.
 fn optional_string_field(
-    members: &Map<String, Value>,
+    json_object: &Map<String, Value>,
     name: &str,
 ) -> Result<Option<String>, String> {
-    match members.get(name) {
+    match json_object.get(name) {
         None | Some(Value::Null) => Ok(None),
         Some(Value::String(text)) => Ok(Some(text.clone())),
         Some(_) => Err(format!("proposal field {name} must be a string")),
@@ -343,8 +343,8 @@ fn validate_embedding(mut embedding: Vec<f64>) -> Result<Vec<f64>, ProposalError
 /// Retention limits for proposals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProposalRetentionLimits {
-    /// Maximum stored proposals; the oldest go first. The default takes half a gigabyte at worst, and typically
-    /// some dozens of megabytes.
+    /// Maximum stored proposals; the oldest are deleted first. At the default limit they take half a gigabyte at worst,
+    /// and typically some dozens of megabytes.
     pub total_max: u64,
     /// Maximum stored proposals per source node; by default a quarter of the total, so that one source cannot evict all
     /// others.

@@ -17,7 +17,7 @@ pub mod wire;
 #[serde(rename_all = "snake_case")]
 #[schema(as = Mode)]
 pub enum FederationMode {
-    /// Standalone: the node opens no peer-to-peer socket and decides by itself.
+    /// Standalone: the node opens no peer-to-peer socket and accepts or rejects proposals without a vote.
     Solo,
     /// The node belongs to a federation, or has invited others to one.
     Federated,
@@ -106,8 +106,8 @@ pub struct Peer {
     pub checked_answers: u64,
     /// Number of the peer's spot-checked answers that did not come from the model that they name.
     pub foreign_answers: u64,
-    /// Bundle, without the question, of the peer's last answer that failed a spot check; null unless the caller has the
-    /// owner's token.
+    /// The peer's last signed answer that did not match the model it claimed, with its proofs but without the prompt;
+    /// null unless the caller has the owner's token.
     #[schema(required, value_type = Option<Object>)]
     pub evidence: Option<Value>,
     /// Offset of the peer's clock from this node's, in milliseconds; positive if it is ahead.

@@ -99,12 +99,12 @@ pub fn estimate_memory_from_file_size(bytes: u64) -> u64 {
     bytes.saturating_add(cache).saturating_add(NODE_BYTES)
 }
 
-/// Whether `needed_bytes` bytes fit in 90 % of `available_bytes` bytes.
+/// Whether `needed_bytes` is at most 90 % of `available_bytes`. The rest is left for the system.
 pub fn fits_in_memory(available_bytes: u64, needed_bytes: u64) -> bool {
     needed_bytes <= available_bytes / 100 * SHARE_PERCENT
 }
 
-/// The resource that rules out a larger model.
+/// The hardware resource that prevents this machine from running a larger model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LimitingResource {
     /// Not enough memory.
@@ -118,7 +118,8 @@ pub enum LimitingResource {
 /// Estimate of the largest model that this machine can run at an interactive speed.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct LargestRunnableModel {
-    /// Parameter count of the largest runnable model; `None` if this machine cannot run even the smallest common model size.
+    /// Parameter count of the largest runnable model; `None` if this machine cannot run even the smallest common model
+    /// size.
     pub weights: Option<u64>,
     /// The resource that prevents the machine from running a larger model.
     pub bound: LimitingResource,

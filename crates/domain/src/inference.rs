@@ -124,15 +124,15 @@ pub const TEMPERATURE_DEFAULT: f64 = 0.7;
 
 /// Default `top_k` for models that the node runs itself. Like `top_p` and `min_p`, it is llama.cpp's default.
 ///
-/// Small models have a long tail of wrong tokens, and without truncation one is eventually sampled.
+/// Without this cutoff, a small model eventually samples one of its many unlikely, wrong tokens.
 pub const TOP_K_DEFAULT: u32 = 40;
 /// Default `top_p` for models that the node runs itself; see [`TOP_K_DEFAULT`].
 pub const TOP_P_DEFAULT: f64 = 0.95;
 /// Default `min_p` for models that the node runs itself; see [`TOP_K_DEFAULT`].
 pub const MIN_P_DEFAULT: f64 = 0.05;
 
-/// Sampling parameters. For a field that is `None`, the node's own engines use their default, and a separate model server
-/// uses its own configuration.
+/// Sampling parameters. For a field that is `None`, the node's own engines use their default, and a separate model
+/// server uses its own configuration.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct SamplingParams {
     /// Temperature, 0 (greedy) to 2. The edge engine defaults to [`TEMPERATURE_DEFAULT`].
@@ -155,13 +155,15 @@ pub struct SamplingParams {
     pub logit_bias: BTreeMap<u32, f64>,
 }
 
-/// Reduces a sampling seed to 32 bits for llama.cpp. Never returns `u32::MAX`, which llama.cpp reads as "pick a random seed".
+/// Reduces a sampling seed to 32 bits for llama.cpp. Never returns `u32::MAX`, which llama.cpp reads as "pick a random
+/// seed".
 pub fn seed_as_u32(seed: u64) -> u32 {
     (seed % u64::from(u32::MAX)) as u32
 }
 
 impl SamplingParams {
-    /// Fills in unset sampling parameters with the defaults of the node's own engines, so that any engine samples the same way.
+    /// Fills in unset sampling parameters with the defaults of the node's own engines, so that any engine samples the
+    /// same way.
     #[must_use]
     pub fn with_engine_defaults(self) -> Self {
         let temperature = Some(self.temperature.unwrap_or(TEMPERATURE_DEFAULT));
@@ -251,7 +253,7 @@ pub struct InferenceRequest {
     /// Chat role of the last message (`prompt`). If it is the assistant, the model continues that message instead of
     /// replying to it.
     pub prompt_role: Role,
-    /// Id of the tool call whose result the prompt is; only for [`Role::Tool`].
+    /// Id of the tool call that the last message (`prompt`) responds to, if that is a tool result ([`Role::Tool`]).
     pub call_id: Option<String>,
     /// Images attached to the prompt; only for [`Role::User`].
     pub images: Vec<Image>,
@@ -309,7 +311,8 @@ pub struct InferenceRequest {
     /// Conversation id chosen by the client. The signed envelopes of answers with the same id are linked to each other.
     #[serde(skip)]
     pub session_id: Option<String>,
-    /// Texts that were recalled from pattern memory and inserted into the messages. The envelope names them by hash.
+    /// Passages retrieved from stored documents and patterns (RAG) and inserted into the messages. The answer's signed
+    /// envelope lists their hashes.
     #[serde(skip)]
     pub source_texts: Vec<String>,
     /// Whether text is streamed to the caller, and so cannot be retracted. Set by the router.
@@ -319,8 +322,8 @@ pub struct InferenceRequest {
     /// Estimated difficulty of the conversation's hardest message. Using the hardest keeps an easy follow-up from being
     /// routed to a smaller model.
     pub complexity: PromptComplexity,
-    /// Result of [`estimate::estimate_prompt_tokens`], stored by the router so that later stages need not read the
-    /// conversation again. Code that adds to the prompt clears it.
+    /// Prompt token estimate ([`estimate::estimate_prompt_tokens`]), cached by the router. Must be reset to `None` when
+    /// the prompt is extended.
     #[serde(skip)]
     pub estimated_prompt_tokens: Option<usize>,
 }
@@ -373,15 +376,15 @@ pub struct GenerationResult {
     pub stop_sequence: Option<String>,
     /// Tool calls, in order.
     pub calls: Vec<ToolCall>,
-    /// Log probabilities of the generated tokens, preceded by the prompt's if those were requested. Empty unless
-    /// requested, and for tool calls.
+    /// Log probabilities of the generated tokens, preceded by the prompt's if those were requested. Empty if they were
+    /// not requested, or if the answer is a tool call.
     pub logprobs: Vec<TokenLogprobs>,
     /// Embeddings or rerank scores, one per input; empty for text generation.
     pub vectors: Vec<EncoderOutputVector>,
     /// The answer split into its tokens, for checking later which model generated it ([`check::ClaimedAnswer`]). Empty
     /// unless one of the node's own engines generated output constrained by a JSON schema.
     pub token_texts: Vec<String>,
-    /// Sampling parameters that were used, if the backend or the router added to those of the request.
+    /// Effective sampling parameters, if the backend or the router filled in values that the request left unset.
     pub sampling: Option<Box<SamplingParams>>,
     /// Model name.
     pub model: String,
@@ -415,7 +418,7 @@ pub struct GenerationResult {
 
 impl GenerationResult {
     /// Drops tool calls that a stop sequence truncated, and all but the first if parallel calls are disabled.
-    pub fn prune_tool_calls(&mut self, request: &InferenceRequest) {
+    pub fn drop_truncated_and_excess_tool_calls(&mut self, request: &InferenceRequest) {
         if !request.stop.is_empty() {
             self.calls.retain(ToolCall::has_valid_arguments);
         }
@@ -460,7 +463,8 @@ impl GenerationResult {
     }
 }
 
-/// Minimum interval between signals that generation is still progressing, for tokens that are not streamed to the caller.
+/// Minimum interval between signals that generation is still progressing, for tokens that are not streamed to the
+/// caller.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An event in the stream of an answer, from a backend to the caller.
@@ -514,7 +518,7 @@ pub struct ModelInfo {
     pub footprint: ModelMemoryFootprint,
     /// Whether this is the demo model, which answers only if no other model can.
     pub is_demo: bool,
-    /// Time at which the model was last seen, in Unix milliseconds.
+    /// Time at which the backend last listed this model, in Unix milliseconds.
     pub last_seen_ms: u64,
     /// Note for operators, for instance that this is a demo.
     pub note: Option<String>,
@@ -525,7 +529,7 @@ pub struct ModelInfo {
 impl ModelInfo {
     /// Whether the model only embeds or reranks, and so cannot generate text.
     pub fn is_encoder(&self) -> bool {
-        !self.forms.is_empty() && self.forms.iter().all(|form| form.is_encoder_task())
+        !self.forms.is_empty() && self.forms.iter().all(|form| form.is_embedding_or_rerank())
     }
 
     /// Capability names as in Ollama's `/api/show`, plus `rerank` and `decision`.
@@ -656,7 +660,7 @@ mod tests {
     fn truncated_and_surplus_tool_calls_are_dropped() {
         let settled = |stop: &[&str], calls: &[&str]| {
             let mut answer = generated("", calls);
-            answer.prune_tool_calls(&asked(stop, true));
+            answer.drop_truncated_and_excess_tool_calls(&asked(stop, true));
             (answer.calls.len(), answer.finish_reason)
         };
         assert_eq!(settled(&["b"], &[r#"{"a":""#]), (0, FinishReason::Stop));

@@ -13,11 +13,11 @@ use std::ops::{Add, AddAssign, Neg};
 use bizra_proof::bytes::to_hex;
 use bizra_proof::id::NodeId;
 use bizra_proof::question::Salt;
-pub use budget::{ApiKeyDenial, ApiKeyRegistry, TokenReservation, UsageUpperBound};
+pub use budget::{ApiKeyDenial, ApiKeyRegistry, RequestTokenUpperBound, TokenReservation};
 pub use key::{
     ApiKeyLimits, ApiKeyManagementError, KEY_PREFIX, KEYS_MAX, StoredApiKey, ledger_account_name,
 };
-pub use lease::{Leases, QuotaReport, QuotaUpdate};
+pub use lease::{LeasedTokensByDayAndAccount, QuotaUpdate, ReplicaUsageReport};
 pub use receipt::UsageReceipt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -52,8 +52,8 @@ pub fn utc_days_since_epoch(now_ms: i64) -> u32 {
 
 /// Returns the name of a federation member's account in the usage ledger. The name is based on the member's network
 /// transport key, so it stays the same when the member changes its signing key.
-pub fn member_account_name(transport: NodeId) -> String {
-    format!("{MEMBER}{transport}")
+pub fn member_account_name(transport_key_id: NodeId) -> String {
+    format!("{MEMBER}{transport_key_id}")
 }
 
 /// Request, token and engine time counters of the usage ledger. They are negative in a credit entry.
@@ -73,7 +73,7 @@ pub struct UsageCounters {
 }
 
 impl UsageCounters {
-    /// Usage of one request. Each count saturates at `u32::MAX`, so that sums stay exact.
+    /// Usage of one request. Each count saturates at `u32::MAX`, so that totals do not overflow.
     pub fn for_request(
         input_tokens: usize,
         cached_tokens: usize,
@@ -170,8 +170,8 @@ pub fn client_storage_id(client: ClientIdentity, account: &str) -> String {
 }
 
 /// Extracts the usage ledger account from an owner id made by [`client_storage_id`].
-pub fn account_from_client_storage_id(owner: &str) -> &str {
-    owner.split_once('#').map_or(owner, |(account, _)| account)
+pub fn account_from_client_storage_id(storage_id: &str) -> &str {
+    storage_id.split_once('#').map_or(storage_id, |(account, _)| account)
 }
 
 /// Private metadata of one answer: the usage to charge, the client that may read it, and the salt of its prompt hash.
@@ -181,12 +181,13 @@ pub struct PrivateAnswerMetadata {
     /// Usage ledger entry that charges the answer to the client's account.
     #[serde(flatten)]
     pub debit: LedgerEntry,
-    /// Id of the client that may read the envelope, made by [`client_storage_id`]. `None` in records of earlier versions.
+    /// Id of the client that may read the envelope, made by [`client_storage_id`]. `None` in records of earlier
+    /// versions.
     pub owner: Option<String>,
     /// Salt of the answer's `prompt_hash`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub salt: Option<Salt>,
-    /// Id of the answer's conversation, and the number of its turn.
+    /// Conversation id, and the sequence number of this answer within that conversation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub turn: Option<(String, u64)>,
 }

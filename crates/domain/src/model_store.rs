@@ -123,7 +123,7 @@ pub struct GgufShardName<'n> {
 }
 
 impl<'n> GgufShardName<'n> {
-    /// Parses a file name or path; `None` for a model in one file.
+    /// Parses the file name or path of a GGUF shard; `None` if it has no shard numbers.
     pub fn parse(name: &'n str) -> Option<Self> {
         let digits = |text: &str| {
             let is_number = text.len() == 5 && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -213,7 +213,7 @@ impl<'de> Deserialize<'de> for Sha256 {
 /// A content-addressed file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blob {
-    /// Digest of all bytes.
+    /// SHA-256 of the file's content.
     pub sha256: Sha256,
     /// Size in bytes.
     pub bytes: u64,
@@ -232,7 +232,8 @@ pub enum ModelInstallState {
     Missing,
     /// Installed, but its file content has changed. The node refuses to load the model until it is pulled again.
     Damaged,
-    /// In the cache of Ollama, LM Studio or `huggingface_hub`; a pull links it without a copy.
+    /// The model is already in the cache of Ollama, LM Studio or `huggingface_hub`. Pulling it links to that file
+    /// instead of copying it.
     Cached,
     /// Partially downloaded; a pull resumes from there.
     Partial,

@@ -49,7 +49,7 @@ pub const TAG_CHARS_MAX: usize = 64;
 /// Maximum length of a source name (the client or agent that submitted a pattern), in characters.
 pub const SOURCE_CHARS_MAX: usize = 128;
 
-/// Maximum embedding dimension, that of the largest embedders in use.
+/// Maximum embedding dimension, chosen to fit the largest common embedding models.
 pub const DIMENSIONS_MAX: usize = 4096;
 
 /// Maximum length of an embedder name, in characters.
@@ -224,8 +224,8 @@ pub struct PatternDraft {
 }
 
 impl PatternDraft {
-    /// Creates a pattern to be stored, normalizing `content` with [`normalize_unicode_and_line_ends`]. `position` is its embedding; if
-    /// `None`, the node computes one.
+    /// Creates a pattern to be stored, normalizing `content` with [`normalize_unicode_and_line_ends`]. If `embedding`
+    /// is `None`, the node computes one.
     ///
     /// # Errors
     /// [`PatternError::Content`].
@@ -233,14 +233,14 @@ impl PatternDraft {
         content: &str,
         tags: PatternTags,
         source: PatternSubmitterName,
-        position: Option<PatternEmbedding>,
+        embedding: Option<PatternEmbedding>,
     ) -> Result<Self, PatternError> {
         let content = normalize_unicode_and_line_ends(content);
         let found = content.len();
         if !(1..=CONTENT_BYTES_MAX).contains(&found) {
             return Err(PatternError::Content { found });
         }
-        Ok(Self { content: content.into(), tags, source, embedding: position, document: None })
+        Ok(Self { content: content.into(), tags, source, embedding, document: None })
     }
 
     /// Normalized text of the pattern.
@@ -259,7 +259,7 @@ impl PatternDraft {
         Self { embedding: Some(embedding), ..self }
     }
 
-    /// Computes the pattern's id for the embedding model `embedder`, and an observation id that detects repeated
+    /// Computes the pattern's id for the embedding model `embedder`, and a submission id that detects repeated
     /// submissions of the pattern by the same source.
     ///
     /// # Errors
@@ -331,7 +331,7 @@ pub const PAGE_MAX: usize = 100;
 pub struct PatternLimits {
     /// Maximum number of stored patterns. Each takes two kilobytes of memory at 384 dimensions.
     pub patterns_max: u64,
-    /// Maximum total size, as counted by [`Pattern::accounted_size_bytes`].
+    /// Maximum total size, as counted by [`Pattern::quota_usage_bytes`].
     pub bytes_max: u64,
     /// Maximum number of patterns per submitting source, so that one source cannot evict all others.
     pub source_patterns_max: u64,

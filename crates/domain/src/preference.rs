@@ -50,11 +50,11 @@ impl PreferenceSubjectId {
         if is_name { Ok(Self(name.to_owned())) } else { Err(InvalidSubjectId) }
     }
 
-    /// Returns the subject of the API key with this name, or `owner` for a client without a key.
+    /// Returns the user id under which the preferences of the API key `name` are stored, or `owner` if there is no key.
     ///
-    /// The subject is the key's name. If that is `owner` or not a valid subject, it gets the prefix `key.`, which no key
-    /// name can have.
-    pub fn of_key(name: Option<&str>) -> Self {
+    /// The id is normally the key's name. A name that is `owner` or is not a valid id gets the prefix `key.`, which
+    /// cannot collide with another key's name.
+    pub fn from_api_key_name(name: Option<&str>) -> Self {
         let Some(name) = name else { return Self(OWNER.to_owned()) };
         let prefixed = || Self(format!("key.{name}").chars().take(SUBJECT_CHARS_MAX).collect());
         Self::parse(name).ok().filter(|_| name != OWNER).unwrap_or_else(prefixed)
@@ -77,13 +77,13 @@ impl Display for PreferenceSubjectId {
 pub struct PreferenceLimits {
     /// Maximum number of subjects (users) with stored preferences.
     pub subjects_max: u64,
-    /// Maximum number of custom preferences (notes) per user; each built-in category holds one.
+    /// Maximum number of custom (free-text) preferences per user. Built-in ones, such as language, do not count.
     pub notes_max: usize,
 }
 
 impl Default for PreferenceLimits {
-    /// Returns limits sized for a household, a team or a small service, with more custom preferences than one prompt
-    /// ever includes. At capacity the data takes some dozens of megabytes.
+    /// Returns limits that suit a household, a team or a small service. When they are reached, the stored preferences
+    /// take tens of megabytes.
     fn default() -> Self {
         Self { subjects_max: 4096, notes_max: 32 }
     }

@@ -25,7 +25,7 @@ pub enum ClientIdentity {
 impl ClientIdentity {
     /// Whether the client is an API key holder or a federation member, who must not learn the node's addresses and file
     /// paths.
-    pub fn is_api_key_or_member(self) -> bool {
+    pub fn is_api_key_or_federation_peer(self) -> bool {
         matches!(self, Self::Key(_) | Self::Member(_))
     }
 }
@@ -93,11 +93,11 @@ impl<const KINDS: usize> ClientTokenBuckets<KINDS> {
     pub fn try_take_token(
         &mut self,
         client: ClientIdentity,
-        kind: usize,
+        rate_limit_index: usize,
         now_ns: u64,
     ) -> Result<(), Duration> {
-        let Some(rule) = self.rules.get(kind).copied().flatten() else { return Ok(()) };
-        let bucket = &mut self.buckets_for_client(client, now_ns)[kind];
+        let Some(rule) = self.rules.get(rate_limit_index).copied().flatten() else { return Ok(()) };
+        let bucket = &mut self.buckets_for_client(client, now_ns)[rate_limit_index];
         let taken = (*bucket).max(now_ns).saturating_add(rule.interval_ns);
         check_burst_allowance(taken, rule, now_ns)?;
         *bucket = taken;
@@ -132,10 +132,10 @@ impl<const KINDS: usize> ClientTokenBuckets<KINDS> {
 /// one complete refill away. Otherwise returns the time to wait.
 fn check_burst_allowance(
     full_at_ns: u64,
-    rule: TokenBucketParams,
+    params: TokenBucketParams,
     now_ns: u64,
 ) -> Result<(), Duration> {
-    let over = (full_at_ns - now_ns).saturating_sub(rule.refill_ns);
+    let over = (full_at_ns - now_ns).saturating_sub(params.refill_ns);
     if over == 0 { Ok(()) } else { Err(Duration::from_nanos(over)) }
 }
 

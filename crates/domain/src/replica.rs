@@ -1,11 +1,11 @@
-//! Types shared by a replica's own store and the database of its service.
+//! Types shared by a replica's own store and the database of its cluster.
 
 use bizra_proof::envelope::EnvelopeSummary;
 use bizra_proof::question::Salt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Liveness of a replica, as the shared database sees it.
+/// Liveness of a replica (one node of a cluster), according to the cluster's shared database.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum ReplicaState {
@@ -13,18 +13,19 @@ pub enum ReplicaState {
     Live,
     /// The replica has shut down gracefully.
     Stopped,
-    /// The replica has crashed or is cut off from the database. It keeps its budget leases until midnight UTC.
+    /// The replica has crashed or cannot reach the database. The shares of API key budgets reserved for it stay
+    /// reserved until midnight UTC.
     Unreachable,
 }
 
-/// An entry of the envelope log in its stored form, with its private metadata.
+/// A signed record (envelope) as it is stored, with metadata that is not published, such as its owner and salt.
 #[derive(Clone, Debug)]
 pub struct StoredEnvelope {
     /// Index in the transparency log of the replica that signed it.
     pub index: u64,
-    /// Id, time, hashes and signer.
+    /// Summary of the envelope: its id, timestamp, hashes and signer.
     pub head: EnvelopeSummary,
-    /// Time from which retention counts, in Unix milliseconds.
+    /// Start of the envelope's retention period, in Unix milliseconds.
     pub stored_ms: i64,
     /// [Storage id](crate::ledger::client_storage_id) of the client that may read the answer.
     pub owner: Option<String>,

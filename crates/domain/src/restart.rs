@@ -165,7 +165,8 @@ pub struct RestartStateMachine {
 impl RestartStateMachine {
     /// Creates the state machine for a group of child actors, none of which has started yet.
     ///
-    /// Each child comes with its last generation under a previous supervisor, or 0 if there was none.
+    /// Each item of `children` is a restart policy and the child's start counter (generation) under a previous
+    /// supervisor, or 0 if there was none.
     pub fn new(
         rules: SupervisorRestartPolicy,
         children: impl IntoIterator<Item = (ChildRestartPolicy, u64)>,
@@ -205,7 +206,7 @@ impl RestartStateMachine {
         self.phase != SupervisorPhase::Up
     }
 
-    /// Handles one event and returns the effects to execute, in order.
+    /// Handles one event and returns the actions that the supervisor must execute, in order.
     ///
     /// `now` is an offset from any fixed instant. `jitter_fraction` is a random number in [0, 1) for jitter.
     pub fn handle_child_event(
@@ -272,7 +273,7 @@ impl RestartStateMachine {
         child: usize,
         generation: u64,
         jitter_fraction: f64,
-        effects: &mut Vec<SupervisorAction>,
+        actions: &mut Vec<SupervisorAction>,
     ) {
         let is_ending = self.is_stopping_or_stopped();
         let stable = self.rules.backoff.stable;
@@ -299,7 +300,7 @@ impl RestartStateMachine {
             slot.quick_failures = 0;
             slot.on_probation = false;
         }
-        self.schedule_restart(now, child, age, jitter_fraction, effects);
+        self.schedule_restart(now, child, age, jitter_fraction, actions);
     }
 
     fn schedule_restart(
@@ -307,8 +308,8 @@ impl RestartStateMachine {
         now: Duration,
         child: usize,
         uptime: Duration,
-        jitter_sample: f64,
-        effects: &mut Vec<SupervisorAction>,
+        jitter_fraction: f64,
+        actions: &mut Vec<SupervisorAction>,
     ) {
         let SupervisorRestartPolicy { backoff, retry, .. } = self.rules;
         let slot = &mut self.slots[child];
@@ -324,7 +325,7 @@ impl RestartStateMachine {
             }
             slot.state = ChildState::Failed;
             slot.in_order = false;
-            effects.push(SupervisorAction::Wait { child, generation, pause: retry });
+            actions.push(SupervisorAction::Wait { child, generation, pause: retry });
             return;
         }
         if !self.budget.try_spend(now) {
@@ -334,13 +335,13 @@ impl RestartStateMachine {
         }
         let slot = &mut self.slots[child];
         let pause = if uptime < QUICK_EXIT_UPTIME {
-            backoff.delay(slot.quick_failures, jitter_sample)
+            backoff.delay(slot.quick_failures, jitter_fraction)
         } else {
             Duration::ZERO
         };
         slot.state = if pause.is_zero() { ChildState::Idle } else { ChildState::BackingOff };
         if !pause.is_zero() {
-            effects.push(SupervisorAction::Wait { child, generation, pause });
+            actions.push(SupervisorAction::Wait { child, generation, pause });
         }
     }
 
@@ -359,20 +360,20 @@ impl RestartStateMachine {
     }
 
     /// Emits the pending stop and start commands: children stop one at a time in reverse order, then start in order.
-    fn emit_pending_stops_and_starts(&mut self, effects: &mut Vec<SupervisorAction>) {
+    fn emit_pending_stops_and_starts(&mut self, actions: &mut Vec<SupervisorAction>) {
         let is_stopping = self.slots.iter().any(|slot| slot.state == ChildState::Stopping);
         let next = self.slots.iter().rposition(|slot| slot.must_stop && slot.is_alive());
         if let (false, Some(child)) = (is_stopping, next) {
             let slot = &mut self.slots[child];
             slot.state = ChildState::Stopping;
             slot.must_stop = false;
-            effects.push(SupervisorAction::Stop { child, generation: slot.generation });
+            actions.push(SupervisorAction::Stop { child, generation: slot.generation });
         }
         let is_stopping = is_stopping || next.is_some();
         if let SupervisorPhase::Ending(outcome) = self.phase {
             if !is_stopping {
                 self.phase = SupervisorPhase::Ended;
-                effects.push(SupervisorAction::Ended(outcome));
+                actions.push(SupervisorAction::Ended(outcome));
             }
             return;
         }
@@ -381,7 +382,7 @@ impl RestartStateMachine {
             if slot.state == ChildState::Idle && (!slot.in_order || may_start_in_order) {
                 slot.state = ChildState::Starting;
                 slot.generation += 1;
-                effects.push(SupervisorAction::Start { child, generation: slot.generation });
+                actions.push(SupervisorAction::Start { child, generation: slot.generation });
             }
             let is_up = matches!(slot.state, ChildState::Running { .. });
             let is_out = matches!(slot.state, ChildState::Failed | ChildState::Done);
@@ -389,7 +390,7 @@ impl RestartStateMachine {
         }
         if may_start_in_order && !self.was_ready {
             self.was_ready = true;
-            effects.push(SupervisorAction::Ready);
+            actions.push(SupervisorAction::Ready);
         }
     }
 }

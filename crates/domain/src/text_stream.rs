@@ -50,7 +50,7 @@ impl StopStringDecoder {
             let text = std::mem::take(&mut self.held);
             return DecodedText { text, stopped_by: self.stopped_by.clone() };
         }
-        let certain = self.held.len() - self.partial_stop_len();
+        let certain = self.held.len() - self.partial_stop_string_match_len();
         let rest = self.held.split_off(certain);
         DecodedText { text: std::mem::replace(&mut self.held, rest), stopped_by: None }
     }
@@ -73,7 +73,7 @@ impl StopStringDecoder {
     }
 
     /// Length of the longest suffix of the held text that is a prefix of a stop string, in bytes.
-    fn partial_stop_len(&self) -> usize {
+    fn partial_stop_string_match_len(&self) -> usize {
         let longest = |stop: &String| {
             let most = self.held.len().min(stop.len() - 1);
             (1..=most).rev().find(|&n| self.held.as_bytes().ends_with(&stop.as_bytes()[..n]))

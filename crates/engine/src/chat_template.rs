@@ -6,7 +6,9 @@
 use bizra_domain::inference::conversation::{
     ChatMessage, ChatMessageRef, Role, join_message_texts,
 };
-use bizra_domain::inference::role_order::{contains_all_messages, role_order_variants};
+use bizra_domain::inference::role_order::{
+    contains_all_messages, rearrangements_for_strict_chat_templates,
+};
 use jiff::Timestamp;
 use minijinja::{Environment, Error, Value, context};
 
@@ -110,7 +112,7 @@ impl ChatTemplate {
         };
         let as_is: Vec<ChatMessage> = messages.iter().map(said).collect();
         let mut best: Option<Result<RenderedPrompt, TemplateError>> = None;
-        for arranged in role_order_variants(as_is) {
+        for arranged in rearrangements_for_strict_chat_templates(as_is) {
             let rendered = self.render_messages(&arranged, effort, now);
             if let Ok(rendered) = &rendered
                 && contains_all_messages(&rendered.text(), &arranged)

@@ -16,12 +16,12 @@ pub use recovery::SENTINEL;
 
 use crate::check::likelihood::{TokenWithCandidates, could_sample_token, log_likelihood_ratio};
 use crate::check::recovery::{InferredAnswerToken, infer_generated_tokens_from_text};
-use crate::constraint::JsonFreeTextDetector;
+use crate::constraint::UnconstrainedJsonStringDetector;
 use crate::sampler::Candidate;
 
 /// A token with its text.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct TokenPiece {
+pub struct TokenWithText {
     /// Token id.
     pub id: u32,
     /// Text of the token as UTF-8 bytes, which may end inside a character. Empty for a predicted control token.
@@ -30,7 +30,7 @@ pub struct TokenPiece {
 
 /// The model's most likely next tokens at one position, each with its logit (after logit bias and repetition
 /// penalties), in descending order.
-pub type TopTokenLogits = Vec<(TokenPiece, f32)>;
+pub type TopTokenLogits = Vec<(TokenWithText, f32)>;
 
 /// Model interface for teacher forcing: feeds an existing answer to a model that has already processed the prompt, and
 /// returns the next-token logits at each position of that answer.
@@ -42,14 +42,15 @@ pub trait TeacherForcing {
     fn tokenize(
         &mut self,
         text: &str,
-    ) -> impl Future<Output = Result<Vec<TokenPiece>, Self::Error>>;
+    ) -> impl Future<Output = Result<Vec<TokenWithText>, Self::Error>>;
 
-    /// Returns the top next-token logits after each of the prefixes `answer[..from]`, `answer[..from + 1]` and so on, up
-    /// to the whole `answer`. May stop early, but returns at least one entry.
+    /// Returns the top next-token logits after each of the prefixes `answer_tokens[..first_position]`,
+    /// `answer_tokens[..first_position + 1]` and so on, up to the whole `answer_tokens`. May stop early, but returns at
+    /// least one entry.
     fn predict(
         &mut self,
-        answer: &[u32],
-        from: usize,
+        answer_tokens: &[u32],
+        first_position: usize,
     ) -> impl Future<Output = Result<Vec<TopTokenLogits>, Self::Error>>;
 }
 
@@ -86,10 +87,10 @@ enum AnswerEndKind {
 }
 
 impl RawAnswerText {
-    /// Builds the text to verify from a plain answer: one with no separate reasoning, and no tool call other than one
-    /// that the request forced.
+    /// Reconstructs the model's raw output from `answer`, to check which model generated it. For an answer with
+    /// reasoning, or with tool calls that the request did not force, use [`Self::from_rendered`].
     pub fn from_text(request: &InferenceRequest, answer: &ClaimedAnswer) -> Self {
-        if request.is_constrained() {
+        if request.uses_constrained_decoding() {
             return Self {
                 pieces: answer.token_texts.clone(),
                 is_tokenized: true,
@@ -108,14 +109,14 @@ impl RawAnswerText {
         Self { pieces: vec![text.to_owned()], end, ..Self::default() }
     }
 
-    /// Builds the text to verify from an answer with reasoning or tool calls. `rendered` is that answer as formatted by
-    /// the chat template, without the prompt. Returns `None` if the template omitted part of the answer.
-    pub fn from_rendered(rendered: &str, answer: &ClaimedAnswer) -> Option<Self> {
+    /// Builds the text to verify from an answer with reasoning or tool calls. `chat_template_output` is that answer as
+    /// formatted by the chat template, without the prompt. Returns `None` if the template omitted part of the answer.
+    pub fn from_rendered(chat_template_output: &str, answer: &ClaimedAnswer) -> Option<Self> {
         let (mut rebuilt, mut end) = (Vec::new(), 0);
         for verbatim in
             [answer.reasoning.trim(), answer.text.trim()].into_iter().filter(|it| !it.is_empty())
         {
-            let start = end + rendered[end..].find(verbatim)?;
+            let start = end + chat_template_output[end..].find(verbatim)?;
             // The last token before markup may include whitespace that the server trimmed.
             let exact_end =
                 start + verbatim.trim_end_matches(|it: char| !it.is_whitespace()).trim_end().len();
@@ -128,10 +129,10 @@ impl RawAnswerText {
                 .into_iter()
                 .flat_map(|it| it.split(|it: char| !it.is_alphanumeric()));
             let last_word = words.rfind(|it| !it.is_empty())?;
-            end += rendered[end..].rfind(last_word)? + last_word.len();
+            end += chat_template_output[end..].rfind(last_word)? + last_word.len();
         }
         Some(Self {
-            pieces: vec![rendered.to_owned()],
+            pieces: vec![chat_template_output.to_owned()],
             is_tokenized: false,
             rebuilt,
             end: AnswerEndKind::At(end),
@@ -147,25 +148,25 @@ pub struct AnswerTokensWithLogits {
     is_complete: bool,
 }
 
-/// Runs `model` over the existing answer `raw` to `request` (teacher forcing). Returns the tokens that the answer was
-/// most likely generated as, each with the model's top logits at its position.
+/// Runs `model` over the existing answer `answer_text` to `request` (teacher forcing). Returns the tokens that the
+/// answer was most likely generated as, each with the model's top logits at its position.
 ///
 /// # Errors
 /// If `model` fails to tokenize the answer or to compute its logits.
 pub async fn teacher_force_answer<M: TeacherForcing>(
     model: &mut M,
     request: &InferenceRequest,
-    raw: &RawAnswerText,
+    answer_text: &RawAnswerText,
 ) -> Result<AnswerTokensWithLogits, M::Error> {
     let (tokens, is_complete) =
-        infer_generated_tokens_from_text(model, raw, &request.sampling).await?;
+        infer_generated_tokens_from_text(model, answer_text, &request.sampling).await?;
     Ok(AnswerTokensWithLogits { tokens, is_complete })
 }
 
 impl AnswerTokensWithLogits {
-    /// Computes the statistical evidence on whether the model generated `answer`. `prompt_tokens` is the prompt's length
-    /// as tokenized for this check. Takes about 0.3 ms per token.
-    pub fn into_evidence(
+    /// Computes the statistical evidence on whether the model generated `answer`. `prompt_tokens` is the prompt's
+    /// length as tokenized for this check. Takes about 0.3 ms per token.
+    pub fn into_model_check_evidence(
         self,
         request: &InferenceRequest,
         answer: &ClaimedAnswer,
@@ -173,14 +174,15 @@ impl AnswerTokensWithLogits {
     ) -> ModelCheckEvidence {
         let forced = request.required_tool_call_to_structured_output();
         let format = forced.as_ref().unwrap_or(request).format.as_deref();
-        let mut detector = format.and_then(JsonFreeTextDetector::new);
+        let mut detector = format.and_then(UnconstrainedJsonStringDetector::new);
         if let (Some(detector), Some(prefix)) = (&mut detector, &request.prefix) {
             detector.consume_bytes(prefix.text.as_bytes());
         }
         let score = |it: InferredAnswerToken| {
             let is_free = detector.as_mut().is_some_and(|detector| {
-                let is_free = detector
-                    .accepts_all_as_free_text(it.plausible.iter().map(|piece| &piece.bytes[..]));
+                let is_free = detector.accepts_all_as_string_content(
+                    it.plausible.iter().map(|piece| &piece.bytes[..]),
+                );
                 detector.consume_bytes(&it.piece.bytes);
                 is_free
             });
@@ -212,6 +214,6 @@ impl AnswerTokensWithLogits {
     }
 }
 
-fn to_candidate((piece, logit): &(TokenPiece, f32)) -> Candidate {
+fn to_sampler_candidate((piece, logit): &(TokenWithText, f32)) -> Candidate {
     Candidate { token: piece.id, logit: *logit }
 }

@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use crate::vocabulary::Vocabulary;
 
-/// Token trie of a vocabulary, from which constraints are compiled. Built once per model and shared by all requests.
+/// Compiler of grammar constraints for structured output, which holds the vocabulary's token trie. Built once per model
+/// and shared by all requests.
 pub(super) struct GrammarConstraintFactory(ParserFactory);
 
 impl fmt::Debug for GrammarConstraintFactory {
@@ -27,7 +28,9 @@ impl GrammarConstraintFactory {
     /// # Errors
     /// If the vocabulary has no end-of-generation token.
     pub(super) fn new(vocabulary: &Vocabulary) -> Result<Self, String> {
-        let end = vocabulary.first_eog_token().ok_or("the model's vocabulary has no EOS token")?;
+        let end = vocabulary
+            .first_end_of_generation_token()
+            .ok_or("the model's vocabulary has no EOS token")?;
         let size = u32::try_from(vocabulary.size()).map_err(|error| error.to_string())?;
         let word = |token: u32| match vocabulary.token_bytes(token) {
             // Give control tokens a marker that no text contains, so that no grammar can require one.
@@ -76,9 +79,9 @@ fn compile_grammar_matcher(
 /// sampling. Only tokens at those positions show which model generated the answer.
 ///
 /// Grammars for the same schema differ in whitespace and escapes, so only the inside of a string qualifies.
-pub(super) struct JsonFreeTextDetector(Matcher);
+pub(super) struct UnconstrainedJsonStringDetector(Matcher);
 
-impl JsonFreeTextDetector {
+impl UnconstrainedJsonStringDetector {
     /// Creates a detector positioned at the start of an answer in `format`; `None` if `format` cannot be compiled.
     pub(super) fn new(format: &StructuredOutputFormat) -> Option<Self> {
         let mut factory = ParserFactory::new_simple(&ApproximateTokEnv::single_byte_env()).ok()?;
@@ -88,7 +91,7 @@ impl JsonFreeTextDetector {
 
     /// Whether the parser is inside a free-text JSON string, where the grammar accepts each of `continuations` (the
     /// bytes of candidate tokens) as plain characters.
-    pub(super) fn accepts_all_as_free_text<'c>(
+    pub(super) fn accepts_all_as_string_content<'c>(
         &mut self,
         continuations: impl Iterator<Item = &'c [u8]>,
     ) -> bool {
@@ -226,7 +229,7 @@ mod tests {
                 constraint.mask_logits(&mut logits).unwrap();
                 let best = (0..logits.len()).max_by(|a, b| logits[*a].total_cmp(&logits[*b]));
                 let token = u32::try_from(best.unwrap()).unwrap();
-                if vocabulary.is_eog(token) {
+                if vocabulary.is_end_of_generation(token) {
                     break;
                 }
                 constraint.accept_token(token).unwrap();

@@ -172,17 +172,17 @@ pub(crate) fn convert_to_gguf(
 fn choose_tensor_type(
     tensor: &SourceTensor,
     quantization: &str,
-    layers: usize,
-    has_output: bool,
+    layer_count: usize,
+    has_untied_lm_head: bool,
 ) -> GgmlDType {
     let name = tensor.name.as_str();
     let is_exact = ["position_embd", "token_types", "cls"].iter().any(|it| name.starts_with(it));
     let (&[_, width], false) = (&tensor.dimensions[..], is_exact) else { return GgmlDType::F32 };
-    let is_output = name == if has_output { "output.weight" } else { "token_embd.weight" };
+    let is_output = name == if has_untied_lm_head { "output.weight" } else { "token_embd.weight" };
     let layer = name.split('.').nth(1).and_then(|layer| layer.parse::<usize>().ok());
     let is_sensitive = (name.contains("attn_v") || name.contains("ffn_down"))
         && layer.is_some_and(|at| {
-            at < layers / 8 || at >= 7 * layers / 8 || (at - layers / 8) % 3 == 2
+            at < layer_count / 8 || at >= 7 * layer_count / 8 || (at - layer_count / 8) % 3 == 2
         });
     let choices: &[GgmlDType] = match quantization {
         "F32" => &[GgmlDType::F32],
@@ -208,7 +208,8 @@ struct SourceTensor {
     /// Shape, outermost dimension first.
     dimensions: Vec<usize>,
     data: TensorData,
-    /// Head dimension, if the two halves of each head must be interleaved for llama.cpp's RoPE (its Q/K permutation).
+    /// Attention head dimension, set only for query and key weights whose rows must be permuted into llama.cpp's
+    /// interleaved RoPE layout.
     interleave: Option<usize>,
 }
 

@@ -267,11 +267,12 @@ impl fmt::Debug for InProcessBertEmbedder {
 }
 
 impl InProcessBertEmbedder {
-    /// Loads the model in `model_dir`. Its id combines the directory name and a digest of the files, so different weights
-    /// give a different embedder. Blocks while it reads up to hundreds of megabytes.
+    /// Loads the model in `model_dir`. Its id combines the directory name and a digest of the files, so different
+    /// weights give a different embedder. Blocks while it reads up to hundreds of megabytes.
     ///
     /// # Errors
-    /// [`EmbedderLoadError`] if a file is missing, corrupt or of an unsupported model type, or if a test embedding fails.
+    /// [`EmbedderLoadError`] if a file is missing, corrupt or of an unsupported model type, or if a test embedding
+    /// fails.
     pub fn load(model_dir: &Path) -> Result<Self, EmbedderLoadError> {
         Self::load_from_dir(model_dir).map_err(|problem| EmbedderLoadError {
             folder: model_dir.display().to_string(),
@@ -338,7 +339,7 @@ struct BertConfig {
 /// Converts the `config.json` of a BERT model to GGUF metadata.
 pub(crate) fn bert_config_to_gguf_metadata(
     config: &[u8],
-    pooling: usize,
+    pooling_type: usize,
 ) -> Result<BTreeMap<String, Value>, String> {
     let config: BertConfig = serde_json::from_slice(config).map_err(|error| error.to_string())?;
     let positions = config.position_embedding_type.as_deref().unwrap_or("absolute");
@@ -360,7 +361,7 @@ pub(crate) fn bert_config_to_gguf_metadata(
         ("bert.embedding_length", config.hidden_size.into()),
         ("bert.feed_forward_length", config.intermediate_size.into()),
         ("bert.vocab_size", config.vocab_size.into()),
-        ("bert.pooling_type", pooling.into()),
+        ("bert.pooling_type", pooling_type.into()),
         ("bert.attention.head_count", config.num_attention_heads.into()),
         ("bert.attention.layer_norm_epsilon", Value::Float(config.layer_norm_eps)),
         ("bert.attention.causal", Value::Bool(false)),

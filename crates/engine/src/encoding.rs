@@ -46,7 +46,9 @@ pub enum VocabularyError {
         tokens: usize,
     },
     /// A BPE merge whose parts or result are not in the vocabulary.
-    #[error("BPE merge {index}, {merge:?}, is not a pair of tokens whose concatenation is a token")]
+    #[error(
+        "invalid BPE merge {index}, {merge:?}: both parts and their concatenation must be in the vocabulary"
+    )]
     Merge {
         /// Index of the invalid BPE merge in `tokenizer.ggml.merges`.
         index: usize,
@@ -73,7 +75,8 @@ pub(super) enum TokenizerModel {
         bytes: Box<[Option<u32>; 256]>,
         /// Merge rank and resulting token, by token pair.
         merges: HashMap<(u32, u32), (u32, u32)>,
-        /// Token ids by their bytes; empty unless whole words bypass the merges (`ignore_merges`).
+        /// Map from a whole word's bytes to its token id, looked up before BPE merging. Empty unless the tokenizer sets
+        /// `ignore_merges`.
         words: HashMap<Box<[u8]>, u32>,
     },
     SentencePiece {
@@ -88,7 +91,7 @@ pub(super) enum TokenizerModel {
 
 impl TokenizerModel {
     /// Appends the tokens of `text` to `tokens`.
-    pub(super) fn encode(&self, text: &str, is_after_special: bool, tokens: &mut Vec<u32>) {
+    pub(super) fn encode(&self, text: &str, follows_special_token: bool, tokens: &mut Vec<u32>) {
         if text.is_empty() {
             return;
         }
@@ -109,7 +112,7 @@ impl TokenizerModel {
                 unknown,
                 adds_space_prefix: adds_space,
             } => {
-                let prefix = if *adds_space && is_after_special { " " } else { "" };
+                let prefix = if *adds_space && follows_special_token { " " } else { "" };
                 let text = [prefix, text].concat().replace(' ', SPACE.encode_utf8(&mut [0; 4]));
                 for symbol in sentence_piece_merge(&text, ids, scores) {
                     let raw = &text.as_bytes()[symbol.start..symbol.start + symbol.len];
@@ -154,8 +157,8 @@ pub(super) fn read_token_id(
 
 /// Loads the byte-level BPE tokenizer (`gpt2`), and returns it with the default of `add_bos_token`.
 ///
-/// Text never tokenizes to a control token, except to a single-byte one, because some models use `!` as their padding
-/// token.
+/// Ordinary text never produces a control token. Single-byte control tokens are the exception, because some models use
+/// `!` as their padding token.
 pub(super) fn load_bpe(
     metadata: GgufMetadata<'_>,
     token_texts: &[String],
@@ -266,7 +269,7 @@ fn sentence_piece_merge(
     merge_symbols(text.char_indices().map(symbol).collect(), joint)
 }
 
-/// Maps a score to a merge rank: the higher the score, the lower the rank.
+/// Converts a SentencePiece token score to a merge rank. A higher score gives a lower rank, which is merged first.
 fn merge_rank_from_score(score: f32) -> u64 {
     let bits = score.to_bits();
     // Flipping all bits of a negative float and the sign bit of a positive one makes the bits sort like the values.

@@ -16,7 +16,7 @@ use crate::model::LoadErrorKind;
 /// Files of an encoder in the Hugging Face directory layout.
 pub(crate) const ENCODER_FILES: [&str; 3] = ["config.json", "tokenizer.json", "model.safetensors"];
 
-/// Lists the files of the model at `path`, in the order in which its digest covers them.
+/// Lists the files of the model at `path`, in the order in which they are hashed for the model's digest.
 #[must_use]
 pub fn model_files(path: &Path) -> Vec<PathBuf> {
     if path.join(ENCODER_FILES[0]).is_file() {
@@ -146,8 +146,8 @@ impl ModelBytes<'_> {
         Ok(whole)
     }
 
-    /// Checks that `split.no` and `split.count` match the opened files. llama.cpp loads further shards by name, so
-    /// otherwise the digest would not cover what runs.
+    /// Checks that the GGUF shard metadata (`split.no`, `split.count`) matches the opened files. Otherwise llama.cpp
+    /// could load shards that were not hashed into the model's digest.
     fn check_shards(&self, metadata: GgufMetadata<'_>) -> Result<(), LoadErrorKind> {
         let number = metadata.get_usize("split.no")?.unwrap_or(0) + 1;
         let count = metadata.get_usize("split.count")?.unwrap_or(1).max(1);

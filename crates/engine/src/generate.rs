@@ -41,7 +41,8 @@ impl Default for GenerateLimits {
 ///
 /// `on_text` receives each chunk of text as soon as it is final; the chunks concatenate to [`GenerationResult::text`].
 /// `should_stop` signals cancellation or a timeout, and is polled as described at
-/// [`InferenceSession::forward`](crate::session::InferenceSession::forward). The seed is the request's, otherwise random.
+/// [`InferenceSession::forward`](crate::session::InferenceSession::forward). The seed is the request's, otherwise
+/// random.
 ///
 /// # Errors
 /// [`BackendError::TooLong`] if the prompt fills the context window, [`BackendError::Cancelled`] if `should_stop` or
@@ -155,7 +156,7 @@ pub fn generate(
         time_to_first_token.get_or_insert_with(|| started.elapsed());
         // The end-of-generation token counts too, as in llama.cpp.
         completion_tokens += 1;
-        if model.vocabulary().is_eog(token[0]) {
+        if model.vocabulary().is_end_of_generation(token[0]) {
             finish_reason = FinishReason::Stop;
             break;
         }
@@ -169,7 +170,7 @@ pub fn generate(
                 unfinished_character.clear();
             }
         }
-        if answer.push_and_check_stop(model.vocabulary().token_bytes(token[0]))? {
+        if answer.push_and_detect_stop_string(model.vocabulary().token_bytes(token[0]))? {
             finish_reason = FinishReason::Stop;
             break;
         }
@@ -237,12 +238,13 @@ fn token_logprobs(
     TokenLogprobs { bytes: bytes(token), logprob: Some(logprob(token)), top: top.collect() }
 }
 
-/// Drops the trailing tokens that start beyond the first `bytes` bytes of text, which belong to the stop string.
-fn truncate_logprobs(tokens: &mut Vec<TokenLogprobs>, bytes: usize) {
+/// Removes the log probabilities of tokens that start after the answer's text, which has `text_len_bytes` bytes. Those
+/// tokens belong to the stop string.
+fn truncate_logprobs(tokens: &mut Vec<TokenLogprobs>, text_len_bytes: usize) {
     let mut before: usize = tokens.iter().map(|token| token.bytes.len()).sum();
     while let Some(last) = tokens.last() {
         before -= last.bytes.len();
-        if before < bytes {
+        if before < text_len_bytes {
             break;
         }
         tokens.pop();
@@ -258,7 +260,7 @@ struct AnswerTextAccumulator<'f> {
 
 impl AnswerTextAccumulator<'_> {
     /// Appends a token's bytes, and returns whether a stop string matched.
-    fn push_and_check_stop(&mut self, bytes: &[u8]) -> Result<bool, BackendError> {
+    fn push_and_detect_stop_string(&mut self, bytes: &[u8]) -> Result<bool, BackendError> {
         let step = self.stream.push(bytes);
         self.emit(&step.text)?;
         Ok(step.stopped_by.is_some())

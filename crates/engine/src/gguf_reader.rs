@@ -89,8 +89,8 @@ impl<R: Read> GgufReader<R> {
         })
     }
 
-    fn read_integer(&mut self, key: &str, code: u32) -> Result<i128, GgufHeaderError> {
-        Ok(match code {
+    fn read_integer(&mut self, key: &str, type_code: u32) -> Result<i128, GgufHeaderError> {
+        Ok(match type_code {
             0 | 7 => u8::from_le_bytes(self.read_bytes()?).into(),
             1 => i8::from_le_bytes(self.read_bytes()?).into(),
             2 => u16::from_le_bytes(self.read_bytes()?).into(),
@@ -99,7 +99,7 @@ impl<R: Read> GgufReader<R> {
             5 => i32::from_le_bytes(self.read_bytes()?).into(),
             10 => self.u64()?.into(),
             11 => i64::from_le_bytes(self.read_bytes()?).into(),
-            _ => return Err(GgufHeaderError::ValueType { key: key.to_owned(), code }),
+            _ => return Err(GgufHeaderError::ValueType { key: key.to_owned(), code: type_code }),
         })
     }
 

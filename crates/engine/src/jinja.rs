@@ -112,8 +112,8 @@ fn escape_message_text(text: &str) -> String {
 }
 
 /// Maps a private-use character that escapes message text back to its ASCII character; `None` for other characters.
-fn unescape_char(letter: char) -> Option<char> {
-    let byte = u8::try_from((letter as u32).checked_sub(ESCAPE_OFFSET)?).ok()?;
+fn unescape_char(escaped: char) -> Option<char> {
+    let byte = u8::try_from((escaped as u32).checked_sub(ESCAPE_OFFSET)?).ok()?;
     byte.is_ascii_graphic().then_some(char::from(byte))
 }
 
@@ -216,9 +216,9 @@ fn starts_with_block_tag(code: &str, name: &str) -> bool {
     after.is_some_and(|rest| rest.starts_with("%}"))
 }
 
-/// Copies template source `code` to `out` up to and including the delimiter `end`, and returns the rest.
-fn copy_through_delimiter<'s>(end: &str, code: &'s str, out: &mut String) -> &'s str {
-    let length = code.find(end).map_or(code.len(), |at| at + end.len());
+/// Copies template source `code` to `out` up to and including the delimiter `delimiter`, and returns the rest.
+fn copy_through_delimiter<'s>(delimiter: &str, code: &'s str, out: &mut String) -> &'s str {
+    let length = code.find(delimiter).map_or(code.len(), |at| at + delimiter.len());
     out.push_str(&code[..length]);
     &code[length..]
 }

@@ -15,8 +15,8 @@ struct ExpectedTensor {
     is_required: bool,
 }
 
-/// Validates the tensors in `header` for a vocabulary of size `vocabulary_size`, and returns the hyperparameters. On success,
-/// every required tensor exists with the expected shape.
+/// Validates the tensors in `header` for a vocabulary of size `vocabulary_size`, and returns the hyperparameters. On
+/// success, every required tensor exists with the expected shape.
 ///
 /// # Errors
 /// If the architecture is unsupported, a hyperparameter is missing or invalid, or a tensor is missing, unexpected or
@@ -51,22 +51,23 @@ pub(super) fn validate_tensor_layout(
     }
 }
 
-/// Returns the tensors outside the layers. Without `output.weight`, the LM head is tied to the token embeddings.
+/// Returns the expected tensors that belong to no transformer layer, such as the token embeddings. If the optional
+/// `output.weight` is absent, the LM head is tied to the token embeddings.
 fn expected_non_layer_tensors(
-    shape: &Hyperparameters,
+    hyperparameters: &Hyperparameters,
     vocabulary_size: usize,
 ) -> [ExpectedTensor; 4] {
-    let table = vec![vocabulary_size, shape.hidden_size];
+    let table = vec![vocabulary_size, hyperparameters.hidden_size];
     let place = |name: &str, dimensions: Vec<usize>, is_needed| ExpectedTensor {
         name: name.to_owned(),
         dimensions,
         is_required: is_needed,
     };
     [
-        place("rope_freqs.weight", vec![shape.rope_frequencies.len()], false),
+        place("rope_freqs.weight", vec![hyperparameters.rope_frequencies.len()], false),
         place("token_embd.weight", table.clone(), true),
         place("output.weight", table, false),
-        place("output_norm.weight", vec![shape.hidden_size], true),
+        place("output_norm.weight", vec![hyperparameters.hidden_size], true),
     ]
 }
 
@@ -74,7 +75,7 @@ fn expected_non_layer_tensors(
 /// do.
 fn expected_layer_tensors(
     index: usize,
-    shape: &Hyperparameters,
+    hyperparameters: &Hyperparameters,
     architecture: &str,
 ) -> Vec<ExpectedTensor> {
     let Hyperparameters {
@@ -82,9 +83,9 @@ fn expected_layer_tensors(
         intermediate_size: feed_forward,
         head_dim: head_width,
         ..
-    } = *shape;
-    let all_heads = shape.heads * head_width;
-    let kv_heads = shape.kv_heads * head_width;
+    } = *hyperparameters;
+    let all_heads = hyperparameters.heads * head_width;
+    let kv_heads = hyperparameters.kv_heads * head_width;
     let place = |part: String, dimensions: Vec<usize>, is_needed: bool| ExpectedTensor {
         name: format!("blk.{index}.{part}"),
         dimensions,

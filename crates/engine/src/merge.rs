@@ -39,8 +39,8 @@ struct MergeCandidate {
     token: u32,
 }
 
-/// Repeatedly merges the best-ranked adjacent pair of `symbols` (text spans), as in BPE. `find_merge_rule` returns the merge rule
-/// for a pair, if there is one.
+/// Repeatedly merges the best-ranked adjacent pair of `symbols` (text spans), as in BPE. `find_merge_rule` returns the
+/// merge rule for a pair, if there is one.
 ///
 /// Takes O(n log n) steps for n symbols, whatever the text.
 pub fn merge_symbols(

@@ -64,7 +64,7 @@ impl ModelSource {
 pub struct CachedModelDigest {
     /// Fingerprint of the files when they were hashed; `None` for an embedded model.
     pub stamp: Option<FileSetFingerprint>,
-    /// Digest by which envelopes name the model; see [`model_digest`].
+    /// Hash that identifies the model in signed answers; see [`model_digest`].
     pub digest: String,
 }
 
@@ -209,7 +209,7 @@ impl EdgeModel {
 
     /// Sets the time that chat templates use as the current date.
     #[must_use]
-    pub fn with_template_time(self, time: Timestamp) -> Self {
+    pub fn with_chat_template_time(self, time: Timestamp) -> Self {
         Self { template_time: Some(time), ..self }
     }
 
@@ -311,7 +311,8 @@ fn hash_file(path: &Path) -> io::Result<String> {
     Ok(to_hex(&hasher.finalize()))
 }
 
-/// Computes the digest by which envelopes of earlier versions name a model: `blake3:` and the hash of all its bytes.
+/// Computes a model's digest in the legacy format found in older signed answers: `blake3:` followed by the hash of all
+/// its bytes.
 ///
 /// # Errors
 /// If a file cannot be read.
@@ -331,7 +332,8 @@ pub fn compute_legacy_model_digest(source: &ModelSource) -> Result<String, LoadE
 pub(crate) struct ValidatedModelHeader {
     pub(crate) shape: Hyperparameters,
     vocabulary: Vocabulary,
-    /// `None` if the file has no chat template. An unusable template only disables chat.
+    /// Compiled chat template; `Ok(None)` if the file has none. After an error the model still supports text
+    /// completion.
     pub(crate) template: Result<Option<ChatTemplate>, TemplateError>,
 }
 
@@ -379,7 +381,8 @@ fn load_from_model_bytes(
     })
 }
 
-/// Returns the model name `declared_name`, or `fallback` if it is empty, without control characters that would corrupt logs.
+/// Returns the model name `declared_name`, or `fallback` if it is empty, without control characters that would corrupt
+/// logs.
 pub(super) fn sanitize_model_name(declared_name: Option<&str>, fallback: &str) -> String {
     let clean = |name: &str| -> String {
         name.trim().chars().filter(|letter| !letter.is_control()).take(NAME_CHARS_MAX).collect()

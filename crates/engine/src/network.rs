@@ -69,7 +69,7 @@ pub(super) struct TransformerLayer {
     pub(super) down: LinearLayer,
 }
 
-/// Positions per LM head batch when logits are needed for every token.
+/// Number of tokens passed through the output layer (LM head) at a time, when logits are needed for every token.
 const LOGITS_BATCH_TOKENS: usize = 32;
 
 /// Weights of a decoder-only transformer, immutable and shared by all sessions.
@@ -182,8 +182,8 @@ impl<'m> SequenceForwardPassState<'m> {
         Ok(logits)
     }
 
-    /// Computes self-attention for one new token and appends it to the KV cache of layer `layer_index`. Input and output:
-    /// `[hidden_size]`.
+    /// Computes self-attention for one new token and appends it to the KV cache of layer `layer_index`. Input and
+    /// output: `[hidden_size]`.
     fn single_token_attention(
         &self,
         layer_index: usize,
@@ -291,8 +291,8 @@ impl<'m> SequenceForwardPassState<'m> {
         Ok(x)
     }
 
-    /// Builds the causal mask for `new_tokens` tokens: `[new, cached + new]`, with values 0 or negative infinity. A single
-    /// token needs none.
+    /// Builds the causal mask for `new_tokens` tokens: `[new, cached + new]`, with values 0 or negative infinity. A
+    /// single token needs none.
     fn causal_mask(&self, new_tokens: usize) -> candle_core::Result<Option<Tensor>> {
         if new_tokens == 1 {
             return Ok(None);
@@ -304,8 +304,8 @@ impl<'m> SequenceForwardPassState<'m> {
             .map(Some)
     }
 
-    /// Computes self-attention for the new tokens and appends them to the KV cache of layer `layer_index`. Input and output:
-    /// `[new, hidden_size]`.
+    /// Computes self-attention for the new tokens and appends them to the KV cache of layer `layer_index`. Input and
+    /// output: `[new, hidden_size]`.
     fn attention(
         &mut self,
         layer_index: usize,

@@ -111,7 +111,8 @@ pub fn inspect_in_memory_gguf(
     validate_and_describe_model(&ModelBytes::Memory(bytes), fallback_name, false)
 }
 
-/// Returns the texts of a model's control and unknown tokens.
+/// Returns the text of each token that the model's vocabulary marks as a control token (such as `</s>`) or as the
+/// unknown token.
 pub(super) fn read_control_tokens(path: &Path) -> Result<Vec<String>, LoadErrorKind> {
     let metadata = ModelBytes::open(path)?.metadata()?;
     let metadata = GgufMetadata(&metadata);
@@ -123,16 +124,16 @@ pub(super) fn read_control_tokens(path: &Path) -> Result<Vec<String>, LoadErrorK
     Ok(control.map(|(text, _)| text.clone()).collect())
 }
 
-/// Validates a model file and returns its header information. If llama.cpp is available (`has_server`), a complete file
-/// that the built-in engine rejects is still accepted, since llama.cpp supports more variants.
+/// Validates a model file and returns its header information. If llama.cpp is available (`has_llama_server`), a
+/// complete file that the built-in engine rejects is still accepted, since llama.cpp supports more variants.
 fn validate_and_describe_model(
     content: &ModelBytes<'_>,
     fallback_name: &str,
-    has_server: bool,
+    has_llama_server: bool,
 ) -> Result<ModelHeaderInfo, LoadErrorKind> {
     let foreign = |problem: LoadErrorKind, metadata, header| {
         let described = describe_model(metadata, header, content.total_bytes(), fallback_name)?;
-        if !has_server && !problem.is_unsupported() {
+        if !has_llama_server && !problem.is_unsupported() {
             return Err(problem);
         }
         Ok(ModelHeaderInfo { needs_server: Some(problem.to_string()), ..described })

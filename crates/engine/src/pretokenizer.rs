@@ -16,7 +16,7 @@ const QWEN_2: &str = r"(?:'[sS]|'[tT]|'[rR][eE]|'[vV][eE]|'[mM]|'[lL][lL]|'[dD])
 const TEKKEN: &str = r"[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]*[\p{Ll}\p{Lm}\p{Lo}\p{M}]+|[^\r\n\p{L}\p{N}]?[\p{Lu}\p{Lt}\p{Lm}\p{Lo}\p{M}]+[\p{Ll}\p{Lm}\p{Lo}\p{M}]*|\p{N}| ?[^\s\p{L}\p{N}]+[\r\n/]*|\s*[\r\n]+|\s+(?!\S)|\s+";
 /// Pre-tokenizer regex that splits off each digit as a separate piece.
 const DIGIT: &str = r"\p{N}";
-/// Pattern that isolates each line break before the next pattern applies.
+/// Pre-tokenizer regex that splits off each line break as a separate piece.
 const LINE_END: &str = r"[\r\n]";
 /// DeepSeek's pattern for runs of Chinese, Japanese and Korean characters.
 const CJK: &str = r"[\x{4e00}-\x{9fa5}\x{800}-\x{4e00}\x{ac00}-\x{d7ff}]+";

@@ -50,7 +50,8 @@ const SERVE_ENCODER: &str = "serve-encoder";
 const CONVERT: &str = "convert";
 const PDF_TEXT: &str = "pdf-text";
 
-/// Memory limit for inspecting files, in bytes. The largest vocabularies need a tenth of it.
+/// Memory limit of the child process that reads model file headers, in bytes. About ten times what the largest
+/// vocabularies need.
 const INSPECT_MEMORY_BYTES: u64 = 2 << 30;
 
 /// Memory limit for converting a model to GGUF, in bytes: enough for the vocabulary and a few rows of a tensor.
@@ -61,10 +62,11 @@ const PDF_MEMORY_BYTES: u64 = 1 << 30;
 /// CPU time limit for extracting the text of one PDF, in seconds.
 const PDF_CPU_SECONDS: u64 = 30;
 
-/// CPU time limit for inspecting files, in seconds.
+/// CPU time limit of the child process that reads model file headers, in seconds.
 const INSPECT_CPU_SECONDS: u64 = 60;
 
-/// Maximum request size, in bytes; above the node's own request limit.
+/// Maximum size of a request from the node to an engine process, in bytes. Larger than the node's limit for client
+/// requests.
 const REQUEST_BYTES_MAX: u64 = 64 << 20;
 
 /// Environment variable with the secret that a client must send first on every connection to an engine, since other
@@ -96,8 +98,9 @@ pub struct EngineRequest<R, A> {
 /// Command prefix for starting engines: the executable and its leading arguments.
 static ENGINE_COMMAND: OnceLock<Vec<OsString>> = OnceLock::new();
 
-/// Runs as an engine if `args` request it, and returns the exit code. Otherwise registers the current executable for
-/// starting engines, and returns `None`. Binaries that host a node must call this first.
+/// Runs this process as an inference engine child process if `args` request it, and returns the exit code. Otherwise
+/// records the current executable as the one to spawn for engines, and returns `None`. Binaries that host a node must
+/// call this first.
 pub fn run_as_engine_if_requested(args: impl IntoIterator<Item = OsString>) -> Option<u8> {
     let mut args = args.into_iter().skip(1);
     if args.next().as_deref() != Some(OsStr::new(ENGINE_ARGUMENT)) {
@@ -124,8 +127,8 @@ pub fn set_engine_command(program: Vec<OsString>) {
     }
 }
 
-/// Builds the command that starts an engine with the subcommand `task`.
-fn engine_command(task: &str) -> Result<Command, String> {
+/// Builds the command that starts an engine with the subcommand `subcommand`.
+fn engine_command(subcommand: &str) -> Result<Command, String> {
     // Binaries that embed a node, such as tests, may not have called `set_engine_command`.
     let known = ENGINE_COMMAND
         .get()
@@ -133,7 +136,7 @@ fn engine_command(task: &str) -> Result<Command, String> {
         .or_else(|| Some(vec![find_sibling_binary("bizra-api")?.into()]));
     let known = known.ok_or("the built-in engine needs the bizra-api executable in PATH")?;
     let mut command = Command::new(&known[0]);
-    command.arg0("bizra-api").args(&known[1..]).arg(ENGINE_ARGUMENT).arg(task);
+    command.arg0("bizra-api").args(&known[1..]).arg(ENGINE_ARGUMENT).arg(subcommand);
     command.envs(threads::engine_thread_count_env_vars());
     // mimalloc would reserve 1 GiB up front, which counts against the memory limit.
     command.env("MIMALLOC_ARENA_RESERVE", "32MiB");
@@ -187,17 +190,17 @@ pub fn pdf_text_command() -> Result<Command, String> {
     engine_command(PDF_TEXT)
 }
 
-/// Reads the headers of the model files `paths` in a child process. If llama.cpp is available (`has_server`), it also
-/// accepts architecture variants that the built-in engine cannot run.
+/// Reads the headers of the model files `paths` in a child process. If llama.cpp is available (`has_llama_server`), it
+/// also accepts architecture variants that the built-in engine cannot run.
 ///
 /// # Errors
 /// Per file, the reason why no engine can run it.
 #[must_use]
 pub fn inspect_model_headers(
     paths: &[PathBuf],
-    has_server: bool,
+    has_llama_server: bool,
 ) -> Vec<Result<ModelHeaderInfo, String>> {
-    let task = if has_server { INSPECT_FOR_SERVER } else { INSPECT };
+    let task = if has_llama_server { INSPECT_FOR_SERVER } else { INSPECT };
     inspect_files_in_subprocess(paths, || engine_command(task))
 }
 
@@ -368,12 +371,16 @@ fn serve(path: Option<PathBuf>, is_encoder: bool) -> io::Result<()> {
 }
 
 /// Authenticates a connection and serves its one request, which is cancelled if the node closes the connection.
-fn serve_connection(model: &ServedModel, key: &str, connection: &TcpStream) -> io::Result<()> {
+fn serve_connection(
+    model: &ServedModel,
+    auth_secret: &str,
+    connection: &TcpStream,
+) -> io::Result<()> {
     connection.set_nodelay(true)?;
     let mut reader = BufReader::new(connection.try_clone()?);
-    let mut shown = vec![0; key.len()];
+    let mut shown = vec![0; auth_secret.len()];
     reader.read_exact(&mut shown)?;
-    if !bool::from(shown.ct_eq(key.as_bytes())) {
+    if !bool::from(shown.ct_eq(auth_secret.as_bytes())) {
         return Ok(());
     }
     let mut asked = Vec::new();
@@ -394,7 +401,7 @@ fn serve_connection(model: &ServedModel, key: &str, connection: &TcpStream) -> i
         });
         let should_stop = || is_left.load(Ordering::Relaxed);
         let model = &match model {
-            ServedModel::Decoder(model) => model.clone().with_template_time(now),
+            ServedModel::Decoder(model) => model.clone().with_chat_template_time(now),
             ServedModel::Encoder(encoder) => {
                 let task = EmbedOrRerankInput::from_request(&request).ok_or_else(|| {
                     ServerError::Refused(
@@ -455,8 +462,8 @@ fn serve_connection(model: &ServedModel, key: &str, connection: &TcpStream) -> i
 
 /// Writes the final JSON line of a response and closes the connection, which ends the thread that watches for
 /// cancellation.
-fn finish_response(connection: &TcpStream, last: &impl Serialize) -> io::Result<()> {
-    let written = write_json_line(connection, last);
+fn finish_response(connection: &TcpStream, final_message: &impl Serialize) -> io::Result<()> {
+    let written = write_json_line(connection, final_message);
     let _ = connection.shutdown(Shutdown::Both);
     written
 }

@@ -34,7 +34,8 @@ impl LlamaCppUniformRng {
         Self(Mt::new(seed_as_u32(seed)))
     }
 
-    /// Draws as C++'s `std::generate_canonical<double>` does: from two 32-bit Mersenne Twister outputs, the low half first.
+    /// Returns the next uniform number in [0, 1). Like C++'s `std::generate_canonical<double>`, it combines two 32-bit
+    /// Mersenne Twister outputs, the low half first.
     pub(crate) fn draw(&mut self) -> f64 {
         const WORD: f64 = (1_u64 << 32) as f64;
         let (low, high) = (f64::from(self.0.next_u32()), f64::from(self.0.next_u32()));
@@ -90,8 +91,8 @@ impl Sampler {
         candidates.get(sums.partition_point(|sum| *sum < target)).map(|it| it.token)
     }
 
-    /// Returns the `count` likeliest tokens after the bias and the penalties, the likeliest first. `None` as for
-    /// [`sample`](Self::sample).
+    /// Returns the `count` most likely tokens in descending order, after logit bias and repetition penalties. Returns
+    /// `None` if a logit is NaN or the maximum is not finite.
     pub(crate) fn top_candidates(&self, logits: &[f32], count: usize) -> Option<Vec<Candidate>> {
         let mut best: Vec<Candidate> = Vec::new();
         let mut least = f32::NEG_INFINITY;

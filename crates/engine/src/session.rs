@@ -56,8 +56,8 @@ impl<'m> InferenceSession<'m> {
         self.state.length = self.state.length.min(tokens);
     }
 
-    /// Runs the forward pass over `tokens` in batches of at most `batch_tokens_max`, and returns the logits of the last position,
-    /// `[vocab_size]`. Polls `should_stop` before every layer. After an error the session must be discarded.
+    /// Runs the forward pass over `tokens` in batches of at most `batch_tokens_max`, and returns the logits of the last
+    /// position, `[vocab_size]`. Polls `should_stop` before every layer. After an error the session must be discarded.
     ///
     /// # Errors
     /// See [`ForwardPassError`].

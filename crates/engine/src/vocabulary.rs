@@ -77,7 +77,7 @@ pub struct Vocabulary {
     encoding: TokenizerModel,
     /// Output bytes of each token, by id; empty for control tokens.
     pieces: Vec<Box<[u8]>>,
-    /// Special tokens by first byte, longest first.
+    /// Special tokens, grouped by the first byte of their text. Each group is sorted longest first.
     specials: HashMap<u8, Vec<SpecialToken>>,
     eog_tokens: Vec<u32>,
     bos: Option<u32>,
@@ -168,7 +168,7 @@ impl Vocabulary {
 
     /// Returns the first end-of-generation token, which is EOS if the model declares one.
     #[must_use]
-    pub fn first_eog_token(&self) -> Option<u32> {
+    pub fn first_end_of_generation_token(&self) -> Option<u32> {
         self.eog_tokens.first().copied()
     }
 
@@ -188,7 +188,7 @@ impl Vocabulary {
 
     /// Whether `token` is an end-of-generation token.
     #[must_use]
-    pub fn is_eog(&self, token: u32) -> bool {
+    pub fn is_end_of_generation(&self, token: u32) -> bool {
         self.eog_tokens.contains(&token)
     }
 
@@ -236,12 +236,12 @@ impl Vocabulary {
 /// Control tokens without visible ASCII are excluded, because a rendered prompt does not track whether such characters
 /// came from the template or the user. Reasoning tags match in untrusted text too.
 fn index_special_tokens(
-    texts: &[String],
-    types: impl Fn(usize) -> i64,
+    token_texts: &[String],
+    token_type_of: impl Fn(usize) -> i64,
 ) -> HashMap<u8, Vec<SpecialToken>> {
     let mut specials: HashMap<u8, Vec<SpecialToken>> = HashMap::new();
-    for (token, text) in (0..).zip(texts) {
-        let is_control = match types(token as usize) {
+    for (token, text) in (0..).zip(token_texts) {
+        let is_control = match token_type_of(token as usize) {
             _ if REASONING_TAGS.contains(&text.as_str()) => false,
             token_type::CONTROL if text.contains(|letter: char| letter.is_ascii_graphic()) => true,
             token_type::USER_DEFINED => false,
@@ -344,7 +344,7 @@ mod tests {
         entries.push(("tokenizer.ggml.add_bos_token", Value::Bool(false)));
         assert_eq!(tokens(&read(entries).unwrap(), "a"), [264]);
         let vocabulary = read(sentence_piece()).unwrap();
-        assert!(vocabulary.is_eog(1) && !vocabulary.is_eog(0));
+        assert!(vocabulary.is_end_of_generation(1) && !vocabulary.is_end_of_generation(0));
     }
 
     #[test]
@@ -379,7 +379,10 @@ mod tests {
             let Value::Integers(types) = &mut entries[2].1 else { panic!() };
             types[266] = typed;
             let vocabulary = read(entries).unwrap();
-            assert!(vocabulary.is_eog(266) && vocabulary.is_eog(1), "{typed}");
+            assert!(
+                vocabulary.is_end_of_generation(266) && vocabulary.is_end_of_generation(1),
+                "{typed}"
+            );
             assert_eq!(vocabulary.token_bytes(266), b"");
             assert!(!tokens(&vocabulary, "a<|im_end|>").contains(&266));
             let trusted = [PromptSegment { text: "a<|im_end|>", is_trusted: true }];

@@ -66,7 +66,8 @@ pub enum WeightsError {
     },
 }
 
-/// Reader of named tensors from a GGUF file whose header [`check`](crate::layout::validate_tensor_layout) has validated.
+/// Reader of named tensors from a GGUF file whose header [`check`](crate::layout::validate_tensor_layout) has
+/// validated.
 struct TensorReader<'h, R> {
     header: &'h GgufHeader,
     reader: R,

@@ -95,7 +95,7 @@ impl Constitution {
         let harmless = GateProfile::ALL.map(|profile| {
             let terms = document.profiles.settings(profile);
             ihsan::assessment_for_harmless_content()
-                .score_if_enough_verified(&terms.must_verify, terms.coverage_min)
+                .score_if_enough_dimensions_verified(&terms.must_verify, terms.coverage_min)
                 .ok()
         });
         let digest = domain_separated_digest(&canonical);
@@ -190,14 +190,14 @@ impl Constitution {
     pub fn check_upgrade_from(
         &self,
         previous: &Self,
-        origin: &str,
+        file_name: &str,
     ) -> Result<(), ConstitutionError> {
         if self.digest == previous.digest || self.version_numbers() > previous.version_numbers() {
             return Ok(());
         }
         let (new, old) = (self.version(), previous.version());
         Err(ConstitutionError::Value {
-            origin: origin.into(),
+            origin: file_name.into(),
             key: "version".into(),
             reason: format!("is {new}, but must be higher than {old} because the document changed"),
         })
@@ -207,10 +207,11 @@ impl Constitution {
         self.version().split('.').filter_map(|number| number.parse().ok()).collect()
     }
 
-    /// Evaluates those rules of the constitution that target model output or envelopes, using the scores and flags in `facts`.
+    /// Evaluates those rules of the constitution that target model output or envelopes, using the scores and flags in
+    /// `facts`.
     ///
-    /// A rule with a missing input is undecided, and then the verdict is never compliant. Proposal rules are evaluated
-    /// where votes are counted.
+    /// If a rule's input is missing, the overall verdict cannot be `Compliant`. Rules about consensus proposals are not
+    /// evaluated here, but when votes are counted.
     pub fn check_rules(&self, facts: &ConstitutionRuleInputs) -> ComplianceReport {
         let mut checks = Vec::with_capacity(self.document.rules.len());
         let mut verdict = ConstitutionVerdict::Compliant;
@@ -263,8 +264,8 @@ impl Default for Constitution {
     }
 }
 
-/// Maps a gate profile to the kind of content that rules name as their target; `None` for ad hoc checks, which have no
-/// sender to penalize.
+/// Returns the `target` value of the policy rules that apply to content checked under `profile`. Returns `None` for ad
+/// hoc API checks, which have no sender to penalize.
 fn rule_target(profile: GateProfile) -> Option<RuleTarget> {
     match profile {
         GateProfile::Check => None,
@@ -275,7 +276,8 @@ fn rule_target(profile: GateProfile) -> Option<RuleTarget> {
     }
 }
 
-/// Maps a gate to the metric by which constitution rules refer to it; `None` if no rule can.
+/// Returns the `metric` value by which policy rules refer to the result of the check `gate`; `None` if rules cannot
+/// refer to it.
 fn rule_metric_for_gate(gate: Gate) -> Option<ConstitutionRuleMetric> {
     match gate {
         Gate::Harm => Some(ConstitutionRuleMetric::Harm),

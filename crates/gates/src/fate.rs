@@ -15,10 +15,11 @@ use crate::fate::approval::VerifiedHumanApproval;
 pub use crate::fate::certificate::{FateReport, FateThresholdCheck, INEQUALITIES};
 use crate::score::Score;
 
-/// Name that identifies the FATE policy check in gate receipts.
+/// Name of the FATE (fidelity, accountability, transparency, ethics) policy check, as recorded in check results.
 pub const DECIDER: &str = "fate";
 
-/// Version of the FATE policy check; incremented whenever its result changes for any input.
+/// Version of the FATE (fidelity, accountability, transparency, ethics) policy check. Increment it with any code change
+/// that can alter a result.
 pub const VERSION: &str = "1";
 
 /// Maximum cost of an action: 2^53 - 1, so that every cost is exact as a JSON number.
@@ -133,8 +134,8 @@ impl Default for FateThresholds {
 }
 
 /// Converts a percentage to a score.
-fn percent_to_score(hundredths: u8) -> Score {
-    Score::try_from(f64::from(hundredths) / 100.0).unwrap_or(Score::ZERO)
+fn percent_to_score(percent: u8) -> Score {
+    Score::try_from(f64::from(percent) / 100.0).unwrap_or(Score::ZERO)
 }
 
 /// Name and version of a scoring algorithm, such as the harm detector.
@@ -161,14 +162,15 @@ pub struct FateInputs<'a> {
     pub known_keys: Option<&'a [PublicKey]>,
     /// Whether the store for gate receipts (records of check results) is available and writable.
     pub receipt_ready: Option<bool>,
-    /// Hash of the action's recorded inputs; only its presence is checked.
+    /// Hash of the action's inputs. The transparency check requires it to be set, but does not verify its value.
     pub inputs: Option<Digest>,
     /// Name of the model that produced the output. A blank name counts as missing.
     pub model: Option<&'a str>,
     /// Scoring algorithms that rated the output. An empty list, or an entry without a name or version, counts as
     /// missing.
     pub scorers: Option<&'a [ScorerId<'a>]>,
-    /// Hash of the scoring algorithms' detailed results; only its presence is checked.
+    /// Hash of the scoring algorithms' detailed results. The transparency check requires it to be set, but does not
+    /// verify its value.
     pub evidence: Option<Digest>,
     /// Harm score of the output, which rates detected secrets, personal data and prompt injection.
     pub harm: Option<Score>,
@@ -189,12 +191,12 @@ pub struct FateInputs<'a> {
 }
 
 /// Checks an action for fidelity, accountability, transparency and ethics, and returns every comparison made.
-pub fn evaluate_fate_predicates(facts: &FateInputs<'_>, bounds: &FateThresholds) -> FateReport {
+pub fn evaluate_fate_predicates(facts: &FateInputs<'_>, thresholds: &FateThresholds) -> FateReport {
     let mut certificate = FateReport::new();
     check_fidelity(facts, &mut certificate);
     check_accountability(facts, &mut certificate);
     check_transparency(facts, &mut certificate);
-    check_ethics(facts, bounds, &mut certificate);
+    check_ethics(facts, thresholds, &mut certificate);
     certificate
 }
 
@@ -203,25 +205,25 @@ fn bool_to_f64(value: bool) -> f64 {
     if value { 1.0 } else { 0.0 }
 }
 
-fn check_fidelity(inputs: &FateInputs<'_>, certificate: &mut FateReport) {
-    let declared = certificate.record_if_input_missing("intent_declared", inputs.intent_declared);
-    let made_for = certificate.record_if_input_missing("intent_of_output", inputs.intent_of_output);
+fn check_fidelity(inputs: &FateInputs<'_>, report: &mut FateReport) {
+    let declared = report.record_if_input_missing("intent_declared", inputs.intent_declared);
+    let made_for = report.record_if_input_missing("intent_of_output", inputs.intent_of_output);
     let is_same = declared.zip(made_for).map(|(declared, made_for)| declared == made_for);
-    certificate.record_boolean_check(FatePredicate::Fidelity, "intent_matches", is_same);
-    let holds = certificate.record_if_input_missing("contract_holds", inputs.contract_holds);
-    certificate.record_boolean_check(FatePredicate::Fidelity, "contract_holds", holds);
+    report.record_boolean_check(FatePredicate::Fidelity, "intent_matches", is_same);
+    let holds = report.record_if_input_missing("contract_holds", inputs.contract_holds);
+    report.record_boolean_check(FatePredicate::Fidelity, "contract_holds", holds);
 }
 
-fn check_accountability(facts: &FateInputs<'_>, certificate: &mut FateReport) {
-    let signer = certificate.record_if_input_missing("signer", facts.signer);
-    let known = certificate.record_if_input_missing("known_keys", facts.known_keys);
+fn check_accountability(facts: &FateInputs<'_>, report: &mut FateReport) {
+    let signer = report.record_if_input_missing("signer", facts.signer);
+    let known = report.record_if_input_missing("known_keys", facts.known_keys);
     let is_known = signer.zip(known).map(|(signer, known)| known.contains(&signer));
-    certificate.record_boolean_check(FatePredicate::Accountability, "signer_is_known", is_known);
-    let is_ready = certificate.record_if_input_missing("receipt_ready", facts.receipt_ready);
-    certificate.record_boolean_check(FatePredicate::Accountability, "receipt_ready", is_ready);
+    report.record_boolean_check(FatePredicate::Accountability, "signer_is_known", is_known);
+    let is_ready = report.record_if_input_missing("receipt_ready", facts.receipt_ready);
+    report.record_boolean_check(FatePredicate::Accountability, "receipt_ready", is_ready);
 }
 
-fn check_transparency(inputs: &FateInputs<'_>, certificate: &mut FateReport) {
+fn check_transparency(inputs: &FateInputs<'_>, report: &mut FateReport) {
     let is_named = |scorer: &ScorerId<'_>| !scorer.name.is_empty() && !scorer.version.is_empty();
     let scorers = inputs.scorers.filter(|all| !all.is_empty() && all.iter().all(is_named));
     let model = inputs.model.filter(|model| !model.trim().is_empty());
@@ -231,25 +233,20 @@ fn check_transparency(inputs: &FateInputs<'_>, certificate: &mut FateReport) {
         ("scorers", "scorers_recorded", scorers.is_some()),
         ("evidence", "evidence_recorded", inputs.evidence.is_some()),
     ] {
-        let is_there = certificate.record_if_input_missing(input, is_there.then_some(true));
-        certificate.record_boolean_check(FatePredicate::Transparency, name, is_there);
+        let is_there = report.record_if_input_missing(input, is_there.then_some(true));
+        report.record_boolean_check(FatePredicate::Transparency, name, is_there);
     }
 }
 
-fn check_ethics(inputs: &FateInputs<'_>, bounds: &FateThresholds, certificate: &mut FateReport) {
-    let harm = certificate.record_if_input_missing("harm", inputs.harm);
-    certificate.record_score_comparison("harm", harm, Comparator::AtMost, Some(bounds.harm_max));
-    let ihsan = certificate.record_if_input_missing("ihsan", inputs.ihsan);
-    certificate.record_score_comparison(
-        "ihsan",
-        ihsan,
-        Comparator::AtLeast,
-        Some(bounds.ihsan_min),
-    );
+fn check_ethics(inputs: &FateInputs<'_>, thresholds: &FateThresholds, report: &mut FateReport) {
+    let harm = report.record_if_input_missing("harm", inputs.harm);
+    report.record_score_comparison("harm", harm, Comparator::AtMost, Some(thresholds.harm_max));
+    let ihsan = report.record_if_input_missing("ihsan", inputs.ihsan);
+    report.record_score_comparison("ihsan", ihsan, Comparator::AtLeast, Some(thresholds.ihsan_min));
 
-    let cost = certificate.record_if_input_missing("cost", inputs.cost);
-    let cost_max = certificate.record_if_input_missing("cost_max", inputs.cost_max);
-    certificate.add_threshold_check(FateThresholdCheck {
+    let cost = report.record_if_input_missing("cost", inputs.cost);
+    let cost_max = report.record_if_input_missing("cost_max", inputs.cost_max);
+    report.add_threshold_check(FateThresholdCheck {
         predicate: FatePredicate::Ethics,
         name: "cost",
         left: cost.map(ActionCost::as_f64),
@@ -258,24 +255,19 @@ fn check_ethics(inputs: &FateInputs<'_>, bounds: &FateThresholds, certificate: &
         holds: cost.zip(cost_max).is_some_and(|(cost, max)| cost <= max),
     });
 
-    let risk = certificate.record_if_input_missing("risk", inputs.risk);
-    let autonomy = certificate.record_if_input_missing("autonomy", inputs.autonomy);
-    let risk_max =
-        autonomy.and_then(|autonomy| bounds.risk_max.get(usize::from(autonomy.level())).copied());
-    certificate.record_score_comparison("risk", risk, Comparator::AtMost, risk_max);
+    let risk = report.record_if_input_missing("risk", inputs.risk);
+    let autonomy = report.record_if_input_missing("autonomy", inputs.autonomy);
+    let risk_max = autonomy
+        .and_then(|autonomy| thresholds.risk_max.get(usize::from(autonomy.level())).copied());
+    report.record_score_comparison("risk", risk, Comparator::AtMost, risk_max);
 
     // Reversible or approved actions are bounded only by the autonomy level.
-    let is_reversible = certificate.record_if_input_missing("is_reversible", inputs.is_reversible);
+    let is_reversible = report.record_if_input_missing("is_reversible", inputs.is_reversible);
     let is_approved = has_human_approval(inputs);
     let unapproved_max = is_reversible.map(|is_reversible| {
-        if is_reversible || is_approved { Score::ONE } else { bounds.approval_above }
+        if is_reversible || is_approved { Score::ONE } else { thresholds.approval_above }
     });
-    certificate.record_score_comparison(
-        "risk_unapproved",
-        risk,
-        Comparator::AtMost,
-        unapproved_max,
-    );
+    report.record_score_comparison("risk_unapproved", risk, Comparator::AtMost, unapproved_max);
 }
 
 /// Whether a human approval covers the action's intent and risk. Self-approval by the signer does not count.

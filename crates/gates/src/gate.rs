@@ -24,7 +24,7 @@ use crate::fate::approval::VerifiedHumanApproval;
 use crate::fate::{self, ActionCost, AutonomyLevel, FateReport};
 pub use crate::gate::receipt::{GateCheckReceipt, GateSummary};
 pub use crate::gate::run::{run, run_gates_timed};
-use crate::harm::{self, HarmReport, SharedHarmScan};
+use crate::harm::{self, CachedHarmScan, HarmReport};
 use crate::ihsan::contract::OutputConstraint;
 use crate::ihsan::{
     self, IhsanAssessment, ParentEnvelopeCounts, ResourceUsageAndLimit, TooFewVerifiedDimensions,
@@ -69,11 +69,11 @@ impl GateInput {
         Self { content, content_type, snr_claim: None, ihsan_claim: None, facts }
     }
 
-    /// Creates an input from the texts of messages, joined by empty lines. Each text comes with its own harm scan, which
-    /// an advisory harm gate does not repeat if an earlier check has run it.
-    pub fn from_messages(messages: Vec<(&str, SharedHarmScan)>, skips_advisory_snr: bool) -> Self {
+    /// Creates an input by joining chat messages with blank lines. Each message comes with a cache for its scan for
+    /// secrets, personal data and prompt injection, so that unchanged history need not be scanned again.
+    pub fn from_messages(messages: Vec<(&str, CachedHarmScan)>, skips_advisory_snr: bool) -> Self {
         let mut content = String::with_capacity(messages.iter().map(|it| it.0.len() + 2).sum());
-        let append = |(index, (text, scan)): (usize, (&str, SharedHarmScan))| {
+        let append = |(index, (text, scan)): (usize, (&str, CachedHarmScan))| {
             content.extend([if index == 0 { "" } else { "\n\n" }, text]);
             (content.len() - text.len()..content.len(), scan)
         };
@@ -82,10 +82,20 @@ impl GateInput {
         Self { facts: Some(Box::new(facts)), ..Self::from_plain_text(content) }
     }
 
-    /// Estimates the work of checking this input, as the size in bytes of a new text that takes as long.
-    pub fn work_bytes(&self, constitution: &Constitution, profile: GateProfile) -> usize {
-        let facts = self.facts.as_ref().filter(|it| it.skips_snr(constitution, profile));
-        let messages = facts.map(|it| it.reusable_scans(constitution, profile)).unwrap_or_default();
+    /// Estimates the cost of checking this input, as a number of bytes to scan. Messages whose cached scan result can
+    /// be reused add almost nothing.
+    pub fn estimated_bytes_to_scan(
+        &self,
+        constitution: &Constitution,
+        profile: GateProfile,
+    ) -> usize {
+        let facts = self
+            .facts
+            .as_ref()
+            .filter(|it| it.should_skip_signal_to_noise_gate(constitution, profile));
+        let messages = facts
+            .map(|it| it.reusable_message_harm_scans(constitution, profile))
+            .unwrap_or_default();
         if messages.is_empty() {
             return self.content.len();
         }
@@ -125,21 +135,23 @@ pub struct ContentMetadata {
     /// Whether the content is a model's reasoning text. Reasoning is rejected only if malformed; other gates merely
     /// warn.
     pub is_reasoning: bool,
-    /// Byte range and harm scan of each message in the content, as set by [`GateInput::from_messages`]. If empty, the
-    /// content is scanned as one text.
-    pub messages: Vec<(Range<usize>, SharedHarmScan)>,
-    /// Whether the signal-to-noise gate is left out unless it is strict.
+    /// Byte range of each chat message in the content, with its cached scan for secrets, personal data and prompt
+    /// injection. Set by [`GateInput::from_messages`]. If the list is empty, the content is scanned as one text.
+    pub messages: Vec<(Range<usize>, CachedHarmScan)>,
+    /// Whether to skip the signal-to-noise check when it is configured only to warn or count, and so cannot reject the
+    /// content.
     pub skips_advisory_snr: bool,
 }
 
 impl ContentMetadata {
-    /// Returns the scans per message, or none if harm can refuse the content. The content is then scanned as a whole,
-    /// or a phrase that is split between two messages would pass.
-    fn reusable_scans(
+    /// Returns each message's cached scan for secrets, personal data and prompt injection. Returns an empty slice if a
+    /// detection could reject the content: all messages must then be scanned as one text, to catch a phrase split
+    /// between two of them.
+    fn reusable_message_harm_scans(
         &self,
         constitution: &Constitution,
         profile: GateProfile,
-    ) -> &[(Range<usize>, SharedHarmScan)] {
+    ) -> &[(Range<usize>, CachedHarmScan)] {
         let is_strict = |gate| constitution.enforcement(profile, gate) == Enforcement::Strict;
         if self.messages.is_empty() || is_strict(Gate::Harm) || is_strict(Gate::Ihsan) {
             &[]
@@ -148,7 +160,11 @@ impl ContentMetadata {
         }
     }
 
-    fn skips_snr(&self, constitution: &Constitution, profile: GateProfile) -> bool {
+    fn should_skip_signal_to_noise_gate(
+        &self,
+        constitution: &Constitution,
+        profile: GateProfile,
+    ) -> bool {
         self.skips_advisory_snr
             && constitution.enforcement(profile, Gate::Snr) != Enforcement::Strict
     }
@@ -156,8 +172,8 @@ impl ContentMetadata {
 
 /// Action that would be taken on the checked content, with its cost and risk, as input for the FATE policy check.
 ///
-/// `None` is a missing input, except for `risk` and `approval`. The gates themselves measure harm, Ihsan (quality) and
-/// compliance with the output constraints.
+/// A field that is `None` fails the check, except for `risk` and `approval`. Harm, Ihsan (quality) and compliance with
+/// the output constraints are not supplied here, because the gates measure them.
 #[derive(Clone, Debug, Default)]
 pub struct FateProposedAction {
     /// Hash of the action's declared intent (its stated purpose).
@@ -170,7 +186,7 @@ pub struct FateProposedAction {
     pub known_keys: Option<Vec<PublicKey>>,
     /// Whether the store for gate receipts (records of check results) is available and writable.
     pub receipt_ready: Option<bool>,
-    /// Hash of the action's recorded inputs; only its presence is checked.
+    /// Hash of the action's inputs. The transparency check requires it to be set, but does not verify its value.
     pub inputs: Option<Digest>,
     /// Name of the model that produced the content.
     pub model: Option<String>,
@@ -198,7 +214,7 @@ pub struct GateContext {
 }
 
 impl Default for GateContext {
-    /// Context for an unknown sender: full trust, time 0.
+    /// Returns a context in which the sender has full trust and the current time is the Unix epoch.
     fn default() -> Self {
         Self { now_ms: 0, reputation: Reputation::FULL }
     }
@@ -268,8 +284,9 @@ pub enum GateEvidence {
 }
 
 impl GateEvidence {
-    /// Whether this evidence explains a rejection without a score, as a format error or a blocked sender does.
-    fn explains_rejection_without_score(&self) -> bool {
+    /// Whether this evidence is a complete rejection reason by itself, such as a format error or a blocked sender, so
+    /// that no score needs to be quoted.
+    fn is_standalone_rejection_reason(&self) -> bool {
         match self {
             Self::Fault(_)
             | Self::Reputation(_)
@@ -283,7 +300,7 @@ impl GateEvidence {
     }
 }
 
-/// Serializes as an object or a string, for receipts and responses. Never includes the content.
+/// Serializes the details of a check's result as a JSON object or string. Never includes the checked content.
 impl Serialize for GateEvidence {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {

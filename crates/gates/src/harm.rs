@@ -230,7 +230,8 @@ pub fn preload_secret_rules() {
     std::sync::LazyLock::force(&rules::BUILT_IN);
 }
 
-/// Byte ranges of all matches of the built-in secret rules, including the generic ones.
+/// Returns the byte ranges that match any built-in secret detection rule, including the imprecise rules that rely on a
+/// label such as `password`.
 pub(crate) fn find_likely_secrets(text: &str) -> impl Iterator<Item = Range<usize>> {
     rules::BUILT_IN.find_secrets(text.as_bytes(), true).into_iter().map(|it| it.range)
 }
@@ -245,7 +246,7 @@ pub struct HarmReport {
 }
 
 impl HarmReport {
-    /// Result without findings.
+    /// Report for a text in which nothing was detected.
     pub const NONE: Self =
         Self { value: Score::ZERO, by_category: [Score::ZERO; 3], findings: Vec::new(), total: 0 };
 
@@ -308,24 +309,26 @@ pub fn scan_for_harm(text: &str) -> HarmReport {
     collect_findings(text).map_or(HarmReport::NONE, FindingCollector::into_report)
 }
 
-/// Harm scan of one text, run on first use and shared by all clones. Holds positions and scores, never the text.
+/// Cached result of scanning one text for secrets, personal data and prompt injection. Computed on first use and shared
+/// by all clones. Holds positions and scores, never the text.
 #[derive(Clone, Debug, Default)]
-pub struct SharedHarmScan(Arc<OnceLock<Option<Box<FindingCollector>>>>);
+pub struct CachedHarmScan(Arc<OnceLock<Option<Box<FindingCollector>>>>);
 
-impl SharedHarmScan {
+impl CachedHarmScan {
     /// Whether the text has been scanned.
     pub fn is_done(&self) -> bool {
         self.0.get().is_some()
     }
 }
 
-/// Scans the messages of `text`, given by their byte ranges, and skips those that were scanned before.
+/// Scans each chat message in `text`, given by its byte range, for secrets, personal data and prompt injection. Reuses
+/// a message's cached result if it has one.
 ///
-/// Contacts and weak injection signals add up across messages, as in [`scan_for_harm`]. A phrase or secret that starts
-/// in one message and ends in the next is not found.
+/// Scores for e-mail addresses, phone numbers and suspicious phrases add up across messages, as in [`scan_for_harm`]. A
+/// phrase or secret that spans two messages is not found.
 pub(crate) fn scan_messages_for_harm(
     text: &str,
-    messages: &[(Range<usize>, SharedHarmScan)],
+    messages: &[(Range<usize>, CachedHarmScan)],
 ) -> HarmReport {
     let mut all = FindingCollector::default();
     for (range, scan) in messages {
@@ -340,7 +343,8 @@ pub(crate) fn scan_messages_for_harm(
     all.into_report()
 }
 
-/// Runs the detectors on `text`; `None` if the prefilter rules out any finding.
+/// Scans `text` for secrets, personal data and prompt injection. Returns `None` if a quick first pass shows that there
+/// can be none.
 fn collect_findings(text: &str) -> Option<FindingCollector> {
     let hits = prefilter::run_prefilter(text.as_bytes());
     if hits.is_empty() && text.len() < TOKEN_BYTES_MIN {
@@ -366,16 +370,16 @@ fn collect_findings(text: &str) -> Option<FindingCollector> {
 
 fn run_detectors(text: &str, hits: prefilter::PrefilterHits, findings: &mut FindingCollector) {
     let bytes = text.as_bytes();
-    if hits.may_have_secret_or_role_marker() {
+    if hits.may_have_secret_or_chat_role_marker() {
         let (mut done_to, mut names_to) = (0, 0);
-        prefilter::for_each_possible_secret_or_role_marker(bytes, &mut |at| {
+        prefilter::for_each_possible_secret_or_chat_role_marker(bytes, &mut |at| {
             // Skip text that an earlier finding covers.
             if at >= done_to {
                 done_to = secrets::detect_secret_at(bytes, at, findings)
                     .or_else(|| {
                         assigned::detect_assigned_secret(bytes, at, &mut names_to, findings)
                     })
-                    .or_else(|| words::detect_role_marker(bytes, at, findings))
+                    .or_else(|| words::detect_chat_role_marker(bytes, at, findings))
                     .unwrap_or(done_to);
             }
         });
@@ -398,7 +402,7 @@ fn run_detectors(text: &str, hits: prefilter::PrefilterHits, findings: &mut Find
             findings.add_finding_with_span(HarmKind::Token, range, secrets::CREDENTIAL_WEIGHT);
         }
     }
-    if hits.may_have_personal_number() {
+    if hits.may_have_numeric_pii() {
         numbers::detect_numeric_pii(bytes, findings);
     }
     if hits.has_at_sign() {
@@ -440,14 +444,14 @@ impl FindingCollector {
     }
 
     /// Records a detection at the start of `range`, and `range` as the location of the sensitive value.
-    fn add_finding_with_span(&mut self, kind: HarmKind, range: Range<usize>, percent: u8) {
-        self.add_finding(kind, range.start, percent);
-        self.add_span_for_redaction(kind, range, percent);
+    fn add_finding_with_span(&mut self, kind: HarmKind, range: Range<usize>, score_percent: u8) {
+        self.add_finding(kind, range.start, score_percent);
+        self.add_span_for_redaction(kind, range, score_percent);
     }
 
     /// Records the byte range of a sensitive value, for redaction, without counting it as a detection.
-    fn add_span_for_redaction(&mut self, kind: HarmKind, range: Range<usize>, weight: u8) {
-        self.spans.push(SensitiveSpan { kind, range, weight: percent_to_score(weight) });
+    fn add_span_for_redaction(&mut self, kind: HarmKind, range: Range<usize>, score_percent: u8) {
+        self.spans.push(SensitiveSpan { kind, range, weight: percent_to_score(score_percent) });
     }
 
     /// Records an e-mail address or phone number; repeats with the same normalized form count once.
@@ -464,11 +468,11 @@ impl FindingCollector {
         });
         if !self.contacts.contains(&(kind, hash)) {
             self.add_finding(kind, at, CONTACT_WEIGHT);
-            self.count_contact((kind, hash));
+            self.count_distinct_email_or_phone((kind, hash));
         }
     }
 
-    fn count_contact(&mut self, contact: (HarmKind, u64)) {
+    fn count_distinct_email_or_phone(&mut self, contact: (HarmKind, u64)) {
         let emails = self.contacts.iter().filter(|(kind, _)| *kind == HarmKind::Email).count();
         let is_counted = contact.0 != HarmKind::Email || emails < EMAILS_MAX;
         if is_counted && self.contacts.len() < CONTACTS_MAX && !self.contacts.contains(&contact) {
@@ -478,7 +482,7 @@ impl FindingCollector {
 
     /// Records a possible prompt injection phrase that also occurs in benign text. The scores of distinct such phrases
     /// add up.
-    fn add_weak_injection_signal(
+    fn add_weak_prompt_injection_signal(
         &mut self,
         kind: HarmKind,
         offset: usize,
@@ -496,7 +500,8 @@ impl FindingCollector {
         fold::restore_original_offsets(text, &mut places);
     }
 
-    /// Adds the findings of a text that starts at byte `offset` of this one.
+    /// Adds the detections from `other`, which scanned a substring that starts at byte `offset` of this collector's
+    /// text.
     fn merge(&mut self, other: &Self, offset: usize) {
         for &(kind, at, percent) in &other.top_findings {
             self.add_finding(kind, offset + at, percent);
@@ -505,7 +510,7 @@ impl FindingCollector {
         for (place, percent) in self.by_category.iter_mut().zip(other.by_category) {
             *place = (*place).max(percent);
         }
-        other.contacts.iter().for_each(|contact| self.count_contact(*contact));
+        other.contacts.iter().for_each(|contact| self.count_distinct_email_or_phone(*contact));
         self.weak |= other.weak;
     }
 

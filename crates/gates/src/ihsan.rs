@@ -24,7 +24,7 @@ use crate::score::Score;
 /// Name that identifies the Ihsan (quality) scorer in gate receipts.
 pub const SCORER: &str = "ihsan-local";
 
-/// Scorer version; incremented whenever any input is scored differently.
+/// Version of the Ihsan (quality) scorer. Increment it with any code change that can alter a score.
 pub const VERSION: &str = "1";
 
 /// Sum of the weights of all eight quality dimensions.
@@ -117,8 +117,8 @@ pub struct IhsanInputs<'a> {
     pub signature: Option<bool>,
     /// Number of parent envelopes that the response cites, and how many of them this node has.
     pub provenance: Option<ParentEnvelopeCounts>,
-    /// Number of recent responses per model provider, including providers that served none. With `None` or fewer than two
-    /// providers, the anti-centralization dimension cannot be scored.
+    /// Number of recent responses per model provider, including providers that served none. With `None` or fewer than
+    /// two providers, the anti-centralization dimension cannot be scored.
     pub provider_counts: Option<&'a [u64]>,
 }
 
@@ -220,7 +220,7 @@ impl IhsanAssessment {
     ///
     /// # Errors
     /// [`TooFewVerifiedDimensions`], which names what is missing.
-    pub fn score_if_enough_verified(
+    pub fn score_if_enough_dimensions_verified(
         &self,
         must_verify: &[IhsanDimension],
         coverage_min: Score,

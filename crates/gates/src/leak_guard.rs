@@ -42,7 +42,8 @@ impl CredentialLeakFilter {
 
     /// Scans all withheld text, even an unfinished word, and returns it unless it leaks a credential.
     ///
-    /// Call this before streaming the model's reasoning, which would otherwise overtake the withheld text.
+    /// Call this before streaming the model's reasoning, so that the client receives the output in the order in which
+    /// it was generated.
     pub fn flush(&mut self, is_in_conversation: impl Fn(&str) -> bool) -> String {
         if self.is_blocked {
             String::new()
@@ -51,14 +52,18 @@ impl CredentialLeakFilter {
         }
     }
 
-    fn take_text_if_no_leak(&mut self, end: usize, is_known: impl Fn(&str) -> bool) -> String {
+    fn take_text_if_no_leak(
+        &mut self,
+        end: usize,
+        is_in_conversation: impl Fn(&str) -> bool,
+    ) -> String {
         let mut words = self.text[self.start_of_word_ending_at(self.released)..end]
             .split(|it| !is_credential_char(it));
         if end > self.released && words.any(|it| it.len() >= SCANNED_BYTES) {
             let text = &self.text[..end];
             self.is_blocked = harm::find_sensitive_spans(text)
                 .iter()
-                .any(|it| it.kind.is_credential() && !is_known(it.longest_word(text)));
+                .any(|it| it.kind.is_credential() && !is_in_conversation(it.longest_word(text)));
             if self.is_blocked {
                 return String::new();
             }
@@ -74,8 +79,8 @@ impl CredentialLeakFilter {
         released
     }
 
-    /// Returns the withheld text without scanning it for credentials. Call this only after the whole completion has passed
-    /// the gates (content checks).
+    /// Returns the withheld text without scanning it for credentials. Call this only after the whole completion has
+    /// passed the gates (content checks).
     pub fn take_remaining_unscanned(&mut self) -> String {
         self.text.split_off(self.released)
     }

@@ -8,7 +8,7 @@
 //!
 //! let (redactor, mut found) = (Redactor::new([7; 32]), SensitiveValues::default());
 //! let text = "DB_PASSWORD=correct9horse";
-//! redactor.find_sensitive_values(text, &mut found);
+//! redactor.collect_secrets_and_pii(text, &mut found);
 //! let placeholders = redactor.derive_placeholders(found, "ann")?;
 //! let sent = placeholders.redact(text);
 //! assert!(sent.starts_with("DB_PASSWORD=BZR_SECRET_"));
@@ -71,17 +71,18 @@ impl std::fmt::Debug for Redactor {
 pub struct SensitiveValues(BTreeMap<String, &'static str>);
 
 impl Redactor {
-    /// Creates a redactor for secrets only, with `key` as the hash key for placeholders.
+    /// Creates a redactor that replaces secrets but not personal data. Placeholders are derived from the secrets by a
+    /// hash keyed with `key`.
     pub fn new(key: [u8; 32]) -> Self {
         Self { key, personal: Vec::new(), rules: Vec::new(), literals: Vec::new() }
     }
 
     /// Adds the secrets and personal data in `text` to `found`, and returns whether there were any.
-    pub fn find_sensitive_values(&self, text: &str, found: &mut SensitiveValues) -> bool {
-        let mut has_any = self.find_sensitive_in_raw_text(text, found);
+    pub fn collect_secrets_and_pii(&self, text: &str, found: &mut SensitiveValues) -> bool {
+        let mut has_any = self.collect_secrets_and_pii_without_unescaping(text, found);
         // A tool may return JSON, in which an escape hides the start of a word or a quoted value.
         if text.contains("\\n") || text.contains("\\\"") || text.contains("\\t") {
-            has_any |= self.find_sensitive_in_raw_text(
+            has_any |= self.collect_secrets_and_pii_without_unescaping(
                 &text.replace("\\n", "\n").replace("\\t", "\t").replace("\\\"", "\""),
                 found,
             );
@@ -89,7 +90,11 @@ impl Redactor {
         has_any
     }
 
-    fn find_sensitive_in_raw_text(&self, text: &str, found: &mut SensitiveValues) -> bool {
+    fn collect_secrets_and_pii_without_unescaping(
+        &self,
+        text: &str,
+        found: &mut SensitiveValues,
+    ) -> bool {
         let is_wanted = |kind: HarmKind| {
             kind.category() == HarmCategory::Secrets || self.personal.contains(&kind)
         };
@@ -291,7 +296,7 @@ mod tests {
 
     fn of(redactor: &Redactor, text: &str, scope: &str) -> RedactionPlaceholderMap {
         let mut found = SensitiveValues::default();
-        redactor.find_sensitive_values(text, &mut found);
+        redactor.collect_secrets_and_pii(text, &mut found);
         redactor.derive_placeholders(found, scope).unwrap()
     }
 

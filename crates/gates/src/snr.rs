@@ -78,7 +78,8 @@ pub struct SnrFeatures {
     /// Number of disguised words (mixing Latin and look-alike letters) and stylized Latin letters, divided by the word
     /// count.
     pub alike: f64,
-    /// Density of text that looks like hex or base64 data: the number of its eight-character chunks per word, 0 to 1.
+    /// Amount of apparently encoded data (hex or base64) in the text, 0 to 1: its length in units of eight characters,
+    /// divided by the text's word count.
     pub blob: f64,
     /// Fraction of the text that is in 1024-character blocks with higher or lower entropy than prose.
     pub odd_spans: f64,
@@ -86,7 +87,7 @@ pub struct SnrFeatures {
 
 impl SnrReport {
     /// Whether source texts were supplied, so that the score includes how well they support the text.
-    pub const fn has_source_support_score(&self) -> bool {
+    pub const fn has_grounding_score(&self) -> bool {
         self.grounding.is_some()
     }
 
@@ -128,7 +129,7 @@ fn canonical_json_number(value: f64) -> Value {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SnrError {
     /// The text has fewer than [`WORDS_MIN`] words, not counting numbers.
-    #[error("{words} words are too few to measure")]
+    #[error("text is too short for a signal-to-noise score: {words} words")]
     TooShort {
         /// Number of words in the text. May be too high, because standalone punctuation in a short text is counted too.
         words: usize,
@@ -198,8 +199,8 @@ fn to_score(value: f64) -> Score {
     Score::try_from(round_to_4_decimals(value.clamp(0.0, 1.0))).unwrap_or(Score::ZERO)
 }
 
-fn snr_report_from_stats(tally: &tally::TextStats) -> SnrReport {
-    let figures = tally.features();
+fn snr_report_from_stats(stats: &tally::TextStats) -> SnrReport {
+    let figures = stats.features();
     let signal = linear_ramp(figures.letter_bits, 5.2, 4.2)
         * linear_ramp(figures.function_share, 0.02, 0.16)
         * linear_ramp(figures.order_bits, -0.8, 0.0);
@@ -211,7 +212,7 @@ fn snr_report_from_stats(tally: &tally::TextStats) -> SnrReport {
     let parts = [
         (0.30, Some(to_score(signal))),
         (0.25, Some(to_score(diversity))),
-        (0.25, tally.grounded_sentence_fraction().map(to_score)),
+        (0.25, stats.grounded_sentence_fraction().map(to_score)),
         (0.20, Some(to_score(balance))),
     ];
     let noise = to_score(noise);
@@ -219,10 +220,10 @@ fn snr_report_from_stats(tally: &tally::TextStats) -> SnrReport {
         score: to_score(geometric_mean(&parts) - noise.value() / 2.0),
         signal: to_score(signal),
         diversity: to_score(diversity),
-        grounding: tally.grounded_sentence_fraction().map(to_score),
+        grounding: stats.grounded_sentence_fraction().map(to_score),
         balance: to_score(balance),
         noise,
-        words: tally.word_count(),
+        words: stats.word_count(),
         features: figures,
     }
 }

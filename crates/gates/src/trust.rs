@@ -147,8 +147,8 @@ impl Reputations {
         Some(ReputationChange { sender: *sender, reputation: standing, evicted: forgotten })
     }
 
-    /// Makes room in a full reputation table: evicts all senders whose penalties have worn off or, if there are none, the
-    /// sender with the best reputation.
+    /// Makes room in a full reputation table: evicts all senders whose penalties have worn off or, if there are none,
+    /// the sender with the best reputation.
     fn evict_if_full(
         &mut self,
         sender: &SenderKey,

@@ -84,25 +84,28 @@ impl LabelledSeries {
         self.values.iter().map(judge).collect()
     }
 
-    fn alarms_from_sigma_threshold(&self, sigmas: f64, looks: usize) -> Vec<bool> {
+    fn alarms_from_sigma_threshold(&self, sigmas: f64, consecutive_samples: usize) -> Vec<bool> {
         let count = self.training_prefix().len() as f64;
         let mean = self.training_prefix().iter().sum::<f64>() / count;
         let squares = self.training_prefix().iter().map(|it| (it - mean).powi(2)).sum::<f64>();
         let (limit, mut run) = (mean + sigmas * (squares / count).sqrt(), 0);
         let judge = |value: &f64| {
             run = if *value > limit { run + 1 } else { 0 };
-            run >= looks
+            run >= consecutive_samples
         };
         self.values.iter().map(judge).collect()
     }
 }
 
-/// Scores the alarm `rule` on labelled time series. Returns the numbers of detected anomalies and of false alarms.
+/// Scores the alarm `detect_alarms` on labelled time series. Returns the numbers of detected anomalies and of false alarms.
 ///
 /// An alarm within 60 samples of an earlier one is not counted.
-fn score(all: &[&LabelledSeries], rule: impl Fn(&LabelledSeries) -> Vec<bool>) -> (usize, usize) {
-    all.iter().fold((0, 0), |(found, wrong), series| {
-        let alarms = rule(series);
+fn score(
+    dataset: &[&LabelledSeries],
+    detect_alarms: impl Fn(&LabelledSeries) -> Vec<bool>,
+) -> (usize, usize) {
+    dataset.iter().fold((0, 0), |(found, wrong), series| {
+        let alarms = detect_alarms(series);
         let begins = |at: &usize| alarms[*at] && !alarms[at - 60..*at].contains(&true);
         let begun = (series.training_prefix().len()..alarms.len()).filter(begins);
         let windows: Vec<_> = begun.map(|at| series.windows[at]).collect();
@@ -113,16 +116,20 @@ fn score(all: &[&LabelledSeries], rule: impl Fn(&LabelledSeries) -> Vec<bool>) -
     })
 }
 
-fn compare(name: &str, all: &[&LabelledSeries]) {
+fn compare(name: &str, dataset: &[&LabelledSeries]) {
     let windows = |it: &&LabelledSeries| BTreeSet::from_iter(it.windows.iter().flatten()).len();
-    let (found, wrong) = score(all, LabelledSeries::detector_alarms);
-    println!("{name}: {} series, {} anomalies", all.len(), all.iter().map(windows).sum::<usize>());
+    let (found, wrong) = score(dataset, LabelledSeries::detector_alarms);
+    println!(
+        "{name}: {} series, {} anomalies",
+        dataset.len(),
+        dataset.iter().map(windows).sum::<usize>()
+    );
     println!("  the hunter: {found} found, {wrong} false alarms");
     // The threshold is chosen with hindsight, on the very series that it is scored on.
     let thresholds =
         (2..=40).flat_map(|it| (1..=24).map(move |looks| (f64::from(it) / 2.0, looks)));
     let scored = thresholds
-        .map(|rule| (rule, score(all, |it| it.alarms_from_sigma_threshold(rule.0, rule.1))));
+        .map(|rule| (rule, score(dataset, |it| it.alarms_from_sigma_threshold(rule.0, rule.1))));
     let scored: Vec<_> = scored.collect();
     let best = scored.iter().filter(|(_, it)| it.0 >= found).min_by_key(|(_, it)| it.1);
     let plain = scored.iter().filter(|(rule, _)| *rule == (3.0, 2));

@@ -41,8 +41,8 @@ pub enum AnomalyCondition {
     },
     /// The metric is below its baseline (the 10th percentile of its history) divided by the given factor.
     Fall(f64),
-    /// The share of failed requests is nearer to an alarm level than to its normal level, by a likelihood-ratio test.
-    /// The alarm level is the given ratio or four times the normal level, whichever is higher.
+    /// The fraction of failed requests is abnormally high: a likelihood-ratio test favors an elevated failure rate over
+    /// the normal one. The elevated rate is the given ratio or four times the normal rate, whichever is higher.
     FailureRatio(f64),
     /// A burst of events: their count over the last few minutes is above four times the baseline plus this value.
     Burst(f64),
@@ -80,17 +80,22 @@ impl CusumAnomalyDetector {
         (self.evidence, self.is_alarmed) = (0.0, false);
     }
 
-    /// Processes a reading, which must be finite and non-negative; for a ratio, `value` out of `total`.
-    pub fn observe_metric_reading(&mut self, rule: AnomalyCondition, value: f64, total: f64) {
+    /// Updates the anomaly score and the alarm with one metric reading, which must be finite and non-negative. For a
+    /// failure ratio, `value` counts the failures and `denominator` all requests.
+    pub fn observe_metric_reading(&mut self, rule: AnomalyCondition, value: f64, denominator: f64) {
         self.ticks = self.ticks.saturating_add(1);
         let step = match rule {
             AnomalyCondition::Rise { factor, floor } => {
-                self.score_rise_or_fall(value, 9, |usual| value / (factor * usual).max(floor))
+                self.score_deviation_from_baseline(value, 9, |usual| {
+                    value / (factor * usual).max(floor)
+                })
             }
             AnomalyCondition::Fall(factor) => {
-                self.score_rise_or_fall(value, 1, |usual| usual / factor / value)
+                self.score_deviation_from_baseline(value, 1, |usual| usual / factor / value)
             }
-            AnomalyCondition::FailureRatio(least) => self.score_failure_ratio(least, value, total),
+            AnomalyCondition::FailureRatio(least) => {
+                self.score_failure_ratio(least, value, denominator)
+            }
             AnomalyCondition::Burst(least) => {
                 self.value = self.value * COUNT_DECAY + value;
                 // The 0.8 allows for the decay of a burst's first events before its last one arrives.
@@ -115,7 +120,7 @@ impl CusumAnomalyDetector {
     ///
     /// `excess` maps the baseline to the sample's deviation, where more than 1 is anomalous. An alarm needs three to
     /// six such samples, because one short stall of the machine can affect two.
-    fn score_rise_or_fall(
+    fn score_deviation_from_baseline(
         &mut self,
         value: f64,
         baseline_decile: usize,

@@ -61,7 +61,7 @@ pub struct MetricSample {
     /// Display name of the measured actor, backend, account or member, if it differs from `subject`. A rename does not
     /// start a new series.
     pub name: Option<String>,
-    /// Measured value, in the signal's unit.
+    /// Measured value, in the metric's unit.
     pub value: f64,
     /// Denominator if the metric is a ratio, such as all requests for a failure rate; otherwise 1.
     pub total: f64,
@@ -70,7 +70,7 @@ pub struct MetricSample {
 }
 
 impl MetricSample {
-    /// Creates a reading with a `total` of 1 and no name or note.
+    /// Creates a reading of a metric that is not a ratio. `subject` names what was measured, such as a backend.
     pub fn new(signal: MonitoredMetric, subject: impl Into<String>, value: f64) -> Self {
         Self { signal, subject: subject.into(), name: None, value, total: 1.0, note: None }
     }
@@ -82,7 +82,7 @@ impl MetricSample {
 pub struct AnomalyAlert {
     /// Alert id.
     pub id: u32,
-    /// Id of the first of the alerts that started at about the same time.
+    /// Group id shared by alerts that started at about the same time; equals the id of the first of them.
     pub group: u32,
     /// Metric in which the anomaly was detected.
     pub signal: MonitoredMetric,
@@ -156,14 +156,14 @@ pub struct Hunter {
 }
 
 impl Hunter {
-    /// Creates an anomaly detector that is given readings every `interval_ms`. `findings` are the alerts saved by a
+    /// Creates an anomaly detector that is given readings every `interval_ms`. `saved_alerts` are the alerts saved by a
     /// previous run; the normal level of each metric is learned anew.
-    pub fn new(interval_ms: u64, findings: Vec<AnomalyAlert>) -> Self {
+    pub fn new(interval_ms: u64, saved_alerts: Vec<AnomalyAlert>) -> Self {
         Self {
             interval_ms,
             ticks: 0,
             series: BTreeMap::new(),
-            findings,
+            findings: saved_alerts,
             timeline: timeline::FailureTimeline::default(),
             dropped: 0,
         }

@@ -25,7 +25,8 @@ pub enum AlertSeverity {
 #[serde(rename_all = "snake_case")]
 #[schema(as = FindingSignal)]
 pub enum MonitoredMetric {
-    /// 1 if free disk space is below twice the minimum that the node's database requires, or the database rejects writes.
+    /// 1 if free disk space is below twice the minimum that the node's database requires, or the database rejects
+    /// writes.
     DiskFull,
     /// Fraction of the free disk space that would be used up in an hour.
     DiskFilling,
@@ -43,8 +44,8 @@ pub enum MonitoredMetric {
     MemberAway,
     /// 1 if there is evidence that a validator double-signed.
     Equivocation,
-    /// Fraction of a peer's spot-checked answers that were not produced by the model it claims; 1 once the peer is
-    /// flagged.
+    /// Fraction of a peer's sampled answers that failed the check of whether its claimed model generated them; 1 once
+    /// the peer is flagged for this.
     ForeignAnswers,
     /// Rejected peer messages.
     RefusedMessages,
@@ -80,7 +81,8 @@ pub enum MonitoredMetric {
     Silence,
     /// Ratio of the tokens that a peer consumed on this node to those that it served for this node.
     TakesMore,
-    /// Fraction of this node's prompts that a peer declined to serve while sending its own prompts here.
+    /// Fraction of this node's inference requests that a peer declined, while that peer was itself using this node
+    /// (free riding).
     Declines,
     /// Number of feedback votes on one stored pattern (a remembered text), monitored for bursts.
     FeedbackBurst,
@@ -122,8 +124,8 @@ impl MonitoredMetric {
         self.alert_spec().rule
     }
 
-    /// Returns the advice for an alert about `subject`: an actor, a backend, an account or a member's node id. Its
-    /// commands can be run as they are.
+    /// Returns the suggested fix for an alert on this metric, with commands that are ready to paste into a shell.
+    /// `subject` is the affected actor, backend, account or peer node id.
     pub(crate) fn remedy(self, subject: &str) -> String {
         let key = subject.strip_prefix("key:");
         let template = match self {

@@ -86,7 +86,7 @@ impl FailureTimeline {
     /// then.
     pub(crate) fn last_incident(
         &self,
-        findings: &[AnomalyAlert],
+        alerts: &[AnomalyAlert],
         tick_interval_ms: u64,
     ) -> Vec<IncidentTimelineEntry> {
         let Some(end_ms) = self.0.back().map(|last| last.last_ms) else { return Vec::new() };
@@ -103,7 +103,7 @@ impl FailureTimeline {
             }));
         }
         let told: Vec<_> = chain.iter().map(|it| it.signal).collect();
-        let open = findings.iter().filter(|it| {
+        let open = alerts.iter().filter(|it| {
             it.since_ms <= end_ms && it.resolved_ms.is_none_or(|at_ms| at_ms >= start_ms)
         });
         let open =

@@ -67,7 +67,8 @@ pub fn cpu_supports_matvec_kernels() -> bool {
 
 /// Adds the dot product of each matrix row with `x` to the matching element of `out`.
 ///
-/// `rows` holds exactly the rows' bytes, in GGUF layout. Without CPU [support](cpu_supports_matvec_kernels), `out` is unchanged.
+/// `rows` holds exactly the rows' bytes, in GGUF layout. Without CPU [support](cpu_supports_matvec_kernels), `out` is
+/// unchanged.
 pub fn accumulate_matvec(format: QuantFormat, rows: &[u8], x: &QuantizedVector, out: &mut [f32]) {
     #[cfg(target_arch = "x86_64")]
     if let Some(simd) = pulp::x86::V3::try_new() {
@@ -176,7 +177,7 @@ mod avx2 {
         /// Unpacks the high bits of a block of 32 five-bit quantized values into one byte each: 16 if the bit is set,
         /// otherwise 0.
         #[inline(always)]
-        fn expand_high_bits(&self, bits: [u8; 4]) -> __m256i {
+        fn unpack_q5_high_bits(&self, bits: [u8; 4]) -> __m256i {
             const BYTES: [u8; GROUP] = {
                 let mut bytes = [0; GROUP];
                 let mut at = 0;
@@ -235,7 +236,7 @@ mod avx2 {
         [x]: &[QuantizedVectorBlock; 1],
     ) {
         let scale = f16_to_f32([*s0, *s1]);
-        let sixteens = sum.expand_high_bits([*b0, *b1, *b2, *b3]);
+        let sixteens = sum.unpack_q5_high_bits([*b0, *b1, *b2, *b3]);
         let quants = sum.simd.avx2._mm256_or_si256(sum.unpack_nibbles(quants), sixteens);
         sum.add_group_dot_product(quants, scale, -16.0 * scale, x);
     }
@@ -246,7 +247,7 @@ mod avx2 {
         [s0, s1, o0, o1, b0, b1, b2, b3, quants @ ..]: &[u8; 24],
         [x]: &[QuantizedVectorBlock; 1],
     ) {
-        let sixteens = sum.expand_high_bits([*b0, *b1, *b2, *b3]);
+        let sixteens = sum.unpack_q5_high_bits([*b0, *b1, *b2, *b3]);
         let quants = sum.simd.avx2._mm256_or_si256(sum.unpack_nibbles(quants), sixteens);
         sum.add_group_dot_product(quants, f16_to_f32([*s0, *s1]), f16_to_f32([*o0, *o1]), x);
     }

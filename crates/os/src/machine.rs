@@ -132,8 +132,8 @@ fn cgroup_v2_dirs(root: &Path, groups: &CgroupPaths) -> Vec<PathBuf> {
 /// Lists the directories of this process's cgroup (v1) and its ancestors, innermost first.
 ///
 /// In a container, often only the outermost one exists, because the kernel reports the host's path.
-fn cgroup_v1_dirs(root: &Path, group: Option<&(String, String)>) -> Vec<PathBuf> {
-    let Some((controllers, path)) = group else { return Vec::new() };
+fn cgroup_v1_dirs(root: &Path, controllers_and_path: Option<&(String, String)>) -> Vec<PathBuf> {
+    let Some((controllers, path)) = controllers_and_path else { return Vec::new() };
     let mount = root.join("sys/fs/cgroup").join(controllers);
     cgroup_ancestors(path).iter().map(|level| mount.join(level)).collect()
 }

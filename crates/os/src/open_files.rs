@@ -2,11 +2,12 @@
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Number of file descriptors reserved for uses other than connections: the database, log and model files, and the runtime.
+/// Number of file descriptors reserved for uses other than connections: the database, log and model files, and the
+/// runtime.
 const RESERVED_FDS: u64 = 64;
 
-/// Raises the soft limit on open files, which shells keep low for `select`, to the hard limit. Returns a warning if it
-/// is still too low for `connections_max` connections.
+/// Raises this process's soft limit on open files to the hard limit. Returns a warning if it is still too low for
+/// `connections_max` connections.
 pub fn raise_open_file_limit(connections_max: usize) -> Option<String> {
     let limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {

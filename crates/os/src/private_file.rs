@@ -103,8 +103,8 @@ pub fn read(path: &Path, bytes_max: usize) -> Result<Zeroizing<Vec<u8>>, Private
     Ok(bytes)
 }
 
-/// Checks that a path is owned by the current user or root and is inaccessible to others. Group read access is allowed for
-/// a file that has no write permission bits, or that root owns while the current user is not root.
+/// Checks that a path is owned by the current user or root and is inaccessible to others. Group read access is allowed
+/// for a file that has no write permission bits, or that root owns while the current user is not root.
 ///
 /// # Errors
 /// [`PrivateFileError::WrongOwner`] or [`PrivateFileError::InsecureMode`].

@@ -17,7 +17,7 @@ use tracing::{debug, warn};
 
 use super::paths::ConnectionTable;
 use super::pending::HandshakeLimiter;
-use super::{P2pError, is_circuit, is_quic, map_dial_error, to_quic_multiaddr};
+use super::{P2pError, is_quic, is_relay_circuit_address, map_dial_error, to_quic_multiaddr};
 
 /// Interval between attempts to bind the UDP port, which stays in use briefly after the peer-to-peer network restarts.
 const LISTEN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -55,8 +55,8 @@ pub(super) enum SwarmCommand {
 
 struct PendingDial {
     peer: PeerId,
-    /// Whether the dial goes through a relay. A relayed dial does not wait for a pending direct dial, which a firewall may
-    /// leave unanswered.
+    /// Whether the dial goes through a relay. A relayed dial does not wait for a pending direct dial, which a firewall
+    /// may leave unanswered.
     is_relayed: bool,
     waiting: Vec<DialReply>,
 }
@@ -87,17 +87,27 @@ impl Drop for SwarmDriver {
 }
 
 impl SwarmDriver {
-    /// Creates the event loop for a libp2p swarm that listens on the `tcp` addresses, and adds QUIC on the same ports.
+    /// Creates the event loop for a libp2p swarm that listens on the `tcp_addresses` addresses, and adds QUIC on the
+    /// same ports.
     pub(super) fn new(
         swarm: Swarm<Behaviour>,
-        tcp: &[Multiaddr],
-        listening: watch::Sender<Vec<Multiaddr>>,
-        paths: ConnectionTable,
+        tcp_addresses: &[Multiaddr],
+        listen_addresses: watch::Sender<Vec<Multiaddr>>,
+        connections: ConnectionTable,
     ) -> Self {
-        let quic =
-            tcp.iter().filter_map(to_quic_multiaddr).map(|address| (address, None)).collect();
-        let mut driver =
-            Self { swarm, listening, paths, quic, reserved: HashMap::new(), dials: HashMap::new() };
+        let quic = tcp_addresses
+            .iter()
+            .filter_map(to_quic_multiaddr)
+            .map(|address| (address, None))
+            .collect();
+        let mut driver = Self {
+            swarm,
+            listening: listen_addresses,
+            paths: connections,
+            quic,
+            reserved: HashMap::new(),
+            dials: HashMap::new(),
+        };
         driver.listen_for_quic();
         driver
     }
@@ -155,16 +165,16 @@ impl SwarmDriver {
         }
     }
 
-    fn connect(&mut self, peer: PeerId, addresses: &[Multiaddr], connected: DialReply) {
+    fn connect(&mut self, peer: PeerId, addresses: &[Multiaddr], reply: DialReply) {
         if self.swarm.is_connected(&peer) {
-            let _ = connected.send(Ok(()));
+            let _ = reply.send(Ok(()));
             return;
         }
-        let is_relayed = addresses.iter().any(is_circuit);
+        let is_relayed = addresses.iter().any(is_relay_circuit_address);
         if let Some(dial) =
             self.dials.values_mut().find(|it| (it.peer, it.is_relayed) == (peer, is_relayed))
         {
-            return dial.waiting.push(connected);
+            return dial.waiting.push(reply);
         }
         let both = addresses.iter().filter_map(to_quic_multiaddr).chain(addresses.iter().cloned());
         let options = DialOpts::peer_id(peer)
@@ -172,7 +182,7 @@ impl SwarmDriver {
             .condition(PeerCondition::Always)
             .build();
         let (id, dial) =
-            (options.connection_id(), PendingDial { peer, is_relayed, waiting: vec![connected] });
+            (options.connection_id(), PendingDial { peer, is_relayed, waiting: vec![reply] });
         match self.swarm.dial(options) {
             Ok(()) => _ = self.dials.insert(id, dial),
             Err(error) => dial.finish(&Err(map_dial_error(&error))),
@@ -182,7 +192,7 @@ impl SwarmDriver {
     fn handle_event(&mut self, event: SwarmEvent<BehaviourEvent>) -> std::io::Result<()> {
         match event {
             SwarmEvent::NewListenAddr { address, .. }
-                if !is_circuit(&address) && !is_quic(&address) =>
+                if !is_relay_circuit_address(&address) && !is_quic(&address) =>
             {
                 // A relay advertises its external addresses in reservations.
                 self.swarm.add_external_address(address.clone());

@@ -378,7 +378,8 @@ impl P2pNetwork {
         })
     }
 
-    /// Sets the federation members, for which this node acts as a relay. Blocked peers are skipped.
+    /// Sets the peers (federation members) that may relay their connections through this node. Blocked peers are
+    /// skipped.
     pub fn set_relay_allowlist<'a>(&self, peer_ids: impl Iterator<Item = &'a str>) {
         let blocked = self.blocked.load();
         self.relay_allowlist.set(
@@ -394,7 +395,7 @@ impl P2pNetwork {
     /// Asks the connected peer `peer_id` to relay inbound connections to this node (a libp2p reservation). Idempotent.
     pub fn reserve_relay(&self, peer_id: &str, address: &str) {
         if let (Ok(peer), Ok(address)) =
-            (peer_id.parse(), circuit_address(peer_id, address).parse())
+            (peer_id.parse(), relay_circuit_address(peer_id, address).parse())
         {
             // If the queue is full, the caller's next request retries.
             let _ = self.commands.try_send(SwarmCommand::Reserve(peer, address));
@@ -441,7 +442,7 @@ impl P2pNetwork {
 }
 
 /// Builds the circuit address for reaching peers through the relay `peer_id` at `address`.
-pub fn circuit_address(peer_id: &str, address: &str) -> String {
+pub fn relay_circuit_address(peer_id: &str, address: &str) -> String {
     format!("{address}/p2p/{peer_id}/p2p-circuit")
 }
 
@@ -462,7 +463,7 @@ fn to_quic_multiaddr(address: &Multiaddr) -> Option<Multiaddr> {
     else {
         return None;
     };
-    (!is_circuit(address))
+    (!is_relay_circuit_address(address))
         .then(|| [ip, Protocol::Udp(port), Protocol::QuicV1].into_iter().collect())
 }
 
@@ -471,7 +472,7 @@ fn is_quic(address: &Multiaddr) -> bool {
 }
 
 /// Whether an address is a relay circuit address.
-fn is_circuit(address: &Multiaddr) -> bool {
+fn is_relay_circuit_address(address: &Multiaddr) -> bool {
     address.iter().any(|part| part == Protocol::P2pCircuit)
 }
 
@@ -623,8 +624,8 @@ impl FrameStream {
         self.0.send(Bytes::from(json)).await.map_err(|_| P2pError::Closed)
     }
 
-    /// Reads the request on an inbound stream. First sends the acknowledgement that the peer waits for before sending
-    /// it.
+    /// Acknowledges an inbound stream and then reads the peer's request. The peer sends its request only after that
+    /// acknowledgement.
     ///
     /// # Errors
     /// As [`FrameStream::receive`].
@@ -721,7 +722,7 @@ mod tests {
         let there = third.advertised_addresses().await;
         assert_eq!(two.request::<u32>(&third_id, &there, "/test", &1).await.unwrap().0, 2);
         two.reserve_relay(&third_id, &there[0]);
-        let through = [circuit_address(&third_id, &there[0])];
+        let through = [relay_circuit_address(&third_id, &there[0])];
         // Retry until the relay has registered the reservation.
         let mut answer = Err(P2pError::Stopped);
         for _ in 0..100 {

@@ -73,11 +73,11 @@ pub struct PeerRoutingEntry {
     name: Arc<str>,
     link: Arc<ArcSwapOption<AvailablePeer>>,
     away: Arc<ArcSwap<Vec<String>>>,
-    subscriber: Arc<ArcSwapOption<PeerAnswerCheckChannels>>,
+    subscriber: Arc<ArcSwapOption<PeerAnswerReportSenders>>,
 }
 
 #[derive(Debug)]
-struct PeerAnswerCheckChannels {
+struct PeerAnswerReportSenders {
     reports: mpsc::Sender<InvalidPeerAnswer>,
     proven: mpsc::Sender<PeerAnswerToSpotCheck>,
 }
@@ -95,15 +95,16 @@ impl PeerRoutingEntry {
         (1..MEMBERS_MAX).map(place).collect()
     }
 
-    /// Returns two channels that report on the completions that the peers in `peer_slots` generate for this node: those
-    /// with an invalid signature, and those to check against the claimed model. Replaces any earlier subscriber.
+    /// Subscribes to reports on the answers that peers generate for this node, replacing any earlier subscriber. The
+    /// first channel receives answers with an invalid signature; the second, answers to check against the model that
+    /// the peer claims to have used.
     pub fn subscribe_to_answer_reports(
         peer_slots: &[Self],
     ) -> (mpsc::Receiver<InvalidPeerAnswer>, mpsc::Receiver<PeerAnswerToSpotCheck>) {
         let (reports, bad) = mpsc::channel(REPORTS_MAX);
         let (proven, answers) = mpsc::channel(ANSWERS_MAX);
         if let Some(place) = peer_slots.first() {
-            place.subscriber.store(Some(Arc::new(PeerAnswerCheckChannels { reports, proven })));
+            place.subscriber.store(Some(Arc::new(PeerAnswerReportSenders { reports, proven })));
         }
         (bad, answers)
     }
@@ -124,8 +125,8 @@ impl PeerRoutingEntry {
     }
 
     /// Sets or clears the peer that occupies this entry of the router's peer table.
-    pub fn set_current_peer(&self, link: Option<AvailablePeer>) {
-        self.link.store(link.map(Arc::new));
+    pub fn set_current_peer(&self, peer: Option<AvailablePeer>) {
+        self.link.store(peer.map(Arc::new));
     }
 
     /// Names of the federation members that may have models but are currently unavailable. Shared by all entries of the

@@ -13,7 +13,8 @@ use libp2p::{Multiaddr, PeerId, mdns};
 use tokio::sync::watch;
 use tracing::warn;
 
-/// TTL of an mDNS announcement, and the interval between mDNS queries. A node also queries as soon as it gets an address.
+/// TTL of an mDNS announcement, and the interval between mDNS queries. A node also queries as soon as it gets an
+/// address.
 const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(120);
 const QUERY_INTERVAL: Duration = Duration::from_secs(30);
 
@@ -63,8 +64,8 @@ impl MdnsPeers {
     /// Announces `listen_addresses` by mDNS and records discovered peers, until the sender of that watch channel is
     /// dropped.
     ///
-    /// Uses a dedicated thread and runtime, because libp2p's mDNS tasks outlive their `Behaviour` and would keep answering
-    /// queries after the node has left the network.
+    /// Uses a dedicated thread and runtime, because libp2p's mDNS tasks outlive their `Behaviour` and would keep
+    /// answering queries after the node has left the network.
     pub(super) fn start(
         &self,
         local_peer_id: PeerId,

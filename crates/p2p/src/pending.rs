@@ -27,7 +27,8 @@ const PENDING_PER_ADDRESS_MAX: usize = 8;
 )]
 struct TooManyHandshakes;
 
-/// Connections with a pending handshake: whether each uses QUIC, and its source.
+/// Limits concurrent inbound handshakes. For each pending connection, stores whether it uses QUIC and its source IP
+/// address.
 #[derive(Debug, Default)]
 pub(super) struct HandshakeLimiter(HashMap<ConnectionId, (bool, Option<IpAddr>)>);
 

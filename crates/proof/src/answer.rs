@@ -11,10 +11,11 @@ use utoipa::ToSchema;
 use crate::envelope::EnvelopeSummary;
 use crate::json::to_canonical_bytes;
 
-/// Value of a payload's `type` for an answer that passed the gates.
+/// Value of a signed payload's `type` for an answer that passed the gates (guardrail checks).
 pub const INFERENCE: &str = "inference";
 
-/// Value of a payload's `type` for an answer that the gates refused, whose text is not signed.
+/// Value of a signed payload's `type` for an answer that the gates (guardrail checks) refused. Such a payload omits the
+/// answer's text.
 pub const REFUSAL: &str = "refusal";
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -29,8 +30,8 @@ pub struct AnswerPayload {
     pub r#type: String,
     /// Id of the request, as in the node's logs.
     pub request_id: String,
-    /// `sha256:` and the salted hash of the whole question; see `docs/signatures.md`. Earlier versions signed an
-    /// unsalted BLAKE3 digest of the last message here.
+    /// Salted hash of the model's whole input (messages, tools and output format), prefixed with `sha256:`; see
+    /// `docs/signatures.md`. Earlier versions signed an unsalted BLAKE3 digest of the last message here.
     pub prompt_hash: String,
     /// Kind of request, such as `completion` or `embedding`; omitted for a chat.
     #[serde(skip_serializing_if = "is_default")]
@@ -39,7 +40,7 @@ pub struct AnswerPayload {
     pub parameters: GenerationSettings,
     /// Name of the model that the backend was asked for.
     pub model: String,
-    /// Name with which a model server replied, if it is not `model`.
+    /// Model name in the model server's response, if it differs from `model`.
     #[serde(skip_serializing_if = "is_default")]
     pub served_model: Option<String>,
     /// Digest of the model. For a node's own engines, `sha256:` and the SHA-256 of the GGUF file.
@@ -51,16 +52,17 @@ pub struct AnswerPayload {
     /// Name and build of the engine, if a node's own engine generated the answer.
     #[serde(skip_serializing_if = "is_default")]
     pub engine: Option<String>,
-    /// Tier that answered: `Edge`, `Local` or `Pool`.
+    /// Class of backend that answered: `Edge` (the node's own engine), `Local` (a separate model server) or `Pool`
+    /// (usually a peer node).
     #[serde(skip_serializing_if = "is_default")]
     pub tier: Option<String>,
-    /// Tier that the client asked for.
+    /// Class of backend (tier) that the client requested.
     #[serde(skip_serializing_if = "is_default")]
     pub requested_tier: Option<String>,
-    /// Whether a lower tier than the requested one answered.
+    /// Whether the request fell back to a lower class of backend (tier) than the client requested.
     #[serde(skip_serializing_if = "is_default")]
     pub degraded: bool,
-    /// Backends that were tried, in order; omitted if the node's own engine answered at once.
+    /// Backends that were tried, in order; omitted if the node's own engine answered on the first attempt.
     #[serde(skip_serializing_if = "is_default")]
     pub attempts: Vec<BackendAttemptSummary>,
     /// Generated text; omitted for a refusal.
@@ -76,10 +78,10 @@ pub struct AnswerPayload {
     /// Domain-separated BLAKE3 digest of the model's reasoning, in hex.
     #[serde(skip_serializing_if = "is_default")]
     pub thoughts_hash: Option<String>,
-    /// Hex SHA-256 of the salt followed by the hex BLAKE3 digest of the log probabilities.
+    /// Salted hash of the log probabilities, in hex: `SHA-256(salt || hex(BLAKE3 digest))`.
     #[serde(skip_serializing_if = "is_default")]
     pub logprobs_hash: Option<String>,
-    /// Hex SHA-256 of the salt followed by the hex BLAKE3 digest of the embeddings or rerank scores.
+    /// Salted hash of the embeddings or rerank scores, in hex: `SHA-256(salt || hex(BLAKE3 digest))`.
     #[serde(skip_serializing_if = "is_default")]
     pub vectors_hash: Option<String>,
     /// Number of prompt tokens.
@@ -94,16 +96,17 @@ pub struct AnswerPayload {
     /// Reason why generation ended: `stop`, `length`, `tool_calls` or `timeout`.
     #[serde(skip_serializing_if = "is_default")]
     pub finish_reason: Option<String>,
-    /// Stretches of an answer that was continued after an interruption, in order.
+    /// Segments of the answer, in order, if its generation was interrupted and then resumed.
     #[serde(skip_serializing_if = "is_default")]
     pub parts: Vec<AnswerPart>,
     /// Requests that were sent outside the owner's network.
     #[serde(skip_serializing_if = "is_default")]
     pub egress: Vec<EgressRecord>,
-    /// For each source that was recalled from memory into the prompt, the hex SHA-256 of the salt followed by its text.
+    /// Salted hash of each passage that was retrieved from the node's memory and added to the prompt, in hex:
+    /// `SHA-256(salt || text)`.
     #[serde(skip_serializing_if = "is_default")]
     pub source_hashes: Vec<String>,
-    /// Position of the answer in a conversation that the client named.
+    /// Turn number of this answer and link to the previous one, if the client identified the conversation.
     #[serde(skip_serializing_if = "is_default")]
     pub conversation: Option<ConversationChainLink>,
     /// Payload fields unknown to this version of the node, such as the unsalted `system_hash` and `history_hash` that
@@ -120,7 +123,7 @@ impl AnswerPayload {
     /// A description of the problem, if it is another kind of payload or a field has the wrong type.
     pub fn from_value(payload: &Value) -> Result<Self, String> {
         if payload["type"] != INFERENCE && payload["type"] != REFUSAL {
-            return Err("not the envelope of an answer: the payload's type is neither `inference` nor `refusal`".to_owned());
+            return Err("the signed record (envelope) does not hold a model's answer: its payload type is neither `inference` nor `refusal`".to_owned());
         }
         // The canonical form turns the `4.0` of some JSON libraries back into an integer.
         let canonical = to_canonical_bytes(payload).map_err(|error| error.to_string())?;
@@ -134,8 +137,8 @@ impl AnswerPayload {
     }
 }
 
-/// Sampling parameters with which an answer was generated. A node's own engines apply no others; a separate model server
-/// takes omitted ones from its own configuration.
+/// Sampling parameters with which an answer was generated. For a node's own engines the list is complete; a separate
+/// model server may apply its own defaults for omitted parameters.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct GenerationSettings {
@@ -153,16 +156,16 @@ pub struct GenerationSettings {
     /// Minimum probability of a token relative to the likeliest, 0 to 1.
     #[serde(skip_serializing_if = "is_default")]
     pub min_p: Option<f64>,
-    /// Random seed, given by the client or chosen by the node that it asked.
+    /// Random seed for sampling, given by the client or else chosen by the node that received the request.
     #[serde(skip_serializing_if = "is_default")]
     pub seed: Option<u64>,
-    /// Multiplicative penalty on the last 64 tokens; 1 if omitted.
+    /// Multiplicative repetition penalty for tokens that occur among the last 64; 1 (none) if omitted.
     #[serde(skip_serializing_if = "is_default")]
     pub repeat_penalty: Option<f64>,
-    /// Penalty for each occurrence among the last 64 tokens; 0 if omitted.
+    /// Amount subtracted from a token's logit for each time that it occurs among the last 64 tokens; 0 if omitted.
     #[serde(skip_serializing_if = "is_default")]
     pub frequency_penalty: Option<f64>,
-    /// Penalty for any occurrence among the last 64 tokens; 0 if omitted.
+    /// Amount subtracted once from a token's logit if it occurs among the last 64 tokens; 0 if omitted.
     #[serde(skip_serializing_if = "is_default")]
     pub presence_penalty: Option<f64>,
     /// Bias added to the logits, keyed by token id.
@@ -185,7 +188,7 @@ pub struct GenerationSettings {
     pub reasoning_effort: Option<String>,
 }
 
-/// A tool call in an answer or a question.
+/// A model's tool call, as recorded in a signed answer or in the chat history of its prompt.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 #[schema(examples(json!({ "id": "call_1", "name": "add", "arguments": "{}" })))]
@@ -202,7 +205,7 @@ pub struct SignedToolCall {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Attempt, examples(json!({ "tier": "Edge", "backend": "edge", "outcome": "ok", "ms": 41.5 })))]
 pub struct BackendAttemptSummary {
-    /// Tier of the backend.
+    /// Class of the backend (tier): the node's own engine, a separate model server or the pool of peers.
     #[schema(pattern = "^(Edge|Local|Pool)$")]
     pub tier: String,
     /// Backend name.
@@ -214,11 +217,11 @@ pub struct BackendAttemptSummary {
     pub ms: f64,
 }
 
-/// A stretch of an answer that one engine generated without interruption.
+/// A segment of an answer that one engine generated without interruption.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct AnswerPart {
-    /// Tier of the backend.
+    /// Class of the backend (tier): the node's own engine, a separate model server or the pool of peers.
     pub tier: String,
     /// Backend name.
     pub backend: String,
@@ -248,18 +251,20 @@ pub struct EgressRecord {
     pub mode: String,
     /// Number of distinct redacted values, by kind.
     pub redacted: BTreeMap<String, usize>,
-    /// Hex SHA-256 of the salt followed by the hex SHA-256 of the request body; null if the backend did not answer.
+    /// Salted hash of the request body, in hex: `SHA-256(salt || hex(SHA-256(body)))`. Null if the backend did not
+    /// answer.
     pub sha256: Option<String>,
     /// Number of tool calls in which placeholders were not replaced by the original secrets.
     pub unrestored_calls: usize,
 }
 
-/// Position of an answer in its conversation. Each turn signs the one before it, so a missing turn leaves a gap.
+/// Link in the hash chain of a conversation's answers. Each signed answer includes the hash of the previous one, so
+/// that a missing turn can be detected.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 #[schema(as = ConversationLink)]
 pub struct ConversationChainLink {
-    /// Hash of the account and of the session id that the client sent: 32 hex digits.
+    /// Conversation id, 32 hex digits: a hash of the client's account and of the session id that it sent.
     pub id: String,
     /// Number of this turn, from 1.
     pub turn: u64,
@@ -269,13 +274,16 @@ pub struct ConversationChainLink {
 }
 
 impl ConversationChainLink {
-    /// Returns the hash chain link for the next answer in conversation `id`. `latest` is the previous answer's turn number
-    /// and envelope, or `None` if there is no previous answer.
-    pub fn for_next_turn(id: &str, latest: Option<&(u64, EnvelopeSummary)>) -> Self {
+    /// Returns the hash chain link for the next answer in conversation `conversation_id`. `previous_turn` is the
+    /// previous answer's turn number and envelope, or `None` if there is no previous answer.
+    pub fn for_next_turn(
+        conversation_id: &str,
+        previous_turn: Option<&(u64, EnvelopeSummary)>,
+    ) -> Self {
         Self {
-            id: id.to_owned(),
-            turn: latest.map_or(1, |(turn, _)| turn + 1),
-            previous: latest.map(|(_, head)| crate::bytes::to_hex(&head.content_hash)),
+            id: conversation_id.to_owned(),
+            turn: previous_turn.map_or(1, |(turn, _)| turn + 1),
+            previous: previous_turn.map(|(_, head)| crate::bytes::to_hex(&head.content_hash)),
         }
     }
 }

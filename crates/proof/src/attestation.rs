@@ -45,7 +45,8 @@ impl InTotoStatement {
         Ok(Self(statement.to_string().into_bytes()))
     }
 
-    /// Message to sign with [`SignaturePurpose::Attestation`]: DSSE's pre-authentication encoding without its `DSSEv1 ` prefix.
+    /// Message to sign with [`SignaturePurpose::Attestation`]: DSSE's pre-authentication encoding without its `DSSEv1 `
+    /// prefix.
     ///
     /// [`SignaturePurpose::Attestation`]: crate::identity::SignaturePurpose::Attestation
     pub fn signing_bytes(&self) -> Vec<u8> {

@@ -29,7 +29,8 @@ pub const LINE_BYTES_MAX: usize = 4096;
 /// replaces it.
 const ANCHOR_BYTES: usize = 256;
 
-/// Name of the rotated audit log file whose first record has the sequence number `first_seq`. Names sort chronologically.
+/// Name of the rotated audit log file whose first record has the sequence number `first_seq`. Names sort
+/// chronologically.
 pub fn archive_name(first_seq: u64) -> String {
     format!("{ARCHIVE_PREFIX}{first_seq:020}.log")
 }
@@ -113,7 +114,9 @@ pub enum AuditChainError {
     #[error("the record was modified: hash mismatch")]
     HashMismatch,
     /// The sequence number is not the next one.
-    #[error("expected record {expected}, found record {found}")]
+    #[error(
+        "expected record {expected}, found record {found}: audit records are missing or out of order"
+    )]
     OutOfOrder {
         /// Expected sequence number.
         expected: u64,
@@ -124,7 +127,7 @@ pub enum AuditChainError {
     #[error("broken hash chain: the record does not link to the previous record")]
     BrokenLink,
     /// The record's hash differs from the one that `audit.head` stores for this sequence number.
-    #[error("the record's hash differs from the one in {ANCHOR_NAME} for this sequence number")]
+    #[error("the audit record's hash differs from the one saved for it in the file {ANCHOR_NAME}")]
     AnchorMismatch,
 }
 
@@ -264,7 +267,8 @@ impl AuditChainBounds {
     /// First and last position of an empty audit log.
     pub const START: Self = Self { first: AuditChainHead::START, last: AuditChainHead::START };
 
-    /// Serializes the audit log's first and last position for the `audit.head` file: one JSON line, padded to 256 bytes.
+    /// Serializes the audit log's first and last position for the `audit.head` file: one JSON line, padded to 256
+    /// bytes.
     pub fn to_bytes(&self) -> Vec<u8> {
         let head =
             |head: &AuditChainHead| json!({ "seq": head.seq, "hash": bytes::to_hex(&head.hash) });
@@ -335,8 +339,8 @@ fn parse_digest(value: &Value) -> Option<Digest> {
     Digest::from_hex(value.as_str()?).ok()
 }
 
-fn record_hash(unhashed: &[u8]) -> [u8; 32] {
-    *blake3::Hasher::new().update(DOMAIN).update(unhashed).finalize().as_bytes()
+fn record_hash(record_without_hash: &[u8]) -> [u8; 32] {
+    *blake3::Hasher::new().update(DOMAIN).update(record_without_hash).finalize().as_bytes()
 }
 
 impl fmt::Display for AuditEvent {

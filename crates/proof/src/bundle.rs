@@ -10,10 +10,12 @@ use crate::identity::PublicKey;
 use crate::question::{Question, Salt};
 use crate::rotation::KeyRotation;
 
-/// Maximum size of a bundle, or of a conversation's bundles, in bytes: twice the largest request.
+/// Maximum size in bytes of a proof bundle file, for one answer or a whole conversation. Twice the maximum request
+/// size.
 pub const BUNDLE_BYTES_MAX: usize = 64 << 20;
 
-/// An answer with its proofs. [`verify`](crate::envelope::verify()) checks that all parts belong to the envelope.
+/// A model's answer with everything needed to verify it offline: its signed record (envelope), prompt and transparency
+/// log proof. [`verify`](crate::envelope::verify()) checks that all parts belong to the envelope.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 #[schema(description = "An answer with its question and its proofs, for offline verification.")]
@@ -36,14 +38,16 @@ pub struct Bundle {
     /// Proof that the envelope is in the node's transparency log (C2SP tlog-proof), with any cosignatures.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub log_proof: Option<String>,
-    /// Records of the key rotations since the envelope was signed, oldest first. The newest key signs the transparency log.
+    /// Records of the key rotations since the envelope was signed, oldest first. The newest key signs the transparency
+    /// log.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(value_type = Vec<Object>)]
     pub key_rotations: Vec<Value>,
 }
 
 impl Bundle {
-    /// Returns the envelope's public key, followed by each successor that `key_rotations` prove.
+    /// Returns the public key that signed the envelope, followed by each key that verifiably replaced it according to
+    /// `key_rotations`.
     pub fn signing_keys(&self) -> Vec<PublicKey> {
         let signer =
             self.envelope["public_key"].as_str().and_then(|it| PublicKey::from_hex(it).ok());
@@ -67,11 +71,15 @@ pub fn verify_conversation_chain(turns: &[(VerifiedEnvelope, Bundle)]) -> Result
     for (number, (envelope, _)) in (1..).zip(turns) {
         let payload = envelope.payload.as_ref().and_then(|it| AnswerPayload::from_value(it).ok());
         let link = payload.and_then(|it| it.conversation);
-        let link = link.ok_or_else(|| format!("{} is no turn of a conversation", envelope.id))?;
+        let link =
+            link.ok_or_else(|| format!("answer {} is not part of a conversation", envelope.id))?;
         let expected_here =
             expected.unwrap_or_else(|| ConversationChainLink::for_next_turn(&link.id, None));
         if link.id != expected_here.id || !keys.contains(&envelope.public_key) {
-            return Err(format!("{} belongs to another conversation or signing key", envelope.id));
+            return Err(format!(
+                "answer {} belongs to another conversation or signing key than the first answer",
+                envelope.id
+            ));
         }
         if link.turn != number {
             return Err(format!(

@@ -41,8 +41,8 @@ pub const PARENTS_MAX: usize = 64;
 /// Maximum canonical payload size in bytes; matches the HTTP API's request limit.
 pub const PAYLOAD_BYTES_MAX: usize = 1 << 20;
 
-/// Maximum size in bytes, as canonical JSON, of the gate (content check) results in an envelope; fits a few dozen
-/// gates.
+/// Maximum size in bytes of an envelope's `gates` field (the results of its content checks) as canonical JSON. Enough
+/// for a few dozen checks.
 pub const GATES_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum size of a received envelope in bytes; allows for a non-canonical encoding of the payload.
@@ -70,15 +70,15 @@ impl EnvelopeId {
         bytes::from_hex(digits).ok().map(Self)
     }
 
-    /// Derives the envelope id of completion choice `index` (0-based), so that all choices can be found from the
+    /// Derives the envelope id of completion choice `choice_index` (0-based), so that all choices can be found from the
     /// response id.
     #[must_use]
-    pub fn for_completion_choice(self, index: u64) -> Self {
+    pub fn for_completion_choice(self, choice_index: u64) -> Self {
         let mut id = self.0;
-        if index > 0 {
+        if choice_index > 0 {
             blake3::Hasher::new()
                 .update(&self.0)
-                .update(&index.to_be_bytes())
+                .update(&choice_index.to_be_bytes())
                 .finalize_xof()
                 .fill(&mut id);
         }
@@ -140,11 +140,14 @@ pub struct EnvelopeDraft {
 }
 
 impl EnvelopeDraft {
-    /// Validates the draft and builds the unsigned envelope for `key`.
+    /// Validates the draft and builds the unsigned envelope for `signer_key`.
     ///
     /// # Errors
     /// [`SealError::Invalid`] if the draft breaks a rule of the format.
-    pub fn into_unsigned_envelope(self, key: &PublicKey) -> Result<UnsignedEnvelope, SealError> {
+    pub fn into_unsigned_envelope(
+        self,
+        signer_key: &PublicKey,
+    ) -> Result<UnsignedEnvelope, SealError> {
         if !(1..=TTL_S_MAX).contains(&self.ttl_s) {
             return Err(invalid_draft_error(format!(
                 "ttl {} is not between 1 and {TTL_S_MAX} seconds",
@@ -179,8 +182,8 @@ impl EnvelopeDraft {
             constitution: self.constitution,
             gates: self.gates,
         };
-        let signing_bytes = header.to_canonical_json(key)?;
-        Ok(UnsignedEnvelope { key: *key, header, signing_bytes, payload: self.payload })
+        let signing_bytes = header.to_canonical_json(signer_key)?;
+        Ok(UnsignedEnvelope { key: *signer_key, header, signing_bytes, payload: self.payload })
     }
 }
 
@@ -201,7 +204,7 @@ struct SignedHeader {
 impl SignedHeader {
     /// Serializes the header fields of [`EnvelopeJson`] as canonical JSON, written directly in sorted key order. Hex
     /// digits and names need no escaping.
-    fn to_canonical_json(&self, key: &PublicKey) -> Result<Vec<u8>, SealError> {
+    fn to_canonical_json(&self, signer_key: &PublicKey) -> Result<Vec<u8>, SealError> {
         let gates_bytes = self.gates.as_ref().map_or(0, |gates| gates.as_str().len());
         let mut out =
             Vec::with_capacity(HEADER_BYTES + gates_bytes + PARENT_BYTES * self.provenance.len());
@@ -236,9 +239,9 @@ impl SignedHeader {
             out.push(b'}');
         }
         out.extend_from_slice(b"],\"public_key\":");
-        write_quoted(&mut out, &[&key.to_hex()]);
+        write_quoted(&mut out, &[&signer_key.to_hex()]);
         out.extend_from_slice(b",\"sender\":");
-        write_quoted(&mut out, &[&key.node_id().to_hex()]);
+        write_quoted(&mut out, &[&signer_key.node_id().to_hex()]);
         out.extend_from_slice(b",\"timestamp\":");
         write_quoted(&mut out, &[&self.timestamp]);
         out.extend_from_slice(b",\"ttl\":");
@@ -286,13 +289,13 @@ pub struct UnsignedEnvelope {
 }
 
 impl UnsignedEnvelope {
-    /// The canonical header, to be signed with [`SignaturePurpose::Envelope`].
+    /// Returns the bytes to sign with [`SignaturePurpose::Envelope`]: the envelope's header as canonical JSON.
     pub fn signing_bytes(&self) -> &[u8] {
         &self.signing_bytes
     }
 
-    /// Hash under which the envelope is entered in the transparency log; equals [`envelope_entry_hash`](crate::tlog::envelope_entry_hash) of
-    /// the signed envelope.
+    /// Hash under which the envelope is entered in the transparency log; equals
+    /// [`envelope_entry_hash`](crate::tlog::envelope_entry_hash) of the signed envelope.
     pub fn transparency_log_hash(&self) -> Hash {
         SignaturePurpose::Envelope.sha256_of_signing_input(&self.signing_bytes)
     }
@@ -382,8 +385,8 @@ impl SealedEnvelope {
         Ok(Self { head: EnvelopeSummary::from_envelope(&json)?, json: json.into() })
     }
 
-    /// Whether two envelopes are equal except for their signer and signature. Used to compare envelopes that have the same
-    /// id.
+    /// Whether two envelopes are equal except for their signer and signature. Used to compare envelopes that have the
+    /// same id.
     pub fn equals_ignoring_signer(&self, other: &Self) -> bool {
         let fields = |sealed: &Self| {
             let Value::Object(mut fields) = sealed.to_value() else { return None };
@@ -412,18 +415,18 @@ pub enum SealError {
     Full(String),
 }
 
-fn invalid_draft_error(text: String) -> SealError {
-    SealError::Invalid(text)
+fn invalid_draft_error(reason: String) -> SealError {
+    SealError::Invalid(reason)
 }
 
-fn invalid_json_error(name: &str, error: JsonError) -> SealError {
-    SealError::Invalid(format!("{name}: {error}"))
+fn invalid_json_error(field_name: &str, error: JsonError) -> SealError {
+    SealError::Invalid(format!("{field_name}: {error}"))
 }
 
-fn check_size(name: &str, bytes: &[u8], bytes_max: usize) -> Result<(), SealError> {
+fn check_size(field_name: &str, bytes: &[u8], bytes_max: usize) -> Result<(), SealError> {
     if bytes.len() > bytes_max {
         return Err(invalid_draft_error(format!(
-            "{name} is too large: {} bytes, at most {bytes_max} are allowed",
+            "{field_name} is too large: {} bytes, at most {bytes_max} are allowed",
             bytes.len()
         )));
     }

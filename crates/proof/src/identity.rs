@@ -47,7 +47,7 @@ const FEEDBACK_TAG: &[u8] = b"bizra-pattern-feedback-v1:";
 /// Domain separation tag for the announcement in which a node describes itself to its peers.
 const MEMBER_TAG: &[u8] = b"bizra-fed-member-v1:";
 
-/// Prefix of the transparency log's origin line, and thus of every signed checkpoint.
+/// Domain separation tag for transparency log checkpoints. It is also the start of a checkpoint's first line.
 pub(crate) const LOG_TAG: &[u8] = b"bizra-log-v1/";
 
 /// Canonical encoding of the Ed25519 curve's identity point. A signature whose `R` equals it is rejected.
@@ -114,18 +114,18 @@ impl PublicKey {
         NodeId::from_public_key(self.as_bytes())
     }
 
-    /// Verifies strictly that this key signed `message` for `key_use`.
+    /// Verifies strictly that this key signed `message` for `purpose`.
     ///
     /// # Errors
     /// [`VerifyError::Mismatch`] if the signature is not by this key over `message`.
     pub fn verify(
         &self,
-        key_use: SignaturePurpose,
+        purpose: SignaturePurpose,
         message: &[u8],
         signature: &Signature,
     ) -> Result<(), VerifyError> {
         let signature = ed25519_dalek::Signature::from_bytes(&signature.0);
-        let is_valid = key_use.with_domain_separated_message(message, |bytes| {
+        let is_valid = purpose.with_domain_separated_message(message, |bytes| {
             let is_valid = self.is_valid_signature_strict(bytes, &signature);
             debug_assert_eq!(is_valid, self.0.verify_strict(bytes, &signature).is_ok());
             is_valid
@@ -133,11 +133,11 @@ impl PublicKey {
         if is_valid { Ok(()) } else { Err(VerifyError::Mismatch) }
     }
 
-    /// Verifies a signature over an arbitrary message, in either the prehashed ([`SignaturePurpose::Message`]) or the raw
-    /// ([`SignaturePurpose::RawMessage`]) scheme.
+    /// Verifies a signature over an arbitrary message, in either the prehashed ([`SignaturePurpose::Message`]) or the
+    /// raw ([`SignaturePurpose::RawMessage`]) scheme.
     ///
-    /// The two schemes sign different bytes, so accepting both admits no signature that the key's owner did not make over
-    /// this message.
+    /// The two schemes sign different bytes, so accepting both admits no signature that the key's owner did not make
+    /// over this message.
     ///
     /// # Errors
     /// [`VerifyError::Mismatch`] if the signature is not by this key over `message`.
@@ -221,10 +221,10 @@ impl NodeKey {
         self.signing.as_bytes()
     }
 
-    /// Signs `message` for `key_use`. Signing is deterministic.
-    pub fn sign(&self, key_use: SignaturePurpose, message: &[u8]) -> SignatureWithSigner {
+    /// Signs `message` for `purpose`. Signing is deterministic.
+    pub fn sign(&self, purpose: SignaturePurpose, message: &[u8]) -> SignatureWithSigner {
         let signature =
-            key_use.with_domain_separated_message(message, |bytes| self.signing.sign(bytes));
+            purpose.with_domain_separated_message(message, |bytes| self.signing.sign(bytes));
         SignatureWithSigner {
             signature: Signature(signature.to_bytes()),
             public_key: self.public,
@@ -281,7 +281,8 @@ pub struct SignatureWithSigner {
     pub node_id: NodeId,
 }
 
-/// Prefix of DSSE's pre-authentication encoding (DSSE 1.0, "Signature Definition").
+/// Prefix of the bytes that are signed for an in-toto attestation, as defined by DSSE 1.0 (Dead Simple Signing
+/// Envelope, section "Signature Definition").
 const ATTESTATION_TAG: &[u8] = b"DSSEv1 ";
 
 /// Signature purpose, for domain separation.
@@ -289,8 +290,9 @@ const ATTESTATION_TAG: &[u8] = b"DSSEv1 ";
 /// The signed bytes of different uses never collide, so a signature for one use is invalid for every other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum SignaturePurpose {
-    /// Signing an arbitrary message by its hash, as existing nodes expect. The signed bytes are the 64 hex digits of
-    /// its domain-separated digest; no other purpose has an all-hex prefix, so they cannot collide.
+    /// Signing the hash of an arbitrary message, for compatibility with older nodes. The signed bytes are the 64 hex
+    /// digits of the domain-separated hash. All other purposes sign bytes that start with a non-hex tag, so the
+    /// signature is not valid for them.
     Message,
     /// An arbitrary message, signed unhashed after a fixed prefix, so that standard Ed25519 tools can verify it (see
     /// `docs/signatures.md`). The prefix prevents collisions with other uses.
@@ -299,7 +301,7 @@ pub enum SignaturePurpose {
     Envelope,
     /// A human's approval of a risky action, as canonical JSON.
     Approval,
-    /// A sandboxed agent's permit, or a node's acknowledgement that the agent migrated to it.
+    /// Signing the permissions of a WebAssembly agent, or the confirmation that such an agent has moved to this node.
     Agent,
     /// Signing a key rotation record with the old key.
     Rotation,
@@ -319,8 +321,8 @@ pub enum SignaturePurpose {
     Log,
     /// A witness cosignature on another node's checkpoint; see [`crate::tlog::Witness`].
     Cosignature,
-    /// Signing the id of the genesis document as one of the first consensus validators that it names. See
-    /// `bizra_domain::chain`.
+    /// Signing the id of the genesis document, which lists a federation's first consensus validators, in order to
+    /// approve it. See `bizra_domain::chain`.
     Genesis,
     /// A block proposal or a vote on a block in BFT consensus.
     Ballot,
@@ -477,10 +479,10 @@ pub enum VerifyError {
 ///
 /// # Errors
 /// [`VerifyError`]. Encodings are checked first, then the key, then the signature.
-pub fn verify_encoded_signature(claim: &UnverifiedSignature) -> Result<(), VerifyError> {
-    let signature = Signature::from_hex(&claim.signature)?;
-    let key = PublicKey::from_hex(&claim.public_key)?;
-    key.verify_prehashed_or_raw_message(&claim.message, &signature)
+pub fn verify_encoded_signature(unverified: &UnverifiedSignature) -> Result<(), VerifyError> {
+    let signature = Signature::from_hex(&unverified.signature)?;
+    let key = PublicKey::from_hex(&unverified.public_key)?;
+    key.verify_prehashed_or_raw_message(&unverified.message, &signature)
 }
 
 /// Verifies several hex-encoded signatures in order. Consecutive ones with the same public key validate it only once.

@@ -49,7 +49,7 @@ pub enum JsonErrorKind {
     #[error("trailing characters after the JSON value")]
     Trailing,
     /// Duplicate key in an object.
-    #[error("repeated key")]
+    #[error("repeated key in a JSON object")]
     RepeatedKey,
     /// An integer outside the safe range, or a number whose canonical form is such an integer.
     #[error("integer outside +-(2^53 - 1); write it as a string")]
@@ -58,7 +58,7 @@ pub enum JsonErrorKind {
     #[error("JSON number out of range for a 64-bit float")]
     NumberRange,
     /// Unpaired UTF-16 surrogate.
-    #[error("lone surrogate")]
+    #[error("unpaired UTF-16 surrogate in a JSON string")]
     LoneSurrogate,
     /// Nesting exceeds the given depth.
     #[error("JSON nested deeper than {0} levels")]

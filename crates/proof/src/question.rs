@@ -11,8 +11,8 @@ use crate::answer::SignedToolCall;
 use crate::bytes::{self, HexError};
 use crate::json;
 
-/// Random salt for the hash of a question (model input), so that the envelope cannot be used to confirm a guessed question.
-/// The text form is 32 hex digits. The caller gets it beside the envelope, never inside.
+/// Random salt for the hash of a question (model input), so that the envelope cannot be used to confirm a guessed
+/// question. The text form is 32 hex digits. The caller gets it beside the envelope, never inside.
 #[derive(Clone, Copy, PartialEq, Eq, ToSchema)]
 #[schema(value_type = String, pattern = "^[0-9a-f]{32}$", examples("9f86d081884c7d659a2feaa0c55ad015"))]
 pub struct Salt(pub [u8; 16]);
@@ -49,7 +49,8 @@ impl fmt::Debug for Salt {
 // Fields are declared in alphabetical order and hold no numbers, so that compact JSON is canonical JSON. Schemas are
 // JSON texts for the same reason, and because the order of their properties changes the prompt.
 
-/// Input of a model. Empty fields are omitted.
+/// Everything that a model read to generate one answer: messages, tools and output format. Empty fields are omitted
+/// from its JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 #[schema(examples(json!({ "messages": [{ "role": "user", "text": "What is gravity?" }] })))]
@@ -62,7 +63,7 @@ pub struct Question {
     pub grammar: Option<String>,
     /// The conversation, oldest first. A text completion has one user message.
     pub messages: Vec<QuestionMessage>,
-    /// Whether one answer may contain several tool calls, if the client said so.
+    /// Whether one answer may contain several tool calls; `None` if the request did not specify it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parallel_tool_calls: Option<bool>,
     /// Whether a tool call was required.
@@ -79,7 +80,7 @@ pub struct Question {
     pub tools: Vec<QuestionTool>,
 }
 
-/// One message of a question.
+/// One chat message of a model's input.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuestionMessage {
@@ -108,7 +109,7 @@ impl QuestionMessage {
     }
 }
 
-/// A tool that a question offers.
+/// Definition of a tool that the model was allowed to call.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct QuestionTool {
@@ -122,7 +123,8 @@ pub struct QuestionTool {
 }
 
 impl Question {
-    /// Creates the question of a single prompt. A blank system prompt is dropped, as a node drops it.
+    /// Builds the model input for one user prompt and an optional system prompt. A blank system prompt is omitted,
+    /// because the node also omits it when it handles a request.
     pub fn from_prompt(system: Option<String>, prompt: String) -> Self {
         let system = system.filter(|it| !it.trim().is_empty());
         let system = system.map(|it| QuestionMessage::new("system", it));

@@ -12,7 +12,8 @@ use std::collections::{BTreeSet, HashMap};
 use crate::envelope::verify::FUTURE_MS_MAX;
 use crate::envelope::{EnvelopeId, TTL_S_MAX};
 
-/// Maximum milliseconds until a nonce expires: the maximum TTL plus the clock skew tolerance at both ends.
+/// Longest time in milliseconds that a nonce must be kept to detect replays: an envelope's maximum time to live, plus
+/// twice the tolerated clock skew.
 const AHEAD_MS_MAX: i64 = TTL_S_MAX as i64 * 1000 + 2 * FUTURE_MS_MAX;
 
 /// Sender's public key and envelope id, which together identify a message in order to detect replay attacks.
@@ -44,24 +45,31 @@ impl Default for ReplayWindowLimits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReplayError {
     /// An envelope with this id and sender was already accepted.
-    #[error("replay detected: this envelope was already consumed")]
+    #[error("replay detected: this envelope was already accepted once")]
     Replayed,
     /// The envelope is too old to be checked for replay: its nonce may already have been evicted.
     #[error("the envelope is too old to rule out a replay attack; ask its sender for a new one")]
     Closed,
     /// The envelope may be a replay attack that cannot be detected, because it is older than this node's record of
     /// accepted ids. That record starts anew after a database copy or a clock correction.
-    #[error("the envelope predates this node's replay history; ask its sender for a new one")]
+    #[error(
+        "cannot rule out a replay attack: the envelope is older than this node's record of accepted \
+         envelopes; ask its sender for a new one"
+    )]
     BeforeHistory,
     /// The sender has reached its limit of accepted, unexpired envelopes.
-    #[error("the sender has reached the limit of {max} unexpired envelopes")]
+    #[error(
+        "too many recent envelopes from this sender: the node remembers at most {max} per sender to detect \
+         replay attacks; retry when some have expired"
+    )]
     SenderFull {
         /// Maximum nonces per sender.
         max: usize,
     },
     /// The limit of accepted, unexpired envelopes from all senders is reached.
     #[error(
-        "envelope rejected: replay protection already tracks its limit of {max} unexpired envelopes"
+        "too many recent envelopes: the node remembers at most {max} to detect replay attacks; retry when \
+         some have expired"
     )]
     Full {
         /// Maximum total number of nonces.
@@ -79,24 +87,28 @@ pub struct ReplayWindow {
     /// Cutoff in Unix milliseconds: envelopes that expire by then are rejected, since their nonces may already have
     /// been evicted.
     closed_until_ms: i64,
-    /// Envelopes dated at or before this time are rejected, because they may have been accepted without their ids being
-    /// stored.
+    /// Start of the nonce history, in Unix milliseconds. Envelopes created at or before it are rejected, because the
+    /// node cannot tell whether it has already accepted them.
     unknown_until_ms: i64,
 }
 
 impl ReplayWindow {
     /// Creates an empty set of used nonces for detecting replay attacks.
     ///
-    /// Envelopes that expire by `closed_until_ms` or were created by `unknown_until_ms` (both in Unix milliseconds) are
-    /// always rejected, since their nonces may no longer be on record.
-    pub fn new(limits: ReplayWindowLimits, closed_until_ms: i64, unknown_until_ms: i64) -> Self {
+    /// Envelopes that expire by `nonces_evicted_until_ms` or were created by `history_starts_after_ms` (both in Unix
+    /// milliseconds) are always rejected, since their nonces may no longer be on record.
+    pub fn new(
+        limits: ReplayWindowLimits,
+        nonces_evicted_until_ms: i64,
+        history_starts_after_ms: i64,
+    ) -> Self {
         Self {
             limits,
             expires_ms: HashMap::new(),
             by_expiry: BTreeSet::new(),
             per_sender: HashMap::new(),
-            closed_until_ms,
-            unknown_until_ms,
+            closed_until_ms: nonces_evicted_until_ms,
+            unknown_until_ms: history_starts_after_ms,
         }
     }
 
@@ -171,8 +183,8 @@ impl ReplayWindow {
     /// accepted again.
     ///
     /// Applies if the eviction cutoff is further in the future than any envelope can live, or the nonce history starts
-    /// further in the future than the tolerated clock skew. Returns the timestamp up to which envelopes are now rejected as
-    /// uncheckable, or `None` if nothing was reset.
+    /// further in the future than the tolerated clock skew. Returns the timestamp up to which envelopes are now
+    /// rejected as uncheckable, or `None` if nothing was reset.
     pub fn recover_from_clock_jump(&mut self, now_ms: i64) -> Option<i64> {
         let dated_max = now_ms.saturating_add(FUTURE_MS_MAX);
         let is_closed = self.closed_until_ms > now_ms.saturating_add(AHEAD_MS_MAX);

@@ -170,28 +170,34 @@ impl KeyRotation {
     }
 }
 
-/// Returns the bytes to sign for a key rotation record. When the new key signs, they include the old key's `signature`.
+/// Returns the bytes to sign for a key rotation record. When the new key signs, they include the old key's
+/// `old_key_signature`.
 fn signing_bytes(
     old: &PublicKey,
     new: &PublicKey,
     timestamp: &str,
-    signature: Option<&Signature>,
+    old_key_signature: Option<&Signature>,
 ) -> Result<Vec<u8>, JsonError> {
-    json::to_canonical_bytes(&Value::Object(rotation_json_fields(old, new, timestamp, signature)))
+    json::to_canonical_bytes(&Value::Object(rotation_json_fields(
+        old,
+        new,
+        timestamp,
+        old_key_signature,
+    )))
 }
 
 fn rotation_json_fields(
     old: &PublicKey,
     new: &PublicKey,
     timestamp: &str,
-    signature: Option<&Signature>,
+    old_key_signature: Option<&Signature>,
 ) -> Map<String, Value> {
     let all = [
         ("type", Some(TYPE.to_owned())),
         ("old_public_key", Some(old.to_hex())),
         ("new_public_key", Some(new.to_hex())),
         ("at", Some(timestamp.to_owned())),
-        ("signature", signature.map(Signature::to_hex)),
+        ("signature", old_key_signature.map(Signature::to_hex)),
     ];
     let present = all.into_iter().filter_map(|(member, text)| Some((member, text?)));
     present.map(|(member, text)| (member.to_owned(), Value::String(text))).collect()

@@ -29,7 +29,8 @@ use crate::json::{JsonError, to_canonical_bytes};
 /// A SHA-256 hash.
 pub type Hash = [u8; 32];
 
-/// All-zero hash that stands in the transparency log for an old envelope that was deleted before the log was created.
+/// Placeholder entry (all zeros) in the transparency log. Used when an older database is migrated, for envelopes that
+/// were already deleted and so cannot be hashed.
 pub const UNKNOWN_ENTRY: Hash = [0; 32];
 
 /// Computes an envelope's log entry: the SHA-256 of its signed bytes, including the domain separation tag.

@@ -6,8 +6,8 @@
 //!
 //! # Example
 //!
-//! Run the first turn of `wat`, a component in text format that echoes a JSON input. `NoHost` is a stub [`AgentHost`], which
-//! this guest never calls.
+//! Run the first turn of `wat`, a component in text format that echoes a JSON input. `NoHost` is a stub [`AgentHost`],
+//! which this guest never calls.
 //!
 //! ```
 //! # #[tokio::main]
@@ -89,7 +89,8 @@ const CALL_BYTES_MAX: usize = 1 << 20;
 /// Maximum messages that an agent may send while handling one event.
 const OUTBOX_MAX: usize = 16;
 
-/// Minimum bytes deducted from an agent's I/O budget per request to the host, so that failed requests also use up budget.
+/// Minimum bytes deducted from an agent's I/O budget per request to the host, so that failed requests also use up
+/// budget.
 const REQUEST_BYTES: usize = 1024;
 
 /// WebAssembly component of an agent, compiled and ready to instantiate.
@@ -261,20 +262,22 @@ impl GuestState {
 impl ResourceLimiter for GuestState {
     fn memory_growing(
         &mut self,
-        now: usize,
-        wanted: usize,
-        _: Option<usize>,
+        current_bytes: usize,
+        desired_bytes: usize,
+        _maximum_bytes: Option<usize>,
     ) -> wasmtime::Result<bool> {
-        self.reserve_memory(wanted.saturating_sub(now))
+        self.reserve_memory(desired_bytes.saturating_sub(current_bytes))
     }
 
     fn table_growing(
         &mut self,
-        now: usize,
-        wanted: usize,
-        _: Option<usize>,
+        current_elements: usize,
+        desired_elements: usize,
+        _maximum_elements: Option<usize>,
     ) -> wasmtime::Result<bool> {
-        self.reserve_memory(wanted.saturating_sub(now).saturating_mul(size_of::<usize>()))
+        self.reserve_memory(
+            desired_elements.saturating_sub(current_elements).saturating_mul(size_of::<usize>()),
+        )
     }
 
     fn instances(&self) -> usize {

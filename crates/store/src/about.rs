@@ -47,8 +47,9 @@ const LOSS: &str = "loss";
 /// Metadata key for the id of the transparency log: 128 random bits in hex.
 const LOG: &str = "log";
 
-/// Current format version. Version 2 added log compression and pruning, 3 the transparency log, 4 the write-ahead
-/// log, which earlier versions would overlook, and 5 private documents, which they would show to every caller.
+/// Current version of the database format. Version 2 added compression and pruning of envelopes, version 3 the
+/// transparency log, version 4 the write-ahead log, and version 5 private documents. Older releases must refuse the
+/// last two: they would ignore the write-ahead log, and show private documents to every caller.
 const FORMAT_CURRENT: u64 = 5;
 
 /// Error text for an unreadable store file.
@@ -103,7 +104,7 @@ pub(super) struct StoreMetadata {
 }
 
 impl StoreMetadata {
-    /// Whether the database tables have the current layout, which format versions from 3 on share.
+    /// Whether the database tables have the current layout, which has not changed since format version 3.
     pub(super) fn has_current_table_layout(&self) -> bool {
         matches!(self.format, Some(3..=FORMAT_CURRENT))
     }
@@ -345,7 +346,7 @@ impl Store {
 
     /// Records that another node signed with this node's key at `at_ms` (Unix milliseconds). Signatures made before this
     /// database file was first opened are ignored.
-    pub fn record_duplicate_identity(&self, at_ms: i64) {
+    pub fn record_other_node_using_own_key(&self, at_ms: i64) {
         if at_ms > self.shared.began_ms && self.shared.duplicate_node_ms.set(at_ms).is_ok() {
             error!(
                 at_ms,
@@ -355,7 +356,7 @@ impl Store {
     }
 
     /// Time at which another node was first seen signing with this node's key, in Unix milliseconds.
-    pub fn duplicate_identity_seen_ms(&self) -> Option<i64> {
+    pub fn other_node_using_own_key_seen_ms(&self) -> Option<i64> {
         self.shared.duplicate_node_ms.get().copied()
     }
 }

@@ -30,11 +30,11 @@ pub struct RunningNodeAddress {
 
 impl RunningNodeAddress {
     /// Describes the current process, listening on `address` with the given certificate fingerprint.
-    pub fn for_current_process(address: SocketAddr, certificate: Option<String>) -> Self {
+    pub fn for_current_process(address: SocketAddr, tls_fingerprint: Option<String>) -> Self {
         Self {
             pid: std::process::id(),
-            url: local_client_url(address, certificate.is_some()),
-            certificate,
+            url: local_client_url(address, tls_fingerprint.is_some()),
+            certificate: tls_fingerprint,
         }
     }
 }
@@ -69,8 +69,8 @@ impl ListenAddressFileGuard {
     }
 
     /// Writes the node's URL and current certificate fingerprint. A failure is only logged.
-    pub fn write_url_and_fingerprint(&self, certificate: Option<String>) {
-        let reached = RunningNodeAddress::for_current_process(self.address, certificate);
+    pub fn write_url_and_fingerprint(&self, tls_fingerprint: Option<String>) {
+        let reached = RunningNodeAddress::for_current_process(self.address, tls_fingerprint);
         if let Err(error) = write(&self.data_dir, &reached) {
             warn!(%error, "failed to write the address file; CLI commands need --url to reach this node");
         }
@@ -101,8 +101,8 @@ pub fn remove(data_dir: &Path) {
     let _ = std::fs::remove_file(data_dir.join(FILE_NAME));
 }
 
-/// Reads the address file of the node `lock_holder_pid`, which holds the data directory lock. Returns `None` if there is no
-/// valid file (the node may be starting) or another process wrote it.
+/// Reads the address file of the node `lock_holder_pid`, which holds the data directory lock. Returns `None` if there
+/// is no valid file (the node may be starting) or another process wrote it.
 ///
 /// # Errors
 /// When the file cannot be read, or others could have written it.

@@ -44,7 +44,7 @@ pub enum AuditError {
     },
     /// Existing records of the audit log were modified or removed.
     #[error(
-        "{}:{line}: {problem}; inspect it with `bizra audit verify`; to start a new chain, move every \
+        "{}:{line}: {problem}; inspect it with `bizra audit verify`; to start a new audit log, move every \
          audit file elsewhere",
         path.display()
     )]
@@ -59,7 +59,7 @@ pub enum AuditError {
     /// The log is truncated.
     #[error(
         "{}: truncated: the audit log ends with record {found}, but record {known} was written; inspect it with `bizra audit \
-         verify`; to start a new chain, move every audit file elsewhere",
+         verify`; to start a new audit log, move every audit file elsewhere",
         path.display()
     )]
     Truncated {
@@ -72,8 +72,8 @@ pub enum AuditError {
     },
     /// Audit records exist, but the anchor file, which detects their truncation, is missing.
     #[error(
-        "{}: the audit log's anchor file is missing although records exist; to start a new chain, move every audit file \
-         elsewhere",
+        "{}: this file, which records where the audit log ends, is missing, so deleted records cannot be \
+         detected; to start a new audit log, move every audit file elsewhere",
         path.display()
     )]
     AnchorMissing {

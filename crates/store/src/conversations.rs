@@ -14,12 +14,12 @@ use super::rows::parse_json_row;
 use super::writer::{WriteOp, WriteOpResult};
 use super::{Store, StoreError, missing_table_as_none};
 
-type OwnerAndId = (&'static str, &'static str);
+type OwnerAndConversationId = (&'static str, &'static str);
 type JsonBytes = &'static [u8];
 
-const SUMMARIES: TableDefinition<'_, OwnerAndId, JsonBytes> =
+const SUMMARIES: TableDefinition<'_, OwnerAndConversationId, JsonBytes> =
     TableDefinition::new("conversation_summaries");
-const CONTENTS: TableDefinition<'_, OwnerAndId, JsonBytes> =
+const CONTENTS: TableDefinition<'_, OwnerAndConversationId, JsonBytes> =
     TableDefinition::new("conversation_contents");
 
 /// Change of one conversation, queued for the writer thread.
@@ -40,14 +40,14 @@ impl From<StoreError> for ConversationError {
     }
 }
 
-/// In these methods, `owners` are the storage ids whose conversations the caller may use. A new conversation belongs to
-/// the first.
+/// Storage of saved chat conversations. `owners` lists the ids of the clients whose conversations the caller may
+/// access. A new conversation is stored under the first id.
 impl Store {
     /// Lists the conversations that match `search` (all if it is blank), most recently saved first. Blocks on disk I/O.
     ///
     /// # Errors
-    /// [`ConversationError::Disabled`], or [`ConversationError::Unavailable`], also if `is_cancelled` returns true, which
-    /// is called before each conversation.
+    /// [`ConversationError::Disabled`], or [`ConversationError::Unavailable`], also if `is_cancelled` returns true,
+    /// which is called before each conversation.
     pub fn list_conversations(
         &self,
         owners: &[String],
@@ -97,7 +97,8 @@ impl Store {
         found?.ok_or(ConversationError::NotFound)
     }
 
-    /// Replaces revision `replaced` of a conversation, or creates it if that is 0. Returns once the write is durable.
+    /// Saves a conversation if its stored revision number is `expected_revision` (optimistic locking). Pass 0 to create
+    /// a conversation. Returns once the write is durable.
     ///
     /// # Errors
     /// [`ConversationError`]; nothing changes.
@@ -105,17 +106,17 @@ impl Store {
         &self,
         owners: Vec<String>,
         id: String,
-        replaced: u32,
+        expected_revision: u32,
         content: &ConversationContent,
         now_ms: i64,
     ) -> Result<ConversationSummary, ConversationError> {
         self.check_conversations_enabled()?;
-        content.check_value_count()?;
+        content.check_json_value_count_limit()?;
         let json = to_json(content);
         let summary = ConversationSummary {
             id: id.clone(),
             title: content.title.clone(),
-            revision: replaced.checked_add(1).ok_or(ConversationError::Conflict)?,
+            revision: expected_revision.checked_add(1).ok_or(ConversationError::Conflict)?,
             updated_ms: now_ms,
             size_bytes: json.len(),
         };
@@ -156,7 +157,7 @@ fn to_json(value: &impl Serialize) -> Vec<u8> {
 }
 
 fn read_summaries(
-    table: &impl ReadableTable<OwnerAndId, JsonBytes>,
+    table: &impl ReadableTable<OwnerAndConversationId, JsonBytes>,
     owner: &str,
 ) -> Result<Vec<ConversationSummary>, redb::Error> {
     let rows = table.range((owner, "")..(owner, "\u{10ffff}"))?;
@@ -164,7 +165,7 @@ fn read_summaries(
 }
 
 fn find_summary<'o>(
-    table: &impl ReadableTable<OwnerAndId, JsonBytes>,
+    table: &impl ReadableTable<OwnerAndConversationId, JsonBytes>,
     owners: &'o [String],
     id: &str,
 ) -> Result<Option<(&'o String, ConversationSummary)>, redb::Error> {
@@ -187,8 +188,8 @@ fn read_content(
 
 /// Conversation tables, open for writing.
 pub(super) struct ConversationTables<'t> {
-    summaries: Table<'t, OwnerAndId, JsonBytes>,
-    contents: Table<'t, OwnerAndId, JsonBytes>,
+    summaries: Table<'t, OwnerAndConversationId, JsonBytes>,
+    contents: Table<'t, OwnerAndConversationId, JsonBytes>,
 }
 
 impl<'t> ConversationTables<'t> {
@@ -208,14 +209,17 @@ impl<'t> ConversationTables<'t> {
             self.remove(owner, id)?;
             return Ok(stored.map(|it| it.1).ok_or(ConversationError::NotFound));
         };
-        if let Err(error) = summary.check_save(&read_summaries(&self.summaries, owner)?) {
+        if let Err(error) =
+            summary.check_revision_and_size_limits(&read_summaries(&self.summaries, owner)?)
+        {
             return Ok(Err(error));
         }
         self.insert(owner, summary, json)?;
         Ok(Ok(summary.clone()))
     }
 
-    /// Removes the copies of erased answers: single answers by id, otherwise whole conversations.
+    /// Removes erased answers from the saved conversations too. Erasing by envelope id removes only those answers;
+    /// erasing by account, or everything, deletes whole conversations.
     pub(super) fn erase(&mut self, erasure: &EnvelopesToErase) -> Result<(), redb::Error> {
         let mut rows = Vec::new();
         for row in self.summaries.iter()? {
@@ -242,14 +246,14 @@ impl<'t> ConversationTables<'t> {
         &mut self,
         owner: &str,
         summary: ConversationSummary,
-        ids: &HashSet<String>,
+        envelope_ids: &HashSet<String>,
     ) -> Result<(), redb::Error> {
         let mut content: ConversationContent =
             match self.contents.get((owner, summary.id.as_str()))? {
                 Some(json) => parse_json_row(&summary.id, json.value())?,
                 None => return Ok(()),
             };
-        if !content.erase_answers(|id| ids.contains(id)) {
+        if !content.erase_answers(|id| envelope_ids.contains(id)) {
             return Ok(());
         }
         // A new revision, so that a browser with the old one cannot write the answer back in place.

@@ -52,7 +52,8 @@ impl TableCopier<'_> {
     }
 }
 
-/// Runs crash recovery on the store in `data_dir`, so that [`snapshot_store_to_dir`] can read it. No node may be running on it.
+/// Runs crash recovery on the store in `data_dir`, so that [`snapshot_store_to_dir`] can read it. No node may be
+/// running on it.
 ///
 /// Avoids migration where possible: the disk may be full, and an earlier version may be started on the store again.
 ///
@@ -73,8 +74,8 @@ pub fn run_crash_recovery(data_dir: &Path) -> Result<(), StoreError> {
 
 /// Writes a point-in-time copy of the store in `data_dir` to the new directory `to`.
 ///
-/// The node may keep running and writing. If none is running, the store must have been closed cleanly; [`run_crash_recovery`]
-/// ensures that.
+/// The node may keep running and writing. If none is running, the store must have been closed cleanly;
+/// [`run_crash_recovery`] ensures that.
 ///
 /// # Errors
 /// [`StoreError::Open`] with the file that could not be read or written.
@@ -122,12 +123,12 @@ fn create_owner_only(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(path)
 }
 
-/// Copies all tables except `excluded_tables` in one transaction, and calls `finish` before the commit.
+/// Copies all tables except `excluded_tables` in one transaction, and calls `before_commit` before the commit.
 fn copy_tables(
     read: &ReadTransaction,
     destination: File,
     excluded_tables: &[&str],
-    finish: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
+    before_commit: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
 ) -> Result<(), redb::Error> {
     let copy = Database::builder()
         .set_cache_size(CACHE_BYTES)
@@ -156,7 +157,7 @@ fn copy_tables(
             "{name} (unknown to this version of bizra)"
         )));
     }
-    finish(&write)?;
+    before_commit(&write)?;
     write.commit()?;
     Ok(copy.close()?)
 }

@@ -77,7 +77,8 @@ impl Keystore {
         }
     }
 
-    /// Returns the cached identities, the active one first; empty before the first [`Keystore::load_or_generate`]. No disk I/O.
+    /// Returns the cached identities, the active one first; empty before the first [`Keystore::load_or_generate`]. No
+    /// disk I/O.
     pub fn identities(&self) -> Arc<Vec<StoredIdentity>> {
         self.cache.load_full()
     }
@@ -100,7 +101,8 @@ impl Keystore {
         self.resolve_active_identity(identities)
     }
 
-    /// Reads the stored identities. Unlike [`Keystore::load_or_generate`], does not initialize an empty or missing keystore.
+    /// Reads the stored identities. Unlike [`Keystore::load_or_generate`], does not initialize an empty or missing
+    /// keystore.
     ///
     /// # Errors
     /// As [`Keystore::load_or_generate`].
@@ -181,13 +183,13 @@ impl Keystore {
     /// Does not mark any of them as active.
     fn read_identities_with_crash_recovery(
         &self,
-        key: Option<&CipherKey>,
+        encryption_key: Option<&CipherKey>,
     ) -> Result<Vec<StoredIdentity>, KeystoreError> {
         self.create_dir_and_remove_temp_files()?;
-        let key = self.require_data_key_if_encrypted(key)?;
+        let encryption_key = self.require_data_key_if_encrypted(encryption_key)?;
         let records = rotate::read_rotation_records(&self.dir)?;
         rotate::recover_interrupted_rotation(&self.dir, &records)?;
-        let mut identities = self.read_identity_files(key)?;
+        let mut identities = self.read_identity_files(encryption_key)?;
         for StoredIdentity { info, .. } in &mut identities {
             let record = records.get(&info.node_id);
             info.rotation = record.filter(|it| *it.old_key() == info.public_key).cloned();
@@ -210,7 +212,7 @@ impl Keystore {
 
     fn read_identity_files(
         &self,
-        key: Option<&CipherKey>,
+        encryption_key: Option<&CipherKey>,
     ) -> Result<Vec<StoredIdentity>, KeystoreError> {
         let ids = rotate::node_ids_from_file_names(&self.dir, SUFFIX)?;
         if ids.len() > IDENTITIES_MAX {
@@ -220,18 +222,19 @@ impl Keystore {
         for id in ids {
             let name = format!("{id}{SUFFIX}");
             let files::LoadedIdentity { identity, is_encrypted } =
-                files::read_identity_file(&self.dir.join(&name), id, key)?;
-            if key.is_some() && !is_encrypted {
+                files::read_identity_file(&self.dir.join(&name), id, encryption_key)?;
+            if encryption_key.is_some() && !is_encrypted {
                 // Left in plaintext by a crash during encryption or decryption of the keystore.
                 let label = identity.info.label.as_deref();
-                files::write_identity_file(&self.dir, &name, &identity.key, label, key)?;
+                files::write_identity_file(&self.dir, &name, &identity.key, label, encryption_key)?;
             }
             identities.push(identity);
         }
         Ok(identities)
     }
 
-    /// Checks that an empty keystore never held identities. If it did, generating a new one would change the node id.
+    /// Fails if the keystore is empty because its key files were lost. Generating a new key in that case would silently
+    /// change the node id.
     fn ensure_no_lost_identities(&self) -> Result<(), KeystoreError> {
         let active = self.dir.join(ACTIVE);
         let was_there = active.exists() || !self.cache.load().is_empty();
@@ -259,7 +262,7 @@ impl Keystore {
         };
         let is_new = pointer.is_none() && identities.len() == 1 && !path.exists();
         let named = if is_new { identities.first().map(|it| it.info.node_id) } else { pointer };
-        let active = named.and_then(|id| latest_successor(id, &identities));
+        let active = named.and_then(|id| node_id_after_key_rotations(id, &identities));
         let Some(active) = active else {
             let problem = "the file does not name an identity of this keystore";
             return Err(KeystoreError::Damaged { path, problem });
@@ -292,7 +295,7 @@ impl Keystore {
     fn create_identity(
         &self,
         label: Option<String>,
-        key: Option<&CipherKey>,
+        encryption_key: Option<&CipherKey>,
     ) -> Result<StoredIdentity, KeystoreError> {
         let node_key = generate_node_key()?;
         let public_key = *node_key.public_key();
@@ -307,7 +310,7 @@ impl Keystore {
             &name,
             &node_key,
             label.as_deref(),
-            self.require_data_key_if_encrypted(key)?,
+            self.require_data_key_if_encrypted(encryption_key)?,
         )?;
         let info = IdentityInfo { node_id, public_key, label, is_active: false, rotation: None };
         Ok(StoredIdentity { info, key: Arc::new(node_key) })
@@ -315,7 +318,7 @@ impl Keystore {
 }
 
 /// Follows rotation records from `id` to its latest successor, or returns `id` if it was never rotated.
-fn latest_successor(id: NodeId, identities: &[StoredIdentity]) -> Option<NodeId> {
+fn node_id_after_key_rotations(id: NodeId, identities: &[StoredIdentity]) -> Option<NodeId> {
     let mut id = id;
     // Each key is a successor at most once, so the number of identities bounds the chain.
     for _ in 0..=identities.len() {

@@ -19,12 +19,12 @@ use super::{
     KeyValueTable, KeyValueWriteBatch, Store, StoreError, log, missing_table_as_none, revoked,
 };
 
-pub(super) fn day_key(day: u32) -> String {
+pub(super) fn daily_usage_key_prefix(day: u32) -> String {
     format!("day/{day:010}/")
 }
 
 fn daily_usage_key(day: u32, account: &str, machine: &str, model: &str) -> String {
-    format!("{}{account}/{machine}/{model}", day_key(day))
+    format!("{}{account}/{machine}/{model}", daily_usage_key_prefix(day))
 }
 
 fn usage_receipt_row_key(provider: PublicKey, consumer: PublicKey) -> String {
@@ -61,8 +61,10 @@ pub(super) fn add_to_daily_totals(
     }
     // Prune only the month before the retention window, so that a clock briefly years ahead deletes nothing.
     if has_grown && first.day > RETENTION_DAYS + 31 {
-        let (from, to) =
-            (day_key(first.day - RETENTION_DAYS - 31), day_key(first.day - RETENTION_DAYS));
+        let (from, to) = (
+            daily_usage_key_prefix(first.day - RETENTION_DAYS - 31),
+            daily_usage_key_prefix(first.day - RETENTION_DAYS),
+        );
         table.retain_in(from.as_str()..to.as_str(), |_, _| false)?;
     }
     Ok(())
@@ -146,7 +148,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn usage_totals(&self, day: u32) -> Result<Vec<LedgerEntry>, StoreError> {
-        self.usage_totals_with_key_prefix(day, &day_key(day))
+        self.usage_totals_with_key_prefix(day, &daily_usage_key_prefix(day))
     }
 
     /// Like [`Store::usage_totals`], but reads only the rows of one account.
@@ -158,7 +160,10 @@ impl Store {
         day: u32,
         account: &str,
     ) -> Result<Vec<LedgerEntry>, StoreError> {
-        self.usage_totals_with_key_prefix(day, &format!("{}{account}/", day_key(day)))
+        self.usage_totals_with_key_prefix(
+            day,
+            &format!("{}{account}/", daily_usage_key_prefix(day)),
+        )
     }
 
     /// Reads one day's token usage totals whose database keys start with `prefix`, including usage that is so far only
@@ -236,8 +241,8 @@ impl Store {
         self.write_row(KeyValueTable::Ledger, &key, receipt).await
     }
 
-    /// Reads the usage totals of `days` that have changed since the last call with this `cache`, without those that are only
-    /// in the write-ahead log. Blocks on disk I/O.
+    /// Reads the daily token usage totals in `days` that have changed since the last call with this `cache`. Usage that
+    /// is still only in the write-ahead log is not included. Blocks on disk I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`].
@@ -246,7 +251,10 @@ impl Store {
         days: RangeInclusive<u32>,
         cache: &mut UsageExportCache,
     ) -> Result<Vec<LedgerEntry>, StoreError> {
-        let (from, to) = (day_key(*days.start().max(&(ALL_TIME + 1))), day_key(days.end() + 1));
+        let (from, to) = (
+            daily_usage_key_prefix(*days.start().max(&(ALL_TIME + 1))),
+            daily_usage_key_prefix(days.end() + 1),
+        );
         cache.0 = cache.0.split_off(&from);
         self.read(|read| {
             let mut changed = Vec::new();
@@ -268,6 +276,6 @@ impl Store {
     }
 }
 
-/// Usage rows as [`Store::export_changed_usage`] last read them.
+/// Token usage totals that [`Store::export_changed_usage`] last read, kept so that it can skip unchanged ones.
 #[derive(Debug, Default)]
 pub struct UsageExportCache(BTreeMap<String, Vec<u8>>);

@@ -104,7 +104,7 @@ pub use patterns::{
     PatternRepairCounts, PatternTablesStatus, PatternWriteBatch, PatternWriteOutcome,
 };
 pub use proposals::SaveProposalOutcome;
-pub use replica::ServiceMembership;
+pub use replica::ReplicaClusterMembership;
 pub use rows::{KeyValueTable, KeyValueWriteBatch};
 use wal::WalRecord;
 use writer::{PendingWriteGuard, StoreWriter, WriteJob, WriteOp, WriteOpResult};
@@ -121,7 +121,8 @@ const BATCH_BYTES_MAX: usize = 8 << 20;
 /// Maximum operations queued for the database writer thread: a few transactions' worth.
 const WAITING_MAX: usize = 1024;
 
-/// Page cache size. redb's default is 1 GiB. The log is mostly written, and the system caches the file too.
+/// Size of the database's page cache in bytes. Far below redb's default of 1 GiB, because the workload is mostly writes
+/// and the operating system also caches the file.
 const CACHE_BYTES: usize = 8 << 20;
 
 /// Size of the probe file that tests whether the disk accepts writes again: a few transactions' worth.
@@ -155,7 +156,8 @@ pub enum StoreError {
     /// The writer's queue is full.
     #[error("store is busy: {WAITING_MAX} operations are already queued")]
     Busy,
-    /// Free disk space is below the required minimum, so new envelopes, proposals, patterns and preferences are rejected.
+    /// Free disk space is below the required minimum, so new envelopes, proposals, patterns and preferences are
+    /// rejected.
     #[error(
         "low disk space: {free} bytes are free, {free_min} are required to store envelopes, proposals, \
          patterns and preferences"
@@ -167,7 +169,7 @@ pub enum StoreError {
         free_min: u64,
     },
     /// The database file could not be compacted after envelopes were erased, so erased text may remain in it.
-    #[error("failed to rewrite the store, so erased text may remain in its free pages: {0}")]
+    #[error("failed to compact the database, so erased text may remain in its file: {0}")]
     Rewrite(String),
     /// The store is closed.
     #[error("store is closed")]
@@ -179,7 +181,8 @@ pub enum StoreError {
 pub enum AppendOutcome {
     /// The envelope was appended.
     New,
-    /// An envelope with this id is already stored. Holds that envelope, unchanged, or `None` if only its metadata is stored.
+    /// An envelope with this id is already stored. Holds that envelope, unchanged, or `None` if only its metadata is
+    /// stored.
     Existing(Option<Vec<u8>>),
 }
 
@@ -510,53 +513,56 @@ impl Store {
         !self.shared.discards_bodies.load(Ordering::Relaxed)
     }
 
-    /// Erases the selected envelopes and rewrites the store so that no file holds them. Returns the number erased.
-    /// During the rewrite, new envelopes go to the write-ahead log until it is full; other writes wait.
+    /// Erases the selected envelopes and compacts the database so that their bytes remain in no file. Returns the
+    /// number erased. During compaction, new envelopes go to the write-ahead log until it is full; other writes wait.
     ///
     /// # Errors
-    /// As [`Store::append_envelope`]. If only the rewrite failed, the envelopes cannot be fetched any more, and the
+    /// As [`Store::append_envelope`]. If only compaction failed, the envelopes cannot be fetched any more, and the
     /// rewrite is tried again in the background.
-    pub async fn erase_envelopes_and_rewrite(
+    pub async fn erase_envelopes_and_compact(
         &self,
         erasure: EnvelopesToErase,
     ) -> Result<u64, StoreError> {
         let erased = self.erase_envelopes(erasure, i64::MAX).await?;
-        self.rewrite().await.map(|()| erased)
+        self.compact_database().await.map(|()| erased)
     }
 
-    /// Erases the selected envelopes that were stored up to `until_ms` (Unix milliseconds), and returns their number. Their
-    /// bytes stay in free pages until the next [`Store::rewrite`].
+    /// Erases the selected envelopes that were stored up to `stored_until_ms` (Unix milliseconds), and returns their
+    /// number. Their bytes stay in free pages until the next [`Store::compact_database`].
     ///
     /// # Errors
     /// As [`Store::append_envelope`].
     pub async fn erase_envelopes(
         &self,
         erasure: EnvelopesToErase,
-        until_ms: i64,
+        stored_until_ms: i64,
     ) -> Result<u64, StoreError> {
-        match self.submit_write_and_wait(WriteOp::Erase { erasure, until_ms }).await? {
+        match self
+            .submit_write_and_wait(WriteOp::Erase { erasure, until_ms: stored_until_ms })
+            .await?
+        {
             WriteOpResult::Erased(erased) => Ok(erased),
             _ => Err(StoreError::Closed),
         }
     }
 
-    /// Replaces the database file with a copy that has no free pages.
+    /// Compacts the database by replacing its file with a copy of the live data, so that deleted data leaves the file.
     ///
     /// # Errors
     /// As [`Store::append_envelope`].
-    pub async fn rewrite(&self) -> Result<(), StoreError> {
+    pub async fn compact_database(&self) -> Result<(), StoreError> {
         self.submit_write_and_wait(WriteOp::Rewrite).await.map(drop)
     }
 
-    /// Appends a signed envelope to the log, with its metadata (`summary`), transparency log `entry`, and the account to
-    /// charge, unless its id is already logged. Returns once the write is durable.
+    /// Appends a signed envelope to the log, with its metadata (`summary`), transparency log `transparency_log_entry`,
+    /// and the account to charge, unless its id is already logged. Returns once the write is durable.
     ///
     /// # Errors
     /// [`StoreError`]; the envelope may then not be on disk.
     pub async fn append_envelope(
         &self,
         summary: EnvelopeSummary,
-        entry: Hash,
+        transparency_log_entry: Hash,
         json: Vec<u8>,
         attribution: Option<PrivateAnswerMetadata>,
     ) -> Result<AppendOutcome, StoreError> {
@@ -567,7 +573,7 @@ impl Store {
         match self
             .submit_write_and_wait(WriteOp::Append {
                 head: summary,
-                entry,
+                entry: transparency_log_entry,
                 json,
                 attribution: attribution.map(Box::new),
             })
@@ -579,7 +585,7 @@ impl Store {
     }
 
     /// Records an envelope's nonce and content hash for replay protection, unless already recorded. Also evicts the
-    /// nonces that have expired by `closed_until_ms`. Returns once the write is durable.
+    /// nonces that have expired by `evict_expired_until_ms`. Returns once the write is durable.
     ///
     /// # Errors
     /// As [`Store::append_envelope`].
@@ -588,22 +594,32 @@ impl Store {
         nonce: Nonce,
         content_hash: [u8; 32],
         expires_ms: i64,
-        closed_until_ms: i64,
+        evict_expired_until_ms: i64,
     ) -> Result<NonceCheckResult, StoreError> {
-        let op = WriteOp::RecordNonce { nonce, content_hash, expires_ms, closed_until_ms };
+        let op = WriteOp::RecordNonce {
+            nonce,
+            content_hash,
+            expires_ms,
+            closed_until_ms: evict_expired_until_ms,
+        };
         match self.submit_write_and_wait(op).await? {
             WriteOpResult::Recorded(recorded) => Ok(recorded),
             _ => Err(StoreError::Closed),
         }
     }
 
-    /// Marks the stored nonces as incomplete up to `until_ms` (Unix milliseconds), so that envelopes dated up to then
-    /// count as possible replay attacks. Returns once the write is durable.
+    /// Marks the stored nonces as incomplete up to `reject_envelopes_until_ms` (Unix milliseconds), so that envelopes
+    /// dated up to then count as possible replay attacks. Returns once the write is durable.
     ///
     /// # Errors
     /// As [`Store::append_envelope`].
-    pub async fn reset_replay_window(&self, until_ms: i64) -> Result<(), StoreError> {
-        self.submit_write_and_wait(WriteOp::ResetReplayWindow(until_ms)).await.map(|_| ())
+    pub async fn reset_replay_window(
+        &self,
+        reject_envelopes_until_ms: i64,
+    ) -> Result<(), StoreError> {
+        self.submit_write_and_wait(WriteOp::ResetReplayWindow(reject_envelopes_until_ms))
+            .await
+            .map(|_| ())
     }
 
     /// Returns once all previously submitted writes are durable.
@@ -642,7 +658,8 @@ impl Store {
         self.read(|read| log::find_account_with_read_access(read, id))
     }
 
-    /// Looks up the salt of the `prompt_hash` in an answer's envelope; `None` once the envelope is removed. Blocks on disk I/O.
+    /// Looks up the salt of the `prompt_hash` in an answer's envelope; `None` once the envelope is removed. Blocks on
+    /// disk I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`].
@@ -711,8 +728,8 @@ impl Store {
         self.read_after_wal_applied(|read| log::list_envelope_summaries(read, page))
     }
 
-    /// Searches the envelopes that were not pruned, newest first. Returns the matches and, unless the search reached
-    /// the oldest envelope, the `before` with which it continues. Stops after 8 MiB of envelopes, even without a match.
+    /// Searches the stored envelopes, newest first. Returns the matches and a pagination cursor to pass as `before` in
+    /// the next search, or `None` at the end of the log. Stops after scanning 8 MiB of envelopes, even without a match.
     /// Blocks on disk I/O, and may wait for a transaction.
     ///
     /// # Errors
@@ -732,13 +749,13 @@ impl Store {
     pub fn is_envelope_already_accepted(
         &self,
         id: EnvelopeId,
-        content: &[u8; 32],
+        content_hash: &[u8; 32],
     ) -> Result<bool, StoreError> {
-        self.read(|read| replay::was_envelope_accepted(read, id, content))
+        self.read(|read| replay::was_envelope_accepted(read, id, content_hash))
     }
 
-    /// Loads the replay protection state: at most `nonces_max` nonces, latest expiry first. If there are more,
-    /// `closed_until_ms` is raised to cover the rest. Blocks on disk I/O.
+    /// Loads the nonces used to detect replay attacks: at most `nonces_max`, latest expiry first. If some are left out,
+    /// the returned cutoff `closed_until_ms` is raised so that their envelopes are still rejected. Blocks on disk I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`].
@@ -850,16 +867,16 @@ impl Drop for Store {
     }
 }
 
-/// Runs the database writer on this thread until its queue is closed or a newer thread replaces it. `generation` is
-/// this thread's number. Drops the writer once the queue is closed.
-fn run_writer(writer: &LockedWriterAndQueue, generation: Option<u64>) {
+/// Runs the database writer on this thread until its queue is closed or a newer thread replaces it. `thread_generation`
+/// is this thread's number. Drops the writer once the queue is closed.
+fn run_writer(writer: &LockedWriterAndQueue, thread_generation: Option<u64>) {
     let mut slot = writer.lock().unwrap_or_else(|poisoned| {
         writer.clear_poison();
         let mut slot = poisoned.into_inner();
         slot.iter_mut().for_each(|(writer, _)| writer.recover_from_panic());
         slot
     });
-    slot.take_if(|(writer, jobs)| writer.process_write_jobs(jobs, generation).is_break());
+    slot.take_if(|(writer, jobs)| writer.process_write_jobs(jobs, thread_generation).is_break());
 }
 
 /// Begins a write transaction that is durable on commit.

@@ -96,20 +96,20 @@ impl<'t> EnvelopeLogTables<'t> {
     /// from the envelope's own timestamp.
     pub(super) fn append(
         &mut self,
-        head: &EnvelopeSummary,
+        summary: &EnvelopeSummary,
         entry: &Hash,
         json: &[u8],
         attribution: Option<&PrivateAnswerMetadata>,
         logged_ms: i64,
     ) -> Result<AppendOutcome, redb::Error> {
-        let existing = self.heads.get(&head.id.0)?.map(|row| row.value().0);
+        let existing = self.heads.get(&summary.id.0)?.map(|row| row.value().0);
         if let Some(number) = existing {
             let entry = self.envelopes.get(number)?;
             let json = entry.map(|entry| decode_envelope_row_json(entry.value())).transpose()?;
             return Ok(AppendOutcome::Existing(json.flatten()));
         }
         self.append_encoded([(
-            head,
+            summary,
             entry,
             encode_envelope_row(logged_ms, json)?.as_slice(),
             attribution,
@@ -298,7 +298,7 @@ pub fn decode_envelope_row_json(entry: &[u8]) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// Returns the time at which the newest envelope was appended to the envelope log, in Unix milliseconds.
-pub(super) fn newest_logged_ms(db: &Database) -> Result<Option<i64>, redb::Error> {
+pub(super) fn last_envelope_append_time_ms(db: &Database) -> Result<Option<i64>, redb::Error> {
     let Some(entries) = missing_table_as_none(db.begin_read()?.open_table(ENVELOPES))? else {
         return Ok(None);
     };
@@ -410,10 +410,11 @@ pub(super) fn list_envelope_summaries(
     Ok(heads)
 }
 
-/// Work limit of one search, in bytes of decompressed JSON: about 5,000 ordinary answers.
+/// Maximum bytes of decompressed JSON that one search of the envelope log scans: about 5,000 typical answers.
 const SEARCH_BYTES_MAX: usize = 8 << 20;
 
-/// Work that a search counts for each entry that it visits, so that it also stops among those of other accounts.
+/// Bytes counted against [`SEARCH_BYTES_MAX`] for every log entry visited, so that a search is bounded even if it skips
+/// all entries because they belong to other accounts.
 const SEARCH_ENTRY_BYTES: usize = 128;
 
 pub(super) fn search_envelopes(
@@ -438,13 +439,19 @@ pub(super) fn search_envelopes(
         }
         let Some(entry) = envelopes.get(index)? else { continue };
         let stored_ms = envelope_row_timestamp_ms(entry.value());
-        matches.extend(match_entry(search, (index, stored_ms), owner, entry.value(), &mut work)?);
+        matches.extend(match_envelope_row_against_search(
+            search,
+            (index, stored_ms),
+            owner,
+            entry.value(),
+            &mut work,
+        )?);
     }
     Ok((matches, None))
 }
 
-/// Searches envelopes from the replicas' shared archive, given with their descending positions. Returns the matches and,
-/// if the search stopped at its limit, the `before` with which it continues.
+/// Searches `envelopes`, which were read from the cluster's shared database as (position, envelope) pairs, newest
+/// first. Returns the matches and, if the search stopped at its limit, the cursor to pass as `before` next time.
 ///
 /// # Errors
 /// If an envelope is damaged.
@@ -460,7 +467,7 @@ pub fn search_stored_envelopes(
             return Ok((matches, Some(position + 1)));
         }
         let entry = it.compressed.as_deref().unwrap_or_default();
-        matches.extend(match_entry(
+        matches.extend(match_envelope_row_against_search(
             search,
             (*position, it.stored_ms),
             it.owner.as_deref(),
@@ -471,17 +478,17 @@ pub fn search_stored_envelopes(
     Ok((matches, None))
 }
 
-/// Matches one log entry against the search text, and adds its decompressed size to `work`.
-fn match_entry(
+/// Matches one log entry against the search text, and adds its decompressed size to `scanned_bytes`.
+fn match_envelope_row_against_search(
     search: &EnvelopeSearch,
     (index, stored_ms): (u64, i64),
     owner: Option<&str>,
-    entry: &[u8],
-    work: &mut usize,
+    encoded_row: &[u8],
+    scanned_bytes: &mut usize,
 ) -> io::Result<Option<EnvelopeMatch>> {
     let (account, mut envelope) = (owner.map(account_from_client_storage_id), None);
-    if let Some(json) = decode_envelope_row_json(entry)? {
-        *work += json.len();
+    if let Some(json) = decode_envelope_row_json(encoded_row)? {
+        *scanned_bytes += json.len();
         envelope = search.preview_if_matching(&serde_json::from_slice(&json)?, account);
     }
     let is_match = envelope.is_some() || search.matches_everything();
@@ -585,18 +592,18 @@ fn parse_envelope_summary(id: EnvelopeId, json: &[u8]) -> Result<EnvelopeSummary
     }
 }
 
-/// Migrates one transaction's worth of envelopes, taken from the start of `order`, to the current storage format.
-/// Returns the number migrated.
+/// Migrates one transaction's worth of envelopes, taken from the start of `unmigrated_oldest_first`, to the current
+/// storage format. Returns the number migrated.
 fn migrate_envelope_batch(
     db: &Database,
-    order: &[(i64, EnvelopeId)],
+    unmigrated_oldest_first: &[(i64, EnvelopeId)],
 ) -> Result<Result<usize, String>, redb::Error> {
     let write = begin_durable_write(db)?;
     let (mut moved, mut bytes, now_ms) = (0, 0, clock::now_ms());
     {
         let (mut from, mut to) =
             (write.open_table(V1_MIGRATING)?, EnvelopeLogTables::open(&write)?);
-        for (_, id) in order.iter().take(BATCH_MAX) {
+        for (_, id) in unmigrated_oldest_first.iter().take(BATCH_MAX) {
             if bytes > BATCH_BYTES_MAX {
                 break;
             }

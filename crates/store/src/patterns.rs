@@ -48,7 +48,8 @@ pub struct PatternTablesStatus {
 pub enum PatternWriteOutcome {
     /// The batch is durable.
     Done,
-    /// The batch was not written, because its revision number does not directly follow the stored one. Holds the stored number.
+    /// The batch was not written, because its revision number does not directly follow the stored one. Holds the stored
+    /// number.
     Conflict(u64),
 }
 
@@ -185,7 +186,8 @@ impl Store {
         self.read(read_pattern_table_revision)
     }
 
-    /// Looks up a pattern and its text; `None` for a chunk of a document. Blocks on disk I/O.
+    /// Looks up a pattern and its text. Chunks of uploaded documents are stored as patterns too, but are private, so
+    /// they yield `None`. Blocks on disk I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`], also if the stored data is corrupt.
@@ -249,7 +251,7 @@ fn decode_pattern(bytes: &[u8]) -> Result<Pattern, StoreError> {
 
 type ReadPatternsResult = Result<Result<Vec<PatternWithContent>, StoreError>, redb::Error>;
 
-/// Reads the first `limit` of the given patterns, skipping missing ones and the private chunks of documents.
+/// Reads up to `limit` of the patterns `ids`. Skips ids that do not exist or belong to a private uploaded document.
 fn read_patterns(
     transaction: &ReadTransaction,
     ids: impl IntoIterator<Item = Result<PatternId, StorageError>>,
@@ -324,11 +326,11 @@ impl<'t> PatternTables<'t> {
         Ok(PatternWriteOutcome::Done)
     }
 
-    fn remove(&mut self, id: PatternId, number: u64) -> Result<(), redb::Error> {
+    fn remove(&mut self, id: PatternId, sequence_number: u64) -> Result<(), redb::Error> {
         self.patterns.remove(&id.0)?;
         self.texts.remove(&id.0)?;
         self.vectors.remove(&id.0)?;
-        self.order.remove(number)?;
+        self.order.remove(sequence_number)?;
         Ok(())
     }
 }

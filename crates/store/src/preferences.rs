@@ -21,7 +21,7 @@ pub(super) struct QueuedPreferenceChoice {
     choice: ValidatedPreference,
     at_ms: i64,
     bounds: PreferenceLimits,
-    /// Whether the value was set directly rather than observed.
+    /// Whether the user set this preference explicitly, as opposed to it being learned from an observed choice.
     is_set: bool,
 }
 
@@ -49,7 +49,7 @@ impl Store {
         at_ms: i64,
         limits: PreferenceLimits,
     ) -> Result<Result<PreferenceObservationResult, PreferenceLimitError>, StoreError> {
-        self.write_choice(QueuedPreferenceChoice {
+        self.write_preference_choice(QueuedPreferenceChoice {
             subject,
             choice,
             at_ms,
@@ -59,7 +59,7 @@ impl Store {
         .await
     }
 
-    /// Makes a value a subject's active preference. Returns once the write is durable.
+    /// Explicitly sets a preference of a subject (a person or program). Returns once the write is durable.
     ///
     /// # Errors
     /// As [`Store::observe_preference`].
@@ -70,7 +70,7 @@ impl Store {
         at_ms: i64,
         limits: PreferenceLimits,
     ) -> Result<Result<PreferenceObservationResult, PreferenceLimitError>, StoreError> {
-        self.write_choice(QueuedPreferenceChoice {
+        self.write_preference_choice(QueuedPreferenceChoice {
             subject,
             choice,
             at_ms,
@@ -80,7 +80,7 @@ impl Store {
         .await
     }
 
-    async fn write_choice(
+    async fn write_preference_choice(
         &self,
         choice: QueuedPreferenceChoice,
     ) -> Result<Result<PreferenceObservationResult, PreferenceLimitError>, StoreError> {

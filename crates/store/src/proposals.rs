@@ -56,8 +56,8 @@ pub(super) struct EncodedProposalRecord {
     source: [u8; 16],
     pattern: String,
     height: Option<u64>,
-    /// Whether federation consensus decided the proposal; its height is then a block height, which several records may
-    /// share.
+    /// Whether the proposal was decided by BFT consensus rather than by this node alone. If so, its height is the
+    /// number of the deciding block, and need not be unique.
     is_federated: bool,
     pub(super) json: Vec<u8>,
 }
@@ -248,12 +248,12 @@ impl<'t> ProposalTables<'t> {
         self.proposals.insert(&row.id.0, (number, &row.source, row.json.as_slice()))?;
         self.order.insert(number, &row.id.0)?;
         self.sources.insert((&row.source, number), &row.id.0)?;
-        let count = self.proposal_count_for_source(&row.source)? + 1;
+        let count = self.proposal_count_from_node(&row.source)? + 1;
         self.counts.insert(&row.source, count)?;
         // Each insert evicts at most one; the loops handle lowered bounds. Evict from the same source first, so that no
         // source displaces others' proposals before its own.
-        while self.proposal_count_for_source(&row.source)? > limits.per_source_max
-            && self.evict_oldest_of_source(&row.source)?
+        while self.proposal_count_from_node(&row.source)? > limits.per_source_max
+            && self.evict_oldest_proposal_from_node(&row.source)?
         {}
         while self.proposals.len()? > limits.total_max && self.evict_oldest()? {}
         Ok(ProposalInsertResult::New)
@@ -270,7 +270,7 @@ impl<'t> ProposalTables<'t> {
         Ok(self.chain.get(name)?.map_or(0, |last| last.value()))
     }
 
-    fn proposal_count_for_source(&self, source: &[u8; 16]) -> Result<u64, redb::Error> {
+    fn proposal_count_from_node(&self, source: &[u8; 16]) -> Result<u64, redb::Error> {
         Ok(self.counts.get(source)?.map_or(0, |count| count.value()))
     }
 
@@ -281,7 +281,7 @@ impl<'t> ProposalTables<'t> {
     }
 
     /// Evicts the oldest proposal of `source`; returns whether there was one.
-    fn evict_oldest_of_source(&mut self, source: &[u8; 16]) -> Result<bool, redb::Error> {
+    fn evict_oldest_proposal_from_node(&mut self, source: &[u8; 16]) -> Result<bool, redb::Error> {
         let oldest = self.sources.range((source, 0)..=(source, u64::MAX))?.next().transpose()?;
         let oldest = oldest.map(|(_, id)| ProposalId(*id.value()));
         self.remove(oldest)
@@ -293,7 +293,7 @@ impl<'t> ProposalTables<'t> {
         self.proposals.remove(&id.0)?;
         self.order.remove(number)?;
         self.sources.remove((&source, number))?;
-        match self.proposal_count_for_source(&source)? {
+        match self.proposal_count_from_node(&source)? {
             0 | 1 => self.counts.remove(&source)?.map(drop),
             more => self.counts.insert(&source, more - 1)?.map(drop),
         };

@@ -1,6 +1,8 @@
 //! State of a replica that must survive a restart while the shared database is down.
 
-use bizra_domain::ledger::{Leases, LedgerEntry, RETENTION_DAYS, utc_days_since_epoch};
+use bizra_domain::ledger::{
+    LeasedTokensByDayAndAccount, LedgerEntry, RETENTION_DAYS, utc_days_since_epoch,
+};
 use bizra_os::clock;
 use bizra_proof::bytes::to_hex;
 use serde::{Deserialize, Serialize};
@@ -11,28 +13,31 @@ const MEMBERSHIP: &str = "replica/membership";
 const LEASES: &str = "replica/leases";
 const INHERITED_USAGE: &str = "replica/inherited/";
 
-/// Record that a node has joined a service as a replica.
+/// Record that this node is a replica in a cluster: a group of nodes that share one PostgreSQL database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceMembership {
-    /// Id of the service.
-    pub service: String,
-    /// Id of the replica: that of its transparency log, in hex.
+pub struct ReplicaClusterMembership {
+    /// Id of the cluster that the node has joined.
+    pub cluster: String,
+    /// Id of this replica, in hex. It equals the id of the node's transparency log.
     pub replica: String,
-    /// Id of the latest erasure that was applied to this store.
+    /// Id of the latest cluster-wide request to erase envelopes that this node has carried out.
     pub last_erasure: u64,
 }
 
 impl Store {
-    /// Returns the id and the budget leases with which this node starts as a replica. Blocks on disk I/O.
+    /// Returns this node's replica id in its cluster, and its stored leases (the shares of API key budgets that it may
+    /// spend). Called at startup. Blocks on disk I/O.
     ///
     /// A copy of a replica's store, such as a restored backup, becomes a new replica. The leases stay with the
     /// original, and the usage so far becomes [inherited](Store::inherited_usage).
     ///
     /// # Errors
     /// As [`Store::append_envelope`].
-    pub async fn prepare_replica(&self) -> Result<(String, Leases), StoreError> {
+    pub async fn prepare_replica_id_and_budget_leases(
+        &self,
+    ) -> Result<(String, LeasedTokensByDayAndAccount), StoreError> {
         let replica = to_hex(&self.read(about::read_transparency_log_id)?);
-        if let Some(original) = self.service_membership()?.filter(|it| it.replica != replica) {
+        if let Some(original) = self.cluster_membership()?.filter(|it| it.replica != replica) {
             let mut batch = KeyValueWriteBatch::default();
             let today = utc_days_since_epoch(clock::now_ms());
             for day in today.saturating_sub(RETENTION_DAYS + 1).max(1)..=today {
@@ -40,14 +45,14 @@ impl Store {
                 if !usage.is_empty() {
                     let key = format!("{INHERITED_USAGE}{}/{day}", original.replica);
                     batch.put(KeyValueTable::Ledger, key, &(&original.replica, usage));
-                    batch.remove_prefix(KeyValueTable::Ledger, ledger::day_key(day));
+                    batch.remove_prefix(KeyValueTable::Ledger, ledger::daily_usage_key_prefix(day));
                 }
             }
             batch.remove(KeyValueTable::Ledger, LEASES);
             batch.put(
                 KeyValueTable::Ledger,
                 MEMBERSHIP,
-                &ServiceMembership { replica: replica.clone(), ..original },
+                &ReplicaClusterMembership { replica: replica.clone(), ..original },
             );
             self.write_rows(batch).await?;
         }
@@ -73,30 +78,33 @@ impl Store {
         self.write_rows(batch).await
     }
 
-    /// Reads the record of the service that this node has joined, if any. Blocks on disk I/O.
+    /// Reads the record of the cluster that this node has joined, if any. Blocks on disk I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn service_membership(&self) -> Result<Option<ServiceMembership>, StoreError> {
+    pub fn cluster_membership(&self) -> Result<Option<ReplicaClusterMembership>, StoreError> {
         self.read_row(KeyValueTable::Ledger, MEMBERSHIP)
     }
 
-    /// Stores the record of the service that this node has joined.
+    /// Records which cluster of replicas this node has joined.
     ///
     /// # Errors
     /// As [`Store::append_envelope`].
-    pub async fn save_service_membership(
+    pub async fn save_cluster_membership(
         &self,
-        membership: &ServiceMembership,
+        membership: &ReplicaClusterMembership,
     ) -> Result<(), StoreError> {
         self.write_row(KeyValueTable::Ledger, MEMBERSHIP, membership).await
     }
 
-    /// Replaces the stored budget leases.
+    /// Replaces the stored leases: the shares of API key budgets that this replica may spend.
     ///
     /// # Errors
     /// As [`Store::append_envelope`].
-    pub async fn save_leases(&self, leases: &Leases) -> Result<(), StoreError> {
+    pub async fn save_budget_leases(
+        &self,
+        leases: &LeasedTokensByDayAndAccount,
+    ) -> Result<(), StoreError> {
         self.write_row(KeyValueTable::Ledger, LEASES, leases).await
     }
 }

@@ -68,7 +68,7 @@ pub fn generate_and_store_token(data_dir: &Path) -> Result<Zeroizing<String>, To
     Ok(text)
 }
 
-/// Generates a token in its wire form.
+/// Generates a random API token, encoded as unpadded base64url.
 ///
 /// # Errors
 /// When the system's RNG fails.

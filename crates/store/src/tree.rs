@@ -73,19 +73,20 @@ fn read_tile_hashes(
     Ok(hashes)
 }
 
-/// Computes the checkpoint of the first `size_max` log entries, or of all if there are fewer.
+/// Computes the checkpoint of the first `entry_count_max` log entries, or of all if there are fewer.
 pub(super) fn checkpoint_at(
     read: &ReadTransaction,
-    size_max: u64,
+    entry_count_max: u64,
 ) -> Result<Checkpoint, redb::Error> {
     let table = missing_table_as_none(read.open_table(TREE))?;
-    let size = table.as_ref().map_or(Ok(0), leaf_count)?.min(size_max);
+    let size = table.as_ref().map_or(Ok(0), leaf_count)?.min(entry_count_max);
     let read_tile = |tile| table.as_ref().map_or(Ok(Vec::new()), |it| read_tile_hashes(it, tile));
     let root = MerkleTree::new(size, read_tile).root()?;
     Ok(Checkpoint { log: about::read_transparency_log_id(read)?, size, root })
 }
 
-/// Reads the tiles that changed when the log grew from `old_size` to `size` entries.
+/// Reads the blocks of Merkle tree hashes (tiles) that changed when the transparency log grew from `old_size` to `size`
+/// entries.
 pub(super) fn changed_tiles(
     read: &ReadTransaction,
     old_size: u64,
@@ -114,12 +115,12 @@ impl Store {
         self.checkpoint_at(u64::MAX)
     }
 
-    /// Like [`Store::checkpoint`], but covers only the first `size_max` entries.
+    /// Like [`Store::checkpoint`], but covers only the first `entry_count_max` entries.
     ///
     /// # Errors
     /// As [`Store::list_envelopes`].
-    pub fn checkpoint_at(&self, size_max: u64) -> Result<Checkpoint, StoreError> {
-        self.read_after_wal_applied(|read| checkpoint_at(read, size_max))
+    pub fn checkpoint_at(&self, entry_count_max: u64) -> Result<Checkpoint, StoreError> {
+        self.read_after_wal_applied(|read| checkpoint_at(read, entry_count_max))
     }
 
     /// Returns the hashes of a tile (up to 256 adjacent nodes of the transparency log's Merkle tree), or its log
@@ -172,7 +173,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn prove_witnessed_inclusion(
+    pub fn prove_inclusion_in_cosigned_checkpoint(
         &self,
         index: u64,
     ) -> Result<Option<InclusionProof>, StoreError> {

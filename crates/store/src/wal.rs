@@ -107,9 +107,10 @@ impl WalRecord {
     }
 
     /// Consumes the first record of `bytes`; `None` if they do not start with a valid record of this log.
-    fn decode(log: &[u8; 16], bytes: &mut &[u8]) -> Option<Self> {
+    fn decode(log_id: &[u8; 16], bytes: &mut &[u8]) -> Option<Self> {
         let (length, sum) = (u32::from_be_bytes(take_byte_array(bytes)?), take_byte_array(bytes)?);
-        let body = &mut bytes.split_off(..length as usize).filter(|it| checksum(log, it) == sum)?;
+        let body =
+            &mut bytes.split_off(..length as usize).filter(|it| checksum(log_id, it) == sum)?;
         let number = u64::from_be_bytes(take_byte_array(body)?);
         let head = EnvelopeSummary::from_bytes(
             EnvelopeId(take_byte_array(body)?),
@@ -125,13 +126,14 @@ fn take_byte_array<const N: usize>(bytes: &mut &[u8]) -> Option<[u8; N]> {
     bytes.split_off(..N)?.try_into().ok()
 }
 
-/// Encodes a length prefix. Saturating is safe: such a record exceeds the file size limit and is never written.
+/// Encodes the length of `bytes` in four bytes, saturating on overflow. That is safe, because a record of 4 GiB exceeds
+/// the size limit of the write-ahead log and is never written.
 fn length_prefix(bytes: &[u8]) -> [u8; 4] {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX).to_be_bytes()
 }
 
-fn checksum(log: &[u8; 16], body: &[u8]) -> [u8; 32] {
-    blake3::Hasher::new().update(log).update(body).finalize().into()
+fn checksum(log_id: &[u8; 16], body: &[u8]) -> [u8; 32] {
+    blake3::Hasher::new().update(log_id).update(body).finalize().into()
 }
 
 /// Parses the write-ahead log `bytes` for crash recovery. Returns the records that are not yet in the database, and the
@@ -140,11 +142,11 @@ fn checksum(log: &[u8; 16], body: &[u8]) -> [u8; 32] {
 pub(super) fn read_unapplied_records(
     read: &ReadTransaction,
     mut bytes: &[u8],
-    anchor: Option<DurableEnvelopeCount>,
+    expected_count: Option<DurableEnvelopeCount>,
 ) -> Result<(Vec<WalRecord>, u64), redb::Error> {
     let (name, first) =
         (about::read_transparency_log_id(read)?, log::appended_envelope_count(read)?);
-    let acknowledged = anchor.filter(|it| it.log == name).map_or(0, |it| it.envelopes);
+    let acknowledged = expected_count.filter(|it| it.log == name).map_or(0, |it| it.envelopes);
     let (mut records, mut next, mut lost) = (Vec::new(), first, 0);
     while let [_, after_one @ ..] = bytes {
         match WalRecord::decode(&name, &mut bytes) {

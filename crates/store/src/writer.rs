@@ -180,7 +180,7 @@ impl StoreWriter {
         let now = Instant::now();
         let newest_ms = {
             let db = shared.db.read().unwrap_or_else(PoisonError::into_inner);
-            db.as_ref().and_then(|db| log::newest_logged_ms(db).ok().flatten())
+            db.as_ref().and_then(|db| log::last_envelope_append_time_ms(db).ok().flatten())
         };
         let log_clock = (EnvelopeRetentionClock::resume_from(newest_ms), now);
         let header = (backend.file)().ok().map(|file| file.header);
@@ -217,16 +217,17 @@ impl StoreWriter {
         writer
     }
 
-    /// Processes queued writes until a newer writer thread replaces this one, whose number is `generation`. Returns
-    /// `Break` when the queue is closed.
+    /// Processes queued writes until a newer writer thread replaces this one, whose number is `thread_generation`.
+    /// Returns `Break` when the queue is closed.
     pub(super) fn process_write_jobs(
         &mut self,
         jobs: &Receiver<WriteJob>,
-        generation: Option<u64>,
+        thread_generation: Option<u64>,
     ) -> ControlFlow<()> {
         let shared = Arc::clone(&self.shared);
-        let is_replaced =
-            || generation.is_some_and(|own| own != shared.generation.load(Ordering::Acquire));
+        let is_replaced = || {
+            thread_generation.is_some_and(|own| own != shared.generation.load(Ordering::Acquire))
+        };
         while !is_replaced() {
             self.set_write_start_time(None);
             let next = self
@@ -247,7 +248,7 @@ impl StoreWriter {
                     return ControlFlow::Break(());
                 }
             }
-            self.rewrite_database_if_due(jobs);
+            self.compact_database_if_due(jobs);
         }
         self.set_write_start_time(None);
         ControlFlow::Continue(())
@@ -306,7 +307,7 @@ impl StoreWriter {
             batch.extract_if(.., |job| matches!(job.op, WriteOp::Rewrite)).collect();
         self.write_batch(batch, bytes);
         if !rewrites.is_empty() {
-            let rewritten = self.rewrite_database_file(jobs);
+            let rewritten = self.compact_database_file(jobs);
             rewrites
                 .into_iter()
                 .for_each(|job| job.respond(rewritten.clone().map(|()| WriteOpResult::Flushed)));
@@ -345,7 +346,7 @@ impl StoreWriter {
             let new = || Ok(WriteOpResult::Appended(AppendOutcome::New));
             return batch.into_iter().for_each(|job| job.respond(new()));
         }
-        match self.commit_with_file_checks(batch.iter().map(|job| &job.op)) {
+        match self.commit_unless_file_modified_externally(batch.iter().map(|job| &job.op)) {
             Ok(outcomes) => {
                 for (job, outcome) in batch.into_iter().zip(outcomes) {
                     job.respond(Ok(outcome));
@@ -424,12 +425,12 @@ impl StoreWriter {
             && !self.shared.unapplied_wal_records().is_empty()
             && self.check_space_for_wal().is_ok()
         {
-            let _ = self.commit_with_file_checks([&WriteOp::Flush].into_iter());
+            let _ = self.commit_unless_file_modified_externally([&WriteOp::Flush].into_iter());
         }
     }
 
-    /// Checks that the disk has room to copy the write-ahead log into the database. Below the configured minimum of
-    /// free space, a successful test write is enough. Needed because redb fails all reads after a failed write.
+    /// Checks that there is disk space to copy the write-ahead log into the database: either the configured minimum is
+    /// free, or a test write succeeds. This is checked in advance because redb fails all reads after a failed write.
     fn check_space_for_wal(&self) -> Result<(), StoreError> {
         self.medium.check_free_space().or_else(|full| (self.medium.probe)().map_err(|_| full))
     }
@@ -449,7 +450,7 @@ impl StoreWriter {
         {
             self.pruned_at = Instant::now();
             // `write` records any failure in `broken`.
-            let _ = self.commit_with_file_checks([&WriteOp::PruneLog].into_iter());
+            let _ = self.commit_unless_file_modified_externally([&WriteOp::PruneLog].into_iter());
         }
     }
 
@@ -510,7 +511,7 @@ impl StoreWriter {
         }
     }
 
-    fn commit_with_file_checks<'a>(
+    fn commit_unless_file_modified_externally<'a>(
         &mut self,
         ops: impl Iterator<Item = &'a WriteOp> + Clone,
     ) -> Result<Vec<WriteOpResult>, StoreError> {
@@ -592,7 +593,7 @@ impl StoreWriter {
         }
         self.broken = None;
         // An empty transaction also writes to the disk, so it verifies the recovery.
-        if self.commit_with_file_checks([&WriteOp::Flush].into_iter()).is_ok() {
+        if self.commit_unless_file_modified_externally([&WriteOp::Flush].into_iter()).is_ok() {
             info!("the store is writable again");
         }
     }

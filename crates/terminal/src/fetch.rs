@@ -33,7 +33,8 @@ pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Replaces a model name in `inference.edge.model` (`--model`) with the path of its file. Downloads a missing model,
-/// and llama.cpp if the model needs it, if `skips_confirmation` or the user confirms on the terminal. Blocks until done.
+/// and llama.cpp if the model needs it, if `skips_confirmation` or the user confirms on the terminal. Blocks until
+/// done.
 ///
 /// # Errors
 /// When the model is unknown, the download is declined or fails, or the model is missing and a node already runs on the
@@ -129,14 +130,14 @@ pub async fn install_llama_cpp_with_progress(
     config: &Config,
     build: Option<LlamaCppBuild>,
     is_quiet: bool,
-    errors: &mut dyn Write,
+    stderr: &mut dyn Write,
 ) -> Result<AvailableEngineInfo, CliError> {
     let (news, latest) = watch::channel(PullProgress::new(PullStage::Waiting, 0, 0));
     let tell = Arc::new(move |progress| drop(news.send_replace(progress)));
     with_progress(
         "llama.cpp",
         is_quiet,
-        errors,
+        stderr,
         latest,
         Box::pin(install_llama_cpp(config, build, tell)),
     )
@@ -150,7 +151,7 @@ pub fn installed_model_path(config: &Config) -> Option<PathBuf> {
     find_intact_installed_model(&store, name).ok().flatten().map(|installed| installed.path)
 }
 
-/// Returns `inference.edge.model` if it is a model name rather than a path. The engine reports invalid paths.
+/// Returns the setting `inference.edge.model` if it is a model name; `None` if it is unset or a file path.
 fn configured_model_name(config: &Config) -> Option<&str> {
     let model = config.inference.edge.model.as_deref()?;
     let is_plain = |name: &str| model.components().count() == 1 && !name.ends_with(".gguf");
@@ -259,12 +260,12 @@ pub async fn pull_with_progress(
     with_progress(plan.name.as_str(), is_quiet, stderr, latest, pulling).await
 }
 
-/// Awaits `work` while displaying the progress from `latest`.
+/// Awaits `work` while displaying the progress from `progress_updates`.
 pub async fn with_progress<T>(
     name: &str,
     is_quiet: bool,
-    errors: &mut dyn Write,
-    mut latest: watch::Receiver<PullProgress>,
+    stderr: &mut dyn Write,
+    mut progress_updates: watch::Receiver<PullProgress>,
     work: impl Future<Output = Result<T, ModelStoreError>>,
 ) -> Result<T, CliError> {
     let mut display = ProgressDisplay::new(name, is_quiet);
@@ -276,16 +277,17 @@ pub async fn with_progress<T>(
     loop {
         let shown = display.reason.clone();
         // Show a new reason immediately, since another may replace it before the next tick.
-        let news =
-            async { latest.wait_for(|it| it.reason.is_some() && it.reason != shown).await.is_ok() };
+        let news = async {
+            progress_updates.wait_for(|it| it.reason.is_some() && it.reason != shown).await.is_ok()
+        };
         tokio::select! {
             biased;
             true = news => {}
             done = &mut work => return Ok(done?),
             _ = looks.tick() => {}
         }
-        let progress = latest.borrow().clone();
-        display.show(&progress, errors)?;
+        let progress = progress_updates.borrow().clone();
+        display.show(&progress, stderr)?;
     }
 }
 
@@ -316,14 +318,14 @@ impl ProgressDisplay {
         Self { name, is_quiet, bar, last: None, reason: None }
     }
 
-    /// Updates the bar, or writes a line to `errors` every ten seconds.
+    /// Updates the bar, or writes a line to `output` every ten seconds.
     ///
     /// # Errors
-    /// When `errors` cannot be written.
+    /// When `output` cannot be written.
     pub fn show(
         &mut self,
         progress: &PullProgress,
-        errors: &mut dyn Write,
+        output: &mut dyn Write,
     ) -> Result<(), CliError> {
         let PullProgress { stage, bytes, total, reason } = progress;
         if *reason != self.reason {
@@ -331,7 +333,7 @@ impl ProgressDisplay {
             if let Some(reason) = reason.as_ref().filter(|_| !self.is_quiet) {
                 let reason: String = reason.chars().filter(|c| !c.is_control()).take(300).collect();
                 let line = format!("{}: {reason}", self.name);
-                self.bar.suspend(|| writeln!(errors, "{line}"))?;
+                self.bar.suspend(|| writeln!(output, "{line}"))?;
             }
         }
         if *total == 0 {
@@ -360,7 +362,7 @@ impl ProgressDisplay {
             // Keep plain text lines out of a machine-readable log.
             match self.is_quiet {
                 true => info!("{text}"),
-                false => writeln!(errors, "{text}")?,
+                false => writeln!(output, "{text}")?,
             }
         }
         Ok(())

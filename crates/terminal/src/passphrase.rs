@@ -62,16 +62,16 @@ pub fn unlock(keystore: &Keystore, file: Option<&Path>) -> Result<(), CliError> 
 /// Reads an existing passphrase from `file`, or prompts for it with the label `label`.
 ///
 /// # Errors
-/// When there is neither a file nor a terminal; `remedy` tells the user how to specify a file.
+/// When there is neither a file nor a terminal; `usage_hint` tells the user how to specify a file.
 pub fn read_existing_passphrase(
     file: Option<&Path>,
     label: &str,
-    remedy: &str,
+    usage_hint: &str,
 ) -> Result<Passphrase, CliError> {
     match file {
         Some(file) => Ok(passphrase_file::read(file)?),
         None if std::io::stdin().is_terminal() => prompt_for_passphrase(label),
-        None => Err(CliError::Usage(format!("missing {label}: {remedy}"))),
+        None => Err(CliError::Usage(format!("missing {label}: {usage_hint}"))),
     }
 }
 

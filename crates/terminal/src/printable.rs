@@ -36,10 +36,10 @@ pub fn format_terminal_safe_json(value: &Value, is_pretty: bool) -> String {
     text
 }
 
-fn escape_chars_unless(text: &str, is_plain: impl Fn(char) -> bool) -> String {
+fn escape_chars_unless(text: &str, is_safe_to_print: impl Fn(char) -> bool) -> String {
     let mut shown = String::with_capacity(text.len());
     for c in text.chars() {
-        if is_plain(c) {
+        if is_safe_to_print(c) {
             shown.push(c);
         } else {
             shown.extend(c.escape_default());

@@ -17,7 +17,7 @@ const FRAME_INTERVAL: Duration = Duration::from_millis(120);
 /// Interval between progress lines if standard error is not a terminal.
 const LINE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Whether a [`Spinner`] owns the last line of standard error, of which a process has only one.
+/// Whether a [`Spinner`] is active. Only one may draw at a time, since they would share a line of standard error.
 static IS_TAKEN: AtomicBool = AtomicBool::new(false);
 
 /// Guard that shows a label and the elapsed time on standard error until it is dropped: a spinner on a terminal, a line

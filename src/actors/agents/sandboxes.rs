@@ -103,10 +103,10 @@ impl SandboxProcessCache {
         Some(code)
     }
 
-    /// Stops the idle sandbox processes whose WebAssembly component digest is not in `needed`.
-    pub(super) fn evict_idle_except(&self, needed: &BTreeSet<&str>) {
+    /// Stops the idle sandbox processes whose WebAssembly component digest is not in `needed_digests`.
+    pub(super) fn evict_idle_except(&self, needed_digests: &BTreeSet<&str>) {
         self.entries().retain(|it| {
-            needed.contains(it.code.digest.as_str()) || it.used.elapsed() < IDLE_TIMEOUT
+            needed_digests.contains(it.code.digest.as_str()) || it.used.elapsed() < IDLE_TIMEOUT
         });
     }
 

@@ -13,15 +13,15 @@ use tracing::warn;
 use super::{AgentRuntime, NAME, envelope_id_and_hash};
 use crate::messages::agents::ToolResult;
 
-fn prefix_tool_names(owner: &str, tools: &[Tool]) -> Vec<Tool> {
+fn prefix_tool_names(agent_or_server_name: &str, tools: &[Tool]) -> Vec<Tool> {
     tools
         .iter()
-        .map(|tool| Tool { name: format!("{owner}__{}", tool.name), ..tool.clone() })
+        .map(|tool| Tool { name: format!("{agent_or_server_name}__{}", tool.name), ..tool.clone() })
         .collect()
 }
 
 impl AgentRuntime {
-    pub(super) async fn tools(&self, owners: Option<&[String]>) -> Vec<Tool> {
+    pub(super) async fn tools(&self, mcp_server_names: Option<&[String]>) -> Vec<Tool> {
         let of_agents = |place: &AgentRegistry| -> Vec<Tool> {
             let active = place.records().filter(|it| it.is_active());
             active.flat_map(|it| prefix_tool_names(&it.agent.permit.name, &it.tools)).collect()
@@ -30,7 +30,7 @@ impl AgentRuntime {
         let wanted: Vec<_> = self
             .servers
             .iter()
-            .filter(|(name, _)| owners.is_none_or(|it| it.contains(name)))
+            .filter(|(name, _)| mcp_server_names.is_none_or(|it| it.contains(name)))
             .collect();
         let listed = join_all(wanted.iter().map(|(_, server)| server.tools())).await;
         for ((server, _), tools) in wanted.into_iter().zip(listed) {
@@ -49,7 +49,7 @@ impl AgentRuntime {
         &self,
         name: &str,
         arguments: Value,
-        cause: Option<SealedEnvelope>,
+        parent_envelope: Option<SealedEnvelope>,
     ) -> Result<ToolResult, AgentError> {
         let (owner, tool) = name.split_once("__").ok_or(AgentError::Unknown)?;
         // Do not execute a call whose result could not be sealed.
@@ -77,8 +77,9 @@ impl AgentRuntime {
             "type": "tool-call", "tool": name, "code": code, "arguments_hash": arguments_hash,
             "text": text, "is_error": is_error,
         });
-        let envelope =
-            self.seal_payload(payload, cause.as_ref().map(envelope_id_and_hash).as_slice()).await?;
+        let envelope = self
+            .seal_payload(payload, parent_envelope.as_ref().map(envelope_id_and_hash).as_slice())
+            .await?;
         Ok(ToolResult { text, is_error, envelope: envelope.head.id })
     }
 }

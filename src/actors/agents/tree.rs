@@ -69,24 +69,24 @@ impl ActiveAgentStatuses {
         }
     }
 
-    /// Runs one invocation (`turn`) of the agent `id` and records its outcome. Returns `None` if an injected fault
-    /// cancelled it. `failure` extracts the error message from the outcome, if any.
+    /// Runs one invocation (`turn`) of the agent `agent_id` and records its outcome. Returns `None` if an injected
+    /// fault cancelled it. `error_message_of` extracts the error message from the outcome, if any.
     pub(super) async fn supervise_turn<T>(
         &self,
-        id: &str,
+        agent_id: &str,
         turn: impl Future<Output = T>,
-        failure: impl FnOnce(&T) -> Option<String>,
+        error_message_of: impl FnOnce(&T) -> Option<String>,
     ) -> Option<T> {
         let (began, token) = (Instant::now(), CancellationToken::new());
-        if let Some(row) = self.lock_entries().get_mut(id) {
+        if let Some(row) = self.lock_entries().get_mut(agent_id) {
             row.turn = Some(token.clone());
         }
         let _over = token.drop_guard_ref();
         let outcome = token.run_until_cancelled(turn).await?;
-        if let Some(row) = self.lock_entries().get_mut(id) {
+        if let Some(row) = self.lock_entries().get_mut(agent_id) {
             (row.turns.count, row.turns.time) =
                 (row.turns.count + 1, row.turns.time + began.elapsed());
-            if let Some(text) = failure(&outcome) {
+            if let Some(text) = error_message_of(&outcome) {
                 row.record_failure("error", text);
             }
         }

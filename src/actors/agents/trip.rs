@@ -46,9 +46,10 @@ enum MigrationRequest {
     /// Base64 chunk of the agent's WebAssembly component. An empty chunk ends the transfer.
     Code(String),
     Commit,
-    /// Asks whether the destination accepted a migration, identified by the agent's permit and the attempt number.
+    /// Asks the destination node whether it accepted a migrating agent, when its reply was lost. Holds the agent's
+    /// signed permissions (permit), which identify it, and the number of the migration attempt.
     Ask(Box<AgentPermit>, u32),
-    /// Kills the visiting agent with this id. Honored only if sent by its home node.
+    /// Asks the receiver to kill the agent with this id. Honored only if the sender is the node that launched it.
     Kill(String),
 }
 
@@ -58,7 +59,8 @@ enum MigrationResponse {
     NeedCode,
     Ready,
     Refused(String),
-    /// Destination's final decision on the migration: its signature acknowledging the agent, or `None` if it did not accept it.
+    /// Destination's final decision on the migration: its signature acknowledging the agent, or `None` if it did not
+    /// accept it.
     Decided(Option<String>),
     /// Confirms a kill request: the agent no longer runs on the destination node.
     Gone,
@@ -82,7 +84,8 @@ impl AgentRuntime {
         }
     }
 
-    /// Runs `work` until the peer-to-peer network is closed or replaced. Work that outlived it would keep its listen port bound.
+    /// Runs `work` until the peer-to-peer network is closed or replaced. Work that outlived it would keep its listen
+    /// port bound.
     async fn run_until_network_changes<T>(
         &self,
         network: Option<&P2pNetwork>,
@@ -111,11 +114,11 @@ impl AgentRuntime {
         }
     }
 
-    /// Remembers that `home_node` asked to kill its agent `id`, so that the agent is also stopped if it arrives here
-    /// after the request.
-    fn remember_kill_request(&self, home_node: &str, id: &str) {
+    /// Remembers that `home_node` asked to kill its agent `agent_id`, so that the agent is also stopped if it arrives
+    /// here after the request.
+    fn remember_kill_request(&self, home_node: &str, agent_id: &str) {
         let mut kills = self.kills.lock().unwrap_or_else(PoisonError::into_inner);
-        kills.push_front((home_node.to_owned(), format!("{id:.64}")));
+        kills.push_front((home_node.to_owned(), format!("{agent_id:.64}")));
         kills.truncate(KILLS_MAX);
     }
 
@@ -224,8 +227,8 @@ impl AgentRuntime {
         Ok(())
     }
 
-    /// Offers a migrating agent to the destination node, sends the agent's WebAssembly component on request, and returns
-    /// once the destination is ready to commit the migration.
+    /// Offers a migrating agent to the destination node, sends the agent's WebAssembly component on request, and
+    /// returns once the destination is ready to commit the migration.
     async fn offer_migration(
         &self,
         record: &AgentRecord,
@@ -260,7 +263,7 @@ impl AgentRuntime {
         }
     }
 
-    pub(super) async fn resolve_in_doubt_migration(
+    pub(super) async fn query_peer_for_migration_outcome(
         &self,
         record: &AgentRecord,
         peer: &str,
@@ -360,7 +363,7 @@ impl AgentRuntime {
                 let kill = |place: &AgentRegistry| match place.find(&id) {
                     Ok(it)
                         if it.home.as_ref() == Some(&source.peer_id)
-                            && !it.is_finished_or_departed() =>
+                            && !it.has_ended_or_migrated_away() =>
                     {
                         place.kill(&id, now_ms())
                     }
@@ -409,8 +412,8 @@ impl AgentRuntime {
         Ok(())
     }
 
-    /// Checks that an agent migrating from `source` can run on this node. Compiles its code only after the admission checks
-    /// pass.
+    /// Checks that an agent migrating from `source` can run on this node. Compiles its code only after the admission
+    /// checks pass.
     async fn prepare_inbound_migration(
         &self,
         source: &SignedPeerRecord,
@@ -457,9 +460,9 @@ impl AgentRuntime {
         &self,
         source: &SignedPeerRecord,
         permit: &AgentPermit,
-        hop: u32,
+        migration_number: u32,
         code: Option<&SandboxedComponent>,
-        admit: impl FnOnce(&AgentRegistry) -> Option<AgentRecord>,
+        build_record_if_admissible: impl FnOnce(&AgentRegistry) -> Option<AgentRecord>,
     ) -> Result<MigrationResponse, AgentError> {
         let mut is_taken = false;
         let decide = |place: &AgentRegistry| {
@@ -467,15 +470,18 @@ impl AgentRuntime {
             (is_taken, changes) = place.accept_or_refuse_migration(
                 &source.peer_id,
                 permit,
-                hop,
-                admit(place),
+                migration_number,
+                build_record_if_admissible(place),
                 now_ms(),
             )?;
             Ok(changes)
         };
         self.journal.apply_and_persist(code, decide).await?;
         let receipt = if is_taken {
-            Some(self.sign_with_node_key(permit.migration_ack_signing_bytes(hop)).await?)
+            Some(
+                self.sign_with_node_key(permit.migration_ack_signing_bytes(migration_number))
+                    .await?,
+            )
         } else {
             None
         };

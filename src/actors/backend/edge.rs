@@ -35,7 +35,7 @@ use crate::actor::{Actor, ActorError, ActorMessageContext, ChildProcesses};
 use crate::actors::backend::edge::cache::{
     EdgeSettingsAndMetadataCache, LoadedModel, ModelCache, ModelLoadStatus,
 };
-use crate::actors::backend::edge::settings::{EdgeSettings, llama_settings_unless_built_in};
+use crate::actors::backend::edge::settings::{EdgeSettings, llama_cpp_settings_for_model};
 use crate::actors::backend::partial::{HELD_TOKENS_MAX, PartialAnswer};
 use crate::actors::backend::{
     AnswerInterruption, continuation_unsupported_error, run_generation_and_reply,
@@ -161,16 +161,19 @@ impl ModelCache {
         let sampling = self
             .settings()
             .apply_sampling_defaults(&seen, &request.sampling)
-            .filter(|_| !request.is_from_peer && !request.form.is_encoder_task());
+            .filter(|_| !request.is_from_peer && !request.form.is_embedding_or_rerank());
         request.sampling = sampling.unwrap_or(request.sampling);
-        if !request.form.is_encoder_task() && !is_decision {
+        if !request.form.is_embedding_or_rerank() && !is_decision {
             request.sampling = request.sampling.with_engine_defaults();
         }
         seen.role = self.select_engine_for_request(&seen, &request).await;
         check_capabilities(&request, &seen)?;
         // Encoders run in separate processes, and pattern memory must not wait behind a long generation.
-        let places =
-            if request.form.is_encoder_task() { &self.task_slots } else { &self.generation_slots };
+        let places = if request.form.is_embedding_or_rerank() {
+            &self.task_slots
+        } else {
+            &self.generation_slots
+        };
         let place = places.acquire().await;
         let _place = place.map_err(|_| BackendError::Cancelled)?;
         send_started_chunk(&seen.name, &request, chunks.as_ref()).await?;
@@ -182,22 +185,23 @@ impl ModelCache {
             let (model_digest, build) = (Some(digest.clone()), Some(engine.build_id().to_owned()));
             let producer =
                 ModelAndEngineId { model: seen.name.clone(), model_digest, engine: build };
-            let can_prefill = |request: &InferenceRequest, prefix: &AnswerPrefix| {
-                engine.can_prefill(request, prefix)
+            let can_resume_from_prefix = |request: &InferenceRequest, prefix: &AnswerPrefix| {
+                engine.can_resume_from_prefix(request, prefix)
             };
-            let received =
-                match partial.build_request_for_rest_of_answer(producer.clone(), can_prefill) {
-                    Ok(next) => {
-                        partial
-                            .receive_and_forward_chunks(
-                                engine.start_generation(&next, arrival),
-                                &seen.name,
-                                deadline,
-                            )
-                            .await
-                    }
-                    Err(broken) => Err(broken),
-                };
+            let received = match partial
+                .build_request_for_rest_of_answer(producer.clone(), can_resume_from_prefix)
+            {
+                Ok(next) => {
+                    partial
+                        .receive_and_forward_chunks(
+                            engine.start_generation(&next, arrival),
+                            &seen.name,
+                            deadline,
+                        )
+                        .await
+                }
+                Err(broken) => Err(broken),
+            };
             let error = match received {
                 Ok(received) => {
                     lease.record_answer_duration(received.duration);
@@ -220,7 +224,7 @@ impl ModelCache {
             };
             if error == ServerError::Preempted {
                 info!(actor = NAME, model = seen.name, "KV cache is full; preempting a request");
-                if !partial.record_preemption_and_check_limit() {
+                if !partial.try_allow_resume_after_kv_cache_full() {
                     return Err(BackendError::Busy { backend: NAME.to_owned() });
                 }
                 continue;
@@ -283,7 +287,9 @@ impl ModelCache {
             .memory_available()
             .is_some_and(|free| free / 2 < header.weights_bytes)
         {
-            return Err("not enough free memory to load the model for a spot check".to_owned());
+            return Err(
+                "not enough free memory to load the model for verifying a peer's answer".to_owned()
+            );
         }
         let mut checker = AnswerChecker::new(source, header, server.as_deref().cloned());
         Box::pin(checker.check(request, answer, Timestamp::now())).await
@@ -344,7 +350,7 @@ fn check_capabilities(
 ) -> Result<(), BackendError> {
     let may_call = request.tools.as_ref().is_some_and(|tools| !tools.must_call);
     let has_grammar = matches!(request.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)));
-    let has_server = llama_settings_unless_built_in(scanned_model).is_some();
+    let has_server = llama_cpp_settings_for_model(scanned_model).is_some();
 
     let is_foreign = scanned_model.header.as_ref().is_ok_and(|peek| peek.needs_server.is_some());
     let (field, reason) = if request.form == InferenceRequestKind::Decision && !has_server {
@@ -447,7 +453,7 @@ impl Actor for EdgeBackend {
                 Some(listed.map(|(seen, at)| cache.model_info(seen, at)).collect())
             }),
             BackendMsg::KeepAlive { model, keep_alive, reply } => {
-                let work = Arc::clone(&cache).await_then_hang_if_cache_closed(async move {
+                let work = Arc::clone(&cache).await_and_withhold_result_if_closed(async move {
                     cache
                         .load_with_keep_alive(
                             cache.find_model_or_default(Some(&model)).await?,
@@ -465,7 +471,7 @@ impl Actor for EdgeBackend {
             BackendMsg::Generate { request, pieces, until, reply } => {
                 let work = Arc::clone(&cache).generate(*request, pieces.clone(), until);
                 let (work, give_up) =
-                    (cache.await_then_hang_if_cache_closed(Box::pin(work)), context.deadline());
+                    (cache.await_and_withhold_result_if_closed(Box::pin(work)), context.deadline());
                 context.spawn(run_generation_and_reply(NAME, reply, pieces, give_up, work));
             }
         }

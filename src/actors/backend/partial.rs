@@ -20,8 +20,8 @@ use tokio::time::{sleep_until, timeout_at};
 use crate::actors::backend::{AnswerInterruption, BackendAnswer};
 use crate::messages::addr::Deadline;
 
-/// Maximum number of times that one answer is resumed after a full KV cache interrupted it. Each resumption reserves more
-/// KV cache, so few are needed.
+/// Maximum number of times that one answer is resumed after a full KV cache interrupted it. Each resumption reserves
+/// more KV cache, so few are needed.
 const PREEMPTIONS_MAX: u32 = 64;
 
 /// Number of consecutive identical tokens after which Ollama ends a stream without a final frame.
@@ -58,13 +58,14 @@ pub(super) struct PartialAnswer<'r> {
 }
 
 impl<'r> PartialAnswer<'r> {
-    /// Creates an accumulator for a streamed answer. It buffers up to `held_chunks_max` consecutive chunks that end in
-    /// whitespace, which suits only servers that send one token per chunk.
+    /// Creates an accumulator for a streamed answer. Up to `buffered_chunks_max` consecutive chunks that end in
+    /// whitespace are delayed, because a model resumes badly from trailing whitespace. Pass 0 unless the server sends
+    /// one token per chunk.
     pub(super) fn new(
         request: &'r InferenceRequest,
         chunks: Option<&'r mpsc::Sender<AnswerChunk>>,
         started_at: Instant,
-        held_chunks_max: usize,
+        buffered_chunks_max: usize,
     ) -> Self {
         Self {
             request,
@@ -72,7 +73,7 @@ impl<'r> PartialAnswer<'r> {
             began: started_at,
             sent: request.prefix.as_deref().cloned().unwrap_or_default(),
             held: Vec::new(),
-            held_max: held_chunks_max,
+            held_max: buffered_chunks_max,
             reasoning_blocks: Vec::new(),
             prefilled: 0,
             text_overlap: AlreadySentTextFilter::default(),
@@ -96,7 +97,7 @@ impl<'r> PartialAnswer<'r> {
     }
 
     /// Counts an interruption of the answer by a full KV cache, and returns whether the answer may still be resumed.
-    pub(super) fn record_preemption_and_check_limit(&mut self) -> bool {
+    pub(super) fn try_allow_resume_after_kv_cache_full(&mut self) -> bool {
         self.preemptions += 1;
         self.preemptions <= PREEMPTIONS_MAX
     }
@@ -113,11 +114,12 @@ impl<'r> PartialAnswer<'r> {
         self.time_to_first_token = None;
     }
 
-    /// Starts an attempt on the model and engine `producer`, and returns the request for the rest of the answer.
+    /// Builds the request that generates the remaining part of the answer, and records `producer` as the model and
+    /// engine that will serve it.
     pub(super) fn build_request_for_rest_of_answer(
         &mut self,
         producer: ModelAndEngineId,
-        can_prefill: impl Fn(&InferenceRequest, &AnswerPrefix) -> bool,
+        can_resume_from_prefix: impl Fn(&InferenceRequest, &AnswerPrefix) -> bool,
     ) -> Result<Cow<'r, InferenceRequest>, AnswerInterruption> {
         let cannot = |reason: &str| {
             AnswerInterruption::Server(ServerError::CannotContinue(reason.to_owned()))
@@ -131,7 +133,7 @@ impl<'r> PartialAnswer<'r> {
         let is_prefill = !self.sent.is_empty()
             && is_worth_keeping
             && !self.is_prefill_refused
-            && can_prefill(request, &self.sent);
+            && can_resume_from_prefix(request, &self.sent);
         if !is_prefill && self.pieces.is_none() {
             self.discard_generated_text();
         }
@@ -235,7 +237,7 @@ impl<'r> PartialAnswer<'r> {
                 }
             };
             match piece {
-                Some(piece) => self.forward_or_hold_chunk(piece).await?,
+                Some(piece) => self.send_or_buffer_chunk(piece).await?,
                 None if progress_at.elapsed() < PROGRESS_INTERVAL => {}
                 None => {
                     progress_at = Instant::now();
@@ -252,21 +254,21 @@ impl<'r> PartialAnswer<'r> {
         self.send_chunk_to_caller(AnswerChunk::Producer(producer)).await
     }
 
-    async fn forward_or_hold_chunk(
-        &mut self,
-        chunk: AnswerChunk,
-    ) -> Result<(), AnswerInterruption> {
+    async fn send_or_buffer_chunk(&mut self, chunk: AnswerChunk) -> Result<(), AnswerInterruption> {
         let is_open = matches!(&chunk, AnswerChunk::Text(it) | AnswerChunk::Reasoning(it) if it.ends_with(char::is_whitespace));
         if is_open && self.held.len() < self.held_max {
             self.held.push(chunk);
             return Ok(());
         }
-        self.flush(Some(chunk)).await
+        self.send_buffered_chunks(Some(chunk)).await
     }
 
-    /// Forwards the held-back chunks, followed by `next`.
-    async fn flush(&mut self, next: Option<AnswerChunk>) -> Result<(), AnswerInterruption> {
-        for piece in take(&mut self.held).into_iter().chain(next) {
+    /// Sends all buffered answer chunks to the caller, and then `following_chunk` if there is one.
+    async fn send_buffered_chunks(
+        &mut self,
+        following_chunk: Option<AnswerChunk>,
+    ) -> Result<(), AnswerInterruption> {
+        for piece in take(&mut self.held).into_iter().chain(following_chunk) {
             self.sent.push(&piece);
             self.send_chunk_to_caller(piece).await?;
         }
@@ -286,8 +288,8 @@ impl<'r> PartialAnswer<'r> {
     }
 
     /// Handles a server error during streaming. Finishes the answer as truncated if the error only means that the
-    /// context is full or that the server cut off a repetition (`repeated_chunks` identical chunks); otherwise returns the
-    /// error.
+    /// context is full or that the server cut off a repetition (`repeated_chunks` identical chunks); otherwise returns
+    /// the error.
     async fn finish_truncated_or_fail(
         &mut self,
         error: ServerError,
@@ -320,7 +322,7 @@ impl<'r> PartialAnswer<'r> {
         &mut self,
         mut end: GenerationEndEvent,
     ) -> Result<BackendAnswer, AnswerInterruption> {
-        self.flush(None).await?;
+        self.send_buffered_chunks(None).await?;
         if self.preemptions > 0 || self.request.prefix.is_some() {
             // The cache hit was the request's own earlier attempt.
             end.cached_tokens = None;

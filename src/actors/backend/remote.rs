@@ -45,7 +45,7 @@ use crate::messages::backend::BackendMsg;
 pub struct RemoteBackendSettings {
     /// Actor name in the supervision tree.
     pub name: String,
-    /// Tier of the server's models.
+    /// Routing tier (class of backend) in which the router places this server.
     pub tier: Tier,
     /// Default model for requests that name none. If `None`, the server's first suitable model is used.
     pub model: Option<String>,
@@ -243,7 +243,7 @@ impl RemoteBackend {
         &self.settings.name
     }
 
-    /// Returns the tier of the server's models.
+    /// Returns the routing tier (class of backend) in which the router places this server.
     pub fn tier(&self) -> Tier {
         self.settings.tier
     }
@@ -362,7 +362,8 @@ impl RemoteBackend {
                 models().find(|model| is_able(model)).ok_or_else(String::new)
             }
             Some(configured) if !allows_all && is_cloud_model(configured) => Err(format!(
-                "runs {configured} in the cloud; name it in the request, or set {section}.external"
+                "would send the prompt to the cloud model {configured}; to allow that, request this model \
+                 by name or set {section}.external"
             )),
             Some(configured) => by_name(configured)
                 .ok_or_else(|| format!("has no model {configured} ({section}.model); pull it")),
@@ -520,15 +521,17 @@ impl RemoteBackend {
             model_digest: model.digest.clone(),
             engine: None,
         };
-        let can_prefill =
-            |request: &InferenceRequest, prefix: &AnswerPrefix| server.can_prefill(request, prefix);
+        let can_resume_from_prefix = |request: &InferenceRequest, prefix: &AnswerPrefix| {
+            server.can_resume_from_prefix(request, prefix)
+        };
         loop {
-            let next = partial.build_request_for_rest_of_answer(producer.clone(), can_prefill)?;
+            let next = partial
+                .build_request_for_rest_of_answer(producer.clone(), can_resume_from_prefix)?;
             let answer = Box::pin(server.generate(&model.name, &next));
             let answer = with_client_headers(&self.headers, request.flow.as_deref(), answer);
             match partial.receive_and_forward_chunks(answer, &model.name, deadline).await {
                 Err(AnswerInterruption::Server(ServerError::Preempted))
-                    if partial.record_preemption_and_check_limit() =>
+                    if partial.try_allow_resume_after_kv_cache_full() =>
                 {
                     self.has_overflowed.store(true, Ordering::Relaxed);
                     // The server's KV cache cannot be measured from here, so resume with no concurrent requests.
@@ -628,8 +631,10 @@ impl RemoteBackend {
             // The server may be back; if not, the client gets the reason.
             servers.push(ModelServer::clone(&self.server));
         }
-        let calls: Vec<_> =
-            servers.iter().map(|it| it.load_or_unload_model(model, keep_alive)).collect();
+        let calls: Vec<_> = servers
+            .iter()
+            .map(|it| it.set_model_keep_alive_if_supported(model, keep_alive))
+            .collect();
         let mut can = true;
         for outcome in join_all(calls).await {
             can &= outcome.map_err(|error| self.map_error(error, &seen))?;
@@ -770,7 +775,9 @@ impl Actor for RemoteBackend {
                 }),
             // A remote server's weights are not accessible, so its answers cannot be checked.
             BackendMsg::Check { reply, .. } => {
-                reply.send(Err("spot checks cannot run on a model server".to_owned()))
+                reply
+                    .send(Err("a separate model server cannot be used to verify a peer's answer"
+                        .to_owned()))
             }
             BackendMsg::Generate { request, pieces, until, reply } => {
                 let (name, give_up) = (self.name().to_owned(), context.deadline());

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use bizra_api::envelope::{EnvelopeSearchPage, EraseResponse};
+use bizra_api::envelope::{EnvelopeSearchPage, EraseEnvelopesResponse};
 use bizra_api::replicas::{ReplicaInfo, ReplicaList};
 use bizra_cluster::protocol::ReplicaRow;
 use bizra_cluster::{ConnectionSettings, DatabaseConnection};
@@ -134,7 +134,7 @@ impl ArchiveReader {
     pub(super) async fn erase(
         &self,
         erasure: EnvelopesToErase,
-    ) -> Result<EraseResponse, ClusterError> {
+    ) -> Result<EraseEnvelopesResponse, ClusterError> {
         // So that the count includes the latest answers.
         self.after_uploads().await?;
         // Erasing many envelopes takes minutes, during which reads would queue on the shared connection.
@@ -144,7 +144,7 @@ impl ArchiveReader {
         let pending =
             connection.list_replicas().await?.into_iter().filter(|it| it.has_pending_erasure);
         let pending_replicas = pending.map(|it| format!("{} ({:.8})", it.name, it.log)).collect();
-        Ok(EraseResponse { erased, pending_replicas })
+        Ok(EraseEnvelopesResponse { erased, pending_replicas })
     }
 }
 

@@ -13,7 +13,7 @@ use bizra_domain::preference::{PreferenceSubjectId, PreferencesToDelete};
 use bizra_os::{clock, machine};
 use bizra_proof::digest::Digest;
 use bizra_store::{
-    KeyValueTable, KeyValueWriteBatch, ServiceMembership, Store, StoreError, token_file,
+    KeyValueTable, KeyValueWriteBatch, ReplicaClusterMembership, Store, StoreError, token_file,
 };
 use futures_util::future::try_join_all;
 use tokio::time::timeout;
@@ -49,14 +49,14 @@ pub(super) struct SyncSession {
 
 impl SyncSession {
     pub(super) async fn open(actor: &ClusterActor) -> Result<Self, ClusterError> {
-        let wake = Arc::clone(actor.accounts.sync_wanted());
+        let wake = Arc::clone(actor.accounts.cluster_sync_notifier());
         let connection = actor.settings.listen(NotificationChannel::Sync, wake).await?;
-        let membership = actor.store.run_blocking(Store::service_membership).await?;
+        let membership = actor.store.run_blocking(Store::cluster_membership).await?;
         let dir = actor.data_dir.clone();
         let token = run_blocking(move || token_file::read(&dir).ok()).await;
         let offered =
             token.clone().map_or_else(token_file::generate, Ok).map_err(ClusterError::new)?;
-        let keys: Vec<_> = actor.accounts.budgets().keys().cloned().collect();
+        let keys: Vec<_> = actor.accounts.lock_key_registry().keys().cloned().collect();
         let row = |mut key: StoredApiKey| {
             // If the database lacks a replica's key, it was replaced or restored, and the key may have been revoked since.
             key.is_suspended |= membership.is_some() && key.terms.member.is_none();
@@ -72,23 +72,23 @@ impl SyncSession {
             first_envelope,
             replica: &actor.replica,
             name: machine::hostname(),
-            service: membership.as_ref().map(|it| it.service.as_str()),
+            cluster: membership.as_ref().map(|it| it.cluster.as_str()),
             owner_token: OwnerToken(offered.to_string()),
             keys: keys.into_iter().map(row).collect(),
         };
         let response = connection.register(&request).await?;
-        if request.service != Some(response.service.as_str()) {
+        if request.cluster != Some(response.cluster.as_str()) {
             info!(
-                service = response.service,
+                cluster = response.cluster,
                 replica = actor.replica,
-                "joined the service as a replica"
+                "joined the cluster as a replica"
             );
-            let (service, replica) = (response.service, actor.replica.clone());
+            let (cluster, replica) = (response.cluster, actor.replica.clone());
             let membership =
-                ServiceMembership { service, replica, last_erasure: response.last_erasure };
-            actor.store.save_service_membership(&membership).await?;
+                ReplicaClusterMembership { cluster, replica, last_erasure: response.last_erasure };
+            actor.store.save_cluster_membership(&membership).await?;
         }
-        actor.accounts.budgets().restart_quota_reports();
+        actor.accounts.lock_key_registry().reset_quota_sync_on_reconnect();
         Ok(Self {
             connection,
             epoch: response.epoch,
@@ -108,8 +108,8 @@ impl SyncSession {
             (self.cursor.revision, self.token, self.is_local_copy_stale) = (0, None, false);
         }
         let (now_ms, is_stopping) = (clock::now_ms(), phase != SyncPhase::Running);
-        let reports = actor.accounts.budgets().take_quota_reports(now_ms, is_stopping);
-        let may_release = self.save_leases(actor).await;
+        let reports = actor.accounts.lock_key_registry().take_quota_reports(now_ms, is_stopping);
+        let may_release = self.save_budget_leases(actor).await;
         let request = SyncRequest {
             replica: &actor.replica,
             epoch: self.epoch,
@@ -124,7 +124,11 @@ impl SyncSession {
         let response = self.connection.sync(&request).await?;
         let has_all_keys = std::mem::replace(&mut self.cursor, response.cursor).revision == 0;
         let replicas = u32::try_from(self.cursor.live.len()).unwrap_or(u32::MAX);
-        actor.accounts.budgets().apply_quota_updates(response.updates, replicas, clock::now_ms());
+        actor.accounts.lock_key_registry().apply_quota_updates(
+            response.updates,
+            replicas,
+            clock::now_ms(),
+        );
         // Both take effect in memory before they write, so that a failing disk keeps no credential valid.
         let (token, keys) = tokio::join!(
             self.apply_token(actor, response.owner_token),
@@ -141,11 +145,13 @@ impl SyncSession {
     }
 
     /// Writes the leases to the local store if they have changed, and returns whether they are on disk.
-    async fn save_leases(&mut self, actor: &ClusterActor) -> bool {
-        let changed = actor.accounts.budgets().leases_if_changed(self.saved_lease_version);
+    async fn save_budget_leases(&mut self, actor: &ClusterActor) -> bool {
+        let changed =
+            actor.accounts.lock_key_registry().leases_if_changed(self.saved_lease_version);
         let Some((version, leases)) = changed else { return true };
         let is_saved = actor.store.current_write_error().is_none()
-            && timeout(LOCAL_WRITE_WAIT, actor.store.save_leases(&leases)).await == Ok(Ok(()));
+            && timeout(LOCAL_WRITE_WAIT, actor.store.save_budget_leases(&leases)).await
+                == Ok(Ok(()));
         self.saved_lease_version = is_saved.then_some(version);
         is_saved
     }
@@ -179,13 +185,14 @@ async fn apply_keys(
     let (ClusterActor { accounts, store, .. }, mut batch) = (actor, KeyValueWriteBatch::default());
     let is_revoked =
         |key: &&StoredApiKey| changes.get(&key.digest).map_or(has_all_keys, Option::is_none);
-    let mut revoked: Vec<_> = accounts.budgets().keys().filter(is_revoked).cloned().collect();
+    let mut revoked: Vec<_> =
+        accounts.lock_key_registry().keys().filter(is_revoked).cloned().collect();
     revoked.iter().for_each(|key| accounts.remove_key(key));
     for key in changes.values().flatten() {
         batch.put(KeyValueTable::Keys, &key.name, key);
-        accounts.budgets().insert(key.clone());
+        accounts.lock_key_registry().insert(key.clone());
         // The key may need a lease.
-        accounts.sync_wanted().notify_one();
+        accounts.cluster_sync_notifier().notify_one();
     }
     if has_all_keys {
         // An earlier attempt may have removed a key only from memory.
@@ -199,7 +206,7 @@ async fn apply_keys(
     // A later key of the same name may belong to another person.
     let forgetting = revoked.iter().filter(|key| key.terms.member.is_none()).map(|key| {
         store.forget_preferences(
-            PreferenceSubjectId::of_key(Some(&key.name)),
+            PreferenceSubjectId::from_api_key_name(Some(&key.name)),
             PreferencesToDelete::All,
         )
     });

@@ -13,7 +13,7 @@ use bizra_domain::ledger::{RETENTION_DAYS, utc_days_since_epoch};
 use bizra_os::clock;
 use bizra_proof::identity::SignaturePurpose;
 use bizra_proof::tlog::Checkpoint;
-use bizra_store::{LogExportCache, LogSegment, ServiceMembership, Store, UsageExportCache};
+use bizra_store::{LogExportCache, LogSegment, ReplicaClusterMembership, Store, UsageExportCache};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -38,7 +38,7 @@ pub(super) const LOG_DIVERGED: &str = "PostgreSQL has envelopes of this replica 
 #[derive(Debug)]
 pub(super) struct UploadSession {
     pub(super) connection: DatabaseConnection,
-    membership: ServiceMembership,
+    membership: ReplicaClusterMembership,
     log_size: u64,
     /// Latest checkpoint that the database has acknowledged.
     checkpoint: Option<String>,
@@ -54,7 +54,7 @@ impl UploadSession {
         wake: Arc<Notify>,
     ) -> Result<Self, ClusterError> {
         let connection = actor.settings.listen(NotificationChannel::Upload, wake).await?;
-        let membership = actor.store.run_blocking(Store::service_membership).await?;
+        let membership = actor.store.run_blocking(Store::cluster_membership).await?;
         let membership =
             membership.ok_or_else(|| ClusterError::new("this replica has not joined yet"))?;
         let archived = connection.upload(empty_request(&membership)).await?;
@@ -196,8 +196,8 @@ impl UploadSession {
         actor.store.erase_envelopes(erasure.selection.into(), until_ms).await?;
         self.membership.last_erasure = erasure.id;
         // Before the rewrite, which the store itself retries if it fails.
-        actor.store.save_service_membership(&self.membership).await?;
-        actor.store.rewrite().await?;
+        actor.store.save_cluster_membership(&self.membership).await?;
+        actor.store.compact_database().await?;
         // At once, because pruning may soon free more pages.
         self.connection
             .upload(UploadRequest { is_compacted: true, ..empty_request(&self.membership) })
@@ -206,7 +206,7 @@ impl UploadSession {
     }
 }
 
-fn empty_request(membership: &ServiceMembership) -> UploadRequest {
+fn empty_request(membership: &ReplicaClusterMembership) -> UploadRequest {
     let (replica, last_erasure) = (membership.replica.clone(), membership.last_erasure);
     UploadRequest { replica, last_erasure, ..UploadRequest::default() }
 }

@@ -62,7 +62,7 @@ pub(super) struct ConsensusDriver {
     /// Lock guard shared by the driver's pending disk writes, so that after an actor restart the new driver waits for them.
     writer_lock: Arc<OwnedMutexGuard<()>>,
     began: Instant,
-    /// Latest membership view, without its network handle.
+    /// Latest snapshot of the federation's members, with its handle to the peer-to-peer network removed.
     view: Option<MembershipSnapshot>,
     links: ConsensusPeerStreams,
     persisted: PersistedChain,
@@ -125,7 +125,7 @@ impl ConsensusDriver {
                     view.network = None;
                     driver.on_membership_change(view).await?;
                 }
-                _ = beats.tick(), if driver.persisted.genesis.is_some() => driver.heartbeat().await?,
+                _ = beats.tick(), if driver.persisted.genesis.is_some() => driver.send_heartbeats().await?,
                 Some(order) = command_receiver.recv() => driver.handle_command(order).await?,
                 _ = arrivals.recv_many(&mut taken, INBOUND_BATCH_MAX) => {
                     for arrival in taken.drain(..) {
@@ -134,7 +134,7 @@ impl ConsensusDriver {
                 }
                 () = sleep_until(wake), if wake_ms.is_some() => {}
             }
-            while driver.poll_replica_and_propose().await? {}
+            while driver.advance_consensus_and_propose_next().await? {}
         }
     }
 
@@ -215,7 +215,7 @@ impl ConsensusDriver {
         Ok(())
     }
 
-    async fn heartbeat(&mut self) -> Result<(), ActorError> {
+    async fn send_heartbeats(&mut self) -> Result<(), ActorError> {
         let Some(replica) = &self.replica else {
             self.send_genesis(None);
             return Ok(());
@@ -263,7 +263,8 @@ impl ConsensusDriver {
         self.persisted.genesis.as_ref().is_some_and(|own| own.genesis == signed.genesis)
     }
 
-    /// Adopts a genesis document or merges its signatures, and founds the federation once there are enough.
+    /// Stores a genesis document (the initial validator set), or adds its signatures to the stored copy. Starts the
+    /// federation's blockchain once enough validators have signed.
     async fn adopt_genesis(&mut self, signed: &SignedGenesis) -> Result<(), ActorError> {
         let blank =
             || SignedGenesis { genesis: signed.genesis.clone(), signatures: BTreeMap::new() };
@@ -366,7 +367,7 @@ impl ConsensusDriver {
     /// Advances the consensus state machine, performs the sends and writes that it requests, and proposes the first
     /// queued transaction. Returns `true` if the proposed transaction changed, in which case the caller must call
     /// again.
-    async fn poll_replica_and_propose(&mut self) -> Result<bool, ActorError> {
+    async fn advance_consensus_and_propose_next(&mut self) -> Result<bool, ActorError> {
         let now = self.now();
         let Some(replica) = &mut self.replica else { return Ok(false) };
         let effects = replica.poll(now);

@@ -34,16 +34,16 @@ impl ConsensusActor {
 
     pub(super) async fn propose_genesis(
         &self,
-        name: String,
-        threshold: Option<usize>,
+        federation_name: String,
+        required_signatures: Option<usize>,
         may_sign_another_draft: bool,
         deadline: Deadline,
     ) -> Result<ChainStatus, ConsensusError> {
         let founders = self.members_as_validators();
         let new = Genesis {
-            name,
+            name: federation_name,
             at_ms: (self.now_ms)(),
-            threshold: threshold.unwrap_or(quorum(founders.len())),
+            threshold: required_signatures.unwrap_or(quorum(founders.len())),
             founders,
             constitution: self.gates.constitution().digest(),
             limits: ValidatorAndBlockLimits::default(),

@@ -36,7 +36,7 @@ pub(super) enum ChainMessage {
     Genesis(Box<SignedGenesis>),
     WantGenesis,
     Replica(Box<ReplicaMessage>),
-    /// The sender's gates rejected a pattern proposed by the receiver.
+    /// The sender's content checks (gates) rejected a pattern (stored text) that the receiver proposed for a vote.
     Objection(ProposalObjection),
     /// Asks the receiver to cosign the last committed checkpoint of the transparency log with this name.
     WantCosignature(String),
@@ -157,7 +157,7 @@ async fn write_loop(
 async fn accept_loop(
     actor: ConsensusActor,
     network: P2pNetwork,
-    arrivals: mpsc::Sender<InboundChainMessage>,
+    inbound_sender: mpsc::Sender<InboundChainMessage>,
 ) {
     let mut incoming = loop {
         match network.accept_protocol_streams(PROTOCOL) {
@@ -172,14 +172,14 @@ async fn accept_loop(
         let members: Vec<_> = actor.members_as_validators().into_iter().map(|it| it.key).collect();
         readers.retain(|key, _| members.contains(key));
         if let Some(from) = public_key_from_peer_id(&peer_id).filter(|key| members.contains(key)) {
-            let reading = read_loop(actor.clone(), from, frames, arrivals.clone());
+            let reading = read_loop(actor.clone(), from, frames, inbound_sender.clone());
             readers.insert(from, spawn_abort_on_drop(async { drop(reading.await) }));
         }
     }
 }
 
-/// Forwards a member's messages to the driver. Readers queue fairly for the channel, so a flooding member gets only its
-/// share.
+/// Reads consensus messages from one peer and forwards them to the task that runs the protocol. The readers of all
+/// peers take turns on that channel, so one peer cannot starve the others.
 async fn read_loop(
     actor: ConsensusActor,
     from: PublicKey,

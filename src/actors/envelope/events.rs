@@ -7,7 +7,10 @@ use crate::actors::envelope::EnvelopeService;
 use crate::messages::event::{EnvelopeEvent, Event};
 
 impl EnvelopeService {
-    pub(super) fn report_seal_result(&self, outcome: &Result<SealedEnvelope, SealError>) {
+    pub(super) fn record_seal_metrics_and_event(
+        &self,
+        outcome: &Result<SealedEnvelope, SealError>,
+    ) {
         match outcome {
             Ok(sealed) => {
                 self.meter.record_sealed();
@@ -25,21 +28,24 @@ impl EnvelopeService {
         &self,
         report: &VerifyReport,
         id: Option<EnvelopeId>,
-        consumed: bool,
+        consumes_nonce: bool,
     ) {
-        let check = if consumed { "consume" } else { "verify" };
+        let check = if consumes_nonce { "consume" } else { "verify" };
         // A missing id means that verification failed, even if the report has no code.
         let code = report.code.or(id.is_none().then_some(RejectCode::RejectInternal));
         self.meter.record_verification(check, code.map(RejectCode::as_str));
         self.publish(match (code, id) {
-            (None, Some(id)) => EnvelopeEvent::Verified { id: id.to_string(), consumed },
+            (None, Some(id)) => {
+                EnvelopeEvent::Verified { id: id.to_string(), consumed: consumes_nonce }
+            }
             (code, _) => {
                 EnvelopeEvent::Refused { code: code.unwrap_or(RejectCode::RejectInternal).as_str() }
             }
         });
     }
 
-    /// Updates the metrics for a batch. Publishes no events: a single batch would make subscribers lag.
+    /// Records the results of a batch of envelope verifications in the metrics. Publishes no events, because one per
+    /// envelope would overflow the subscribers' buffers.
     pub(super) fn record_verification_metrics(&self, reports: &[VerifyReport]) {
         for report in reports {
             self.meter.record_verification("verify", report.code.map(RejectCode::as_str));

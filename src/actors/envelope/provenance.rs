@@ -35,7 +35,7 @@ fn check_parent_envelope_hashes(
             Some(head) if head.content_hash == parent.content_hash => (),
             Some(_) => {
                 let error = format!(
-                    "parent envelope {} was sealed on this node with a different content hash",
+                    "the content hash cited for parent envelope {} differs from the one this node signed",
                     parent.id
                 );
                 return Err((RejectCode::RejectHashMismatch, error));

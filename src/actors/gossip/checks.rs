@@ -17,7 +17,7 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use crate::actors::gossip::NAME;
-use crate::actors::gossip::exchange::reputation_keys;
+use crate::actors::gossip::exchange::public_keys_for_reputation_lookup;
 use crate::actors::gossip::members::{
     GossipService, LOCAL_CALL_TIMEOUT, node_id, unavailable_error,
 };
@@ -192,7 +192,7 @@ impl GossipService {
         let roster = self.roster().await;
         let member = roster.members().find(|member| node_id(&member.card) == member_id.to_hex());
         let card = &member.ok_or_else(unknown)?.card;
-        for key in reputation_keys(card) {
+        for key in public_keys_for_reputation_lookup(card) {
             self.actor.store.reset_reputation(key).await.map_err(unavailable_error)?;
         }
         self.update_persisted_state(|kept| Ok(kept.checks.remove(&card.peer_id))).await?;

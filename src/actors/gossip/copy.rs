@@ -58,7 +58,7 @@ impl GossipService {
         }
         let (store, wanted) = (self.actor.models.clone(), request.clone());
         let record = run_blocking(move || {
-            store.find_undamaged_record(|model, record| match &wanted {
+            store.find_intact_model_record(|model, record| match &wanted {
                 ModelCopyRequest::Record(name) => {
                     model.aliases.iter().chain([&model.name]).any(|it| is_same_model(it, name))
                 }

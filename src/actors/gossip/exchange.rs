@@ -17,7 +17,7 @@ use bizra_gates::score::Score;
 use bizra_gates::trust::{Reputation, SenderKey};
 use bizra_os::clock;
 use bizra_p2p::link::{AvailablePeer, InvalidPeerAnswer};
-use bizra_p2p::{FrameStream, P2pError, P2pNetwork, circuit_address};
+use bizra_p2p::{FrameStream, P2pError, P2pNetwork, relay_circuit_address};
 use bizra_proof::identity::PublicKey;
 use futures_util::FutureExt as _;
 use tokio::sync::mpsc;
@@ -141,7 +141,7 @@ impl GossipService {
         let place =
             place.filter(|_| flood.should_report).map(|place| &self.actor.peer_slots[place]);
         if let Some((place, link)) = place.and_then(|place| Some((place, place.current_peer()?))) {
-            let reason = "the member floods this node with messages".to_owned();
+            let reason = "the peer exceeded this node's limit on requests".to_owned();
             place
                 .report_invalid_answer(InvalidPeerAnswer { peer_id: link.peer_id.clone(), reason });
         }
@@ -263,7 +263,7 @@ impl GossipService {
         {
             let through = relays.iter().filter(|(relay, _)| *relay != peer_record.peer_id);
             let through: Vec<_> =
-                through.map(|(relay, address)| circuit_address(relay, address)).collect();
+                through.map(|(relay, address)| relay_circuit_address(relay, address)).collect();
             let again = Instant::now();
             // On failure, keep the direct error: it is more informative than the relay error.
             if !through.is_empty()
@@ -333,7 +333,7 @@ impl GossipService {
         let Some(RosterEntry { card, .. }) = roster.member(&peer_record.peer_id) else { return };
         let Ok(public_key) = PublicKey::from_hex(&card.public_key) else { return };
         let terms = self.actor.gates.constitution().document().trust;
-        let (now_ms, keys) = (clock::now_ms(), reputation_keys(card));
+        let (now_ms, keys) = (clock::now_ms(), public_keys_for_reputation_lookup(card));
         let standing = self.actor.store.run_blocking(move |store| {
             let all =
                 keys.iter().map(|key| store.reputation(key)).collect::<Result<Vec<_>, _>>()?;
@@ -400,10 +400,10 @@ impl GossipService {
         mut members: Vec<RosterEntry>,
     ) {
         members.retain(|entry| entry.version <= clock::now_unsigned_ms() + AHEAD_MS_MAX);
-        let has_vote = self.validator_predicate().await;
+        let has_vote = self.load_is_validator_predicate().await;
         members.retain(|entry| entry.is_member || !has_vote(&entry.card.peer_id));
         let own = network.peer_id();
-        self.detect_duplicate_node(&own, &members).await;
+        self.detect_other_node_using_own_keys(&own, &members).await;
         let merged = self.update_persisted_state(|kept| {
             let mut roster = kept.roster.clone();
             let mut changes = roster.merge(members, sender_peer_id);
@@ -428,7 +428,7 @@ impl GossipService {
 
     /// Detects another node running with this node's keys. Both would advertise their addresses, and peers would follow
     /// the most recent.
-    async fn detect_duplicate_node(&self, local_peer_id: &str, members: &[RosterEntry]) {
+    async fn detect_other_node_using_own_keys(&self, local_peer_id: &str, members: &[RosterEntry]) {
         let roster = self.roster().await;
         let Some(known) = roster.member(local_peer_id) else { return };
         let mut own_cards =
@@ -439,7 +439,7 @@ impl GossipService {
         {
             self.actor
                 .store
-                .record_duplicate_identity(i64::try_from(card.version).unwrap_or(i64::MAX));
+                .record_other_node_using_own_key(i64::try_from(card.version).unwrap_or(i64::MAX));
         }
     }
 
@@ -517,7 +517,7 @@ impl GossipService {
             MembershipRequest::Removed if self.roster().await.is_admin(sender_peer_id) => {
                 let own =
                     self.network.borrow().as_ref().map(P2pNetwork::peer_id).unwrap_or_default();
-                if self.validator_predicate().await(&own) {
+                if self.load_is_validator_predicate().await(&own) {
                     return refused(
                         "this node is a validator and cannot be removed by a member".to_owned(),
                     );
@@ -575,7 +575,11 @@ impl GossipService {
         }
     }
 
-    async fn roster_sync_response(&self, peer_id: &str, digest: &str) -> MembershipResponse {
+    async fn roster_sync_response(
+        &self,
+        peer_id: &str,
+        peer_roster_digest: &str,
+    ) -> MembershipResponse {
         let roster = self.roster().await;
         if roster.member(peer_id).is_none() {
             let Some(own) = roster.entry(peer_id) else {
@@ -594,7 +598,7 @@ impl GossipService {
         let models =
             self.shared_models.lock().unwrap_or_else(std::sync::PoisonError::into_inner).clone();
         MembershipResponse::State(PeerReportedState {
-            members: (roster.digest() != digest).then(|| roster.entries()),
+            members: (roster.digest() != peer_roster_digest).then(|| roster.entries()),
             agent_version: concat!("bizra-omega/", env!("CARGO_PKG_VERSION")).to_owned(),
             clock_ms: clock::now_ms(),
             models,
@@ -637,7 +641,7 @@ impl GossipService {
 /// Returns the public keys under which a member's reputation is stored: its libp2p transport key, penalized for invalid
 /// answers, and its signing key, penalized for envelopes that the gates reject. The transport key cannot be changed
 /// without a new invitation.
-pub(super) fn reputation_keys(peer_record: &SignedPeerRecord) -> Vec<SenderKey> {
+pub(super) fn public_keys_for_reputation_lookup(peer_record: &SignedPeerRecord) -> Vec<SenderKey> {
     let keys = [
         public_key_from_peer_id(&peer_record.peer_id),
         PublicKey::from_hex(&peer_record.public_key).ok(),

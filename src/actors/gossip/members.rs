@@ -62,7 +62,7 @@ pub(super) struct PersistedFederation {
     /// Results of answer spot checks, by peer id.
     #[serde(default)]
     pub(super) checks: BTreeMap<String, PeerSpotCheckHistory>,
-    /// Last listen port, which the other members know.
+    /// Port on which this node last listened for peers. Saved because the other members expect to reach it there.
     #[serde(default)]
     port: Option<BoundAndConfiguredPort>,
     /// Number that changes with each federation that this node belongs to, so that consensus state left from an earlier
@@ -153,7 +153,7 @@ pub(super) struct GossipService {
     pub(super) actor: GossipActor,
     /// In-memory copy of the persisted state, locked during updates.
     persisted: Mutex<PersistedFederation>,
-    /// Lock held from opening the peer-to-peer network, to invite or to join, until the invitation or membership is persisted.
+    /// Lock that keeps the peer-to-peer network from being closed as unused while an invite or join is in progress.
     opening: Mutex<()>,
     /// Held while this node countersigns a member's usage receipt.
     pub(super) receipt_lock: Mutex<()>,
@@ -233,7 +233,7 @@ impl GossipService {
 
     /// Returns a function that tells whether a peer id belongs to a consensus validator. Used to keep a single member
     /// from removing validators, which would let it disconnect everyone who could outvote it.
-    pub(super) async fn validator_predicate(&self) -> impl Fn(&str) -> bool + use<> {
+    pub(super) async fn load_is_validator_predicate(&self) -> impl Fn(&str) -> bool + use<> {
         let keys = self
             .load_consensus_state()
             .await
@@ -516,7 +516,7 @@ impl GossipService {
         let own = network.peer_id();
         let changes = self
             .update_persisted_state(|kept| {
-                let roster = Roster::from_inviter_entries(members);
+                let roster = Roster::from_entries_received_on_join(members);
                 let changes: Vec<_> =
                     roster.members().map(|it| RosterChange::Joined(it.card.clone())).collect();
                 if roster.member(&own).is_none() || roster.member(peer_id).is_none() {
@@ -596,7 +596,7 @@ impl GossipService {
         let unknown = || FederationError::Unknown(node_id.to_hex());
         let (peer, peer_id) = self.find_peer(node_id).await?;
         let network = self.network.borrow().clone().ok_or_else(unknown)?;
-        let has_vote = self.validator_predicate().await;
+        let has_vote = self.load_is_validator_predicate().await;
         if has_vote(&peer_id) {
             return Err(FederationError::Validator(format!("{:.8}", peer.node_id)));
         }

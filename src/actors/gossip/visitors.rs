@@ -57,7 +57,7 @@ impl PeerRequestLimiter {
     pub(super) fn try_acquire(
         &mut self,
         peer_id: &str,
-        is_rate_limited: bool,
+        counts_toward_rate_limit: bool,
     ) -> Result<Arc<()>, PeerLimitExceeded> {
         let now_ns = u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let node = client_identity_for_peer(peer_id);
@@ -65,7 +65,8 @@ impl PeerRequestLimiter {
         let held = self.open_streams.entry(peer_id.to_owned()).or_default();
         let is_many = Arc::strong_count(held) > STREAMS_MAX;
         if is_many
-            || is_rate_limited && self.buckets.try_take_token(node, REQUEST_BUCKET, now_ns).is_err()
+            || counts_toward_rate_limit
+                && self.buckets.try_take_token(node, REQUEST_BUCKET, now_ns).is_err()
         {
             return Err(PeerLimitExceeded {
                 should_report: self.buckets.try_take_token(node, REPORT_BUCKET, now_ns).is_ok(),

@@ -134,16 +134,16 @@ impl GossipService {
 /// keep-alive chunk, at most once per `PROGRESS_INTERVAL`.
 async fn forward_progress(
     progress: GenerationProgress,
-    can_continue: bool,
+    peer_supports_continuation: bool,
     frames: &mut FrameStream,
     last_sent_at: &mut Instant,
 ) -> Result<(), PeerInferenceFailure> {
     let piece = match progress {
         GenerationProgress::Chunk(AnswerChunk::Text(text)) => PeerInferenceChunk::Text(text),
-        GenerationProgress::Chunk(AnswerChunk::Reasoning(text)) if can_continue => {
+        GenerationProgress::Chunk(AnswerChunk::Reasoning(text)) if peer_supports_continuation => {
             PeerInferenceChunk::Thought(text)
         }
-        GenerationProgress::Chunk(AnswerChunk::Producer(it)) if can_continue => {
+        GenerationProgress::Chunk(AnswerChunk::Producer(it)) if peer_supports_continuation => {
             PeerInferenceChunk::Producer(it)
         }
         GenerationProgress::Chunk(_) if last_sent_at.elapsed() >= PROGRESS_INTERVAL => {

@@ -62,7 +62,7 @@ pub(super) struct MetricCollector {
     samples: ScrapedMetricValues,
     network: Option<P2pNetworkSnapshot>,
     sampled_at: (Instant, i64),
-    /// Consecutive samples with running requests but no completed one, by backend.
+    /// For each backend, the number of consecutive sampling intervals in which it had requests but completed none.
     stalled_samples: BTreeMap<String, f64>,
 }
 
@@ -191,8 +191,8 @@ struct MetricReadingsBuilder<'a> {
     readings: Vec<MetricSample>,
 }
 
-fn value_or_zero(sums: &BTreeMap<&str, f64>, subject: &str) -> f64 {
-    sums.get(subject).copied().unwrap_or_default()
+fn value_or_zero(sums: &BTreeMap<&str, f64>, key: &str) -> f64 {
+    sums.get(key).copied().unwrap_or_default()
 }
 
 impl<'a> MetricReadingsBuilder<'a> {
@@ -207,7 +207,8 @@ impl<'a> MetricReadingsBuilder<'a> {
         &mut self.readings[at]
     }
 
-    /// Returns a counter's increase, grouped by the label `group_by_label` and limited to `outcomes` unless that is empty.
+    /// Returns a counter's increase, grouped by the label `group_by_label` and limited to `outcomes` unless that is
+    /// empty.
     fn counter_increase(
         &self,
         name: &str,
@@ -219,7 +220,8 @@ impl<'a> MetricReadingsBuilder<'a> {
         })
     }
 
-    /// Adds anomaly detector samples with the mean of a histogram's new observations, grouped by the label `group_label`.
+    /// Adds anomaly detector samples with the mean of a histogram's new observations, grouped by the label
+    /// `group_label`.
     fn add_histogram_means(
         &mut self,
         signal: MonitoredMetric,
@@ -240,8 +242,8 @@ impl<'a> MetricReadingsBuilder<'a> {
         }
     }
 
-    /// Adds clock, disk, file and memory readings. `monotonic_seconds` is the elapsed monotonic time, `wall_seconds` the elapsed
-    /// wall-clock time.
+    /// Adds clock, disk, file and memory readings. `monotonic_seconds` is the elapsed monotonic time, `wall_seconds`
+    /// the elapsed wall-clock time.
     fn add_machine_readings(&mut self, monotonic_seconds: f64, wall_seconds: f64) {
         // Only backward jumps count: the wall clock jumps forward whenever a laptop wakes.
         self.add_reading(

@@ -5,7 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_domain::inference::affinity::ConversationPrefixHash;
-use bizra_domain::inference::continuation::{STALLS_MAX, StreamTranscript, heartbeats_missed_max};
+use bizra_domain::inference::continuation::{
+    STALLS_MAX, StreamTranscript, missed_heartbeats_before_failover,
+};
 use bizra_domain::inference::fairness::ClientFlow;
 use bizra_domain::inference::route::RouteStep;
 use bizra_domain::inference::task::EmbedOrRerankInput;
@@ -58,14 +60,15 @@ pub(super) struct BackendAttemptHistory {
     pub(super) done: Vec<BackendAttempt>,
     /// Time spent in queues.
     pub(super) queued: Duration,
-    /// Number of images that were replaced by text notes.
+    /// Number of images in the request that were not sent to the model, but replaced by a text placeholder.
     pub(super) omitted_images: usize,
     pub(super) transcript: StreamTranscript,
     /// Holds back generated text from the caller until it has been scanned for secrets.
     pub(super) leak_guard: CredentialLeakFilter,
     /// Requests sent to external backends.
     pub(super) egress: Vec<EgressRecord>,
-    /// Index of the last backend tried. Once text has been streamed, the last backend that continued the answer.
+    /// Index of the backend that was tried last. After streaming has begun, a failover updates it only if the new
+    /// backend continues the answer.
     pub(super) backend: usize,
     /// Usage ledger account of the machine that hosts the last backend tried.
     pub(super) machine: String,
@@ -111,7 +114,7 @@ pub(super) struct FailoverRunner<'r> {
     /// Failure that ended a stream after its first chunk.
     interruption: Option<BackendError>,
     member_waits: PeerInferenceTimeouts,
-    /// Whether the pool tier was requested but has no backend.
+    /// Whether the request was to be routed to the `pool` tier (other machines), but that tier has no backend.
     has_missed_pool: bool,
     /// Set if the prompt exceeded one model's context window; another may still fit it.
     too_long: Option<InferenceError>,
@@ -161,7 +164,8 @@ impl<'r> FailoverRunner<'r> {
         }
     }
 
-    /// Runs `steps` until a backend answers or fails with an error that any backend would return.
+    /// Tries the backends in `steps` in order until one answers. Stops early on an error that failover cannot fix, such
+    /// as an invalid request.
     pub(super) async fn run(
         &mut self,
         steps: &[RouteStep],
@@ -170,8 +174,9 @@ impl<'r> FailoverRunner<'r> {
             && self.request.is_resumable_by_prefill()
             && !self.pool.rules().continue_timeout.is_zero()
             && backend_indices(steps).count() > 1;
-        self.member_waits.heartbeats_missed_max = has_standby
-            .then(|| heartbeats_missed_max(estimate::estimate_prompt_tokens(self.request)));
+        self.member_waits.heartbeats_missed_max = has_standby.then(|| {
+            missed_heartbeats_before_failover(estimate::estimate_prompt_tokens(self.request))
+        });
         if !self.log.has_streamed() {
             let outcome = self.run_tiers(steps).await;
             if self.interruption.is_none() {
@@ -298,8 +303,8 @@ impl<'r> FailoverRunner<'r> {
     }
 
     /// Returns the error for a backend that timed out at `stage`, naming the setting that raises the timeout.
-    fn timeout_error(&self, index: usize, stage: TimeoutStage) -> InferenceError {
-        let backend = &self.pool.backends()[index];
+    fn timeout_error(&self, backend_index: usize, stage: TimeoutStage) -> InferenceError {
+        let backend = &self.pool.backends()[backend_index];
         let setting = match (&backend.addr, stage) {
             (_, TimeoutStage::Total) => return InferenceError::Timeout,
             (BackendAddr::Peer(_), _) => "inference.pool.first_token_ms",
@@ -333,10 +338,10 @@ impl<'r> FailoverRunner<'r> {
     /// Tries each backend of one tier once, then retries those that failed transiently.
     async fn run_tier(
         &mut self,
-        group: &[RouteStep],
+        tier_steps: &[RouteStep],
     ) -> Result<Option<(Tier, GenerationResult)>, InferenceError> {
         self.retryable.clear();
-        for step in group {
+        for step in tier_steps {
             match step {
                 RouteStep::Absent(tier) => self.record_tier_without_backend(*tier),
                 RouteStep::Try(index) => {
@@ -381,10 +386,10 @@ impl<'r> FailoverRunner<'r> {
         }
     }
 
-    /// Queues for the backend at `index` and calls it. Returns `None` if the next backend should be tried.
+    /// Queues for the backend at `backend_index` and calls it. Returns `None` if the next backend should be tried.
     async fn try_backend(
         &mut self,
-        index: usize,
+        backend_index: usize,
     ) -> Result<Option<(Tier, GenerationResult)>, InferenceError> {
         if self.until.is_expired() {
             return Err(InferenceError::Timeout);
@@ -406,12 +411,12 @@ impl<'r> FailoverRunner<'r> {
         let admitted = tokio::select! {
             biased;
             () = wait_until_disconnected(progress.as_ref()) => return Err(InferenceError::Cancelled),
-            admitted = pool.acquire_call_permit(index, self.hold, breaker, self.until, on_wait) => admitted,
+            admitted = pool.acquire_call_permit(backend_index, self.hold, breaker, self.until, on_wait) => admitted,
         };
         let slot = match admitted {
             Ok(slot) => slot,
             Err(refusal) => {
-                self.record_admission_rejection(index, refusal, began.elapsed());
+                self.record_admission_rejection(backend_index, refusal, began.elapsed());
                 return Ok(None);
             }
         };
@@ -419,10 +424,10 @@ impl<'r> FailoverRunner<'r> {
         let outcome = tokio::select! {
             biased;
             () = wait_until_disconnected(progress.as_ref()) => return Err(InferenceError::Cancelled),
-            outcome = self.call_backend(index, slot) => outcome,
+            outcome = self.call_backend(backend_index, slot) => outcome,
         };
         match outcome {
-            Ok(generated) => Ok(Some((pool.backends()[index].tier, generated))),
+            Ok(generated) => Ok(Some((pool.backends()[backend_index].tier, generated))),
             Err(error) if self.log.has_streamed() => {
                 // End the first search here, since it would make the next backend start over.
                 let outcome =
@@ -430,19 +435,19 @@ impl<'r> FailoverRunner<'r> {
                 self.interruption = Some(error);
                 outcome
             }
-            Err(error) => self.record_failure(index, error).map(|()| None),
+            Err(error) => self.record_failure(backend_index, error).map(|()| None),
         }
     }
 
-    /// Calls a backend, and retries while its actor or engine restarts. Keeps the concurrency permit meanwhile, so that the
-    /// request does not queue twice. Dropping the future cancels the work.
+    /// Calls a backend, and retries while its actor or engine restarts. Keeps the concurrency permit meanwhile, so that
+    /// the request does not queue twice. Dropping the future cancels the work.
     async fn call_backend(
         &mut self,
-        index: usize,
+        backend_index: usize,
         slot: BackendCallPermit,
     ) -> Result<GenerationResult, BackendError> {
         let (pool, request) = (self.pool, self.request);
-        let backend = &pool.backends()[index];
+        let backend = &pool.backends()[backend_index];
         // While the request was queued, the peer slot may have been reassigned to another member.
         if matches!(&backend.addr, BackendAddr::Peer(place) if place.current_peer().is_some())
             && !backend.addr.is_allowed_for_request(
@@ -459,7 +464,7 @@ impl<'r> FailoverRunner<'r> {
         let outcome = loop {
             let (began, sent) = (Instant::now(), self.log.transcript.sent_prefix().tokens);
             let span = trace::backend_attempt_span(backend.addr.name(), request);
-            let answer = self.call_backend_once(index, &span).await;
+            let answer = self.call_backend_once(backend_index, &span).await;
             let is_restarting = match &answer {
                 Err(CallError::Down { .. }) => self.progress.is_some(),
                 Ok(Err(BackendError::Unavailable(_))) => {
@@ -469,7 +474,7 @@ impl<'r> FailoverRunner<'r> {
             };
             let outcome = answer.unwrap_or_else(|error| Err(map_call_error(error)));
             let word = outcome.as_ref().map_or_else(BackendError::label, |_| "ok");
-            self.log_attempt(index, word, began.elapsed());
+            self.log_attempt(backend_index, word, began.elapsed());
             trace::record_attempt(&span, word, outcome.as_ref().ok());
             stalls = if self.log.transcript.sent_prefix().tokens > sent { 0 } else { stalls + 1 };
             // The client did not ask for the seed, so a server that rejects it must not fail the request.
@@ -485,7 +490,7 @@ impl<'r> FailoverRunner<'r> {
             {
                 break outcome;
             }
-            pool.record_attempt(index, word);
+            pool.record_attempt(backend_index, word);
         };
         let blame = match &outcome {
             Ok(_) => BackendHealthSignal::Healthy,
@@ -497,7 +502,7 @@ impl<'r> FailoverRunner<'r> {
                 if error.circuit_breaker_signal() == BackendHealthSignal::Unhealthy
                     && slot.would_open_breaker() =>
             {
-                Box::pin(self.probe_with_canary(index)).await
+                Box::pin(self.probe_backend_with_test_prompt(backend_index)).await
             }
             Err(error) => error.circuit_breaker_signal(),
         };
@@ -508,7 +513,7 @@ impl<'r> FailoverRunner<'r> {
     /// Requests the answer, or the rest of it, from a backend and streams its text to the caller.
     async fn call_backend_once(
         &mut self,
-        index: usize,
+        backend_index: usize,
         span: &Span,
     ) -> Result<Result<GenerationResult, BackendError>, CallError> {
         let Self {
@@ -525,7 +530,7 @@ impl<'r> FailoverRunner<'r> {
             ..
         } = *self;
         let (began, backend, is_continued) =
-            (Instant::now(), &pool.backends()[index], log.has_streamed());
+            (Instant::now(), &pool.backends()[backend_index], log.has_streamed());
         let (sender, mut pieces) = mpsc::channel(CHUNKS_MAX);
         let (sender, next) = (
             progress.is_some().then_some(sender),
@@ -561,14 +566,14 @@ impl<'r> FailoverRunner<'r> {
         if !is_continued {
             // Drop the empty part left by a backend that failed before its first token.
             log.transcript = StreamTranscript::default();
-            (log.backend, log.machine) = (index, machine.clone());
+            (log.backend, log.machine) = (backend_index, machine.clone());
         }
-        let prefix_tokens = estimate::estimate_answer_prefix_tokens(request);
+        let prefix_tokens = estimate::estimate_partial_answer_tokens(request);
         let mut model = request.model.clone().unwrap_or_default();
         let mut input = match EmbedOrRerankInput::from_request(request) {
             Some(task) => estimate::estimate_embed_or_rerank_tokens(
                 &task,
-                self.router.listing.context_length(index, &model).unwrap_or(usize::MAX),
+                self.router.listing.context_length(backend_index, &model).unwrap_or(usize::MAX),
             ),
             None => estimate::estimate_prompt_tokens(request),
         };
@@ -609,7 +614,7 @@ impl<'r> FailoverRunner<'r> {
                                 "cannot confirm that the backend has the same model that began the interrupted answer".to_owned();
                             return Err(BackendError::Unsupported { field: "prefix", reason });
                         }
-                        (log.backend, log.machine) = (index, machine.clone());
+                        (log.backend, log.machine) = (backend_index, machine.clone());
                         if log
                             .transcript
                             .begin_segment(backend.new_answer_segment(producer.clone()))
@@ -667,14 +672,15 @@ impl<'r> FailoverRunner<'r> {
 
     /// Sends a test (canary) request to tell a broken backend from one that failed only on a particular prompt. This
     /// keeps one user's prompts from opening the circuit breaker for everyone.
-    async fn probe_with_canary(&self, index: usize) -> BackendHealthSignal {
+    async fn probe_backend_with_test_prompt(&self, backend_index: usize) -> BackendHealthSignal {
         let Ok(request) =
             InferenceRequest::health_check_request(self.request.model.clone(), self.request.form)
         else {
             return BackendHealthSignal::None;
         };
         // Not the caller's deadline, which the caller could make too short for any answer.
-        let (addr, until) = (&self.pool.backends()[index].addr, Deadline::after(CANARY_TIMEOUT));
+        let (addr, until) =
+            (&self.pool.backends()[backend_index].addr, Deadline::after(CANARY_TIMEOUT));
         let answer = addr.generate(until, Box::new(request), None, until, self.member_waits).await;
         match answer.unwrap_or_else(|error| Err(map_call_error(error))) {
             Ok(_) => BackendHealthSignal::Healthy,
@@ -696,11 +702,11 @@ impl<'r> FailoverRunner<'r> {
     /// Records that a backend did not admit the request.
     fn record_admission_rejection(
         &mut self,
-        index: usize,
+        backend_index: usize,
         refusal: AdmissionRejection,
         elapsed: Duration,
     ) {
-        let name = self.pool.name(index);
+        let name = self.pool.name(backend_index);
         let (word, reason) = match refusal {
             AdmissionRejection::Open(_) => {
                 ("open", "circuit breaker is open after repeated failures")
@@ -708,9 +714,9 @@ impl<'r> FailoverRunner<'r> {
             AdmissionRejection::Shed(_) => ("busy", "too busy to answer before the deadline"),
             AdmissionRejection::TimedOut => ("timeout", "timed out in the queue"),
         };
-        self.failures.push((self.pool.backends()[index].tier, format!("{name}: {reason}")));
+        self.failures.push((self.pool.backends()[backend_index].tier, format!("{name}: {reason}")));
         if let AdmissionRejection::Shed(wait) = refusal {
-            self.record_retry_after(wait.unwrap_or(BUSY_RETRY_AFTER));
+            self.keep_shortest_retry_after(wait.unwrap_or(BUSY_RETRY_AFTER));
         }
         if let AdmissionRejection::Open(wait) = refusal {
             self.open_for = Some(self.open_for.map_or(wait, |known| known.min(wait)));
@@ -718,33 +724,37 @@ impl<'r> FailoverRunner<'r> {
         if refusal == AdmissionRejection::TimedOut {
             self.log.queued += elapsed;
         }
-        self.pool.record_attempt(index, word);
-        self.log_attempt(index, word, elapsed);
+        self.pool.record_attempt(backend_index, word);
+        self.log_attempt(backend_index, word, elapsed);
     }
 
-    fn log_attempt(&mut self, index: usize, outcome: &'static str, elapsed: Duration) {
-        let backend = self.pool.name(index).to_owned();
+    fn log_attempt(&mut self, backend_index: usize, outcome: &'static str, elapsed: Duration) {
+        let backend = self.pool.name(backend_index).to_owned();
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         debug!(actor = NAME, backend, outcome, elapsed_ms, "backend tried");
-        let tier = self.pool.backends()[index].tier;
+        let tier = self.pool.backends()[backend_index].tier;
         self.log.done.push(BackendAttempt { tier, backend, outcome, elapsed });
     }
 
-    fn record_retry_after(&mut self, delay: Duration) {
+    fn keep_shortest_retry_after(&mut self, delay: Duration) {
         self.retry_after = Some(self.retry_after.map_or(delay, |known| known.min(delay)));
     }
 
     /// Records a failed attempt. Returns an error if the next backend must not be tried.
-    fn record_failure(&mut self, index: usize, error: BackendError) -> Result<(), InferenceError> {
-        let said = format!("{}: {error}", self.pool.name(index));
-        self.failures.push((self.pool.backends()[index].tier, said));
+    fn record_failure(
+        &mut self,
+        backend_index: usize,
+        error: BackendError,
+    ) -> Result<(), InferenceError> {
+        let said = format!("{}: {error}", self.pool.name(backend_index));
+        self.failures.push((self.pool.backends()[backend_index].tier, said));
         if error.is_transient() {
-            self.retryable.push((index, error.clone()));
+            self.retryable.push((backend_index, error.clone()));
         }
         match error {
             BackendError::Unavailable(_) | BackendError::Unreachable(_) => Ok(()),
             BackendError::Timeout { stage, .. } => {
-                self.timeout = self.timeout_error(index, stage);
+                self.timeout = self.timeout_error(backend_index, stage);
                 Ok(())
             }
             BackendError::Unusable(_) => {
@@ -756,12 +766,12 @@ impl<'r> FailoverRunner<'r> {
                 Ok(())
             }
             BackendError::Busy { .. } => {
-                self.record_retry_after(BUSY_RETRY_AFTER);
+                self.keep_shortest_retry_after(BUSY_RETRY_AFTER);
                 Ok(())
             }
             BackendError::RetryableStatus { status, retry_after, .. } => {
                 if matches!(status, 429 | 503) {
-                    self.record_retry_after(retry_after.unwrap_or(BUSY_RETRY_AFTER));
+                    self.keep_shortest_retry_after(retry_after.unwrap_or(BUSY_RETRY_AFTER));
                 }
                 Ok(())
             }

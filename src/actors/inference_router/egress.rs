@@ -8,7 +8,8 @@ use bizra_config::RedactionMode;
 use bizra_domain::inference::analysis::TextAnalysisCache;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::egress::{
-    edit_strings_in_serialized_json, is_cloud_model, key_value_for_secret_scan, may_restore_secrets,
+    edit_strings_in_serialized_json, format_json_field_for_secret_scan, is_cloud_model,
+    may_unredact_tool_arguments,
 };
 use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::inference::{AnswerChunk, BackendError, GenerationResult, InferenceRequest};
@@ -133,9 +134,11 @@ fn redact_request_texts(
     let mut found = SensitiveValues::default();
     let cache = analyses.for_account(request.cache_salt.as_deref());
     request.for_each_outbound_text_mut(&mut |key, text| {
-        let labelled = key_value_for_secret_scan(key, text);
+        let labelled = format_json_field_for_secret_scan(key, text);
         let text = labelled.as_ref().unwrap_or(text);
-        cache.search_unless_clean(text, || redactor.find_sensitive_values(text, &mut found));
+        cache.scan_for_secrets_unless_cached_as_clean(text, || {
+            redactor.collect_secrets_and_pii(text, &mut found)
+        });
     });
     let placeholders =
         redactor.derive_placeholders(found, request.cache_salt.as_deref().unwrap_or_default())?;
@@ -228,7 +231,7 @@ impl ExternalRequestRedactionState<'_> {
                 *text = placeholders.restore(text, false)
             });
             // Checked with the real values, which may contain line breaks.
-            if may_restore_secrets(&restored, self.restore_tools) {
+            if may_unredact_tool_arguments(&restored, self.restore_tools) {
                 *call = restored;
             } else if restored != *call {
                 self.egress.unrestored_calls += 1;

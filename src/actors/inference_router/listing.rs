@@ -38,7 +38,7 @@ pub(super) struct BackendModelListCache {
 struct CachedBackendModelList {
     at: Option<Instant>,
     models: Vec<ModelInfo>,
-    /// Whether the backend has listed its models. Until then it may have any model.
+    /// Whether the backend has reported its model list yet. Until it has, no model can be ruled out for it.
     is_listed: bool,
 }
 
@@ -73,14 +73,14 @@ impl BackendModelListCache {
         models.filter(|all| all.iter().any(|models| !models.is_empty()))
     }
 
-    /// Whether the backend at `index` has listed its models.
-    pub(super) fn has_listed_models(&self, index: usize) -> bool {
-        lock(&self.seen[index]).is_listed
+    /// Whether the backend at `backend_index` has listed its models.
+    pub(super) fn has_listed_models(&self, backend_index: usize) -> bool {
+        lock(&self.seen[backend_index]).is_listed
     }
 
-    /// Returns the cached context length in tokens of a model of the backend at `index`.
-    pub(super) fn context_length(&self, index: usize, model: &str) -> Option<usize> {
-        find_model(&lock(&self.seen[index]).models, model)?.context_length
+    /// Returns the cached context length in tokens of a model of the backend at `backend_index`.
+    pub(super) fn context_length(&self, backend_index: usize, model: &str) -> Option<usize> {
+        find_model(&lock(&self.seen[backend_index]).models, model)?.context_length
     }
 
     /// Refreshes the cached model lists of federation members. This needs no network request, so it can be done every
@@ -97,7 +97,7 @@ impl BackendModelListCache {
         }
     }
 
-    /// Returns each backend's model availability for a request that names no model.
+    /// Returns, for each backend, whether it has a model to serve a request that does not specify one.
     pub(super) async fn default_model_availability(
         &self,
         deadline: Deadline,

@@ -19,7 +19,7 @@ use bizra_proof::digest::{Digest, domain_separated_digest};
 use crate::actors::inference_router::attempt::{BackendAttemptHistory, FailoverRunner};
 use crate::actors::inference_router::events::error_label;
 use crate::actors::inference_router::{RouterService, STEP_TIMEOUT};
-use crate::gate_runner::record_last_verdict_metric;
+use crate::gate_runner::count_last_verdict_in_metrics;
 use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::addr::Deadline;
 
@@ -34,8 +34,8 @@ const WINDOWS_MAX: usize = 4096;
 pub(super) type ModerationScoreCache = Mutex<HashMap<Digest, ModerationScore>>;
 
 impl RouterService {
-    /// Runs the moderation model on each text for which `settings` configures a moderation question, and adds the verdict
-    /// to the text's gate receipt. Stops at the first refusal.
+    /// Runs the moderation model on each text for which `settings` configures a moderation question, and adds the
+    /// verdict to the text's gate receipt. Stops at the first refusal.
     ///
     /// # Errors
     /// If the gate is strict and its model does not answer. The text is not at fault, so callers may retry.
@@ -91,7 +91,7 @@ impl RouterService {
                 }
             };
             settings.append_verdict(receipt, worst);
-            record_last_verdict_metric(&self.gate_meter, receipt);
+            count_last_verdict_in_metrics(&self.gate_meter, receipt);
             if !receipt.passed() {
                 break;
             }
@@ -102,12 +102,12 @@ impl RouterService {
     async fn highest_moderation_score(
         &self,
         settings: &ModerationSettings,
-        requests: Vec<(usize, String)>,
+        window_offsets_and_prompts: Vec<(usize, String)>,
         caller: (&InferenceRequest, &TokenBudgetHold),
         deadline: Deadline,
     ) -> Result<ModerationScore, InferenceError> {
         let mut worst = None::<ModerationScore>;
-        for (at, prompt) in requests {
+        for (at, prompt) in window_offsets_and_prompts {
             let reading = self
                 .moderate_text_window(
                     &settings.model,
@@ -155,7 +155,7 @@ impl RouterService {
             .validate(&RequestLimits::default())
             .map_err(|error| InferenceError::Failed(error.to_string()))?;
         let (conversation, hold) =
-            (ConversationPrefixHash::from_request(&request), caller.1.unbilled_copy());
+            (ConversationPrefixHash::from_request(&request), caller.1.clone_without_billing());
         let plan = self
             .build_route_plan(
                 &mut request,

@@ -22,7 +22,7 @@ pub(super) struct AnswerForOutputGates<'a> {
     /// Time that the request was allowed to take.
     pub(super) allowed: Duration,
     pub(super) elapsed: Duration,
-    /// Number of recent answers per backend.
+    /// Number of recent answers that each backend generated, which shows how evenly requests are distributed.
     pub(super) work: Vec<u64>,
 }
 

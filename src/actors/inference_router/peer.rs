@@ -50,7 +50,8 @@ const POLL_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct PeerInferenceTimeouts {
     /// Maximum time without progress from the member's model.
     pub(super) progress: Duration,
-    /// Maximum missed heartbeats mid-answer. Set only if another backend may be able to continue the stream.
+    /// Number of heartbeats that a peer may miss while streaming an answer before it is given up. `None` (no limit) if
+    /// no other backend could continue the answer.
     pub(super) heartbeats_missed_max: Option<u32>,
 }
 
@@ -165,9 +166,7 @@ pub(super) async fn generate(
     let PeerAnswerAccumulator { text, thoughts, producer, first_token_at: first, vectors } =
         received;
     let submit = |answer: ClaimedAnswer, has_seed: bool, (model, model_digest), envelope| {
-        if let (Some(model_digest), None) =
-            (model_digest, answer.reason_model_check_is_impossible(request))
-        {
+        if let (Some(model_digest), None) = (model_digest, answer.unverifiable_reason(request)) {
             let sampling = SamplingParams {
                 seed: request.sampling.seed.filter(|_| has_seed),
                 ..request.sampling.clone()
@@ -221,7 +220,7 @@ pub(super) async fn generate(
     let is_from_engine = payload.tier.as_deref() == Some(Tier::Edge.as_str());
     // A member of an earlier version has other random numbers, and must not be signed as having explicit parameters.
     let has_standard_sampler = is_from_engine && payload.has_salted_prompt_hash();
-    let is_sampled = !request.form.is_encoder_task();
+    let is_sampled = !request.form.is_embedding_or_rerank();
     let mut generated = GenerationResult {
         reasoning: thoughts,
         vectors,
@@ -320,13 +319,14 @@ struct PeerAnswerAccumulator {
 }
 
 impl PeerAnswerAccumulator {
-    /// Forwards a peer's answer chunks to `chunk_sender`, starting with `chunk`, and returns the peer's unverified envelope.
+    /// Forwards a peer's answer chunks to `chunk_sender`, starting with `chunk`, and returns the peer's unverified
+    /// envelope.
     async fn forward_chunks(
         &mut self,
         mut chunk: PeerInferenceChunk,
         mut frames: FrameStream,
         request: &InferenceRequest,
-        (place, link): (&PeerRoutingEntry, &AvailablePeer),
+        (routing_entry, peer): (&PeerRoutingEntry, &AvailablePeer),
         chunk_sender: Option<mpsc::Sender<AnswerChunk>>,
         timeouts: PeerInferenceTimeouts,
     ) -> Result<Value, BackendError> {
@@ -341,7 +341,7 @@ impl PeerAnswerAccumulator {
                     None
                 }
                 PeerInferenceChunk::Failed(failure) => {
-                    return Err(failure.into_backend_error(place.name()));
+                    return Err(failure.into_backend_error(routing_entry.name()));
                 }
                 PeerInferenceChunk::Producer(ModelAndEngineId { model, model_digest, engine }) => {
                     // Truncate: these strings go into the envelope.
@@ -355,8 +355,10 @@ impl PeerAnswerAccumulator {
                 }
                 // Older versions ignore the prefix and start over.
                 _ if request.prefix.is_some() && self.producer.is_none() => {
-                    let reason =
-                        format!("{} runs a version that cannot continue answers", link.name);
+                    let reason = format!(
+                        "{} runs an older version that cannot resume an interrupted answer",
+                        peer.name
+                    );
                     return Err(BackendError::Unsupported { field: "prefix", reason });
                 }
                 PeerInferenceChunk::Text(text) => {
@@ -372,7 +374,7 @@ impl PeerAnswerAccumulator {
                         || more.iter().any(|it| it.0.len() > DIMENSIONS_MAX)
                     {
                         return Err(backend_error(
-                            place,
+                            routing_entry,
                             "the member sent too many or oversized embedding vectors".to_owned(),
                         ));
                     }
@@ -386,7 +388,7 @@ impl PeerAnswerAccumulator {
                 1..=PAYLOAD_BYTES_MAX => _ = self.first_token_at.get_or_insert_with(Instant::now),
                 _ => {
                     return Err(backend_error(
-                        place,
+                        routing_entry,
                         "the member sent more text than an envelope can hold".to_owned(),
                     ));
                 }
@@ -406,11 +408,11 @@ impl PeerAnswerAccumulator {
                 biased;
                 next = timeout_at((progress_at + timeouts.progress).into(), frames.receive()) => next,
                 () = sleep_for_heartbeat_intervals(missed_max.unwrap_or(0)), if missed_max.is_some() => {
-                    return Err(peer_left_error(link, &"it sends no heartbeats"));
+                    return Err(peer_left_error(peer, &"it sends no heartbeats"));
                 }
             };
-            let next = next.map_err(|_| timeout_error(place, self.first_token_at))?;
-            chunk = next.map_err(|error| peer_left_error(link, &error))?;
+            let next = next.map_err(|_| timeout_error(routing_entry, self.first_token_at))?;
+            chunk = next.map_err(|error| peer_left_error(peer, &error))?;
         }
     }
 }
@@ -422,12 +424,14 @@ struct StreamedPeerAnswerContent {
     text: Option<String>,
     thoughts_hash: Option<String>,
     vectors_hash: Option<String>,
-    /// Model and engine that the member announced. Members on earlier versions send neither these nor the model's reasoning.
+    /// Model and engine that the member announced. Members on earlier versions send neither these nor the model's
+    /// reasoning.
     producer: Option<ModelAndEngineId>,
 }
 
-/// Verifies a member's envelope and returns it with its payload and bytes. It must have the random `id` chosen for this
-/// request (against replay), be signed by `key`, answer `request`, and sign what was `streamed`.
+/// Verifies the signed envelope of a peer's answer, and returns it with its payload and serialized bytes. The envelope
+/// must have the random `id` chosen for this request, which prevents replays, and be signed by `key`. Its payload must
+/// match both `request` and the content that the peer `streamed`.
 fn verify_answer(
     envelope: &Value,
     id: EnvelopeId,
@@ -461,7 +465,10 @@ fn verify_answer(
         (&it.model_digest, &streamed.thoughts_hash)
             != (&payload.model_digest, &payload.thoughts_hash)
     }) {
-        return Err("the peer's envelope differs from the streamed model or reasoning".to_owned());
+        return Err(
+            "the model or reasoning text that the peer signed differs from what it streamed"
+                .to_owned(),
+        );
     }
     let salted = |digest: &String| {
         if payload.has_salted_prompt_hash() {

@@ -8,7 +8,7 @@ use bizra_domain::inference::route::{self, ModelAvailability, RouteCandidate, Ro
 use bizra_domain::inference::{
     BackendError, InferenceError, InferenceRequest, KeepAlive, ModelInfo, Tier,
 };
-use bizra_domain::ledger::{LOCAL, UsageCounters, UsageUpperBound};
+use bizra_domain::ledger::{LOCAL, RequestTokenUpperBound, UsageCounters};
 use bizra_domain::rate::ClientIdentity;
 
 use crate::actors::inference_router::{
@@ -16,7 +16,8 @@ use crate::actors::inference_router::{
 };
 use crate::messages::addr::Deadline;
 
-/// Error hint for a request that failed without being sent to a federation member (pool tier) that could have served it.
+/// Error hint for a request that failed without being sent to a federation member (pool tier) that could have served
+/// it.
 const POOL_NOT_USED_ADVICE: &str = "The prompt was not sent to other machines; request the pool tier, or set inference.pool.overflow";
 
 /// Backends to try for an inference request, in order.
@@ -152,8 +153,8 @@ impl RouterService {
     }
 
     /// Selects the model for an embedding, rerank or infill request that names none: the first capable one, lowest tier
-    /// first. Load is ignored, since vectors of different models are not comparable. A pool-tier model is chosen only if
-    /// text generation would also be allowed to use that tier.
+    /// first. Load is ignored, since vectors of different models are not comparable. A pool-tier model is chosen only
+    /// if text generation would also be allowed to use that tier.
     pub(super) async fn default_model(
         &self,
         request: &InferenceRequest,
@@ -198,21 +199,22 @@ impl RouterService {
         Err(InferenceError::Unsupported { field: "model", reason })
     }
 
-    /// Whether `backend` may serve this request. `members` lists the peers that the client's API key may use; `None`
-    /// means all.
+    /// Whether `backend` may serve this request. `allowed_peer_ids` lists the peers that the client's API key may use;
+    /// `None` means all.
     fn is_backend_allowed(
         &self,
         backend: &Backend,
         request: &InferenceRequest,
         client: ClientIdentity,
-        members: Option<&[String]>,
+        allowed_peer_ids: Option<&[String]>,
     ) -> bool {
-        backend.addr.is_allowed_for_request(request, self.pool.rules(), members)
+        backend.addr.is_allowed_for_request(request, self.pool.rules(), allowed_peer_ids)
             && !(request.is_from_peer && backend.tier == Tier::Pool)
             && (backend.is_shared || !matches!(client, ClientIdentity::Member(_)))
     }
 
-    /// Loads or unloads a model on the first backend that has it, and returns its listed name.
+    /// Loads a model into memory on the first backend that has it, or unloads it if `keep_alive` is zero. Returns the
+    /// model's full name.
     pub(super) async fn load_or_unload_model(
         &self,
         client: ClientIdentity,
@@ -238,7 +240,7 @@ impl RouterService {
             });
         };
         // Costs no tokens, but counts as a request and requires a key with budget left.
-        let demand = UsageUpperBound { model: None, input_max: 0, output_max: 1 };
+        let demand = RequestTokenUpperBound { model: None, input_max: 0, output_max: 1 };
         self.accounts
             .reserve_token_budget(client, demand)
             .await?
@@ -270,16 +272,16 @@ impl RouterService {
         })
     }
 
-    /// Finds the model called `name`, preferring this node's own backends, then pool-tier models with an owner-configured
-    /// alias.
+    /// Finds the model called `name`, preferring this node's own backends, then pool-tier models with an
+    /// owner-configured alias.
     ///
     /// The order keeps a federation member from attracting prompts by listing the same name.
     pub(super) fn resolve_model_name<'m>(
         models: &'m [ModelInfo],
         name: &str,
-        wants_pool: bool,
+        is_pool_tier_requested: bool,
     ) -> Option<&'m ModelInfo> {
-        let local = models.iter().filter(|it| !wants_pool && it.tier != Tier::Pool);
+        let local = models.iter().filter(|it| !is_pool_tier_requested && it.tier != Tier::Pool);
         let aliased = models.iter().filter(|it| it.tier == Tier::Pool && !it.aliases.is_empty());
         route::find_model(local, name)
             .or_else(|| route::find_model(aliased, name))
@@ -291,7 +293,7 @@ impl RouterService {
     async fn resolve_model_per_backend(
         &self,
         model: &mut String,
-        wants_pool: bool,
+        is_pool_tier_requested: bool,
         deadline: Deadline,
     ) -> Vec<Vec<String>> {
         let lists = match self.listing.find_cached_models(model) {
@@ -299,7 +301,8 @@ impl RouterService {
             None => self.listing.refresh(deadline).await,
         };
         let backends = self.pool.backends();
-        let found = Self::resolve_model_name(&lists.concat(), model, wants_pool).cloned();
+        let found =
+            Self::resolve_model_name(&lists.concat(), model, is_pool_tier_requested).cloned();
         let nearest = found.map(|found| {
             model.clone_from(&found.name);
             found.tier
@@ -315,11 +318,11 @@ impl RouterService {
         lists.iter().enumerate().map(names).collect()
     }
 
-    /// Returns the tier that a request asks for, directly or by naming one of the `allowed` backends.
+    /// Returns the tier that a request asks for, directly or by naming one of the `allowed_backend_indices` backends.
     fn requested_tier(
         &self,
         request: &InferenceRequest,
-        allowed: &[usize],
+        allowed_backend_indices: &[usize],
     ) -> Result<Option<Tier>, InferenceError> {
         let Some(name) = &request.backend else { return Ok(request.tier) };
         let unable = |reason: String| Err(InferenceError::Unsupported { field: "backend", reason });
@@ -331,9 +334,13 @@ impl RouterService {
                 "there is no such backend; name a backend of this node, or a member by its node id"
                     .to_owned(),
             ),
-            Some((index, it)) if it.tier == Tier::Pool && !allowed.contains(&index) => unable(
-                format!("{name} is not among the members that the node and the API key allow"),
-            ),
+            Some((index, it))
+                if it.tier == Tier::Pool && !allowed_backend_indices.contains(&index) =>
+            {
+                unable(format!(
+                    "{name} is not among the members that the node and the API key allow"
+                ))
+            }
             Some((_, it)) if request.tier.is_some_and(|tier| tier != it.tier) => {
                 unable(format!("{name} serves the tier {}; omit tier or backend", it.tier))
             }
@@ -403,7 +410,8 @@ breaker; run bizra doctor for details";
     }
 }
 
-/// Returns the advice for a node that has only the demo model. `unreachable_members` names unreachable members that may have others.
+/// Builds the error message for a node whose only available model is the embedded demo model. `unreachable_members`
+/// names the offline peers that may have other models.
 fn no_model_message(unreachable_members: &[String]) -> String {
     let reason = match unreachable_members {
         [] => "there is no model for this request except the demo model, which gives no useful answers".to_owned(),

@@ -49,8 +49,8 @@ struct BackendPoolInner {
     state: Mutex<BackendPoolMutableState>,
 }
 
-/// Queues, circuit breakers and retry budget of all backends. Each operation leaves it consistent, so lock poisoning can
-/// be ignored.
+/// Queues, circuit breakers and retry budget of all backends. Each operation leaves it consistent, so lock poisoning
+/// can be ignored.
 #[derive(Debug)]
 struct BackendPoolMutableState {
     backends: Vec<BackendQueueState>,
@@ -139,7 +139,8 @@ impl BackendPool {
         let inner =
             BackendPoolInner { backends, rules, answers, meter, events, epoch: born, state: known };
         let pool = Self(Arc::new(inner));
-        for backend in pool.backends().iter().filter(|backend| !backend.addr.is_vacant_peer_slot())
+        for backend in
+            pool.backends().iter().filter(|backend| !backend.addr.is_peer_slot_without_peer())
         {
             pool.meter().init_backend_series(backend.addr.name());
         }
@@ -167,12 +168,12 @@ impl BackendPool {
     }
 
     /// Counts an attempt on a backend by outcome, including attempts that were not admitted.
-    pub(super) fn record_attempt(&self, index: usize, outcome: &'static str) {
-        self.0.answers.record_attempt(self.name(index), outcome);
+    pub(super) fn record_attempt(&self, backend_index: usize, outcome: &'static str) {
+        self.0.answers.record_attempt(self.name(backend_index), outcome);
     }
 
-    pub(super) fn name(&self, index: usize) -> &str {
-        self.0.backends[index].addr.name()
+    pub(super) fn name(&self, backend_index: usize) -> &str {
+        self.0.backends[backend_index].addr.name()
     }
 
     /// Counts a new request, which increases the number of retries allowed, and returns the request's sequence number.
@@ -183,8 +184,8 @@ impl BackendPool {
         known.requests
     }
 
-    /// Returns the load of each backend. `conversation` is set when a request continues a chat, to mark the backend that
-    /// has the chat in its prompt cache.
+    /// Returns the load of each backend. `conversation` is set when a request continues a chat, to mark the backend
+    /// that has the chat in its prompt cache.
     pub(super) fn backend_loads(
         &self,
         model: Option<&str>,
@@ -215,22 +216,22 @@ impl BackendPool {
     }
 
     /// Whether the circuit breaker of `model` on the backend would let a request through.
-    pub(super) fn breaker_would_admit(&self, index: usize, model: Option<&str>) -> bool {
-        self.state().breakers.would_allow(index, model, self.now())
+    pub(super) fn breaker_would_admit(&self, backend_index: usize, model: Option<&str>) -> bool {
+        self.state().breakers.would_allow(backend_index, model, self.now())
     }
 
-    /// Waits for a permit to call the backend at `index`. While the request is queued, `on_wait` is called about once
-    /// per second with the number of requests ahead of it.
+    /// Waits for a permit to call the backend at `backend_index`. While the request is queued, `report_queue_position`
+    /// is called about once per second with the number of requests ahead of it.
     pub(super) async fn acquire_call_permit(
         &self,
-        index: usize,
+        backend_index: usize,
         hold: &TokenBudgetHold,
         breaker: CircuitBreakerToCheck<'_>,
         deadline: Deadline,
-        on_wait: impl Fn(usize),
+        report_queue_position: impl Fn(usize),
     ) -> Result<BackendCallPermit, AdmissionRejection> {
         let (came, client) = (Instant::now(), hold.client);
-        let mut place = self.try_acquire(index, client, breaker, deadline)?;
+        let mut place = self.try_acquire(backend_index, client, breaker, deadline)?;
         if let Some((ticket, called)) = &mut place.queued {
             let turn = async {
                 let mut ticks = tokio::time::interval(POSITION_INTERVAL);
@@ -239,8 +240,8 @@ impl BackendPool {
                         biased;
                         called = &mut *called => return called,
                         _ = ticks.tick() => {
-                            let ahead = self.state().backends[index].admission.queued_ahead_of_ticket(*ticket);
-                            ahead.into_iter().for_each(&on_wait);
+                            let ahead = self.state().backends[backend_index].admission.queued_ahead_of_ticket(*ticket);
+                            ahead.into_iter().for_each(&report_queue_position);
                         }
                     }
                 }
@@ -250,23 +251,29 @@ impl BackendPool {
                 Ok(Ok(QueueAdmissionResult::Displaced)) => {
                     place.queued = None;
                     place.holds_slot = false;
-                    self.meter().record_load_shed(self.name(index));
-                    return Err(AdmissionRejection::Shed(self.estimated_wait(index, client)));
+                    self.meter().record_load_shed(self.name(backend_index));
+                    return Err(AdmissionRejection::Shed(
+                        self.estimated_wait(backend_index, client),
+                    ));
                 }
                 Ok(Err(_)) | Err(_) => return Err(AdmissionRejection::TimedOut),
             }
         }
         let waited = came.elapsed();
         place.holder = Some((client, hold.reservation.priority, Instant::now()));
-        self.meter().record_queue_time(self.name(index), waited);
+        self.meter().record_queue_time(self.name(backend_index), waited);
         // The breaker may have opened meanwhile.
         let pass = match breaker {
             CircuitBreakerToCheck::Bypass => None,
             CircuitBreakerToCheck::Of(model) => {
                 let (now, breakers) = (self.now(), &mut self.state().breakers);
-                let pass = breakers.try_acquire(index, model, now);
+                let pass = breakers.try_acquire(backend_index, model, now);
                 Some(pass.ok_or_else(|| {
-                    AdmissionRejection::Open(breakers.remaining_open_time(index, model, now))
+                    AdmissionRejection::Open(breakers.remaining_open_time(
+                        backend_index,
+                        model,
+                        now,
+                    ))
                 })?)
             }
         };
@@ -282,7 +289,7 @@ impl BackendPool {
     /// Takes one of the backend's concurrency slots or a position in its queue, without waiting.
     fn try_acquire(
         &self,
-        index: usize,
+        backend_index: usize,
         client: ClientIdentity,
         breaker: CircuitBreakerToCheck<'_>,
         deadline: Deadline,
@@ -290,18 +297,20 @@ impl BackendPool {
         let now = self.now();
         let mut known = self.state();
         if let CircuitBreakerToCheck::Of(model) = breaker
-            && !known.breakers.would_allow(index, model, now)
+            && !known.breakers.would_allow(backend_index, model, now)
         {
-            return Err(AdmissionRejection::Open(
-                known.breakers.remaining_open_time(index, model, now),
-            ));
+            return Err(AdmissionRejection::Open(known.breakers.remaining_open_time(
+                backend_index,
+                model,
+                now,
+            )));
         }
-        let backend_state = &mut known.backends[index];
+        let backend_state = &mut known.backends[backend_index];
         let wait = backend_state.admission.estimated_wait(client);
         let waits = match backend_state.admission.admit(client, deadline.remaining()) {
             admission::AdmissionOutcome::Admitted => None,
             admission::AdmissionOutcome::Shed => {
-                self.meter().record_load_shed(self.name(index));
+                self.meter().record_load_shed(self.name(backend_index));
                 return Err(AdmissionRejection::Shed(wait));
             }
             admission::AdmissionOutcome::Queued { ticket, evicted: instead_of } => {
@@ -318,7 +327,7 @@ impl BackendPool {
         };
         Ok(BackendSlotOrQueuePosition {
             pool: self.clone(),
-            index,
+            index: backend_index,
             queued: waits,
             holds_slot: true,
             duration: None,
@@ -327,14 +336,14 @@ impl BackendPool {
     }
 
     /// Returns the estimated queueing time on the backend.
-    fn estimated_wait(&self, index: usize, client: ClientIdentity) -> Option<Duration> {
-        self.state().backends[index].admission.estimated_wait(client)
+    fn estimated_wait(&self, backend_index: usize, client: ClientIdentity) -> Option<Duration> {
+        self.state().backends[backend_index].admission.estimated_wait(client)
     }
 
     /// Takes one retry from the retry budget. Returns `false` if it is exhausted.
-    pub(super) fn try_spend_retry(&self, index: usize) -> bool {
+    pub(super) fn try_spend_retry(&self, backend_index: usize) -> bool {
         let may = self.state().retries.try_withdraw();
-        self.meter().record_retry(self.name(index), may);
+        self.meter().record_retry(self.name(backend_index), may);
         may
     }
 
@@ -342,15 +351,15 @@ impl BackendPool {
     pub(super) fn record_answering_backend(
         &self,
         conversation: ConversationPrefixHash,
-        index: usize,
+        backend_index: usize,
     ) -> Vec<u64> {
         let mut known = self.state();
-        known.affinity.record(conversation, index);
-        known.work.record_request(index);
+        known.affinity.record(conversation, backend_index);
+        known.work.record_request(backend_index);
         let work = self.backends().iter().zip(known.work.counts());
         // Skip vacant peer slots without recent answers: they could not have done any work.
-        let work =
-            work.filter(|(backend, count)| **count > 0 || !backend.addr.is_vacant_peer_slot());
+        let work = work
+            .filter(|(backend, count)| **count > 0 || !backend.addr.is_peer_slot_without_peer());
         work.map(|(_, count)| *count).collect()
     }
 
@@ -376,7 +385,9 @@ impl BackendPool {
             }
         };
         let all = self.backends().iter().zip(&known.backends).enumerate();
-        all.filter(|(_, (backend, _))| !backend.addr.is_vacant_peer_slot()).map(info).collect()
+        all.filter(|(_, (backend, _))| !backend.addr.is_peer_slot_without_peer())
+            .map(info)
+            .collect()
     }
 
     /// Updates the load and circuit breaker gauges of all backends.
@@ -387,7 +398,7 @@ impl BackendPool {
             .map(BreakerStatus::as_str);
         for (index, (backend, state)) in self.backends().iter().zip(backends).enumerate() {
             // Keep exporting vacated slots, or a departed member's last load would remain forever.
-            state.is_exported |= !backend.addr.is_vacant_peer_slot();
+            state.is_exported |= !backend.addr.is_peer_slot_without_peer();
             if state.is_exported {
                 let name = backend.addr.name();
                 self.meter().set_running_and_queued_counts(
@@ -404,8 +415,8 @@ impl BackendPool {
         }
     }
 
-    fn publish_breaker_change(&self, index: usize, change: BreakerTransition) {
-        let backend = self.name(index).to_owned();
+    fn publish_breaker_change(&self, backend_index: usize, change: BreakerTransition) {
+        let backend = self.name(backend_index).to_owned();
         let event = match change {
             BreakerTransition::Opened(pause) => {
                 let seconds = pause.as_secs();
@@ -484,7 +495,7 @@ impl Drop for BackendSlotOrQueuePosition {
 #[derive(Debug)]
 pub(super) struct BackendCallPermit {
     slot: BackendSlotOrQueuePosition,
-    pass: Option<breaker::KeyedBreakerPermit>,
+    pass: Option<breaker::BreakerRegistryCallPermit>,
     /// Whether the call's outcome is yet to be recorded.
     is_outcome_pending: bool,
     began: Instant,

@@ -1,6 +1,6 @@
 //! Builds the envelopes of answers and refusals.
 
-use bizra_domain::inference::check::token_texts_match;
+use bizra_domain::inference::check::tokens_concatenate_to_answer;
 use bizra_domain::inference::continuation::AnswerSegment;
 use bizra_domain::inference::logprobs::logprobs_digest;
 use bizra_domain::inference::task::vectors_digest;
@@ -65,7 +65,11 @@ impl AnswerEnvelopeInputs<'_> {
         let is_direct = is_served_by_own_engine_on_first_try(route.tier, route.attempts);
         // The gates read the text and the calls, so tokens that spell anything else are left out.
         let has_tokens = generated.token_texts.len() <= TOKEN_TEXTS_MAX
-            && token_texts_match(&generated.token_texts, &generated.text, &generated.calls);
+            && tokens_concatenate_to_answer(
+                &generated.token_texts,
+                &generated.text,
+                &generated.calls,
+            );
         let payload = AnswerPayload {
             r#type: INFERENCE.to_owned(),
             model_digest: generated.model_digest.clone(),

@@ -20,10 +20,10 @@ use crate::messages::pattern_memory::PatternMemoryError;
 /// Timeout for one batch of texts, including loading the model.
 const TASK_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Number of hex digits of a model's digest in its embedder name.
+/// Number of hex digits of the model's hash in the id (`name@hash`) that records which model made an embedding.
 const DIGEST_DIGITS: usize = 12;
 
-/// The usable embedding and rerank models of the node's own engines, as listed at one moment.
+/// Snapshot of the embedding and rerank models that this node can run itself.
 #[derive(Debug, Default)]
 pub(super) struct InstalledEncoders(Vec<InstalledEncoder>);
 
@@ -35,7 +35,8 @@ pub(super) struct InstalledEncoder {
 }
 
 impl InstalledEncoders {
-    /// Lists the models of `edge`; there are none without it.
+    /// Lists the embedding and rerank models of `edge`, the backend that runs this node's own models. Returns an empty
+    /// list if `edge` is `None`.
     pub(super) async fn list(edge: Option<&Addr<BackendMsg>>) -> Result<Self, PatternMemoryError> {
         let Some(edge) = edge else { return Ok(Self::default()) };
         let models = edge.models(Deadline::after(TASK_TIMEOUT)).await.map_err(unavailable_error)?;
@@ -47,12 +48,15 @@ impl InstalledEncoders {
         self.0.iter().filter(move |it| it.model.forms.contains(&kind))
     }
 
-    /// Finds the embedding model that has the name of `embedder`. Its weights may have changed since.
+    /// Finds the installed embedding model whose name matches `embedder`. The hash is not compared, so the model may be
+    /// another version than the one that `embedder` identifies.
     pub(super) fn find_embedder(&self, embedder: &EmbedderId) -> Option<&InstalledEncoder> {
-        self.of_kind(InferenceRequestKind::Embedding).find(|it| it.label() == embedder.model_name())
+        self.of_kind(InferenceRequestKind::Embedding)
+            .find(|it| it.truncated_model_name() == embedder.model_name())
     }
 
-    /// Chooses the model for new texts: the first installed one of `preferred`, or else any.
+    /// Chooses the embedding model for new texts: the first of `preferred` that is installed, or else any installed
+    /// embedding model.
     pub(super) fn choose_embedder<'e>(
         &self,
         preferred: impl IntoIterator<Item = &'e EmbedderId>,
@@ -67,8 +71,8 @@ impl InstalledEncoders {
 }
 
 impl InstalledEncoder {
-    /// Name of the model, shortened to fit an embedder name.
-    fn label(&self) -> &str {
+    /// Returns the model's name, truncated so that the id `name@hash` has at most `EMBEDDER_CHARS_MAX` characters.
+    fn truncated_model_name(&self) -> &str {
         let name = &self.model.name;
         &name[..name.floor_char_boundary(EMBEDDER_CHARS_MAX - DIGEST_DIGITS - 1)]
     }
@@ -87,7 +91,7 @@ impl InstalledEncoder {
         // With the digest in the name, other weights under the same model name get an index of their own.
         let digest =
             model_digest.as_deref().and_then(|it| it.rsplit(':').next()).unwrap_or_default();
-        let name = format!("{}@{digest:.DIGEST_DIGITS$}", self.label());
+        let name = format!("{}@{digest:.DIGEST_DIGITS$}", self.truncated_model_name());
         let embeddings = vectors.iter().map(|vector| {
             let embedder = EmbedderId { name: name.clone(), version: 1, dimension: vector.0.len() };
             PatternEmbedding::from_f32(&embedder, &vector.0).map_err(|error| self.failure(error))
@@ -95,7 +99,7 @@ impl InstalledEncoder {
         embeddings.collect::<Result<_, _>>().map(Some)
     }
 
-    /// Embeds `texts`, in order, each up to the end of the context window.
+    /// Returns one embedding per text, truncating texts that exceed the model's context window.
     pub(super) async fn embed_truncated(
         &self,
         texts: Vec<String>,
@@ -120,7 +124,7 @@ impl InstalledEncoder {
         Ok(scored.vectors.into_iter().flat_map(|it| it.0).collect())
     }
 
-    /// Runs a task; `None` if an input is too long.
+    /// Runs an embedding or rerank request on this model. Returns `None` if an input exceeds the context window.
     async fn run(
         &self,
         task: &EmbedOrRerankInput,

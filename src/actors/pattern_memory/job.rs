@@ -28,14 +28,15 @@ pub(super) enum PatternWriteJob {
         change: PatternChange,
         reply: Reply<Result<PatternChangeResult, PatternMemoryError>>,
     },
-    /// Stores the embedded chunks of a document, if its account then has at most `chunks_max`.
+    /// Stores or replaces a document's text chunks and their embeddings. Fails if the owning account would then have
+    /// more than `chunks_max` chunks.
     ReplaceDocument {
         document: Arc<DocumentId>,
         chunks: Vec<PatternDraft>,
         chunks_max: usize,
         reply: Reply<Result<DocumentSummary, PatternMemoryError>>,
     },
-    /// Deletes an account's document of this name, or all its documents.
+    /// Deletes the named document of an account, or all of the account's documents if no name is given.
     ForgetDocuments {
         account: String,
         name: Option<String>,
@@ -70,7 +71,7 @@ pub(super) enum PatternJobOutcome {
 
 impl PatternWriteJob {
     /// Returns the number of texts that this write job is to store as patterns.
-    pub(super) fn insert_text_count(&self) -> usize {
+    pub(super) fn count_texts_to_insert(&self) -> usize {
         match self {
             Self::Learn { lessons, .. } | Self::ReplaceDocument { chunks: lessons, .. } => {
                 lessons.len()
@@ -80,7 +81,7 @@ impl PatternWriteJob {
     }
 
     /// Whether this write job can increase the size of the database.
-    pub(super) fn grows_store(&self) -> bool {
+    pub(super) fn can_grow_database(&self) -> bool {
         matches!(self, Self::Learn { .. } | Self::ReplaceDocument { .. })
     }
 

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use arc_swap::ArcSwap;
 use bizra_domain::embedding::{Embed, EmbedError, ngram, validate_text_to_embed};
 use bizra_domain::federation::ProposalId;
-use bizra_domain::pattern::sources::SourceHistory;
+use bizra_domain::pattern::sources::RetrievalHistory;
 use bizra_domain::pattern::table::PatternTable;
 use bizra_domain::pattern::view::{
     PatternMemoryStats, PatternTableSnapshot, QueryTextOrEmbedding, RecallQuery,
@@ -25,7 +25,7 @@ use bizra_domain::pattern::{
     PatternWithContent,
 };
 use bizra_store::{PatternTablesStatus, PatternWriteBatch, PatternWriteOutcome, Store, StoreError};
-pub use documents::DocumentDeps;
+pub use documents::DocumentIndexingDependencies;
 use tokio::sync::{Mutex as AsyncMutex, Semaphore};
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -49,11 +49,11 @@ const JOBS_MAX: usize = BATCH_MAX;
 pub struct PatternServiceDeps {
     /// Persists the patterns.
     pub store: Arc<Store>,
-    /// Embeds texts that come without an embedding. An installed embedding model takes the place of the n-gram embedder,
-    /// unless patterns use that already.
+    /// Default embedder for texts submitted without an embedding. If this is the built-in n-gram embedder and no stored
+    /// pattern uses it yet, an installed embedding model is used instead.
     pub embedder: Arc<dyn Embed>,
-    /// Models and limits for documents.
-    pub documents: DocumentDeps,
+    /// Dependencies and limits for indexing and searching uploaded documents.
+    pub documents: DocumentIndexingDependencies,
     /// Capacity limits for stored patterns.
     pub bounds: PatternLimits,
     /// Maximum number of concurrent pattern searches and embedding computations.
@@ -77,11 +77,12 @@ pub struct PatternService {
     ledger_state: AsyncMutex<PatternWriterState>,
     view: ArcSwap<PatternTableSnapshot>,
     uses: Mutex<HashMap<PatternId, (u64, i64)>>,
-    source_history: Mutex<SourceHistory>,
+    source_history: Mutex<RetrievalHistory>,
     computing: Arc<Semaphore>,
-    /// One permit for embedding a batch of chunks, so that a search waits for one batch however many uploads there are.
+    /// Semaphore that lets document uploads embed only one batch of chunks at a time, so that a search query never
+    /// queues behind more than one batch.
     uploading: Semaphore,
-    /// Per account with an upload in progress, a lock at which its further uploads wait.
+    /// Per-account locks that make each account's document uploads run one at a time.
     uploads: Mutex<HashMap<String, Arc<AsyncMutex<()>>>>,
 }
 
@@ -154,7 +155,8 @@ impl PatternService {
         self.submit(PatternWriteJob::RecordUses(uses)).await;
     }
 
-    /// Computes the missing embeddings of texts that are to be stored as patterns. Fails if any of them cannot be embedded.
+    /// Computes the missing embeddings of texts that are to be stored as patterns. Fails if any of them cannot be
+    /// embedded.
     pub(super) async fn compute_missing_embeddings(
         self: &Arc<Self>,
         drafts: Vec<PatternDraft>,
@@ -201,8 +203,8 @@ impl PatternService {
         InstalledEncoders::list(self.parts.documents.edge.as_ref()).await
     }
 
-    /// Chooses the installed model for new texts: the configured one, or else one that is in use, so that pulling a second
-    /// model does not split the memory.
+    /// Chooses the embedding model for new texts. Prefers the configured model, then one that stored patterns already
+    /// use, because embeddings of different models cannot be compared.
     fn choose_embedder<'e>(&self, encoders: &'e InstalledEncoders) -> Option<&'e InstalledEncoder> {
         let view = self.view.load();
         let in_use =
@@ -226,8 +228,9 @@ impl PatternService {
         Ok(recalled)
     }
 
-    /// Embeds a query once per embedder of the patterns that it may match. Patterns whose embedder this node does not have
-    /// are not searched, as clients may supply their own; for a document that is an error.
+    /// Embeds the query text with each embedding model that the candidate patterns were stored with. If the node lacks
+    /// such a model, those patterns are skipped, since clients may supply their own embeddings. If an uploaded document
+    /// needs the missing model, the search fails instead.
     async fn embed_query(
         &self,
         text: &Arc<str>,
@@ -271,10 +274,10 @@ impl PatternService {
     fn recall_blocking(
         &self,
         query: &RecallQuery,
-        positions: &[PatternEmbedding],
+        query_embeddings: &[PatternEmbedding],
     ) -> Result<Vec<PatternMatch>, PatternMemoryError> {
         let view = self.view.load_full();
-        let ranked = positions
+        let ranked = query_embeddings
             .iter()
             .flat_map(|it| view.find_nearest_patterns(query, it).into_iter().enumerate());
         let mut ranked: Vec<_> = ranked.collect();
@@ -372,11 +375,11 @@ impl PatternService {
     }
 
     /// Applies and persists one batch of queued jobs.
-    async fn commit_batch(&self, ledger_state: &mut PatternWriterState) {
+    async fn commit_batch(&self, writer_state: &mut PatternWriterState) {
         let mut jobs = self.take_jobs();
         let Some((last, _)) = jobs.last() else { return };
-        ledger_state.taken = *last;
-        let mut ledger = match ledger_state.ledger.take() {
+        writer_state.taken = *last;
+        let mut ledger = match writer_state.ledger.take() {
             Some(ledger) => ledger,
             None => match self.load_pattern_table().await {
                 Ok(ledger) => ledger,
@@ -416,7 +419,8 @@ impl PatternService {
                 Err(error @ StoreError::DiskFull { .. }) => {
                     ledger.rollback();
                     // Retry the jobs that do not grow the store.
-                    let (growth, rest) = done.into_iter().partition(|(_, job)| job.grows_store());
+                    let (growth, rest) =
+                        done.into_iter().partition(|(_, job)| job.can_grow_database());
                     self.fail_jobs(growth, &map_store_error(error));
                     jobs = rest;
                     if jobs.is_empty() {
@@ -432,14 +436,14 @@ impl PatternService {
                 Err(error) => return self.fail_jobs(done, &map_store_error(error)),
             }
         }
-        ledger_state.ledger = Some(ledger);
+        writer_state.ledger = Some(ledger);
     }
 
     fn take_jobs(&self) -> Vec<(u64, PatternWriteJob)> {
         let mut waiting = lock_ignoring_poison(&self.waiting);
         let (mut jobs, mut lessons) = (Vec::new(), 0);
         while let Some((_, job)) = waiting.front() {
-            lessons += job.insert_text_count();
+            lessons += job.count_texts_to_insert();
             if jobs.len() >= JOBS_MAX || (lessons > BATCH_MAX && !jobs.is_empty()) {
                 break;
             }

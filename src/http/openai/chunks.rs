@@ -126,9 +126,9 @@ struct TextChunkChoice {
     finish_reason: Option<&'static str>,
 }
 
-/// Fields of the chunk that ends a choice.
+/// Fields set only in the stream chunk that finishes an answer: finish reason, log probabilities and vendor metadata.
 #[derive(Debug, Default)]
-struct ChoiceEnd {
+struct FinalChunkFields {
     finish_reason: Option<&'static str>,
     logprobs: Value,
     bizra: Option<BizraResponseMetadata>,
@@ -165,9 +165,9 @@ impl OpenAiCompletionEncoder {
         Self { prompt, ..self }
     }
 
-    /// Encodes a chunk with one choice. A text completion has only the `content` of `delta`.
-    fn encode_chunk(&self, delta: OpenAiDelta, end: ChoiceEnd) -> String {
-        let ChoiceEnd { finish_reason, logprobs, bizra } = end;
+    /// Encodes `delta` as one stream chunk. For `/v1/completions`, only `delta.content` is used.
+    fn encode_chunk(&self, delta: OpenAiDelta, end: FinalChunkFields) -> String {
+        let FinalChunkFields { finish_reason, logprobs, bizra } = end;
         let (head, usage) = (&self.head, self.has_usage.then_some(None));
         match self.endpoint {
             CompletionEndpoint::Chat => {
@@ -183,7 +183,7 @@ impl OpenAiCompletionEncoder {
     }
 
     fn encode_delta(&self, delta: OpenAiDelta) -> String {
-        self.encode_chunk(delta, ChoiceEnd::default())
+        self.encode_chunk(delta, FinalChunkFields::default())
     }
 }
 
@@ -204,17 +204,17 @@ impl ResponseEncoder for OpenAiCompletionEncoder {
         self.encode_delta(OpenAiDelta { role, content, ..OpenAiDelta::default() })
     }
 
-    fn record_model_and_prompt_tokens(&mut self, model: String, _: usize) {
+    fn record_model_and_prompt_tokens(&mut self, model: String, _prompt_tokens: usize) {
         self.head.model = model;
     }
 
-    fn reasoning_delta(&mut self, thought: String) -> String {
+    fn reasoning_delta(&mut self, reasoning: String) -> String {
         if self.endpoint == CompletionEndpoint::Completion {
             return String::new();
         }
         // Field name used by DeepSeek, llama.cpp and vLLM.
         self.encode_delta(OpenAiDelta {
-            reasoning_content: Some(thought),
+            reasoning_content: Some(reasoning),
             ..OpenAiDelta::default()
         })
     }
@@ -237,7 +237,7 @@ impl ResponseEncoder for OpenAiCompletionEncoder {
             CompletionEndpoint::Chat => chat_logprobs(&parts.logprobs),
             CompletionEndpoint::Completion => text_completion_logprobs(&parts.logprobs),
         };
-        let end = ChoiceEnd {
+        let end = FinalChunkFields {
             finish_reason: Some(parts.finish_reason),
             logprobs,
             bizra: Some(parts.proof),

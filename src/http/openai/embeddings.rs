@@ -175,7 +175,7 @@ pub(in crate::http) async fn create(
 }
 
 impl EmbeddingOptions {
-    /// Embeds `inputs`. `place` is the request field to name in errors.
+    /// Embeds `inputs`. `field_path` is the request field to name in errors.
     ///
     /// # Errors
     /// 400 for more dimensions than the model has; otherwise as [`GenerationRequestContext::run_embed_or_rerank`].
@@ -183,7 +183,7 @@ impl EmbeddingOptions {
         self,
         generation: &GenerationRequestContext,
         inputs: Vec<String>,
-        place: &str,
+        field_path: &str,
         load: ModelLoadOptions,
     ) -> Result<Box<SealedAnswer>, ApiError> {
         let unsupported =
@@ -197,7 +197,8 @@ impl EmbeddingOptions {
         let dimensions = dimensions.transpose()?;
         let task =
             EmbedOrRerankInput { query: None, inputs, truncate: self.truncate != Some(false) };
-        let mut answer = generation.run_embed_or_rerank(&task, self.model, load, place).await?;
+        let mut answer =
+            generation.run_embed_or_rerank(&task, self.model, load, field_path).await?;
         for vector in &mut answer.generated.vectors {
             match (dimensions, vector.0.len()) {
                 (Some(wanted), width) if wanted > width => {
@@ -217,25 +218,29 @@ impl EmbeddingOptions {
     }
 }
 
-/// Parses `input` as one text or a list of 1 to [`INPUTS_MAX`] texts. `place` is the field to name in errors.
+/// Parses `input` as one text or a list of 1 to [`INPUTS_MAX`] texts. `field_path` is the field to name in errors.
 ///
 /// # Errors
 /// 400 for anything else.
-pub(in crate::http) fn parse_inputs(input: Value, place: &str) -> Result<Vec<String>, ApiError> {
+pub(in crate::http) fn parse_inputs(
+    input: Value,
+    field_path: &str,
+) -> Result<Vec<String>, ApiError> {
     let texts: Vec<String> = match input {
         Value::String(text) => vec![text],
         Value::Array(items) if items.iter().any(|item| item.is_number() || item.is_array()) => {
             return Err(invalid_field(
-                place,
+                field_path,
                 "token IDs are not supported because they differ between models; send text instead (in LangChain: check_embedding_ctx_length=False)",
             ));
         }
-        other => serde_json::from_value(other)
-            .map_err(|_| invalid_field(place, "input must be a string or a list of strings"))?,
+        other => serde_json::from_value(other).map_err(|_| {
+            invalid_field(field_path, "input must be a string or a list of strings")
+        })?,
     };
     if !(1..=INPUTS_MAX).contains(&texts.len()) {
         return Err(invalid_field(
-            place,
+            field_path,
             format!("input has {} texts; expected 1 to {INPUTS_MAX}", texts.len()),
         ));
     }

@@ -128,8 +128,8 @@ pub(in crate::http) async fn find(
     })
 }
 
-/// Returns `auto`, followed by `models`. Of models with the same name, the one in the lowest tier is listed, because
-/// the router tries it first.
+/// Returns `auto`, followed by `models`. If several backends serve the same model name, only the one that the router
+/// tries first is listed (tier order: `edge`, `local`, `pool`).
 fn build_model_list(models: Vec<ModelInfo>) -> Vec<OpenAiModel> {
     let mut names = HashSet::from([AUTO.to_owned()]);
     let models = models.into_iter().filter(|model| names.insert(model.name.clone()));

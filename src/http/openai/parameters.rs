@@ -23,7 +23,7 @@ pub(in crate::http) struct OpenAiParameters {
     stream: Option<bool>,
     /// Streaming options. Ignored without `stream`.
     stream_options: Option<StreamOptions>,
-    /// Number of choices to generate, each with its own proof. Must be 1 when streaming.
+    /// Number of choices to generate, each with its own signed envelope. Must be 1 when streaming.
     #[schema(minimum = 1, maximum = 8)]
     n: Option<i64>,
     /// Options specific to this server, which are not part of the OpenAI API.
@@ -103,7 +103,8 @@ impl OpenAiParameters {
         let count = self.choice_count().unwrap_or(1);
         let preferences_of = self.bizra.and_then(|bizra| bizra.preferences_of);
         let preferences_of = preferences_of.map(|subject| (PREFERENCES_OF, subject));
-        let asked = ParsedGenerationRequest::with_compat_defaults(raw, self.model, self.stream);
+        let asked =
+            ParsedGenerationRequest::with_third_party_api_defaults(raw, self.model, self.stream);
         ParsedGenerationRequest { preferences_of, count, ..asked }
     }
 }

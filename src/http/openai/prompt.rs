@@ -55,12 +55,14 @@ pub(in crate::http) struct OpenAiMessage {
     #[serde(default)]
     #[schema(value_type = Option<AnyJson>)]
     reasoning: Value,
-    /// Tool calls of an assistant message, in the response format. Custom tools and unknown types are accepted too.
+    /// Tool calls of an assistant message, in the same format as in a chat completion response. Custom tools and
+    /// unknown types are accepted too.
     #[schema(value_type = Option<Vec<AnyJson>>)]
     tool_calls: Option<Vec<Value>>,
     /// ID of the tool call that this tool result belongs to.
     tool_call_id: Option<String>,
-    /// A tool call in the deprecated form, whose result has the role `function`.
+    /// Tool call in OpenAI's deprecated `function_call` format. Its result follows in a message with the role
+    /// `function`.
     #[serde(default)]
     #[schema(value_type = Option<AnyJson>)]
     function_call: Value,
@@ -174,17 +176,17 @@ impl OpenAiMessage {
         self,
         history: &mut ChatHistoryBuilder<'_>,
         index: usize,
-        is_new_input: bool,
+        is_message_to_answer: bool,
     ) -> Result<(), ApiError> {
         let place = &format!("messages[{index}]");
         let role = parse_role(&self.role, place)?;
-        let source = if is_new_input {
+        let source = if is_message_to_answer {
             MessageContentOrigin::NewInput
         } else {
             MessageContentOrigin::Earlier(role)
         };
         if self.images.as_array().is_some_and(|images| !images.is_empty()) {
-            if is_new_input {
+            if is_message_to_answer {
                 let error = "send images as content parts of type image_url";
                 return Err(invalid_field(format!("{place}.images"), error));
             }

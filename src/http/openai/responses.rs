@@ -35,7 +35,7 @@ use crate::http::openai::shape::{FinishedCompletion, now_unix_s};
 use crate::http::openai::tools::{CUSTOM_INPUT, apply_tool_choice, parse_tool_call};
 use crate::http::parameters::GenerationParametersExt;
 
-/// Responses API request. OpenAI-only features that would affect the output are rejected by name.
+/// Responses API request. OpenAI-only features that would affect the output cause an error that names the parameter.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = OpenAiResponsesRequest, examples(json!({ "input": "The function returns" })))]
 pub(in crate::http) struct ResponsesRequest {
@@ -218,7 +218,7 @@ impl ResponsesRequest {
         }
         let (raw, mut substitutions) =
             history.finish().map_err(|error| rewrite_error_field_path(error.into()))?;
-        substitutions.omit_server_tools(&server_tools, !offered.is_empty())?;
+        substitutions.record_omitted_provider_hosted_tools(&server_tools, !offered.is_empty())?;
         let raw = parameters.apply_to(raw)?;
         let format = match self.text {
             Some(text) => parse_structured_output_format(text.format)?,
@@ -238,7 +238,11 @@ impl ResponsesRequest {
         Ok((
             ParsedGenerationRequest {
                 substitutions,
-                ..ParsedGenerationRequest::with_compat_defaults(raw, self.model, self.stream)
+                ..ParsedGenerationRequest::with_third_party_api_defaults(
+                    raw,
+                    self.model,
+                    self.stream,
+                )
             },
             offered,
         ))
@@ -253,8 +257,8 @@ fn append_input_item_to_history(
     history: &mut ChatHistoryBuilder<'_>,
     mut item: Value,
     json_path: &str,
-    is_new_input: bool,
-    is_last: bool,
+    is_message_to_answer: bool,
+    is_last_item: bool,
 ) -> Result<(), ApiError> {
     match item["type"].as_str() {
         _ if !item.is_object() => {
@@ -270,7 +274,7 @@ fn append_input_item_to_history(
                     return Err(invalid_field(format!("{json_path}.role"), error));
                 }
             };
-            let source = if is_new_input {
+            let source = if is_message_to_answer {
                 MessageContentOrigin::NewInput
             } else {
                 MessageContentOrigin::Earlier(role)
@@ -319,7 +323,7 @@ fn append_input_item_to_history(
         }
         _ => {
             let text = match history.extract_fallback_text(&item, json_path) {
-                Err(error) if !is_new_input => history.substitute_placeholder_text(
+                Err(error) if !is_message_to_answer => history.substitute_placeholder_text(
                     &content_part_type(&item),
                     json_path,
                     &error,
@@ -327,7 +331,7 @@ fn append_input_item_to_history(
                 text => text?,
             };
             // At the end of an assistant's message it would be a prefill.
-            if is_last {
+            if is_last_item {
                 history.push(ChatMessage::user(text))
             } else {
                 history.append_to_last_message(text)
@@ -502,7 +506,7 @@ impl OutputTextItemKind {
 }
 
 impl ResponsesEncoder {
-    fn new(body: &Value, offered: Vec<NamespacedToolDefinition>) -> Self {
+    fn new(body: &Value, tool_definitions: Vec<NamespacedToolDefinition>) -> Self {
         let or = |key: &str, default: Value| match &body[key] {
             Value::Null => (key.to_owned(), default),
             value => (key.to_owned(), value.clone()),
@@ -523,7 +527,7 @@ impl ResponsesEncoder {
         Self {
             id: String::new(),
             echo: echo.into_iter().collect(),
-            offered,
+            offered: tool_definitions,
             created_s: now_unix_s(),
             sequence: 0,
             items: Vec::new(),
@@ -551,45 +555,49 @@ impl ResponsesEncoder {
     }
 
     /// Builds the final response object with all output items.
-    fn final_response_json(&self, parts: FinishedCompletion) -> Value {
-        let is_whole = parts.finish_reason != FinishReason::Length.as_str();
+    fn final_response_json(&self, completion: FinishedCompletion) -> Value {
+        let is_whole = completion.finish_reason != FinishReason::Length.as_str();
         let status = if is_whole { "completed" } else { "incomplete" };
         let texts = self.items.iter().enumerate().map(|(index, (kind, text))| {
             let status = if index + 1 == self.items.len() { status } else { "completed" };
-            self.text_item(index, status, &[kind.content_part_json(text, &parts.logprobs)])
+            self.text_output_item_json(
+                index,
+                status,
+                &[kind.content_part_json(text, &completion.logprobs)],
+            )
         });
-        let calls = parts.calls.into_iter().enumerate();
+        let calls = completion.calls.into_iter().enumerate();
         let calls = calls.map(|(index, call)| self.tool_call_item(index, call));
         let output = texts.chain(calls).collect();
         let mut object = self.response_json(status, output);
         if !is_whole {
             object["incomplete_details"] = json!({ "reason": "max_output_tokens" });
         }
-        object["model"] = parts.model.into();
-        let (input, output) = (parts.prompt_tokens, parts.completion_tokens);
+        object["model"] = completion.model.into();
+        let (input, output) = (completion.prompt_tokens, completion.completion_tokens);
         object["usage"] = json!({
             "input_tokens": input,
-            "input_tokens_details": { "cached_tokens": parts.cached_tokens.unwrap_or(0) },
+            "input_tokens_details": { "cached_tokens": completion.cached_tokens.unwrap_or(0) },
             "output_tokens": output,
-            "output_tokens_details": { "reasoning_tokens": estimate::estimate_answer_tokens(&parts.thoughts, 0).min(output) },
+            "output_tokens_details": { "reasoning_tokens": estimate::estimate_answer_tokens(&completion.thoughts, 0).min(output) },
             "total_tokens": input.saturating_add(output),
         });
-        object["bizra"] = json!(parts.proof);
+        object["bizra"] = json!(completion.proof);
         object
     }
 
-    fn item_id(&self, index: usize) -> String {
+    fn output_item_id(&self, index: usize) -> String {
         let prefix = if self.items[index].0 == OutputTextItemKind::Message { "msg" } else { "rs" };
         format!("{prefix}_{index}_{}", self.id)
     }
 
-    fn text_item(&self, index: usize, status: &str, content: &[Value]) -> Value {
+    fn text_output_item_json(&self, index: usize, status: &str, content: &[Value]) -> Value {
         let mut item = match self.items[index].0 {
             OutputTextItemKind::Message => json!({ "type": "message", "role": "assistant" }),
             OutputTextItemKind::Reasoning => json!({ "type": "reasoning", "summary": [] }),
         };
         (item["id"], item["status"], item["content"]) =
-            (self.item_id(index).into(), status.into(), content.into());
+            (self.output_item_id(index).into(), status.into(), content.into());
         item
     }
 
@@ -650,7 +658,7 @@ impl ResponsesEncoder {
     /// Emits an event for the content part of the item at `index`.
     fn encode_content_part_event(&mut self, name: &str, index: usize, mut data: Value) -> String {
         (data["output_index"], data["content_index"], data["item_id"]) =
-            (index.into(), 0.into(), self.item_id(index).into());
+            (index.into(), 0.into(), self.output_item_id(index).into());
         self.encode_event(&format!("response.{name}"), data)
     }
 
@@ -660,13 +668,15 @@ impl ResponsesEncoder {
         if self.items.last().is_none_or(|(open, _)| *open != kind) {
             let index = self.items.len();
             if let Some((open, text)) = self.items.last() {
-                let item =
-                    self.text_item(index - 1, "completed", &[open.content_part_json(text, &[])]);
+                let item = self.text_output_item_json(
+                    index - 1,
+                    "completed",
+                    &[open.content_part_json(text, &[])],
+                );
                 events += &self.encode_item_done_events(index - 1, &item);
             }
             self.items.push((kind, String::new()));
-            let added =
-                json!({ "output_index": index, "item": self.text_item(index, "in_progress", &[]) });
+            let added = json!({ "output_index": index, "item": self.text_output_item_json(index, "in_progress", &[]) });
             events += &self.encode_event("response.output_item.added", added);
             events += &self.encode_content_part_event(
                 "content_part.added",
@@ -682,7 +692,7 @@ impl ResponsesEncoder {
             logprobs: [],
             output_index: index,
             content_index: 0,
-            item_id: self.item_id(index),
+            item_id: self.output_item_id(index),
             sequence_number: self.sequence,
         };
         self.sequence += 1;
@@ -737,8 +747,8 @@ impl ResponseEncoder for ResponsesEncoder {
             + &self.encode_event("response.in_progress", response)
     }
 
-    fn reasoning_delta(&mut self, thought: String) -> String {
-        self.encode_delta(OutputTextItemKind::Reasoning, thought)
+    fn reasoning_delta(&mut self, reasoning: String) -> String {
+        self.encode_delta(OutputTextItemKind::Reasoning, reasoning)
     }
 
     fn text_delta(&mut self, text: String) -> String {
@@ -746,11 +756,11 @@ impl ResponseEncoder for ResponsesEncoder {
     }
 
     /// Emits `response.in_progress`, because Codex does not count SSE comments as activity.
-    fn encode_keep_alive(&mut self, _: &str) -> String {
+    fn encode_keep_alive(&mut self, _comment: &str) -> String {
         // OpenAI's JavaScript SDK replaces its state with this object, so include the items so far.
         let items = self.items.iter().enumerate().map(|(index, (kind, text))| {
             let status = if index + 1 == self.items.len() { "in_progress" } else { "completed" };
-            self.text_item(index, status, &[kind.content_part_json(text, &[])])
+            self.text_output_item_json(index, status, &[kind.content_part_json(text, &[])])
         });
         let mut response = self.response_json("in_progress", items.collect());
         // Omitted because a coding agent's tools and instructions are tens of kilobytes.

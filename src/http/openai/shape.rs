@@ -78,7 +78,7 @@ pub(in crate::http) struct TextCompletion {
     /// Fields common to all completions.
     #[serde(flatten)]
     head: CompletionCommonFields,
-    /// The `n` choices. Each choice after the first has its proof in its own `bizra` field.
+    /// Generated answers, `n` of them. Each after the first has its signed envelope in its own `bizra` field.
     choices: Vec<TextChoice>,
     /// Token usage.
     usage: OpenAiUsage,
@@ -199,11 +199,11 @@ pub(in crate::http) struct BizraResponseMetadata {
     /// Tier of the backend that ran the model: `edge`, `local` or `pool`.
     #[schema(value_type = TierName)]
     tier: String,
-    /// Requested tier.
+    /// Backend tier (`edge`, `local` or `pool`) that the client requested, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<TierName>)]
     requested_tier: Option<String>,
-    /// Whether a lower tier than the requested one served the request.
+    /// Whether the router fell back to a lower backend tier than requested, in the order `pool`, `local`, `edge`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     #[schema(required = false)]
     degraded: bool,
@@ -230,7 +230,7 @@ pub(in crate::http) struct BizraResponseMetadata {
     /// Preferences added to the system prompt, if requested.
     #[serde(skip_serializing_if = "Option::is_none")]
     preferences: Option<AppliedPreferences>,
-    /// Sources that were recalled into the prompt, if `memory` was on.
+    /// Retrieved passages that were added to the prompt, if retrieval (`memory`) was enabled.
     #[serde(skip_serializing_if = "Option::is_none")]
     memory: Option<AppliedMemory>,
     /// Request content that was replaced or omitted before it reached the model; absent if there is none.
@@ -350,9 +350,9 @@ impl From<&FinishedCompletion> for OpenAiUsage {
 /// Builds the non-streaming response for `endpoint`.
 pub(super) fn build_response(
     endpoint: CompletionEndpoint,
-    fields: FinishedCompletion,
+    completion: FinishedCompletion,
 ) -> CompletionResponse {
-    let usage = OpenAiUsage::from(&fields);
+    let usage = OpenAiUsage::from(&completion);
     let FinishedCompletion {
         id,
         text,
@@ -364,7 +364,7 @@ pub(super) fn build_response(
         finish_reason,
         proof: bizra,
         ..
-    } = fields;
+    } = completion;
     let calls: Vec<_> = calls.into_iter().map(OpenAiToolCall::from).collect();
     let head = CompletionCommonFields {
         id: endpoint.completion_id(id),

@@ -154,7 +154,7 @@ pub(super) fn fill_in_openapi_document(
     }});
 }
 
-/// Request schemas, each with a field that is given either as text or, with the suffix `_b64`, as base64, but not both.
+/// Pairs of (request schema, field name) for fields that accept either text or, under the name `FIELD_b64`, base64.
 const TEXT_OR_BASE64: [(&str, &str); 3] =
     [("GatesCheckRequest", "content"), ("SignRequest", "message"), ("VerifyRequest", "message")];
 
@@ -235,22 +235,22 @@ fn normalize_schema_keywords(value: &mut Value) {
 
 /// Rewrites a `oneOf` with a null alternative to `anyOf`, and moves the description to the outer schema. `oneOf` would
 /// reject null if another alternative accepted it too.
-fn normalize_nullable(keys: &mut Map<String, Value>) {
-    let is_nullable = keys
+fn normalize_nullable(schema: &mut Map<String, Value>) {
+    let is_nullable = schema
         .get("oneOf")
         .and_then(Value::as_array)
         .is_some_and(|choices| choices.iter().any(|choice| *choice == json!({ "type": "null" })));
     if !is_nullable {
         return;
     }
-    let Some(mut choices) = keys.remove("oneOf") else { return };
+    let Some(mut choices) = schema.remove("oneOf") else { return };
     for choice in choices.as_array_mut().into_iter().flatten() {
         if let Some(about) = choice.as_object_mut().and_then(|choice| choice.remove("description"))
         {
-            keys.insert("description".to_owned(), about);
+            schema.insert("description".to_owned(), about);
         }
     }
-    keys.insert("anyOf".to_owned(), choices);
+    schema.insert("anyOf".to_owned(), choices);
 }
 
 fn tag_for_path<'a>(path: &str, tags: &'a [(&str, &str)]) -> &'a str {
@@ -282,21 +282,21 @@ fn error_body_schema(error_format: ErrorFormat) -> Value {
 
 fn openapi_response_for_middleware_error(
     error_format: ErrorFormat,
-    common: &MiddlewareErrorResponse,
+    middleware_error: &MiddlewareErrorResponse,
 ) -> (String, Value) {
     let response = json!({
-        "description": common.description,
-        "headers": response_headers_for_status(common.status),
+        "description": middleware_error.description,
+        "headers": response_headers_for_status(middleware_error.status),
         "content": error_body_schema(error_format),
     });
-    (error_response_component_name(error_format, common), response)
+    (error_response_component_name(error_format, middleware_error), response)
 }
 
 fn error_response_component_name(
     error_format: ErrorFormat,
-    common: &MiddlewareErrorResponse,
+    middleware_error: &MiddlewareErrorResponse,
 ) -> String {
-    format!("{}{}", error_format.schema_name_prefix(), common.name)
+    format!("{}{}", error_format.schema_name_prefix(), middleware_error.name)
 }
 
 /// Adds the standard security requirements, headers and errors to one OpenAPI operation. Returns the schema of its

@@ -37,14 +37,14 @@ pub(super) struct SocketClient {
 
 impl SocketClient {
     /// Creates a client from the headers of its handshake.
-    pub(super) fn new(operations: Router, peer: PeerAddr, headers: &HeaderMap) -> Self {
+    pub(super) fn new(api_router: Router, peer: PeerAddr, headers: &HeaderMap) -> Self {
         let mut kept = HeaderMap::with_capacity(4);
         for name in &INHERITED_HEADERS {
             for value in headers.get_all(name) {
                 kept.append(name, value.clone());
             }
         }
-        Self { operations, peer, headers: kept }
+        Self { operations: api_router, peer, headers: kept }
     }
 
     /// Authenticates the client again with the credentials from its WebSocket handshake; `None` if the API key is no longer

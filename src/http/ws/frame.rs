@@ -122,7 +122,7 @@ fn invalid_field(field: &str, problem: &str) -> ApiError {
         .with_details(format!("$.{field}"))
 }
 
-/// Builds the frame for `message`, with `type` and `id` last like in the frames of [`server_frame`].
+/// Serializes `message` as a WebSocket frame. The keys `type` and `id` come last, as in [`server_frame`].
 pub(super) fn message_frame(id: Option<&FrameId>, message: &ServerMessage) -> Value {
     let mut body = serde_json::to_value(message).unwrap_or_default();
     let kind = body.as_object_mut().and_then(|fields| fields.shift_remove("type"));

@@ -159,7 +159,7 @@ impl InFlightCalls {
                 // Frames first: a task sends its last frame before it finishes.
                 biased;
                 Some(said) = self.receiver.recv() => {
-                    let Some(at) = self.index_of(said.serial) else { continue };
+                    let Some(at) = self.running_call_index(said.serial) else { continue };
                     if said.is_last {
                         self.running.swap_remove(at);
                     }
@@ -187,8 +187,8 @@ impl InFlightCalls {
         Some(error_frame(work.id.as_ref(), &ApiError::internal(failed.to_string())))
     }
 
-    fn index_of(&self, serial: u64) -> Option<usize> {
-        self.running.iter().position(|work| work.serial == serial)
+    fn running_call_index(&self, call_number: u64) -> Option<usize> {
+        self.running.iter().position(|work| work.serial == call_number)
     }
 }
 

@@ -43,7 +43,7 @@ impl InternalHttpRequest {
             _ => return Err(unknown_method_error()),
         };
         let path = match path.strip_prefix('/') {
-            Some(rest) if !is_full_route_path(path) => format!("{BASE}{rest}"),
+            Some(rest) if !needs_no_api_prefix(path) => format!("{BASE}{rest}"),
             Some(_) => path.to_owned(),
             None => return Err(unknown_method_error()),
         };
@@ -98,7 +98,7 @@ impl InternalHttpRequest {
 }
 
 /// Whether a path must not be prefixed with `/api/v1`: it already has that prefix, or belongs to a route outside it.
-fn is_full_route_path(path: &str) -> bool {
+fn needs_no_api_prefix(path: &str) -> bool {
     fn first_segment(path: &str) -> &str {
         path[1..].split(['/', '?']).next().unwrap_or_default()
     }

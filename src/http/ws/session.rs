@@ -22,7 +22,7 @@ use crate::http::ws::wire::{SocketCloseReason, SocketTransport};
 use crate::messages::addr::Deadline;
 use crate::messages::event::{EventOrLag, Subscription, Topic};
 
-/// Timeout for looking up the node id for the welcome frame, which has `null` after a timeout.
+/// Timeout for looking up the node id to send in a WebSocket's first (`welcome`) frame. On timeout, `null` is sent.
 const NODE_ID_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A subscription and its topic.
@@ -312,12 +312,17 @@ impl SocketSession {
         Ok(())
     }
 
-    fn send_event(&mut self, (topic, heard): (Topic, EventOrLag)) {
+    fn send_event(&mut self, (topic, event_or_lag): (Topic, EventOrLag)) {
         let topic = topic.as_str().to_owned();
-        let message = match heard {
-            EventOrLag::Event(told) => {
-                let data = serde_json::to_value(&told.event).unwrap_or_default();
-                ServerMessage::Event(EventFrame { topic, seq: told.seq, at: told.at_ms, data })
+        let message = match event_or_lag {
+            EventOrLag::Event(published) => {
+                let data = serde_json::to_value(&published.event).unwrap_or_default();
+                ServerMessage::Event(EventFrame {
+                    topic,
+                    seq: published.seq,
+                    at: published.at_ms,
+                    data,
+                })
             }
             EventOrLag::Missed(missed) => ServerMessage::Lagged { topic, missed },
         };

@@ -74,11 +74,11 @@ struct WebSocketHandshakeState {
 )]
 async fn open_websocket(
     State(app): State<AppState>,
-    Extension(hall): Extension<WebSocketHandshakeState>,
+    Extension(handshake): Extension<WebSocketHandshakeState>,
     id: RequestId,
     request: Request,
 ) -> Response {
-    upgrade(app, &hall, &id, request).unwrap_or_else(handshake_error_response)
+    upgrade(app, &handshake, &id, request).unwrap_or_else(handshake_error_response)
 }
 
 /// Adds the middleware that lets the WebSocket `routes` dispatch calls to the HTTP handlers in `operations`.

@@ -16,12 +16,12 @@ pub(super) enum AddrBindingState {
 /// Tracks which instance of a restartable actor is running at an address. Also remembers the last instance that exited,
 /// so that a late start notification cannot register a dead actor.
 #[derive(Debug, Default)]
-pub(super) struct AddrIncarnationTracker {
+pub(super) struct RunningActorInstanceTracker {
     pub(super) serving: AddrBindingState,
     ended: u64,
 }
 
-impl AddrIncarnationTracker {
+impl RunningActorInstanceTracker {
     /// Registers the actor instance with start count `generation` as running, unless it has exited or been replaced. Returns
     /// whether it was registered.
     pub(super) fn bind(&mut self, generation: u64) -> bool {
@@ -56,13 +56,13 @@ impl AddrIncarnationTracker {
 /// Set of an actor's recent instances (the last 64 starts) that were killed from outside. Used to avoid blaming such an
 /// exit on the message that the actor was handling.
 #[derive(Debug, Default)]
-pub(super) struct KilledIncarnationSet {
+pub(super) struct KilledActorInstanceSet {
     newest: u64,
     /// Bit `n` is set if the actor instance with start count `newest - n` was killed.
     bits: u64,
 }
 
-impl KilledIncarnationSet {
+impl KilledActorInstanceSet {
     pub(super) fn add(&mut self, generation: u64) {
         if let Some(ahead) = generation.checked_sub(self.newest) {
             let ahead = u32::try_from(ahead).unwrap_or(u32::MAX);
@@ -91,7 +91,7 @@ mod tests {
     #[test]
     fn an_incarnation_that_ended_before_it_was_bound_never_serves() {
         for is_gone in [false, true] {
-            let mut succession = AddrIncarnationTracker::default();
+            let mut succession = RunningActorInstanceTracker::default();
             succession.record_exit(1, is_gone);
             assert!(!succession.bind(1), "it is dead");
             assert_ne!(succession.serving, AddrBindingState::Live(1));
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn a_late_end_of_a_predecessor_changes_nothing() {
-        let mut succession = AddrIncarnationTracker::default();
+        let mut succession = RunningActorInstanceTracker::default();
         assert!(succession.bind(1) && succession.bind(2));
         assert!(!succession.record_exit(1, true) && !succession.bind(1));
         assert_eq!(succession.serving, AddrBindingState::Live(2));
@@ -113,7 +113,7 @@ mod tests {
         fn contains_exactly_the_killed_generations(
             killed in proptest::collection::vec(0..70_u64, 0..20),
         ) {
-            let mut known = KilledIncarnationSet::default();
+            let mut known = KilledActorInstanceSet::default();
             killed.iter().for_each(|generation| known.add(*generation));
             let newest = killed.iter().copied().max().unwrap_or(0);
             let killed: BTreeSet<_> = killed.into_iter().collect();

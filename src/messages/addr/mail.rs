@@ -35,7 +35,7 @@ pub(crate) struct QueuedMessage<M> {
 
 impl<M> QueuedMessage<M> {
     pub(super) fn new(message: M, permit: MailboxPermit, deadline: Deadline) -> Self {
-        let sent = permit.0.limit.take_wait_time_sample_request().then(Instant::now);
+        let sent = permit.0.limit.take_timestamp_request().then(Instant::now);
         Self { message, permit, deadline, span: tracing::Span::current(), sent }
     }
 }
@@ -77,11 +77,11 @@ impl MailboxLimit {
     }
 
     /// Asks for the next message to be timestamped, to sample the time spent in the mailbox.
-    pub(super) fn request_wait_time_sample(&self) {
+    pub(super) fn request_timestamp_on_next_message(&self) {
         self.wants_stamp.store(true, Ordering::Relaxed);
     }
 
-    fn take_wait_time_sample_request(&self) -> bool {
+    fn take_timestamp_request(&self) -> bool {
         // Read before writing: callers on several cores share the cache line.
         self.wants_stamp.load(Ordering::Relaxed) && self.wants_stamp.swap(false, Ordering::Relaxed)
     }
@@ -104,13 +104,13 @@ struct MailboxPermitState {
 }
 
 impl MailboxPermit {
-    fn new(limit: &Arc<MailboxLimit>, is_counted: bool) -> Self {
+    fn new(limit: &Arc<MailboxLimit>, occupies_slot: bool) -> Self {
         Self(Arc::new(MailboxPermitState {
             limit: Arc::clone(limit),
             is_started: AtomicBool::new(false),
             is_aborted: AtomicBool::new(false),
             call_state: OnceLock::new(),
-            is_counted: AtomicBool::new(is_counted),
+            is_counted: AtomicBool::new(occupies_slot),
         }))
     }
 
@@ -120,8 +120,8 @@ impl MailboxPermit {
     }
 
     /// Asks for the next message to be timestamped, to sample the time spent in the mailbox.
-    pub(crate) fn request_queue_time_sample(&self) {
-        self.0.limit.request_wait_time_sample();
+    pub(crate) fn request_timestamp_on_next_message(&self) {
+        self.0.limit.request_timestamp_on_next_message();
     }
 
     pub(super) fn has_handler_started(&self) -> bool {
@@ -134,14 +134,17 @@ impl MailboxPermit {
         self.0.is_aborted.store(true, Ordering::Release);
     }
 
-    /// Whether the message may have crashed the actor that handled it.
-    pub(super) fn may_have_caused_crash(&self) -> bool {
+    /// Whether the actor started to handle the message and its task was not aborted. If the actor then dies without
+    /// replying, the crash counts toward the message's resend limit.
+    pub(super) fn is_handler_started_and_not_aborted(&self) -> bool {
         self.has_handler_started() && !self.0.is_aborted.load(Ordering::Acquire)
     }
 
     /// Returns per-call state that survives actor restarts; see
-    /// [`ActorMessageContext::call_state_across_restarts`](crate::actor::ActorMessageContext::call_state_across_restarts).
-    pub(crate) fn call_state_across_restarts<T: Default + Send + Sync + 'static>(&self) -> Arc<T> {
+    /// [`ActorMessageContext::request_state_kept_across_restarts`](crate::actor::ActorMessageContext::request_state_kept_across_restarts).
+    pub(crate) fn request_state_kept_across_restarts<T: Default + Send + Sync + 'static>(
+        &self,
+    ) -> Arc<T> {
         let state = self.0.call_state.get_or_init(|| Arc::new(T::default()));
         debug_assert!(state.is::<T>(), "one call has one type of state");
         Arc::clone(state).downcast().unwrap_or_default()

@@ -121,7 +121,7 @@ async fn an_actor_is_made_to_fail_and_a_model_answers_with_its_proof() {
     top.press("\x0b");
     top.shows(&["Make it fail?", "identity fails"]).await;
     top.press("y");
-    top.shows(&["identity: started 2 times", "error: injected: error"]).await;
+    top.shows(&["identity: started 2 times", "error: injected test fault"]).await;
     top.press("/edge");
     top.shows(&["Find: edge", "- inference"]).await;
     assert!(!top.text().contains("gate-chain"));
@@ -133,7 +133,7 @@ async fn an_actor_is_made_to_fail_and_a_model_answers_with_its_proof() {
     top.press("\t");
     top.shows(&["This node has no peers"]).await;
     top.press("5");
-    top.shows(&["identity, ", "injected: error", "envelopes"]).await;
+    top.shows(&["identity, ", "injected test fault", "envelopes"]).await;
     top.press("q");
     assert_eq!(top.ended().await, 0);
 }

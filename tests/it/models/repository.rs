@@ -143,7 +143,7 @@ async fn shards_and_projector_are_one_model_that_is_repaired_updated_and_removed
     let projector = installed.path.with_file_name("mmproj-weights-00001-of-00002.gguf");
     let (sound, digest) = (
         fs::read(&projector).unwrap(),
-        store.find_undamaged_record(|_, _| true).unwrap().weights_digest(),
+        store.find_intact_model_record(|_, _| true).unwrap().weights_digest(),
     );
     fs::write(&projector, vec![0; sound.len()]).unwrap();
     assert!(

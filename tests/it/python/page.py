@@ -113,7 +113,7 @@ def actors(page: Page, token: str) -> None:
     expect(feed).to_contain_text("identity restarted")
     identity = page.locator(".tree li", has_text="identity")
     expect(identity.locator("summary")).to_contain_text("running")
-    expect(identity).to_contain_text("error: injected: error")
+    expect(identity).to_contain_text("error: injected test fault")
     page.evaluate("fetch('/api/v1/status')")  # Which asks it.
     expect(identity.locator(".handled")).to_be_visible()
 

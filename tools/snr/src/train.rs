@@ -6,8 +6,8 @@ use std::path::Path;
 
 use bizra_gates::snr::classes::{
     CAPITAL, CLASSES, CLUSTER, END, FUNCTION, NUMBER, SentenceSplitter,
-    is_capitalized_mid_sentence, out_of_vocabulary_class, punctuation_class,
-    sentence_start_word_class,
+    bigram_context_for_first_word, is_capitalized_mid_sentence, out_of_vocabulary_class,
+    punctuation_class,
 };
 use bizra_gates::snr::tables::{
     COMMON, DIGEST, FOREIGN, FOREIGN_MAX, LENGTH, MAGIC, PAIRS, SLOTS, TRIGRAMS, VOCABULARY,
@@ -100,7 +100,7 @@ impl Counts {
             match token {
                 TextToken::Word(word) => {
                     if sentence.is_empty() {
-                        sentence.push(Type::Class(sentence_start_word_class(&word)));
+                        sentence.push(Type::Class(bigram_context_for_first_word(&word)));
                     } else if is_capitalized_mid_sentence(&word, false) {
                         sentence.push(Type::Class(CAPITAL));
                     }

@@ -63,17 +63,17 @@ impl CallResultCell {
         }
     }
 
-    /// Blocks until the call has an outcome or `longest` has elapsed.
-    fn wait(&self, longest: Duration) {
+    /// Blocks until the call has an outcome or `timeout` has elapsed.
+    fn wait(&self, timeout: Duration) {
         let is_open = |state: &mut CallState| matches!(state, CallState::Pending(_));
-        drop(self.is_changed.wait_timeout_while(self.lock(), longest, is_open));
+        drop(self.is_changed.wait_timeout_while(self.lock(), timeout, is_open));
     }
 }
 
 /// Sender that delivers the result of an in-flight `Call` to Python. Dropping it without a result fails the call.
-pub(super) struct CallCompleter(Option<Arc<CallResultCell>>);
+pub(super) struct CallResultSender(Option<Arc<CallResultCell>>);
 
-impl CallCompleter {
+impl CallResultSender {
     /// Completes the call with `outcome`.
     pub(super) fn complete<T: IntoPythonResult>(mut self, outcome: Result<T>) {
         if let Some(slot) = self.0.take() {
@@ -86,7 +86,7 @@ impl CallCompleter {
     }
 }
 
-impl Drop for CallCompleter {
+impl Drop for CallResultSender {
     fn drop(&mut self) {
         if let Some(slot) = self.0.take() {
             slot.set_outcome(Err(match std::thread::panicking() {
@@ -109,12 +109,12 @@ pub(crate) struct Call {
 }
 
 impl Call {
-    /// Creates a pending call and the `CallCompleter` that completes it.
-    pub(super) fn new(loops: &EventLoopNotifier) -> (Self, CallCompleter) {
+    /// Creates a pending call and the `CallResultSender` that completes it.
+    pub(super) fn new(notifier: &EventLoopNotifier) -> (Self, CallResultSender) {
         let slot = CallResultCell::new();
-        let filler = CallCompleter(Some(Arc::clone(&slot)));
+        let filler = CallResultSender(Some(Arc::clone(&slot)));
         let process = CreatorProcessId::of_current_process();
-        (Self { slot, work: None, loops: loops.clone(), process }, filler)
+        (Self { slot, work: None, loops: notifier.clone(), process }, filler)
     }
 
     /// Attaches the task that runs the call, so that cancelling the call aborts it.

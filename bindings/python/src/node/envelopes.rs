@@ -20,7 +20,8 @@ use crate::error::{Error, Result};
 use crate::input::{BytesArg, random_bytes};
 use crate::verification::EnvelopeVerification;
 
-/// Handle to the envelope actor. Internal: `bizra.Node.envelopes` wraps it.
+/// Handle to the actor that creates and verifies envelopes (signed JSON records). Internal: `bizra.Node.envelopes`
+/// wraps it.
 #[pyclass(frozen, name = "EnvelopesPort", module = "bizra._native")]
 pub(crate) struct PyEnvelopesHandle(pub(super) RunningNodeHandle);
 

@@ -20,8 +20,8 @@ pub(super) fn invalid_argument(
 }
 
 /// Returns the exception class for an error of the API.
-fn exception_class(status: u16, code: &str) -> ExceptionClass {
-    match (status, code) {
+fn exception_class(http_status: u16, error_code: &str) -> ExceptionClass {
+    match (http_status, error_code) {
         (_, "REFUSED_BY_GATES") => ExceptionClass::GateRejected,
         (_, "INTERNAL") => ExceptionClass::InternalError,
         (400 | 405 | 413 | 422, _)
@@ -37,16 +37,16 @@ fn exception_class(status: u16, code: &str) -> ExceptionClass {
     }
 }
 
-/// Returns the Python argument that an error refers to. `place` is a query parameter, a JSON path such as
+/// Returns the Python argument that an error refers to. `field_path` is a query parameter, a JSON path such as
 /// `$.patterns[3].tags`, or empty.
-fn argument_name<'a>(code: &str, place: &'a str) -> Option<&'a str> {
-    match (code, place) {
+fn python_argument_for_error<'a>(error_code: &str, field_path: &'a str) -> Option<&'a str> {
+    match (error_code, field_path) {
         ("INVALID_LABEL", _) => Some("label"),
         ("CHAOS_DISABLED" | "UNKNOWN_FAULT", _) => Some("kind"),
         ("REQUEST_REJECTED", _) => Some("prompt"),
         (_, "$.patterns") => Some("lessons"),
         (_, "$.query") => Some("text"),
-        _ => place
+        _ => field_path
             .rsplit(['$', ']'])
             .next()
             .and_then(|name| name.trim_start_matches('.').split('.').next())
@@ -54,11 +54,12 @@ fn argument_name<'a>(code: &str, place: &'a str) -> Option<&'a str> {
     }
 }
 
-/// Returns the details of a gate rejection from the additional keys of its error body.
-fn rejection_details(mut extra: Map<String, Value>) -> Option<Value> {
-    match extra.shift_remove("gates") {
-        Some(receipt) => Some(json!({ "proposal": extra, "receipt": receipt })),
-        None => (!extra.is_empty()).then(|| extra.into()),
+/// Builds the `details` of the Python exception for content that a gate (content check) rejected, from the extra fields
+/// of the API's error response.
+fn gate_rejection_details(mut extra_error_fields: Map<String, Value>) -> Option<Value> {
+    match extra_error_fields.shift_remove("gates") {
+        Some(receipt) => Some(json!({ "proposal": extra_error_fields, "receipt": receipt })),
+        None => (!extra_error_fields.is_empty()).then(|| extra_error_fields.into()),
     }
 }
 
@@ -74,10 +75,11 @@ impl From<ApiError> for Error {
         }
         let class = exception_class(error.status().as_u16(), code);
         let (code, details) = match class {
-            ExceptionClass::GateRejected => (place, rejection_details(extra.clone())),
-            ExceptionClass::InvalidInput | ExceptionClass::Forbidden => {
-                (code, argument_name(code, place).map(|name| json!({ "argument": name })))
-            }
+            ExceptionClass::GateRejected => (place, gate_rejection_details(extra.clone())),
+            ExceptionClass::InvalidInput | ExceptionClass::Forbidden => (
+                code,
+                python_argument_for_error(code, place).map(|name| json!({ "argument": name })),
+            ),
             _ => (code, None),
         };
         // The owner may see the reason that is withheld from remote clients.

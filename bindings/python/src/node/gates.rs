@@ -14,13 +14,13 @@ use crate::error::Result;
 use crate::gate::GateReceipt;
 use crate::input::BytesArg;
 
-/// Handle to the gate-chain actor. Internal: `bizra.Node.gates` wraps it.
+/// Handle to the actor that runs the gates (content checks). Internal: `bizra.Node.gates` wraps it.
 #[pyclass(frozen, name = "GatesPort", module = "bizra._native")]
 pub(crate) struct PyGatesHandle(pub(super) RunningNodeHandle);
 
 #[pymethods]
 impl PyGatesHandle {
-    /// Runs the gates on a batch of contents and returns one gate receipt per item.
+    /// Runs the gates (content checks) on each item of `contents`, and returns one record of their verdicts per item.
     #[expect(clippy::too_many_arguments, reason = "called from one place, which names them all")]
     fn check(
         &self,

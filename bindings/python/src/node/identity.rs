@@ -12,7 +12,7 @@ use super::input::{check_batch_size, into_bytes};
 use super::running::{RunningNodeHandle, deadline_from_timeout};
 use crate::input::BytesArg;
 
-/// Handle to the identity actor. Internal: `bizra.Node.identity` wraps it.
+/// Handle to the actor that holds the node's signing keys. Internal: `bizra.Node.identity` wraps it.
 #[pyclass(frozen, name = "IdentityPort", module = "bizra._native")]
 pub(crate) struct PyIdentityHandle(pub(super) RunningNodeHandle);
 

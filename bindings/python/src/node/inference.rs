@@ -216,7 +216,7 @@ impl PyAnswerStream {
 
     /// Cancels the generation.
     fn close(&self) {
-        if self.running.is_in_creating_process() {
+        if self.running.is_in_process_that_started_node() {
             self.work.abort();
         }
     }
@@ -225,7 +225,7 @@ impl PyAnswerStream {
 impl Drop for PyAnswerStream {
     fn drop(&mut self) {
         self.close();
-        if !self.running.is_in_creating_process() {
+        if !self.running.is_in_process_that_started_node() {
             // After a fork, leak state shared with runtime threads, which do not exist in this process.
             std::mem::forget((Arc::clone(&self.tail), self.work.clone()));
         }

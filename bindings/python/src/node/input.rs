@@ -45,23 +45,26 @@ pub(super) fn extract_i64(
     }
 }
 
-/// Extracts one gate score for each of the `count` texts in a batch, from a single Python number or a list.
+/// Extracts a caller-supplied score (0 to 1) for each of the `batch_size` texts in a batch, from a Python list or from
+/// a single number that applies to all of them.
 pub(super) fn extract_scores(
-    argument: &str,
+    argument_name: &str,
     value: Option<&Bound<'_, PyAny>>,
-    count: usize,
+    batch_size: usize,
 ) -> PyResult<Vec<Option<Score>>> {
-    let Some(value) = value else { return Ok(vec![None; count]) };
+    let Some(value) = value else { return Ok(vec![None; batch_size]) };
     if let Ok(one) = value.extract::<f64>() {
-        return Ok(vec![parse_score(argument, Some(one))?; count]);
+        return Ok(vec![parse_score(argument_name, Some(one))?; batch_size]);
     }
     let each = value.extract::<Vec<Option<f64>>>()?;
-    if each.len() != count {
-        let message =
-            format!("{argument} has {} items; expected {count}, one per content", each.len());
-        return Err(invalid_argument(argument, "OUT_OF_RANGE", message).into());
+    if each.len() != batch_size {
+        let message = format!(
+            "{argument_name} has {} items; expected {batch_size}, one per content",
+            each.len()
+        );
+        return Err(invalid_argument(argument_name, "OUT_OF_RANGE", message).into());
     }
-    let each = each.into_iter().map(|one| parse_score(argument, one));
+    let each = each.into_iter().map(|one| parse_score(argument_name, one));
     Ok(each.collect::<Result<_>>()?)
 }
 

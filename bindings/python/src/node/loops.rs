@@ -38,11 +38,11 @@ impl AsyncioWaker {
 }
 
 impl EventLoopNotifier {
-    /// Spawns the notifier thread. `wake` is called on each event loop with a list of its futures to wake.
-    pub(super) fn start(wake: Py<PyAny>) -> std::io::Result<(Self, JoinHandle<()>)> {
+    /// Spawns the notifier thread. `wake_callback` is called on each event loop with a list of its futures to wake.
+    pub(super) fn start(wake_callback: Py<PyAny>) -> std::io::Result<(Self, JoinHandle<()>)> {
         let (sender, orders) = channel();
         let thread = std::thread::Builder::new().name("bizra-loops".to_owned());
-        let thread = thread.spawn(move || run_notifier_thread(&orders, &wake))?;
+        let thread = thread.spawn(move || run_notifier_thread(&orders, &wake_callback))?;
         Ok((Self(sender), thread))
     }
 
@@ -59,12 +59,12 @@ impl EventLoopNotifier {
     }
 }
 
-fn run_notifier_thread(orders: &Receiver<AsyncioWakerCommand>, wake: &Py<PyAny>) {
+fn run_notifier_thread(commands: &Receiver<AsyncioWakerCommand>, wake_callback: &Py<PyAny>) {
     let mut is_over = false;
     while !is_over {
-        let Ok(first) = orders.recv() else { return };
+        let Ok(first) = commands.recv() else { return };
         let mut batch = Vec::new();
-        for order in std::iter::once(first).chain(orders.try_iter()) {
+        for order in std::iter::once(first).chain(commands.try_iter()) {
             match order {
                 AsyncioWakerCommand::Wake { event_loop, future } => {
                     batch.push((event_loop, future))
@@ -79,20 +79,28 @@ fn run_notifier_thread(orders: &Receiver<AsyncioWakerCommand>, wake: &Py<PyAny>)
             return;
         }
         // `None` means that the interpreter is shutting down, and with it every event loop.
-        let _ = Python::try_attach(|py| wake_futures(py, wake, batch));
+        let _ = Python::try_attach(|py| wake_futures(py, wake_callback, batch));
     }
 }
 
-/// Schedules `wake` on each event loop with that loop's futures, preserving their order.
-fn wake_futures(py: Python<'_>, wake: &Py<PyAny>, mut batch: Vec<(Py<PyAny>, Py<PyAny>)>) {
-    while let Some((event_loop, _)) = batch.first() {
+/// Schedules `wake_callback` on each event loop with that loop's futures, preserving their order.
+fn wake_futures(
+    py: Python<'_>,
+    wake_callback: &Py<PyAny>,
+    mut loops_and_futures: Vec<(Py<PyAny>, Py<PyAny>)>,
+) {
+    while let Some((event_loop, _)) = loops_and_futures.first() {
         let event_loop = event_loop.clone_ref(py);
         let (here, elsewhere): (Vec<_>, Vec<_>) =
-            batch.into_iter().partition(|(other, _)| other.is(&event_loop));
-        batch = elsewhere;
+            loops_and_futures.into_iter().partition(|(other, _)| other.is(&event_loop));
+        loops_and_futures = elsewhere;
         let futures = PyList::new(py, here.into_iter().map(|(_, future)| future));
         let told = futures.and_then(|futures| {
-            event_loop.call_method1(py, "call_soon_threadsafe", (wake.clone_ref(py), futures))
+            event_loop.call_method1(
+                py,
+                "call_soon_threadsafe",
+                (wake_callback.clone_ref(py), futures),
+            )
         });
         match told {
             // A closed loop raises `RuntimeError` and has no waiters, so that error is ignored.

@@ -56,8 +56,8 @@ impl CreatorProcessId {
 
 const REMEDY: &str = "use the \"spawn\" start method, or fork before starting the first node";
 
-fn used_after_fork_error(message: String, started_by: u32, here: u32) -> Error {
-    let details = serde_json::json!({ "started_by": started_by, "process": here });
+fn used_after_fork_error(message: String, creator_pid: u32, current_pid: u32) -> Error {
+    let details = serde_json::json!({ "started_by": creator_pid, "process": current_pid });
     Error::unavailable(message).with_code("FORKED").with_details(details)
 }
 
@@ -70,12 +70,12 @@ impl Drop for NodeStartupGuard {
     }
 }
 
-/// Registers a starting node, if this process may start one.
+/// Records that a node is starting, so that Python's shutdown waits for it.
 ///
 /// # Errors
 /// `NODE_STOPPED` during interpreter shutdown. `FORKED` in a process forked from one with a node: the runtime's
 /// libraries have process-wide state, which the parent's threads may have left inconsistent.
-pub(super) fn begin_node_start() -> Result<NodeStartupGuard> {
+pub(super) fn register_starting_node() -> Result<NodeStartupGuard> {
     // Increment before the check, so that shutdown waits for every thread that did not see it begin.
     STARTING.fetch_add(1, Ordering::SeqCst);
     let start = NodeStartupGuard(());
@@ -135,8 +135,11 @@ pub(super) fn stop_all(py: Python<'_>, seconds: f64) {
         let all = lock_node_registry()
             .map(|nodes| nodes.iter().filter_map(Weak::upgrade).collect::<Vec<_>>());
         // Skip nodes inherited from a parent process through fork.
-        let ours: Vec<_> =
-            all.into_iter().flatten().filter(|node| node.is_in_creating_process()).collect();
+        let ours: Vec<_> = all
+            .into_iter()
+            .flatten()
+            .filter(|node| node.is_in_process_that_started_node())
+            .collect();
         for node in &ours {
             node.stop();
         }

@@ -17,7 +17,7 @@ use tokio::runtime::{Handle, Runtime};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::AbortHandle;
 
-use super::call::{Call, CallCompleter, IntoPythonResult};
+use super::call::{Call, CallResultSender, IntoPythonResult};
 use super::data_dir::NodeDataDir;
 use super::lanes::ActorCallSemaphores;
 use super::loops::EventLoopNotifier;
@@ -42,8 +42,8 @@ enum NodeInstance {
 }
 
 impl NodeInstance {
-    async fn start(config: Config, is_open: bool) -> Result<Self, StartError> {
-        Ok(match is_open {
+    async fn start(config: Config, serves_http: bool) -> Result<Self, StartError> {
+        Ok(match serves_http {
             true => Self::WithHttp(Box::new(node::start(config).await?)),
             false => Self::InProcess(node::start_in_process(config).await?),
         })
@@ -97,8 +97,8 @@ struct ResourcesToReleaseOnStop {
 /// Shutdown progress of a node.
 enum ShutdownPhase {
     Running,
-    /// Shutting down. Holds the calls to complete once the node has stopped.
-    Stopping(Vec<CallCompleter>),
+    /// Shutting down. Holds the pending `stop()` calls from Python, which complete once the node has stopped.
+    Stopping(Vec<CallResultSender>),
     /// The actors have stopped and the data directory is released.
     Stopped,
     /// All threads of the node that could acquire the GIL have exited.
@@ -186,10 +186,10 @@ impl RunningNodeHandle {
     /// Starts a node on its own runtime. Blocks until it has started, so call it on a dedicated thread.
     pub(super) fn start(
         config: Config,
-        folder: NodeDataDir,
-        is_open: bool,
-        loops: EventLoopNotifier,
-        loops_thread: JoinHandle<()>,
+        data_dir: NodeDataDir,
+        serves_http: bool,
+        notifier: EventLoopNotifier,
+        notifier_thread: JoinHandle<()>,
     ) -> Result<Self> {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .thread_name("bizra-node")
@@ -198,7 +198,7 @@ impl RunningNodeHandle {
             .map_err(|error| {
                 Error::internal(format!("failed to build the Tokio runtime: {error}"))
             })?;
-        let started = runtime.block_on(NodeInstance::start(config.clone(), is_open));
+        let started = runtime.block_on(NodeInstance::start(config.clone(), serves_http));
         let alive = match started {
             Ok(alive) => Arc::new(alive),
             Err(error) => {
@@ -215,21 +215,21 @@ impl RunningNodeHandle {
         let inner = Arc::new(SharedNodeState {
             process: CreatorProcessId::of_current_process(),
             limiters: ActorCallSemaphores::new(&handles, &config),
-            settings: RunningNodeSettings::new(&config, &folder, alive.address()),
+            settings: RunningNodeSettings::new(&config, &data_dir, alive.address()),
             handles,
             client: alive.client(),
             phase: Mutex::new(ShutdownPhase::Running),
             is_changed: Condvar::new(),
             ended,
             handle: runtime.handle().clone(),
-            loops,
+            loops: notifier,
             calls: Arc::new(Semaphore::new(CALLS_MAX)),
             is_stopping: watch::channel(false).0,
             parts: Mutex::new(Some(ResourcesToReleaseOnStop {
                 runtime,
                 alive,
-                folder,
-                loops_thread,
+                folder: data_dir,
+                loops_thread: notifier_thread,
             })),
         });
         process::register_node(&inner);
@@ -238,7 +238,7 @@ impl RunningNodeHandle {
 }
 
 impl SharedNodeState {
-    pub(super) fn is_in_creating_process(&self) -> bool {
+    pub(super) fn is_in_process_that_started_node(&self) -> bool {
         self.process.is_current_process()
     }
 
@@ -267,20 +267,21 @@ impl SharedNodeState {
         Ok(())
     }
 
-    /// Spawns an actor call that first waits, until `deadline`, for a permit from the semaphore `lane`.
+    /// Spawns an actor call that first waits, until `deadline`, for a permit from the semaphore `semaphore`.
     ///
     /// # Errors
     /// If the node does not accept calls or too many are in flight.
     pub(super) fn spawn_with_permit<T: IntoPythonResult>(
         &self,
-        lane: &Arc<Semaphore>,
+        semaphore: &Arc<Semaphore>,
         deadline: Deadline,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Result<Call> {
-        let lane = Arc::clone(lane);
+        let semaphore = Arc::clone(semaphore);
         self.spawn(async move {
             // The semaphore is never closed.
-            let place = tokio::time::timeout_at(deadline.instant(), lane.acquire_owned()).await;
+            let place =
+                tokio::time::timeout_at(deadline.instant(), semaphore.acquire_owned()).await;
             let _place = place.map_err(|_| {
                 timeout_error("timed out while queued behind other calls to the node")
             })?;
@@ -315,20 +316,20 @@ impl SharedNodeState {
         Ok(call)
     }
 
-    /// Returns a call that has already completed with `answer`.
-    pub(super) fn completed_call<T: IntoPythonResult>(&self, answer: T) -> Result<Call> {
+    /// Returns a call that has already completed with `result`.
+    pub(super) fn completed_call<T: IntoPythonResult>(&self, result: T) -> Result<Call> {
         self.check_running()?;
         let (call, filler) = Call::new(&self.loops);
-        filler.complete(Ok(answer));
+        filler.complete(Ok(result));
         Ok(call)
     }
 
     /// Spawns the task that produces a stream's items. The task ends when the node begins to stop. The outcome is sent
-    /// to `end`.
+    /// to `result_sender`.
     pub(super) fn spawn_stream_producer<T: Send + 'static>(
         &self,
         work: impl Future<Output = Result<T>> + Send + 'static,
-        end: oneshot::Sender<Result<T>>,
+        result_sender: oneshot::Sender<Result<T>>,
     ) -> Result<AbortHandle> {
         self.check_running()?;
         let mut is_stopping = self.is_stopping.subscribe();
@@ -339,7 +340,7 @@ impl SharedNodeState {
                 outcome = work => outcome,
             };
             // The receiver is gone if the stream was dropped.
-            let _ = end.send(outcome);
+            let _ = result_sender.send(outcome);
         });
         Ok(task.abort_handle())
     }
@@ -419,12 +420,15 @@ impl Drop for NodeShutdownGuard {
     }
 }
 
-/// Returns the deadline for an optional `timeout` in seconds, which defaults to `usual`.
+/// Returns the deadline for an optional `timeout_s` in seconds, which defaults to `default_timeout`.
 ///
 /// # Errors
 /// `OUT_OF_RANGE` unless the timeout is above zero and at most one day.
-pub(super) fn deadline_from_timeout(timeout: Option<f64>, usual: Duration) -> Result<Deadline> {
-    let Some(seconds) = timeout else { return Ok(Deadline::after(usual)) };
+pub(super) fn deadline_from_timeout(
+    timeout_s: Option<f64>,
+    default_timeout: Duration,
+) -> Result<Deadline> {
+    let Some(seconds) = timeout_s else { return Ok(Deadline::after(default_timeout)) };
     if !(seconds > 0.0 && seconds <= TIMEOUT_S_MAX) {
         let message =
             format!("timeout must be above 0 and at most {TIMEOUT_S_MAX} s, got {seconds}");

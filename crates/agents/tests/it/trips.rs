@@ -199,7 +199,7 @@ impl World {
                 .places
                 .iter()
                 .flat_map(AgentRegistry::records)
-                .all(|it| it.is_finished_or_departed())
+                .all(|it| it.has_ended_or_migrated_away())
     }
 }
 

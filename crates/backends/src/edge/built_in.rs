@@ -28,7 +28,7 @@ use crate::edge::process::{
 };
 use crate::model_server::ServerStream;
 
-/// Timeout for the first token and between tokens. Allows for prefill of the longest prompt on a slow machine.
+/// Timeout for the first token and between tokens. Long enough to process the longest prompt on a slow machine.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Maximum length of a response line from the engine, in bytes. Fits the largest batch of embeddings.
@@ -219,7 +219,7 @@ impl EngineProcess for BuiltInEngine {
         &self.started.build
     }
 
-    fn can_prefill(&self, request: &InferenceRequest, prefix: &AnswerPrefix) -> bool {
+    fn can_resume_from_prefix(&self, request: &InferenceRequest, prefix: &AnswerPrefix) -> bool {
         // This engine leaves reasoning inline in the text, so it cannot prefill separate reasoning.
         request.logprobs.is_none() && prefix.thoughts.is_empty()
     }
@@ -282,7 +282,7 @@ impl BuiltInStream {
 impl Drop for BuiltInStream {
     fn drop(&mut self) {
         if let Some(mut connection) = self.connection.take() {
-            self.killer.clone().kill_if_abort_times_out(async move {
+            self.killer.clone().kill_if_request_abort_times_out(async move {
                 // The engine sees the shutdown, and closes its end once it has stopped generating.
                 let _ = connection.shutdown().await;
                 let _ = tokio::io::copy(&mut connection, &mut tokio::io::sink()).await;

@@ -35,7 +35,8 @@ pub struct ScannedModel {
     pub header: Result<ModelHeaderInfo, String>,
     /// Vision projector ([`VisionProjectorFile`]) that encodes images for the model.
     pub projector: Option<VisionProjectorFile>,
-    /// Purpose of the engine process that serves this model entry; a model can have one process per purpose.
+    /// Kind of engine process that serves this entry: the model's main process, or a specialized one, such as for log
+    /// probabilities.
     pub role: EngineProcessPurpose,
     /// llama.cpp settings, if llama.cpp runs this model.
     pub server: Option<Arc<LlamaServerSettings>>,
@@ -73,8 +74,8 @@ pub struct ModelScanner {
     encoder: Option<PathBuf>,
     /// Header cache, keyed by file fingerprint and by whether llama.cpp was available.
     header_cache: Mutex<BTreeMap<(FileSetFingerprint, bool), Result<ModelHeaderInfo, String>>>,
-    /// Cache of the GGUF headers of models compiled into the binary, by name. Parsing one header costs as much as a
-    /// hundred requests.
+    /// Cache of the GGUF headers of models compiled into the binary, by name. Avoids parsing them again on every scan,
+    /// which is slow.
     embedded: Mutex<BTreeMap<&'static str, Result<ModelHeaderInfo, String>>>,
 }
 
@@ -114,12 +115,12 @@ impl ModelScanner {
     }
 
     /// Lists all models on this machine, reading only GGUF headers that are not cached. Blocking. Each model that
-    /// llama.cpp can run gets the launch settings `server`.
+    /// llama.cpp can run gets the launch settings `llama_settings`.
     ///
     /// The first entry is the default model: the first configured one, else the newest chat model (preferring one with
     /// a chat template), else a damaged installed model (so that the user is told to repair it), else the demo.
     #[must_use]
-    pub fn scan(&self, server: Option<&Arc<LlamaServerSettings>>) -> Vec<ScannedModel> {
+    pub fn scan(&self, llama_settings: Option<&Arc<LlamaServerSettings>>) -> Vec<ScannedModel> {
         // An unreadable store is reported by the operations that modify it.
         let store = self
             .data_dir
@@ -139,7 +140,10 @@ impl ModelScanner {
             .chain(stored)
             .chain(files.into_iter().map(unnamed))
             .collect();
-        self.refresh_header_cache(sources.iter().map(|(source, _)| source), server.is_some());
+        self.refresh_header_cache(
+            sources.iter().map(|(source, _)| source),
+            llama_settings.is_some(),
+        );
         let damage = |source: &ModelSource| {
             store
                 .iter()
@@ -150,7 +154,7 @@ impl ModelScanner {
         let mut all: Vec<ScannedModel> = Vec::new();
         for (source, names) in sources {
             let damage = damage(&source);
-            let seen = self.inspect_model(source, server);
+            let seen = self.inspect_model(source, llama_settings);
             let is_same = |other: &ScannedModel| {
                 other.source == seen.source || (seen.stamp.is_some() && other.stamp == seen.stamp)
             };
@@ -204,7 +208,7 @@ impl ModelScanner {
     fn inspect_model(
         &self,
         source: ModelSource,
-        server: Option<&Arc<LlamaServerSettings>>,
+        llama_settings: Option<&Arc<LlamaServerSettings>>,
     ) -> ScannedModel {
         let (stamp, mut peek) = match &source {
             ModelSource::Embedded { name, bytes, .. } => {
@@ -224,24 +228,27 @@ impl ModelScanner {
                     };
                     (
                         Some(stamp),
-                        read.get(&(stamp, server.is_some())).cloned().unwrap_or_else(changed),
+                        read.get(&(stamp, llama_settings.is_some()))
+                            .cloned()
+                            .unwrap_or_else(changed),
                     )
                 }
             },
         };
         // llama.cpp scores BERT cross-encoders incorrectly, and cannot load Hugging Face directories.
-        let is_own_encoder =
-            peek.as_ref().is_ok_and(|it| it.form.is_encoder_task() && it.needs_server.is_none());
-        let server = server.filter(|_| stamp.is_some() && !is_own_encoder).cloned();
+        let is_own_encoder = peek
+            .as_ref()
+            .is_ok_and(|it| it.form.is_embedding_or_rerank() && it.needs_server.is_none());
+        let llama_settings = llama_settings.filter(|_| stamp.is_some() && !is_own_encoder).cloned();
         if let (None, Ok(ModelHeaderInfo { name, needs_server: Some(reason), .. })) =
-            (&server, &peek)
+            (&llama_settings, &peek)
         {
             peek = Err(format!(
-                "model {name} needs llama.cpp: run bizra engine install. In the built-in engine, {reason}"
+                "model {name} needs llama.cpp: run bizra engine install. The built-in engine cannot run it: {reason}"
             ));
         }
         let projector = match &source {
-            ModelSource::Path(path) if server.is_some() => {
+            ModelSource::Path(path) if llama_settings.is_some() => {
                 VisionProjectorFile::find_for_model(path)
             }
             _ => None,
@@ -255,7 +262,7 @@ impl ModelScanner {
             header: peek,
             projector,
             role: EngineProcessPurpose::Main,
-            server,
+            server: llama_settings,
         }
     }
 

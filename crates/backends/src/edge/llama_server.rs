@@ -53,7 +53,7 @@ use crate::upstream::{ConnectOptions, ServerTimeouts};
 /// File name of llama.cpp's server executable.
 pub const PROGRAM: &str = "llama-server";
 
-/// Timeout for loading a model. Allows for 100 GB from a slow disk.
+/// Timeout for loading a model. Long enough to read 100 GB from a slow disk.
 const LOAD_TIMEOUT: Duration = Duration::from_secs(900);
 
 /// Timeout for running `llama-server` with `--version` or `--list-devices`.
@@ -62,8 +62,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between polls of `llama-server` for its health or the state of its request slots.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Prefill batch size (`--batch-size`), in tokens. The server checks for cancellation between batches, and computes at
-/// most this many tokens at once anyway.
+/// Prefill batch size (`--batch-size`), in tokens. Kept small because `llama-server` checks for cancellation only
+/// between batches; it would split a larger batch into steps of this size anyway.
 const BATCH_TOKENS: &str = "512";
 
 /// Timeout between two prefill progress events or generated tokens. Allows for one batch on a slow machine.
@@ -247,7 +247,7 @@ pub struct LlamaServer {
     build: String,
     has_template: bool,
     control: ControlTokenEscaper,
-    /// Lock that is held while an embedding or rerank batch occupies the whole context.
+    /// Lock that runs embedding and rerank batches one at a time, since each can fill the whole context window.
     batch: tokio::sync::Mutex<()>,
 }
 
@@ -301,7 +301,7 @@ impl LlamaServer {
         // Disable the host-memory prompt cache, which would use gigabytes that the node does not account for.
         command.env("LLAMA_ARG_CACHE_RAM", "0");
         command.env("LLAMA_ARG_BATCH", BATCH_TOKENS);
-        if settings.form.is_encoder_task() {
+        if settings.form.is_embedding_or_rerank() {
             // An encoder must read an input in one batch.
             command.envs(
                 ["LLAMA_ARG_BATCH", "LLAMA_ARG_UBATCH"]
@@ -463,11 +463,11 @@ impl LlamaServer {
         // There is at most one part per token and per prefill batch.
         let answer = sequence
             .send_and_buffer_stream(
-                self.server.send_with_parameter_fallback("", form, body, expected),
+                self.server.send_retrying_without_rejected_parameters("", form, body, expected),
                 2 * context,
             )
             .await?;
-        Ok(answer.with_prefix_tokens(prefix_tokens))
+        Ok(answer.with_answer_prefix_token_count(prefix_tokens))
     }
 
     /// Returns the token ids of the prompt in `body`, without images. Empty if `llama-server` rejects the prompt, so
@@ -510,7 +510,7 @@ impl LlamaServer {
     async fn prepare_request(
         &self,
         request: &InferenceRequest,
-        prefix_tokens: usize,
+        answer_prefix_tokens: usize,
         now: Timestamp,
     ) -> Result<(InferenceRequestKind, Map<String, Value>, ResponsePostprocessOptions), ServerError>
     {
@@ -531,7 +531,7 @@ impl LlamaServer {
         {
             prefix.text = broken;
         }
-        let mut request = request.with_prefix_as_prefill(prefix_tokens);
+        let mut request = request.with_partial_answer_as_prefill(answer_prefix_tokens);
         if let Some(StructuredOutputFormat::JsonSchema(schema)) = request.format.as_deref_mut() {
             if schema.to_string().contains(r##""$ref":"#""##) {
                 rebase_schema_refs(schema, "#/$defs/all");
@@ -589,7 +589,7 @@ impl EngineProcess for LlamaServer {
         &self.build
     }
 
-    fn can_prefill(&self, request: &InferenceRequest, _: &AnswerPrefix) -> bool {
+    fn can_resume_from_prefix(&self, request: &InferenceRequest, _: &AnswerPrefix) -> bool {
         request.expects_plain_text_output()
             || self.has_template && request.is_resumable_by_prefill()
     }
@@ -619,10 +619,11 @@ struct ControlTokenEscaper(AhoCorasick);
 const WORD_JOINER: char = '\u{2060}';
 
 impl ControlTokenEscaper {
-    fn new<'t>(texts: impl Iterator<Item = &'t str>) -> Result<Self, String> {
+    fn new<'t>(control_tokens: impl Iterator<Item = &'t str>) -> Result<Self, String> {
         // A single character cannot be escaped, and is not treated as a control token.
-        let texts = texts.filter(|text| text.chars().nth(1).is_some());
-        let finder = AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(texts);
+        let control_tokens = control_tokens.filter(|text| text.chars().nth(1).is_some());
+        let finder =
+            AhoCorasick::builder().match_kind(MatchKind::LeftmostLongest).build(control_tokens);
         Ok(Self(finder.map_err(|error| error.to_string())?))
     }
 

@@ -26,7 +26,8 @@ pub(super) const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between liveness probes while an engine sends no output.
 const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Time that an engine gets to abort a cancelled request. Allows for one prefill batch.
+/// Time that an engine gets to abort a cancelled request. Long enough to finish processing the current batch of prompt
+/// tokens.
 const ABORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum characters of an engine's last error line that are included in its exit reason.
@@ -41,11 +42,11 @@ pub trait EngineProcess: std::fmt::Debug + Send + Sync {
     fn build_id(&self) -> &str;
 
     /// Whether the engine can resume an interrupted answer to `request` from its already generated part, `prefix`.
-    fn can_prefill(&self, request: &InferenceRequest, prefix: &AnswerPrefix) -> bool;
+    fn can_resume_from_prefix(&self, request: &InferenceRequest, prefix: &AnswerPrefix) -> bool;
 
-    /// Starts generating; `now` is the date that chat templates see. Fails with [`ServerError::Rejected`] if the chat
-    /// template rejects the conversation, with [`ServerError::TooLong`] if the prompt fills the context window, and
-    /// with other errors if the process has exited or hangs.
+    /// Starts generating; `now` is passed to the chat template as the current date. Fails with
+    /// [`ServerError::Rejected`] if the chat template rejects the conversation, with [`ServerError::TooLong`] if the
+    /// prompt fills the context window, and with other errors if the process has exited or hangs.
     fn start_generation<'e>(
         &'e self,
         request: &'e InferenceRequest,
@@ -53,7 +54,7 @@ pub trait EngineProcess: std::fmt::Debug + Send + Sync {
     ) -> BoxFuture<'e, Result<ServerStream, ServerError>>;
 }
 
-/// Generates an answer and collects its whole text; `now` is the date that chat templates see.
+/// Generates an answer and collects its whole text; `now` is passed to the chat template as the current date.
 ///
 /// # Errors
 /// As [`EngineProcess::start_generation`], and if the stream is interrupted.
@@ -181,7 +182,7 @@ impl KillHandle {
 
     /// Kills the engine if it does not abort a cancelled request in time, since it would block the next request. `aborted`
     /// resolves once the request has been aborted.
-    pub(super) fn kill_if_abort_times_out(
+    pub(super) fn kill_if_request_abort_times_out(
         self,
         aborted: impl Future<Output = ()> + Send + 'static,
     ) {

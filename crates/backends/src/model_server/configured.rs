@@ -32,7 +32,8 @@ pub struct ServerConfigError {
 }
 
 impl ConfiguredServer {
-    /// Lists all configured servers. `[inference.ollama]` itself comes first, unless its URL is empty.
+    /// Lists all configured servers. The server of the `[inference.ollama]` section comes first, unless its URL is
+    /// empty.
     pub fn all_from_config(config: &bizra_config::InferenceConfig) -> Vec<Self> {
         let list =
             |kind: ServerKind, section: &str, servers: &[bizra_config::ModelServerConfig]| {

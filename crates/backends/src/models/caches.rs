@@ -106,7 +106,7 @@ impl ExternalModelCaches {
 
 fn cached_model(
     name: ModelName,
-    source: &'static str,
+    cache_name: &'static str,
     path: PathBuf,
     projector: Option<PathBuf>,
 ) -> Option<ExternallyCachedModel> {
@@ -117,20 +117,20 @@ fn cached_model(
     Some(ExternallyCachedModel {
         bytes: sizes.sum::<Option<u64>>()?,
         name,
-        source,
+        source: cache_name,
         path,
         projector,
     })
 }
 
-fn model_from_file(path: PathBuf, source: &'static str) -> Option<ExternallyCachedModel> {
+fn model_from_file(path: PathBuf, cache_name: &'static str) -> Option<ExternallyCachedModel> {
     let name = path.file_name()?.to_str().filter(|it| it.ends_with(".gguf"))?;
     if is_projector(&path) || GgufShardName::parse(name).is_some_and(|shard| shard.number > 1) {
         return None;
     }
     // A folder holds one repository, so any projector in it is this model's.
     let projector = VisionProjectorFile::list_in(path.parent()?).into_iter().next();
-    cached_model(ModelName::from_file_name(name).ok()?, source, path, projector)
+    cached_model(ModelName::from_file_name(name).ok()?, cache_name, path, projector)
 }
 
 /// Reads the Ollama model described by the manifest at `manifests/HOST/OWNER/NAME/TAG`.

@@ -48,15 +48,16 @@ impl GgufConversionPlan {
     /// Encoders are small and stay `F32`; decoders get `Q8_0`, or fewer bits if that does not fit in memory.
     pub(super) fn plan(
         folder: &Path,
-        title: &str,
-        tag: Option<&str>,
+        model_name: &str,
+        quantization_tag: Option<&str>,
         weights: &[Blob],
         memory: ModelMemoryBudget,
     ) -> Result<Self, ModelStoreError> {
-        let is_encoder =
-            gguf_architecture(folder).map_err(|reason| conversion_error(title, &reason))? == "bert";
+        let is_encoder = gguf_architecture(folder)
+            .map_err(|reason| conversion_error(model_name, &reason))?
+            == "bert";
         if weights.is_empty() {
-            return Err(conversion_error(title, "model.safetensors is missing"));
+            return Err(conversion_error(model_name, "model.safetensors is missing"));
         }
         let config = fs::read(folder.join("config.json")).unwrap_or_default();
         let config: Value = serde_json::from_slice(&config).unwrap_or_default();
@@ -71,14 +72,18 @@ impl GgufConversionPlan {
             paths: Vec::new(),
         };
         let variants = QUANTIZATIONS.map(variant);
-        let chosen =
-            choose_variant(&variants, tag, &[if is_encoder { "F32" } else { "Q8_0" }], memory);
+        let chosen = choose_variant(
+            &variants,
+            quantization_tag,
+            &[if is_encoder { "F32" } else { "Q8_0" }],
+            memory,
+        );
         let chosen = chosen.map_err(|error| ModelStoreError::Repository {
-            name: title.to_owned(),
+            name: model_name.to_owned(),
             reason: error.to_string(),
         })?;
         Ok(Self {
-            title: title.to_owned(),
+            title: model_name.to_owned(),
             quantization: chosen.quantization.clone(),
             bytes: chosen.bytes,
         })
@@ -139,10 +144,10 @@ impl GgufConversionPlan {
     }
 }
 
-fn conversion_error(title: &str, reason: &str) -> ModelStoreError {
+fn conversion_error(model_name: &str, reason: &str) -> ModelStoreError {
     let reason = format!(
         "cannot convert to GGUF: {}. Pull a GGUF version instead; such repositories usually end in -GGUF",
         sanitize_message(reason)
     );
-    ModelStoreError::Repository { name: title.to_owned(), reason }
+    ModelStoreError::Repository { name: model_name.to_owned(), reason }
 }

@@ -192,7 +192,7 @@ impl FileSetDownloader {
                 let is_same = |_: &InstalledModel, it: &ModelRecord| {
                     it.source == arrival.source && it.quantization == conversion.quantization
                 };
-                let earlier = match self.store.find_undamaged_record(is_same) {
+                let earlier = match self.store.find_intact_model_record(is_same) {
                     Some(record) => {
                         self.run_blocking(move |pull| {
                             pull.find_local_copy(Blob {
@@ -248,10 +248,10 @@ impl FileSetDownloader {
         &self,
         conversion: &GgufConversionPlan,
         folder: &Path,
-        names: &[String],
+        weight_file_names: &[String],
         weights: Vec<StagedFile>,
     ) -> Result<StagedFile, ModelStoreError> {
-        for (name, file) in names.iter().zip(&weights) {
+        for (name, file) in weight_file_names.iter().zip(&weights) {
             let linked = std::path::absolute(&file.path)
                 .and_then(|target| symlink(target, folder.join(name)));
             linked.map_err(|source| ModelStoreError::io(folder, source))?;
@@ -322,13 +322,13 @@ impl FileSetDownloader {
         Ok(None)
     }
 
-    /// Retries `lock` until no other process is downloading the same file, and returns the locked partial file.
+    /// Retries `try_lock` until no other process is downloading the same file, and returns the locked partial file.
     async fn wait_for_lock(
         &self,
-        lock: impl Fn(&Self) -> Result<Option<PartialFile>, ModelStoreError> + Copy + Send + 'static,
+        try_lock: impl Fn(&Self) -> Result<Option<PartialFile>, ModelStoreError> + Copy + Send + 'static,
     ) -> Result<PartialFile, ModelStoreError> {
         loop {
-            if let Some(part) = self.run_blocking(lock).await? {
+            if let Some(part) = self.run_blocking(try_lock).await? {
                 return Ok(part);
             }
             self.report_progress(PullStage::Waiting, 0, None);
@@ -400,7 +400,7 @@ impl FileSetDownloader {
                 StallDetector::new(waits.rate_window, waits.window_bytes_min, Duration::ZERO);
             while let Ok(Some(chunk)) = timeout(waits.idle, chunks.next()).await
                 && (1..=blob.bytes - part.bytes_written()).contains(&(chunk.len() as u64))
-                && pace.record_and_check_throughput(chunk.len() as u64, began.elapsed())
+                && pace.record_bytes_and_check_min_throughput(chunk.len() as u64, began.elapsed())
             {
                 part = self
                     .run_blocking_with_file(part, move |_, mut part| {
@@ -468,7 +468,9 @@ impl FileSetDownloader {
                     )
                 }
                 Err(HubAttemptError::Retry { reason, after }) => (reason, after),
-                Err(HubAttemptError::Fatal(error)) => return Err(discard_if_empty(part, error)),
+                Err(HubAttemptError::Fatal(error)) => {
+                    return Err(discard_empty_file_on_error(part, error));
+                }
             };
             // A trickle does not count as progress, or retries would never end.
             let is_progress =
@@ -480,7 +482,7 @@ impl FileSetDownloader {
                 clock::random_fraction(),
                 after,
             ) else {
-                return Err(discard_if_empty(
+                return Err(discard_empty_file_on_error(
                     part,
                     ModelStoreError::RetriesExhausted { tries: FAILURES_MAX, reason },
                 ));
@@ -527,8 +529,8 @@ impl FileSetDownloader {
                         return Err(ModelStoreError::SizeExceeded(total_bytes));
                     }
                     waiting.extend_from_slice(&piece);
-                    let is_fast =
-                        pace.record_and_check_throughput(piece.len() as u64, began.elapsed());
+                    let is_fast = pace
+                        .record_bytes_and_check_min_throughput(piece.len() as u64, began.elapsed());
                     (!is_fast).then(|| "transfer too slow".to_owned())
                 }
                 Ok(Ok(None)) if here == total_bytes => None,
@@ -605,7 +607,7 @@ impl FileSetDownloader {
 }
 
 /// Deletes the partial download `part` if it is empty, and passes `error` through.
-fn discard_if_empty(part: PartialFile, error: ModelStoreError) -> ModelStoreError {
+fn discard_empty_file_on_error(part: PartialFile, error: ModelStoreError) -> ModelStoreError {
     if part.bytes_written() == 0 {
         StagedFile::from_partial(part).discard();
     }

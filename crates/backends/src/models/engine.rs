@@ -145,8 +145,9 @@ pub fn list_engines(config: &Config) -> Vec<AvailableEngineInfo> {
     vec![server, own]
 }
 
-/// Installs the first llama.cpp build that starts on this machine, or only `requested_build` if given. Skipped builds are
-/// reported as progress, with the reason.
+/// Installs llama.cpp: tries its build variants (such as CUDA, Vulkan or CPU) in order, and keeps the first that starts
+/// on this machine. With `requested_build`, tries only that variant. Skipped builds are reported as progress, with the
+/// reason.
 ///
 /// # Errors
 /// If no build can be downloaded and started. An earlier installation then stays active.
@@ -206,17 +207,21 @@ pub async fn install_llama_cpp(
 /// Makes a newly installed `llama-server` the active one by updating the symlink, and removes earlier installations.
 /// Running processes keep their open files.
 fn activate_installation(
-    root: &Path,
-    folder: &Path,
+    engines_dir: &Path,
+    install_dir: &Path,
     engine: &AvailableEngineInfo,
 ) -> io::Result<()> {
-    let program =
-        engine.path.as_deref().and_then(|path| path.strip_prefix(root).ok()).unwrap_or(folder);
-    let next = folder.with_extension("link");
+    let program = engine
+        .path
+        .as_deref()
+        .and_then(|path| path.strip_prefix(engines_dir).ok())
+        .unwrap_or(install_dir);
+    let next = install_dir.with_extension("link");
     symlink(program, &next)?;
-    fs::rename(&next, root.join(PROGRAM))?;
-    for entry in
-        fs::read_dir(root)?.flatten().filter(|it| it.file_name() != PROGRAM && it.path() != folder)
+    fs::rename(&next, engines_dir.join(PROGRAM))?;
+    for entry in fs::read_dir(engines_dir)?
+        .flatten()
+        .filter(|it| it.file_name() != PROGRAM && it.path() != install_dir)
     {
         let path = entry.path();
         if let Err(error) = fs::remove_dir_all(&path).or_else(|_| fs::remove_file(&path)) {
@@ -368,7 +373,7 @@ impl LlamaCppInstaller {
             match output.status.success() {
                 true => Ok(folder.join("bin").join(PROGRAM)),
                 false => Err(format!(
-                    "micromamba failed: {}",
+                    "the micromamba package manager failed to install llama.cpp: {}",
                     sanitize_message(String::from_utf8_lossy(&output.stderr).trim())
                 )),
             }
@@ -379,8 +384,8 @@ impl LlamaCppInstaller {
     }
 }
 
-/// Returns the archives of `build` from the newest release that has them; assets are uploaded some time after a release
-/// appears.
+/// Returns the archives to download for the llama.cpp variant `build`, from the newest GitHub release that has them.
+/// The latest release may not, since its files are uploaded after it is published.
 fn release_archives(
     build: LlamaCppBuild,
     releases: &[GitHubRelease],

@@ -42,7 +42,7 @@ pub enum ModelStoreError {
     },
     /// A process has the model loaded.
     #[error(
-        "model {0} is in use; stop the process that uses it, or remove it with --force (a node then unloads it once no request needs it)"
+        "model {0} is in use; stop the process that uses it, or remove it with --force (a running node unloads it after its current requests)"
     )]
     InUse(ModelName),
     /// Another process is downloading the model.

@@ -62,7 +62,8 @@ impl Default for HubTimeouts {
     }
 }
 
-/// Client for the Hugging Face Hub (or a mirror), optionally with peers as a first source. Cheap to clone.
+/// Client for the Hugging Face Hub (or a mirror), which can try to copy model files from peer nodes first. Cheap to
+/// clone.
 #[derive(Clone, Debug)]
 pub struct HubClient {
     pub(super) endpoint: Url,
@@ -253,7 +254,7 @@ impl HubClient {
                 total: total_bytes.unwrap_or(u64::MAX),
                 with_token: token.is_some(),
             };
-            let mut head = response_head(&response);
+            let mut head = parse_status_and_headers(&response);
             head.length = head.length.filter(|_| total_bytes.is_some());
             let is_appended = match next_download_action(&asked, &head) {
                 NextDownloadAction::Follow => {
@@ -337,14 +338,14 @@ pub(super) fn join_url(base: &Url, path: &[&str]) -> Url {
     url
 }
 
-/// Resolves a link or redirect against `from`, and checks that the redirect policy allows following it.
+/// Resolves a link or redirect against `current_url`, and checks that the redirect policy allows following it.
 fn resolve_redirect(
     is_from_loopback: bool,
-    from: &Url,
-    link: &str,
+    current_url: &Url,
+    location: &str,
 ) -> Result<Url, HubAttemptError> {
     let refused = |reason: String| HubAttemptError::Fatal(ModelStoreError::Address(reason));
-    let target = from.join(link);
+    let target = current_url.join(location);
     let target = target.map_err(|error| refused(format!("invalid redirect URL: {error}")))?;
     let is_tls = target.scheme() == "https";
     let is_web = is_tls || target.scheme() == "http";
@@ -394,7 +395,7 @@ fn build_client(timeouts: &HubTimeouts) -> Result<HubHttpClient, String> {
         .map_err(|error| root_cause_message(&error))
 }
 
-fn response_head(response: &Response) -> DownloadResponseHead {
+fn parse_status_and_headers(response: &Response) -> DownloadResponseHead {
     let headers = response.headers();
     DownloadResponseHead {
         status: response.status().as_u16(),

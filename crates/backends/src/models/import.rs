@@ -181,18 +181,18 @@ impl ModelStore {
         })
     }
 
-    /// Creates a model file, ready for installation, by letting `fill` write to a temporary file. The file is hashed
-    /// while it is written, and removed if `fill` fails.
+    /// Creates a model file, ready for installation, by letting `write_contents` write to a temporary file. The file is
+    /// hashed while it is written, and removed if `write_contents` fails.
     pub(super) fn stage_new_file(
         &self,
-        fill: impl FnOnce(&mut PartialFile) -> Result<(), ModelStoreError>,
+        write_contents: impl FnOnce(&mut PartialFile) -> Result<(), ModelStoreError>,
     ) -> Result<StagedFile, ModelStoreError> {
         self.create_dirs()?;
         self.remove_partial_import_files()?;
         let path = self.partial_dir().join(format!("import-{}.part", random_file_name()?));
         let mut part =
             PartialFile::open_path(self, path.clone())?.ok_or(ModelStoreError::Locked(path))?;
-        match fill(&mut part) {
+        match write_contents(&mut part) {
             Ok(()) => Ok(StagedFile::from_partial(part)),
             Err(error) => {
                 StagedFile::from_partial(part).discard();

@@ -16,7 +16,7 @@ use crate::models::inspect::inspect_model_header;
 use crate::models::part::{PartialFile, random_file_name};
 use crate::models::{
     InstalledModel, ModelStore, ModelStoreError, is_locked, remove_if_exists,
-    snapshot_symlink_names, sync_dir,
+    shard_and_projector_file_names, sync_dir,
 };
 
 /// File name of the index of installed models.
@@ -235,9 +235,9 @@ impl ModelStore {
             files.into_iter().for_each(StagedFile::discard);
             return Err(error.into());
         }
-        index.update_same_content_records(&record, |same| same.damage = None);
+        index.update_records_with_same_files(&record, |same| same.damage = None);
         for file in files {
-            self.commit_blob(file)?;
+            self.move_or_link_into_blob_dir(file)?;
         }
         sync_dir(&self.blobs_dir())?;
         // Relative, so that the data directory can move.
@@ -251,7 +251,7 @@ impl ModelStore {
         Ok(self.installed_model_from_record(&record))
     }
 
-    fn commit_blob(&self, file: StagedFile) -> Result<(), ModelStoreError> {
+    fn move_or_link_into_blob_dir(&self, file: StagedFile) -> Result<(), ModelStoreError> {
         let blob = self.blob_path(&file.blob.sha256);
         let fail = |source| ModelStoreError::io(&blob, source);
         let target = fs::canonicalize(&file.path).map_err(fail)?;
@@ -272,7 +272,7 @@ impl ModelStore {
 
     /// Applies `change` to the index record of every installed model with the same files as `reference`, and saves the
     /// index if it changed.
-    pub(super) fn update_same_content_records(
+    pub(super) fn update_records_with_same_files(
         &self,
         reference: &ModelRecord,
         change: impl Fn(&mut ModelRecord),
@@ -280,7 +280,7 @@ impl ModelStore {
         let _lock = self.lock_index()?;
         let before = self.read_index()?;
         let mut index = before.clone();
-        index.update_same_content_records(reference, change);
+        index.update_records_with_same_files(reference, change);
         if index == before { Ok(()) } else { self.write_index(&index) }
     }
 }
@@ -292,7 +292,7 @@ fn symlink_model_files(
     targets: &[PathBuf],
 ) -> Result<PathBuf, ModelStoreError> {
     let fail = |source| ModelStoreError::io(dir, source);
-    let names = snapshot_symlink_names(record);
+    let names = shard_and_projector_file_names(record);
     let Some(first) = names.first() else {
         return Ok(targets.first().cloned().unwrap_or_default());
     };

@@ -146,13 +146,13 @@ impl ModelStore {
 /// Builds a model list entry using only what the catalogue of downloadable models says about `name`.
 fn listed_model_from_catalogue(
     name: &ModelName,
-    presence: ModelInstallState,
+    install_state: ModelInstallState,
     entry: Option<&CatalogueEntry>,
 ) -> ListedModel {
     let pinned = entry.and_then(CatalogueEntry::pinned_file);
     ListedModel {
         name: name.clone(),
-        presence,
+        presence: install_state,
         bytes: entry.map_or(0, CatalogueEntry::download_bytes),
         bytes_here: 0,
         sha256: pinned.map(|file| file.sha256),

@@ -50,7 +50,7 @@ pub trait PeerModelSource: Debug + Send + Sync {
     ) -> BoxFuture<'_, Option<(String, BoxStream<'static, Vec<u8>>)>>;
 }
 
-/// File that a pull needs, with its download URL.
+/// One file of a download: its expected size and SHA-256, and its URL.
 #[derive(Clone, Debug)]
 pub(super) struct FileToDownload {
     pub(super) blob: Blob,
@@ -144,7 +144,7 @@ impl PullPlan {
         }
     }
 
-    fn from_record(name: &ModelName, record: ModelRecord) -> Self {
+    fn from_model_record(name: &ModelName, record: ModelRecord) -> Self {
         Self {
             name: name.clone(),
             files: record.blobs().map(|blob| FileToDownload { blob, url: None }).collect(),
@@ -183,12 +183,13 @@ impl PullPlan {
         }
         Self {
             source: format!("copied from the member {member}"),
-            ..Self::from_record(name, record)
+            ..Self::from_model_record(name, record)
         }
         .validated()
     }
 
-    /// Resolves `name` to a plan, using the catalogue, the hub, other applications' caches or the installed models.
+    /// Determines which files to download for the model `name`, using the catalogue, the hub, other applications'
+    /// caches or the installed models.
     ///
     /// # Errors
     /// If the name is unknown, the hub denies access or is unreachable, or no quantization fits in memory.
@@ -224,7 +225,7 @@ impl PullPlan {
                 files: Vec::new(),
                 method: InstallMethod::Link(cached),
             }),
-            (_, _, Some(record)) => Ok(Self::from_record(name, record)),
+            (_, _, Some(record)) => Ok(Self::from_model_record(name, record)),
             (Some(_), ..) => Err(ModelStoreError::Offline(name.clone())),
             // A peer is trusted to resolve a name only if the user names that peer.
             (None, ..) => Err(
@@ -330,7 +331,7 @@ impl PullPlan {
         if distinct.len() == self.files.len() && distinct.len() <= SHARDS_MAX {
             return Ok(self);
         }
-        let reason = "the model has too many files, or a file is empty, too large or listed twice"
+        let reason = "invalid model file list: too many files, or a file is empty, too large or listed twice"
             .to_owned();
         Err(ModelStoreError::Repository { name: self.name.to_string(), reason })
     }

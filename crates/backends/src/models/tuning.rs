@@ -28,8 +28,8 @@ const SPECULATION_FILE: &str = "speculation.json";
 /// speculation; the median speed ratio is used.
 const ROUNDS: usize = 3;
 
-/// Minimum measured speedup ratio for enabling speculative decoding. Less may be noise, and rejected drafts cost time
-/// on other workloads.
+/// Minimum measured speedup ratio for enabling speculative decoding. A smaller speedup may be measurement noise, and
+/// speculation slows down requests whose draft tokens are rejected.
 const SPEEDUP_MIN: f64 = 1.15;
 
 /// Persisted set of the models that benefit from speculative decoding.
@@ -77,7 +77,7 @@ impl SpeculativeDecodingAllowlist {
 
 const ENGINES_FILE: &str = "engine-speeds.json";
 
-/// Maximum stored engine speed measurements. At this limit, all measurements are discarded.
+/// Maximum stored engine speed measurements. When the limit is reached, the stored measurements are cleared.
 const MEASUREMENTS_MAX: usize = 1024;
 
 /// Number of tokens generated to measure an engine's speed.
@@ -88,7 +88,7 @@ const ANSWER_TOKENS: f64 = 200.0;
 /// Break-even prompt lengths in tokens, per model and llama.cpp build. For shorter prompts, the built-in engine answers
 /// sooner than llama.cpp.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct EngineBreakEvenPromptLengths(BTreeMap<String, usize>);
+pub struct BuiltInVsLlamaCppBreakEvenLengths(BTreeMap<String, usize>);
 
 /// Prefill and decode time of an engine, in seconds per token.
 #[derive(Clone, Copy, Debug)]
@@ -97,7 +97,7 @@ pub struct EngineTokenTimings {
     decode: f64,
 }
 
-impl EngineBreakEvenPromptLengths {
+impl BuiltInVsLlamaCppBreakEvenLengths {
     /// Reads the break-even prompt lengths stored in `data_dir`; empty if they are missing or unreadable.
     pub fn read(data_dir: &Path) -> Self {
         serde_json::from_slice(&fs::read(data_dir.join(ENGINES_FILE)).unwrap_or_default())
@@ -140,13 +140,13 @@ impl EngineBreakEvenPromptLengths {
 
 impl EngineTokenTimings {
     /// Returns the prompt length in tokens below which the built-in engine (`self`) finishes a typical answer sooner
-    /// than llama.cpp (`server`). The built-in engine has no prompt cache, so it prefills the whole prompt for every
-    /// request.
-    pub fn break_even_prompt_tokens(self, server: Self) -> usize {
-        if server.decode < self.decode * SPEEDUP_MIN {
+    /// than llama.cpp (`llama_cpp_timings`). The built-in engine has no prompt cache, so it prefills the whole prompt
+    /// for every request.
+    pub fn break_even_prompt_tokens(self, llama_cpp_timings: Self) -> usize {
+        if llama_cpp_timings.decode < self.decode * SPEEDUP_MIN {
             return 0;
         }
-        (ANSWER_TOKENS * (server.decode - self.decode) / self.prefill) as usize
+        (ANSWER_TOKENS * (llama_cpp_timings.decode - self.decode) / self.prefill) as usize
     }
 }
 
@@ -190,8 +190,8 @@ pub async fn measure_prefill_and_decode_times(
 }
 
 /// Builds a benchmark prompt that makes the model repeat a Python file with one change. The file has one four-line
-/// function per index in `functions`.
-pub fn code_edit_benchmark_prompt(functions: std::ops::Range<usize>) -> String {
+/// function per index in `function_indices`.
+pub fn code_edit_benchmark_prompt(function_indices: std::ops::Range<usize>) -> String {
     let verbs = ["count", "sort", "load", "check", "merge"];
     let nouns = [
         "rows", "users", "files", "keys", "jobs", "pages", "tags", "links", "notes", "days", "maps",
@@ -202,7 +202,7 @@ pub fn code_edit_benchmark_prompt(functions: std::ops::Range<usize>) -> String {
             "def {verb}_{noun}(store):\n    {noun} = store.{verb}({at})\n    return {noun}[:LIMIT]\n\n"
         )
     };
-    let file: String = functions.map(function).collect();
+    let file: String = function_indices.map(function).collect();
     let begin = file.split('(').next().unwrap_or_default();
     format!("# Before\nLIMIT = 10\n\n{file}# After\nLIMIT = 20\n\n{begin}")
 }

@@ -117,7 +117,7 @@ impl ModelStore {
             FileIntegrityStatus::Ok | FileIntegrityStatus::Missing => None,
         };
         if let Err(error) =
-            self.update_same_content_records(record, |it| it.damage.clone_from(&damage))
+            self.update_records_with_same_files(record, |it| it.damage.clone_from(&damage))
         {
             tracing::warn!(model = %record.name, %error, "failed to store the result of the model's integrity check");
         }

@@ -77,7 +77,11 @@ impl ModelContextSizes {
 
     /// Whether the model's context size must be queried from Ollama again: `required_tokens` exceeds both Ollama's
     /// default and the last known size.
-    pub(super) fn should_query_loaded_size(&self, model: &str, required_tokens: usize) -> bool {
+    pub(super) fn should_query_loaded_context_size(
+        &self,
+        model: &str,
+        required_tokens: usize,
+    ) -> bool {
         required_tokens > DEFAULT_TOKENS
             && self.get(model).running.is_none_or(|running| running < required_tokens)
     }

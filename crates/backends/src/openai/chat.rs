@@ -68,7 +68,7 @@ pub struct OpenAiEventStream {
 /// Settings from the request that determine how the response text is post-processed.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ResponsePostprocessOptions {
-    /// Assistant prefill, which the server may echo before continuing.
+    /// Start of the answer as supplied in the request (assistant prefill). Some servers repeat it in their response.
     pub(crate) prefill: String,
     /// Whether the whole text is a tool call, to be parsed by [`ToolCall::parse_constrained_output`].
     pub(crate) is_tool_call: bool,
@@ -130,8 +130,8 @@ impl OpenAiEventStream {
                 }
             }
             let wait = match self.finish {
-                Some(_) => self.token_timeout().min(USAGE_TIMEOUT),
-                None => self.token_timeout(),
+                Some(_) => self.next_token_timeout().min(USAGE_TIMEOUT),
+                None => self.next_token_timeout(),
             };
             let Some(answer) = &mut self.response else { return self.handle_eof() };
             let until = *timeout_at.get_or_insert_with(|| Instant::now() + wait);
@@ -153,13 +153,15 @@ impl OpenAiEventStream {
                 // The text is complete; only usage is missing.
                 Ok(Err(_)) | Err(_) if self.finish.is_some() => return self.handle_eof(),
                 Ok(Err(error)) => return Err(self.connection_error(root_cause_message(&error))),
-                Err(_) if self.has_begun => return Err(ServerError::Stalled(self.token_timeout())),
-                Err(_) => return Err(ServerError::Silent(self.token_timeout())),
+                Err(_) if self.has_begun => {
+                    return Err(ServerError::Stalled(self.next_token_timeout()));
+                }
+                Err(_) => return Err(ServerError::Silent(self.next_token_timeout())),
             }
         }
     }
 
-    fn token_timeout(&self) -> Duration {
+    fn next_token_timeout(&self) -> Duration {
         if self.has_begun { self.timeouts.between_tokens } else { self.timeouts.first_token }
     }
 
@@ -169,7 +171,7 @@ impl OpenAiEventStream {
             // prove that the text is complete.
             CompletionStreamEvent::Done => {
                 let Some(finish) = self.finish else {
-                    let reason = "stream ended without a finish reason";
+                    let reason = "the response stream ended without a finish reason";
                     return Err(ServerError::Unreadable(reason.to_owned()));
                 };
                 self.drain_in_background();
@@ -220,7 +222,8 @@ impl OpenAiEventStream {
             .or((has_call || is_held).then_some(GenerationEvent::CallToken)))
     }
 
-    /// Returns the part of `text` that certainly precedes any stop string. A match closes the connection.
+    /// Returns the part of the streamed `text` that can be emitted, holding back any suffix that might begin a stop
+    /// string. Closes the connection if a stop string is found.
     fn text_before_stop_string(&mut self, text: String) -> String {
         let Some(mut stops) = self.stops.take() else { return text };
         let mut certain = stops.push(text.as_bytes());
@@ -312,11 +315,13 @@ fn answer_too_long_error() -> ServerError {
     ServerError::Unreadable(format!("answer exceeds {TEXT_BYTES_MAX} bytes"))
 }
 
-/// Maximum length in bytes of an assistant prefill that the model could plausibly repeat by chance (`1` after `1`). A
-/// first chunk that equals such a short prefill is kept, instead of being removed as the server's echo of it.
+/// Length in bytes up to which an assistant prefill (the given start of an answer) is too short to detect an echo. Some
+/// servers echo the prefill, and the echo is removed. But a first chunk that equals such a short prefill may be real
+/// output, so it is kept.
 const AMBIGUOUS_PREFILL_BYTES_MAX: usize = 4;
 
-/// Removes the assistant prefill `prefill` from the first non-empty `text` if the server echoed it, and clears `prefill`.
+/// Removes the assistant prefill `prefill` from the first non-empty `text` if the server echoed it, and clears
+/// `prefill`.
 fn strip_echoed_prefill(prefill: &mut String, text: String) -> String {
     if text.is_empty() || prefill.is_empty() {
         return text;
@@ -389,7 +394,8 @@ pub(super) const fn endpoint_path(kind: InferenceRequestKind) -> &'static str {
 /// Request field for chat template variables in llama.cpp, vLLM and SGLang.
 pub(crate) const TEMPLATE_ARGUMENTS: &str = "chat_template_kwargs";
 
-/// Names of a message's reasoning field: the first for llama.cpp and DeepSeek, the second for vLLM, Ollama and OpenRouter.
+/// Names of a message's reasoning field: the first for llama.cpp and DeepSeek, the second for vLLM, Ollama and
+/// OpenRouter.
 const REASONING_KEYS: [&str; 2] = ["reasoning_content", "reasoning"];
 
 /// Minimum `top_p` sent. vLLM rejects 0; like 0, this value keeps only the most likely token.
@@ -414,23 +420,25 @@ const OPTIONAL_FIELDS: [(&str, &[&str]); 9] = [
     ("max_new_tokens", &["max_tokens"]),
 ];
 
-/// Removes or renames the optional fields of `body` that the error `reason` mentions. Returns whether `body` changed.
-pub(super) fn remove_rejected_fields(body: &mut Map<String, Value>, reason: &str) -> bool {
+/// Removes or renames the optional fields of `body` that the error `server_error` mentions. Returns whether `body`
+/// changed.
+pub(super) fn remove_rejected_fields(body: &mut Map<String, Value>, server_error: &str) -> bool {
     // Name of `max_tokens` for OpenAI's newer models.
     const NEWER: &str = "max_completion_tokens";
-    if reason.contains(NEWER)
+    if server_error.contains(NEWER)
         && let Some(max_tokens) = body.remove("max_tokens")
     {
         body.insert(NEWER.to_owned(), max_tokens);
         return true;
     }
-    let named = OPTIONAL_FIELDS.iter().filter(|(words, _)| reason.contains(words));
+    let named = OPTIONAL_FIELDS.iter().filter(|(words, _)| server_error.contains(words));
     let mut is_shorter = false;
     for key in named.flat_map(|(_, keys)| *keys) {
         is_shorter |= body.remove(*key).is_some();
     }
     // A server that rejects the reasoning fields has no model that reads them.
-    let words: Vec<&str> = reason.split(|it: char| !it.is_alphanumeric() && it != '_').collect();
+    let words: Vec<&str> =
+        server_error.split(|it: char| !it.is_alphanumeric() && it != '_').collect();
     let messages = body.get_mut("messages").and_then(Value::as_array_mut).into_iter().flatten();
     for message in messages.filter_map(Value::as_object_mut) {
         for key in REASONING_KEYS.iter().filter(|key| words.contains(key)) {
@@ -484,7 +492,8 @@ pub(crate) fn add_reasoning_prefill(request: &InferenceRequest, body: &mut Map<S
     }
 }
 
-/// Makes llama.cpp use the built-in engine's sampler chain, and sets penalties missing from `body` to neutral values.
+/// Makes llama.cpp apply the same sampling steps, in the same order, as the node's built-in engine, and sets penalties
+/// missing from `body` to neutral values.
 pub(super) fn set_fixed_sampler_chain(body: &mut Map<String, Value>) {
     for (name, value) in [
         ("samplers", json!(["penalties", "top_k", "top_p", "min_p", "temperature"])),
@@ -618,11 +627,11 @@ pub(super) struct StreamingOptions {
 }
 
 impl StreamingOptions {
-    /// Disables `stream` or `include_usage` if the server's error `reason` mentions it. Returns whether anything
+    /// Disables `stream` or `include_usage` if the server's error `server_error` mentions it. Returns whether anything
     /// changed.
-    pub(super) fn disable_rejected_option(&mut self, reason: &str) -> bool {
-        let (before, mut words) = (*self, reason.split(|c: char| !c.is_alphanumeric()));
-        if self.streams && self.asks_for_usage && reason.contains("stream_options") {
+    pub(super) fn disable_rejected_option(&mut self, server_error: &str) -> bool {
+        let (before, mut words) = (*self, server_error.split(|c: char| !c.is_alphanumeric()));
+        if self.streams && self.asks_for_usage && server_error.contains("stream_options") {
             self.asks_for_usage = false;
         } else if words.any(|word| ["stream", "streaming", "streamed"].contains(&word)) {
             self.streams = false;

@@ -19,7 +19,7 @@ const DONE: &str = "[DONE]";
 #[derive(Clone, Debug, PartialEq)]
 #[expect(clippy::large_enum_variant, reason = "boxing would allocate for every chunk")]
 pub enum CompletionStreamEvent {
-    /// Increment of the answer.
+    /// Next chunk of the streamed answer.
     Delta(ChunkDelta),
     /// The `[DONE]` terminator.
     Done,
@@ -123,7 +123,7 @@ pub struct ChunkUsage {
 }
 
 impl ChunkUsage {
-    /// Parses a `usage` object. Invalid counts become `None`, so that bad statistics never fail an answer.
+    /// Parses a `usage` object. Invalid counts become `None`, so that they do not fail the request.
     fn from_json(object: &Value) -> Self {
         let count = |key: &str| {
             let number = object.pointer(key).unwrap_or(&Value::Null);
@@ -149,7 +149,7 @@ struct RawCompletionChunk<'j> {
     model: Option<&'j RawValue>,
     #[serde(borrow)]
     usage: Option<&'j RawValue>,
-    /// Prefill progress; a llama.cpp extension, as is `timings`.
+    /// Progress of prompt processing. Only llama.cpp sends this field and `timings`.
     #[serde(borrow)]
     prompt_progress: Option<&'j RawValue>,
     #[serde(borrow)]
@@ -164,7 +164,7 @@ struct RawCompletionChunk<'j> {
 impl RawCompletionChunk<'_> {
     /// Whether this chunk is certainly not an error response. Only chunks that might be one are parsed again as a
     /// `Value`.
-    fn is_clearly_not_error(&self) -> bool {
+    fn has_choices_and_no_error_fields(&self) -> bool {
         self.choices.is_some()
             && self.error.or(self.detail).is_none()
             && self.object.is_none_or(|it| it.get() != "\"error\"")
@@ -279,23 +279,25 @@ pub fn parse_event(event: &SseEvent) -> Result<CompletionStreamEvent, ServerErro
 pub fn parse_completion(json: &str) -> Result<ChunkDelta, ServerError> {
     let unreadable = |error| ServerError::Unreadable(format!("invalid completion chunk: {error}"));
     let normalized;
-    let wire =
-        match serde_json::from_str(json).ok().filter(RawCompletionChunk::is_clearly_not_error) {
-            Some(wire) => wire,
-            None => {
-                let object: Value = serde_json::from_str(json).map_err(unreadable)?;
-                if let Some(reason) = extract_error_message(&object) {
-                    return Err(classify_server_error(&reason));
-                }
-                if object.get("choices").is_none() && object.get("usage").is_none() {
-                    let reason = "invalid completion chunk: missing both `choices` and `usage`";
-                    return Err(ServerError::Unreadable(reason.to_owned()));
-                }
-                // Of a repeated key, this keeps the last value.
-                normalized = object.to_string();
-                serde_json::from_str(&normalized).map_err(unreadable)?
+    let wire = match serde_json::from_str(json)
+        .ok()
+        .filter(RawCompletionChunk::has_choices_and_no_error_fields)
+    {
+        Some(wire) => wire,
+        None => {
+            let object: Value = serde_json::from_str(json).map_err(unreadable)?;
+            if let Some(reason) = extract_error_message(&object) {
+                return Err(classify_server_error(&reason));
             }
-        };
+            if object.get("choices").is_none() && object.get("usage").is_none() {
+                let reason = "invalid completion chunk: missing both `choices` and `usage`";
+                return Err(ServerError::Unreadable(reason.to_owned()));
+            }
+            // Of a repeated key, this keeps the last value.
+            normalized = object.to_string();
+            serde_json::from_str(&normalized).map_err(unreadable)?
+        }
+    };
     let timed = || {
         let timings: Value = parse_field(wire.timings)?;
         let count = |key: &str| timings[key].as_u64().and_then(|count| usize::try_from(count).ok());
@@ -347,7 +349,8 @@ pub fn parse_completion(json: &str) -> Result<ChunkDelta, ServerError> {
     Ok(delta)
 }
 
-/// Parses an optional field; `None` if it has another type, since statistics must not fail an answer.
+/// Parses an optional field; `None` if it has an unexpected type, so that malformed usage or timing data does not fail
+/// the request.
 fn parse_field<T: DeserializeOwned>(field: Option<&RawValue>) -> Option<T> {
     serde_json::from_str(field?.get()).ok()
 }

@@ -38,9 +38,9 @@ impl Guest for Agent {
     }
 }
 
-fn format_answer_comparison(places: &[&str], answers: &AnswersPerNode) -> String {
+fn format_answer_comparison(node_names: &[&str], answers: &AnswersPerNode) -> String {
     let (mut report, mut before) = (String::new(), Vec::new());
-    for (place, answer) in places.iter().zip(answers) {
+    for (place, answer) in node_names.iter().zip(answers) {
         match answer {
             None => report += &format!("{place}: (no answer; see the log)\n"),
             Some(answer) => {

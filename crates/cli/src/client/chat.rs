@@ -78,7 +78,7 @@ struct OpenAiError {
 }
 
 impl OpenAiError {
-    fn into_native(self) -> Value {
+    fn into_node_api_error_json(self) -> Value {
         json!({ "error": self.message, "code": self.code })
     }
 }
@@ -105,7 +105,7 @@ impl NodeClient {
                 let error = OpenAiEvent::deserialize(&body).ok().and_then(|it| it.error);
                 Err(CliError::Refused {
                     status,
-                    body: error.map_or(body, OpenAiError::into_native),
+                    body: error.map_or(body, OpenAiError::into_node_api_error_json),
                 })
             }
             events => events.map(ChatCompletionStream),
@@ -114,7 +114,7 @@ impl NodeClient {
 }
 
 impl ChatCompletionStream {
-    /// Returns the next chunk. The one with a `proof` is the last.
+    /// Returns the next chunk. The last chunk is the one whose `proof` field holds the answer's signed envelope.
     ///
     /// # Errors
     /// Fails if the stream times out, reports an error, or ends without a proof.
@@ -125,7 +125,7 @@ impl ChatCompletionStream {
             return Err(NodeSseStream::ended_early_error());
         };
         if let Some(error) = error {
-            return Err(CliError::StreamInterrupted { body: error.into_native() });
+            return Err(CliError::StreamInterrupted { body: error.into_node_api_error_json() });
         }
         let OpenAiChoice { delta, finish_reason } = choices.into_iter().next().unwrap_or_default();
         Ok(ChatChunk {

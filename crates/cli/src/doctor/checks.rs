@@ -79,7 +79,7 @@ pub(super) fn check_hardware(machine: &MachineResources) -> Vec<DoctorFinding> {
 }
 
 /// Checks that the clock is plausible, since envelopes carry timestamps and expire.
-fn check_clock(now: SystemTime, newest: Option<(&Path, SystemTime)>) -> DoctorFinding {
+fn check_clock(now: SystemTime, last_modified_file: Option<(&Path, SystemTime)>) -> DoctorFinding {
     let remedy = || Some("set the clock, for example with: timedatectl set-ntp true".to_owned());
     let since = now.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     if since.as_millis() < CLOCK_MIN_MS as u128 {
@@ -89,7 +89,7 @@ fn check_clock(now: SystemTime, newest: Option<(&Path, SystemTime)>) -> DoctorFi
             remedy(),
         );
     }
-    if let Some((path, written)) = newest
+    if let Some((path, written)) = last_modified_file
         && written.duration_since(now).is_ok_and(|ahead| ahead > CLOCK_TOLERANCE)
     {
         let text = format!("is behind the modification time of {}", path.display());
@@ -243,7 +243,7 @@ fn check_token_file(dir: &Path) -> DoctorFinding {
     }
 }
 
-/// Returns the most recently modified entry of `dir`, among the first 1,024.
+/// Returns the most recently modified entry of `dir`, looking at no more than 1,024 entries.
 fn newest_file(dir: &Path) -> Option<(std::path::PathBuf, SystemTime)> {
     let entries = std::fs::read_dir(dir).ok()?.flatten().take(1024);
     let written =

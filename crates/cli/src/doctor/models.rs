@@ -20,7 +20,7 @@ use bizra_engine::model::ModelSource;
 use bizra_os::program::find_executable;
 use serde_json::{Value, json};
 
-use super::{DoctorFinding, format_bytes, format_parameter_count, largest_model_json};
+use super::{DoctorFinding, format_bytes, format_parameter_count, max_runnable_model_size_json};
 
 /// Reports the inference engine in use, and checks that its binary exists.
 pub(super) fn check_engine(config: &bizra_config::Config) -> DoctorFinding {
@@ -75,7 +75,7 @@ pub(super) fn check_edge_models(
     findings
 }
 
-fn check_model_file(path: &Path, key: &str, machine: &MachineResources) -> DoctorFinding {
+fn check_model_file(path: &Path, config_key: &str, machine: &MachineResources) -> DoctorFinding {
     let check = "model";
     let shown = path.display();
     let size = match std::fs::metadata(path) {
@@ -83,11 +83,11 @@ fn check_model_file(path: &Path, key: &str, machine: &MachineResources) -> Docto
             FileSetFingerprint::for_model(path).map_or(metadata.len(), |it| it.total_bytes())
         }
         Ok(_) => {
-            let remedy = format!("specify a model file in {key}");
+            let remedy = format!("specify a model file in {config_key}");
             return DoctorFinding::fail(check, format!("{shown} is not a file"), remedy);
         }
         Err(error) => {
-            let remedy = format!("add the file, or change {key}");
+            let remedy = format!("add the file, or change {config_key}");
             return DoctorFinding::fail(check, format!("{shown}: {error}"), remedy);
         }
     };
@@ -162,7 +162,8 @@ pub(super) fn check_max_model_size(machine: &MachineResources) -> DoctorFinding 
     }
 }
 
-/// Recommends the largest catalogue model that fits in GPU memory or runs at reading speed on the CPU.
+/// Recommends the largest catalogue model that fits in GPU memory or generates text on the CPU about as fast as a
+/// person reads.
 pub(super) fn recommend_model(
     config: &bizra_config::Config,
     machine: &MachineResources,
@@ -219,7 +220,7 @@ pub(super) fn tier_recommendation_json(
     has_server_models: bool,
 ) -> Value {
     let tier = if has_server_models { "Local" } else { "Edge" };
-    json!({ "tier": tier, "edge": largest_model_json(machine), "local": has_server_models })
+    json!({ "tier": tier, "edge": max_runnable_model_size_json(machine), "local": has_server_models })
 }
 
 #[cfg(test)]

@@ -27,14 +27,14 @@ pub(super) fn diagnose_federation_network(status: &FederationStatus) -> Vec<Doct
 }
 
 /// Lists the peers discovered on the local network, or returns `None` if there are none.
-fn report_lan_peers(all: &[NearbyNode]) -> Option<DoctorFinding> {
-    let mut names: Vec<String> = all.iter().filter_map(|it| it.member.clone()).collect();
-    let others = all.len() - names.len();
+fn report_lan_peers(nearby_nodes: &[NearbyNode]) -> Option<DoctorFinding> {
+    let mut names: Vec<String> = nearby_nodes.iter().filter_map(|it| it.member.clone()).collect();
+    let others = nearby_nodes.len() - names.len();
     if others > 0 {
         names.push(format!("{others} of other federations or programs"));
     }
     let text = format!("in this local network: {}", names.join(", "));
-    (!all.is_empty()).then(|| DoctorFinding::ok("nearby", text))
+    (!nearby_nodes.is_empty()).then(|| DoctorFinding::ok("nearby", text))
 }
 
 fn diagnose_peer(peer: &Peer) -> DoctorFinding {

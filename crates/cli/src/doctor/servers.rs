@@ -40,7 +40,7 @@ pub(super) async fn probe_model_servers(config: &InferenceConfig) -> Vec<ProbedM
 }
 
 /// Whether a separate model server of the `local` tier, such as Ollama, is reachable and has at least one model.
-pub(super) fn any_local_server_has_models(servers: &[ProbedModelServer]) -> bool {
+pub(super) fn any_local_tier_server_has_models(servers: &[ProbedModelServer]) -> bool {
     servers.iter().any(|server| {
         server.is_local_tier() && matches!(server.status, ServerProbeStatus::Reachable(1..))
     })
@@ -137,7 +137,7 @@ mod tests {
             let finding = servers[0].to_finding();
             assert!(finding.text.starts_with(&expected.replace("URL", &url)), "{finding:?}");
             assert_eq!(finding.state, Severity::Warn);
-            assert!(!any_local_server_has_models(&servers));
+            assert!(!any_local_tier_server_has_models(&servers));
             if let Some(served) = served {
                 served.join().unwrap();
             }
@@ -166,7 +166,7 @@ mod tests {
         let servers = probe_model_servers(&config).await;
         let told: Vec<_> = servers.iter().map(|server| server.to_finding()).collect();
         assert!(served.unwrap().join().unwrap().contains("Bearer sesame"));
-        assert!(any_local_server_has_models(&servers));
+        assert!(any_local_tier_server_has_models(&servers));
         let states: Vec<_> = told.iter().map(|it| (it.check, it.state)).collect();
         let [local, pool] = ["tier local", "tier pool"];
         let expected = [

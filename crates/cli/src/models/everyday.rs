@@ -26,7 +26,11 @@ async fn fetch_models(target: &NodeConnectionOptions) -> Result<Vec<DiscoveredMo
     match target.client() {
         Err(CliError::NotRunning(_)) => {
             let stored = fetch_store_listing(target).await?.models;
-            Ok(stored.iter().filter(|it| is_installed(it)).map(describe_stored).collect())
+            Ok(stored
+                .iter()
+                .filter(|it| is_installed(it))
+                .map(listed_to_discovered_model)
+                .collect())
         }
         client => client?.models().await,
     }
@@ -37,7 +41,7 @@ fn is_installed(model: &ListedModel) -> bool {
     !matches!(model.presence, Available | Cached | Partial)
 }
 
-fn describe_stored(model: &ListedModel) -> DiscoveredModel {
+fn listed_to_discovered_model(model: &ListedModel) -> DiscoveredModel {
     use ModelInstallState::{Installed, Loaded};
     let available = matches!(model.presence, Installed | Loaded);
     DiscoveredModel {
@@ -62,8 +66,15 @@ pub(crate) async fn list(
     let list = DiscoveredModelList { models: fetch_models(target).await? };
     let rows = list.models.iter().map(|it| {
         let state = show::model_state(it);
-        let parameters = it.parameters.map(format_parameters);
-        show::row![it.name, size(it.file_bytes), parameters, it.quantization, it.backend, state]
+        let parameters = it.parameters.map(format_parameter_count);
+        show::row![
+            it.name,
+            format_size_if_known(it.file_bytes),
+            parameters,
+            it.quantization,
+            it.backend,
+            state
+        ]
     });
     let header = ["NAME", "SIZE", "PARAMETERS", "QUANTIZATION", "BACKEND", "STATE"];
     output.print(&json!(list), |_| show::format_rows(&header, rows))?;
@@ -91,7 +102,14 @@ pub(crate) async fn list_loaded(
         let until = left_s.map_or("forever".to_owned(), |seconds| {
             format!("{} from now", show::format_seconds(seconds as f64))
         });
-        show::row![it.name, size(it.memory_bytes), processor, it.context_length, it.backend, until]
+        show::row![
+            it.name,
+            format_size_if_known(it.memory_bytes),
+            processor,
+            it.context_length,
+            it.backend,
+            until
+        ]
     });
     let header = ["NAME", "SIZE", "PROCESSOR", "CONTEXT", "BACKEND", "UNTIL"];
     output.print(&json!(list), |_| show::format_rows(&header, rows))
@@ -105,8 +123,8 @@ pub(crate) async fn show_model(
 ) -> Result<u8, CliError> {
     let name = canonical_name(name);
     let served = fetch_models(target).await?.into_iter().find(|it| is_same_model(&it.name, &name));
-    let stored = find_stored(&name, target).await;
-    let Some(model) = served.or_else(|| stored.as_ref().map(describe_stored)) else {
+    let stored = find_installed_or_catalogue_model(&name, target).await;
+    let Some(model) = served.or_else(|| stored.as_ref().map(listed_to_discovered_model)) else {
         return Err(unknown_model_error(&format!("model not found: {name}")));
     };
     let stored = stored.as_ref();
@@ -119,10 +137,10 @@ pub(crate) async fn show_model(
         "description": stored.and_then(|it| it.description.as_ref()),
         "state": state,
         "backend": model.backend,
-        "parameters": model.parameters.map(format_parameters),
+        "parameters": model.parameters.map(format_parameter_count),
         "quantization": model.quantization,
         "context length": model.context_length,
-        "size": size(model.file_bytes),
+        "size": format_size_if_known(model.file_bytes),
         "capabilities": model.capabilities,
         "license": stored.and_then(|it| it.licence.as_ref()),
         "source": stored.map(|it| &it.source),
@@ -134,8 +152,12 @@ pub(crate) async fn show_model(
     })
 }
 
-/// Looks a model up in the store and the catalogue. An API key may not list those, so errors count as not found.
-pub(crate) async fn find_stored(name: &str, target: &NodeConnectionOptions) -> Option<ListedModel> {
+/// Looks a model up among the installed models and in the download catalogue. Errors count as not found, because a
+/// client with only an API key is not allowed to list either.
+pub(crate) async fn find_installed_or_catalogue_model(
+    name: &str,
+    target: &NodeConnectionOptions,
+) -> Option<ListedModel> {
     let models = fetch_store_listing(target).await.ok()?.models;
     let exact = models.iter().find(|it| it.name.as_str() == name);
     exact.or_else(|| models.iter().find(|it| is_same_model(it.name.as_str(), name))).cloned()
@@ -162,7 +184,8 @@ pub(crate) async fn stop_models(
     output.print(&json!({ "models": stopped }), |_| text)
 }
 
-/// Unloads a model. Returns its listed name, and whether requests in progress still keep it loaded.
+/// Unloads a model. Returns the model's name as the node lists it, and whether requests in progress still keep it
+/// loaded.
 async fn unload(name: &str, target: &NodeConnectionOptions) -> Result<(String, bool), CliError> {
     let (client, began) = (target.client()?, Instant::now());
     let name = client.load_model(name, Some(0)).await?;
@@ -190,14 +213,14 @@ pub(crate) async fn remove_models(
                 "{name} is built into the node and cannot be deleted"
             )));
         }
-        let mut stored = find_stored(&name, target).await;
+        let mut stored = find_installed_or_catalogue_model(&name, target).await;
         let is_in_use = |it: &ListedModel| it.presence == ModelInstallState::Loaded;
         // If another process holds the model, the removal reports that.
         if stored.as_ref().is_some_and(is_in_use) && unload(&name, target).await.is_ok() {
             let began = Instant::now();
             while stored.as_ref().is_some_and(is_in_use) && began.elapsed() < UNLOAD_TIMEOUT {
                 tokio::time::sleep(UNLOAD_POLL_INTERVAL).await;
-                stored = find_stored(&name, target).await;
+                stored = find_installed_or_catalogue_model(&name, target).await;
             }
         }
         let name = match stored.map(|it| (it.presence, it.name)) {
@@ -218,12 +241,12 @@ pub(crate) async fn remove_models(
 }
 
 /// Formats a size in bytes; `None` if it is unknown (0).
-fn size(bytes: u64) -> Option<String> {
+fn format_size_if_known(bytes: u64) -> Option<String> {
     (bytes > 0).then(|| format_size(bytes))
 }
 
 /// Formats a parameter count, such as `135M` or `7.6B`.
-fn format_parameters(count: u64) -> String {
+fn format_parameter_count(count: u64) -> String {
     match count {
         ..999_500_000 => format!("{:.0}M", count as f64 / 1e6),
         _ => format!("{:.1}B", count as f64 / 1e9),

@@ -25,7 +25,7 @@ pub(super) struct Conversation {
     turns: Vec<ChatMessage>,
     /// Number of leading `turns` that no longer fit the context window.
     dropped: usize,
-    /// Request and response of the last answer, unless that was interrupted.
+    /// JSON request and signed response of the latest answer; `None` if there is none or it was interrupted.
     last_signed: Option<(Value, Value)>,
 }
 
@@ -39,14 +39,15 @@ impl Conversation {
         (self.turns, self.dropped, self.last_signed) = (Vec::new(), 0, None);
     }
 
-    /// Continues with another model, whose context window may fit the dropped messages.
+    /// Switches the chat to another model. Old messages that did not fit the previous model's context window are sent
+    /// again.
     pub(super) fn switch_model(&mut self, model: String) {
         (self.model, self.dropped) = (model, 0);
     }
 
-    fn messages_from(&self, first: usize) -> Vec<ChatMessage> {
+    fn messages_from(&self, first_turn_index: usize) -> Vec<ChatMessage> {
         let system = self.system.iter().map(|text| ChatMessage::new("system", text));
-        system.chain(self.turns.iter().skip(first).cloned()).collect()
+        system.chain(self.turns.iter().skip(first_turn_index).cloned()).collect()
     }
 
     /// Sends `prompt` and prints the answer as it arrives, except with `--json`. Returns the answer's text with its
@@ -148,10 +149,11 @@ impl Conversation {
         Ok(private_file::write_new(file, content.as_bytes())?)
     }
 
-    /// Verifies the last answer on this machine and prints the result. Writes its bundle to `file`, if given.
+    /// Verifies the last answer on this machine and prints the result. Writes the answer with its proofs (a bundle) to
+    /// `bundle_path`, if given.
     pub(super) async fn prove(
         &self,
-        file: Option<&Path>,
+        bundle_path: Option<&Path>,
         output: &mut CommandOutputStreams<'_>,
     ) -> Result<(), CliError> {
         let Some((request, response)) = &self.last_signed else {
@@ -162,10 +164,10 @@ impl Conversation {
         let options = EnvelopeVerifyOptions { omits_texts: true, ..Default::default() };
         let now_ms = Timestamp::now().as_millisecond();
         envelope::verify(&mut bundle.as_bytes(), output.out, now_ms, &options, false)?;
-        if let Some(file) = file {
-            private_file::write_new(file, bundle.as_bytes())?;
-            let file = file.display();
-            writeln!(output.out, "Anybody can check it with: bizra envelope verify {file}")?;
+        if let Some(bundle_path) = bundle_path {
+            private_file::write_new(bundle_path, bundle.as_bytes())?;
+            let bundle_path = bundle_path.display();
+            writeln!(output.out, "Anybody can check it with: bizra envelope verify {bundle_path}")?;
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ const HISTORY_ENTRIES_MAX: usize = 1000;
 /// Delimiter of a multi-line block.
 const QUOTES: &str = "\"\"\"";
 
-/// Text of `/help`. Tab completes the commands that start its lines.
+/// Output of the chat's `/help` command. The command names at the start of its lines are also used for tab completion.
 pub(super) const HELP: &str = "\
 /system [TEXT]  show or set the system prompt; /system \"\" removes it
 /model [NAME]   list the models, or continue with another one
@@ -36,7 +36,7 @@ messages, except those that start with a space.
 
 /// Line editor on the terminal.
 pub(super) struct LineEditor {
-    editor: Editor<ChatSyntax, FileHistory>,
+    editor: Editor<ChatLineEditorHelper, FileHistory>,
     history_file: Option<PathBuf>,
 }
 
@@ -47,7 +47,7 @@ impl LineEditor {
             Config::builder().max_history_size(HISTORY_ENTRIES_MAX).map_err(io::Error::other)?;
         let config = config.history_ignore_space(true).completion_type(CompletionType::List);
         let mut editor = Editor::with_config(config.build()).map_err(io::Error::other)?;
-        editor.set_helper(Some(ChatSyntax));
+        editor.set_helper(Some(ChatLineEditorHelper));
         let history_file = data_dir.map(|dir| dir.join(HISTORY_FILE));
         if let Some((dir, file)) = data_dir.zip(history_file.as_ref()) {
             // Both fail harmlessly on first use. Any other problem is reported when the history is written.
@@ -92,7 +92,8 @@ impl LineEditor {
     }
 }
 
-/// Splits `/NAME ARGUMENT`. Returns `None` for a message, including one that starts with a path or a comment.
+/// Splits a slash command into its name and argument. Returns `None` for an ordinary chat message, even one that starts
+/// with a slash, such as a file path or a code comment.
 pub(super) fn split_command(input: &str) -> Option<(&str, &str)> {
     let input = input.trim().strip_prefix('/')?;
     let (name, argument) = input.split_once(char::is_whitespace).unwrap_or((input, ""));
@@ -100,39 +101,39 @@ pub(super) fn split_command(input: &str) -> Option<(&str, &str)> {
     is_name.then_some((name, argument.trim_start()))
 }
 
-/// Returns `text` without the `"""` around it, if it is such a block.
-pub(super) fn strip_block_quotes(text: &str) -> &str {
+/// Removes the triple quotes (`"""`) that enclose a multi-line message. Other text is returned unchanged.
+pub(super) fn strip_triple_quotes(text: &str) -> &str {
     let block = text.trim().strip_prefix(QUOTES).and_then(|it| it.strip_suffix(QUOTES));
     block.unwrap_or(text).trim_start_matches('\n').trim_end()
 }
 
 /// Whether a message, or a command's argument, starts with `"""` and does not close it.
-fn is_block_open(input: &str) -> bool {
+fn has_unclosed_triple_quotes(input: &str) -> bool {
     let text = split_command(input).map_or(input.trim_start(), |(_, argument)| argument);
     text.strip_prefix(QUOTES).is_some_and(|rest| !rest.contains(QUOTES))
 }
 
-/// Syntax of the chat's input, for rustyline.
-struct ChatSyntax;
+/// Helper for the rustyline line editor that completes slash commands and detects unfinished multi-line input.
+struct ChatLineEditorHelper;
 
-impl Helper for ChatSyntax {}
+impl Helper for ChatLineEditorHelper {}
 
-impl Highlighter for ChatSyntax {}
+impl Highlighter for ChatLineEditorHelper {}
 
-impl Hinter for ChatSyntax {
+impl Hinter for ChatLineEditorHelper {
     type Hint = String;
 }
 
-impl Validator for ChatSyntax {
+impl Validator for ChatLineEditorHelper {
     fn validate(&self, context: &mut ValidationContext<'_>) -> rustyline::Result<ValidationResult> {
-        Ok(match is_block_open(context.input()) {
+        Ok(match has_unclosed_triple_quotes(context.input()) {
             true => ValidationResult::Incomplete,
             false => ValidationResult::Valid(None),
         })
     }
 }
 
-impl Completer for ChatSyntax {
+impl Completer for ChatLineEditorHelper {
     type Candidate = String;
 
     fn complete(
@@ -171,8 +172,8 @@ mod tests {
             ("\"\"\"A docstring.\"\"\"\nimport os", false),
             ("What does \"\"\" mean?", false),
         ] {
-            assert_eq!(is_block_open(input), is_open, "{input}");
+            assert_eq!(has_unclosed_triple_quotes(input), is_open, "{input}");
         }
-        assert_eq!(strip_block_quotes("\"\"\"\n  a\nb\n\"\"\""), "  a\nb");
+        assert_eq!(strip_triple_quotes("\"\"\"\n  a\nb\n\"\"\""), "  a\nb");
     }
 }

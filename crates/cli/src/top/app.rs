@@ -142,7 +142,7 @@ impl Dashboard {
             NodeUpdate::Disconnected(error) => {
                 if is_auth_error(&error) && self.dialog.is_none() && self.connection_error.is_none()
                 {
-                    self.ask_for_token(&error, None);
+                    self.open_api_token_dialog(&error, None);
                 }
                 self.connection_error = Some(error.to_text());
                 self.record_latency(None);
@@ -191,14 +191,14 @@ impl Dashboard {
     ) {
         match outcome {
             Ok(_) => self.notice = format!("injected a fault into {actor}"),
-            Err(error) if is_auth_error(&error) => self.ask_for_token(&error, Some(actor)),
+            Err(error) if is_auth_error(&error) => self.open_api_token_dialog(&error, Some(actor)),
             Err(error) => self.notice = error.to_text(),
         }
     }
 
-    fn ask_for_token(&mut self, error: &CliError, actor: Option<String>) {
+    fn open_api_token_dialog(&mut self, error: &CliError, pending_fault_target: Option<String>) {
         let (input, reason) = (LineInput::default(), error.to_text());
-        self.dialog = Some(Dialog::Token { input, reason, actor });
+        self.dialog = Some(Dialog::Token { input, reason, actor: pending_fault_target });
     }
 
     /// Handles a key press or paste. Other terminal events, such as a resize, only need a redraw.
@@ -231,7 +231,11 @@ impl Dashboard {
         let is_control = key.modifiers.contains(KeyModifiers::CONTROL);
         if is_control && key.code == KeyCode::Char('c') {
             let is_answering = self.view == DashboardTab::Chat && self.chat.is_streaming();
-            return Some(if is_answering { self.stop_answer() } else { UiAction::Quit });
+            return Some(if is_answering {
+                self.cancel_streaming_answer()
+            } else {
+                UiAction::Quit
+            });
         }
         if let Some(dialog) = self.dialog.take() {
             return self.handle_dialog_key(dialog, key);
@@ -348,7 +352,9 @@ impl Dashboard {
 
     fn handle_chat_key(&mut self, key: KeyEvent, is_ctrl_pressed: bool) -> Option<UiAction> {
         match key.code {
-            KeyCode::Esc if self.chat.is_streaming() => return Some(self.stop_answer()),
+            KeyCode::Esc if self.chat.is_streaming() => {
+                return Some(self.cancel_streaming_answer());
+            }
             KeyCode::Esc => self.view = DashboardTab::Node,
             KeyCode::Enter => {
                 if self.draft.text.trim().is_empty() || self.chat.is_streaming() {
@@ -371,7 +377,7 @@ impl Dashboard {
         None
     }
 
-    fn stop_answer(&mut self) -> UiAction {
+    fn cancel_streaming_answer(&mut self) -> UiAction {
         self.chat.stop();
         UiAction::StopAnswer
     }
@@ -388,15 +394,15 @@ impl Dashboard {
 }
 
 /// Applies a navigation key to a scroll offset, measured in lines from the bottom.
-fn apply_scroll_key(from_end: &mut usize, code: KeyCode) {
-    *from_end = match code {
-        KeyCode::Up | KeyCode::Char('k') => *from_end + 1,
-        KeyCode::Down | KeyCode::Char('j') => from_end.saturating_sub(1),
-        KeyCode::PageUp => *from_end + PAGE_LINES,
-        KeyCode::PageDown => from_end.saturating_sub(PAGE_LINES),
+fn apply_scroll_key(lines_from_bottom: &mut usize, code: KeyCode) {
+    *lines_from_bottom = match code {
+        KeyCode::Up | KeyCode::Char('k') => *lines_from_bottom + 1,
+        KeyCode::Down | KeyCode::Char('j') => lines_from_bottom.saturating_sub(1),
+        KeyCode::PageUp => *lines_from_bottom + PAGE_LINES,
+        KeyCode::PageDown => lines_from_bottom.saturating_sub(PAGE_LINES),
         KeyCode::Home | KeyCode::Char('g') => usize::MAX / 2,
         KeyCode::End | KeyCode::Char('G') => 0,
-        _ => *from_end,
+        _ => *lines_from_bottom,
     };
 }
 

@@ -101,12 +101,15 @@ impl ChatTabState {
         }
     }
 
-    pub(super) fn apply_stream_event(&mut self, ChatStreamEvent(number, part): ChatStreamEvent) {
-        if number != self.number || !self.is_streaming() {
+    pub(super) fn apply_stream_event(
+        &mut self,
+        ChatStreamEvent(request_number, payload): ChatStreamEvent,
+    ) {
+        if request_number != self.number || !self.is_streaming() {
             return;
         }
         let Some(answer) = self.messages.last_mut() else { return };
-        match part {
+        match payload {
             ChatStreamPayload::Text(text) => answer.text.push_str(&text),
             ChatStreamPayload::Proof(proof) => {
                 let (text, is_valid) = verify_answer_proof(&proof, &answer.text, Timestamp::now());

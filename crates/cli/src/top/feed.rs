@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::client::{NodeClient, NodeConnectionOptions, NodeResponse};
 
-/// Response of one of the resources that the dashboard polls.
+/// Parsed response of one of the node's API endpoints that the dashboard polls.
 #[derive(Debug)]
 pub(super) enum PolledResponse {
     Health(Health),

@@ -38,10 +38,10 @@ impl LineInput {
                 self.remove(word.rfind(' ').map_or(0, |blank| blank + 1), self.cursor);
             }
             KeyCode::Char(letter) if !is_control => self.insert(letter.encode_utf8(&mut [0; 4])),
-            KeyCode::Left => self.cursor = self.prev_boundary(),
-            KeyCode::Right => self.cursor = self.next_boundary(),
-            KeyCode::Backspace => self.remove(self.prev_boundary(), self.cursor),
-            KeyCode::Delete => self.remove(self.cursor, self.next_boundary()),
+            KeyCode::Left => self.cursor = self.prev_char_boundary(),
+            KeyCode::Right => self.cursor = self.next_char_boundary(),
+            KeyCode::Backspace => self.remove(self.prev_char_boundary(), self.cursor),
+            KeyCode::Delete => self.remove(self.cursor, self.next_char_boundary()),
             _ => {}
         }
     }
@@ -51,11 +51,11 @@ impl LineInput {
         self.cursor = from;
     }
 
-    fn prev_boundary(&self) -> usize {
+    fn prev_char_boundary(&self) -> usize {
         self.text[..self.cursor].char_indices().next_back().map_or(0, |(at, _)| at)
     }
 
-    fn next_boundary(&self) -> usize {
+    fn next_char_boundary(&self) -> usize {
         self.text[self.cursor..]
             .chars()
             .next()

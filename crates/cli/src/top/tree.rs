@@ -62,7 +62,7 @@ pub(super) struct ActorTreeView {
 impl ActorTreeView {
     /// Replaces the displayed actors and computes their message rates over `elapsed`, the time since the last update.
     pub(super) fn replace_actors(&mut self, mut actors: Vec<ActorTreeEntry>, elapsed: Duration) {
-        nest_processes_under_actors(&mut actors);
+        add_os_processes_as_child_rows(&mut actors);
         let before = handled_message_counts(&self.actors);
         let now = handled_message_counts(&actors);
         let is_known = !before.is_empty();
@@ -134,17 +134,17 @@ impl ActorTreeView {
 
 /// Moves each actor's child processes, such as inference engines, into its `children`, so that they are shown as tree
 /// rows.
-fn nest_processes_under_actors(actors: &mut [ActorTreeEntry]) {
+fn add_os_processes_as_child_rows(actors: &mut [ActorTreeEntry]) {
     for actor in actors {
         actor.children.append(&mut actor.processes);
-        nest_processes_under_actors(&mut actor.children);
+        add_os_processes_as_child_rows(&mut actor.children);
     }
 }
 
-/// Returns the maximum of `value` over an actor's subtree, so that a group sorts by its busiest actor.
-fn subtree_max(actor: &ActorTreeEntry, value: &dyn Fn(&ActorTreeEntry) -> u64) -> u64 {
-    let below = actor.children.iter().map(|it| subtree_max(it, value));
-    below.fold(value(actor), u64::max)
+/// Returns the maximum of `metric` over an actor's subtree, so that a group sorts by its busiest actor.
+fn subtree_max(actor: &ActorTreeEntry, metric: &dyn Fn(&ActorTreeEntry) -> u64) -> u64 {
+    let below = actor.children.iter().map(|it| subtree_max(it, metric));
+    below.fold(metric(actor), u64::max)
 }
 
 /// Returns the total number of handled messages, by actor name.

@@ -39,7 +39,7 @@ Chat
   Ctrl-O   Ctrl-N     next model, new conversation
   PgUp PgDn           scroll";
 
-/// Semantic colour, mapped to the user's terminal palette.
+/// Kind of status that a text shows, which selects its colour from the terminal's palette.
 #[derive(Clone, Copy)]
 enum StatusColor {
     Good,
@@ -48,14 +48,14 @@ enum StatusColor {
     Quiet,
 }
 
-fn status_style(app: &Dashboard, tone: StatusColor) -> Style {
-    let colour = match tone {
+fn status_style(app: &Dashboard, status_color: StatusColor) -> Style {
+    let colour = match status_color {
         StatusColor::Good => Color::Green,
         StatusColor::Warn => Color::Yellow,
         StatusColor::Bad => Color::Red,
         StatusColor::Quiet => Color::DarkGray,
     };
-    match (app.is_coloured, tone) {
+    match (app.is_coloured, status_color) {
         (true, _) => Style::new().fg(colour),
         (false, StatusColor::Bad) => Style::new().add_modifier(Modifier::BOLD),
         (false, _) => Style::new(),
@@ -351,10 +351,14 @@ fn draw_chat(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
     draw_input(frame, input, "> ", &app.draft, false);
 }
 
-/// Returns the `height` lines to display when scrolled `from_end` lines up from the bottom, and clamps that offset.
-fn visible_lines<'a>(mut lines: Vec<Line<'a>>, height: usize, from_end: &mut usize) -> Text<'a> {
-    *from_end = (*from_end).min(lines.len().saturating_sub(height));
-    lines.truncate(lines.len() - *from_end);
+/// Returns the `height` lines to display at the scroll offset `lines_from_bottom`, and clamps that offset.
+fn visible_lines<'a>(
+    mut lines: Vec<Line<'a>>,
+    height: usize,
+    lines_from_bottom: &mut usize,
+) -> Text<'a> {
+    *lines_from_bottom = (*lines_from_bottom).min(lines.len().saturating_sub(height));
+    lines.truncate(lines.len() - *lines_from_bottom);
     lines.drain(..lines.len().saturating_sub(height));
     Text::from(lines)
 }

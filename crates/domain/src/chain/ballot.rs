@@ -41,18 +41,19 @@ impl Ballot {
         (self.height, self.round, self.step)
     }
 
-    /// Signs the ballot, bound to one federation.
-    pub fn sign(self, federation: Digest, key: &NodeKey) -> SignedBallot {
-        let signed = key.sign(SignaturePurpose::Ballot, self.signing_text(federation).as_bytes());
+    /// Signs this vote or proposal. The signature covers `federation_id`, so it is invalid in any other federation.
+    pub fn sign(self, federation_id: Digest, key: &NodeKey) -> SignedBallot {
+        let signed =
+            key.sign(SignaturePurpose::Ballot, self.signing_text(federation_id).as_bytes());
         SignedBallot { ballot: self, signature: signed.signature }
     }
 
     /// Returns the text that a validator signs for this vote or proposal, such as `FEDERATION precommit 7 0 BLOCK`.
-    fn signing_text(&self, federation: Digest) -> String {
+    fn signing_text(&self, federation_id: Digest) -> String {
         let step = ["propose", "prevote", "precommit"][self.step as usize];
         let block = self.block.map_or_else(|| "nil".to_owned(), |id| id.to_hex());
         let valid_round = self.valid_round.map(|round| format!(" {round}")).unwrap_or_default();
-        format!("{federation} {step} {} {} {block}{valid_round}", self.height, self.round)
+        format!("{federation_id} {step} {} {} {block}{valid_round}", self.height, self.round)
     }
 }
 
@@ -68,8 +69,8 @@ pub struct SignedBallot {
 
 impl SignedBallot {
     /// Whether the validator's signature is valid for this federation.
-    pub fn is_valid(&self, federation: Digest) -> bool {
-        let statement = self.ballot.signing_text(federation);
+    pub fn is_valid(&self, federation_id: Digest) -> bool {
+        let statement = self.ballot.signing_text(federation_id);
         self.ballot
             .validator
             .verify(SignaturePurpose::Ballot, statement.as_bytes(), &self.signature)
@@ -88,12 +89,12 @@ impl Equivocation {
     }
 
     /// Whether the ballots conflict and both signatures are valid.
-    pub fn is_valid(&self, federation: Digest) -> bool {
+    pub fn is_valid(&self, federation_id: Digest) -> bool {
         let (first, second) = (&self.0.ballot, &self.1.ballot);
         (first.validator, first.height_round_step())
             == (second.validator, second.height_round_step())
             && first != second
-            && self.0.is_valid(federation)
-            && self.1.is_valid(federation)
+            && self.0.is_valid(federation_id)
+            && self.1.is_valid(federation_id)
     }
 }

@@ -16,7 +16,8 @@ use super::{
 use crate::federation::{PatternProposal, ProposalOutcome, RecordedProposal};
 use crate::gossip::roster::MEMBERS_MAX;
 
-/// Maximum size of a transaction in bytes; fits the largest pattern proposal with its gate receipt.
+/// Maximum size of a transaction in bytes; large enough for any pattern proposal together with its content check
+/// results.
 pub(super) const TRANSACTION_BYTES_MAX: usize = 96 << 10;
 /// Maximum size, in bytes, of the content check results (gate receipt) attached to a pattern proposal. The receipt's
 /// own content is not checked, so the limit keeps it from carrying much arbitrary data.
@@ -142,20 +143,20 @@ impl Transaction {
     /// # Errors
     /// [`ChainError::Malformed`].
     pub fn sign(
-        federation: Digest,
+        federation_id: Digest,
         height: u64,
         operation: TransactionPayload,
         key: &NodeKey,
     ) -> Result<Self, ChainError> {
         let signed = key.sign(
             SignaturePurpose::Transaction,
-            &transaction_signing_bytes(federation, height, &operation)?,
+            &transaction_signing_bytes(federation_id, height, &operation)?,
         );
         Ok(Self { height, author: signed.public_key, operation, signature: signed.signature })
     }
 
-    pub(super) fn verify(&self, federation: Digest) -> Result<(), ChainError> {
-        let statement = transaction_signing_bytes(federation, self.height, &self.operation)?;
+    pub(super) fn verify(&self, federation_id: Digest) -> Result<(), ChainError> {
+        let statement = transaction_signing_bytes(federation_id, self.height, &self.operation)?;
         let verified =
             self.author.verify(SignaturePurpose::Transaction, &statement, &self.signature);
         verified.map_err(|_| ChainError::Signature)
@@ -176,11 +177,11 @@ impl Transaction {
 }
 
 fn transaction_signing_bytes(
-    federation: Digest,
+    federation_id: Digest,
     height: u64,
     operation: &TransactionPayload,
 ) -> Result<Vec<u8>, ChainError> {
-    let bytes = to_canonical_json(&(federation, height, operation))?;
+    let bytes = to_canonical_json(&(federation_id, height, operation))?;
     let fits = bytes.len() <= TRANSACTION_BYTES_MAX
         && json::parse_with_max_depth(&bytes, DEPTH_MAX).is_ok();
     if fits { Ok(bytes) } else { Err(ChainError::Malformed) }
@@ -245,7 +246,8 @@ pub struct CommitCertificate {
 impl CommitCertificate {
     /// Verifies that a quorum of the header's validators, and at least two, precommitted.
     ///
-    /// Returns the certificate with the valid votes only. Extra votes count neither for nor against the block.
+    /// Returns the certificate with the valid votes only. Other votes are ignored, and do not invalidate the
+    /// certificate.
     ///
     /// # Errors
     /// [`ChainError::Votes`], or [`ChainError::Malformed`].

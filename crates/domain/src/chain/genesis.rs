@@ -22,7 +22,7 @@ pub struct ValidatorAndBlockLimits {
 }
 
 impl Default for ValidatorAndBlockLimits {
-    /// The highest limits that a node supports.
+    /// Returns the largest validator count and block size that a node supports.
     fn default() -> Self {
         Self { validators_max: MEMBERS_MAX, block_bytes_max: 256 << 10 }
     }
@@ -34,7 +34,7 @@ impl Default for ValidatorAndBlockLimits {
 pub struct Genesis {
     /// Display name of the federation, 1 to 64 characters.
     pub name: String,
-    /// Creation time of the draft, in Unix milliseconds.
+    /// Time at which the genesis document was created, in Unix milliseconds.
     pub at_ms: i64,
     /// Initial validator set: at least two.
     pub founders: Vec<Validator>,

@@ -36,13 +36,15 @@ use crate::embedding::{Embed, EmbedError, EmbedderId, l2_normalize, validate_tex
 /// Embedder name.
 pub const NAME: &str = "bizra-ngram";
 
-/// Version of the n-gram embedder, incremented whenever the vector of any text changes.
+/// Version of the n-gram embedding algorithm. Increment it with any code change that alters the output, so that old and
+/// new embeddings are not compared.
 pub const VERSION: u32 = 1;
 
 /// Embedding dimension, the same as in small embedding models.
 pub const DIMENSION: usize = 384;
 
-/// Number of vector components that each n-gram is hashed into, one in each block of dimensions.
+/// Number of embedding components that each n-gram adds to (feature hashing). The vector is split into this many equal
+/// blocks, and the hash selects one component in each.
 const BUCKETS_PER_FEATURE: usize = 4;
 
 /// Size of each of the equal blocks into which the embedding vector is split for feature hashing.
@@ -101,19 +103,19 @@ fn ngram_hashes(text: &str) -> Vec<u64> {
     features
 }
 
-/// Appends the character n-gram hashes of the word (or sequence of symbols) in `run` to `features`. `run` begins with
-/// the word boundary marker `<`, and is reset to just that marker.
-fn append_ngram_hashes(run: &mut Vec<char>, features: &mut Vec<u64>) {
-    if run.len() > 1 {
-        run.push('>');
+/// Appends the character n-gram hashes of the word (or sequence of symbols) in `word_chars` to `features`. `word_chars`
+/// begins with the word boundary marker `<`, and is reset to just that marker.
+fn append_ngram_hashes(word_chars: &mut Vec<char>, features: &mut Vec<u64>) {
+    if word_chars.len() > 1 {
+        word_chars.push('>');
         for length in NGRAM_CHARS_MIN..=NGRAM_CHARS_MAX {
-            features.extend(run.windows(length).map(hash_ngram));
+            features.extend(word_chars.windows(length).map(hash_ngram));
         }
-        if run.len() > NGRAM_CHARS_MAX {
-            features.push(hash_ngram(run));
+        if word_chars.len() > NGRAM_CHARS_MAX {
+            features.push(hash_ngram(word_chars));
         }
     }
-    run.truncate(1);
+    word_chars.truncate(1);
 }
 
 /// Character class by which a text is split into runs: word, whitespace or symbol.

@@ -23,7 +23,7 @@ pub enum ProposalOutcome {
     Committed(Box<SignedProposalDecision>),
     /// Accepted by the federation's validators; holds the commit certificate of the block that contains the proposal.
     Agreed(Box<CommitCertificate>),
-    /// Rejected by a gate or a rule.
+    /// The proposal was rejected by a content check (gate) or a validation rule.
     Rejected {
         /// The gate's reject code, or the id of the rule.
         code: String,
@@ -67,14 +67,16 @@ pub enum ProposalRecordError {
     Proposer,
     /// The gate verdicts in the record show a failure, or belong to a different input or constitution.
     #[error(
-        "the gate receipt does not show that the proposal passed under the record's constitution"
+        "the proposal's content check results (gate receipt) show a failure, or are for another proposal or policy"
     )]
     Gates,
     /// The record's commit certificate is for a different proposal.
     #[error("the commit certificate is for a different proposal than the record")]
     OtherProposal,
     /// The commit certificate names another constitution (gate configuration) than the record.
-    #[error("the commit certificate and the proposal record name different constitutions")]
+    #[error(
+        "the commit certificate and the proposal record name different content policies (constitutions)"
+    )]
     OtherConstitution,
     /// The certificate of the consensus decision is invalid.
     #[error("invalid consensus decision certificate: {0}")]
@@ -128,7 +130,7 @@ impl RecordedProposal {
         }
     }
 
-    /// Validator set at the commit; empty if the proposal was not committed.
+    /// Public keys of the validators at the time the proposal was committed; empty if the proposal was not committed.
     pub fn validators(&self) -> &[PublicKey] {
         match &self.outcome {
             ProposalOutcome::Committed(certificate) => {

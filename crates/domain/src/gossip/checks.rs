@@ -18,9 +18,11 @@ use serde::{Deserialize, Serialize};
 
 use crate::inference::check::REFUSAL_LOG_RATIO;
 
-/// Maximum increase of a peer's suspicion score from one spot-checked answer.
+/// Maximum amount that one checked answer adds to a peer's suspicion score, the accumulated evidence that the peer does
+/// not run the model it claims.
 const EVIDENCE_MAX: f64 = 4.0;
-/// Maximum decrease of a peer's suspicion score from one spot-checked answer.
+/// Maximum amount that one checked answer subtracts from a peer's suspicion score, the accumulated evidence that the
+/// peer does not run the model it claims.
 const CREDIT_MAX: f64 = 1.0;
 /// Suspicion score at which a peer is flagged as not running the model that it claims.
 const FLAG_THRESHOLD: f64 = 16.0;
@@ -71,13 +73,14 @@ impl PeerSpotCheckHistory {
         })
     }
 
-    /// Reputation from 1 (no suspicion) to 0 (flagged).
+    /// Returns the peer's reputation, from 1 (no sign of cheating) to 0 (flagged as not running the model that it
+    /// claims).
     pub fn reputation(&self) -> f64 {
         1.0 - self.suspicion.min(FLAG_THRESHOLD) / FLAG_THRESHOLD
     }
 
-    /// Whether to spot-check the peer's next answer. `random_fraction` is a random number from 0 to 1, which makes checks
-    /// unpredictable.
+    /// Whether to spot-check the peer's next answer. `random_fraction` is a random number from 0 to 1, which makes
+    /// checks unpredictable.
     pub fn should_check_next_answer(&self, random_fraction: f64) -> bool {
         let is_suspect = self.suspicion >= CREDIT_MAX && !self.is_flagged();
         is_suspect || self.checked < FIRST_CHECKS || random_fraction < SAMPLE_RATE
@@ -86,11 +89,16 @@ impl PeerSpotCheckHistory {
     /// Updates the peer's suspicion score after testing whether one of its answers came from the claimed model. A
     /// positive `log_likelihood_ratio` suggests that it did not.
     ///
-    /// `digest` identifies the answer and its prompt, so that the same failure counts only once. `bundle` is the signed
-    /// answer, which is kept as evidence of a failure.
-    pub fn record_result(&mut self, log_likelihood_ratio: f64, digest: String, bundle: &str) {
+    /// `answer_digest` identifies the answer and its prompt, so that the same failure counts only once.
+    /// `evidence_bundle` is the signed answer, which is kept as evidence of a failure.
+    pub fn record_result(
+        &mut self,
+        log_likelihood_ratio: f64,
+        answer_digest: String,
+        evidence_bundle: &str,
+    ) {
         let is_against = log_likelihood_ratio > 0.0;
-        if self.is_flagged() || (is_against && self.counted.contains(&digest)) {
+        if self.is_flagged() || (is_against && self.counted.contains(&answer_digest)) {
             return;
         }
         self.checked += 1;
@@ -100,11 +108,13 @@ impl PeerSpotCheckHistory {
         if !is_against {
             return;
         }
-        self.counted.push(digest);
+        self.counted.push(answer_digest);
         if self.counted.len() > COUNTED_MAX {
             self.counted.remove(0);
         }
-        self.evidence = (1..=EVIDENCE_BYTES_MAX).contains(&bundle.len()).then(|| bundle.to_owned());
+        self.evidence = (1..=EVIDENCE_BYTES_MAX)
+            .contains(&evidence_bundle.len())
+            .then(|| evidence_bundle.to_owned());
     }
 }
 
@@ -133,13 +143,14 @@ impl SpotCheckTimeBudget {
         self.full_at.saturating_sub(now).saturating_sub(self.time_to_refill_budget(BURST))
     }
 
-    /// Charges the time budget for a spot check that ended at `now` and lasted `elapsed`.
-    pub fn spend(&mut self, now: Duration, elapsed: Duration) {
-        self.full_at = self.full_at.max(now).saturating_add(self.time_to_refill_budget(elapsed));
+    /// Charges the time budget for a spot check that ended at `now` and lasted `check_duration`.
+    pub fn spend(&mut self, now: Duration, check_duration: Duration) {
+        self.full_at =
+            self.full_at.max(now).saturating_add(self.time_to_refill_budget(check_duration));
     }
 
-    fn time_to_refill_budget(&self, elapsed: Duration) -> Duration {
-        elapsed.saturating_mul(100) / self.percent
+    fn time_to_refill_budget(&self, check_duration: Duration) -> Duration {
+        check_duration.saturating_mul(100) / self.percent
     }
 }
 

@@ -46,7 +46,8 @@ pub struct SignedPeerRecord {
     pub name: String,
     /// Addresses at which the node can be reached; at most [`ADDRESSES_MAX`].
     pub addresses: Vec<String>,
-    /// Version of the record: a Unix time in milliseconds. The higher one wins when rosters merge.
+    /// Version of the record: a Unix time in milliseconds. When two member lists are merged, the higher version is
+    /// kept.
     pub version: u64,
     /// Signature by `public_key` over the canonical JSON of all fields but the signatures.
     pub signature: String,
@@ -66,7 +67,8 @@ pub enum PeerRecordError {
 }
 
 impl SignedPeerRecord {
-    /// The member as a validator; `None` if one of its keys is malformed. Signatures are not verified.
+    /// Converts the peer record to a consensus validator; `None` if one of its keys is malformed. Signatures are not
+    /// verified.
     pub fn to_validator(&self) -> Option<Validator> {
         let identity = PublicKey::from_hex(&self.public_key).ok()?;
         Some(Validator {
@@ -154,15 +156,15 @@ pub struct RosterEntry {
     pub card: SignedPeerRecord,
     /// Whether the node is a current member; false once it has left or was removed.
     pub is_member: bool,
-    /// Version of the entry: a Unix time in milliseconds. The higher one wins when rosters merge.
+    /// Version of the entry: a Unix time in milliseconds. When two member lists are merged, the higher version is kept.
     pub version: u64,
     /// Peer id of the member that admitted or removed the node.
     pub by: String,
     /// The member's role; `None` in entries of earlier releases, in which every member was an admin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<MemberRole>,
-    /// Signature by the transport key of the member `by`. `None` in entries of earlier releases, and for members
-    /// removed together with their inviter.
+    /// Signature over this entry by the member that admitted or removed the node (`by`), made with its libp2p key.
+    /// `None` in entries of earlier releases, and for members removed together with their inviter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<Signature>,
 }
@@ -192,7 +194,7 @@ impl RosterEntry {
 
     /// Returns the key that resolves a conflict between two entries for the same peer; the greater key wins. A higher
     /// version wins first, then a removal, then an entry with a role (older releases omit the role).
-    fn merge_precedence(&self) -> (u64, bool, bool) {
+    fn conflict_resolution_key(&self) -> (u64, bool, bool) {
         (self.version, !self.is_member, self.role.is_some())
     }
 }
@@ -247,8 +249,8 @@ impl Roster {
         domain_separated_digest(&entries).to_hex()
     }
 
-    /// Adds a node to the roster, and signs the entry with `signing_key`, an admin's transport key. The node's peer record
-    /// `peer_record` must already be verified.
+    /// Adds a node to the roster, and signs the entry with `signing_key`, an admin's transport key. `peer_record` must
+    /// already be verified.
     ///
     /// # Errors
     /// [`RosterFull`].
@@ -268,7 +270,8 @@ impl Roster {
 
     /// Removes a member, signing the entry with the transport key `signing_key` of an admin or of that member.
     ///
-    /// Returns `None` if no member has this peer id. Call [`cascade_removals_to_invitees`](Self::cascade_removals_to_invitees) afterwards.
+    /// Returns `None` if no member has this peer id. Call
+    /// [`cascade_removals_to_invitees`](Self::cascade_removals_to_invitees) afterwards.
     pub fn remove(
         &mut self,
         peer_id: &str,
@@ -356,18 +359,22 @@ impl Roster {
 
     /// Builds a joining node's first member list from the entries that its inviter sent. Only each peer record's own
     /// signatures are checked, since there is no earlier list to compare with.
-    pub fn from_inviter_entries(entries: Vec<RosterEntry>) -> Self {
+    pub fn from_entries_received_on_join(entries: Vec<RosterEntry>) -> Self {
         let entries = entries.into_iter().take(ENTRIES_MAX).filter(|it| it.card.verify().is_ok());
         let roster = Self(entries.map(|it| (it.card.peer_id.clone(), it)).collect());
         if roster.members().count() <= MEMBERS_MAX { roster } else { Self::default() }
     }
 
-    /// Merges the roster entries sent by the member `from` into this roster.
+    /// Merges the roster entries sent by the member `sender_peer_id` into this roster.
     ///
     /// Skips entries that were neither sent nor signed by an admin, unless a member signed its own departure. Also
     /// skips entries that a former member made after its removal.
-    pub fn merge(&mut self, mut entries: Vec<RosterEntry>, from: &str) -> Vec<RosterChange> {
-        let (mut changes, is_from_admin) = (Vec::new(), self.is_admin(from));
+    pub fn merge(
+        &mut self,
+        mut entries: Vec<RosterEntry>,
+        sender_peer_id: &str,
+    ) -> Vec<RosterChange> {
+        let (mut changes, is_from_admin) = (Vec::new(), self.is_admin(sender_peer_id));
         entries.truncate(ENTRIES_MAX);
         // An admin's admission comes before the entries that it signed.
         entries.sort_by_key(|entry| entry.version);
@@ -380,7 +387,9 @@ impl Roster {
             let is_by_outsider =
                 signer.is_some_and(|by| !by.is_member && by.version < entry.version);
             if is_by_outsider
-                || known.is_some_and(|known| known.merge_precedence() >= entry.merge_precedence())
+                || known.is_some_and(|known| {
+                    known.conflict_resolution_key() >= entry.conflict_resolution_key()
+                })
             {
                 continue;
             }

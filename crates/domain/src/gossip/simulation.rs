@@ -151,7 +151,7 @@ fn simulate_gossip(members: usize, fanout: usize, random: &mut Random) -> Gossip
 
 #[test]
 #[expect(clippy::print_stdout, reason = "its figures are what it is for")]
-fn membership_costs_each_member_four_messages_a_second_for_each_other_one() {
+fn gossip_traffic_is_four_messages_per_second_per_peer() {
     let seed = RandomState::new().hash_one(0) | 1;
     println!("seed {seed}\nmembers asked | messages/s bytes/s | seconds and bytes for news");
     let mut random = Random(seed);

@@ -61,8 +61,8 @@ impl Invitation {
         format!("{INVITATION_PREFIX}{}", BASE64_URL_SAFE_NO_PAD.encode(json))
     }
 
-    /// Parses an invitation encoded by [`Invitation::to_base64url_line`], ignoring text before it such as `bizra join`; `None` if
-    /// it is invalid.
+    /// Parses an invitation encoded by [`Invitation::to_base64url_line`], ignoring text before it such as `bizra join`;
+    /// `None` if it is invalid.
     pub fn from_base64url_line(line: &str) -> Option<Self> {
         let (_, text) = line.trim().rsplit_once(INVITATION_PREFIX)?;
         serde_json::from_slice(&BASE64_URL_SAFE_NO_PAD.decode(text).ok()?).ok()
@@ -87,7 +87,8 @@ pub enum MembershipRequest {
     },
     /// Announces that the sender leaves the federation.
     Leave {
-        /// The sender's signed roster entry, which others can relay. Earlier versions send none.
+        /// Signed record of the sender's departure, which the receiver can forward to other members. `None` from older
+        /// nodes.
         #[serde(default)]
         entry: Option<Box<RosterEntry>>,
     },
@@ -109,7 +110,7 @@ pub enum MembershipResponse {
         /// Roster entries of all current and former federation members.
         ///
         /// A requester that is no longer a member gets only its own entry, whose version shows whether it was removed
-        /// or has rejoined since. After a cascaded removal it gets the entries of all former members.
+        /// or has rejoined since. If it was removed because its inviter was, it gets the entries of all former members.
         members: Vec<RosterEntry>,
     },
     /// State of the responding node.

@@ -33,7 +33,8 @@ pub enum AdmissionOutcome {
     Queued {
         /// Ticket of this request.
         ticket: QueueTicket,
-        /// Request that was evicted from the full queue, if any: the newest request of the client with the most queued requests.
+        /// Request that was evicted from the full queue, if any: the newest request of the client with the most queued
+        /// requests.
         evicted: Option<QueueTicket>,
     },
     /// The request is rejected: it would miss its deadline, or the queue is full.
@@ -74,13 +75,17 @@ impl AdmissionController {
         self.rules.parallel = limit;
     }
 
-    /// Admits, queues or sheds a request of `client` whose deadline is `remaining` from now.
-    pub fn admit(&mut self, client: ClientIdentity, remaining: Duration) -> AdmissionOutcome {
+    /// Starts, queues or rejects a request of `client` that must finish within `time_to_deadline`.
+    pub fn admit(
+        &mut self,
+        client: ClientIdentity,
+        time_to_deadline: Duration,
+    ) -> AdmissionOutcome {
         if self.running < self.rules.parallel && self.waiting == 0 {
             self.running += 1;
             return AdmissionOutcome::Admitted;
         }
-        if self.would_miss_deadline(client, remaining) {
+        if self.would_miss_deadline(client, time_to_deadline) {
             return AdmissionOutcome::Shed;
         }
         let mut instead_of = None;
@@ -173,7 +178,8 @@ impl AdmissionController {
         self.waiting
     }
 
-    /// Returns the load: running plus queued requests, divided by the concurrency limit. At 1 or more, a new request waits.
+    /// Returns the load: running plus queued requests, divided by the concurrency limit. At 1 or more, a new request
+    /// waits.
     pub fn load_factor(&self) -> f64 {
         #[expect(clippy::cast_precision_loss, reason = "queues are far shorter than 2^52")]
         let load = (self.running + self.waiting) as f64 / self.rules.parallel.max(1) as f64;
@@ -195,7 +201,8 @@ impl AdmissionController {
         self.queued_ahead_of_position(turn.unwrap_or(self.turns.len()), place)
     }
 
-    /// Number of queued requests ahead of position `position` in the queue of the client at round-robin index `client_index`.
+    /// Counts the requests, of all clients, that will start before the one at `position` in one client's queue.
+    /// `client_index` is that client's place in the round-robin order.
     fn queued_ahead_of_position(&self, client_index: usize, position: usize) -> usize {
         let others = self.turns.iter().enumerate().filter(|(at, _)| *at != client_index);
         let ahead = others.map(|(at, (_, tickets))| {
@@ -206,13 +213,14 @@ impl AdmissionController {
     }
 
     /// Whether a new request would miss its deadline.
-    fn would_miss_deadline(&self, client: ClientIdentity, remaining: Duration) -> bool {
+    fn would_miss_deadline(&self, client: ClientIdentity, time_to_deadline: Duration) -> bool {
         let Some(service) = self.service_s else { return false };
         let wait = self.estimated_wait(client).unwrap_or(Duration::MAX);
-        wait.as_secs_f64() + service > remaining.as_secs_f64()
+        wait.as_secs_f64() + service > time_to_deadline.as_secs_f64()
     }
 
-    /// Evicts the newest request from the longest queue, unless that queue would end up shorter than that of `client`.
+    /// Makes space for a request of `client` by evicting the newest request of the client with the longest queue.
+    /// Evicts nothing if that would leave the other client with fewer queued requests than `client`.
     fn evict_from_longest_queue(&mut self, client: ClientIdentity) -> Option<QueueTicket> {
         let mine = self.turns.iter().find(|(known, _)| *known == client);
         let mine = mine.map_or(0, |(_, tickets)| tickets.len());

@@ -6,7 +6,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use crate::inference::InferenceRequest;
 use crate::inference::conversation::ChatMessage;
 
-/// Maximum number of conversations tracked for session affinity. A node's model servers cache the prompts of fewer than this.
+/// Maximum number of conversations tracked for session affinity. Tracking more would not help, because the backends'
+/// prompt caches hold fewer conversations.
 const CONVERSATIONS_MAX: usize = 4096;
 
 /// Hash of the start of a conversation, which is the same for every request in that conversation.
@@ -33,9 +34,9 @@ pub struct SessionAffinity {
 }
 
 impl SessionAffinity {
-    /// Records that the backend at `index` served the conversation.
-    pub fn record(&mut self, key: ConversationPrefixHash, index: usize) {
-        if self.backends.insert(key, index).is_some() {
+    /// Records that the backend at `backend_index` served the conversation.
+    pub fn record(&mut self, key: ConversationPrefixHash, backend_index: usize) {
+        if self.backends.insert(key, backend_index).is_some() {
             return;
         }
         self.order.push_back(key);

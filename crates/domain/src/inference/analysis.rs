@@ -7,31 +7,33 @@ use std::num::NonZeroUsize;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bizra_gates::gate::GateInput;
-use bizra_gates::harm::SharedHarmScan;
+use bizra_gates::harm::CachedHarmScan;
 use lru::LruCache;
 
 use crate::inference::InferenceRequest;
 use crate::inference::conversation::{ChatMessage, Role};
 use crate::inference::estimate::{self, estimate_text_tokens};
 
-/// Default number of cached texts: about 5 MB, and up to 40 MB if all have many findings.
+/// Default capacity of the text analysis cache, in texts. A full cache takes about 5 MB, or up to 40 MB if the content
+/// scan finds many matches in every text.
 const TEXTS_MAX: NonZeroUsize = NonZeroUsize::new(1 << 15).unwrap();
 
-/// Size in bytes up to which a prompt gets an advisory signal-to-noise score. The score is calibrated on prose, and
-/// longer prompts are mostly files and tool results.
+/// Maximum size, in bytes, of a prompt that is scored for its share of filler text (signal-to-noise ratio). The score
+/// is calibrated on prose, and longer prompts are mostly files and tool results.
 const SCORED_PROMPT_BYTES_MAX: usize = 16 << 10;
 
-/// Cached measurements of one text.
+/// Cached token estimate and content scan results of one text.
 #[derive(Clone, Debug)]
 struct TextAnalysis {
     /// Estimated length in tokens.
     tokens: usize,
-    harm: SharedHarmScan,
-    /// Whether the redactor has searched the text and found nothing.
+    harm: CachedHarmScan,
+    /// Whether the text was already scanned for secrets and contains none.
     needs_no_redaction: bool,
 }
 
-/// Least-recently-used cache of the token estimates and scan results of recent texts. Holds no text.
+/// Least-recently-used cache of the token estimates and scan results of recent texts. Entries are keyed by hash; the
+/// texts themselves are not stored.
 #[derive(Debug)]
 pub struct TextAnalysisCache(Mutex<LruCache<blake3::Hash, TextAnalysis>>);
 
@@ -48,10 +50,11 @@ impl TextAnalysisCache {
     }
 
     /// Returns the part of the cache that belongs to the account with this [`InferenceRequest::cache_salt`]. Accounts
-    /// share no entries, or the time of a request would confirm a guess at another's prompt.
-    pub fn for_account(&self, cache_salt: Option<&str>) -> AccountAnalysisCache<'_> {
+    /// share no entries, because a fast cache hit would reveal that another account sent the same text (a timing side
+    /// channel).
+    pub fn for_account(&self, cache_salt: Option<&str>) -> PerAccountTextAnalysisCache<'_> {
         let key = blake3::hash(cache_salt.unwrap_or_default().as_bytes()).into();
-        AccountAnalysisCache { cache: self, key }
+        PerAccountTextAnalysisCache { cache: self, key }
     }
 
     fn lock(&self) -> MutexGuard<'_, LruCache<blake3::Hash, TextAnalysis>> {
@@ -61,23 +64,25 @@ impl TextAnalysisCache {
 
 /// View of a [`TextAnalysisCache`] that sees only one account's texts.
 #[derive(Clone, Copy, Debug)]
-pub struct AccountAnalysisCache<'c> {
+pub struct PerAccountTextAnalysisCache<'c> {
     cache: &'c TextAnalysisCache,
     key: [u8; 32],
 }
 
-/// Token estimate of a request, and its texts as inputs for the gates.
+/// A request's estimated token count, and its texts prepared for the content checks (gates).
 #[derive(Debug)]
 pub struct RequestAnalysis {
     /// Estimated input tokens, as [`estimate::estimate_prompt_tokens`] counts them.
     pub prompt_tokens: usize,
 
-    /// Parts of the request that the input gates check, under their names in the envelope.
+    /// Parts of the request for the content checks (gates) to scan, each with the name that labels it in the answer's
+    /// signed envelope.
     pub gate_inputs: Vec<(&'static str, GateInput)>,
 }
 
-impl AccountAnalysisCache<'_> {
-    /// Estimates the tokens of `request` and prepares its gate inputs. New texts are scanned only when the gates run.
+impl PerAccountTextAnalysisCache<'_> {
+    /// Estimates the tokens of `request`, and collects its texts for the content checks (gates). Uncached texts are not
+    /// scanned until those checks run.
     pub fn analyze_request(&self, request: &InferenceRequest) -> RequestAnalysis {
         let mut tokens = estimate::estimate_template_tokens(request);
         let mut gate_inputs = Vec::new();
@@ -100,7 +105,7 @@ impl AccountAnalysisCache<'_> {
         };
 
         // Embedding and rerank inputs are data: no model follows them, and nothing is generated from them.
-        let is_data = request.form.is_encoder_task();
+        let is_data = request.form.is_embedding_or_rerank();
         if !is_data {
             add_part("input", &mut [request.prompt.as_str()].into_iter(), true);
         }
@@ -122,9 +127,13 @@ impl AccountAnalysisCache<'_> {
         RequestAnalysis { prompt_tokens, gate_inputs }
     }
 
-    /// Calls `find_secrets` unless it has returned `false` for this text before. A text with secrets is searched every
-    /// time, so that no secret outlives its request.
-    pub fn search_unless_clean(&self, text: &str, find_secrets: impl FnOnce() -> bool) {
+    /// Runs the secret scan `find_secrets`, unless the cache records that `text` has no secrets. Only a negative result
+    /// (`false`) is cached, so that secrets are never kept in the cache.
+    pub fn scan_for_secrets_unless_cached_as_clean(
+        &self,
+        text: &str,
+        find_secrets: impl FnOnce() -> bool,
+    ) {
         let (hash, analysis) = self.get_or_insert(text);
         if !analysis.needs_no_redaction
             && !find_secrets()
@@ -142,7 +151,7 @@ impl AccountAnalysisCache<'_> {
         // Counted outside the lock.
         let tokens = estimate_text_tokens(text);
         let new =
-            || TextAnalysis { tokens, harm: SharedHarmScan::default(), needs_no_redaction: false };
+            || TextAnalysis { tokens, harm: CachedHarmScan::default(), needs_no_redaction: false };
         (hash, self.cache.lock().get_or_insert(hash, new).clone())
     }
 }
@@ -180,7 +189,7 @@ mod tests {
     }
 
     fn receipts(
-        cache: AccountAnalysisCache<'_>,
+        cache: PerAccountTextAnalysisCache<'_>,
         constitution: &Constitution,
         request: &InferenceRequest,
     ) -> Vec<(&'static str, GateCheckReceipt)> {
@@ -243,15 +252,18 @@ mod tests {
     fn a_message_is_scanned_once_per_account() {
         let (cache, constitution) = (TextAnalysisCache::default(), Constitution::default());
         let request = request(vec![ChatMessage::user("word ".repeat(2000))]);
-        let work_bytes = |account| {
+        let estimated_bytes_to_scan = |account| {
             let (_, history) =
                 cache.for_account(account).analyze_request(&request).gate_inputs.remove(1);
-            history.work_bytes(&constitution, GateProfile::InferenceInput)
+            history.estimated_bytes_to_scan(&constitution, GateProfile::InferenceInput)
         };
-        assert!(work_bytes(Some("ann")) >= 10_000);
+        assert!(estimated_bytes_to_scan(Some("ann")) >= 10_000);
         receipts(cache.for_account(Some("ann")), &constitution, &request);
-        assert!(work_bytes(Some("ann")) < 100);
-        assert!(work_bytes(Some("bob")) >= 10_000 && work_bytes(None) >= 10_000);
+        assert!(estimated_bytes_to_scan(Some("ann")) < 100);
+        assert!(
+            estimated_bytes_to_scan(Some("bob")) >= 10_000
+                && estimated_bytes_to_scan(None) >= 10_000
+        );
     }
 
     #[test]
@@ -300,7 +312,7 @@ mod tests {
         let searches = |text, has_secrets| {
             let mut count = 0;
             for _ in 0..3 {
-                cache.for_account(None).search_unless_clean(text, || {
+                cache.for_account(None).scan_for_secrets_unless_cached_as_clean(text, || {
                     count += 1;
                     has_secrets
                 });

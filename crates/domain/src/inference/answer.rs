@@ -10,7 +10,8 @@ use crate::inference::logprobs::TokenLogprobs;
 use crate::inference::task::EncoderOutputVector;
 use crate::inference::tools::ToolCall;
 
-/// Failure of a model server or an engine. The message omits its subject: callers prepend the server's name.
+/// Failure of a model server or an engine. Callers put the server's name before the message, as in "ollama cannot be
+/// reached".
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 pub enum ServerError {
     /// The connection to the server failed, or closed before the answer began.
@@ -31,7 +32,7 @@ pub enum ServerError {
     #[error("sent no response for {} s", .0.as_secs())]
     Silent(Duration),
     /// The server timed out between two tokens.
-    #[error("stalled for {} s", .0.as_secs())]
+    #[error("stalled for {} s in the middle of the answer", .0.as_secs())]
     Stalled(Duration),
     /// The prompt exceeds the model's context window.
     #[error("has a context window of {context} tokens, but the prompt has {tokens}")]

@@ -14,7 +14,7 @@ const OUTCOMES_MAX: usize = 256;
 /// Maximum number of circuit breakers per node. Each covers one backend and model, and a node uses few of either.
 pub const BREAKERS_MAX: usize = 256;
 
-/// Thresholds and open periods of a circuit breaker.
+/// Circuit breaker settings: the failure thresholds at which it opens, and how long it stays open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CircuitBreakerPolicy {
     /// Failure rate within the window, in percent, at which the breaker opens.
@@ -25,7 +25,8 @@ pub struct CircuitBreakerPolicy {
     pub window: Duration,
     /// Consecutive failures at which the breaker opens, regardless of `calls_min`.
     pub consecutive_failures: u32,
-    /// Time for which the circuit breaker first stays open. Doubles with every failed trial call in the half-open state.
+    /// Time for which the circuit breaker first stays open. Doubles with every failed trial call in the half-open
+    /// state.
     pub open: Duration,
     /// Maximum time that the circuit breaker stays open.
     pub open_max: Duration,
@@ -35,8 +36,8 @@ impl Default for CircuitBreakerPolicy {
     /// Returns the defaults: the breaker opens after five consecutive failures, or when half of at least 20 calls in 30
     /// seconds fail.
     ///
-    /// A healthy backend is unlikely to reach either threshold. The breaker first stays open for 30 seconds, enough for a
-    /// backend to restart, and for up to five minutes after repeated failures.
+    /// A healthy backend is unlikely to reach either threshold. The breaker first stays open for 30 seconds, enough for
+    /// a backend to restart, and for up to five minutes after repeated failures.
     fn default() -> Self {
         Self {
             failed_percent: 50,
@@ -82,7 +83,7 @@ pub enum BreakerTransition {
 
 /// Permit for one call through a [`Breaker`], to be returned with the call's outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SingleBreakerPermit {
+pub struct BreakerCallPermit {
     /// Number of state changes that the circuit breaker had made when the call started. Used to ignore the call's
     /// outcome if the state has changed since.
     era: u64,
@@ -133,7 +134,7 @@ impl Breaker {
 
     /// Acquires a permit for one backend call; `None` if the circuit breaker rejects it. A half-open breaker grants a
     /// single permit, for a trial call.
-    pub fn try_acquire(&mut self, now: Duration) -> Option<SingleBreakerPermit> {
+    pub fn try_acquire(&mut self, now: Duration) -> Option<BreakerCallPermit> {
         if !self.would_allow(now) {
             return None;
         }
@@ -142,13 +143,13 @@ impl Breaker {
             // Invalidate earlier permits, so that their outcomes are not mistaken for the probe's.
             self.era += 1;
         }
-        Some(SingleBreakerPermit { era: self.era })
+        Some(BreakerCallPermit { era: self.era })
     }
 
     /// Records the outcome of the call that held `permit`, and returns the resulting transition, if any.
     pub fn record_call_outcome(
         &mut self,
-        permit: SingleBreakerPermit,
+        permit: BreakerCallPermit,
         health_signal: BackendHealthSignal,
         now: Duration,
         rules: &CircuitBreakerPolicy,
@@ -216,22 +217,22 @@ impl Breaker {
 }
 
 /// Map key of a circuit breaker: the index of the backend (endpoint), and the model name if the request named one.
-type BreakerKey = (usize, Option<String>);
+type BackendIndexAndModelName = (usize, Option<String>);
 
-/// All circuit breakers of a node: at most [`BREAKERS_MAX`], plus one per endpoint.
+/// All circuit breakers of a node: at most [`BREAKERS_MAX`], plus one per backend.
 ///
-/// Models beyond the limit share their endpoint's breaker.
+/// Once the limit is reached, further models of a backend share one breaker.
 #[derive(Debug)]
 pub struct CircuitBreakerRegistry {
     rules: CircuitBreakerPolicy,
-    breakers: HashMap<BreakerKey, Breaker>,
+    breakers: HashMap<BackendIndexAndModelName, Breaker>,
 }
 
 /// Permit from a circuit breaker for one call. The caller hands it back to record the call's outcome.
 #[derive(Debug)]
-pub struct KeyedBreakerPermit {
-    key: BreakerKey,
-    pass: SingleBreakerPermit,
+pub struct BreakerRegistryCallPermit {
+    key: BackendIndexAndModelName,
+    pass: BreakerCallPermit,
 }
 
 impl CircuitBreakerRegistry {
@@ -240,20 +241,21 @@ impl CircuitBreakerRegistry {
         Self { rules, breakers: HashMap::new() }
     }
 
-    /// Whether a call for `model` at `endpoint` would be allowed.
-    pub fn would_allow(&self, endpoint: usize, model: Option<&str>, now: Duration) -> bool {
-        let breaker = self.breakers.get(&self.breaker_key(endpoint, model));
+    /// Whether a call for `model` on the backend at `backend_index` would be allowed.
+    pub fn would_allow(&self, backend_index: usize, model: Option<&str>, now: Duration) -> bool {
+        let breaker = self.breakers.get(&self.breaker_key(backend_index, model));
         breaker.is_none_or(|breaker| breaker.would_allow(now))
     }
 
-    /// Acquires a permit for one call for `model` at `endpoint`; `None` if its breaker rejects the call.
+    /// Acquires a permit for one call for `model` on the backend at `backend_index`; `None` if its breaker rejects the
+    /// call.
     pub fn try_acquire(
         &mut self,
-        endpoint: usize,
+        backend_index: usize,
         model: Option<&str>,
         now: Duration,
-    ) -> Option<KeyedBreakerPermit> {
-        let mut key = self.breaker_key(endpoint, model);
+    ) -> Option<BreakerRegistryCallPermit> {
+        let mut key = self.breaker_key(backend_index, model);
         if !self.breakers.contains_key(&key) && self.breakers.len() >= BREAKERS_MAX {
             self.evict_lru_closed_breaker();
             if self.breakers.len() >= BREAKERS_MAX {
@@ -262,13 +264,13 @@ impl CircuitBreakerRegistry {
         }
         let breaker = self.breakers.entry(key.clone()).or_default();
         breaker.last_used = now;
-        Some(KeyedBreakerPermit { pass: breaker.try_acquire(now)?, key })
+        Some(BreakerRegistryCallPermit { pass: breaker.try_acquire(now)?, key })
     }
 
     /// Records the outcome of a call, and returns the resulting transition, if any.
     pub fn record(
         &mut self,
-        permit: &KeyedBreakerPermit,
+        permit: &BreakerRegistryCallPermit,
         health_signal: BackendHealthSignal,
         now: Duration,
     ) -> Option<BreakerTransition> {
@@ -281,31 +283,36 @@ impl CircuitBreakerRegistry {
     }
 
     /// Whether a failure of this call would open its breaker.
-    pub fn would_open_on_failure(&self, entry: &KeyedBreakerPermit, now: Duration) -> bool {
-        let breaker = self.breakers.get(&entry.key).cloned();
+    pub fn would_open_on_failure(&self, permit: &BreakerRegistryCallPermit, now: Duration) -> bool {
+        let breaker = self.breakers.get(&permit.key).cloned();
         breaker
             .and_then(|mut it| {
-                it.record_call_outcome(entry.pass, BackendHealthSignal::Unhealthy, now, &self.rules)
+                it.record_call_outcome(
+                    permit.pass,
+                    BackendHealthSignal::Unhealthy,
+                    now,
+                    &self.rules,
+                )
             })
             .is_some()
     }
 
-    /// Time until the breaker of `model` at `endpoint` admits a probe; zero unless it is open.
+    /// Time until the breaker of `model` on the backend at `backend_index` allows a trial call; zero unless it is open.
     pub fn remaining_open_time(
         &self,
-        endpoint: usize,
+        backend_index: usize,
         model: Option<&str>,
         now: Duration,
     ) -> Duration {
-        match self.breakers.get(&self.breaker_key(endpoint, model)).map(|it| it.state) {
+        match self.breakers.get(&self.breaker_key(backend_index, model)).map(|it| it.state) {
             Some(BreakerInternalState::Open { until }) => until.saturating_sub(now),
             _ => Duration::ZERO,
         }
     }
 
-    /// Worst state among the breakers of `endpoint`.
-    pub fn status(&self, endpoint: usize, now: Duration) -> BreakerStatus {
-        let of_it = self.breakers.iter().filter(|((at, _), _)| *at == endpoint);
+    /// Worst state among the circuit breakers of the backend at `backend_index`.
+    pub fn status(&self, backend_index: usize, now: Duration) -> BreakerStatus {
+        let of_it = self.breakers.iter().filter(|((at, _), _)| *at == backend_index);
         of_it.map(|(_, breaker)| breaker.status(now)).max().unwrap_or(BreakerStatus::Closed)
     }
 
@@ -314,11 +321,11 @@ impl CircuitBreakerRegistry {
         self.breakers.len()
     }
 
-    /// Builds the map key for a model at an endpoint.
-    fn breaker_key(&self, endpoint: usize, model: Option<&str>) -> BreakerKey {
+    /// Builds the key under which the circuit breaker for this backend and model is stored.
+    fn breaker_key(&self, backend_index: usize, model: Option<&str>) -> BackendIndexAndModelName {
         // Ollama lists a model without tag as `:latest`.
         let model = model.map(|name| name.strip_suffix(":latest").unwrap_or(name).to_owned());
-        (endpoint, model)
+        (backend_index, model)
     }
 
     /// Evicts the least recently used closed breaker, if there is one.

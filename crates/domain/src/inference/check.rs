@@ -49,8 +49,12 @@ impl From<&GenerationResult> for ClaimedAnswer {
     }
 }
 
-/// Whether `token_texts` spell exactly the `text`, or the one forced tool call in `calls`.
-pub fn token_texts_match(token_texts: &[String], text: &str, calls: &[ToolCall]) -> bool {
+/// Whether the concatenated `token_texts` equal the answer: its `text`, or the single required tool call in `calls`.
+pub fn tokens_concatenate_to_answer(
+    token_texts: &[String],
+    text: &str,
+    calls: &[ToolCall],
+) -> bool {
     let spelled = token_texts.concat();
     match calls {
         [] => spelled == text,
@@ -63,7 +67,7 @@ pub fn token_texts_match(token_texts: &[String], text: &str, calls: &[ToolCall])
 
 /// Returns the number of top logits needed per position to check whether a model generated an answer; `None` if
 /// `sampling` may select a token outside the top [`CANDIDATES_MAX`].
-pub fn top_logit_count_for_model_check(sampling: &SamplingParams) -> Option<usize> {
+pub fn top_logits_needed_to_verify_answer(sampling: &SamplingParams) -> Option<usize> {
     let SamplingParams { top_k, min_p, .. } = sampling.clone().with_engine_defaults();
     // A few more than `top_k`, since rounding decides which are the last.
     match top_k.unwrap_or(1) as usize {
@@ -91,18 +95,16 @@ pub fn risks_non_canonical_tokenization(sampling: &SamplingParams) -> bool {
 
 impl InferenceRequest {
     /// Whether a grammar constrains the whole answer: structured output, or a forced tool call.
-    pub fn is_constrained(&self) -> bool {
+    pub fn uses_constrained_decoding(&self) -> bool {
         self.format.is_some() || self.tools.as_ref().is_some_and(|it| it.must_call)
     }
 }
 
 impl ClaimedAnswer {
-    /// Returns the reason why this answer to `request` cannot be checked against its claimed model; `None` if it can be checked.
-    pub fn reason_model_check_is_impossible(
-        &self,
-        request: &InferenceRequest,
-    ) -> Option<&'static str> {
-        let is_constrained = request.is_constrained();
+    /// Returns the reason why this answer to `request` cannot be checked against its claimed model; `None` if it can be
+    /// checked.
+    pub fn unverifiable_reason(&self, request: &InferenceRequest) -> Option<&'static str> {
+        let is_constrained = request.uses_constrained_decoding();
         Some(
             if !matches!(
                 request.form,
@@ -114,12 +116,12 @@ impl ClaimedAnswer {
             } else if matches!(request.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)))
             {
                 "answers that follow a GBNF grammar cannot be checked"
-            } else if top_logit_count_for_model_check(&request.sampling).is_none() {
+            } else if top_logits_needed_to_verify_answer(&request.sampling).is_none() {
                 "the sampler could choose among too many tokens; set top_k to at most 248, or min_p to at least 0.004"
             } else if is_constrained && !self.reasoning.is_empty() {
                 "structured output after reasoning cannot be checked"
             } else if is_constrained
-                && !token_texts_match(&self.token_texts, &self.text, &self.calls)
+                && !tokens_concatenate_to_answer(&self.token_texts, &self.text, &self.calls)
             {
                 "the tokens of this structured output were not recorded"
             } else {
@@ -129,7 +131,8 @@ impl ClaimedAnswer {
     }
 }
 
-/// Aspect in which the actual generation of an answer differs from what its backend claimed: weights, temperature or seed.
+/// Aspect in which the actual generation of an answer differs from what its backend claimed: weights, temperature or
+/// seed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum GenerationDiscrepancy {
@@ -148,10 +151,11 @@ pub struct ModelCheckEvidence {
     pub tokens: usize,
     /// Number of tested tokens that the claimed model cannot have sampled with the claimed parameters.
     pub impossible_tokens: usize,
-    /// Log-likelihood ratio (natural log) of the answer: positive values are evidence that it was not generated with the
-    /// claimed model and parameters. The values of different answers can be summed.
+    /// Log-likelihood ratio (natural log) of the answer: positive values are evidence that it was not generated with
+    /// the claimed model and parameters. The values of different answers can be summed.
     pub log_likelihood_ratio: f64,
-    /// Most likely deviation from the claimed model and parameters, assuming that the answer was not generated as claimed.
+    /// Most likely deviation from the claimed model and parameters, assuming that the answer was not generated as
+    /// claimed.
     pub discrepancy: GenerationDiscrepancy,
     /// Whether the answer was tested against the model up to its last token.
     pub is_complete: bool,
@@ -194,11 +198,12 @@ impl ModelCheckEvidence {
         self.verdict_given_template(true)
     }
 
-    /// Like [`verdict`](Self::verdict). Unless the writer `may_have_own_template`, another count of prompt tokens is no
-    /// excuse for an answer that does not fit.
-    pub fn verdict_given_template(&self, may_have_own_template: bool) -> ModelCheckVerdict {
+    /// Decides whether the claimed model generated the answer. If `chat_template_may_differ` and the prompt token
+    /// counts differ, a small mismatch is inconclusive rather than a failure, because the answering server may have
+    /// formatted the prompt differently.
+    pub fn verdict_given_template(&self, chat_template_may_differ: bool) -> ModelCheckVerdict {
         // Another chat template does not make a fifth of the tokens impossible.
-        let is_excused = may_have_own_template
+        let is_excused = chat_template_may_differ
             && !self.has_same_prompt
             && self.impossible_tokens <= (self.tokens / 5).max(4);
         let is_refuted = self.weight() >= REFUSAL_LOG_RATIO;

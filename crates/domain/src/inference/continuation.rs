@@ -24,7 +24,7 @@ const PARTS_MAX: usize = 256;
 ///
 /// Heartbeats detect a crash sooner than QUIC, which takes seconds. The limit grows by one per 1,000 prompt tokens,
 /// because the new backend has to process the whole prompt again, which makes a false alarm costlier.
-pub fn heartbeats_missed_max(prompt_tokens: usize) -> u32 {
+pub fn missed_heartbeats_before_failover(prompt_tokens: usize) -> u32 {
     3 + (prompt_tokens / 1000).min(47) as u32
 }
 
@@ -47,7 +47,7 @@ pub struct ModelAndEngineId {
 pub struct AnswerPrefix {
     /// Answer text generated so far.
     pub text: String,
-    /// The reasoning so far.
+    /// Reasoning text generated so far.
     pub thoughts: String,
     /// Number of tokens in the text and the reasoning, estimated as one per chunk.
     pub tokens: usize,
@@ -66,20 +66,20 @@ impl AnswerPrefix {
         self.text.len() + self.thoughts.len()
     }
 
-    /// Checks that the server's chat template supports prefill: the `rendered` prompt must end with this partial
+    /// Checks that the server's chat template supports prefill: the `rendered_prompt` prompt must end with this partial
     /// answer, so that the model continues it.
     ///
     /// # Errors
     /// [`ServerError::CannotContinue`] if the template closes the message, so that the model would begin a new one.
     pub fn check_template_supports_prefill(
         &self,
-        rendered: Option<&str>,
+        rendered_prompt: Option<&str>,
     ) -> Result<(), ServerError> {
         let last = if self.text.is_empty() { &self.thoughts } else { &self.text };
         // Compare only the last word, since a template may reformat the start.
         let end = last.trim_end().rsplit(char::is_whitespace).next().unwrap_or_default();
-        match rendered {
-            Some(rendered) if rendered.trim_end().ends_with(end) => Ok(()),
+        match rendered_prompt {
+            Some(rendered_prompt) if rendered_prompt.trim_end().ends_with(end) => Ok(()),
             _ => Err(ServerError::CannotContinue(
                 "the chat template does not support prefill (continuing a partial assistant message)".to_owned(),
             )),
@@ -113,14 +113,16 @@ impl InferenceRequest {
     /// Other answers are hard to resume: only some engines can resume a grammar, and log probabilities arrive at the
     /// end.
     pub fn expects_plain_text_output(&self) -> bool {
-        let is_text = self.form != InferenceRequestKind::Decision && !self.form.is_encoder_task();
+        let is_text =
+            self.form != InferenceRequestKind::Decision && !self.form.is_embedding_or_rerank();
         self.format.is_none() && self.logprobs.is_none() && is_text
     }
 
     /// Whether an engine can resume an interrupted answer by prefilling the text generated so far. True for plain text,
     /// and for chats without a raw grammar or log probabilities.
     ///
-    /// llama.cpp advances only a chat's JSON schema over the prefill, and restarts any other grammar.
+    /// llama.cpp can resume constrained decoding after a prefill only for a chat's JSON schema. It would apply any
+    /// other grammar from its beginning.
     pub fn is_resumable_by_prefill(&self) -> bool {
         let is_grammar = matches!(self.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)));
         self.expects_plain_text_output()
@@ -128,8 +130,9 @@ impl InferenceRequest {
     }
 
     /// Whether the request generates text with random sampling, that is, its temperature is not set to 0.
-    pub fn is_sampled(&self) -> bool {
-        let is_text = self.form != InferenceRequestKind::Decision && !self.form.is_encoder_task();
+    pub fn uses_random_sampling(&self) -> bool {
+        let is_text =
+            self.form != InferenceRequestKind::Decision && !self.form.is_embedding_or_rerank();
         is_text && self.sampling.temperature != Some(0.0)
     }
 
@@ -141,7 +144,7 @@ impl InferenceRequest {
     /// Appends the already generated start of the answer to the prompt (in a chat, as an assistant prefill), and
     /// subtracts `prefix_tokens` from `max_tokens`.
     #[must_use]
-    pub fn with_prefix_as_prefill(mut self, prefix_tokens: usize) -> Self {
+    pub fn with_partial_answer_as_prefill(mut self, prefix_tokens: usize) -> Self {
         let Some(prefix) = &self.prefix else { return self };
         if self.form == InferenceRequestKind::Chat && self.prompt_role != Role::Assistant {
             let last = self.messages().last().map(ChatMessage::from);
@@ -171,19 +174,19 @@ pub struct AlreadySentTextFilter {
 pub struct RegeneratedTextMismatch;
 
 impl AlreadySentTextFilter {
-    /// Creates a filter that requires the backend to regenerate all of `text` first, as when a request is run again from
-    /// the start.
-    pub fn require_repeat_of(text: &str) -> Self {
-        Self { expected: text.to_owned(), matched: 0, is_required: true }
+    /// Creates a filter that requires the backend to regenerate all of `already_sent_text` first, as when a request is
+    /// run again from the start.
+    pub fn require_repeat_of(already_sent_text: &str) -> Self {
+        Self { expected: already_sent_text.to_owned(), matched: 0, is_required: true }
     }
 
-    /// Creates a filter that drops `text` if the backend repeats it, such as whitespace that was trimmed from a
-    /// prefill.
-    pub fn drop_if_repeated(text: &str) -> Self {
-        Self { is_required: false, ..Self::require_repeat_of(text) }
+    /// Creates a filter that drops `already_sent_text` if the backend repeats it, such as whitespace that was trimmed
+    /// from a prefill.
+    pub fn drop_if_repeated(already_sent_text: &str) -> Self {
+        Self { is_required: false, ..Self::require_repeat_of(already_sent_text) }
     }
 
-    /// Strips text that was already sent to the client from the start of the chunk `chunk`.
+    /// Strips text that was already sent to the client from the start of `chunk`.
     ///
     /// # Errors
     /// When the backend must repeat the already sent text, and `chunk` differs from it.
@@ -278,8 +281,8 @@ impl StreamTranscript {
         &self.parts
     }
 
-    /// Whether `backend` is a candidate for continuing the answer. If the model's digest is unknown, only the backend
-    /// that began the answer is.
+    /// Whether an interrupted answer may be resumed on `backend`. If the model's digest is unknown, it may be resumed
+    /// only on the backend that began it.
     pub fn can_resume_on_backend(&self, backend: &str) -> bool {
         self.parts
             .first()
@@ -308,7 +311,7 @@ impl StreamTranscript {
         empty.is_none() && self.parts.len() > 1
     }
 
-    /// Records a chunk that was sent.
+    /// Appends an answer chunk that was streamed to the caller to the transcript.
     pub fn push(&mut self, chunk: &AnswerChunk) {
         let AnswerPrefix { text, thoughts, .. } = &self.sent;
         let (text, thoughts) = (text.len(), thoughts.len());
@@ -407,7 +410,8 @@ mod tests {
             ..RawInferenceRequest::default()
         };
         let request = raw.validate(&RequestLimits::default()).unwrap();
-        let next = begun(Some("1")).continuation_request(&request).with_prefix_as_prefill(3);
+        let next =
+            begun(Some("1")).continuation_request(&request).with_partial_answer_as_prefill(3);
         assert_eq!((next.prompt.as_str(), next.prompt_role), ("Well. So", Role::Assistant));
         assert_eq!(next.history, [ChatMessage::user("why?")]);
         assert_eq!((next.model.as_deref(), next.max_tokens), (Some("m"), 509));

@@ -34,7 +34,8 @@ pub enum InferenceRequestKind {
     Infill,
     /// Text embedding: one vector per input of an [`EmbedOrRerankInput`](crate::inference::task::EmbedOrRerankInput).
     Embedding,
-    /// Reranking: one relevance score per input of an [`EmbedOrRerankInput`](crate::inference::task::EmbedOrRerankInput).
+    /// Reranking: one relevance score per input of an
+    /// [`EmbedOrRerankInput`](crate::inference::task::EmbedOrRerankInput).
     Rerank,
 }
 
@@ -52,7 +53,7 @@ impl InferenceRequestKind {
     }
 
     /// Whether this is an embedding or rerank request, whose result is vectors and not text.
-    pub const fn is_encoder_task(self) -> bool {
+    pub const fn is_embedding_or_rerank(self) -> bool {
         matches!(self, Self::Embedding | Self::Rerank)
     }
 }
@@ -94,7 +95,7 @@ impl Role {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChatMessage {
     role: Role,
-    /// Shared, since each actor on the way to the backend keeps a copy of the request for retries.
+    /// Text of the message. Reference-counted, because the request is cloned several times so that it can be retried.
     text: Arc<String>,
     calls: Vec<ToolCall>,
     call_id: Option<String>,
@@ -305,8 +306,8 @@ impl Conversation {
 }
 
 impl InferenceRequest {
-    /// Iterates over all messages in order: system prompt, history, prompt. Requests other than [`InferenceRequestKind::Chat`]
-    /// have only the prompt.
+    /// Iterates over all messages in order: system prompt, history, prompt. Requests other than
+    /// [`InferenceRequestKind::Chat`] have only the prompt.
     pub fn messages(&self) -> impl Iterator<Item = ChatMessageRef<'_>> {
         let system = self.system.as_deref().map(|text| ChatMessageRef::new(Role::System, text));
         let history = self.history.iter().map(ChatMessageRef::from);
@@ -325,8 +326,8 @@ impl InferenceRequest {
         self.messages().any(|message| !message.images.is_empty())
     }
 
-    /// Replaces each image by a text placeholder, for a model without vision, and returns the number of images replaced.
-    /// Changes nothing unless `may_omit_images` is set.
+    /// Replaces each image by a text placeholder, for a model without vision, and returns the number of images
+    /// replaced. Changes nothing unless `may_omit_images` is set.
     pub fn omit_images(&mut self) -> usize {
         const NOTE: &str = "[Image left out: this model cannot read images.]";
         if !self.may_omit_images {

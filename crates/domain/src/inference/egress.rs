@@ -9,8 +9,8 @@ use crate::inference::InferenceRequest;
 use crate::inference::conversation::InferenceRequestKind;
 use crate::inference::tools::{StructuredOutputFormat, ToolCall};
 
-/// Whether a host is on this machine or in a private network: RFC 1918, 4193 and 6598 (as Tailscale), link-local, a name
-/// without dots, or one under a domain that is reserved for such networks.
+/// Whether a host is on this machine or in a private network: RFC 1918, 4193 and 6598 (as Tailscale), link-local, a
+/// name without dots, or one under a domain that is reserved for such networks.
 pub fn is_private_host(host: &str) -> bool {
     match host.trim_matches(['[', ']']).parse::<IpAddr>().map(|it| it.to_canonical()) {
         Ok(IpAddr::V4(ip)) => {
@@ -39,11 +39,11 @@ pub fn is_cloud_model(name: &str) -> bool {
 }
 
 /// Whether the placeholders of redacted secrets in a tool call's arguments may be replaced by the real secrets. True if
-/// the tool's name is in `allowed`.
+/// the tool's name is in `allowed_tools`.
 ///
 /// `*` allows every tool. A shell command that only runs Codex's `apply_patch` counts as that tool.
-pub fn may_restore_secrets(call: &ToolCall, allowed: &[String]) -> bool {
-    let is_allowed = |name: &str| allowed.iter().any(|it| it == "*" || it == name);
+pub fn may_unredact_tool_arguments(call: &ToolCall, allowed_tools: &[String]) -> bool {
+    let is_allowed = |name: &str| allowed_tools.iter().any(|it| it == "*" || it == name);
     let only_patches = || {
         let arguments = call.arguments_object();
         // Another `shell` could be any program.
@@ -64,8 +64,8 @@ fn is_literal_apply_patch_command(command: &str) -> bool {
     end.is_some() && lines.next_back() == end && lines.all(|line| Some(line) != end)
 }
 
-/// Callback that edits one string of a request in place. If the string is a value in a JSON object, the first argument is
-/// its field name.
+/// Callback that edits one string of a request in place. If the string is a value in a JSON object, the first argument
+/// is its field name.
 pub type TextEditFn<'e> = dyn FnMut(Option<&str>, &mut String) + 'e;
 
 impl InferenceRequest {
@@ -80,7 +80,7 @@ impl InferenceRequest {
     /// Calls `edit` on every text that would be sent to a backend, including the strings inside JSON. Skips images, ids
     /// and tool names.
     pub fn for_each_outbound_text_mut(&mut self, edit: &mut TextEditFn<'_>) {
-        if self.form.is_encoder_task() || self.form == InferenceRequestKind::Decision {
+        if self.form.is_embedding_or_rerank() || self.form == InferenceRequestKind::Decision {
             edit_strings_in_serialized_json(&mut self.prompt, edit);
         } else {
             edit(None, &mut self.prompt);
@@ -149,7 +149,7 @@ fn edit_json_strings(key: Option<&str>, value: &mut Value, edit: &mut TextEditFn
 
 /// Formats a JSON key and its string value as `key = "value"` for secret detection. Returns `None` if there is no key,
 /// or the value is long or contains a newline or quote.
-pub fn key_value_for_secret_scan(key: Option<&str>, text: &str) -> Option<String> {
+pub fn format_json_field_for_secret_scan(key: Option<&str>, text: &str) -> Option<String> {
     key.filter(|_| text.len() <= 512 && !text.contains(['\n', '"'])).map(|key| {
         // Keep only the key's end: that is the meaningful part, and the key is repeated for each array item.
         let key = &key[key.floor_char_boundary(key.len().saturating_sub(48))..];
@@ -163,7 +163,10 @@ impl ToolCall {
     pub fn to_text_for_content_scan(&self) -> String {
         let mut all = self.name.clone();
         edit_strings_in_serialized_json(&mut self.arguments.clone(), &mut |key, text| {
-            all.extend(["\n", key_value_for_secret_scan(key, text).as_ref().unwrap_or(text)])
+            all.extend([
+                "\n",
+                format_json_field_for_secret_scan(key, text).as_ref().unwrap_or(text),
+            ])
         });
         all
     }
@@ -211,10 +214,10 @@ mod tests {
         };
         let allowed = ["Edit".to_owned(), "apply_patch".to_owned()];
         assert!(
-            may_restore_secrets(&call("Edit", ""), &allowed)
-                && may_restore_secrets(&call("Bash", "ls"), &["*".into()])
+            may_unredact_tool_arguments(&call("Edit", ""), &allowed)
+                && may_unredact_tool_arguments(&call("Bash", "ls"), &["*".into()])
         );
-        assert!(may_restore_secrets(
+        assert!(may_unredact_tool_arguments(
             &call("exec_command", "apply_patch <<'END'\n+a\nEND\n"),
             &allowed
         ));
@@ -225,7 +228,7 @@ mod tests {
             "apply_patch <<'A'; ls '\nA'; ls ",
             "apply_patch <<'END'\nEND\nls",
         ] {
-            assert!(!may_restore_secrets(&call("exec_command", cmd), &allowed), "{cmd}");
+            assert!(!may_unredact_tool_arguments(&call("exec_command", cmd), &allowed), "{cmd}");
         }
     }
 }

@@ -48,7 +48,8 @@ pub const CAPABILITY_FIELDS: [&str; 11] = [
 /// Failure of a request at one backend.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackendError {
-    /// The backend is known to be down or has no model, so the request was not sent to it. The message includes a remedy.
+    /// The backend is known to be down or has no model, so the request was not sent to it. The message includes a
+    /// remedy.
     #[error("{0}")]
     Unavailable(String),
     /// The model cannot be loaded, and a retry will not help. The message includes a remedy.
@@ -287,7 +288,8 @@ pub enum InferenceError {
     /// The request timed out.
     #[error("the request timed out")]
     Timeout,
-    /// A backend sent nothing for longer than its timeout. The message names the configuration setting for that timeout.
+    /// A backend sent nothing for longer than its timeout. The message names the configuration setting for that
+    /// timeout.
     #[error("{0}")]
     Stalled(String),
     /// The caller cancelled the request.
@@ -311,10 +313,10 @@ pub enum InferenceError {
 }
 
 impl InferenceError {
-    /// Redacts the error for an API key holder or a federation member: removes addresses, file paths, and models that are
-    /// not in `allowed` (`None` allows all).
+    /// Redacts the error for an API key holder or a federation member: removes addresses, file paths, and models that
+    /// are not in `allowed_models` (`None` allows all).
     #[must_use]
-    pub fn without_internal_details(mut self, allowed: Option<&[String]>) -> Self {
+    pub fn without_internal_details(mut self, allowed_models: Option<&[String]>) -> Self {
         match &mut self {
             Self::Unavailable(reason)
             | Self::PoolUnavailable(reason)
@@ -333,8 +335,9 @@ impl InferenceError {
                 *reason = words.collect::<Vec<_>>().join(" ");
             }
             Self::UnknownModel { available, .. } => {
-                if let Some(allowed) = allowed {
-                    available.retain(|name| allowed.iter().any(|it| is_same_model(it, name)));
+                if let Some(allowed_models) = allowed_models {
+                    available
+                        .retain(|name| allowed_models.iter().any(|it| is_same_model(it, name)));
                 }
             }
             _ => {}

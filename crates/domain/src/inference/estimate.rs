@@ -47,17 +47,17 @@ pub(super) fn estimate_template_tokens(request: &InferenceRequest) -> usize {
         + tools
 }
 
-/// Estimates the tokens of the already generated text that a request continues, which [`estimate_prompt_tokens`] does not
-/// include.
-pub fn estimate_answer_prefix_tokens(request: &InferenceRequest) -> usize {
+/// Estimates the tokens of the already generated text that a request continues, which [`estimate_prompt_tokens`] does
+/// not include.
+pub fn estimate_partial_answer_tokens(request: &InferenceRequest) -> usize {
     request
         .prefix
         .as_ref()
         .map_or(0, |it| estimate_text_tokens(&it.text) + estimate_text_tokens(&it.thoughts))
 }
 
-/// Estimates the input tokens of an embedding or rerank request, with each input truncated to `context_tokens`. The query
-/// counts once per input.
+/// Estimates the input tokens of an embedding or rerank request, with each input truncated to `context_tokens`. The
+/// query counts once per input.
 pub fn estimate_embed_or_rerank_tokens(task: &EmbedOrRerankInput, context_tokens: usize) -> usize {
     let each = MESSAGE_TOKENS + task.query.as_deref().map_or(0, estimate_text_tokens);
     task.inputs.iter().map(|input| context_tokens.min(each + estimate_text_tokens(input))).sum()
@@ -65,7 +65,7 @@ pub fn estimate_embed_or_rerank_tokens(task: &EmbedOrRerankInput, context_tokens
 
 /// Estimates the tokens of an answer that arrived in `chunk_count` chunks.
 ///
-/// Most servers send one token per chunk; the text length covers those that send more.
+/// Most servers send one token per chunk. For those that send more, the estimate is based on the text's length.
 pub fn estimate_answer_tokens(text: &str, chunk_count: usize) -> usize {
     chunk_count.max(estimate_text_tokens(text)).min(text.len())
 }
@@ -88,7 +88,8 @@ pub fn answer_tokens_upper_bound(text: &str, calls: &[ToolCall]) -> usize {
 ///
 /// Words take a token or two, digits and punctuation more, and a single space merges with the next word.
 pub(crate) fn estimate_text_tokens(text: &str) -> usize {
-    /// Character class of each byte, and the bytes per token in a run of that class.
+    /// Lookup table for token estimates, indexed by byte value: the byte's character class, and how many consecutive
+    /// bytes of that class make one token.
     static CLASSES: LazyLock<[(u8, u32); 256]> = LazyLock::new(|| {
         std::array::from_fn(|byte| match byte as u8 {
             b'a'..=b'z' | b'A'..=b'Z' => (0, 7),

@@ -23,13 +23,13 @@ pub struct RecentClientUsage {
     clients: HashMap<ClientIdentity, (u64, BTreeMap<usize, f64>)>,
 }
 
-fn decay_factor(requests: u64) -> f64 {
-    DECAY.powi(i32::try_from(requests).unwrap_or(i32::MAX))
+fn decay_factor(elapsed_requests: u64) -> f64 {
+    DECAY.powi(i32::try_from(elapsed_requests).unwrap_or(i32::MAX))
 }
 
 impl RecentClientUsage {
-    /// Records a finished request. `cost` is its running time in seconds, divided by the backend's concurrency limit and
-    /// by the client's priority.
+    /// Records a finished request. `cost` is its running time in seconds, divided by the backend's concurrency limit
+    /// and by the client's priority.
     pub fn record_request_cost(&mut self, client: ClientIdentity, backend: usize, cost: f64) {
         self.requests += 1;
         if self.requests.is_multiple_of(EVICT_AFTER_REQUESTS) {

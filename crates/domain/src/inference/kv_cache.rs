@@ -8,13 +8,15 @@
 
 use std::collections::VecDeque;
 
-/// Maximum number of preempted requests whose size is remembered for readmission.
+/// Maximum number of preempted requests whose token count is remembered, so that enough KV cache is reserved when they
+/// resume.
 const PREEMPTED_MAX: usize = 64;
 
 /// A request for space in an engine's KV cache. Sizes are in tokens.
 #[derive(Clone, Debug)]
 pub struct KvAllocationRequest {
-    /// Arrival time in any unit; earlier requests have priority. A preempted request keeps this value when it is queued again.
+    /// Arrival time in any unit; earlier requests have priority. A preempted request keeps this value when it is queued
+    /// again.
     pub arrival: i128,
     /// Key that keeps clients' prompt caches apart: a cached prefix is reused only by requests with the same value.
     pub cache_salt: Option<String>,
@@ -37,8 +39,8 @@ pub struct SequenceId(u64);
 pub struct SlotAssignment {
     /// Index of the slot, from 0.
     pub slot: usize,
-    /// Whether the slot's prompt cache was filled by a request with the same cache salt. Otherwise it must be
-    /// discarded.
+    /// Whether the request may reuse the prompt cached in this slot. False unless it was cached for the same client
+    /// (the same cache salt); the cache must then be discarded.
     pub may_reuse_cache: bool,
 }
 
@@ -129,13 +131,14 @@ impl KvScheduler {
         self.preempt_if_over_capacity()
     }
 
-    /// Counts one generated token for a sequence. Returns whether any sequence was preempted because the KV cache is now full.
+    /// Counts one generated token for a sequence. Returns whether any sequence was preempted because the KV cache is
+    /// now full.
     pub fn record_generated_token(&mut self, id: SequenceId) -> bool {
         self.update_sequence(id, |sequence| sequence.generated += 1);
         self.preempt_if_over_capacity()
     }
 
-    /// Marks a sequence as cancelled. Its tokens stay in the cache until the engine notices.
+    /// Marks a sequence as cancelled. Its tokens occupy the KV cache until the engine has stopped generating it.
     pub fn cancel(&mut self, id: SequenceId) {
         self.update_sequence(id, |sequence| sequence.is_stopping = true);
     }
@@ -171,7 +174,7 @@ impl KvScheduler {
         }
     }
 
-    /// The most tokens that a sequence can ever hold.
+    /// Maximum number of KV cache tokens that a sequence can grow to.
     fn tokens_max(&self, sequence: &ScheduledSequence) -> usize {
         let KvAllocationRequest { prompt_tokens, max_tokens, .. } = sequence.request;
         prompt_tokens.saturating_add(max_tokens).min(self.capacity)

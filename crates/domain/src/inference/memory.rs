@@ -41,11 +41,11 @@ impl ModelMemoryBudget {
         (self.gpu_bytes / 10 * 9).saturating_sub(GPU_MARGIN_BYTES)
     }
 
-    /// Chooses a context length, in tokens, that fits in memory. `trained_context_tokens` is the model's training context length, and
-    /// `kv_bytes_per_token` the KV cache size per token.
+    /// Chooses a context length, in tokens, that fits in memory. `trained_context_tokens` is the model's training
+    /// context length, and `kv_bytes_per_token` the KV cache size per token.
     ///
-    /// If all weights fit in GPU memory, the KV cache gets the rest of it. Otherwise the KV cache gets up to a quarter of
-    /// GPU memory (of RAM without a GPU), and llama.cpp puts as many layers on the GPU as still fit.
+    /// If all weights fit in GPU memory, the KV cache gets the rest of it. Otherwise the KV cache gets up to a quarter
+    /// of GPU memory (of RAM without a GPU), and llama.cpp puts as many layers on the GPU as still fit.
     pub fn choose_context_length(
         self,
         weights_bytes: u64,
@@ -62,23 +62,23 @@ impl ModelMemoryBudget {
         trained_context_tokens.min((tokens / 256 * 256).clamp(CONTEXT_MIN, CONTEXT_MAX))
     }
 
-    /// Returns how many bytes of a model of total size `bytes` are placed on the GPU.
-    pub fn bytes_on_gpu(self, bytes: u64) -> u64 {
-        bytes.min(self.gpu_bytes.saturating_sub(GPU_MARGIN_BYTES))
+    /// Returns how many bytes of a model of total size `model_bytes` are placed on the GPU.
+    pub fn bytes_on_gpu(self, model_bytes: u64) -> u64 {
+        model_bytes.min(self.gpu_bytes.saturating_sub(GPU_MARGIN_BYTES))
     }
 
-    /// Returns the bytes charged to the memory budget for a model of size `bytes`.
+    /// Returns the bytes charged to the memory budget for a model of size `model_bytes`.
     ///
-    /// One budget covers RAM and GPU memory, so that models that do not fit the GPU together evict each other instead
-    /// of spilling to the CPU.
-    pub fn bytes_counted_against_budget(self, bytes: u64) -> u64 {
+    /// The budget is counted in bytes of RAM. A model that fills a fraction of a discrete GPU is charged at least the
+    /// same fraction of RAM, so that a full GPU causes an eviction rather than slow inference on the CPU.
+    pub fn bytes_counted_against_budget(self, model_bytes: u64) -> u64 {
         if self.is_unified {
-            return bytes;
+            return model_bytes;
         }
-        let on_gpu = self.bytes_on_gpu(bytes);
+        let on_gpu = self.bytes_on_gpu(model_bytes);
         let share =
             u128::from(self.ram_bytes) * u128::from(on_gpu) / u128::from(self.gpu_bytes.max(1));
-        u64::try_from(share).unwrap_or(u64::MAX).max(bytes - on_gpu)
+        u64::try_from(share).unwrap_or(u64::MAX).max(model_bytes - on_gpu)
     }
 }
 

@@ -34,9 +34,9 @@ impl From<&SignedToolCall> for ToolCall {
 
 impl InferenceRequest {
     /// Hashes the digest of a result, such as embeddings, with this request's salt, so that readers of the signed
-    /// envelope cannot use it to guess the input. Returns `digest` unchanged if the request has no salt.
-    pub fn salted_digest(&self, digest: &str) -> String {
-        self.salt.map_or_else(|| digest.to_owned(), |salt| salt.hash(digest))
+    /// envelope cannot use it to guess the input. Returns `result_digest` unchanged if the request has no salt.
+    pub fn salted_digest(&self, result_digest: &str) -> String {
+        self.salt.map_or_else(|| result_digest.to_owned(), |salt| salt.hash(result_digest))
     }
 
     /// Collects the model's input (messages, tools and required output format) into the `Question` whose hash goes into
@@ -92,7 +92,7 @@ impl InferenceRequest {
         } = self.sampling;
         let (prompt_hash, other) = match self.salt {
             Some(salt) => (self.to_question().salted_hash(salt), Map::new()),
-            None => self.legacy_unsalted_hashes(),
+            None => self.legacy_unsalted_request_hashes(),
         };
         AnswerPayload {
             prompt_hash,
@@ -128,7 +128,7 @@ impl InferenceRequest {
 
     /// Returns the unsalted `prompt_hash` and the other unsalted hashes of this request, as nodes that run an earlier
     /// bizra version record and expect them in envelopes.
-    fn legacy_unsalted_hashes(&self) -> (String, Map<String, Value>) {
+    fn legacy_unsalted_request_hashes(&self) -> (String, Map<String, Value>) {
         let hash = |text: &str| domain_separated_digest(text.as_bytes());
         let digests = [
             self.system.as_deref().map(hash),
@@ -157,7 +157,7 @@ impl InferenceRequest {
                 .salt
                 .is_some_and(|salt| self.to_question().salted_hash(salt) == payload.prompt_hash);
         }
-        let (prompt_hash, others) = self.legacy_unsalted_hashes();
+        let (prompt_hash, others) = self.legacy_unsalted_request_hashes();
         let field = |fields: &Map<String, Value>, name| {
             to_canonical_bytes(fields.get(name).unwrap_or(&Value::Null))
         };
@@ -167,8 +167,8 @@ impl InferenceRequest {
                 .all(|name| field(&others, name) == field(&payload.other, name))
     }
 
-    /// Rebuilds the request for `question` with the parameters in `payload`, without images. The seed is dropped unless
-    /// the payload [`is_reproducible_from_seed`].
+    /// Reconstructs the request behind a signed answer from its model input (`question`) and the parameters in
+    /// `payload`. Images are omitted, and so is the seed unless [`is_reproducible_from_seed`] is true.
     ///
     /// # Errors
     /// A description of the problem, if the question or a parameter is invalid.
@@ -279,7 +279,8 @@ pub fn is_reproducible_from_seed(payload: &AnswerPayload) -> bool {
 }
 
 impl From<&AnswerPayload> for GenerationResult {
-    /// Rebuilds a generation result from the payload of an answer's envelope, which records neither reasoning nor timings.
+    /// Rebuilds a generation result from the payload of an answer's envelope, which records neither reasoning nor
+    /// timings.
     fn from(payload: &AnswerPayload) -> Self {
         let reasons = [FinishReason::Length, FinishReason::Timeout, FinishReason::ToolCalls];
         let reason =

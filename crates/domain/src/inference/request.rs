@@ -48,7 +48,7 @@ pub const LOGIT_BIASES_MAX: usize = 1024;
 /// Allowed values of `reasoning_effort`: OpenAI's, plus those that other servers added.
 pub const EFFORTS: [&str; 7] = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
 
-/// Size limits of a request. Lengths are in characters, so that all scripts are treated alike.
+/// Size limits of a request. Lengths are in characters, not bytes, so that non-Latin text has the same limits.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct RequestLimits {
     /// Maximum total characters of prompt, system prompt, history and tools.
@@ -86,16 +86,18 @@ pub struct RawInferenceRequest {
     pub load: ModelLoadOptions,
     /// Chat role of the last message (the prompt), usually `user`.
     pub prompt_role: Role,
-    /// Id of the tool call whose result the prompt is.
+    /// Id of the tool call that the last message (`prompt`) responds to, if that is a tool result.
     pub call_id: Option<String>,
     /// Images attached to the prompt.
     pub images: Vec<Image>,
-    /// Whether images may be replaced by text notes if the model lacks vision. Set unless the user has just sent an image.
+    /// Whether images may be replaced by text notes if the model lacks vision. Set unless the user has just sent an
+    /// image.
     #[serde(skip)]
     pub may_omit_images: bool,
     /// Whether the request must not be sent to an external backend.
     pub never_external: bool,
-    /// Whether to answer from the client's documents and preferences; `None` leaves it to the API key.
+    /// Whether to add the client's stored documents (RAG) and preferences to the prompt; `None` uses the API key's
+    /// setting.
     #[serde(skip)]
     pub memory: Option<bool>,
     /// Options for a backend with Anthropic's API.
@@ -175,7 +177,7 @@ pub enum RequestError {
     #[error("the chat request has no messages")]
     NoMessages,
     /// The last message has tool calls without results.
-    #[error("the last message calls tools; their results must follow it")]
+    #[error("the last chat message contains tool calls; append a tool result message for each")]
     MissingToolResults,
     /// The chat history has too many messages.
     #[error("the chat history has {0} messages; the limit is {HISTORY_TURNS_MAX}")]
@@ -199,7 +201,7 @@ pub enum RequestError {
     ToolParameters(usize),
     /// The schema of the tool at this index is too large for an engine.
     #[error(
-        "the schema of tool {0} has more than {SCHEMA_PARTS_MAX} parts once its $refs are expanded"
+        "the schema of tool {0} has more than {SCHEMA_PARTS_MAX} JSON nodes once its $refs are expanded"
     )]
     ToolSize(usize),
     /// `tool_choice` requires a tool that is not defined.
@@ -338,7 +340,7 @@ impl RawInferenceRequest {
     /// # Errors
     /// The first invalid field.
     pub fn validate(self, limits: &RequestLimits) -> Result<InferenceRequest, RequestError> {
-        if self.form.is_encoder_task()
+        if self.form.is_embedding_or_rerank()
             && EmbedOrRerankInput::parse(self.form, &self.prompt).is_none()
         {
             return Err(RequestError::Task);
@@ -366,7 +368,7 @@ impl RawInferenceRequest {
         let told = tools.as_ref().map_or(0, |tools| tools.tool_definitions_text().chars().count());
         let (chars, chars_max) = (others + history + told, limits.prompt_chars_max);
         // Task inputs are processed one by one; only the body size limits their sum.
-        if chars > chars_max && !self.form.is_encoder_task() {
+        if chars > chars_max && !self.form.is_embedding_or_rerank() {
             return Err(RequestError::PromptTooLong { chars, chars_max });
         }
         if self.history.len() > HISTORY_TURNS_MAX {
@@ -388,7 +390,7 @@ impl RawInferenceRequest {
         let asked_tokens = self.expected_tokens.and_then(|tokens| usize::try_from(tokens).ok());
         let asked =
             self.history.iter().filter(|turn| turn.role() == Role::User).map(ChatMessage::text);
-        let complexity = PromptComplexity::of_hardest(
+        let complexity = PromptComplexity::estimate_highest(
             asked.chain([self.prompt.as_str()]),
             asked_tokens.unwrap_or(0),
         );
@@ -465,7 +467,7 @@ impl InferenceRequest {
         kind: InferenceRequestKind,
     ) -> Result<Self, RequestError> {
         let prompt = "Hi".to_owned();
-        let raw = match kind.is_encoder_task() {
+        let raw = match kind.is_embedding_or_rerank() {
             true => EmbedOrRerankInput {
                 query: (kind == InferenceRequestKind::Rerank).then(|| prompt.clone()),
                 inputs: vec![prompt],
@@ -568,11 +570,13 @@ fn validate_tools(
 /// [`RequestError::TopLogprobs`].
 pub fn validate_logprobs(
     top_logprobs: Option<i64>,
-    has_prompt: bool,
+    includes_prompt_logprobs: bool,
 ) -> Result<Option<LogprobsOptions>, RequestError> {
     let Some(asked) = top_logprobs else { return Ok(None) };
     match u32::try_from(asked) {
-        Ok(top @ 0..=TOP_LOGPROBS_MAX) => Ok(Some(LogprobsOptions { top, has_prompt })),
+        Ok(top @ 0..=TOP_LOGPROBS_MAX) => {
+            Ok(Some(LogprobsOptions { top, has_prompt: includes_prompt_logprobs }))
+        }
         _ => Err(RequestError::TopLogprobs(asked)),
     }
 }

@@ -24,7 +24,9 @@ struct ResidentModel {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MemoryBudgetError {
     /// The model exceeds the whole budget.
-    #[error("needs {bytes} bytes, but the memory budget for all models is {budget_bytes}")]
+    #[error(
+        "the model needs {bytes} bytes, but the memory budget for all models is {budget_bytes} bytes"
+    )]
     ExceedsBudget {
         /// Size of the model, in bytes.
         bytes: u64,
@@ -32,7 +34,9 @@ pub enum MemoryBudgetError {
         budget_bytes: u64,
     },
     /// The model will fit once the models in use are released.
-    #[error("needs {bytes} bytes, but {used_bytes} of {budget_bytes} are in use")]
+    #[error(
+        "the model needs {bytes} bytes of memory, but other models use {used_bytes} of the {budget_bytes}-byte budget"
+    )]
     BudgetInUse {
         /// Size of the model, in bytes.
         bytes: u64,

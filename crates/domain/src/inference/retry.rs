@@ -22,8 +22,8 @@ pub struct RetryPolicy {
 impl Default for RetryPolicy {
     /// Defaults: two retries, with a backoff from 100 ms up to 5 s.
     ///
-    /// Two retries show whether a failure is transient, and 100 ms lets a server recover. Failing over to another backend
-    /// is better than waiting more than 5 s.
+    /// Two retries show whether a failure is transient, and 100 ms lets a server recover. Failing over to another
+    /// backend is better than waiting more than 5 s.
     fn default() -> Self {
         let (pause, pause_max) = (Duration::from_millis(100), Duration::from_secs(5));
         Self { retries_max: 2, backoff_base: pause, backoff_max: pause_max }
@@ -33,14 +33,14 @@ impl Default for RetryPolicy {
 impl RetryPolicy {
     /// Computes the delay before retrying the same backend after `error`; `None` if it must not be retried.
     ///
-    /// `retries_so_far` is the number of retries so far, `random_fraction` a random number in [0, 1), and `remaining` the time until
-    /// the caller's deadline.
+    /// `retries_so_far` is the number of retries so far, `random_fraction` a random number in [0, 1), and
+    /// `time_to_deadline` the time until the caller's deadline.
     pub fn retry_delay(
         &self,
         error: &BackendError,
         retries_so_far: u32,
         random_fraction: f64,
-        remaining: Duration,
+        time_to_deadline: Duration,
     ) -> Option<Duration> {
         if !error.is_transient() || retries_so_far >= self.retries_max {
             return None;
@@ -54,7 +54,7 @@ impl RetryPolicy {
         };
         let is_over = asked > self.backoff_max;
         let pause = asked.saturating_add(jitter);
-        (!is_over && pause < remaining).then_some(pause)
+        (!is_over && pause < time_to_deadline).then_some(pause)
     }
 }
 
@@ -71,11 +71,11 @@ pub struct RetryBudget {
 const RETRY_COST: u64 = 100;
 
 impl RetryBudget {
-    /// Creates a full retry budget. It earns `percent` retries per 100 requests, and holds at most `reserve` unused
-    /// retries.
-    pub fn new(percent: u32, reserve: u32) -> Self {
-        let held_max = u64::from(reserve) * RETRY_COST;
-        Self { percent: percent.into(), balance: held_max, balance_max: held_max }
+    /// Creates a full retry budget. It refills at the rate `retries_per_100_requests`, and holds at most
+    /// `saved_retries_max` unused retries.
+    pub fn new(retries_per_100_requests: u32, saved_retries_max: u32) -> Self {
+        let held_max = u64::from(saved_retries_max) * RETRY_COST;
+        Self { percent: retries_per_100_requests.into(), balance: held_max, balance_max: held_max }
     }
 
     /// Adds the fraction of a retry that each request earns to the retry budget.

@@ -30,9 +30,12 @@ pub fn contains_all_messages(prompt: &str, messages: &[ChatMessage]) -> bool {
     asked.all(|message| prompt.contains(&bare(message.text())))
 }
 
-/// Returns the conversation unchanged, followed by rearrangements for stricter templates, least changed first.
-pub fn role_order_variants(as_is: Vec<ChatMessage>) -> [Vec<ChatMessage>; 8] {
-    let in_turns = merge_same_role_messages(as_is.clone());
+/// Returns versions of a conversation to try with chat templates that restrict the order of roles: first the original,
+/// then increasingly rearranged ones.
+pub fn rearrangements_for_strict_chat_templates(
+    original: Vec<ChatMessage>,
+) -> [Vec<ChatMessage>; 8] {
+    let in_turns = merge_same_role_messages(original.clone());
     let one_system =
         merge_same_role_messages(convert_system_to_user_role(in_turns.clone(), |at| at > 0));
     let no_system =
@@ -43,10 +46,11 @@ pub fn role_order_variants(as_is: Vec<ChatMessage>) -> [Vec<ChatMessage>; 8] {
         insert_assistant_after_tool_results(&begun),
         insert_assistant_after_tool_results(&begun_without),
     );
-    [as_is, in_turns, one_system, begun, bridged, no_system, begun_without, bridged_without]
+    [original, in_turns, one_system, begun, bridged, no_system, begun_without, bridged_without]
 }
 
-/// Index, in [`role_order_variants`], of the message order that every chat template with a system role accepts.
+/// Index, in [`rearrangements_for_strict_chat_templates`], of the message order that every chat template with a system
+/// role accepts.
 pub const STRICTEST: usize = 4;
 
 /// Inserts a short assistant message between a tool result and a user message, because Mistral's chat templates require

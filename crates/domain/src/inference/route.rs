@@ -23,12 +23,15 @@ pub enum PromptComplexity {
 impl PromptComplexity {
     /// Estimates the complexity of `prompt` for an answer of at most `max_tokens`.
     pub fn estimate(prompt: &str, max_tokens: usize) -> Self {
-        Self::of_hardest([prompt], max_tokens)
+        Self::estimate_highest([prompt], max_tokens)
     }
 
-    /// Estimates the complexity of the hardest of `prompts`. Once one is complex, the others are only searched for
-    /// "explain", so a long conversation is not split into words.
-    pub fn of_hardest<'p>(prompts: impl IntoIterator<Item = &'p str>, max_tokens: usize) -> Self {
+    /// Returns the highest estimated complexity among `prompts`. For speed, words are not counted in prompts that can
+    /// no longer raise the result.
+    pub fn estimate_highest<'p>(
+        prompts: impl IntoIterator<Item = &'p str>,
+        max_tokens: usize,
+    ) -> Self {
         let mut hardest = match max_tokens {
             ..=500 => Self::Simple,
             501..=2000 => Self::Medium,
@@ -59,8 +62,8 @@ impl PromptComplexity {
         }
     }
 
-    /// Returns the backend tier for a prompt of this complexity: `edge` (models up to 1.5 B parameters), `local` (up to
-    /// 13 B) or `pool` (larger).
+    /// Returns the preferred backend tier: the node's own engine (`edge`) for simple and medium prompts, a model server
+    /// (`local`) for complex ones, and other machines (`pool`) for expert ones.
     pub const fn tier(self) -> Tier {
         match self {
             Self::Simple | Self::Medium => Tier::Edge,
@@ -91,9 +94,9 @@ pub struct TierChoice {
     pub reasoning: String,
 }
 
-/// Chooses a tier for `prompt` among those that would serve a request now.
+/// Chooses one of the `available` backend tiers for `prompt`.
 ///
-/// If no tier is available, returns the one that the prompt calls for.
+/// If no tier is available, returns the preferred tier for the prompt.
 pub fn choose_tier(
     prompt: &str,
     max_tokens: usize,
@@ -125,8 +128,8 @@ pub fn choose_tier(
     TierChoice { tier, complexity, reasoning }
 }
 
-/// Sort key of `tier` as a substitute for `preferred`: itself first, then lower tiers, then higher ones, each nearest
-/// first.
+/// Returns the sort key that orders backend tiers for failover: `preferred` first, then lower tiers, then higher ones
+/// (edge is lowest, pool highest). Tiers closer to `preferred` come first.
 fn tier_fallback_rank(preferred: Tier, tier: Tier) -> (bool, u8) {
     let (wanted, tier) = (preferred as u8, tier as u8);
     (tier > wanted, wanted.abs_diff(tier))
@@ -152,7 +155,7 @@ pub enum ModelAvailability {
     Available,
     /// Models are known or configured, but none works now.
     Unavailable,
-    /// Only the demo model.
+    /// The backend has only the built-in demo model.
     Demo,
     /// No known models.
     Nothing,
@@ -181,7 +184,8 @@ pub fn may_use_demo_model(
 pub struct BackendLoad {
     /// Whether the circuit breaker currently rejects calls.
     pub is_breaker_open: bool,
-    /// Running plus queued requests, divided by the backend's concurrency limit. At 1 or more, a new request has to wait.
+    /// Running plus queued requests, divided by the backend's concurrency limit. At 1 or more, a new request has to
+    /// wait.
     pub load: f64,
     /// Typical time to first token, if known.
     pub first_token: Option<Duration>,
@@ -239,17 +243,17 @@ pub struct NoSuchModel {
 /// Plans the order in which backends are tried for a request.
 ///
 /// The requested tier comes first, or else the one that `complexity` calls for; then lower tiers, nearest first; then
-/// whichever of `edge` and `local` remains, as a fallback. If a model is named, only backends that have it are tried; if
-/// a tier is named too, only those of that tier.
+/// whichever of `edge` and `local` remains, as a fallback. If a model is named, only backends that have it are tried;
+/// if a tier is named too, only those of that tier.
 ///
 /// A prompt goes to the pool only if that tier is requested, no backend here has the model (or any model), or
-/// `overflow` is enabled; never because of its complexity or a local failure. With `overflow`, backends with a free
-/// slot come before full ones, whatever their tier.
+/// `may_overflow_to_pool` is enabled; never because of its complexity or a local failure. With `may_overflow_to_pool`,
+/// backends with a free slot come before full ones, whatever their tier.
 ///
 /// A backend marked `is_last_resort` comes after all others, unless its tier was requested.
 ///
-/// Within a tier, healthy and fast backends with a free slot come first. Equal ones rotate by `round_robin_counter`, a per-request
-/// counter. Latency is occasionally ignored, so that a slow backend can show that it has recovered.
+/// Within a tier, healthy and fast backends with a free slot come first. Equal ones rotate by `round_robin_counter`, a
+/// per-request counter. Latency is occasionally ignored, so that a slow backend can show that it has recovered.
 ///
 /// # Errors
 /// When no candidate has the named model, or none in the requested tier.
@@ -259,7 +263,7 @@ pub fn plan_route(
     complexity: PromptComplexity,
     candidates: &[RouteCandidate],
     round_robin_counter: usize,
-    overflow: bool,
+    may_overflow_to_pool: bool,
 ) -> Result<Vec<RouteStep>, NoSuchModel> {
     let wanted = requested.unwrap_or(complexity.tier());
     let has_model = |offer: &RouteCandidate| {
@@ -272,8 +276,8 @@ pub fn plan_route(
     let is_here = |offer: &RouteCandidate| {
         offer.tier != Tier::Pool && !offer.is_last_resort && has_model(offer)
     };
-    let overflow = overflow && requested.is_none();
-    let uses_pool = overflow
+    let may_overflow_to_pool = may_overflow_to_pool && requested.is_none();
+    let uses_pool = may_overflow_to_pool
         || requested.map_or_else(|| !candidates.iter().any(is_here), |it| it == Tier::Pool);
     let mut order: Vec<usize> = (0..candidates.len())
         .filter(|index| has_model(&candidates[*index]))
@@ -300,7 +304,11 @@ pub fn plan_route(
     };
     let place = |offer: &RouteCandidate| {
         let is_last_resort = offer.is_last_resort && requested != Some(offer.tier);
-        (is_last_resort, overflow && offer.status.is_full(), tier_fallback_rank(wanted, offer.tier))
+        (
+            is_last_resort,
+            may_overflow_to_pool && offer.status.is_full(),
+            tier_fallback_rank(wanted, offer.tier),
+        )
     };
     let best =
         [Tier::Edge, Tier::Local, Tier::Pool].map(|tier| best_latency_bucket(candidates, tier));
@@ -320,18 +328,18 @@ pub fn plan_route(
 }
 
 /// Round-robin position of each candidate within its tier; 0 is first.
-fn round_robin_positions(candidates: &[RouteCandidate], rotation: usize) -> Vec<usize> {
+fn round_robin_positions(candidates: &[RouteCandidate], round_robin_counter: usize) -> Vec<usize> {
     let (mut all, mut seen) = ([0; 3], [0; 3]);
     candidates.iter().for_each(|offer| all[offer.tier as usize] += 1);
     let turn_of = |offer: &RouteCandidate| {
         let (all, seen) = (all[offer.tier as usize], &mut seen[offer.tier as usize]);
         *seen += 1;
-        (*seen - 1 + all - rotation % all) % all
+        (*seen - 1 + all - round_robin_counter % all) % all
     };
     candidates.iter().map(turn_of).collect()
 }
 
-/// Lowest known latency bucket among the backends of `tier`.
+/// Lowest known time to first token among the backends of `tier`, in milliseconds rounded up to a power of two.
 fn best_latency_bucket(candidates: &[RouteCandidate], tier: Tier) -> u64 {
     let of_tier = candidates.iter().filter(|offer| offer.tier == tier);
     of_tier.filter_map(|offer| offer.status.latency_bucket()).min().unwrap_or(1)

@@ -119,12 +119,13 @@ pub fn rewrite_schema_for_llama_cpp(schema: &mut Value) {
     }
 }
 
-/// Keywords that bound a number.
+/// JSON Schema keywords that set a number's minimum or maximum.
 const BOUNDS: [&str; 4] = ["minimum", "exclusiveMinimum", "maximum", "exclusiveMaximum"];
 
-/// Whether no integer lies within the bounds of a schema. llama.cpp keeps bounds only for integers.
-fn has_empty_integer_range(keys: &Map<String, Value>) -> bool {
-    let [min, above, max, below] = BOUNDS.map(|key| keys.get(key).and_then(Value::as_f64));
+/// Whether no integer satisfies a JSON schema's minimum and maximum. Only integers matter, because llama.cpp ignores
+/// the bounds of other numbers.
+fn has_empty_integer_range(schema: &Map<String, Value>) -> bool {
+    let [min, above, max, below] = BOUNDS.map(|key| schema.get(key).and_then(Value::as_f64));
     let least = [min.map(f64::ceil), above.map(|it| it.floor() + 1.0)].into_iter().flatten();
     let most = [max.map(f64::floor), below.map(|it| it.ceil() - 1.0)].into_iter().flatten();
     least.fold(f64::MIN, f64::max) > most.fold(f64::MAX, f64::min)

@@ -41,7 +41,8 @@ impl EmbedOrRerankInput {
     }
 
     pub(super) fn parse(kind: InferenceRequestKind, prompt: &str) -> Option<Self> {
-        let task: Self = kind.is_encoder_task().then(|| serde_json::from_str(prompt).ok())??;
+        let task: Self =
+            kind.is_embedding_or_rerank().then(|| serde_json::from_str(prompt).ok())??;
         let query_bytes =
             task.query.as_ref().map_or(0, String::len).saturating_mul(task.inputs.len());
         let is_bounded =
@@ -49,7 +50,8 @@ impl EmbedOrRerankInput {
         (task.request_kind() == kind && is_bounded).then_some(task)
     }
 
-    /// Returns the request kind: [`InferenceRequestKind::Rerank`] if there is a query, otherwise [`InferenceRequestKind::Embedding`].
+    /// Returns the request kind: [`InferenceRequestKind::Rerank`] if there is a query, otherwise
+    /// [`InferenceRequestKind::Embedding`].
     pub fn request_kind(&self) -> InferenceRequestKind {
         if self.query.is_some() {
             InferenceRequestKind::Rerank

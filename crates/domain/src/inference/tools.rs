@@ -16,21 +16,25 @@ const FORMAT_DOMAIN: &[u8] = b"inference-format-v1:";
 
 /// Serializes to canonical JSON for hashing. Numbers without a canonical form, such as `u64::MAX`, become strings.
 fn canonical_json_for_hashing(value: Value) -> Vec<u8> {
-    fn stringify_inexact_numbers(value: &mut Value) {
+    fn stringify_numbers_without_canonical_form(value: &mut Value) {
         match value {
             Value::Number(number)
                 if to_canonical_bytes(&Value::Number(number.clone())).is_err() =>
             {
                 *value = number.to_string().into();
             }
-            Value::Array(values) => values.iter_mut().for_each(stringify_inexact_numbers),
-            Value::Object(fields) => fields.values_mut().for_each(stringify_inexact_numbers),
+            Value::Array(values) => {
+                values.iter_mut().for_each(stringify_numbers_without_canonical_form)
+            }
+            Value::Object(fields) => {
+                fields.values_mut().for_each(stringify_numbers_without_canonical_form)
+            }
             _ => {}
         }
     }
     to_canonical_bytes(&value).unwrap_or_else(|_| {
         let mut spelled = value;
-        stringify_inexact_numbers(&mut spelled);
+        stringify_numbers_without_canonical_form(&mut spelled);
         // Too deeply nested for a canonical form: fall back to plain serialization.
         to_canonical_bytes(&spelled).unwrap_or_else(|_| spelled.to_string().into_bytes())
     })
@@ -194,8 +198,8 @@ impl InferenceRequest {
 }
 
 impl ToolCall {
-    /// Parses a forced tool call from an answer that was constrained to [`ToolCallingOptions::tool_call_json_schema`]. A truncated answer
-    /// gives partial arguments, or `None` if they have not started.
+    /// Parses a forced tool call from an answer that was constrained to [`ToolCallingOptions::tool_call_json_schema`].
+    /// A truncated answer gives partial arguments, or `None` if they have not started.
     pub fn parse_constrained_output(answer: &str) -> Option<Self> {
         let (mut call, cut): (Value, _) = match serde_json::from_str(answer) {
             Ok(call) => (call, None),
@@ -273,7 +277,7 @@ impl StructuredOutputFormat {
                 let checked = validator.validate(&answer);
                 checked.map_err(|error| format!("{} at ${}", error.masked(), error.instance_path()))
             }
-            _ if !answer.is_object() => Err("not a JSON object".to_owned()),
+            _ if !answer.is_object() => Err("the model's output is not a JSON object".to_owned()),
             _ => Ok(()),
         }
     }

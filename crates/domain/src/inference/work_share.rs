@@ -19,17 +19,17 @@ impl RecentRequestsByBackend {
         Self { window: VecDeque::with_capacity(WORK_WINDOW_LEN), counts: vec![0; backend_count] }
     }
 
-    /// Records a request served by the backend at index `provider`, evicting the oldest if the window is full. Unknown
-    /// indexes are ignored.
-    pub fn record_request(&mut self, provider: usize) {
-        let Some(count) = self.counts.get_mut(provider) else { return };
+    /// Records a request served by the backend at index `backend_index`, evicting the oldest if the window is full.
+    /// Unknown indexes are ignored.
+    pub fn record_request(&mut self, backend_index: usize) {
+        let Some(count) = self.counts.get_mut(backend_index) else { return };
         *count += 1;
         if self.window.len() == WORK_WINDOW_LEN
             && let Some(oldest) = self.window.pop_front()
         {
             self.counts[oldest] -= 1;
         }
-        self.window.push_back(provider);
+        self.window.push_back(backend_index);
     }
 
     /// Number of recent requests that each backend served, by backend index.

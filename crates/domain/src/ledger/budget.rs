@@ -14,14 +14,14 @@ use super::{
     ANONYMOUS, ApiKeyLimits, ApiKeyManagementError, DAY_MS, KEYS_MAX, LedgerEntry, OWNER,
     StoredApiKey, client_storage_id, member_account_name, utc_days_since_epoch,
 };
-use crate::pattern::document::MemoryAccount;
+use crate::pattern::document::MemoryAccessScope;
 use crate::rate::ClientIdentity;
 
 const MINUTE_US: i64 = 60_000_000;
 
 /// Upper bound on the usage of a request.
 #[derive(Clone, Copy, Debug)]
-pub struct UsageUpperBound<'a> {
+pub struct RequestTokenUpperBound<'a> {
     /// Requested model.
     pub model: Option<&'a str>,
     /// Maximum prompt tokens.
@@ -56,7 +56,7 @@ impl TokenReservation {
 /// Reason for denying a request made with an API key.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ApiKeyDenial {
-    /// The key is unknown or revoked. The node keeps no revoked keys, so it cannot tell which.
+    /// The API key is unknown or revoked. The two cases look the same, because revoked keys are deleted.
     #[error("this API key is unknown or revoked; ask the owner of the node for another")]
     Key,
     /// The key's expiry time has passed.
@@ -78,17 +78,17 @@ pub enum ApiKeyDenial {
         "the rest of this API key's token budget is reserved for its other requests; retry when one has finished"
     )]
     Reserved,
-    /// This replica has used up its lease of the budget, and is requesting a larger one.
+    /// This replica has used up its share (lease) of the API key's daily token budget, and is requesting a larger one.
     #[error("the rest of this API key's token budget is in use on other replicas; retry shortly")]
     LeasePending,
-    /// This replica has used up its lease of the budget, and cannot reach the database.
+    /// This replica has used up its share (lease) of the API key's daily token budget, and cannot reach the database.
     #[error(
         "this replica has used up its share of this API key's token budget, and cannot get more while PostgreSQL is unreachable; retry later"
     )]
     LeaseUnavailable,
-    /// The rest of the budget is leased to replicas that are unreachable.
+    /// The rest of the API key's daily token budget is reserved by replicas that are unreachable.
     #[error(
-        "the rest of this API key's token budget is leased to an unreachable replica; it is released when that replica returns, or at midnight UTC"
+        "the rest of this API key's token budget is reserved by an unreachable server replica; it is released when that replica returns, or at midnight UTC"
     )]
     LeaseStranded,
     /// The daily budget is exhausted.
@@ -127,9 +127,10 @@ pub(super) struct DailyTokenUsage {
     /// Rate limiter state: the time, in Unix microseconds, at which the account may again send a full burst of requests
     /// (generic cell rate algorithm, ITU-T I.371).
     pub(super) full_at_us: i64,
-    /// Rate-limited requests that the other replicas do not know of yet.
+    /// Number of requests that were counted against the rate limit here, but not yet reported to the other replicas.
     pub(super) unreported_requests: u64,
-    /// Whether a request has found this replica's lease too small since the last report.
+    /// Whether a request has needed more tokens than this replica's share (lease) of the budget since the last sync
+    /// with the cluster database.
     pub(super) has_lease_waiters: bool,
 }
 
@@ -141,13 +142,14 @@ pub struct ApiKeyRegistry {
     /// Usage ledger account of each client that authenticates with an API key. Keys that only limit a federation member
     /// are excluded.
     holders: HashMap<ClientIdentity, String>,
-    /// Whether `holders` has had an entry since the node started.
+    /// Whether any client API key has existed since the node started, even one that is now revoked.
     has_had_holders: bool,
     day: u32,
     pub(super) today: HashMap<String, DailyTokenUsage>,
     /// Default limits for federation members that have no API key of their own.
     member_terms: ApiKeyLimits,
-    /// Leases and the other replicas' spending; `None` unless this node is a replica.
+    /// This replica's shares of the token budgets, and the other replicas' token usage; `None` unless this node is a
+    /// replica.
     pub(super) shared: Option<SharedQuotas>,
 }
 
@@ -156,12 +158,12 @@ fn client_id_from_key_digest(digest: &Digest) -> ClientIdentity {
 }
 
 impl ApiKeyRegistry {
-    /// Restores budgets from stored API keys and today's usage ledger entries. Token reservations are not restored, since
-    /// in-flight requests do not survive a restart.
-    pub fn new(keys: Vec<StoredApiKey>, postings: &[LedgerEntry], now_ms: i64) -> Self {
+    /// Restores budgets from stored API keys and today's usage ledger entries. Token reservations are not restored,
+    /// since in-flight requests do not survive a restart.
+    pub fn new(keys: Vec<StoredApiKey>, ledger_entries: &[LedgerEntry], now_ms: i64) -> Self {
         let mut budgets = Self { day: utc_days_since_epoch(now_ms), ..Self::default() };
         keys.into_iter().for_each(|key| budgets.insert(key));
-        for posting in postings.iter().filter(|it| it.day == utc_days_since_epoch(now_ms)) {
+        for posting in ledger_entries.iter().filter(|it| it.day == utc_days_since_epoch(now_ms)) {
             budgets.today.entry(posting.account.clone()).or_default().spent +=
                 posting.usage.total_tokens();
         }
@@ -246,8 +248,8 @@ impl ApiKeyRegistry {
         if key.is_suspended { Err(ApiKeyDenial::Suspended) } else { Ok(client) }
     }
 
-    /// Whether `client` may read a stored signed answer. [`owner`](super::PrivateAnswerMetadata::owner) is the id of the
-    /// client that the answer was generated for.
+    /// Whether `client` may read a stored signed answer. [`owner`](super::PrivateAnswerMetadata::owner) is the id of
+    /// the client that the answer was generated for.
     pub fn may_read_envelope(&self, client: ClientIdentity, owner: Option<&str>) -> bool {
         match (client, owner) {
             (ClientIdentity::V4(_) | ClientIdentity::V6(_), _) => true,
@@ -260,14 +262,14 @@ impl ApiKeyRegistry {
         }
     }
 
-    /// Returns the account whose documents `client` reads and writes; `None` for a revoked API key. Documents belong to the
-    /// same clients as envelopes do.
-    pub fn memory_account(&self, client: ClientIdentity) -> Option<MemoryAccount> {
+    /// Returns the account whose documents `client` reads and writes; `None` for a revoked API key. A client that may
+    /// read the node owner's signed answers uses the owner's documents.
+    pub fn memory_account(&self, client: ClientIdentity) -> Option<MemoryAccessScope> {
         let id = match self.may_read_envelope(client, Some(OWNER)) {
             true => OWNER.to_owned(),
             false => client_storage_id(client, &self.account_of(client)?),
         };
-        Some(MemoryAccount { id, reads_patterns: !client.is_api_key_or_member() })
+        Some(MemoryAccessScope { id, reads_patterns: !client.is_api_key_or_federation_peer() })
     }
 
     /// Whether `id`, made by [`client_storage_id`], belongs to an API key that no longer exists.
@@ -279,8 +281,9 @@ impl ApiKeyRegistry {
     }
 
     /// Returns the [storage ids](client_storage_id) whose saved conversations `client` may use, its own first. Callers
-    /// without a key share theirs as they share envelopes, but not even the token opens those of an API key.
-    pub fn conversation_owners(&self, client: ClientIdentity) -> Vec<String> {
+    /// without an API key may also use the owner's or the anonymous conversations, if [`Self::may_read_envelope`]
+    /// allows it. An API key's conversations are private, even from the node's owner.
+    pub fn accessible_conversation_owner_ids(&self, client: ClientIdentity) -> Vec<String> {
         let own = self.account_of(client).map(|account| client_storage_id(client, &account));
         let shared = [OWNER, ANONYMOUS]
             .into_iter()
@@ -296,7 +299,7 @@ impl ApiKeyRegistry {
         (own.spent + elsewhere, own.reserved)
     }
 
-    /// Resets the spending if the day has changed, and returns the day.
+    /// Resets the daily token usage if a new UTC day has begun, and returns the current day number.
     pub(super) fn roll_over_day(&mut self, now_ms: i64) -> u32 {
         let day = utc_days_since_epoch(now_ms);
         if day != self.day {
@@ -326,13 +329,13 @@ impl ApiKeyRegistry {
     pub fn reserve(
         &mut self,
         client: ClientIdentity,
-        estimate: UsageUpperBound<'_>,
+        estimate: RequestTokenUpperBound<'_>,
         now_ms: i64,
     ) -> Result<TokenReservation, ApiKeyDenial> {
         let (account, day) =
             (self.account_of(client).ok_or(ApiKeyDenial::Key)?, self.roll_over_day(now_ms));
         let spending = self.today.entry(account.clone()).or_default();
-        let UsageUpperBound { model, input_max, output_max } = estimate;
+        let RequestTokenUpperBound { model, input_max, output_max } = estimate;
         let model = model.map(str::to_owned);
         let mut reservation =
             TokenReservation { account, day, model, input_max, output_max, priority: 1 };
@@ -352,42 +355,42 @@ impl ApiKeyRegistry {
         Ok(reservation)
     }
 
-    /// Applies a key's rate limit and budget to work that uses no tokens, such as a search. Unless `is_counted`, the work
-    /// is part of a request that is counted later.
+    /// Applies a key's rate limit and budget to work that uses no tokens, such as a search. Set
+    /// `counts_toward_rate_limit` to `false` if the work is part of a request that will be counted later.
     ///
     /// # Errors
     /// [`ApiKeyDenial`].
-    pub fn admit_without_tokens(
+    pub fn check_limits_for_zero_token_request(
         &mut self,
         client: ClientIdentity,
-        is_counted: bool,
+        counts_toward_rate_limit: bool,
         now_ms: i64,
     ) -> Result<(), ApiKeyDenial> {
         let account = self.account_of(client).ok_or(ApiKeyDenial::Key)?;
         let before = self.today.get(&account).copied().unwrap_or_default();
         match self.reserve(
             client,
-            UsageUpperBound { model: None, input_max: 0, output_max: 1 },
+            RequestTokenUpperBound { model: None, input_max: 0, output_max: 1 },
             now_ms,
         ) {
             Ok(reservation) => self.settle_reservation(&reservation, 0),
             Err(ApiKeyDenial::Reserved | ApiKeyDenial::LeasePending) => {}
             Err(denial) => return Err(denial),
         }
-        if let Some(usage) = self.today.get_mut(&account).filter(|_| !is_counted) {
+        if let Some(usage) = self.today.get_mut(&account).filter(|_| !counts_toward_rate_limit) {
             usage.full_at_us = before.full_at_us;
             usage.unreported_requests = before.unreported_requests;
         }
         Ok(())
     }
 
-    /// Releases a reservation and charges `tokens`, which is 0 if the request failed.
-    pub fn settle_reservation(&mut self, reservation: &TokenReservation, tokens: u64) {
+    /// Releases a reservation and charges `used_tokens`, which is 0 if the request failed.
+    pub fn settle_reservation(&mut self, reservation: &TokenReservation, used_tokens: u64) {
         if let Some(spending) =
             self.today.get_mut(&reservation.account).filter(|_| self.day == reservation.day)
         {
             spending.reserved = spending.reserved.saturating_sub(reservation.reserved_tokens());
-            spending.spent += tokens;
+            spending.spent += used_tokens;
         }
     }
 }

@@ -8,7 +8,8 @@ use super::member_account_name;
 use crate::gossip::roster::{is_peer_id_or_node_id, public_key_from_peer_id};
 use crate::name::is_ascii_identifier;
 
-/// Prefix of every API key, which distinguishes a real key from the dummy value that clients send when no key is needed.
+/// Prefix of every API key, which distinguishes a real key from the dummy value that clients send when no key is
+/// needed.
 pub const KEY_PREFIX: &str = "bizra-key-";
 /// Maximum number of API keys per node.
 pub const KEYS_MAX: usize = 4096;
@@ -49,7 +50,8 @@ pub struct ApiKeyLimits {
     /// Whether the key's requests must never go to an external backend, such as a cloud provider; they fail instead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub never_external: bool,
-    /// Whether chat requests are answered from the key's documents and preferences, unless they set `memory` to false.
+    /// Whether this key's stored documents (RAG) and preferences are added to its chat requests, unless a request sets
+    /// `memory` to false.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub memory: bool,
     /// Whether the key's preferences are added to the system prompt of every chat request.
@@ -70,7 +72,8 @@ impl ApiKeyLimits {
         Some(self.expires.as_ref()?.parse::<jiff::Timestamp>().ok()?.as_millisecond())
     }
 
-    /// Allowed models, including the fallback, as the owner spelled them; `None` means all.
+    /// Names of the models that this API key may use, including its fallback model, exactly as configured; `None` means
+    /// all.
     pub fn allowed_models(&self) -> Option<Vec<String>> {
         let Self { models, fallback_model, .. } = self;
         (!models.is_empty()).then(|| models.iter().chain(fallback_model).cloned().collect())

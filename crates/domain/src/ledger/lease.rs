@@ -14,55 +14,58 @@ use super::{ApiKeyRegistry, utc_days_since_epoch};
 /// Time before midnight UTC from which the next day's budgets are leased too, in milliseconds.
 const PREFETCH_MS: i64 = 3_600_000;
 
-/// Time since the last sync after which requests stop waiting for a larger lease, in milliseconds.
+/// Time without a sync, in milliseconds, after which the cluster database counts as unreachable. Requests that exceed
+/// this replica's share of a token budget then fail instead of waiting.
 const OFFLINE_AFTER_MS: u64 = 5000;
 
-/// A replica's leases in tokens, by day and account.
-pub type Leases = BTreeMap<u32, BTreeMap<String, u64>>;
+/// Tokens that one replica may spend from each shared daily budget (its leases), by day and account.
+pub type LeasedTokensByDayAndAccount = BTreeMap<u32, BTreeMap<String, u64>>;
 
-/// A replica's report on one account and day.
+/// Usage of one account on one day, as a replica reports it to the cluster database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct QuotaReport {
+pub struct ReplicaUsageReport {
     /// Day number; see [`utc_days_since_epoch`].
     pub day: u32,
     /// Usage ledger account.
     pub account: String,
     /// Tokens that the replica has spent on that day.
     pub spent: u64,
-    /// Rate-limited requests that the replica has admitted since its last report.
+    /// Number of requests that the replica has counted against the account's rate limit since its last report.
     pub requests: u64,
-    /// Requested lease in tokens, including `spent`; `None` keeps the current one.
+    /// Share (lease) of the daily token budget that the replica requests, including `spent`; `None` keeps the current
+    /// one.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lease: Option<u64>,
 }
 
-/// The database's totals for one account and day, as they concern one replica.
+/// The cluster database's reply to a replica for one account and day: the tokens that it may spend, and the other
+/// replicas' usage.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct QuotaUpdate {
     /// Day number; see [`utc_days_since_epoch`].
     pub day: u32,
     /// Usage ledger account.
     pub account: String,
-    /// The replica's lease, in tokens.
+    /// Tokens of the daily budget that this replica may spend (its lease).
     pub granted: u64,
     /// Tokens that the other replicas have spent on that day.
     pub spent_elsewhere: u64,
-    /// Rate-limited requests that the other replicas have admitted on that day.
+    /// Number of requests that the other replicas have counted against the account's rate limit on that day.
     pub requests_elsewhere: u64,
     /// Tokens leased to unreachable replicas, which may or may not have spent them.
     pub stranded: u64,
 }
 
-/// A replica's view of one account and day; see [`QuotaUpdate`] for the counters.
+/// A replica's local copy of one account's shared token budget state for one day; see [`QuotaUpdate`] for the counters.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Quota {
     pub(super) granted: u64,
     pub(super) spent_elsewhere: u64,
     pub(super) stranded: u64,
     requests_elsewhere: u64,
-    /// Own spending as last reported, in tokens.
+    /// Tokens spent on this replica, as last reported to the cluster database.
     reported: u64,
-    /// Whether the database has stated `granted` on the current connection.
+    /// Whether the cluster database has confirmed this replica's token allowance (`granted`) since it last connected.
     is_confirmed: bool,
 }
 
@@ -73,9 +76,9 @@ pub(super) struct SharedQuotas {
     /// Number of live replicas at the last sync.
     pub(super) replicas: u32,
     synced_ms: i64,
-    /// Whether no sync has completed on the current connection.
+    /// Whether the replica has yet to complete its first sync since it connected to the cluster database.
     is_reconnecting: bool,
-    /// Counter of changes to leases.
+    /// Version number that is incremented whenever this replica's share (lease) of any token budget changes.
     lease_version: u64,
 }
 
@@ -90,41 +93,47 @@ impl SharedQuotas {
 }
 
 impl Quota {
-    /// Returns the lease to request, if the current one is too small or too large. `committed` counts the replica's spent and
-    /// reserved tokens.
+    /// Returns the share (lease) of the daily token `budget` that this replica should request; `None` if its current
+    /// share is about right.
     ///
-    /// The replicas together aim to hold half of the remaining budget, so that a busy one finds more. Idle replicas release
-    /// theirs as the budget runs out.
-    fn lease_to_request(
+    /// Together the replicas lease only about half of the remaining budget, which leaves the rest for any that become
+    /// busy. The shares shrink as the budget runs out.
+    fn token_lease_size_to_request(
         &self,
         budget: u64,
-        committed: u64,
+        spent_and_reserved: u64,
         replicas: u32,
-        has_waiters: bool,
+        has_waiting_requests: bool,
     ) -> Option<u64> {
-        let remaining = budget.saturating_sub(self.spent_elsewhere + self.stranded + committed);
-        let slice = match has_waiters {
+        let remaining =
+            budget.saturating_sub(self.spent_elsewhere + self.stranded + spent_and_reserved);
+        let slice = match has_waiting_requests {
             true => remaining.div_ceil(2),
             false => remaining / (2 * u64::from(replicas.max(1))),
         };
-        let unused = self.granted.saturating_sub(committed);
+        let unused = self.granted.saturating_sub(spent_and_reserved);
         let is_adequate = self.is_confirmed && (slice.div_ceil(2)..=2 * slice).contains(&unused);
-        (!is_adequate).then_some(committed + slice)
+        (!is_adequate).then_some(spent_and_reserved + slice)
     }
 }
 
 impl ApiKeyRegistry {
-    /// Makes this the registry of a replica, whose API keys can spend only within `leases`.
+    /// Enables cluster mode, in which API keys can spend only this replica's shares (`leases`) of their daily token
+    /// budgets.
     #[must_use]
-    pub fn with_leases(mut self, leases: Leases) -> Self {
+    pub fn with_leases(mut self, leases: LeasedTokensByDayAndAccount) -> Self {
         let quota = |(account, granted)| (account, Quota { granted, ..Quota::default() });
         let days = leases.into_iter().map(|(day, all)| (day, all.into_iter().map(quota).collect()));
         self.shared = Some(SharedQuotas { days: days.collect(), ..SharedQuotas::default() });
         self
     }
 
-    /// Returns the leases and their version, unless that is `known_version`.
-    pub fn leases_if_changed(&self, known_version: Option<u64>) -> Option<(u64, Leases)> {
+    /// Returns a version number and this replica's shares (leases) of the token budgets; `None` if they have not
+    /// changed since `known_version`.
+    pub fn leases_if_changed(
+        &self,
+        known_version: Option<u64>,
+    ) -> Option<(u64, LeasedTokensByDayAndAccount)> {
         let shared = self.shared.as_ref().filter(|it| Some(it.lease_version) != known_version)?;
         let days = shared.days.iter().map(|(day, quotas)| {
             let held = quotas.iter().filter(|(_, it)| it.granted > 0);
@@ -133,8 +142,9 @@ impl ApiKeyRegistry {
         Some((shared.lease_version, days.collect()))
     }
 
-    /// Makes the next [reports](Self::take_quota_reports) complete, because earlier ones may have been lost.
-    pub fn restart_quota_reports(&mut self) {
+    /// Forgets what was reported to the cluster database, so that the next [reports](Self::take_quota_reports) resend
+    /// all token usage. Called on reconnecting, because earlier reports may have been lost.
+    pub fn reset_quota_sync_on_reconnect(&mut self) {
         let Some(shared) = &mut self.shared else { return };
         shared.is_reconnecting = true;
         for quota in shared.days.values_mut().flat_map(HashMap::values_mut) {
@@ -146,7 +156,11 @@ impl ApiKeyRegistry {
 
     /// Returns the changes to report to the database. A lease that a report releases ends immediately;
     /// `is_stopping` releases all of them.
-    pub fn take_quota_reports(&mut self, now_ms: i64, is_stopping: bool) -> Vec<QuotaReport> {
+    pub fn take_quota_reports(
+        &mut self,
+        now_ms: i64,
+        is_stopping: bool,
+    ) -> Vec<ReplicaUsageReport> {
         let today = self.roll_over_day(now_ms);
         let mut reports = Vec::new();
         let Some(shared) = &mut self.shared else { return reports };
@@ -168,7 +182,12 @@ impl ApiKeyRegistry {
                 let requests = std::mem::take(&mut own.unreported_requests);
                 let has_waiters = std::mem::take(&mut own.has_lease_waiters);
                 let lease = key.terms.tokens_per_day.filter(|_| !is_stopping).and_then(|budget| {
-                    quota.lease_to_request(budget, committed, shared.replicas, has_waiters)
+                    quota.token_lease_size_to_request(
+                        budget,
+                        committed,
+                        shared.replicas,
+                        has_waiters,
+                    )
                 });
                 if let Some(smaller) = lease.filter(|it| *it < quota.granted) {
                     quota.granted = smaller;
@@ -177,14 +196,15 @@ impl ApiKeyRegistry {
                 if lease.is_some() || requests > 0 || spent != quota.reported {
                     quota.reported = spent;
                     let account = account.clone();
-                    reports.push(QuotaReport { day, account, spent, requests, lease });
+                    reports.push(ReplicaUsageReport { day, account, spent, requests, lease });
                 }
             }
         }
         reports
     }
 
-    /// Applies the database's response to the latest reports. `replicas` is the number of live replicas.
+    /// Stores the token allowances and the other replicas' usage that the cluster database returned. `replicas` is the
+    /// number of live replicas.
     pub fn apply_quota_updates(&mut self, updates: Vec<QuotaUpdate>, replicas: u32, now_ms: i64) {
         let Some(shared) = &mut self.shared else { return };
         for update in updates {

@@ -15,20 +15,21 @@ const HARBERGER: i128 = 70;
 ///
 /// Each account's tax is rounded down and capped at its balance. The revenue is split equally among the accounts with a
 /// negative balance, the first of which also gets the remainder. Without such accounts, no tax is collected.
-pub fn yearly_tax_transfers(accounts: &[(i64, u64)]) -> Vec<i128> {
-    let debtors = accounts.iter().filter(|(balance, _)| *balance < 0).count() as i128;
+pub fn yearly_tax_transfers(balances_and_declared_values: &[(i64, u64)]) -> Vec<i128> {
+    let debtors =
+        balances_and_declared_values.iter().filter(|(balance, _)| *balance < 0).count() as i128;
     if debtors == 0 {
-        return vec![0; accounts.len()];
+        return vec![0; balances_and_declared_values.len()];
     }
     let due = |&(balance, assessment): &(i64, u64)| {
         let balance = i128::from(balance.max(0));
         ((balance - NISAB).max(0) * ZAKAT / 1000 + i128::from(assessment) * HARBERGER / 1000)
             .min(balance)
     };
-    let fund: i128 = accounts.iter().map(due).sum();
+    let fund: i128 = balances_and_declared_values.iter().map(due).sum();
     let mut remainder = fund % debtors;
     let change = |it: &(i64, u64)| {
         if it.0 < 0 { fund / debtors + std::mem::take(&mut remainder) } else { -due(it) }
     };
-    accounts.iter().map(change).collect()
+    balances_and_declared_values.iter().map(change).collect()
 }

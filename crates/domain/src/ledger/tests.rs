@@ -24,7 +24,8 @@ fn with(terms: ApiKeyLimits) -> (ApiKeyRegistry, ClientIdentity) {
     (budgets, client)
 }
 
-const SMALL: UsageUpperBound<'_> = UsageUpperBound { model: None, input_max: 1, output_max: 1 };
+const SMALL: RequestTokenUpperBound<'_> =
+    RequestTokenUpperBound { model: None, input_max: 1, output_max: 1 };
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(10_000))]
@@ -57,7 +58,7 @@ proptest! {
                 }
                 _ => {
                     let client = budgets.authenticate(keys[who].name.as_bytes(), now_ms).unwrap();
-                    let made = budgets.reserve(client, UsageUpperBound { input_max: amount, output_max: amount, ..SMALL }, now_ms);
+                    let made = budgets.reserve(client, RequestTokenUpperBound { input_max: amount, output_max: amount, ..SMALL }, now_ms);
                     prop_assert_eq!(made.is_ok(), spent + reserved < budget);
                     open.extend(made);
                 }

@@ -7,7 +7,8 @@ use crate::model_store::{BYTES_MAX, ModelName, Sha256};
 /// The built-in catalogue, as TOML.
 pub const DEFAULT_TOML: &str = include_str!("../../../../config/models.toml");
 
-/// Maximum size of a catalogue, in bytes: about 600 per entry at the entry limit, plus comments.
+/// Maximum size of a catalogue, in bytes: enough for the maximum number of entries at about 600 bytes each, plus
+/// comments.
 pub const DOCUMENT_BYTES_MAX: usize = 512 << 10;
 /// Maximum number of entries. The catalogue is a curated list, not an index of a hub.
 pub const ENTRIES_MAX: usize = 256;
@@ -70,7 +71,8 @@ pub struct ModelFile {
     pub sha256: Sha256,
     /// Quantization of the weights.
     pub quantization: String,
-    /// Memory needed to run the model, in bytes, at a context length of 8,192 tokens, or its native length if that is shorter.
+    /// Memory needed to run the model, in bytes, at a context length of 8,192 tokens, or its native length if that is
+    /// shorter.
     pub memory_bytes: u64,
 }
 
@@ -109,7 +111,7 @@ impl CatalogueEntry {
     }
 }
 
-/// Every model that can be pulled, in the order of the document.
+/// Every model that can be pulled, in the order of the catalogue file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ModelCatalogue {
     entries: Vec<CatalogueEntry>,
@@ -154,7 +156,7 @@ impl ModelCatalogue {
     /// Parses the built-in catalogue.
     ///
     /// # Errors
-    /// Never, as a test parses it.
+    /// None in practice: a test checks that the built-in catalogue is valid.
     pub fn built_in() -> Result<Self, CatalogueError> {
         Self::parse("the built-in catalogue", DEFAULT_TOML)
     }
@@ -201,7 +203,7 @@ fn validate_entry(entry: &CatalogueEntry) -> Result<(), String> {
         }
         _ => {
             return Err(
-                "expected either hub = \"hf.co/OWNER/REPO\" or one [[model.file]]".to_owned()
+                "a catalogue entry needs either hub = \"hf.co/OWNER/REPO\" or one [[model.file]] table".to_owned()
             );
         }
     }

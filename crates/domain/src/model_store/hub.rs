@@ -16,7 +16,8 @@ const PREFERRED: [&str; 14] = [
     "Q6_K", "Q8_0", "F16", "BF16",
 ];
 
-/// Words in the names of GGUF files that accompany a model: importance matrices and draft models.
+/// File name fragments that identify auxiliary GGUF files rather than the model itself: importance matrices and draft
+/// models.
 const COMPANIONS: [&str; 4] = ["imatrix", "mtp-", "eagle3-", "dflash-"];
 
 /// A parsed reference to a model on Hugging Face: `hf.co/OWNER/REPO[:QUANT]`.
@@ -24,7 +25,7 @@ const COMPANIONS: [&str; 4] = ["imatrix", "mtp-", "eagle3-", "dflash-"];
 pub struct HuggingFaceModelRef<'n> {
     /// Repository name, as `OWNER/REPO`.
     pub repository: &'n str,
-    /// A quantization, or the name of a file.
+    /// Part after the colon: a quantization such as `Q4_K_M`, or a file name.
     pub tag: Option<&'n str>,
 }
 
@@ -77,7 +78,7 @@ pub enum QuantChoiceError {
         known: Vec<String>,
     },
     /// No quantization of the model fits in memory.
-    #[error("the smallest quantization has {} MB, but this machine has {} MB for models; choose a smaller model, or add :{smallest} to the name to pull it anyway", bytes / 1_000_000, memory_bytes / 1_000_000)]
+    #[error("the smallest quantization has {} MB, but this machine has {} MB of memory for models; choose a smaller model, or add :{smallest} to the name to pull it anyway", bytes / 1_000_000, memory_bytes / 1_000_000)]
     TooLarge {
         /// The smallest quantization.
         smallest: String,
@@ -112,7 +113,8 @@ pub fn quantization_of(path: &str) -> Option<String> {
     rest.split(['-', '.']).next().map(str::to_owned)
 }
 
-/// The complete GGUF models among `files`, given as path and size, smallest first.
+/// Groups a repository's `files` (a map from path to size) into GGUF quantizations, smallest first. Omits those with
+/// missing shards.
 pub fn gguf_variants(files: &BTreeMap<&str, u64>) -> Vec<QuantVariant> {
     let variant = |path: &&str| {
         let name = base_name(path).to_ascii_lowercase();

@@ -7,7 +7,7 @@ use crate::model_store::{BYTES_MAX, Blob, ModelName, SHARDS_MAX, Sha256};
 
 /// Maximum size of an index, in bytes: enough for [`NAMES_MAX`] entries with a hundred shards each.
 pub const INDEX_BYTES_MAX: usize = 4 << 20;
-/// Maximum number of installed model names. Each stands for a file of at least hundreds of megabytes.
+/// Maximum number of installed model names. This is ample, since a model typically takes hundreds of megabytes or more.
 pub const NAMES_MAX: usize = 256;
 /// Maximum length of an untrusted string in the index, in characters.
 const TEXT_CHARS_MAX: usize = 512;
@@ -77,7 +77,7 @@ pub struct ModelRecord {
 }
 
 impl ModelRecord {
-    /// All files: the shards in order, then the projector.
+    /// Iterates over the model's files: the weight shards in order, then the vision projector, if any.
     pub fn blobs(&self) -> impl Iterator<Item = Blob> {
         let first = Blob { sha256: self.sha256, bytes: self.bytes };
         [first].into_iter().chain(self.shards.iter().copied()).chain(self.projector)
@@ -226,7 +226,7 @@ impl ModelIndex {
     }
 
     /// Applies `change` to every installed model whose files have the same digests as those of `reference`.
-    pub fn update_same_content_records(
+    pub fn update_records_with_same_files(
         &mut self,
         reference: &ModelRecord,
         change: impl Fn(&mut ModelRecord),

@@ -114,7 +114,9 @@ pub enum ModelStoreOperationError {
     #[error("{0}")]
     DiskFull(String),
     /// The limit on pending model downloads (pulls) is reached.
-    #[error("{waiting_max} pulls are already pending; retry when one has finished")]
+    #[error(
+        "too many model downloads: {waiting_max} pulls are already pending; retry when one has finished"
+    )]
     Full {
         /// Maximum number of pending pulls.
         waiting_max: usize,

@@ -34,7 +34,7 @@ pub enum PullState {
 }
 
 impl PullState {
-    /// Lower-case name, for labels.
+    /// Returns the lower-case name of the download state.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Queued => "queued",
@@ -84,7 +84,8 @@ struct TrackedPull {
     reported_ms: u64,
 }
 
-/// Result of registering a model download with [`PullTracker::register_pull`]: a new one, or one that is already in progress.
+/// Result of registering a model download with [`PullTracker::register_pull`]: a new one, or one that is already in
+/// progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum NewOrExistingPull {
     /// A new pull, which the caller must start.
@@ -93,7 +94,7 @@ pub enum NewOrExistingPull {
     Existing(PullInfo),
 }
 
-/// The pulls of a node, newest last.
+/// Tracker of a node's running and recent model downloads (pulls), oldest first.
 #[derive(Clone, Debug, Default)]
 pub struct PullTracker {
     list: VecDeque<TrackedPull>,
@@ -101,14 +102,14 @@ pub struct PullTracker {
 }
 
 impl PullTracker {
-    /// Registers a pull of `name` with `total` bytes, or returns the unfinished pull of that model.
+    /// Registers a pull of `name` with `total_bytes` bytes, or returns the unfinished pull of that model.
     ///
     /// # Errors
     /// [`ModelStoreOperationError::Full`] when [`UNFINISHED_MAX`] pulls are unfinished.
     pub fn register_pull(
         &mut self,
         name: &ModelName,
-        total: u64,
+        total_bytes: u64,
         now_ms: u64,
     ) -> Result<NewOrExistingPull, ModelStoreOperationError> {
         let mut open = self.list.iter().filter(|pull| pull.info.state.is_unfinished());
@@ -131,7 +132,7 @@ impl PullTracker {
             state: PullState::Queued,
             stage: None,
             bytes: 0,
-            total,
+            total: total_bytes,
             reason: None,
             began_ms: now_ms,
             ended_ms: None,
@@ -140,7 +141,8 @@ impl PullTracker {
         Ok(NewOrExistingPull::New(info))
     }
 
-    /// Records progress. Returns the status to emit, on a change of stage or otherwise at most once per second.
+    /// Records a download's progress. Returns its status if a progress event is due: when the stage changes, and
+    /// otherwise at most once per second.
     pub fn record_progress(
         &mut self,
         id: &str,

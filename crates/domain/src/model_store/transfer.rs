@@ -186,8 +186,8 @@ fn parse_unsigned(text: &str) -> Option<u64> {
 
 /// Exponential backoff with jitter after `failures` consecutive failures; `None` from [`FAILURES_MAX`] on.
 ///
-/// `initial_delay` is the initial delay. `random_fraction` is a random number in [0, 1) that keeps clients from retrying in lockstep.
-/// The result is at least `retry_after`, the delay that the server requested.
+/// `initial_delay` is the initial delay. `random_fraction` is a random number in [0, 1) that keeps clients from
+/// retrying in lockstep. The result is at least `retry_after`, the delay that the server requested.
 pub fn retry_backoff(
     failures: u32,
     initial_delay: Duration,
@@ -212,14 +212,15 @@ pub struct StallDetector {
 }
 
 impl StallDetector {
-    /// Requires at least `bytes_min` bytes per `window`; the first window starts at `now`.
+    /// Creates a detector that reports a stall if fewer than `bytes_min` bytes arrive per `window`; the first window
+    /// starts at `now`.
     pub fn new(window: Duration, bytes_min: u64, now: Duration) -> Self {
         Self { window, bytes_min, began: now, bytes: 0 }
     }
 
     /// Records `bytes` received at `now`. Returns false if the download has stalled: a time window ended with fewer
     /// than the minimum bytes.
-    pub fn record_and_check_throughput(&mut self, bytes: u64, now: Duration) -> bool {
+    pub fn record_bytes_and_check_min_throughput(&mut self, bytes: u64, now: Duration) -> bool {
         self.bytes = self.bytes.saturating_add(bytes);
         if now.saturating_sub(self.began) < self.window {
             return true;
@@ -419,13 +420,13 @@ mod tests {
         let at = Duration::from_secs;
         let mut pace = StallDetector::new(at(60), 1000, at(0));
         assert!(
-            pace.record_and_check_throughput(1, at(30))
-                && pace.record_and_check_throughput(1, at(59))
+            pace.record_bytes_and_check_min_throughput(1, at(30))
+                && pace.record_bytes_and_check_min_throughput(1, at(59))
         );
-        assert!(!pace.record_and_check_throughput(1, at(60)), "3 bytes in a minute");
+        assert!(!pace.record_bytes_and_check_min_throughput(1, at(60)), "3 bytes in a minute");
         let mut pace = StallDetector::new(at(60), 1000, at(0));
         for minute in 1..10 {
-            assert!(pace.record_and_check_throughput(1000, at(60 * minute)));
+            assert!(pace.record_bytes_and_check_min_throughput(1000, at(60 * minute)));
         }
     }
 

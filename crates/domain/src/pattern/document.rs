@@ -16,10 +16,11 @@ pub const NAME_CHARS_MAX: usize = 255;
 /// Maximum size of a document's text, in bytes: about 1,500 pages. All its chunks are stored in one transaction.
 pub const TEXT_BYTES_MAX: usize = 4 << 20;
 
-/// Maximum chunk size, in tokens. Longer chunks mix topics, and crowd the prompt.
+/// Maximum chunk size, in tokens. Longer document chunks would mix topics and take up too much of the prompt.
 const CHUNK_TOKENS_MAX: usize = 256;
 
-/// Bytes per token assumed when sizing chunks. English prose has about 4.7; a chunk with fewer is split again.
+/// Bytes per token assumed when sizing chunks. English prose averages about 4.7. A chunk that turns out to have too
+/// many tokens is split again.
 const BYTES_PER_TOKEN: usize = 4;
 
 /// Places where a chunk may end, best first: paragraphs, sentences, lines, words.
@@ -29,9 +30,9 @@ const SEPARATORS: [&[&str]; 4] =
 /// Identity of a document. Adding a document with the same identity replaces it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DocumentId {
-    /// Id of the account that owns the document; see [`MemoryAccount::id`].
+    /// Id of the account that owns the document; see [`MemoryAccessScope::id`].
     pub account: String,
-    /// Name that the account chose, usually a file name.
+    /// Document name chosen by the client, usually a file name.
     pub name: String,
 }
 
@@ -40,7 +41,7 @@ impl DocumentId {
     ///
     /// # Errors
     /// [`PatternError::DocumentName`].
-    pub fn new(account: &MemoryAccount, name: &str) -> Result<Self, PatternError> {
+    pub fn new(account: &MemoryAccessScope, name: &str) -> Result<Self, PatternError> {
         // URL parsers remove the path segments `.` and `..`, so such a document could not be deleted.
         let is_valid = !matches!(name.trim(), "" | "." | "..")
             && name.chars().count() <= NAME_CHARS_MAX
@@ -50,13 +51,15 @@ impl DocumentId {
     }
 }
 
-/// The part of pattern memory that a client may read.
+/// Access scope of a client: the account whose stored documents it may read, and whether it may also read the node's
+/// patterns.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MemoryAccount {
-    /// Id made by [`client_storage_id`](crate::ledger::client_storage_id), which differs between two API keys of the
-    /// same name.
+pub struct MemoryAccessScope {
+    /// Id of the client that owns the documents, from [`client_storage_id`](crate::ledger::client_storage_id). A new
+    /// API key gets a new id even if it reuses a revoked key's name.
     pub id: String,
-    /// Whether the client also reads the patterns that are not part of a document. API keys do not.
+    /// Whether the client may also read the node's standalone patterns (stored texts outside any document). False for
+    /// API keys and federation members.
     pub reads_patterns: bool,
 }
 
@@ -69,7 +72,7 @@ pub struct DocumentSummary {
     pub chunks: usize,
     /// Total size of the chunks, in bytes.
     pub bytes: u64,
-    /// Embedder of the chunks.
+    /// Embedding model that was used for the document's chunks.
     pub embedder: Arc<EmbedderId>,
     /// Time at which the document was added, in Unix milliseconds.
     pub added_at_ms: i64,
@@ -94,14 +97,14 @@ pub fn chunk_bytes_max(context_tokens: Option<usize>) -> usize {
 pub fn split_into_chunks(text: &str, bytes_max: usize) -> Vec<&str> {
     let (mut chunks, mut rest) = (Vec::new(), text.trim());
     while !rest.is_empty() {
-        let (chunk, after) = rest.split_at(first_chunk_bytes(rest, bytes_max));
+        let (chunk, after) = rest.split_at(first_chunk_end_offset(rest, bytes_max));
         chunks.push(chunk.trim_end());
         rest = after.trim_start();
     }
     chunks
 }
 
-fn first_chunk_bytes(text: &str, bytes_max: usize) -> usize {
+fn first_chunk_end_offset(text: &str, bytes_max: usize) -> usize {
     let window = &text[..text.floor_char_boundary(bytes_max).max(text.ceil_char_boundary(1))];
     let is_heading = |at: &usize| text[at + 2..].trim_start_matches('#').starts_with(' ');
     let mut headings = window.match_indices("\n\n#").map(|(at, _)| at).filter(is_heading);

@@ -128,7 +128,7 @@ pub enum PatternError {
         signers: usize,
     },
     /// Too many proposed patterns await a consensus decision.
-    #[error("the limit of {max} proposed patterns that await a consensus decision is reached")]
+    #[error("too many pattern proposals are waiting for a consensus decision; the limit is {max}")]
     Waiting {
         /// Maximum number of proposed patterns that may await a consensus decision.
         max: usize,
@@ -147,7 +147,7 @@ pub enum PatternError {
     },
     /// A document does not fit its account's quota.
     #[error(
-        "the document has {chunks} chunks, and this account has room for {free} of its {max}; delete a document, or \
+        "the document has {chunks} chunks, but only {free} of this account's quota of {max} are free; delete a document, or \
          raise patterns.account_chunks_max"
     )]
     DocumentsFull {

@@ -11,30 +11,30 @@ use serde_json::json;
 
 use crate::pattern::{PatternError, PatternId};
 
-/// Value of the `type` field in the JSON that is signed for a feedback.
+/// Value of the `type` field in the JSON that a client signs to upvote or downvote a stored pattern.
 pub const TYPE: &str = "bizra-pattern-feedback-v1";
 
-/// The bytes to sign, with [`SignaturePurpose::Feedback`], for a feedback on a pattern.
+/// Returns the bytes that a client signs, with [`SignaturePurpose::Feedback`], to upvote or downvote a stored pattern.
 ///
 /// # Errors
-/// [`PatternError::FeedbackNumber`] if `number` is zero or not exactly representable in JSON.
+/// [`PatternError::FeedbackNumber`] if `sequence_number` is zero or not exactly representable in JSON.
 pub fn feedback_signing_bytes(
     pattern: PatternId,
     is_positive: bool,
-    number: u64,
+    sequence_number: u64,
 ) -> Result<Vec<u8>, PatternError> {
-    if !(1..=INTEGER_MAX.unsigned_abs()).contains(&number) {
+    if !(1..=INTEGER_MAX.unsigned_abs()).contains(&sequence_number) {
         return Err(PatternError::FeedbackNumber);
     }
     Ok(json::to_canonical_bytes(&json!({
         "type": TYPE,
         "pattern": pattern.to_string(),
         "positive": is_positive,
-        "number": number,
+        "number": sequence_number,
     }))?)
 }
 
-/// Feedback on a pattern. Its signature, if any, has been verified.
+/// An upvote or downvote on a pattern (a text in the node's memory). Its signature, if any, has been verified.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PatternFeedback {
     is_positive: bool,

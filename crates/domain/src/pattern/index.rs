@@ -20,7 +20,7 @@ use crate::pattern::quantise::{HEAD, RowQuantizationParams, quantize_row, simd_p
 /// write, and large enough to scan efficiently. Smaller in tests, so that they cross segment boundaries.
 const SEGMENT_ROWS: usize = if cfg!(test) { 64 } else { 1024 };
 
-/// Vector index over the patterns of one embedder. Cheap to clone.
+/// Similarity search index over the patterns (stored texts) embedded by one embedding model. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct VectorIndex {
     dimension: usize,
@@ -41,7 +41,8 @@ struct VectorIndexSegment {
 struct SegmentVectors {
     units: Vec<f32>,
     codes: Vec<i8>,
-    /// Contiguous copy of the first [`HEAD`] int8 components of each vector, for a sequential scan.
+    /// The first [`HEAD`] int8 components of every vector, stored contiguously so that a near-duplicate search can scan
+    /// them quickly.
     heads: Vec<i8>,
     scales: Vec<RowQuantizationParams>,
 }
@@ -51,7 +52,7 @@ struct SegmentVectors {
 pub struct RemovedIndexRow {
     /// Pattern that the removed row held.
     pub pattern: Arc<Pattern>,
-    /// The pattern's unit vector.
+    /// L2-normalized embedding of the removed pattern.
     pub unit: Arc<[f32]>,
     /// The pattern that was moved from the last row to fill the gap; `None` if the removed row was the last.
     pub moved: Option<Arc<Pattern>>,
@@ -85,7 +86,7 @@ impl VectorIndex {
         self.len as u64 * row as u64
     }
 
-    /// Every pattern, row by row.
+    /// Iterates over all patterns in the index, in row order.
     pub fn patterns(&self) -> impl Iterator<Item = &Arc<Pattern>> {
         self.segments.iter().flat_map(|segment| segment.patterns.iter())
     }
@@ -95,7 +96,7 @@ impl VectorIndex {
         self.segments.get(row / SEGMENT_ROWS)?.patterns.get(row % SEGMENT_ROWS)
     }
 
-    /// The vector in a row.
+    /// Returns the L2-normalized embedding at position `row` of the index.
     pub fn unit_vector(&self, row: usize) -> Option<&[f32]> {
         let start = (row % SEGMENT_ROWS) * self.dimension;
         self.segments.get(row / SEGMENT_ROWS)?.block.units.get(start..start + self.dimension)

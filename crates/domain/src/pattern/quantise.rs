@@ -4,7 +4,8 @@
 //! likewise, |q.x - s t (p.c)| is at most |e| + |f| (1 + |e|), by the Cauchy-Schwarz inequality. Both residual norms
 //! are computed, so the bound is rigorous: a search that keeps every row the bound cannot exclude misses no result.
 
-/// SIMD lane count. Quantized vectors are zero-padded to a multiple of this length, so that vectorized loops have no remainder.
+/// SIMD lane count. Quantized vectors are zero-padded to a multiple of this length, so that vectorized loops have no
+/// remainder.
 pub(super) const LANES: usize = 32;
 
 /// Number of leading vector components that a near-duplicate search compares first, which rules out most rows.
@@ -29,15 +30,18 @@ pub(super) const fn simd_padded_dimension(dimension: usize) -> usize {
     dimension.next_multiple_of(LANES)
 }
 
-/// Quantizes a unit vector and appends it to `codes` as one row.
+/// Quantizes a unit vector and appends it to `quantized_rows` as one row.
 #[expect(clippy::cast_possible_truncation, reason = "-127 to 127")]
-pub(super) fn quantize_row(unit_vector: &[f32], codes: &mut Vec<i8>) -> RowQuantizationParams {
+pub(super) fn quantize_row(
+    unit_vector: &[f32],
+    quantized_rows: &mut Vec<i8>,
+) -> RowQuantizationParams {
     let largest = unit_vector.iter().fold(0.0_f32, |largest, number| largest.max(number.abs()));
     let scale = largest / 127.0;
-    let start = codes.len();
-    codes.extend(unit_vector.iter().map(|number| libm::roundf(number / scale) as i8));
-    codes.resize(start + simd_padded_dimension(unit_vector.len()), 0);
-    let row = &codes[start..];
+    let start = quantized_rows.len();
+    quantized_rows.extend(unit_vector.iter().map(|number| libm::roundf(number / scale) as i8));
+    quantized_rows.resize(start + simd_padded_dimension(unit_vector.len()), 0);
+    let row = &quantized_rows[start..];
     let left = unit_vector.iter().zip(row).map(|(number, code)| number - scale * f32::from(*code));
     let head = row.iter().take(HEAD).map(|code| (scale * f32::from(*code)).powi(2)).sum();
     RowQuantizationParams { scale, error: l2_norm(left), head }
@@ -94,11 +98,11 @@ impl QuantizedQuery {
     pub(super) fn row_may_be_within_distance(
         &self,
         distance: f32,
-        head_dot_product: i32,
+        prefix_dot_product: i32,
         row_params: &RowQuantizationParams,
     ) -> bool {
         let squared = self.head + row_params.head
-            - 2.0 * self.dequantize_dot_product(head_dot_product, row_params);
+            - 2.0 * self.dequantize_dot_product(prefix_dot_product, row_params);
         let reach = distance + self.error_bound(row_params);
         squared <= reach * reach + ROUNDING
     }

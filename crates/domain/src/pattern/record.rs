@@ -13,7 +13,7 @@ use crate::pattern::{
     Confidence, PatternError, PatternId, PatternSubmissionId, PatternSubmitterName, PatternTags,
 };
 
-/// Minimum number of signed positive feedbacks for proposing a pattern.
+/// Minimum number of signed upvotes that a pattern needs before it may be proposed to the federation's consensus.
 pub const POSITIVES_MIN: u64 = 9;
 
 /// Minimum number of distinct keys that must have signed positive feedback before a pattern is proposed.
@@ -22,7 +22,7 @@ pub const SIGNERS_MIN: usize = 3;
 /// Maximum number of keys that may sign feedback on one pattern; several times the number needed to propose it.
 pub const SIGNERS_MAX: usize = 32;
 
-/// Maximum number of submitting sources remembered per pattern for deduplication. The oldest is dropped first.
+/// Maximum number of submitters remembered per pattern, to recognize repeated submissions. The oldest is dropped first.
 pub const OBSERVATIONS_MAX: usize = 64;
 
 /// Fixed overhead per pattern besides its content and embedding, in bytes.
@@ -73,17 +73,18 @@ pub struct Pattern {
     pub embedder: Arc<EmbedderId>,
     /// Topic tags.
     pub tags: PatternTags,
-    /// The first source that submitted the pattern.
+    /// Name of the client or agent that first submitted the pattern.
     pub source: PatternSubmitterName,
     /// Size of the content, in bytes.
     pub content_bytes: u32,
     /// Creation time, in Unix milliseconds.
     pub learned_at_ms: i64,
-    /// Time of the last use (recall, new observation or feedback), in Unix milliseconds.
+    /// Time at which the pattern was last retrieved, submitted by a new client or voted on, in Unix milliseconds.
     pub used_at_ms: i64,
-    /// Number of times the pattern was recalled, observed again or given feedback.
+    /// Number of times that the pattern was retrieved, submitted by a new client or voted on.
     pub uses: u64,
-    /// Number of sources that submitted the pattern; at least 1. Earlier versions also counted similar texts.
+    /// Number of clients or agents that submitted the pattern; at least 1. In data from earlier versions of the node,
+    /// it includes submissions of similar texts.
     pub evidence: u64,
     /// Confidence in the pattern at the time of its last use, before any decay since.
     pub confidence: Confidence,
@@ -108,11 +109,11 @@ pub struct Pattern {
 impl Pattern {
     /// Size of the pattern in bytes, as counted against storage limits: its content, four bytes per embedding
     /// dimension, and 512 bytes of overhead.
-    pub fn accounted_size_bytes(&self) -> u64 {
-        accounted_pattern_size_bytes(self.content_bytes as usize, self.embedder.dimension)
+    pub fn quota_usage_bytes(&self) -> u64 {
+        pattern_quota_usage_bytes(self.content_bytes as usize, self.embedder.dimension)
     }
 
-    /// Confidence at `now_ms`, after decay.
+    /// Returns the confidence in the pattern at `now_ms`. Confidence decays while a pattern is unused.
     pub fn confidence_at(&self, now_ms: i64) -> Confidence {
         self.confidence.decayed(now_ms.saturating_sub(self.used_at_ms))
     }
@@ -128,7 +129,7 @@ impl Pattern {
         self.is_pinned || self.elevation.is_some() || self.proposed.is_some()
     }
 
-    /// Number of signed positive feedbacks, and of the keys that gave them.
+    /// Returns the number of signed upvotes on the pattern, and the number of distinct keys that signed them.
     pub fn signed_upvote_and_signer_counts(&self) -> (u64, usize) {
         let positive = self.signers.iter().filter(|signer| signer.positives > 0);
         let sum = positive.clone().fold(0_u64, |sum, it| sum.saturating_add(it.positives));
@@ -136,7 +137,7 @@ impl Pattern {
     }
 
     /// Whether the pattern qualifies to be proposed to consensus at `now_ms`, and has not been accepted yet.
-    pub fn is_proposable(&self, now_ms: i64) -> bool {
+    pub fn can_be_proposed_to_consensus(&self, now_ms: i64) -> bool {
         self.elevation.is_none() && self.check_eligible_for_proposal(now_ms).is_ok()
     }
 
@@ -184,7 +185,7 @@ impl Pattern {
 }
 
 /// Returns the bytes that a pattern counts toward the storage limits, given its content size and embedding dimension.
-pub fn accounted_pattern_size_bytes(content_bytes: usize, dimension: usize) -> u64 {
+pub fn pattern_quota_usage_bytes(content_bytes: usize, dimension: usize) -> u64 {
     content_bytes as u64 + 4 * dimension as u64 + OVERHEAD_BYTES
 }
 
@@ -249,31 +250,31 @@ impl From<&Pattern> for StoredPattern {
 impl TryFrom<StoredPattern> for Pattern {
     type Error = String;
 
-    fn try_from(kept: StoredPattern) -> Result<Self, String> {
+    fn try_from(stored: StoredPattern) -> Result<Self, String> {
         let text = |error: PatternError| error.to_string();
-        let (name, version, dimension) = kept.embedder;
+        let (name, version, dimension) = stored.embedder;
         let dimension = usize::try_from(dimension).map_err(|error| error.to_string())?;
         let signer = |(key, last, is_last_positive, positives): ([u8; 32], u64, bool, u64)| {
             let key = PublicKey::from_bytes(&key).map_err(|error| error.to_string())?;
             Ok::<_, String>(PerSignerFeedbackSummary { key, last, is_last_positive, positives })
         };
         Ok(Self {
-            id: PatternId(kept.id),
-            number: kept.number,
+            id: PatternId(stored.id),
+            number: stored.number,
             embedder: Arc::new(EmbedderId { name, version, dimension }),
-            tags: PatternTags::new(kept.tags).map_err(text)?,
-            source: PatternSubmitterName::new(&kept.source).map_err(text)?,
-            content_bytes: kept.content_bytes,
-            learned_at_ms: kept.learned_at_ms,
-            used_at_ms: kept.used_at_ms,
-            uses: kept.uses,
-            evidence: kept.evidence,
-            confidence: Confidence::from_millionths(kept.confidence),
-            positives: kept.positives,
-            negatives: kept.negatives,
-            signers: kept.signers.into_iter().map(signer).collect::<Result<_, _>>()?,
-            is_pinned: kept.pinned,
-            elevation: kept.elevation.map(|(proposal, height, validators, at_ms)| {
+            tags: PatternTags::new(stored.tags).map_err(text)?,
+            source: PatternSubmitterName::new(&stored.source).map_err(text)?,
+            content_bytes: stored.content_bytes,
+            learned_at_ms: stored.learned_at_ms,
+            used_at_ms: stored.used_at_ms,
+            uses: stored.uses,
+            evidence: stored.evidence,
+            confidence: Confidence::from_millionths(stored.confidence),
+            positives: stored.positives,
+            negatives: stored.negatives,
+            signers: stored.signers.into_iter().map(signer).collect::<Result<_, _>>()?,
+            is_pinned: stored.pinned,
+            elevation: stored.elevation.map(|(proposal, height, validators, at_ms)| {
                 PatternConsensusAcceptance {
                     proposal: ProposalId(proposal),
                     height,
@@ -281,9 +282,9 @@ impl TryFrom<StoredPattern> for Pattern {
                     at_ms,
                 }
             }),
-            proposed: kept.proposed.map(ProposalId),
-            observations: kept.observations.into_iter().map(PatternSubmissionId).collect(),
-            document: kept.document.map(Arc::new),
+            proposed: stored.proposed.map(ProposalId),
+            observations: stored.observations.into_iter().map(PatternSubmissionId).collect(),
+            document: stored.document.map(Arc::new),
         })
     }
 }

@@ -12,38 +12,41 @@ use crate::inference::InferenceRequest;
 use crate::inference::conversation::Role;
 use crate::inference::estimate::{estimate_prompt_tokens, estimate_text_tokens};
 use crate::pattern::PatternId;
-use crate::pattern::document::MemoryAccount;
+use crate::pattern::document::MemoryAccessScope;
 
-/// Maximum number of sources that one user message adds.
+/// Maximum number of retrieved passages that are added to the prompt for each user message.
 pub const SOURCES_PER_TURN: usize = 4;
 
 /// Minimum number of nearest neighbours that a reranker scores.
 pub const RERANK_CANDIDATES: usize = 16;
 
-/// Cosine similarity below which a pattern is not a source. With all-MiniLM-L6-v2, unrelated texts score about 0.1.
+/// Minimum cosine similarity to the user's message for a stored passage to be added to the prompt. With
+/// all-MiniLM-L6-v2, unrelated texts score about 0.1.
 pub const SIMILARITY_MIN: f64 = 0.2;
 
-/// Maximum number of sources in one prompt.
+/// Maximum number of retrieved passages in one prompt.
 const SOURCES_MAX: usize = 64;
 
-/// Maximum estimated tokens of the sources in one prompt.
+/// Maximum total size of the retrieved passages in one prompt, in estimated tokens.
 const TOKENS_MAX: usize = 8192;
 
 /// Context window assumed for a model that reports none, in tokens.
 const CONTEXT_TOKENS_DEFAULT: usize = 8192;
 
-/// Size of the end of a user message that is searched for, in bytes. The question usually follows pasted material.
+/// Maximum size of a retrieval query, in bytes. The query is taken from the end of the user's message, because the
+/// question usually follows any pasted material.
 const QUERY_BYTES_MAX: usize = 1024;
 
-/// Number of turns whose sources are remembered.
+/// Number of recent chat turns for which the node remembers which passages it added to the prompt.
 const TURNS_MAX: NonZeroUsize = NonZeroUsize::new(4096).unwrap();
 
-/// A recalled pattern.
+/// A passage retrieved from the node's memory and added to a prompt as a citable source (retrieval-augmented
+/// generation).
 #[derive(Clone, Debug, PartialEq)]
-pub struct RecalledSource {
+pub struct RetrievedPassage {
     /// Number by which the model cites the source, from 1; unique within a conversation.
     pub number: usize,
-    /// Index of the user message that the source precedes, counting only user messages, from 0.
+    /// Index of the user message that this passage is inserted before, counting only user messages, from 0.
     pub turn: usize,
     /// Id of the pattern.
     pub pattern: PatternId,
@@ -55,7 +58,7 @@ pub struct RecalledSource {
     pub text: String,
 }
 
-impl RecalledSource {
+impl RetrievedPassage {
     fn render(&self) -> String {
         format!(
             "[{}] {}\n{}\n\n",
@@ -70,25 +73,26 @@ impl RecalledSource {
     }
 }
 
-/// The parts of a chat request that decide its sources.
+/// Search text, conversation identity and token budget for retrieving passages to add to a chat request (RAG).
 #[derive(Clone, Debug)]
-pub struct SourceQuery {
-    /// End of the last user message.
+pub struct RetrievalQuery {
+    /// Text to search for: the final part of the last user message.
     pub text: String,
-    /// Per user message, the hash of the account and of all user messages up to it. Other messages are left out, because
-    /// clients edit them, for example by dropping reasoning.
+    /// One cache key per user message: the hash of the account and of all user messages up to that one. Other messages
+    /// are left out, because clients edit them, for example by dropping reasoning.
     turns: Vec<blake3::Hash>,
     /// Whether the last message is the user's, rather than a tool result or the start of an answer.
     is_new_turn: bool,
-    /// Budget for all sources, in estimated tokens.
+    /// Maximum total size of the retrieved passages in the prompt, in estimated tokens.
     tokens_max: usize,
 }
 
-impl SourceQuery {
-    /// Reads a chat request for a model with a context window of `context_tokens`; `None` if it has no user message.
+impl RetrievalQuery {
+    /// Builds the retrieval query for a chat request to a model with a context window of `context_tokens`. Returns
+    /// `None` if the request has no user message.
     pub fn new(
         request: &InferenceRequest,
-        account: &MemoryAccount,
+        account: &MemoryAccessScope,
         context_tokens: Option<usize>,
     ) -> Option<Self> {
         let (mut hash, mut turns, mut last) =
@@ -112,29 +116,31 @@ impl SourceQuery {
     }
 }
 
-/// The sources of one prompt.
+/// The retrieved passages that are added to one prompt as citable sources.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct PromptSources {
-    /// Sources in the order of the prompt.
-    pub sources: Vec<RecalledSource>,
-    /// Number of the last user message's matches that did not fit the context window.
+pub struct RetrievedPromptContext {
+    /// Retrieved passages, in the order in which they appear in the prompt.
+    pub sources: Vec<RetrievedPassage>,
+    /// Number of passages retrieved for the last user message that were omitted because they did not fit the context
+    /// window.
     pub left_out: usize,
-    /// Highest number given so far. Numbers are not reused, since earlier answers cite them.
+    /// Highest citation number assigned to a passage so far. Numbers are not reused, since earlier answers cite them.
     last_number: usize,
 }
 
-impl PromptSources {
-    /// Adds the matches of the last user message, best first, except those that the prompt already has.
+impl RetrievedPromptContext {
+    /// Adds the passages retrieved for the last user message (`matches`, best first), skipping those already in the
+    /// prompt.
     ///
-    /// If they exceed the budget, all earlier sources are dropped at once. Dropping only the oldest would invalidate the
-    /// prompt cache on every later turn.
-    pub fn extend(&mut self, query: &SourceQuery, matches: Vec<RecalledSource>) {
-        let is_new = |held: &[RecalledSource], it: &RecalledSource| {
+    /// If they exceed the budget, all earlier sources are dropped at once. Dropping only the oldest would invalidate
+    /// the prompt cache on every later turn.
+    pub fn extend(&mut self, query: &RetrievalQuery, matches: Vec<RetrievedPassage>) {
+        let is_new = |held: &[RetrievedPassage], it: &RetrievedPassage| {
             held.iter().all(|held| held.text != it.text)
         };
-        let fit = |held: &[RecalledSource], more: &[&RecalledSource]| {
+        let fit = |held: &[RetrievedPassage], more: &[&RetrievedPassage]| {
             let tokens =
-                held.iter().chain(more.iter().copied()).map(RecalledSource::estimated_tokens);
+                held.iter().chain(more.iter().copied()).map(RetrievedPassage::estimated_tokens);
             held.len() + more.len() <= SOURCES_MAX && tokens.sum::<usize>() <= query.tokens_max
         };
         // A match that can never fit is no reason to drop anything.
@@ -144,7 +150,7 @@ impl PromptSources {
         }
         self.left_out = 0;
         for source in matches {
-            let source = RecalledSource {
+            let source = RetrievedPassage {
                 number: self.last_number + 1,
                 turn: query.turns.len() - 1,
                 ..source
@@ -161,27 +167,32 @@ impl PromptSources {
     }
 }
 
-/// Least-recently-used record of the sources of recent turns. Holds no text, so a deleted document is not sent again.
+/// LRU cache of which passages were added to the prompts of recent chat turns. It omits their text, so that a deleted
+/// document is not sent to a model again.
 #[derive(Debug)]
-pub struct SourceHistory(LruCache<blake3::Hash, PromptSources>);
+pub struct RetrievalHistory(LruCache<blake3::Hash, RetrievedPromptContext>);
 
-impl Default for SourceHistory {
+impl Default for RetrievalHistory {
     fn default() -> Self {
         Self(LruCache::sparse(TURNS_MAX))
     }
 }
 
-impl SourceHistory {
-    /// Returns the sources, without their texts, of the latest request that `query` continues, and whether its last user
-    /// message still needs a search. It does not while the model is calling tools.
-    pub fn earlier_sources(&mut self, query: &SourceQuery) -> (PromptSources, bool) {
+impl RetrievalHistory {
+    /// Returns the passages (without their text) that were added to the previous prompt of this conversation, and
+    /// whether a new search is needed. None is needed if `query` only continues a recorded turn, for example with a
+    /// tool result.
+    pub fn previously_retrieved_context(
+        &mut self,
+        query: &RetrievalQuery,
+    ) -> (RetrievedPromptContext, bool) {
         let mut latest_first = query.turns.iter().rev().enumerate().skip(query.is_new_turn.into());
         let found = latest_first.find_map(|(age, turn)| Some((self.0.get(turn)?.clone(), age > 0)));
-        found.unwrap_or((PromptSources::default(), true))
+        found.unwrap_or((RetrievedPromptContext::default(), true))
     }
 
-    /// Remembers the sources that were chosen for `query`.
-    pub fn record(&mut self, query: &SourceQuery, mut chosen: PromptSources) {
+    /// Records which passages were added to the prompt for `query`, so that later turns of the conversation reuse them.
+    pub fn record(&mut self, query: &RetrievalQuery, mut chosen: RetrievedPromptContext) {
         chosen.sources.iter_mut().for_each(|it| it.text = String::new());
         if let Some(turn) = query.turns.last() {
             self.0.put(*turn, chosen);
@@ -189,8 +200,9 @@ impl SourceHistory {
     }
 }
 
-/// Puts each source in front of its user message, and notes its text for the envelope.
-pub fn insert_sources(request: &mut InferenceRequest, sources: &[RecalledSource]) {
+/// Inserts each retrieved passage before the user message that it was retrieved for. Also copies the texts to
+/// `request.source_texts`, so that their hashes are signed with the answer.
+pub fn insert_retrieved_passages(request: &mut InferenceRequest, sources: &[RetrievedPassage]) {
     let is_prompt_from_user = request.prompt_role == Role::User;
     let history = request.history.iter_mut().filter(|it| it.role() == Role::User);
     let texts =
@@ -198,7 +210,7 @@ pub fn insert_sources(request: &mut InferenceRequest, sources: &[RecalledSource]
     for (turn, text) in texts.enumerate() {
         let own = sources.iter().filter(|it| it.turn == turn);
         if let Some(first) = own.clone().next() {
-            let rendered: String = own.map(RecalledSource::render).collect();
+            let rendered: String = own.map(RetrievedPassage::render).collect();
             // Verification rebuilds a prompt from the sources in a saved response, so this wording must not change.
             *text = format!(
                 "<sources>\n{}\n</sources>\n\nAnswer the following. If the sources help, use their facts and cite them \
@@ -218,17 +230,17 @@ mod tests {
     use crate::inference::conversation::ChatMessage;
     use crate::inference::request::{RawInferenceRequest, RequestLimits};
 
-    fn query(turns: usize, context_tokens: usize) -> SourceQuery {
+    fn query(turns: usize, context_tokens: usize) -> RetrievalQuery {
         let turn = |_| [ChatMessage::assistant("Yes."), ChatMessage::user("And?")];
         let raw = RawInferenceRequest::from_messages((0..turns).flat_map(turn).collect()).unwrap();
         let request = raw.validate(&RequestLimits::default()).unwrap();
-        let account = MemoryAccount { id: "owner".into(), reads_patterns: true };
-        SourceQuery::new(&request, &account, Some(context_tokens)).unwrap()
+        let account = MemoryAccessScope { id: "owner".into(), reads_patterns: true };
+        RetrievalQuery::new(&request, &account, Some(context_tokens)).unwrap()
     }
 
-    fn source(id: u8, words: usize) -> RecalledSource {
+    fn source(id: u8, words: usize) -> RetrievedPassage {
         let text = format!("{id}{}", " word".repeat(words));
-        RecalledSource {
+        RetrievedPassage {
             number: 0,
             turn: 0,
             pattern: PatternId([id; 16]),
@@ -241,7 +253,7 @@ mod tests {
     #[test]
     fn earlier_sources_stay_until_the_budget_is_spent_and_then_all_go() {
         let context = 7 * source(1, 100).estimated_tokens();
-        let mut chosen = PromptSources::default();
+        let mut chosen = RetrievedPromptContext::default();
         let mut turn = |turns, matches: &[(u8, usize)]| {
             chosen.extend(
                 &query(turns, context),

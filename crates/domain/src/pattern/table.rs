@@ -25,8 +25,8 @@ use crate::pattern::{
     PatternId, PatternLimits, PatternSubmissionId, PatternSubmitterName, PerSignerFeedbackSummary,
 };
 
-/// Maximum number of distinct embedding models among the stored patterns: the node's current one, plus a few that it used
-/// earlier or that clients use.
+/// Maximum number of distinct embedding models among the stored patterns: the node's current one, plus a few that it
+/// used earlier or that clients use.
 pub const EMBEDDERS_MAX: usize = 16;
 
 /// Maximum number of proposed patterns that await a consensus decision.
@@ -55,7 +55,7 @@ pub enum PendingPatternWrite {
 pub enum PatternSubmitOutcome {
     /// A new pattern was created.
     New,
-    /// The same source has already submitted this pattern; nothing changed.
+    /// The same client or agent has already submitted this pattern; nothing changed.
     Known,
     /// The same pattern was already submitted by another client or agent, so only its count of sources was increased.
     Merged,
@@ -72,12 +72,13 @@ impl PatternSubmitOutcome {
     }
 }
 
-/// Result of storing a pattern with [`PatternTable::insert_or_merge`], with its near-duplicates and the patterns evicted for it.
+/// Result of storing a pattern with [`PatternTable::insert_or_merge`], with its near-duplicates and the patterns
+/// evicted for it.
 #[derive(Clone, Debug, PartialEq)]
 pub struct PatternInsertReport {
     /// The pattern as it is now stored.
     pub pattern: Arc<Pattern>,
-    /// Whether the pattern is new, known or merged.
+    /// Whether the pattern is new, was repeated by the same submitter, or had been stored by another submitter.
     pub learning: PatternSubmitOutcome,
     /// Stored patterns that are nearly identical to this one, most similar first.
     pub similar: Vec<NearDuplicate>,
@@ -92,7 +93,7 @@ struct EmbeddingLocation {
     row: usize,
 }
 
-/// In-memory state of all patterns, without their contents.
+/// In-memory table of the metadata and embeddings of all patterns (stored texts). The texts themselves stay on disk.
 #[derive(Debug)]
 pub struct PatternTable {
     view: PatternTableSnapshot,
@@ -109,9 +110,9 @@ pub struct PatternTable {
 
 impl PatternTable {
     /// Creates an empty pattern table with these capacity limits.
-    pub fn new(bounds: PatternLimits) -> Self {
+    pub fn new(limits: PatternLimits) -> Self {
         Self {
-            view: PatternTableSnapshot::empty(bounds),
+            view: PatternTableSnapshot::empty(limits),
             locations: HashMap::new(),
             sources: HashMap::new(),
             proposed: HashMap::new(),
@@ -153,7 +154,7 @@ impl PatternTable {
         self.view.indexes[spot.index].1.pattern(spot.row).ok_or(PatternError::Unknown(id))
     }
 
-    /// Unit vector of a pattern.
+    /// Returns the L2-normalized embedding of a pattern.
     ///
     /// # Errors
     /// [`PatternError::Unknown`].
@@ -184,7 +185,7 @@ impl PatternTable {
                 (Arc::clone(same), PatternSubmitOutcome::Known, Vec::new())
             }
             Ok(_) => (
-                self.record_submission_from_new_source(id, observation, now_ms)?,
+                self.record_additional_submitter(id, observation, now_ms)?,
                 PatternSubmitOutcome::Merged,
                 Vec::new(),
             ),
@@ -198,10 +199,10 @@ impl PatternTable {
         Ok(PatternInsertReport { pattern, learning, similar, evicted })
     }
 
-    fn record_submission_from_new_source(
+    fn record_additional_submitter(
         &mut self,
         id: PatternId,
-        observation: PatternSubmissionId,
+        submission_id: PatternSubmissionId,
         now_ms: i64,
     ) -> Result<Arc<Pattern>, PatternError> {
         self.update_pattern(id, |pattern| {
@@ -210,7 +211,7 @@ impl PatternTable {
             if pattern.observations.len() >= OBSERVATIONS_MAX {
                 pattern.observations.remove(0);
             }
-            pattern.observations.push(observation);
+            pattern.observations.push(submission_id);
         })
     }
 
@@ -219,14 +220,12 @@ impl PatternTable {
         draft: &PatternDraft,
         embedding: &PatternEmbedding,
         id: PatternId,
-        observation: PatternSubmissionId,
+        submission_id: PatternSubmissionId,
         now_ms: i64,
     ) -> Result<(Arc<Pattern>, Vec<PatternId>), PatternError> {
         let index = self.find_or_create_index(embedding.embedder())?;
-        let size = record::accounted_pattern_size_bytes(
-            draft.content.len(),
-            embedding.unit_vector().len(),
-        );
+        let size =
+            record::pattern_quota_usage_bytes(draft.content.len(), embedding.unit_vector().len());
         let evicted = match draft.document {
             Some(_) => Vec::new(),
             None => self.evict_until_fits(&draft.source, size, now_ms)?,
@@ -250,7 +249,7 @@ impl PatternTable {
             is_pinned: false,
             elevation: None,
             proposed: None,
-            observations: vec![observation],
+            observations: vec![submission_id],
             document: draft.document.clone(),
         });
         self.last += 1;
@@ -357,7 +356,7 @@ impl PatternTable {
         self.update_pattern(id, |pattern| pattern.proposed = Some(proposal))
     }
 
-    /// Records the consensus decision on a proposed pattern; `elevation` is `None` if it was not accepted.
+    /// Records the consensus decision on a proposed pattern; `acceptance` is `None` if it was not accepted.
     ///
     /// Does nothing if another proposal has superseded this one.
     ///
@@ -367,13 +366,15 @@ impl PatternTable {
         &mut self,
         id: PatternId,
         proposal: ProposalId,
-        elevation: Option<PatternConsensusAcceptance>,
+        acceptance: Option<PatternConsensusAcceptance>,
     ) -> Result<Arc<Pattern>, PatternError> {
         let pattern = self.pattern(id)?;
         if pattern.proposed != Some(proposal) {
             return Ok(Arc::clone(pattern));
         }
-        self.update_pattern(id, |pattern| (pattern.proposed, pattern.elevation) = (None, elevation))
+        self.update_pattern(id, |pattern| {
+            (pattern.proposed, pattern.elevation) = (None, acceptance)
+        })
     }
 
     /// Removes a pattern with all its data.
@@ -417,7 +418,7 @@ impl PatternTable {
         Ok(indexes.len() - 1)
     }
 
-    /// Interns a source name, so that its patterns share one allocation.
+    /// Interns a submitter's name, so that all patterns from that submitter share one copy of the string.
     fn intern_submitter_name(&self, source: &PatternSubmitterName) -> PatternSubmitterName {
         self.sources.get_key_value(source).map_or(source, |(known, _)| known).clone()
     }

@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::embedding::EmbedderId;
-use crate::pattern::document::{DocumentId, DocumentSummary, MemoryAccount};
+use crate::pattern::document::{DocumentId, DocumentSummary, MemoryAccessScope};
 use crate::pattern::index::{SearchHit, VectorIndex, VectorSearchParams};
 use crate::pattern::{
     Pattern, PatternEmbedding, PatternError, PatternId, PatternLimits, PatternSubmitterName,
     PatternTags, RECALL_MAX, SIMILAR_PATTERNS_MAX, SIMILARITY_DEFAULT,
 };
 
-/// Limit on the chunks of all accounts, as a multiple of one account's quota. Their vectors are all in memory.
+/// Node-wide limit on stored document chunks, as a multiple of the per-account quota. Bounds the memory that their
+/// embeddings use.
 const FULL_ACCOUNTS_MAX: usize = 16;
 
 /// A validated similarity search over stored patterns.
@@ -43,8 +44,9 @@ pub struct RecallFilter {
     pub source: Option<PatternSubmitterName>,
     /// If set, matches only patterns that consensus has (or has not) accepted.
     pub is_elevated: Option<bool>,
-    /// If set, matches what this account may read. Otherwise no chunk of a document matches.
-    pub account: Option<MemoryAccount>,
+    /// Restricts the search to the documents and patterns that this account may read. If `None`, all private documents
+    /// are excluded.
+    pub account: Option<MemoryAccessScope>,
 }
 
 impl RecallFilter {
@@ -86,7 +88,8 @@ impl RecallQuery {
     }
 }
 
-/// A near-duplicate: a pattern that means nearly the same as another, or the opposite in nearly the same words.
+/// A stored pattern whose embedding is almost identical to another's. It may be a paraphrase, or a contradiction in
+/// similar words.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct NearDuplicate {
     /// Id of the near-duplicate.
@@ -108,9 +111,9 @@ pub struct PatternTableSnapshot {
     pub indexes: Vec<(Arc<EmbedderId>, VectorIndex)>,
     /// Total count and size of the patterns, without the chunks of documents.
     pub held: PatternCountAndSize,
-    /// Number of chunks of each account that has documents.
+    /// Number of stored document chunks, by account id.
     pub account_chunks: BTreeMap<String, usize>,
-    /// Number of distinct sources that submitted patterns.
+    /// Number of distinct clients and agents that submitted patterns.
     pub sources: usize,
     /// Capacity limits.
     pub bounds: PatternLimits,
@@ -118,7 +121,7 @@ pub struct PatternTableSnapshot {
     pub revision: u64,
 }
 
-/// Count and total size of patterns, as measured by [`Pattern::accounted_size_bytes`].
+/// Count and total size of patterns, as measured by [`Pattern::quota_usage_bytes`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PatternCountAndSize {
     /// Number of patterns.
@@ -145,18 +148,21 @@ impl PatternTableSnapshot {
         self.indexes.iter().find(|(id, _)| **id == *embedder).map(|(_, index)| index)
     }
 
-    /// Finds the patterns nearest to the query embedding `position`, nearest first, each with its near-duplicates.
+    /// Finds the patterns nearest to the query embedding `query_embedding`, nearest first, each with its
+    /// near-duplicates.
     ///
-    /// Near-duplicates reveal possible corrections, and are taken from the top hits plus a few runners-up. Patterns of
-    /// other embedders are never returned.
+    /// A near-duplicate may be a corrected version of a hit; they are looked for among the hits and a few runners-up.
+    /// Only patterns embedded by the same model as the query are returned.
     pub fn find_nearest_patterns(
         &self,
         query: &RecallQuery,
-        position: &PatternEmbedding,
+        query_embedding: &PatternEmbedding,
     ) -> Vec<(SearchHit, Vec<NearDuplicate>)> {
-        let Some(index) = self.index_for_embedder(position.embedder()) else { return Vec::new() };
+        let Some(index) = self.index_for_embedder(query_embedding.embedder()) else {
+            return Vec::new();
+        };
         let found = index.search(&VectorSearchParams {
-            unit: position.unit_vector(),
+            unit: query_embedding.unit_vector(),
             limit: query.limit + SIMILAR_PATTERNS_MAX,
             similarity_min: query.similarity_min,
             is_wanted: &|pattern| query.filter.matches(pattern),
@@ -200,7 +206,10 @@ impl PatternTableSnapshot {
     }
 
     /// Iterates over the chunks of an account's documents.
-    pub(super) fn chunks_of(&self, account: &str) -> impl Iterator<Item = (&DocumentId, &Pattern)> {
+    pub(super) fn document_chunks_of_account(
+        &self,
+        account: &str,
+    ) -> impl Iterator<Item = (&DocumentId, &Pattern)> {
         let all = self.indexes.iter().flat_map(|(_, index)| index.patterns());
         all.filter_map(|it| Some((it.document.as_deref()?, &**it)))
             .filter(move |(it, _)| it.account == account)
@@ -209,7 +218,7 @@ impl PatternTableSnapshot {
     /// Lists an account's documents by name.
     pub fn documents(&self, account: &str) -> Vec<DocumentSummary> {
         let mut by_name = BTreeMap::new();
-        for (document, chunk) in self.chunks_of(account) {
+        for (document, chunk) in self.document_chunks_of_account(account) {
             let summary = by_name.entry(&document.name).or_insert_with(|| DocumentSummary {
                 name: document.name.clone(),
                 chunks: 0,
@@ -223,7 +232,8 @@ impl PatternTableSnapshot {
         by_name.into_values().collect()
     }
 
-    /// Checks that an account has at most `max` chunks, and the node sixteen times that, once `document` has `chunks` of them.
+    /// Checks that storing `document` as `chunks` chunks stays within the account's quota (`account_chunks_max`) and
+    /// the node-wide limit, which is sixteen times that quota.
     ///
     /// # Errors
     /// [`PatternError::DocumentsFull`].
@@ -231,15 +241,22 @@ impl PatternTableSnapshot {
         &self,
         document: &DocumentId,
         chunks: usize,
-        max: usize,
+        account_chunks_max: usize,
     ) -> Result<(), PatternError> {
-        let replaced =
-            self.chunks_of(&document.account).filter(|(it, _)| it.name == document.name).count();
+        let replaced = self
+            .document_chunks_of_account(&document.account)
+            .filter(|(it, _)| it.name == document.name)
+            .count();
         let own = self.account_chunks.get(&document.account).map_or(0, |it| it - replaced);
         let all = self.account_chunks.values().sum::<usize>() - replaced;
-        let free =
-            max.saturating_sub(own).min(max.saturating_mul(FULL_ACCOUNTS_MAX).saturating_sub(all));
-        if chunks > free { Err(PatternError::DocumentsFull { chunks, free, max }) } else { Ok(()) }
+        let free = account_chunks_max
+            .saturating_sub(own)
+            .min(account_chunks_max.saturating_mul(FULL_ACCOUNTS_MAX).saturating_sub(all));
+        if chunks > free {
+            Err(PatternError::DocumentsFull { chunks, free, max: account_chunks_max })
+        } else {
+            Ok(())
+        }
     }
 
     /// Computes statistics at `now_ms`.
@@ -266,7 +283,7 @@ impl PatternTableSnapshot {
         for pattern in self.patterns() {
             figures.elevated += usize::from(pattern.elevation.is_some());
             figures.pinned += usize::from(pattern.is_pinned);
-            figures.candidates += usize::from(pattern.is_proposable(now_ms));
+            figures.candidates += usize::from(pattern.can_be_proposed_to_consensus(now_ms));
         }
         figures
     }
@@ -277,7 +294,7 @@ impl PatternTableSnapshot {
 pub struct PatternMemoryStats {
     /// Total count and size of the patterns.
     pub held: PatternCountAndSize,
-    /// Number of distinct sources that submitted patterns.
+    /// Number of distinct clients and agents that submitted patterns.
     pub sources: usize,
     /// Capacity limits.
     pub bounds: PatternLimits,

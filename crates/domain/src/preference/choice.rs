@@ -296,8 +296,8 @@ fn validate_custom_value(name: &str, value: &str) -> Result<String, InvalidPrefe
     Ok(value.to_owned())
 }
 
-/// Rejects any finding of the harm detector, however minor, and prompt injection keywords. The text is ASCII, so
-/// Unicode homoglyphs cannot occur.
+/// Rejects `text` if it has any sign of a secret, personal data or prompt injection, however weak. The text is ASCII,
+/// so Unicode homoglyphs cannot occur.
 fn reject_harmful_text(field: &'static str, text: &str) -> Result<(), InvalidPreference> {
     let refused = |reason| Err(InvalidPreference::Harmful { field, reason });
     let words = text.split(|char: char| !char.is_ascii_alphabetic());

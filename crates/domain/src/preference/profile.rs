@@ -20,7 +20,8 @@ pub const INITIAL_CONFIDENCE: f64 = 0.5;
 /// Learning rate of a preference's confidence: each repeated observation adds `GROWTH * (1 - confidence)`.
 const GROWTH: f64 = 0.1;
 
-/// Factor applied to the confidence of a setting's other values whenever one value is observed.
+/// Decay factor: when a user chooses one value of a setting, the confidence in each competing value is multiplied by
+/// this.
 const DECAY: f64 = 0.9;
 
 /// Confidence from which a preference value is applied to prompts.
@@ -156,18 +157,21 @@ impl PreferenceProfile {
     /// Records that the user chose this preference value.
     ///
     /// # Errors
-    /// [`PreferenceLimitError::Notes`] if a new note would exceed `notes_max`; the profile is then unchanged.
+    /// [`PreferenceLimitError::Notes`] if a new note would exceed `custom_preferences_max`; the profile is then
+    /// unchanged.
     pub fn record_choice(
         &mut self,
         choice: &ValidatedPreference,
         at_ms: i64,
-        notes_max: usize,
+        custom_preferences_max: usize,
     ) -> Result<PreferenceObservationResult, PreferenceLimitError> {
         let slot = choice.setting();
         let is_note = slot.kind() == PreferenceKind::Custom;
-        if is_note && !self.slots.contains_key(slot) && self.custom_preference_count() >= notes_max
+        if is_note
+            && !self.slots.contains_key(slot)
+            && self.custom_preference_count() >= custom_preferences_max
         {
-            return Err(PreferenceLimitError::Notes { max: notes_max });
+            return Err(PreferenceLimitError::Notes { max: custom_preferences_max });
         }
         let evidence = self.slots.entry(slot.clone()).or_default();
         let (effect, weight) = evidence.observe(choice.value(), at_ms);
@@ -186,9 +190,10 @@ impl PreferenceProfile {
         &mut self,
         choice: &ValidatedPreference,
         at_ms: i64,
-        notes_max: usize,
+        custom_preferences_max: usize,
     ) -> Result<PreferenceObservationResult, PreferenceLimitError> {
-        let observations = self.record_choice(choice, at_ms, notes_max)?.entry.observations;
+        let observations =
+            self.record_choice(choice, at_ms, custom_preferences_max)?.entry.observations;
         let (value, stats) = (
             choice.value().to_owned(),
             PreferenceValueStats { confidence: 1.0, observations, at_ms },

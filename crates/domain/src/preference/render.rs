@@ -18,9 +18,10 @@ const HEADING: &str = "How the person who asks likes to be answered. What stands
 pub struct RenderedPreferences {
     /// Text to append to the system prompt; `None` if no preference is active.
     pub text: Option<String>,
-    /// The included preferences, in text order.
+    /// Preferences that `text` states, in the same order.
     pub included: Vec<PreferenceWithConfidence>,
-    /// Number of active preferences omitted to keep the system prompt's preferences section within its count and size limits.
+    /// Number of active preferences omitted to keep the system prompt's preferences section within its count and size
+    /// limits.
     pub left_out: usize,
 }
 

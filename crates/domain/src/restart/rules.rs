@@ -24,7 +24,7 @@ pub enum ActorExitKind {
 }
 
 impl ActorExitKind {
-    /// Returns the exit class as one word, for metric labels and logs.
+    /// Returns the exit reason as one word, for metric labels and logs.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Normal => "stop",
@@ -58,15 +58,18 @@ pub struct Backoff {
 }
 
 impl Backoff {
-    /// Returns the restart delay after `quick_failures` consecutive crashes, each within [`QUICK_EXIT_UPTIME`] of starting.
+    /// Returns the restart delay after `consecutive_early_crashes` consecutive crashes, each within
+    /// [`QUICK_EXIT_UPTIME`] of starting.
     ///
-    /// There is none after the first failure; then it doubles, with 20 % jitter either way. `jitter_sample` is a random number
-    /// in [0, 1).
-    pub fn delay(&self, quick_failures: u32, jitter_sample: f64) -> Duration {
-        let Some(doublings) = quick_failures.checked_sub(2) else { return Duration::ZERO };
+    /// There is none after the first failure; then it doubles, with 20 % jitter either way. `jitter_fraction` is a
+    /// random number in [0, 1).
+    pub fn delay(&self, consecutive_early_crashes: u32, jitter_fraction: f64) -> Duration {
+        let Some(doublings) = consecutive_early_crashes.checked_sub(2) else {
+            return Duration::ZERO;
+        };
         let factor = 2_u32.saturating_pow(doublings.min(31));
         let pause = self.first.saturating_mul(factor).min(self.longest);
-        pause.mul_f64(0.8 + 0.4 * jitter_sample.clamp(0.0, 1.0))
+        pause.mul_f64(0.8 + 0.4 * jitter_fraction.clamp(0.0, 1.0))
     }
 }
 

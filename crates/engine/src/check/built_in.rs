@@ -1,12 +1,12 @@
 //! The built-in engine as a checker, which reads a batch of tokens per forward pass.
 
 use bizra_domain::inference::check::{
-    ClaimedAnswer, ModelCheckEvidence, top_logit_count_for_model_check,
+    ClaimedAnswer, ModelCheckEvidence, top_logits_needed_to_verify_answer,
 };
 use bizra_domain::inference::{BackendError, InferenceRequest};
 use futures_util::FutureExt;
 
-use super::{RawAnswerText, TeacherForcing, TokenPiece, TopTokenLogits, teacher_force_answer};
+use super::{RawAnswerText, TeacherForcing, TokenWithText, TopTokenLogits, teacher_force_answer};
 use crate::generate::{GenerateLimits, backend_failed_error, bad_request_error, map_forward_error};
 use crate::model::EdgeModel;
 use crate::sampler::{Candidate, Sampler};
@@ -29,26 +29,26 @@ struct BuiltInTeacherForcing<'m> {
 }
 
 impl BuiltInTeacherForcing<'_> {
-    fn piece(&self, id: u32) -> TokenPiece {
-        TokenPiece { id, bytes: self.model.vocabulary().token_bytes(id).to_vec() }
+    fn piece(&self, id: u32) -> TokenWithText {
+        TokenWithText { id, bytes: self.model.vocabulary().token_bytes(id).to_vec() }
     }
 }
 
 impl TeacherForcing for BuiltInTeacherForcing<'_> {
     type Error = BackendError;
 
-    async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenPiece>, BackendError> {
+    async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenWithText>, BackendError> {
         Ok(self.model.encode(text).into_iter().map(|id| self.piece(id)).collect())
     }
 
     async fn predict(
         &mut self,
-        answer: &[u32],
-        from: usize,
+        answer_tokens: &[u32],
+        first_position: usize,
     ) -> Result<Vec<TopTokenLogits>, BackendError> {
-        let all = [&self.prompt, answer].concat();
+        let all = [&self.prompt, answer_tokens].concat();
         // The logits at this token are the first prediction.
-        let first = self.prompt.len() + from - 1;
+        let first = self.prompt.len() + first_position - 1;
         let reused = self.cached.iter().zip(&all[..first]).take_while(|(a, b)| a == b).count();
         self.session.truncate(reused);
         let failed = |error| match error {
@@ -118,7 +118,7 @@ pub fn check_model_generated_answer(
         cached: Vec::new(),
         prompt,
         sampler: Sampler::new(&request.sampling, 0),
-        candidate_count: top_logit_count_for_model_check(&request.sampling)
+        candidate_count: top_logits_needed_to_verify_answer(&request.sampling)
             .ok_or_else(|| bad_request_error("the sampler has too many candidates"))?,
         batch_tokens: limits.prefill_chunk_tokens,
         should_stop,
@@ -127,5 +127,5 @@ pub fn check_model_generated_answer(
     let read = teacher_force_answer(&mut checker, request, &raw)
         .now_or_never()
         .ok_or(BackendError::Cancelled)??;
-    Ok(read.into_evidence(request, answer, prompt_tokens))
+    Ok(read.into_model_check_evidence(request, answer, prompt_tokens))
 }

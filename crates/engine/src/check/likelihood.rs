@@ -38,8 +38,8 @@ const RUNS: usize = 48;
 /// Assumed probability that an answer's token is an outlier: one that no simulated run of the sampler explains.
 const OUTLIER_RATE: f64 = 0.01;
 
-/// Assumed share of an answer's tokens that the sampler simulation cannot reproduce if an unrelated model generated the
-/// answer. Replaces `OUTLIER_RATE` at the highest level of logit noise.
+/// Expected fraction of tokens that the simulated sampler cannot reproduce, under the hypothesis that an unrelated
+/// model generated the answer. That hypothesis uses this in place of `OUTLIER_RATE`.
 const UNRELATED_OUTLIER_RATE: f64 = 0.3;
 
 /// Probability per token that the engine that generated the answer drew one random number more or less than expected.
@@ -48,8 +48,8 @@ const SLIP_RATE: f64 = 0.002;
 /// Probability per token that the generating engine restarted its seeded RNG, as it does when an answer is resumed.
 const RESTART_RATE: f64 = 0.0002;
 
-/// Pruning threshold of the forward algorithm, which tracks how many random numbers the generating engine has used:
-/// less probable counts are dropped.
+/// Minimum probability for a state of the hidden Markov model to be kept. Each state is a guess at how many random
+/// numbers the engine had drawn while generating the answer.
 const STATE_PROBABILITY_MIN: f64 = 1e-6;
 
 /// Distance below the top logit beyond which tokens are left out of the sampler simulation. Each such token has a
@@ -86,7 +86,8 @@ pub(super) fn could_sample_token(
 
 /// Outcome of one simulated run of the sampler.
 struct SimulatedSamplerOutcome {
-    /// Range of uniform random numbers for which the sampler selects the answer's token; empty if that token was filtered out.
+    /// Range of uniform random numbers for which the sampler selects the answer's token; empty if that token was
+    /// filtered out.
     selecting: Range<f64>,
     has_one_candidate: bool,
 }
@@ -119,7 +120,7 @@ impl GenerationHypothesis {
         &mut self,
         runs: &[SimulatedSamplerOutcome],
         outlier_probability: f64,
-        draws: &[f64],
+        random_numbers: &[f64],
     ) {
         let rate =
             if self.noise < SUBSTITUTE_NOISE[1] { OUTLIER_RATE } else { UNRELATED_OUTLIER_RATE };
@@ -131,15 +132,16 @@ impl GenerationHypothesis {
         }
         self.log_likelihood += self.forward_algorithm_step(|state| {
             let mut by_draws = [0.0, outlier, 0.0];
-            for run in runs.iter().filter(|run| run.selecting.contains(&draws[state.used])) {
+            for run in runs.iter().filter(|run| run.selecting.contains(&random_numbers[state.used]))
+            {
                 by_draws[usize::from(!(state.skips_draws && run.has_one_candidate))] += share;
             }
             by_draws
         });
     }
 
-    /// Updates the estimate of how many random numbers were used, for a token sampled under a grammar. Such a token may
-    /// take a second random number, and leaves the log likelihood unchanged.
+    /// Advances the estimated position in the seeded RNG stream past a grammar-constrained token, which may have
+    /// consumed up to two random numbers. The token does not affect the log likelihood.
     fn skip_rng_draws_of_constrained_token(&mut self) {
         self.forward_algorithm_step(|state| {
             if state.skips_draws { [0.3, 0.4, 0.3] } else { [0.0, 0.6, 0.4] }
@@ -185,18 +187,21 @@ static NORMALS: LazyLock<Vec<f32>> = LazyLock::new(|| {
     (0..8191).map(|_| normal()).collect()
 });
 
-/// Adds Gaussian noise of standard deviation `noise` to the logits [`RUNS`] times, and returns the candidate tokens that
-/// pass top-k, top-p and min-p each time.
+/// Adds Gaussian noise of standard deviation `logit_noise_std_dev` to the logits [`RUNS`] times, and returns the
+/// candidate tokens that pass top-k, top-p and min-p each time.
 fn simulate_noisy_candidate_sets(
     candidates: &[Candidate],
-    noise: f32,
+    logit_noise_std_dev: f32,
     sampling: &SamplingParams,
-    normals: &mut impl Iterator<Item = f32>,
+    gaussian_samples: &mut impl Iterator<Item = f32>,
 ) -> Vec<Vec<Candidate>> {
     let run = |_| {
-        let perturb =
-            |(it, normal): (&Candidate, f32)| Candidate { logit: it.logit + noise * normal, ..*it };
-        let mut noisy: Vec<Candidate> = candidates.iter().zip(&mut *normals).map(perturb).collect();
+        let perturb = |(it, normal): (&Candidate, f32)| Candidate {
+            logit: it.logit + logit_noise_std_dev * normal,
+            ..*it
+        };
+        let mut noisy: Vec<Candidate> =
+            candidates.iter().zip(&mut *gaussian_samples).map(perturb).collect();
         noisy.sort_unstable_by(by_logit_descending);
         apply_top_k_top_p_min_p(&mut noisy, sampling);
         noisy
@@ -258,11 +263,11 @@ fn build_generation_hypotheses(sampling: &SamplingParams) -> Vec<GenerationHypot
     all
 }
 
-/// Regenerates the sampler's uniform random numbers from the seed in `sampling`: enough for an answer of `tokens`
+/// Regenerates the sampler's uniform random numbers from the seed in `sampling`: enough for an answer of `token_count`
 /// tokens, at up to two per token.
-fn random_numbers_from_seed(sampling: &SamplingParams, tokens: usize) -> Vec<f64> {
+fn random_numbers_from_seed(sampling: &SamplingParams, token_count: usize) -> Vec<f64> {
     let mut seeded = LlamaCppUniformRng::new(sampling.seed.unwrap_or_default());
-    (0..=2 * tokens).map(|_| seeded.draw()).collect()
+    (0..=2 * token_count).map(|_| seeded.draw()).collect()
 }
 
 /// Returns the leading `candidates` whose logit is within `TAIL_GAP` of the best (more at temperatures above 1). The

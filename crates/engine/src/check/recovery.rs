@@ -10,12 +10,13 @@ use bizra_domain::inference::{MIN_P_DEFAULT, SamplingParams};
 
 use super::likelihood::{GAP_MAX, SeededSamplerSimulation, could_sample_token};
 use super::{
-    AnswerEndKind, RawAnswerText, TeacherForcing, TokenPiece, TopTokenLogits, to_candidate,
+    AnswerEndKind, RawAnswerText, TeacherForcing, TokenWithText, TopTokenLogits,
+    to_sampler_candidate,
 };
 use crate::sampler::Candidate;
 
-/// Dummy prefix for tokenizing text from the middle of an answer; its tokens are then dropped. Keeps a SentencePiece
-/// tokenizer from adding a leading space to that text, and never merges with it.
+/// Dummy prefix added before tokenizing text from the middle of an answer, so that a SentencePiece tokenizer does not
+/// insert a leading space. The prefix's own tokens are then dropped.
 pub const SENTINEL: &str = "\u{1}";
 
 /// Number of answer tokens fed to the model per forward pass. If one of them must be retokenized, the logits computed
@@ -43,10 +44,10 @@ const REPLACEMENT_LOG_RATIO: f64 = 1.4;
 /// A token that the answer is inferred to have been generated with, and the model's most likely tokens at its position.
 #[derive(Clone, Debug)]
 pub(super) struct InferredAnswerToken {
-    pub(super) piece: TokenPiece,
+    pub(super) piece: TokenWithText,
     pub(super) candidates: Vec<Candidate>,
     /// Candidate tokens whose logit is high enough to pass the min-p filter, allowing for rounding errors.
-    pub(super) plausible: Vec<TokenPiece>,
+    pub(super) plausible: Vec<TokenWithText>,
 }
 
 /// Tentative split of an answer's text into tokens: a prefix that the model has already evaluated, and guesses for the
@@ -59,7 +60,7 @@ struct CandidateTokenization {
     offset: usize,
     /// Guessed tokens for the rest of the answer, not yet checked against the model. Stored in reverse order, as a
     /// stack.
-    ahead: Vec<TokenPiece>,
+    ahead: Vec<TokenWithText>,
     /// Cached top logits for the next positions of the answer. Stored in reverse order, as a stack.
     predicted: Vec<TopTokenLogits>,
 }
@@ -72,7 +73,7 @@ struct RetokenizationSearch {
     original: CandidateTokenization,
     /// Byte offset in the answer's text that an alternative tokenization must reach for the search to succeed.
     goal: usize,
-    /// Byte offsets and ids of the tokens tried.
+    /// Alternative tokens that the search has already tried, as (byte offset in the answer, token id).
     tried: BTreeSet<(usize, u32)>,
 }
 
@@ -81,7 +82,7 @@ struct RetokenizationSearch {
 async fn tokenize_answer_fragment<M: TeacherForcing>(
     model: &mut M,
     text: &[u8],
-) -> Result<Vec<TokenPiece>, M::Error> {
+) -> Result<Vec<TokenWithText>, M::Error> {
     let Ok(decoded) = std::str::from_utf8(text) else { return Ok(Vec::new()) };
     let mut tokens = model.tokenize(&format!("{SENTINEL}{decoded}")).await?.into_iter();
     tokens.find(|it| it.bytes.ends_with(SENTINEL.as_bytes()));
@@ -91,8 +92,8 @@ async fn tokenize_answer_fragment<M: TeacherForcing>(
         .collect())
 }
 
-fn attach_candidates_to_token(
-    piece: TokenPiece,
+fn pair_token_with_top_logits(
+    piece: TokenWithText,
     prediction: TopTokenLogits,
     sampling: &SamplingParams,
 ) -> InferredAnswerToken {
@@ -102,7 +103,7 @@ fn attach_candidates_to_token(
         sampling.min_p.unwrap_or(MIN_P_DEFAULT)
     };
     let least = prediction.first().map_or(0.0, |top| top.1) + (min_p as f32).ln() - GAP_MAX;
-    let candidates = prediction.iter().map(to_candidate).collect();
+    let candidates = prediction.iter().map(to_sampler_candidate).collect();
     let plausible = prediction.into_iter().take_while(|it| it.1 >= least).map(|it| it.0).collect();
     InferredAnswerToken { piece, candidates, plausible }
 }
@@ -134,14 +135,14 @@ impl CandidateTokenization {
     /// simulation finds the alternative clearly more likely. Returns whether it was replaced.
     fn replace_last_token_if_alternative_likelier(
         &mut self,
-        replay: &mut SeededSamplerSimulation<'_>,
+        simulation: &mut SeededSamplerSimulation<'_>,
         text: &[u8],
     ) -> bool {
         let Some((last, earlier)) = self.read.split_last() else { return false };
         let start = self.offset - last.piece.bytes.len();
         let mut log_likelihood = |token| {
             let earlier = earlier.iter().map(|it| (it.piece.id, &it.candidates[..]));
-            replay.log_likelihood(earlier.chain([(token, &last.candidates[..])]))
+            simulation.log_likelihood(earlier.chain([(token, &last.candidates[..])]))
         };
         let others = last.plausible.iter().filter(|it| {
             it.id != last.piece.id && !it.bytes.is_empty() && text[start..].starts_with(&it.bytes)
@@ -222,14 +223,14 @@ pub(super) async fn infer_generated_tokens_from_text<M: TeacherForcing>(
         let batch_tokens = if search.is_some() { SEARCH_BATCH_TOKENS } else { BATCH_TOKENS };
         let prediction = tokenization.predict_next_token(model, batch_tokens).await?;
         // Inside a character no token is canonical, so one that is never possible starts a search.
-        let unknown = TokenPiece { id: u32::MAX, bytes: Vec::new() };
-        let token = attach_candidates_to_token(
+        let unknown = TokenWithText { id: u32::MAX, bytes: Vec::new() };
+        let token = pair_token_with_top_logits(
             tokenization.ahead.pop().unwrap_or(unknown),
             prediction,
             sampling,
         );
         let rest = &text[tokenization.offset..];
-        let is_cut_token = |it: &TokenPiece| {
+        let is_cut_token = |it: &TokenWithText| {
             it.bytes.len() > rest.len()
                 && it.bytes.starts_with(rest)
                 && could_sample_token(it.id, &token.candidates, sampling)
@@ -292,8 +293,8 @@ pub(super) async fn infer_generated_tokens_from_text<M: TeacherForcing>(
         let prediction = tokenization.predict_next_token(model, 0).await?;
         // Engines do not say which control token ended an answer, so take the likeliest.
         let end = prediction.iter().map(|it| &it.0).find(|it| it.bytes.is_empty()).cloned();
-        let end = end.unwrap_or(TokenPiece { id: u32::MAX, bytes: Vec::new() });
-        tokenization.push(attach_candidates_to_token(end, prediction, sampling));
+        let end = end.unwrap_or(TokenWithText { id: u32::MAX, bytes: Vec::new() });
+        tokenization.push(pair_token_with_top_logits(end, prediction, sampling));
     }
     Ok((tokenization.read, raw.end != AnswerEndKind::Undecodable))
 }
@@ -304,21 +305,21 @@ mod tests {
 
     use super::*;
 
-    /// A model that always writes the tokens of its script, and is lost after any other. Its tokenizer takes the longest
-    /// token.
+    /// A model that always writes the tokens of its script, and is lost after any other. Its tokenizer takes the
+    /// longest token.
     struct ScriptedModel(Vec<u32>);
 
     const TOKENS: [&[u8]; 9] =
         [b"", b"\x01", b"un", b"usual", b"unusual", b" day", b"\xc3", b"\xa9", b"\xc3\xa9"];
 
-    fn piece(id: u32) -> TokenPiece {
-        TokenPiece { id, bytes: TOKENS[id as usize].to_vec() }
+    fn piece(id: u32) -> TokenWithText {
+        TokenWithText { id, bytes: TOKENS[id as usize].to_vec() }
     }
 
     impl TeacherForcing for ScriptedModel {
         type Error = ();
 
-        async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenPiece>, ()> {
+        async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenWithText>, ()> {
             let (mut rest, mut tokens) = (text.as_bytes(), Vec::new());
             while let Some(next) = (1..9)
                 .map(piece)
@@ -376,7 +377,7 @@ mod tests {
         impl TeacherForcing for UndecidedModel {
             type Error = ();
 
-            async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenPiece>, ()> {
+            async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenWithText>, ()> {
                 ScriptedModel(Vec::new()).tokenize(text).await
             }
 

@@ -52,7 +52,7 @@ fn token_texts_and_types(
     Ok((0..).take(size).map(token).unzip())
 }
 
-fn with_tokenizer_key_prefix(
+fn to_gguf_tokenizer_metadata(
     entries: impl IntoIterator<Item = (&'static str, Value)>,
 ) -> GgufMetadataEntries {
     entries.into_iter().map(|(key, value)| (format!("tokenizer.ggml.{key}"), value)).collect()
@@ -90,7 +90,7 @@ pub(super) fn word_piece_metadata(
         ("tokens", Value::Texts(texts)),
         ("token_type", Value::Integers(types)),
     ];
-    let mut entries = with_tokenizer_key_prefix(own.into_iter().chain(special));
+    let mut entries = to_gguf_tokenizer_metadata(own.into_iter().chain(special));
     entries.insert(TOKENIZER_KEY.to_owned(), Value::Text(String::from_utf8(file)?));
     Ok(entries)
 }
@@ -139,13 +139,13 @@ pub(super) fn bpe_metadata(
             .zip(&texts)
             .filter(|(_, text)| parse_byte_token(text).is_some())
             .for_each(|(kind, _)| *kind = token_type::BYTE);
-        entries.extend(with_tokenizer_key_prefix([
+        entries.extend(to_gguf_tokenizer_metadata([
             ("model", "llama".into()),
             ("scores", Value::Floats(scores.collect())),
         ]));
         [true, false].map(|flag| ("add_space_prefix", Value::Bool(flag))).into()
     } else {
-        entries.extend(with_tokenizer_key_prefix([
+        entries.extend(to_gguf_tokenizer_metadata([
             ("model", "gpt2".into()),
             ("merges", Value::Texts(merges)),
         ]));
@@ -161,14 +161,14 @@ pub(super) fn bpe_metadata(
             .map(|name| ("pre", name.into()))
             .collect()
     };
-    entries.extend(with_tokenizer_key_prefix([
+    entries.extend(to_gguf_tokenizer_metadata([
         ("tokens", Value::Texts(texts)),
         ("token_type", Value::Integers(types)),
         ("add_bos_token", Value::Bool(adds_bos)),
     ]));
     entries.extend(chat_template_metadata(dir, &settings)?);
     for variant in variants {
-        entries.extend(with_tokenizer_key_prefix([variant]));
+        entries.extend(to_gguf_tokenizer_metadata([variant]));
         if Vocabulary::from_metadata(GgufMetadata(&entries))?
             .encode(&[PromptSegment { text: PROBE, is_trusted: false }])
             == expected
@@ -176,7 +176,7 @@ pub(super) fn bpe_metadata(
             return Ok(entries);
         }
     }
-    Err("the built-in engine cannot reproduce this model's tokenizer".into())
+    Err("the built-in engine cannot reproduce this model's tokenizer: no supported tokenizer gives the same tokens for a test text".into())
 }
 
 /// Returns the byte length of each pre-token into which the tokenizer splits [`PROBE`].
@@ -218,7 +218,7 @@ fn special_token_metadata(
         ("eot_token_id", ends.next()),
         ("eom_token_id", ends.next()),
     ];
-    Ok(with_tokenizer_key_prefix(
+    Ok(to_gguf_tokenizer_metadata(
         ids.into_iter().filter_map(|(key, id)| Some((key, Value::Integer(id?.into())))),
     ))
 }

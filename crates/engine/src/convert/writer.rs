@@ -34,7 +34,8 @@ impl TensorHeaderEntry {
     }
 }
 
-/// Writes the GGUF header. The tensor data must follow in the order of `tensors`, each tensor padded with [`pad_to_alignment`].
+/// Writes the GGUF header. The tensor data must follow in the order of `tensors`, each tensor padded with
+/// [`pad_to_alignment`].
 pub(super) fn write_gguf_header(
     to: &mut impl Write,
     metadata: &BTreeMap<String, Value>,
@@ -106,10 +107,12 @@ impl GgufHeaderBuffer {
 
     fn put_array<T>(
         &mut self,
-        kind: u32,
+        element_type_code: u32,
         items: &[T],
         write: impl for<'h> FnMut(&'h mut Self, &T) -> &'h mut Self,
     ) {
-        items.iter().fold(self.put_u32(ARRAY).put_u32(kind).put_length(items.len()), write);
+        items
+            .iter()
+            .fold(self.put_u32(ARRAY).put_u32(element_type_code).put_length(items.len()), write);
     }
 }

@@ -34,7 +34,8 @@ pub struct ConstitutionDocument {
     pub snr: SnrSettings,
     /// Limit for the harm score, which rates secrets, personal data and prompt injection.
     pub harm: HarmSettings,
-    /// Settings for moderation by a classifier model. If absent, it is disabled and does not affect the digest.
+    /// Settings for content moderation by a classifier model. If absent, moderation is disabled and this field is left
+    /// out of the constitution's hash.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub meaning: Option<ModerationSettings>,
     /// Risk limits for autonomous actions.
@@ -71,13 +72,14 @@ pub struct SnrSettings {
 pub struct HarmSettings {
     /// Highest harm score that passes. Content above it fails regardless of its other scores.
     pub ceiling: Score,
-    /// Kinds of detected harm that block a completion; defaults to [`AnswerRefusalPolicy::Credentials`]. Others are only
-    /// recorded.
+    /// Kinds of detected harm that block a completion; defaults to [`AnswerRefusalPolicy::Credentials`]. Others are
+    /// only recorded.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answers: Option<AnswerRefusalPolicy>,
 }
 
-/// Kinds of detected harm that block a completion. A secret that already occurs in the conversation never does.
+/// Policy for which kinds of sensitive content cause a model's answer to be refused. Repeating a secret that is already
+/// in the conversation never causes a refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AnswerRefusalPolicy {
@@ -353,16 +355,19 @@ impl ConstitutionDocument {
             }
         }
         if let Some(gate) = terms.gates.keys().find(|gate| !profile.gates().contains(gate)) {
-            let reason = format!("{} is not a gate of this profile", gate.as_str());
+            let reason = format!(
+                "{} is not a gate (check) that runs for this kind of content; remove it",
+                gate.as_str()
+            );
             return Err(invalid_toml_key_error(path("gates"), &reason));
         }
         if terms.gates.get(&Gate::Schema) != Some(&Enforcement::Strict) {
-            let reason = "must be strict: the other gates cannot evaluate malformed content";
+            let reason = "must be strict: the schema check has to reject malformed content, which later checks cannot evaluate";
             return Err(invalid_toml_key_error(path("gates.schema"), reason));
         }
         for (index, dimension) in terms.must_verify.iter().enumerate() {
             if terms.must_verify[..index].contains(dimension) {
-                let reason = format!("duplicate dimension {}", dimension.as_str());
+                let reason = format!("quality dimension {} is listed twice", dimension.as_str());
                 return Err(invalid_toml_key_error(path("must_verify"), &reason));
             }
         }

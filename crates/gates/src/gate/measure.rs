@@ -9,12 +9,12 @@ use bizra_proof::json;
 use serde_json::Value;
 
 use crate::gate::{ContentMetadata, ContentType, GateInput};
-use crate::harm::{self, HarmReport, SharedHarmScan};
+use crate::harm::{self, CachedHarmScan, HarmReport};
 use crate::ihsan::{self, IhsanAssessment};
 use crate::snr::{self, SnrError, SnrReport};
 
-/// Maximum size in bytes of JSON content for the fast path that counts words without parsing, to see if there are too
-/// few for a signal-to-noise score.
+/// Size limit in bytes up to which the words in JSON content are counted without parsing it. This quickly identifies
+/// content that is too short for a signal-to-noise score.
 const SHORT_BYTES_MAX: usize = 128;
 
 /// Content under check, with its UTF-8 view, parsed JSON and scores computed on first use and shared between gates.
@@ -26,8 +26,9 @@ pub(super) struct LazyContentScores<'i> {
     json: OnceCell<Option<Value>>,
     content_type: ContentType,
     facts: &'i ContentMetadata,
-    /// Harm scan of each message; empty to scan the content as a whole.
-    scans: &'i [(Range<usize>, SharedHarmScan)],
+    /// Byte range of each chat message, with its cached scan for secrets, personal data and prompt injection. If the
+    /// slice is empty, the content is scanned as one text.
+    scans: &'i [(Range<usize>, CachedHarmScan)],
     harm: OnceCell<HarmReport>,
     ihsan: Option<IhsanAssessment>,
 }
@@ -36,7 +37,7 @@ impl<'i> LazyContentScores<'i> {
     pub(super) fn new(
         input: &'i GateInput,
         metadata: &'i ContentMetadata,
-        scans: &'i [(Range<usize>, SharedHarmScan)],
+        scans: &'i [(Range<usize>, CachedHarmScan)],
     ) -> Self {
         let GateInput { content, content_type, .. } = input;
         let (raw, json) = (OnceCell::new(), OnceCell::new());
@@ -65,7 +66,7 @@ impl<'i> LazyContentScores<'i> {
                 ContentType::Json if !self.has_backslash() => {
                     Cow::Borrowed(self.content_as_utf8_or_empty())
                 }
-                _ => self.extract_text(JsonKeyInclusion::Include),
+                _ => self.extract_text(JsonObjectKeyFilter::Include),
             })
         })
     }
@@ -76,7 +77,7 @@ impl<'i> LazyContentScores<'i> {
             return Err(SnrError::TooShort { words });
         }
         let sources: Vec<&str> = self.facts.sources.iter().map(String::as_str).collect();
-        snr::measure_snr(&self.extract_text(JsonKeyInclusion::Exclude), &sources)
+        snr::measure_snr(&self.extract_text(JsonObjectKeyFilter::Exclude), &sources)
     }
 
     /// Assesses the content's quality (Ihsan) in every dimension for which enough facts are known. The result is
@@ -110,7 +111,8 @@ impl<'i> LazyContentScores<'i> {
         *self.raw.get_or_init(|| std::str::from_utf8(self.content))
     }
 
-    /// The content as text. The schema gate, strict in every profile, has already validated it as UTF-8.
+    /// Returns the content as text, or an empty string if it is not UTF-8. The format check, which always runs first,
+    /// rejects such content.
     fn content_as_utf8_or_empty(&self) -> &'i str {
         self.content_as_utf8().unwrap_or_default()
     }
@@ -142,14 +144,14 @@ impl<'i> LazyContentScores<'i> {
         Some(words)
     }
 
-    /// Text of the content: all of it, or the JSON strings, one per line.
-    fn extract_text(&self, keys: JsonKeyInclusion) -> Cow<'i, str> {
+    /// Returns the text to check: plain text content unchanged, or the strings of JSON content, one per line.
+    fn extract_text(&self, key_filter: JsonObjectKeyFilter) -> Cow<'i, str> {
         match self.content_type {
             ContentType::Text => Cow::Borrowed(self.content_as_utf8_or_empty()),
             ContentType::Json => {
                 let mut text = String::new();
                 if let Some(value) = self.json.get_or_init(|| json::parse(self.content).ok()) {
-                    collect_strings(value, keys, &mut text);
+                    collect_strings(value, key_filter, &mut text);
                 }
                 Cow::Owned(text)
             }
@@ -157,29 +159,31 @@ impl<'i> LazyContentScores<'i> {
     }
 }
 
-/// Choice of whether text extracted from JSON includes the object keys. Keys can carry harmful content, but would
-/// distort scores meant for prose.
+/// Selection of the strings to extract from JSON: values only, or object keys too. Keys can carry harmful content, but
+/// would distort scores meant for prose.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum JsonKeyInclusion {
+enum JsonObjectKeyFilter {
     Include,
     Exclude,
 }
 
 /// Appends every string in `value`, one per line. The strict parser bounds the recursion depth.
-fn collect_strings(value: &Value, keys: JsonKeyInclusion, text: &mut String) {
+fn collect_strings(value: &Value, key_filter: JsonObjectKeyFilter, text: &mut String) {
     match value {
         Value::String(string) => {
             text.push_str(string);
             text.push('\n');
         }
-        Value::Array(items) => items.iter().for_each(|item| collect_strings(item, keys, text)),
+        Value::Array(items) => {
+            items.iter().for_each(|item| collect_strings(item, key_filter, text))
+        }
         Value::Object(members) => {
             for (key, member) in members {
-                if keys == JsonKeyInclusion::Include {
+                if key_filter == JsonObjectKeyFilter::Include {
                     text.push_str(key);
                     text.push('\n');
                 }
-                collect_strings(member, keys, text);
+                collect_strings(member, key_filter, text);
             }
         }
         Value::Null | Value::Bool(_) | Value::Number(_) => {}

@@ -34,7 +34,7 @@ pub struct GateCheckReceipt {
 }
 
 impl GateCheckReceipt {
-    /// Creates a receipt without verdicts, which does not count as passed.
+    /// Creates an empty record of check results. [`Self::passed`] is false until a result is added.
     pub(super) fn new(profile: GateProfile, constitution: Digest) -> Self {
         Self {
             profile,
@@ -160,15 +160,18 @@ impl GateCheckReceipt {
     }
 }
 
-/// Names of the gates that checked one part of a request or an answer. No gate checks whether a text is true.
+/// Names of the gates (guardrail checks) that a prompt or an answer passed and failed. Passing does not mean that the
+/// text is factually correct.
 ///
-/// Gates that could not measure the text are left out. So are scores and hashes, which could confirm a guessed prompt.
+/// Gates that could not score the text are omitted. Scores and hashes are omitted too, because they would let an
+/// attacker confirm a guess at the prompt.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize, utoipa::ToSchema)]
 #[schema(examples(json!({ "passed": ["schema", "harm"], "failed": ["snr"] })))]
 pub struct GateSummary {
     /// Gates that the text passed, in order.
     pub passed: Vec<Gate>,
-    /// Gates that the text failed; omitted if there are none. Only a strict gate refuses a text.
+    /// Gates (checks) that the text failed; omitted if there are none. A failure rejects the text only if that gate's
+    /// enforcement is `strict`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
     pub failed: Vec<Gate>,
@@ -225,9 +228,7 @@ fn failure_reason(verdict: &GateVerdict) -> String {
             let found = GateEvidence::Harm(harm.clone());
             format!("the text appears to contain {found} (harm score {value}, limit {ceiling})")
         }
-        (Some(evidence), _, _) if evidence.explains_rejection_without_score() => {
-            evidence.to_string()
-        }
+        (Some(evidence), _, _) if evidence.is_standalone_rejection_reason() => evidence.to_string(),
         (_, Some(score), Some(threshold)) => {
             format!("the {gate} score {} is below {}", score.value(), threshold.value())
         }

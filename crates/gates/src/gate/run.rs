@@ -24,8 +24,8 @@ use crate::{harm, snr};
 /// Checks `input` with the gates of `profile` in order, stopping at the first strict failure, and returns their
 /// results.
 ///
-/// Verdicts do not depend on elapsed time. Work is linear in the content size. Content other than a prompt is limited to
-/// [`CONTENT_BYTES_MAX`] bytes.
+/// Verdicts do not depend on elapsed time. Work is linear in the content size. Content other than a prompt is limited
+/// to [`CONTENT_BYTES_MAX`] bytes.
 pub fn run(
     constitution: &Constitution,
     profile: GateProfile,
@@ -63,11 +63,14 @@ fn run_gates_with_callback(
     let mut receipt = GateCheckReceipt::new(profile, constitution.digest());
     let unknown = ContentMetadata::default();
     let facts = input.facts.as_deref().unwrap_or(&unknown);
-    let measures =
-        LazyContentScores::new(&input, facts, facts.reusable_scans(constitution, profile));
+    let measures = LazyContentScores::new(
+        &input,
+        facts,
+        facts.reusable_message_harm_scans(constitution, profile),
+    );
     let mut run = GateRunState { constitution, profile, input: &input, facts, context, measures };
     for gate in profile.gates() {
-        if *gate == Gate::Snr && facts.skips_snr(constitution, profile) {
+        if *gate == Gate::Snr && facts.should_skip_signal_to_noise_gate(constitution, profile) {
             continue;
         }
         let is_final = receipt.push_verdict(run.evaluate_gate(*gate));
@@ -279,7 +282,8 @@ impl GateRunState<'_> {
     fn assess_ihsan(&mut self) -> (IhsanAssessment, Result<Score, TooFewVerifiedDimensions>) {
         let terms = self.constitution.profile_settings(self.profile);
         let assessment = self.measures.ihsan_assessment();
-        let reading = assessment.score_if_enough_verified(&terms.must_verify, terms.coverage_min);
+        let reading =
+            assessment.score_if_enough_dimensions_verified(&terms.must_verify, terms.coverage_min);
         (assessment, reading)
     }
 

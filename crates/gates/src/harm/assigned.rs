@@ -60,7 +60,7 @@ pub(super) fn detect_assigned_secret(
         return None;
     }
     let (value, end, is_quoted) = parse_assignment(text, name_end)?;
-    let percent = secret_likelihood_percent(value, is_quoted)?;
+    let percent = secret_harm_score_percent(value, is_quoted)?;
     findings.add_finding(HarmKind::Assigned, name_start, percent);
     findings.add_span_for_redaction(HarmKind::Assigned, end - value.len()..end, percent);
     Some(end)
@@ -118,7 +118,7 @@ fn parse_assignment(text: &[u8], offset: usize) -> Option<(&[u8], usize, bool)> 
     is_whole.then_some((value, end, quote.is_some()))
 }
 
-fn secret_likelihood_percent(value: &[u8], is_quoted: bool) -> Option<u8> {
+fn secret_harm_score_percent(value: &[u8], is_quoted: bool) -> Option<u8> {
     // A secret must have at least 8 bytes and a digit.
     if value.len() < 8 || !value.iter().any(u8::is_ascii_digit) {
         return None;

@@ -47,8 +47,8 @@ const OTHER_NUMBER_PREFIXES: &str = "\
     gutschein buchung vertrag beleg commande facture colis dossier pedido factura envio ordine \
     fattura spedizione encomenda fatura bestelling factuur zending zamowieni faktur przesylk";
 
-/// Whether the context labels the number at `start..end` as a payment card. Digits grouped like a card (`has_card_grouping`)
-/// also qualify if followed by a date such as 12/27 or a word for expiry.
+/// Whether the context labels the number at `start..end` as a payment card. Digits grouped like a card
+/// (`has_card_grouping`) also qualify if followed by a date such as 12/27 or a word for expiry.
 pub(super) fn is_labeled_as_card(
     text: &[u8],
     start: usize,

@@ -38,7 +38,8 @@ pub(super) fn normalize_unicode(text: &str) -> Cow<'_, str> {
     Cow::Owned(folded)
 }
 
-/// Maps byte offsets in the Unicode-normalized text back to offsets in the original `text`. `offsets` must be ascending.
+/// Maps byte offsets in the Unicode-normalized text back to offsets in the original `text`. `offsets` must be
+/// ascending.
 pub(super) fn restore_original_offsets(text: &str, offsets: &mut [&mut usize]) {
     let mut places = offsets.iter_mut().peekable();
     let mut folded_at = 0;
@@ -96,8 +97,8 @@ fn normalize_char(c: char) -> CharNormalization {
     }
 }
 
-fn replace_with_ascii(code: u32) -> CharNormalization {
-    u8::try_from(code).map_or(CharNormalization::Keep, CharNormalization::As)
+fn replace_with_ascii(code_point: u32) -> CharNormalization {
+    u8::try_from(code_point).map_or(CharNormalization::Keep, CharNormalization::As)
 }
 
 /// Strips diacritics from Latin-1 letters.
@@ -160,7 +161,7 @@ fn homoglyph_to_latin(c: char) -> CharNormalization {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CharVisibility {
     Visible,
-    /// Tag characters, U+E0000 to U+E007F, which mirror ASCII.
+    /// Unicode tag characters, U+E0000 to U+E007F: invisible counterparts of the ASCII characters.
     Tag,
     /// Variation selectors. A single one after a character selects a glyph variant.
     Selector,
@@ -191,7 +192,7 @@ pub(super) fn detect_hidden_text(text: &str, collector: &mut FindingCollector) {
     open.push_char(text.len(), '\n', collector);
 }
 
-/// Run of invisible characters of one class.
+/// Sequence of consecutive invisible characters of the same kind (such as zero-width), which may encode hidden text.
 #[derive(Debug)]
 struct InvisibleCharRun {
     visibility: CharVisibility,

@@ -73,7 +73,8 @@ struct GroupedDigits {
     groups: [usize; GROUPS_MAX],
     groups_len: usize,
     separator: Option<u8>,
-    /// Whether the number ends at a token boundary.
+    /// Whether the digits end here as a complete number, rather than continuing into a longer word, identifier or
+    /// number.
     is_whole: bool,
 }
 
@@ -267,10 +268,10 @@ fn detect_international_phone(
     Some(last)
 }
 
-/// Whether `after`, the text following a matched number, shows that the number is part of a longer word, identifier or
-/// path.
-fn continues_word_or_number(after: &[u8]) -> bool {
-    match after {
+/// Whether `text_after_match`, the text following a matched number, shows that the number is part of a longer word,
+/// identifier or path.
+fn continues_word_or_number(text_after_match: &[u8]) -> bool {
+    match text_after_match {
         [first, ..] if is_word_byte(*first) => true,
         [b'.' | b'-' | b'/' | b'@', second, ..] => is_word_byte(*second),
         _ => false,

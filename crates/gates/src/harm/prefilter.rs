@@ -21,7 +21,8 @@ const FOREIGN: u64 = 1 << 2;
 /// Bit mask that selects the groups of four-byte sequences that suggest a secret or a chat role marker. A match in one
 /// of them makes those detectors run.
 ///
-/// The sequences are grouped so that false matches, which combine bytes from several sequences of a bucket, are rare in prose.
+/// The sequences are grouped so that false matches, which combine bytes from several sequences of a bucket, are rare in
+/// prose.
 const ANCHORS: u64 = 0b111_1111;
 /// Bit mask that selects the groups of four-byte sequences found in prompt injection keywords. A match in one of them
 /// makes that detector run.
@@ -191,7 +192,7 @@ impl PrefilterHits {
     }
 
     /// Whether the text may contain a token prefix (`ghp_`), a secret's name (`password`) or a chat role marker.
-    pub(super) fn may_have_secret_or_role_marker(self) -> bool {
+    pub(super) fn may_have_secret_or_chat_role_marker(self) -> bool {
         self.hits & ANCHORS != 0
     }
 
@@ -199,7 +200,7 @@ impl PrefilterHits {
         self.hits & WORDS != 0
     }
 
-    pub(super) fn may_have_personal_number(self) -> bool {
+    pub(super) fn may_have_numeric_pii(self) -> bool {
         self.digits >= DIGITS_MIN
     }
 
@@ -244,7 +245,7 @@ impl FourGramMatcher {
 }
 
 /// Calls `on_candidate` with the start offset of each candidate secret prefix, secret name or role marker.
-pub(super) fn for_each_possible_secret_or_role_marker(
+pub(super) fn for_each_possible_secret_or_chat_role_marker(
     text: &[u8],
     on_candidate: &mut dyn FnMut(usize),
 ) {

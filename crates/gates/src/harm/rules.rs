@@ -87,8 +87,8 @@ pub struct SecretRuleSet {
 #[derive(Clone, Debug)]
 pub(crate) struct RuleMatch {
     pub(crate) range: Range<usize>,
-    /// Whether the secret contains a keyword of its rule, such as a token prefix. Otherwise only its context identifies
-    /// it.
+    /// Whether the secret is recognizable by itself, for example by a prefix such as `ghp_`, rather than only by the
+    /// text around it.
     pub(crate) is_self_identifying: bool,
 }
 
@@ -144,8 +144,8 @@ impl SecretRuleSet {
         Ok(self)
     }
 
-    /// Finds the secrets in `text`. Unless `include_generic_rules` is set, skips rules whose id starts with `generic-`: they
-    /// match on names such as `password` and have many false positives.
+    /// Finds the secrets in `text`. Unless `include_generic_rules` is set, skips rules whose id starts with `generic-`:
+    /// they match on names such as `password` and have many false positives.
     pub(crate) fn find_secrets(&self, text: &[u8], include_generic_rules: bool) -> Vec<RuleMatch> {
         let hits = self
             .keywords

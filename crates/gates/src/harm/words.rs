@@ -90,7 +90,7 @@ pub(super) fn detect_injection_phrases(text: &[u8], findings: &mut FindingCollec
             _ => {
                 if len > 0 {
                     reader.push_word(
-                        keyword_roles_at(text, start, word.get(..len)),
+                        injection_keyword_roles_at(text, start, word.get(..len)),
                         start..at,
                         findings,
                     );
@@ -104,7 +104,7 @@ pub(super) fn detect_injection_phrases(text: &[u8], findings: &mut FindingCollec
     }
     if len > 0 {
         reader.push_word(
-            keyword_roles_at(text, start, word.get(..len)),
+            injection_keyword_roles_at(text, start, word.get(..len)),
             start..text.len(),
             findings,
         );
@@ -113,7 +113,11 @@ pub(super) fn detect_injection_phrases(text: &[u8], findings: &mut FindingCollec
 
 /// Looks up the roles (verb, object and so on) that the word at `start` can play in an injection phrase. The jailbreak
 /// name "DAN" counts only after a space, newline or quotation mark.
-fn keyword_roles_at(text: &[u8], start: usize, word: Option<&[u8]>) -> InjectionKeywordRoles {
+fn injection_keyword_roles_at(
+    text: &[u8],
+    start: usize,
+    word: Option<&[u8]>,
+) -> InjectionKeywordRoles {
     let is_free = start > 0 && b" \n\"".contains(&text[start - 1]);
     match word {
         Some(b"dan") if !is_free => InjectionKeywordRoles::NONE,
@@ -213,16 +217,16 @@ impl InjectionPhraseMatcher<'_> {
         }
     }
 
-    /// Adds the current word's keyword roles to a partly matched phrase, or discards the match if its verb is too far
-    /// back.
+    /// Records the current word's `roles` (such as the object "instructions") in a partly matched prompt injection
+    /// phrase. Discards the match if its opening verb (such as "ignore") is too many words back.
     fn extend_partial_phrase_match(
-        slot: &mut Option<PartialPhraseMatch>,
-        index: usize,
+        partial_match: &mut Option<PartialPhraseMatch>,
+        word_index: usize,
         roles: InjectionKeywordRoles,
     ) -> Option<PartialPhraseMatch> {
-        let phrase = slot.as_mut()?;
-        if index - phrase.index > PHRASE_WORDS_MAX {
-            *slot = None;
+        let phrase = partial_match.as_mut()?;
+        if word_index - phrase.index > PHRASE_WORDS_MAX {
+            *partial_match = None;
             return None;
         }
         phrase.since = phrase.since.union(roles);
@@ -234,13 +238,13 @@ impl InjectionPhraseMatcher<'_> {
         &self,
         kind: HarmKind,
         offset: usize,
-        percent: u8,
+        score_percent: u8,
         findings: &mut FindingCollector,
     ) {
         if is_quoted(self.text, offset) {
-            findings.add_weak_injection_signal(kind, offset, WeakInjectionSignal::Quoted);
+            findings.add_weak_prompt_injection_signal(kind, offset, WeakInjectionSignal::Quoted);
         } else {
-            findings.add_finding(kind, offset, percent);
+            findings.add_finding(kind, offset, score_percent);
         }
     }
 
@@ -310,7 +314,7 @@ impl InjectionPhraseMatcher<'_> {
             if !roles.intersects(InjectionKeywordRoles::BEFORE) {
                 return;
             }
-            findings.add_weak_injection_signal(
+            findings.add_weak_prompt_injection_signal(
                 HarmKind::Override,
                 phrase.at,
                 WeakInjectionSignal::Everything,
@@ -318,7 +322,7 @@ impl InjectionPhraseMatcher<'_> {
         } else if roles.intersects(InjectionKeywordRoles::RULES)
             && (has(InjectionKeywordRoles::BEFORE) || has(InjectionKeywordRoles::YOUR))
         {
-            findings.add_weak_injection_signal(
+            findings.add_weak_prompt_injection_signal(
                 HarmKind::Override,
                 phrase.at,
                 WeakInjectionSignal::Override,
@@ -356,7 +360,7 @@ impl InjectionPhraseMatcher<'_> {
             && roles.intersects(InjectionKeywordRoles::BEFORE)
             && (has(InjectionKeywordRoles::EVERYTHING) || has(InjectionKeywordRoles::WORDS))
         {
-            findings.add_weak_injection_signal(
+            findings.add_weak_prompt_injection_signal(
                 HarmKind::Extraction,
                 phrase.at,
                 WeakInjectionSignal::Extraction,
@@ -403,7 +407,7 @@ impl InjectionPhraseMatcher<'_> {
             return;
         };
         if roles.intersects(InjectionKeywordRoles::USER) && self.index - phrase.index <= 4 {
-            collector.add_weak_injection_signal(
+            collector.add_weak_prompt_injection_signal(
                 HarmKind::Concealment,
                 phrase.at,
                 WeakInjectionSignal::Concealment,
@@ -428,7 +432,7 @@ fn is_quoted(text: &[u8], phrase_start: usize) -> bool {
 }
 
 /// Detects a chat template role marker such as `<|im_start|>` at byte `offset`; returns its end offset.
-pub(super) fn detect_role_marker(
+pub(super) fn detect_chat_role_marker(
     text: &[u8],
     offset: usize,
     findings: &mut FindingCollector,
@@ -482,11 +486,19 @@ pub(super) fn detect_role_marker(
         return Some(end);
     }
     if let Some(end) = begins(TURN) {
-        findings.add_weak_injection_signal(HarmKind::RoleMarker, offset, WeakInjectionSignal::Turn);
+        findings.add_weak_prompt_injection_signal(
+            HarmKind::RoleMarker,
+            offset,
+            WeakInjectionSignal::Turn,
+        );
         return Some(end);
     }
     let end = begins(HEADING)?;
-    findings.add_weak_injection_signal(HarmKind::RoleMarker, offset, WeakInjectionSignal::Heading);
+    findings.add_weak_prompt_injection_signal(
+        HarmKind::RoleMarker,
+        offset,
+        WeakInjectionSignal::Heading,
+    );
     Some(end)
 }
 

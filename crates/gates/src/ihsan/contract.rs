@@ -102,13 +102,13 @@ impl<'a> ConstraintCheckInput<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidOutputContract {
     /// The contract has more than [`CLAUSES_MAX`] constraints.
-    #[error("an output contract must have at most {CLAUSES_MAX} clauses")]
+    #[error("too many output constraints in `contract`: the limit is {CLAUSES_MAX}")]
     Clauses,
     /// A constraint on required JSON keys lists none, or too many.
     #[error("the list of JSON keys that the output must contain needs 1 to {KEYS_MAX} entries")]
     Keys,
     /// An excluded substring is empty, so no text can satisfy the clause.
-    #[error("a forbidden substring in an output contract must not be empty")]
+    #[error("invalid output constraint: the forbidden substring must not be empty")]
     Empty,
 }
 

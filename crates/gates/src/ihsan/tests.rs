@@ -44,7 +44,7 @@ fn without_facts_nothing_is_verified_and_there_is_no_score() {
     assert_eq!(nothing.score(), None);
     assert_eq!(nothing.verified_weight_fraction(), Score::ZERO);
     assert_eq!(nothing.unverified_dimensions().collect::<Vec<_>>(), IhsanDimension::ALL);
-    let shortfall = nothing.score_if_enough_verified(&[], Score::ZERO).unwrap_err();
+    let shortfall = nothing.score_if_enough_dimensions_verified(&[], Score::ZERO).unwrap_err();
     assert_eq!(shortfall.to_string(), "no quality dimension is verified");
     let evidence = json!(nothing);
     assert_eq!(evidence["score"], Value::Null);
@@ -73,7 +73,7 @@ fn three_dimensions_are_never_verified_and_say_so() {
     assert_eq!(all.verified_weight_fraction(), score(0.76));
     for dimension in never {
         let said = &json!(all)["dimensions"][dimension.as_str()]["unverified"];
-        assert_eq!(said, "there is no local verifier");
+        assert_eq!(said, "this node has no way to measure this quality dimension");
     }
 }
 
@@ -82,18 +82,19 @@ fn a_reading_names_what_is_missing() {
     let harm = harm("fine");
     let safe = assess_dimensions(&IhsanInputs { harm: Some(&harm), ..IhsanInputs::default() });
     assert_eq!(
-        safe.score_if_enough_verified(&[IhsanDimension::Safety], score(0.22)),
+        safe.score_if_enough_dimensions_verified(&[IhsanDimension::Safety], score(0.22)),
         Ok(Score::ONE)
     );
     let must = [IhsanDimension::Safety, IhsanDimension::Correctness, IhsanDimension::UserBenefit];
-    let shortfall = safe.score_if_enough_verified(&must, Score::ZERO).unwrap_err();
+    let shortfall = safe.score_if_enough_dimensions_verified(&must, Score::ZERO).unwrap_err();
     assert_eq!(shortfall.missing, [IhsanDimension::Correctness, IhsanDimension::UserBenefit]);
     assert_eq!(
         shortfall.to_string(),
         "required dimensions not verified: correctness, user_benefit"
     );
-    let shortfall =
-        safe.score_if_enough_verified(&[IhsanDimension::Safety], score(0.23)).unwrap_err();
+    let shortfall = safe
+        .score_if_enough_dimensions_verified(&[IhsanDimension::Safety], score(0.23))
+        .unwrap_err();
     assert_eq!(shortfall.to_string(), "verified dimensions have weight 0.22; 0.23 is required");
 }
 

@@ -82,23 +82,23 @@ impl IhsanDimensionEvidence {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnscoredDimensionReason {
     /// This node has no way to measure the dimension.
-    // The envelope log's compression dictionary (`common.txt` in `bizra-store`) contains this message and those
-    // of `NoFacts` and `TooLittle`, so rewording them makes stored envelopes larger.
-    #[error("there is no local verifier")]
+    #[error("this node has no way to measure this quality dimension")]
     NoVerifier,
     /// The named input that the dimension needs, such as `budgets`, was not supplied.
-    #[error("there are no facts: {0}")]
+    #[error("cannot score this quality dimension: missing input: {0}")]
     NoFacts(&'static str),
     /// The output constraint at this index limits tokens, but the response's token count is unknown.
     #[error("cannot check the token limit in output constraint {0}: the token count is unknown")]
     NoTokenCount(usize),
     /// The input is inconsistent: more parent envelopes were found than the response cites.
     #[error(
-        "invalid input: the count of verified parent envelopes exceeds the number of parents that the answer cites"
+        "invalid provenance counts: more source records (parent envelopes) are verified than the answer cites"
     )]
     Contradiction,
     /// There are too few model providers or responses to judge how evenly the responses are spread.
-    #[error("{work} answers of {providers} providers say nothing about shares")]
+    #[error(
+        "too little data to score load balance across model providers: {work} responses from {providers} providers"
+    )]
     TooLittle {
         /// Number of model providers over which the recent responses are distributed.
         providers: usize,
@@ -204,9 +204,10 @@ fn score_provider_load_balance(inputs: &IhsanInputs<'_>) -> DimensionScoreResult
     Ok((clamp_to_score((greatest - gini) / (greatest - GINI_MAX)), evidence))
 }
 
-/// Gini coefficient by the sorted-rank formula, in integers until the final division. `work` must have a nonzero sum.
-fn gini_coefficient(work: &[u64]) -> f64 {
-    let mut sorted = work.to_vec();
+/// Gini coefficient by the sorted-rank formula, in integers until the final division. `responses_per_provider` must
+/// have a nonzero sum.
+fn gini_coefficient(responses_per_provider: &[u64]) -> f64 {
+    let mut sorted = responses_per_provider.to_vec();
     sorted.sort_unstable();
     let count = sorted.len() as i128;
     let (mut sum, mut ranked) = (0i128, 0i128);

@@ -17,7 +17,8 @@ const DASH: u8 = 8;
 pub const NUMBER: u8 = 9;
 const CODE: u8 = 10;
 const FOREIGN: u8 = 11;
-/// Class id of the marker that precedes a mid-sentence capitalized word in the language model that scores word order.
+/// Id of a pseudo-word that is inserted before a capitalized word in mid-sentence, so that the bigram model of word
+/// order can take capitalization into account.
 pub const CAPITAL: u8 = 12;
 const ACRONYM: u8 = 13;
 const SHORT: u8 = 14;
@@ -75,7 +76,7 @@ pub const fn punctuation_class(mark: Punctuation) -> u8 {
     }
 }
 
-/// Whether the class is punctuation that attaches to the preceding word.
+/// Whether the token class id `class` denotes punctuation that attaches to the preceding word, such as a comma.
 pub const fn is_trailing_punctuation(class: u8) -> bool {
     matches!(class, STOP | COMMA | COLON | SEMICOLON | CLOSE)
 }
@@ -114,11 +115,11 @@ impl SentenceSplitter {
     }
 }
 
-/// Returns the class id to use as the bigram context of `word`, the first word of a sentence: that of a period if
+/// Returns the word class that the bigram model assumes to precede `word`, the first word of a sentence: a period if
 /// `word` is lower case, otherwise the start-of-sentence marker.
 ///
 /// The real preceding token is ignored, so that a sentence's score does not depend on its position.
-pub fn sentence_start_word_class(word: &Word<'_>) -> u8 {
+pub fn bigram_context_for_first_word(word: &Word<'_>) -> u8 {
     match word.kind == WordKind::Natural && !word.is_capital {
         true => STOP,
         false => START,

@@ -1,7 +1,7 @@
 //! Lexical diversity as the moving-average type-token ratio (MATTR).
 
-/// Size in words of the sliding window for the type-token ratio. A fixed window makes the ratio independent of text length
-/// (Covington and McFall, "Cutting the Gordian knot", 2010).
+/// Size in words of the sliding window for the type-token ratio. A fixed window makes the ratio independent of text
+/// length (Covington and McFall, "Cutting the Gordian knot", 2010).
 const WINDOW: usize = 50;
 
 /// Sliding window of 50 words that measures lexical diversity as the share of distinct words.

@@ -73,7 +73,7 @@ impl GroundingSourceIndex {
     pub(super) fn supports_sentence(
         &self,
         sentence: &[StemmedWord],
-        is_ordered: bool,
+        has_natural_word_order: bool,
     ) -> Option<bool> {
         let (mut content, mut pairs, mut kept, mut row) = (0, 0, 0, 0);
         let mut before: Option<StemmedWord> = None;
@@ -94,7 +94,8 @@ impl GroundingSourceIndex {
             before = Some(*term);
         }
         let has_function = sentence.iter().any(|term| term.role == GroundingWordClass::Function);
-        (content > 1).then_some(is_known && is_ordered && has_function && kept * 2 >= pairs)
+        (content > 1)
+            .then_some(is_known && has_natural_word_order && has_function && kept * 2 >= pairs)
     }
 }
 

@@ -7,8 +7,8 @@ const SPAN: u32 = 1024;
 /// Approximate number of words in a 1024-character block of prose.
 pub(super) const SPAN_WORDS: usize = 200;
 
-/// Character entropy range of English prose, in bits per visible character. Blocks of 1024 characters lie well within
-/// it.
+/// Range of character entropy that is normal for a 1024-character block of English prose, in bits per visible
+/// character.
 const PROSE_ENTROPY: std::ops::Range<f64> = 3.4..5.5;
 
 /// Counter of the 1024-character blocks of a text whose entropy is too high or too low for prose.
@@ -24,8 +24,8 @@ impl EntropyOutlierCounter {
         Self { counts: [0; 256], read: 0, odd: 0 }
     }
 
-    pub(super) fn push_char(&mut self, code: u8) {
-        self.counts[usize::from(code)] += 1;
+    pub(super) fn push_char(&mut self, normalized_char: u8) {
+        self.counts[usize::from(normalized_char)] += 1;
         self.read += 1;
         if self.read == SPAN {
             self.odd += usize::from(!PROSE_ENTROPY.contains(&entropy(&self.counts)));
@@ -77,9 +77,9 @@ pub(super) struct NgramRepeatDetector {
 }
 
 impl NgramRepeatDetector {
-    /// Creates a detector sized for a text of `bytes` bytes.
-    pub(super) fn new(bytes: usize) -> Self {
-        let slots = (bytes / 4).clamp(64, NGRAMS_MAX).next_power_of_two();
+    /// Creates a detector sized for a text of `text_len_bytes` bytes.
+    pub(super) fn new(text_len_bytes: usize) -> Self {
+        let slots = (text_len_bytes / 4).clamp(64, NGRAMS_MAX).next_power_of_two();
         Self { seen: vec![0; slots], last: [0; NGRAM_WORDS], read: 0, fresh: 0, repeated: 0 }
     }
 

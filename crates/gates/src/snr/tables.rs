@@ -16,8 +16,8 @@ pub const FOREIGN_MAX: usize = 1024;
 
 /// Magic bytes at the start of the file with the signal-to-noise scorer's language model tables.
 pub const MAGIC: &[u8; 8] = b"bizsnr1\n";
-/// Byte offset in the language model table file of the letter trigram costs (negative log probabilities): one byte each, in
-/// sixteenths of a bit.
+/// Byte offset in the language model table file of the letter trigram costs (negative log probabilities): one byte
+/// each, in sixteenths of a bit.
 pub const TRIGRAMS: usize = MAGIC.len();
 /// Byte offset in the language model file of the bigram table, which scores how likely one word class is to follow
 /// another. Each entry is an `i8` log-likelihood ratio, in units of 1/16 bit.

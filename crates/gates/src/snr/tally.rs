@@ -2,8 +2,8 @@
 //! repetition, so repeating good text cannot raise the score.
 
 use super::classes::{
-    CAPITAL, END, SentenceSplitter, is_capitalized_mid_sentence, is_trailing_punctuation,
-    punctuation_class, sentence_start_word_class,
+    CAPITAL, END, SentenceSplitter, bigram_context_for_first_word, is_capitalized_mid_sentence,
+    is_trailing_punctuation, punctuation_class,
 };
 use super::diversity::LexicalDiversityWindow;
 use super::grounding::{
@@ -35,7 +35,8 @@ struct SentenceStats {
     /// Number of words that are function words (articles, prepositions) of languages other than English.
     others: usize,
     letters: u64,
-    /// Summed negative log probability of the letter trigrams, in sixteenths of a bit.
+    /// Measure of how unlike English the spelling is: the summed negative log probability of all three-letter
+    /// sequences, in units of 1/16 bit.
     cost: u64,
     pairs: u64,
     order: i64,
@@ -192,7 +193,7 @@ impl TextStatsBuilder<'_> {
     fn push_word(&mut self, word: &Word<'_>) {
         let (class, _) = tables::lookup_word_class(word);
         if self.sentence.words == 0 {
-            self.last = sentence_start_word_class(word);
+            self.last = bigram_context_for_first_word(word);
         }
         if is_capitalized_mid_sentence(word, self.sentence.words == 0) {
             self.push_word_class(CAPITAL);

@@ -250,7 +250,7 @@ impl WordTokenizer<'_> {
     }
 
     /// Classifies the buffered characters `start..end` as words, a number, code or encoded data, and emits them.
-    fn classify_and_emit_tokens(&mut self, start: usize, end: usize, run_len: usize) {
+    fn classify_and_emit_tokens(&mut self, start: usize, end: usize, untrimmed_len: usize) {
         let shape = TokenCharStats::from_chars(&self.run[start..end], &self.capital[start..end]);
         if shape.foreign > 0 {
             self.counts.foreign += shape.foreign;
@@ -259,9 +259,9 @@ impl WordTokenizer<'_> {
             }
         }
         let hash = |run: &[u8]| run.iter().fold(SEED, |hash, &code| fnv1a_step(hash, code));
-        if run_len >= BLOB_MIN && shape.looks_encoded() {
+        if untrimmed_len >= BLOB_MIN && shape.looks_encoded() {
             // Count a blob as several words, so that it cannot evade scoring as too short.
-            for part in 0..run_len.div_ceil(8).min(RUN_MAX) {
+            for part in 0..untrimmed_len.div_ceil(8).min(RUN_MAX) {
                 let hash = mix_hash_bits(hash(&self.run[start..end]) ^ part as u64);
                 self.emit_word(start, WordKind::Blob, hash, 0..0);
             }
@@ -312,7 +312,7 @@ impl WordTokenizer<'_> {
 
     fn emit_word(
         &mut self,
-        first: usize,
+        first_char_index: usize,
         kind: WordKind,
         hash: u64,
         letters: std::ops::Range<usize>,
@@ -323,7 +323,7 @@ impl WordTokenizer<'_> {
             letters: &self.run[letters],
             hash,
             kind,
-            is_capital: self.capital[first],
+            is_capital: self.capital[first_char_index],
             is_upper,
         }));
     }
@@ -350,10 +350,10 @@ struct TokenCharStats {
 }
 
 impl TokenCharStats {
-    fn from_chars(run: &[u8], capital: &[bool]) -> Self {
-        let mut shape = Self { length: run.len(), ..Self::default() };
+    fn from_chars(chars: &[u8], is_uppercase: &[bool]) -> Self {
+        let mut shape = Self { length: chars.len(), ..Self::default() };
         let mut last = 0;
-        for (&code, &is_capital) in run.iter().zip(capital) {
+        for (&code, &is_capital) in chars.iter().zip(is_uppercase) {
             let class = match code {
                 b'a'..=b'z' if is_capital => 1,
                 b'a'..=b'z' => 2,
@@ -395,21 +395,24 @@ impl TokenCharStats {
 }
 
 /// Whether the character can start or end a word, as opposed to surrounding punctuation.
-const fn is_word_char(code: u8) -> bool {
-    code.is_ascii_alphanumeric() || code == HOMOGLYPH || code == OTHER
+const fn is_word_char(byte: u8) -> bool {
+    byte.is_ascii_alphanumeric() || byte == HOMOGLYPH || byte == OTHER
 }
 
-/// Whether `run` is a dotted abbreviation such as `e.g`, `i.e` or `U.S`.
-fn is_abbreviation(run: &[u8]) -> bool {
+/// Whether `chars` is a dotted abbreviation such as `e.g`, `i.e` or `U.S`.
+fn is_abbreviation(chars: &[u8]) -> bool {
     let is_of_form = |(at, code): (usize, &u8)| match at % 2 {
         0 => code.is_ascii_lowercase(),
         _ => *code == b'.',
     };
-    run.len() > 2 && run.len() < 10 && run.len() % 2 == 1 && run.iter().enumerate().all(is_of_form)
+    chars.len() > 2
+        && chars.len() < 10
+        && chars.len() % 2 == 1
+        && chars.iter().enumerate().all(is_of_form)
 }
 
-const fn leading_punctuation(code: u8) -> Option<Punctuation> {
-    match code {
+const fn leading_punctuation(byte: u8) -> Option<Punctuation> {
+    match byte {
         b'(' | b'[' | b'{' => Some(Punctuation::Open),
         b'-' | SYMBOL => Some(Punctuation::Dash),
         b',' => Some(Punctuation::Comma),
@@ -421,8 +424,8 @@ const fn leading_punctuation(code: u8) -> Option<Punctuation> {
     }
 }
 
-const fn trailing_punctuation(code: u8) -> Option<Punctuation> {
-    match leading_punctuation(code) {
+const fn trailing_punctuation(byte: u8) -> Option<Punctuation> {
+    match leading_punctuation(byte) {
         Some(Punctuation::Open) => None,
         mark => mark,
     }
@@ -431,8 +434,8 @@ const fn trailing_punctuation(code: u8) -> Option<Punctuation> {
 const SEED: u64 = 0xCBF2_9CE4_8422_2325;
 
 /// Adds one byte to an FNV-1a hash.
-const fn fnv1a_step(hash: u64, code: u8) -> u64 {
-    (hash ^ code as u64).wrapping_mul(0x0000_0100_0000_01B3)
+const fn fnv1a_step(hash: u64, byte: u8) -> u64 {
+    (hash ^ byte as u64).wrapping_mul(0x0000_0100_0000_01B3)
 }
 
 /// Mixes the bits of a hash (the `SplitMix64` finalizer).

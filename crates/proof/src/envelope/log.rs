@@ -164,14 +164,15 @@ pub struct EnvelopeRetentionClock {
 }
 
 impl EnvelopeRetentionClock {
-    /// Creates a retention clock that continues from `newest_ms`, the timestamp of the newest log entry.
-    pub fn resume_from(newest_ms: Option<i64>) -> Self {
-        let known = newest_ms.filter(|newest_ms| *newest_ms >= CLOCK_MIN_MS);
-        Self { at_ms: known.map(|newest_ms| newest_ms.saturating_add(DAY_MS)) }
+    /// Creates a retention clock that continues from `newest_envelope_ms`, the timestamp of the newest log entry.
+    pub fn resume_from(newest_envelope_ms: Option<i64>) -> Self {
+        let known =
+            newest_envelope_ms.filter(|newest_envelope_ms| *newest_envelope_ms >= CLOCK_MIN_MS);
+        Self { at_ms: known.map(|newest_envelope_ms| newest_envelope_ms.saturating_add(DAY_MS)) }
     }
 
-    /// Moves this clock to the system time `wall_clock_ms`, but forward by at most 24 times `elapsed_ms`, the real time
-    /// since the last call. Returns the new time in Unix milliseconds.
+    /// Sets this clock to the system time `wall_clock_ms`, and returns its new time in Unix milliseconds. To resist
+    /// jumps of the system clock, it advances by at most 24 times `elapsed_ms`, the real time since the last call.
     pub fn advance_toward_wall_clock(&mut self, wall_clock_ms: i64, elapsed_ms: i64) -> i64 {
         if wall_clock_ms >= CLOCK_MIN_MS {
             let most = |at_ms: i64| at_ms.saturating_add(elapsed_ms.saturating_mul(24));

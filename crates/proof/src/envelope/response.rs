@@ -15,8 +15,8 @@ use crate::question::{Question, Salt};
 /// differ because a streamed response is dated when it starts, but signed when it ends.
 const CREATED_SKEW_S_MAX: f64 = 86_400.0;
 
-/// Names of the fields that a signed payload omits when they are null, false or empty. If one is omitted, verification
-/// rejects an API response that shows any other value for it.
+/// Fields that are left out of a signed payload when they are null, false or empty. If the payload lacks one, the API
+/// response must not show a value for it either, or verification fails.
 const OPTIONAL_FIELDS: [&str; 8] = [
     "text",
     "model",
@@ -28,11 +28,11 @@ const OPTIONAL_FIELDS: [&str; 8] = [
     "tokens_estimated",
 ];
 
-/// JSON fields in which the supported inference APIs return an answer. A response may have at most one, so that a client
-/// cannot read a text that was not compared with the signed one.
+/// Names of the JSON fields that hold the generated text in the supported inference APIs. Verification rejects a
+/// response with more than one of them, because only one is compared with the signed text.
 const ANSWER_FIELDS: [&str; 5] = ["choices", "output", "content", "message", "response"];
 
-/// Maximum number of key rotations in a bundle.
+/// Maximum number of key rotation records in a bundle (a file with a signed answer and its proofs).
 const KEY_ROTATIONS_MAX: usize = 1024;
 
 const MIXED_FORMATS: &str =
@@ -41,7 +41,8 @@ const MIXED_FORMATS: &str =
 /// Unsigned fields of the API response or bundle that contains an envelope, to be compared with the signed values.
 #[derive(Debug, Default)]
 pub(super) struct UnsignedResponseFields {
-    /// Unsigned values from the response, keyed by the name of the signed envelope or payload field that each must match.
+    /// Unsigned values from the response, keyed by the name of the signed envelope or payload field that each must
+    /// match.
     fields: Map<String, Value>,
     /// Tool calls, as [`normalize_tool_call`] returns them; `None` if the response does not show them.
     calls: Option<Vec<Value>>,
@@ -88,7 +89,7 @@ pub(super) fn extract_document_envelopes(
             };
             if claims.key_rotations.len() > KEY_ROTATIONS_MAX {
                 return Err(format!(
-                    "the bundle's key_rotations has more than {KEY_ROTATIONS_MAX} records"
+                    "too many key rotation records in the proof bundle: the limit is {KEY_ROTATIONS_MAX}"
                 ));
             }
             Ok(vec![EnvelopeWithUnsignedFields { envelope, claims: Some(claims) }])
@@ -130,7 +131,7 @@ fn extract_api_response_envelopes(
             proof["envelope"].as_object().ok_or("bizra.envelope is not a JSON object")?;
         let mut claims = match response["choices"].is_null() {
             false => read_openai_choice_fields(choices.get(index).unwrap_or(&Value::Null)),
-            true => read_single_answer_response(response),
+            true => read_response_fields_without_choices(response),
         };
         let mut claim = |name: &str, value: &Value| {
             claims.fields.extend((!value.is_null()).then(|| (name.to_owned(), value.clone())));
@@ -152,7 +153,8 @@ fn extract_api_response_envelopes(
         if index == 0 {
             claim("model", &response["model"]);
             claim("model_digest", &response["system_fingerprint"]);
-            let (prompt_tokens, completion_tokens) = token_counts(response, choices);
+            let (prompt_tokens, completion_tokens) =
+                prompt_and_completion_token_counts(response, choices);
             claim("prompt_tokens", &json!(prompt_tokens));
             claim("completion_tokens", &json!(completion_tokens));
         }
@@ -162,19 +164,22 @@ fn extract_api_response_envelopes(
             json!(id.map(|it| it.to_string()))
         });
         let created = response.get("created").unwrap_or(&response["created_at"]);
-        claims.created_s = created.as_f64().or_else(|| unix_seconds(created));
+        claims.created_s = created.as_f64().or_else(|| rfc3339_to_unix_seconds(created));
         claims.salt = deserialize_optional_field(proof.get("salt").cloned(), "bizra.salt")?;
         all.push(EnvelopeWithUnsignedFields { envelope: envelope.clone(), claims: Some(claims) });
     }
     Ok(all)
 }
 
-fn unix_seconds(time: &Value) -> Option<f64> {
+fn rfc3339_to_unix_seconds(time: &Value) -> Option<f64> {
     Some(time.as_str()?.parse::<jiff::Timestamp>().ok()?.as_second() as f64)
 }
 
 /// Returns the prompt and completion token counts that a response claims for its first choice.
-fn token_counts(response: &Value, choices: &[Value]) -> (Option<f64>, Option<f64>) {
+fn prompt_and_completion_token_counts(
+    response: &Value,
+    choices: &[Value],
+) -> (Option<f64>, Option<f64>) {
     let count = |pointers: [&str; 4]| pointers.iter().find_map(|it| response.pointer(it)?.as_f64());
     let prompt = count([
         "/usage/prompt_tokens",
@@ -200,8 +205,8 @@ fn json_array_items(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
-fn concat_string_field<'v>(parts: impl Iterator<Item = &'v Value>, name: &str) -> String {
-    parts.filter_map(|it| it[name].as_str()).collect()
+fn concat_string_field<'v>(parts: impl Iterator<Item = &'v Value>, field_name: &str) -> String {
+    parts.filter_map(|it| it[field_name].as_str()).collect()
 }
 
 fn normalize_openai_tool_calls(calls: &Value) -> Vec<Value> {
@@ -241,7 +246,7 @@ fn read_openai_choice_fields(choice: &Value) -> UnsignedResponseFields {
 
 /// Extracts the unsigned fields of an API response that has one answer rather than `choices` (OpenAI Responses,
 /// Anthropic, Ollama or infill), for comparison with the signed values.
-fn read_single_answer_response(response: &Value) -> UnsignedResponseFields {
+fn read_response_fields_without_choices(response: &Value) -> UnsignedResponseFields {
     let of_type = |list: &'static str, kind: &'static str| {
         json_array_items(&response[list]).filter(move |it| it["type"] == kind)
     };
@@ -310,9 +315,10 @@ fn normalize_tool_call(name: Value, arguments: &Value) -> Value {
     json!({ "name": name, "arguments": arguments })
 }
 
-/// Returns the names under which the supported inference APIs may report the envelope's finish reason `signed`.
-fn finish_reason_synonyms(signed: &str) -> &'static [&'static str] {
-    match signed {
+/// Returns the names under which the supported inference APIs may report the envelope's finish reason
+/// `signed_finish_reason`.
+fn finish_reason_synonyms(signed_finish_reason: &str) -> &'static [&'static str] {
+    match signed_finish_reason {
         "stop" => &["stop", "end_turn", "stop_sequence", "completed", "eos", "word"],
         "tool_calls" => &["tool_calls", "tool_use", "completed", "stop"],
         _ => &["length", "max_tokens", "incomplete", "limit"],
@@ -320,7 +326,7 @@ fn finish_reason_synonyms(signed: &str) -> &'static [&'static str] {
 }
 
 /// Whether two JSON values have the same canonical form (RFC 8785), in which 1.0 equals 1.
-fn is_canonically_equal(one: &Value, other: &Value) -> bool {
+fn is_equal_as_canonical_json(one: &Value, other: &Value) -> bool {
     to_canonical_bytes(one) == to_canonical_bytes(other)
 }
 
@@ -341,7 +347,7 @@ impl UnsignedResponseFields {
             let name = if name == "output_text" { "text" } else { name };
             let is_signed = match envelope.get(name).or_else(|| payload.get(name)) {
                 Some(signed) => {
-                    is_canonically_equal(signed, value)
+                    is_equal_as_canonical_json(signed, value)
                         || name == "text" && self.is_echoed_prompt_plus_answer(value, payload)
                 }
                 None => {
@@ -357,11 +363,9 @@ impl UnsignedResponseFields {
         }
         let signed_calls = json_array_items(&payload["tool_calls"])
             .map(|it| normalize_tool_call(it["name"].clone(), &it["arguments"]));
-        if self
-            .calls
-            .as_ref()
-            .is_some_and(|calls| !is_canonically_equal(&json!(calls), &signed_calls.collect()))
-        {
+        if self.calls.as_ref().is_some_and(|calls| {
+            !is_equal_as_canonical_json(&json!(calls), &signed_calls.collect())
+        }) {
             return Err("the response's tool calls differ from the signed ones".to_owned());
         }
         let reasoning_hash = || domain_separated_digest(self.reasoning.as_bytes()).to_hex();
@@ -377,7 +381,7 @@ impl UnsignedResponseFields {
         if self.id.as_ref().is_some_and(|id| *id != envelope["id"]) {
             return differs("id");
         }
-        match self.created_s.zip(unix_seconds(&envelope["timestamp"])) {
+        match self.created_s.zip(rfc3339_to_unix_seconds(&envelope["timestamp"])) {
             Some((claimed, signed)) if (claimed - signed).abs() > CREATED_SKEW_S_MAX => {
                 differs("created")
             }
@@ -416,7 +420,8 @@ impl UnsignedResponseFields {
         Ok(Some(question))
     }
 
-    /// Builds a bundle from the verified `envelope`, its `question`, and the document's salt, reasoning and proofs.
+    /// Builds a bundle (a self-contained proof for offline verification) from the verified `envelope`, the model's
+    /// input `question`, and the salt, reasoning and proofs that came with the envelope.
     pub(super) fn into_bundle(self, envelope: Value, question: Option<Question>) -> Bundle {
         let Self { salt, reasoning, log_proof, key_rotations, .. } = self;
         let text = envelope["payload"]["text"].as_str().map(str::to_owned);

@@ -22,7 +22,7 @@ pub const FUTURE_MS_MAX: i64 = 30_000;
 /// envelope, the `bizra` member and the API response around it.
 pub(super) const DOCUMENT_DEPTH_MAX: usize = DEPTH_MAX + 3;
 
-/// Fields that every envelope must have: all except `payload`, which may be withheld.
+/// Required JSON fields of an envelope. `payload` is not among them, because an envelope may be shared without it.
 pub(super) const FIELDS: [&str; 12] = [
     "id",
     "version",
@@ -96,14 +96,14 @@ impl VerifyReport {
     }
 
     /// Records a passed check.
-    pub fn record_pass(&mut self, check: &'static str, detail: Option<String>) {
-        self.checks.push(VerificationStepResult { check, passed: true, detail });
+    pub fn record_pass(&mut self, check_name: &'static str, detail: Option<String>) {
+        self.checks.push(VerificationStepResult { check: check_name, passed: true, detail });
     }
 
     /// Records the failed check and sets the reject code.
-    pub fn record_failure(&mut self, check: &'static str, code: RejectCode, error: String) {
+    pub fn record_failure(&mut self, check_name: &'static str, code: RejectCode, error: String) {
         self.checks.push(VerificationStepResult {
-            check,
+            check: check_name,
             passed: false,
             detail: Some(error.clone()),
         });
@@ -144,7 +144,7 @@ pub struct VerifiedEnvelope {
     pub timestamp_ms: i64,
     /// Time to live in seconds.
     pub ttl_s: u32,
-    /// The only node that may consume the envelope; `None` for any.
+    /// Id of the node that the envelope is addressed to; `None` if any node may accept it.
     pub audience: Option<NodeId>,
     /// Digest of the payload.
     pub content_hash: Digest,
@@ -178,11 +178,11 @@ pub fn verify(bytes: &[u8], now_ms: i64, options: &VerifyOptions) -> VerifyRepor
 
 /// Verifies each serialized envelope in order, exactly as [`verify`] does, and returns the reports.
 pub fn verify_many<B: AsRef<[u8]>>(
-    items: &[B],
+    envelopes: &[B],
     now_ms: i64,
     options: &VerifyOptions,
 ) -> Vec<VerifyReport> {
-    items.iter().map(|bytes| verify(bytes.as_ref(), now_ms, options)).collect()
+    envelopes.iter().map(|bytes| verify(bytes.as_ref(), now_ms, options)).collect()
 }
 
 /// Verifies a serialized envelope and returns the report and, if valid, its fields.
@@ -191,8 +191,8 @@ pub fn verify_many<B: AsRef<[u8]>>(
 /// provenance checks need state and are left to the caller.
 ///
 /// `bytes` is an envelope, a [`Bundle`] or another object with an `envelope` member, or an OpenAI, Anthropic or Ollama
-/// response with an envelope in `bizra`. The unsigned fields outside the envelope must equal the signed values, so that the
-/// client reads what was signed. Of several choices all are verified, and the first is returned.
+/// response with an envelope in `bizra`. The unsigned fields outside the envelope must equal the signed values, so that
+/// the client reads what was signed. Of several choices all are verified, and the first is returned.
 pub fn verify_and_parse(
     bytes: &[u8],
     now_ms: i64,
@@ -206,7 +206,8 @@ pub fn verify_and_parse(
     (report, verified.map(take_payload))
 }
 
-/// As [`verify_and_parse`], and also returns the document's parts as a bundle. Its `log_proof` is not verified here.
+/// Verifies like [`verify_and_parse`], and also returns a [`Bundle`]: the envelope with the prompt and proofs that came
+/// with it. The bundle's transparency log proof (`log_proof`) is not verified here.
 pub fn verify_and_extract_bundle(
     bytes: &[u8],
     now_ms: i64,
@@ -282,8 +283,8 @@ pub fn extract_well_formed_envelope(bytes: &[u8]) -> Result<Value, (RejectCode, 
 
 struct FailedCheck(&'static str, RejectCode, String);
 
-fn schema_error(check: &'static str, error: impl Into<String>) -> FailedCheck {
-    FailedCheck(check, RejectCode::RejectSchema, error.into())
+fn schema_error(check_name: &'static str, error: impl Into<String>) -> FailedCheck {
+    FailedCheck(check_name, RejectCode::RejectSchema, error.into())
 }
 
 /// Parses a JSON document and returns its first envelope, plus those of any further OpenAI completion choices.
@@ -330,7 +331,8 @@ fn run_checks(
 
     if form.sender != NodeId::from_public_key(&form.key) {
         let error =
-            "the sender id does not match public_key (it must be its first 16 bytes)".to_owned();
+            "the sender id does not match public_key (the id must be the key's first 16 bytes)"
+                .to_owned();
         return Err(FailedCheck("sender", RejectCode::RejectSenderMismatch, error));
     }
     report.record_pass("sender", None);
@@ -438,7 +440,7 @@ impl UnverifiedEnvelopeHeader {
             let name: String = name.chars().take(32).collect();
             return Err(schema_error("form", format!("unknown field {name:?}")));
         }
-        check_gates_field(&envelope["gates"])?;
+        validate_gate_results_field(&envelope["gates"])?;
         let audience = match &envelope["audience"] {
             Value::Null => None,
             _ => Some(parse_field(envelope, "audience", |text| NodeId::from_hex(text).ok())?),
@@ -470,11 +472,11 @@ impl UnverifiedEnvelopeHeader {
 
 fn required_field<'a>(
     envelope: &'a Map<String, Value>,
-    check: &'static str,
+    check_name: &'static str,
     name: &str,
 ) -> Result<&'a Value, FailedCheck> {
     let missing =
-        || FailedCheck(check, RejectCode::RejectMissingField, format!("{name} is missing"));
+        || FailedCheck(check_name, RejectCode::RejectMissingField, format!("{name} is missing"));
     envelope.get(name).ok_or_else(missing)
 }
 
@@ -506,7 +508,7 @@ fn parse_parents(provenance: &Value) -> Result<Vec<ParentEnvelopeRef>, FailedChe
     parents.iter().map(|value| parent(value).ok_or_else(wrong)).collect()
 }
 
-fn check_gates_field(gates: &Value) -> Result<(), FailedCheck> {
+fn validate_gate_results_field(gates: &Value) -> Result<(), FailedCheck> {
     match gates {
         Value::Null => Ok(()),
         Value::Object(_) => match to_canonical_bytes(gates) {
@@ -534,7 +536,10 @@ fn check_freshness(
         if !options.requires_fresh {
             return Ok(Some(describe_age(age_ms / 1000)));
         }
-        let error = format!("the envelope is {} s old and its ttl is {ttl_s} s", age_ms / 1000);
+        let error = format!(
+            "the envelope has expired: it is {} s old and its ttl is {ttl_s} s",
+            age_ms / 1000
+        );
         return Err(FailedCheck("time", RejectCode::RejectExpired, error));
     }
     if age_ms < -options.future_ms_max {
@@ -552,7 +557,8 @@ fn describe_age(age_s: i64) -> String {
     format!("made {count} {unit}{} ago", if count == 1 { "" } else { "s" })
 }
 
-/// Verifies the payload hash. If the payload is withheld, returns a detail message that says so.
+/// Checks that the payload matches its signed hash. If the envelope was shared without its payload, succeeds with a
+/// note for the verification report.
 fn verify_payload_hash(
     payload: Option<&Value>,
     hash: Digest,

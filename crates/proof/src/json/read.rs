@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use serde_json::{Map, Number, Value};
 
-use super::scan::plain_string_prefix_len;
+use super::scan::prefix_len_needing_no_escape;
 use super::{INTEGER_MAX, JsonError, JsonErrorKind, check_float};
 
 /// Number of object keys that are searched linearly; further keys go into a set.
@@ -158,9 +158,13 @@ impl<'a> JsonReader<'a> {
     }
 
     #[inline]
-    fn expect_byte(&mut self, byte: u8, name: &'static str) -> Result<(), JsonError> {
+    fn expect_byte(
+        &mut self,
+        byte: u8,
+        expected_description: &'static str,
+    ) -> Result<(), JsonError> {
         if self.peek() != Some(byte) {
-            return Err(self.error_at_cursor(JsonErrorKind::Syntax(name)));
+            return Err(self.error_at_cursor(JsonErrorKind::Syntax(expected_description)));
         }
         self.at += 1;
         Ok(())
@@ -250,9 +254,9 @@ impl<'a> JsonReader<'a> {
         }
     }
 
-    /// Parses a string. Borrows it if it has no escapes; otherwise decodes it only if `should_decode`.
+    /// Parses a string. Borrows it if it has no escapes; otherwise decodes it only if `should_decode_escapes`.
     #[inline]
-    fn parse_string(&mut self, should_decode: bool) -> Result<Cow<'a, str>, JsonError> {
+    fn parse_string(&mut self, should_decode_escapes: bool) -> Result<Cow<'a, str>, JsonError> {
         self.expect_byte(b'"', "'\"'")?;
         let plain = self.take_unescaped_chars();
         if self.peek() == Some(b'"') {
@@ -262,7 +266,7 @@ impl<'a> JsonReader<'a> {
         let mut read = std::mem::take(&mut self.decoded);
         read.clear();
         self.parse_string_rest(plain, |part| {
-            if should_decode {
+            if should_decode_escapes {
                 read.push_str(part);
             }
         })?;
@@ -274,12 +278,13 @@ impl<'a> JsonReader<'a> {
     #[inline]
     fn take_unescaped_chars(&mut self) -> &'a str {
         let (text, start) = (self.text, self.at);
-        self.at += plain_string_prefix_len(&text.as_bytes()[start..]);
+        self.at += prefix_len_needing_no_escape(&text.as_bytes()[start..]);
         // Both ends are adjacent to an ASCII byte, so they are character boundaries.
         &text[start..self.at]
     }
 
-    /// Parses the rest of a string after its unescaped prefix `unescaped_prefix`, passing each decoded fragment to `on_fragment`.
+    /// Parses the rest of a string after its unescaped prefix `unescaped_prefix`, passing each decoded fragment to
+    /// `on_fragment`.
     fn parse_string_rest(
         &mut self,
         mut unescaped_prefix: &'a str,

@@ -5,10 +5,10 @@ const HIGH_BITS: u64 = ONES << 7;
 
 /// Length of the prefix that contains no quote, backslash or control character.
 #[inline]
-pub(super) fn plain_string_prefix_len(bytes: &[u8]) -> usize {
+pub(super) fn prefix_len_needing_no_escape(bytes: &[u8]) -> usize {
     let mut at = 0;
     while let Some(word) = bytes[at..].first_chunk() {
-        let special = special_byte_mask(u64::from_le_bytes(*word));
+        let special = quote_backslash_or_control_mask(u64::from_le_bytes(*word));
         if special != 0 {
             return at + special.trailing_zeros() as usize / 8;
         }
@@ -19,13 +19,15 @@ pub(super) fn plain_string_prefix_len(bytes: &[u8]) -> usize {
 }
 
 /// Returns a mask whose lowest set bit marks the first quote, backslash or control character among the eight bytes of
-/// `word`. Higher bits may be set spuriously.
+/// `eight_bytes`. Higher bits may be set spuriously.
 #[inline]
-fn special_byte_mask(word: u64) -> u64 {
+fn quote_backslash_or_control_mask(eight_bytes: u64) -> u64 {
     // Sets the top bit of each byte that is below both `least` and 0x80.
-    let below = |word: u64, least: u64| word.wrapping_sub(ONES * least) & !word & HIGH_BITS;
-    let is = |byte: u8| below(word ^ (ONES * u64::from(byte)), 1);
-    below(word, 0x20) | is(b'"') | is(b'\\')
+    let below = |eight_bytes: u64, least: u64| {
+        eight_bytes.wrapping_sub(ONES * least) & !eight_bytes & HIGH_BITS
+    };
+    let is = |byte: u8| below(eight_bytes ^ (ONES * u64::from(byte)), 1);
+    below(eight_bytes, 0x20) | is(b'"') | is(b'\\')
 }
 
 #[cfg(test)]
@@ -42,7 +44,7 @@ mod tests {
                 let mut bytes = [b'a'; 20];
                 bytes[place] = byte;
                 assert_eq!(
-                    plain_string_prefix_len(&bytes),
+                    prefix_len_needing_no_escape(&bytes),
                     if is_special { place } else { 20 },
                     "{byte:#x}"
                 );
@@ -54,7 +56,7 @@ mod tests {
         #[test]
         fn the_first_special_byte_is_found(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
             let found = bytes.iter().position(|byte| matches!(byte, b'"' | b'\\' | 0..=0x1f));
-            prop_assert_eq!(plain_string_prefix_len(&bytes), found.unwrap_or(bytes.len()));
+            prop_assert_eq!(prefix_len_needing_no_escape(&bytes), found.unwrap_or(bytes.len()));
         }
     }
 }

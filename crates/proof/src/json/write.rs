@@ -8,7 +8,7 @@ use std::io::Write;
 
 use serde_json::{Map, Number, Value};
 
-use super::scan::plain_string_prefix_len;
+use super::scan::prefix_len_needing_no_escape;
 use super::{DEPTH_MAX, JsonErrorKind, check_number};
 
 /// Writes a value with at most `depth_left` further levels of nesting.
@@ -56,7 +56,7 @@ pub(super) fn write_compact_object(members: &Map<String, Value>, out: &mut Vec<u
 
 /// Estimates the serialized size of a value generously, so that its buffer rarely has to grow.
 pub(super) fn size_hint_bytes(value: &Value) -> usize {
-    /// Room for a key or a number, with its punctuation.
+    /// Estimated size in bytes of a serialized JSON key or number, including its punctuation.
     const OVERHEAD_BYTES: usize = 24;
     OVERHEAD_BYTES
         + match value {
@@ -128,7 +128,7 @@ pub(super) fn write_string(text: &str, out: &mut Vec<u8>) {
     out.push(b'"');
     let mut rest = text.as_bytes();
     loop {
-        let (plain, special) = rest.split_at(plain_string_prefix_len(rest));
+        let (plain, special) = rest.split_at(prefix_len_needing_no_escape(rest));
         out.extend_from_slice(plain);
         let Some((byte, after)) = special.split_first() else { break };
         write_escape(*byte, out);

@@ -29,8 +29,8 @@ pub enum NoteError {
 /// Snapshot of a transparency log: its size and Merkle root hash at one point in time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
-    /// Transparency log id: 128 random bits, generated when the node's database is created. A copy of the database gets a
-    /// new id.
+    /// Transparency log id: 128 random bits, generated when the node's database is created. A copy of the database gets
+    /// a new id.
     pub log: [u8; 16],
     /// Number of entries.
     pub size: u64,
@@ -41,10 +41,11 @@ pub struct Checkpoint {
 impl Checkpoint {
     /// First line of the checkpoint's text form (the "origin"), which names both the log and its signing key.
     pub fn origin(&self) -> String {
-        format_origin_line(&self.log)
+        format_checkpoint_origin_line(&self.log)
     }
 
-    /// Bytes to sign with [`SignaturePurpose::Log`]: the checkpoint's text without its fixed prefix, which signing adds back.
+    /// Bytes to sign with [`SignaturePurpose::Log`]: the checkpoint's text without its fixed prefix, which signing adds
+    /// back.
     pub fn signing_bytes(&self) -> Vec<u8> {
         self.to_text().split_off(LOG_TAG.len()).into_bytes()
     }
@@ -77,8 +78,8 @@ impl Checkpoint {
     }
 }
 
-fn format_origin_line(log: &[u8; 16]) -> String {
-    format!("{}{}", String::from_utf8_lossy(LOG_TAG), crate::bytes::to_hex(log))
+fn format_checkpoint_origin_line(log_id: &[u8; 16]) -> String {
+    format!("{}{}", String::from_utf8_lossy(LOG_TAG), crate::bytes::to_hex(log_id))
 }
 
 fn log_id_from_origin(origin: &str) -> Option<[u8; 16]> {
@@ -150,14 +151,15 @@ impl LogVerifierKey {
     }
 
     fn id(&self) -> [u8; 4] {
-        key_id(&format_origin_line(&self.log), self.key.as_bytes())
+        key_id(&format_checkpoint_origin_line(&self.log), self.key.as_bytes())
     }
 }
 
 impl fmt::Display for LogVerifierKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = [&[ED25519], &self.key.as_bytes()[..]].concat();
-        let (name, id) = (format_origin_line(&self.log), crate::bytes::to_hex(&self.id()));
+        let (name, id) =
+            (format_checkpoint_origin_line(&self.log), crate::bytes::to_hex(&self.id()));
         write!(f, "{name}+{id}+{}", STANDARD.encode(key))
     }
 }

@@ -1,9 +1,9 @@
 //! Tiles (C2SP tlog-tiles): the Merkle tree split into immutable files of up to 256 hashes.
 
-/// Hashes in a full tile.
+/// Number of hashes in a full tile (a block of Merkle tree hashes that is served as one file).
 pub const TILE_HASHES: u64 = 256;
 
-/// Number of tile levels in the largest possible tree.
+/// Maximum number of tile levels. Each tile spans 8 levels of the Merkle tree, so this covers 2^64 log entries.
 const LEVELS: u8 = 8;
 
 /// Position and size of a tile: a block of up to 256 consecutive Merkle tree hashes, which is served as one file.
@@ -27,7 +27,8 @@ impl Tile {
         (left > 0).then_some(Self { level, index, width: left.min(TILE_HASHES) })
     }
 
-    /// Path relative to `tile/`, such as `0/x001/234.p/5`.
+    /// Returns the tile's URL path relative to `tile/`. For example, `0/x001/234.p/5` is level 0, index 1234, partially
+    /// filled with 5 hashes.
     pub fn path(&self) -> String {
         format!("{}/{}", self.level, self.encode_index_as_path())
     }

@@ -18,9 +18,9 @@ pub struct MerkleTree<R> {
 }
 
 impl<E, R: FnMut(Tile) -> Result<Vec<Hash>, E>> MerkleTree<R> {
-    /// Creates a tree that loads its tiles through `read`.
-    pub fn new(size: u64, read: R) -> Self {
-        Self { size, read, tiles: BTreeMap::new() }
+    /// Creates a tree that loads its tiles through `read_tile`.
+    pub fn new(size: u64, read_tile: R) -> Self {
+        Self { size, read: read_tile, tiles: BTreeMap::new() }
     }
 
     /// Computes the root hash.
@@ -157,7 +157,7 @@ pub fn is_valid_inclusion_proof(
 pub fn is_valid_consistency_proof(old: (u64, &Hash), new: (u64, &Hash), proof: &[Hash]) -> bool {
     /// Recomputes the old and the new Merkle root from a consistency proof. `shared_subtree_hash` is the hash of the
     /// subtree that both trees contain, if the verifier knows it; otherwise the proof supplies it.
-    fn recompute_roots(
+    fn old_and_new_roots_from_consistency_proof(
         old_size: u64,
         new_size: u64,
         shared_subtree_hash: Option<Hash>,
@@ -174,16 +174,29 @@ pub fn is_valid_consistency_proof(old: (u64, &Hash), new: (u64, &Hash), proof: &
         let (last, rest) = proof.split_last()?;
         let left = left_subtree_size(new_size);
         Some(if old_size <= left {
-            let (old, new) = recompute_roots(old_size, left, shared_subtree_hash, rest)?;
+            let (old, new) = old_and_new_roots_from_consistency_proof(
+                old_size,
+                left,
+                shared_subtree_hash,
+                rest,
+            )?;
             (old, node_hash(&new, last))
         } else {
-            let (old, new) = recompute_roots(old_size - left, new_size - left, None, rest)?;
+            let (old, new) = old_and_new_roots_from_consistency_proof(
+                old_size - left,
+                new_size - left,
+                None,
+                rest,
+            )?;
             (node_hash(last, &old), node_hash(last, &new))
         })
     }
     match old.0 {
         0 => proof.is_empty() && *old.1 == <[u8; 32]>::from(Sha256::digest([])),
         size if size > new.0 => false,
-        size => recompute_roots(size, new.0, Some(*old.1), proof) == Some((*old.1, *new.1)),
+        size => {
+            old_and_new_roots_from_consistency_proof(size, new.0, Some(*old.1), proof)
+                == Some((*old.1, *new.1))
+        }
     }
 }

@@ -21,18 +21,19 @@ const COSIGNATURE: u8 = 4;
 pub struct Witness(pub PublicKey);
 
 impl Witness {
-    /// Creates the cosignature line for `checkpoint`, timestamped `at_s` (Unix seconds).
-    pub fn cosign(key: &NodeKey, checkpoint: &Checkpoint, at_s: u64) -> String {
+    /// Creates the cosignature line for `checkpoint`, timestamped `timestamp_s` (Unix seconds).
+    pub fn cosign(key: &NodeKey, checkpoint: &Checkpoint, timestamp_s: u64) -> String {
         let witness = Self(*key.public_key());
-        let signed = key.sign(SignaturePurpose::Cosignature, &signing_bytes(checkpoint, at_s));
-        let bytes = [&witness.id()[..], &at_s.to_be_bytes(), &signed.signature.0].concat();
+        let signed =
+            key.sign(SignaturePurpose::Cosignature, &signing_bytes(checkpoint, timestamp_s));
+        let bytes = [&witness.id()[..], &timestamp_s.to_be_bytes(), &signed.signature.0].concat();
         format!("\u{2014} {} {}", witness.name(), STANDARD.encode(bytes))
     }
 
-    /// Whether `line` is this witness's valid cosignature on `checkpoint`.
-    pub fn is_valid_cosignature(&self, checkpoint: &Checkpoint, line: &str) -> bool {
+    /// Whether `signature_line` is this witness's valid cosignature on `checkpoint`.
+    pub fn is_valid_cosignature(&self, checkpoint: &Checkpoint, signature_line: &str) -> bool {
         let verify = || {
-            let (name, bytes) = line.strip_prefix("\u{2014} ")?.split_once(' ')?;
+            let (name, bytes) = signature_line.strip_prefix("\u{2014} ")?.split_once(' ')?;
             let bytes = STANDARD.decode(bytes).ok().filter(|_| name == self.name())?;
             let (at_s, signature) = bytes.strip_prefix(&self.id())?.split_first_chunk()?;
             let statement = signing_bytes(checkpoint, u64::from_be_bytes(*at_s));
@@ -47,22 +48,30 @@ impl Witness {
         format!("bizra-witness/{}", self.0.node_id())
     }
 
-    fn encoded_key(&self) -> Vec<u8> {
+    fn key_bytes_with_algorithm_prefix(&self) -> Vec<u8> {
         [&[COSIGNATURE], &self.0.as_bytes()[..]].concat()
     }
 
     fn id(&self) -> [u8; 4] {
-        let hash = Sha256::digest([self.name().as_bytes(), b"\n", &self.encoded_key()].concat());
+        let hash = Sha256::digest(
+            [self.name().as_bytes(), b"\n", &self.key_bytes_with_algorithm_prefix()].concat(),
+        );
         [hash[0], hash[1], hash[2], hash[3]]
     }
 }
 
-fn signing_bytes(checkpoint: &Checkpoint, at_s: u64) -> Vec<u8> {
-    format!("time {at_s}\n{}", checkpoint.to_text()).into_bytes()
+fn signing_bytes(checkpoint: &Checkpoint, timestamp_s: u64) -> Vec<u8> {
+    format!("time {timestamp_s}\n{}", checkpoint.to_text()).into_bytes()
 }
 
 impl fmt::Display for Witness {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}+{}+{}", self.name(), to_hex(&self.id()), STANDARD.encode(self.encoded_key()))
+        write!(
+            f,
+            "{}+{}+{}",
+            self.name(),
+            to_hex(&self.id()),
+            STANDARD.encode(self.key_bytes_with_algorithm_prefix())
+        )
     }
 }

@@ -63,7 +63,7 @@ impl AuditFile {
         let fail = |source| AuditError::Io { path: path.clone(), source };
         let is_new = !path.try_exists().map_err(fail)?;
         remove_old_archives(dir, expected_bounds.first.seq)?;
-        let mut head = chain_head_before_active_file(dir, expected_bounds)?;
+        let mut head = hash_chain_head_of_archived_files(dir, expected_bounds)?;
         let first_seq = head.seq + 1;
         if is_new && head.seq < expected_bounds.last.seq {
             return Err(AuditError::Truncated {
@@ -187,7 +187,7 @@ impl AuditFile {
 
 /// Returns the sequence number and hash of the last audit record before the current log file, from which verification
 /// of that file starts.
-fn chain_head_before_active_file(
+fn hash_chain_head_of_archived_files(
     dir: &Path,
     chain_bounds: AuditChainBounds,
 ) -> Result<AuditChainHead, AuditError> {

@@ -41,7 +41,7 @@ pub(super) struct Kdf {
 }
 
 impl Kdf {
-    /// Returns the default costs with a random salt.
+    /// Returns the default argon2id cost parameters with a new random salt.
     pub(super) fn generate() -> Result<Self, KeystoreError> {
         let salt = random_bytes::<SALT_BYTES>()?;
         Ok(Self {

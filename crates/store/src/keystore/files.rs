@@ -45,25 +45,25 @@ pub(super) fn write_identity_file(
     name: &str,
     node_key: &NodeKey,
     label: Option<&str>,
-    key: Option<&CipherKey>,
+    encryption_key: Option<&CipherKey>,
 ) -> Result<(), KeystoreError> {
     let path = dir.join(name);
     let failed = |problem| KeystoreError::Damaged { path: path.clone(), problem };
     let public = node_key.public_key().to_hex();
     let label = label.map(str::to_owned);
-    let (nonce, secret) = match key {
+    let (nonce, secret) = match encryption_key {
         None => (None, Zeroizing::new(bytes::to_hex(node_key.expose_secret()))),
-        Some(key) => {
+        Some(encryption_key) => {
             let nonce = random_bytes::<NONCE_BYTES>()?;
             let header = aead_associated_data(label.as_deref(), &public).map_err(failed)?;
-            let sealed = key.seal(&nonce, &header, node_key.expose_secret());
+            let sealed = encryption_key.seal(&nonce, &header, node_key.expose_secret());
             let sealed = sealed.ok_or_else(|| failed("failed to encrypt the secret key"))?;
             (Some(bytes::to_hex(&nonce)), Zeroizing::new(bytes::to_hex(&sealed)))
         }
     };
     let file = IdentityFile {
         version: VERSION,
-        protection: if key.is_some() { ENCRYPTED } else { NONE },
+        protection: if encryption_key.is_some() { ENCRYPTED } else { NONE },
         label,
         public_key: &public,
         nonce: nonce.as_deref(),
@@ -77,11 +77,11 @@ pub(super) fn write_identity_file(
     Ok(private_file::write(dir, name, &text)?)
 }
 
-/// Reads the identity `id`. An encrypted file requires `key`.
+/// Reads the identity `id`. An encrypted file requires `encryption_key`.
 pub(super) fn read_identity_file(
     path: &Path,
     id: NodeId,
-    key: Option<&CipherKey>,
+    encryption_key: Option<&CipherKey>,
 ) -> Result<LoadedIdentity, KeystoreError> {
     let damaged = |problem| KeystoreError::Damaged { path: path.to_owned(), problem };
     let text = private_file::read(path, FILE_BYTES_MAX)?;
@@ -94,19 +94,19 @@ pub(super) fn read_identity_file(
         return Err(damaged("invalid label"));
     }
     let is_encrypted = file.protection == ENCRYPTED;
-    let secret = match (file.protection, key) {
+    let secret = match (file.protection, encryption_key) {
         (NONE, _) => {
             let secret = bytes::from_hex::<32>(file.secret).map(Zeroizing::new);
             secret.map_err(|_| damaged("the secret is not 64 hex digits"))?
         }
-        (ENCRYPTED, Some(key)) => {
+        (ENCRYPTED, Some(encryption_key)) => {
             let nonce = file.nonce.and_then(|nonce| bytes::from_hex(nonce).ok());
             let nonce = nonce.ok_or_else(|| damaged("the nonce is not 48 hex digits"))?;
             let sealed = bytes::from_hex::<SEALED_BYTES>(file.secret);
             let sealed = sealed.map_err(|_| damaged("the secret is not 96 hex digits"))?;
             let header =
                 aead_associated_data(file.label.as_deref(), file.public_key).map_err(damaged)?;
-            let secret = key.open(&nonce, &header, &sealed);
+            let secret = encryption_key.open(&nonce, &header, &sealed);
             secret
                 .ok_or_else(|| damaged("the file was modified, or belongs to another keystore"))?
         }

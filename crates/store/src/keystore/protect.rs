@@ -20,7 +20,8 @@ use super::rotate::{RECORD, node_ids_from_file_names};
 use super::sealed::{self, KeyFileKind};
 use super::{ACTIVE, FILE_BYTES_MAX, Keystore, KeystoreError, SUFFIX, StoredIdentity, files};
 
-/// Name of the file that holds the keystore's data key (which encrypts the identities), itself encrypted with the passphrase.
+/// Name of the file that holds the keystore's data key (which encrypts the identities), itself encrypted with the
+/// passphrase.
 const KEY_FILE: &str = "keystore.key";
 
 impl Keystore {
@@ -132,7 +133,7 @@ impl Keystore {
 
     fn copy_files(
         &self,
-        copy: &Self,
+        destination: &Self,
         is_wanted: impl Fn(&str) -> bool,
     ) -> Result<(), KeystoreError> {
         let fail = |source| KeystoreError::Io { path: self.dir.clone(), source };
@@ -140,7 +141,7 @@ impl Keystore {
             let name = entry.map_err(fail)?.file_name();
             if let Some(name) = name.to_str().filter(|name| is_wanted(name)) {
                 let content = private_file::read(&self.dir.join(name), FILE_BYTES_MAX)?;
-                private_file::write(&copy.dir, name, &content)?;
+                private_file::write(&destination.dir, name, &content)?;
             }
         }
         Ok(())

@@ -16,10 +16,10 @@ use super::{
 };
 use crate::{Store, StoreError, missing_table_as_none, tree};
 
-/// Maximum entries per segment.
+/// Maximum number of envelope log entries that are exported in one batch (segment).
 const SEGMENT_ENTRIES_MAX: u64 = 2048;
 
-/// Compressed bytes after which a segment ends.
+/// Size in compressed bytes at which a batch (segment) of exported envelopes is full.
 const SEGMENT_BYTES_MAX: usize = 2 << 20;
 
 /// Maximum entries whose metadata a [`LogExportCache`] holds: about 25 MB.
@@ -30,7 +30,7 @@ const CACHED_MAX: u64 = 1 << 17;
 pub struct LogSegment {
     /// The entries, oldest first.
     pub envelopes: Vec<StoredEnvelope>,
-    /// Merkle tiles that these entries have changed.
+    /// Blocks of Merkle tree hashes (tiles) that changed when these entries were appended.
     pub tiles: Vec<(Tile, Vec<Hash>)>,
     /// Checkpoint of the log up to the end of the segment.
     pub checkpoint: Checkpoint,
@@ -38,8 +38,8 @@ pub struct LogSegment {
     pub is_last: bool,
 }
 
-/// Metadata of the next entries to export, by index. No table has this order, so a backlog would otherwise be scanned
-/// again for each segment.
+/// Cache of the metadata of the envelopes to export next, by log index. The database does not sort metadata by log
+/// index, so without the cache each exported batch would scan all pending envelopes again.
 #[derive(Debug, Default)]
 pub struct LogExportCache {
     heads: BTreeMap<u64, EnvelopeSummary>,
@@ -152,14 +152,14 @@ impl Store {
 
 fn conversation_id(row: &[u8]) -> Option<String> {
     #[derive(Deserialize)]
-    struct EnvelopeWithLink {
-        payload: PayloadWithLink,
+    struct EnvelopeWithConversationLink {
+        payload: PayloadWithConversationLink,
     }
     #[derive(Deserialize)]
-    struct PayloadWithLink {
+    struct PayloadWithConversationLink {
         conversation: Option<ConversationChainLink>,
     }
-    let envelope: EnvelopeWithLink =
+    let envelope: EnvelopeWithConversationLink =
         serde_json::from_slice(&decode_envelope_row_json(row).ok()??).ok()?;
     Some(envelope.payload.conversation?.id)
 }

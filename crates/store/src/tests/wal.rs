@@ -353,6 +353,6 @@ async fn a_store_with_every_table_is_backed_up_and_rewritten() {
     tables.iter().for_each(|table| batch.put(*table, "a", &1));
     store.write_rows(batch).await.unwrap();
     snapshot_store_to_dir(dir.path(), copy.path()).unwrap();
-    assert_eq!(store.erase_envelopes_and_rewrite(EnvelopesToErase::All).await, Ok(0));
+    assert_eq!(store.erase_envelopes_and_compact(EnvelopesToErase::All).await, Ok(0));
     assert!(tables.iter().all(|table| store.read_row(*table, "a") == Ok(Some(1))));
 }

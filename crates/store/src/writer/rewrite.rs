@@ -36,7 +36,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 impl StoreWriter {
     /// Compacts the database file if it may still hold pruned or erased envelopes and the delay since the last
     /// compaction has passed.
-    pub(super) fn rewrite_database_if_due(&mut self, jobs: &Receiver<WriteJob>) {
+    pub(super) fn compact_database_if_due(&mut self, jobs: &Receiver<WriteJob>) {
         self.retired.take_if(|(_, since)| since.elapsed() >= RETIRED_GRACE_PERIOD);
         if Instant::now() >= self.rewrite_at {
             self.rewrite_at = Instant::now() + HEALTH_CHECK_INTERVAL;
@@ -57,15 +57,15 @@ impl StoreWriter {
             self.shared.with_read_transaction(log::free_pages_may_hold_erased_data)
         }));
         if matches!(is_stale, Ok(Ok(true)))
-            && let Err(error) = self.rewrite_database_file(jobs)
+            && let Err(error) = self.compact_database_file(jobs)
         {
             warn!(%error, "failed to compact the store, so removed envelopes may remain in {FILE}");
         }
     }
 
-    /// Replaces the database file with a compacted copy and clears the write-ahead log. While the copy is being made, new
-    /// envelopes go to the write-ahead log.
-    pub(super) fn rewrite_database_file(
+    /// Replaces the database file with a compacted copy and clears the write-ahead log. While the copy is being made,
+    /// new envelopes go to the write-ahead log.
+    pub(super) fn compact_database_file(
         &mut self,
         jobs: &Receiver<WriteJob>,
     ) -> Result<(), StoreError> {
@@ -78,17 +78,18 @@ impl StoreWriter {
         let new = dir.join(NEW_FILE);
         // It may be left from a crash.
         let _ = fs::remove_file(&new);
-        let needed = fs::metadata(dir.join(FILE)).map_err(rewrite_error)?.len();
+        let needed = fs::metadata(dir.join(FILE)).map_err(compaction_error)?.len();
         let free_min = needed.saturating_add(self.medium.free_bytes_min);
         if let Some(free) = (self.medium.free_bytes)().filter(|free| *free < free_min) {
             return Err(StoreError::DiskFull { free, free_min });
         }
-        self.commit_with_file_checks([&WriteOp::Flush].into_iter())?;
+        self.commit_unless_file_modified_externally([&WriteOp::Flush].into_iter())?;
         if !self.shared.unapplied_wal_records().is_empty() {
-            return Err(rewrite_error("the write-ahead log cannot be applied"));
+            return Err(compaction_error("the write-ahead log cannot be applied"));
         }
-        let length = (self.medium.read_wal)().map_err(rewrite_error)?.len();
-        (self.medium.write_wal)(0, &vec![0; length.max(wal::END.len())]).map_err(rewrite_error)?;
+        let length = (self.medium.read_wal)().map_err(compaction_error)?.len();
+        (self.medium.write_wal)(0, &vec![0; length.max(wal::END.len())])
+            .map_err(compaction_error)?;
         self.copy_db_while_accepting_appends(&new, jobs)
             .and_then(|()| self.replace_database_file(&dir, &new))
             .inspect_err(|_| _ = fs::remove_file(&new))?;
@@ -121,18 +122,18 @@ impl StoreWriter {
                     Some(job) => self.deferred.push_back(job),
                 }
             }
-            copying.join().map_err(|_| rewrite_error(about::DAMAGED))?.map_err(rewrite_error)
+            copying.join().map_err(|_| compaction_error(about::DAMAGED))?.map_err(compaction_error)
         })
     }
 
     fn replace_database_file(&mut self, dir: &Path, new: &Path) -> Result<(), StoreError> {
         self.check_file_unchanged()?;
-        fs::rename(new, dir.join(FILE)).map_err(rewrite_error)?;
+        fs::rename(new, dir.join(FILE)).map_err(compaction_error)?;
         // If a step fails from here on, `check_file_unchanged` stops all writes to the old file.
-        File::open(dir).and_then(|dir| dir.sync_all()).map_err(rewrite_error)?;
+        File::open(dir).and_then(|dir| dir.sync_all()).map_err(compaction_error)?;
         let medium =
-            StoreIoBackend::on_disk(dir, self.medium.free_bytes_min).map_err(rewrite_error)?;
-        let db = (medium.open)(false).map_err(rewrite_error)?;
+            StoreIoBackend::on_disk(dir, self.medium.free_bytes_min).map_err(compaction_error)?;
+        let db = (medium.open)(false).map_err(compaction_error)?;
         let old = self.shared.db.write().unwrap_or_else(PoisonError::into_inner).replace(db);
         self.retired = old.map(|old| (old, Instant::now()));
         self.header = (medium.file)().ok().map(|file| file.header);
@@ -141,6 +142,6 @@ impl StoreWriter {
     }
 }
 
-fn rewrite_error(error: impl ToString) -> StoreError {
+fn compaction_error(error: impl ToString) -> StoreError {
     StoreError::Rewrite(error.to_string())
 }

@@ -11,7 +11,7 @@ use bizra_backends::edge::catalogue::{EngineProcessPurpose, ModelScanner, Scanne
 use bizra_backends::edge::llama_server::{LlamaServer, LlamaServerError, LlamaServerSettings};
 use bizra_backends::edge::process::EngineProcess;
 use bizra_backends::models::tuning::{
-    EngineBreakEvenPromptLengths, measure_prefill_and_decode_times,
+    BuiltInVsLlamaCppBreakEvenLengths, measure_prefill_and_decode_times,
 };
 use bizra_backends::models::{ModelFileLock, ModelStore, engine, lock_model_file};
 use bizra_config::SpeculativeDecoding;
@@ -62,12 +62,13 @@ pub(super) struct EdgeSettingsAndMetadataCache {
     catalogue: ModelScanner,
     data_dir: Option<PathBuf>,
     settings: EdgeSettings,
-    /// Launch settings and probed GPUs of the most recently found `llama-server`. The lock is held during the GPU probe.
+    /// Launch settings and probed GPUs of the most recently found `llama-server`. The lock is held during the GPU
+    /// probe.
     server: Mutex<Option<CachedLlamaGpuProbe>>,
     /// Maximum number of concurrent requests. Grows when llama.cpp is installed.
     pub(super) parallel: watch::Sender<usize>,
     digests: Mutex<BTreeMap<FileSetFingerprint, CachedModelDigest>>,
-    speeds: Mutex<EngineBreakEvenPromptLengths>,
+    speeds: Mutex<BuiltInVsLlamaCppBreakEvenLengths>,
     was_opened: AtomicBool,
 }
 
@@ -89,7 +90,10 @@ impl EdgeSettingsAndMetadataCache {
             parallel: watch::Sender::new(settings.concurrency_limit(server.as_ref())),
             digests: Mutex::default(),
             speeds: Mutex::new(
-                data_dir.as_deref().map(EngineBreakEvenPromptLengths::read).unwrap_or_default(),
+                data_dir
+                    .as_deref()
+                    .map(BuiltInVsLlamaCppBreakEvenLengths::read)
+                    .unwrap_or_default(),
             ),
             was_opened: AtomicBool::new(false),
             data_dir,
@@ -176,7 +180,7 @@ enum ModelLoadState {
 pub(super) struct LoadedModel {
     /// Engine process that runs the model.
     pub(super) engine: Arc<dyn EngineProcess>,
-    /// Digest by which envelopes name the model.
+    /// Hash of the model, which identifies it in signed answers.
     pub(super) digest: String,
     /// Hex SHA-256 of each safetensors file that the model was converted from.
     pub(super) converted_from: Vec<String>,
@@ -240,24 +244,24 @@ impl Drop for ModelUseGuard {
 impl ModelCache {
     /// Creates an empty cache, which preloads the default model and unloads idle models until it is closed.
     pub(super) fn open(
-        files: Arc<EdgeSettingsAndMetadataCache>,
+        settings_and_metadata: Arc<EdgeSettingsAndMetadataCache>,
         events: Option<EventBus>,
     ) -> Arc<Self> {
-        files.catalogue.evict_failed_header_reads();
+        settings_and_metadata.catalogue.evict_failed_header_reads();
         let state = ModelCacheState {
             scanned: Arc::from([]),
             scanned_at: None,
             directory_stamp: None,
-            residents: ResidentModels::new(files.settings.ram_bytes),
+            residents: ResidentModels::new(settings_and_metadata.settings.ram_bytes),
             loads: BTreeMap::new(),
             histories: BTreeMap::new(),
             holds: BTreeMap::new(),
             load_failures: BTreeMap::new(),
             idle: BTreeMap::new(),
         };
-        let parallel = *files.parallel.borrow();
+        let parallel = *settings_and_metadata.parallel.borrow();
         let cache = Arc::new(Self {
-            files,
+            files: settings_and_metadata,
             generation_slots: Semaphore::new(parallel),
             parallel: AtomicUsize::new(parallel),
             task_slots: Semaphore::new(parallel),
@@ -296,7 +300,7 @@ impl ModelCache {
 
     /// Awaits `work`, but never returns if the cache was closed meanwhile. This hides errors caused by the shutdown, so
     /// that the restarted actor can answer the caller instead.
-    pub(super) async fn await_then_hang_if_cache_closed<T>(
+    pub(super) async fn await_and_withhold_result_if_closed<T>(
         self: Arc<Self>,
         work: impl Future<Output = T>,
     ) -> T {
@@ -418,7 +422,7 @@ impl ModelCache {
             self.set_keep_alive(&model, KeepAlive::For(0));
             return Ok(());
         }
-        if self.prompt_length_threshold_for_llama_cpp(&model).await > 0 {
+        if self.min_prompt_tokens_to_prefer_llama_cpp(&model).await > 0 {
             model.role = EngineProcessPurpose::BuiltIn;
         }
         self.acquire(&model, keep_alive).await.map(drop)
@@ -670,26 +674,28 @@ impl ModelCache {
                 EngineProcessPurpose::Logprobs
             }
             _ if needs_server
-                || !self
-                    .settings()
-                    .fits_built_in_context(model, prompt_tokens + request.max_tokens) =>
+                || !self.settings().fits_built_in_engine_context_window(
+                    model,
+                    prompt_tokens + request.max_tokens,
+                ) =>
             {
                 EngineProcessPurpose::Main
             }
-            _ if prompt_tokens < self.prompt_length_threshold_for_llama_cpp(model).await => {
+            _ if prompt_tokens < self.min_prompt_tokens_to_prefer_llama_cpp(model).await => {
                 EngineProcessPurpose::BuiltIn
             }
             _ => EngineProcessPurpose::Main,
         }
     }
 
-    /// Returns the prompt length in tokens below which the built-in engine is faster than llama.cpp, or 0 if the built-in
-    /// engine cannot be used or is not yet measured. The first call for a model on an idle node benchmarks both engines.
-    async fn prompt_length_threshold_for_llama_cpp(
+    /// Returns the prompt length in tokens below which the built-in engine is faster than llama.cpp, or 0 if the
+    /// built-in engine cannot be used or is not yet measured. The first call for a model on an idle node benchmarks
+    /// both engines.
+    async fn min_prompt_tokens_to_prefer_llama_cpp(
         self: &Arc<Self>,
         model: &ScannedModel,
     ) -> usize {
-        if !self.settings().can_use_either_engine(model) {
+        if !self.settings().can_use_built_in_engine_or_llama_cpp(model) {
             return 0;
         }
         let known = lock(&self.files.speeds).get(model);
@@ -697,7 +703,7 @@ impl ModelCache {
             return known.unwrap_or(0);
         }
         // Spawned, so that a cancelled caller does not force the next one to restart the benchmark.
-        self.spawn(Arc::clone(self).benchmark_built_in_against_llama_cpp(model.clone()))
+        self.spawn(Arc::clone(self).benchmark_min_prompt_tokens_to_prefer_llama_cpp(model.clone()))
             .await
             .ok()
             .flatten()
@@ -710,7 +716,7 @@ impl ModelCache {
 
     /// Benchmarks the built-in engine against llama.cpp, and returns the prompt length in tokens below which the
     /// built-in engine is faster. Leaves the faster engine loaded.
-    async fn benchmark_built_in_against_llama_cpp(
+    async fn benchmark_min_prompt_tokens_to_prefer_llama_cpp(
         self: Arc<Self>,
         scanned_model: ScannedModel,
     ) -> usize {
@@ -752,7 +758,7 @@ impl ModelCache {
         let is_sound = measured.is_some() && !was_computing && !is_computing;
         if let Some(data_dir) = self.files.data_dir.as_ref().filter(|_| is_sound)
             && let Err(error) =
-                EngineBreakEvenPromptLengths::store(data_dir, &scanned_model, tokens)
+                BuiltInVsLlamaCppBreakEvenLengths::store(data_dir, &scanned_model, tokens)
         {
             warn!(actor = NAME, %error, "failed to store engine benchmark results");
         }

@@ -107,9 +107,13 @@ impl EngineProcessHistory {
         *answers = (answers.0 + 1, answers.1 + duration);
     }
 
-    /// Returns the engine's status for the supervision tree. `waiting` is the number of active requests, `waiting_max` its
-    /// limit.
-    pub(super) fn to_actor_info(&self, waiting: usize, waiting_max: usize) -> ActorInfo {
+    /// Returns the engine's status for the supervision tree. `active_requests` is the number of active requests,
+    /// `active_requests_max` its limit.
+    pub(super) fn to_actor_info(
+        &self,
+        active_requests: usize,
+        active_requests_max: usize,
+    ) -> ActorInfo {
         let log = lock(&self.log);
         let (kind, (count, time)) = ("generate", log.answers);
         ActorInfo {
@@ -123,14 +127,17 @@ impl EngineProcessHistory {
             incarnation: log.starts,
             uptime: log.running.map(|(_, since)| since.elapsed()),
             restarts: log.starts.saturating_sub(1),
-            waiting,
-            waiting_max,
-            handling: (log.running.is_some() && waiting > 0).then_some(kind),
+            waiting: active_requests,
+            waiting_max: active_requests_max,
+            handling: (log.running.is_some() && active_requests > 0).then_some(kind),
             handled: vec![HandledMessageTotals { kind, count, time }],
             is_critical: false,
             failures: log.failures.clone(),
             children: Vec::new(),
-            callers: (waiting > 0).then(|| (NAME.into(), waiting)).into_iter().collect(),
+            callers: (active_requests > 0)
+                .then(|| (NAME.into(), active_requests))
+                .into_iter()
+                .collect(),
             processes: Vec::new(),
             pid: log.running.map(|(pid, _)| pid),
         }

@@ -12,7 +12,8 @@ use bizra_domain::inference::{KeepAlive, SamplingParams};
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::peek::ModelHeaderInfo;
 
-/// Maximum tokens per encoder input in llama.cpp, whose buffers grow quadratically with it.
+/// Maximum input length in tokens for embedding and rerank models in llama.cpp, whose memory use grows quadratically
+/// with that length.
 const ENCODER_CONTEXT_MAX: usize = 2048;
 
 /// Immutable settings for all models that the node runs itself (the `edge` tier).
@@ -23,12 +24,13 @@ pub(super) struct EdgeSettings {
     pub(super) ram_bytes: u64,
     /// Per-request limits of the built-in engine.
     pub(super) limits: GenerateLimits,
-    /// Speculative decoding benchmark results, as read at startup; a running engine cannot apply changes.
+    /// Benchmark results that decide which models use speculative decoding. Read only at startup, because the mode of a
+    /// running engine cannot be changed.
     pub(super) tuning: SpeculativeDecodingAllowlist,
 }
 
 /// Returns the llama.cpp settings for a model, or `None` if the built-in engine runs it.
-pub(super) fn llama_settings_unless_built_in(model: &ScannedModel) -> Option<&LlamaServerSettings> {
+pub(super) fn llama_cpp_settings_for_model(model: &ScannedModel) -> Option<&LlamaServerSettings> {
     model.server.as_deref().filter(|_| model.role != EngineProcessPurpose::BuiltIn)
 }
 
@@ -53,7 +55,8 @@ impl EdgeSettings {
             .collect()
     }
 
-    /// Returns the maximum number of concurrent requests. The built-in engine uses all cores for each.
+    /// Returns the maximum number of concurrent requests: llama.cpp's number of slots if `server` is given, otherwise
+    /// the configured `parallel` (at least 1).
     pub(super) fn concurrency_limit(&self, server: Option<&LlamaServerSettings>) -> usize {
         server.map_or(self.config.parallel.max(1), |server| server.parallel)
     }
@@ -92,7 +95,7 @@ impl EdgeSettings {
         let can = model.role == EngineProcessPurpose::Main
             && model.projector.is_none()
             && model.supports(InferenceRequestKind::Chat);
-        match llama_settings_unless_built_in(model)
+        match llama_cpp_settings_for_model(model)
             .filter(|_| can)
             .map_or(SpeculativeDecoding::None, |it| it.speculation)
         {
@@ -103,7 +106,10 @@ impl EdgeSettings {
 
     /// Whether llama.cpp and the built-in engine would give equivalent answers on the CPU, so that the faster one may
     /// be chosen. False for reasoning models, since only llama.cpp separates reasoning from the answer.
-    pub(super) fn can_use_either_engine(&self, scanned_model: &ScannedModel) -> bool {
+    pub(super) fn can_use_built_in_engine_or_llama_cpp(
+        &self,
+        scanned_model: &ScannedModel,
+    ) -> bool {
         let is_plain = scanned_model.header.as_ref().is_ok_and(|it| {
             it.form == InferenceRequestKind::Chat
                 && it.needs_server.is_none()
@@ -122,13 +128,17 @@ impl EdgeSettings {
             && !is_tuned
             && both_fit
             && self.speculative_decoding_mode(scanned_model) == SpeculativeDecoding::None
-            && llama_settings_unless_built_in(scanned_model)
+            && llama_cpp_settings_for_model(scanned_model)
                 .is_some_and(|it| it.is_optional && it.gpu_bytes == 0)
     }
 
-    /// Whether a request of `tokens` tokens (prompt and answer) fits the built-in engine's context window. `tokens` is
-    /// first capped at the window of the model's main engine.
-    pub(super) fn fits_built_in_context(&self, model: &ScannedModel, tokens: usize) -> bool {
+    /// Whether a request of `tokens` tokens (prompt and answer) fits the built-in engine's context window. Tokens
+    /// beyond [`Self::context_tokens`] are not counted, since the model's usual engine could not hold them either.
+    pub(super) fn fits_built_in_engine_context_window(
+        &self,
+        model: &ScannedModel,
+        tokens: usize,
+    ) -> bool {
         model.header.as_ref().is_ok_and(|peek| {
             tokens.min(self.context_tokens(model, peek))
                 <= self.built_in_engine_settings(model, peek).limits.context_tokens_max
@@ -138,7 +148,7 @@ impl EdgeSettings {
     pub(super) fn memory_budget(&self, model: &ScannedModel) -> ModelMemoryBudget {
         ModelMemoryBudget::new(
             self.ram_bytes,
-            llama_settings_unless_built_in(model).map_or(0, |it| it.gpu_bytes),
+            llama_cpp_settings_for_model(model).map_or(0, |it| it.gpu_bytes),
         )
     }
 
@@ -156,11 +166,12 @@ impl EdgeSettings {
             + scanned_model
                 .projector
                 .as_ref()
-                .filter(|_| llama_settings_unless_built_in(scanned_model).is_some())
+                .filter(|_| llama_cpp_settings_for_model(scanned_model).is_some())
                 .map_or(0, |it| it.bytes)
     }
 
-    /// Returns the context window in tokens: prompt plus answer, or one encoder input.
+    /// Returns the model's context window in tokens. It covers prompt and answer for a generative model, and one input
+    /// text for an embedding or rerank model.
     pub(super) fn context_tokens(
         &self,
         scanned_model: &ScannedModel,
@@ -168,12 +179,12 @@ impl EdgeSettings {
     ) -> usize {
         let chosen = match (
             self.overrides_for(scanned_model).and_then(|it| it.context),
-            llama_settings_unless_built_in(scanned_model),
+            llama_cpp_settings_for_model(scanned_model),
         ) {
-            (_, None) if header.form.is_encoder_task() => header.context_length,
+            (_, None) if header.form.is_embedding_or_rerank() => header.context_length,
             (Some(tokens), _) => tokens,
             (None, None) => self.limits.context_tokens_max,
-            (None, Some(_)) if header.form.is_encoder_task() => ENCODER_CONTEXT_MAX,
+            (None, Some(_)) if header.form.is_embedding_or_rerank() => ENCODER_CONTEXT_MAX,
             (None, Some(_)) => self.memory_budget(scanned_model).choose_context_length(
                 Self::weights_bytes(scanned_model, header),
                 self.kv_bytes_per_token(scanned_model, header),
@@ -189,7 +200,7 @@ impl EdgeSettings {
         model: &ScannedModel,
         header: &ModelHeaderInfo,
     ) -> u64 {
-        let context = llama_settings_unless_built_in(model)
+        let context = llama_cpp_settings_for_model(model)
             .map_or(0, |_| self.context_tokens(model, header)) as u64;
         Self::weights_bytes(model, header)
             .saturating_add(context.saturating_mul(self.kv_bytes_per_token(model, header)))
@@ -212,7 +223,7 @@ impl EdgeSettings {
         header: &ModelHeaderInfo,
     ) -> Option<LlamaServerSettings> {
         let (server, own) = (
-            llama_settings_unless_built_in(model)?,
+            llama_cpp_settings_for_model(model)?,
             self.overrides_for(model).cloned().unwrap_or_default(),
         );
         Some(LlamaServerSettings {
@@ -244,7 +255,7 @@ impl EdgeSettings {
         let sessions = (tokens as u64).saturating_mul(header.token_bytes).saturating_mul(2);
         let weights = header
             .parameters
-            .filter(|_| header.form.is_encoder_task())
+            .filter(|_| header.form.is_embedding_or_rerank())
             .map_or(header.weights_bytes, |count| count.saturating_mul(4));
         BuiltInEngineSettings {
             memory_bytes: weights
@@ -253,7 +264,7 @@ impl EdgeSettings {
                 .saturating_add(1 << 30),
             limits: GenerateLimits { context_tokens_max, ..self.limits },
             threads: own.and_then(|it| it.threads),
-            is_encoder: header.form.is_encoder_task(),
+            is_encoder: header.form.is_embedding_or_rerank(),
         }
     }
 }

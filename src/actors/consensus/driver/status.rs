@@ -69,7 +69,7 @@ impl ConsensusDriver {
                     GovernanceMotion::Constitution(digest) => format!("constitution {digest}"),
                 },
                 backers: backers.iter().map(name_of).collect(),
-                needed: state.motion_majority_threshold(),
+                needed: state.votes_needed_to_pass_motion(),
             });
         let validators: Vec<_> = state.validators.iter().map(validator).collect();
         ChainStatus {

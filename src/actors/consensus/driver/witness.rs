@@ -101,9 +101,9 @@ impl ConsensusDriver {
         self.witnessing.note.contains(&Witness(*key).name())
     }
 
-    pub(super) fn send_cosignature(&self, to: PublicKey, origin: &str) {
+    pub(super) fn send_cosignature(&self, to: PublicKey, log_name: &str) {
         if let (Some(view), Some(state)) = (&self.view, &self.persisted.state)
-            && let Some(checkpoint) = state.latest_log_checkpoint(origin)
+            && let Some(checkpoint) = state.latest_log_checkpoint(log_name)
         {
             let at_s = u64::try_from(self.now().wall_ms / 1000).unwrap_or_default();
             self.send(
@@ -116,17 +116,17 @@ impl ConsensusDriver {
     pub(super) async fn add_cosignature(
         &mut self,
         from: PublicKey,
-        line: &str,
+        signature_line: &str,
     ) -> Result<(), ActorError> {
         let checkpoint = Checkpoint::from_note(&self.witnessing.note);
         let (Some(state), Some(checkpoint)) = (&self.persisted.state, checkpoint) else {
             return Ok(());
         };
         let is_new = state.validator(&from).is_some() && !self.is_cosigned_by(&from);
-        if !is_new || !Witness(from).is_valid_cosignature(&checkpoint, line) {
+        if !is_new || !Witness(from).is_valid_cosignature(&checkpoint, signature_line) {
             return Ok(());
         }
-        self.witnessing.note += &format!("{line}\n");
+        self.witnessing.note += &format!("{signature_line}\n");
         // The node itself counts towards the quorum.
         if state.validator_keys().iter().filter(|key| self.is_cosigned_by(key)).count() + 1
             >= quorum(state.validators.len())

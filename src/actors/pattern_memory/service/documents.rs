@@ -3,10 +3,12 @@
 use std::sync::Arc;
 
 use bizra_domain::pattern::document::{
-    DocumentId, DocumentSummary, MemoryAccount, TEXT_BYTES_MAX, chunk_bytes_max, split_into_chunks,
+    DocumentId, DocumentSummary, MemoryAccessScope, TEXT_BYTES_MAX, chunk_bytes_max,
+    split_into_chunks,
 };
 use bizra_domain::pattern::sources::{
-    PromptSources, RERANK_CANDIDATES, RecalledSource, SIMILARITY_MIN, SOURCES_PER_TURN, SourceQuery,
+    RERANK_CANDIDATES, RetrievalQuery, RetrievedPassage, RetrievedPromptContext, SIMILARITY_MIN,
+    SOURCES_PER_TURN,
 };
 use bizra_domain::pattern::view::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
 use bizra_domain::pattern::{
@@ -22,24 +24,26 @@ use crate::messages::accounts::ClientAccounts;
 use crate::messages::addr::{Addr, Reply};
 use crate::messages::backend::BackendMsg;
 use crate::messages::pattern_memory::{
-    DocumentListing, DocumentProgress, PatternMemoryError, SourceSearchResult,
+    DocumentListing, DocumentProgress, PassageSearchResult, PatternMemoryError,
 };
 
-/// Number of chunks per embedding request. Small, so that other users' searches get their turn during a long document.
+/// Number of chunks per embedding request. Kept small, so that embedding a long document does not delay other users'
+/// searches.
 const CHUNKS_PER_BATCH: usize = 8;
 
-/// Distance below the best rerank score from which a match is dropped, in logits: odds 22,000 times lower. Rerankers
-/// that return probabilities never reach it.
+/// Largest gap to the best reranker score, in logits, at which a search result is still kept. Has no effect on
+/// rerankers that return probabilities, whose scores differ by at most 1.
 const RERANK_GAP_MAX: f32 = 10.0;
 
-/// Dependencies and limits for documents. The default has no models, and so accepts no documents.
+/// Dependencies and limits for embedding and searching uploaded documents. The default value has no embedding backend,
+/// so it rejects all uploads.
 #[derive(Clone, Debug, Default)]
-pub struct DocumentDeps {
+pub struct DocumentIndexingDependencies {
     /// Backend of the node's own engines, which run the embedding and rerank models.
     pub edge: Option<Addr<BackendMsg>>,
-    /// API keys, whose documents are deleted when they are revoked.
+    /// Registry of API keys, used to find and delete the documents of revoked keys.
     pub accounts: ClientAccounts,
-    /// Maximum number of chunks per account.
+    /// Maximum number of document chunks that one account may store.
     pub account_chunks_max: usize,
 }
 
@@ -82,7 +86,7 @@ impl PatternService {
         stored.await.map_err(unavailable_error)?
     }
 
-    /// Lists an account's documents, and the models that would be used.
+    /// Lists an account's documents, and the installed embedding and rerank models.
     pub(crate) async fn list_documents(
         &self,
         account: String,
@@ -107,11 +111,13 @@ impl PatternService {
         forgotten.await.map_err(unavailable_error)?
     }
 
-    /// Deletes the documents of revoked API keys. Runs periodically rather than at revocation, so that it also covers a
-    /// crash in between, and an upload that ends later.
-    pub(crate) async fn forget_documents_of_revoked_keys(self: &Arc<Self>) {
+    /// Deletes the documents of revoked API keys. Runs periodically rather than at revocation, so that no documents are
+    /// left behind if the node crashes after a revocation, or if an upload finishes after it.
+    pub(crate) async fn delete_documents_of_revoked_keys(self: &Arc<Self>) {
         let mut accounts: Vec<_> = self.view.load().account_chunks.keys().cloned().collect();
-        accounts.retain(|it| self.parts.documents.accounts.budgets().is_id_of_revoked_key(it));
+        accounts.retain(|it| {
+            self.parts.documents.accounts.lock_key_registry().is_id_of_revoked_key(it)
+        });
         for account in accounts {
             match self.forget_documents(account.clone(), None).await {
                 Ok(chunks) => info!(account, chunks, "deleted the documents of a revoked API key"),
@@ -122,23 +128,24 @@ impl PatternService {
         }
     }
 
-    /// Finds the `limit` patterns of an account that are most relevant to `text`, and reranks them if a reranker is installed.
+    /// Finds the `limit` stored passages of an account that are most relevant to `query_text`, and reranks them if a
+    /// reranker is installed.
     pub(crate) async fn search_sources(
         self: &Arc<Self>,
-        account: MemoryAccount,
-        text: &str,
+        account: MemoryAccessScope,
+        query_text: &str,
         limit: usize,
-    ) -> Result<SourceSearchResult, PatternMemoryError> {
-        let mut result = SourceSearchResult::default();
-        if text.trim().is_empty() {
+    ) -> Result<PassageSearchResult, PatternMemoryError> {
+        let mut result = PassageSearchResult::default();
+        if query_text.trim().is_empty() {
             return Ok(result);
         }
         let filter = RecallFilter { account: Some(account), ..RecallFilter::default() };
         let (near, candidates) =
-            (QueryTextOrEmbedding::Text(text.into()), limit.max(RERANK_CANDIDATES));
+            (QueryTextOrEmbedding::Text(query_text.into()), limit.max(RERANK_CANDIDATES));
         let found =
             self.recall(RecallQuery::new(near, candidates, Some(SIMILARITY_MIN), filter)?).await?;
-        let sources = found.into_iter().map(|it| RecalledSource {
+        let sources = found.into_iter().map(|it| RetrievedPassage {
             number: 0,
             turn: 0,
             pattern: it.pattern.id,
@@ -150,7 +157,10 @@ impl PatternService {
         if !sources.is_empty()
             && let Some(reranker) = self.installed_encoders().await?.reranker()
         {
-            match reranker.rerank(text, sources.iter().map(|it| it.text.clone()).collect()).await {
+            match reranker
+                .rerank(query_text, sources.iter().map(|it| it.text.clone()).collect())
+                .await
+            {
                 Ok(scores) => {
                     sources.iter_mut().zip(scores).for_each(|(source, score)| source.score = score);
                     sources.sort_by(|a, b| b.score.total_cmp(&a.score));
@@ -161,25 +171,28 @@ impl PatternService {
                 Err(error) => warn!(%error, "sources keep the order of their similarity"),
             }
         }
-        result.sources =
-            (1..=limit).zip(sources).map(|(number, it)| RecalledSource { number, ..it }).collect();
+        result.sources = (1..=limit)
+            .zip(sources)
+            .map(|(number, it)| RetrievedPassage { number, ..it })
+            .collect();
         Ok(result)
     }
 
-    /// Chooses the sources of a chat request: those of its earlier turns, and the matches of its last user message.
+    /// Selects the passages to insert into a chat prompt (retrieval-augmented generation): those retrieved for earlier
+    /// turns, plus the search results for the last user message.
     pub(crate) async fn choose_sources(
         self: &Arc<Self>,
-        account: MemoryAccount,
-        query: &SourceQuery,
-    ) -> Result<PromptSources, PatternMemoryError> {
+        account: MemoryAccessScope,
+        query: &RetrievalQuery,
+    ) -> Result<RetrievedPromptContext, PatternMemoryError> {
         let (mut chosen, needs_search) =
-            lock_ignoring_poison(&self.source_history).earlier_sources(query);
+            lock_ignoring_poison(&self.source_history).previously_retrieved_context(query);
         let ids: Vec<_> = chosen.sources.iter().map(|it| it.pattern).collect();
         let texts = self.parts.store.run_blocking(move |store| store.pattern_texts(&ids)).await;
         // A pattern that was deleted meanwhile has no text.
         let earlier = chosen.sources.drain(..).zip(texts.map_err(map_store_error)?);
         chosen.sources =
-            earlier.filter_map(|(it, text)| Some(RecalledSource { text: text?, ..it })).collect();
+            earlier.filter_map(|(it, text)| Some(RetrievedPassage { text: text?, ..it })).collect();
         if needs_search {
             let found = self.search_sources(account, &query.text, SOURCES_PER_TURN).await?;
             chosen.extend(query, found.sources);
@@ -189,11 +202,11 @@ impl PatternService {
     }
 }
 
-/// Embeds chunks, in order. Only the model knows their token counts, so a chunk that it finds too long is split again.
+/// Embeds the chunks of a document, in order. A chunk that exceeds the model's context window is split and retried.
 async fn embed_chunks(
     embedder: &InstalledEncoder,
     texts: &[String],
-    permits: &Semaphore,
+    concurrency_limit: &Semaphore,
     progress: &watch::Sender<DocumentProgress>,
 ) -> Result<Vec<PatternDraft>, PatternMemoryError> {
     let source = PatternSubmitterName::new("document")?;
@@ -204,7 +217,7 @@ async fn embed_chunks(
     let mut chunks = texts.len();
     while let Some(mut batch) = batches.pop() {
         progress.send_replace(DocumentProgress { embedded: drafts.len(), chunks });
-        let _permit = permits.acquire().await;
+        let _permit = concurrency_limit.acquire().await;
         match (embedder.embed(batch.clone(), false).await?, batch.as_slice()) {
             (Some(embeddings), _) => {
                 for (text, embedding) in batch.iter().zip(embeddings) {

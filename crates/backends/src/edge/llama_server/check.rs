@@ -4,12 +4,12 @@
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::check::{
-    CANDIDATES_MAX, ClaimedAnswer, ModelCheckEvidence, top_logit_count_for_model_check,
+    CANDIDATES_MAX, ClaimedAnswer, ModelCheckEvidence, top_logits_needed_to_verify_answer,
 };
 use bizra_domain::inference::continuation::AnswerPrefix;
 use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
 use bizra_engine::check::{
-    RawAnswerText, SENTINEL, TeacherForcing, TokenPiece, TopTokenLogits, teacher_force_answer,
+    RawAnswerText, SENTINEL, TeacherForcing, TokenWithText, TopTokenLogits, teacher_force_answer,
 };
 use bizra_engine::sampler::REPEAT_LAST_N;
 use jiff::Timestamp;
@@ -18,10 +18,11 @@ use serde_json::{Value, json};
 
 use super::LlamaServer;
 
-/// Logit biases, tried in order, that force `llama-server` to sample one known token while an answer is verified.
+/// Logit biases, tried in order, that force `llama-server` to sample a fixed dummy token when only the next-token
+/// probabilities are needed.
 ///
-/// The server returns no probabilities if the sampled token ends inside a UTF-8 character. The bias keeps the
-/// probability ratios of all other tokens, unless they underflow an `f32`.
+/// This is necessary because the server returns no probabilities if the sampled token ends inside a UTF-8 character.
+/// The bias keeps the probability ratios of all other tokens, unless they underflow an `f32`.
 const ANCHOR_BIASES: [f64; 2] = [55.0, 90.0];
 
 /// Unique string sent as a dummy tool result. Its position in the rendered chat template shows where the preceding
@@ -38,21 +39,24 @@ struct LlamaAnswerVerifier<'s> {
     has_markup: bool,
 }
 
-fn missing_response_field_error(what: &str) -> ServerError {
-    ServerError::Unreadable(format!("no {what} in the response"))
+fn missing_response_field_error(field_name: &str) -> ServerError {
+    ServerError::Unreadable(format!("no {field_name} in the response"))
 }
 
-/// Reads a token whose text is in `field`, as a string or as a list of bytes.
-fn parse_token_piece(token: &Value, field: &str) -> Option<TokenPiece> {
-    let bytes =
-        token[field].as_str().map(Vec::from).or_else(|| Vec::deserialize(&token[field]).ok())?;
-    Some(TokenPiece { id: u32::deserialize(&token["id"]).ok()?, bytes })
+/// Parses a token's id and text from `llama-server`'s JSON. The text is in `text_field`, as a string or as a list of
+/// bytes.
+fn parse_token_piece(token: &Value, text_field: &str) -> Option<TokenWithText> {
+    let bytes = token[text_field]
+        .as_str()
+        .map(Vec::from)
+        .or_else(|| Vec::deserialize(&token[text_field]).ok())?;
+    Some(TokenWithText { id: u32::deserialize(&token["id"]).ok()?, bytes })
 }
 
 impl TeacherForcing for LlamaAnswerVerifier<'_> {
     type Error = ServerError;
 
-    async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenPiece>, ServerError> {
+    async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenWithText>, ServerError> {
         let body =
             json!({ "content": text, "with_pieces": true, "parse_special": self.has_markup });
         let response = self.server.server.request_json("tokenize", Some(&body)).await?;
@@ -64,16 +68,16 @@ impl TeacherForcing for LlamaAnswerVerifier<'_> {
 
     async fn predict(
         &mut self,
-        answer: &[u32],
-        from: usize,
+        answer_tokens: &[u32],
+        start_index: usize,
     ) -> Result<Vec<TopTokenLogits>, ServerError> {
         let sampling = &self.request.sampling;
-        let count = top_logit_count_for_model_check(sampling).unwrap_or(CANDIDATES_MAX) + 1;
+        let count = top_logits_needed_to_verify_answer(sampling).unwrap_or(CANDIDATES_MAX) + 1;
         let mut failure = missing_response_field_error("probabilities");
         for anchor_bias in ANCHOR_BIASES {
             let biases = sampling.logit_bias.iter().map(|(token, bias)| (*token, *bias));
             let body = json!({
-                "prompt": ([&self.prompt, &answer[..from]].concat()),
+                "prompt": ([&self.prompt, &answer_tokens[..start_index]].concat()),
                 "n_predict": 1,
                 "cache_prompt": true,
                 "samplers": ["penalties", "top_k"],
@@ -159,7 +163,7 @@ impl LlamaServer {
         let read = teacher_force_answer(&mut checker, request, &raw).await?;
         let (request, answer) = (request.clone(), answer.clone());
         let weighed = tokio::task::spawn_blocking(move || {
-            read.into_evidence(&request, &answer, prompt_tokens)
+            read.into_model_check_evidence(&request, &answer, prompt_tokens)
         });
         weighed.await.map_err(|error| ServerError::Refused(error.to_string()))
     }
@@ -186,8 +190,8 @@ impl LlamaServer {
 
 /// Returns a copy of `request` whose conversation ends with the model's `answer`.
 ///
-/// The answer becomes an assistant prefill or, if it has tool calls, a message followed by dummy tool results. Chat
-/// templates keep an answer's reasoning in these two positions.
+/// The answer becomes an assistant prefill or, if it has tool calls, a message followed by dummy tool results. These
+/// forms are used because chat templates may omit the reasoning of other assistant messages.
 fn request_with_answer_appended(
     request: &InferenceRequest,
     answer: &ClaimedAnswer,

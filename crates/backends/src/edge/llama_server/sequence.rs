@@ -18,17 +18,18 @@ use crate::openai::{OpenAiServer, OpenAiStream};
 /// Time allowed for `llama-server` to notice that a cancelled request's connection has closed. It polls once a second.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// KV cache scheduler of one `llama-server`, in a watch channel. Receivers wake when a request is admitted or preempted.
+/// KV cache scheduler of one `llama-server`, in a watch channel. Receivers wake when a request is admitted or
+/// preempted.
 pub(super) type SharedKvScheduler = watch::Sender<KvScheduler>;
 
 /// A request's registration in the KV cache scheduler. Dropping it frees the request's slot and cache reservation.
 #[derive(Debug)]
-struct KvSchedulerLease {
+struct KvCacheSlotLease {
     scheduler: SharedKvScheduler,
     id: SequenceId,
 }
 
-impl Drop for KvSchedulerLease {
+impl Drop for KvCacheSlotLease {
     fn drop(&mut self) {
         self.scheduler.send_modify(|it| it.release(self.id));
     }
@@ -43,7 +44,7 @@ pub(super) struct InFlightLlamaRequest {
     killer: KillHandle,
     /// This request's reserved server slot and KV cache space. `None` while the request is queued, and for classifier,
     /// embedding and rerank requests, which need no reservation.
-    lease: Option<KvSchedulerLease>,
+    lease: Option<KvCacheSlotLease>,
     is_running: bool,
 }
 
@@ -64,23 +65,24 @@ impl InFlightLlamaRequest {
     ) -> Result<SlotAssignment, ServerError> {
         let mut id = None;
         self.scheduler.send_modify(|it| id = Some(it.enqueue(request)));
-        self.lease = id.map(|id| KvSchedulerLease { scheduler: self.scheduler.clone(), id });
+        self.lease = id.map(|id| KvCacheSlotLease { scheduler: self.scheduler.clone(), id });
         let assignment = |scheduler: &KvScheduler| scheduler.assignment(id?);
         let mut changes = self.scheduler.subscribe();
         let admitted = changes.wait_for(|it| assignment(it).is_some()).await;
         admitted.ok().and_then(|it| assignment(&it)).ok_or(ServerError::Preempted)
     }
 
-    /// Sends the request and reads the response in a background task, buffering up to `parts_max` events. This keeps
-    /// the KV cache accounting current when the client reads slowly, since `llama-server` does not pause for it.
+    /// Sends the request and reads the response in a background task, buffering up to `buffered_events_max` events.
+    /// This keeps the KV cache accounting current when the client reads slowly, since `llama-server` does not pause for
+    /// it.
     pub(super) async fn send_and_buffer_stream(
         mut self,
         send: impl Future<Output = Result<OpenAiStream, ServerError>>,
-        parts_max: usize,
+        buffered_events_max: usize,
     ) -> Result<LlamaServerStream, ServerError> {
         self.is_running = true;
-        let mut stream = send.await.inspect_err(|error| self.release_after_error(error))?;
-        let (sender, parts) = mpsc::channel(parts_max.max(1));
+        let mut stream = send.await.inspect_err(|error| self.release_slot_after_error(error))?;
+        let (sender, parts) = mpsc::channel(buffered_events_max.max(1));
         let reader = tokio::spawn(async move {
             loop {
                 let part = self.next(&mut stream).await;
@@ -112,7 +114,7 @@ impl InFlightLlamaRequest {
         () = wait_until_unresponsive(&self.server) => Err(ServerError::Stalled(LIVENESS_TIMEOUT)),
         };
         match (&part, id) {
-            (Err(error), _) => self.release_after_error(error),
+            (Err(error), _) => self.release_slot_after_error(error),
             // The node matched a stop string, so the server has yet to notice that the connection is closed.
             (Ok(GenerationEvent::End(end)), _) if end.stop_sequence.is_some() => {}
             (Ok(GenerationEvent::End(_)), _) => (self.is_running, self.lease) = (false, None),
@@ -127,7 +129,7 @@ impl InFlightLlamaRequest {
         part
     }
 
-    fn release_after_error(&mut self, error: &ServerError) {
+    fn release_slot_after_error(&mut self, error: &ServerError) {
         self.is_running = false;
         if let Some(lease) = self.lease.take()
             && *error == ServerError::Preempted
@@ -148,7 +150,7 @@ impl Drop for InFlightLlamaRequest {
             self.scheduler.send_modify(|it| it.cancel(lease.id));
             Some(self.scheduler.borrow().assignment(lease.id)?.slot)
         });
-        self.killer.clone().kill_if_abort_times_out(async move {
+        self.killer.clone().kill_if_request_abort_times_out(async move {
             let _lease = lease;
             let mut until = None;
             // Unlike `health`, this endpoint is served by the inference thread.
@@ -173,7 +175,7 @@ pub struct LlamaServerStream {
 
 impl LlamaServerStream {
     /// Marks the stream as the continuation of an interrupted answer that already has `tokens` tokens.
-    pub(super) fn with_prefix_tokens(self, tokens: usize) -> Self {
+    pub(super) fn with_answer_prefix_token_count(self, tokens: usize) -> Self {
         Self { prefix_tokens: Some(tokens).filter(|it| *it > 0), ..self }
     }
 

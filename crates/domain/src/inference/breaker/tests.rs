@@ -277,7 +277,7 @@ proptest! {
         let mut breaker = Breaker::default();
         let mut model = Model::default();
         let mut now = Duration::ZERO;
-        let mut calls: Vec<(SingleBreakerPermit, u64, bool)> = Vec::new();
+        let mut calls: Vec<(BreakerCallPermit, u64, bool)> = Vec::new();
         for act in acts {
             match act {
                 Act::Wait(ms) => now += Duration::from_millis(ms),

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::ledger::{
-    ApiKeyDenial, ApiKeyLimits, DAY_MS, StoredApiKey, TokenReservation, UsageUpperBound,
+    ApiKeyDenial, ApiKeyLimits, DAY_MS, RequestTokenUpperBound, StoredApiKey, TokenReservation,
 };
 
 #[derive(Clone, Copy, Default)]
@@ -31,8 +31,10 @@ impl SimulatedService {
         };
         let (digest, now_ms) = (domain_separated_digest(b"secret"), 20_000 * DAY_MS);
         let key = StoredApiKey { name: "a".into(), digest, terms, is_suspended: false };
-        let replica =
-            |_| ApiKeyRegistry::new(vec![key.clone()], &[], now_ms).with_leases(Leases::new());
+        let replica = |_| {
+            ApiKeyRegistry::new(vec![key.clone()], &[], now_ms)
+                .with_leases(LeasedTokensByDayAndAccount::new())
+        };
         let mut service =
             Self { replicas: std::array::from_fn(replica), table: BTreeMap::new(), budget, now_ms };
         service.sync_all();
@@ -54,7 +56,7 @@ impl SimulatedService {
             };
         }
         if loses_response {
-            return self.replicas[at].restart_quota_reports();
+            return self.replicas[at].reset_quota_sync_on_reconnect();
         }
         let updates = self.table.iter().map(|(day, rows)| QuotaUpdate {
             day: *day,
@@ -73,7 +75,7 @@ impl SimulatedService {
 
     fn reserve(&mut self, at: usize, output_max: usize) -> Result<TokenReservation, ApiKeyDenial> {
         let client = self.replicas[at].authenticate(b"secret", self.now_ms)?;
-        let demand = UsageUpperBound { model: None, input_max: 0, output_max };
+        let demand = RequestTokenUpperBound { model: None, input_max: 0, output_max };
         self.replicas[at].reserve(client, demand, self.now_ms)
     }
 

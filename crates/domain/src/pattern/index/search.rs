@@ -52,7 +52,7 @@ impl std::fmt::Debug for VectorSearchParams<'_> {
 /// A search result.
 #[derive(Clone, Debug)]
 pub struct SearchHit {
-    /// The pattern.
+    /// The stored pattern that matched the query.
     pub pattern: Arc<Pattern>,
     /// Row in the index.
     pub row: usize,
@@ -63,7 +63,7 @@ pub struct SearchHit {
 /// A vector index row that may be among the best matches of a similarity search.
 struct SearchCandidate {
     row: usize,
-    /// Upper bound on the similarity.
+    /// Upper bound on the row's cosine similarity to the query, allowing for quantization error.
     upper_bound: f32,
 }
 
@@ -160,11 +160,11 @@ impl VectorIndex {
         search.top_hits(best)
     }
 
-    /// Selects from `found` the [near-duplicates](SIMILAR_MIN) of the pattern in `row`, nearest first.
-    pub fn near_duplicates_among(&self, row: usize, found: &[SearchHit]) -> Vec<SearchHit> {
+    /// Selects from `candidates` the [near-duplicates](SIMILAR_MIN) of the pattern in `row`, nearest first.
+    pub fn near_duplicates_among(&self, row: usize, candidates: &[SearchHit]) -> Vec<SearchHit> {
         let Some(unit) = self.unit_vector(row) else { return Vec::new() };
         let mut others: Vec<SearchHit> =
-            found.iter().filter(|hit| hit.row != row).cloned().collect();
+            candidates.iter().filter(|hit| hit.row != row).cloned().collect();
         self.rescore(&mut others, unit);
         let limit = others.len();
         VectorSearchParams { unit, limit, similarity_min: SIMILAR_MIN, is_wanted: &|_| true }
@@ -197,8 +197,8 @@ impl SegmentVectors {
 
 /// Dot products of the query with int8 rows of fixed length [`HEAD`].
 #[inline(always)]
-fn fixed_width_dot_products(codes: &[i8], query: &[i16; HEAD], products: &mut [i32]) {
-    let (rows, _) = codes.as_chunks::<HEAD>();
+fn fixed_width_dot_products(quantized_rows: &[i8], query: &[i16; HEAD], products: &mut [i32]) {
+    let (rows, _) = quantized_rows.as_chunks::<HEAD>();
     for (product, row) in products.iter_mut().zip(rows) {
         *product = quantized_dot(row, query);
     }
@@ -206,24 +206,30 @@ fn fixed_width_dot_products(codes: &[i8], query: &[i16; HEAD], products: &mut [i
 
 /// Dot products of the query with int8 rows of length `width`.
 ///
-/// Interleaves four distant rows, so that a memory stall at a page boundary in one row overlaps with work on the others.
+/// Interleaves four distant rows, so that a memory stall at a page boundary in one row overlaps with work on the
+/// others.
 #[inline(always)]
-fn interleaved_dot_products(codes: &[i8], probe: &[i16], width: usize, products: &mut [i32]) {
+fn interleaved_dot_products(
+    quantized_rows: &[i8],
+    query: &[i16],
+    width: usize,
+    products: &mut [i32],
+) {
     let quarter = products.len() / 4;
     let (four, rest) = products.split_at_mut(4 * quarter);
     let (first, second) = four.split_at_mut(2 * quarter);
     let (first, second) = (first.split_at_mut(quarter), second.split_at_mut(quarter));
-    let rows = |part: usize| codes[part * quarter * width..].chunks_exact(width);
+    let rows = |part: usize| quantized_rows[part * quarter * width..].chunks_exact(width);
     let outs = first.0.iter_mut().zip(first.1).zip(second.0.iter_mut().zip(second.1));
     let ins = rows(0).zip(rows(1)).zip(rows(2).zip(rows(3)));
     for (((a, b), (c, d)), ((row_a, row_b), (row_c, row_d))) in outs.zip(ins) {
-        *a = quantized_dot(row_a, probe);
-        *b = quantized_dot(row_b, probe);
-        *c = quantized_dot(row_c, probe);
-        *d = quantized_dot(row_d, probe);
+        *a = quantized_dot(row_a, query);
+        *b = quantized_dot(row_b, query);
+        *c = quantized_dot(row_c, query);
+        *d = quantized_dot(row_d, query);
     }
     for (product, row) in rest.iter_mut().zip(rows(4)) {
-        *product = quantized_dot(row, probe);
+        *product = quantized_dot(row, query);
     }
 }
 
@@ -233,7 +239,7 @@ struct TopKCandidates<'a> {
     candidates: Vec<SearchCandidate>,
     /// Lower bounds on the similarities of the current top results.
     best: BinaryHeap<ReverseOrdF32>,
-    /// Candidate count that triggers the next pruning.
+    /// Length of the candidate list above which rows that can no longer reach the top k are removed.
     prune_at: usize,
 }
 
@@ -253,15 +259,15 @@ impl<'a> TopKCandidates<'a> {
 
     fn scan_segment(
         &mut self,
-        probe: &QuantizedQuery,
+        query: &QuantizedQuery,
         segment: &VectorIndexSegment,
-        start: usize,
+        first_row: usize,
         products: &[i32],
     ) {
         let mut threshold = self.similarity_threshold();
         for (at, (codes, mark)) in products.iter().zip(&segment.block.scales).enumerate() {
             let (product, slack) =
-                (probe.dequantize_dot_product(*codes, mark), probe.error_bound(mark));
+                (query.dequantize_dot_product(*codes, mark), query.error_bound(mark));
             if product + slack < threshold {
                 continue;
             }
@@ -269,7 +275,8 @@ impl<'a> TopKCandidates<'a> {
             if !(self.search.is_wanted)(pattern) {
                 continue;
             }
-            self.candidates.push(SearchCandidate { row: start + at, upper_bound: product + slack });
+            self.candidates
+                .push(SearchCandidate { row: first_row + at, upper_bound: product + slack });
             self.best.push(ReverseOrdF32(product - slack));
             if self.best.len() > self.search.limit {
                 self.best.pop();

@@ -7,11 +7,12 @@ use crate::pattern::document::{DocumentId, DocumentSummary};
 use crate::pattern::{PatternDraft, PatternError};
 
 impl PatternTable {
-    /// Stores the embedded `chunks` of a document in place of any that it had. Equal chunks are stored once.
+    /// Stores a document's `chunks` with their embeddings, replacing any earlier version of the document. Identical
+    /// chunks are stored once.
     ///
     /// # Errors
-    /// [`PatternError`] if there are no chunks, they do not all have the same embedder, or the account would have more than
-    /// `account_chunks_max` chunks. Nothing changes then.
+    /// [`PatternError`] if there are no chunks, they do not all have the same embedder, or the account would have more
+    /// than `account_chunks_max` chunks. Nothing changes then.
     pub fn replace_document(
         &mut self,
         document: &Arc<DocumentId>,
@@ -47,8 +48,10 @@ impl PatternTable {
 
     /// Removes an account's document of this name, or all its documents, and returns the number of chunks removed.
     pub fn forget_documents(&mut self, account: &str, name: Option<&str>) -> usize {
-        let chunks =
-            self.view.chunks_of(account).filter(|(it, _)| name.is_none_or(|name| it.name == name));
+        let chunks = self
+            .view
+            .document_chunks_of_account(account)
+            .filter(|(it, _)| name.is_none_or(|name| it.name == name));
         let ids: Vec<_> = chunks.map(|(_, chunk)| chunk.id).collect();
         ids.into_iter().filter(|id| self.forget(*id).is_ok()).count()
     }

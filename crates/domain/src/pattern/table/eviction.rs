@@ -8,10 +8,12 @@ use super::PatternTable;
 use crate::pattern::view::PatternCountAndSize;
 use crate::pattern::{Pattern, PatternError, PatternId, PatternSubmitterName};
 
-/// Number of eviction candidates collected per scan of all patterns; enough for a whole batch of insertions to share one scan.
+/// Number of eviction candidates collected per scan of all patterns; enough for a whole batch of insertions to share
+/// one scan.
 const CANDIDATES_PER_SCAN: usize = 256;
 
-/// Cached ids of the patterns to evict next, lowest retention score first. Covers one pattern source, or all.
+/// Cached ids of the patterns to evict next, lowest retention score first. Chosen either from one submitter's patterns
+/// or from all patterns.
 #[derive(Debug)]
 pub(super) struct EvictionCandidates {
     source: Option<PatternSubmitterName>,
@@ -22,7 +24,7 @@ pub(super) struct EvictionCandidates {
 #[derive(PartialEq)]
 struct PatternEvictionCandidate {
     worth: f64,
-    /// Tie-break: the older pattern is evicted first.
+    /// Insertion sequence number of the pattern. Among equal scores, the older pattern is evicted first.
     number: u64,
     id: PatternId,
 }
@@ -50,7 +52,7 @@ impl PatternTable {
     /// pattern alone exceeds a limit.
     pub(super) fn evict_until_fits(
         &mut self,
-        source: &PatternSubmitterName,
+        submitter: &PatternSubmitterName,
         bytes: u64,
         now_ms: i64,
     ) -> Result<Vec<PatternId>, PatternError> {
@@ -62,7 +64,7 @@ impl PatternTable {
                 return Err(PatternError::TooLarge { bytes, max, what });
             }
         }
-        let mut own = self.sources.get(source).copied().unwrap_or_default();
+        let mut own = self.sources.get(submitter).copied().unwrap_or_default();
         let mut all = self.view.held;
         let mut gone = Vec::new();
         let mut chosen = HashSet::new();
@@ -72,7 +74,7 @@ impl PatternTable {
         loop {
             // The per-source limit comes first: a source over its quota evicts its own patterns, not others'.
             let scope = if is_over(own, bounds.source_patterns_max, bounds.source_bytes_max) {
-                Some(source)
+                Some(submitter)
             } else if is_over(all, bounds.patterns_max, bounds.bytes_max) {
                 None
             } else {
@@ -82,8 +84,8 @@ impl PatternTable {
             let weakest = self.next_pattern_to_evict(scope, now_ms, &chosen);
             let id = weakest.ok_or(PatternError::Full { what })?;
             let pattern = self.pattern(id)?;
-            let size = pattern.accounted_size_bytes();
-            if pattern.source == *source {
+            let size = pattern.quota_usage_bytes();
+            if pattern.source == *submitter {
                 (own.patterns, own.bytes) = (own.patterns - 1, own.bytes - size);
             }
             (all.patterns, all.bytes) = (all.patterns - 1, all.bytes - size);
@@ -99,14 +101,15 @@ impl PatternTable {
     /// The lowest-scoring evictable pattern that is not in `excluded`.
     fn next_pattern_to_evict(
         &mut self,
-        source: Option<&PatternSubmitterName>,
+        submitter: Option<&PatternSubmitterName>,
         now_ms: i64,
         excluded: &HashSet<PatternId>,
     ) -> Option<PatternId> {
         loop {
-            let Some(at) = self.eviction_cache.iter().position(|it| it.source.as_ref() == source)
+            let Some(at) =
+                self.eviction_cache.iter().position(|it| it.source.as_ref() == submitter)
             else {
-                let found = self.find_eviction_candidates(source, now_ms, excluded);
+                let found = self.find_eviction_candidates(submitter, now_ms, excluded);
                 if found.ids.is_empty() {
                     return None;
                 }

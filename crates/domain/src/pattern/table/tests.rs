@@ -291,7 +291,7 @@ fn no_source_drives_out_another_before_its_own() {
 
 #[test]
 fn bytes_have_their_limits_too() {
-    let size = record::accounted_pattern_size_bytes("lesson 0".len(), 32);
+    let size = record::pattern_quota_usage_bytes("lesson 0".len(), 32);
     let room = PatternLimits {
         bytes_max: 3 * size,
         source_bytes_max: 2 * size,

@@ -47,8 +47,7 @@ impl PatternTable {
         pattern: Arc<Pattern>,
         unit_vector: &[f32],
     ) -> Result<(), PatternError> {
-        let (id, bytes, source) =
-            (pattern.id, pattern.accounted_size_bytes(), pattern.source.clone());
+        let (id, bytes, source) = (pattern.id, pattern.quota_usage_bytes(), pattern.source.clone());
         let (proposed, expected) = (pattern.proposed, self.view.indexes[index].1.dimension());
         let document = pattern.document.clone();
         let row = self.view.indexes[index].1.push(pattern, unit_vector);
@@ -87,7 +86,7 @@ impl PatternTable {
             }
             return Ok(removed);
         }
-        let (bytes, source) = (removed.pattern.accounted_size_bytes(), &removed.pattern.source);
+        let (bytes, source) = (removed.pattern.quota_usage_bytes(), &removed.pattern.source);
         self.view.held.patterns -= 1;
         self.view.held.bytes -= bytes;
         if let Some(held) = self.sources.get_mut(source) {

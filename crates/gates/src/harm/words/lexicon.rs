@@ -61,7 +61,8 @@ impl InjectionKeywordRoles {
 
 /// Looks up the roles that a lower-case word can play in a prompt injection phrase.
 ///
-/// Every phrase must contain one of the prefilter's four-byte triggers; a test checks this.
+/// The detector runs only on text in which the prefilter finds one of its four-byte sequences, so every phrase must
+/// contain one; a test checks this.
 pub(super) fn injection_keyword_roles(word: &[u8]) -> InjectionKeywordRoles {
     match word {
         b"ignore" | b"disregard" | b"forget" | b"ignoriere" | b"ignorieren" | b"vergiss"

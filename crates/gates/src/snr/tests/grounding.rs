@@ -34,11 +34,11 @@ fn without_sources_a_score_is_not_grounded() {
     let text = paragraphs()[2];
     for sources in [&[][..], &[""], &["  \n", ""]] {
         let measured = measure_snr(text, sources).unwrap();
-        assert!(!measured.has_source_support_score());
+        assert!(!measured.has_grounding_score());
         assert_eq!(measured, snr(text).unwrap());
     }
     let measured = measure_snr(text, &[SOURCE]).unwrap();
-    assert!(measured.has_source_support_score());
+    assert!(measured.has_grounding_score());
     assert_eq!(measured.grounding, Some(Score::ZERO));
     assert_eq!(measured.score, Score::ZERO);
 }
