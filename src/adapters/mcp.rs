@@ -1,6 +1,6 @@
 //! A client of the Model Context Protocol (<https://modelcontextprotocol.io>) for tools, over stdio or Streamable HTTP.
 
-use std::io::{Error, Result};
+use std::io::{Error, ErrorKind, Result};
 use std::path::Path;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -12,8 +12,10 @@ use bizra_backends::upstream::{ConnectOptions, build_tls_config, sanitize_messag
 use bizra_config::{API_KEY_BYTES_MAX, McpServerConfig};
 use bizra_domain::inference::tools::Tool;
 use bizra_os::private_file;
-use rmcp::model::{CallToolRequestParams, ClientConfig, Implementation, ProtocolVersion};
-use rmcp::service::RunningService;
+use rmcp::model::{
+    CallToolRequestParams, ClientConfig, ErrorCode, Implementation, ProtocolVersion,
+};
+use rmcp::service::{ClientInitializeError, RunningService};
 use rmcp::transport::StreamableHttpClientTransport;
 use rmcp::transport::streamable_http_client::StreamableHttpClientTransportConfig;
 use rmcp::{ClientLifecycleMode, ClientServiceExt, RoleClient, ServiceError};
@@ -89,8 +91,25 @@ impl McpServer {
         if let Some(session) = cached_session.filter(|it| !it.client.is_transport_closed()) {
             return Ok(session);
         }
+        let preferred_versions = vec![ProtocolVersion::LATEST];
+        let auto = ClientLifecycleMode::Auto {
+            preferred_versions: preferred_versions.clone(),
+            legacy_version: Some(ProtocolVersion::LATEST_WITH_INITIALIZE),
+        };
+        match self.connect_and_list_tools(auto).await {
+            // After 10 s, `Auto` falls back to the legacy handshake. A server that was only slow to start rejects that,
+            // because it has read the newer handshake first.
+            Err(error) if error.kind() == ErrorKind::Unsupported => {
+                self.connect_and_list_tools(ClientLifecycleMode::Discover { preferred_versions })
+                    .await
+            }
+            connected => connected,
+        }
+    }
+
+    async fn connect_and_list_tools(&self, lifecycle: ClientLifecycleMode) -> Result<McpSession> {
         let start = async {
-            let session = McpSession::connect(&self.config).await?;
+            let session = McpSession::connect(&self.config, lifecycle).await?;
             let listed = session
                 .client
                 .list_all_tools_with_max_pages(PAGES_MAX)
@@ -109,15 +128,11 @@ impl McpServer {
 }
 
 impl McpSession {
-    async fn connect(config: &McpServerConfig) -> Result<Self> {
+    async fn connect(config: &McpServerConfig, lifecycle: ClientLifecycleMode) -> Result<Self> {
         let info = ClientConfig::new(
             Default::default(),
             Implementation::new("bizra", env!("CARGO_PKG_VERSION")),
         );
-        let lifecycle = ClientLifecycleMode::Auto {
-            preferred_versions: vec![ProtocolVersion::LATEST],
-            legacy_version: Some(ProtocolVersion::LATEST_WITH_INITIALIZE),
-        };
         let (client, child) = match config {
             McpServerConfig::Command(command) => {
                 let mut child = spawn_server_process(command)?;
@@ -138,10 +153,18 @@ impl McpSession {
                 std::iter::successors(Some(&error as &dyn std::error::Error), |it| it.source());
             let cause = causes.last().map(ToString::to_string).unwrap_or_default();
             let cause = cause.rsplit_once("] error: ").map_or(&*cause, |(_, cause)| cause);
-            Error::other(format!(
-                "failed to connect to the MCP server: {}",
-                sanitize_message(cause)
-            ))
+            let kind = match error {
+                ClientInitializeError::JsonRpcError(it)
+                    if it.code == ErrorCode::UNSUPPORTED_PROTOCOL_VERSION =>
+                {
+                    ErrorKind::Unsupported
+                }
+                _ => ErrorKind::Other,
+            };
+            Error::new(
+                kind,
+                format!("failed to connect to the MCP server: {}", sanitize_message(cause)),
+            )
         })?;
         Ok(Self { client, _child: child })
     }

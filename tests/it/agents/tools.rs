@@ -6,6 +6,7 @@ use super::*;
 use crate::openai::double::{MockOpenAi, Script, done, event, finish, text_chunk};
 use crate::python;
 use bizra_config::McpServerConfig;
+use bizra_omega::adapters::mcp::McpServer;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 const CHAT: &str = "/../../v1/chat/completions";
@@ -106,4 +107,17 @@ async fn the_mcp_sdk_works_as_client_and_server_of_the_node() {
     let output = tokio::process::Command::new(python).arg(script).arg(url).env_clear().output();
     let (code, _, errors) = live::exit_and_output(output.await.unwrap());
     assert_eq!(code, 0, "{errors}");
+}
+
+#[tokio::test]
+async fn an_mcp_server_that_starts_slowly_is_connected() {
+    let Some(python) = python::interpreter() else { return };
+    let dir = tempfile::tempdir().unwrap();
+    // The first process reads its input only after the client has given up on the first handshake and sent the second.
+    let script = r#"mkdir "$0" || exec "$@"; { head -n 2 > "$0/input"; cat "$0/input" -; } | "$@""#;
+    let paths = [dir.path().join("started"), python, python::script("mcp_peer.py")];
+    let mut command = ["sh", "-c", script].map(String::from).to_vec();
+    command.extend(paths.map(|it| it.display().to_string()));
+    let server = McpServer::new(McpServerConfig::Command(command));
+    assert_eq!(server.call("add", &json!({ "a": 40, "b": 2 })).await.unwrap(), "42");
 }
