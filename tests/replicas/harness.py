@@ -178,8 +178,10 @@ class Endpoint:
             return "broken", None
         if status != 200:
             return response["error"]["code"].upper() if isinstance(response, dict) else status, None
-        is_complete = "[DONE]" in response and '"error"' not in response
-        return ("ok", "pci_" + re.search(r"chatcmpl-(\w+)", response)[1]) if is_complete else ("broken", None)
+        # After a long wait, the stream has already begun with keep-alive comments.
+        if error := re.search(r'"error".*?"code":"(\w+)"', response):
+            return error[1].upper(), None
+        return ("ok", "pci_" + re.search(r"chatcmpl-(\w+)", response)[1]) if "[DONE]" in response else ("broken", None)
 
 
 class Replica(Endpoint):
@@ -269,7 +271,9 @@ class Service(contextlib.ExitStack):
         config = re.sub(r"replica(\d):3001 resolve", lambda it: f"127.0.0.1:{replicas[int(it[1]) % len(replicas)].port}", config)
         path = self.root / f"nginx-{endpoint.port}"
         folders = "".join(f"{it}_temp_path {path}.{it};" for it in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-        path.write_text(f"daemon off; master_process off; pid {path}.pid; events {{}} http {{ access_log off; {folders}\n{config} }}")
+        # As root, nginx looks up a default group that Debian lacks.
+        user = "user root;" if os.geteuid() == 0 else ""
+        path.write_text(f"{user} daemon off; master_process off; pid {path}.pid; events {{}} http {{ access_log off; {folders}\n{config} }}")
         self.callback(self.enter_context(subprocess.Popen([NGINX, "-e", f"{path}.log", "-c", path])).kill)
         eventually(lambda: endpoint.request("/livez", "")[0] == 200)
         return endpoint
