@@ -65,8 +65,6 @@ spec:
     spec:
       # Longer than supervisor.shutdown_seconds, so that in-flight requests can finish.
       terminationGracePeriodSeconds: 320
-      # Otherwise Kubernetes sets variables named BIZRA_..., which the node reads as its configuration.
-      enableServiceLinks: false
       securityContext:
         runAsNonRoot: true
         runAsUser: 65532
