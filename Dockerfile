@@ -13,7 +13,7 @@ RUN --mount=type=cache,target=/usr/local/cargo/registry \
     cargo build --locked --profile "$PROFILE" --workspace --bin bizra --bin bizra-api --bin bizra-sandbox \
  && cd "target/$PROFILE" \
  && install -D -t /out/usr/local/bin bizra bizra-api bizra-sandbox \
- && install -d -o 65532 -g 65532 /out/data
+ && install -d -m 700 -o 65532 -g 65532 /out/data
 
 FROM ${LLAMA} AS llama
 COPY --from=build /out /

@@ -1,5 +1,5 @@
 # Runs PostgreSQL, three replicas and a load balancer on http://localhost:3001 (docs/replicas.md):
-#   echo "POSTGRES_PASSWORD=$(openssl rand -hex 16)" > deploy/.env
+#   [ -f deploy/.env ] || echo "POSTGRES_PASSWORD=$(openssl rand -hex 16)" > deploy/.env
 #   docker-compose -f deploy/docker-compose.replicas.yml up -d
 x-replica: &replica
   build: ..

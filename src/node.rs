@@ -284,7 +284,7 @@ async fn start_actors<T>(
     let charge = move |debit| drop(books.upgrade().map(|store| store.record_usage(debit)));
     let (replica, leases) = match database {
         Some(_) => Some(store.prepare_replica_id_and_budget_leases().await?).unzip(),
-        None if store.cluster_membership()?.is_some() && !config.cluster.detached => {
+        None if store.cluster_membership()?.is_some() && !config.cluster.may_leave => {
             return Err(StartError::ReplicaWithoutDatabase);
         }
         None => (None, None),
@@ -385,7 +385,9 @@ async fn start_actors<T>(
         envelope_age_ms_max: config.store.retention().and_then(|it| it.age_ms_max),
     });
     if let Some(actor) = &cluster_actor {
-        Box::pin(actor.join_if_new()).await.map_err(|error| StartError::JoinCluster(error.0))?;
+        Box::pin(actor.join_if_new(config.cluster.may_leave))
+            .await
+            .map_err(|error| StartError::JoinCluster(error.0))?;
     }
     let (cluster_child, cluster) =
         cluster_actor.map(|actor| plan.actor_spec(cluster::NAME, move || actor.clone())).unzip();

@@ -74,13 +74,15 @@ pub struct ClusterActor {
 }
 
 impl ClusterActor {
-    /// Joins the cluster, unless this node has joined one before: imports its API keys, and adopts the cluster's keys and token.
+    /// Joins the cluster, unless this node has joined one before and may not leave it: imports its API keys,
+    /// and adopts the cluster's keys and token.
     ///
     /// # Errors
     /// If the database is unreachable, or one of the node's keys has the name of a different key of the cluster.
-    pub async fn join_if_new(&self) -> Result<(), ClusterError> {
-        if self.store.run_blocking(Store::cluster_membership).await?.is_none() {
-            SyncSession::open(self).await?.sync(self, SyncPhase::Running).await?;
+    pub async fn join_if_new(&self, may_leave: bool) -> Result<(), ClusterError> {
+        if may_leave || self.store.run_blocking(Store::cluster_membership).await?.is_none() {
+            self.settings.create_schema().await?;
+            SyncSession::open(self, true).await?.sync(self, SyncPhase::Running).await?;
         }
         Ok(())
     }
@@ -260,7 +262,7 @@ impl ClusterService {
         let syncing = async {
             let mut session = match slot.take().filter(|it| !it.connection.is_closed()) {
                 Some(session) => session,
-                None => SyncSession::open(&self.actor).await?,
+                None => SyncSession::open(&self.actor, false).await?,
             };
             session.sync(&self.actor, phase).await?;
             *slot = Some(session);

@@ -29,8 +29,8 @@ use crate::metrics::UsageLedgerMeter;
 /// Maximum number of requests per client that may queue while the client's token budget is fully reserved.
 const WAITING_MAX: usize = 32;
 
-/// Longest wait of a request for a larger budget lease.
-const LEASE_WAIT_MAX: Duration = Duration::from_secs(30);
+/// Longest wait of a request for a larger budget lease, which long answers on other replicas may have reserved.
+const LEASE_WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// First part of that wait, in which all replicas sync at their highest rate to release unused budget.
 const LEASE_WAIT_URGENT: Duration = Duration::from_secs(1);

@@ -46,7 +46,7 @@ pub enum StartError {
     /// The data directory belongs to a replica, but no shared database is configured.
     #[error(
         "this data directory belongs to a replica, but cluster.postgres_url is not set, so the node would miss revocations; \
-         set it, or set cluster.detached = true to run the node alone"
+         set it, or set cluster.may_leave = true to run the node alone"
     )]
     ReplicaWithoutDatabase,
     /// The audit log cannot be used.

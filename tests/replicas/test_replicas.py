@@ -8,7 +8,7 @@ import signal
 import subprocess
 import unittest
 
-from harness import ANSWER_TOKENS, CHECKOUT, PROGRAMS, Replica, Service, eventually, run_faults, run_rolling_restart
+from harness import ANSWER_TOKENS, CHECKOUT, POSTGRES, PROGRAMS, Replica, Service, eventually, run_faults, run_rolling_restart
 
 
 def accepts(replica, secret):
@@ -165,7 +165,7 @@ class Joining(ServiceTest):
         a.spawn().ready().stop()
         early.settings, a.settings = a.settings, {}
         self.assert_refused(early.spawn(), "copy of another replica")
-        self.assert_refused(a.spawn(), "cluster.detached")
+        self.assert_refused(a.spawn(), "cluster.may_leave")
         self.assert_refused(rival.stop().spawn(), "different API keys named alice")
         b, copy = Replica(self.service).ready(), Replica(self.service, copy_of=a).ready()
         self.assertEqual(b.token, token)
@@ -215,6 +215,25 @@ class Faults(ServiceTest):
         eventually(lambda: a.health() == "healthy")
         self.assertEqual(spend_all(a, secret), (10, "BUDGET_SPENT"))
         eventually(lambda: a.tokens_used() == {"key:alice": 20 * ANSWER_TOKENS, "key:bob": ANSWER_TOKENS})
+
+    def test_a_lost_database_is_restored_or_refilled_only_on_request(self):
+        a = Replica(self.service).ready()
+        secret = a.create_key("alice")
+        dump = subprocess.check_output([POSTGRES.with_name("pg_dump"), self.postgres.url()])
+        a.ask(secret), a.owner("/keys/alice", method="DELETE"), a.create_key("bob")
+        self.postgres.query("ALTER SCHEMA bizra RENAME TO lost")
+        eventually(lambda: "cluster.may_leave" in (a.owner("/health").get("reason") or ""))
+        subprocess.run([POSTGRES.with_name("psql"), "-X1v", "ON_ERROR_STOP=1", self.postgres.url()], input=dump, capture_output=True, check=True)
+        eventually(lambda: a.health() == "healthy" and a.tokens_used() == {"key:alice": ANSWER_TOKENS})
+        self.assertEqual({it["name"]: it["suspended"] for it in a.owner("/keys")["keys"]}, {"alice": False, "bob": True})
+
+        a.stop()
+        self.postgres.query("ALTER SCHEMA bizra RENAME TO lost_again")
+        b = Replica(self.service).ready()
+        self.assertIn("another cluster", a.spawn().ready().owner("/health")["reason"])
+        a.settings["CLUSTER__MAY_LEAVE"] = "true"
+        a.stop().spawn()
+        eventually(lambda: b.tokens_used() == {"key:alice": ANSWER_TOKENS})
 
     def test_faults_under_load_overrun_no_budget_and_lose_no_usage(self):
         run_faults(self.service, keys=40, callers=8, outage_seconds=0)

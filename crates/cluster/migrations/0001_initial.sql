@@ -153,8 +153,14 @@ DECLARE
     my_epoch bigint;
     key jsonb;
 BEGIN
+    IF getdatabaseencoding() NOT IN ('UTF8', 'SQL_ASCII') THEN
+        RAISE 'the database has the encoding %; create it with UTF8', getdatabaseencoding();
+    END IF;
     INSERT INTO cluster_info (owner_token) VALUES (request ->> 'owner_token') ON CONFLICT DO NOTHING;
     SELECT id INTO cluster_id FROM cluster_info FOR UPDATE;
+    IF cluster_id <> request ->> 'cluster' AND NOT (request ->> 'is_joining')::boolean THEN
+        RAISE 'the database belongs to another cluster; correct the URL, or restart with cluster.may_leave = true to join it';
+    END IF;
     IF EXISTS (SELECT FROM envelopes WHERE id = (request ->> 'first_envelope')::bytea AND replica <> me) THEN
         RAISE 'this data directory is a copy of another replica from before it joined, so its usage would count twice; use an empty one';
     END IF;
@@ -162,7 +168,8 @@ BEGIN
         CONTINUE WHEN EXISTS (SELECT FROM api_keys WHERE digest = key ->> 'digest');
         CONTINUE WHEN put_key(key) = '"stored"';
         IF cluster_id IS DISTINCT FROM request ->> 'cluster' THEN
-            RAISE 'this node and the other replicas have different API keys named %; revoke one of them', key ->> 'name';
+            RAISE 'this node and the other replicas have different API keys named %; revoke theirs, or start this node alone and revoke its own',
+                key ->> 'name';
         END IF;
     END LOOP;
     INSERT INTO replicas AS old (id, name) VALUES (me, request ->> 'name')
@@ -188,6 +195,10 @@ BEGIN
     WHERE id = me AND epoch = (request ->> 'epoch')::bigint;
     IF NOT FOUND THEN
         RAISE 'another connection has registered as this replica; give each replica its own data directory';
+    END IF;
+    IF (request #>> '{cursor,table_oid}')::bigint NOT IN (0, 'api_keys'::regclass::bigint)
+        OR known_revision > (SELECT revision FROM cluster_info) THEN
+        RAISE 'the database was restored from a backup';
     END IF;
     IF request @? '$.reports[*].lease' THEN
         PERFORM pg_advisory_xact_lock('quotas'::regclass::bigint);
@@ -223,7 +234,8 @@ BEGIN
     RETURN (
         SELECT jsonb_build_object(
             'cursor', jsonb_build_object(
-                'revision', revision, 'live', live, 'xmin', pg_snapshot_xmin(pg_current_snapshot())::text::bigint),
+                'revision', revision, 'live', live, 'table_oid', 'api_keys'::regclass::bigint,
+                'xmin', pg_snapshot_xmin(pg_current_snapshot())::text::bigint),
             'owner_token', owner_token,
             'keys', ARRAY(
                 SELECT jsonb_build_array(digest, record) FROM api_keys

@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use tokio_postgres::config::{Host, SslMode, TargetSessionAttrs};
+use tokio_postgres::error::SqlState;
 use tokio_postgres::types::Type;
 use tokio_postgres::{AsyncMessage, Client, Config};
 use tokio_postgres_rustls::MakeRustlsConnect;
@@ -92,14 +93,20 @@ impl ConnectionSettings {
     /// # Errors
     /// If the URL is invalid or `ca_file` cannot be read.
     pub fn new(url: &str, ca_file: Option<&Path>) -> Result<Self, DatabaseError> {
-        if url.contains("sslrootcert=") {
-            return Err(DatabaseError(
-                "use cluster.postgres_ca_file instead of sslrootcert".into(),
-            ));
-        }
         // The driver does not know these modes, because it leaves verification to the TLS library.
-        let url = url.replace("sslmode=verify-full", "sslmode=require");
-        let mut config: Config = url.replace("sslmode=verify-ca", "sslmode=require").parse()?;
+        let url = url
+            .trim()
+            .replace("sslmode=verify-full", "sslmode=require")
+            .replace("sslmode=verify-ca", "sslmode=require");
+        // The driver's own message can quote the password.
+        let parsed = url.parse().ok().filter(|it: &Config| {
+            url.matches('@').count() <= 1 && it.get_hosts().len() + it.get_hostaddrs().len() > 0
+        });
+        let mut config = parsed.ok_or_else(|| {
+            let reason = "expected postgres://USER:PASSWORD@HOST/DATABASE, without quotes and with special characters \
+                percent-encoded; the options sslcert and sslrootcert are not supported (see cluster.postgres_ca_file)";
+            DatabaseError(reason.to_owned())
+        })?;
         if config.get_ssl_mode() == SslMode::Prefer {
             let is_local = config.get_hosts().iter().all(is_on_this_machine)
                 && config.get_hostaddrs().iter().all(IpAddr::is_loopback);
@@ -117,7 +124,12 @@ impl ConnectionSettings {
         let mut roots = rustls::RootCertStore::empty();
         roots.add_parsable_certificates(match ca_file {
             Some(path) => CertificateDer::pem_file_iter(path).and_then(Iterator::collect).map_err(
-                |error| DatabaseError(format!("cannot read {}: {error}", path.display())),
+                |error| {
+                    DatabaseError(format!(
+                        "cannot read the certificate authority {}: {error}",
+                        path.display()
+                    ))
+                },
             )?,
             None => rustls_native_certs::load_native_certs().certs,
         });
@@ -130,12 +142,21 @@ impl ConnectionSettings {
         Ok(Self { config, tls })
     }
 
-    /// Opens a connection, and brings the schema `bizra` up to date.
+    /// Creates the schema `bizra` if the database has none.
     ///
     /// # Errors
-    /// If the database refuses the connection or does not respond within 5 s per host.
+    /// If the database is unreachable, or the role may not create it.
+    pub async fn create_schema(&self) -> Result<(), DatabaseError> {
+        self.open("", Arc::default(), true).await.map(drop)
+    }
+
+    /// Opens a connection, and brings an existing schema up to date. A missing one is not created, because the database may
+    /// be the wrong one, or about to be restored.
+    ///
+    /// # Errors
+    /// If the database has no schema, refuses the connection or does not respond within 5 s per host.
     pub async fn connect(&self) -> Result<DatabaseConnection, DatabaseError> {
-        self.open("", Arc::default()).await
+        self.open("", Arc::default(), false).await
     }
 
     /// Like [`ConnectionSettings::connect`], and signals `wake` on each notification on `channel`.
@@ -151,13 +172,14 @@ impl ConnectionSettings {
             NotificationChannel::Sync => "LISTEN bizra_sync",
             NotificationChannel::Upload => "LISTEN bizra_upload",
         };
-        self.open(statement, wake).await
+        self.open(statement, wake, false).await
     }
 
     async fn open(
         &self,
         statement: &str,
         wake: Arc<Notify>,
+        may_create_schema: bool,
     ) -> Result<DatabaseConnection, DatabaseError> {
         let opening = async {
             let (client, mut connection) = self.config.connect(self.tls.clone()).await?;
@@ -171,14 +193,21 @@ impl ConnectionSettings {
                 }
             }));
             client.batch_execute(&format!("{SESSION_SETTINGS}; {statement}")).await?;
-            // The query fails if there is no schema yet.
-            let is_current = schema_version(&client).await.is_ok_and(|it| it >= MIGRATIONS.len());
-            Ok::<_, DatabaseError>((DatabaseConnection { client, driver }, is_current))
+            let version = match schema_version(&client).await {
+                Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => 0,
+                version => version?,
+            };
+            Ok::<_, DatabaseError>((DatabaseConnection { client, driver }, version))
         };
         let limit = SHORT_TIMEOUT * self.config.get_hosts().len().clamp(1, 4) as u32;
-        let (mut connection, is_current) =
+        let (mut connection, version) =
             timeout(limit, Box::pin(opening)).await.map_err(|_| timeout_error(limit))??;
-        if !is_current {
+        if version == 0 && !may_create_schema {
+            let reason = "the database lacks the tables of this replica's cluster; correct the URL, restore the database, or \
+                restart with cluster.may_leave = true to fill it from the replicas";
+            return Err(DatabaseError(reason.to_owned()));
+        }
+        if version < MIGRATIONS.len() {
             timeout(TABLE_TIMEOUT, migrate(&mut connection.client))
                 .await
                 .map_err(|_| timeout_error(TABLE_TIMEOUT))??;
@@ -210,7 +239,8 @@ async fn migrate(client: &mut Client) -> Result<(), tokio_postgres::Error> {
     let transaction = client.transaction().await?;
     transaction
         .batch_execute(
-            "SELECT pg_advisory_xact_lock(hashtext('bizra')); CREATE SCHEMA IF NOT EXISTS bizra; \
+            "SELECT pg_advisory_xact_lock(hashtext('bizra')); \
+             DO $$ BEGIN IF to_regnamespace('bizra') IS NULL THEN CREATE SCHEMA bizra; END IF; END $$; \
              CREATE TABLE IF NOT EXISTS migrations (version integer PRIMARY KEY, applied_at timestamptz DEFAULT now())",
         )
         .await?;
@@ -260,6 +290,21 @@ impl DatabaseConnection {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_invalid_url_is_not_quoted() {
+        for url in [
+            "\"postgres://u:hunter2@h/d?a=b\"",
+            "jdbc:postgres://u:hunter2@h?a=b",
+            "postgres://u:a@hunter2@h",
+            "",
+        ] {
+            assert!(
+                !ConnectionSettings::new(url, None).unwrap_err().0.contains("hunter2"),
+                "{url}"
+            );
+        }
+    }
 
     #[test]
     fn another_machine_is_reached_without_tls_only_on_request() {

@@ -80,6 +80,8 @@ pub struct RegisterRequest<'a> {
     pub name: String,
     /// Id of the cluster that the replica belonged to so far.
     pub cluster: Option<&'a str>,
+    /// Whether the database may be that of another cluster.
+    pub is_joining: bool,
     /// The replica's token, which becomes the cluster's if the database is empty.
     pub owner_token: OwnerToken,
     /// The replica's API keys; those that the database has never had are imported.
@@ -106,7 +108,10 @@ pub struct SyncCursor {
     pub revision: u64,
     /// Ids of the live replicas.
     pub live: Vec<String>,
+    /// Oldest PostgreSQL transaction whose changes may be unknown.
     xmin: u64,
+    /// Object id of a table, which changes when a dump is restored under an open connection.
+    table_oid: u64,
 }
 
 /// Periodic request that reports a replica's spending and asks for leases.

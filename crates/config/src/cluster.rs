@@ -18,6 +18,6 @@ pub struct ClusterConfig {
     /// PEM file with the certificate authority of the database server; `None` uses the system's roots.
     #[serde(with = "super::empty_is_none")]
     pub postgres_ca_file: Option<PathBuf>,
-    /// Whether a former replica may run alone, without a database URL.
-    pub detached: bool,
+    /// Whether a replica may leave its cluster at startup: to run alone, or to join an empty or different database.
+    pub may_leave: bool,
 }

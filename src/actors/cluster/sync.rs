@@ -48,7 +48,7 @@ pub(super) struct SyncSession {
 }
 
 impl SyncSession {
-    pub(super) async fn open(actor: &ClusterActor) -> Result<Self, ClusterError> {
+    pub(super) async fn open(actor: &ClusterActor, is_joining: bool) -> Result<Self, ClusterError> {
         let wake = Arc::clone(actor.accounts.cluster_sync_notifier());
         let connection = actor.settings.listen(NotificationChannel::Sync, wake).await?;
         let membership = actor.store.run_blocking(Store::cluster_membership).await?;
@@ -70,6 +70,7 @@ impl SyncSession {
         };
         let request = RegisterRequest {
             first_envelope,
+            is_joining,
             replica: &actor.replica,
             name: machine::hostname(),
             cluster: membership.as_ref().map(|it| it.cluster.as_str()),
@@ -81,7 +82,7 @@ impl SyncSession {
             info!(
                 cluster = response.cluster,
                 replica = actor.replica,
-                "joined the cluster as a replica"
+                "joined the cluster as a replica; the owner's token is now that of the cluster"
             );
             let (cluster, replica) = (response.cluster, actor.replica.clone());
             let membership =

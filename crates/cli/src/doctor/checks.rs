@@ -281,7 +281,11 @@ pub(super) async fn check_running_node(
         Err(error) => Err(error),
     };
     let at = format!("{who} serves at {}", reached.url);
-    let status = |body: &Value| body["status"].as_str().unwrap_or("unknown").to_owned();
+    let status = |body: &Value| {
+        let reason =
+            body["reason"].as_str().map(|it| format!(": {}", it.replace(char::is_control, " ")));
+        format!("{}{}", body["status"].as_str().unwrap_or("unknown"), reason.unwrap_or_default())
+    };
     let finding = match health {
         Ok(body) if body["status"] == "healthy" => {
             DoctorFinding::ok(check, format!("{at}, healthy"))

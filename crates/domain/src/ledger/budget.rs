@@ -146,6 +146,8 @@ pub struct ApiKeyRegistry {
     has_had_holders: bool,
     day: u32,
     pub(super) today: HashMap<String, DailyTokenUsage>,
+    /// Day and spending that `today` replaced, for a clock that jumps to another day and is then corrected.
+    previous: (u32, HashMap<String, DailyTokenUsage>),
     /// Default limits for federation members that have no API key of their own.
     member_terms: ApiKeyLimits,
     /// This replica's shares of the token budgets, and the other replicas' token usage; `None` unless this node is a
@@ -303,7 +305,10 @@ impl ApiKeyRegistry {
     pub(super) fn roll_over_day(&mut self, now_ms: i64) -> u32 {
         let day = utc_days_since_epoch(now_ms);
         if day != self.day {
-            (self.day, self.today) = (day, HashMap::new());
+            let ended = (self.day, std::mem::take(&mut self.today));
+            let (previous_day, spending) = std::mem::replace(&mut self.previous, ended);
+            (self.day, self.today) =
+                (day, if previous_day == day { spending } else { HashMap::new() });
         }
         day
     }
@@ -386,9 +391,12 @@ impl ApiKeyRegistry {
 
     /// Releases a reservation and charges `used_tokens`, which is 0 if the request failed.
     pub fn settle_reservation(&mut self, reservation: &TokenReservation, used_tokens: u64) {
-        if let Some(spending) =
-            self.today.get_mut(&reservation.account).filter(|_| self.day == reservation.day)
-        {
+        let accounts = match reservation.day {
+            day if day == self.day => &mut self.today,
+            day if day == self.previous.0 => &mut self.previous.1,
+            _ => return,
+        };
+        if let Some(spending) = accounts.get_mut(&reservation.account) {
             spending.reserved = spending.reserved.saturating_sub(reservation.reserved_tokens());
             spending.spent += used_tokens;
         }

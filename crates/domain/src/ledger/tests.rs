@@ -147,3 +147,13 @@ fn nobody_claims_takes_back_or_deals_with_themselves_by_a_receipt() {
     ];
     assert_eq!(refused.map(|it| it.is_some()), [false; 6]);
 }
+
+#[test]
+fn a_clock_that_jumps_ahead_and_back_renews_no_budget() {
+    let (mut budgets, client) =
+        with(ApiKeyLimits { tokens_per_day: Some(2), ..Default::default() });
+    let running = budgets.reserve(client, SMALL, NOON_MS).unwrap();
+    budgets.reserve(client, SMALL, NOON_MS + 4 * DAY_MS).unwrap();
+    budgets.settle_reservation(&running, 2);
+    assert_eq!(budgets.reserve(client, SMALL, NOON_MS).unwrap_err().code(), "BUDGET_SPENT");
+}
