@@ -65,10 +65,10 @@ pub enum SignedDecisionError {
     #[error("decision certificate field {0} is missing or invalid")]
     Member(&'static str),
     /// The certificate's JSON has unexpected fields or values.
-    #[error("the decision certificate has unexpected JSON fields or values")]
+    #[error("the consensus commit certificate has unexpected JSON fields or values")]
     Malformed,
     /// The validator's signature is invalid.
-    #[error("the decision certificate has an invalid signature from validator {0}")]
+    #[error("the consensus commit certificate has an invalid signature from validator {0}")]
     Signature(NodeId),
     /// The certificate cannot be serialized as canonical JSON (RFC 8785).
     #[error("the decision certificate cannot be serialized as canonical JSON: {0}")]

@@ -98,7 +98,7 @@ pub use anchor::FILE as ANCHOR_FILE;
 pub use chain::PersistedChain;
 pub use copy::{run_crash_recovery, snapshot_store_to_dir, snapshot_store_to_file};
 pub use ledger::UsageExportCache;
-pub use log::export::{LogExportCache, LogSegment};
+pub use log::export::{LogSegment, UnexportedEnvelopeIndex};
 pub use log::{decode_envelope_row_json, search_stored_envelopes};
 pub use patterns::{
     PatternRepairCounts, PatternTablesStatus, PatternWriteBatch, PatternWriteOutcome,

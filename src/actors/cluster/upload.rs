@@ -13,7 +13,9 @@ use bizra_domain::ledger::{RETENTION_DAYS, utc_days_since_epoch};
 use bizra_os::clock;
 use bizra_proof::identity::SignaturePurpose;
 use bizra_proof::tlog::Checkpoint;
-use bizra_store::{LogExportCache, LogSegment, ReplicaClusterMembership, Store, UsageExportCache};
+use bizra_store::{
+    LogSegment, ReplicaClusterMembership, Store, UnexportedEnvelopeIndex, UsageExportCache,
+};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -44,7 +46,7 @@ pub(super) struct UploadSession {
     checkpoint: Option<String>,
     usage_day: u32,
     signing_keys: Vec<SigningKeyRow>,
-    caches: (LogExportCache, UsageExportCache),
+    caches: (UnexportedEnvelopeIndex, UsageExportCache),
     prune_at: Instant,
 }
 

@@ -88,7 +88,7 @@ impl InternalHttpRequest {
         let body = match (&method, params) {
             (&Method::GET | &Method::DELETE, None) => None,
             (&Method::GET | &Method::DELETE, Some(_)) => {
-                let error = "GET and DELETE calls take their parameters in the path";
+                let error = "this call takes no `params`; put its parameters in the path";
                 return Err(ApiError::bad_request("INVALID_PARAMS", error).with_details("$.params"));
             }
             (_, params) => Some(params.unwrap_or_else(|| Value::Object(Map::new()))),

@@ -66,9 +66,7 @@ pub enum ProposalRecordError {
     #[error("the proposer's signature on the proposal is invalid")]
     Proposer,
     /// The gate verdicts in the record show a failure, or belong to a different input or constitution.
-    #[error(
-        "the proposal's content check results (gate receipt) show a failure, or are for another proposal or policy"
-    )]
+    #[error("the proposal has no gate receipt that shows it passed under this constitution")]
     Gates,
     /// The record's commit certificate is for a different proposal.
     #[error("the commit certificate is for a different proposal than the record")]
