@@ -32,7 +32,7 @@ pub enum KeystoreError {
         problem: &'static str,
     },
     /// An identity file uses an unknown encryption scheme.
-    #[error("{}: unknown encryption scheme for the secret key, written by a newer version", path.display())]
+    #[error("{}: unknown protection scheme for the secret key, written by a newer version", path.display())]
     Protection {
         /// Path of the file.
         path: PathBuf,
