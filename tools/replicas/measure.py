@@ -16,7 +16,7 @@ sys.path[:0] = [str(Path(__file__).resolve().parents[2] / it) for it in ("tests/
 from compare import cpu_ms
 from harness import Load, Service, eventually, run_faults, run_rolling_restart
 
-KEYS, CALLERS, SECONDS, ROUNDS = 1000, 64, 10, 3
+KEYS, CALLERS, SECONDS, ROUNDS = 1000, 64, 6, 3
 
 
 def create_keys(node):
@@ -57,8 +57,16 @@ def compare(service, setups):
 
 def cost(service):
     single, replicas = service.replicas(1, CLUSTER__POSTGRES_URL=""), service.replicas(3)
-    secrets = create_keys(replicas[0])
-    compare(service, {"single node": (single, create_keys(single[0])), "one replica": (replicas[:1], secrets), "three": (replicas, secrets)})
+    secrets, own_secrets = create_keys(replicas[0]), create_keys(single[0])
+    # Three unconnected nodes show the cost of splitting the load, apart from that of the database.
+    single[0].stop()
+    copies = service.replicas(2, copy_of=single[0], CLUSTER__POSTGRES_URL="")
+    single[0].spawn().ready()
+    for node in copies:
+        for i in range(KEYS):
+            node.owner(f"/keys/k{i}/confirm", {})
+    alone = {"single node": (single, own_secrets), "three single nodes": (single + copies, own_secrets)}
+    compare(service, alone | {"one replica": (replicas[:1], secrets), "three replicas": (replicas, secrets)})
     delays = []
     with Load(service.balancer(replicas), secrets[20:], CALLERS):
         for i, secret in enumerate(secrets[:20]):
