@@ -387,7 +387,7 @@ async fn start_actors<T>(
     if let Some(actor) = &cluster_actor {
         Box::pin(actor.join_if_new(config.cluster.may_leave))
             .await
-            .map_err(|error| StartError::JoinCluster(error.0))?;
+            .map_err(|error| StartError::JoinCluster(error.into_cause()))?;
     }
     let (cluster_child, cluster) =
         cluster_actor.map(|actor| plan.actor_spec(cluster::NAME, move || actor.clone())).unzip();

@@ -30,7 +30,7 @@ mod upload;
 
 use archive::ArchiveReader;
 use sync::{SyncPhase, SyncSession};
-use upload::{LOG_DIVERGED, UploadSession};
+use upload::UploadSession;
 
 /// Actor name in the supervision tree.
 pub const NAME: &str = "cluster";
@@ -139,7 +139,7 @@ impl Actor for ClusterActor {
         };
         match timeout(FIRST_SYNC_WAIT, Box::pin(first_round)).await {
             Ok(Ok(session)) => *service.upload.lock().await = Some(session),
-            Ok(Err(error)) if error.0 == LOG_DIVERGED => return Err(LOG_DIVERGED.into()),
+            Ok(Err(error @ ClusterError::LogDiverged)) => return Err(error.into()),
             Ok(Err(_)) | Err(_) => {}
         }
         let mut loops = JoinSet::new();
@@ -216,8 +216,8 @@ impl Actor for ClusterActor {
     }
 
     async fn check_health(&self, state: &mut ClusterState) -> Result<(), ActorError> {
-        if last_outcome(&state.service.upload_error).is_err_and(|it| it.0 == LOG_DIVERGED) {
-            return Err(LOG_DIVERGED.into());
+        if last_outcome(&state.service.upload_error) == Err(ClusterError::LogDiverged) {
+            return Err(ClusterError::LogDiverged.into());
         }
         // The loops end only by a panic.
         Ok(state.loops.try_join_next().unwrap_or(Ok(()))?)

@@ -21,7 +21,7 @@ use bizra_proof::identity::{PublicKey, SignaturePurpose};
 use bizra_proof::json::to_canonical_bytes;
 use bizra_proof::reject::RejectCode;
 use bizra_proof::replay::{Nonce, ReplayError, ReplayWindow, ReplayWindowLimits};
-use bizra_proof::tlog::{Checkpoint, Hash, InclusionProof, SignedCheckpoint};
+use bizra_proof::tlog::{Hash, InclusionProof, SignedCheckpoint};
 use bizra_store::{AppendOutcome, NonceCheckResult, Store, StoreError};
 use bytes::Bytes;
 use serde_json::{Value, json};
@@ -496,21 +496,7 @@ impl EnvelopeService {
     ) -> Result<SignedCheckpoint, SealError> {
         let checkpoint =
             self.store.run_blocking(Store::checkpoint).await.map_err(unavailable_error)?;
-        self.sign_checkpoint(checkpoint, deadline).await
-    }
-
-    async fn sign_checkpoint(
-        &self,
-        checkpoint: Checkpoint,
-        deadline: Deadline,
-    ) -> Result<SignedCheckpoint, SealError> {
-        let bytes = checkpoint.signing_bytes().into();
-        let signed = self.identity.sign(deadline, SignaturePurpose::Log, vec![bytes]).await;
-        let signed = signed.map_err(unavailable_error)?.map_err(unavailable_error)?;
-        let signed = signed
-            .first()
-            .ok_or_else(|| unavailable_error("identity actor returned no signature"))?;
-        Ok(checkpoint.attach_signature(signed))
+        self.identity.sign_checkpoint(deadline, checkpoint).await.map_err(unavailable_error)
     }
 
     async fn inclusion_proof(
@@ -529,7 +515,12 @@ impl EnvelopeService {
         if let Some(witnessed) = witnessed.map_err(unavailable_error)? {
             return Ok(Some(witnessed));
         }
-        let checkpoint = self.sign_checkpoint(checkpoint, deadline).await?.note;
+        let checkpoint = self
+            .identity
+            .sign_checkpoint(deadline, checkpoint)
+            .await
+            .map_err(unavailable_error)?
+            .note;
         Ok(Some(InclusionProof { index, hashes, checkpoint }))
     }
 

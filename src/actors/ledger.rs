@@ -14,7 +14,7 @@ use bizra_os::clock;
 use bizra_p2p::membership::{MembershipSnapshot, MembershipWatchSender};
 use bizra_proof::bytes::to_hex;
 use bizra_proof::digest::domain_separated_digest;
-use bizra_store::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
+use bizra_store::{KeyValueTable, Store, StoreError};
 use tokio::sync::{Mutex, MutexGuard};
 
 use crate::actor::{Actor, ActorError, ActorMessageContext, run_blocking};
@@ -144,9 +144,10 @@ impl LedgerActor {
             self.store.persist_api_key_revocation(&key).await.map_err(ledger_unavailable_error)?;
             self.accounts.remove_key(&key);
         } else {
-            let mut batch = KeyValueWriteBatch::default();
-            batch.put(KeyValueTable::Keys, &key.name, &key);
-            self.store.write_rows(batch).await.map_err(ledger_unavailable_error)?;
+            self.store
+                .write_row(KeyValueTable::Keys, &key.name, &key)
+                .await
+                .map_err(ledger_unavailable_error)?;
             self.accounts.lock_key_registry().insert(key.clone());
         }
         Ok(self.accounts.key_status(key))

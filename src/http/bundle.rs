@@ -10,6 +10,7 @@ use bizra_os::clock;
 use bizra_proof::answer::AnswerPayload;
 use bizra_proof::bundle::{BUNDLE_BYTES_MAX, Bundle};
 use bizra_proof::envelope::{EnvelopeId, LoggedEnvelope, VerifyOptions, verify_and_extract_bundle};
+use bizra_proof::identity::IdentityInfo;
 use serde_json::Value;
 use utoipa_axum::routes;
 
@@ -71,7 +72,8 @@ pub(super) async fn export_bundle(
         })?;
         (bundle.question, bundle.salt) = (Some(question), Some(salt));
     }
-    Ok(Json(add_transparency_log_proof(&app, deadline, id, bundle).await?))
+    let local_keys = app.handles.identity.list(deadline).await?;
+    Ok(Json(add_transparency_log_proof(&app, deadline, id, &local_keys, bundle).await?))
 }
 
 /// Exports every turn of a conversation.
@@ -107,6 +109,7 @@ pub(super) async fn export_conversation(
         ApiError::new(StatusCode::NOT_FOUND, "NO_CONVERSATION", error)
     })?;
     let ids = list_conversation_envelope_ids(&app, deadline, link.id).await?;
+    let local_keys = app.handles.identity.list(deadline).await?;
     let (mut bundles, mut bytes) = (Vec::new(), 0);
     for id in ids.iter().rev() {
         let logged = find_log_entry(&app, deadline, client, Ok(Path(id.to_string()))).await?;
@@ -120,7 +123,8 @@ pub(super) async fn export_conversation(
         }
         if let Some(bundle) = bundle_from_log_entry(logged) {
             let bundle = Bundle { salt: None, ..bundle };
-            bundles.push(add_transparency_log_proof(&app, deadline, *id, bundle).await?);
+            bundles
+                .push(add_transparency_log_proof(&app, deadline, *id, &local_keys, bundle).await?);
         }
     }
     Ok(Json(bundles))
@@ -188,10 +192,11 @@ async fn add_transparency_log_proof(
     app: &AppState,
     deadline: Deadline,
     id: EnvelopeId,
+    local_keys: &[IdentityInfo],
     mut bundle: Bundle,
 ) -> Result<Bundle, ApiError> {
-    let (proof, identities) = find_inclusion_proof(app, deadline, id).await?.unzip();
-    let identities = identities.unwrap_or_default();
+    let (proof, replica_keys) = find_inclusion_proof(app, deadline, id).await?.unzip();
+    let identities = replica_keys.as_ref().and_then(Option::as_deref).unwrap_or(local_keys);
     let rotations = || identities.iter().filter_map(|it| it.rotation.as_ref());
     let mut key = bundle.signing_keys().first().copied();
     bundle.key_rotations.clear();

@@ -320,16 +320,18 @@ pub(super) async fn inclusion_proof(
     Ok(([(CONTENT_TYPE, TEXT)], proof.to_string()).into_response())
 }
 
-/// Returns an envelope's inclusion proof, and the public keys of the node or replica whose transparency log contains
-/// the envelope.
+/// Returns an envelope's inclusion proof. If another replica logged the envelope, also returns that
+/// replica's public keys.
 pub(super) async fn find_inclusion_proof(
     app: &AppState,
     deadline: Deadline,
     id: EnvelopeId,
-) -> Result<Option<(InclusionProof, Vec<IdentityInfo>)>, ApiError> {
+) -> Result<Option<(InclusionProof, Option<Vec<IdentityInfo>>)>, ApiError> {
     Ok(match (app.handles.envelope.prove(deadline, id).await??, &app.handles.cluster) {
-        (Some(proof), _) => Some((proof, app.handles.identity.list(deadline).await?)),
-        (None, Some(cluster)) => cluster.prove(deadline, id).await??,
+        (Some(proof), _) => Some((proof, None)),
+        (None, Some(cluster)) => {
+            cluster.prove(deadline, id).await??.map(|(proof, keys)| (proof, Some(keys)))
+        }
         (None, None) => None,
     })
 }

@@ -188,7 +188,8 @@ async fn revoke_api_key(
     if revoked.terms.member.is_some() {
         return Ok(Json(revoked));
     }
-    // A later key of the same name may belong to another person.
+    // A later key of the same name may belong to another person. A replica's sync deletes the
+    // preferences too, but neither waits for a slow disk nor updates the metrics.
     let subject = PreferenceSubjectId::from_api_key_name(Some(&revoked.name));
     let forgotten =
         app.handles.preferences.forget(deadline, subject, PreferencesToDelete::All).await;

@@ -16,15 +16,33 @@ use crate::messages::requests::requests;
 
 /// Failure to read or write the state that replicas share, with its cause.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("cannot sync with PostgreSQL: {0}")]
-pub struct ClusterError(pub String);
+pub enum ClusterError {
+    /// The database, the local store or another actor failed. A retry may succeed.
+    #[error("cannot sync with PostgreSQL: {0}")]
+    Unavailable(String),
+    /// The local transparency log contradicts the uploaded one. The replica must exit: it could
+    /// spend a budget lease twice, and would sign conflicting checkpoints.
+    #[error(
+        "PostgreSQL has envelopes of this replica that its data directory lacks, so the volume was \
+         cloned or rolled back; start the replica with an empty data directory, or from `bizra restore`"
+    )]
+    LogDiverged,
+}
 
 impl ClusterError {
     /// Machine-readable error code, the same on every API.
     pub const CODE: &str = "CLUSTER_UNAVAILABLE";
 
     pub(crate) fn new(cause: impl ToString) -> Self {
-        Self(cause.to_string())
+        Self::Unavailable(cause.to_string())
+    }
+
+    /// Returns the message without its "cannot sync" prefix, for callers that add their own.
+    pub(crate) fn into_cause(self) -> String {
+        match self {
+            Self::Unavailable(cause) => cause,
+            Self::LogDiverged => self.to_string(),
+        }
     }
 }
 

@@ -6,8 +6,10 @@ use bizra_proof::identity::{
     IdentityError, IdentityInfo, KeyRotationOutcome, SignaturePurpose, SignatureWithSigner,
     UnverifiedSignature, VerifyError,
 };
+use bizra_proof::tlog::{Checkpoint, SignedCheckpoint};
 use bytes::Bytes;
 
+use crate::messages::addr::{Addr, Deadline};
 use crate::messages::requests::requests;
 
 /// Maximum messages to sign, or signatures to verify, per batch.
@@ -39,5 +41,19 @@ requests! {
         active => Active {} -> IdentityInfo;
         /// Lists all identities in the keystore, the active one first.
         list => List {} -> Vec<IdentityInfo>;
+    }
+}
+
+impl Addr<IdentityMsg> {
+    /// Signs a checkpoint of the transparency log with the active key. Fails as [`Self::sign`] does.
+    pub(crate) async fn sign_checkpoint(
+        &self,
+        deadline: Deadline,
+        checkpoint: Checkpoint,
+    ) -> Result<SignedCheckpoint, Box<dyn std::error::Error + Send + Sync>> {
+        let messages = vec![checkpoint.signing_bytes().into()];
+        let signatures = self.sign(deadline, SignaturePurpose::Log, messages).await??;
+        let signature = signatures.first().ok_or("the identity actor returned no signature")?;
+        Ok(checkpoint.attach_signature(signature))
     }
 }

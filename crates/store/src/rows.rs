@@ -135,7 +135,11 @@ impl Store {
         self.submit_write_and_wait(WriteOp::Rows(batch)).await.map(drop)
     }
 
-    pub(super) async fn write_row(
+    /// Stores `value` as JSON under `key`, replacing any existing row.
+    ///
+    /// # Errors
+    /// As [`Store::write_rows`].
+    pub async fn write_row(
         &self,
         table: KeyValueTable,
         key: &str,

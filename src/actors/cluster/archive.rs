@@ -102,7 +102,8 @@ impl ArchiveReader {
                 .map_err(|it| it.to_string())?;
             json.map(|it| SealedEnvelope::from_trusted_bytes(&it)).transpose()
         };
-        let damaged = |error| ClusterError(format!("archived envelope {id} is damaged: {error}"));
+        let damaged =
+            |error| ClusterError::new(format!("archived envelope {id} is damaged: {error}"));
         let envelope = run_blocking(parse).await.map_err(damaged)?;
         Ok(Some(LoggedEnvelope { head, envelope, owner, salt }))
     }

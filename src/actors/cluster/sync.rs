@@ -135,9 +135,9 @@ impl SyncSession {
             self.apply_token(actor, response.owner_token),
             apply_keys(actor, response.keys.into_iter().collect(), has_all_keys)
         );
-        if let Err(ClusterError(error)) = token.and(keys.map_err(Into::into)) {
+        if let Err(error) = token.and(keys.map_err(Into::into)) {
             warn!(
-                error,
+                error = error.into_cause(),
                 "failed to save the shared API keys or token in the data directory; will retry"
             );
             self.is_local_copy_stale = true;

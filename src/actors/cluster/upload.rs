@@ -11,7 +11,6 @@ use bizra_cluster::protocol::{
 use bizra_cluster::{DatabaseConnection, NotificationChannel};
 use bizra_domain::ledger::{RETENTION_DAYS, utc_days_since_epoch};
 use bizra_os::clock;
-use bizra_proof::identity::SignaturePurpose;
 use bizra_proof::tlog::Checkpoint;
 use bizra_store::{
     LogSegment, ReplicaClusterMembership, Store, UnexportedEnvelopeIndex, UsageExportCache,
@@ -31,10 +30,6 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Days of usage history per upload, for a node that joins with old data.
 const USAGE_DAYS_MAX: u32 = 7;
-
-/// Reason for which a replica exits: it could spend a lease twice, and would sign checkpoints that contradict each other.
-pub(super) const LOG_DIVERGED: &str = "PostgreSQL has envelopes of this replica that its data directory lacks, so the volume was \
-    cloned or rolled back; start the replica with an empty data directory, or from `bizra restore`";
 
 /// A connection, with the position that the uploads on it have reached.
 #[derive(Debug)]
@@ -64,7 +59,7 @@ impl UploadSession {
             && actor.store.run_blocking(move |store| store.checkpoint_at(checkpoint.size)).await?
                 != checkpoint
         {
-            return Err(ClusterError::new(LOG_DIVERGED));
+            return Err(ClusterError::LogDiverged);
         }
         let inherited = actor.store.run_blocking(Store::inherited_usage).await?;
         if !inherited.is_empty() {
@@ -165,18 +160,12 @@ impl UploadSession {
             return Ok(None);
         }
         self.signing_keys.clone_from(&keys);
-        let signing = actor.identity.sign(
-            deadline,
-            SignaturePurpose::Log,
-            vec![checkpoint.signing_bytes().into()],
-        );
-        let signature = signing.await?.map_err(ClusterError::new)?.pop();
-        let signature = signature
-            .ok_or_else(|| ClusterError::new("the identity actor returned no signature"))?;
+        let end = checkpoint.size;
+        let signed = actor.identity.sign_checkpoint(deadline, checkpoint).await;
         Ok(Some(LogSegmentUpload {
             start: self.log_size,
-            end: checkpoint.size,
-            checkpoint: checkpoint.attach_signature(&signature).note,
+            end,
+            checkpoint: signed.map_err(ClusterError::new)?.note,
             envelopes: envelopes.into_iter().map(Into::into).collect(),
             tiles: tiles.into_iter().map(Into::into).collect(),
             keys,
