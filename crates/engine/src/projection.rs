@@ -126,7 +126,8 @@ fn has_batched_kernel(weight: &QTensor) -> candle_core::Result<bool> {
 
 #[cfg(target_arch = "x86_64")]
 fn has_simd_dot_product() -> bool {
-    is_x86_feature_detected!("avx512vnni") || is_x86_feature_detected!("avxvnni")
+    // Not `a || b`, which triggers a false `clippy::nonminimal_bool` when rust-src is installed.
+    [is_x86_feature_detected!("avx512vnni"), is_x86_feature_detected!("avxvnni")].contains(&true)
 }
 
 /// Whether the CPU has SIMD dot product instructions. Assumed true outside x86-64, where candle's kernels have not been
