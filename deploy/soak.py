@@ -50,7 +50,7 @@ class Node:
             self.port = free.getsockname()[1]
         self.environment = os.environ | SETTINGS
         libraries = glob.glob("/usr/lib/*/faketime/libfaketimeMT.so.1")
-        self.has_clock = bool(libraries)
+        self.has_faketime = bool(libraries)
         if libraries:
             self.environment |= {
                 "LD_PRELOAD": libraries[0],
@@ -76,21 +76,21 @@ class Node:
             if self.process.poll() is not None:
                 sys.exit(f"the node exited with {self.process.returncode}; see {log.name}")
             try:
-                if self.ask("GET", "/livez", None, 10)[0] == 200:
+                if self.request("GET", "/livez", None, 10)[0] == 200:
                     return
             except OSError:
                 pass
             time.sleep(0.1)
         sys.exit("the node did not start")
 
-    def stop(self, how):
-        self.process.send_signal(how)
+    def stop(self, signum):
+        self.process.send_signal(signum)
         code = self.process.wait(120)
-        if how == signal.SIGTERM and code != 0:
+        if signum == signal.SIGTERM and code != 0:
             sys.exit(f"the node exited with {code} after SIGTERM")
 
-    def ask(self, method, path, body=None, seconds=90):
-        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=seconds)
+    def request(self, method, path, body=None, timeout_seconds=90):
+        connection = http.client.HTTPConnection("127.0.0.1", self.port, timeout=timeout_seconds)
         try:
             headers = {"content-type": "application/json"}
             try:
@@ -99,26 +99,26 @@ class Node:
             except FileNotFoundError:
                 pass
             connection.request(method, path, body and json.dumps(body), headers)
-            answer = connection.getresponse()
-            text = answer.read()
+            response = connection.getresponse()
+            text = response.read()
         except http.client.HTTPException as error:
             raise OSError(error) from error
         finally:
             connection.close()
         try:
-            return answer.status, json.loads(text)
+            return response.status, json.loads(text)
         except ValueError:
-            return answer.status, {}
+            return response.status, {}
 
     def engines(self):
-        found = []
+        pids = []
         for children in glob.glob(f"/proc/{self.process.pid}/task/*/children"):
             try:
                 with open(children) as file:
-                    found += [int(pid) for pid in file.read().split()]
+                    pids += [int(pid) for pid in file.read().split()]
             except OSError:
                 pass
-        return found
+        return pids
 
     def memory_mb(self):
         try:
@@ -132,29 +132,29 @@ class Load:
     """Load generator that records outcomes and the envelopes that must survive."""
 
     def __init__(self, node):
-        self.node, self.ends, self.now = node, False, "nothing"
+        self.node, self.is_stopping, self.active_fault = node, False, "nothing"
         self.sealed, self.unverified = {}, {}
         self.consumed = collections.deque(maxlen=50)
         self.outcomes = collections.Counter()
         self.lock = threading.Lock()
 
-    def ask(self, path, body):
+    def request(self, path, body):
         """Returns the response body on status 200, otherwise None. Counts outcomes by the active fault."""
-        during = self.now
+        fault = self.active_fault
         try:
-            status, answer = self.node.ask("POST", "/api/v1" + path, body)
+            status, response = self.node.request("POST", "/api/v1" + path, body)
         except OSError:
-            status, answer = "no answer", {}
+            status, response = "no answer", {}
         # Requests that overlap a change of fault are counted under both names.
-        during = during if during == self.now else f"{during}, {self.now}"
+        fault = fault if fault == self.active_fault else f"{fault}, {self.active_fault}"
         with self.lock:
-            self.outcomes[(during, status, answer.get("code") if status != 200 else None)] += 1
-        return answer if status == 200 else None
+            self.outcomes[(fault, status, response.get("code") if status != 200 else None)] += 1
+        return response if status == 200 else None
 
-    def keep(self, envelope):
+    def record(self, envelope):
         with self.lock:
             self.sealed[envelope["id"]] = envelope
-        report = self.ask("/pci/envelope/verify", envelope)
+        report = self.request("/pci/envelope/verify", envelope)
         if not report or not report["valid"]:
             # The clock was shifted or the node was stopped, so verify it at the end.
             with self.lock:
@@ -162,37 +162,37 @@ class Load:
 
     def generate(self):
         number = 0
-        while not self.ends:
+        while not self.is_stopping:
             number += 1
-            answer = self.ask("/inference/generate", {"prompt": f"Story {number}.", "max_tokens": 12})
+            answer = self.request("/inference/generate", {"prompt": f"Story {number}.", "max_tokens": 12})
             if answer:
-                self.keep(answer["envelope"])
+                self.record(answer["envelope"])
             time.sleep(0.5)
 
     def consume(self):
-        while not self.ends:
-            document = self.ask("/pci/envelope/create", {"payload": {"text": "x" * random.randrange(2000)}})
+        while not self.is_stopping:
+            document = self.request("/pci/envelope/create", {"payload": {"text": "x" * random.randrange(2000)}})
             if document:
-                self.keep(document["envelope"])
-                report = self.ask("/pci/envelope/verify?consume=true", document["envelope"])
+                self.record(document["envelope"])
+                report = self.request("/pci/envelope/verify?consume=true", document["envelope"])
                 if report and report["valid"]:
                     self.consumed.append(document["envelope"])
             time.sleep(0.5)
 
-    def consumed_twice(self):
+    def count_accepted_replays(self):
         """Counts consumed envelopes that are accepted again, which replay protection must prevent."""
-        reports = [self.ask("/pci/envelope/verify?consume=true", envelope) for envelope in list(self.consumed)]
+        reports = [self.request("/pci/envelope/verify?consume=true", envelope) for envelope in list(self.consumed)]
         return sum(bool(report and report["valid"]) for report in reports)
 
 
-def trouble(node, load, kind):
+def inject_fault(node, load, kind):
     """Injects one fault and recovers from it. Returns the number of replays accepted afterwards."""
     if kind in ("engine killed", "engine frozen"):
         for engine in node.engines():
             os.kill(engine, signal.SIGKILL if kind == "engine killed" else signal.SIGSTOP)
     elif kind == "actor":
         fault = {"kind": random.choice(["panic", "error", "stop", "kill"])}
-        node.ask("POST", f"/api/v1/actors/{random.choice(ACTORS)}/stop", fault)
+        node.request("POST", f"/api/v1/actors/{random.choice(ACTORS)}/stop", fault)
     elif kind == "disk full":
         filler = os.path.join(node.folder, "filler")
         try:
@@ -211,24 +211,24 @@ def trouble(node, load, kind):
     else:
         node.stop(signal.SIGTERM if kind == "stopped" else signal.SIGKILL)
         node.start()
-        return load.consumed_twice()
+        return load.count_accepted_replays()
     return 0
 
 
 def check(node, load, program):
     """Returns the ids of missing or changed envelopes, and those of invalid ones."""
-    missing, broken = [], []
+    missing, invalid = [], []
     for identifier, envelope in load.sealed.items():
-        status, found = node.ask("GET", f"/api/v1/pci/envelope/{identifier}")
-        if status != 200 or found["envelope"] != envelope:
+        status, stored = node.request("GET", f"/api/v1/pci/envelope/{identifier}")
+        if status != 200 or stored["envelope"] != envelope:
             missing.append(identifier)
     command = os.path.join(os.path.dirname(program), "bizra")
     for identifier, envelope in load.unverified.items():
         verify = [command, "envelope", "verify", "-"]
         result = subprocess.run(verify, input=json.dumps(envelope).encode(), capture_output=True)
         if result.returncode != 0:
-            broken.append(identifier)
-    return missing, broken
+            invalid.append(identifier)
+    return missing, invalid
 
 
 def soak(arguments):
@@ -246,36 +246,36 @@ def soak(arguments):
     for thread in threads:
         thread.start()
     kinds = ["engine killed", "engine frozen", "actor", "actor", "stopped", "killed", "disk full"]
-    kinds += ["clock"] if node.has_clock else []
+    kinds += ["clock"] if node.has_faketime else []
     print(f"seed {arguments.seed}, kinds {', '.join(dict.fromkeys(kinds))}", flush=True)
-    begun, twice, round_of, memory_max = time.monotonic(), 0, [], 0
+    started, replays, pending_faults, memory_max = time.monotonic(), 0, [], 0
     try:
-        while time.monotonic() - begun < arguments.minutes * 60:
-            round_of = round_of or random.sample(kinds, len(kinds))
-            load.now = round_of.pop()
-            twice += trouble(node, load, load.now)
+        while time.monotonic() - started < arguments.minutes * 60:
+            pending_faults = pending_faults or random.sample(kinds, len(kinds))
+            load.active_fault = pending_faults.pop()
+            replays += inject_fault(node, load, load.active_fault)
             time.sleep(5)
-            kind, load.now = load.now, "nothing"
+            kind, load.active_fault = load.active_fault, "nothing"
             time.sleep(arguments.pause)
             memory = node.memory_mb()
             memory_max = max(memory_max, memory)
-            minutes = (time.monotonic() - begun) / 60
+            minutes = (time.monotonic() - started) / 60
             print(f"{minutes:5.1f} min  {kind:14} {len(load.sealed):6} sealed  {memory} MB", flush=True)
     finally:
-        load.ends = True
+        load.is_stopping = True
         for thread in threads:
             thread.join()
     node.stop(signal.SIGTERM)
     node.start()
-    missing, broken = check(node, load, program)
+    missing, invalid = check(node, load, program)
     node.stop(signal.SIGTERM)
     print("\nfault, response, count:")
-    for (during, status, code), count in sorted(load.outcomes.items(), key=str):
-        print(f"  {during:32} {status} {code or ''} {count}")
-    print(f"\n{len(load.sealed)} envelopes acknowledged: {len(missing)} missing or changed, {len(broken)} not valid")
-    print(f"{twice} accepted twice; at most {memory_max} MB of memory")
-    if missing or broken or twice:
-        sys.exit(f"failed: {(missing + broken)[:9]}")
+    for (fault, status, code), count in sorted(load.outcomes.items(), key=str):
+        print(f"  {fault:32} {status} {code or ''} {count}")
+    print(f"\n{len(load.sealed)} envelopes acknowledged: {len(missing)} missing or changed, {len(invalid)} not valid")
+    print(f"{replays} accepted twice; at most {memory_max} MB of memory")
+    if missing or invalid or replays:
+        sys.exit(f"failed: {(missing + invalid)[:9]}")
     print("all checks passed")
 
 

@@ -1,4 +1,4 @@
-"""A node whose model is a script, and the environment in which real coding agents run against it."""
+"""A node with a scripted model, and the environment in which real coding agents run against it."""
 
 import contextlib
 import http.server
@@ -18,7 +18,7 @@ import zlib
 PROGRAMS = pathlib.Path(os.environ["BIZRA_TEST_PROGRAMS"])
 MODEL = "scripted"
 
-# Words by which Claude Code and Codex ask for the summary that replaces their history.
+# Phrases with which Claude Code and Codex request the summary that replaces their history.
 SUMMARY_REQUESTS = ("detailed summary of", "CHECKPOINT COMPACTION")
 
 
@@ -28,7 +28,7 @@ def text_of(message):
 
 
 def is_summary_request(body):
-    return any(words in text_of(message) for message in body["messages"][-2:] for words in SUMMARY_REQUESTS)
+    return any(phrase in text_of(message) for message in body["messages"][-2:] for phrase in SUMMARY_REQUESTS)
 
 
 class Model(http.server.BaseHTTPRequestHandler):
@@ -80,7 +80,7 @@ class Model(http.server.BaseHTTPRequestHandler):
         self.wfile.write(f"data: {json.dumps(chunk)}\n\n".encode())
 
 
-class Workplace(contextlib.ExitStack):
+class Workspace(contextlib.ExitStack):
     """A scripted model, a node in front of it, a home and a git repository, all temporary."""
 
     def __init__(self, context=131_072, has_vision=False, settings=""):
@@ -123,13 +123,13 @@ class Workplace(contextlib.ExitStack):
             "HOME": self.home, "SHELL": "/bin/bash", "LANG": "C.UTF-8", "DISABLE_TELEMETRY": "1", "DISABLE_AUTOUPDATER": "1",
             "HTTPS_PROXY": "http://127.0.0.1:9", "NO_PROXY": "127.0.0.1",
         }  # fmt: skip
-        done = subprocess.run(
+        result = subprocess.run(
             command, cwd=self.repo, env=environment | variables, stdin=subprocess.DEVNULL, capture_output=True, text=True, timeout=600
         )
-        assert done.returncode == exit_code, f"{command}\n{done.stdout[-3000:]}\n{done.stderr[-3000:]}\n{self.refusals()}"
-        return done.stdout + done.stderr
+        assert result.returncode == exit_code, f"{command}\n{result.stdout[-3000:]}\n{result.stderr[-3000:]}\n{self.failed_requests()}"
+        return result.stdout + result.stderr
 
-    def refusals(self):
+    def failed_requests(self):
         """The log entries of requests with a status of 400 or above, or a stream that failed."""
         entries = (json.loads(line)["fields"] for line in (self.root / "log").read_text().splitlines())
         return [it for it in entries if "status" in it and (it["status"] >= 400 or it.get("code"))]
@@ -138,21 +138,21 @@ class Workplace(contextlib.ExitStack):
         return sum(map(is_summary_request, self.model.requests))
 
     def cache_misses(self):
-        """Indices of the requests that do not begin with the one before, although no compaction lies between."""
+        """Indices of the requests that do not have the previous request as a prefix, compactions excepted."""
         requests = self.model.requests
         return [
             index
-            for index, (before, now) in enumerate(zip(requests, requests[1:]), 1)
-            if not (is_summary_request(before) or is_summary_request(now))
-            and (now.get("tools") != before.get("tools") or now["messages"][: len(before["messages"])] != before["messages"])
+            for index, (previous, current) in enumerate(zip(requests, requests[1:]), 1)
+            if not (is_summary_request(previous) or is_summary_request(current))
+            and (current.get("tools") != previous.get("tools") or current["messages"][: len(previous["messages"])] != previous["messages"])
         ]
 
-    def was_shown(self, text):
+    def model_received(self, text):
         return any(text in json.dumps(request["messages"]) for request in self.model.requests)
 
 
 def png(side):
-    """Noise, which does not compress: three bytes for each pixel."""
+    """Returns a square PNG of random noise, which is incompressible: three bytes per pixel."""
     chunk = lambda kind, data: struct.pack(">I", len(data)) + kind + data + struct.pack(">I", zlib.crc32(kind + data))
     rows = b"".join(b"\0" + os.urandom(3 * side) for _ in range(side))
     header = struct.pack(">IIBBBBB", side, side, 8, 2, 0, 0, 0)

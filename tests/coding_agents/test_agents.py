@@ -6,7 +6,7 @@ import shutil
 import sys
 import unittest
 
-from harness import MODEL, Workplace, png
+from harness import MODEL, Workspace, png
 
 HERE = pathlib.Path(__file__).resolve().parent
 IDLE_SECONDS = 5
@@ -15,17 +15,17 @@ IDLE_SECONDS = 5
 class Claude:
     name = "claude"
 
-    def __init__(self, place):
-        self.place = place
+    def __init__(self, workspace):
+        self.workspace = workspace
 
     def shell(self, command):
         return "Bash", {"command": command}
 
     def view(self, name):
-        return "Read", {"file_path": str(self.place.repo / name)}
+        return "Read", {"file_path": str(self.workspace.repo / name)}
 
     def edit(self, name, old, new):
-        return [[self.view(name)], [("Edit", {"file_path": str(self.place.repo / name), "old_string": old, "new_string": new})]]
+        return [[self.view(name)], [("Edit", {"file_path": str(self.workspace.repo / name), "old_string": old, "new_string": new})]]
 
     def arguments(self, resume):
         servers = {"mcpServers": {"words": {"command": sys.executable, "args": [str(HERE / "mcp_server.py")]}}}
@@ -36,14 +36,14 @@ class Claude:
 class Codex:
     name = "codex"
 
-    def __init__(self, place):
-        self.place = place
+    def __init__(self, workspace):
+        self.workspace = workspace
 
     def shell(self, command):
         return "exec_command", {"cmd": command}
 
     def view(self, name):
-        return "view_image", {"path": str(self.place.repo / name)}
+        return "view_image", {"path": str(self.workspace.repo / name)}
 
     def edit(self, name, old, new):
         patch = f"*** Begin Patch\n*** Update File: {name}\n@@\n-{old}\n+{new}\n*** End Patch"
@@ -64,40 +64,40 @@ class Codex:
 
 def launch(agent, steps, resume=False, **variables):
     """Runs the agent until the model has taken all `steps`, each a list of tool calls or a dict for `Model`."""
-    place = agent.place
-    place.model.steps = [it if isinstance(it, dict) else {"calls": it} for it in steps] + [{"text": "Finished."}]
-    command = ["bizra", "--url", place.url, "launch", agent.name, "--model", MODEL, "--", *agent.arguments(resume)]
-    output = place.run(*command, **variables)
-    assert "Finished." in output and not place.model.steps, output[-3000:]
+    workspace = agent.workspace
+    workspace.model.steps = [it if isinstance(it, dict) else {"calls": it} for it in steps] + [{"text": "Finished."}]
+    command = ["bizra", "--url", workspace.url, "launch", agent.name, "--model", MODEL, "--", *agent.arguments(resume)]
+    output = workspace.run(*command, **variables)
+    assert "Finished." in output and not workspace.model.steps, output[-3000:]
 
 
 def filler(agent, turns, characters):
-    """Turns with two parallel calls, each of which prints so many characters."""
+    """Turns with two parallel calls, each of which prints `characters` characters."""
     return [[agent.shell(f"seq {n}{half}00000 {n}999999 | head -c {characters}") for half in (0, 5)] for n in range(1, turns + 1)]
 
 
 class Case(unittest.TestCase):
-    def place(self, **options):
-        place = Workplace(**options)
-        self.addCleanup(place.close)
-        return place
+    def workspace(self, **options):
+        workspace = Workspace(**options)
+        self.addCleanup(workspace.close)
+        return workspace
 
-    def assert_clean(self, place):
-        self.assertEqual(place.refusals(), [])
-        self.assertEqual(place.cache_misses(), [])
+    def assert_clean(self, workspace):
+        self.assertEqual(workspace.failed_requests(), [])
+        self.assertEqual(workspace.cache_misses(), [])
 
 
 class Short(Case):
-    def edit_with_a_key(self, kind):
-        agent = kind(place := self.place())
-        (place.repo / "a.txt").write_text("old\n")
-        (place.repo / "shot.png").write_bytes(png(64))
-        key = place.call("/api/v1/keys/ann", {})["secret"]
+    def edit_with_a_key(self, agent_class):
+        agent = agent_class(workspace := self.workspace())
+        (workspace.repo / "a.txt").write_text("old\n")
+        (workspace.repo / "shot.png").write_bytes(png(64))
+        key = workspace.call("/api/v1/keys/ann", {})["secret"]
         launch(agent, [[agent.view("shot.png")], *agent.edit("a.txt", "old", "new")], BIZRA_TOKEN=key)
-        self.assertEqual((place.repo / "a.txt").read_text(), "new\n")
-        self.assertTrue(place.was_shown("cannot read images") and place.was_shown("Thought 1."))
-        self.assertEqual([(it["account"], it["requests"]) for it in place.call("/api/v1/usage")["usage"]], [("key:ann", 4)])
-        self.assert_clean(place)
+        self.assertEqual((workspace.repo / "a.txt").read_text(), "new\n")
+        self.assertTrue(workspace.model_received("cannot read images") and workspace.model_received("Thought 1."))
+        self.assertEqual([(it["account"], it["requests"]) for it in workspace.call("/api/v1/usage")["usage"]], [("key:ann", 4)])
+        self.assert_clean(workspace)
 
     def test_claude_code(self):
         self.edit_with_a_key(Claude)
@@ -107,25 +107,25 @@ class Short(Case):
 
 
 class Long(Case):
-    def forty_turns(self, kind):
-        agent = kind(place := self.place(has_vision=True))
-        (place.repo / "a.txt").write_text("old\n")
-        shutil.copy(HERE.parent / "fixtures/heron.pdf", place.repo)
+    def forty_turns(self, agent_class):
+        agent = agent_class(workspace := self.workspace(has_vision=True))
+        (workspace.repo / "a.txt").write_text("old\n")
+        shutil.copy(HERE.parent / "fixtures/heron.pdf", workspace.repo)
         for name in "one.png", "two.png":
-            (place.repo / name).write_bytes(png(360))
+            (workspace.repo / name).write_bytes(png(360))
         # Codex has no tool for PDFs.
-        pdf = agent.view("heron.pdf") if kind is Claude else agent.shell("grep -a Herons heron.pdf")
+        pdf = agent.view("heron.pdf") if agent_class is Claude else agent.shell("grep -a Herons heron.pdf")
         slow = {"reasoning_seconds": IDLE_SECONDS + 2, "silent_seconds": IDLE_SECONDS + 2, "calls": [agent.shell("true")]}
         first = [[agent.view("one.png"), agent.view("two.png")], [pdf], [("mcp__words__lookup", {})], slow]
         timeout = {"CLAUDE_STREAM_IDLE_TIMEOUT_MS": str(IDLE_SECONDS * 1000)}
         launch(agent, first + filler(agent, 14, 8000), **timeout)
         launch(agent, filler(agent, 20, 8000) + agent.edit("a.txt", "old", "new"), resume=True, **timeout)
-        self.assertEqual((place.repo / "a.txt").read_text(), "new\n")
+        self.assertEqual((workspace.repo / "a.txt").read_text(), "new\n")
         for text in "data:image/", "Herons wade", "the word is heron":
-            self.assertTrue(place.was_shown(text), text)
-        self.assertIn(place.compactions(), (1, 2))
-        self.assertGreater(place.model.tokens_max, 90_000, "the agent uses the model's context")
-        self.assert_clean(place)
+            self.assertTrue(workspace.model_received(text), text)
+        self.assertIn(workspace.compactions(), (1, 2))
+        self.assertGreater(workspace.model.tokens_max, 90_000, "the agent uses the model's context")
+        self.assert_clean(workspace)
 
     def test_claude_code(self):
         self.forty_turns(Claude)
@@ -134,63 +134,63 @@ class Long(Case):
         self.forty_turns(Codex)
 
     def test_a_context_of_32k_tokens_is_enough(self):
-        for kind in Claude, Codex:
-            with self.subTest(kind.name):
-                agent = kind(place := self.place(context=32_768))
+        for agent_class in Claude, Codex:
+            with self.subTest(agent_class.name):
+                agent = agent_class(workspace := self.workspace(context=32_768))
                 launch(agent, filler(agent, 20, 2500))
-                self.assertGreater(place.compactions(), 0)
-                self.assert_clean(place)
+                self.assertGreater(workspace.compactions(), 0)
+                self.assert_clean(workspace)
 
     def test_a_file_with_secrets_is_edited_through_an_external_backend(self):
         password, token = "Xk9#mP2$vL5nQ8wz", "sk_live_" + "q7Zk2LmX9vB4tR8wq1Nd5Hs3Jc6Fp0Ye"
-        for kind in Claude, Codex:
-            with self.subTest(kind.name):
-                agent = kind(place := self.place(settings="external = true"))
-                (place.repo / ".env").write_text(f"DB_PASSWORD={password}\nSTRIPE={token}\n")
+        for agent_class in Claude, Codex:
+            with self.subTest(agent_class.name):
+                agent = agent_class(workspace := self.workspace(settings="external = true"))
+                (workspace.repo / ".env").write_text(f"DB_PASSWORD={password}\nSTRIPE={token}\n")
                 edit = agent.edit(".env", "DB_PASSWORD=@placeholder", "PG_PASSWORD=@placeholder")
                 launch(agent, [*edit, [agent.shell("cat .env; echo @placeholder > sent")]])
-                self.assertEqual((place.repo / ".env").read_text(), f"PG_PASSWORD={password}\nSTRIPE={token}\n")
-                self.assertTrue((place.repo / "sent").read_text().startswith("BZR_SECRET_"))
-                self.assertFalse(place.was_shown(password[-8:]) or place.was_shown(token[-8:]))
-                self.assert_clean(place)
+                self.assertEqual((workspace.repo / ".env").read_text(), f"PG_PASSWORD={password}\nSTRIPE={token}\n")
+                self.assertTrue((workspace.repo / "sent").read_text().startswith("BZR_SECRET_"))
+                self.assertFalse(workspace.model_received(password[-8:]) or workspace.model_received(token[-8:]))
+                self.assert_clean(workspace)
 
-    def test_the_users_variables_win(self):
-        agent = Claude(place := self.place())
+    def test_user_environment_variables_take_precedence(self):
+        agent = Claude(workspace := self.workspace())
         launch(agent, [], CLAUDE_CODE_MAX_OUTPUT_TOKENS="1234")
-        self.assertEqual(place.model.requests[0]["max_tokens"], 1234)
+        self.assertEqual(workspace.model.requests[0]["max_tokens"], 1234)
 
     def test_claude_code_with_only_the_address_changed(self):
-        agent = Claude(place := self.place(settings=f'[inference.aliases]\n"claude-*" = "{MODEL}"'))
+        agent = Claude(workspace := self.workspace(settings=f'[inference.aliases]\n"claude-*" = "{MODEL}"'))
         search = [("ToolSearch", {"query": "select:mcp__words__lookup"})]
-        place.model.steps = [{"calls": it} for it in (search, [("mcp__words__lookup", {})], [agent.shell("true")])] + [{"text": "Finished."}]
-        place.run("claude", *agent.arguments(False), ANTHROPIC_BASE_URL=place.url, ANTHROPIC_AUTH_TOKEN="none", ENABLE_TOOL_SEARCH="true")
-        self.assertTrue(place.was_shown("Looks up a word.") and place.was_shown("the word is heron"))
+        workspace.model.steps = [{"calls": it} for it in (search, [("mcp__words__lookup", {})], [agent.shell("true")])] + [{"text": "Finished."}]
+        workspace.run("claude", *agent.arguments(False), ANTHROPIC_BASE_URL=workspace.url, ANTHROPIC_AUTH_TOKEN="none", ENABLE_TOOL_SEARCH="true")
+        self.assertTrue(workspace.model_received("Looks up a word.") and workspace.model_received("the word is heron"))
         # The tool that was found is added to the list once.
-        self.assertEqual(place.cache_misses(), [1])
-        self.assertEqual([it for it in place.refusals() if it["route"] != "none"], [])
+        self.assertEqual(workspace.cache_misses(), [1])
+        self.assertEqual([it for it in workspace.failed_requests() if it["route"] != "none"], [])
 
     def test_aider(self):
-        place = self.place()
-        (place.repo / "a.txt").write_text("old\n")
-        place.model.steps = [{"text": "a.txt\n```\nnew\n```\n"}]
+        workspace = self.workspace()
+        (workspace.repo / "a.txt").write_text("old\n")
+        workspace.model.steps = [{"text": "a.txt\n```\nnew\n```\n"}]
         options = "--yes-always --no-auto-commits --no-check-update --no-analytics --no-show-model-warnings --edit-format=whole"
-        place.run("aider", *options.split(), f"--model=openai/{MODEL}", "-m", "Go.", "a.txt", OPENAI_API_BASE=f"{place.url}/v1", OPENAI_API_KEY="none")
-        self.assertEqual((place.repo / "a.txt").read_text(), "new\n")
-        self.assert_clean(place)
+        workspace.run("aider", *options.split(), f"--model=openai/{MODEL}", "-m", "Go.", "a.txt", OPENAI_API_BASE=f"{workspace.url}/v1", OPENAI_API_KEY="none")
+        self.assertEqual((workspace.repo / "a.txt").read_text(), "new\n")
+        self.assert_clean(workspace)
 
     def test_ollama_cli(self):
-        for mode, exit_code, words in ("local", 1, "trust-loopback"), ("trust-loopback", 0, "deleted"):
-            place = self.place(settings=f'[auth]\nmode = "{mode}"')
-            ollama = lambda *words, **options: place.run("ollama", *words, OLLAMA_HOST=place.url, **options)
-            place.run("bizra", "--data-dir", place.data, "models", "import", HERE.parents[1] / "models/bizra-demo.gguf", "--name", "story")
-            place.model.steps = [{"text": "Finished.", "silent_seconds": 2}]
+        for mode, exit_code, expected in ("local", 1, "trust-loopback"), ("trust-loopback", 0, "deleted"):
+            workspace = self.workspace(settings=f'[auth]\nmode = "{mode}"')
+            ollama = lambda *args, **options: workspace.run("ollama", *args, OLLAMA_HOST=workspace.url, **options)
+            workspace.run("bizra", "--data-dir", workspace.data, "models", "import", HERE.parents[1] / "models/bizra-demo.gguf", "--name", "story")
+            workspace.model.steps = [{"text": "Finished.", "silent_seconds": 2}]
             self.assertIn("Finished.", ollama("run", MODEL, "Go."))
             self.assertRegex(ollama("list"), r"story .* \d[\d.]* [KM]B")
             ollama("run", "story", "")
             self.assertIn("story", ollama("ps"))
             ollama("stop", "story")
-            self.assertIn(words, ollama("rm", "story", exit_code=exit_code))
-            self.assertIn(words if exit_code else "no-such-model", ollama("pull", "no-such-model", exit_code=1))
+            self.assertIn(expected, ollama("rm", "story", exit_code=exit_code))
+            self.assertIn(expected if exit_code else "no-such-model", ollama("pull", "no-such-model", exit_code=1))
 
 
 if __name__ == "__main__":

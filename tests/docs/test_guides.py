@@ -83,14 +83,14 @@ class Shell:
 
 
 class Guides(unittest.TestCase):
-    def follow(self, guide):
+    def run_guide(self, guide):
         root = pathlib.Path(tempfile.mkdtemp())
         self.addCleanup(shutil.rmtree, root)
         with socket.create_server(("", 0)) as one, socket.create_server(("", 0)) as other:
             port, other_port = (str(it.getsockname()[1]) for it in (one, other))
         # Free ports, so that a node or an Ollama that the developer runs is not touched.
-        local = {":3001": f":{port}", "11434": other_port, "https://api.anthropic.com": f"http://127.0.0.1:{other_port}"}
-        markdown = re.sub("|".join(map(re.escape, local)), lambda it: local[it[0]], guide.read_text())
+        replacements = {":3001": f":{port}", "11434": other_port, "https://api.anthropic.com": f"http://127.0.0.1:{other_port}"}
+        markdown = re.sub("|".join(map(re.escape, replacements)), lambda it: replacements[it[0]], guide.read_text())
         shells, transcript = {}, ""
         for machine, command, expected in steps(markdown):
             if machine not in shells:
@@ -101,16 +101,16 @@ class Guides(unittest.TestCase):
                 self.assertEqual(status, 0, output)
             paste = lambda word: (re.findall(re.escape(word[1]) + r"\S+", transcript) or [word[0]])[-1]
             command = re.sub(r"([\w-]+)\.\.\.", paste, command)
-            wanted = int(it[1]) if (it := re.search(r"# exits with (\d+)$", command)) else 0
-            end = time.monotonic() + (TIMEOUT_SECONDS if "# repeat until" in command else 0)
+            expected_status = int(it[1]) if (it := re.search(r"# exits with (\d+)$", command)) else 0
+            deadline = time.monotonic() + (TIMEOUT_SECONDS if "# repeat until" in command else 0)
             while True:
                 status, output = shells[machine].run(re.sub(r"^bizra serve\b", "start_node", command))
-                passed = status == wanted and (command.endswith("# output varies") or matches(expected, output))
-                if passed or time.monotonic() >= end:
+                passed = status == expected_status and (command.endswith("# output varies") or matches(expected, output))
+                if passed or time.monotonic() >= deadline:
                     break
                 time.sleep(0.1)
             if not passed:
-                self.fail("\n".join(["", f"$ {command}", f"--- expected, status {wanted}", *expected, f"--- got, status {status}", output]))
+                self.fail("\n".join(["", f"$ {command}", f"--- expected, status {expected_status}", *expected, f"--- got, status {status}", output]))
             transcript += output
         self.assertTrue(shells, "the guide has no console block")
 
@@ -121,7 +121,7 @@ class Guides(unittest.TestCase):
 
 
 for page in DOCS.glob("guides/*.md"):
-    setattr(Guides, f"test_{page.stem.replace('-', '_')}", lambda self, page=page: self.follow(page))
+    setattr(Guides, f"test_{page.stem.replace('-', '_')}", lambda self, page=page: self.run_guide(page))
 
 if __name__ == "__main__":
     unittest.main(verbosity=2)

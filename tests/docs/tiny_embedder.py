@@ -1,4 +1,4 @@
-"""Writes a stand-in for an embedding model to a new directory: a BERT that knows no words, and so finds all texts similar."""
+"""Writes a stub embedding model to a new directory: a BERT that maps every word to [UNK], so all texts are similar."""
 
 import json
 import math
@@ -16,7 +16,7 @@ shapes |= {f"encoder.layer.0.{name}.{part}": shape for name in LINEAR for part, 
 shapes |= {f"{name}.LayerNorm.{part}": [WIDTH] for name in NORMS for part in ["weight", "bias"]}
 header, data = {}, b""
 for name, shape in shapes.items():
-    values = b"".join(struct.pack("<f", math.sin(at) / 4) for at in range(math.prod(shape)))
+    values = b"".join(struct.pack("<f", math.sin(index) / 4) for index in range(math.prod(shape)))
     header[name] = {"dtype": "F32", "shape": shape, "data_offsets": [len(data), len(data) + len(values)]}
     data += values
 
@@ -34,7 +34,7 @@ tokenizer = {
     "post_processor": {"type": "BertProcessing", "cls": ["[CLS]", 1], "sep": ["[SEP]", 2]},
     "model": {
         "type": "WordPiece", "unk_token": "[UNK]", "continuing_subword_prefix": "##", "max_input_chars_per_word": 100,
-        "vocab": {word: number for number, word in enumerate(VOCABULARY)},
+        "vocab": {word: token_id for token_id, word in enumerate(VOCABULARY)},
     },
 }
 (folder / "config.json").write_text(json.dumps(config))

@@ -41,13 +41,13 @@ def free_port():
 
 
 def eventually(condition, seconds=60):
-    """Polls until `condition` returns something true, and returns that."""
-    end = time.monotonic() + seconds
+    """Polls until `condition` returns a truthy value, and returns it."""
+    deadline = time.monotonic() + seconds
     while True:
         with contextlib.suppress(ConnectionError):
             if result := condition():
                 return result
-        assert time.monotonic() < end, f"not within {seconds} s"
+        assert time.monotonic() < deadline, f"condition not met within {seconds} s"
         time.sleep(0.02)
 
 
@@ -66,8 +66,8 @@ class Engine(http.server.BaseHTTPRequestHandler):
         request = json.loads(self.rfile.read(int(self.headers["content-length"])))
         self.reply("text/event-stream", answer_stream(request.get("max_tokens", COMPLETION_TOKENS)), self.server.seconds)
 
-    def reply(self, kind, body, seconds):
-        head = f"HTTP/1.1 200 OK\r\ncontent-type: {kind}\r\ncontent-length: {len(body)}\r\n\r\n".encode()
+    def reply(self, content_type, body, seconds):
+        head = f"HTTP/1.1 200 OK\r\ncontent-type: {content_type}\r\ncontent-length: {len(body)}\r\n\r\n".encode()
         self.wfile.write(head + body[: len(body) // 2])
         time.sleep(seconds)
         self.wfile.write(body[len(body) // 2 :])
@@ -131,8 +131,8 @@ class Postgres:
         certificate = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout data/server.key -out data/server.crt"
         certificate += " -subj /CN=db -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE"
         for command in initdb, certificate.split():
-            done = subprocess.run(self.prefix + command, cwd=self.root, capture_output=True)
-            assert done.returncode == 0, done.stderr
+            result = subprocess.run(self.prefix + command, cwd=self.root, capture_output=True)
+            assert result.returncode == 0, result.stderr
         self.start()
         stack.callback(self.stop)
 
@@ -169,7 +169,7 @@ class Endpoint:
             text = response.read().decode()
             return response.status, json.loads(text) if "json" in response.getheader("content-type", "") else text
 
-    def ask(self, secret, **headers):
+    def chat(self, secret, **headers):
         """Streams an answer. Returns "ok" and its id, or else the error code and None."""
         body = {"model": "m", "stream": True, "max_tokens": COMPLETION_TOKENS, "messages": [{"role": "user", "content": "Why?"}]}
         try:
@@ -216,8 +216,8 @@ class Replica(Endpoint):
         eventually(has_model)
         return self
 
-    def stop(self, how=signal.SIGTERM):
-        self.process.send_signal(how)
+    def stop(self, signum=signal.SIGTERM):
+        self.process.send_signal(signum)
         self.process.wait()
         return self
 
@@ -288,13 +288,13 @@ class Load:
 
     def call(self, endpoint, secrets):
         while not self.is_done.is_set():
-            self.results.append(result := endpoint.ask(random.choice(secrets)))
+            self.results.append(result := endpoint.chat(random.choice(secrets)))
             self.is_done.wait(0 if result[1] else 0.1)
 
     def outcomes(self):
         return collections.Counter(code for code, _ in self.results)
 
-    def answer_more(self, count):
+    def wait_for_answers(self, count):
         goal = self.outcomes()["ok"] + count
         eventually(lambda: self.outcomes()["ok"] >= goal)
 
@@ -319,21 +319,21 @@ def run_faults(service, keys, callers, outage_seconds):
     service.engine.seconds = 0.1
     with Load(service.balancer(replicas), secrets, callers) as load:
         for victim in a, b:
-            load.answer_more(keys)
+            load.wait_for_answers(keys)
             victim.stop(signal.SIGKILL).spawn().ready()
         c.link.is_up.clear()
         eventually(lambda: c.health() == "degraded")
         c.link.is_up.set()
-        load.answer_more(keys)
+        load.wait_for_answers(keys)
         service.postgres.stop()
         answers_before = load.outcomes()["ok"]
         b.stop(signal.SIGKILL).spawn().ready()
         time.sleep(outage_seconds)
-        load.answer_more(keys)
+        load.wait_for_answers(keys)
         answers_in_outage = load.outcomes()["ok"] - answers_before
         service.postgres.start()
         eventually(lambda: all(it.health() == "healthy" for it in replicas))
-        load.answer_more(keys)
+        load.wait_for_answers(keys)
     a.stop(), b.stop()
     used, signed, ids = c.tokens_used(), collections.Counter(), set()
     for match in c.pages("/pci/envelopes/search?limit=1000", "matches", "before"):
@@ -358,8 +358,8 @@ def run_rolling_restart(service, keys, callers):
     service.engine.seconds = 0.5
     with Load(service.balancer(replicas), secrets, callers) as load:
         for replica in replicas:
-            load.answer_more(4 * callers)
+            load.wait_for_answers(4 * callers)
             replica.stop().spawn().ready()
-        load.answer_more(callers)
+        load.wait_for_answers(callers)
     eventually(lambda: sum(replicas[0].tokens_used().values()) == load.outcomes()["ok"] * ANSWER_TOKENS)
     return dict(load.outcomes())

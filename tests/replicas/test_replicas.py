@@ -16,9 +16,9 @@ def accepts(replica, secret):
 
 
 def spend_all(replica, secret):
-    """Asks until the replica refuses. Returns the number of answers and the error code."""
+    """Sends requests until the replica refuses. Returns the number of answers and the error code."""
     for count in range(200):
-        if (code := replica.ask(secret)[0]) != "ok":
+        if (code := replica.chat(secret)[0]) != "ok":
             return count, code
     raise AssertionError("the key has no limit")
 
@@ -36,12 +36,12 @@ class ServiceTest(unittest.TestCase):
 
 
 class Keys(ServiceTest):
-    def test_keys_and_the_token_change_everywhere(self):
+    def test_key_and_token_changes_reach_all_replicas(self):
         a, b = replicas = self.service.replicas(2)
         self.assertEqual(a.token, b.token)
         secret = self.shared_key(replicas, "alice")
         b.owner("/keys/alice/terms", {"models": ["other\0"]})
-        eventually(lambda: a.ask(secret)[0] == "MODEL_NOT_ALLOWED")
+        eventually(lambda: a.chat(secret)[0] == "MODEL_NOT_ALLOWED")
         b.owner("/actors/cluster/stop", {})
         a.owner("/keys/alice", method="DELETE")
         self.assertFalse(accepts(a, secret))
@@ -78,7 +78,7 @@ class Keys(ServiceTest):
     def test_a_lease_returns_after_a_stop_and_is_settled_after_a_crash(self):
         a, b, c = replicas = self.service.replicas(3)
         secret = self.shared_key(replicas, "alice", tokens_per_day=60 * ANSWER_TOKENS)
-        self.assertEqual([it.ask(secret)[0] for it in replicas], ["ok"] * 3)
+        self.assertEqual([it.chat(secret)[0] for it in replicas], ["ok"] * 3)
         b.stop()
         c.stop(signal.SIGKILL)
         self.assertEqual(spend_all(a, secret)[1], "BUDGET_RESERVED")
@@ -97,13 +97,13 @@ class Envelopes(ServiceTest):
     def test_proofs_outlive_their_replica_and_stay_private(self):
         a, b = replicas = self.service.replicas(2)
         alice, bob = (self.shared_key(replicas, it) for it in ("alice", "bob"))
-        first, _ = (a.ask(alice, **{"x-session-id": "one"})[1] for _ in range(2))
+        first, _ = (a.chat(alice, **{"x-session-id": "one"})[1] for _ in range(2))
         self.assertEqual([b.request(f"/api/v1/pci/envelope/{first}", it)[0] for it in (alice, bob)], [200, 404])
         self.assertEqual([len(b.request("/api/v1/key/envelopes?q=child", it)[1]["matches"]) for it in (alice, bob)], [2, 0])
         # More than one tile of the Merkle tree.
         ids = [a.owner("/pci/envelope/create", {"payload": i})["id"] for i in range(260)]
         a.owner("/identity/rotate", {})
-        last = a.ask(alice)[1]
+        last = a.chat(alice)[1]
         shutil.rmtree(a.stop().data)
 
         keys = b.request("/log/replicas", "")[1]
@@ -116,18 +116,18 @@ class Envelopes(ServiceTest):
         self.assertEqual(len(list(b.pages("/pci/envelopes/search?limit=100", "matches", "before"))), 263)
 
         self.assertIn("turns 1 to 2 without a gap", self.verify(b.owner(f"/pci/envelope/{first}/conversation"), keys))
-        b.ask(alice, **{"x-session-id": "one"})
+        b.chat(alice, **{"x-session-id": "one"})
         b.owner(f"/pci/envelope/{first}/conversation", status=409)
 
     def test_an_erasure_reaches_a_replica_that_was_cut_off(self):
         a, b, c = replicas = self.service.replicas(3)
         alice, bob = (self.shared_key(replicas, it) for it in ("alice", "bob"))
         c.link.is_up.clear()
-        erased, kept = [it.ask(alice)[1] for it in replicas], [b.ask(bob)[1]]
+        erased, kept = [it.chat(alice)[1] for it in replicas], [b.chat(bob)[1]]
         response = a.owner("/pci/envelopes/erase", {"key": "alice"})
         self.assertEqual((response["erased"], len(response["pending_replicas"])), (2, 1))
         self.assertIsNone(b.owner(f"/pci/envelope/{erased[1]}")["envelope"])
-        kept.append(c.ask(alice)[1])
+        kept.append(c.chat(alice)[1])
         c.link.is_up.set()
         eventually(lambda: self.postgres.query("SELECT count(*) FROM bizra.envelopes") == "5" and c.health() == "healthy")
         for replica in replicas:
@@ -139,12 +139,12 @@ class Envelopes(ServiceTest):
 
     def test_retention_reaches_the_envelopes_of_a_removed_replica(self):
         a = Replica(self.service).ready()
-        ids = [a.ask(a.token)[1] for _ in range(2)]
+        ids = [a.chat(a.token)[1] for _ in range(2)]
         a.stop()
         self.postgres.query("UPDATE bizra.envelopes SET stored_ms = stored_ms - 2 * 86400000 WHERE index = 0")
         b = Replica(self.service, STORE__LOG_DAYS_MAX="1", STORE__KEEP_ANSWER_TEXT="false").ready()
         eventually(lambda: [b.owner(f"/pci/envelope/{id}")["envelope"] is None for id in ids] == [True, False])
-        b.ask(b.token), b.stop()
+        b.chat(b.token), b.stop()
         self.assertEqual(self.postgres.query("SELECT count(*), count(body) FROM bizra.envelopes"), "3|1")
 
 
@@ -154,11 +154,11 @@ class Joining(ServiceTest):
         self.assertIn(reason, replica.log.read_text())
         self.assertNotIn("hunter2", replica.log.read_text())
 
-    def test_a_single_node_brings_its_data_and_a_copy_counts_nothing_twice(self):
+    def test_a_joining_node_uploads_its_data_and_a_copy_is_not_double_counted(self):
         a, rival = self.service.replicas(2, CLUSTER__POSTGRES_URL="")
         token, secret = a.token, a.create_key("alice", tokens_per_day=5 * ANSWER_TOKENS)
         rival.create_key("alice")
-        id = a.ask(secret)[1]
+        id = a.chat(secret)[1]
         a.settings = rival.settings = {"CLUSTER__POSTGRES_URL": self.postgres.url()}
         a.stop()
         early = Replica(self.service, copy_of=a, CLUSTER__POSTGRES_URL="").ready().stop()
@@ -177,10 +177,10 @@ class Joining(ServiceTest):
     def test_a_moved_directory_uploads_the_rest_and_a_rolled_back_one_is_refused(self):
         a = Replica(self.service).ready().stop()
         snapshot = {it: it.read_bytes() for it in a.data.glob("node.*")}
-        a.spawn().ready().ask(a.token)
+        a.spawn().ready().chat(a.token)
         eventually(a.tokens_used)
         self.postgres.stop()
-        a.ask(a.token), a.stop(), self.postgres.start()
+        a.chat(a.token), a.stop(), self.postgres.start()
         moved = Replica(self.service, copy_of=a).ready()
         eventually(lambda: moved.tokens_used() == {"owner": 2 * ANSWER_TOKENS})
         for path, content in snapshot.items():
@@ -208,7 +208,7 @@ class Faults(ServiceTest):
         a.stop(signal.SIGKILL).spawn().ready()
         self.assertEqual((a.health(), a.request("/readyz", "")[0]), ("degraded", 200))
         self.assertEqual(spend_all(a, secret), (10, "CLUSTER_UNAVAILABLE"))
-        self.assertEqual(a.ask(unlimited)[0], "ok")
+        self.assertEqual(a.chat(unlimited)[0], "ok")
         for path, method in ("/keys/eve", "POST"), ("/keys/bob", "DELETE"), ("/token/rotate", "POST"):
             self.assertIn("PostgreSQL", a.owner(path, {}, method, status=503)["error"])
         self.postgres.start()
@@ -220,7 +220,7 @@ class Faults(ServiceTest):
         a = Replica(self.service).ready()
         secret = a.create_key("alice")
         dump = subprocess.check_output([POSTGRES.with_name("pg_dump"), self.postgres.url()])
-        a.ask(secret), a.owner("/keys/alice", method="DELETE"), a.create_key("bob")
+        a.chat(secret), a.owner("/keys/alice", method="DELETE"), a.create_key("bob")
         self.postgres.query("ALTER SCHEMA bizra RENAME TO lost")
         eventually(lambda: "cluster.may_leave" in (a.owner("/health").get("reason") or ""))
         subprocess.run([POSTGRES.with_name("psql"), "-X1v", "ON_ERROR_STOP=1", self.postgres.url()], input=dump, capture_output=True, check=True)

@@ -1,8 +1,8 @@
-"""What agents cost on live nodes: python3 tools/agents/speed.py target/dist/bizra-api (Linux).
+"""Latency and memory use of agents on live nodes: python3 tools/agents/speed.py target/dist/bizra-api (Linux).
 
 Needs bizra-sandbox beside it: cargo build --profile dist --workspace --bins
 
-Not under nice: guests give way to the node by having a lower priority than it.
+Do not run it under nice: the sandboxes must have a lower priority than the node.
 """
 
 import base64
@@ -26,7 +26,7 @@ SETTINGS = {"BIZRA_GOSSIP__HOST": "127.0.0.1", "BIZRA_GOSSIP__PORT": "0", "BIZRA
 
 @contextmanager
 def node():
-    """Gives a function that calls a new node, and its process id."""
+    """Starts a node. Yields a function that calls its API, and its process id."""
     with tempfile.TemporaryDirectory() as folder:
         command = [sys.argv[1], "--port", "0", "--log-format", "json", "--data-dir", folder]
         process = subprocess.Popen(command, env=SETTINGS, stderr=subprocess.PIPE)
@@ -39,9 +39,9 @@ def node():
                 headers = {"authorization": f"Bearer {token}", "content-type": "application/json"}
                 method, body = ("GET", None) if body is None else ("POST", json.dumps(body))
                 connection.request(method, "/api/v1" + path, body, headers)
-                answer = connection.getresponse()
-                assert answer.status == 200, answer.read()
-                return json.load(answer)
+                response = connection.getresponse()
+                assert response.status == 200, response.read()
+                return json.load(response)
 
             yield call, process.pid
         finally:
@@ -49,17 +49,17 @@ def node():
             process.wait()
 
 
-def run(call, name, order="k", **grant):
-    return call("/agents/run", {"name": name, "code_b64": CODE, "input": order, "grant": grant})["id"]
+def run(call, name, command="k", **grant):
+    return call("/agents/run", {"name": name, "code_b64": CODE, "input": command, "grant": grant})["id"]
 
 
-def ms(work, *arguments):
+def elapsed_ms(work, *arguments):
     start = time.perf_counter()
     work(*arguments)
     return (time.perf_counter() - start) * 1000
 
 
-def mib(pid):
+def resident_mib(pid):
     """Resident memory of a node and its sandboxes."""
     statuses = []
     for path in Path("/proc").glob("[0-9]*/status"):
@@ -69,31 +69,31 @@ def mib(pid):
     return sum(int(re.search(r"VmRSS:\s*(\d+)", it)[1]) for it in own) / 1024
 
 
-def hop(source, agent, to):
-    source(f"/agents/{agent}/send", {"text": "g" + to})
+def migrate(source, agent, destination):
+    source(f"/agents/{agent}/send", {"text": "g" + destination})
     while source(f"/agents/{agent}/logs")["state"] != "away":
         time.sleep(0.001)
 
 
-with node() as (home, _), node() as (there, _):
-    there("/federation/join", {"invitation": home("/federation/invitations", {})["invitation"]})
+with node() as (home, _), node() as (remote, _):
+    remote("/federation/join", {"invitation": home("/federation/invitations", {})["invitation"]})
     peer = home("/federation/peers")["peers"][0]["node_id"]
     for size in (0, 65_535):
         agent = run(home, f"commuter{size}", "s" + "x" * size, trips=40)
-        turn = median(ms(home, f"/agents/{agent}/send", {"text": "{}"}) for _ in range(40))
-        trip = median(ms(hop, source, agent, to) for source, to in [(home, peer), (there, "home")] * 20)
-        print(f"{size} bytes of state: a message {turn:.1f} ms, a message and a hop {trip:.1f} ms")
+        message_ms = median(elapsed_ms(home, f"/agents/{agent}/send", {"text": "{}"}) for _ in range(40))
+        migration_ms = median(elapsed_ms(migrate, source, agent, destination) for source, destination in [(home, peer), (remote, "home")] * 20)
+        print(f"{size} bytes of state: a message {message_ms:.1f} ms, a message and a migration {migration_ms:.1f} ms")
 
 with node() as (call, pid):
     for path, body in [("/pci/envelope/create", {"payload": 1}), ("/inference/generate", {"prompt": "Once", "max_tokens": 4})]:
         times = {0: [], 4: []}
         for count in [0, 4] * 8:
             loops = [run(call, f"loop{number}", "l", fuel=2**52) for number in range(count)]
-            times[count] += [ms(call, path, body) for _ in range(15)]
+            times[count] += [elapsed_ms(call, path, body) for _ in range(15)]
             for agent in loops:
                 call(f"/agents/{agent}/kill", {})
-        print(f"{path} beside 4 endless loops: {median(times[4]) / median(times[0]):.2f} times {median(times[0]):.1f} ms")
-    before = mib(pid)
+        print(f"{path} with 4 agents in infinite loops: {median(times[4]) / median(times[0]):.2f} times {median(times[0]):.1f} ms")
+    before = resident_mib(pid)
     for number in range(1000):
         run(call, f"idle{number}")
-    print(f"1,000 idle agents: {mib(pid) - before:.1f} MiB more")
+    print(f"1,000 idle agents: {resident_mib(pid) - before:.1f} MiB more")

@@ -1,12 +1,12 @@
-"""Answers under faults: python3 tools/chaos/streams.py kills|soak PROGRAMS MODEL.gguf [--llama-server PATH]
+"""Streaming under fault injection: python3 tools/chaos/streams.py kills|soak PROGRAMS MODEL.gguf [--llama-server PATH]
 
 PROGRAMS is the folder with bizra-api and bizra. Exits with 1 if a client saw an error or wrong text.
 
 kills: kills the engine, the router, the edge actor and a member at a random token of a stream. Every second answer is
-held to a constant by a schema, so that its text is known; the others go through `bizra envelope check`. Each pause is
-compared with the first token of the same context on an engine that has to start.
+constrained to a constant by a schema, so its text is known; the others go through `bizra envelope check`. Each pause is
+compared with the time to first token for the same context after a cold start of the engine.
 
-soak: three nodes and four keys under mixed faults. Then every acknowledged envelope must be there, and charged once.
+soak: three nodes and four keys under mixed faults. Then every acknowledged envelope must be stored, and charged once.
 """
 
 import argparse
@@ -52,10 +52,10 @@ class Node(contextlib.ExitStack):
     def start(self):
         with (self.home / "log").open("a") as log:
             self.process = subprocess.Popen([self.options.programs / "bizra-api", "--data-dir", self.home], env={}, stderr=log)
-        until(lambda: (self.home / "api-token").exists() and self.call("/health"))
+        wait_until(lambda: (self.home / "api-token").exists() and self.call("/health"))
 
-    def restart(self, how):
-        self.process.send_signal(how)
+    def restart(self, signum):
+        self.process.send_signal(signum)
         self.process.wait()
         self.start()
 
@@ -71,12 +71,12 @@ class Node(contextlib.ExitStack):
             return json.load(response)
 
     def actors(self):
-        found, left = {}, self.call("/actors")["actors"]
-        while left:
-            actor = left.pop()
-            found[actor["name"]] = actor
-            left += actor["children"] + actor["processes"]
-        return found
+        by_name, pending = {}, self.call("/actors")["actors"]
+        while pending:
+            actor = pending.pop()
+            by_name[actor["name"]] = actor
+            pending += actor["children"] + actor["processes"]
+        return by_name
 
     def engines(self):
         return [it["pid"] for name, it in self.actors().items() if name.startswith("edge:") and it["pid"]]
@@ -90,24 +90,24 @@ class Node(contextlib.ExitStack):
         return sum(it["state"] == "alive" and bool(it["models"]) for it in self.call("/federation/peers")["peers"]) == count
 
     def stream(self, body, key=None, on_token=lambda count: None):
-        """Returns the pieces, the time before each in seconds, and the envelope or the error."""
-        pieces, gaps, last = [], [], time.monotonic()
+        """Returns the text chunks, the delay before each in seconds, and the envelope or the error."""
+        chunks, gaps, last = [], [], time.monotonic()
         with self.send("/v1/chat/completions", {"model": "auto", **body, "stream": True}, key) as response:
             for line in response:
-                chunk = json.loads(line.removeprefix(b"data: ")) if b"{" in line else {}
-                if "error" in chunk:
-                    return pieces, gaps, chunk
-                if piece := "".join(it["delta"].get("content") or "" for it in chunk.get("choices", [])):
-                    pieces.append(piece)
+                event = json.loads(line.removeprefix(b"data: ")) if b"{" in line else {}
+                if "error" in event:
+                    return chunks, gaps, event
+                if chunk := "".join(it["delta"].get("content") or "" for it in event.get("choices", [])):
+                    chunks.append(chunk)
                     gaps.append(time.monotonic() - last)
                     last = time.monotonic()
-                    on_token(len(pieces))
-                if "envelope" in chunk.get("bizra", {}):
-                    return pieces, gaps, chunk["bizra"]["envelope"]
-        return pieces, gaps, {"error": "the stream has no end"}
+                    on_token(len(chunks))
+                if "envelope" in event.get("bizra", {}):
+                    return chunks, gaps, event["bizra"]["envelope"]
+        return chunks, gaps, {"error": "the stream ended without an envelope"}
 
 
-def until(condition):
+def wait_until(condition):
     for _ in range(1200):
         with contextlib.suppress(OSError):
             if condition():
@@ -118,11 +118,11 @@ def until(condition):
 
 def federation(stack, options):
     """A node without a model, and two members with it."""
-    asker, *members = (stack.enter_context(Node(options, has_model)) for has_model in (False, True, True))
+    gateway, *members = (stack.enter_context(Node(options, has_model)) for has_model in (False, True, True))
     for member in members:
-        member.call("/federation/join", asker.call("/federation/invitations", {}))
-    until(lambda: asker.has_members(2))
-    return asker, members
+        member.call("/federation/join", gateway.call("/federation/invitations", {}))
+    wait_until(lambda: gateway.has_members(2))
+    return gateway, members
 
 
 def request(rng, is_constant):
@@ -132,11 +132,11 @@ def request(rng, is_constant):
     return body | ({"response_format": schema} if is_constant else {})
 
 
-def fault_of(body, pieces, envelope):
-    """The reason why the client would complain, if it has one."""
+def client_error(body, chunks, envelope):
+    """Returns the error that the client saw, or None if the answer is correct."""
     if "error" in envelope:
         return json.dumps(envelope["error"])
-    text, payload = "".join(pieces), envelope["payload"]
+    text, payload = "".join(chunks), envelope["payload"]
     if text != payload["text"] or "response_format" in body and payload["finish_reason"] == "stop" and json.loads(text) != CONSTANT:
         return f"wrong text {text!r}"
     return None
@@ -150,7 +150,7 @@ def is_accepted(node, body, envelope):
 
 
 def kills(stack, options, rng):
-    asker, members = federation(stack, options)
+    gateway, members = federation(stack, options)
     node, failures = members[0], 0
 
     def kill_member():
@@ -164,89 +164,89 @@ def kills(stack, options, rng):
         "engine": (node, node.kill_engines),
         "inference-router": (node, lambda: node.call("/actors/inference-router/stop", {"kind": "kill"})),
         "edge": (node, lambda: node.call("/actors/edge/stop", {"kind": "kill"})),
-        "member": (asker, kill_member),
+        "member": (gateway, kill_member),
     }
     print("| killed | streams | continued | errors | check accepts | pause | load and context | ratio |\n" + "|---" * 8 + "|")
     for name in options.only or targets:
-        asked, kill = targets[name]
-        counts, pauses, colds = collections.Counter(), [], []
+        entry_node, kill = targets[name]
+        counts, pauses, cold_starts = collections.Counter(), [], []
         while counts["streams"] < options.kills // (4 if name == "nothing" else 1):
-            body, at = request(rng, counts["streams"] % 2), rng.randint(1, 24)
-            pieces, gaps, envelope = asked.stream(body, on_token=lambda count: count == at and kill())
+            body, kill_at = request(rng, counts["streams"] % 2), rng.randint(1, 24)
+            chunks, gaps, envelope = entry_node.stream(body, on_token=lambda count: count == kill_at and kill())
             for member in members:
                 if member.process.poll() is not None:
                     member.start()
-                    # The asker may not have noticed yet that it was away.
-                    for peer in asker.call("/federation/peers")["peers"]:
+                    # The gateway may not have noticed the restart yet.
+                    for peer in gateway.call("/federation/peers")["peers"]:
                         greeting = {"prompt": "Hi", "max_tokens": 1, "backend": peer["node_id"]}
-                        until(lambda: "text" in asker.call("/inference/generate", greeting))
-            if len(pieces) <= at and "error" not in envelope:
+                        wait_until(lambda: "text" in gateway.call("/inference/generate", greeting))
+            if len(chunks) <= kill_at and "error" not in envelope:
                 continue
             counts["streams"] += 1
-            if fault := fault_of(body, pieces, envelope):
+            if error := client_error(body, chunks, envelope):
                 counts["errors"] += 1
-                print(f"{name} at token {at}: {fault}", file=sys.stderr)
+                print(f"{name} at token {kill_at}: {error}", file=sys.stderr)
                 continue
             counts["continued"] += "parts" in envelope["payload"]
             if "response_format" not in body:
-                counts.update(checked=1, accepted=is_accepted(asked, body, envelope))
+                counts.update(checked=1, accepted=is_accepted(entry_node, body, envelope))
                 pauses.append(max(gaps[1:]))
             if counts["streams"] % 6 == 1:
                 node.kill_engines()
-                until(lambda: not node.engines())
-                context = [*body["messages"], {"role": "assistant", "content": "".join(pieces[:at]).rstrip()}]
-                colds += node.stream(body | {"messages": context, "max_tokens": 4})[1][:1]
+                wait_until(lambda: not node.engines())
+                context = [*body["messages"], {"role": "assistant", "content": "".join(chunks[:kill_at]).rstrip()}]
+                cold_starts += node.stream(body | {"messages": context, "max_tokens": 4})[1][:1]
         failures += counts["errors"]
-        pause, cold = (statistics.median(it or [float("nan")]) for it in (pauses, colds))
+        pause, cold_start = (statistics.median(it or [float("nan")]) for it in (pauses, cold_starts))
         row = [name, counts["streams"], counts["continued"], counts["errors"], f"{counts['accepted']} of {counts['checked']}"]
-        print("|", " | ".join(map(str, [*row, f"{pause * 1e3:.0f} ms", f"{cold * 1e3:.0f} ms", f"{pause / cold:.2f}"])), "|", flush=True)
+        print("|", " | ".join(map(str, [*row, f"{pause * 1e3:.0f} ms", f"{cold_start * 1e3:.0f} ms", f"{pause / cold_start:.2f}"])), "|", flush=True)
     return failures
 
 
 def soak(stack, options, rng):
-    asker, members = federation(stack, options)
-    end, counts, acknowledged = time.monotonic() + options.minutes * 60, collections.Counter(), []
+    gateway, members = federation(stack, options)
+    deadline, counts, acknowledged = time.monotonic() + options.minutes * 60, collections.Counter(), []
 
     def user(name, key, rng):
-        while time.monotonic() < end:
+        while time.monotonic() < deadline:
             body = request(rng, rng.random() < 0.5)
-            pieces, _, envelope = asker.stream(body, key)
-            if fault := fault_of(body, pieces, envelope):
-                counts["wrong text" if fault.startswith("wrong") else "broken off" if pieces else "refused"] += 1
-                acknowledged.append((name, None if pieces else False))
-                print(f"{time.strftime('%X')} {name} after {len(pieces)} pieces: {fault}", file=sys.stderr)
+            chunks, _, envelope = gateway.stream(body, key)
+            if error := client_error(body, chunks, envelope):
+                counts["wrong text" if error.startswith("wrong") else "broken off" if chunks else "refused"] += 1
+                acknowledged.append((name, None if chunks else False))
+                print(f"{time.strftime('%X')} {name} after {len(chunks)} chunks: {error}", file=sys.stderr)
             else:
                 counts.update(answered=1, continued="parts" in envelope["payload"])
                 acknowledged.append((name, envelope))
             time.sleep(rng.expovariate(1 / options.think_seconds))
 
-    keys = {f"user{n}": asker.call(f"/keys/user{n}", {})["secret"] for n in range(4)}
+    keys = {f"user{n}": gateway.call(f"/keys/user{n}", {})["secret"] for n in range(4)}
     users = [threading.Thread(target=user, args=(*key, random.Random(rng.random()))) for key in keys.items()]
     for thread in users:
         thread.start()
-    while time.monotonic() < end:
+    while time.monotonic() < deadline:
         time.sleep(rng.expovariate(1))
-        node, dice = rng.choice([asker, *members]), rng.random()
+        node, roll = rng.choice([gateway, *members]), rng.random()
         counts["faults"] += 1
-        if node is not asker and dice < 0.1:
+        if node is not gateway and roll < 0.1:
             node.restart(rng.choice([signal.SIGKILL, signal.SIGTERM]))
             time.sleep(2)
-        elif dice < 0.3:
+        elif roll < 0.3:
             node.kill_engines()
         else:
             name = rng.choice([it for it in node.actors() if ":" not in it] + ["inference-router", "edge"] * 3)
             node.call(f"/actors/{name}/stop", {"kind": rng.choice(KINDS)})
-        # With both members away there is nobody to ask.
-        until(lambda: asker.has_members(2))
+        # Never take both members down at once: no backend would be left.
+        wait_until(lambda: gateway.has_members(2))
     for thread in users:
         thread.join()
-    asker.restart(signal.SIGKILL)
+    gateway.restart(signal.SIGKILL)
     envelopes = [(name, it) for name, it in acknowledged if it]
-    counts["lost"] = sum(asker.call(f"/pci/envelope/{it['id']}").get("envelope") != it for _, it in envelopes)
-    usage = asker.call("/usage?days=2")["usage"]
+    counts["lost"] = sum(gateway.call(f"/pci/envelope/{it['id']}").get("envelope") != it for _, it in envelopes)
+    usage = gateway.call("/usage?days=2")["usage"]
     for name in keys:
         charged = sum(it["requests"] for it in usage if it["account"].endswith(name))
-        # Text that was sent is paid for, also if the answer broke off.
+        # Text that was sent is charged, even if the stream was interrupted.
         counts["charged wrongly"] += abs(charged - sum(owner == name and it is not False for owner, it in acknowledged))
     print(dict(counts))
     return counts["lost"] + counts["wrong text"] + counts["broken off"] + counts["charged wrongly"]

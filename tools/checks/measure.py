@@ -113,12 +113,12 @@ def full_length(answers):
 
 
 def prefill_ms(url, answer):
-    """Returns the time in which the node at `url` reads the question and the answer as a prompt."""
+    """Returns the time that the node at `url` takes to prefill the question and the answer, scaled to a cold cache."""
     messages = [{"role": "user", "content": answer["prompt"]}, {"role": "assistant", "content": answer["text"]}]
     response = json.loads(request(f"{url}/v1/chat/completions", {"messages": messages, "max_tokens": 1})[0])
     usage = response["usage"]
-    read = usage["prompt_tokens"] - usage.get("prompt_tokens_details", {}).get("cached_tokens", 0)
-    return response["bizra"]["ttft_ms"] * usage["prompt_tokens"] / read
+    uncached_tokens = usage["prompt_tokens"] - usage.get("prompt_tokens_details", {}).get("cached_tokens", 0)
+    return response["bizra"]["ttft_ms"] * usage["prompt_tokens"] / uncached_tokens
 
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
@@ -137,14 +137,14 @@ with tempfile.TemporaryDirectory() as directory:
     home, first = pathlib.Path(directory), args.servers[0].absolute()
     (home / "prompts").write_text("\n".join(task.format(it) for it in SUBJECTS for task in TASKS), "utf-8")
     (home / "node.toml").write_text(f'[inference.edge]\nengine = "built-in"\nllama_server = "{first}"\n')
-    print("| writer | tokens | accepted | refused | cannot check | log-likelihood ratio: least, median, most |\n|---|---|---|---|---|---|")
+    print("| writer | tokens | accepted | refused | cannot check | log-likelihood ratio: min, median, max |\n|---|---|---|---|---|---|")
     with llama(first, args.model) as url:
         honest = check("the model", url, args.long, LONG_TOKENS)
         if args.cost:
             with serve([args.binaries / "bizra-api", "--data-dir", home, "--model", args.model, "--port"], "/readyz") as node:
                 # The first check includes loading the model.
                 costs = sorted(it["check_ms"] / prefill_ms(node, it) for it in full_length(honest[1:]))
-            print(f"cost, to a prefill: median {statistics.median(costs):.2f}, least {costs[0]:.2f}, most {costs[-1]:.2f}", file=sys.stderr)
+            print(f"cost relative to a prefill: median {statistics.median(costs):.2f}, min {costs[0]:.2f}, max {costs[-1]:.2f}", file=sys.stderr)
         shifted = []
         for shift in [-0.3, 0.3]:
             with shifted_temperature(url, shift) as proxy:

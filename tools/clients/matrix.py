@@ -4,8 +4,8 @@
     python3 tools/clients/matrix.py http://127.0.0.1:3001
 
 Each client is installed from PyPI into target/clients/NAME and kept there, 2 GB in all. Answers are checked
-for their form and not for their sense, so the smallest chat model and `all-minilm` will do. A cell says `yes`,
-`no` with the reason, or `-` where the client has no such thing; after a `no`, the exit code is 1.
+for structure, not content, so the smallest chat model and `all-minilm` are enough. A cell shows `yes`, `no` with
+the reason, or `-` if the client lacks the feature. Exits with 1 if any cell is `no`.
 """
 
 from __future__ import annotations
@@ -20,17 +20,17 @@ import venv
 from pathlib import Path
 
 CELLS = ("chat", "stream", "tools", "schema", "logprobs", "embeddings")
-SECONDS = 300  # for one cell: smolagents has the model read 2,300 tokens first
+TIMEOUT_SECONDS = 300  # per cell: smolagents sends a prompt of 2,300 tokens
 ENVIRONMENTS = Path(__file__).resolve().parents[2] / "target" / "clients"
 
-# The beginning of every script. `City` has closed choices, since a small model may never end a free text.
+# Preamble of every script. `City` has only enumerated values, since a small model may never end a free-form string.
 COMMON = """
 import asyncio, json, os, subprocess, sys
 from typing import Literal
 from pydantic import BaseModel
 V1 = os.environ["OPENAI_BASE_URL"]
-ASK = "What is the capital of France?"
-ASKED = [{"role": "user", "content": ASK}]
+PROMPT = "What is the capital of France?"
+MESSAGES = [{"role": "user", "content": PROMPT}]
 class City(BaseModel):
     name: Literal["Paris", "Rome"]
     large: bool
@@ -41,185 +41,185 @@ def look_up(name: Literal["Paris", "Rome"]) -> str:
     return "A large city."
 """
 
-# By client: what to install, and its scripts. The lines before the first `#: CELL` begin each of them.
+# Packages and scripts of each client. The lines before the first `#: CELL` are prepended to each of its scripts.
 CLIENTS = {
     "openai": ("openai==3.72.0", """
 import openai
 client = openai.OpenAI()
-ask = {"model": "auto", "messages": ASKED, "max_tokens": 100}
+params = {"model": "auto", "messages": MESSAGES, "max_tokens": 100}
 #: chat
-assert client.responses.create(model="auto", input=ASK, max_output_tokens=16).output_text
-assert client.chat.completions.create(**ask).choices[0].message.content
+assert client.responses.create(model="auto", input=PROMPT, max_output_tokens=16).output_text
+assert client.chat.completions.create(**params).choices[0].message.content
 #: stream
-events = list(client.responses.create(model="auto", input=ASK, max_output_tokens=16, stream=True))
+events = list(client.responses.create(model="auto", input=PROMPT, max_output_tokens=16, stream=True))
 assert events[-1].type in ("response.completed", "response.incomplete")
-chunks = client.chat.completions.create(**ask, stream=True)
+chunks = client.chat.completions.create(**params, stream=True)
 assert "".join(chunk.choices[0].delta.content or "" for chunk in chunks)
 #: tools
-answer = client.chat.completions.parse(**ask, tools=[openai.pydantic_function_tool(City)], tool_choice="required")
+answer = client.chat.completions.parse(**params, tools=[openai.pydantic_function_tool(City)], tool_choice="required")
 assert isinstance(answer.choices[0].message.tool_calls[0].function.parsed_arguments, City)
 #: schema
-assert isinstance(client.responses.parse(model="auto", input=ASK, text_format=City).output_parsed, City)
-assert isinstance(client.chat.completions.parse(**ask, response_format=City).choices[0].message.parsed, City)
+assert isinstance(client.responses.parse(model="auto", input=PROMPT, text_format=City).output_parsed, City)
+assert isinstance(client.chat.completions.parse(**params, response_format=City).choices[0].message.parsed, City)
 #: logprobs
-assert client.chat.completions.create(**ask, logprobs=True, top_logprobs=2).choices[0].logprobs.content
+assert client.chat.completions.create(**params, logprobs=True, top_logprobs=2).choices[0].logprobs.content
 #: embeddings
-assert client.embeddings.create(model="auto", input=ASK).data[0].embedding
+assert client.embeddings.create(model="auto", input=PROMPT).data[0].embedding
 """),
     "anthropic": ("anthropic==2.23.0", """
 import anthropic
 client = anthropic.Anthropic()
-ask = {"model": "auto", "messages": ASKED, "max_tokens": 100}
+params = {"model": "auto", "messages": MESSAGES, "max_tokens": 100}
 #: chat
-assert client.messages.create(**ask).content[0].text
+assert client.messages.create(**params).content[0].text
 #: stream
-with client.messages.stream(**ask) as stream:
+with client.messages.stream(**params) as stream:
     assert "".join(stream.text_stream)
     assert stream.get_final_message().usage.output_tokens
 #: tools
 tool = {"name": "look_up", "description": "Looks up a city.", "input_schema": City.model_json_schema()}
-City(**client.messages.create(**ask, tools=[tool], tool_choice={"type": "any"}).content[-1].input)
+City(**client.messages.create(**params, tools=[tool], tool_choice={"type": "any"}).content[-1].input)
 #: schema
-assert isinstance(client.messages.parse(**ask, output_format=City).parsed_output, City)
+assert isinstance(client.messages.parse(**params, output_format=City).parsed_output, City)
 """),
     "ollama": ("ollama==0.6.5", """
 import ollama
-ask = {"model": "auto", "messages": ASKED, "options": {"num_predict": 100}}
+params = {"model": "auto", "messages": MESSAGES, "options": {"num_predict": 100}}
 #: chat
-assert ollama.chat(**ask).message.content
+assert ollama.chat(**params).message.content
 #: stream
-assert "".join(part.message.content for part in ollama.chat(**ask, stream=True))
+assert "".join(part.message.content for part in ollama.chat(**params, stream=True))
 #: tools
-message = ollama.chat(**ask, tools=[look_up]).message  # it cannot force a call
+message = ollama.chat(**params, tools=[look_up]).message  # this client cannot force a tool call
 assert message.content or message.tool_calls
 #: schema
-City.model_validate_json(ollama.chat(**ask, format=City.model_json_schema()).message.content)
+City.model_validate_json(ollama.chat(**params, format=City.model_json_schema()).message.content)
 #: logprobs
-assert ollama.chat(**ask, logprobs=True, top_logprobs=2).logprobs
+assert ollama.chat(**params, logprobs=True, top_logprobs=2).logprobs
 #: embeddings
-assert ollama.embed(model="auto", input=ASK).embeddings[0]
+assert ollama.embed(model="auto", input=PROMPT).embeddings[0]
 """),
     "pydantic-ai": ("pydantic-ai-slim[openai]==2.82.0", """
 from pydantic_ai import Agent, Embedder
-few = {"max_tokens": 100}
+limits = {"max_tokens": 100}
 #: chat
 for model in "openai:auto", "openai-chat:auto":
-    assert Agent(model, instructions="Be concise.", model_settings=few).run_sync(ASK).output
+    assert Agent(model, instructions="Be concise.", model_settings=limits).run_sync(PROMPT).output
 #: stream
 async def main():
-    async with Agent("openai:auto", model_settings=few).run_stream(ASK) as run:
+    async with Agent("openai:auto", model_settings=limits).run_stream(PROMPT) as run:
         assert [text async for text in run.stream_text()]
 asyncio.run(main())
 #: tools
 def settings(run):
     return {"max_tokens": 100, "tool_choice": "required" if run.run_step < 2 else "none"}
-run = Agent("openai:auto", tools=[look_up], model_settings=settings).run_sync(ASK)
+run = Agent("openai:auto", tools=[look_up], model_settings=settings).run_sync(PROMPT)
 assert run.output and run.usage.tool_calls
 #: schema
 agent = Agent("openai:auto", output_type=City, model_settings={"max_tokens": 300})
-assert isinstance(agent.run_sync(ASK).output, City)
+assert isinstance(agent.run_sync(PROMPT).output, City)
 #: embeddings
-assert len(Embedder("openai:auto").embed_query_sync(ASK).embeddings[0])
+assert len(Embedder("openai:auto").embed_query_sync(PROMPT).embeddings[0])
 """),
     "langchain": ("langchain-openai==1.8.11", """
 from langchain_openai import ChatOpenAI, OpenAIEmbeddings
 model = ChatOpenAI(model="auto", max_tokens=100)
 #: chat
-assert model.invoke(ASK).text
+assert model.invoke(PROMPT).text
 #: stream
-assert "".join(chunk.text for chunk in model.stream(ASK))
+assert "".join(chunk.text for chunk in model.stream(PROMPT))
 #: tools
-City(**model.bind_tools([City], tool_choice="any").invoke(ASK).tool_calls[0]["args"])
+City(**model.bind_tools([City], tool_choice="any").invoke(PROMPT).tool_calls[0]["args"])
 #: schema
-assert isinstance(model.with_structured_output(City).invoke(ASK), City)
+assert isinstance(model.with_structured_output(City).invoke(PROMPT), City)
 #: logprobs
-assert model.bind(logprobs=True).invoke(ASK).response_metadata["logprobs"]["content"]
+assert model.bind(logprobs=True).invoke(PROMPT).response_metadata["logprobs"]["content"]
 #: embeddings
-# By default it sends the numbers of OpenAI's tokens, which it downloads, and not the text.
-assert OpenAIEmbeddings(model="auto", check_embedding_ctx_length=False).embed_query(ASK)
+# By default LangChain downloads OpenAI's tokenizer and sends token ids instead of text.
+assert OpenAIEmbeddings(model="auto", check_embedding_ctx_length=False).embed_query(PROMPT)
 """),
     "openai-agents": ("openai-agents==0.28.0", """
 from agents import Agent, ModelSettings, Runner, function_tool
-# Enough to end by itself: an answer that is cut short is an error to this client.
-ask = {"name": "Assistant", "model": "auto", "model_settings": ModelSettings(max_tokens=300, temperature=0)}
+# Enough tokens to finish: this client treats a truncated answer as an error.
+params = {"name": "Assistant", "model": "auto", "model_settings": ModelSettings(max_tokens=300, temperature=0)}
 #: chat
-assert Runner.run_sync(Agent(**ask, instructions="You are a helpful assistant"), ASK).final_output
+assert Runner.run_sync(Agent(**params, instructions="You are a helpful assistant"), PROMPT).final_output
 #: stream
 async def main():
-    run = Runner.run_streamed(Agent(**ask), ASK)
+    run = Runner.run_streamed(Agent(**params), PROMPT)
     assert [event async for event in run.stream_events() if event.type == "raw_response_event"]
     assert run.final_output
 asyncio.run(main())
 #: tools
-ask["model_settings"].tool_choice = "required"
-agent = Agent(**ask, tools=[function_tool(look_up)], tool_use_behavior="stop_on_first_tool")
-assert Runner.run_sync(agent, ASK).final_output == "A large city."
+params["model_settings"].tool_choice = "required"
+agent = Agent(**params, tools=[function_tool(look_up)], tool_use_behavior="stop_on_first_tool")
+assert Runner.run_sync(agent, PROMPT).final_output == "A large city."
 #: schema
-assert isinstance(Runner.run_sync(Agent(**ask, output_type=City), ASK).final_output, City)
+assert isinstance(Runner.run_sync(Agent(**params, output_type=City), PROMPT).final_output, City)
 """),
     "instructor": ("instructor==1.18.0", """
 import instructor
-ask = {"response_model": City, "messages": ASKED, "max_tokens": 300}
+params = {"response_model": City, "messages": MESSAGES, "max_tokens": 300}
 client = instructor.from_provider("openai/auto")
 #: stream
-assert list(client.chat.completions.create_partial(**ask))[-1].name
+assert list(client.chat.completions.create_partial(**params))[-1].name
 #: tools
-assert isinstance(client.chat.completions.create(**ask), City)  # its default way to a typed answer
+assert isinstance(client.chat.completions.create(**params), City)  # structured output uses tool calls by default
 #: schema
 client = instructor.from_provider("openai/auto", mode=instructor.Mode.JSON_SCHEMA)
-assert isinstance(client.chat.completions.create(**ask), City)
+assert isinstance(client.chat.completions.create(**params), City)
 """),
     "dspy": ("dspy[numpy,openai]==3.5.1", """
 import dspy
-class Model(dspy.LM):  # it knows by a list of names which models can do this
+class Model(dspy.LM):  # DSPy otherwise looks these capabilities up by model name
     supports_response_schema = supports_function_calling = True
 model = Model("openai/auto", api_base=V1, api_key="any", max_tokens=300, temperature=0)
 dspy.configure(lm=model, adapter=dspy.JSONAdapter(use_native_function_calling=True))
 #: chat
-assert dspy.Predict("question -> answer")(question=ASK).answer
+assert dspy.Predict("question -> answer")(question=PROMPT).answer
 #: stream
 async def main():
     predict = dspy.streamify(dspy.Predict("question -> answer"))
-    assert [part async for part in predict(question=ASK)][-1].answer
+    assert [part async for part in predict(question=PROMPT)][-1].answer
 asyncio.run(main())
 #: tools
-assert dspy.ReAct("question -> answer", tools=[look_up], max_iters=1)(question=ASK).answer
+assert dspy.ReAct("question -> answer", tools=[look_up], max_iters=1)(question=PROMPT).answer
 #: schema
-class Asked(dspy.Signature):
+class CityQuestion(dspy.Signature):
     question: str = dspy.InputField()
     city: City = dspy.OutputField()
-assert isinstance(dspy.Predict(Asked)(question=ASK).city, City)
+assert isinstance(dspy.Predict(CityQuestion)(question=PROMPT).city, City)
 #: embeddings
-assert len(dspy.Embedder("openai/auto", api_base=V1, api_key="any")(ASK))
+assert len(dspy.Embedder("openai/auto", api_base=V1, api_key="any")(PROMPT))
 """),
     "litellm": ("litellm==1.114.1", """
 import litellm
-ask = {"model": "openai/auto", "messages": ASKED, "max_tokens": 100}
+params = {"model": "openai/auto", "messages": MESSAGES, "max_tokens": 100}
 #: chat
-assert litellm.completion(**ask).choices[0].message.content
+assert litellm.completion(**params).choices[0].message.content
 #: stream
-assert "".join(chunk.choices[0].delta.content or "" for chunk in litellm.completion(**ask, stream=True))
+assert "".join(chunk.choices[0].delta.content or "" for chunk in litellm.completion(**params, stream=True))
 #: tools
 tool = {"type": "function", "function": {"name": "look_up", "parameters": City.model_json_schema()}}
-answer = litellm.completion(**ask, tools=[tool], tool_choice="required")
+answer = litellm.completion(**params, tools=[tool], tool_choice="required")
 City.model_validate_json(answer.choices[0].message.tool_calls[0].function.arguments)
 #: schema
-City.model_validate_json(litellm.completion(**ask, response_format=City).choices[0].message.content)
+City.model_validate_json(litellm.completion(**params, response_format=City).choices[0].message.content)
 #: logprobs
-assert litellm.completion(**ask, logprobs=True, top_logprobs=2).choices[0].logprobs.content
+assert litellm.completion(**params, logprobs=True, top_logprobs=2).choices[0].logprobs.content
 #: embeddings
-assert litellm.embedding(model="openai/auto", input=[ASK]).data[0]["embedding"]
+assert litellm.embedding(model="openai/auto", input=[PROMPT]).data[0]["embedding"]
 """),
     "llm": ("llm==0.36", """
 def llm(*options):
-    command = [sys.executable, "-m", "llm", "openai", "endpoint", V1, ASK, "-m", "auto", "-o", "max_tokens", "100"]
+    command = [sys.executable, "-m", "llm", "openai", "endpoint", V1, PROMPT, "-m", "auto", "-o", "max_tokens", "100"]
     return subprocess.run([*command, *options], check=True, stdout=subprocess.PIPE, text=True).stdout.strip()
 #: chat
 assert llm("--no-stream")
 #: stream
 assert llm()
 #: tools
-assert llm("--functions", "def look_up(city: str) -> str: return city")  # it cannot force a call
+assert llm("--functions", "def look_up(city: str) -> str: return city")  # this client cannot force a tool call
 #: schema
 City.model_validate_json(llm("--schema", json.dumps(City.model_json_schema())))
 """),
@@ -230,7 +230,7 @@ from haystack.dataclasses import ChatMessage
 from haystack.tools import tool
 def reply(settings={}, **options):
     model = OpenAIChatGenerator(model="auto", generation_kwargs={"max_tokens": 100, **settings}, **options)
-    return model.run([ChatMessage.from_user(ASK)])["replies"][0]
+    return model.run([ChatMessage.from_user(PROMPT)])["replies"][0]
 #: chat
 assert reply().text
 #: stream
@@ -241,18 +241,18 @@ assert reply({"tool_choice": "required"}, tools=[tool(look_up)]).tool_calls
 #: schema
 City.model_validate_json(reply({"response_format": City}).text)
 #: embeddings
-assert OpenAITextEmbedder(model="auto").run(ASK)["embedding"]
+assert OpenAITextEmbedder(model="auto").run(PROMPT)["embedding"]
 """),
     "smolagents": ("smolagents[openai]==1.26.0", """
 from smolagents import CodeAgent, OpenAIModel, ToolCallingAgent, tool
 model = OpenAIModel(model_id="auto", max_tokens=64)
 #: chat
-assert CodeAgent(tools=[], model=model, max_steps=1).run(ASK)
+assert CodeAgent(tools=[], model=model, max_steps=1).run(PROMPT)
 #: stream
-assert CodeAgent(tools=[], model=model, max_steps=1, stream_outputs=True).run(ASK)
+assert CodeAgent(tools=[], model=model, max_steps=1, stream_outputs=True).run(PROMPT)
 #: tools
 agent = ToolCallingAgent(tools=[tool(look_up)], model=model, max_steps=1)
-agent.run(ASK)
+agent.run(PROMPT)
 assert agent.memory.steps[1].tool_calls
 """),
     "strands-agents": ("strands-agents[openai]==1.70.0", """
@@ -260,15 +260,15 @@ from strands import Agent, tool
 from strands.models.openai import OpenAIModel
 model = OpenAIModel(model_id="auto", params={"max_tokens": 300, "temperature": 0})
 #: chat
-assert str(Agent(model=model)(ASK))
+assert str(Agent(model=model)(PROMPT))
 #: stream
 async def main():
-    assert [event async for event in Agent(model=model).stream_async(ASK) if "data" in event]
+    assert [event async for event in Agent(model=model).stream_async(PROMPT) if "data" in event]
 asyncio.run(main())
 #: tools
-assert str(Agent(model=model, tools=[tool(look_up)])(ASK))  # it cannot force a call
+assert str(Agent(model=model, tools=[tool(look_up)])(PROMPT))  # this client cannot force a tool call
 #: schema
-assert isinstance(Agent(model=model)(ASK, structured_output_model=City).structured_output, City)
+assert isinstance(Agent(model=model)(PROMPT, structured_output_model=City).structured_output, City)
 """),
     "agno": ("agno==3.1.10 openai==3.72.0", """
 from agno.agent import Agent
@@ -277,19 +277,19 @@ from agno.models.openai import OpenAIChat
 from agno.tools import tool
 model = OpenAIChat(id="auto", max_tokens=100)
 #: chat
-assert Agent(model=model, markdown=True).run(ASK).content
+assert Agent(model=model, markdown=True).run(PROMPT).content
 #: stream
-assert "".join(event.content or "" for event in Agent(model=model).run(ASK, stream=True))
+assert "".join(event.content or "" for event in Agent(model=model).run(PROMPT, stream=True))
 #: tools
-look_up = tool(stop_after_tool_call=True)(look_up)  # or it would force one call after another, without end
-assert Agent(model=model, tools=[look_up], tool_choice="required").run(ASK).tools
+look_up = tool(stop_after_tool_call=True)(look_up)  # otherwise it forces tool calls forever
+assert Agent(model=model, tools=[look_up], tool_choice="required").run(PROMPT).tools
 #: schema
-assert isinstance(Agent(model=model, output_schema=City).run(ASK).content, City)
+assert isinstance(Agent(model=model, output_schema=City).run(PROMPT).content, City)
 #: embeddings
-assert OpenAIEmbedder(id="auto").get_embedding(ASK)
+assert OpenAIEmbedder(id="auto").get_embedding(PROMPT)
 """),
     "lm-eval": ("lm-eval[api]==0.4.13 transformers==5.27.1", """
-del os.environ["HTTPS_PROXY"]  # it counts with the model's own tokenizer, which it fetches from huggingface.co
+del os.environ["HTTPS_PROXY"]  # lm-eval downloads the model's tokenizer from huggingface.co
 TASK = '''
 task: capitals
 dataset_path: json
@@ -332,7 +332,7 @@ assert evaluate(CHOICE)["acc,none"] == 1
 
 
 def environment(node: str, home: str) -> dict[str, str]:
-    """All that a client is told: where the node is, to send no telemetry, and no way to other hosts."""
+    """Returns a client's whole environment: the node's URL, telemetry opt-outs, and a dead proxy for other hosts."""
     return {
         "PATH": os.environ["PATH"],
         "HOME": home,
@@ -351,7 +351,7 @@ def environment(node: str, home: str) -> dict[str, str]:
 
 
 def install(name: str, packages: str) -> Path:
-    """The Python of the client's own environment."""
+    """Installs the client into its own virtual environment, and returns that interpreter."""
     python = ENVIRONMENTS / name / "bin" / "python"
     if not python.exists():
         venv.create(ENVIRONMENTS / name, with_pip=True)
@@ -360,20 +360,20 @@ def install(name: str, packages: str) -> Path:
 
 
 def check(python: Path, script: str, node: str) -> str:
-    """What the cell says: `yes`, or `no` with the script's last error."""
+    """Runs a script, and returns its table cell: `yes`, or `no` with the script's last error."""
     with tempfile.TemporaryDirectory() as home:
         file = Path(home, "quick_start.py")
         file.write_text(script)
         options = {"env": environment(node, home), "cwd": home, "capture_output": True, "text": True}
         try:
-            done = subprocess.run([python, file], timeout=SECONDS, **options)
+            result = subprocess.run([python, file], timeout=TIMEOUT_SECONDS, **options)
         except subprocess.TimeoutExpired:
-            return f"no: not done in {SECONDS} s"
-    if done.returncode == 0:
+            return f"no: timed out after {TIMEOUT_SECONDS} s"
+    if result.returncode == 0:
         return "yes"
-    print(done.stderr, file=sys.stderr)
-    errors = re.findall(r"^[\w.]*(?:Error|Exception)\b.*", done.stderr, re.MULTILINE)
-    return "no: " + [f"exit code {done.returncode}", *errors][-1].replace("|", "/")[:100]
+    print(result.stderr, file=sys.stderr)
+    errors = re.findall(r"^[\w.]*(?:Error|Exception)\b.*", result.stderr, re.MULTILINE)
+    return "no: " + [f"exit code {result.returncode}", *errors][-1].replace("|", "/")[:100]
 
 
 def main() -> int:
@@ -385,9 +385,9 @@ def main() -> int:
     failed = False
     for name, (packages, text) in CLIENTS.items():
         python = install(name, packages)
-        start, *parts = text.split("#: ")
+        preamble, *parts = text.split("#: ")
         scripts = dict(part.split("\n", 1) for part in parts)
-        row = [check(python, COMMON + start + scripts[cell], node) if cell in scripts else "-" for cell in CELLS]
+        row = [check(python, COMMON + preamble + scripts[cell], node) if cell in scripts else "-" for cell in CELLS]
         failed |= any(cell.startswith("no") for cell in row)
         print("|", " | ".join([packages.split()[0].replace("==", " "), *row]), "|", flush=True)
     return int(failed)

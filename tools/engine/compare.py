@@ -2,7 +2,7 @@
 
 Usage: compare.py BIZRA_API OLLAMA CHAT.gguf EMBEDDING.gguf [LLAMA_SERVER]
 
-Both get the same requests through Ollama's API, by turns. Without LLAMA_SERVER the node has only its built-in engine.
+Both get the same requests through Ollama's API, alternately. Without LLAMA_SERVER the node has only its built-in engine.
 """
 
 import contextlib
@@ -29,14 +29,14 @@ class Server:
         self.process = subprocess.Popen(command, env=self.environment, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
         stack.enter_context(self.process)
         stack.callback(self.process.terminate)
-        self.until_idle()
+        self.unload_models()
 
     def open(self, path, body=None):
         data = body and json.dumps(body).encode()
         request = urllib.request.Request(f"http://{self.address}/api/{path}", data, {"content-type": "application/json"})
         return urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=600)
 
-    def until_idle(self):
+    def unload_models(self):
         for _ in range(300):
             time.sleep(0.2)
             with contextlib.suppress(OSError):
@@ -45,7 +45,7 @@ class Server:
                     self.open("generate", {"model": model["name"], "keep_alive": 0}).read()
                 if not loaded:
                     return time.sleep(1)
-        sys.exit("a server does not start, or keeps its models")
+        sys.exit("a server did not start, or did not unload its models")
 
     def generate(self, tokens):
         """Returns the seconds to the first token, and the tokens per second after it."""
@@ -59,11 +59,11 @@ class Server:
         """Returns the embeddings per second."""
         start = time.perf_counter()
         for _ in range(requests):
-            self.open("embed", {"model": "embedder", "input": [f"{at}. {SENTENCE * sentences}" for at in range(count)]}).read()
+            self.open("embed", {"model": "embedder", "input": [f"{i}. {SENTENCE * sentences}" for i in range(count)]}).read()
         return count * requests / (time.perf_counter() - start)
 
-    def cold(self):
-        self.until_idle()
+    def cold_starts_per_second(self):
+        self.unload_models()
         return 1 / self.generate(2)[0]
 
     def resident_mb(self):
@@ -72,12 +72,12 @@ class Server:
 
 
 def main(api, ollama, chat, embedder, llama_server=""):
-    def of_node(server):
+    def node_environment(server):
         port = server.address.split(":")[1]
         return {"BIZRA_DATA_DIR": str(server.home / "data"), "BIZRA_HTTP__PORT": port, "BIZRA_INFERENCE__OLLAMA__URL": "", "BIZRA_INFERENCE__EDGE__LLAMA_SERVER": llama_server}
 
     with contextlib.ExitStack() as stack:
-        unused, ours = Server(stack, [api], of_node), Server(stack, [api], of_node)
+        unused, ours = Server(stack, [api], node_environment), Server(stack, [api], node_environment)
         theirs = Server(stack, [ollama, "serve"], lambda server: {"OLLAMA_HOST": server.address})
         for name, file in [("chat", chat), ("embedder", embedder)]:
             (theirs.home / "Modelfile").write_text(f"FROM {pathlib.Path(file).resolve()}")
@@ -93,17 +93,17 @@ def main(api, ollama, chat, embedder, llama_server=""):
             print(f"| {name} | {node:.1f} | {peer:.1f} | {statistics.median(ratios):.2f} ({ratios[0]:.2f} to {ratios[-1]:.2f}) |", flush=True)
 
         def print_memory():
-            ours.until_idle()
+            ours.unload_models()
             time.sleep(15)
             print(f"resident when idle: {ours.resident_mb():.1f} MB, and {unused.resident_mb():.1f} MB of an unused node")
 
         print("| per second | node | Ollama | ratio |\n|---|---|---|---|")
-        compare("first tokens of a model that is not loaded", Server.cold)
+        compare("first tokens of a model that is not loaded", Server.cold_starts_per_second)
         compare("decoded tokens", lambda server: server.generate(96)[1])
         print_memory()
-        compare("embeddings, one sentence to a request", lambda server: server.embed(1, 1, requests=32))
-        compare("embeddings, 64 sentences to a request", lambda server: server.embed(64, 1))
-        compare("embeddings, 16 paragraphs to a request", lambda server: server.embed(16, 12))
+        compare("embeddings, one sentence per request", lambda server: server.embed(1, 1, requests=32))
+        compare("embeddings, 64 sentences per request", lambda server: server.embed(64, 1))
+        compare("embeddings, 16 paragraphs per request", lambda server: server.embed(16, 12))
         print_memory()
 
 

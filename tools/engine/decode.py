@@ -3,7 +3,7 @@
 
 Usage: decode.py BIZRA_API LLAMA_SERVER MODEL.gguf
 
-Both stream the same greedy completion, by turns. Time runs from the request to the end of the stream, so it includes
+Both stream the same greedy completion, alternately. Time runs from the request to the end of the stream, so it includes
 the gates and the signature.
 """
 
@@ -60,9 +60,9 @@ def main(api, llama_server, model):
                 rounds = [(tokens_per_second(*engine), tokens_per_second(port, "none")) for _ in range(ROUNDS)]
             finally:
                 node.terminate()
-    direct, through = map(statistics.median, zip(*rounds))
+    direct, via_node = map(statistics.median, zip(*rounds))
     ratios = sorted(ours / theirs for theirs, ours in rounds)
-    print(f"tokens/s: llama.cpp {direct:.1f}, node {through:.1f}")
+    print(f"tokens/s: llama.cpp {direct:.1f}, node {via_node:.1f}")
     print(f"ratio: {statistics.median(ratios):.3f} ({ratios[0]:.2f} to {ratios[-1]:.2f})")
 
 

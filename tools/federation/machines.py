@@ -1,19 +1,19 @@
 #!/usr/bin/env python3
-"""Nodes on machines of their own: network namespaces on two switches with a cable between.
+"""Tests a federation on simulated machines: network namespaces on two bridges, joined by one link.
 
-Forms a federation from one invitation, cuts the cable and puts it back, kills a node, stops one and starts one
-anew, and asks for answers all the while. Needs root, `ip` and the programs of this checkout:
+Forms a federation from one invitation, partitions and heals the network, kills, suspends and restarts nodes, and
+sends inference requests in between. Needs root, `ip` and the binaries of this checkout:
 
     cargo build && sudo python3 tools/federation/machines.py --nodes 7
 
-With `--model GOOD.gguf --lie CHEAP.gguf` there are four, and one of them answers by the second file and says that it was
-the first, until it is found out. That takes llama-server.
+With `--model GOOD.gguf --lie CHEAP.gguf` there are four nodes. One serves the second file while advertising the first,
+until spot checks detect it. This needs llama-server.
 
-With --routers there are three, two of them behind routers of their own that translate addresses, so that these two
-meet through the third and punch a hole. With `--routers symmetric` the routers draw a port for each destination, and the
-two must stay on the relay. With --drop, firewalls let only one of UDP and TCP in.
+With --routers there are three nodes, two of them each behind a NAT router. These two connect through the third as a
+relay, and then by hole punching. With `--routers symmetric` the routers pick a random port per destination, so the two
+must stay on the relay. With --drop, firewalls block inbound UDP or TCP.
 
-With --consensus they found the federation and decide on patterns through cuts, deaths and an old disk.
+With --consensus the nodes sign a genesis and commit patterns despite partitions, crashes and a rolled-back disk.
 
 Prints how long each step took; fails when one takes longer than its limit.
 """
@@ -46,7 +46,7 @@ def run(*command, check=True):
 
 
 class Machine:
-    """A namespace with one network card, and a node in it."""
+    """A network namespace with one interface, running one node."""
 
     def __init__(self, number, switch, programs, folder, router=None):
         self.name, self.number = f"bizra-{number}", number
@@ -55,14 +55,14 @@ class Machine:
         run("ip", "netns", "add", self.name)
         port = f"port{number}"
         self.router = f"bizra-router-{number}" if router else None
-        outside, card = (self.router, "wan") if router else (self.name, "eth0")
+        outside, interface = (self.router, "wan") if router else (self.name, "eth0")
         if router:
             run("ip", "netns", "add", self.router)
             run("ip", "link", "add", "lan", "netns", self.router, "type", "veth", "peer", "name", "eth0", "netns", self.name)
-        run("ip", "link", "add", card, "netns", outside, "type", "veth", "peer", "name", port, "netns", SWITCHES)
+        run("ip", "link", "add", interface, "netns", outside, "type", "veth", "peer", "name", port, "netns", SWITCHES)
         run("ip", "-n", SWITCHES, "link", "set", port, "master", switch, "up")
-        run("ip", "-n", outside, "addr", "add", f"10.77.0.{number}/24", "dev", card)
-        run("ip", "-n", outside, "link", "set", card, "up")
+        run("ip", "-n", outside, "addr", "add", f"10.77.0.{number}/24", "dev", interface)
+        run("ip", "-n", outside, "link", "set", interface, "up")
         if router:
             run("ip", "-n", self.router, "addr", "add", f"192.168.{number}.1/24", "dev", "lan")
             run("ip", "-n", self.router, "link", "set", "lan", "up")
@@ -71,7 +71,7 @@ class Machine:
             run("ip", "-n", self.name, "route", "add", "default", "via", f"192.168.{number}.1")
             run("ip", "netns", "exec", self.router, "sysctl", "-w", "net.ipv4.ip_forward=1")
             run("ip", "netns", "exec", self.router, "nft", MASQUERADE + (" fully-random" if router == "symmetric" else ""))
-            # As on the internet: packets take their time, and those for private addresses vanish.
+            # As on the internet: packets are delayed, and those for private addresses are dropped.
             run("ip", "-n", self.router, "route", "add", "default", "via", "10.77.0.1")
             run("tc", "-n", self.router, "qdisc", "add", "dev", "wan", "root", "netem", "delay", "10ms", check=False)
         run("ip", "-n", self.name, "link", "set", "lo", "up")
@@ -89,102 +89,102 @@ class Machine:
         environment = os.environ | engine
         self.process = subprocess.Popen(command, stdout=log, stderr=log, env=environment)
 
-    def kill(self, how=signal.SIGKILL):
-        self.process.send_signal(how)
-        if how == signal.SIGKILL:
+    def kill(self, signum=signal.SIGKILL):
+        self.process.send_signal(signum)
+        if signum == signal.SIGKILL:
             self.process.wait()
 
-    def say(self, *words, check=True):
+    def cli(self, *args, check=True):
         command = ["ip", "netns", "exec", self.name, self.programs / "bizra", "--data-dir", self.data, "--json"]
-        answer = run(*command, *words, check=False)
-        if check and answer.returncode:
-            raise SystemExit(f"{self.name}: bizra {' '.join(words)}: {answer.stdout}{answer.stderr}")
-        return json.loads(answer.stdout or "{}")
+        result = run(*command, *args, check=False)
+        if check and result.returncode:
+            raise SystemExit(f"{self.name}: bizra {' '.join(args)}: {result.stdout}{result.stderr}")
+        return json.loads(result.stdout or "{}")
 
-    def alive(self):
-        peers = self.say("peers", check=False).get("peers", [])
+    def alive_peers(self):
+        peers = self.cli("peers", check=False).get("peers", [])
         return sum(peer["state"] == "alive" for peer in peers)
 
 
-def until(what, limit, condition):
-    began = time.monotonic()
+def wait_until(label, timeout_seconds, condition):
+    started = time.monotonic()
     while not condition():
-        if time.monotonic() - began > limit:
-            raise SystemExit(f"{what}: not within {limit} s")
+        if time.monotonic() - started > timeout_seconds:
+            raise SystemExit(f"{label}: timed out after {timeout_seconds} s")
         time.sleep(0.1)
-    print(f"{what}: {time.monotonic() - began:.1f} s", flush=True)
+    print(f"{label}: {time.monotonic() - started:.1f} s", flush=True)
 
 
-def find_liar(asker, honest, liar, model, lie, server):
-    """One of two machines that offer a model has a cheaper file behind it. The asker has the model as well."""
-    for machine in (asker, honest, liar):
+def check_model_substitution(requester, honest, dishonest, model, cheap_model, server):
+    """Spot checks must detect which of two members serves a cheaper model. The requester has the genuine model too."""
+    for machine in (requester, honest, dishonest):
         machine.kill(signal.SIGTERM)
         machine.process.wait()
         folder = machine.data / "models"
         shutil.rmtree(folder, ignore_errors=True)
         folder.mkdir()
         shutil.copy(model, folder / "good.gguf")
-    cheat = liar.data / "llama-server"
-    cheat.write_text(f'''#!/bin/bash
+    wrapper = dishonest.data / "llama-server"
+    wrapper.write_text(f'''#!/bin/bash
 for word; do
-  [[ $word == *good.gguf ]] && word={shlex.quote(str(lie))}
+  [[ $word == *good.gguf ]] && word={shlex.quote(str(cheap_model))}
   words+=("$word")
 done
 exec {shlex.quote(str(server))} "${{words[@]}}"
 ''')
-    cheat.chmod(0o755)
-    asker.start(server)
+    wrapper.chmod(0o755)
+    requester.start(server)
     honest.start(server)
-    liar.start(cheat)
-    # By the node ids, which are the same after a restart.
+    dishonest.start(wrapper)
+    # Identify peers by node id, which is stable across restarts.
     ids = {}
-    for machine in (honest, liar):
-        until("a node is back", 60, lambda: "node_id" in machine.say("status", check=False))
-        ids[machine] = machine.say("status")["node_id"]
-    peer = lambda machine: next(it for it in asker.say("peers")["peers"] if it["node_id"] == ids[machine])
-    until("both offer the model", 120, lambda: all(peer(it)["backend"] and peer(it)["models"] for it in (honest, liar)))
+    for machine in (honest, dishonest):
+        wait_until("node restarted", 60, lambda: "node_id" in machine.cli("status", check=False))
+        ids[machine] = machine.cli("status")["node_id"]
+    peer = lambda machine: next(it for it in requester.cli("peers")["peers"] if it["node_id"] == ids[machine])
+    wait_until("both offer the model", 120, lambda: all(peer(it)["backend"] and peer(it)["models"] for it in (honest, dishonest)))
     name = peer(honest)["models"][0]
-    answers, wrong, began = 0, 0, time.monotonic()
-    while peer(liar)["backend"]:
-        backend, before = peer(liar)["backend"], peer(liar)["checked_answers"]
-        answer = asker.say(
+    answers, substituted, started = 0, 0, time.monotonic()
+    while peer(dishonest)["backend"]:
+        backend, before = peer(dishonest)["backend"], peer(dishonest)["checked_answers"]
+        answer = requester.cli(
             "generate", f"Tell me a fact about the number {answers + 2}.", "--tier", "pool", "--model", name,
             "--temperature", "0", "--max-tokens", "48",
         )  # fmt: skip
         answers += 1
         if answer["attempts"][-1]["backend"] == backend:
-            wrong += 1
-            until("an answer is checked", 120, lambda: peer(liar)["checked_answers"] > before)
-        if wrong > 20:
-            raise SystemExit(f"the liar is not found out: {peer(liar)}")
-    print(f"the liar is found out after {wrong} answers: {time.monotonic() - began:.1f} s", flush=True)
-    until("an honest answer is checked", 120, lambda: peer(honest)["checked_answers"] > 0)
-    good = peer(honest)
-    if good["foreign_answers"] or not good["backend"]:
-        raise SystemExit(f"the honest one is harmed: {good}")
-    print(f"the honest one: {good['checked_answers']} answers checked, all its own", flush=True)
+            substituted += 1
+            wait_until("an answer is checked", 120, lambda: peer(dishonest)["checked_answers"] > before)
+        if substituted > 20:
+            raise SystemExit(f"the dishonest member was not detected: {peer(dishonest)}")
+    print(f"dishonest member detected after {substituted} answers: {time.monotonic() - started:.1f} s", flush=True)
+    wait_until("an honest answer is checked", 120, lambda: peer(honest)["checked_answers"] > 0)
+    honest_peer = peer(honest)
+    if honest_peer["foreign_answers"] or not honest_peer["backend"]:
+        raise SystemExit(f"the honest member was penalized: {honest_peer}")
+    print(f"honest member: {honest_peer['checked_answers']} answers checked, all passed", flush=True)
 
 
-def decide(machines, folder):
-    """No two of them may ever hold different blocks, and nobody may be accused."""
+def check_consensus(machines, folder):
+    """All validators must end with the same chain, and with no evidence of misbehaviour against any of them."""
     first, tolerated = machines[0], (len(machines) - 1) // 3
     for machine in machines:
-        machine.say("genesis", "found", "test")
+        machine.cli("genesis", "found", "test")
         time.sleep(0.6)
-    until("it is founded", 15, lambda: all(it.say("vote")["federation"] for it in machines))
+    wait_until("genesis signed", 15, lambda: all(it.cli("vote")["federation"] for it in machines))
 
     def propose(machine=first):
-        began, pattern = time.monotonic(), folder / "pattern.json"
-        fields = {"pattern_id": str(began), "pattern_embedding": [1], "confidence": 1, "source_node": "0" * 32}
+        started, pattern = time.monotonic(), folder / "pattern.json"
+        fields = {"pattern_id": str(started), "pattern_embedding": [1], "confidence": 1, "source_node": "0" * 32}
         pattern.write_text(json.dumps(fields | {"content": "Ask before you act."}))
-        assert machine.say("federation", "propose", str(pattern))["mode"] == "federated"
-        return time.monotonic() - began
+        assert machine.cli("federation", "propose", str(pattern))["mode"] == "federated"
+        return time.monotonic() - started
 
-    def finality(what):
+    def finality(label):
         times = sorted(propose() * 1000 for _ in range(6 * len(machines)))
-        print(f"finality {what}, with the start of bizra: {times[len(times) // 2]:.0f} ms, at most {times[-1]:.0f}", flush=True)
+        print(f"finality {label}, including CLI startup: {times[len(times) // 2]:.0f} ms, at most {times[-1]:.0f}", flush=True)
 
-    finality("with all")
+    finality("with all validators")
     with concurrent.futures.ThreadPoolExecutor() as threads:
         for seconds in (1, 3, 7, 12, 20):
             run("ip", "-n", SWITCHES, "link", "set", "cable", "down")
@@ -192,12 +192,12 @@ def decide(machines, folder):
             time.sleep(seconds)
             assert not proposed.done(), "neither side has a quorum"
             run("ip", "-n", SWITCHES, "link", "set", "cable", "up")
-            until(f"a decision after a cut of {seconds} s", 15, proposed.done)
+            wait_until(f"a decision after a partition of {seconds} s", 15, proposed.done)
             proposed.result()
-        old = machines[-1]
-        old.kill()
-        disk = {file: file.read_bytes() for name in ("node.redb", "node.wal", "node.anchor", "last-vote-*") for file in old.data.glob(name)}
-        old.start()
+        rolled_back = machines[-1]
+        rolled_back.kill()
+        snapshot = {file: file.read_bytes() for name in ("node.redb", "node.wal", "node.anchor", "last-vote-*") for file in rolled_back.data.glob(name)}
+        rolled_back.start()
         for turn in range(12):
             victim, proposed = machines[1 + turn % (len(machines) - 1)], threads.submit(propose)
             time.sleep(0.01 + turn * 0.005)
@@ -206,23 +206,23 @@ def decide(machines, folder):
             victim.start()
     for machine in machines[-tolerated:]:
         machine.kill()
-    finality(f"without {tolerated}")
-    for file, content in disk.items():
+    finality(f"with {tolerated} down")
+    for file, content in snapshot.items():
         file.write_bytes(content)
     for machine in machines[-tolerated:]:
         machine.start()
     for machine in machines[1 : 1 + tolerated]:
         machine.kill()
-    until("a decision that needs the one with an old disk", 30, propose)
+    wait_until("a decision that needs the rolled-back validator", 30, propose)
     for machine in machines[1 : 1 + tolerated]:
         machine.start()
-    until("all have all blocks", 30, lambda: len({it.say("vote", check=False).get("height") for it in machines}) == 1)
+    wait_until("all validators at the same height", 30, lambda: len({it.cli("vote", check=False).get("height") for it in machines}) == 1)
     heads = set()
     for machine in machines:
         chain = run("ip", "netns", "exec", machine.name, machine.programs / "bizra", "--data-dir", machine.data, "block", "export")
         (folder / "chain").write_text(chain.stdout)
-        heads.add(machine.say("block", "verify", str(folder / "chain"))["head"])
-        assert not any(it["evidence"] for it in machine.say("vote")["validators"])
+        heads.add(machine.cli("block", "verify", str(folder / "chain"))["head"])
+        assert not any(it["evidence"] for it in machine.cli("vote")["validators"])
     assert len(heads) == 1, heads
 
 
@@ -240,7 +240,7 @@ def main():
     count = 3 if options.routers else 4 if options.model else options.nodes
     folder = pathlib.Path(tempfile.mkdtemp(prefix="bizra-machines-"))
     machines = []
-    # Fails while another run has them, whose machines must stay.
+    # Fails if another run is active. It is outside `try`, so that cleanup does not delete that run's namespaces.
     run("ip", "netns", "add", SWITCHES)
     try:
         for switch in ("left", "right"):
@@ -256,90 +256,90 @@ def main():
             machines.append(Machine(number, switch, options.programs, folder, router))
             if options.drop:
                 run("ip", "netns", "exec", machines[-1].name, "nft", FIREWALL % options.drop)
-        # The last one has a model, the others have the demo.
+        # Only the last node has an installed model; the others have just the demo model.
         models = machines[-1].data / "models"
         models.mkdir()
         shutil.copy(ROOT / "models/bizra-demo.gguf", models / "story.gguf")
         for machine in machines:
             machine.start()
-        until("every node runs", 60, lambda: all("node_id" in it.say("status", check=False) for it in machines))
+        wait_until("all nodes started", 60, lambda: all("node_id" in it.cli("status", check=False) for it in machines))
 
-        invitation = machines[0].say("invite", "--uses", str(count - 1))["invitation"]
-        began = time.monotonic()
+        invitation = machines[0].cli("invite", "--uses", str(count - 1))["invitation"]
+        started = time.monotonic()
         for machine in machines[1:]:
-            machine.say("join", invitation)
-        print(f"{count - 1} joined: {time.monotonic() - began:.1f} s", flush=True)
-        everybody = lambda: all(it.alive() == count - 1 for it in machines)
-        until("everybody sees everybody", 30 if options.routers else 15, everybody)
+            machine.cli("join", invitation)
+        print(f"{count - 1} joined: {time.monotonic() - started:.1f} s", flush=True)
+        is_full_mesh = lambda: all(it.alive_peers() == count - 1 for it in machines)
+        wait_until("full mesh", 30 if options.routers else 15, is_full_mesh)
 
-        addresses = [peer["address"] for it in machines for peer in it.say("peers")["peers"] if not peer["relayed"]]
+        addresses = [peer["address"] for it in machines for peer in it.cli("peers")["peers"] if not peer["relayed"]]
         print(f"over QUIC: {sum('quic' in it for it in addresses)} of {len(addresses)} direct paths")
 
         if options.consensus:
-            decide(machines, folder)
+            check_consensus(machines, folder)
             return
         if options.model:
-            find_liar(machines[0], machines[2], machines[3], options.model, options.lie.resolve(), options.server)
+            check_model_substitution(machines[0], machines[2], machines[3], options.model, options.lie.resolve(), options.server)
             return
 
-        def answers(machine):
-            answer = machine.say("generate", "Once upon a time", "--max-tokens", "8", check=False)
+        def answering_tier(machine):
+            answer = machine.cli("generate", "Once upon a time", "--max-tokens", "8", check=False)
             return answer.get("tier")
 
-        until("a node without a model answers by that of another", 15, lambda: answers(machines[0]) == "Pool")
+        wait_until("a node without a model uses a member's model", 15, lambda: answering_tier(machines[0]) == "Pool")
         if options.routers:
-            until("one behind a router by that of one behind another", 15, lambda: answers(machines[1]) == "Pool")
-            relayed = lambda: sum(peer["relayed"] for peer in machines[1].say("peers")["peers"])
+            wait_until("inference between two nodes behind NAT", 15, lambda: answering_tier(machines[1]) == "Pool")
+            relayed = lambda: sum(peer["relayed"] for peer in machines[1].cli("peers")["peers"])
             if options.routers == "symmetric":
                 assert relayed() == 1
                 return
-            until("a hole is punched", 15, lambda: relayed() == 0)
+            wait_until("hole punching", 15, lambda: relayed() == 0)
             machines[0].kill()
-            assert all(answers(machines[1]) == "Pool" for _ in range(20))
+            assert all(answering_tier(machines[1]) == "Pool" for _ in range(20))
             print("20 answers after the relay has died")
             return
 
         run("ip", "-n", SWITCHES, "link", "set", "cable", "down")
-        until("the cut is seen", 30, lambda: machines[0].alive() == left - 1)
-        assert answers(machines[0]) is None, "the demo does not stand in for a model that is away"
+        wait_until("partition detected", 30, lambda: machines[0].alive_peers() == left - 1)
+        assert answering_tier(machines[0]) is None, "the demo model must not replace an unreachable model"
         run("ip", "-n", SWITCHES, "link", "set", "cable", "up")
-        until("after the cut everybody sees everybody", 60, everybody)
+        wait_until("full mesh after the partition", 60, is_full_mesh)
 
         victim = machines[1]
         victim.kill()
-        until("a death is seen", 15, lambda: machines[0].alive() == count - 2)
+        wait_until("crash detected", 15, lambda: machines[0].alive_peers() == count - 2)
         shutil.copytree(models, victim.data / "models", dirs_exist_ok=True)
         victim.start()
-        until("its return is seen", 60, everybody)
+        wait_until("restart detected", 60, is_full_mesh)
 
-        until("two offer the model", 30, lambda: sum(bool(it["models"]) for it in machines[0].say("peers")["peers"]) == 2)
+        wait_until("two offer the model", 30, lambda: sum(bool(it["models"]) for it in machines[0].cli("peers")["peers"]) == 2)
         with concurrent.futures.ThreadPoolExecutor(2) as threads:
-            asked = [threads.submit(answers, machines[0]) for _ in range(60)]
-            asked[10].result()
+            futures = [threads.submit(answering_tier, machines[0]) for _ in range(60)]
+            futures[10].result()
             victim.kill()
-            until("60 answers while one of the two dies", 60, asked[-1].done)
-        assert all(it.result() == "Pool" for it in asked), [it.result() for it in asked]
+            wait_until("60 answers while one of the two dies", 60, futures[-1].done)
+        assert all(it.result() == "Pool" for it in futures), [it.result() for it in futures]
         victim.start()
-        until("its return is seen", 60, everybody)
+        wait_until("restart detected", 60, is_full_mesh)
 
         victim.kill(signal.SIGSTOP)
-        until("a pause is seen", 30, lambda: machines[0].alive() == count - 2)
+        wait_until("suspension detected", 30, lambda: machines[0].alive_peers() == count - 2)
         victim.kill(signal.SIGCONT)
-        until("its end is seen", 60, everybody)
+        wait_until("resumption detected", 60, is_full_mesh)
 
         run("ip", "-n", victim.name, "addr", "add", "10.77.0.99/24", "dev", "eth0")
         run("ip", "-n", victim.name, "addr", "del", f"10.77.0.{victim.number}/24", "dev", "eth0")
         run("ip", "-n", victim.name, "addr", "add", "10.77.0.99/24", "dev", "eth0", check=False)
         reached = lambda part: sum(
-            it["state"] == "alive" and part in it["address"] for machine in machines for it in machine.say("peers")["peers"]
+            it["state"] == "alive" and part in it["address"] for machine in machines for it in machine.cli("peers")["peers"]
         )
-        until("a machine with a new address is found", 60, lambda: reached("/10.77.0.99/") == count - 1)
+        wait_until("a machine with a new address is found", 60, lambda: reached("/10.77.0.99/") == count - 1)
 
         for machine in machines:
             run("ip", "-n", machine.name, "addr", "flush", "dev", "eth0")
             run("ip", "-n", machine.name, "addr", "add", f"10.78.0.{machine.number}/24", "dev", "eth0")
-        until("all machines with new addresses find each other", 90, lambda: reached("/10.78.") == count * (count - 1))
-        nearby = machines[0].say("federation", "status")["nearby"]
+        wait_until("all machines with new addresses find each other", 90, lambda: reached("/10.78.") == count * (count - 1))
+        nearby = machines[0].cli("federation", "status")["nearby"]
         assert sum(bool(node["member"]) for node in nearby) == count - 1, nearby
     finally:
         for machine in machines:

@@ -1,10 +1,10 @@
 #!/usr/bin/env python3
-"""What it costs that another machine answers, with simulated engines: nodes on this machine, joined by an invitation.
+"""Measures the overhead of inference on another member, with local nodes and mock engines.
 
     cargo build --profile dist && python3 tools/federation/speed.py
 
-Asks a member through another node and directly, by turns, and prints medians; then the throughput of three members
-over that of one. The engines write a token every 10 ms, two answers at a time.
+Alternates between direct requests to a member and requests through another node, and prints medians. Then compares the
+throughput of three members with that of one. Each engine has two slots and emits a token every 10 ms.
 """
 
 import argparse
@@ -21,11 +21,11 @@ import threading
 import time
 
 ROOT = pathlib.Path(__file__).resolve().parents[2]
-TOKENS, PAUSE, PARALLEL = 50, 0.01, 2
+TOKENS, TOKEN_SECONDS, PARALLEL = 50, 0.01, 2
 
 
 class Engine(http.server.BaseHTTPRequestHandler):
-    """Speaks as an OpenAI server."""
+    """Mock OpenAI-compatible server."""
 
     protocol_version, disable_nagle_algorithm = "HTTP/1.1", True
 
@@ -48,14 +48,14 @@ class Engine(http.server.BaseHTTPRequestHandler):
         self.end_headers()
         due = time.monotonic()
         for number in range(TOKENS):
-            due += PAUSE
+            due += TOKEN_SECONDS
             time.sleep(max(0, due - time.monotonic()))
-            self.say({"choices": [{"index": 0, "delta": {"content": f"word{number} "}, "finish_reason": None}]})
-        self.say({"choices": [{"index": 0, "delta": {}, "finish_reason": "stop"}]})
+            self.send_event({"choices": [{"index": 0, "delta": {"content": f"word{number} "}, "finish_reason": None}]})
+        self.send_event({"choices": [{"index": 0, "delta": {}, "finish_reason": "stop"}]})
         self.wfile.write(b"data: [DONE]\n\n")
         self.close_connection = True
 
-    def say(self, event):
+    def send_event(self, event):
         self.wfile.write(b"data: " + json.dumps({"id": "1", "object": "chat.completion.chunk"} | event).encode() + b"\n\n")
         self.wfile.flush()
 
@@ -76,39 +76,39 @@ class Node:
         environment = os.environ | {"BIZRA_INFERENCE__EDGE__ENGINE": "built-in"}
         self.process = subprocess.Popen(command, stdout=open(self.data / "log", "w"), stderr=subprocess.STDOUT, env=environment)
 
-    def say(self, *words):
-        command = [self.programs / "bizra", "--data-dir", self.data, "--json", *words]
+    def cli(self, *args):
+        command = [self.programs / "bizra", "--data-dir", self.data, "--json", *args]
         return json.loads(subprocess.run(command, capture_output=True, text=True).stdout or "{}")
 
-    def ask(self, prompt):
-        """Seconds to the first token, and tokens a second after it."""
+    def time_completion(self, prompt):
+        """Returns the time to first token in seconds, and the tokens per second after it."""
         connection = http.client.HTTPConnection("127.0.0.1", self.port)
         token = (self.data / "api-token").read_text().strip()
         body = {"model": "simulated", "stream": True, "messages": [{"role": "user", "content": prompt}]}
-        began = time.monotonic()
+        started = time.monotonic()
         connection.request("POST", "/v1/chat/completions", json.dumps(body), {"authorization": f"Bearer {token}", "content-type": "application/json"})
-        answer, first, count = connection.getresponse(), None, 0
-        for line in answer:
+        response, first, count = connection.getresponse(), None, 0
+        for line in response:
             if b'"content":"' in line.replace(b": ", b":") and b"word" in line:
                 first, count, last = first or time.monotonic(), count + 1, time.monotonic()
-        assert count == TOKENS, (answer.status, count)
-        return first - began, (count - 1) / (last - first)
+        assert count == TOKENS, (response.status, count)
+        return first - started, (count - 1) / (last - first)
 
 
-def until(what, condition):
-    end = time.monotonic() + 60
+def wait_until(message, condition):
+    deadline = time.monotonic() + 60
     while not condition():
-        assert time.monotonic() < end, what
+        assert time.monotonic() < deadline, message
         time.sleep(0.2)
 
 
-def throughput(asker, members):
-    """Answers a second, with as many callers as the members have room for."""
+def throughput(gateway, members):
+    """Returns requests per second, with one caller per slot of the members."""
     count = 30 * members
     with concurrent.futures.ThreadPoolExecutor(PARALLEL * members) as callers:
-        began = time.monotonic()
-        list(callers.map(lambda number: asker.ask(f"question {members} {number}"), range(count)))
-        return count / (time.monotonic() - began)
+        started = time.monotonic()
+        list(callers.map(lambda number: gateway.time_completion(f"question {members} {number}"), range(count)))
+        return count / (time.monotonic() - started)
 
 
 def main():
@@ -121,29 +121,29 @@ def main():
         try:
             for number in range(4):
                 nodes.append(Node(number, options.programs, pathlib.Path(folder), number > 0))
-            asker, member = nodes[:2]
-            until("every node runs", lambda: all("node_id" in node.say("status") for node in nodes))
-            invitation = asker.say("invite", "--uses", "3")["invitation"]
-            offers = lambda: sum("simulated" in peer["models"] for peer in asker.say("peers").get("peers", []))
-            member.say("join", invitation)
-            until("the member's model", lambda: offers() == 1)
+            gateway, member = nodes[:2]
+            wait_until("the nodes did not start", lambda: all("node_id" in node.cli("status") for node in nodes))
+            invitation = gateway.cli("invite", "--uses", "3")["invitation"]
+            offers = lambda: sum("simulated" in peer["models"] for peer in gateway.cli("peers").get("peers", []))
+            member.cli("join", invitation)
+            wait_until("the member's model was not advertised", lambda: offers() == 1)
             time.sleep(1)
-            direct, through = [], []
+            direct, forwarded = [], []
             for number in range(options.rounds):
-                direct.append(member.ask(f"direct {number}"))
-                through.append(asker.ask(f"through {number}"))
-            first, rate = ([statistics.median(it[at] for it in way) for way in (direct, through)] for at in (0, 1))
-            print(f"first token: {first[0] * 1e3:.2f} ms direct, {first[1] * 1e3:.2f} ms through, {(first[1] - first[0]) * 1e3:.2f} ms added")
-            best = [min(it[0] for it in way) for way in (direct, through)]
-            print(f"at best {best[0] * 1e3:.2f} and {best[1] * 1e3:.2f} ms, {(best[1] - best[0]) * 1e3:.2f} ms added")
-            print(f"tokens a second: {rate[0]:.1f} direct, {rate[1]:.1f} through, ratio {rate[1] / rate[0]:.3f}")
-            one = throughput(asker, 1)
+                direct.append(member.time_completion(f"direct {number}"))
+                forwarded.append(gateway.time_completion(f"through {number}"))
+            ttft, rate = ([statistics.median(it[column] for it in samples) for samples in (direct, forwarded)] for column in (0, 1))
+            print(f"first token: {ttft[0] * 1e3:.2f} ms direct, {ttft[1] * 1e3:.2f} ms forwarded, {(ttft[1] - ttft[0]) * 1e3:.2f} ms overhead")
+            best = [min(it[0] for it in samples) for samples in (direct, forwarded)]
+            print(f"at best {best[0] * 1e3:.2f} and {best[1] * 1e3:.2f} ms, {(best[1] - best[0]) * 1e3:.2f} ms overhead")
+            print(f"tokens per second: {rate[0]:.1f} direct, {rate[1]:.1f} forwarded, ratio {rate[1] / rate[0]:.3f}")
+            one = throughput(gateway, 1)
             for node in nodes[2:]:
-                node.say("join", invitation)
-            until("three models", lambda: offers() == 3)
+                node.cli("join", invitation)
+            wait_until("not all three members advertised the model", lambda: offers() == 3)
             time.sleep(1)
-            three = throughput(asker, 3)
-            print(f"answers a second: {one:.2f} by one member, {three:.2f} by three, ratio {three / one:.2f}")
+            three = throughput(gateway, 3)
+            print(f"requests per second: {one:.2f} by one member, {three:.2f} by three, ratio {three / one:.2f}")
         finally:
             for node in nodes:
                 node.process.terminate()

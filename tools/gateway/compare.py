@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""CPU time, latency and memory of nodes beside vLLM's router, in front of a model server that answers at once.
+"""CPU time, latency and memory of nodes and of vLLM's router, in front of a mock model server with no delay.
 
 Usage: compare.py [--seconds N] [--rounds N] VLLM_ROUTER BIZRA_API [BIZRA_API ...]
 

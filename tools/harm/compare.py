@@ -1,4 +1,4 @@
-"""Recall and speed of redaction beside gitleaks, on generated secrets and on this repository's text.
+"""Recall and speed of redaction compared with gitleaks, on generated secrets and on this repository's text.
 
     python3 tools/harm/compare.py BIZRA GITLEAKS
 """
@@ -28,7 +28,7 @@ ALPHABETS = {
     "w": string.ascii_letters + string.digits + "-_",
     "d": string.digits,
 }
-PLACES = {"assigned": 'SERVICE_API_KEY="{}"', "bare": "Please try {} for now"}
+CONTEXTS = {"assigned": 'SERVICE_API_KEY="{}"', "bare": "Please try {} for now"}
 SECRETS_PER_FORMAT = 30
 TEXT_BYTES = 8_000_000
 
@@ -55,8 +55,8 @@ def main():
     random.seed(1)
     fill = lambda it: "".join(random.choices(ALPHABETS[it[2]], k=int(it[1])))
     secrets = [re.sub(r"\{(\d+)(\w)\}", fill, it) for it in FORMATS * SECRETS_PER_FORMAT]
-    for name, place in PLACES.items():
-        (redacted, _), (lines, _) = scan("".join(place.format(it) + "\n\n" for it in secrets))
+    for name, template in CONTEXTS.items():
+        (redacted, _), (lines, _) = scan("".join(template.format(it) + "\n\n" for it in secrets))
         print(f"{name}: of {len(secrets)} secrets bizra finds {sum(it[-12:] not in redacted for it in secrets)}, gitleaks {len(lines)}")
     files = run("git", "ls-files", "*.rs", "*.md", "*.py", "*.toml", "*.js")[0].splitlines()
     text = "".join(pathlib.Path(it).read_text() for it in files)[:TEXT_BYTES]

@@ -1,7 +1,7 @@
-"""Compares builds of the node by turns (Linux): python3 tools/profiles/compare.py MODEL.gguf PROGRAM PROGRAM...
+"""Compares builds of the node in alternating rounds (Linux): python3 tools/profiles/compare.py MODEL.gguf PROGRAM PROGRAM...
 
 Prints medians: the speed of the built-in engine, and the node's CPU time per request in front of a model server that
-streams 64 chunks at once.
+streams 64 chunks without delay.
 """
 
 import contextlib
@@ -27,8 +27,8 @@ class Upstream(http.server.BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
 
-    def reply(self, kind, body):
-        self.wfile.write(f"HTTP/1.1 200 OK\r\ncontent-type: {kind}\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode())
+    def reply(self, content_type, body):
+        self.wfile.write(f"HTTP/1.1 200 OK\r\ncontent-type: {content_type}\r\ncontent-length: {len(body)}\r\n\r\n{body}".encode())
 
     def do_GET(self):
         self.reply("application/json", '{"data": [{"id": "mock"}]}')
@@ -60,14 +60,14 @@ class Node:
         with contextlib.closing(http.client.HTTPConnection(self.address)) as connection:
             connection.request("POST" if body else "GET", path, body and json.dumps(body), {"content-type": "application/json"})
             response = connection.getresponse()
-            self.answer = response.read()
-        assert response.status == 200, self.answer
+            self.last_body = response.read()
+        assert response.status == 200, self.last_body
         return time.perf_counter() - start
 
-    def tokens_per_second(self, model, sentences, max_tokens, counted):
+    def tokens_per_second(self, model, sentences, max_tokens, usage_field):
         body = {"model": model, "prompt": f"{next(COUNTER) % 10}. " + TEXT * sentences, "max_tokens": max_tokens, "temperature": 0}
         seconds = self.call("/v1/completions", body)
-        return json.loads(self.answer)["usage"][counted] / seconds
+        return json.loads(self.last_body)["usage"][usage_field] / seconds
 
     def cpu_ms(self, requests, call):
         def ticks():

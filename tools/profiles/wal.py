@@ -1,4 +1,4 @@
-"""Answers per second with and without the write-ahead log, by turns: python3 tools/profiles/wal.py MODEL.gguf PROGRAM"""
+"""Throughput with and without the write-ahead log: python3 tools/profiles/wal.py MODEL.gguf PROGRAM"""
 
 import concurrent.futures
 import contextlib
@@ -24,12 +24,12 @@ def main(model, program):
     upstream = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Upstream)
     threading.Thread(target=upstream.serve_forever, daemon=True).start()
     with contextlib.ExitStack() as stack:
-        logged, plain = (Node(stack, program, model, upstream.server_port) for _ in range(2))
+        with_wal, without_wal = (Node(stack, program, model, upstream.server_port) for _ in range(2))
         # A store that cannot write its log falls back to transactions.
-        (plain.home / "node.wal").unlink(missing_ok=True)
-        (plain.home / "node.wal").mkdir()
+        (without_wal.home / "node.wal").unlink(missing_ok=True)
+        (without_wal.home / "node.wal").mkdir()
         for callers in (1, 8):
-            ratios = [rate(logged, callers) / rate(plain, callers) for _ in range(ROUNDS)]
+            ratios = [rate(with_wal, callers) / rate(without_wal, callers) for _ in range(ROUNDS)]
             print(f"{callers} callers: {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
 
 

@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
 """Greedy token ids of a small GGUF model, in plain numpy.
 
-An independent yardstick for the edge engine: own byte-pair encoding, no cache,
-the whole sequence for every token, double precision. Knows the architectures
+An independent reference for the built-in engine: its own byte-pair encoding, no KV cache,
+a full forward pass per token, double precision. Supports the architectures
 llama, qwen2 and qwen3 with f32, f16 or quantized weights.
 
     python -m venv venv && venv/bin/pip install -r requirements.txt
@@ -21,20 +21,20 @@ import numpy as np
 from gguf import GGUFReader
 from gguf.quants import dequantize
 
-# The rules for cutting text, as far as ASCII text needs them.
-CUTS = {
+# Pre-tokenizer patterns, reduced to ASCII.
+PRE_TOKENIZERS = {
     "gpt-2": r"'s|'t|'re|'ve|'m|'ll|'d| ?[A-Za-z]+| ?[0-9]+| ?[^\sA-Za-z0-9]+|\s+(?!\S)|\s+",
     "qwen2": r"(?i:'s|'t|'re|'ve|'m|'ll|'d)|[^\r\nA-Za-z0-9]?[A-Za-z]+|[0-9]"
              r"| ?[^\sA-Za-z0-9]+[\r\n]*|\s*[\r\n]+|\s+(?!\S)|\s+",
 }
 
 
-def byte_letters() -> list[str]:
-    """GPT-2's letters for the 256 bytes."""
+def bytes_to_unicode() -> list[str]:
+    """GPT-2's byte-to-Unicode table."""
     printable = [*range(33, 127), *range(161, 173), *range(174, 256)]
     others = [b for b in range(256) if b not in printable]
-    letters = {b: chr(b) for b in printable} | {b: chr(256 + n) for n, b in enumerate(others)}
-    return [letters[b] for b in range(256)]
+    chars = {b: chr(b) for b in printable} | {b: chr(256 + n) for n, b in enumerate(others)}
+    return [chars[b] for b in range(256)]
 
 
 class Model:
@@ -61,20 +61,20 @@ class Model:
         self.ids = {text: id for id, text in enumerate(fields["tokenizer.ggml.tokens"])}
         merges = [tuple(merge.split(" ")) for merge in fields["tokenizer.ggml.merges"]]
         self.ranks = {pair: rank for rank, pair in enumerate(merges)}
-        self.cut = CUTS[fields["tokenizer.ggml.pre"]]
+        self.pre_tokenizer = PRE_TOKENIZERS[fields["tokenizer.ggml.pre"]]
 
     def encode(self, text: str) -> list[int]:
-        letters = byte_letters()
+        chars = bytes_to_unicode()
         ids = []
-        for word in re.findall(self.cut, text):
-            parts = [letters[b] for b in word.encode()]
+        for word in re.findall(self.pre_tokenizer, text):
+            parts = [chars[b] for b in word.encode()]
             while True:
-                pairs = [(self.ranks.get(pair, np.inf), at)
-                         for at, pair in enumerate(zip(parts, parts[1:]))]
-                rank, at = min(pairs, default=(np.inf, 0))
+                pairs = [(self.ranks.get(pair, np.inf), index)
+                         for index, pair in enumerate(zip(parts, parts[1:]))]
+                rank, index = min(pairs, default=(np.inf, 0))
                 if rank == np.inf:
                     break
-                parts[at:at + 2] = [parts[at] + parts[at + 1]]
+                parts[index:index + 2] = [parts[index] + parts[index + 1]]
             ids += [self.ids[part] for part in parts]
         return ids
 
@@ -82,16 +82,16 @@ class Model:
         return x / np.sqrt(np.mean(x * x, axis=-1, keepdims=True) + self.epsilon) * self.w[name]
 
     def rope(self, x: np.ndarray) -> np.ndarray:
-        """x is (positions, heads, head_dim). llama's files pair neighbours, the others halves."""
+        """x is (positions, heads, head_dim). llama pairs adjacent dimensions, the others the two halves (NeoX)."""
         half = self.head_dim // 2
         frequency = self.rope_base ** (-np.arange(half) * 2.0 / self.head_dim)
         angle = np.arange(len(x))[:, None, None] * frequency
-        turn = np.exp(1j * angle)
+        rotation = np.exp(1j * angle)
         if self.architecture == "llama":
-            turned = (x[..., 0::2] + 1j * x[..., 1::2]) * turn
-            return np.stack([turned.real, turned.imag], axis=-1).reshape(x.shape)
-        turned = (x[..., :half] + 1j * x[..., half:]) * turn
-        return np.concatenate([turned.real, turned.imag], axis=-1)
+            rotated = (x[..., 0::2] + 1j * x[..., 1::2]) * rotation
+            return np.stack([rotated.real, rotated.imag], axis=-1).reshape(x.shape)
+        rotated = (x[..., :half] + 1j * x[..., half:]) * rotation
+        return np.concatenate([rotated.real, rotated.imag], axis=-1)
 
     def project(self, x: np.ndarray, name: str) -> np.ndarray:
         return x @ self.w[f"{name}.weight"].T + self.w.get(f"{name}.bias", 0.0)
@@ -106,14 +106,14 @@ class Model:
             k = self.norm(k, f"{block}.attn_k_norm.weight")
         q, k = self.rope(q), self.rope(k)
         group = self.heads // self.kv_heads
-        mixed = np.zeros((count, self.heads, self.head_dim))
+        attended = np.zeros((count, self.heads, self.head_dim))
         for position in range(count):
             for head in range(self.heads):
                 kv = head // group
                 scores = k[:position + 1, kv] @ q[position, head] / np.sqrt(self.head_dim)
                 weights = np.exp(scores - scores.max())
-                mixed[position, head] = weights @ v[:position + 1, kv] / weights.sum()
-        return self.project(mixed.reshape(count, -1), f"{block}.attn_output")
+                attended[position, head] = weights @ v[:position + 1, kv] / weights.sum()
+        return self.project(attended.reshape(count, -1), f"{block}.attn_output")
 
     def logits(self, ids: list[int]) -> np.ndarray:
         x = self.w["token_embd.weight"][ids]

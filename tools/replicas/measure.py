@@ -41,18 +41,18 @@ def measure(service, nodes, endpoint, secrets):
         time.sleep(2)
         before = counters()
         time.sleep(SECONDS)
-        spent = {name: value - before[name] for name, value in counters().items()}
+        deltas = {name: value - before[name] for name, value in counters().items()}
     assert set(load.outcomes()) == {"ok"}, load.outcomes()
-    answers = spent.pop("answers")
-    return {"answers per second": answers / spent.pop("seconds")} | {name: value / answers for name, value in spent.items()}
+    answers = deltas.pop("answers")
+    return {"answers per second": answers / deltas.pop("seconds")} | {name: value / answers for name, value in deltas.items()}
 
 
 def compare(service, setups):
-    """Lets the setups take turns, and prints the medians."""
+    """Measures the setups in alternating rounds, and prints the medians."""
     endpoints = {name: service.balancer(nodes) for name, (nodes, _) in setups.items()}
     rounds = [{name: measure(service, nodes, endpoints[name], keys) for name, (nodes, keys) in setups.items()} for _ in range(ROUNDS)]
     for name in setups:
-        print(name, {figure: round(statistics.median(it[name][figure] for it in rounds), 3) for figure in rounds[0][name]}, flush=True)
+        print(name, {metric: round(statistics.median(it[name][metric] for it in rounds), 3) for metric in rounds[0][name]}, flush=True)
 
 
 def cost(service):
@@ -65,8 +65,8 @@ def cost(service):
     for node in copies:
         for i in range(KEYS):
             node.owner(f"/keys/k{i}/confirm", {})
-    alone = {"single node": (single, own_secrets), "three single nodes": (single + copies, own_secrets)}
-    compare(service, alone | {"one replica": (replicas[:1], secrets), "three replicas": (replicas, secrets)})
+    standalone = {"single node": (single, own_secrets), "three single nodes": (single + copies, own_secrets)}
+    compare(service, standalone | {"one replica": (replicas[:1], secrets), "three replicas": (replicas, secrets)})
     delays = []
     with Load(service.balancer(replicas), secrets[20:], CALLERS):
         for i, secret in enumerate(secrets[:20]):

@@ -1,4 +1,4 @@
-"""Retrieval quality (nDCG@10) of a node's memory on the Cranfield collection, beside sentence-transformers.
+"""Retrieval quality (nDCG@10) of a node's memory on the Cranfield collection, compared with sentence-transformers.
 
 The collection has 1,400 abstracts and 225 questions with graded judgements. Download and unpack
 http://ir.dcs.gla.ac.uk/resources/test_collections/cran/cran.tar.gz, and pass its folder.
@@ -67,25 +67,25 @@ def reference(_: str, abstracts: dict[int, str], questions: list[str]) -> list[R
     from sentence_transformers import SentenceTransformer, util
 
     model, numbers = SentenceTransformer(MODEL, device="cpu"), list(abstracts)
-    found = util.semantic_search(model.encode(questions), model.encode(list(abstracts.values())), top_k=DEPTH)
-    return [[numbers[hit["corpus_id"]] for hit in hits] for hits in found]
+    results = util.semantic_search(model.encode(questions), model.encode(list(abstracts.values())), top_k=DEPTH)
+    return [[numbers[hit["corpus_id"]] for hit in hits] for hits in results]
 
 
 def patterns(url: str, abstracts: dict[int, str], questions: list[str]) -> list[Ranking]:
     """One pattern per abstract, truncated like the reference."""
-    lessons = [{"content": text, "tags": [str(number)]} for number, text in abstracts.items()]
-    for start in range(0, len(lessons), 16):
-        post(url, "/patterns/batch", {"patterns": lessons[start : start + 16]})
-    found = (post(url, "/patterns/recall", {"query": it, "limit": DEPTH, "min_similarity": -1}) for it in questions)
-    return [[int(hit["tags"][0]) for hit in it["patterns"]] for it in found]
+    entries = [{"content": text, "tags": [str(number)]} for number, text in abstracts.items()]
+    for start in range(0, len(entries), 16):
+        post(url, "/patterns/batch", {"patterns": entries[start : start + 16]})
+    results = (post(url, "/patterns/recall", {"query": it, "limit": DEPTH, "min_similarity": -1}) for it in questions)
+    return [[int(hit["tags"][0]) for hit in it["patterns"]] for it in results]
 
 
 def documents(url: str, abstracts: dict[int, str], questions: list[str]) -> list[Ranking]:
     """One document per abstract, searched as for a chat. An abstract ranks where its best chunk does."""
     for number, text in abstracts.items():
         post(url, "/memory/documents", {"name": str(number), "text": text})
-    found = (post(url, "/memory/search", {"query": it, "limit": 100}) for it in questions)
-    return [list(dict.fromkeys(int(hit["document"]) for hit in it["sources"] if hit["document"])) for it in found]
+    results = (post(url, "/memory/search", {"query": it, "limit": 100}) for it in questions)
+    return [list(dict.fromkeys(int(hit["document"]) for hit in it["sources"] if hit["document"])) for it in results]
 
 
 def main() -> None:
@@ -100,10 +100,10 @@ def main() -> None:
     questions, gains = read_texts(args.folder / "cran.qry"), read_gains(args.folder / "cranqrel")
     print(f"{len(abstracts)} abstracts, {len(questions)} questions", flush=True)
     for name in args.systems:
-        began = time.monotonic()
+        started = time.monotonic()
         rankings = systems[name](args.url, abstracts, questions)
         score = sum(ndcg(ranking, gains[number]) for number, ranking in enumerate(rankings)) / len(questions)
-        print(f"{name:10} nDCG@{DEPTH} {score:.4f}  ({time.monotonic() - began:.0f} s)", flush=True)
+        print(f"{name:10} nDCG@{DEPTH} {score:.4f}  ({time.monotonic() - started:.0f} s)", flush=True)
 
 
 if __name__ == "__main__":

@@ -3,7 +3,7 @@
 mixed: each key sends prompts of 5 to 70 % of the context, a third of them without max_tokens and half of them streamed.
 Then a new node gets the same requests one at a time. Exits with 1 if a request failed.
 
-short: eight callers send short prompts to PROGRAM and to BASELINE (an earlier bizra-api), by turns.
+short: eight callers send short prompts to PROGRAM and to BASELINE (an earlier bizra-api), alternately.
 """
 
 import argparse
@@ -39,9 +39,9 @@ class Node(contextlib.ExitStack):
         self.address = lines.split('"address":"')[1].split('"')[0]
         token = (home / "api-token").read_text().strip()
         self.keys = [json.loads(self.call(f"/api/v1/keys/user{n}", token, {})[1])["secret"] for n in range(KEYS)]
-        one, many = (self.chat(0, request(random.Random(0), sentences, 1))[0] for sentences in (1, 11))
-        self.sentence_tokens = (many - one) / 10
-        self.template_tokens = one - self.sentence_tokens
+        short_tokens, long_tokens = (self.chat(0, request(random.Random(0), sentences, 1))[0] for sentences in (1, 11))
+        self.sentence_tokens = (long_tokens - short_tokens) / 10
+        self.template_tokens = short_tokens - self.sentence_tokens
         self.context = json.loads(self.call("/api/v1/inference/models", token)[1])["models"][0]["context_length"]
 
     def call(self, path, key, body=None):
@@ -61,26 +61,26 @@ class Node(contextlib.ExitStack):
             return None
         return usage["prompt_tokens"], usage["completion_tokens"]
 
-    def load(self, seconds, make):
-        """Runs all keys for that long. Returns (user, body, tokens) of each request, and the wall time."""
+    def load(self, seconds, make_request):
+        """Sends requests with all keys for `seconds`. Returns (user, body, tokens) of each request, and the wall time."""
         start = time.monotonic()
 
         def run(user):
-            done, draw = [], random.Random(f"{user} {start}")
+            completed, rng = [], random.Random(f"{user} {start}")
             while time.monotonic() < start + seconds:
-                body = make(draw)
-                done.append((user, body, self.chat(user, body)))
-            return done
+                body = make_request(rng)
+                completed.append((user, body, self.chat(user, body)))
+            return completed
 
         with concurrent.futures.ThreadPoolExecutor(KEYS) as pool:
-            done = [one for ones in pool.map(run, range(KEYS)) for one in ones]
-        return done, time.monotonic() - start
+            completed = [record for records in pool.map(run, range(KEYS)) for record in records]
+        return completed, time.monotonic() - start
 
 
-def request(draw, sentences, max_tokens, stream=False):
+def request(rng, sentences, max_tokens, stream=False):
     """The text is random, so that no prompt cache helps. The stop string ends a small model that loops, which
     it would do in one run and not in the other."""
-    text = " ".join("The {} is near the {}.".format(*draw.choices(WORDS, k=2)) for _ in range(max(sentences, 1)))
+    text = " ".join("The {} is near the {}.".format(*rng.choices(WORDS, k=2)) for _ in range(max(sentences, 1)))
     messages = [{"role": "user", "content": f"{text}\nSay in one sentence what this text is about."}]
     body = {"model": "auto", "messages": messages, "temperature": 0, "stop": ["."]}
     body |= {"max_tokens": max_tokens} if max_tokens else {}
@@ -96,27 +96,27 @@ def report(title, results, seconds):
 
 
 def mixed(options):
-    def make(draw):
-        tokens = node.context * draw.uniform(0.05, 0.7) - node.template_tokens
-        return request(draw, int(tokens / node.sentence_tokens), draw.choice([None, 32, 128]), draw.random() < 0.5)
+    def make_request(rng):
+        tokens = node.context * rng.uniform(0.05, 0.7) - node.template_tokens
+        return request(rng, int(tokens / node.sentence_tokens), rng.choice([None, 32, 128]), rng.random() < 0.5)
 
     with Node(options.program, options) as node:
-        done, seconds = node.load(options.minutes * 60, make)
-        results = [tokens for _, _, tokens in done]
-        together = report(f"{KEYS} keys", results, seconds)
+        completed, seconds = node.load(options.minutes * 60, make_request)
+        results = [tokens for _, _, tokens in completed]
+        concurrent_rate = report(f"{KEYS} keys", results, seconds)
         print(f"{'':14} context {node.context}, {node.log.read_text().count('preempting a request')} preemptions", flush=True)
     with Node(options.program, options) as node:
         start = time.monotonic()
-        alone = report("one at a time", [node.chat(user, body) for user, body, _ in done], time.monotonic() - start)
-    print(f"mixed: ratio {together / alone:.2f}", flush=True)
+        sequential_rate = report("one at a time", [node.chat(user, body) for user, body, _ in completed], time.monotonic() - start)
+    print(f"mixed: ratio {concurrent_rate / sequential_rate:.2f}", flush=True)
     return results.count(None)
 
 
 def short(options):
     with Node(options.program, options) as new, Node(options.baseline, options) as old:
         def rate(title, node):
-            done, seconds = node.load(15, lambda draw: request(draw, 1, 32, stream=True))
-            return report(title, [tokens for _, _, tokens in done], seconds)
+            completed, seconds = node.load(15, lambda rng: request(rng, 1, 32, stream=True))
+            return report(title, [tokens for _, _, tokens in completed], seconds)
 
         ratios = [rate("program", new) / rate("baseline", old) for _ in range(options.rounds)]
     print(f"short: ratio {statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
@@ -129,7 +129,7 @@ if __name__ == "__main__":
     parser.add_argument("baseline", type=pathlib.Path, nargs="?")
     parser.add_argument("--minutes", type=float, default=10, help="length of the mixed load; 0 skips it")
     parser.add_argument("--memory-bytes", type=int, default=0, help="inference.edge.memory_bytes, which limits the context")
-    parser.add_argument("--rounds", type=int, default=5, help="turns of the short load")
+    parser.add_argument("--rounds", type=int, default=5, help="rounds of the short load")
     options = parser.parse_args()
     failed = options.minutes and mixed(options)
     if options.baseline:

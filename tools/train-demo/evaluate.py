@@ -28,16 +28,16 @@ def page_bits(model: Llama, ids: list[int]) -> float:
     context = model.config.context_length
     stride = context // 2
     tokens = torch.tensor(ids)
-    nats, known = 0.0, 1  # tokens before `known` are already paid for
+    nats, scored = 0.0, 1  # tokens before this index are already counted
     for start in range(0, len(ids), stride):
         window = tokens[start : start + context + 1]
         end = start + len(window)
-        if end <= known:
+        if end <= scored:
             break
         logits = model(window[None, :-1])[0]
         losses = F.cross_entropy(logits, window[1:], reduction="none")
-        nats += losses[known - start - 1 :].double().sum().item()
-        known = end
+        nats += losses[scored - start - 1 :].double().sum().item()
+        scored = end
     return nats / math.log(2)
 
 
@@ -45,7 +45,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description="Held-out bits per byte of a GGUF model.")
     parser.add_argument("--model", type=Path, required=True, help="GGUF file")
     parser.add_argument("--text", type=Path, default=Path("work/data/heldout.txt"))
-    parser.add_argument("--pages", type=int, help="only the first pages (a quick look)")
+    parser.add_argument("--pages", type=int, help="evaluate only this many pages")
     parser.add_argument("--threads", type=int, default=2)
     args = parser.parse_args()
     torch.set_num_threads(args.threads)

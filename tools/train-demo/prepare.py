@@ -30,7 +30,7 @@ PAGE_SEPARATOR = "\f\n"
 # The pre-tokenizer split of GPT-2 ("gpt-2" in GGUF metadata).
 GPT2_SPLIT = r"'s|'t|'re|'ve|'m|'ll|'d| ?\p{L}+| ?\p{N}+| ?[^\s\p{L}\p{N}]+|\s+(?!\S)|\s+"
 
-# (source, licence, place under its root, subtrees to read, path parts to skip)
+# (source, licence, path under its root, subtrees to read, path parts to skip)
 SOURCES: list[tuple[str, str, str, list[str], set[str]]] = [
     ("rust", "MIT OR Apache-2.0", "",
      ["book", "cargo", "clippy", "edition-guide", "error_codes", "nomicon", "proc_macro",
@@ -127,8 +127,8 @@ def read_pages(args: argparse.Namespace) -> tuple[dict[str, list[str]], dict[str
     parts: dict[str, list[str]] = {"train": [], "heldout": []}
     stats: dict[str, dict] = {}
     seen: set[bytes] = set()
-    for source, licence, place, subtrees, skip in SOURCES:
-        root = args.rust_docs if source == "rust" else args.debian_docs / place
+    for source, licence, subpath, subtrees, skip in SOURCES:
+        root = args.rust_docs if source == "rust" else args.debian_docs / subpath
         if not root.is_dir():
             raise SystemExit(f"{source}: {root} is not a directory (see README.md)")
         count = {"licence": licence, "pages": 0, "train_bytes": 0, "heldout_bytes": 0}

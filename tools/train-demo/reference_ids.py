@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """Greedy token ids of a small llama-architecture GGUF, in plain numpy float32.
 
-An independent yardstick for inference engines: it shares no code with the
+An independent reference for inference engines: it shares no code with the
 training model, keeps no cache and computes the whole sequence for every token.
 """
 

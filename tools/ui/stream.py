@@ -5,8 +5,8 @@ PROGRAMS is the folder with bizra-api. Needs Chromium and `pip install playwrigh
 
 A scripted model streams answers of 20,000 tokens through a real node: one of mixed Markdown, and others that are a single
 block, which never finishes before the answer does. Each is traced from the question until the proof is shown. A frame's
-time is the longest task of the page's main thread, in wall time and in CPU time. On a busy machine only the second says
-something about the page; --cpu judges by it.
+time is the longest task of the page's main thread, in wall time and in CPU time. On a busy machine only CPU time is
+meaningful; --cpu applies the limit to it.
 """
 
 import argparse
@@ -70,9 +70,9 @@ class Model(ScriptedModel):
         while len(text) < TOKENS * TOKEN_CHARS:
             text += part.format(n=next(numbers))
         text, start = text + "THE END", time.monotonic()
-        for at in range(0, len(text), TOKEN_CHARS):
-            time.sleep(max(0, start + at / TOKEN_CHARS / self.rate - time.monotonic()))
-            yield {"content": text[at : at + TOKEN_CHARS]}
+        for offset in range(0, len(text), TOKEN_CHARS):
+            time.sleep(max(0, start + offset / TOKEN_CHARS / self.rate - time.monotonic()))
+            yield {"content": text[offset : offset + TOKEN_CHARS]}
 
 
 def free_port():
@@ -157,21 +157,21 @@ def main():
         url = serve(stack, [options.programs / "bizra-api", "--data-dir", home], port, "/v1/models", b"scripted")
         program = shutil.which("chromium") or shutil.which("google-chrome")
         browser = stack.enter_context(sync_playwright()).chromium.launch(executable_path=program)
-        ours, is_met = first_load(browser, url), True
+        ours, passed = first_load(browser, url), True
         print(f"first load: {ours / 1000:.0f} kB")
         if options.llama_server:
             port = free_port()
             theirs = first_load(browser, serve(stack, [options.llama_server, "--port", str(port)], port, "/health", b"ok"))
             print(f"llama.cpp's page: {theirs / 1000:.0f} kB, {theirs / ours:.1f} times ours")
-            is_met = ours <= theirs
+            passed = ours <= theirs
         print(f"{'answer':10} {'longest, ms':>12} {'CPU ms':>7} {'over 50 ms':>11} {'by CPU':>7} {'total CPU s':>12} {'loaded, kB':>11}")
         for name in options.answers:
             tasks, size = stream(browser, url, name)
             wall, cpu = zip(*tasks)
             late = [sum(it > FRAME_MS_MAX for it in times) for times in (wall, cpu)]
             print(f"{name:10} {max(wall):12.0f} {max(cpu):7.0f} {late[0]:11} {late[1]:7} {sum(cpu) / 1000:12.1f} {size / 1000:11.0f}", flush=True)
-            is_met &= late[options.cpu] == 0
-    sys.exit(0 if is_met else 1)
+            passed &= late[options.cpu] == 0
+    sys.exit(0 if passed else 1)
 
 
 if __name__ == "__main__":

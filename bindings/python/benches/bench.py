@@ -1,4 +1,4 @@
-"""Speed of the module beside the packages that people use for the same, in one run.
+"""Benchmarks the module against cryptography, PyNaCl and blake3 in one run.
 
     cd bindings/python
     maturin build --release
@@ -7,9 +7,8 @@
     cargo build --release --example rust_calls
     target/bench/bin/python benches/bench.py
 
-The ways of one operation are measured by turns, some milliseconds each, so that whatever else the
-machine does meets all of them; a figure is the median of its turns. "Rust" is the same call of the
-domain in a program without Python.
+The variants of an operation are sampled in turn, 20 ms each, so that background load affects all of
+them equally. Each figure is the median of its samples. "Rust" is the same call without Python.
 """
 
 import json
@@ -25,8 +24,8 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 
 import bizra
 
-TURNS = 31
-TURN_S = 0.02
+SAMPLES = 31
+SAMPLE_SECONDS = 0.02
 
 SECRET = bytes(range(1, 33))
 MESSAGE = b"m" * 48
@@ -34,8 +33,8 @@ PAYLOAD = '{"action":"transfer","amount":42,"note":"as agreed on Tuesday"}   '
 CONTENT = b'{"action":"transfer","amount":42,"note":"agree"}'
 
 
-def ways():
-    """Each operation with the ways to do it; the first is what ratios are of."""
+def benchmarks():
+    """Yields each operation with its variants. The first variant is the baseline for ratios."""
     identity = bizra.NodeIdentity.from_secret(SECRET)
     signature = identity.sign(MESSAGE)
     key = identity.public_key
@@ -80,41 +79,41 @@ def ways():
     }
 
 
-def turn(call, rounds):
-    began = time.perf_counter()
+def time_per_call(call, rounds):
+    started = time.perf_counter()
     for _ in range(rounds):
         call()
-    return (time.perf_counter() - began) / rounds
+    return (time.perf_counter() - started) / rounds
 
 
-def measured(ways_of_one):
+def measure(variants):
     rounds = {}
-    for name, call in ways_of_one.items():
-        turn(call, 3)
-        rounds[name] = max(1, int(TURN_S / turn(call, 3)))
-    times = {name: [] for name in ways_of_one}
-    for _ in range(TURNS):
-        for name, call in ways_of_one.items():
-            times[name].append(turn(call, rounds[name]))
-    return {name: statistics.median(taken) for name, taken in times.items()}
+    for name, call in variants.items():
+        time_per_call(call, 3)
+        rounds[name] = max(1, int(SAMPLE_SECONDS / time_per_call(call, 3)))
+    times = {name: [] for name in variants}
+    for _ in range(SAMPLES):
+        for name, call in variants.items():
+            times[name].append(time_per_call(call, rounds[name]))
+    return {name: statistics.median(samples) for name, samples in times.items()}
 
 
 def rust_calls():
-    """Nanoseconds of the same calls in Rust, if the example was built."""
+    """Returns the seconds per call of the same operations in Rust, if the example was built."""
     program = Path(__file__).parent.parent / "target/release/examples/rust_calls"
     if not program.exists():
-        print(f"{program} is not built, so the rows of Rust are missing", file=sys.stderr)
+        print(f"{program} is not built, so the Rust rows are missing", file=sys.stderr)
         return {}
     best: dict = {}
-    # Not by turns with the others, so the better of two runs.
+    # These runs are not interleaved with the others, so take the best of two.
     for _ in range(2):
-        said = subprocess.run([program], check=True, capture_output=True, text=True).stdout
-        for name, ns in (line.rsplit(" ", 1) for line in said.splitlines()):
+        output = subprocess.run([program], check=True, capture_output=True, text=True).stdout
+        for name, ns in (line.rsplit(" ", 1) for line in output.splitlines()):
             best[name] = min(int(ns) / 1e9, best.get(name, 1.0))
     return best
 
 
-def shown(seconds):
+def format_rate(seconds):
     per_second = 1 / seconds
     for unit, size in (("M", 1e6), ("K", 1e3)):
         if per_second >= size:
@@ -123,18 +122,21 @@ def shown(seconds):
 
 
 def main():
-    print("| operation | way | a second | a call | bizra to it |")
+    print("| operation | variant | throughput | time per call | speedup of bizra |")
     print("|---|---|---|---|---|")
     rust = rust_calls()
-    for operation, ways_of_one in ways():
-        found = measured(ways_of_one)
+    for operation, variants in benchmarks():
+        medians = measure(variants)
         if operation in rust:
-            found["Rust"] = rust[operation]
-        ours = found["bizra"]
-        for name, seconds in found.items():
-            ratio = "" if name == "bizra" else f"{seconds / ours:.2f}"
-            took = f"{seconds * 1e6:.3g} us"
-            print(f"| {operation} | {name} | {shown(seconds)} | {took} | {ratio} |", flush=True)
+            medians["Rust"] = rust[operation]
+        baseline = medians["bizra"]
+        for name, seconds in medians.items():
+            ratio = "" if name == "bizra" else f"{seconds / baseline:.2f}"
+            latency = f"{seconds * 1e6:.3g} us"
+            print(
+                f"| {operation} | {name} | {format_rate(seconds)} | {latency} | {ratio} |",
+                flush=True,
+            )
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Whatever is tested is the installed wheel, not the sources beside these tests."""
+"""Ensures that the tests import the installed wheel, not the source tree."""
 
 import bizra
 

@@ -7,7 +7,7 @@ import time
 
 import bizra
 
-#: Budgets that faults do not spend, and no model server, whatever runs on this machine.
+#: Effectively unlimited restart budgets, and a dead Ollama URL so that no local server is used.
 CONFIG = {
     "chaos": {"enabled": True},
     "http": {"port": 0, "drain_seconds": 0},
@@ -21,14 +21,13 @@ CONFIG = {
     },
 }
 
-#: A prompt whose answer takes as long as the demo model can make it.
-# Drawn from all tokens, so that no early end is likely.
+#: A long-running request. It samples from the full vocabulary, so an early stop is unlikely.
 LONG = {"prompt": "Once upon a time", "max_tokens": 400, "temperature": 1.0, "seed": 7}
 LONG |= {"top_k": 0, "top_p": 1.0, "min_p": 0.0}
 
 
 def start(data_dir=None, **sections):
-    """A node with the configuration of the tests and these sections beside."""
+    """Starts a node with the test configuration, overridden by ``sections``."""
     return bizra.Node(data_dir, config(**sections))
 
 
@@ -38,21 +37,21 @@ def config(**sections):
 
 def until(condition, seconds=60):
     """Waits until the condition holds."""
-    end = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < end, "it did not come"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         time.sleep(0.005)
 
 
 def actor(node, name):
-    """What the tree says of an actor."""
-    found = [info for top in node.actors() for info in (top, *top.children) if info.name == name]
-    assert found, name
-    return found[0]
+    """Returns an actor's entry in the supervision tree."""
+    matches = [info for top in node.actors() for info in (top, *top.children) if info.name == name]
+    assert matches, name
+    return matches[0]
 
 
 def python(script, *arguments, seconds=60, **options):
-    """Runs a program in an interpreter of its own, where warnings are errors."""
+    """Runs a script in a new interpreter, with warnings as errors."""
     return subprocess.run(
         [sys.executable, "-W", "error", "-c", script, *arguments],
         capture_output=True,

@@ -1,4 +1,4 @@
-"""The commands of the integration guide's section on building, run as they stand in a fresh clone."""
+"""Runs the build commands of the integration guide verbatim in a fresh clone."""
 
 import os
 import re
@@ -13,15 +13,15 @@ GUIDE = REPOSITORY / "docs/rust-integration-guide.md"
 #: The wheel that ``cargo xtask test-python`` built for these tests.
 WHEELS = REPOSITORY / "target/python/wheels"
 
-#: Stand for the two builds, which take many minutes: each checks that it is asked to build the right
-#: package, and maturin's puts the wheel where maturin does, into ``wheels`` of cargo's target folder.
-BUILDS = r"""
+#: Shell stubs for the two builds, which take many minutes. Each checks that it is run in the right
+#: package, and the maturin stub copies the prebuilt wheel to where maturin would write it.
+BUILD_STUBS = r"""
 set -euo pipefail
 package() { command cargo metadata --format-version 1 --no-deps --offline | "$PYTHON" -c '
 import json, os, sys
-told = json.load(sys.stdin)
-here = [it for it in told["packages"] if os.path.dirname(it["manifest_path"]) == os.getcwd()]
-print(here[0]["name"], told["target_directory"])'; }
+metadata = json.load(sys.stdin)
+here = [it for it in metadata["packages"] if os.path.dirname(it["manifest_path"]) == os.getcwd()]
+print(here[0]["name"], metadata["target_directory"])'; }
 cargo() {
     test "$*" = "build --release"
     read -r name _ <<< "$(package)"
@@ -38,7 +38,7 @@ pip() { "$PYTHON" -m pip "$@" --no-deps --no-index --target "$INSTALLED"; }
 """
 
 
-def test_the_build_block_of_the_guide_runs_as_it_stands(tmp_path):
+def test_guide_build_commands_run_verbatim(tmp_path):
     if not list(WHEELS.glob("bizra-*.whl")):
         pytest.skip(f"there is no wheel in {WHEELS}; cargo xtask test-python builds it")
     text = GUIDE.read_text(encoding="utf-8")
@@ -52,9 +52,9 @@ def test_the_build_block_of_the_guide_runs_as_it_stands(tmp_path):
         "WHEELS": str(WHEELS),
         "INSTALLED": str(installed),
     }
-    subprocess.run(["bash", "-c", BUILDS + block], cwd=tmp_path, env=environment, check=True)
-    found = [sys.executable, "-c", "import bizra; print(bizra.__file__)"]
-    ran = subprocess.run(
-        found, env={**environment, "PYTHONPATH": str(installed)}, capture_output=True, text=True
+    subprocess.run(["bash", "-c", BUILD_STUBS + block], cwd=tmp_path, env=environment, check=True)
+    command = [sys.executable, "-c", "import bizra; print(bizra.__file__)"]
+    result = subprocess.run(
+        command, env={**environment, "PYTHONPATH": str(installed)}, capture_output=True, text=True
     )
-    assert ran.stdout.startswith(str(installed)), ran.stderr
+    assert result.stdout.startswith(str(installed)), result.stderr

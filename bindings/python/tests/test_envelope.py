@@ -1,4 +1,4 @@
-"""Envelopes: what was sealed is proven, and nothing else is."""
+"""Envelope creation, serialization and verification."""
 
 import copy
 import json
@@ -10,14 +10,14 @@ from hypothesis import strategies as st
 
 import bizra
 
-# Long after the end of any envelope that is made here.
+# Unix time long after every test envelope has expired.
 IN_2099 = 4070908800
 
-SAFE = 2**53 - 1
+MAX_SAFE_INTEGER = 2**53 - 1
 JSON = st.recursive(
     st.none()
     | st.booleans()
-    | st.integers(-SAFE, SAFE)
+    | st.integers(-MAX_SAFE_INTEGER, MAX_SAFE_INTEGER)
     | st.floats(-1e15, 1e15, allow_subnormal=False)
     | st.text(st.characters(exclude_categories=["Cs"])),
     lambda inner: st.lists(inner) | st.dictionaries(st.text(st.characters(exclude_categories=["Cs"])), inner),
@@ -35,7 +35,7 @@ def envelope(identity):
     return bizra.PCIEnvelope.create(identity, '{"b": 1, "a": [true, null]}')
 
 
-def test_an_envelope_says_what_it_is(identity, envelope):
+def test_envelope_exposes_its_fields(identity, envelope):
     assert envelope.id.startswith("pci_") and len(envelope.id) == 36
     assert envelope.version == "2.0"
     assert envelope.sender == identity.node_id
@@ -52,9 +52,9 @@ def test_an_envelope_says_what_it_is(identity, envelope):
     assert repr(envelope) == f"PCIEnvelope(id='{envelope.id}', sender=node_79b5562e)"
 
 
-def test_an_envelope_is_verified_wherever_it_went(envelope):
+def test_envelope_verifies_after_serialization(envelope):
     assert envelope.verify()
-    for again in (
+    for restored in (
         bizra.PCIEnvelope.from_json(envelope.to_json()),
         bizra.PCIEnvelope.from_json(envelope.to_json().encode()),
         bizra.PCIEnvelope.from_json(envelope.to_dict()),
@@ -62,14 +62,14 @@ def test_an_envelope_is_verified_wherever_it_went(envelope):
         pickle.loads(pickle.dumps(envelope)),
         copy.deepcopy(envelope),
     ):
-        assert again == envelope
-        assert hash(again) == hash(envelope)
-        assert again.verify()
+        assert restored == envelope
+        assert hash(restored) == hash(envelope)
+        assert restored.verify()
     assert bizra.PCIEnvelope.verify_json(json.dumps({"envelope": envelope.to_dict()}))
 
 
 @given(JSON)
-def test_any_json_can_be_sealed_and_comes_back(identity, payload):
+def test_any_json_payload_round_trips(identity, payload):
     if isinstance(payload, str):
         payload = [payload]
     envelope = bizra.PCIEnvelope.create(identity, payload, 60)
@@ -79,7 +79,7 @@ def test_any_json_can_be_sealed_and_comes_back(identity, payload):
 
 
 @given(st.data())
-def test_whatever_is_changed_is_noticed(identity, data):
+def test_tampering_with_any_field_is_detected(identity, data):
     envelope = bizra.PCIEnvelope.create(identity, {"amount": 1, "to": "somebody"})
     fields = envelope.to_dict()
     name = data.draw(st.sampled_from(sorted(fields)))
@@ -94,7 +94,7 @@ def test_whatever_is_changed_is_noticed(identity, data):
 
 
 @given(st.binary() | st.text())
-def test_verification_answers_anything(data):
+def test_verify_json_rejects_arbitrary_input(data):
     try:
         report = bizra.PCIEnvelope.verify_json(data)
     except UnicodeEncodeError:
@@ -103,7 +103,7 @@ def test_verification_answers_anything(data):
     assert report.to_dict()["code"] == report.code
 
 
-def test_time_audience_and_version_are_checked(identity):
+def test_time_and_audience_are_checked(identity):
     envelope = bizra.PCIEnvelope.create(identity, {}, 60, audience=identity.node_id)
     other = bizra.NodeIdentity().node_id
     assert envelope.audience == identity.node_id
@@ -114,9 +114,9 @@ def test_time_audience_and_version_are_checked(identity):
     assert envelope.verify(now=0).code == "RejectFuture"
     assert envelope.verify(now=IN_2099).code == "RejectExpired"
     assert envelope.verify(now=IN_2099, fresh=False)
-    for wrong in (float("nan"), float("inf"), 1e300):
+    for invalid in (float("nan"), float("inf"), 1e300):
         with pytest.raises(bizra.InvalidInput):
-            envelope.verify(now=wrong)
+            envelope.verify(now=invalid)
 
 
 def test_parents_are_named_by_id_and_hash(identity, envelope):
@@ -127,13 +127,13 @@ def test_parents_are_named_by_id_and_hash(identity, envelope):
         report = child.verify()
         assert report
         assert report.checks[-1] == ("provenance", True, "unresolved: 1 of 1 parents")
-    for wrong in ("pci_00", [envelope.id], [("a", "b")], [pair] * 65, [None]):
+    for invalid in ("pci_00", [envelope.id], [("a", "b")], [pair] * 65, [None]):
         with pytest.raises(ValueError):
-            bizra.PCIEnvelope.create(identity, {}, provenance=wrong)
+            bizra.PCIEnvelope.create(identity, {}, provenance=invalid)
 
 
 @pytest.mark.parametrize(
-    "wrong",
+    "invalid",
     [
         "{",
         "",
@@ -148,13 +148,13 @@ def test_parents_are_named_by_id_and_hash(identity, envelope):
         '"' + "x" * 2**20 + '"',
     ],
 )
-def test_what_cannot_be_signed_is_refused(identity, wrong):
+def test_invalid_payload_is_rejected(identity, invalid):
     with pytest.raises(ValueError) as caught:
-        bizra.PCIEnvelope.create(identity, wrong)
+        bizra.PCIEnvelope.create(identity, invalid)
     assert isinstance(caught.value, bizra.InvalidInput)
 
 
-def test_what_no_json_says_is_a_type_error(identity):
+def test_wrong_argument_type_raises_type_error(identity):
     with pytest.raises(TypeError):
         bizra.PCIEnvelope.create(identity, {"a": object()})
     with pytest.raises(TypeError):
@@ -162,13 +162,13 @@ def test_what_no_json_says_is_a_type_error(identity):
 
 
 @pytest.mark.parametrize("ttl", [-1, 0, 3601, 2**40])
-def test_a_time_to_live_is_an_hour_at_most(identity, ttl):
+def test_out_of_range_ttl_is_rejected(identity, ttl):
     with pytest.raises(ValueError, match="ttl"):
         bizra.PCIEnvelope.create(identity, {}, ttl)
 
 
-def test_what_has_no_form_is_not_read(envelope):
-    for wrong in ("", "{}", "[]", {**envelope.to_dict(), "more": 1}, {"id": "pci_00"}):
+def test_from_json_rejects_malformed_envelope(envelope):
+    for invalid in ("", "{}", "[]", {**envelope.to_dict(), "more": 1}, {"id": "pci_00"}):
         with pytest.raises(bizra.InvalidInput) as caught:
-            bizra.PCIEnvelope.from_json(wrong)
+            bizra.PCIEnvelope.from_json(invalid)
         assert caught.value.code.startswith("Reject")

@@ -1,4 +1,4 @@
-"""The exceptions: one hierarchy, which callers of the standard library's know as well."""
+"""The exception hierarchy and its built-in base classes."""
 
 import copy
 import pickle
@@ -21,15 +21,15 @@ import bizra
         ("InternalError", RuntimeError),
     ],
 )
-def test_each_family_is_also_the_builtin_that_callers_expect(name, builtin):
-    family = getattr(bizra, name)
-    assert issubclass(family, bizra.BizraError)
-    assert issubclass(family, builtin)
-    error = family("why", "CODE", {"a": 1})
+def test_each_exception_subclasses_the_matching_builtin(name, builtin):
+    error_class = getattr(bizra, name)
+    assert issubclass(error_class, bizra.BizraError)
+    assert issubclass(error_class, builtin)
+    error = error_class("why", "CODE", {"a": 1})
     assert (str(error), error.code, error.details) == ("why", "CODE", {"a": 1})
-    for again in (pickle.loads(pickle.dumps(error)), copy.copy(error)):
-        assert type(again) is family
-        assert (str(again), again.code, again.details) == ("why", "CODE", {"a": 1})
-    assert family("why").code.isupper()
-    assert family("why").details is None
-    assert family.__module__ == "bizra"
+    for restored in (pickle.loads(pickle.dumps(error)), copy.copy(error)):
+        assert type(restored) is error_class
+        assert (str(restored), restored.code, restored.details) == ("why", "CODE", {"a": 1})
+    assert error_class("why").code.isupper()
+    assert error_class("why").details is None
+    assert error_class.__module__ == "bizra"

@@ -1,4 +1,4 @@
-"""The example of a node in the process runs as it stands."""
+"""Runs the embedded node example unmodified."""
 
 import runpy
 from pathlib import Path
@@ -6,6 +6,6 @@ from pathlib import Path
 EXAMPLES = Path(__file__).parents[3] / "examples"
 
 
-def test_a_node_in_the_process(capsys):
+def test_embedded_node_example_runs(capsys):
     runpy.run_path(str(EXAMPLES / "node_in_process.py"))
     assert capsys.readouterr().out.endswith("\nvalid\n")

@@ -7,9 +7,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import bizra
-from vectors import own
+from vectors import binding_vectors
 
-# English prose of a manual, of which the scorer can say something.
+# English prose that is long enough for its SNR score to be measured.
 PROSE = (
     "The supervisor starts each child in order and restarts whatever fails. When a child has spent "
     "its budget of restarts, the supervisor marks it as failed and tries it again slowly, so that "
@@ -24,8 +24,8 @@ def chain():
     return bizra.GateChain()
 
 
-def test_results_are_those_of_existing_nodes(chain):
-    for vector in own("gate_chain"):
+def test_results_match_golden_vectors(chain):
+    for vector in binding_vectors("gate_chain"):
         content = bytes.fromhex(vector["content"])
         results = chain.verify(content, vector["snr_score"], vector["ihsan_score"])
         assert [list(result) for result in results] == vector["results"], vector
@@ -34,7 +34,7 @@ def test_results_are_those_of_existing_nodes(chain):
         assert chain.check(content, vector["snr_score"], vector["ihsan_score"]).passed is passed
 
 
-def test_a_result_is_the_triple_it_used_to_be(chain):
+def test_gate_result_behaves_as_a_triple(chain):
     result = chain.verify(b"{}", 0.9, 0.97)[0]
     gate, passed, code = result
     assert (gate, passed, code) == ("Schema", True, "Success") == result
@@ -49,13 +49,13 @@ def test_a_result_is_the_triple_it_used_to_be(chain):
     assert ihsan.enforcement == "strict"
 
 
-def test_nothing_is_no_pass():
+def test_all_passed_is_false_for_empty_or_failed_results():
     assert bizra.GateChain.all_passed([]) is False
     assert bizra.GateChain.all_passed([("a", True, "Success")]) is True
     assert bizra.GateChain.all_passed([("a", True, "Success"), ("b", False, "x")]) is False
 
 
-def test_scores_may_be_left_out_and_then_are_missing(chain):
+def test_missing_scores_are_rejected(chain):
     results = chain.verify(b"{}")
     assert results[-1] == ("Ihsan", False, "RejectGateIhsan")
     receipt = chain.check("{}")
@@ -64,7 +64,7 @@ def test_scores_may_be_left_out_and_then_are_missing(chain):
     assert "missing" in receipt.reason
 
 
-def test_a_claim_never_raises_a_measurement(chain):
+def test_claimed_score_cannot_raise_measured_score(chain):
     high = chain.check(PROSE, 1.0, 1.0, content_type="text")
     assert high.passed, high.reason
     snr = high.results[-1]
@@ -78,7 +78,7 @@ def test_a_claim_never_raises_a_measurement(chain):
     assert not chain.check(salad, 1.0, 1.0, content_type="text")
 
 
-def test_harm_is_a_veto_and_is_not_repeated(chain):
+def test_secret_is_rejected_and_not_echoed(chain):
     receipt = chain.check(SECRET, 1.0, 1.0, content_type="text")
     assert receipt.code == "RejectGateIhsan"
     assert "veto" in receipt.reason
@@ -89,14 +89,14 @@ def test_harm_is_a_veto_and_is_not_repeated(chain):
     assert output.results[-1].evidence
 
 
-def test_advice_refuses_nothing(chain):
+def test_advisory_gates_warn_without_rejecting(chain):
     receipt = chain.check("short", 0.1, 0.1, content_type="text", profile="inference-input")
     assert receipt.passed
     assert receipt.warnings
     assert bizra.GateChain.all_passed(receipt.results)
 
 
-def test_sources_support_a_text(chain):
+def test_supporting_sources_raise_the_score(chain):
     sentence = PROSE.split(". ")[0] + "."
     receipt = chain.check(PROSE, None, 1.0, content_type="text", sources=[PROSE])
     assert receipt.results[-1].evidence["grounding"] is not None
@@ -121,13 +121,13 @@ def test_a_score_is_between_0_and_1(score):
 
 
 @given(st.binary() | st.text(st.characters(exclude_categories=["Cs"])))
-def test_any_content_is_judged(content):
+def test_arbitrary_content_yields_results(content):
     for content_type in ("json", "text"):
         results = bizra.GateChain().verify(content, 0.9, 0.97, content_type=content_type)
         assert 1 <= len(results) <= 3
 
 
-def test_unknown_names_are_refused_with_those_there_are(chain):
+def test_unknown_profile_or_content_type_is_rejected(chain):
     with pytest.raises(bizra.InvalidInput, match="inference-output") as caught:
         chain.verify(b"{}", profile="none")
     assert caught.value.code == "UNKNOWN_PROFILE"
@@ -135,7 +135,7 @@ def test_unknown_names_are_refused_with_those_there_are(chain):
         chain.verify(b"{}", content_type="xml")
 
 
-def test_the_constitution_is_that_of_the_node():
+def test_built_in_constitution_has_expected_values():
     constitution = bizra.Constitution()
     assert (constitution.ihsan_threshold, constitution.snr_threshold) == (0.95, 0.85)
     assert (bizra.IHSAN_THRESHOLD, bizra.SNR_THRESHOLD) == (0.95, 0.85)
@@ -151,13 +151,13 @@ def test_the_constitution_is_that_of_the_node():
 
 
 @given(st.floats())
-def test_thresholds_let_pass_what_reaches_them_and_is_a_score(score):
+def test_threshold_checks_pass_from_threshold_to_1(score):
     constitution = bizra.Constitution()
     assert constitution.check_ihsan(score) is (0.95 <= score <= 1)
     assert constitution.check_snr(score) is (0.85 <= score <= 1)
 
 
-def test_thresholds_are_for_numbers():
+def test_threshold_check_rejects_non_numbers():
     with pytest.raises(TypeError):
         bizra.Constitution().check_ihsan("0.97")
 
@@ -171,7 +171,7 @@ def test_missing_facts_are_never_compliant():
     assert all("rule" in entry for entry in full["checks"])
 
 
-def test_another_constitution_is_another_judge(chain):
+def test_custom_constitution_changes_the_verdict(chain):
     from pathlib import Path
 
     text = (Path(__file__).parent / "../../../config/constitution.toml").read_text(encoding="utf-8")
@@ -188,6 +188,6 @@ def test_another_constitution_is_another_judge(chain):
     identity = bizra.NodeIdentity()
     envelope = bizra.PCIEnvelope.create(identity, {}, constitution=lenient)
     assert envelope.constitution == lenient.digest
-    for wrong in ("", "version = 1", text.replace("0.5", "1.5")):
+    for invalid in ("", "version = 1", text.replace("0.5", "1.5")):
         with pytest.raises(bizra.InvalidInput):
-            bizra.Constitution(wrong)
+            bizra.Constitution(invalid)

@@ -1,4 +1,4 @@
-"""The gateway: what is registered answers, behind gates and with proof, and nothing else does."""
+"""InferenceGateway: routing to registered backends, gate checks and signed answers."""
 
 import gc
 import json
@@ -16,25 +16,27 @@ SECRET = "AKIAQX7C5WTRB3DKM2LF"
 
 
 class Handler(BaseHTTPRequestHandler):
-    """As much of the OpenAI interface as an answer takes."""
+    """Minimal mock of an OpenAI-compatible server."""
 
     def log_message(self, *_):
         pass
 
     def do_GET(self):
-        self.tell("application/json", json.dumps({"data": [{"id": "double"}]}))
+        self.respond("application/json", json.dumps({"data": [{"id": "double"}]}))
 
     def do_POST(self):
-        asked = json.loads(self.rfile.read(int(self.headers["content-length"])))
-        self.server.asked.append(asked)
-        piece = {"choices": [{"index": 0, "delta": {"content": self.server.text}, "finish_reason": None}]}
+        request = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        self.server.requests.append(request)
+        chunk = {
+            "choices": [{"index": 0, "delta": {"content": self.server.text}, "finish_reason": None}]
+        }
         last = {"choices": [{"index": 0, "delta": {}, "finish_reason": "stop"}]}
-        lines = [json.dumps(piece), json.dumps(last), "[DONE]"]
-        self.tell("text/event-stream", "".join(f"data: {line}\n\n" for line in lines))
+        lines = [json.dumps(chunk), json.dumps(last), "[DONE]"]
+        self.respond("text/event-stream", "".join(f"data: {line}\n\n" for line in lines))
 
-    def tell(self, kind, body):
+    def respond(self, content_type, body):
         self.send_response(200)
-        self.send_header("content-type", kind)
+        self.send_header("content-type", content_type)
         self.send_header("content-length", str(len(body)))
         self.end_headers()
         self.wfile.write(body.encode())
@@ -43,7 +45,7 @@ class Handler(BaseHTTPRequestHandler):
 @pytest.fixture
 def server():
     with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
-        server.asked = []
+        server.requests = []
         server.text = "as you wish"
         thread = threading.Thread(target=server.serve_forever)
         thread.start()
@@ -58,7 +60,7 @@ def gateway():
         yield gateway
 
 
-def test_without_a_backend_nothing_answers(gateway):
+def test_infer_without_a_backend_raises_unavailable(gateway):
     with pytest.raises(RuntimeError, match="No backend for tier Edge") as caught:
         gateway.infer("hello", max_tokens=16)
     assert isinstance(caught.value, bizra.Unavailable)
@@ -69,25 +71,27 @@ def test_without_a_backend_nothing_answers(gateway):
         gateway.register_ollama("model", "edge")
 
 
-def test_a_gateway_without_arguments_answers():
+def test_default_gateway_uses_the_demo_model():
     with bizra.InferenceGateway() as gateway:
         answer = gateway.infer("Hello world")
         assert answer.text
         assert (answer.model, answer.tier) == ("bizra-demo", "Edge")
         assert answer.envelope.verify()
         assert gateway.health_check("edge")
-        # The demo model stands in only while nothing is registered.
+        # The demo model is the fallback only while no backend is registered.
         gateway.register_ollama("none", base_url="http://127.0.0.1:9")
         with pytest.raises(bizra.Unavailable):
             gateway.infer("Hello world")
 
 
-def test_a_gateway_that_nobody_closed_ends_with_the_interpreter():
-    ran = python("import bizra; gateway = bizra.InferenceGateway(); print(gateway.infer('a').tier)")
-    assert (ran.stdout, ran.stderr, ran.returncode) == ("Edge\n", "", 0)
+def test_unclosed_gateway_exits_cleanly():
+    result = python(
+        "import bizra; gateway = bizra.InferenceGateway(); print(gateway.infer('a').tier)"
+    )
+    assert (result.stdout, result.stderr, result.returncode) == ("Edge\n", "", 0)
 
 
-def test_a_model_in_the_process_answers_with_proof(gateway):
+def test_edge_model_returns_a_signed_answer(gateway):
     gateway.register_gguf()
     assert gateway.health_check("edge")
     answer = gateway.infer("The function returns", max_tokens=8, temperature=0.0, tier="edge")
@@ -109,13 +113,13 @@ def test_a_server_answers_with_its_own_model(gateway, server):
     assert not gateway.health_check("pool")
     answer = gateway.infer("hello", "be brief", 16, 0.5, "local")
     assert (answer.text, answer.model, answer.tier) == ("as you wish", "double", "Local")
-    assert [message["role"] for message in server.asked[0]["messages"]] == ["system", "user"]
-    # A lower tier without a backend is served by the one there is; it is no lower one.
+    assert [message["role"] for message in server.requests[0]["messages"]] == ["system", "user"]
+    # Falling back to a higher tier does not count as degraded.
     lower = gateway.infer("hello", tier="edge", max_tokens=16)
     assert (lower.tier, lower.degraded) == ("Local", False)
 
 
-def test_what_the_gates_refuse_is_not_told(gateway, server):
+def test_rejected_answer_is_not_leaked(gateway, server):
     server.text = f"the key is {SECRET}"
     gateway.register_lmstudio(port=server.server_port, model="double")
     with pytest.raises(bizra.GateRejected) as caught:
@@ -124,7 +128,7 @@ def test_what_the_gates_refuse_is_not_told(gateway, server):
     assert SECRET not in repr(caught.value.details)
 
 
-def test_a_server_that_is_away_is_stood_in_for(gateway):
+def test_unreachable_server_fails_over_to_edge(gateway):
     gateway.register_ollama("none", base_url="http://127.0.0.1:9")
     assert not gateway.health_check("local")
     with pytest.raises(bizra.Unavailable):
@@ -134,7 +138,7 @@ def test_a_server_that_is_away_is_stood_in_for(gateway):
     assert (answer.tier, answer.degraded) == ("Edge", True)
 
 
-def test_a_closed_gateway_leaves_nothing_and_starts_again(gateway):
+def test_closed_gateway_deletes_data_dir_and_can_restart(gateway):
     gateway.register_gguf()
     gateway.infer("The function returns", max_tokens=2)
     folder = gateway._node.data_dir
@@ -144,7 +148,7 @@ def test_a_closed_gateway_leaves_nothing_and_starts_again(gateway):
     assert gateway.infer("The function returns", max_tokens=2).text is not None
 
 
-def test_a_dropped_gateway_leaves_nothing():
+def test_garbage_collected_gateway_deletes_data_dir():
     gateway = bizra.InferenceGateway(IDENTITY)
     gateway.register_gguf()
     gateway.infer("The function returns", max_tokens=2)

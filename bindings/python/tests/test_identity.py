@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import bizra
-from vectors import pci
+from vectors import pci_vectors
 
 SECRET = bytes(range(1, 33))
 PUBLIC = "79b5562e8fe654f94078b112e8a98ba7901f853ae695bed7e0e3910bad049664"
@@ -22,18 +22,18 @@ def identity():
     return bizra.NodeIdentity.from_secret(SECRET)
 
 
-def test_digests_are_those_of_existing_nodes():
+def test_digests_match_golden_vectors():
     assert bizra.domain_separated_digest(b"hello bizra") == (
         "c05bf844556babc164032a2144a8453f361569235e65455ffd0f81823fb6e126"
     )
-    for vector in pci("digests"):
+    for vector in pci_vectors("digests"):
         message = bytes.fromhex(vector["message"])
         for data in (message, bytearray(message), memoryview(message)):
             assert bizra.domain_separated_digest(data) == vector["digest"]
 
 
 @given(st.binary(max_size=10_000))
-def test_every_kind_of_bytes_is_the_same_bytes(data):
+def test_all_bytes_like_types_give_the_same_digest(data):
     digest = bizra.domain_separated_digest(data)
     backwards = memoryview(data[::-1])[::-1]
     assert bizra.domain_separated_digest(bytearray(data)) == digest
@@ -42,7 +42,7 @@ def test_every_kind_of_bytes_is_the_same_bytes(data):
 
 
 @given(st.text())
-def test_text_is_its_utf_8(text):
+def test_str_is_hashed_as_utf_8(text):
     try:
         data = text.encode()
     except UnicodeEncodeError:
@@ -52,24 +52,24 @@ def test_text_is_its_utf_8(text):
     assert bizra.domain_separated_digest(text) == bizra.domain_separated_digest(data)
 
 
-@pytest.mark.parametrize("wrong", [None, 7, 1.5, [1], {"a": 1}, object()])
-def test_what_is_no_bytes_is_a_type_error(wrong, identity):
+@pytest.mark.parametrize("invalid", [None, 7, 1.5, [1], {"a": 1}, object()])
+def test_non_bytes_message_raises_type_error(invalid, identity):
     with pytest.raises(TypeError, match="bytes-like"):
-        bizra.domain_separated_digest(wrong)
+        bizra.domain_separated_digest(invalid)
     with pytest.raises(TypeError):
-        identity.sign(wrong)
+        identity.sign(invalid)
 
 
-def test_identities_are_those_of_existing_nodes():
-    for vector in pci("identities"):
+def test_identities_match_golden_vectors():
+    for vector in pci_vectors("identities"):
         identity = bizra.NodeIdentity.from_secret(bytes.fromhex(vector["secret"]))
         assert identity.public_key == vector["public_key"]
         assert identity.node_id.id == vector["node_id"]
         assert str(identity.node_id) == vector["node_id_str"]
 
 
-def test_signatures_are_those_of_existing_nodes():
-    for vector in pci("signatures"):
+def test_signatures_match_golden_vectors():
+    for vector in pci_vectors("signatures"):
         identity = bizra.NodeIdentity.from_secret(bytes.fromhex(vector["secret"]))
         message = bytes.fromhex(vector["message"])
         assert identity.sign(message) == vector["signature"]
@@ -78,22 +78,22 @@ def test_signatures_are_those_of_existing_nodes():
         assert not verify(message + b"!", vector["signature"], identity.public_key)
 
 
-def test_claims_that_existing_nodes_wrongly_accept_are_refused():
-    for claim in pci("claims"):
+def test_strict_verification_matches_golden_vectors():
+    for claim in pci_vectors("claims"):
         message = bytes.fromhex(claim["message"])
-        found = bizra.NodeIdentity.verify(message, claim["signature"], claim["public_key"])
-        assert found is claim["valid"], claim
+        is_valid = bizra.NodeIdentity.verify(message, claim["signature"], claim["public_key"])
+        assert is_valid is claim["valid"], claim
 
 
 @given(st.binary(), st.text(max_size=130), st.text(max_size=70))
-def test_verification_answers_anything(message, signature, public_key):
+def test_verify_rejects_arbitrary_input(message, signature, public_key):
     try:
         assert bizra.NodeIdentity.verify(message, signature, public_key) is False
     except UnicodeEncodeError:
-        pass  # Half a surrogate is no text, which Python says by itself.
+        pass  # A lone surrogate cannot be encoded as UTF-8.
 
 
-def test_a_new_identity_is_another_each_time():
+def test_new_identities_are_distinct():
     one, other = bizra.NodeIdentity(), bizra.NodeIdentity()
     assert one != other
     signature = one.sign(b"x")
@@ -103,16 +103,16 @@ def test_a_new_identity_is_another_each_time():
 
 
 def test_a_secret_has_32_bytes():
-    for wrong in (b"", bytes(31), bytes(33)):
+    for invalid in (b"", bytes(31), bytes(33)):
         with pytest.raises(ValueError, match="Secret must be 32 bytes") as caught:
-            bizra.NodeIdentity.from_secret(wrong)
+            bizra.NodeIdentity.from_secret(invalid)
         assert isinstance(caught.value, bizra.InvalidInput)
 
 
-def test_an_identity_is_itself_and_keeps_its_secret(identity):
-    again = bizra.NodeIdentity.from_secret(bytearray(SECRET))
-    assert again == identity
-    assert hash(again) == hash(identity)
+def test_identity_compares_by_key_and_hides_its_secret(identity):
+    restored = bizra.NodeIdentity.from_secret(bytearray(SECRET))
+    assert restored == identity
+    assert hash(restored) == hash(identity)
     assert identity != PUBLIC
     assert copy.copy(identity) is identity
     assert copy.deepcopy(identity) is identity
@@ -128,7 +128,7 @@ def test_a_saved_identity_is_read_back(identity, tmp_path):
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
     assert bizra.NodeIdentity.load(path) == identity
     assert bizra.NodeIdentity.load(str(path)).secret_bytes() == SECRET
-    # As the keystore of a node has it.
+    # The file has the format of a node's keystore.
     file = json.loads(path.read_text())
     assert file == {
         "version": 1,
@@ -150,7 +150,7 @@ def test_a_file_that_others_can_read_is_refused(identity, tmp_path):
     with pytest.raises(PermissionError, match="chmod 600") as caught:
         bizra.NodeIdentity.load(path)
     assert isinstance(caught.value, bizra.Forbidden)
-    # As Kubernetes mounts secrets: by a link, whose file counts.
+    # Kubernetes mounts secrets as symlinks, so the permissions of the target count.
     link = tmp_path / "link"
     os.symlink(path, link)
     with pytest.raises(PermissionError, match="chmod 600"):
@@ -189,8 +189,8 @@ def test_a_node_id_is_32_digits():
     assert bizra.NodeId("0" * 32) < node <= node
     assert pickle.loads(pickle.dumps(node)) == node
     assert copy.deepcopy(node) == node
-    for wrong in ("", text[:-1], text.upper(), "g" * 32, "a\u00e9" * 10 + "bb"):
+    for invalid in ("", text[:-1], text.upper(), "g" * 32, "a\u00e9" * 10 + "bb"):
         with pytest.raises(ValueError, match="NodeId must be 32 hex characters"):
-            bizra.NodeId(wrong)
+            bizra.NodeId(invalid)
     with pytest.raises(TypeError):
         bizra.NodeId(7)

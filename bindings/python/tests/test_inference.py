@@ -1,4 +1,4 @@
-"""How hard a prompt is, and which tier it goes to."""
+"""Prompt complexity estimation and tier selection."""
 
 import pickle
 
@@ -7,20 +7,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import bizra
-from vectors import own
+from vectors import binding_vectors
 
 LEVELS = ["simple", "medium", "complex", "expert"]
 
 
-def test_estimates_are_those_of_existing_nodes():
+def test_estimates_match_golden_vectors():
     selector = bizra.ModelSelector()
-    for vector in own("task_complexity"):
+    for vector in binding_vectors("task_complexity"):
         complexity = bizra.TaskComplexity.estimate(vector["prompt"], vector["max_tokens"])
         assert complexity.level == vector["level"], vector
         assert selector.select_tier(complexity).name == vector["tier"]
 
 
-def test_a_complexity_is_a_value():
+def test_complexity_is_ordered_hashable_and_picklable():
     levels = [getattr(bizra.TaskComplexity, level.upper()) for level in LEVELS]
     assert [level.level for level in levels] == LEVELS
     assert sorted(reversed(levels)) == levels
@@ -37,14 +37,14 @@ def test_any_prompt_has_a_complexity(prompt, max_tokens):
     assert bizra.TaskComplexity.estimate(prompt, max_tokens).level in LEVELS
 
 
-def test_a_tier_has_two_names_in_any_case():
+def test_tier_names_and_aliases_are_case_insensitive():
     for name, names in {
         "edge": ["edge", "Nano"],
         "local": ["LOCAL", "medium"],
         "pool": ["Pool", "lArGe"],
     }.items():
-        for other in names:
-            tier = bizra.ModelTier(other)
+        for alias in names:
+            tier = bizra.ModelTier(alias)
             assert (tier.name, str(tier), repr(tier)) == (name, name, f"ModelTier('{name}')")
             assert tier == pickle.loads(pickle.dumps(tier))
             assert hash(tier) == hash(bizra.ModelTier(name))
@@ -53,7 +53,7 @@ def test_a_tier_has_two_names_in_any_case():
     assert caught.value.code == "UNKNOWN_TIER"
 
 
-def test_a_choice_is_among_what_there_is():
+def test_choose_respects_availability_and_latency():
     choose = bizra.ModelSelector().choose
     edge, local, pool = (bizra.ModelTier(name) for name in ("edge", "local", "pool"))
     tier, reasoning = choose("Explain it")

@@ -1,4 +1,4 @@
-"""The experience ledger: a chain that verifies, also when its beginning was let go."""
+"""The experience ledger: retrieval, and hash chain integrity before and after eviction."""
 
 import re
 import threading
@@ -7,16 +7,16 @@ import pytest
 
 import bizra
 
-def commit(ledger, context="something", snr=0.9, **more):
-    return ledger.commit(context, "", 0, [], snr, 0.96, True, **more)
+def commit(ledger, context="something", snr=0.9, **options):
+    return ledger.commit(context, "", 0, [], snr, 0.96, True, **options)
 
 
-def test_an_episode_that_was_changed_is_noticed():
+def test_tampered_episode_is_detected():
     ledger = bizra.ExperienceLedger()
     assert (ledger.chain_head, ledger.next_sequence, len(ledger)) == ("genesis", 0, 0)
-    assert ledger, "an empty ledger is a ledger"
+    assert ledger, "an empty ledger must be truthy"
     hashes = [commit(ledger, "\u0633\u064a\u0627\u0642", timestamp_secs=7) for _ in range(3)]
-    assert len(set(hashes)) == 3, "the number of an episode is part of it"
+    assert len(set(hashes)) == 3, "the hash must cover the sequence number"
     assert re.fullmatch("[0-9a-f]{64}", ledger.chain_head)
     assert repr(ledger) == f"ExperienceLedger(episodes=3, chain_head='{ledger.chain_head[:8]}')"
     assert ledger.verify_chain_integrity()
@@ -24,7 +24,7 @@ def test_an_episode_that_was_changed_is_noticed():
     assert not ledger.verify_chain_integrity()
 
 
-def test_what_was_committed_is_found():
+def test_committed_episodes_are_retrieved():
     ledger = bizra.ExperienceLedger()
     commit(ledger, "the cat sat on the mat", context_embedding=[1.0, 0.0], response_summary="cat")
     commit(ledger, "a dog in the fog", context_embedding=[0.0, 1.0])
@@ -50,9 +50,9 @@ def test_a_full_ledger_still_verifies():
     assert ledger.retrieve("number 10001", 1)[0]["sequence"] == 10_001
 
 
-def test_what_is_no_episode_is_refused():
+def test_invalid_arguments_are_rejected():
     ledger = bizra.ExperienceLedger()
-    for wrong in (
+    for invalid_call in (
         lambda: commit(ledger, snr=1.5),
         lambda: commit(ledger, "x" * 70_000),
         lambda: commit(ledger, context_embedding=[]),
@@ -61,11 +61,11 @@ def test_what_is_no_episode_is_refused():
         lambda: ledger.retrieve("x", 1, [0.0]),
     ):
         with pytest.raises(bizra.InvalidInput):
-            wrong()
+            invalid_call()
     assert ledger.next_sequence == 0
 
 
-def test_threads_that_commit_at_once_make_one_chain():
+def test_concurrent_commits_form_one_chain():
     ledger = bizra.ExperienceLedger()
     threads = [
         threading.Thread(target=lambda: [commit(ledger) for _ in range(200)]) for _ in range(8)

@@ -1,4 +1,4 @@
-"""What a node does for a program: the same as the plain objects, and what only a node can."""
+"""Identity, gate, envelope, federation and actor APIs of the embedded node."""
 
 import asyncio
 from datetime import datetime, timedelta, timezone
@@ -20,7 +20,7 @@ def node():
         yield node
 
 
-def test_signatures_are_those_of_plain_objects(node):
+def test_signatures_verify_with_standalone_identity(node):
     key = node.identity.public_key
     for message in (b"hello", "hello", bytearray(b"hello"), memoryview(b"hello"), b"x" * 100_000):
         signature = node.identity.sign(message)
@@ -28,16 +28,16 @@ def test_signatures_are_those_of_plain_objects(node):
         assert node.identity.verify(message, signature, key)
         assert not node.identity.verify(b"other", signature, key)
     assert node.identity.node_id.id == key[:32]
-    for wrong in (None, 7, ["a"]):
+    for invalid in (None, 7, ["a"]):
         with pytest.raises(TypeError):
-            node.identity.sign(wrong)
+            node.identity.sign(invalid)
 
 
 def bytes_of(message):
     return message.encode() if isinstance(message, str) else bytes(message)
 
 
-def test_a_batch_is_each_by_itself(node):
+def test_batch_items_are_independent(node):
     messages = [f"message {number}".encode() for number in range(1024)]
     signatures = node.identity.sign_many(messages)
     assert signatures[::100] == [node.identity.sign(message) for message in messages[::100]]
@@ -47,18 +47,18 @@ def test_a_batch_is_each_by_itself(node):
     claims[4] = (messages[4], "no signature", key)
     claims[5] = (messages[5], signatures[5], "\u00e9" * 64)
     verdicts = node.identity.verify_many(claims)
-    assert [at for at, verdict in enumerate(verdicts) if not verdict] == [3, 4, 5]
+    assert [index for index, verdict in enumerate(verdicts) if not verdict] == [3, 4, 5]
     assert node.identity.sign_many([]) == [] and node.identity.verify_many([]) == []
-    for many in (node.identity.sign_many, node.gates.check_many):
+    for batch_call in (node.identity.sign_many, node.gates.check_many):
         with pytest.raises(bizra.InvalidInput, match="at most 1024") as caught:
-            many([b"a"] * 1025)
+            batch_call([b"a"] * 1025)
         assert caught.value.code == "BATCH_TOO_LARGE"
-        for not_listed in (b"abc", "abc"):
+        for non_list in (b"abc", "abc"):
             with pytest.raises(TypeError):
-                many(not_listed)
+                batch_call(non_list)
 
 
-def test_keys_are_made_and_chosen():
+def test_identities_are_generated_and_activated():
     with start() as node:
         first = node.identity.active()
         assert first.active and first.label is None and first.rotation is None
@@ -77,7 +77,7 @@ def test_keys_are_made_and_chosen():
             assert caught.value.code == "INVALID_LABEL"
 
 
-def test_gates_measure_and_judge(node):
+def test_gates_accept_and_reject_content(node):
     passed = node.gates.check("too short to measure", 0.9, 0.97)
     assert passed and passed.passed and passed.code is None
     refused = node.gates.check("too short to measure", 0.5, 0.97)
@@ -87,19 +87,19 @@ def test_gates_measure_and_judge(node):
     assert not harmful and harmful.results[-1].gate in ("Harm", "Ihsan")
     assert not node.gates.check('{"a":', 1, 1, content_type="json")
     assert node.gates.check('{"a":1}', 1, 1, content_type="json")
-    plain = bizra.GateChain().check(PROSE, 0.9, 0.97, content_type="text")
-    same = node.gates.check(PROSE, 0.9, 0.97)
-    assert list(same.results) == list(plain.results)
-    assert same.input_hash == plain.input_hash
+    standalone = bizra.GateChain().check(PROSE, 0.9, 0.97, content_type="text")
+    from_node = node.gates.check(PROSE, 0.9, 0.97)
+    assert list(from_node.results) == list(standalone.results)
+    assert from_node.input_hash == standalone.input_hash
 
 
-def test_many_contents_are_judged_each_by_itself(node):
+def test_check_many_checks_each_content_independently(node):
     contents = ["a", b"b", PROSE]
     receipts = node.gates.check_many(contents, [0.9, 0.5, None], 0.97)
     assert [bool(receipt) for receipt in receipts] == [True, False, True]
-    for wrong in ([0.9], [0.9, 2.0, 0.9], -1.0, float("nan")):
+    for invalid in ([0.9], [0.9, 2.0, 0.9], -1.0, float("nan")):
         with pytest.raises(bizra.InvalidInput, match="snr_score"):
-            node.gates.check_many(contents, wrong, 0.97)
+            node.gates.check_many(contents, invalid, 0.97)
     for name, value in (("profile", "none"), ("content_type", "html"), ("sources", ["x"] * 33)):
         with pytest.raises(bizra.InvalidInput):
             node.gates.check("a", **{name: value})
@@ -107,7 +107,7 @@ def test_many_contents_are_judged_each_by_itself(node):
     assert node.gates.constitution()["digest"] == receipts[0].constitution_digest
 
 
-def test_envelopes_are_made_found_and_checked(node):
+def test_envelopes_are_created_stored_and_verified(node):
     parent = node.envelopes.create({"n": 0.1, "text": "\u6f22"}, 600)
     assert (parent.ttl, parent.sender) == (600, node.identity.node_id)
     assert parent.verify() and node.envelopes.verify(parent)
@@ -127,7 +127,7 @@ def test_envelopes_are_made_found_and_checked(node):
     assert node.envelopes.consume(child).code == "RejectReplay"
 
 
-def test_what_cannot_be_sealed_is_refused(node):
+def test_invalid_envelope_arguments_are_rejected(node):
     for payload in (float("nan"), 2**60, "\ud800"):
         with pytest.raises(bizra.InvalidInput):
             node.envelopes.create(payload)
@@ -142,13 +142,13 @@ def test_what_cannot_be_sealed_is_refused(node):
             node.envelopes.create(1, **arguments)
 
 
-def test_the_log_has_pages():
+def test_envelope_log_is_paginated():
     with start() as node:
         before = datetime.now(timezone.utc) - timedelta(seconds=1)
-        made = [node.envelopes.create(number).id for number in range(5)]
-        newest = [head["id"] for head in node.envelopes.log(2)]
-        rest = [head["id"] for head in node.envelopes.log(after=newest[-1])]
-        assert sorted(newest + rest) == sorted(made)
+        created = [node.envelopes.create(number).id for number in range(5)]
+        newest = [entry["id"] for entry in node.envelopes.log(2)]
+        rest = [entry["id"] for entry in node.envelopes.log(after=newest[-1])]
+        assert sorted(newest + rest) == sorted(created)
         assert len(node.envelopes.log(since=before)) == 5
         assert node.envelopes.log(since=before + timedelta(hours=1)) == []
         with pytest.raises(ValueError, match="zone"):
@@ -186,7 +186,7 @@ def test_proposals_are_decided():
             assert caught.value.code == code
 
 
-def test_an_actor_that_fails_comes_back():
+def test_failed_actor_is_restarted():
     with start() as node:
         for name, kind in (("identity", "error"), ("gate-chain", "panic"), ("edge", "kill")):
             node.stop_actor(name, kind)
@@ -206,13 +206,13 @@ def test_an_actor_that_fails_comes_back():
         assert caught.value.code == "CHAOS_DISABLED"
 
 
-def test_a_call_has_its_time(node):
+def test_timeout_is_enforced_and_validated(node):
     with pytest.raises(bizra.Timeout) as caught:
         node.identity.sign_many([b"x" * 10_000] * 1024, timeout=1e-6)
     assert caught.value.code == "TIMEOUT"
-    for wrong in (0, -1, float("nan"), float("inf"), 1e9):
+    for invalid in (0, -1, float("nan"), float("inf"), 1e9):
         with pytest.raises(bizra.InvalidInput, match="timeout"):
-            node.identity.sign(b"a", timeout=wrong)
+            node.identity.sign(b"a", timeout=invalid)
 
 
 def test_every_call_can_be_awaited(node):
@@ -224,8 +224,8 @@ def test_every_call_can_be_awaited(node):
         claims = [(b"a", signature, active.public_key)]
         assert await node.identity.averify_many(claims) == [True]
         assert (await node.identity.alist())[0] == active
-        made = await node.identity.agenerate("made", activate=False)
-        assert (await node.identity.aactivate(made.node_id)).active
+        created = await node.identity.agenerate("made", activate=False)
+        assert (await node.identity.aactivate(created.node_id)).active
         assert await node.gates.acheck("a", 1, 1)
         assert [bool(it) for it in await node.gates.acheck_many(["a"], 0.1, 1)] == [False]
         assert (await node.gates.aconstitution())["digest"]

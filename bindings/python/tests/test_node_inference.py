@@ -1,4 +1,4 @@
-"""Prompts, whole and as they come; threads and tasks that wait for them."""
+"""Inference on the embedded node: generation, streaming, cancellation and concurrency."""
 
 import asyncio
 import json
@@ -25,7 +25,7 @@ def is_idle(node):
     return actor(node, "edge").queue_depth == 0 and actor(node, "inference-router").queue_depth == 0
 
 
-def test_an_answer_has_its_proof(node):
+def test_answer_has_a_valid_envelope(node):
     answer = node.inference.generate(**SHORT)
     assert str(answer) == answer.text != ""
     assert (answer.tier, answer.degraded, answer.finish_reason) == ("Edge", False, "length")
@@ -35,21 +35,21 @@ def test_an_answer_has_its_proof(node):
     assert answer.envelope.sender == node.identity.node_id
     assert node.envelopes.get(answer.envelope.id) == answer.envelope
     assert node.inference.generate(**SHORT).text == answer.text
-    # No model server is there, and the demo does not stand in for one.
+    # No model server is running, and the demo model is not a fallback for one.
     with pytest.raises(bizra.Unavailable, match="bizra models pull"):
         node.inference.generate(**SHORT, tier="local")
     stopped = node.inference.generate(**SHORT, stop=answer.text[2:5])
     assert stopped.text == answer.text[:2] and stopped.finish_reason == "stop"
 
 
-def test_models_and_tiers_are_told(node):
+def test_models_and_tiers_are_reported(node):
     models = node.inference.models()
     assert models[0].tier == "Edge" and models[0].available
     by_name = node.inference.generate(**SHORT, model=models[0].name)
     assert by_name.model == models[0].name
     assert node.inference.tier("why?").available == ["Edge"]
     for prompt in ("why?", "a " * 40, "Explain it", "Explain it. " * 200):
-        # Whoever estimates it, it is spelled as in the HTTP interface.
+        # The node and the standalone estimator both use the lower-case names of the HTTP API.
         complexity = bizra.TaskComplexity.estimate(prompt).level
         assert node.inference.tier(prompt).complexity == complexity == complexity.lower()
 
@@ -71,30 +71,30 @@ def test_models_and_tiers_are_told(node):
         ({"tier": "cloud"}, "tier", "UNKNOWN_TIER"),
     ],
 )
-def test_what_is_out_of_range_is_refused(node, arguments, argument, code):
-    for ask in (node.inference.generate, node.inference.stream):
+def test_out_of_range_arguments_are_rejected(node, arguments, argument, code):
+    for call in (node.inference.generate, node.inference.stream):
         with pytest.raises(bizra.InvalidInput) as caught:
-            ask(**{**SHORT, **arguments})
+            call(**{**SHORT, **arguments})
         assert (caught.value.code, caught.value.details) == (code, {"argument": argument})
 
 
-def test_more_tokens_than_there_is_room_for_are_as_many_as_there_is(node):
+def test_oversized_max_tokens_is_clamped(node):
     for max_tokens in (-1, 8192, 2**62):
         answer = node.inference.generate(**{**SHORT, "max_tokens": max_tokens}, stop=["", "the"])
         assert answer.text and answer.finish_reason in ("stop", "length")
 
 
-def test_how_tokens_are_chosen_is_in_the_proof(node):
-    chosen = {"top_k": 40, "min_p": 0.05, "repeat_penalty": 1.5}
-    chosen |= {"frequency_penalty": 0.5, "presence_penalty": -0.5}
-    answer = node.inference.generate(**SHORT, **chosen, seed=-1)
+def test_envelope_records_sampling_parameters(node):
+    sampling = {"top_k": 40, "min_p": 0.05, "repeat_penalty": 1.5}
+    sampling |= {"frequency_penalty": 0.5, "presence_penalty": -0.5}
+    answer = node.inference.generate(**SHORT, **sampling, seed=-1)
     parameters = json.loads(answer.envelope.payload)["parameters"]
-    assert {name: parameters[name] for name in chosen} == chosen
+    assert {name: parameters[name] for name in sampling} == sampling
     assert "seed" not in parameters, "greedy decoding needs none"
     assert answer.text != node.inference.generate(**SHORT).text
 
 
-def test_what_cannot_be_answered_says_why(node):
+def test_unknown_model_and_early_timeout_raise(node):
     with pytest.raises(bizra.NotFound) as caught:
         node.inference.generate(**SHORT, model="none")
     assert caught.value.code == "UNKNOWN_MODEL" and caught.value.details["available"]
@@ -103,14 +103,14 @@ def test_what_cannot_be_answered_says_why(node):
     until(lambda: is_idle(node))
 
 
-def test_when_time_runs_out_the_text_so_far_is_the_answer(node):
-    whole = node.inference.generate(**LONG)
-    part = node.inference.generate(**LONG, timeout=whole.duration_ms / 3000)
-    assert part.text and whole.text.startswith(part.text) and part.text != whole.text
-    assert part.finish_reason == "timeout" and part.envelope.verify()
+def test_timeout_returns_partial_text(node):
+    full = node.inference.generate(**LONG)
+    partial = node.inference.generate(**LONG, timeout=full.duration_ms / 3000)
+    assert partial.text and full.text.startswith(partial.text) and partial.text != full.text
+    assert partial.finish_reason == "timeout" and partial.envelope.verify()
 
 
-def test_a_refusal_by_the_gates_is_an_exception_with_its_receipt(tmp_path):
+def test_gate_rejection_raises_with_receipt(tmp_path):
     built_in = Path(__file__).parents[3] / "config" / "constitution.toml"
     text, lenient = built_in.read_text(), 'gates = { schema = "strict", harm = "advisory"'
     assert lenient in text
@@ -118,35 +118,35 @@ def test_a_refusal_by_the_gates_is_an_exception_with_its_receipt(tmp_path):
     strict.write_text(text.replace(lenient, lenient.replace("advisory", "strict"), 1))
     with start(gates={"constitution": str(strict)}) as node:
         harmful = "The key is AKIAQX7C5WTRB3DKM2LF, is it not?"
-        for ask in (node.inference.generate, lambda prompt: list(node.inference.stream(prompt))):
+        for call in (node.inference.generate, lambda prompt: list(node.inference.stream(prompt))):
             with pytest.raises(bizra.GateRejected) as caught:
-                ask(harmful)
+                call(harmful)
             assert caught.value.code.startswith("RejectGate")
             assert caught.value.details["receipt"]["passed"] is False
             assert "AKIA" not in str(caught.value.details)
         assert node.inference.generate(**SHORT).text
 
 
-def test_a_text_comes_in_pieces(node):
-    whole = node.inference.generate(**SHORT)
+def test_stream_yields_chunks(node):
+    full = node.inference.generate(**SHORT)
     stream = node.inference.stream(**SHORT)
-    pieces = list(stream)
-    assert len(pieces) > 1 and all(pieces)
-    assert "".join(pieces) == whole.text == stream.answer.text
+    chunks = list(stream)
+    assert len(chunks) > 1 and all(chunks)
+    assert "".join(chunks) == full.text == stream.answer.text
     assert stream.answer.envelope.verify()
     assert list(stream) == []
 
     async def run():
         stream = node.inference.stream(**SHORT)
         assert stream.answer is None
-        pieces = [piece async for piece in stream]
-        assert "".join(pieces) == whole.text == stream.answer.text
-        assert [piece async for piece in stream] == []
+        chunks = [chunk async for chunk in stream]
+        assert "".join(chunks) == full.text == stream.answer.text
+        assert [chunk async for chunk in stream] == []
 
     asyncio.run(run())
 
 
-def test_a_stream_that_fails_says_why(node):
+def test_failed_stream_raises(node):
     stream = node.inference.stream(**SHORT, model="none")
     with pytest.raises(bizra.NotFound):
         next(stream)
@@ -154,11 +154,11 @@ def test_a_stream_that_fails_says_why(node):
         next(stream)
 
 
-def test_a_stream_that_nobody_reads_ends(node):
-    for leave in (lambda stream: stream.close(), lambda stream: None):
+def test_abandoned_stream_cancels_generation(node):
+    for abandon in (lambda stream: stream.close(), lambda stream: None):
         stream = node.inference.stream(**LONG)
         assert next(stream)
-        leave(stream)
+        abandon(stream)
         del stream
         until(lambda: is_idle(node))
     with node.inference.stream(**LONG) as stream:
@@ -175,9 +175,9 @@ def test_a_stream_that_nobody_reads_ends(node):
     until(lambda: is_idle(node))
 
 
-def test_a_task_that_is_cancelled_ends_its_work(node):
+def test_cancelled_task_cancels_generation(node):
     async def run():
-        began = time.monotonic()
+        started = time.monotonic()
         task = asyncio.ensure_future(node.inference.agenerate(**LONG))
         while actor(node, "edge").queue_depth == 0:
             await asyncio.sleep(0.002)
@@ -191,55 +191,55 @@ def test_a_task_that_is_cancelled_ends_its_work(node):
         waiting = asyncio.ensure_future(stream.__anext__())
         await asyncio.sleep(0)
         waiting.cancel()
-        return time.monotonic() - began
+        return time.monotonic() - started
 
     asyncio.run(run())
     until(lambda: is_idle(node))
     assert node.inference.generate(**SHORT).text
 
 
-def test_other_threads_go_on_meanwhile(node):
-    ticks, is_over = [], threading.Event()
+def test_generate_releases_the_gil(node):
+    ticks, done = [], threading.Event()
 
     def tick():
-        while not is_over.is_set():
+        while not done.is_set():
             ticks.append(time.monotonic())
             time.sleep(0.001)
 
-    ticking = threading.Thread(target=tick)
-    ticking.start()
+    ticker = threading.Thread(target=tick)
+    ticker.start()
     try:
-        began = time.monotonic()
+        started = time.monotonic()
         answer = node.inference.generate(**LONG)
         ended = time.monotonic()
-        pieces = list(node.inference.stream(**LONG))
+        chunks = list(node.inference.stream(**LONG))
     finally:
-        is_over.set()
-        ticking.join()
-    assert answer.completion_tokens > 50 and pieces
-    inside = [at for at in ticks if began <= at <= ended]
-    # A call that held the GIL would leave none, however busy the machine is.
-    assert len(inside) > 5, (len(inside), ended - began)
+        done.set()
+        ticker.join()
+    assert answer.completion_tokens > 50 and chunks
+    ticks_during_call = [at for at in ticks if started <= at <= ended]
+    # If the call held the GIL, there would be no ticks, regardless of machine load.
+    assert len(ticks_during_call) > 5, (len(ticks_during_call), ended - started)
 
 
-def test_an_event_loop_goes_on_meanwhile(node):
+def test_agenerate_does_not_block_the_event_loop(node):
     async def run():
-        turns = 0
+        ticks = 0
         task = asyncio.ensure_future(node.inference.agenerate(**LONG))
         while not task.done():
             await asyncio.sleep(0.001)
-            turns += 1
-        # A call that held up the event loop would leave one.
-        assert turns > 5
+            ticks += 1
+        # If the call blocked the event loop, there would be only one tick.
+        assert ticks > 5
         assert (await task).text
 
     asyncio.run(run())
 
 
-def test_more_prompts_than_a_backend_takes_wait_their_turn(node):
+def test_requests_beyond_backend_capacity_are_queued(node):
     async def run():
-        asked = [node.inference.agenerate("Count", max_tokens=1) for _ in range(150)]
-        return await asyncio.gather(*asked)
+        requests = [node.inference.agenerate("Count", max_tokens=1) for _ in range(150)]
+        return await asyncio.gather(*requests)
 
     answers = asyncio.run(run())
     assert len({answer.request_id for answer in answers}) == 150

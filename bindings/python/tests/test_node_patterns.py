@@ -1,4 +1,4 @@
-"""What a node learns and recalls by meaning; it outlives the node."""
+"""Pattern memory of the embedded node: semantic search, feedback and persistence."""
 
 import asyncio
 
@@ -8,25 +8,25 @@ import bizra
 from bizra.node.patterns import Embedder, Lesson
 from nodes import start, until
 
-PLACE = Embedder("test", 1, 3)
+EMBEDDER = Embedder("test", 1, 3)
 
 
-def test_what_was_learned_is_recalled_after_a_restart(tmp_path):
+def test_patterns_persist_across_restarts(tmp_path):
     with start(tmp_path) as node:
         learned = node.patterns.learn("Ask before you delete a file.", ["style"], "laptop")
         assert learned.outcome == "new" and learned.id.startswith("pat_")
-        again = node.patterns.learn("Ask before you delete a file.", ["style"], "laptop")
-        assert (again.outcome, again.id) == ("known", learned.id)
+        duplicate = node.patterns.learn("Ask before you delete a file.", ["style"], "laptop")
+        assert (duplicate.outcome, duplicate.id) == ("known", learned.id)
         near = node.patterns.learn("Ask before you delete the file.", ["style"], "laptop")
         assert near.outcome == "new" and near.similar[0].id == learned.id
         node.patterns.forget(near.id)
         node.patterns.learn("The sky over the harbour was the colour of television.")
         assert node.patterns.stats()["patterns"] == 2
     with start(tmp_path) as node:
-        found = node.patterns.recall("ask before deleting a file", min_similarity=0.1)
-        assert found[0].content == "Ask before you delete a file."
-        assert found[0].similarity >= found[-1].similarity
-        assert (found[0].tags, found[0].source) == (["style"], "laptop")
+        hits = node.patterns.recall("ask before deleting a file", min_similarity=0.1)
+        assert hits[0].content == "Ask before you delete a file."
+        assert hits[0].similarity >= hits[-1].similarity
+        assert (hits[0].tags, hits[0].source) == (["style"], "laptop")
         assert node.patterns.get(learned.id).id == learned.id
         assert [it.id for it in node.patterns.recall("file", tags=["style"], min_similarity=-1)] == [
             learned.id
@@ -53,25 +53,25 @@ def test_embeddings_are_compared_within_their_embedder():
     with start() as node:
         learned = node.patterns.learn_many(
             [
-                Lesson("north", embedding=[0.0, 1.0, 0.0], embedder=PLACE),
-                Lesson("east", embedding=[1.0, 0.0, 0.0], embedder=PLACE),
+                Lesson("north", embedding=[0.0, 1.0, 0.0], embedder=EMBEDDER),
+                Lesson("east", embedding=[1.0, 0.0, 0.0], embedder=EMBEDDER),
                 Lesson("up", embedding=[0.0, 0.0, 1.0], embedder=Embedder("other", 1, 3)),
             ]
         )
         assert [it.outcome for it in learned] == ["new"] * 3
-        found = node.patterns.recall(embedding=[0.1, 1.0, 0.0], embedder=PLACE, min_similarity=-1)
-        assert [it.content for it in found] == ["north", "east"]
-        assert found[0].embedder == PLACE and found[0].similarity > 0.9
-        for wrong in (
-            {"embedding": [1.0], "embedder": PLACE},
-            {"embedding": [0.0] * 3, "embedder": PLACE},
+        hits = node.patterns.recall(embedding=[0.1, 1.0, 0.0], embedder=EMBEDDER, min_similarity=-1)
+        assert [it.content for it in hits] == ["north", "east"]
+        assert hits[0].embedder == EMBEDDER and hits[0].similarity > 0.9
+        for invalid in (
+            {"embedding": [1.0], "embedder": EMBEDDER},
+            {"embedding": [0.0] * 3, "embedder": EMBEDDER},
             {"embedding": [1.0] * 3},
             {"text": "a", "limit": 101},
             {"text": "a", "min_similarity": 2.0},
             {},
         ):
             with pytest.raises(bizra.InvalidInput):
-                node.patterns.recall(**wrong)
+                node.patterns.recall(**invalid)
         with pytest.raises(bizra.InvalidInput) as caught:
             node.patterns.learn("")
         assert caught.value.code == "INVALID_CONTENT"
@@ -80,7 +80,7 @@ def test_embeddings_are_compared_within_their_embedder():
         assert caught.value.code == "BATCH_TOO_LARGE"
 
 
-def test_what_others_signed_elevates_a_pattern():
+def test_signed_feedback_allows_elevation():
     with start() as one, start() as two, start() as three:
         ids = {node.patterns.learn("Ask before you act.").id for node in (one, two, three)}
         assert len(ids) == 1
@@ -93,16 +93,16 @@ def test_what_others_signed_elevates_a_pattern():
         last = 0
         for _ in range(5):
             for node in (one, two, three):
-                # Its number is the time, which must have gone on since its last one.
+                # The sequence number is a timestamp, so wait for the clock to advance.
                 until(lambda node=node: node.patterns.sign_feedback(pattern, True).number > last)
                 signed = node.patterns.sign_feedback(pattern, True)
                 last = signed.number
-                told = one.patterns.feedback(pattern, True, signed)
-        assert told.signers == 3 and told.signed_positive >= 9
+                updated = one.patterns.feedback(pattern, True, signed)
+        assert updated.signers == 3 and updated.signed_positive >= 9
         with pytest.raises(bizra.Forbidden):
             one.patterns.feedback(pattern, False, signed)
-        while told.confidence < 0.95:
-            told = one.patterns.feedback(pattern, True)
+        while updated.confidence < 0.95:
+            updated = one.patterns.feedback(pattern, True)
         elevated = one.patterns.elevate(pattern)
         assert elevated.is_elevated and elevated.elevation["mode"] == "solo"
         assert one.patterns.recall("Ask before you act.", elevated=True)[0].id == pattern

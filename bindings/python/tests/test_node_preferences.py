@@ -1,4 +1,4 @@
-"""How people like to be answered, as a node learns it; it outlives the node."""
+"""User preferences on the embedded node, and their persistence across restarts."""
 
 import asyncio
 

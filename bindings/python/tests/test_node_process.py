@@ -1,4 +1,4 @@
-"""A node and the process it is in: signals, forks, the exit, the memory."""
+"""The embedded node and its host process: signals, forks, interpreter exit and leaks."""
 
 import asyncio
 import gc
@@ -13,12 +13,12 @@ import bizra
 from nodes import LONG, actor, python, start, until
 
 
-# A shell has what it starts in the background ignore interrupts, and so would Python.
+# Shells start background jobs with SIGINT ignored, and Python would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def interrupt_later(node):
-    """Interrupts this process when the edge is at work."""
+    """Sends SIGINT to this process once the edge backend is busy."""
 
     def run():
         until(lambda: actor(node, "edge").queue_depth > 0)
@@ -30,33 +30,33 @@ def interrupt_later(node):
     return thread
 
 
-def test_an_interrupt_ends_a_long_call():
+def test_sigint_interrupts_a_long_call():
     with start() as node:
-        for ask in (
+        for call in (
             lambda: node.inference.generate(**LONG, timeout=600),
-            lambda: [piece for piece in node.inference.stream(**LONG, timeout=600)],
+            lambda: [chunk for chunk in node.inference.stream(**LONG, timeout=600)],
         ):
-            interrupting = interrupt_later(node)
+            interrupter = interrupt_later(node)
             with pytest.raises(KeyboardInterrupt):
-                ask()
-                # A model that is quicker than this test would have answered before.
+                call()
+                # If the model finished first, wait here for the signal.
                 time.sleep(60)
-            interrupting.join()
+            interrupter.join()
             until(lambda: actor(node, "edge").queue_depth == 0)
         assert node.identity.sign(b"still there")
 
 
-def test_a_handler_that_does_not_raise_ends_nothing():
-    heard = []
-    before = signal.signal(signal.SIGINT, lambda *_: heard.append(1))
+def test_non_raising_signal_handler_does_not_cancel_the_call():
+    received = []
+    previous_handler = signal.signal(signal.SIGINT, lambda *_: received.append(1))
     try:
         with start() as node:
-            interrupting = interrupt_later(node)
+            interrupter = interrupt_later(node)
             assert node.inference.generate(**LONG).text
-            interrupting.join()
-            until(lambda: heard)
+            interrupter.join()
+            until(lambda: received)
     finally:
-        signal.signal(signal.SIGINT, before)
+        signal.signal(signal.SIGINT, previous_handler)
 
 
 FORK = """
@@ -84,7 +84,7 @@ if child == 0:
                     os._exit(3)
         if node.is_running:
             os._exit(4)
-        # Nothing of its parent's goes with it.
+        # Dropping the node in the child must not delete the parent's data directory.
         del stream, node
         if not os.path.exists(folder):
             os._exit(5)
@@ -102,8 +102,8 @@ print("both went on")
 
 
 def test_a_forked_process_is_refused():
-    ran = python(FORK)
-    assert (ran.stdout, ran.returncode) == ("both went on\n", 0), ran.stderr
+    result = python(FORK)
+    assert (result.stdout, result.returncode) == ("both went on\n", 0), result.stderr
 
 
 FORK_BEFORE = """
@@ -118,9 +118,9 @@ if child:
 """
 
 
-def test_before_the_first_node_processes_may_fork():
-    ran = python(FORK_BEFORE)
-    assert (ran.stderr, ran.returncode) == ("", 0)
+def test_fork_before_first_node_is_allowed():
+    result = python(FORK_BEFORE)
+    assert (result.stderr, result.returncode) == ("", 0)
 
 
 EXIT_OF_A_FORK = """
@@ -138,49 +138,51 @@ print(node.data_dir)
 """
 
 
-def test_the_exit_of_a_forked_process_leaves_its_parents_node_alone():
-    ran = python(EXIT_OF_A_FORK)
-    assert (ran.stderr, ran.returncode) == ("", 0)
-    assert not os.path.exists(ran.stdout.strip())
+def test_forked_child_exit_does_not_stop_parent_node():
+    result = python(EXIT_OF_A_FORK)
+    assert (result.stderr, result.returncode) == ("", 0)
+    assert not os.path.exists(result.stdout.strip())
 
 
 EXIT = """
 import asyncio, sys, threading, time
 import nodes
-how = sys.argv[1]
+scenario = sys.argv[1]
 node = nodes.start()
 print(node.data_dir, flush=True)
-if how == "thread":
+if scenario == "thread":
     for _ in range(8):
         threading.Thread(target=lambda: node.inference.generate(**nodes.LONG), daemon=True).start()
     nodes.until(lambda: nodes.actor(node, "edge").queue_depth > 0)
-elif how == "stream":
+elif scenario == "stream":
     stream = node.inference.stream(**nodes.LONG)
     next(stream)
-elif how == "loop":
+elif scenario == "loop":
     async def run():
         asyncio.ensure_future(node.inference.agenerate(**nodes.LONG))
         await asyncio.sleep(0.05)
     asyncio.run(run())
-elif how == "global":
+elif scenario == "global":
     import builtins
     builtins.kept_for_ever = [node, node.inference, node.inference.stream(**nodes.LONG)]
-elif how == "error":
+elif scenario == "error":
     node.inference.stream(**nodes.LONG)
     raise SystemExit(7)
-elif how == "frozen":
+elif scenario == "frozen":
     node.stop_actor("identity", "freeze")
 """
 
 
-@pytest.mark.parametrize("how", ["plain", "thread", "stream", "loop", "global", "error", "frozen"])
-def test_the_exit_of_the_interpreter_does_not_hang(how):
-    began = time.monotonic()
-    ran = python(EXIT, how)
-    took = time.monotonic() - began
-    assert (ran.stderr, ran.returncode) == ("", 7 if how == "error" else 0)
-    assert not os.path.exists(ran.stdout.strip())
-    assert took < 25, f"{took} s"
+@pytest.mark.parametrize(
+    "scenario", ["plain", "thread", "stream", "loop", "global", "error", "frozen"]
+)
+def test_interpreter_exit_does_not_hang(scenario):
+    started = time.monotonic()
+    result = python(EXIT, scenario)
+    elapsed = time.monotonic() - started
+    assert (result.stderr, result.returncode) == ("", 7 if scenario == "error" else 0)
+    assert not os.path.exists(result.stdout.strip())
+    assert elapsed < 25, f"{elapsed} s"
 
 
 STOP_AT_EXIT = """
@@ -210,13 +212,13 @@ async def tasks(at):
         await asyncio.gather(*(node.identity.asign(b"a") for _ in range(10)))
         calls[at] += 1
 def work(at):
-    def pieces():
+    def chunks():
         return list(node.inference.stream("a", max_tokens=2))
     kinds = [
         lambda: node.identity.sign(b"a"),
         lambda: bizra.domain_separated_digest(big),
         lambda: bizra.NodeId("?"),
-        pieces,
+        chunks,
         lambda: asyncio.run(tasks(at)),
         bizra.Node,
     ]
@@ -233,24 +235,24 @@ raise SystemExit(7)
 """
 
 
-def test_daemon_threads_that_call_at_the_exit_end_in_silence(tmp_path):
-    ran = python(BUSY_EXIT, env={**os.environ, "TMPDIR": str(tmp_path)})
-    assert (ran.stdout, ran.stderr, ran.returncode) == ("", "", 7)
+def test_busy_daemon_threads_exit_silently(tmp_path):
+    result = python(BUSY_EXIT, env={**os.environ, "TMPDIR": str(tmp_path)})
+    assert (result.stdout, result.stderr, result.returncode) == ("", "", 7)
     assert os.listdir(tmp_path) == [], "a node left its folder behind"
 
 
-def test_what_is_called_after_the_exit_is_refused():
-    ran = python(STOP_AT_EXIT)
-    assert (ran.stdout, ran.stderr, ran.returncode) == ("NODE_STOPPED\n", "", 0)
+def test_call_after_atexit_shutdown_is_rejected():
+    result = python(STOP_AT_EXIT)
+    assert (result.stdout, result.stderr, result.returncode) == ("NODE_STOPPED\n", "", 0)
 
 
-def resident():
+def resident_bytes():
     with open("/proc/self/statm") as file:
         return int(file.read().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 
-@pytest.mark.skipif(not os.path.exists("/proc/self/statm"), reason="the system does not tell")
-def test_memory_is_steady():
+@pytest.mark.skipif(not os.path.exists("/proc/self/statm"), reason="requires /proc")
+def test_calls_do_not_leak_memory():
     message, long = b"x" * 100, b"x" * 10_000
 
     async def tasks(node, count):
@@ -267,24 +269,23 @@ def test_memory_is_steady():
     with start() as node:
         work(node, 20)
         gc.collect()
-        before = resident()
+        before = resident_bytes()
         work(node, 143)
         gc.collect()
-        grown = resident() - before
-    # These are 100,000 calls. If each left its message behind, that would be 10 MB, and 400 MB of
-    # those in batches.
-    assert grown < 6_000_000, f"{grown} bytes"
+        growth = resident_bytes() - before
+    # About 100,000 calls. Leaking every message would add 10 MB, plus 400 MB for the batches.
+    assert growth < 6_000_000, f"{growth} bytes"
 
 
-@pytest.mark.skipif(not os.path.exists("/proc/self/task"), reason="the system does not tell")
-def test_a_node_that_stops_leaves_no_thread_and_no_file():
-    def held():
+@pytest.mark.skipif(not os.path.exists("/proc/self/task"), reason="requires /proc")
+def test_stopped_node_leaks_no_threads_or_file_descriptors():
+    def resource_counts():
         return len(os.listdir("/proc/self/task")), len(os.listdir("/proc/self/fd"))
 
     with start() as node:
         node.identity.sign(b"a")
-    before = held()
+    before = resource_counts()
     for _ in range(5):
         with start() as node:
             node.identity.sign(b"a")
-    until(lambda: held()[0] <= before[0] and held()[1] <= before[1])
+    until(lambda: resource_counts()[0] <= before[0] and resource_counts()[1] <= before[1])

@@ -1,4 +1,4 @@
-"""A node in the process: where it is, how it starts and how it stops."""
+"""Data directory, configuration, startup and shutdown of the embedded node."""
 
 import asyncio
 import gc
@@ -15,7 +15,7 @@ import bizra
 from nodes import config, start, until
 
 
-def test_without_a_folder_it_has_one_that_goes_with_it():
+def test_default_data_dir_is_temporary():
     with start() as node:
         assert node.is_running and node.is_temporary
         assert stat.S_IMODE(os.stat(node.data_dir).st_mode) == 0o700
@@ -27,7 +27,7 @@ def test_without_a_folder_it_has_one_that_goes_with_it():
     assert "stopped" in repr(node)
 
 
-def test_a_folder_keeps_the_keys(tmp_path):
+def test_data_dir_persists_keys_and_envelopes(tmp_path):
     with start(tmp_path) as node:
         assert (node.data_dir, node.is_temporary) == (str(tmp_path), False)
         key = node.identity.public_key
@@ -37,14 +37,14 @@ def test_a_folder_keeps_the_keys(tmp_path):
         assert node.envelopes.get(envelope.id) == envelope
 
 
-def test_the_configuration_may_name_the_folder(tmp_path):
+def test_config_can_set_data_dir(tmp_path):
     with start(node={"data_dir": tmp_path / "a"}) as node:
         assert (node.data_dir, node.is_temporary) == (str(tmp_path / "a"), False)
     with start(tmp_path / "b", node={"data_dir": str(tmp_path / "a")}) as node:
         assert node.data_dir == str(tmp_path / "b")
 
 
-def test_a_file_may_be_the_configuration(tmp_path):
+def test_config_can_be_a_toml_file(tmp_path):
     file = tmp_path / "node.toml"
     file.write_text('[inference]\nmax_tokens_max = 3\nmax_tokens_default = 3\n')
     with bizra.Node(config=file) as node:
@@ -56,7 +56,7 @@ def test_a_file_may_be_the_configuration(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("given", "key", "said"),
+    ("sections", "key", "message"),
     [
         ({"http": {"prot": 1}}, "http.prot", "unknown field"),
         ({"http": {"port": -1}}, "http.port", "supplied configuration"),
@@ -65,39 +65,39 @@ def test_a_file_may_be_the_configuration(tmp_path):
         ({"inference": {"ollama": {"url": 7}}}, "inference.ollama.url", "invalid type"),
     ],
 )
-def test_a_wrong_configuration_is_refused_with_its_key(given, key, said):
-    with pytest.raises(bizra.InvalidInput, match=said) as caught:
-        bizra.Node(config=given)
+def test_config_error_names_the_key(sections, key, message):
+    with pytest.raises(bizra.InvalidInput, match=message) as caught:
+        bizra.Node(config=sections)
     assert caught.value.code == "CONFIG"
     assert caught.value.details["key"].startswith(key)
 
 
-def test_what_is_no_configuration_is_refused(tmp_path):
+def test_missing_or_mistyped_config_is_rejected(tmp_path):
     with pytest.raises(bizra.InvalidInput, match="missing.toml"):
         bizra.Node(config=tmp_path / "missing.toml")
     with pytest.raises(TypeError):
         bizra.Node(config={"http": {"port": object()}})
     with pytest.raises((TypeError, AttributeError)):
         bizra.Node(config=7)
-    # What is left out has its default.
+    # None values fall back to the defaults.
     with bizra.Node(config={"gates": None, "http": {"port": None}}) as node:
         assert node.is_running
 
 
-def test_the_environment_is_not_looked_at(monkeypatch, tmp_path):
+def test_environment_variables_are_ignored(monkeypatch, tmp_path):
     monkeypatch.setenv("BIZRA_DATA_DIR", str(tmp_path / "other"))
     monkeypatch.setenv("BIZRA_HTTP__PORT", "no port")
     with start() as node:
         assert node.data_dir != str(tmp_path / "other")
 
 
-def test_a_folder_in_use_is_refused_with_its_holder(tmp_path):
+def test_locked_data_dir_error_names_the_pid(tmp_path):
     with start(tmp_path), pytest.raises(bizra.Unavailable, match=str(os.getpid())) as caught:
         start(tmp_path)
     assert caught.value.code == "DATA_DIR"
 
 
-def test_a_folder_that_cannot_be_is_refused(tmp_path):
+def test_uncreatable_data_dir_is_rejected(tmp_path):
     file = tmp_path / "file"
     file.write_text("")
     with pytest.raises(bizra.Unavailable, match="file") as caught:
@@ -105,7 +105,7 @@ def test_a_folder_that_cannot_be_is_refused(tmp_path):
     assert caught.value.code == "DATA_DIR"
 
 
-def test_two_nodes_do_not_know_each_other():
+def test_two_nodes_are_independent():
     with start() as one, start() as other:
         assert one.identity.node_id != other.identity.node_id
         assert one.data_dir != other.data_dir
@@ -116,7 +116,7 @@ def test_two_nodes_do_not_know_each_other():
         assert other.identity.sign(b"still there")
 
 
-def test_only_with_http_it_listens(tmp_path):
+def test_node_listens_only_with_http_enabled(tmp_path):
     with start(tmp_path) as node:
         assert node.address is None
         assert not (tmp_path / "address").exists()
@@ -128,7 +128,7 @@ def test_only_with_http_it_listens(tmp_path):
             with urllib.request.urlopen(url, timeout=30) as response:
                 return json.load(response)["status"] == "healthy"
 
-        # It listens before everything works.
+        # The node listens before all actors are ready.
         until(is_healthy)
         key = node.identity.public_key
         with urllib.request.urlopen(f"http://{node.address}/api/v1/identity") as response:
@@ -137,15 +137,15 @@ def test_only_with_http_it_listens(tmp_path):
     assert not (tmp_path / "address").exists()
 
 
-def test_an_address_that_is_taken_is_refused():
+def test_port_in_use_fails_startup():
     with bizra.Node(config=config(), http=True) as node:
-        taken = int(node.address.rsplit(":", 1)[1])
+        used_port = int(node.address.rsplit(":", 1)[1])
         with pytest.raises(bizra.Unavailable, match="cannot listen") as caught:
-            bizra.Node(config=config(http={"port": taken}), http=True)
+            bizra.Node(config=config(http={"port": used_port}), http=True)
         assert caught.value.code == "BIND_FAILED"
 
 
-def test_after_its_stop_every_call_is_refused():
+def test_calls_after_stop_are_rejected():
     node = start()
     stream = node.inference.stream("a", max_tokens=1)
     node.stop()
@@ -162,10 +162,10 @@ def test_after_its_stop_every_call_is_refused():
         assert caught.value.code == "NODE_STOPPED"
 
 
-def test_a_call_on_its_way_is_told_when_the_node_stops():
+def test_in_flight_call_fails_when_node_stops():
     async def run():
         async with await bizra.Node.astart(config=config()) as node:
-            # Freezing keeps it from ever being answered.
+            # A frozen actor never responds, so the call stays in flight.
             await node.astop_actor("gossip", "freeze")
             waiting = asyncio.ensure_future(node.federation.apeers())
             await asyncio.sleep(0.05)
@@ -175,79 +175,79 @@ def test_a_call_on_its_way_is_told_when_the_node_stops():
     asyncio.run(run())
 
 
-def test_its_folder_is_free_when_stop_returns_whatever_goes_on(tmp_path):
+def test_stop_unlocks_data_dir_under_load(tmp_path):
     for _ in range(3):
-        node, codes, has_begun = start(tmp_path), set(), threading.Event()
+        node, codes, started = start(tmp_path), set(), threading.Event()
 
-        def work(node=node, codes=codes, has_begun=has_begun):
+        def work(node=node, codes=codes, started=started):
             try:
                 for number in itertools.count():
                     node.patterns.learn(f"{threading.get_ident()} {number}")
                     node.patterns.recall("a text", min_similarity=0.0)
-                    has_begun.set()
+                    started.set()
             except bizra.Unavailable as error:
                 codes.add(error.code)
 
         threads = [threading.Thread(target=work) for _ in range(4)]
         for thread in threads:
             thread.start()
-        assert has_begun.wait(60)
+        assert started.wait(60)
         node.stop()
-        with start(tmp_path) as again:
-            assert again.patterns.stats()["patterns"] > 0
+        with start(tmp_path) as restarted:
+            assert restarted.patterns.stats()["patterns"] > 0
         for thread in threads:
             thread.join()
         assert codes == {"NODE_STOPPED"}
 
 
-def test_without_references_it_stops(tmp_path):
+def test_unreferenced_node_stops(tmp_path):
     node = start(tmp_path)
     identity = node.identity
     del node
     gc.collect()
-    # A part of it is enough to hold it.
+    # A reference to one component keeps the node alive.
     assert identity.sign(b"a")
     with pytest.raises(bizra.Unavailable):
         start(tmp_path)
     del identity
-    again = []
+    restarted = []
 
     def is_free():
         try:
-            again.append(start(tmp_path))
+            restarted.append(start(tmp_path))
         except bizra.Unavailable:
             return False
         return True
 
     until(is_free)
-    again.pop().stop()
+    restarted.pop().stop()
 
 
-def test_in_an_event_loop_neither_start_nor_stop_holds_it_up():
+def test_async_start_and_stop_do_not_block_the_event_loop():
     async def run():
-        turns = 0
+        ticks = 0
 
         async def tick():
-            nonlocal turns
+            nonlocal ticks
             while True:
                 await asyncio.sleep(0.001)
-                turns += 1
+                ticks += 1
 
-        ticking = asyncio.ensure_future(tick())
+        ticker = asyncio.ensure_future(tick())
         node = await bizra.Node.astart(config=config())
-        assert turns > 0, "the start held up the loop"
+        assert ticks > 0, "the start blocked the event loop"
         async with node:
             assert await node.identity.asign(b"a")
-            turns = 0
-        assert turns > 0, "the stop held up the loop"
-        ticking.cancel()
+            ticks = 0
+        assert ticks > 0, "the stop blocked the event loop"
+        ticker.cancel()
         assert not node.is_running
 
     asyncio.run(run())
 
 
-def test_a_node_that_ends_by_itself_says_why():
-    # The budget of a critical actor is spent by the first failure.
+def test_terminated_node_reports_the_failed_actor():
+    # With no restart budget, the first failure of a critical actor terminates the node.
     supervisor = {"max_restarts": 0, "group_max_restarts": 0}
     with start(supervisor=supervisor) as node:
         node.stop_actor("identity")

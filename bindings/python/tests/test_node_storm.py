@@ -1,4 +1,4 @@
-"""Threads and tasks against one node whose actors fail at random: no answer is lost or wrong."""
+"""Chaos tests: concurrent calls return correct results while actors fail at random."""
 
 import asyncio
 import contextlib
@@ -11,23 +11,23 @@ from nodes import start
 THREADS = 32
 TASKS = 1000
 
-#: Those that answer here, and those that they ask.
+#: Actors that handle the calls in these tests, and their dependencies.
 ACTORS = ("identity", "gate-chain", "envelope", "inference-router", "gossip", "consensus")
 
-#: Ways to fail that show at once; freezing shows only at a heartbeat.
-KINDS = ("error", "stop", "kill")
+#: Faults that are detected immediately. A freeze is detected only by a missed heartbeat.
+FAULT_KINDS = ("error", "stop", "kill")
 
 
 @contextlib.contextmanager
-def failing(node, seed=20_260_131):
-    """Makes actors fail at random, and says how often."""
-    chance, is_over, failures = random.Random(seed), threading.Event(), []
+def inject_faults(node, seed=20_260_131):
+    """Injects random actor faults. Yields a list with one entry per fault."""
+    rng, done, failures = random.Random(seed), threading.Event(), []
 
     def run():
-        while not is_over.wait(0.01):
-            # One that is just coming back has nothing to fail with.
+        while not done.wait(0.01):
+            # Fault injection fails while the actor is restarting.
             with contextlib.suppress(bizra.Unavailable):
-                node.stop_actor(chance.choice(ACTORS), chance.choice(KINDS))
+                node.stop_actor(rng.choice(ACTORS), rng.choice(FAULT_KINDS))
                 failures.append(1)
 
     thread = threading.Thread(target=run)
@@ -35,7 +35,7 @@ def failing(node, seed=20_260_131):
     try:
         yield failures
     finally:
-        is_over.set()
+        done.set()
         thread.join()
 
 
@@ -44,37 +44,37 @@ def restarts(node):
 
 
 def test_threads_lose_nothing_while_actors_fail():
-    wrong = []
+    errors = []
 
     def work(node, key, number):
         try:
-            for turn in range(12):
-                message = f"{number}/{turn}".encode()
+            for step in range(12):
+                message = f"{number}/{step}".encode()
                 signature = node.identity.sign(message, timeout=60)
                 assert bizra.NodeIdentity.verify(message, signature, key)
                 claims = [(message, signature, key), (b"other", signature, key)]
                 assert node.identity.verify_many(claims, timeout=60) == [True, False]
-                snr = turn / 11
+                snr = step / 11
                 receipt = node.gates.check("claimed", snr, 1.0, timeout=60)
                 assert receipt.passed == (snr >= 0.85), (snr, receipt)
-                if turn % 4 == 0:
-                    envelope = node.envelopes.create({"by": number, "turn": turn}, timeout=60)
+                if step % 4 == 0:
+                    envelope = node.envelopes.create({"by": number, "turn": step}, timeout=60)
                     assert envelope.payload and envelope.verify()
                     assert node.envelopes.get(envelope.id, timeout=60) == envelope
                     assert node.envelopes.verify(envelope, timeout=60)
                     assert node.inference.tier("why?", timeout=60).complexity == "medium"
         except BaseException as error:
-            wrong.append((number, repr(error)))
+            errors.append((number, repr(error)))
 
     with start() as node:
         key = node.identity.public_key
-        threads = [threading.Thread(target=work, args=(node, key, at)) for at in range(THREADS)]
-        with failing(node) as failures:
+        threads = [threading.Thread(target=work, args=(node, key, i)) for i in range(THREADS)]
+        with inject_faults(node) as failures:
             for thread in threads:
                 thread.start()
             for thread in threads:
                 thread.join()
-        assert wrong == []
+        assert errors == []
         assert failures and restarts(node) > 0
         assert len(node.envelopes.log(1000)) == THREADS * 3
 
@@ -97,22 +97,22 @@ def test_tasks_lose_nothing_while_actors_fail():
 
     with start() as node:
         key = node.identity.public_key
-        with failing(node) as failures:
+        with inject_faults(node) as failures:
             ids = asyncio.run(run(node, key))
         assert failures and restarts(node) > 0
-        # Each was made once, and is there.
+        # Each envelope was created exactly once and stored.
         assert len(set(ids)) == TASKS
-        assert {head["id"] for head in node.envelopes.log(1000)} == set(ids)
+        assert {entry["id"] for entry in node.envelopes.log(1000)} == set(ids)
 
 
 def test_tasks_that_are_cancelled_at_random_leave_nothing_behind():
     async def run(node):
-        chance = random.Random(7)
+        rng = random.Random(7)
         tasks = []
         for number in range(TASKS):
             tasks.append(asyncio.ensure_future(node.identity.asign(str(number).encode())))
-            if chance.random() < 0.3:
-                chance.choice(tasks).cancel()
+            if rng.random() < 0.3:
+                rng.choice(tasks).cancel()
             if number % 100 == 0:
                 await asyncio.sleep(0.001)
         outcomes = await asyncio.gather(*tasks, return_exceptions=True)

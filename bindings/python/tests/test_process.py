@@ -1,4 +1,4 @@
-"""What calls cost the process they are made in: other threads, and memory."""
+"""Native calls release the GIL and do not leak memory."""
 
 import gc
 import sys
@@ -31,29 +31,29 @@ SIGNATURE = IDENTITY.sign(BIG)
     ],
     ids=["digest", "sign", "verify", "create", "read", "verify envelope", "gates"],
 )
-def test_other_threads_go_on_during_a_call(call):
-    # Nobody is interrupted here, so this thread gets on only where a call lets go of the GIL. On a busy
-    # machine that may take several calls; were the GIL held, no number of them would do.
-    went_on = []
-    is_over = []
+def test_long_calls_release_the_gil(call):
+    # The long switch interval disables preemption, so this thread runs only if a call releases the
+    # GIL. On a busy machine that may take several calls.
+    main_thread_ran = []
+    worker_done = []
 
     def work():
-        latest = time.monotonic() + 60
-        while not went_on and time.monotonic() < latest:
+        deadline = time.monotonic() + 60
+        while not main_thread_ran and time.monotonic() < deadline:
             call()
-        is_over.append(True)
+        worker_done.append(True)
 
-    before = sys.getswitchinterval()
+    switch_interval = sys.getswitchinterval()
     sys.setswitchinterval(1000)
     try:
         thread = threading.Thread(target=work)
         thread.start()
-        if not is_over:
-            went_on.append(True)
+        if not worker_done:
+            main_thread_ran.append(True)
         thread.join()
     finally:
-        sys.setswitchinterval(before)
-    assert went_on
+        sys.setswitchinterval(switch_interval)
+    assert main_thread_ran
 
 
 def resident_bytes():
@@ -61,37 +61,37 @@ def resident_bytes():
         return int(file.read().split()[1]) * 4096
 
 
-def every_kind_of_call():
+def cheap_calls():
     digest = bizra.domain_separated_digest(b"message")
     assert bizra.NodeId(digest[:32]).id == digest[:32]
     assert not bizra.GateChain.all_passed(CHAIN.verify(b'{"a": 1}', 0.5, 0.97))
     assert bizra.TaskComplexity.estimate("Explain it").level == "complex"
     assert not bizra.PCIEnvelope.verify_json("{}")
-    for wrong in (lambda: bizra.NodeId("?"), lambda: CHAIN.verify(b"{}", 7.0)):
+    for invalid_call in (lambda: bizra.NodeId("?"), lambda: CHAIN.verify(b"{}", 7.0)):
         try:
-            wrong()
+            invalid_call()
         except bizra.InvalidInput as error:
             assert error.code
 
 
-def some_more():
+def expensive_calls():
     assert bizra.NodeIdentity.verify(b"x", IDENTITY.sign(b"x"), IDENTITY.public_key)
     assert bizra.PCIEnvelope.create(IDENTITY, {"a": [1, 2]}).verify()
     assert CHAIN.check(b"{}", 0.9, 0.97).to_dict()["passed"]
 
 
-def test_memory_is_steady_over_a_hundred_thousand_calls():
+def test_calls_do_not_leak_memory():
     def calls(rounds):
         for number in range(rounds):
-            every_kind_of_call()
+            cheap_calls()
             if number % 20 == 0:
-                some_more()
+                expensive_calls()
 
     calls(1_000)
     gc.collect()
     before = resident_bytes()
-    # Seven calls each.
+    # Seven calls per round.
     calls(15_000)
     gc.collect()
-    # A byte lost in each call of one kind would be 15 KB; an object, a megabyte or more.
+    # Leaking one byte per round would add 15 KB; leaking an object, a megabyte or more.
     assert resident_bytes() - before < 2**20

@@ -1,4 +1,4 @@
-"""Golden values, the same files that the tests in Rust read."""
+"""Loads golden test vectors. pci.json is shared with the Rust tests."""
 
 import json
 from pathlib import Path
@@ -6,10 +6,10 @@ from pathlib import Path
 HERE = Path(__file__).parent
 
 
-def pci(section):
+def pci_vectors(section):
     text = (HERE / "../../../tests/it/vectors/pci.json").read_text(encoding="utf-8")
     return json.loads(text)[section]
 
 
-def own(section):
+def binding_vectors(section):
     return json.loads((HERE / "vectors.json").read_text(encoding="utf-8"))[section]

@@ -1,4 +1,4 @@
-"""A node, something that looks like one, and a place for its data."""
+"""Fixtures: a real node, a mock node, and an isolated data directory."""
 
 from __future__ import annotations
 
@@ -9,26 +9,28 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support import NODE_ENV, REPOSITORY, Double, missing
+from support import NODE_ENV, REPOSITORY, MockNode, skip_or_fail
 
 from core.sovereign import RustProcessManager
 from core.sovereign.native import load
 
 
 @pytest.fixture(autouse=True)
-def _own_environment(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """No test sees the data of whoever runs it."""
+def _isolate_data_dir(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Keeps the tests away from the user's own data directory."""
     monkeypatch.setenv("BIZRA_DATA_DIR", str(tmp_path / "data"))
 
 
 @pytest.fixture(scope="session")
 def binary() -> Path:
-    """The node's program: the one that the environment names, or that cargo built for its tests."""
-    named = os.environ.get("BIZRA_API_BIN")
+    """Path of the node binary: ``BIZRA_API_BIN``, or cargo's debug build."""
+    configured = os.environ.get("BIZRA_API_BIN")
     target = Path(os.environ.get("CARGO_TARGET_DIR") or REPOSITORY / "target")
-    path = Path(named) if named else target / "debug/bizra-api"
+    path = Path(configured) if configured else target / "debug/bizra-api"
     if not path.exists():
-        missing(f"there is no {path}; build it with cargo build, or name one with BIZRA_API_BIN")
+        skip_or_fail(
+            f"there is no {path}; build it with cargo build, or name one with BIZRA_API_BIN"
+        )
     return path
 
 
@@ -37,13 +39,13 @@ def native() -> Any:
     """The wheel ``bizra``."""
     module, reason = load()
     if module is None:
-        missing(str(reason))
+        skip_or_fail(str(reason))
     return module
 
 
 @pytest.fixture(scope="session")
 def node(binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[RustProcessManager]:
-    """A node that runs for all tests which do not change it."""
+    """A running node, shared by all tests that do not modify it."""
     data_dir = tmp_path_factory.mktemp("node") / "data"
     manager = RustProcessManager(binary, api_port=0, data_dir=data_dir, env=NODE_ENV)
     assert asyncio.run(manager.start()), manager.last_error
@@ -52,8 +54,8 @@ def node(binary: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Rus
 
 
 @pytest.fixture
-def double() -> Iterator[Double]:
-    """Something that answers in the place of a node."""
-    server = Double()
+def mock_node() -> Iterator[MockNode]:
+    """A mock of a node's HTTP API."""
+    server = MockNode()
     yield server
     server.close()

@@ -1,4 +1,4 @@
-"""What several tests use."""
+"""Shared test helpers."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from typing import Any
 import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[3]
-#: Nothing listens there, so the node finds no model server, whatever runs on this machine.
-# As a file the demo model is like any other, which answers where the tier that was asked for has none.
+#: The dead Ollama URL keeps the node from using a local model server. Configured by path, the demo
+#: model counts as a regular model, and so is the fallback for tiers without a backend.
 NODE_ENV = {
     "BIZRA_INFERENCE__OLLAMA__URL": "http://127.0.0.1:9",
     "BIZRA_INFERENCE__EDGE__MODEL": str(REPOSITORY / "models/bizra-demo.gguf"),
@@ -24,28 +24,28 @@ NODE_ENV = {
 
 
 def vectors() -> dict[str, Any]:
-    """The values that every implementation of the protocol reproduces."""
-    found: dict[str, Any] = json.loads((REPOSITORY / "tests/it/vectors/pci.json").read_text("utf-8"))
-    return found
+    """Returns the protocol's golden test vectors."""
+    data: dict[str, Any] = json.loads((REPOSITORY / "tests/it/vectors/pci.json").read_text("utf-8"))
+    return data
 
 
-def missing(what: str) -> None:
-    """Skips a test for want of something; in CI it fails."""
+def skip_or_fail(reason: str) -> None:
+    """Skips a test whose prerequisite is missing, or fails it in CI."""
     if os.environ.get("CI") == "true":
-        pytest.fail(what)
-    pytest.skip(what)
+        pytest.fail(reason)
+    pytest.skip(reason)
 
 
-class Double:
-    """An HTTP server that answers what it is told to, and remembers what it was asked."""
+class MockNode:
+    """HTTP server that returns canned responses and records the requests."""
 
     def __init__(self) -> None:
         self.requests: list[tuple[str, str, dict[str, str], bytes]] = []
-        self.answers: dict[str, tuple[int, dict[str, str], bytes]] = {}
+        self.responses: dict[str, tuple[int, dict[str, str], bytes]] = {}
         self.delay = 0.0
-        #: Set when a connection ended before its answer.
-        self.left = threading.Event()
-        double = self
+        #: Set when a client disconnects before the response is sent.
+        self.disconnected = threading.Event()
+        mock = self
 
         class Handler(BaseHTTPRequestHandler):
             protocol_version = "HTTP/1.1"
@@ -53,24 +53,24 @@ class Double:
             def _serve(self) -> None:
                 body = self.rfile.read(int(self.headers.get("content-length") or 0))
                 headers = {name.lower(): value for name, value in self.headers.items()}
-                double.requests.append((self.command, self.path, headers, body))
-                until = time.monotonic() + double.delay
-                while time.monotonic() < until:
+                mock.requests.append((self.command, self.path, headers, body))
+                deadline = time.monotonic() + mock.delay
+                while time.monotonic() < deadline:
                     self.connection.settimeout(0.02)
                     try:
                         if self.connection.recv(1) == b"":
-                            double.left.set()
+                            mock.disconnected.set()
                             self.close_connection = True
                             return
                     except TimeoutError:
                         continue
                     except OSError as error:
                         if "timed out" not in str(error):
-                            double.left.set()
+                            mock.disconnected.set()
                             self.close_connection = True
                             return
                 self.connection.settimeout(None)
-                status, extra, content = double.answers.get(
+                status, extra, content = mock.responses.get(
                     self.path, (404, {}, b'{"error":"no such path","code":"NOT_FOUND"}')
                 )
                 self.send_response(status)
@@ -83,7 +83,7 @@ class Double:
             do_GET = do_POST = _serve
 
             def log_message(self, format: str, *args: Any) -> None:
-                """Says nothing."""
+                """Suppresses request logging."""
 
         self._server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
         self._server.daemon_threads = True
@@ -93,11 +93,11 @@ class Double:
         self.port = self._server.server_address[1]
         self.url = f"http://127.0.0.1:{self.port}"
 
-    def answer(self, path: str, value: Any, status: int = 200, **headers: str) -> None:
-        """Answers ``value`` as JSON below ``/api/v1`` from now on."""
-        named = {name.replace("_", "-"): text for name, text in headers.items()}
+    def respond(self, path: str, value: Any, status: int = 200, **headers: str) -> None:
+        """Sets the response for ``path`` under ``/api/v1``: raw bytes, or a JSON value."""
+        response_headers = {name.replace("_", "-"): text for name, text in headers.items()}
         content = value if isinstance(value, bytes) else json.dumps(value).encode()
-        self.answers[f"/api/v1{path}"] = (status, named, content)
+        self.responses[f"/api/v1{path}"] = (status, response_headers, content)
 
     def close(self) -> None:
         self._server.shutdown()
@@ -107,7 +107,7 @@ class Double:
 
 async def until(condition: Callable[[], object], seconds: float = 20.0) -> None:
     """Waits until ``condition`` holds."""
-    end = time.monotonic() + seconds
+    deadline = time.monotonic() + seconds
     while not condition():
-        assert time.monotonic() < end, "it did not come to be in time"
+        assert time.monotonic() < deadline, "timed out waiting for the condition"
         await asyncio.sleep(0.01)

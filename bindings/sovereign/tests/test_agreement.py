@@ -1,4 +1,4 @@
-"""With the wheel and without it: the same answer, for anything."""
+"""Property tests: the native wheel and the Python fallback give the same results."""
 
 from __future__ import annotations
 
@@ -13,35 +13,35 @@ from hypothesis import strategies as st
 from core.sovereign import RustLifecycleManager, domain_separated_digest
 from core.sovereign.signing import sign_as_node
 
-often = settings(
+many_examples = settings(
     max_examples=200, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
 )
 
 
 @pytest.fixture(scope="module")
-def both(native: Any) -> tuple[RustLifecycleManager, RustLifecycleManager]:
+def managers(native: Any) -> tuple[RustLifecycleManager, RustLifecycleManager]:
     return RustLifecycleManager(), RustLifecycleManager(use_pyo3=False)
 
 
-@often
+@many_examples
 @given(st.floats() | st.integers() | st.sampled_from([0.85, 0.95, 1.0, -0.0, 0.8499999999999999]))
-def test_of_thresholds(
-    both: tuple[RustLifecycleManager, RustLifecycleManager], score: float
+def test_thresholds_agree(
+    managers: tuple[RustLifecycleManager, RustLifecycleManager], score: float
 ) -> None:
-    with_wheel, without = both
-    assert with_wheel.pyo3_check_ihsan(score) is without.pyo3_check_ihsan(score)
-    assert with_wheel.pyo3_check_snr(score) is without.pyo3_check_snr(score)
+    with_wheel, without_wheel = managers
+    assert with_wheel.pyo3_check_ihsan(score) is without_wheel.pyo3_check_ihsan(score)
+    assert with_wheel.pyo3_check_snr(score) is without_wheel.pyo3_check_snr(score)
 
 
-@often
+@many_examples
 @given(st.binary(max_size=3000))
-def test_of_digests(native: Any, message: bytes) -> None:
+def test_digests_agree(native: Any, message: bytes) -> None:
     assert native.domain_separated_digest(message) == domain_separated_digest(message)
 
 
-@often
+@many_examples
 @given(st.binary(min_size=32, max_size=32), st.binary(max_size=300))
-def test_of_signatures(native: Any, tmp_path: Path, secret: bytes, message: bytes) -> None:
+def test_signatures_agree(native: Any, tmp_path: Path, secret: bytes, message: bytes) -> None:
     pytest.importorskip("cryptography")
     identity = native.NodeIdentity.from_secret(secret)
     folder = tmp_path / "identities"
@@ -60,6 +60,6 @@ def test_of_signatures(native: Any, tmp_path: Path, secret: bytes, message: byte
     ):
         path.write_text(text)
         path.chmod(0o600)
-    made = sign_as_node(message, tmp_path, native)
-    assert made == sign_as_node(message, tmp_path, None)
-    assert native.NodeIdentity.verify(message, *made)
+    signed = sign_as_node(message, tmp_path, native)
+    assert signed == sign_as_node(message, tmp_path, None)
+    assert native.NodeIdentity.verify(message, *signed)

@@ -1,4 +1,4 @@
-"""The client: what it asks, what it makes of the answer, and that it holds up nobody."""
+"""RustAPIClient: requests, error handling, timeouts and concurrency."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import time
 from typing import Any, Callable
 
 import pytest
-from support import Double, until
+from support import MockNode, until
 
 from core.sovereign import (
     RustAPIClient,
@@ -26,20 +26,20 @@ def unused_port() -> int:
         return int(probe.getsockname()[1])
 
 
-async def test_an_answer_comes_back(double: Double) -> None:
-    double.answer("/status", {"uptime_seconds": 1.5})
-    async with RustAPIClient(double.url) as client:
+async def test_json_response_is_returned(mock_node: MockNode) -> None:
+    mock_node.respond("/status", {"uptime_seconds": 1.5})
+    async with RustAPIClient(mock_node.url) as client:
         assert await client.status() == {"uptime_seconds": 1.5}
         assert await client.get_status() == {"uptime_seconds": 1.5}
-    method, path, headers, body = double.requests[0]
+    method, path, headers, body = mock_node.requests[0]
     assert (method, path, body) == ("GET", "/api/v1/status", b"")
     assert headers["accept"] == "application/json"
 
 
-async def test_what_the_node_said_of_an_error_is_kept(double: Double) -> None:
-    told = {"error": "too many", "code": "RATE_LIMITED", "details": "$.x", "request_id": "r1"}
-    double.answer("/federation/peers", {**told, "more": [1]}, 429, retry_after="7")
-    async with RustAPIClient(double.url) as client:
+async def test_error_response_fields_are_preserved(mock_node: MockNode) -> None:
+    error_body = {"error": "too many", "code": "RATE_LIMITED", "details": "$.x", "request_id": "r1"}
+    mock_node.respond("/federation/peers", {**error_body, "more": [1]}, 429, retry_after="7")
+    async with RustAPIClient(mock_node.url) as client:
         with pytest.raises(RustAPIError) as caught:
             await client.federation_peers()
     error = caught.value
@@ -50,19 +50,19 @@ async def test_what_the_node_said_of_an_error_is_kept(double: Double) -> None:
     assert "too many" in str(error)
 
 
-async def test_an_error_that_is_no_json_is_kept_too(double: Double) -> None:
-    double.answer("/status", b"<html>gateway</html>", 502, x_request_id="r2")
-    async with RustAPIClient(double.url) as client:
+async def test_non_json_error_body_is_preserved(mock_node: MockNode) -> None:
+    mock_node.respond("/status", b"<html>gateway</html>", 502, x_request_id="r2")
+    async with RustAPIClient(mock_node.url) as client:
         with pytest.raises(RustAPIError) as caught:
             await client.status()
         assert caught.value.body == {"text": "<html>gateway</html>"}
         assert (caught.value.code, caught.value.request_id) == ("HTTP_502", "r2")
-        double.answer("/status", b"[1]")
+        mock_node.respond("/status", b"[1]")
         with pytest.raises(RustUnreachable, match="JSON object"):
             await client.status()
 
 
-async def test_nobody_there_is_told_apart() -> None:
+async def test_refused_connection_raises_unreachable() -> None:
     async with RustAPIClient(f"http://127.0.0.1:{unused_port()}") as client:
         with pytest.raises(RustUnreachable):
             await client.status()
@@ -71,76 +71,76 @@ async def test_nobody_there_is_told_apart() -> None:
     assert health.error
 
 
-async def test_a_redirect_is_not_followed(double: Double) -> None:
-    double.answer("/status", b"", 307, location=f"{double.url}/api/v1/other")
-    async with RustAPIClient(double.url, token="secret") as client:
+async def test_a_redirect_is_not_followed(mock_node: MockNode) -> None:
+    mock_node.respond("/status", b"", 307, location=f"{mock_node.url}/api/v1/other")
+    async with RustAPIClient(mock_node.url, token="secret") as client:
         with pytest.raises(RustAPIError) as caught:
             await client.status()
     assert caught.value.status == 307
-    assert len(double.requests) == 1
+    assert len(mock_node.requests) == 1
 
 
-async def test_a_proxy_of_the_environment_is_not_asked(
-    double: Double, monkeypatch: pytest.MonkeyPatch
+async def test_proxy_environment_variables_are_ignored(
+    mock_node: MockNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"):
         monkeypatch.setenv(name, f"http://127.0.0.1:{unused_port()}")
-    double.answer("/status", {"ok": 1})
-    async with RustAPIClient(double.url) as client:
+    mock_node.respond("/status", {"ok": 1})
+    async with RustAPIClient(mock_node.url) as client:
         assert await client.status() == {"ok": 1}
 
 
-async def test_the_time_is_that_of_the_whole_answer(double: Double) -> None:
-    double.answer("/status", {})
-    double.delay = 30.0
-    async with RustAPIClient(double.url, timeout=0.2) as client:
-        began = time.monotonic()
+async def test_timeout_covers_the_whole_response(mock_node: MockNode) -> None:
+    mock_node.respond("/status", {})
+    mock_node.delay = 30.0
+    async with RustAPIClient(mock_node.url, timeout=0.2) as client:
+        started = time.monotonic()
         with pytest.raises(RustUnreachable, match=r"within 0\.2 s"):
             await client.status()
-        assert time.monotonic() - began < 5
-    await until(double.left.is_set)
+        assert time.monotonic() - started < 5
+    await until(mock_node.disconnected.is_set)
 
 
-async def test_who_leaves_ends_the_connection(double: Double) -> None:
-    double.answer("/inference/generate", {"text": "late"})
-    double.delay = 30.0
-    async with RustAPIClient(double.url) as client:
-        asked = asyncio.ensure_future(client.inference("prompt"))
-        await until(lambda: double.requests)
-        asked.cancel()
+async def test_cancellation_closes_the_connection(mock_node: MockNode) -> None:
+    mock_node.respond("/inference/generate", {"text": "late"})
+    mock_node.delay = 30.0
+    async with RustAPIClient(mock_node.url) as client:
+        request = asyncio.ensure_future(client.inference("prompt"))
+        await until(lambda: mock_node.requests)
+        request.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await asked
-        await until(double.left.is_set)
+            await request
+        await until(mock_node.disconnected.is_set)
 
 
-async def test_the_event_loop_goes_on_meanwhile(double: Double) -> None:
-    double.answer("/status", {"ok": 1})
-    double.delay = 0.5
-    async with RustAPIClient(double.url) as client:
+async def test_request_does_not_block_the_event_loop(mock_node: MockNode) -> None:
+    mock_node.respond("/status", {"ok": 1})
+    mock_node.delay = 0.5
+    async with RustAPIClient(mock_node.url) as client:
         await client.close()
-        asked = asyncio.ensure_future(client.status())
+        request = asyncio.ensure_future(client.status())
         ticks = 0
-        while not asked.done():
+        while not request.done():
             await asyncio.sleep(0.005)
             ticks += 1
-        assert asked.result() == {"ok": 1}
-        # A call that blocks leaves none or one, however busy the machine is.
+        assert request.result() == {"ok": 1}
+        # A blocking call would allow at most one tick, regardless of machine load.
         assert ticks > 5
 
 
-async def test_so_many_at_once_and_no_more(double: Double) -> None:
-    double.answer("/status", {"ok": 1})
-    double.delay = 0.1
-    async with RustAPIClient(double.url, max_connections_per_host=4) as client:
-        began = time.monotonic()
-        found = await asyncio.gather(*(client.status() for _ in range(12)))
-        assert found == [{"ok": 1}] * 12
-        assert time.monotonic() - began >= 0.29
+async def test_connection_limit_is_enforced(mock_node: MockNode) -> None:
+    mock_node.respond("/status", {"ok": 1})
+    mock_node.delay = 0.1
+    async with RustAPIClient(mock_node.url, max_connections_per_host=4) as client:
+        started = time.monotonic()
+        actual = await asyncio.gather(*(client.status() for _ in range(12)))
+        assert actual == [{"ok": 1}] * 12
+        assert time.monotonic() - started >= 0.29
 
 
-def test_a_client_outlives_its_event_loop(double: Double) -> None:
-    double.answer("/status", {"ok": 1})
-    client = RustAPIClient(double.url)
+def test_a_client_outlives_its_event_loop(mock_node: MockNode) -> None:
+    mock_node.respond("/status", {"ok": 1})
+    client = RustAPIClient(mock_node.url)
 
     async def use() -> None:
         assert await client.status() == {"ok": 1}
@@ -150,79 +150,79 @@ def test_a_client_outlives_its_event_loop(double: Double) -> None:
     asyncio.run(use())
 
 
-async def test_too_large_an_answer_is_refused(
-    double: Double, monkeypatch: pytest.MonkeyPatch
+async def test_oversized_response_is_rejected(
+    mock_node: MockNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(api_client, "ANSWER_BYTES_MAX", 1000)
-    double.answer("/status", {"x": "y" * 2000})
-    async with RustAPIClient(double.url) as client:
+    mock_node.respond("/status", {"x": "y" * 2000})
+    async with RustAPIClient(mock_node.url) as client:
         with pytest.raises(RustUnreachable, match="more than 1000 bytes"):
             await client.status()
 
 
-Ask = Callable[[RustAPIClient], Any]
+ClientCall = Callable[[RustAPIClient], Any]
 
-#: Each endpoint but the socket: how it is asked, and what is sent.
-ENDPOINTS: list[tuple[Ask, str, str, Any]] = [
-    (lambda it: it.health(), "GET", "/health", None),
-    (lambda it: it.status(), "GET", "/status", None),
-    (lambda it: it.metrics(), "GET", "/metrics", None),
+#: Every endpoint except the WebSocket: the call, and the expected method, path and body.
+ENDPOINTS: list[tuple[ClientCall, str, str, Any]] = [
+    (lambda api: api.health(), "GET", "/health", None),
+    (lambda api: api.status(), "GET", "/status", None),
+    (lambda api: api.metrics(), "GET", "/metrics", None),
     (
-        lambda it: it.identity_generate("a", activate=False),
+        lambda api: api.identity_generate("a", activate=False),
         "POST",
         "/identity/generate",
         {"label": "a", "activate": False},
     ),
-    (lambda it: it.identity_sign("x"), "POST", "/identity/sign", {"message": "x"}),
-    (lambda it: it.identity_sign(b"\xff"), "POST", "/identity/sign", {"message_b64": "/w=="}),
+    (lambda api: api.identity_sign("x"), "POST", "/identity/sign", {"message": "x"}),
+    (lambda api: api.identity_sign(b"\xff"), "POST", "/identity/sign", {"message_b64": "/w=="}),
     (
-        lambda it: it.identity_verify(b"x", "s", "k"),
+        lambda api: api.identity_verify(b"x", "s", "k"),
         "POST",
         "/identity/verify",
         {"message": "x", "signature": "s", "public_key": "k"},
     ),
     (
-        lambda it: it.envelope_create({"a": 1}, ttl=5, provenance=("p",), audience="n"),
+        lambda api: api.envelope_create({"a": 1}, ttl=5, provenance=("p",), audience="n"),
         "POST",
         "/pci/envelope/create",
         {"payload": {"a": 1}, "ttl": 5, "provenance": ["p"], "audience": "n"},
     ),
     (
-        lambda it: it.envelope_create(None),
+        lambda api: api.envelope_create(None),
         "POST",
         "/pci/envelope/create",
         {"payload": None},
     ),
     (
-        lambda it: it.envelope_verify({"id": "e"}),
+        lambda api: api.envelope_verify({"id": "e"}),
         "POST",
         "/pci/envelope/verify",
         {"envelope": {"id": "e"}},
     ),
     (
-        lambda it: it.envelope_verify({"id": "e", "envelope": {"id": "e"}}, consume=True),
+        lambda api: api.envelope_verify({"id": "e", "envelope": {"id": "e"}}, consume=True),
         "POST",
         "/pci/envelope/verify?consume=true",
         {"envelope": {"id": "e"}},
     ),
     (
-        lambda it: it.gates_check(b"x", 0.9, 0.97),
+        lambda api: api.gates_check(b"x", 0.9, 0.97),
         "POST",
         "/pci/gates/check",
         {"content": "x", "snr_score": 0.9, "ihsan_score": 0.97},
     ),
     (
-        lambda it: it.inference("p", tier="edge", max_tokens=3, stop=("x",)),
+        lambda api: api.inference("p", tier="edge", max_tokens=3, stop=("x",)),
         "POST",
         "/inference/generate",
         {"prompt": "p", "tier": "edge", "max_tokens": 3, "stop": ["x"]},
     ),
-    (lambda it: it.inference_models(), "GET", "/inference/models", None),
-    (lambda it: it.inference_tier("p"), "POST", "/inference/tier", {"prompt": "p"}),
-    (lambda it: it.federation_status(), "GET", "/federation/status", None),
-    (lambda it: it.federation_peers(), "GET", "/federation/peers", None),
+    (lambda api: api.inference_models(), "GET", "/inference/models", None),
+    (lambda api: api.inference_tier("p"), "POST", "/inference/tier", {"prompt": "p"}),
+    (lambda api: api.federation_status(), "GET", "/federation/status", None),
+    (lambda api: api.federation_peers(), "GET", "/federation/peers", None),
     (
-        lambda it: it.federation_propose("pat_1", (0.5,), "n", 0.97, "c"),
+        lambda api: api.federation_propose("pat_1", (0.5,), "n", 0.97, "c"),
         "POST",
         "/federation/propose",
         {
@@ -233,9 +233,9 @@ ENDPOINTS: list[tuple[Ask, str, str, Any]] = [
             "content": "c",
         },
     ),
-    (lambda it: it.constitution(), "GET", "/constitution", None),
+    (lambda api: api.constitution(), "GET", "/constitution", None),
     (
-        lambda it: it.constitution_check(0.97, has_signature=True),
+        lambda api: api.constitution_check(0.97, has_signature=True),
         "POST",
         "/constitution/check",
         {"ihsan_score": 0.97, "has_signature": True},
@@ -243,40 +243,40 @@ ENDPOINTS: list[tuple[Ask, str, str, Any]] = [
 ]
 
 
-@pytest.mark.parametrize(("ask", "method", "path", "body"), ENDPOINTS)
-async def test_each_endpoint_is_asked_as_the_contract_says(
-    ask: Ask, method: str, path: str, body: Any, double: Double
+@pytest.mark.parametrize(("call", "method", "path", "body"), ENDPOINTS)
+async def test_each_endpoint_sends_the_expected_request(
+    call: ClientCall, method: str, path: str, body: Any, mock_node: MockNode
 ) -> None:
-    double.answer(path, {"ok": 1})
-    async with RustAPIClient(double.url) as client:
-        await ask(client)
-    asked_method, asked_path, headers, sent = double.requests[0]
-    assert (asked_method, asked_path) == (method, f"/api/v1{path}")
+    mock_node.respond(path, {"ok": 1})
+    async with RustAPIClient(mock_node.url) as client:
+        await call(client)
+    sent_method, sent_path, headers, sent = mock_node.requests[0]
+    assert (sent_method, sent_path) == (method, f"/api/v1{path}")
     assert (json.loads(sent) if sent else None) == body
     assert ("content-type" in headers) == (body is not None)
 
 
-async def test_the_older_methods_answer_errors_with_the_keys_that_callers_read(
-    double: Double,
+async def test_legacy_methods_return_errors_as_dictionaries(
+    mock_node: MockNode,
 ) -> None:
-    told = {"error": "no model answers", "code": "INFERENCE_UNAVAILABLE", "details": "why"}
+    error_body = {"error": "no model answers", "code": "INFERENCE_UNAVAILABLE", "details": "why"}
     for path in ("/inference/generate", "/federation/status", "/status", "/pci/gates/check"):
-        double.answer(path, told, 503)
-    async with RustAPIClient(double.url) as client:
-        answers = [
+        mock_node.respond(path, error_body, 503)
+    async with RustAPIClient(mock_node.url) as client:
+        responses = [
             await client.inference_generate("p"),
             await client.get_federation_status(),
             await client.get_status(),
             await client.check_gates(b"x", 0.9, 0.97),
         ]
         refused = await client.check_gates(b"x", float("nan"), 0.97)
-    for answer in answers:
-        assert {**answer, **told} == answer
-        assert answer["status"] == 503
-    assert answers[0]["text"] == ""
-    assert (answers[1]["connected"], answers[1]["peers"]) == (False, 0)
-    assert answers[3]["passed"] is False
-    # What cannot be sent is no pass either.
+    for response in responses:
+        assert {**response, **error_body} == response
+        assert response["status"] == 503
+    assert responses[0]["text"] == ""
+    assert (responses[1]["connected"], responses[1]["peers"]) == (False, 0)
+    assert responses[3]["passed"] is False
+    # A request that cannot be serialized does not pass either.
     assert (refused["passed"], refused["code"]) == (False, "INVALID_ARGUMENT")
 
 
@@ -293,29 +293,29 @@ HEALTHY = {"status": "healthy", "version": "1", "uptime_seconds": 12.5, "request
         (404, {"error": "x"}, RustServiceStatus.DEGRADED),
     ],
 )
-async def test_health_is_what_the_node_says(
-    status: int, body: Any, expected: RustServiceStatus, double: Double
+async def test_health_check_maps_response_to_status(
+    status: int, body: Any, expected: RustServiceStatus, mock_node: MockNode
 ) -> None:
-    double.answer("/health", body, status)
-    async with RustAPIClient(double.url) as client:
+    mock_node.respond("/health", body, status)
+    async with RustAPIClient(mock_node.url) as client:
         health = await client.health_check()
     assert health.status is expected
     assert health.is_healthy() == (expected is RustServiceStatus.HEALTHY)
     assert (health.error is None) == health.is_healthy()
     if "uptime_seconds" in body:
-        found = (health.version, health.uptime_seconds, health.requests_served)
-        assert found == ("1", 12.5, 3)
+        actual = (health.version, health.uptime_seconds, health.requests_served)
+        assert actual == ("1", 12.5, 3)
 
 
 @pytest.mark.parametrize(
     "url", ["", "localhost:3001", "ftp://localhost", "http://", "http://a@b", "http://a/?x=1"]
 )
-def test_a_url_that_is_none_is_refused(url: str) -> None:
+def test_invalid_url_is_rejected(url: str) -> None:
     with pytest.raises(ValueError, match=r"is not of the form|has more than"):
         RustAPIClient(url)
 
 
-def test_a_limit_that_is_none_is_refused() -> None:
+def test_non_positive_limit_is_rejected() -> None:
     for limits in ({"timeout": 0}, {"max_connections": 0}, {"max_connections_per_host": -1}):
         with pytest.raises(ValueError, match="positive"):
             RustAPIClient(**limits)  # type: ignore[arg-type]

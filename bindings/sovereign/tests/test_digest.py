@@ -1,4 +1,4 @@
-"""The digest is the same whoever computes it."""
+"""The domain-separated digest, in Python and in the native wheel."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from support import vectors
 from core.sovereign import RustLifecycleManager, domain_separated_digest
 
 
-def test_digests_are_those_of_the_protocol() -> None:
+def test_digests_match_golden_vectors() -> None:
     rust = RustLifecycleManager(use_pyo3=False)
     for case in vectors()["digests"]:
         message = bytes.fromhex(case["message"])
@@ -18,12 +18,12 @@ def test_digests_are_those_of_the_protocol() -> None:
         assert rust.pyo3_domain_digest(message) == case["digest"]
 
 
-def test_the_wheel_computes_the_same(native: Any) -> None:
+def test_native_digests_match_golden_vectors(native: Any) -> None:
     for case in vectors()["digests"]:
         assert native.domain_separated_digest(bytes.fromhex(case["message"])) == case["digest"]
 
 
-def test_any_bytes_will_do_and_text_will_not() -> None:
+def test_digest_accepts_bytes_like_and_rejects_str() -> None:
     expected = domain_separated_digest(b"abc")
     assert domain_separated_digest(bytearray(b"abc")) == expected
     assert domain_separated_digest(memoryview(b"xabcx")[1:4]) == expected

@@ -19,19 +19,19 @@ from core.sovereign import (
 )
 
 
-def seen(**values: Any) -> PipelineOpportunity:
-    given = {
+def opportunity(**values: Any) -> PipelineOpportunity:
+    fields = {
         "domain": "research",
         "description": "read a paper",
         "snr_score": 0.95,
         "ihsan_score": 0.99,
         **values,
     }
-    return PipelineOpportunity(**given)
+    return PipelineOpportunity(**fields)
 
 
 @pytest.mark.parametrize(
-    ("mode", "asked", "expected"),
+    ("mode", "requested", "expected"),
     [
         (EntityMode.PROACTIVE_SUGGEST, AutonomyLevel.OBSERVER, AutonomyLevel.SUGGESTER),
         (EntityMode.PROACTIVE_SUGGEST, AutonomyLevel.SOVEREIGN, AutonomyLevel.SUGGESTER),
@@ -40,71 +40,71 @@ def seen(**values: Any) -> PipelineOpportunity:
         (EntityMode.PROACTIVE_PARTNER, AutonomyLevel.SOVEREIGN, AutonomyLevel.AUTOHIGH),
     ],
 )
-async def test_a_level_is_never_above_what_mode_and_default_allow(
-    mode: EntityMode, asked: AutonomyLevel, expected: AutonomyLevel
+async def test_level_is_capped_by_mode_and_default(
+    mode: EntityMode, requested: AutonomyLevel, expected: AutonomyLevel
 ) -> None:
     entity = create_proactive_entity(mode, autonomy_level=AutonomyLevel.AUTOHIGH)
-    one = seen(autonomy_level=asked)
-    entity.add_observer("one", lambda: [one])
+    item = opportunity(autonomy_level=requested)
+    entity.add_observer("one", lambda: [item])
     result = await entity.run_cycle()
-    assert result.submitted == [one.id]
-    assert one.autonomy_level is expected
+    assert result.submitted == [item.id]
+    assert item.autonomy_level is expected
 
 
 async def test_a_reactive_entity_submits_nothing() -> None:
     entity = create_proactive_entity(EntityMode.REACTIVE)
-    entity.add_observer("one", lambda: [seen()])
+    entity.add_observer("one", lambda: [opportunity()])
     result = await entity.run_cycle()
     assert (result.observed, result.decided, result.submitted) == (1, 0, [])
     assert entity.pipeline.stats()["total_received"] == 0
 
 
-async def test_the_most_urgent_come_first_and_no_more_than_may() -> None:
+async def test_most_urgent_are_submitted_up_to_the_limit() -> None:
     entity = ProactiveSovereignEntity(EntityConfig(max_concurrent_goals=2))
-    found = [seen(urgency=number / 10) for number in range(5)]
+    observed = [opportunity(urgency=number / 10) for number in range(5)]
 
     async def observe() -> list[PipelineOpportunity]:
         await asyncio.sleep(0)
-        return found
+        return observed
 
     entity.add_observer("all", observe)
     result = await entity.run_cycle()
-    assert result.submitted == [found[4].id, found[3].id]
-    assert "2 goals are under way" in result.skipped[found[0].id]
-    # They are seen again, and are in the pipeline already.
+    assert result.submitted == [observed[4].id, observed[3].id]
+    assert "2 goals are under way" in result.skipped[observed[0].id]
+    # The next cycle observes the same opportunities while the first two are still queued.
     result = await entity.run_cycle()
     assert (result.cycle, result.submitted) == (2, [])
 
 
-async def test_what_is_below_the_threshold_is_not_submitted() -> None:
+async def test_opportunity_below_threshold_is_skipped() -> None:
     entity = create_proactive_entity(ihsan_threshold=0.98)
-    low, none = seen(ihsan_score=0.97), seen(ihsan_score=0.0)
-    entity.add_observer("both", lambda: [low, none])
+    low, unscored = opportunity(ihsan_score=0.97), opportunity(ihsan_score=0.0)
+    entity.add_observer("both", lambda: [low, unscored])
     result = await entity.run_cycle()
     assert "Ihsan 0.97 < 0.98" in result.skipped[low.id]
-    # Without a score a person decides, and nobody else.
-    assert result.submitted == [none.id]
-    assert none.autonomy_level is AutonomyLevel.OBSERVER
+    # Without a score, it is submitted at OBSERVER, which needs approval.
+    assert result.submitted == [unscored.id]
+    assert unscored.autonomy_level is AutonomyLevel.OBSERVER
 
 
-async def test_an_observer_that_fails_blinds_nobody_else() -> None:
+async def test_failing_observer_does_not_affect_others() -> None:
     entity = ProactiveSovereignEntity()
     entity.add_observer("broken", lambda: 1 / 0)  # type: ignore[arg-type, return-value]
     entity.add_observer("strange", lambda: ["text"])  # type: ignore[list-item]
-    entity.add_observer("good", lambda: [seen()])
+    entity.add_observer("good", lambda: [opportunity()])
     result = await entity.run_cycle()
     assert len(result.submitted) == 1
     assert [error.split(":")[0] for error in result.errors] == ["broken", "strange"]
     assert entity.stats()["total_errors"] == 2
 
 
-async def test_it_runs_until_it_is_stopped_and_goes_on_from_its_checkpoint(tmp_path: Path) -> None:
+async def test_entity_runs_until_stopped_and_restores_checkpoint(tmp_path: Path) -> None:
     path = tmp_path / "state.json"
     config = EntityConfig(cycle_interval=0.01, checkpoint_interval=0.01, checkpoint_path=path)
     entity = ProactiveSovereignEntity(config)
     assert await entity.restore() is False
-    one = seen(autonomy_level=AutonomyLevel.SUGGESTER)
-    entity.add_observer("one", lambda: [one])
+    item = opportunity(autonomy_level=AutonomyLevel.SUGGESTER)
+    entity.add_observer("one", lambda: [item])
     running = asyncio.ensure_future(entity.start())
     await until(lambda: entity.pipeline.get_pending_approvals() and path.exists())
     await until(lambda: entity.stats()["cycles"] >= 3)
@@ -114,12 +114,12 @@ async def test_it_runs_until_it_is_stopped_and_goes_on_from_its_checkpoint(tmp_p
     stats = entity.stats()
     assert (stats["running"], stats["total_submitted"]) == (False, 1)
 
-    again = ProactiveSovereignEntity(config)
-    assert await again.restore()
-    assert [it.id for it in again.pipeline.get_pending_approvals()] == [one.id]
+    restored = ProactiveSovereignEntity(config)
+    assert await restored.restore()
+    assert [it.id for it in restored.pipeline.get_pending_approvals()] == [item.id]
 
 
-async def test_who_cancels_it_stops_its_pipeline_too() -> None:
+async def test_cancelling_the_entity_stops_its_pipeline() -> None:
     entity = ProactiveSovereignEntity()
     running = asyncio.ensure_future(entity.start())
     await until(lambda: entity.stats()["cycles"])
@@ -129,7 +129,7 @@ async def test_who_cancels_it_stops_its_pipeline_too() -> None:
     assert not entity.pipeline.stats()["running"]
 
 
-def test_values_that_make_no_sense_are_refused() -> None:
+def test_invalid_config_is_rejected() -> None:
     for values in (
         {"ihsan_threshold": 2.0},
         {"cycle_interval": 0},

@@ -1,7 +1,7 @@
-"""The Python snippets of the integration guide, as they stand in it.
+"""Runs the Python snippets of the integration guide verbatim.
 
 They are read from the guide and run in order in one namespace, with ``await`` at the top level
-allowed as in ``python -m asyncio``. The node that they speak to is started by the process manager,
+allowed as in ``python -m asyncio``. The node that they call is started by the process manager,
 on the port that the guide names.
 """
 
@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support import NODE_ENV, REPOSITORY, missing
+from support import NODE_ENV, REPOSITORY, skip_or_fail
 
 from core.sovereign import (
     OpportunityPipeline,
@@ -50,45 +50,49 @@ def test_every_snippet_is_found() -> None:
 
 @pytest.fixture
 def port() -> Iterator[int]:
-    """The guide's port, once neither a test of another run nor anybody else has it."""
+    """Reserves the guide's port, waiting for concurrent test runs to release it."""
     with open(Path(tempfile.gettempdir()) / "bizra-guide-port.lock", "w") as lock:
-        end = time.monotonic() + 300
+        deadline = time.monotonic() + 300
         while True:
             try:
                 fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 break
             except BlockingIOError:
-                assert time.monotonic() < end, "another run holds the guide's port for too long"
+                assert time.monotonic() < deadline, (
+                    "another run holds the guide's port for too long"
+                )
                 time.sleep(0.1)
         with socket.socket() as probe:
             probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             try:
                 probe.bind(("127.0.0.1", PORT))
             except OSError:
-                missing(f"somebody else serves on port {PORT}, which the guide names")
+                skip_or_fail(f"another process listens on port {PORT}, which the guide names")
         yield PORT
 
 
 class Session:
-    """Runs snippets one after the other, and ends what they leave running."""
+    """Runs snippets in a shared namespace, and stops whatever they leave running."""
 
     def __init__(self) -> None:
         self.names: dict[str, Any] = {"__name__": "guide"}
-        self.seen: list[Any] = []
+        self.objects: list[Any] = []
 
     async def run(self, snippet: str) -> None:
         code = compile(snippet, "guide", "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT)
-        running = eval(code, self.names)
-        if inspect.isawaitable(running):
-            await running
-        self.seen.extend(it for it in self.names.values() if not any(it is x for x in self.seen))
+        result = eval(code, self.names)
+        if inspect.isawaitable(result):
+            await result
+        self.objects.extend(
+            it for it in self.names.values() if not any(it is x for x in self.objects)
+        )
 
-    async def end(self) -> None:
-        for each in self.seen:
-            if isinstance(each, (RustLifecycleManager, OpportunityPipeline)):
-                await each.stop()
-            elif isinstance(each, RustProcessManager):
-                await each.astop()
+    async def close(self) -> None:
+        for value in self.objects:
+            if isinstance(value, (RustLifecycleManager, OpportunityPipeline)):
+                await value.stop()
+            elif isinstance(value, RustProcessManager):
+                await value.astop()
 
 
 async def test_the_snippets_run_verbatim(
@@ -101,14 +105,14 @@ async def test_the_snippets_run_verbatim(
         monkeypatch.setenv(name, value)
     session, node = Session(), RustProcessManager(binary, api_port=port)
     assert await node.start(), node.last_error
-    # It serves as soon as it can, which may be before everything works.
+    # The node starts serving before all actors are ready.
     async with RustAPIClient(node.base_url) as client:
-        end = time.monotonic() + 30
+        deadline = time.monotonic() + 30
         while not (await client.health_check()).is_healthy():
-            assert time.monotonic() < end, node.output[-5:]
+            assert time.monotonic() < deadline, node.output[-5:]
             await asyncio.sleep(0.05)
     printed: dict[str, str] = {}
-    ran = 0
+    run_count = 0
     try:
         for snippet in SNIPPETS:
             if "import bizra\n" in snippet:
@@ -116,7 +120,7 @@ async def test_the_snippets_run_verbatim(
             if "RustProcessManager(" in snippet:
                 await node.astop()
             await session.run(snippet)
-            ran += 1
+            run_count += 1
             out = capsys.readouterr().out
             for line in out.splitlines():
                 name, _, value = line.partition(": ")
@@ -127,16 +131,16 @@ async def test_the_snippets_run_verbatim(
                 assert re.fullmatch("[0-9a-f]{64}", names["digest"])
                 async with RustAPIClient(node.base_url) as client:
                     assert names["public_key"] == (await client.status())["public_key"]
-                    found = await client.identity_verify(
+                    verification = await client.identity_verify(
                         b"message", names["signature"], names["public_key"]
                     )
-                    assert found["valid"] is True
+                    assert verification["valid"] is True
             if "_filters.append" in snippet:
                 assert session.names["pipeline"].stats()["running"]
     finally:
-        await session.end()
+        await session.close()
         await node.astop()
-    assert ran == len(SNIPPETS) - 1
+    assert run_count == len(SNIPPETS) - 1
     names = session.names
     assert names["health"].serves()
     assert names["result"]["all_passed"] is True
@@ -160,10 +164,10 @@ async def test_the_snippet_of_the_wheel_runs_verbatim(native: Any) -> None:
     )
 
 
-async def test_without_the_wheel_the_fallback_of_the_guide_gives_the_same(
+async def test_fallback_snippet_gives_the_same_result_without_the_wheel(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    # None in sys.modules is how the interpreter says that a module is not there.
+    # None in sys.modules makes the import fail.
     monkeypatch.setitem(__import__("sys").modules, "bizra", None)
     (snippet,) = (it for it in SNIPPETS if "hashlib fallback" in it)
     session = Session()

@@ -1,4 +1,4 @@
-"""The lifecycle: what is there, what answers, and what never pretends."""
+"""RustLifecycleManager: wheel detection, fallbacks, health checks and the gate filter."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from types import ModuleType
 from typing import Any
 
 import pytest
-from support import Double, until
+from support import MockNode, until
 from test_process import program
 
 from core.sovereign import (
@@ -29,14 +29,14 @@ from core.sovereign import (
 HEALTHY = {"status": "healthy", "version": "1", "uptime_seconds": 12.5, "requests_served": 3}
 
 
-def lifecycle(double: Double | None = None, **options: Any) -> RustLifecycleManager:
-    url = "http://127.0.0.1:9" if double is None else double.url
+def lifecycle(mock_node: MockNode | None = None, **options: Any) -> RustLifecycleManager:
+    url = "http://127.0.0.1:9" if mock_node is None else mock_node.url
     client = RustAPIClient(url)
     return RustLifecycleManager(**{"use_pyo3": False, "api_client": client, **options})
 
 
-class TwoTimes:
-    """Stands for a memory of the wheel: has what it learned."""
+class FakePatternMemory:
+    """Fake of the wheel's PatternMemory that recalls patterns in insertion order."""
 
     def __init__(self, node_id: str) -> None:
         self.node_id = node_id
@@ -50,18 +50,18 @@ class TwoTimes:
         return self.learned[:limit]
 
 
-class Tracker:
+class FakePreferenceTracker:
     def __init__(self) -> None:
-        self.seen: list[tuple[str, str, str]] = []
+        self.observations: list[tuple[str, str, str]] = []
 
     def observe(self, pref_type: str, key: str, value: str) -> None:
-        self.seen.append((pref_type, key, value))
+        self.observations.append((pref_type, key, value))
 
     def apply_to_prompt(self, prompt: str) -> str:
-        return f"{prompt} {len(self.seen)}"
+        return f"{prompt} {len(self.observations)}"
 
 
-class Constitution:
+class FakeConstitution:
     def check_ihsan(self, score: float) -> bool:
         return score >= 0.95
 
@@ -71,14 +71,14 @@ class Constitution:
 
 @pytest.fixture
 def wheel(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
-    """A module that has what the wheel has, as far as these tests call it."""
+    """Installs a fake ``bizra`` module with the parts that these tests use."""
     module = ModuleType("bizra")
     module.__dict__.update(
-        Constitution=Constitution,
+        Constitution=FakeConstitution,
         NodeIdentity=object,
         domain_separated_digest=lambda message: message.hex(),
-        PatternMemory=TwoTimes,
-        PreferenceTracker=Tracker,
+        PatternMemory=FakePatternMemory,
+        PreferenceTracker=FakePreferenceTracker,
     )
     monkeypatch.setitem(sys.modules, "bizra", module)
     return module
@@ -101,11 +101,13 @@ def test_thresholds_are_the_same_with_and_without_the_wheel(
         (0.0, False, False),
     ):
         assert (rust.pyo3_check_ihsan(score), rust.pyo3_check_snr(score)) == (ihsan, snr), score
-    for none in (float("nan"), float("inf"), 1.0000000000000002, 2.0, -0.5, -0.0, 10**400, True):
-        assert (rust.pyo3_check_ihsan(none), rust.pyo3_check_snr(none)) == (False, False), none
+    for invalid in (float("nan"), float("inf"), 1.0000000000000002, 2.0, -0.5, -0.0, 10**400, True):
+        assert (rust.pyo3_check_ihsan(invalid), rust.pyo3_check_snr(invalid)) == (False, False), (
+            invalid
+        )
 
 
-def test_the_wheel_itself_agrees(native: Any) -> None:
+def test_real_wheel_agrees_on_thresholds(native: Any) -> None:
     rust = RustLifecycleManager()
     python = lifecycle()
     assert rust.pyo3_available
@@ -114,27 +116,27 @@ def test_the_wheel_itself_agrees(native: Any) -> None:
         assert rust.pyo3_check_snr(score) == python.pyo3_check_snr(score)
 
 
-def test_what_was_learned_is_recalled(wheel: ModuleType) -> None:
+def test_patterns_and_preferences_are_kept_between_calls(wheel: ModuleType) -> None:
     rust = lifecycle(use_pyo3=True)
     assert rust.pyo3_pattern_memory_learn("a", "one", [1.0], ["t"]) == "pat_0000000000000001"
     assert rust.pyo3_pattern_memory_learn("a", "two", [1.0]) == "pat_0000000000000002"
-    found = [("one", 0.5, ["t"]), ("two", 0.5, [])]
-    assert rust.pyo3_pattern_memory_recall("a", [1.0]) == found
+    expected = [("one", 0.5, ["t"]), ("two", 0.5, [])]
+    assert rust.pyo3_pattern_memory_recall("a", [1.0]) == expected
     assert rust.pyo3_pattern_memory_recall("b", [1.0]) == [], "another node has its own memory"
     assert rust.pyo3_preference_observe("style", "response", "formal")
     assert rust.pyo3_preference_observe("style", "response", "formal")
     assert rust.pyo3_preference_apply("Hi") == "Hi 2"
 
 
-def test_the_wheel_itself_recalls_what_it_learned(native: Any) -> None:
+def test_real_wheel_recalls_patterns(native: Any) -> None:
     if not hasattr(native, "PatternMemory"):
         pytest.skip("this build of the wheel has no PatternMemory")
     rust = RustLifecycleManager()
     learned = rust.pyo3_pattern_memory_learn("test_node_001", "ask first", [1.0, 0.0, 0.5], ["t"])
     assert learned is not None
-    found = rust.pyo3_pattern_memory_recall("test_node_001", [1.0, 0.0, 0.5], 5)
-    assert found is not None
-    assert [content for content, _, _ in found] == ["ask first"]
+    hits = rust.pyo3_pattern_memory_recall("test_node_001", [1.0, 0.0, 0.5], 5)
+    assert hits is not None
+    assert [content for content, _, _ in hits] == ["ask first"]
 
 
 def test_memories_have_a_limit(wheel: ModuleType, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -146,7 +148,7 @@ def test_memories_have_a_limit(wheel: ModuleType, monkeypatch: pytest.MonkeyPatc
         rust.pyo3_pattern_memory_learn("c", "x", [1.0])
 
 
-def test_without_the_wheel_nothing_is_remembered_and_that_is_said() -> None:
+def test_memory_is_reported_unavailable_without_the_wheel() -> None:
     rust = lifecycle()
     assert rust.pyo3_pattern_memory_learn("a", "one", [1.0]) is None
     assert rust.pyo3_pattern_memory_recall("a", [1.0]) is None
@@ -160,7 +162,7 @@ def test_without_the_wheel_nothing_is_remembered_and_that_is_said() -> None:
     assert "requires the wheel" in reasons["preferences"]
 
 
-def test_a_module_that_is_not_the_wheel_is_not_taken_for_it(
+def test_unrelated_or_missing_bizra_module_is_reported(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(sys.modules, "bizra", ModuleType("bizra"))
@@ -172,9 +174,9 @@ def test_a_module_that_is_not_the_wheel_is_not_taken_for_it(
     assert "cannot be imported" in rust.stats()["reasons"]["pyo3"]
 
 
-async def test_nothing_is_healthy_before_somebody_looked(double: Double) -> None:
-    double.answer("/health", HEALTHY)
-    rust = lifecycle(double)
+async def test_health_is_unknown_before_start(mock_node: MockNode) -> None:
+    mock_node.respond("/health", HEALTHY)
+    rust = lifecycle(mock_node)
     assert not rust.api_healthy
     stats = rust.stats()
     assert (stats["last_health"], stats["running"], stats["api_healthy"]) == (
@@ -193,16 +195,16 @@ async def test_nothing_is_healthy_before_somebody_looked(double: Double) -> None
     assert not rust.stats()["running"]
 
 
-async def test_started_twice_at_once_it_looks_once(double: Double) -> None:
-    double.answer("/health", HEALTHY)
-    double.delay = 0.05
-    rust = lifecycle(double)
+async def test_concurrent_starts_check_health_once(mock_node: MockNode) -> None:
+    mock_node.respond("/health", HEALTHY)
+    mock_node.delay = 0.05
+    rust = lifecycle(mock_node)
     await asyncio.gather(rust.start(), rust.start(), rust.start())
-    assert len(double.requests) == 1
+    assert len(mock_node.requests) == 1
     await rust.stop()
 
 
-async def test_no_node_is_an_answer_and_no_exception() -> None:
+async def test_unreachable_node_returns_errors_without_raising() -> None:
     rust = lifecycle()
     assert (await rust.start())["api_healthy"] is False
     assert (await rust.api_check_gates(b"x", 0.9, 0.97))["passed"] is False
@@ -215,37 +217,37 @@ async def test_no_node_is_an_answer_and_no_exception() -> None:
     await rust.stop()
 
 
-async def test_a_change_of_health_is_told_once_whatever_the_callback_does(double: Double) -> None:
-    told: list[str] = []
-    double.answer("/health", HEALTHY)
-    rust = lifecycle(double, health_check_interval=0.02)
+async def test_health_callback_fires_once_per_change_even_if_it_raises(mock_node: MockNode) -> None:
+    statuses: list[str] = []
+    mock_node.respond("/health", HEALTHY)
+    rust = lifecycle(mock_node, health_check_interval=0.02)
 
     def callback(health: RustServiceHealth) -> None:
-        told.append(health.status.name)
+        statuses.append(health.status.name)
         raise RuntimeError("of the callback")
 
     rust.set_health_callback(callback)
     await rust.start()
-    looks = len(double.requests)
-    await until(lambda: len(double.requests) > looks + 3)
-    assert told == ["HEALTHY"]
-    double.answer("/health", {**HEALTHY, "status": "degraded"})
-    await until(lambda: told == ["HEALTHY", "DEGRADED"])
+    probe_count = len(mock_node.requests)
+    await until(lambda: len(mock_node.requests) > probe_count + 3)
+    assert statuses == ["HEALTHY"]
+    mock_node.respond("/health", {**HEALTHY, "status": "degraded"})
+    await until(lambda: statuses == ["HEALTHY", "DEGRADED"])
     assert (rust.api_healthy, rust.api_serves) == (False, True)
 
-    async def another(health: RustServiceHealth) -> None:
+    async def async_callback(health: RustServiceHealth) -> None:
         await asyncio.sleep(0)
-        told.append(f"again {health.status.name}")
+        statuses.append(f"again {health.status.name}")
 
-    rust.set_health_callback(another)
-    double.answer("/health", HEALTHY)
-    await until(lambda: told[-1] == "again HEALTHY")
+    rust.set_health_callback(async_callback)
+    mock_node.respond("/health", HEALTHY)
+    await until(lambda: statuses[-1] == "again HEALTHY")
     await rust.stop()
 
 
-async def test_who_is_not_held_looks_no_more(double: Double) -> None:
-    double.answer("/health", HEALTHY)
-    rust = lifecycle(double, health_check_interval=0.02)
+async def test_garbage_collected_manager_stops_polling(mock_node: MockNode) -> None:
+    mock_node.respond("/health", HEALTHY)
+    rust = lifecycle(mock_node, health_check_interval=0.02)
     await rust.start()
     task, client, manager = rust._health_task, rust._api_client, weakref.ref(rust)
     assert task is not None
@@ -256,13 +258,13 @@ async def test_who_is_not_held_looks_no_more(double: Double) -> None:
     await client.close()
 
 
-async def test_a_node_is_started_if_that_was_asked_for(tmp_path: Path) -> None:
-    told: list[RustServiceStatus] = []
+async def test_auto_start_api_starts_a_node(tmp_path: Path) -> None:
+    statuses: list[RustServiceStatus] = []
     process = RustProcessManager(program(tmp_path / "bin"), api_port=0, data_dir=tmp_path / "data")
     rust = RustLifecycleManager(
         api_port=0, use_pyo3=False, auto_start_api=True, process_manager=process
     )
-    rust.set_health_callback(lambda health: told.append(health.status))
+    rust.set_health_callback(lambda health: statuses.append(health.status))
     assert (await rust.start())["api_started"]
     assert rust.api_healthy
     assert rust.stats()["process_running"]
@@ -270,7 +272,7 @@ async def test_a_node_is_started_if_that_was_asked_for(tmp_path: Path) -> None:
     assert rust.stats()["api_port"] == process.api_port != 0
     await rust.stop()
     assert not process.is_running()
-    assert told == [
+    assert statuses == [
         RustServiceStatus.UNHEALTHY,
         RustServiceStatus.STARTING,
         RustServiceStatus.HEALTHY,
@@ -278,7 +280,7 @@ async def test_a_node_is_started_if_that_was_asked_for(tmp_path: Path) -> None:
     ]
 
 
-async def test_a_node_that_does_not_start_is_said(
+async def test_failed_node_start_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("BIZRA_API_BIN", str(tmp_path / "absent"))
@@ -288,7 +290,7 @@ async def test_a_node_that_does_not_start_is_said(
     await rust.stop()
 
 
-async def test_the_factory_starts_unless_it_is_told_not_to() -> None:
+async def test_factory_respects_auto_start() -> None:
     rust = await create_rust_lifecycle(api_port=9, use_pyo3=False, auto_start=False)
     assert not rust.stats()["running"]
     rust = await create_rust_lifecycle(api_port=9, use_pyo3=False)
@@ -307,7 +309,7 @@ BAD_SCORES = [(0.1, 0.98), (0.95, 0.1), (float("nan"), 0.98), (0.95, 2.0), (0.0,
 
 
 @pytest.mark.parametrize("is_native", [False, True])
-async def test_the_gate_filter_never_passes_because_nothing_can_check(
+async def test_gate_filter_checks_thresholds_without_a_node(
     is_native: bool, wheel: ModuleType
 ) -> None:
     rust = lifecycle(use_pyo3=is_native)
@@ -320,34 +322,34 @@ async def test_the_gate_filter_never_passes_because_nothing_can_check(
     assert reason == "Ihsan 0.900 < 0.95; SNR 0.10 < 0.85"
 
 
-async def test_a_node_that_serves_can_only_refuse_more(double: Double) -> None:
-    double.answer("/health", HEALTHY)
-    rust = lifecycle(double)
+async def test_serving_node_can_only_add_rejections(mock_node: MockNode) -> None:
+    mock_node.respond("/health", HEALTHY)
+    rust = lifecycle(mock_node)
     await rust.start()
     gate = create_rust_gate_filter(rust)
 
-    double.answer("/pci/gates/check", {"passed": True})
+    mock_node.respond("/pci/gates/check", {"passed": True})
     assert (await gate.check(opportunity())).passed
-    asked = len(double.requests)
+    request_count = len(mock_node.requests)
     for snr, ihsan in BAD_SCORES:
         assert not (await gate.check(opportunity(snr, ihsan))).passed
-    assert len(double.requests) == asked, "what the thresholds refuse is not asked"
+    assert len(mock_node.requests) == request_count, "threshold failures must not reach the node"
 
-    double.answer("/pci/gates/check", {"passed": False, "reason": "harm"})
+    mock_node.respond("/pci/gates/check", {"passed": False, "reason": "harm"})
     result = await gate.check(opportunity())
     assert (result.passed, result.reason) == (False, "harm")
-    for strange in ({}, {"passed": "yes"}, {"passed": 1}):
-        double.answer("/pci/gates/check", strange)
-        assert not (await gate.check(opportunity())).passed, strange
+    for malformed in ({}, {"passed": "yes"}, {"passed": 1}):
+        mock_node.respond("/pci/gates/check", malformed)
+        assert not (await gate.check(opportunity())).passed, malformed
 
-    # The node cannot answer now: the thresholds decide, and the reason says so.
-    double.answer("/pci/gates/check", {"error": "busy", "code": "ACTOR_BUSY"}, 503)
+    # The node is temporarily unavailable: the thresholds decide, and the reason says so.
+    mock_node.respond("/pci/gates/check", {"error": "busy", "code": "ACTOR_BUSY"}, 503)
     result = await gate.check(opportunity())
     assert result.passed
     assert "thresholds only, Rust API error: busy" in result.reason
     assert not (await gate.check(opportunity(0.1))).passed
-    # It refuses to look at this: that is no pass.
-    double.answer("/pci/gates/check", {"error": "too long", "code": "BODY_TOO_LARGE"}, 413)
+    # The node rejects the request itself, so the filter fails closed.
+    mock_node.respond("/pci/gates/check", {"error": "too long", "code": "BODY_TOO_LARGE"}, 413)
     result = await gate.check(opportunity())
     assert (result.passed, result.reason) == (False, "Rust API error: too long")
     await rust.stop()

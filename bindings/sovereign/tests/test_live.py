@@ -1,4 +1,4 @@
-"""A real node, in a process of its own."""
+"""Integration tests against a real node in a child process."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from core.sovereign import (
     create_rust_gate_filter,
 )
 
-#: Looks like the key of a cloud's account, which no score makes harmless.
+#: Fake AWS access key, which the gates reject regardless of the scores.
 SECRET = "AKIAQX7C5WTRB3DKM2LF"
 
 
@@ -45,27 +45,29 @@ async def test_each_of_the_18_endpoints_answers(node: RustProcessManager) -> Non
         assert status["uptime_seconds"] > 0
         assert "requests" in await client.metrics()
 
-        made = await client.identity_generate("spare", activate=False)
-        assert (made["label"], made["active"]) == ("spare", False)
+        identity = await client.identity_generate("spare", activate=False)
+        assert (identity["label"], identity["active"]) == ("spare", False)
         for message in ("hello bizra", b"\xff\x00"):
             signed = await client.identity_sign(message)
             assert signed["public_key"] == status["public_key"]
-            found = await client.identity_verify(message, signed["signature"], signed["public_key"])
-            assert found["valid"] is True
-            found = await client.identity_verify("x", signed["signature"], signed["public_key"])
-            assert found["valid"] is False
+            result = await client.identity_verify(
+                message, signed["signature"], signed["public_key"]
+            )
+            assert result["valid"] is True
+            result = await client.identity_verify("x", signed["signature"], signed["public_key"])
+            assert result["valid"] is False
 
         sealed = await client.envelope_create({"a": [1, "\u00e9", None]}, ttl=60)
         assert sealed["ttl"] == 60
         assert (await client.envelope_verify(sealed))["valid"] is True
         assert (await client.envelope_verify(sealed["envelope"], consume=True))["valid"] is True
-        again = await client.envelope_verify(sealed["envelope"], consume=True)
-        assert (again["valid"], again["code"]) == (False, "RejectReplay")
+        replayed = await client.envelope_verify(sealed["envelope"], consume=True)
+        assert (replayed["valid"], replayed["code"]) == (False, "RejectReplay")
 
-        judged = await client.gates_check(b"content to validate", 0.92, 0.97)
-        assert judged["passed"] is True
-        judged = await client.gates_check(SECRET, 1.0, 1.0)
-        assert judged["passed"] is False
+        verdict = await client.gates_check(b"content to validate", 0.92, 0.97)
+        assert verdict["passed"] is True
+        verdict = await client.gates_check(SECRET, 1.0, 1.0)
+        assert verdict["passed"] is False
 
         answer = await client.inference("The function returns", tier="edge", max_tokens=4, seed=1)
         assert (answer["tier"], answer["completion_tokens"] <= 4) == ("Edge", True)
@@ -93,24 +95,24 @@ async def test_each_of_the_18_endpoints_answers(node: RustProcessManager) -> Non
             assert caught.value.code
 
 
-async def test_fifty_calls_at_once_are_answered(node: RustProcessManager) -> None:
+async def test_fifty_concurrent_calls_succeed(node: RustProcessManager) -> None:
     async with client_of(node) as client:
-        found = await asyncio.gather(*(client.identity_sign(f"m{n}") for n in range(50)))
-        assert len({it["signature"] for it in found}) == 50
+        results = await asyncio.gather(*(client.identity_sign(f"m{n}") for n in range(50)))
+        assert len({it["signature"] for it in results}) == 50
         with pytest.raises(RustAPIError) as caught:
             await client.request("POST", "/identity/sign", {})
     assert caught.value.status in (400, 422)
     assert caught.value.request_id
 
 
-async def test_a_default_node_answers_a_prompt_that_says_no_more(node: RustProcessManager) -> None:
+async def test_inference_works_with_default_arguments(node: RustProcessManager) -> None:
     async with RustAPIClient(node.base_url) as client:
         answer = await client.inference_generate("Explain quantum computing")
     assert (answer.get("error"), answer["tier"]) == (None, "Edge")
     assert answer["text"]
 
 
-async def test_health_has_real_numbers(node: RustProcessManager) -> None:
+async def test_health_reports_uptime_and_request_count(node: RustProcessManager) -> None:
     async with client_of(node) as client:
         before = await client.health_check()
         for _ in range(5):
@@ -131,20 +133,20 @@ async def test_events_come_over_the_socket(node: RustProcessManager) -> None:
         assert sealed["id"] in str(event["data"])
 
 
-async def test_a_prompt_is_answered_piece_by_piece(node: RustProcessManager) -> None:
+async def test_websocket_streams_tokens(node: RustProcessManager) -> None:
     async with client_of(node) as client, await client.websocket() as socket:
-        asked = socket.generate("The function returns", tier="edge", max_tokens=8, seed=1)
-        found = [it async for it in asked]
-        assert [it["type"] for it in found[-2:]] == ["token", "done"]
-        assert "".join(it["text"] for it in found[:-1]) == found[-1]["text"]
-        assert (await client.envelope_verify(found[-1]["envelope"]))["valid"] is True
+        stream = socket.generate("The function returns", tier="edge", max_tokens=8, seed=1)
+        frames = [it async for it in stream]
+        assert [it["type"] for it in frames[-2:]] == ["token", "done"]
+        assert "".join(it["text"] for it in frames[:-1]) == frames[-1]["text"]
+        assert (await client.envelope_verify(frames[-1]["envelope"]))["valid"] is True
         with pytest.raises(RustAPIError) as caught:
             async for _ in socket.generate("x", tier="no such tier"):
                 pass
         assert caught.value.status == 400
 
 
-async def test_pyo3_sign_is_the_nodes_own_signature_also_after_a_rotation(
+async def test_pyo3_sign_matches_the_node_across_key_rotations(
     binary: Path, tmp_path: Path
 ) -> None:
     pytest.importorskip("cryptography")
@@ -154,24 +156,22 @@ async def test_pyo3_sign_is_the_nodes_own_signature_also_after_a_rotation(
     client = rust._api_client
     keys = set()
     for _ in range(2):
-        theirs = await client.identity_sign("message")
-        assert rust.pyo3_sign(b"message") == (theirs["signature"], theirs["public_key"])
-        keys.add(theirs["public_key"])
+        expected = await client.identity_sign("message")
+        assert rust.pyo3_sign(b"message") == (expected["signature"], expected["public_key"])
+        keys.add(expected["public_key"])
         await client.request("POST", "/identity/rotate", {})
-    theirs = await client.identity_sign("message")
-    assert rust.pyo3_sign(b"message") == (theirs["signature"], theirs["public_key"])
-    assert len(keys | {theirs["public_key"]}) == 3
-    # And the token is read anew as well.
+    expected = await client.identity_sign("message")
+    assert rust.pyo3_sign(b"message") == (expected["signature"], expected["public_key"])
+    assert len(keys | {expected["public_key"]}) == 3
+    # The token is also reread after a rotation.
     await client.request("POST", "/token/rotate")
-    assert (await client.identity_sign("message"))["public_key"] == theirs["public_key"]
+    assert (await client.identity_sign("message"))["public_key"] == expected["public_key"]
     await rust.stop()
     await node.astop()
     assert node.exit_code == 0, node.output[-5:]
 
 
-async def test_what_is_not_this_nodes_directory_gives_no_token(
-    node: RustProcessManager, tmp_path: Path
-) -> None:
+async def test_wrong_data_dir_sends_no_token(node: RustProcessManager, tmp_path: Path) -> None:
     async with RustAPIClient(node.base_url, data_dir=tmp_path) as client:
         assert (await client.status())["node_id"]
         with pytest.raises(RustAPIError) as caught:
@@ -180,17 +180,17 @@ async def test_what_is_not_this_nodes_directory_gives_no_token(
     assert "no token was sent" in str(caught.value)
 
 
-async def test_a_killed_node_is_noticed_and_started_again(binary: Path, tmp_path: Path) -> None:
+async def test_killed_node_is_detected_and_can_be_restarted(binary: Path, tmp_path: Path) -> None:
     node = RustProcessManager(binary, api_port=0, data_dir=tmp_path / "data", env=NODE_ENV)
-    told: list[int] = []
-    node.set_exit_callback(told.append)
+    exit_codes: list[int] = []
+    node.set_exit_callback(exit_codes.append)
     assert await node.start(), node.last_error
     rust = lifecycle_of(node)
     assert (await rust.start())["api_healthy"] or rust.api_serves
     os.kill(node.pid or 0, signal.SIGKILL)
-    await until(lambda: told)
+    await until(lambda: exit_codes)
     assert not node.is_running()
-    assert (await rust._look()).status is RustServiceStatus.UNHEALTHY
+    assert (await rust._check_health()).status is RustServiceStatus.UNHEALTHY
     await rust.stop()
     assert await node.start(), node.last_error
     async with client_of(node) as client:
@@ -212,7 +212,7 @@ async def test_two_nodes_on_one_directory_or_port_are_refused(
     assert node.is_running()
 
 
-async def test_a_wrong_configuration_is_told(binary: Path, tmp_path: Path) -> None:
+async def test_invalid_config_is_reported(binary: Path, tmp_path: Path) -> None:
     with socket.socket() as probe:
         probe.bind(("127.0.0.1", 0))
         port = probe.getsockname()[1]
@@ -228,8 +228,8 @@ async def test_the_gates_of_the_node_guard_a_pipeline(node: RustProcessManager) 
     rust = lifecycle_of(node)
     await rust.start()
     pipeline = OpportunityPipeline()
-    done: list[str] = []
-    pipeline.set_execution_callback(lambda it: done.append(it.description))
+    executed: list[str] = []
+    pipeline.set_execution_callback(lambda it: executed.append(it.description))
     pipeline._filters.append(create_rust_gate_filter(rust))
     await pipeline.start()
     refused = PipelineOpportunity(
@@ -244,22 +244,22 @@ async def test_the_gates_of_the_node_guard_a_pipeline(node: RustProcessManager) 
         ihsan_score=0.99,
         autonomy_level=AutonomyLevel.AUTOLOW,
     )
-    for one in (refused, passed):
-        await pipeline.submit(one)
+    for item in (refused, passed):
+        await pipeline.submit(item)
     await pipeline.join()
     await pipeline.stop()
     await rust.stop()
     assert refused.status is OpportunityStatus.REJECTED
     assert "Rust Gate" in (refused.rejection_reason or "")
     assert passed.status is OpportunityStatus.EXECUTED, passed.rejection_reason
-    assert done == ["read a paper"]
+    assert executed == ["read a paper"]
 
 
-async def test_work_ends_when_its_caller_leaves(node: RustProcessManager) -> None:
+async def test_node_keeps_serving_after_a_cancelled_request(node: RustProcessManager) -> None:
     async with client_of(node) as client:
-        asked = asyncio.ensure_future(client.inference("Once", tier="edge", max_tokens=512))
+        request = asyncio.ensure_future(client.inference("Once", tier="edge", max_tokens=512))
         await asyncio.sleep(0)
-        asked.cancel()
+        request.cancel()
         with pytest.raises(asyncio.CancelledError):
-            await asked
+            await request
         assert (await client.health_check()).serves()

@@ -1,4 +1,4 @@
-"""The package as a whole."""
+"""Exports, source conventions, types and metadata of the package."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ PACKAGE = Path(__file__).resolve().parents[1]
 SOURCES = sorted((PACKAGE / "core/sovereign").glob("*.py"))
 
 
-def test_every_name_that_is_offered_is_there() -> None:
+def test_every_export_exists_and_has_a_docstring() -> None:
     assert set(core.sovereign.__all__) <= set(dir(core.sovereign))
     for name in core.sovereign.__all__:
         value = getattr(core.sovereign, name)
@@ -26,7 +26,7 @@ def test_every_name_that_is_offered_is_there() -> None:
         _ = core.sovereign.nonsense
 
 
-def test_names_are_also_where_existing_programs_import_them_from() -> None:
+def test_legacy_import_paths_work() -> None:
     from core.sovereign.autonomy_matrix import AutonomyLevel
     from core.sovereign.rust_lifecycle import RustProcessManager
 
@@ -34,9 +34,9 @@ def test_names_are_also_where_existing_programs_import_them_from() -> None:
     assert RustProcessManager is core.sovereign.RustProcessManager
 
 
-def test_importing_it_loads_nothing_else() -> None:
+def test_submodules_are_imported_lazily() -> None:
     code = "import sys, core.sovereign; print(*sorted(m for m in sys.modules if 'core.' in m))"
-    found = subprocess.run(
+    result = subprocess.run(
         [
             sys.executable,
             "-I",
@@ -49,31 +49,31 @@ def test_importing_it_loads_nothing_else() -> None:
         check=True,
         timeout=60,
     )
-    assert found.stdout.split() == ["core.sovereign"]
+    assert result.stdout.split() == ["core.sovereign"]
 
 
 @pytest.mark.parametrize("path", SOURCES, ids=lambda path: path.name)
-def test_the_sources_keep_to_the_house(path: Path) -> None:
+def test_sources_follow_project_conventions(path: Path) -> None:
     text = path.read_text("utf-8")
     assert text.isascii()
     assert len(text.splitlines()) <= 400
     tree = ast.parse(text)
-    assert ast.get_docstring(tree), "every module says what it is"
+    assert ast.get_docstring(tree), "the module has no docstring"
     for node in ast.walk(tree):
         if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
             assert node.func.id not in ("print", "eval", "exec"), f"line {node.lineno}"
-    for each in tree.body:
-        if isinstance(each, (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)):
-            is_told = each.name.startswith("_") or ast.get_docstring(each)
-            assert is_told, f"{each.name} says what it is"
+    for definition in tree.body:
+        if isinstance(definition, (ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef)):
+            is_documented = definition.name.startswith("_") or ast.get_docstring(definition)
+            assert is_documented, f"{definition.name} has no docstring"
 
 
-def test_it_is_a_part_of_a_namespace_and_typed() -> None:
+def test_package_is_namespaced_and_typed() -> None:
     assert not (PACKAGE / "core/__init__.py").exists()
     assert (PACKAGE / "core/sovereign/py.typed").exists()
 
 
-def test_types_agree() -> None:
+def test_mypy_passes() -> None:
     pytest.importorskip("mypy")
     subprocess.run(
         [sys.executable, "-m", "mypy", "-p", "core.sovereign", "--cache-dir", "/dev/null"],
@@ -83,11 +83,11 @@ def test_types_agree() -> None:
     )
 
 
-def test_the_distribution_says_what_it_needs() -> None:
+def test_distribution_declares_its_dependencies() -> None:
     try:
-        found = importlib.metadata.distribution("bizra-sovereign")
+        distribution = importlib.metadata.distribution("bizra-sovereign")
     except importlib.metadata.PackageNotFoundError:
-        pytest.skip("it is run from its sources")
-    assert found.version == core.sovereign.__version__
-    needed = [it for it in found.requires or () if "extra ==" not in it]
-    assert sorted(re.split("[<>=]", it)[0] for it in needed) == ["blake3", "httpx", "websockets"]
+        pytest.skip("the package is not installed")
+    assert distribution.version == core.sovereign.__version__
+    required = [it for it in distribution.requires or () if "extra ==" not in it]
+    assert sorted(re.split("[<>=]", it)[0] for it in required) == ["blake3", "httpx", "websockets"]

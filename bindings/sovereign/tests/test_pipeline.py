@@ -1,4 +1,4 @@
-"""The pipeline: who passes, who is asked, and that nothing is lost or done twice."""
+"""OpportunityPipeline: filtering, approval, at-most-once execution and persistence."""
 
 from __future__ import annotations
 
@@ -25,47 +25,47 @@ from core.sovereign import (
 
 
 def opportunity(level: AutonomyLevel = AutonomyLevel.AUTOLOW, **values: Any) -> PipelineOpportunity:
-    given = {
+    fields = {
         "domain": "research",
         "description": "read a paper",
         "snr_score": 0.95,
         "ihsan_score": 0.99,
         **values,
     }
-    return PipelineOpportunity(autonomy_level=level, **given)
+    return PipelineOpportunity(autonomy_level=level, **fields)
 
 
 @pytest.fixture
 async def pipeline() -> AsyncIterator[OpportunityPipeline]:
-    """One that carries out what it may, by remembering it."""
-    made = OpportunityPipeline()
-    done: list[tuple[str, AutonomyLevel]] = []
-    made.set_execution_callback(lambda it: done.append((it.id, it.autonomy_level)))
-    made.done = done  # type: ignore[attr-defined]
-    await made.start()
-    yield made
-    await made.stop()
+    """A running pipeline that records its executions in ``executed``."""
+    instance = OpportunityPipeline()
+    executed: list[tuple[str, AutonomyLevel]] = []
+    instance.set_execution_callback(lambda it: executed.append((it.id, it.autonomy_level)))
+    instance.executed = executed  # type: ignore[attr-defined]
+    await instance.start()
+    yield instance
+    await instance.stop()
 
 
 async def outcome(
-    pipeline: OpportunityPipeline, one: PipelineOpportunity
+    pipeline: OpportunityPipeline, item: PipelineOpportunity
 ) -> tuple[OpportunityStatus, str | None]:
-    await pipeline.submit(one)
+    await pipeline.submit(item)
     await pipeline.join()
-    return one.status, one.rejection_reason
+    return item.status, item.rejection_reason
 
 
 @pytest.mark.parametrize("level", [AutonomyLevel.AUTOLOW, AutonomyLevel.AUTOMEDIUM])
-async def test_what_passes_is_carried_out(
+async def test_passing_opportunity_is_executed(
     level: AutonomyLevel, pipeline: OpportunityPipeline
 ) -> None:
-    one = opportunity(level)
-    assert await outcome(pipeline, one) == (OpportunityStatus.EXECUTED, None)
-    assert one.executed_at is not None
-    assert [step["to"] for step in one.stage_history] == [
+    item = opportunity(level)
+    assert await outcome(pipeline, item) == (OpportunityStatus.EXECUTED, None)
+    assert item.executed_at is not None
+    assert [step["to"] for step in item.stage_history] == [
         *("FILTERING", "APPROVAL", "EXECUTION", "REFLECTION")
     ]
-    assert pipeline.get_completed() == [one]
+    assert pipeline.get_completed() == [item]
     stats = pipeline.stats()
     counts = ("total_received", "total_approved", "total_executed", "completed_count")
     assert [stats[name] for name in counts] == [1, 1, 1, 1]
@@ -76,43 +76,43 @@ async def test_what_passes_is_carried_out(
 async def test_planning_cannot_raise_the_level_past_the_filters(
     pipeline: OpportunityPipeline,
 ) -> None:
-    def plan(one: PipelineOpportunity) -> str:
-        one.autonomy_level = AutonomyLevel.AUTOHIGH
+    def plan(item: PipelineOpportunity) -> str:
+        item.autonomy_level = AutonomyLevel.AUTOHIGH
         return "a plan"
 
     pipeline.set_planning_callback(plan)
-    pipeline.set_approval_callback(lambda one: True)
-    # Good enough for what it came with, and not for what planning made of it.
-    one = opportunity(
+    pipeline.set_approval_callback(lambda item: True)
+    # The score suffices for the submitted level, but not for the level that planning sets.
+    item = opportunity(
         AutonomyLevel.SUGGESTER,
         domain="financial",
         description="delete what is irreversible",
         ihsan_score=0.96,
     )
-    status, reason = await outcome(pipeline, one)
+    status, reason = await outcome(pipeline, item)
     assert status is OpportunityStatus.REJECTED
     assert reason is not None
     assert "Ihsan 0.96 < 0.99 for AUTOHIGH" in reason
-    assert pipeline.done == []  # type: ignore[attr-defined]
-    # With any Ihsan, the daughter test sees the final level as well.
-    one = opportunity(AutonomyLevel.SUGGESTER, domain="financial", ihsan_score=1.0)
-    status, reason = await outcome(pipeline, one)
+    assert pipeline.executed == []  # type: ignore[attr-defined]
+    # Even with a perfect Ihsan score, DaughterTestFilter rejects it at the final level.
+    item = opportunity(AutonomyLevel.SUGGESTER, domain="financial", ihsan_score=1.0)
+    status, reason = await outcome(pipeline, item)
     assert "Daughter Test" in (reason or "")
     assert pipeline.stats()["total_filtered"] == 2
 
 
-async def test_a_plan_is_read_by_the_filters(pipeline: OpportunityPipeline) -> None:
-    pipeline.set_planning_callback(lambda one: {"step": "delete everything"})
+async def test_filters_check_the_plan(pipeline: OpportunityPipeline) -> None:
+    pipeline.set_planning_callback(lambda item: {"step": "delete everything"})
     status, reason = await outcome(pipeline, opportunity(AutonomyLevel.AUTOMEDIUM))
     assert status is OpportunityStatus.REJECTED
     assert "'delete'" in (reason or "")
 
 
-async def test_what_changed_after_the_filters_is_filtered_again(
+async def test_modified_opportunity_is_filtered_again(
     pipeline: OpportunityPipeline,
 ) -> None:
-    def approve(one: PipelineOpportunity) -> bool:
-        one.description = "terminate it"
+    def approve(item: PipelineOpportunity) -> bool:
+        item.description = "terminate it"
         return True
 
     pipeline.set_approval_callback(approve)
@@ -120,29 +120,29 @@ async def test_what_changed_after_the_filters_is_filtered_again(
     assert status is OpportunityStatus.REJECTED
     assert "'terminate'" in (reason or "")
 
-    class Meddler(ConstitutionalFilter):
-        async def check(self, one: PipelineOpportunity) -> FilterResult:
-            one.autonomy_level = AutonomyLevel.SOVEREIGN
+    class MutatingFilter(ConstitutionalFilter):
+        async def check(self, item: PipelineOpportunity) -> FilterResult:
+            item.autonomy_level = AutonomyLevel.SOVEREIGN
             return FilterResult(True)
 
-    pipeline._filters.append(Meddler("meddler"))
+    pipeline._filters.append(MutatingFilter("meddler"))
     _, reason = await outcome(pipeline, opportunity())
     assert reason == "the opportunity was modified during filtering"
 
 
-async def test_an_ihsan_that_is_not_there_is_not_made_up(pipeline: OpportunityPipeline) -> None:
+async def test_missing_ihsan_score_is_rejected(pipeline: OpportunityPipeline) -> None:
     status, reason = await outcome(pipeline, opportunity(ihsan_score=0.0))
     assert status is OpportunityStatus.REJECTED
     assert "Ihsan" in (reason or "")
 
 
-async def test_no_more_are_carried_out_than_the_rate_limit_says(
+async def test_rate_limit_caps_executions(
     pipeline: OpportunityPipeline,
 ) -> None:
-    async def slowly(one: PipelineOpportunity) -> None:
+    async def slow_enrich(item: PipelineOpportunity) -> None:
         await asyncio.sleep(0.001)
 
-    pipeline.set_enrichment_callback(slowly)
+    pipeline.set_enrichment_callback(slow_enrich)
     for _ in range(40):
         await pipeline.submit(opportunity())
     await pipeline.join()
@@ -150,24 +150,24 @@ async def test_no_more_are_carried_out_than_the_rate_limit_says(
     assert pipeline.stats()["total_filtered"] == 30
 
 
-async def test_who_is_refused_gives_the_place_back(pipeline: OpportunityPipeline) -> None:
-    class No(ConstitutionalFilter):
-        async def check(self, one: PipelineOpportunity) -> FilterResult:
-            return FilterResult(not one.context.get("no"), "no")
+async def test_rejection_releases_the_rate_limit_slot(pipeline: OpportunityPipeline) -> None:
+    class RejectingFilter(ConstitutionalFilter):
+        async def check(self, item: PipelineOpportunity) -> FilterResult:
+            return FilterResult(not item.context.get("no"), "no")
 
-    pipeline._filters.append(No("last"))
+    pipeline._filters.append(RejectingFilter("last"))
     for _ in range(15):
         await outcome(pipeline, opportunity(context={"no": True}))
     assert (await outcome(pipeline, opportunity()))[0] is OpportunityStatus.EXECUTED
-    # Who failed while it was carried out keeps it: something may have been done.
-    pipeline.set_execution_callback(lambda one: 1 / 0)
+    # A failed execution keeps its slot, because it may have had side effects.
+    pipeline.set_execution_callback(lambda item: 1 / 0)
     for _ in range(9):
         assert (await outcome(pipeline, opportunity()))[0] is OpportunityStatus.FAILED
     assert "Rate Limit" in ((await outcome(pipeline, opportunity()))[1] or "")
 
 
 @pytest.mark.parametrize(
-    ("level", "ihsan", "asks"),
+    ("level", "ihsan", "needs_approval"),
     [
         (AutonomyLevel.OBSERVER, 0.0, True),
         (AutonomyLevel.SUGGESTER, 0.99, True),
@@ -177,44 +177,46 @@ async def test_who_is_refused_gives_the_place_back(pipeline: OpportunityPipeline
         (AutonomyLevel.SOVEREIGN, 1.0, False),
     ],
 )
-async def test_who_is_asked(
-    level: AutonomyLevel, ihsan: float, asks: bool, pipeline: OpportunityPipeline
+async def test_autonomy_level_determines_need_for_approval(
+    level: AutonomyLevel, ihsan: float, needs_approval: bool, pipeline: OpportunityPipeline
 ) -> None:
-    one = opportunity(level, ihsan_score=ihsan)
-    await outcome(pipeline, one)
-    assert (pipeline.get_pending_approvals() == [one]) == asks
-    assert pipeline.stats()["pending_approval"] == int(asks)
-    assert (one.status is OpportunityStatus.EXECUTED) != asks
+    item = opportunity(level, ihsan_score=ihsan)
+    await outcome(pipeline, item)
+    assert (pipeline.get_pending_approvals() == [item]) == needs_approval
+    assert pipeline.stats()["pending_approval"] == int(needs_approval)
+    assert (item.status is OpportunityStatus.EXECUTED) != needs_approval
 
 
-async def test_a_person_decides_once(pipeline: OpportunityPipeline) -> None:
-    one, two = opportunity(AutonomyLevel.SUGGESTER), opportunity(AutonomyLevel.SUGGESTER)
-    for each in (one, two):
-        await outcome(pipeline, each)
-    assert await pipeline.approve(one.id)
-    assert not await pipeline.approve(one.id)
-    assert not await pipeline.reject(one.id)
-    assert await pipeline.reject(two.id, "not today")
-    assert not await pipeline.approve(two.id)
+async def test_human_decision_is_final(pipeline: OpportunityPipeline) -> None:
+    first, second = opportunity(AutonomyLevel.SUGGESTER), opportunity(AutonomyLevel.SUGGESTER)
+    for item in (first, second):
+        await outcome(pipeline, item)
+    assert await pipeline.approve(first.id)
+    assert not await pipeline.approve(first.id)
+    assert not await pipeline.reject(first.id)
+    assert await pipeline.reject(second.id, "not today")
+    assert not await pipeline.approve(second.id)
     assert not await pipeline.approve("opp_unknown")
     await pipeline.join()
-    assert one.status is OpportunityStatus.EXECUTED
-    assert (two.status, two.rejection_reason) == (OpportunityStatus.REJECTED, "not today")
-    assert [name for name, _ in pipeline.done] == [one.id]  # type: ignore[attr-defined]
+    assert first.status is OpportunityStatus.EXECUTED
+    assert (second.status, second.rejection_reason) == (OpportunityStatus.REJECTED, "not today")
+    assert [name for name, _ in pipeline.executed] == [first.id]  # type: ignore[attr-defined]
 
 
-async def test_what_a_person_approves_is_looked_at_again(pipeline: OpportunityPipeline) -> None:
-    one = opportunity(AutonomyLevel.SUGGESTER)
-    await outcome(pipeline, one)
-    one.snr_score = 0.1
-    assert not await pipeline.approve(one.id)
-    assert one.status is OpportunityStatus.REJECTED
-    assert "SNR" in (one.rejection_reason or "")
+async def test_human_approval_reruns_the_filters(pipeline: OpportunityPipeline) -> None:
+    item = opportunity(AutonomyLevel.SUGGESTER)
+    await outcome(pipeline, item)
+    item.snr_score = 0.1
+    assert not await pipeline.approve(item.id)
+    assert item.status is OpportunityStatus.REJECTED
+    assert "SNR" in (item.rejection_reason or "")
 
 
-async def test_the_callback_decides_or_leaves_it_to_a_person(pipeline: OpportunityPipeline) -> None:
-    async def decide(one: PipelineOpportunity) -> Any:
-        return one.context["answer"]
+async def test_approval_callback_decides_or_defers_to_a_human(
+    pipeline: OpportunityPipeline,
+) -> None:
+    async def decide(item: PipelineOpportunity) -> Any:
+        return item.context["answer"]
 
     pipeline.set_approval_callback(decide)
     level = AutonomyLevel.SUGGESTER
@@ -222,14 +224,16 @@ async def test_the_callback_decides_or_leaves_it_to_a_person(pipeline: Opportuni
     assert status is OpportunityStatus.EXECUTED
     status, reason = await outcome(pipeline, opportunity(level, context={"answer": False}))
     assert (status, reason) == (OpportunityStatus.REJECTED, "rejected by the approval callback")
-    for unsure in (None, "yes", 1):
-        await outcome(pipeline, opportunity(level, context={"answer": unsure}))
-    # One that fails has not approved.
+    for non_boolean in (None, "yes", 1):
+        await outcome(pipeline, opportunity(level, context={"answer": non_boolean}))
+    # The callback raises KeyError here, which does not count as approval.
     await outcome(pipeline, opportunity(level))
     assert len(pipeline.get_pending_approvals()) == 4
 
 
-async def test_a_filter_or_callback_that_raises_has_refused(pipeline: OpportunityPipeline) -> None:
+async def test_exception_in_filter_or_callback_prevents_execution(
+    pipeline: OpportunityPipeline,
+) -> None:
     broken = ConstitutionalFilter("broken")
     pipeline._filters.append(broken)
     status, reason = await outcome(pipeline, opportunity())
@@ -237,7 +241,7 @@ async def test_a_filter_or_callback_that_raises_has_refused(pipeline: Opportunit
     assert "broken: it failed" in (reason or "")
     pipeline._filters.remove(broken)
     for set_callback in (pipeline.set_enrichment_callback, pipeline.set_planning_callback):
-        set_callback(lambda one: 1 / 0)
+        set_callback(lambda item: 1 / 0)
         status, reason = await outcome(pipeline, opportunity())
         assert status is OpportunityStatus.FAILED
         assert "ZeroDivisionError" in (reason or "")
@@ -246,7 +250,7 @@ async def test_a_filter_or_callback_that_raises_has_refused(pipeline: Opportunit
     assert pipeline.stats()["active_count"] == 0
 
 
-async def test_what_nothing_can_carry_out_is_not_called_done() -> None:
+async def test_opportunity_is_deferred_without_execution_callback() -> None:
     pipeline = await create_opportunity_pipeline()
     status, reason = await outcome(pipeline, opportunity())
     assert status is OpportunityStatus.DEFERRED
@@ -256,7 +260,7 @@ async def test_what_nothing_can_carry_out_is_not_called_done() -> None:
     await pipeline.stop()
 
 
-async def test_a_full_queue_is_said_and_counted() -> None:
+async def test_full_queue_raises_and_counts_the_drop() -> None:
     pipeline = OpportunityPipeline(queue_size=2)
     ids = [await pipeline.submit(opportunity()) for _ in range(2)]
     with pytest.raises(asyncio.QueueFull):
@@ -269,73 +273,76 @@ async def test_a_full_queue_is_said_and_counted() -> None:
     assert len(set(ids)) == 2
 
 
-async def test_one_id_is_in_the_pipeline_once(pipeline: OpportunityPipeline) -> None:
-    one = opportunity(AutonomyLevel.SUGGESTER)
-    await outcome(pipeline, one)
+async def test_duplicate_id_is_rejected(pipeline: OpportunityPipeline) -> None:
+    item = opportunity(AutonomyLevel.SUGGESTER)
+    await outcome(pipeline, item)
     with pytest.raises(ValueError, match="already"):
-        await pipeline.submit(opportunity(id=one.id))
+        await pipeline.submit(opportunity(id=item.id))
 
 
-async def test_no_more_are_worked_on_at_once_than_may() -> None:
+async def test_max_concurrent_is_enforced() -> None:
     pipeline = OpportunityPipeline(max_concurrent=3)
-    now, most = 0, 0
+    active, peak = 0, 0
 
-    async def carry_out(one: PipelineOpportunity) -> None:
-        nonlocal now, most
-        now += 1
-        most = max(most, now)
+    async def execute(item: PipelineOpportunity) -> None:
+        nonlocal active, peak
+        active += 1
+        peak = max(peak, active)
         await asyncio.sleep(0.005)
-        now -= 1
+        active -= 1
 
-    pipeline.set_execution_callback(carry_out)
+    pipeline.set_execution_callback(execute)
     await pipeline.start()
     for number in range(12):
         await pipeline.submit(opportunity(domain=f"d{number}"))
     await pipeline.join()
-    assert (most, pipeline.stats()["total_executed"]) == (3, 12)
+    assert (peak, pipeline.stats()["total_executed"]) == (3, 12)
     await pipeline.stop()
 
 
 async def test_stopping_loses_nothing_and_repeats_nothing() -> None:
     pipeline = OpportunityPipeline(max_concurrent=2)
-    begun: list[str] = []
+    started: list[str] = []
 
-    async def enrich(one: PipelineOpportunity) -> None:
-        if one.context.get("slow") == "before":
+    async def enrich(item: PipelineOpportunity) -> None:
+        if item.context.get("slow") == "before":
             await asyncio.sleep(600)
 
-    async def carry_out(one: PipelineOpportunity) -> None:
-        begun.append(one.id)
-        if one.context.get("slow") == "within":
+    async def execute(item: PipelineOpportunity) -> None:
+        started.append(item.id)
+        if item.context.get("slow") == "within":
             await asyncio.sleep(600)
 
     pipeline.set_enrichment_callback(enrich)
-    pipeline.set_execution_callback(carry_out)
-    before = opportunity(context={"slow": "before"})
-    within = opportunity(context={"slow": "within"})
+    pipeline.set_execution_callback(execute)
+    enriching = opportunity(context={"slow": "before"})
+    executing = opportunity(context={"slow": "within"})
     waiting = opportunity()
-    for one in (before, within, waiting):
-        await pipeline.submit(one)
+    for item in (enriching, executing, waiting):
+        await pipeline.submit(item)
     await pipeline.start()
-    await until(lambda: begun)
+    await until(lambda: started)
     await pipeline.stop(timeout=0.05)
-    assert (within.status, within.stage) == (OpportunityStatus.FAILED, PipelineStage.EXECUTION)
-    assert before.status.name == "DEFERRED"
+    assert (executing.status, executing.stage) == (
+        OpportunityStatus.FAILED,
+        PipelineStage.EXECUTION,
+    )
+    assert enriching.status.name == "DEFERRED"
     assert pipeline.stats()["queue_size"] == 2
     assert pipeline.stats()["active_count"] == 0
-    before.context.clear()
+    enriching.context.clear()
     await pipeline.start()
     await pipeline.join()
-    assert begun.count(within.id) == 1
-    assert before.status is OpportunityStatus.EXECUTED
+    assert started.count(executing.id) == 1
+    assert enriching.status is OpportunityStatus.EXECUTED
     assert waiting.status is OpportunityStatus.EXECUTED
     await pipeline.stop()
     await pipeline.stop()
 
 
-async def test_events_tell_what_happens_and_a_broken_bus_holds_nobody_up() -> None:
-    bus, told = EventBus(), []
-    end = bus.subscribe("*", lambda topic, data: told.append((topic, data.get("status"))))
+async def test_events_are_published_despite_a_failing_handler() -> None:
+    bus, events = EventBus(), []
+    unsubscribe = bus.subscribe("*", lambda topic, data: events.append((topic, data.get("status"))))
 
     def broken(topic: str, data: object) -> None:
         raise RuntimeError("of the handler")
@@ -345,7 +352,7 @@ async def test_events_tell_what_happens_and_a_broken_bus_holds_nobody_up() -> No
     await outcome(pipeline, opportunity(AutonomyLevel.SUGGESTER))
     await outcome(pipeline, opportunity(snr_score=0.1))
     await pipeline.stop()
-    assert told == [
+    assert events == [
         ("pipeline.started", None),
         ("pipeline.opportunity.received", "pending"),
         ("pipeline.approval.requested", "pending"),
@@ -353,67 +360,67 @@ async def test_events_tell_what_happens_and_a_broken_bus_holds_nobody_up() -> No
         ("pipeline.opportunity.completed", "rejected"),
         ("pipeline.stopped", None),
     ]
-    end()
+    unsubscribe()
     await pipeline.start()
     await pipeline.stop()
-    assert len(told) == 6
+    assert len(events) == 6
 
 
-async def test_a_monitors_finding_is_for_a_person(pipeline: OpportunityPipeline) -> None:
-    name = await pipeline.submit_from_muraqabah(
+async def test_monitor_observation_needs_approval(pipeline: OpportunityPipeline) -> None:
+    opportunity_id = await pipeline.submit_from_muraqabah(
         "research", "a new paper", "feed", 0.9, urgency=0.7, context={"url": "x"}
     )
     await pipeline.join()
-    (found,) = pipeline.get_pending_approvals()
-    assert (found.id, found.urgency, found.context) == (name, 0.7, {"url": "x"})
+    (pending,) = pipeline.get_pending_approvals()
+    assert (pending.id, pending.urgency, pending.context) == (opportunity_id, 0.7, {"url": "x"})
 
 
-async def test_the_state_goes_on_in_another_process(tmp_path: Path) -> None:
+async def test_saved_state_resumes_in_a_new_pipeline(tmp_path: Path) -> None:
     path = tmp_path / "state.json"
     pipeline = OpportunityPipeline(max_concurrent=2)
     hold = asyncio.Event()
 
-    async def carry_out(one: PipelineOpportunity) -> None:
-        if one.context.get("hold"):
+    async def execute(item: PipelineOpportunity) -> None:
+        if item.context.get("hold"):
             await hold.wait()
 
-    pipeline.set_execution_callback(carry_out)
+    pipeline.set_execution_callback(execute)
     await pipeline.start()
-    done, asked = opportunity(), opportunity(AutonomyLevel.SUGGESTER)
-    for one in (done, asked):
-        await outcome(pipeline, one)
-    within = opportunity(context={"hold": True})
-    await pipeline.submit(within)
-    await until(lambda: within.stage is PipelineStage.EXECUTION)
+    completed, pending = opportunity(), opportunity(AutonomyLevel.SUGGESTER)
+    for item in (completed, pending):
+        await outcome(pipeline, item)
+    executing = opportunity(context={"hold": True})
+    await pipeline.submit(executing)
+    await until(lambda: executing.stage is PipelineStage.EXECUTION)
     pipeline.save_state(path)
     assert path.stat().st_mode & 0o777 == 0o600
     hold.set()
     await pipeline.stop()
 
-    again = OpportunityPipeline()
+    restored = OpportunityPipeline()
     executed: list[str] = []
-    again.set_execution_callback(lambda one: executed.append(one.id))
-    again.load_state(path)
-    assert [one.id for one in again.get_pending_approvals()] == [asked.id]
-    assert again.stats()["total_received"] == 3
-    cut_off = again.get_completed()[-1]
-    assert (cut_off.id, cut_off.status) == (within.id, OpportunityStatus.FAILED)
+    restored.set_execution_callback(lambda item: executed.append(item.id))
+    restored.load_state(path)
+    assert [item.id for item in restored.get_pending_approvals()] == [pending.id]
+    assert restored.stats()["total_received"] == 3
+    interrupted = restored.get_completed()[-1]
+    assert (interrupted.id, interrupted.status) == (executing.id, OpportunityStatus.FAILED)
     with pytest.raises(PipelineStateError, match="into an empty pipeline"):
-        again.load_state(path)
-    await again.start()
+        restored.load_state(path)
+    await restored.start()
     with pytest.raises(PipelineStateError, match="before the start"):
-        again.load_state(path)
-    assert await again.approve(asked.id)
-    # Three places of ten were taken before.
+        restored.load_state(path)
+    assert await restored.approve(pending.id)
+    # Three of the ten hourly slots were reserved before the restart.
     for _ in range(10):
-        await again.submit(opportunity())
-    await again.join()
-    assert executed[0] == asked.id
+        await restored.submit(opportunity())
+    await restored.join()
+    assert executed[0] == pending.id
     assert len(executed) == 8
-    await again.stop()
+    await restored.stop()
 
 
-async def test_a_state_is_restored_whole_or_not_at_all(tmp_path: Path) -> None:
+async def test_restore_is_atomic(tmp_path: Path) -> None:
     pipeline = OpportunityPipeline()
     await pipeline.submit(opportunity())
     good = pipeline.get_persistable_state()
@@ -445,7 +452,7 @@ async def test_a_state_is_restored_whole_or_not_at_all(tmp_path: Path) -> None:
         OpportunityPipeline().load_state(tmp_path / "absent")
 
 
-async def test_what_cannot_be_kept_leaves_the_file_as_it_was(tmp_path: Path) -> None:
+async def test_unserializable_state_leaves_the_file_unchanged(tmp_path: Path) -> None:
     path = tmp_path / "state.json"
     pipeline = OpportunityPipeline()
     pipeline.save_state(path)
@@ -455,13 +462,13 @@ async def test_what_cannot_be_kept_leaves_the_file_as_it_was(tmp_path: Path) -> 
         pipeline.save_state(path)
     assert path.read_bytes() == before
     assert list(tmp_path.iterdir()) == [path]
-    # What is done with goes in as text: nobody works on with it.
-    done = OpportunityPipeline()
-    done.set_execution_callback(lambda one: object())
-    await done.start()
-    await outcome(done, opportunity())
-    await done.stop()
-    done.save_state(path)
+    # Completed opportunities are never resumed, so their non-JSON values are saved as text.
+    finished = OpportunityPipeline()
+    finished.set_execution_callback(lambda item: object())
+    await finished.start()
+    await outcome(finished, opportunity())
+    await finished.stop()
+    finished.save_state(path)
     fresh = OpportunityPipeline()
     fresh.load_state(path)
     assert "object" in fresh.get_completed()[0].execution_result

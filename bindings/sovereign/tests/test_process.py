@@ -1,4 +1,4 @@
-"""The process manager, with programs that behave in every way that a node might."""
+"""RustProcessManager, tested with fake node binaries."""
 
 from __future__ import annotations
 
@@ -23,17 +23,17 @@ from core.sovereign.binary import find_binary
 
 PACKAGE = Path(__file__).resolve().parents[1]
 
-#: Looks like a node to whoever looks from outside: lock, address file, health.
-LIKE_A_NODE = """
+#: Script that imitates a node's lock, address file and health endpoint.
+FAKE_NODE = """
 import fcntl, http.server, json, os, pathlib, signal, sys, threading
-asked = dict(zip(sys.argv[1::2], sys.argv[2::2]))
-place = pathlib.Path(asked["--data-dir"])
-place.mkdir(parents=True, exist_ok=True)
-lock = open(place / "lock", "w")
+options = dict(zip(sys.argv[1::2], sys.argv[2::2]))
+data_dir = pathlib.Path(options["--data-dir"])
+data_dir.mkdir(parents=True, exist_ok=True)
+lock = open(data_dir / "lock", "w")
 fcntl.flock(lock, fcntl.LOCK_EX)
 print(os.getpid(), file=lock, flush=True)
-(place / "arguments").write_text(json.dumps(sys.argv[1:]))
-(place / "variables").write_text(json.dumps(dict(os.environ)))
+(data_dir / "arguments").write_text(json.dumps(sys.argv[1:]))
+(data_dir / "variables").write_text(json.dumps(dict(os.environ)))
 class Handler(http.server.BaseHTTPRequestHandler):
     def do_GET(self):
         if self.path == "/api/v1/noise":
@@ -47,22 +47,22 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.end_headers()
         self.wfile.write(body)
     def log_message(self, *args): pass
-server = http.server.ThreadingHTTPServer((asked["--host"], int(asked["--port"])), Handler)
+server = http.server.ThreadingHTTPServer((options["--host"], int(options["--port"])), Handler)
 url = "http://127.0.0.1:%d" % server.server_address[1]
-address = place / "address"
+address = data_dir / "address"
 address.write_text(json.dumps({"pid": os.getpid(), "url": url, "certificate": None}))
 address.chmod(0o600)
-def leave(*_):
-    (place / "left").write_text("in order")
+def on_sigterm(*_):
+    (data_dir / "left").write_text("in order")
     os._exit(0)
-signal.signal(signal.SIGTERM, leave)
+signal.signal(signal.SIGTERM, on_sigterm)
 print("serving", url, flush=True)
 server.serve_forever()
 """
 
 
-def program(folder: Path, text: str = LIKE_A_NODE, name: str = "bizra-api") -> Path:
-    """A program of these lines of Python."""
+def program(folder: Path, text: str = FAKE_NODE, name: str = "bizra-api") -> Path:
+    """Writes an executable Python script and returns its path."""
     folder.mkdir(parents=True, exist_ok=True)
     path = folder / name
     path.write_text(f"#!{sys.executable}\n{textwrap.dedent(text)}")
@@ -72,27 +72,27 @@ def program(folder: Path, text: str = LIKE_A_NODE, name: str = "bizra-api") -> P
 
 @pytest.fixture
 def manager(tmp_path: Path) -> Iterator[RustProcessManager]:
-    made = RustProcessManager(
+    instance = RustProcessManager(
         program(tmp_path / "bin"), api_port=0, data_dir=tmp_path / "data", start_timeout=20.0
     )
-    yield made
-    made.stop()
+    yield instance
+    instance.stop()
 
 
-def runs(pid: int) -> bool:
+def is_alive(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:
         return False
     try:
-        # A zombie, whose parent did not ask for its end yet, does not run.
+        # A zombie (exited but not yet reaped) does not count as running.
         state = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:
         return Path("/proc/self").exists() is False
     return state != "Z"
 
 
-async def test_it_starts_serves_and_stops_in_order(
+async def test_node_starts_serves_and_stops_gracefully(
     manager: RustProcessManager, tmp_path: Path
 ) -> None:
     assert (manager.is_running(), manager.uptime(), manager.pid) == (False, 0.0, None)
@@ -107,14 +107,14 @@ async def test_it_starts_serves_and_stops_in_order(
     assert (manager.is_running(), manager.uptime(), manager.exit_code) == (False, 0.0, 0)
     assert (tmp_path / "data" / "left").read_text() == "in order"
     manager.stop()
-    # And again, on a port that is chosen anew.
+    # Restart, on a newly assigned port.
     assert await manager.start(), manager.last_error
     assert manager.pid != pid
     await manager.astop()
     assert not manager.is_running()
 
 
-async def test_ports_directory_and_variables_reach_the_program(tmp_path: Path) -> None:
+async def test_arguments_and_environment_reach_the_child(tmp_path: Path) -> None:
     manager = RustProcessManager(
         program(tmp_path / "bin"),
         api_port=0,
@@ -133,11 +133,11 @@ async def test_ports_directory_and_variables_reach_the_program(tmp_path: Path) -
     assert '"RUST_LOG": "debug"' in (tmp_path / "data" / "variables").read_text()
 
 
-async def test_a_program_that_says_much_does_not_wait_for_a_reader(
+async def test_verbose_child_does_not_block_on_its_pipe(
     manager: RustProcessManager,
 ) -> None:
     assert await manager.start(), manager.last_error
-    # Some megabytes, where a pipe holds 64 KiB. Who does not drain it never gets the answer.
+    # The child prints megabytes into a 64 KiB pipe, so it responds only if the pipe is drained.
     reader, writer = await asyncio.open_connection("127.0.0.1", manager.api_port)
     for _ in range(2):
         writer.write(b"GET /api/v1/noise HTTP/1.1\r\nhost: x\r\n\r\n")
@@ -150,31 +150,31 @@ async def test_a_program_that_says_much_does_not_wait_for_a_reader(
     assert len(manager.output) <= 200
 
 
-async def test_a_program_that_ends_is_noticed_at_once(tmp_path: Path) -> None:
+async def test_exit_during_startup_is_detected_early(tmp_path: Path) -> None:
     path = program(tmp_path, "import sys; print('no key', file=sys.stderr); sys.exit(2)")
     manager = RustProcessManager(path, api_port=0, data_dir=tmp_path / "data")
-    began = time.monotonic()
+    started = time.monotonic()
     assert not await manager.start()
-    assert time.monotonic() - began < 20
+    assert time.monotonic() - started < 20
     assert manager.last_error == "the node exited with 2: no key"
     assert (manager.is_running(), manager.exit_code) == (False, 2)
 
 
-async def test_the_end_of_a_running_program_is_told(manager: RustProcessManager) -> None:
-    told: list[int] = []
-    manager.set_exit_callback(told.append)
+async def test_unexpected_exit_triggers_the_callback(manager: RustProcessManager) -> None:
+    exit_codes: list[int] = []
+    manager.set_exit_callback(exit_codes.append)
     assert await manager.start(), manager.last_error
     os.kill(manager.pid or 0, signal.SIGKILL)
-    await until(lambda: told)
-    assert told == [-signal.SIGKILL]
+    await until(lambda: exit_codes)
+    assert exit_codes == [-signal.SIGKILL]
     assert not manager.is_running()
-    # One that was asked to end is no news.
+    # A requested stop does not trigger the callback.
     assert await manager.start(), manager.last_error
     manager.stop()
-    assert told == [-signal.SIGKILL]
+    assert exit_codes == [-signal.SIGKILL]
 
 
-async def test_a_program_that_never_serves_is_not_left_running(tmp_path: Path) -> None:
+async def test_child_is_stopped_after_start_timeout(tmp_path: Path) -> None:
     path = program(tmp_path, "import time; print('thinking', flush=True); time.sleep(600)")
     manager = RustProcessManager(path, api_port=0, data_dir=tmp_path / "data", start_timeout=0.5)
     assert not await manager.start()
@@ -182,8 +182,8 @@ async def test_a_program_that_never_serves_is_not_left_running(tmp_path: Path) -
     assert not manager.is_running()
 
 
-async def test_a_program_that_does_not_heed_sigterm_is_killed(tmp_path: Path) -> None:
-    text = LIKE_A_NODE.replace("os._exit(0)", "pass")
+async def test_child_that_ignores_sigterm_is_killed(tmp_path: Path) -> None:
+    text = FAKE_NODE.replace("os._exit(0)", "pass")
     manager = RustProcessManager(
         program(tmp_path / "bin", text), api_port=0, data_dir=tmp_path / "data", stop_timeout=0.3
     )
@@ -192,7 +192,7 @@ async def test_a_program_that_does_not_heed_sigterm_is_killed(tmp_path: Path) ->
     assert manager.exit_code == -signal.SIGKILL
 
 
-async def test_a_port_that_somebody_serves_is_refused(tmp_path: Path) -> None:
+async def test_port_in_use_fails_startup(tmp_path: Path) -> None:
     with socket.socket() as other:
         other.bind(("127.0.0.1", 0))
         other.listen()
@@ -205,9 +205,9 @@ async def test_a_port_that_somebody_serves_is_refused(tmp_path: Path) -> None:
         assert not (tmp_path / "data").exists(), "nothing was started"
 
 
-async def test_who_serves_in_its_place_is_not_taken_for_it(tmp_path: Path) -> None:
-    # The program takes its port and says that it is somewhere else, as another process.
-    text = LIKE_A_NODE.replace('{"pid": os.getpid()', '{"pid": os.getpid() + 1')
+async def test_address_file_with_another_pid_is_ignored(tmp_path: Path) -> None:
+    # The child listens, but writes another PID to the address file.
+    text = FAKE_NODE.replace('{"pid": os.getpid()', '{"pid": os.getpid() + 1')
     manager = RustProcessManager(
         program(tmp_path / "bin", text), api_port=0, data_dir=tmp_path / "data", start_timeout=1.0
     )
@@ -215,7 +215,7 @@ async def test_who_serves_in_its_place_is_not_taken_for_it(tmp_path: Path) -> No
     assert not manager.is_running()
 
 
-async def test_another_node_on_its_directory_is_not_taken_for_it(
+async def test_another_node_in_the_data_dir_is_not_mistaken_for_the_child(
     manager: RustProcessManager, tmp_path: Path
 ) -> None:
     assert await manager.start(), manager.last_error
@@ -226,7 +226,7 @@ async def test_another_node_on_its_directory_is_not_taken_for_it(
     assert manager.is_running()
 
 
-async def test_who_no_longer_waits_leaves_nothing_running(tmp_path: Path) -> None:
+async def test_cancelled_start_stops_the_child(tmp_path: Path) -> None:
     path = program(tmp_path, "import time; time.sleep(600)")
     manager = RustProcessManager(path, api_port=0, data_dir=tmp_path / "data")
     starting = asyncio.ensure_future(manager.start())
@@ -237,7 +237,7 @@ async def test_who_no_longer_waits_leaves_nothing_running(tmp_path: Path) -> Non
     await until(lambda: not manager.is_running())
 
 
-async def test_one_that_nobody_holds_ends(tmp_path: Path) -> None:
+async def test_garbage_collected_manager_stops_the_child(tmp_path: Path) -> None:
     def readers() -> int:
         return sum(thread.name == "bizra-api-output" for thread in threading.enumerate())
 
@@ -247,8 +247,8 @@ async def test_one_that_nobody_holds_ends(tmp_path: Path) -> None:
     pid = manager.pid or 0
     del manager
     gc.collect()
-    await until(lambda: not runs(pid))
-    # With it ends the thread that read what it wrote.
+    await until(lambda: not is_alive(pid))
+    # The output reader thread exits too.
     await until(lambda: readers() <= before)
 
 
@@ -265,30 +265,30 @@ print(manager.pid, flush=True)
 @pytest.mark.parametrize(
     "end", ["", "sys.exit(3)", "raise KeyboardInterrupt", "import gc; gc.disable()"]
 )
-def test_it_ends_with_the_interpreter(end: str, tmp_path: Path) -> None:
+def test_child_stops_at_interpreter_exit(end: str, tmp_path: Path) -> None:
     script = program(tmp_path, SCRIPT.format(end=end), "script")
-    found = subprocess.run(
+    result = subprocess.run(
         [sys.executable, str(script), str(program(tmp_path / "bin")), str(tmp_path / "data")],
         env={**os.environ, "PYTHONPATH": str(PACKAGE)},
         capture_output=True,
         text=True,
         timeout=60,
     )
-    pid = int(found.stdout.split()[0])
-    assert not runs(pid), found.stderr
+    pid = int(result.stdout.split()[0])
+    assert not is_alive(pid), result.stderr
     assert (tmp_path / "data" / "left").read_text() == "in order"
 
 
-def test_a_fork_does_not_end_its_parents_node(tmp_path: Path) -> None:
+def test_forked_child_exit_does_not_stop_parent_node(tmp_path: Path) -> None:
     fork = """
     child = os.fork()
     if child == 0:
-        sys.exit(0)  # With all that the interpreter does at its end.
+        sys.exit(0)  # Runs the atexit handlers.
     os.waitpid(child, 0)
     print("runs" if manager.is_running() and not os.path.exists(sys.argv[2] + "/left") else "gone")
     """
     script = program(tmp_path, SCRIPT.format(end=textwrap.dedent(fork)), "script")
-    found = subprocess.run(
+    result = subprocess.run(
         [
             *(sys.executable, "-W", "ignore::DeprecationWarning", str(script)),
             *(str(program(tmp_path / "bin")), str(tmp_path / "data")),
@@ -298,11 +298,11 @@ def test_a_fork_does_not_end_its_parents_node(tmp_path: Path) -> None:
         text=True,
         timeout=60,
     )
-    assert "runs" in found.stdout.split(), found.stderr
-    assert not runs(int(found.stdout.split()[0]))
+    assert "runs" in result.stdout.split(), result.stderr
+    assert not is_alive(int(result.stdout.split()[0]))
 
 
-async def test_no_program_is_said_not_raised(
+async def test_missing_or_broken_binary_sets_last_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     manager = RustProcessManager(tmp_path / "absent", api_port=0)
@@ -319,14 +319,14 @@ async def test_no_program_is_said_not_raised(
             RustProcessManager(api_port=port)
 
 
-def test_a_manager_says_where_the_node_is_built(
+def test_bizra_omega_path_resolves_the_build_tree(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delenv("BIZRA_OMEGA_PATH", raising=False)
     tree = tmp_path / "tree"
     tree.mkdir()
     monkeypatch.chdir(tree)
-    assert RustProcessManager().bizra_omega_path == Path("bizra-omega"), "nothing is there"
+    assert RustProcessManager().bizra_omega_path == Path("bizra-omega"), "no build tree exists"
     (tree / "Cargo.toml").write_text('[package]\nname = "bizra-omega"\n')
     assert RustProcessManager().bizra_omega_path == tree
     monkeypatch.setenv("BIZRA_OMEGA_PATH", "/somewhere")
@@ -334,9 +334,7 @@ def test_a_manager_says_where_the_node_is_built(
     assert RustProcessManager(tmp_path).bizra_omega_path == tmp_path
 
 
-def test_the_program_is_found_where_it_is_named_first(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_find_binary_search_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("BIZRA_API_BIN", "BIZRA_OMEGA_PATH"):
         monkeypatch.delenv(name, raising=False)
     empty = tmp_path / "empty"
@@ -365,7 +363,7 @@ def test_the_program_is_found_where_it_is_named_first(
     other = tmp_path / "other"
     monkeypatch.setenv("BIZRA_OMEGA_PATH", str(other))
     binary, reason = find_binary()
-    assert binary is None, "what is named and absent is not replaced by something else"
+    assert binary is None, "an explicit path must not fall back to other locations"
     assert str(other) in reason
     built = program(other / "target/debug")
     assert find_binary() == (built, "BIZRA_OMEGA_PATH")

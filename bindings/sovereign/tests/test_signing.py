@@ -1,4 +1,4 @@
-"""Signing with the key of the node: the node's own, or refused with a reason."""
+"""Signing with the key from a node's keystore, and the errors when that is impossible."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def identity(secret: str, public_key: str) -> dict[str, Any]:
 
 
 def keystore(data_dir: Path, number: int = 0) -> Path:
-    """A keystore as a node makes it, with the identity of a vector."""
+    """Writes a keystore in the node's format, with an identity from the test vectors."""
     folder = data_dir / "identities"
     folder.mkdir(parents=True, exist_ok=True)
     folder.chmod(0o700)
@@ -40,14 +40,14 @@ def keystore(data_dir: Path, number: int = 0) -> Path:
     return folder
 
 
-def refusal(data_dir: Path) -> str:
+def signing_error(data_dir: Path) -> str:
     rust = RustLifecycleManager(use_pyo3=False, data_dir=data_dir)
     with pytest.raises(SigningUnavailable) as caught:
         rust.pyo3_sign(b"message")
     return str(caught.value)
 
 
-def test_signatures_are_those_of_existing_nodes(tmp_path: Path) -> None:
+def test_signatures_match_golden_vectors(tmp_path: Path) -> None:
     pytest.importorskip("cryptography")
     cases = vectors()
     for number, owner in enumerate(cases["identities"]):
@@ -60,7 +60,7 @@ def test_signatures_are_those_of_existing_nodes(tmp_path: Path) -> None:
             assert (signature, public_key) == (case["signature"], owner["public_key"])
 
 
-def test_the_wheel_signs_the_same(native: Any, tmp_path: Path) -> None:
+def test_native_signatures_match_golden_vectors(native: Any, tmp_path: Path) -> None:
     cases = vectors()
     keystore(tmp_path)
     rust = RustLifecycleManager(data_dir=tmp_path)
@@ -75,15 +75,15 @@ def test_the_wheel_signs_the_same(native: Any, tmp_path: Path) -> None:
 def test_the_key_is_the_same_for_every_call_and_every_manager(tmp_path: Path) -> None:
     pytest.importorskip("cryptography")
     keystore(tmp_path)
-    made = [
+    results = [
         RustLifecycleManager(use_pyo3=False, data_dir=tmp_path).pyo3_sign(b"message")
         for _ in range(3)
     ]
-    assert len(set(made)) == 1
-    assert made[0][1] == vectors()["identities"][0]["public_key"]
+    assert len(set(results)) == 1
+    assert results[0][1] == vectors()["identities"][0]["public_key"]
 
 
-def test_a_rotation_takes_effect_at_once_also_where_the_pointer_is_behind(tmp_path: Path) -> None:
+def test_rotation_is_followed_despite_a_stale_active_pointer(tmp_path: Path) -> None:
     pytest.importorskip("cryptography")
     folder = keystore(tmp_path)
     old, new = vectors()["identities"][:2]
@@ -92,24 +92,24 @@ def test_a_rotation_takes_effect_at_once_also_where_the_pointer_is_behind(tmp_pa
     write(folder / f"{old['node_id']}.rotation", json.dumps({"new_public_key": new["public_key"]}))
     rust = RustLifecycleManager(use_pyo3=False, data_dir=tmp_path)
     assert rust.pyo3_sign(b"x")[1] == new["public_key"]
-    # A circle, which no node makes, is not followed for ever.
+    # A rotation cycle, which no node creates, must not cause an infinite loop.
     write(folder / f"{new['node_id']}.rotation", json.dumps({"new_public_key": old["public_key"]}))
-    assert "rotation chain does not end" in refusal(tmp_path)
+    assert "rotation chain does not end" in signing_error(tmp_path)
 
 
-def test_every_state_that_cannot_sign_says_why(tmp_path: Path) -> None:
+def test_unusable_keystore_reports_the_reason(tmp_path: Path) -> None:
     pytest.importorskip("cryptography")
-    assert "there is no keystore" in refusal(tmp_path)
+    assert "there is no keystore" in signing_error(tmp_path)
     folder = keystore(tmp_path)
     name = vectors()["identities"][0]["node_id"]
     path = folder / f"{name}.json"
     good = json.loads(path.read_text())
 
     folder.chmod(0o755)
-    assert "run: chmod 700" in refusal(tmp_path)
+    assert "run: chmod 700" in signing_error(tmp_path)
     folder.chmod(0o700)
     path.chmod(0o644)
-    assert "run: chmod 600" in refusal(tmp_path)
+    assert "run: chmod 600" in signing_error(tmp_path)
 
     for change, reason in (
         ({"version": 2}, "unknown version"),
@@ -120,22 +120,22 @@ def test_every_state_that_cannot_sign_says_why(tmp_path: Path) -> None:
         ({"public_key": None}, "the public key is not 64 hex digits"),
     ):
         write(path, json.dumps({**good, **change}))
-        assert reason in refusal(tmp_path), change
+        assert reason in signing_error(tmp_path), change
     write(path, "[]")
-    assert "it is not a JSON object" in refusal(tmp_path)
+    assert "it is not a JSON object" in signing_error(tmp_path)
     path.unlink()
-    assert "No such file" in refusal(tmp_path)
+    assert "No such file" in signing_error(tmp_path)
     (tmp_path / "elsewhere").write_text(json.dumps(good))
     path.symlink_to(tmp_path / "elsewhere")
-    assert "is a link" in refusal(tmp_path)
+    assert "is a link" in signing_error(tmp_path)
 
     write(folder / "active", "../../etc/passwd")
-    assert "it names no identity" in refusal(tmp_path)
+    assert "it names no identity" in signing_error(tmp_path)
     write(folder / "keystore.key", "{}")
-    assert "is encrypted" in refusal(tmp_path)
+    assert "is encrypted" in signing_error(tmp_path)
 
 
-def test_without_anything_that_signs_it_says_so(
+def test_missing_signing_library_is_reported(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     keystore(tmp_path)
@@ -146,7 +146,7 @@ def test_without_anything_that_signs_it_says_so(
         rust.pyo3_sign(b"message")
 
 
-def test_the_secret_is_not_shown(tmp_path: Path) -> None:
+def test_repr_omits_the_secret(tmp_path: Path) -> None:
     keystore(tmp_path)
     key = read_node_key(tmp_path)
     assert key.secret.hex() not in repr(key)

@@ -1,4 +1,4 @@
-"""Checks an attestation file with securesystemslib, which in-toto and TUF stand on, and changes it."""
+"""Verifies an attestation with securesystemslib (used by in-toto and TUF), and checks that tampering is detected."""
 
 import json
 import sys
@@ -22,4 +22,4 @@ try:
 except VerificationError:
     pass
 else:
-    raise SystemExit("a changed statement was taken for the signed one")
+    raise SystemExit("a tampered statement passed verification")

@@ -9,7 +9,7 @@ import sys
 from contextlib import contextmanager
 
 from axe_playwright_python.sync_playwright import Axe
-from page import PHONE, WIDE, ask, opened
+from page import PHONE, WIDE, open_page, send_message
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 # "Python is a programming language", and "peace".
@@ -76,17 +76,17 @@ def button(scope, name: str):
     return scope.get_by_role("button", name=name, exact=True)
 
 
-def answered(page: Page, text: str):
+def get_answer(page: Page, text: str):
     """Sends `text`, and returns its answer once that is fully rendered and has a valid proof."""
     count = page.locator(".answered").count()
-    ask(page, text)
+    send_message(page, text)
     expect(page.locator(".answered").nth(count)).to_contain_text("Valid proof")
     expect(button(page, "Send")).to_be_visible()
     expect(page.locator(".markdown[aria-busy=true]")).to_have_count(0)
     return page.locator(".answered").last
 
 
-def saved(page: Page) -> None:
+def wait_until_saved(page: Page) -> None:
     expect(page.locator(".conversation")).to_have_attribute("data-saved", "true")
 
 
@@ -94,7 +94,8 @@ def saved(page: Page) -> None:
 def stale_list(page: Page):
     """Blocks the list of conversations, from which `page` would learn of changes made elsewhere.
 
-    Enter it before the conversation is created: each save starts a request for the list, which `saved` does not await.
+    Enter it before the conversation is created: each save starts a request for the list, which `wait_until_saved`
+    does not await.
     """
     pattern = "**/api/v1/conversations?*"
     page.route(pattern, lambda it: it.abort())
@@ -114,14 +115,14 @@ def sign_in(page: Page, secret: str) -> None:
 
 
 def assert_accessible(page: Page) -> None:
-    found = Axe().run(page).response["violations"]
-    assert not found, [(it["id"], it["nodes"][0]["html"], it["nodes"][0]["failureSummary"]) for it in found]
+    violations = Axe().run(page).response["violations"]
+    assert not violations, [(it["id"], it["nodes"][0]["html"], it["nodes"][0]["failureSummary"]) for it in violations]
 
 
 def markdown(page: Page) -> None:
     """Markdown is formatted as it streams, and again after a reload."""
     new_chat(page)
-    ask(page, f"Stall: soon\n\n{MARKDOWN}\n\nMore")
+    send_message(page, f"Stall: soon\n\n{MARKDOWN}\n\nMore")
     answer = page.locator(".answered .markdown")
     expect(answer).to_contain_text("More and so on")
     for is_streaming in [True, False]:
@@ -139,7 +140,7 @@ def markdown(page: Page) -> None:
         if is_streaming:
             button(page, "Stop").click()
             expect(page.locator(".answered")).to_contain_text("Stopped")
-            saved(page)
+            wait_until_saved(page)
             page.reload()
     copy = button(answer, "Copy code")
     copy.evaluate(RECORD_COPIED)
@@ -152,14 +153,14 @@ def markdown(page: Page) -> None:
 def hostile_output(page: Page) -> None:
     """Model output runs no script, loads nothing, and links only to the web."""
     new_chat(page)
-    answer = answered(page, HOSTILE).locator(".markdown")
+    answer = get_answer(page, HOSTILE).locator(".markdown")
     expect(answer).to_contain_text("</code><h1>")
     assert answer.locator("img, script, style, iframe, h1, mglyph").count() == 0
     links = answer.locator("[href]").evaluate_all("all => all.map((it) => [it.href.slice(0, 6), it.rel])")
     assert links and all(link == ["https:", "noopener noreferrer"] for link in links), links
     assert "hacked" not in page.title()
     padded_table = "|a" * 200 + "|\n" + "|-" * 200 + "|\n" + "b\n" * 200
-    expect(answered(page, padded_table).locator(".markdown.plain")).to_contain_text("|a|a|")
+    expect(get_answer(page, padded_table).locator(".markdown.plain")).to_contain_text("|a|a|")
 
 
 def settings_and_versions(page: Page) -> None:
@@ -171,13 +172,13 @@ def settings_and_versions(page: Page) -> None:
         page.get_by_label(label).fill(value)
     assert_accessible(page)
     button(page, "Save").click()
-    answer = answered(page, "Request:")
+    answer = get_answer(page, "Request:")
     request = json.loads(answer.locator("pre").text_content())
     assert request["messages"][0] == {"role": "system", "content": "Be brief."}, request
     assert request["temperature"] == 0 and 900 in (request.get("max_tokens"), request.get("max_completion_tokens")), request
     expect(page.locator(".context")).to_contain_text("/ 131K tokens")
 
-    answer = answered(page, "Think: first")
+    answer = get_answer(page, "Think: first")
     expect(answer).not_to_contain_text("consider")
     answer.get_by_text("Reasoning").click()
     expect(answer.locator(".reasoning strong")).to_have_text("consider")
@@ -188,11 +189,11 @@ def settings_and_versions(page: Page) -> None:
     button(answer, "Regenerate").click()
     expect(answer.locator(".versions")).to_have_text("2/2")
     button(page.locator(".asked"), "Previous version").click()
-    saved(page)
+    wait_until_saved(page)
     page.reload()
     expect(answer).to_contain_text("Think: first")
     expect(answer).to_contain_text("Valid proof")
-    assert saved_question(page, answer)["messages"][-1]["text"] == "Think: first"
+    assert download_question(page, answer)["messages"][-1]["text"] == "Think: first"
 
 
 def failed_answers(page: Page) -> None:
@@ -201,15 +202,15 @@ def failed_answers(page: Page) -> None:
     for text, status, code in [("too long", 400, "context_length_exceeded"), ("unlucky", 503, "INFERENCE_BUSY")]:
         failure = {"status": status, "json": {"error": {"message": code, "code": code}}}
         page.route("**/v1/chat/completions", lambda route, _, failure=failure: route.fulfill(**failure), times=1)
-        ask(page, text)
+        send_message(page, text)
         expect(page.locator(".answered").last).to_contain_text(code)
-        saved(page)
+        wait_until_saved(page)
     with page.expect_request("**/v1/chat/completions") as request:
-        answered(page, "again")
+        get_answer(page, "again")
     assert request.value.post_data_json["messages"] == [{"role": "user", "content": "unlucky\n\nagain"}]
 
 
-def saved_question(page: Page, answer) -> dict:
+def download_question(page: Page, answer) -> dict:
     """Downloads the proof of `answer`. The node adds the question only if it matches the signed hash."""
     answer.locator(".proof summary").click()
     with page.expect_download() as download:
@@ -219,7 +220,7 @@ def saved_question(page: Page, answer) -> dict:
 
 def redaction(page: Page) -> None:
     new_chat(page)
-    answer = answered(page, "Write to ann.miller@example.org, whose DB_PASSWORD=Xk9mP2vL5nQ8wz7")
+    answer = get_answer(page, "Write to ann.miller@example.org, whose DB_PASSWORD=Xk9mP2vL5nQ8wz7")
     expect(answer.locator(".proof summary")).to_contain_text("scripted on 127.0.0.1")
     expect(answer.locator(".redacted")).to_contain_text("redacted")
 
@@ -230,14 +231,14 @@ def tools(page: Page) -> None:
     button(page, "Settings").click()
     page.get_by_label("sdk__add").check()
     button(page, "Save").click()
-    answer = answered(page, "Call: sdk__add")
+    answer = get_answer(page, "Call: sdk__add")
     expect(answer).to_contain_text("The result is 42.")
     page.get_by_text("Called sdk__add").click()
     expect(page.locator(".tool-call pre")).to_have_text(['{"a":40,"b":2}', "42"])
-    assert saved_question(page, answer)["tools"]
-    ask(page, "Call: sdk__leave")
+    assert download_question(page, answer)["tools"]
+    send_message(page, "Call: sdk__leave")
     expect(answer).to_contain_text("not enabled in this conversation")
-    saved(page)
+    wait_until_saved(page)
 
 
 def memory(page: Page, url: str, key: str) -> None:
@@ -246,36 +247,36 @@ def memory(page: Page, url: str, key: str) -> None:
     added = page.request.post(f"{url}/api/v1/memory/documents", headers={"authorization": f"Bearer {key}"}, data=document)
     assert added.ok, added.text()
     new_chat(page)
-    expect(answered(page, "When is the boiler serviced?")).not_to_contain_text("May")
+    expect(get_answer(page, "When is the boiler serviced?")).not_to_contain_text("May")
     page.get_by_role("switch", name="Memory").click()
-    answer = answered(page, "When is the boiler serviced?")
+    answer = get_answer(page, "When is the boiler serviced?")
     sources = answer.get_by_label("Sources")
     sources.get_by_text("[1] house.md", exact=True).click()
     expect(sources).to_contain_text(document["text"])
-    assert document["text"] in saved_question(page, answer)["messages"][-1]["text"]
-    expect(answered(page, "And the chimney?")).to_contain_text("Memory added nothing")
+    assert document["text"] in download_question(page, answer)["messages"][-1]["text"]
+    expect(get_answer(page, "And the chimney?")).to_contain_text("Memory added nothing")
     page.get_by_role("switch", name="Memory").click()
     with page.expect_request("**/v1/chat/completions") as sent:
-        answered(page, "Thanks")
-    # Stated outright, since the key's default may be the opposite.
+        get_answer(page, "Thanks")
+    # Sent explicitly, since the key's default may be the opposite.
     assert sent.value.post_data_json["bizra"] == {"memory": False}
 
 
 def conversations(page: Page, other: Page) -> None:
     """Conversations follow the account to the browser `other`, and can be searched, renamed, exported and deleted."""
     new_chat(page)
-    answered(page, "Bread needs flour")
-    answered(page, "and some yeast")
-    saved(page)
+    get_answer(page, "Bread needs flour")
+    get_answer(page, "and some yeast")
+    wait_until_saved(page)
     # A conversation that loads late leaves the focus in the search field.
-    held = []
-    other.route("**/api/v1/conversations/*", lambda it: held.append(it))
+    pending_routes = []
+    other.route("**/api/v1/conversations/*", lambda it: pending_routes.append(it))
     with other.expect_request("**/api/v1/conversations/*"):
         other.reload()
     sidebar = other.get_by_role("navigation", name="Conversations")
     other.get_by_label("Search conversations").fill("YEAST")
     expect(sidebar.get_by_role("listitem")).to_have_text(["Bread needs flour"])
-    held.pop().continue_()
+    pending_routes.pop().continue_()
     expect(other.locator(".answered")).to_contain_text("Valid proof")
     other.unroute_all()
     expect(other.get_by_label("Search conversations")).to_be_focused()
@@ -293,9 +294,9 @@ def conversations(page: Page, other: Page) -> None:
         manage("Baking", "Export Markdown")
     assert download.value.path().read_text().startswith("# Baking\n\n## User\n\nBread needs flour\n\n## Assistant")
     # The first browser still has the revision from before the rename. Neither change is lost.
-    answered(page, "and salt")
+    get_answer(page, "and salt")
     expect(page.get_by_role("status")).to_contain_text("saved as a copy")
-    saved(page)
+    wait_until_saved(page)
     manage("Baking", "Delete this conversation")
     button(other, "Delete").click()
     expect(sidebar.get_by_role("listitem")).to_have_text(["Bread needs flour"])
@@ -313,23 +314,23 @@ def erased_and_deleted(page: Page, as_owner) -> None:
 
     with stale_list(page):
         new_chat(page)
-        answered(page, "swordfish")
-        saved(page)
+        get_answer(page, "swordfish")
+        wait_until_saved(page)
         as_owner("POST", "/pci/envelopes/erase", ids=[messages()[1]["envelope_id"]])
-        answered(page, "more")
+        get_answer(page, "more")
         expect(page.get_by_role("status")).to_contain_text("saved as a copy")
-        saved(page)
+        wait_until_saved(page)
         assert [it["text"] for it in messages()] == ["swordfish", "", "more", "more"] and not messages()[1]["metadata"]
 
         as_owner("DELETE", path())
         count = len(as_owner("GET", "/conversations")["conversations"])
-        answered(page, "still here")
+        get_answer(page, "still here")
         expect(page.locator(".conversation").get_by_role("alert")).to_contain_text("deleted elsewhere")
     expect(page.get_by_role("list", name="Not saved")).to_contain_text("swordfish")
     assert not page.evaluate("dispatchEvent(new Event('beforeunload', { cancelable: true }))"), "leaving must warn"
     assert len(as_owner("GET", "/conversations")["conversations"]) == count
     button(page, "Save as a new conversation").click()
-    saved(page)
+    wait_until_saved(page)
     expect(page.get_by_role("list", name="Not saved")).to_have_count(0)
     expect(page.locator(".sidebar [aria-current]")).to_have_text("swordfish")
 
@@ -341,12 +342,12 @@ def erased_and_deleted(page: Page, as_owner) -> None:
 
 def test(browser: Browser, url: str, token: str) -> None:
     errors: list[str] = []
-    page = opened(browser, url, errors, viewport=WIDE, permissions=["clipboard-read", "clipboard-write"])
+    page = open_page(browser, url, errors, viewport=WIDE, permissions=["clipboard-read", "clipboard-write"])
     page.context.on("request", lambda it: it.url.startswith((url, "blob:")) or errors.append(f"loaded {it.url}"))
 
-    def as_owner(method: str, path: str, **terms) -> dict:
+    def as_owner(method: str, path: str, **body) -> dict:
         headers = {"authorization": f"Bearer {token}"}
-        return page.request.fetch(f"{url}/api/v1{path}", method=method, headers=headers, data=None if method == "GET" else terms).json()
+        return page.request.fetch(f"{url}/api/v1{path}", method=method, headers=headers, data=None if method == "GET" else body).json()
 
     markdown(page)
     assert_accessible(page)
@@ -361,10 +362,10 @@ def test(browser: Browser, url: str, token: str) -> None:
     erased_and_deleted(page, as_owner)
     tools(page)
     assert_accessible(page)
-    owners_address = page.url
+    owner_conversation_url = page.url
 
     # Behind a proxy, a browser on this machine counts as remote.
-    phone = opened(browser, url, errors, viewport=PHONE, color_scheme="dark", extra_http_headers={"x-forwarded-for": "203.0.113.7"})
+    phone = open_page(browser, url, errors, viewport=PHONE, color_scheme="dark", extra_http_headers={"x-forwarded-for": "203.0.113.7"})
     alice = as_owner("POST", "/keys/alice")["secret"]
     expired = as_owner("POST", "/keys/old", expires="2020-01-01T00:00:00Z")["secret"]
     for secret, reason in [(alice + "0", "unknown or revoked"), (expired, "has expired")]:
@@ -374,10 +375,10 @@ def test(browser: Browser, url: str, token: str) -> None:
     expect(phone.locator(".account")).to_contain_text("alice")
     expect(phone.get_by_role("link", name="Actors")).to_have_count(0)
     phone.get_by_label("Model").select_option("scripted")
-    expect(answered(phone, MARKDOWN).locator("math")).to_have_count(4)
+    expect(get_answer(phone, MARKDOWN).locator("math")).to_have_count(4)
     assert phone.locator(".scroller").evaluate("it => it.scrollWidth <= it.clientWidth && it.clientWidth <= innerWidth")
     assert_accessible(phone)
-    saved(phone)
+    wait_until_saved(phone)
     button(phone, "Show conversations").click()
     expect(phone.locator(".sidebar li")).to_have_count(1)
     phone.set_viewport_size(WIDE)
@@ -393,7 +394,7 @@ def test(browser: Browser, url: str, token: str) -> None:
     button(page, "Sign in").click()
     with page.expect_event("load"):
         sign_in(page, alice)
-    page.goto(owners_address)
+    page.goto(owner_conversation_url)
     expect(page.get_by_role("alert")).to_contain_text("conversation not found")
     settings_and_versions(page)
     memory(page, url, alice)
@@ -410,7 +411,7 @@ def test(browser: Browser, url: str, token: str) -> None:
         sign_in(page, bob)
     new_chat(page)
     page.route("**/api/v1/conversations/*", lambda it: it.abort())
-    answered(page, "last words")
+    get_answer(page, "last words")
     expect(page.get_by_role("list", name="Not saved")).to_contain_text("last words")
     as_owner("DELETE", "/keys/bob")
     page.evaluate("dispatchEvent(new Event('focus'))")

@@ -1,4 +1,4 @@
-"""Holds the document that is given as a file to OpenAPI 3.1, and its examples to their schemas."""
+"""Validates the given file against OpenAPI 3.1, and its examples against their schemas."""
 
 import json
 import sys
@@ -7,7 +7,7 @@ import jsonschema_rs
 from openapi_spec_validator import OpenAPIV31SpecValidator
 
 
-def complaints(document):
+def validation_errors(document):
     for error in OpenAPIV31SpecValidator(document).iter_errors():
         yield f"{'/'.join(map(str, error.absolute_path))}: {error.message}"
     registry = "https://node.invalid/openapi.json"
@@ -26,6 +26,6 @@ def complaints(document):
 
 if __name__ == "__main__":
     with open(sys.argv[1], encoding="utf-8") as file:
-        found = list(complaints(json.load(file)))
-    print("\n".join(found))
-    sys.exit(bool(found))
+        errors = list(validation_errors(json.load(file)))
+    print("\n".join(errors))
+    sys.exit(bool(errors))

@@ -1,4 +1,4 @@
-"""Holds the events of every stream of a live node to its document."""
+"""Validates the server-sent events of a live node's streaming endpoints against its OpenAPI document."""
 
 import json
 import sys
@@ -13,7 +13,7 @@ SHORT = {"stream": True, "max_tokens": 4, "seed": 1}
 MESSAGES = [{"role": "user", "content": "The function returns"}]
 USAGE = {"stream_options": {"include_usage": True}}
 
-# Each with the schemas that must be met at least once.
+# Path, request body, and the schemas that at least one event must match.
 STREAMS = [
     ("/api/v1/inference/generate", {"prompt": "Once upon a"}, {"Token", "Generated"}),
     ("/v1/chat/completions", {"messages": MESSAGES}, {"ChatCompletionChunk", "[DONE]"}),
@@ -22,15 +22,15 @@ STREAMS = [
 ]
 
 
-def fetched(path, body=None):
+def fetch(path, body=None):
     data = None if body is None else json.dumps(body).encode()
     request = urllib.request.Request(BASE + path, data, {"content-type": "application/json"})
-    with urllib.request.urlopen(request, timeout=60) as answer:
-        return answer.read().decode()
+    with urllib.request.urlopen(request, timeout=60) as response:
+        return response.read().decode()
 
 
 def events(text):
-    """The events of a stream, each with its fields."""
+    """Yields the fields of each server-sent event."""
     for block in filter(None, text.split("\n\n")):
         lines = [line.partition(":") for line in block.splitlines() if not line.startswith(":")]
         fields = {name: value.removeprefix(" ") for name, _, value in lines}
@@ -38,28 +38,28 @@ def events(text):
             yield fields
 
 
-def complaints(document):
+def validation_errors(document):
     resources = jsonschema_rs.Registry([(REGISTRY, {"$schema": DRAFT, **document})])
-    for path, body, wanted in STREAMS:
+    for path, body, expected in STREAMS:
         content = document["paths"][path]["post"]["responses"]["200"]["content"]
-        forms = content["text/event-stream"]["x-itemSchema"]["oneOf"]
-        met = set()
-        for event in events(fetched(path, {**SHORT, **body})):
-            found = [form for form in forms if is_of(event, form, resources)]
-            if len(found) != 1:
-                yield f"{path}: {event} is of {len(found)} forms"
-            met.update(name_of(form["properties"]["data"]) for form in found)
-        if missing := wanted - met:
-            yield f"{path}: nothing is {missing}"
+        schemas = content["text/event-stream"]["x-itemSchema"]["oneOf"]
+        seen = set()
+        for event in events(fetch(path, {**SHORT, **body})):
+            matching = [schema for schema in schemas if matches_schema(event, schema, resources)]
+            if len(matching) != 1:
+                yield f"{path}: {event} matches {len(matching)} schemas, expected 1"
+            seen.update(schema_name(schema["properties"]["data"]) for schema in matching)
+        if missing := expected - seen:
+            yield f"{path}: no event matches {missing}"
 
 
-def name_of(data):
+def schema_name(data):
     return data.get("const") or data["contentSchema"]["$ref"].rpartition("/")[2]
 
 
-def is_of(event, form, resources):
-    properties = form["properties"]
-    if not set(form["required"]) <= event.keys() or event.keys() - properties.keys():
+def matches_schema(event, schema, resources):
+    properties = schema["properties"]
+    if not set(schema["required"]) <= event.keys() or event.keys() - properties.keys():
         return False
     if event.get("event") != properties.get("event", {}).get("const"):
         return False
@@ -77,6 +77,6 @@ def is_of(event, form, resources):
 
 
 if __name__ == "__main__":
-    found = list(complaints(json.loads(fetched("/openapi.json"))))
-    print("\n".join(found))
-    sys.exit(bool(found))
+    errors = list(validation_errors(json.loads(fetch("/openapi.json"))))
+    print("\n".join(errors))
+    sys.exit(bool(errors))

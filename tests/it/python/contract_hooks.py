@@ -1,29 +1,29 @@
-"""What a request must keep that the document cannot say."""
+"""Schemathesis hooks for request constraints that the OpenAPI document cannot express."""
 
 import schemathesis
 
-# Characters of a prompt and its system text together, as tests/it/contract.rs sets the node.
+# Limit on the combined length of prompt and system prompt, as configured in tests/it/contract.rs.
 PROMPT_CHARS_MAX = 64
 
-# Integers beyond it are refused wherever they stand.
+# Larger integers are rejected in every field.
 INTEGER_MAX = 2**53 - 1
 
 
-# One parameter with two names: a request that gives both differently is refused.
-SYNONYMS = [("max_tokens", "max_completion_tokens"), ("repeat_penalty", "repetition_penalty")]
+# Aliases of one parameter. A request that sets them to different values is rejected.
+ALIASES = [("max_tokens", "max_completion_tokens"), ("repeat_penalty", "repetition_penalty")]
 
 
 @schemathesis.hook
 def before_call(context, case, **kwargs):
-    """An embedding has as many numbers as its embedder says, and not only zeros. Synonyms agree."""
+    """Makes each embedding non-zero and consistent with its embedder's dimension, and gives aliases the same value."""
     body = case.body
     if isinstance(body, dict):
-        lessons = body.get("patterns")
-        for part in [body, *(lessons if isinstance(lessons, list) else [])]:
+        patterns = body.get("patterns")
+        for part in [body, *(patterns if isinstance(patterns, list) else [])]:
             fit_embedding(part)
-        for name, other in SYNONYMS:
-            if name in body and other in body:
-                body[other] = body[name]
+        for name, alias in ALIASES:
+            if name in body and alias in body:
+                body[alias] = body[name]
 
 
 def fit_embedding(part):
@@ -36,11 +36,11 @@ def fit_embedding(part):
 
 @schemathesis.hook
 def filter_case(context, case):
-    return not is_too_long_together(case.body) and not has_large_float(case.body)
+    return not exceeds_combined_length(case.body) and not has_large_float(case.body)
 
 
-def is_too_long_together(body):
-    """A schema limits the prompt and the system text, but not both together."""
+def exceeds_combined_length(body):
+    """A schema can limit the prompt and the system prompt, but not their combined length."""
     if not isinstance(body, dict):
         return False
     texts = [body.get(key) for key in ("prompt", "system")]
@@ -48,7 +48,7 @@ def is_too_long_together(body):
 
 
 def has_large_float(value):
-    """1e300 is JSON that the node reads, and 10**300 is not; a schema cannot tell them apart."""
+    """The node accepts the float 1e300 but not the integer 10**300; a schema cannot tell them apart."""
     match value:
         case float():
             return abs(value) > INTEGER_MAX

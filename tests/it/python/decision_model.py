@@ -1,7 +1,7 @@
-"""Makes a chat model one that takes typed questions: decision_model.py MODEL.gguf OUT.gguf
+"""Converts a chat model into a decision model: decision_model.py MODEL.gguf OUT.gguf
 
-llama.cpp knows a decision model by two entries of its metadata. With them it asks any model for a letter, and compares
-the probabilities of the letters.
+llama.cpp recognizes a decision model by two metadata entries. Given those, it prompts any model for an option letter
+and compares the probabilities of the letters.
 """
 
 import struct
@@ -17,27 +17,27 @@ TEMPLATE = """<|im_start|>user
 """
 
 STRING, ARRAY = 8, 9
-BYTES = {0: 1, 1: 1, 2: 2, 3: 2, 4: 4, 5: 4, 6: 4, 7: 1, 10: 8, 11: 8, 12: 8}
+SCALAR_BYTES = {0: 1, 1: 1, 2: 2, 3: 2, 4: 4, 5: 4, 6: 4, 7: 1, 10: 8, 11: 8, 12: 8}
 ALIGNMENT = 32
 
 
-def after(kind: int, at: int) -> int:
-    """Where a value ends that begins at `at`."""
-    if kind == STRING:
-        return at + 8 + struct.unpack_from("<Q", model, at)[0]
-    if kind != ARRAY:
-        return at + BYTES[kind]
-    inner, count = struct.unpack_from("<IQ", model, at)
-    at += 12
-    if inner in BYTES:
-        return at + BYTES[inner] * count
+def skip_value(value_type: int, offset: int) -> int:
+    """Returns the end offset of the GGUF value that starts at `offset`."""
+    if value_type == STRING:
+        return offset + 8 + struct.unpack_from("<Q", model, offset)[0]
+    if value_type != ARRAY:
+        return offset + SCALAR_BYTES[value_type]
+    element_type, count = struct.unpack_from("<IQ", model, offset)
+    offset += 12
+    if element_type in SCALAR_BYTES:
+        return offset + SCALAR_BYTES[element_type] * count
     for _ in range(count):
-        at = after(inner, at)
-    return at
+        offset = skip_value(element_type, offset)
+    return offset
 
 
 def entry(key: str, value: str) -> bytes:
-    """An entry of the metadata."""
+    """Encodes a GGUF metadata entry with a string value."""
     key, value = key.encode(), value.encode()
     return struct.pack("<Q", len(key)) + key + struct.pack("<IQ", STRING, len(value)) + value
 
@@ -45,15 +45,15 @@ def entry(key: str, value: str) -> bytes:
 with open(sys.argv[1], "rb") as file:
     model = file.read()
 version, tensors, entries = struct.unpack_from("<IQQ", model, 4)
-at = 24
+offset = 24
 for _ in range(entries):
-    at = after(STRING, at)
-    at = after(struct.unpack_from("<I", model, at)[0], at + 4)
-end = at
+    offset = skip_value(STRING, offset)
+    offset = skip_value(struct.unpack_from("<I", model, offset)[0], offset + 4)
+metadata_end = offset
 for _ in range(tensors):
-    at = after(STRING, at)
-    at += 4 + 8 * struct.unpack_from("<I", model, at)[0] + 12
-new = entry("llama.decision.type", "openjev") + entry("tokenizer.chat_template.systemone", TEMPLATE)
-head = model[:4] + struct.pack("<IQQ", version, tensors, entries + 2) + model[24:end] + new + model[end:at]
+    offset = skip_value(STRING, offset)
+    offset += 4 + 8 * struct.unpack_from("<I", model, offset)[0] + 12
+new_entries = entry("llama.decision.type", "openjev") + entry("tokenizer.chat_template.systemone", TEMPLATE)
+header = model[:4] + struct.pack("<IQQ", version, tensors, entries + 2) + model[24:metadata_end] + new_entries + model[metadata_end:offset]
 with open(sys.argv[2], "wb") as file:
-    file.write(head + bytes(-len(head) % ALIGNMENT) + model[at + -at % ALIGNMENT :])
+    file.write(header + bytes(-len(header) % ALIGNMENT) + model[offset + -offset % ALIGNMENT :])

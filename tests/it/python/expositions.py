@@ -1,32 +1,32 @@
-"""Reads two expositions with the strict parsers of prometheus_client; fails on what they refuse."""
+"""Validates an OpenMetrics and a Prometheus text exposition with the strict parsers of prometheus_client."""
 
 import sys
 
-from prometheus_client.openmetrics.parser import text_string_to_metric_families as read_open
-from prometheus_client.parser import text_string_to_metric_families as read_older
+from prometheus_client.openmetrics.parser import text_string_to_metric_families as parse_openmetrics
+from prometheus_client.parser import text_string_to_metric_families as parse_prometheus
 
 
-def families(read, path):
+def families(parse, path):
     with open(path, encoding="utf-8") as file:
-        return {family.name: family for family in read(file.read())}
+        return {family.name: family for family in parse(file.read())}
 
 
 def samples(family):
     return {(sample.name, tuple(sorted(sample.labels.items()))) for sample in family.samples}
 
 
-open_metrics, older = families(read_open, sys.argv[1]), families(read_older, sys.argv[2])
+open_metrics, prometheus = families(parse_openmetrics, sys.argv[1]), families(parse_prometheus, sys.argv[2])
 assert len(open_metrics) > 30, sorted(open_metrics)
 for name, family in open_metrics.items():
     assert family.documentation, name
     assert family.type != "unknown", name
     if family.unit:
         assert name.endswith("_" + family.unit), name
-    # The older format names an info after its sample.
-    other = older.get(name) or older.get(name + "_info")
-    assert other is not None, f"{name} is missing in the older format"
-    assert other.type == {"info": "gauge"}.get(family.type, family.type), name
+    # The Prometheus text format names an info family after its sample, with the suffix `_info`.
+    counterpart = prometheus.get(name) or prometheus.get(name + "_info")
+    assert counterpart is not None, f"{name} is missing in the Prometheus text format"
+    assert counterpart.type == {"info": "gauge"}.get(family.type, family.type), name
     if family.samples and family.type != "info":
-        assert samples(family) & samples(other), name
-unknown = [name for name, family in older.items() if family.type in ("unknown", "untyped")]
+        assert samples(family) & samples(counterpart), name
+unknown = [name for name, family in prometheus.items() if family.type in ("unknown", "untyped")]
 assert not unknown, unknown

@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""llama-server at its worst moment (findings/llama-keep-alive.sh): after a stream it hangs up when the next request is sent."""
+"""Mock llama-server that, after a stream, closes the keep-alive connection just as the next request arrives.
+
+Reproduces the race in findings/llama-keep-alive.sh.
+"""
 
 import sys
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -10,19 +13,19 @@ STREAM = b'data: {"choices": [{"text": "It falls.", "finish_reason": "stop"}]}\n
 class Server(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
-    def answer(self, kind: str, body: bytes) -> None:
+    def respond(self, content_type: str, body: bytes) -> None:
         self.send_response(200)
-        self.send_header("content-type", kind)
+        self.send_header("content-type", content_type)
         self.send_header("content-length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)
 
     def do_GET(self) -> None:
-        self.answer("application/json", b"{}")
+        self.respond("application/json", b"{}")
 
     def do_POST(self) -> None:
         self.rfile.read(int(self.headers["content-length"]))
-        self.answer("text/event-stream", STREAM)
+        self.respond("text/event-stream", STREAM)
         self.rfile.read(1)
         self.close_connection = True
 

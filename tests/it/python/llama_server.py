@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""A llama-server for tests, from the package xllamacpp beside this file: a later llama.cpp than conda-forge has."""
+"""A llama-server for tests, built on the xllamacpp package next to this file, whose llama.cpp is newer than conda-forge's."""
 
 import argparse
 import os
@@ -7,7 +7,7 @@ import signal
 
 import xllamacpp as llama_cpp
 
-# The library itself does not know.
+# The library does not report its llama.cpp build number, so take it from the package version.
 BUILD = f"b{llama_cpp.__version__.rsplit('.', 1)[-1]} by xllamacpp"
 
 parser = argparse.ArgumentParser(allow_abbrev=False)

@@ -1,4 +1,9 @@
-"""The SDK of MCP on both sides of a node: its client with the node's address, its server without or with --http."""
+"""MCP peer built on the official SDK.
+
+mcp_peer.py URL       tests the node's MCP endpoint as a client
+mcp_peer.py           serves tools over stdio
+mcp_peer.py --http    serves tools over streamable HTTP, and prints its URL
+"""
 
 import asyncio
 import os

@@ -1,7 +1,7 @@
-"""The page of a node in a browser, as people use it.
+"""End-to-end browser tests of a node's web UI.
 
-page.py BROWSER URL TOKEN             looks whether everything on it works
-page.py BROWSER URL TOKEN --save DIR  takes the pictures for the README instead
+page.py BROWSER URL TOKEN             runs the tests
+page.py BROWSER URL TOKEN --save DIR  takes the screenshots for the README instead
 """
 
 import json
@@ -14,41 +14,41 @@ from axe_playwright_python.sync_playwright import Axe
 from PIL import Image
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
-# What is to be read on each view once it is whole.
+# Text that each view shows once it has loaded.
 VIEWS = {
     "talk": "Talk with this node",
     "actors": "gate-chain",
     "health": "Version",
 }
-# A machine that does much else at the same time is slow, and that is no fault of the page.
+# Generous, so that a busy machine does not fail the tests.
 WAIT_MS = 60_000
 MODEL = "smollm2-135m-instruct"
 WIDE, PHONE = {"width": 1400, "height": 900}, {"width": 390, "height": 844}
 
 
-def opened(browser: Browser, url: str, errors: list[str], **context) -> Page:
-    """A page whose errors are noted."""
+def open_page(browser: Browser, url: str, errors: list[str], **context) -> Page:
+    """Opens `url` in a new context, and appends page and console errors to `errors`."""
     page = browser.new_context(**context).new_page()
     page.context.set_default_timeout(WAIT_MS)
     page.on("pageerror", lambda error: errors.append(str(error)))
-    page.on("console", lambda said: errors.append(said.text) if said.type == "error" else None)
+    page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
     page.goto(url)
     return page
 
 
-def ask(page: Page, text: str) -> None:
+def send_message(page: Page, text: str) -> None:
     page.get_by_label("Message", exact=True).fill(text)
     page.keyboard.press("Enter")
 
 
-def fail(page: Page, actor: str) -> None:
+def inject_fault(page: Page, actor: str) -> None:
     page.locator("summary", has_text=actor).click()
     page.get_by_role("button", name="Make it fail").locator("visible=true").click()
 
 
-def talk(page: Page) -> None:
-    """A conversation up to a valid proof, which can be kept; then the answer is made again."""
-    ask(page, "What is gravity?")
+def chat_and_proof(page: Page) -> None:
+    """An answer has a valid proof that can be downloaded and verified, and can be regenerated."""
+    send_message(page, "What is gravity?")
     proof = page.locator(".proof")
     expect(proof).to_contain_text("Valid proof")
     proof.locator("summary").click()
@@ -78,8 +78,8 @@ def talk(page: Page) -> None:
     expect(page.locator(".answered")).to_have_count(1)
 
 
-def pictures(page: Page) -> None:
-    """A model that sees is shown a picture, which is made smaller."""
+def image_attachment(page: Page) -> None:
+    """An image attached for a vision model is downscaled before it is sent."""
     models = {"models": [{"name": "eye", "available": True, "reads_images": True, "capabilities": ["completion"], "note": None}]}
     page.route("**/api/v1/inference/models", lambda it: it.fulfill(json=models))
     page.route("**/v1/chat/completions", lambda it: it.fulfill(status=400, json={"error": {"message": "none"}}))
@@ -88,7 +88,7 @@ def pictures(page: Page) -> None:
     page.locator("input[type=file]").set_input_files({"name": "a.png", "mimeType": "image/png", "buffer": file.getvalue()})
     expect(page.get_by_role("button", name="Remove this image")).to_be_visible()
     with page.expect_request("**/v1/chat/completions") as request:
-        ask(page, "What is this?")
+        send_message(page, "What is this?")
     text, image = request.value.post_data_json["messages"][-1]["content"]
     assert text == {"type": "text", "text": "What is this?"}
     data = b64decode(image["image_url"]["url"].removeprefix("data:image/jpeg;base64,"))
@@ -97,32 +97,32 @@ def pictures(page: Page) -> None:
     page.unroute_all()
 
 
-def actors(page: Page, token: str) -> None:
-    """An actor fails, once somebody has the token for it, and is seen to come back."""
+def actor_restart(page: Page, token: str) -> None:
+    """Injecting a fault requires the token. The view then shows the actor's failure and restart."""
     page.get_by_role("link", name="Actors").click()
     expect(page.locator("summary", has_text="edge", has_not_text="ledger")).to_be_visible()
     page.get_by_role("button", name="Members of inference").click()
     expect(page.locator("summary", has_text="edge", has_not_text="ledger")).to_have_count(0)
-    fail(page, "identity")
-    question = page.get_by_role("dialog")
-    for given in ["wrong", token]:
-        question.get_by_label("Token").fill(given)
-        question.get_by_role("button", name="Continue").click()
+    inject_fault(page, "identity")
+    dialog = page.get_by_role("dialog")
+    for secret in ["wrong", token]:
+        dialog.get_by_label("Token").fill(secret)
+        dialog.get_by_role("button", name="Continue").click()
     feed = page.get_by_role("log")
     expect(feed).to_contain_text("identity failed")
     expect(feed).to_contain_text("identity restarted")
     identity = page.locator(".tree li", has_text="identity")
     expect(identity.locator("summary")).to_contain_text("running")
     expect(identity).to_contain_text("error: injected test fault")
-    page.evaluate("fetch('/api/v1/status')")  # Which asks it.
+    page.evaluate("fetch('/api/v1/status')")  # Sends the identity actor a message.
     expect(identity.locator(".handled")).to_be_visible()
 
 
-def engine(page: Page, url: str) -> None:
-    """An engine is killed, and the next request brings it back."""
+def engine_restart(page: Page, url: str) -> None:
+    """An engine is killed, and the next request restarts it."""
     page.get_by_role("button", name="Members of inference").click()
     page.locator("summary", has_text="identity").click()
-    fail(page, "bizra-demo")
+    inject_fault(page, "bizra-demo")
     row = page.locator(".tree li", has_text="bizra-demo")
     expect(row.locator("summary")).to_contain_text("stopped")
     expect(row).to_contain_text("signal: 9")
@@ -131,7 +131,7 @@ def engine(page: Page, url: str) -> None:
     expect(page.get_by_role("log")).to_contain_text("failed: injected (signal: 9")
 
 
-# Scrolls down a screen in three frames, and answers the milliseconds of each.
+# Scrolls for 180 frames. Returns the sorted frame times in milliseconds, or null if the element ends up at its top.
 SCROLL = """async (box) => {
   const times = [];
   const frame = () => new Promise(requestAnimationFrame);
@@ -145,64 +145,64 @@ SCROLL = """async (box) => {
 }"""
 
 
-def crowds(browser: Browser, url: str, errors: list[str]) -> None:
-    """2,000 actors and 10,000 messages can be scrolled. How smoothly is printed, since machines differ."""
-    page = opened(browser, url, errors, viewport=WIDE)
-    one = page.request.get(f"{url}/api/v1/actors").json()["actors"][0]
-    tree = [one | {"name": f"actor-{at}", "callers": {"actor-1999": 3} if at == 7 else {}} for at in range(2000)]
+def long_lists(browser: Browser, url: str, errors: list[str]) -> None:
+    """2,000 actors and 10,000 messages can be scrolled. Frame times depend on the machine, so they are only printed."""
+    page = open_page(browser, url, errors, viewport=WIDE)
+    template = page.request.get(f"{url}/api/v1/actors").json()["actors"][0]
+    tree = [template | {"name": f"actor-{index}", "callers": {"actor-1999": 3} if index == 7 else {}} for index in range(2000)]
     body = json.dumps({"actors": tree})
     page.route("**/api/v1/actors", lambda it: it.fulfill(content_type="application/json", body=body))
-    said = [{"role": ["user", "assistant"][at % 2], "text": f"Message {at}"} for at in range(10_000)]
-    assert page.request.post(f"{url}/api/v1/conversations/long", data={"revision": 0, "content": {"title": "Long", "messages": said}}).ok
-    for view, box, last in [("talk/long", ".scroller", "Message 9999"), ("actors", "main", "actor-1999")]:
+    messages = [{"role": ["user", "assistant"][index % 2], "text": f"Message {index}"} for index in range(10_000)]
+    assert page.request.post(f"{url}/api/v1/conversations/long", data={"revision": 0, "content": {"title": "Long", "messages": messages}}).ok
+    for view, selector, last in [("talk/long", ".scroller", "Message 9999"), ("actors", "main", "actor-1999")]:
         page.goto(f"{url}/#{view}")
         expect(page.locator("main")).to_contain_text(last)
-        times = page.locator(box).evaluate(SCROLL)
-        print(f"{view}: frames of {times[90]:.0f} ms, 95 % within {times[171]:.0f}, the longest {times[-1]:.0f}")
+        times = page.locator(selector).evaluate(SCROLL)
+        print(f"{view}: frame time median {times[90]:.0f} ms, p95 {times[171]:.0f}, max {times[-1]:.0f}")
     page.locator("summary").last.dispatch_event("click")
     expect(page.locator(".tree .facts")).to_contain_text("Waits foractor-7 (3)")
     page.unroute_all(behavior="ignoreErrors")
     page.close()
 
 
-def looks(browser: Browser, url: str, errors: list[str]) -> None:
-    """Nothing is wider than a phone, and axe reports no violations."""
+def layout_and_accessibility(browser: Browser, url: str, errors: list[str]) -> None:
+    """No view overflows a desktop or phone viewport, and axe reports no violations."""
     for scheme, size in [("light", WIDE), ("dark", PHONE)]:
-        page = opened(browser, url, errors, color_scheme=scheme, viewport=size)
+        page = open_page(browser, url, errors, color_scheme=scheme, viewport=size)
         for view, content in VIEWS.items():
             page.goto(f"{url}/#{view}")
             expect(page.locator(f"main.{view}")).to_contain_text(content)
             too_wide = "[...document.querySelectorAll('main, main *')].some((it) => it.getBoundingClientRect().right > innerWidth)"
             assert not page.evaluate(too_wide), f"{view} is wider than {size['width']}"
-            found = Axe().run(page).response["violations"]
-            assert not found, (view, scheme, [(it["id"], it["nodes"][0]["html"]) for it in found])
+            violations = Axe().run(page).response["violations"]
+            assert not violations, (view, scheme, [(it["id"], it["nodes"][0]["html"]) for it in violations])
 
 
 def test(browser: Browser, url: str, token: str) -> None:
     errors: list[str] = []
-    page = opened(browser, url, errors, viewport=WIDE)
-    talk(page)
+    page = open_page(browser, url, errors, viewport=WIDE)
+    chat_and_proof(page)
     assert not errors, errors
-    pictures(page)
-    actors(page, token)
-    engine(page, url)
-    # The browser itself tells of each answer that is an error.
+    image_attachment(page)
+    actor_restart(page, token)
+    engine_restart(page, url)
+    # The browser logs every error response to the console.
     assert all("401" in error or "400" in error for error in errors), errors
     page.close()
-    crowds(browser, url, errors := [])
-    looks(browser, url, errors)
+    long_lists(browser, url, errors := [])
+    layout_and_accessibility(browser, url, errors)
     assert not errors, errors
 
 
-def save(browser: Browser, url: str, token: str, folder: Path) -> None:
-    """Talks with a small model, which the node fetches, and makes two actors fail."""
-    page = opened(browser, url, [], viewport={"width": 1200, "height": 700})
+def save_screenshots(browser: Browser, url: str, token: str, folder: Path) -> None:
+    """Takes screenshots of a chat with a small model, which the node pulls, and of two actor restarts."""
+    page = open_page(browser, url, [], viewport={"width": 1200, "height": 700})
 
-    def picture(name: str) -> None:
+    def screenshot(name: str) -> None:
         for scheme in ["light", "dark"]:
             page.emulate_media(color_scheme=scheme)
             image = Image.open(BytesIO(page.screenshot())).convert("RGB")
-            # A third of the size, and nobody sees it: the page has few colours.
+            # A palette cuts the file to a third with no visible loss, since the page has few colours.
             image.quantize(128, dither=Image.Dither.NONE).save(folder / f"{name}-{scheme}.png", optimize=True)
 
     page.evaluate("token => sessionStorage.setItem('bizra-token', token)", token)
@@ -215,23 +215,23 @@ def save(browser: Browser, url: str, token: str, folder: Path) -> None:
         page.get_by_role("button", name="Settings").click()
         page.get_by_label("Temperature").fill("0")
         page.get_by_role("button", name="Save", exact=True).click()
-        ask(page, text)
+        send_message(page, text)
         expect(page.locator(".proof")).to_contain_text("Valid proof", timeout=300_000)
     page.locator(".proof summary").click()
     page.mouse.move(0, 0)
     page.get_by_label("Message").blur()
-    # What this machine takes, busy as it may be, says nothing of others.
+    # Hide the speed, which is not representative on a possibly busy machine.
     page.locator("dt", has_text="Speed").evaluate("it => { it.hidden = it.nextElementSibling.hidden = true; }")
-    picture("talk")
+    screenshot("talk")
     page.get_by_role("link", name="Actors").click()
-    page.wait_for_timeout(60_000)  # The strip shows a minute.
+    page.wait_for_timeout(60_000)  # Fill the one-minute timeline.
     for actor in ["gate-chain", "identity"]:
-        fail(page, actor)
+        inject_fault(page, actor)
         expect(page.get_by_role("log")).to_contain_text(f"{actor} restarted")
         page.locator("summary", has_text=actor).click()
     page.mouse.move(0, 0)
     page.locator("main").evaluate("it => it.scrollTo(0, 0)")
-    picture("actors")
+    screenshot("actors")
 
 
 expect.set_options(timeout=WAIT_MS)
@@ -240,6 +240,6 @@ if __name__ == "__main__":
         program, url, token, *rest = sys.argv[1:]
         browser = playwright.chromium.launch(executable_path=program)
         if rest:
-            save(browser, url, token, Path(rest[1]))
+            save_screenshots(browser, url, token, Path(rest[1]))
         else:
             test(browser, url, token)

@@ -9,14 +9,14 @@ import re
 import sys
 
 from axe_playwright_python.sync_playwright import Axe
-from page import PHONE, WIDE, opened
+from page import PHONE, WIDE, open_page
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 MARKUP = "<img src=x onerror=alert(1)>"
 TOO_WIDE = "[...document.querySelectorAll('main, main *')].some((it) => it.getBoundingClientRect().right > innerWidth)"
 
 
-def check_looks(page: Page) -> None:
+def check_layout_and_accessibility(page: Page) -> None:
     """Asserts that nothing is wider than the window, and that axe reports nothing."""
     assert not page.evaluate(TOO_WIDE), f"{page.url} is too wide"
     violations = Axe().run(page).response["violations"]
@@ -27,7 +27,7 @@ def click(scope: Page | Locator, name: str) -> None:
     scope.get_by_role("button", name=name, exact=True).click()
 
 
-def go(page: Page, view: str) -> None:
+def open_view(page: Page, view: str) -> None:
     page.get_by_role("navigation", name="Views").get_by_role("link", name=view).click()
 
 
@@ -45,7 +45,7 @@ def sign_in(page: Page, secret: str) -> None:
 
 
 def signed_in(browser: Browser, url: str, secret: str, errors: list[str], **context) -> Page:
-    page = opened(browser, url, errors, **context)
+    page = open_page(browser, url, errors, **context)
     click(page.get_by_role("banner"), "Sign in")
     sign_in(page, secret)
     expect(page.get_by_role("button", name="Sign out")).to_be_visible()
@@ -58,13 +58,13 @@ def generate(page: Page, secret: str, prompt: str, model: str = "echo") -> int:
     return page.request.post("/api/v1/inference/generate", headers={"authorization": f"Bearer {secret}"}, data=body).status
 
 
-def terms(page: Page, name: str) -> dict:
+def key_limits(page: Page, name: str) -> dict:
     return next(it["terms"] for it in page.request.get("/api/v1/keys").json()["keys"] if it["name"] == name)
 
 
 def create_keys(page: Page, url: str, token: str) -> tuple[str, str]:
     """Creates keys with and without limits, changes one, and returns their secrets."""
-    go(page, "API keys")
+    open_view(page, "API keys")
     dialog = page.get_by_role("dialog", name=re.compile("API key|Limits"))
     click(page, "Create a key")
     dialog.get_by_label("Name").fill("alice")
@@ -74,7 +74,7 @@ def create_keys(page: Page, url: str, token: str) -> tuple[str, str]:
     dialog.get_by_role("checkbox", name="echo").check()
     dialog.get_by_text("More options").click()
     dialog.get_by_label("Never send").check()
-    check_looks(page)
+    check_layout_and_accessibility(page)
     click(dialog, "Create")
     sign_in(page, token)  # The form keeps its input while the page asks for the token.
     click(dialog, "Copy the key")
@@ -83,10 +83,10 @@ def create_keys(page: Page, url: str, token: str) -> tuple[str, str]:
     assert page.evaluate("navigator.clipboard.readText()") == f"export OPENAI_BASE_URL={url}/v1\nexport OPENAI_API_KEY={alice}"
     dialog.get_by_label("Settings for").select_option("curl")
     expect(dialog).to_contain_text(f"Bearer {alice}")
-    check_looks(page)
+    check_layout_and_accessibility(page)
     click(dialog, "Done")
     expect(page.locator("body")).not_to_contain_text(alice)
-    created = terms(page, "alice")
+    created = key_limits(page, "alice")
     assert created["expires"] == "2999-12-31T22:59:59.000Z", created  # The end of the day in Berlin.
     assert (created["models"], created["requests_per_minute"], created["never_external"]) == (["echo"], 600, True)
 
@@ -94,7 +94,7 @@ def create_keys(page: Page, url: str, token: str) -> tuple[str, str]:
     dialog.get_by_label("Tokens per day").fill("1000")
     click(dialog, "Save")
     expect(page.locator(".key")).to_contain_text("1,000 tokens left today")
-    assert terms(page, "alice") == created | {"tokens_per_day": 1000}
+    assert key_limits(page, "alice") == created | {"tokens_per_day": 1000}
 
     click(page, "Create a key")
     dialog.get_by_label("Name").fill("alice")
@@ -110,7 +110,7 @@ def create_keys(page: Page, url: str, token: str) -> tuple[str, str]:
 
 def search_envelopes(page: Page, bob: str) -> None:
     """Pages through all envelopes, searches them, verifies one and erases it."""
-    go(page, "Envelopes")
+    open_view(page, "Envelopes")
     rows = page.locator(".envelope")
     expect(rows).to_have_count(25)
     click(page, "Show older envelopes")
@@ -123,7 +123,7 @@ def search_envelopes(page: Page, bob: str) -> None:
     page.get_by_label("Search envelopes").fill("APPLES (red")
     expect(rows).to_have_text([re.compile(r"^Alice likes \(red\) apples.*key alice.*echo")])
     expect(rows.locator("mark")).to_have_text(["(red", "apples"])
-    check_looks(page)
+    check_layout_and_accessibility(page)
     click(rows, "Verify envelope 0")
     expect(page.get_by_role("dialog")).to_contain_text("Valid proof")
     page.keyboard.press("Escape")
@@ -133,18 +133,18 @@ def search_envelopes(page: Page, bob: str) -> None:
     expect(page.locator("main").get_by_role("status")).to_have_text("No envelope matches.")
 
 
-def as_key(page: Page) -> None:
+def check_key_holder_views(page: Page) -> None:
     """Alice sees her budget, usage and envelopes, and nothing of Bob's."""
     for view in ["API keys", "Models", "Federation"]:
         expect(page.get_by_role("link", name=view)).to_have_count(0)
-    go(page, "Usage")
+    open_view(page, "Usage")
     expect(page.locator(".card")).to_contain_text("948 tokens left today")
     expect(page.get_by_role("list", name="By model")).to_have_text(re.compile("^echo52 tokens, 2 requests$"))
-    check_looks(page)
-    go(page, "Envelopes")
+    check_layout_and_accessibility(page)
+    open_view(page, "Envelopes")
     expect(page.locator(".envelope")).to_have_text([re.compile("Alice likes pears"), re.compile("Erased")])
     expect(page.get_by_role("button", name="Erase")).to_have_count(0)
-    check_looks(page)
+    check_layout_and_accessibility(page)
     click(page, "Verify envelope 1")
     expect(page.get_by_role("dialog")).to_contain_text("Valid proof")
     page.keyboard.press("Escape")
@@ -154,7 +154,7 @@ def as_key(page: Page) -> None:
 
 def revoke_key(page: Page, bob: str) -> None:
     """Revocation needs a confirmation, and can erase the key's answers."""
-    go(page, "API keys")
+    open_view(page, "API keys")
     click(page, "Revoke bob")
     page.keyboard.press("Enter")  # Cancel has the focus.
     expect(page.get_by_role("button", name="Revoke bob")).to_be_focused()
@@ -165,13 +165,13 @@ def revoke_key(page: Page, bob: str) -> None:
     expect(page.get_by_role("dialog")).to_have_count(0)
     expect(page.locator(".key")).to_have_count(1)
     assert generate(page, bob, "Bob is gone") == 401
-    go(page, "Envelopes")
+    open_view(page, "Envelopes")
     expect(page.locator(".envelope .absent")).to_have_count(25)
 
 
 def manage_models(page: Page, token: str) -> None:
     """A pull fails with a reason; another is cancelled and resumed; its model is unloaded and removed."""
-    go(page, "Models")
+    open_view(page, "Models")
     downloads, installed = (page.get_by_role("list", name=it) for it in ["Downloads", "Installed"])
     page.get_by_label("Model to pull").fill("https://huggingface.co/nobody/nothing")
     click(page, "Pull")
@@ -180,7 +180,7 @@ def manage_models(page: Page, token: str) -> None:
     expect(downloads).to_have_count(0)
     click(page, "Pull demo")
     expect(downloads).to_contain_text(re.compile(r"downloading, [\d.]+ MB of 4\.9 MB"))
-    check_looks(page)
+    check_layout_and_accessibility(page)
     click(page, "Cancel the pull of demo")
     click(page, "Resume demo")
     expect(installed).to_contain_text("not loaded")
@@ -197,7 +197,7 @@ def manage_models(page: Page, token: str) -> None:
 def manage_members(page: Page, other: Page) -> None:
     """Another node is renamed, joins, and is blocked, trusted again and removed. Then this node leaves."""
     for it in [page, other]:
-        go(it, "Federation")
+        open_view(it, "Federation")
     click(other, "Rename")
     other.get_by_role("dialog").get_by_label("Name").fill("laptop")
     other.keyboard.press("Enter")
@@ -211,24 +211,24 @@ def manage_members(page: Page, other: Page) -> None:
     other.get_by_label("Invitation").fill(invitation[:-9])
     click(other, "Join")
     expect(other.get_by_role("dialog").get_by_role("alert")).to_contain_text("invitation")
-    check_looks(other)
+    check_layout_and_accessibility(other)
     other.get_by_label("Invitation").fill(f"{invitation[:70]}\n{invitation[70:]}")
     click(other, "Join")
     expect(other.get_by_role("list", name="Other members")).to_contain_text("admin")
     expect(other.get_by_role("button", name=re.compile("Remove|Invite"))).to_have_count(0)
-    check_looks(other)
+    check_layout_and_accessibility(other)
     expect(other.get_by_role("list", name="Other members")).to_contain_text("echo")
     assert other.request.post("/api/v1/inference/generate", data={"model": "echo", "prompt": "Hello"}).ok
-    go(page, "Envelopes")
+    open_view(page, "Envelopes")
     expect(page.locator(".envelope").first).to_contain_text("member laptop")
-    go(page, "Federation")
+    open_view(page, "Federation")
 
     members = page.get_by_role("list", name="Other members")
     confirm(page, "Block", "laptop")
     expect(members).to_contain_text("blocked")
     click(page, "Unblock laptop")
     expect(members).not_to_contain_text("blocked")
-    # An honest node cannot lose reputation, so the page is told that it has.
+    # An honest node cannot lose reputation, so mock the status response.
     status = page.request.get("/api/v1/federation/status").json()
     status["peer_list"][0] |= {"score": 0.25, "trouble": "distrusted"}
     page.route("**/federation/status", lambda it: it.fulfill(json=status))
@@ -246,22 +246,22 @@ def test(browser: Browser, url: str, token: str, other_url: str, other_token: st
     errors: list[str] = []
     phone = {"viewport": PHONE, "color_scheme": "dark", "locale": "en-US"}
     desktop = {"viewport": WIDE, "locale": "en-US", "timezone_id": "Europe/Berlin"}
-    page = opened(browser, url, errors, base_url=url, permissions=["clipboard-read", "clipboard-write"], **desktop)
+    page = open_page(browser, url, errors, base_url=url, permissions=["clipboard-read", "clipboard-write"], **desktop)
     alice, bob = create_keys(page, url, token)
     for secret, prompt in [(alice, "Alice likes (red) apples"), (alice, "Alice likes pears")] + [(bob, "Bob likes apples")] * 25:
         assert generate(page, secret, prompt) == 200
-    go(page, "Usage")
+    open_view(page, "Usage")
     expect(page.get_by_role("list", name="By account").get_by_role("listitem")).to_have_text(
         ["key bob650 tokens, 25 requests", "key alice52 tokens, 2 requests"]
     )
-    check_looks(page)
+    check_layout_and_accessibility(page)
     search_envelopes(page, bob)
-    as_key(alices := signed_in(browser, url, alice, errors, **phone))
-    alices.close()
+    check_key_holder_views(alice_page := signed_in(browser, url, alice, errors, **phone))
+    alice_page.close()
     page.set_viewport_size(PHONE)
-    go(page, "API keys")
+    open_view(page, "API keys")
     expect(page.locator(".key")).to_have_count(2)
-    check_looks(page)
+    check_layout_and_accessibility(page)
     revoke_key(page, bob)
     manage_models(page, token)
     manage_members(page, signed_in(browser, other_url, other_token, errors, base_url=other_url, **phone))

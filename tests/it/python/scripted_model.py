@@ -1,4 +1,4 @@
-"""OpenAI-compatible server whose model echoes the last message, for what no small real model does on demand.
+"""OpenAI-compatible server whose model echoes the last message, for behavior that small real models cannot produce on demand.
 
 Run as a program, it prints its URL. The start of a message selects other behavior:
 
@@ -46,8 +46,8 @@ class ScriptedModel(BaseHTTPRequestHandler):
             yield {"reasoning_content": "Let me **consider** this."}
         if command == "Request":
             text = f"```json\n{json.dumps(request)}\n```"
-        for at in range(0, len(text), TOKEN_CHARS):
-            yield {"content": text[at : at + TOKEN_CHARS]}
+        for offset in range(0, len(text), TOKEN_CHARS):
+            yield {"content": text[offset : offset + TOKEN_CHARS]}
         while command == "Stall":
             time.sleep(0.2)
             yield {"content": " and so on"}

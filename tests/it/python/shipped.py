@@ -1,6 +1,6 @@
-"""Holds the dashboard and the alert rules in config/ against expositions of live actors and a node.
+"""Validates the dashboard and alert rules in config/ against metrics scraped from live actors and a node.
 
-Every query must parse, ask for series that there are, and use labels that these have.
+Every query must parse, select only existing series, and use only their labels.
 """
 
 import json
@@ -11,7 +11,7 @@ import promql_parser
 import yaml
 from prometheus_client.openmetrics.parser import text_string_to_metric_families
 
-# What the scraper adds.
+# Labels that Prometheus adds when it scrapes.
 TARGET_LABELS = {"job", "instance"}
 DURATIONS = re.compile(r"^\d+[smhd]$")
 
@@ -27,30 +27,30 @@ def known_series(paths):
     return known
 
 
-def parts(node):
-    """An expression and all that is in it."""
+def walk(node):
+    """Yields an expression and all its subexpressions."""
     yield node
     for name in ("lhs", "rhs", "expr", "param", "vector_selector"):
         child = getattr(node, name, None)
         if child is not None and not isinstance(child, str):
-            yield from parts(child)
+            yield from walk(child)
     args = getattr(node, "args", None) or []
     for child in args:
-        yield from parts(child)
+        yield from walk(child)
 
 
 def check_query(where, text, known):
     """Returns the labels that the query's result may have."""
     text = text.replace("$__rate_interval", "5m")
     try:
-        tree = list(parts(promql_parser.parse(text)))
+        tree = list(walk(promql_parser.parse(text)))
     except Exception as error:
         sys.exit(f"{where}: {error}: {text}")
-    labels, asked = set(), 0
+    labels, selector_count = set(), 0
     for node in tree:
         if not isinstance(node, promql_parser.VectorSelector):
             continue
-        asked += 1
+        selector_count += 1
         assert node.name in known, f"{where}: there is no series {node.name}"
         labels |= known[node.name]
         for matcher in node.matchers.matchers:
@@ -59,8 +59,8 @@ def check_query(where, text, known):
         modifier = getattr(node, "modifier", None)
         for group in (modifier, getattr(modifier, "matching", None)):
             for label in getattr(group, "labels", None) or []:
-                assert label in labels, f"{where}: nothing has the label {label}"
-    assert asked or text.startswith("vector("), f"{where}: asks for nothing"
+                assert label in labels, f"{where}: no selected series has the label {label}"
+    assert selector_count or text.startswith("vector("), f"{where}: selects no series"
     return labels
 
 
@@ -76,20 +76,20 @@ def check_dashboard(path, known):
         if variable["type"] == "query":
             assert query and query[1] in known and query[3] in known[query[1]], name
             assert variable["query"]["query"] == variable["definition"], name
-    ids, taken, queries = set(), set(), 0
+    ids, occupied, queries = set(), set(), 0
     for panel in dashboard["panels"]:
         where = f"panel {panel['title']!r}"
-        assert panel["id"] not in ids, f"{where}: its id is taken"
+        assert panel["id"] not in ids, f"{where}: duplicate id"
         ids.add(panel["id"])
-        place = panel["gridPos"]
-        assert place["x"] + place["w"] <= 24, where
+        position = panel["gridPos"]
+        assert position["x"] + position["w"] <= 24, where
         cells = {
             (x, y)
-            for x in range(place["x"], place["x"] + place["w"])
-            for y in range(place["y"], place["y"] + place["h"])
+            for x in range(position["x"], position["x"] + position["w"])
+            for y in range(position["y"], position["y"] + position["h"])
         }
-        assert not cells & taken, f"{where}: lies over another"
-        taken |= cells
+        assert not cells & occupied, f"{where}: overlaps another panel"
+        occupied |= cells
         if panel["type"] == "row":
             continue
         assert panel["description"] and panel["datasource"]["uid"] == "${datasource}", where
@@ -102,7 +102,7 @@ def check_dashboard(path, known):
             assert used <= set(variables), f"{where}: no variable {used}"
             labels = check_query(where, target["expr"], known)
             shown = set(re.findall(r"\{\{(\w+)\}\}", target["legendFormat"]))
-            assert shown <= labels, f"{where}: {shown - labels} is no label"
+            assert shown <= labels, f"{where}: unknown labels {shown - labels}"
     return queries
 
 
@@ -112,7 +112,7 @@ def check_rules(path, known):
     names = set()
     for rule in (rule for group in groups for rule in group["rules"]):
         where = f"alert {rule['alert']}"
-        assert rule["alert"] not in names, f"{where}: twice"
+        assert rule["alert"] not in names, f"{where}: duplicate name"
         names.add(rule["alert"])
         assert set(rule) <= {"alert", "expr", "for", "labels", "annotations"}, where
         assert DURATIONS.match(rule.get("for", "0s")), where
@@ -122,7 +122,7 @@ def check_rules(path, known):
             text = rule["annotations"][part]
             assert text.strip(), f"{where}: no {part}"
             shown = set(re.findall(r"\$labels\.(\w+)", text))
-            assert shown <= labels, f"{where}: {shown - labels} is no label"
+            assert shown <= labels, f"{where}: unknown labels {shown - labels}"
             assert text.count("{{") == text.count("}}"), where
     return names
 
@@ -131,10 +131,10 @@ dashboard, rules, *expositions = sys.argv[1:]
 series = known_series(expositions)
 assert check_dashboard(dashboard, series) > 40
 assert len(check_rules(rules, series)) >= 10
-# It must be able to fail.
-for wrong in ("sum(nothing_total)", "rate(bizra_http_requests_total{nobody=\"1\"}[5m])", "sum by (nobody) (up)"):
+# Self-test: invalid queries must be rejected.
+for invalid in ("sum(nothing_total)", "rate(bizra_http_requests_total{nobody=\"1\"}[5m])", "sum by (nobody) (up)"):
     try:
-        check_query("self", wrong, series)
+        check_query("self", invalid, series)
     except AssertionError:
         continue
-    raise SystemExit(f"{wrong} was let through")
+    raise SystemExit(f"invalid query was accepted: {invalid}")

@@ -8,20 +8,20 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 
 class Server(BaseHTTPRequestHandler):
-    def begin(self, kind: str) -> None:
+    def start_response(self, content_type: str) -> None:
         self.send_response(200)
-        self.send_header("content-type", kind)
+        self.send_header("content-type", content_type)
         self.end_headers()
 
     def do_GET(self) -> None:
-        self.begin("application/json")
+        self.start_response("application/json")
         self.wfile.write(b"{}")
 
     def do_POST(self) -> None:
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
         if "max_tokens" not in body:
             return self.do_GET()
-        self.begin("text/event-stream")
+        self.start_response("text/event-stream")
         for _ in range(min(body["max_tokens"], 6)):
             time.sleep(0.5)
             self.wfile.write(b'data: {"choices":[{"text":"a"}]}\n\n')

@@ -17,7 +17,7 @@ from bizra._native import Constitution, ModelSelector, ModelTier, NodeIdentity, 
 from bizra.node import Answer, Node
 
 #: Dead address that keeps the node from discovering an Ollama server that was not registered.
-_NOWHERE = "http://127.0.0.1:9"
+_UNREACHABLE_URL = "http://127.0.0.1:9"
 
 #: Seconds between health probes, and so the maximum age of a health_check() result.
 _PROBE_SECONDS = 5
@@ -32,8 +32,8 @@ class InferenceResponse(Answer):
 
     def __repr__(self) -> str:
         speed = f"{self.tokens_per_second:.1f} tok/s"
-        told = f"model={self.model!r}, tier={self.tier!r}, tokens={self.completion_tokens}"
-        return f"InferenceResponse({told}, {speed})"
+        summary = f"model={self.model!r}, tier={self.tier!r}, tokens={self.completion_tokens}"
+        return f"InferenceResponse({summary}, {speed})"
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ class _Backend:
     #: Backend type: edge, ollama or openai.
     kind: str
     #: Server URL or model file path; empty for the bundled demo model.
-    place: str
+    location: str
 
 
 #: The bundled demo model.
@@ -74,13 +74,13 @@ class InferenceGateway:
     ) -> None:
         self._identity = NodeIdentity() if identity is None else identity
         #: Fallback backends, used while none is registered.
-        self._otherwise = [_DEMO] if identity is None else []
+        self._fallbacks = [_DEMO] if identity is None else []
         self._constitution = Constitution() if constitution is None else constitution
         self._backends: List[_Backend] = []
         self._lock = threading.Lock()
         self._node: Optional[Node] = None
         #: Finalizer that stops the node and deletes its directory, once.
-        self._end: Optional[weakref.finalize[Any, Any]] = None
+        self._finalizer: Optional[weakref.finalize[Any, Any]] = None
 
     def register_gguf(self, path: Union[None, str, "os.PathLike[str]"] = None) -> None:
         """Registers a GGUF model file in the edge tier, which the node runs itself.
@@ -88,8 +88,8 @@ class InferenceGateway:
         Without a path, registers the bundled demo model, whose answers are not useful. Only the
         first registered file is used.
         """
-        place = "" if path is None else os.path.abspath(path)
-        self._register(_Backend("edge", None, "edge", place))
+        location = "" if path is None else os.path.abspath(path)
+        self._register(_Backend("edge", None, "edge", location))
 
     def register_ollama(
         self,
@@ -98,7 +98,7 @@ class InferenceGateway:
         base_url: str = "http://127.0.0.1:11434",
     ) -> None:
         """Registers a model on an Ollama server. ``tier`` is local or pool."""
-        self._register(_Backend(_of_server(tier), model, "ollama", base_url))
+        self._register(_Backend(_parse_server_tier(tier), model, "ollama", base_url))
 
     def register_lmstudio(
         self,
@@ -111,8 +111,10 @@ class InferenceGateway:
 
         ``model`` defaults to the first one that the server lists.
         """
-        shown = f"[{host}]" if ":" in host else host
-        self._register(_Backend(_of_server(tier), model, "openai", f"http://{shown}:{port}/v1"))
+        url_host = f"[{host}]" if ":" in host else host
+        self._register(
+            _Backend(_parse_server_tier(tier), model, "openai", f"http://{url_host}:{port}/v1")
+        )
 
     def infer(
         self,
@@ -135,13 +137,15 @@ class InferenceGateway:
         Raises Unavailable (a RuntimeError) if no backend is registered or none can serve,
         GateRejected if the gates reject, InvalidInput for a value out of range, and Timeout.
         """
-        asked = None if tier is None else ModelTier(tier).name
+        requested = None if tier is None else ModelTier(tier).name
         complexity = TaskComplexity.estimate(prompt, 512 if max_tokens is None else max_tokens)
-        wanted = asked or ModelSelector().select_tier(complexity).name
-        node, backends = self._running(wanted)
-        refused: Optional[Unavailable] = None
-        for at in sorted(range(len(backends)), key=lambda at: _rank(wanted, backends[at].tier)):
-            backend = backends[at]
+        preferred = requested or ModelSelector().select_tier(complexity).name
+        node, backends = self._ensure_node(preferred)
+        last_error: Optional[Unavailable] = None
+        for index in sorted(
+            range(len(backends)), key=lambda index: _failover_rank(preferred, backends[index].tier)
+        ):
+            backend = backends[index]
             try:
                 answer = node.inference.generate(
                     prompt,
@@ -149,33 +153,35 @@ class InferenceGateway:
                     max_tokens=max_tokens,
                     temperature=temperature,
                     tier=backend.tier,
-                    model=_model(node, at, backend),
+                    model=_model_to_request(node, index, backend),
                     timeout=timeout,
                 )
             except Unavailable as error:
-                refused = error
+                last_error = error
                 continue
             except NotFound:
                 # The server lacks the model or is down; the node knows only what it probed.
-                what = f"the server at {backend.place} does not offer {backend.model} now"
-                refused = Unavailable(what, "BACKEND_UNAVAILABLE")
+                message = f"the server at {backend.location} does not offer {backend.model} now"
+                last_error = Unavailable(message, "BACKEND_UNAVAILABLE")
                 continue
-            told = {field.name: getattr(answer, field.name) for field in fields(answer)}
-            told["requested_tier"] = None if asked is None else asked.capitalize()
-            told["degraded"] = asked is not None and _lower(answer.tier.lower(), asked)
-            return InferenceResponse(**told)
-        assert refused is not None
-        raise refused
+            values = {field.name: getattr(answer, field.name) for field in fields(answer)}
+            values["requested_tier"] = None if requested is None else requested.capitalize()
+            values["degraded"] = requested is not None and _is_lower_tier(
+                answer.tier.lower(), requested
+            )
+            return InferenceResponse(**values)
+        assert last_error is not None
+        raise last_error
 
     def health_check(self, tier: str) -> bool:
         """Whether a backend of the tier is available, by a probe at most five seconds old."""
         name = ModelTier(tier).name
-        if not any(backend.tier == name for backend in self._backends or self._otherwise):
+        if not any(backend.tier == name for backend in self._backends or self._fallbacks):
             return False
-        node, backends = self._running(name)
+        node, backends = self._ensure_node(name)
         return any(
-            backend.tier == name and bool(_offered(node, at, backend))
-            for at, backend in enumerate(backends)
+            backend.tier == name and bool(_available_models(node, index, backend))
+            for index, backend in enumerate(backends)
         )
 
     def close(self) -> None:
@@ -203,17 +209,17 @@ class InferenceGateway:
             # The next prompt restarts the node with this backend; in-flight requests finish first.
             self._stop()
 
-    def _running(self, tier: str) -> Tuple[Node, List[_Backend]]:
+    def _ensure_node(self, tier: str) -> Tuple[Node, List[_Backend]]:
         with self._lock:
-            backends = list(self._backends or self._otherwise)
+            backends = list(self._backends or self._fallbacks)
             if not backends:
                 name = tier.capitalize()
                 raise Unavailable(f"No backend for tier {name}; register one", "BACKEND_UNAVAILABLE")
             if self._node is None:
-                self._node = self._started(backends)
+                self._node = self._start_node(backends)
             return self._node, backends
 
-    def _started(self, backends: List[_Backend]) -> Node:
+    def _start_node(self, backends: List[_Backend]) -> Node:
         folder = Path(tempfile.mkdtemp(prefix="bizra-gateway-"))
         try:
             identities = folder / "data" / "identities"
@@ -227,16 +233,16 @@ class InferenceGateway:
             shutil.rmtree(folder, ignore_errors=True)
             raise
         # Also runs on garbage collection and at interpreter exit.
-        self._end = weakref.finalize(self, _end, node, folder)
+        self._finalizer = weakref.finalize(self, _clean_up, node, folder)
         return node
 
     def _stop(self) -> None:
         self._node = None
-        if self._end is not None:
-            self._end()
+        if self._finalizer is not None:
+            self._finalizer()
 
 
-def _end(node: Node, folder: Path) -> None:
+def _clean_up(node: Node, folder: Path) -> None:
     try:
         node.stop()
     except Unavailable:
@@ -249,28 +255,28 @@ def _config(backends: List[_Backend], constitution: str) -> Dict[str, Any]:
     def servers(kind: str) -> List[Dict[str, Any]]:
         return [
             {
-                "name": str(at),
-                "url": backend.place,
+                "name": str(index),
+                "url": backend.location,
                 "tier": backend.tier,
                 "model": backend.model or "",
                 "probe_seconds": _PROBE_SECONDS,
             }
-            for at, backend in enumerate(backends)
+            for index, backend in enumerate(backends)
             if backend.kind == kind
         ]
 
-    files = [backend.place for backend in backends if backend.kind == "edge"]
+    files = [backend.location for backend in backends if backend.kind == "edge"]
     return {
         "gates": {"constitution": constitution},
         "inference": {
             "edge": {"model": files[0] if files else ""},
-            "ollama": {"url": _NOWHERE, "servers": servers("ollama")},
+            "ollama": {"url": _UNREACHABLE_URL, "servers": servers("ollama")},
             "openai": servers("openai"),
         },
     }
 
 
-def _of_server(name: str) -> str:
+def _parse_server_tier(name: str) -> str:
     """Parses the tier of a server, which cannot be edge."""
     tier = ModelTier(name).name
     if tier == "edge":
@@ -278,36 +284,38 @@ def _of_server(name: str) -> str:
     return tier
 
 
-def _rank(wanted: str, tier: str) -> Tuple[bool, int]:
-    """Sort key for failover, as in a node: the wanted tier, lower tiers, then higher tiers."""
-    distance = _TIERS.index(tier) - _TIERS.index(wanted)
+def _failover_rank(preferred: str, tier: str) -> Tuple[bool, int]:
+    """Sort key for failover, as in a node: the preferred tier, lower tiers, then higher tiers."""
+    distance = _TIERS.index(tier) - _TIERS.index(preferred)
     return (distance > 0, abs(distance))
 
 
-def _lower(tier: str, than: str) -> bool:
+def _is_lower_tier(tier: str, than: str) -> bool:
     return _TIERS.index(tier) < _TIERS.index(than)
 
 
-def _offered(node: Node, at: int, backend: _Backend) -> List[str]:
+def _available_models(node: Node, index: int, backend: _Backend) -> List[str]:
     """Returns the currently available models of a backend."""
-    name = "edge" if backend.kind == "edge" else f"{backend.kind}-{at}"
+    name = "edge" if backend.kind == "edge" else f"{backend.kind}-{index}"
     models = [model.name for model in node.inference.models() if model.backend == name and model.available]
     if backend.model is None:
         return models
     return [model for model in models if model.split(":latest")[0] == backend.model.split(":latest")[0]]
 
 
-def _model(node: Node, at: int, backend: _Backend) -> Optional[str]:
+def _model_to_request(node: Node, index: int, backend: _Backend) -> Optional[str]:
     """Returns the model name to request, so that no other backend of the tier answers."""
     if backend.kind == "edge":
         # The node uses the demo model in place of an unavailable server only if it is named.
-        return None if backend.place else "bizra-demo"
+        return None if backend.location else "bizra-demo"
     if backend.model is not None:
         return backend.model
-    offered = _offered(node, at, backend)
-    if not offered:
-        raise Unavailable(f"the server at {backend.place} has no model now", "BACKEND_UNAVAILABLE")
-    return offered[0]
+    models = _available_models(node, index, backend)
+    if not models:
+        raise Unavailable(
+            f"the server at {backend.location} has no model now", "BACKEND_UNAVAILABLE"
+        )
+    return models[0]
 
 
 # The public module path.

@@ -48,7 +48,7 @@ class ExperienceLedger:
         #: Chain hash that precedes the oldest stored episode.
         self._base = _GENESIS
         self._next_sequence = 0
-        self._distillations = 0
+        self._evictions = 0
 
     def commit(
         self,
@@ -74,7 +74,7 @@ class ExperienceLedger:
         for name, score in (("snr_score", snr_score), ("ihsan_score", ihsan_score)):
             if not 0 <= score <= 1:
                 raise InvalidInput(f"{name} must be 0 to 1, got {score}")
-        embedding = None if context_embedding is None else _unit(context_embedding)
+        embedding = None if context_embedding is None else _l2_normalize(context_embedding)
         record: Dict[str, Any] = {
             "timestamp_secs": int(time.time()) if timestamp_secs is None else timestamp_secs,
             "context": context,
@@ -92,18 +92,18 @@ class ExperienceLedger:
         words = _words(context)
         with self._lock:
             if len(self._episodes) == _EPISODES_MAX:
-                self._distill()
+                self._evict_oldest()
             record["sequence"] = self._next_sequence
             episode_hash = _hash(record)
-            chain_hash = _link(self.chain_head, episode_hash)
+            chain_hash = _chain_hash(self.chain_head, episode_hash)
             self._episodes.append(_Episode(record, words, embedding, episode_hash, chain_hash))
             self._next_sequence += 1
         return episode_hash
 
-    def _distill(self) -> None:
+    def _evict_oldest(self) -> None:
         for _ in range(_EPISODES_MAX // 4):
             self._base = self._episodes.popleft().chain_hash
-        self._distillations += 1
+        self._evictions += 1
 
     def retrieve(
         self, query_text: str, top_k: int = 5, query_embedding: Optional[Sequence[float]] = None
@@ -119,40 +119,40 @@ class ExperienceLedger:
         """
         if top_k < 1:
             raise InvalidInput(f"top_k must be at least 1, got {top_k}")
-        embedding = None if query_embedding is None else _unit(query_embedding)
+        embedding = None if query_embedding is None else _l2_normalize(query_embedding)
         words, now = _words(query_text), time.time()
 
-        def rate(episode: _Episode) -> Tuple[float, int]:
+        def rank(episode: _Episode) -> Tuple[float, int]:
             record = episode.record
             if embedding and episode.embedding and len(embedding) == len(episode.embedding):
-                alike = max(0.0, sum(a * b for a, b in zip(embedding, episode.embedding)))
+                similarity = max(0.0, sum(a * b for a, b in zip(embedding, episode.embedding)))
             else:
-                alike = len(words & episode.words) / max(1, len(words | episode.words))
+                similarity = len(words & episode.words) / max(1, len(words | episode.words))
             recency = math.exp(-0.001 * max(0.0, now - record["timestamp_secs"]))
             importance = record["snr_score"] * record["ihsan_score"]
-            return 0.3 * recency + 0.3 * importance + 0.4 * alike, record["sequence"]
+            return 0.3 * recency + 0.3 * importance + 0.4 * similarity, record["sequence"]
 
         with self._lock:
             episodes = list(self._episodes)
         return [
             {
-                **{key: value for key, value in found.record.items() if key != "actions"},
-                "episode_hash": found.episode_hash,
-                "chain_hash": found.chain_hash,
+                **{key: value for key, value in match.record.items() if key != "actions"},
+                "episode_hash": match.episode_hash,
+                "chain_hash": match.chain_hash,
             }
-            for found in heapq.nlargest(top_k, episodes, key=rate)
+            for match in heapq.nlargest(top_k, episodes, key=rank)
         ]
 
     def verify_chain_integrity(self) -> bool:
         """Recomputes every hash; returns False if anything was modified."""
         with self._lock:
-            before, episodes = self._base, list(self._episodes)
+            previous_hash, episodes = self._base, list(self._episodes)
         for episode in episodes:
             if episode.episode_hash != _hash(episode.record):
                 return False
-            if episode.chain_hash != _link(before, episode.episode_hash):
+            if episode.chain_hash != _chain_hash(previous_hash, episode.episode_hash):
                 return False
-            before = episode.chain_hash
+            previous_hash = episode.chain_hash
         return True
 
     @property
@@ -168,7 +168,7 @@ class ExperienceLedger:
     @property
     def distillation_count(self) -> int:
         """Number of times that old episodes were evicted."""
-        return self._distillations
+        return self._evictions
 
     def __len__(self) -> int:
         return len(self._episodes)
@@ -189,15 +189,15 @@ def _hash(record: Dict[str, Any]) -> str:
     return domain_separated_digest(json.dumps(record, sort_keys=True))
 
 
-def _link(before: str, episode_hash: str) -> str:
-    return domain_separated_digest(f"{before}:{episode_hash}")
+def _chain_hash(previous_hash: str, episode_hash: str) -> str:
+    return domain_separated_digest(f"{previous_hash}:{episode_hash}")
 
 
 def _words(text: str) -> FrozenSet[str]:
     return frozenset(word.lower() for word in text.split() if len(word) >= 3)
 
 
-def _unit(embedding: Sequence[float]) -> List[float]:
+def _l2_normalize(embedding: Sequence[float]) -> List[float]:
     length = math.sqrt(sum(number * number for number in embedding))
     if not (0 < length < math.inf and len(embedding) <= _EMBEDDING_MAX):
         raise InvalidInput(

@@ -64,7 +64,7 @@ IHSAN_THRESHOLD: float
 SNR_THRESHOLD: float
 
 def get_ihsan_threshold() -> float:
-    """Returns the minimum Ihsan score that passes the built-in constitution, 0 to 1."""
+    """Returns the minimum Ihsan (quality) score that the built-in constitution accepts, 0 to 1."""
 
 def get_snr_threshold() -> float:
     """Returns the minimum signal-to-noise score that passes the built-in constitution, 0 to 1."""
@@ -141,28 +141,30 @@ class Constitution:
     def __new__(cls, text: Optional[str] = None) -> Self: ...
     @property
     def ihsan_threshold(self) -> float:
-        """Minimum Ihsan score that passes, 0 to 1."""
+        """Minimum Ihsan (quality) score that content needs to pass, 0 to 1."""
 
     @property
     def snr_threshold(self) -> float:
-        """Minimum signal-to-noise score that passes, 0 to 1."""
+        """Minimum signal-to-noise score (substance versus filler) that a text needs, 0 to 1."""
 
     @property
     def harm_ceiling(self) -> float:
-        """Maximum harm score that passes, 0 to 1."""
+        """Highest harm score (secrets, personal data, prompt injection) that content may have and
+        still pass, 0 to 1.
+        """
 
     @property
     def text(self) -> str:
-        """TOML source of the document."""
+        """TOML source of the constitution."""
 
     @property
     def version(self) -> str:
-        """Document version, such as "1.0.0"."""
+        """Version of the constitution, such as "1.0.0"."""
 
     @property
     def digest(self) -> str:
-        """Domain-separated digest of the canonical form, 64 hex digits. Envelopes and receipts
-        refer to it.
+        """Digest that identifies this constitution in signed records: a domain-separated hash of
+        its canonical form, 64 hex digits.
         """
 
     @property
@@ -172,13 +174,13 @@ class Constitution:
         """
 
     def check_ihsan(self, score: float) -> bool:
-        """Whether a score reaches the Ihsan threshold; False for an invalid score (NaN, or outside
-        0 to 1).
+        """Whether a score reaches the Ihsan (quality) threshold; False for an invalid score (NaN,
+        or outside 0 to 1).
         """
 
     def check_snr(self, score: float) -> bool:
-        """Whether a score reaches the SNR threshold; False for an invalid score (NaN, or outside 0
-        to 1).
+        """Whether a score reaches the signal-to-noise (SNR) threshold; False for an invalid score
+        (NaN, or outside 0 to 1).
         """
 
     def check(
@@ -188,7 +190,9 @@ class Constitution:
         has_signature: bool = False,
         has_provenance: bool = False,
     ) -> Dict[str, Any]:
-        """Evaluates the output and envelope rules against the given values."""
+        """Checks the given scores and envelope properties against the constitution's rules for
+        outputs and envelopes.
+        """
 
     def __eq__(self, value: object, /) -> bool: ...
     def __ne__(self, value: object, /) -> bool: ...
@@ -209,7 +213,9 @@ class PCIEnvelope:
         audience: Union[NodeId, str, None] = None,
         constitution: Optional[Constitution] = None,
     ) -> PCIEnvelope:
-        """Seals a payload: JSON text or a JSON-serializable object. ``ttl`` is 1 to 3600 s."""
+        """Creates an envelope signed by ``identity``. ``payload`` is JSON text or any
+        JSON-serializable object. ``ttl`` is the validity period, 1 to 3600 seconds.
+        """
 
     @staticmethod
     def from_json(data: Union[str, bytes, Dict[str, Any]]) -> PCIEnvelope:
@@ -232,8 +238,9 @@ class PCIEnvelope:
         audience: Union[NodeId, str, None] = None,
         fresh: bool = True,
     ) -> Verification:
-        """Like verify(), for raw bytes: an envelope, or an object with an "envelope" member whose
-        other members must match the signed payload. Never raises for bad data.
+        """Verifies an envelope given as JSON bytes, with the same checks as verify(). Also accepts
+        an object with an "envelope" field, whose other fields must then match the signed payload.
+        Never raises for bad data.
         """
 
     def to_json(self) -> str:
@@ -244,7 +251,7 @@ class PCIEnvelope:
 
     @property
     def id(self) -> str:
-        """Envelope id: ``pci_`` and 32 hex digits. Also serves as the replay nonce."""
+        """Envelope id: ``pci_`` and 32 hex digits. Also the nonce against replay attacks."""
 
     @property
     def version(self) -> str:
@@ -268,7 +275,7 @@ class PCIEnvelope:
 
     @property
     def audience(self) -> Optional[NodeId]:
-        """The only node that may consume the envelope, or None."""
+        """Id of the only node that may accept the envelope, or None if any node may."""
 
     @property
     def content_hash(self) -> str:
@@ -276,23 +283,27 @@ class PCIEnvelope:
 
     @property
     def provenance(self) -> List[Tuple[str, str]]:
-        """Parent envelopes, as pairs of id and content hash."""
+        """Earlier envelopes that this one was derived from, as pairs of id and content hash."""
 
     @property
     def constitution(self) -> str:
-        """Digest of the constitution that the envelope was created under, 64 hex digits."""
+        """Digest of the constitution (gate policy) in force when the envelope was created, 64 hex
+        digits.
+        """
 
     @property
     def gates(self) -> Optional[Dict[str, Any]]:
-        """Receipt of the gates that checked the payload, as a dictionary, or None."""
+        """Results of the gates (content checks) that ran on the payload, as a dictionary; None if
+        none ran.
+        """
 
     @property
     def payload(self) -> Optional[str]:
-        """The payload in canonical JSON; None if it was withheld."""
+        """The payload in canonical JSON; None if it was stripped, leaving only its hash."""
 
     @property
     def signature(self) -> str:
-        """The signature, 128 hex digits."""
+        """Ed25519 signature of the envelope, 128 hex digits."""
 
     def __eq__(self, value: object, /) -> bool: ...
     def __ne__(self, value: object, /) -> bool: ...
@@ -340,11 +351,13 @@ class GateResult(Sequence[Any]):
 
     @property
     def code(self) -> str:
-        """Result code: "Success", a reject code, or "Unavailable"."""
+        """Result code: "Success", a reject code, or "Unavailable" if a non-blocking gate had
+        nothing to evaluate.
+        """
 
     @property
     def score(self) -> Optional[float]:
-        """Evaluated score, 0 to 1; None if there was none."""
+        """Score that the gate evaluated, 0 to 1; None if the gate had no score."""
 
     @property
     def threshold(self) -> Optional[float]:
@@ -352,11 +365,15 @@ class GateResult(Sequence[Any]):
 
     @property
     def source(self) -> str:
-        """Origin of the score: measured, attested, claimed, or unavailable."""
+        """Origin of the score: "measured" from the content, "attested" by a third party, "claimed"
+        by the caller, or "unavailable".
+        """
 
     @property
     def enforcement(self) -> str:
-        """Enforcement mode of the gate: strict, advisory or monitoring."""
+        """Effect of failing this gate: "strict" rejects, "advisory" warns, and "monitoring" only
+        counts.
+        """
 
     @property
     def evidence(self) -> Union[Dict[str, Any], str, None]:
@@ -371,15 +388,17 @@ class GateResult(Sequence[Any]):
 
 @final
 class GateReceipt:
-    """Record of one run of the gate chain. Truthy if no strict gate rejected the content."""
+    """Record of one run of the gates (content checks). Truthy if no strict (blocking) gate rejected
+    the content.
+    """
 
     @property
     def passed(self) -> bool:
-        """Whether no strict gate rejected the content."""
+        """Whether the content was accepted: no gate in strict (blocking) mode rejected it."""
 
     @property
     def code(self) -> Optional[str]:
-        """Reject code of the strict gate that failed; None if none did."""
+        """Machine-readable code of the gate that rejected the content; None if it passed."""
 
     @property
     def reason(self) -> Optional[str]:
@@ -387,11 +406,11 @@ class GateReceipt:
 
     @property
     def warnings(self) -> List[str]:
-        """Human-readable warnings from advisory gates."""
+        """Human-readable warnings from gates in advisory mode, which warn but do not reject."""
 
     @property
     def profile(self) -> str:
-        """The profile that was run."""
+        """Name of the profile (set of gates) that was run, such as "inference-input"."""
 
     @property
     def results(self) -> List[GateResult]:
@@ -403,7 +422,7 @@ class GateReceipt:
 
     @property
     def input_hash(self) -> str:
-        """Digest of the content, 64 hex digits."""
+        """Digest of the content that the gates checked, 64 hex digits."""
 
     def to_dict(self) -> Dict[str, Any]:
         """Returns the receipt as a dictionary, as embedded in an envelope. Excludes the content."""
@@ -412,7 +431,9 @@ class GateReceipt:
 
 @final
 class GateChain:
-    """Checks content against a constitution, by default the built-in one."""
+    """Sequence of gates (content checks) that enforces a constitution (policy document), by default
+    the built-in one.
+    """
 
     def __new__(cls, constitution: Optional[Constitution] = None) -> Self: ...
     def verify(
@@ -442,7 +463,7 @@ class GateChain:
 
     @staticmethod
     def all_passed(results: Iterable[Union[GateResult, Tuple[str, bool, str]]]) -> bool:
-        """Whether no gate rejected. False for an empty list."""
+        """Whether no gate rejected. Ignores advisory failures. False for an empty list."""
 
 @final
 class TaskComplexity:
@@ -473,7 +494,9 @@ class TaskComplexity:
 
 @final
 class ModelTier:
-    """Location where a model runs: "edge", "local" or "pool"."""
+    """Location where a model runs: "edge" (this node), "local" (a server at this site) or "pool"
+    (other nodes).
+    """
 
     def __new__(cls, tier: str) -> Self: ...
     @property
@@ -491,12 +514,12 @@ class ModelTier:
 
 @final
 class ModelSelector:
-    """Selects the tier that should serve a prompt."""
+    """Selector of the backend tier (edge, local or pool) that should serve a prompt."""
 
     def __new__(cls) -> Self: ...
     def select_tier(self, complexity: TaskComplexity) -> ModelTier:
-        """Returns the tier for a complexity: edge for simple and medium, local for complex, pool
-        for expert.
+        """Returns where a prompt of this complexity should run: "edge" (this node) if it is simple
+        or medium, "local" (a model server) if complex, and "pool" (other nodes) if expert.
         """
 
     def choose(
@@ -507,8 +530,8 @@ class ModelSelector:
         latency_sensitive: bool = False,
         available: Optional[List[ModelTier]] = None,
     ) -> Tuple[ModelTier, str]:
-        """Chooses a tier for a prompt from ``available``, as a node does. Returns the tier and the
-        reason.
+        """Chooses which of the ``available`` backend tiers (edge, local or pool) should answer a
+        prompt. Returns the tier and the reason.
         """
 
 # Low-level handles to an embedded node. Internal: bizra.Node wraps them.
@@ -614,14 +637,16 @@ class PreferenceTracker:
 
     def __new__(cls) -> Self: ...
     def observe(self, pref_type: str, key: Optional[str], value: str) -> None:
-        """Records that the user chose a value."""
+        """Records that the user chose a value for a preference."""
 
     def get_strength(self, pref_type: str, key: Optional[str] = None) -> Optional[str]:
-        """Returns the active value, or None if no value has enough confidence."""
+        """Returns the value that the user prefers for this preference type and key, or None if no
+        value has enough confidence.
+        """
 
     def system_text(self) -> Optional[str]:
-        """Returns the active preferences as instructions for the system prompt, in this package's
-        own wording; None if none is active. At most 16 preferences and 1 KiB.
+        """Returns the active preferences as instructions for the system prompt, or None if no
+        preference is active. At most 16 preferences and 1 KiB.
         """
 
     def apply_to_prompt(self, prompt: str) -> str:
@@ -635,7 +660,9 @@ class PreferenceTracker:
         """
 
     def forget(self, pref_type: Optional[str] = None, key: Optional[str] = None) -> int:
-        """Deletes the values of one key, of one type, or all values. Returns the number deleted."""
+        """Deletes the observed values of one preference key, of one preference type, or all of
+        them. Returns the number deleted.
+        """
 
     def __len__(self) -> int: ...
     def __bool__(self) -> bool: ...
@@ -693,13 +720,16 @@ class Recollection(Sequence[Any]):
 
     @property
     def similar(self) -> List[Tuple[str, float]]:
-        """Near-duplicates of this pattern, as pairs of id and cosine similarity. They may state the
-        opposite in nearly the same words. Found among the results and a few runners-up.
+        """Near-duplicates of this pattern, as pairs of id and cosine similarity. A near-duplicate
+        has similar wording, but may have the opposite meaning. Only the best matches of the search
+        are considered, not the whole store.
         """
 
     @property
     def confidence(self) -> float:
-        """Confidence, 0 to 1. Starts at 0.5 and decays towards 0.5 while the pattern is unused."""
+        """Confidence that the pattern is useful, 0 to 1. Starts at 0.5 and decays towards 0.5 while
+        the pattern is unused.
+        """
 
     @property
     def tags(self) -> List[str]:

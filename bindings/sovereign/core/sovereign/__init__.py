@@ -58,7 +58,7 @@ if TYPE_CHECKING:
 
 __version__ = "0.1.0"
 
-_HOMES = {
+_EXPORTS_BY_MODULE = {
     "api_client": ("RustAPIClient",),
     "autonomy_matrix": ("AutonomyLevel",),
     "digest": ("domain_separated_digest",),
@@ -100,7 +100,7 @@ _HOMES = {
     "thresholds": ("IHSAN_THRESHOLD", "SNR_THRESHOLD"),
     "websocket": ("RustWebSocket",),
 }
-_HOME_OF = {name: module for module, names in _HOMES.items() for name in names}
+_MODULE_BY_EXPORT = {name: module for module, names in _EXPORTS_BY_MODULE.items() for name in names}
 
 __all__ = [
     "IHSAN_THRESHOLD",
@@ -143,10 +143,10 @@ __all__ = [
 
 
 def __getattr__(name: str) -> Any:
-    home = _HOME_OF.get(name)
-    if home is None:
+    module = _MODULE_BY_EXPORT.get(name)
+    if module is None:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    value = getattr(importlib.import_module(f"{__name__}.{home}"), name)
+    value = getattr(importlib.import_module(f"{__name__}.{module}"), name)
     globals()[name] = value
     return value
 

@@ -99,7 +99,7 @@ class RustAPIClient(Endpoints):
         if http is not None:
             await http.aclose()
 
-    def _connected(self) -> httpx.AsyncClient:
+    def _http_client(self) -> httpx.AsyncClient:
         """Returns the HTTP client for this event loop; connections cannot move between loops."""
         loop = asyncio.get_running_loop()
         if self._http is None or self._loop is not loop:
@@ -115,7 +115,7 @@ class RustAPIClient(Endpoints):
             )
         return self._http
 
-    async def _door(self) -> Door:
+    async def _resolve_target(self) -> Door:
         if self._token is not None:
             return Door(self.base_url, self._token)
         # Reads files, which may block on a slow disk.
@@ -135,23 +135,25 @@ class RustAPIClient(Endpoints):
             # A value that is not JSON-serializable is the caller's error, raised before sending.
             content = json.dumps(body, allow_nan=False, ensure_ascii=False).encode("utf-8")
             headers["content-type"] = "application/json"
-        door = await self._door()
-        if door.token is not None:
-            headers["authorization"] = f"Bearer {door.token}"
-        url = f"{door.url}{_PREFIX}{path}"
+        target = await self._resolve_target()
+        if target.token is not None:
+            headers["authorization"] = f"Bearer {target.token}"
+        url = f"{target.url}{_PREFIX}{path}"
         timeout = self.timeout if timeout is None else timeout
-        request = self._connected().stream(method, url, headers=headers, content=content)
+        request = self._http_client().stream(method, url, headers=headers, content=content)
         try:
             # httpx timeouts apply per chunk; this one covers the whole response.
-            response, answer = await asyncio.wait_for(_read(request), timeout)
+            response, response_body = await asyncio.wait_for(_read(request), timeout)
         except asyncio.TimeoutError as error:
             raise RustUnreachable(f"no response from {url} within {timeout:g} s") from error
         except httpx.HTTPError as error:
             reason = str(error) or type(error).__name__
             raise RustUnreachable(f"no response from {url}: {reason}") from error
         if response.status_code == 200:
-            return answer
-        raise RustAPIError.of(response.status_code, response.headers, answer, door.withheld)
+            return response_body
+        raise RustAPIError.of(
+            response.status_code, response.headers, response_body, target.withheld
+        )
 
     async def request_text(
         self,
@@ -162,8 +164,8 @@ class RustAPIClient(Endpoints):
         timeout: float | None = None,
         accept: str = "application/json",
     ) -> str:
-        answer = await self._send(method, path, body, timeout, accept)
-        return answer.decode("utf-8", "replace")
+        response_body = await self._send(method, path, body, timeout, accept)
+        return response_body.decode("utf-8", "replace")
 
     async def request(
         self,
@@ -173,8 +175,8 @@ class RustAPIClient(Endpoints):
         *,
         timeout: float | None = None,
     ) -> dict[str, Any]:
-        answer = await self._send(method, path, body, timeout, "application/json")
-        value = json_object(answer)
+        response_body = await self._send(method, path, body, timeout, "application/json")
+        value = json_object(response_body)
         if value is None:
             raise RustUnreachable(f"{self.base_url}{_PREFIX}{path} did not return a JSON object")
         return value
@@ -182,7 +184,7 @@ class RustAPIClient(Endpoints):
     async def websocket(self, *, timeout: float | None = None) -> RustWebSocket:
         """``GET /ws``: opens a WebSocket, which the caller must close."""
         return await RustWebSocket.connect(
-            await self._door(),
+            await self._resolve_target(),
             f"{_PREFIX}/ws",
             timeout=timeout if timeout is not None else self.timeout,
             ssl_context=self._ssl_context,
@@ -197,13 +199,13 @@ class RustAPIClient(Endpoints):
 
     async def get_status(self) -> dict[str, Any]:
         """Like :meth:`status`, but returns a failure under ``error``."""
-        return await _told(self.status(), {})
+        return await _or_error(self.status(), {})
 
     async def check_gates(
         self, content: BytesLike | str, snr_score: float, ihsan_score: float
     ) -> dict[str, Any]:
         """Like :meth:`gates_check`, but a failure returns ``error`` and ``passed`` false."""
-        return await _told(self.gates_check(content, snr_score, ihsan_score), {"passed": False})
+        return await _or_error(self.gates_check(content, snr_score, ihsan_score), {"passed": False})
 
     async def inference_generate(
         self,
@@ -216,26 +218,26 @@ class RustAPIClient(Endpoints):
 
         Without ``max_tokens`` the node chooses the limit, within the model's context window.
         """
-        asked = self.inference(prompt, system=system_prompt, tier=tier, max_tokens=max_tokens)
-        return await _told(asked, {"text": ""})
+        request = self.inference(prompt, system=system_prompt, tier=tier, max_tokens=max_tokens)
+        return await _or_error(request, {"text": ""})
 
     async def get_federation_status(self) -> dict[str, Any]:
         """Like :meth:`federation_status`, but a failure returns ``error``, ``connected`` false."""
-        return await _told(self.federation_status(), {"connected": False, "peers": 0})
+        return await _or_error(self.federation_status(), {"connected": False, "peers": 0})
 
 
-async def _told(asked: Awaitable[dict[str, Any]], otherwise: dict[str, Any]) -> dict[str, Any]:
-    """Awaits a response. On failure, returns the error merged with the ``otherwise`` defaults."""
+async def _or_error(request: Awaitable[dict[str, Any]], defaults: dict[str, Any]) -> dict[str, Any]:
+    """Awaits a response. On failure, returns the error merged with ``defaults``."""
     try:
-        return await asked
+        return await request
     except asyncio.CancelledError:
         raise
     except (RustAPIError, RustUnreachable) as error:
-        return {**otherwise, **error.to_dict()}
+        return {**defaults, **error.to_dict()}
     except (TypeError, ValueError) as error:
         # The request is not JSON-serializable, for example a score that is NaN.
-        told = {"error": str(error), "code": "INVALID_ARGUMENT", "details": None, "status": 0}
-        return {**otherwise, **told}
+        failure = {"error": str(error), "code": "INVALID_ARGUMENT", "details": None, "status": 0}
+        return {**defaults, **failure}
 
 
 async def _read(
@@ -244,8 +246,8 @@ async def _read(
     """Sends a request and reads the complete response body."""
     async with request as response:
         content = bytearray()
-        async for piece in response.aiter_bytes():
-            content += piece
+        async for chunk in response.aiter_bytes():
+            content += chunk
             if len(content) > ANSWER_BYTES_MAX:
                 raise RustUnreachable(f"the response has more than {ANSWER_BYTES_MAX} bytes")
         return response, bytes(content)

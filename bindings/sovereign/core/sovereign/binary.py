@@ -14,7 +14,7 @@ __all__ = ["PROGRAM", "build_tree", "find_binary"]
 #: Name of the node binary.
 PROGRAM = "bizra-api"
 #: Paths of the binary in a build tree, release build first.
-_BUILT = (Path("target/release") / PROGRAM, Path("target/debug") / PROGRAM)
+_BUILD_OUTPUTS = (Path("target/release") / PROGRAM, Path("target/debug") / PROGRAM)
 
 
 def find_binary(named: PathLike | None = None) -> tuple[Path | None, str]:
@@ -25,18 +25,18 @@ def find_binary(named: PathLike | None = None) -> tuple[Path | None, str]:
     explicitly given location has no binary, the search fails without falling back.
     """
     if named is not None:
-        return _at(Path(named), "the path that was given")
+        return _find_at(Path(named), "the path that was given")
     for variable in ("BIZRA_API_BIN", "BIZRA_OMEGA_PATH"):
         value = os.environ.get(variable)
         if value:
-            return _at(Path(value), variable)
+            return _find_at(Path(value), variable)
     on_path = shutil.which(PROGRAM)
     if on_path is not None:
         return Path(on_path), "PATH"
-    for tree in _trees(Path.cwd()):
-        for built in _BUILT:
-            if _runs(tree / built):
-                return tree / built, f"the build tree {tree}"
+    for tree in _build_trees(Path.cwd()):
+        for output in _BUILD_OUTPUTS:
+            if _is_executable(tree / output):
+                return tree / output, f"the build tree {tree}"
     return None, (
         f"{PROGRAM} not found on PATH or in a build tree around {Path.cwd()}; build it with "
         "cargo build --release, or set BIZRA_API_BIN"
@@ -50,21 +50,21 @@ def build_tree(named: PathLike | None = None) -> Path:
     ``bizra-omega``, in that order.
     """
     path = named or os.environ.get("BIZRA_OMEGA_PATH")
-    return Path(path) if path else next(_trees(Path.cwd()), Path("bizra-omega"))
+    return Path(path) if path else next(_build_trees(Path.cwd()), Path("bizra-omega"))
 
 
-def _at(path: Path, who: str) -> tuple[Path | None, str]:
-    for candidate in (path, *(path / built for built in _BUILT)):
-        if _runs(candidate):
-            return candidate.absolute(), who
-    return None, f"no {PROGRAM} binary at {path} ({who})"
+def _find_at(path: Path, origin: str) -> tuple[Path | None, str]:
+    for candidate in (path, *(path / output for output in _BUILD_OUTPUTS)):
+        if _is_executable(candidate):
+            return candidate.absolute(), origin
+    return None, f"no {PROGRAM} binary at {path} ({origin})"
 
 
-def _runs(path: Path) -> bool:
+def _is_executable(path: Path) -> bool:
     return path.is_file() and os.access(path, os.X_OK)
 
 
-def _trees(start: Path) -> Iterator[Path]:
+def _build_trees(start: Path) -> Iterator[Path]:
     """Yields the bizra-omega build trees around a directory, identified by their manifest."""
     for folder in (start, *start.parents):
         for tree in (folder, folder / "bizra-omega"):

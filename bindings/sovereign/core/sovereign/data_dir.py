@@ -51,11 +51,11 @@ class Door:
 
 def default_data_dir() -> Path:
     """Returns ``BIZRA_DATA_DIR`` or ``~/.bizra``, the same default as the node's."""
-    named = os.environ.get("BIZRA_DATA_DIR")
-    return Path(named) if named else Path.home() / ".bizra"
+    configured = os.environ.get("BIZRA_DATA_DIR")
+    return Path(configured) if configured else Path.home() / ".bizra"
 
 
-def _holder(data_dir: Path) -> int | None:
+def _lock_holder_pid(data_dir: Path) -> int | None:
     """Returns the PID that holds the directory lock; ``None`` if it is unlocked or has no PID."""
     try:
         handle = os.open(data_dir / "lock", os.O_RDONLY | os.O_CLOEXEC)
@@ -82,8 +82,8 @@ def running_node(data_dir: PathLike) -> Reached | None:
         PrivateFileError: Other users could have written the address file.
     """
     folder = Path(data_dir)
-    holder = _holder(folder)
-    if holder is None:
+    holder_pid = _lock_holder_pid(folder)
+    if holder_pid is None:
         return None
     try:
         content = read_private(folder / "address", _ADDRESS_BYTES_MAX)
@@ -92,12 +92,12 @@ def running_node(data_dir: PathLike) -> Reached | None:
             return None
         raise
     try:
-        told = json.loads(content)
-        reached = Reached(int(told["pid"]), str(told["url"]), told.get("certificate"))
+        data = json.loads(content)
+        address = Reached(int(data["pid"]), str(data["url"]), data.get("certificate"))
     except (ValueError, KeyError, TypeError, AttributeError):
         return None
     # Ignore a stale address left by a killed node.
-    return reached if reached.pid == holder else None
+    return address if address.pid == holder_pid else None
 
 
 def read_token(data_dir: PathLike) -> str:
@@ -128,16 +128,19 @@ def door_for(base_url: str, data_dir: PathLike) -> Door:
     """
     folder = Path(data_dir)
     try:
-        reached = running_node(folder)
-        if reached is None:
+        address = running_node(folder)
+        if address is None:
             return Door(base_url, None, f"no running node holds {folder}")
-        wanted, told = urlsplit(base_url), urlsplit(reached.url)
-        is_same_port = (wanted.scheme, wanted.port) == (told.scheme, told.port)
-        is_localhost = wanted.hostname == "localhost" and told.hostname in ("127.0.0.1", "::1")
-        if not is_same_port or not (is_localhost or wanted.hostname == told.hostname):
-            return Door(base_url, None, f"the node of {folder} is at {reached.url}")
+        requested, published = urlsplit(base_url), urlsplit(address.url)
+        is_same_port = (requested.scheme, requested.port) == (published.scheme, published.port)
+        is_localhost = requested.hostname == "localhost" and published.hostname in (
+            "127.0.0.1",
+            "::1",
+        )
+        if not is_same_port or not (is_localhost or requested.hostname == published.hostname):
+            return Door(base_url, None, f"the node of {folder} is at {address.url}")
         # A certificate names a host, not an address, so TLS requests keep the host name.
-        url = base_url if told.scheme == "https" else f"{reached.url}{wanted.path}"
+        url = base_url if published.scheme == "https" else f"{address.url}{requested.path}"
         return Door(url, read_token(folder))
     except PrivateFileError as error:
         return Door(base_url, None, str(error))

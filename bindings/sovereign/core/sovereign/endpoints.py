@@ -17,7 +17,7 @@ INFERENCE_TIMEOUT = 60.0
 Text = Union[str, BytesLike]
 
 
-def _content(name: str, value: Text) -> dict[str, str]:
+def _encode_field(name: str, value: Text) -> dict[str, str]:
     """Encodes a request field: text and UTF-8 bytes as text, other bytes as base64."""
     if isinstance(value, str):
         return {name: value}
@@ -28,7 +28,7 @@ def _content(name: str, value: Text) -> dict[str, str]:
         return {f"{name}_b64": base64.b64encode(raw).decode("ascii")}
 
 
-def _given(**values: Any) -> dict[str, Any]:
+def _without_none(**values: Any) -> dict[str, Any]:
     """Drops ``None`` values, so that the node applies its own defaults."""
     return {name: value for name, value in values.items() if value is not None}
 
@@ -80,18 +80,22 @@ class Endpoints(ABC):
     ) -> dict[str, Any]:
         """``POST /identity/generate``: creates a key and activates it unless ``activate=False``."""
         return await self.request(
-            "POST", "/identity/generate", _given(label=label, activate=activate)
+            "POST", "/identity/generate", _without_none(label=label, activate=activate)
         )
 
     async def identity_sign(self, message: Text) -> dict[str, Any]:
         """``POST /identity/sign``: ``signature``, ``public_key`` and ``node_id``."""
-        return await self.request("POST", "/identity/sign", _content("message", message))
+        return await self.request("POST", "/identity/sign", _encode_field("message", message))
 
     async def identity_verify(
         self, message: Text, signature: str, public_key: str
     ) -> dict[str, Any]:
         """``POST /identity/verify``: ``valid``, and ``reason`` if it is not."""
-        body = {"signature": signature, "public_key": public_key, **_content("message", message)}
+        body = {
+            "signature": signature,
+            "public_key": public_key,
+            **_encode_field("message", message),
+        }
         return await self.request("POST", "/identity/verify", body)
 
     async def envelope_create(
@@ -103,8 +107,8 @@ class Endpoints(ABC):
     ) -> dict[str, Any]:
         """``POST /pci/envelope/create``: the envelope's fields, and all of it as ``envelope``."""
         parents = list(provenance) if provenance is not None else None
-        given = _given(ttl=ttl, provenance=parents, audience=audience)
-        return await self.request("POST", "/pci/envelope/create", {"payload": payload, **given})
+        options = _without_none(ttl=ttl, provenance=parents, audience=audience)
+        return await self.request("POST", "/pci/envelope/create", {"payload": payload, **options})
 
     async def envelope_verify(
         self, envelope: Mapping[str, Any], *, consume: bool = False
@@ -114,9 +118,9 @@ class Endpoints(ABC):
         Takes an envelope, or a result of :meth:`envelope_create`. With ``consume`` the envelope
         is accepted once and never again.
         """
-        whole = envelope.get("envelope", envelope)
+        unwrapped = envelope.get("envelope", envelope)
         path = "/pci/envelope/verify" + ("?consume=true" if consume else "")
-        return await self.request("POST", path, {"envelope": whole})
+        return await self.request("POST", path, {"envelope": unwrapped})
 
     async def gates_check(
         self,
@@ -131,7 +135,7 @@ class Endpoints(ABC):
         sources: Sequence[str] | None = None,
     ) -> dict[str, Any]:
         """``POST /pci/gates/check``: ``passed``, ``reason``, ``code`` and each gate's result."""
-        given = _given(
+        options = _without_none(
             snr_score=snr_score,
             ihsan_score=ihsan_score,
             content_type=content_type,
@@ -140,7 +144,7 @@ class Endpoints(ABC):
             profile=profile,
             sources=list(sources) if sources is not None else None,
         )
-        body = {**_content("content", content), **given}
+        body = {**_encode_field("content", content), **options}
         return await self.request("POST", "/pci/gates/check", body)
 
     async def inference(
@@ -163,7 +167,7 @@ class Endpoints(ABC):
         timeout: float = INFERENCE_TIMEOUT,
     ) -> dict[str, Any]:
         """``POST /inference/generate``: ``text``, ``model``, ``tier``, token counts, envelope."""
-        given = _given(
+        options = _without_none(
             system=system,
             tier=tier,
             model=model,
@@ -178,7 +182,7 @@ class Endpoints(ABC):
             seed=seed,
             stop=list(stop) if stop is not None else None,
         )
-        body = {"prompt": prompt, **given}
+        body = {"prompt": prompt, **options}
         return await self.request("POST", "/inference/generate", body, timeout=timeout)
 
     async def inference_models(self) -> dict[str, Any]:
@@ -192,8 +196,8 @@ class Endpoints(ABC):
         latency_sensitive: bool | None = None,
     ) -> dict[str, Any]:
         """``POST /inference/tier``: ``recommended_tier``, ``complexity``, ``reasoning``."""
-        given = _given(max_tokens=max_tokens, latency_sensitive=latency_sensitive)
-        return await self.request("POST", "/inference/tier", {"prompt": prompt, **given})
+        options = _without_none(max_tokens=max_tokens, latency_sensitive=latency_sensitive)
+        return await self.request("POST", "/inference/tier", {"prompt": prompt, **options})
 
     async def federation_status(self) -> dict[str, Any]:
         """``GET /federation/status``: ``connected``, ``mode``, ``peers`` and the rest."""
@@ -217,7 +221,7 @@ class Endpoints(ABC):
             "pattern_embedding": list(pattern_embedding),
             "source_node": source_node,
             "confidence": confidence,
-            **_given(content=content),
+            **_without_none(content=content),
         }
         return await self.request("POST", "/federation/propose", body)
 
@@ -233,7 +237,7 @@ class Endpoints(ABC):
         has_provenance: bool | None = None,
     ) -> dict[str, Any]:
         """``POST /constitution/check``: ``compliant``, ``verdict`` and each rule."""
-        body = _given(
+        body = _without_none(
             ihsan_score=ihsan_score,
             snr_score=snr_score,
             has_signature=has_signature,

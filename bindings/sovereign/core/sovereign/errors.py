@@ -89,8 +89,8 @@ class RustAPIError(SovereignError):
         self.details = _text(self.body.get("details"))
         self.request_id = _text(self.body.get("request_id")) or request_id
         self.retry_after = retry_after
-        more = f" ({self.details})" if self.details else ""
-        super().__init__(f"HTTP {status} {self.code}: {self.message}{more}")
+        suffix = f" ({self.details})" if self.details else ""
+        super().__init__(f"HTTP {status} {self.code}: {self.message}{suffix}")
 
     @classmethod
     def of(
@@ -107,25 +107,25 @@ class RustAPIError(SovereignError):
         if status == 401 and withheld is not None and not body.get("details"):
             # The node cannot know that there is a token which was not sent.
             body["details"] = f"no token was sent: {withheld}"
-        wait = headers.get("retry-after", "")
+        retry_after = headers.get("retry-after", "")
         return cls(
             status,
             body,
-            retry_after=float(wait) if wait.isdigit() else None,
+            retry_after=float(retry_after) if retry_after.isdigit() else None,
             request_id=headers.get("x-request-id"),
         )
 
     def to_dict(self) -> dict[str, Any]:
         """Returns the error in the format of the client's legacy methods."""
-        answer = dict(self.body)
-        answer.update(
+        result = dict(self.body)
+        result.update(
             error=self.message,
             code=self.code,
             details=self.details,
             status=self.status,
             request_id=self.request_id,
         )
-        return answer
+        return result
 
 
 def json_object(content: bytes | bytearray | str) -> dict[str, Any] | None:

@@ -36,11 +36,11 @@ class EventBus:
             raise ValueError(f"too many handlers for topic {topic} (limit {_HANDLERS_MAX})")
         handlers.append(handler)
 
-        def end() -> None:
+        def unsubscribe() -> None:
             if handler in handlers:
                 handlers.remove(handler)
 
-        return end
+        return unsubscribe
 
     async def publish(self, topic: str, data: Mapping[str, Any]) -> None:
         """Calls the handlers of ``topic`` in subscription order.
@@ -49,8 +49,8 @@ class EventBus:
         """
         for handler in [*self._handlers.get(topic, ()), *self._handlers.get("*", ())]:
             try:
-                told = handler(topic, data)
-                if inspect.isawaitable(told):
-                    await told
+                result = handler(topic, data)
+                if inspect.isawaitable(result):
+                    await result
             except Exception:
                 logger.exception("a handler of %s failed", topic)

@@ -93,8 +93,8 @@ class IhsanFilter(ConstitutionalFilter):
 
     def needed(self, level: AutonomyLevel) -> float:
         """Returns the minimum Ihsan score for the level."""
-        least = 0.0 if level is AutonomyLevel.OBSERVER else self.min_ihsan
-        return max(least, IHSAN_BY_LEVEL[level])
+        minimum = 0.0 if level is AutonomyLevel.OBSERVER else self.min_ihsan
+        return max(minimum, IHSAN_BY_LEVEL[level])
 
     async def check(self, opportunity: PipelineOpportunity) -> FilterResult:
         level, score = opportunity.autonomy_level, opportunity.ihsan_score
@@ -126,9 +126,9 @@ class DaughterTestFilter(ConstitutionalFilter):
             return FilterResult(False, f"the domain {domain} needs a human above SUGGESTER")
         # Also search the plan, since it is part of the action.
         plan = "" if opportunity.action_plan is None else str(opportunity.action_plan)
-        found = self._words.search(f"{opportunity.description}\n{plan}".casefold())
-        if found is not None and level > AutonomyLevel.AUTOLOW:
-            return FilterResult(False, f"{found.group()!r} needs a human above AUTOLOW")
+        match = self._words.search(f"{opportunity.description}\n{plan}".casefold())
+        if match is not None and level > AutonomyLevel.AUTOLOW:
+            return FilterResult(False, f"{match.group()!r} needs a human above AUTOLOW")
         return FilterResult(True, "Daughter Test passed")
 
 
@@ -169,34 +169,34 @@ class RateLimitFilter(ConstitutionalFilter):
         # Reservation times by domain, oldest first.
         self._times: dict[str, deque[float]] = {}
         # Releasable reservations by opportunity id, bounded by the daily limits.
-        self._held: OrderedDict[str, tuple[str, float]] = OrderedDict()
+        self._reservations: OrderedDict[str, tuple[str, float]] = OrderedDict()
 
     async def check(self, opportunity: PipelineOpportunity) -> FilterResult:
         with self._lock:
-            if opportunity.id in self._held:
+            if opportunity.id in self._reservations:
                 return FilterResult(True, "slot already reserved")
-            domain = self._counted_as(opportunity.domain)
+            domain = self._bucket_for(opportunity.domain)
             now = self._clock()
-            times = self._within_a_day(domain, now)
-            in_hour = sum(1 for at in times if at > now - _HOUR_S)
-            for count, limit, span in (
+            times = self._prune_to_last_day(domain, now)
+            in_hour = sum(1 for timestamp in times if timestamp > now - _HOUR_S)
+            for count, limit, window in (
                 (in_hour, self.max_per_hour, "an hour"),
                 (len(times), self.max_per_day, "a day"),
             ):
                 if count >= limit:
-                    self._forget_if_empty(domain)
-                    text = f"{count} actions in domain {domain} within {span} (limit {limit})"
+                    self._remove_if_empty(domain)
+                    text = f"{count} actions in domain {domain} within {window} (limit {limit})"
                     return FilterResult(False, text)
             times.append(now)
-            self._held[opportunity.id] = (domain, now)
-            self._forget_old_places(now)
+            self._reservations[opportunity.id] = (domain, now)
+            self._expire_reservations(now)
             return FilterResult(True, f"{in_hour + 1} of {self.max_per_hour} in an hour")
 
     def record_action(self, domain: str) -> None:
         """Counts an action that was executed outside the pipeline."""
         with self._lock:
-            name = self._counted_as(domain)
-            times = self._within_a_day(name, self._clock())
+            name = self._bucket_for(domain)
+            times = self._prune_to_last_day(name, self._clock())
             times.append(self._clock())
             # Entries beyond the limit have no effect, so drop them to save memory.
             while len(times) > max(1, self.max_per_day):
@@ -204,20 +204,22 @@ class RateLimitFilter(ConstitutionalFilter):
 
     def release(self, opportunity: PipelineOpportunity) -> None:
         with self._lock:
-            held = self._held.pop(opportunity.id, None)
-            if held is not None:
-                domain, at = held
+            reservation = self._reservations.pop(opportunity.id, None)
+            if reservation is not None:
+                domain, timestamp = reservation
                 times = self._times.get(domain)
-                if times is not None and at in times:
-                    times.remove(at)
-                self._forget_if_empty(domain)
+                if times is not None and timestamp in times:
+                    times.remove(timestamp)
+                self._remove_if_empty(domain)
 
     def to_dict(self) -> dict[str, Any]:
         """Returns the current reservations, for restoring after a restart."""
         with self._lock:
             return {
                 "times": {domain: list(times) for domain, times in self._times.items()},
-                "held": {name: list(place) for name, place in self._held.items()},
+                "held": {
+                    name: list(reservation) for name, reservation in self._reservations.items()
+                },
             }
 
     def restore(self, value: Mapping[str, Any]) -> None:
@@ -228,40 +230,40 @@ class RateLimitFilter(ConstitutionalFilter):
         """
         try:
             times = {
-                str(domain): deque(sorted(float(at) for at in found))
-                for domain, found in value["times"].items()
+                str(domain): deque(sorted(float(timestamp) for timestamp in timestamps))
+                for domain, timestamps in value["times"].items()
             }
-            held = OrderedDict(
-                (str(name), (str(place[0]), float(place[1])))
-                for name, place in value["held"].items()
+            reservations = OrderedDict(
+                (str(name), (str(reservation[0]), float(reservation[1])))
+                for name, reservation in value["held"].items()
             )
         except (AttributeError, IndexError, KeyError, TypeError, ValueError) as error:
             raise PipelineStateError(f"invalid rate limit state: {error}") from error
         with self._lock:
-            self._times, self._held = times, held
+            self._times, self._reservations = times, reservations
 
-    def _counted_as(self, domain: str) -> str:
+    def _bucket_for(self, domain: str) -> str:
         name = domain.strip().casefold()
         if name not in self._times and len(self._times) >= _DOMAINS_MAX:
             now = self._clock()
             for known in list(self._times):
-                self._within_a_day(known, now)
-                self._forget_if_empty(known)
+                self._prune_to_last_day(known, now)
+                self._remove_if_empty(known)
         return name if name in self._times or len(self._times) < _DOMAINS_MAX else _OTHERS
 
-    def _within_a_day(self, domain: str, now: float) -> deque[float]:
+    def _prune_to_last_day(self, domain: str, now: float) -> deque[float]:
         times = self._times.setdefault(domain, deque())
         while times and times[0] <= now - _DAY_S:
             times.popleft()
         return times
 
-    def _forget_if_empty(self, domain: str) -> None:
+    def _remove_if_empty(self, domain: str) -> None:
         if not self._times.get(domain, True):
             del self._times[domain]
 
-    def _forget_old_places(self, now: float) -> None:
-        while self._held:
-            name, (_, at) = next(iter(self._held.items()))
-            if at > now - _DAY_S:
+    def _expire_reservations(self, now: float) -> None:
+        while self._reservations:
+            name, (_, timestamp) = next(iter(self._reservations.items()))
+            if timestamp > now - _DAY_S:
                 return
-            del self._held[name]
+            del self._reservations[name]

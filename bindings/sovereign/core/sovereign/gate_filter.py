@@ -29,13 +29,13 @@ class RustGateFilter(ConstitutionalFilter):
     async def check(self, opportunity: PipelineOpportunity) -> FilterResult:
         rust = self._lifecycle
         snr, ihsan = opportunity.snr_score, opportunity.ihsan_score
-        below = []
+        failures = []
         if not rust.pyo3_check_ihsan(ihsan):
-            below.append(f"Ihsan {_shown(ihsan, 3)} < {IHSAN_THRESHOLD}")
+            failures.append(f"Ihsan {_format_score(ihsan, 3)} < {IHSAN_THRESHOLD}")
         if not rust.pyo3_check_snr(snr):
-            below.append(f"SNR {_shown(snr, 2)} < {SNR_THRESHOLD}")
-        if below:
-            return FilterResult(False, "; ".join(below))
+            failures.append(f"SNR {_format_score(snr, 2)} < {SNR_THRESHOLD}")
+        if failures:
+            return FilterResult(False, "; ".join(failures))
         if not rust.api_serves:
             return FilterResult(True, "Rust gate passed: thresholds only, no node is serving")
         result = await rust.api_check_gates(
@@ -52,7 +52,7 @@ class RustGateFilter(ConstitutionalFilter):
         return FilterResult(False, str(result.get("reason") or "Rust API check"))
 
 
-def _shown(score: object, digits: int) -> str:
+def _format_score(score: object, digits: int) -> str:
     is_number = isinstance(score, (int, float)) and not isinstance(score, bool)
     return f"{score:.{digits}f}" if is_number else repr(score)
 

@@ -77,7 +77,7 @@ def health_of(found: Mapping[str, Any] | RustAPIError | RustUnreachable) -> Rust
             SERVICE, RustServiceStatus.DEGRADED, error=error or "the response has no status"
         )
     if error is None and status is not RustServiceStatus.HEALTHY:
-        error = _what_is_wrong(body)
+        error = _describe_problems(body)
     version = body.get("version")
     return RustServiceHealth(
         SERVICE,
@@ -89,13 +89,13 @@ def health_of(found: Mapping[str, Any] | RustAPIError | RustUnreachable) -> Rust
     )
 
 
-def _what_is_wrong(body: Mapping[str, Any]) -> str:
+def _describe_problems(body: Mapping[str, Any]) -> str:
     actors = body.get("actors")
-    told = actors.items() if isinstance(actors, Mapping) else ()
-    wrong = [f"{name} is {state}" for name, state in told if state != "running"]
+    states = actors.items() if isinstance(actors, Mapping) else ()
+    problems = [f"{name} is {state}" for name, state in states if state != "running"]
     if body.get("inference_ready") is False:
-        wrong.append("no model is available")
-    return "; ".join(wrong) or f"the node is {body.get('status')}"
+        problems.append("no model is available")
+    return "; ".join(problems) or f"the node is {body.get('status')}"
 
 
 def _number(value: object) -> float:

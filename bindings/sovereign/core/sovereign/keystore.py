@@ -57,12 +57,12 @@ def read_node_key(data_dir: PathLike) -> NodeKey:
             "with RustAPIClient.identity_sign"
         )
     try:
-        return _read_identity(folder, _active(folder))
+        return _read_identity(folder, _active_node_id(folder))
     except PrivateFileError as error:
         raise SigningUnavailable(str(error)) from error
 
 
-def _active(folder: Path) -> str:
+def _active_node_id(folder: Path) -> str:
     path = folder / "active"
     name = read_private(path, _FILE_BYTES_MAX).decode("ascii", "replace").rstrip("\n")
     for _ in range(_IDENTITIES_MAX + 1):
@@ -70,7 +70,7 @@ def _active(folder: Path) -> str:
             raise SigningUnavailable(f"{path} is damaged: it names no identity")
         # A rotated key must not sign, even if a crash left the active pointer on it.
         try:
-            record = _object(folder / f"{name}.rotation")
+            record = _read_json_object(folder / f"{name}.rotation")
         except PrivateFileError as error:
             if error.absent:
                 return name
@@ -79,7 +79,7 @@ def _active(folder: Path) -> str:
     raise SigningUnavailable(f"{folder} is damaged: the key rotation chain does not end")
 
 
-def _object(path: Path) -> dict[str, Any]:
+def _read_json_object(path: Path) -> dict[str, Any]:
     try:
         value = json.loads(read_private(path, _FILE_BYTES_MAX))
     except ValueError:
@@ -91,7 +91,7 @@ def _object(path: Path) -> dict[str, Any]:
 
 def _read_identity(folder: Path, node_id: str) -> NodeKey:
     path = folder / f"{node_id}.json"
-    file = _object(path)
+    file = _read_json_object(path)
     if file.get("version") != 1:
         raise SigningUnavailable(f"{path} has an unknown version")
     if file.get("protection") != "none":

@@ -34,14 +34,14 @@ class Memories:
             NativeUnavailable: The wheel is missing or has no pattern memory.
             ValueError: The limit of memories is reached.
         """
-        make = self._maker("PatternMemory")
+        factory = self._native_class("PatternMemory")
         with self._lock:
-            found = self._patterns.get(node_id)
-            if found is None:
+            memory = self._patterns.get(node_id)
+            if memory is None:
                 if len(self._patterns) >= MEMORIES_MAX:
                     raise ValueError(f"too many pattern memories (limit {MEMORIES_MAX})")
-                found = self._patterns[node_id] = make(node_id)
-            return found
+                memory = self._patterns[node_id] = factory(node_id)
+            return memory
 
     def preferences(self) -> Any:
         """Returns the preference tracker, creating it on first use.
@@ -49,18 +49,18 @@ class Memories:
         Raises:
             NativeUnavailable: There is no wheel, or it has no preferences.
         """
-        make = self._maker("PreferenceTracker")
+        factory = self._native_class("PreferenceTracker")
         with self._lock:
             if self._preferences is None:
-                self._preferences = make()
+                self._preferences = factory()
             return self._preferences
 
     def learn(
         self, node_id: str, content: str, embedding: Sequence[float], tags: Sequence[str] | None
     ) -> str:
         """Stores a pattern in the node's memory and returns its id."""
-        learned = self.patterns(node_id).learn(content, list(embedding), list(tags or ()))
-        return str(learned)
+        pattern_id = self.patterns(node_id).learn(content, list(embedding), list(tags or ()))
+        return str(pattern_id)
 
     def recall(self, node_id: str, embedding: Sequence[float], limit: int) -> list[Any]:
         """Returns the node's patterns most similar to the embedding, best first."""
@@ -78,7 +78,7 @@ class Memories:
             return f"this build of the wheel bizra has no {name}"
         return None
 
-    def _maker(self, name: str) -> Any:
+    def _native_class(self, name: str) -> Any:
         reason = self.reason(name)
         if reason is not None:
             raise NativeUnavailable(reason)

@@ -14,7 +14,7 @@ __all__ = ["load"]
 logger = logging.getLogger(__name__)
 
 #: Attributes that a module named ``bizra`` must have to be the wheel.
-_NEEDED = ("Constitution", "NodeIdentity", "domain_separated_digest")
+_REQUIRED_ATTRIBUTES = ("Constitution", "NodeIdentity", "domain_separated_digest")
 
 
 def load() -> tuple[Any | None, str | None]:
@@ -26,7 +26,7 @@ def load() -> tuple[Any | None, str | None]:
     except Exception as error:  # A broken installation must not break this package.
         logger.warning("importing the wheel bizra failed", exc_info=True)
         return None, f"importing the wheel bizra failed: {error!r}"
-    missing = [name for name in _NEEDED if not hasattr(module, name)]
+    missing = [name for name in _REQUIRED_ATTRIBUTES if not hasattr(module, name)]
     if missing:
         return None, f"the module bizra is not the wheel: it has no {', '.join(missing)}"
     return module, None

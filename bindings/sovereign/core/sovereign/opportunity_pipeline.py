@@ -43,7 +43,7 @@ __all__ = [
 logger = logging.getLogger(__name__)
 
 Callback = Callable[[PipelineOpportunity], Union[Awaitable[Any], Any]]
-_Seal = tuple[Any, ...]
+_Snapshot = tuple[Any, ...]
 
 
 class OpportunityPipeline(PipelineMachine):
@@ -84,7 +84,7 @@ class OpportunityPipeline(PipelineMachine):
         ]
         super().__init__(event_bus, filters, max_concurrent, queue_size)
         # By id: snapshots of human-approved opportunities that are not executed yet.
-        self._approved: dict[str, _Seal] = {}
+        self._approved: dict[str, _Snapshot] = {}
         self._enrich: Callback | None = None
         self._plan: Callback | None = None
         self._execute: Callback | None = None
@@ -122,9 +122,9 @@ class OpportunityPipeline(PipelineMachine):
             passed = await self._filter(opportunity)
             if passed:
                 del self._active[opportunity.id]
-                self._approved[opportunity.id] = _seal(opportunity)
+                self._approved[opportunity.id] = _snapshot(opportunity)
                 self._queue.appendleft(opportunity)
-                self._tell_more()
+                self._wake_dispatcher()
 
         await self._guarded(opportunity, work())
         return passed
@@ -135,18 +135,20 @@ class OpportunityPipeline(PipelineMachine):
         if opportunity is None:
             return False
         self._counters.total_rejected += 1
-        await self._done(opportunity, OpportunityStatus.REJECTED, reason or "rejected by a person")
+        await self._complete(
+            opportunity, OpportunityStatus.REJECTED, reason or "rejected by a person"
+        )
         return True
 
     async def _process(self, opportunity: PipelineOpportunity) -> None:
         opportunity.status = OpportunityStatus.IN_PROGRESS
         approved = self._approved.pop(opportunity.id, None)
         if approved is not None:
-            await self._carry_out(opportunity, approved)
+            await self._execute_approved(opportunity, approved)
             return
         if self._enrich is not None:
             opportunity.advance_stage(PipelineStage.ENRICHMENT)
-            added = await _ask(self._enrich, opportunity)
+            added = await _invoke(self._enrich, opportunity)
             if isinstance(added, Mapping):
                 opportunity.context.update(added)
         # Filter before planning, which may be expensive, and again with the plan.
@@ -154,55 +156,55 @@ class OpportunityPipeline(PipelineMachine):
             return
         if self._plan is not None:
             opportunity.advance_stage(PipelineStage.PLANNING)
-            plan = await _ask(self._plan, opportunity)
+            plan = await _invoke(self._plan, opportunity)
             if plan is not None and plan is not opportunity:
                 opportunity.action_plan = plan
             if not await self._filter(opportunity):
                 return
-        seal = _seal(opportunity)
+        snapshot = _snapshot(opportunity)
         opportunity.advance_stage(PipelineStage.APPROVAL)
-        if await self._may(opportunity):
-            await self._carry_out(opportunity, seal)
+        if await self._request_approval(opportunity):
+            await self._execute_approved(opportunity, snapshot)
 
     async def _filter(self, opportunity: PipelineOpportunity) -> bool:
         """Whether the opportunity passes every filter. If not, it is completed as rejected."""
         opportunity.advance_stage(PipelineStage.FILTERING)
-        seal = _seal(opportunity)
-        refusal = None
-        for each in list(self._filters):
+        snapshot = _snapshot(opportunity)
+        rejection = None
+        for filter_ in list(self._filters):
             try:
-                result = await each.check(opportunity)
+                result = await filter_.check(opportunity)
                 if result.passed is not True:
-                    refusal = f"{each.name}: {result.reason}"
+                    rejection = f"{filter_.name}: {result.reason}"
             except Exception as error:
-                logger.exception("the filter %s failed", each.name)
-                refusal = f"{each.name}: it failed: {error!r}"
-            if refusal is not None:
+                logger.exception("the filter %s failed", filter_.name)
+                rejection = f"{filter_.name}: it failed: {error!r}"
+            if rejection is not None:
                 break
-        if refusal is None and _seal(opportunity) != seal:
-            refusal = "the opportunity was modified during filtering"
-        if refusal is None:
+        if rejection is None and _snapshot(opportunity) != snapshot:
+            rejection = "the opportunity was modified during filtering"
+        if rejection is None:
             return True
         self._counters.total_filtered += 1
-        await self._done(opportunity, OpportunityStatus.REJECTED, refusal)
+        await self._complete(opportunity, OpportunityStatus.REJECTED, rejection)
         return False
 
-    async def _may(self, opportunity: PipelineOpportunity) -> bool:
+    async def _request_approval(self, opportunity: PipelineOpportunity) -> bool:
         """Whether it may be executed now. If not, it awaits human approval or was rejected."""
-        if not _needs_person(opportunity):
+        if not _needs_approval(opportunity):
             return True
-        decided: Any = None
+        decision: Any = None
         if self._approve is not None:
             try:
-                decided = await _ask(self._approve, opportunity)
+                decision = await _invoke(self._approve, opportunity)
             except Exception:
                 logger.exception("the approval callback failed; a person decides")
-        if decided is True:
+        if decision is True:
             return True
-        if decided is False:
-            refusal = "rejected by the approval callback"
+        if decision is False:
+            rejection = "rejected by the approval callback"
         elif len(self._pending) >= QUEUE_MAX:
-            refusal = f"too many pending approvals (limit {QUEUE_MAX})"
+            rejection = f"too many pending approvals (limit {QUEUE_MAX})"
         else:
             del self._active[opportunity.id]
             opportunity.status = OpportunityStatus.PENDING
@@ -210,13 +212,15 @@ class OpportunityPipeline(PipelineMachine):
             await self._publish("pipeline.approval.requested", about(opportunity))
             return False
         self._counters.total_rejected += 1
-        await self._done(opportunity, OpportunityStatus.REJECTED, refusal)
+        await self._complete(opportunity, OpportunityStatus.REJECTED, rejection)
         return False
 
-    async def _carry_out(self, opportunity: PipelineOpportunity, seal: _Seal) -> None:
+    async def _execute_approved(
+        self, opportunity: PipelineOpportunity, snapshot: _Snapshot
+    ) -> None:
         # Changes made since filtering have been neither checked nor approved.
-        if _seal(opportunity) != seal:
-            if not await self._filter(opportunity) or not await self._may(opportunity):
+        if _snapshot(opportunity) != snapshot:
+            if not await self._filter(opportunity) or not await self._request_approval(opportunity):
                 return
         self._counters.total_approved += 1
         self._counters.count_level(opportunity.autonomy_level.name)
@@ -224,24 +228,24 @@ class OpportunityPipeline(PipelineMachine):
         if self._execute is None:
             self._counters.total_deferred += 1
             text = "no execution callback is set, so the opportunity cannot be executed"
-            await self._done(opportunity, OpportunityStatus.DEFERRED, text)
+            await self._complete(opportunity, OpportunityStatus.DEFERRED, text)
             return
         opportunity.advance_stage(PipelineStage.EXECUTION)
-        opportunity.execution_result = await _ask(self._execute, opportunity)
+        opportunity.execution_result = await _invoke(self._execute, opportunity)
         opportunity.executed_at = time.time()
         self._counters.total_executed += 1
         opportunity.advance_stage(PipelineStage.REFLECTION)
-        await self._done(opportunity, OpportunityStatus.EXECUTED, None)
+        await self._complete(opportunity, OpportunityStatus.EXECUTED, None)
 
 
-def _needs_person(opportunity: PipelineOpportunity) -> bool:
+def _needs_approval(opportunity: PipelineOpportunity) -> bool:
     level = opportunity.autonomy_level
     if level is AutonomyLevel.SOVEREIGN:
         return opportunity.ihsan_score < 1.0
     return level not in (AutonomyLevel.AUTOLOW, AutonomyLevel.AUTOMEDIUM)
 
 
-def _seal(opportunity: PipelineOpportunity) -> _Seal:
+def _snapshot(opportunity: PipelineOpportunity) -> _Snapshot:
     """Returns a snapshot of the fields that the built-in filters and approvals depend on."""
     return (
         opportunity.id,
@@ -254,9 +258,9 @@ def _seal(opportunity: PipelineOpportunity) -> _Seal:
     )
 
 
-async def _ask(callback: Callback, opportunity: PipelineOpportunity) -> Any:
-    answer = callback(opportunity)
-    return await answer if inspect.isawaitable(answer) else answer
+async def _invoke(callback: Callback, opportunity: PipelineOpportunity) -> Any:
+    result = callback(opportunity)
+    return await result if inspect.isawaitable(result) else result
 
 
 async def create_opportunity_pipeline(

@@ -64,7 +64,7 @@ class PipelineMachine(ABC):
         self._dispatcher: asyncio.Task[None] | None = None
         self._tasks: set[asyncio.Task[None]] = set()
         # Created in start(), because they are bound to its event loop.
-        self._more: asyncio.Event | None = None
+        self._wakeup: asyncio.Event | None = None
         self._idle: asyncio.Event | None = None
 
     @abstractmethod
@@ -76,8 +76,8 @@ class PipelineMachine(ABC):
         if self._running:
             return
         self._running = True
-        self._more, self._idle = asyncio.Event(), asyncio.Event()
-        self._dispatcher = asyncio.ensure_future(self._dispatch(self._more))
+        self._wakeup, self._idle = asyncio.Event(), asyncio.Event()
+        self._dispatcher = asyncio.ensure_future(self._dispatch(self._wakeup))
         await self._publish("pipeline.started", {})
 
     async def stop(self, timeout: float = 5.0) -> None:
@@ -94,12 +94,12 @@ class PipelineMachine(ABC):
             dispatcher.cancel()
             await asyncio.wait([dispatcher])
         if self._tasks:
-            _, late = await asyncio.wait(self._tasks, timeout=timeout)
-            for task in late:
+            _, unfinished = await asyncio.wait(self._tasks, timeout=timeout)
+            for task in unfinished:
                 task.cancel()
-            if late:
-                _, stubborn = await asyncio.wait(late, timeout=_CANCEL_WAIT)
-                for task in stubborn:
+            if unfinished:
+                _, still_running = await asyncio.wait(unfinished, timeout=_CANCEL_WAIT)
+                for task in still_running:
                     logger.error("a callback did not exit after cancellation: %r", task)
         if self._idle is not None:
             self._idle.set()
@@ -135,7 +135,7 @@ class PipelineMachine(ABC):
         self._counters.total_received += 1
         self._counters.count_domain(opportunity.domain)
         self._queue.append(opportunity)
-        self._tell_more()
+        self._wake_dispatcher()
         await self._publish("pipeline.opportunity.received", about(opportunity))
         return opportunity.id
 
@@ -202,14 +202,14 @@ class PipelineMachine(ABC):
         Raises:
             PipelineStateError: An opportunity has a value that is not JSON-serializable.
         """
-        under_way = list(self._active.values())
-        cut_off = [it for it in under_way if it.stage is PipelineStage.EXECUTION]
-        again = [it for it in under_way if it.stage is not PipelineStage.EXECUTION]
+        in_flight = list(self._active.values())
+        executing = [it for it in in_flight if it.stage is PipelineStage.EXECUTION]
+        requeued = [it for it in in_flight if it.stage is not PipelineStage.EXECUTION]
         return PipelineState(
             counters=self._counters,
-            queue=[*again, *self._queue],
+            queue=[*requeued, *self._queue],
             pending=list(self._pending.values()),
-            completed=[*self._completed, *map(interrupted, cut_off)],
+            completed=[*self._completed, *map(interrupted, executing)],
             rate_limits=[it.to_dict() for it in self._filters if isinstance(it, RateLimitFilter)],
         ).to_dict()
 
@@ -221,26 +221,26 @@ class PipelineMachine(ABC):
         """
         if self._running or self._queue or self._active or self._pending:
             raise PipelineStateError("restore state before the start, into an empty pipeline")
-        found = PipelineState.from_dict(state)
+        saved = PipelineState.from_dict(state)
         limits = [it for it in self._filters if isinstance(it, RateLimitFilter)]
-        if len(limits) != len(found.rate_limits):
+        if len(limits) != len(saved.rate_limits):
             raise PipelineStateError(
-                f"the state has {len(found.rate_limits)} rate limits, this pipeline {len(limits)}"
+                f"the state has {len(saved.rate_limits)} rate limits, this pipeline {len(limits)}"
             )
-        if not unique([*found.queue, *found.pending]):
+        if not unique([*saved.queue, *saved.pending]):
             raise PipelineStateError("two opportunities of the state have the same id")
-        before = [it.to_dict() for it in limits]
+        backup = [it.to_dict() for it in limits]
         try:
-            for limit, value in zip(limits, found.rate_limits):
+            for limit, value in zip(limits, saved.rate_limits):
                 limit.restore(value)
         except PipelineStateError:
-            for limit, value in zip(limits, before):
+            for limit, value in zip(limits, backup):
                 limit.restore(value)
             raise
-        self._counters = found.counters
-        self._queue.extend(found.queue)
-        self._pending.update((it.id, it) for it in found.pending)
-        self._completed.extend(found.completed)
+        self._counters = saved.counters
+        self._queue.extend(saved.queue)
+        self._pending.update((it.id, it) for it in saved.pending)
+        self._completed.extend(saved.completed)
 
     def save_state(self, path: PathLike) -> None:
         """Writes the state to a file atomically."""
@@ -250,11 +250,11 @@ class PipelineMachine(ABC):
         """Restores what :meth:`save_state` wrote."""
         self.restore_persistable_state(read_state(path))
 
-    def _tell_more(self) -> None:
-        if self._more is not None:
-            self._more.set()
+    def _wake_dispatcher(self) -> None:
+        if self._wakeup is not None:
+            self._wakeup.set()
 
-    async def _dispatch(self, more: asyncio.Event) -> None:
+    async def _dispatch(self, wakeup: asyncio.Event) -> None:
         """Starts queued opportunities, up to the concurrency limit."""
         while True:
             while self._queue and len(self._tasks) < self.max_concurrent:
@@ -263,13 +263,13 @@ class PipelineMachine(ABC):
                 work = self._guarded(opportunity, self._process(opportunity))
                 task = asyncio.ensure_future(work)
                 self._tasks.add(task)
-                task.add_done_callback(self._finished)
-            more.clear()
-            await more.wait()
+                task.add_done_callback(self._on_task_done)
+            wakeup.clear()
+            await wakeup.wait()
 
-    def _finished(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Task[None]) -> None:
         self._tasks.discard(task)
-        self._tell_more()
+        self._wake_dispatcher()
         if self._idle is not None:
             self._idle.set()
 
@@ -282,7 +282,9 @@ class PipelineMachine(ABC):
                 raise  # It is no longer in flight.
             if opportunity.stage is PipelineStage.EXECUTION:
                 self._counters.total_failed += 1
-                self._file(opportunity, OpportunityStatus.FAILED, "stopped during execution")
+                self._record_outcome(
+                    opportunity, OpportunityStatus.FAILED, "stopped during execution"
+                )
             else:
                 self._counters.total_deferred += 1
                 opportunity.status = OpportunityStatus.DEFERRED
@@ -291,15 +293,15 @@ class PipelineMachine(ABC):
         except Exception as error:
             logger.exception("%s failed at %s", opportunity.id, opportunity.stage.name)
             self._counters.total_failed += 1
-            await self._done(opportunity, OpportunityStatus.FAILED, f"{error!r}")
+            await self._complete(opportunity, OpportunityStatus.FAILED, f"{error!r}")
 
-    async def _done(
+    async def _complete(
         self, opportunity: PipelineOpportunity, status: OpportunityStatus, reason: str | None
     ) -> None:
-        self._file(opportunity, status, reason)
+        self._record_outcome(opportunity, status, reason)
         await self._publish("pipeline.opportunity.completed", about(opportunity))
 
-    def _file(
+    def _record_outcome(
         self, opportunity: PipelineOpportunity, status: OpportunityStatus, reason: str | None
     ) -> None:
         self._active.pop(opportunity.id, None)
@@ -308,19 +310,19 @@ class PipelineMachine(ABC):
         self._completed.append(opportunity)
         if opportunity.stage not in (PipelineStage.EXECUTION, PipelineStage.REFLECTION):
             # Nothing was executed, so release any reservations.
-            for each in self._filters:
+            for filter_ in self._filters:
                 try:
-                    each.release(opportunity)
+                    filter_.release(opportunity)
                 except Exception:
-                    logger.exception("the filter %s failed to release a reservation", each.name)
+                    logger.exception("the filter %s failed to release a reservation", filter_.name)
 
     async def _publish(self, topic: str, data: Mapping[str, Any]) -> None:
         if self.event_bus is None:
             return
         try:
-            told = self.event_bus.publish(topic, data)
-            if inspect.isawaitable(told):
-                await told
+            result = self.event_bus.publish(topic, data)
+            if inspect.isawaitable(result):
+                await result
         except Exception:
             logger.exception("failed to publish event %s", topic)
 

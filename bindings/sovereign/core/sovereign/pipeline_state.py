@@ -25,7 +25,7 @@ _DOMAINS_MAX = 1024
 _OTHERS = "(others)"
 _RESULT_CHARS_MAX = 1000
 
-_NUMBERS = (
+_COUNTER_NAMES = (
     "total_received",
     "total_filtered",
     "total_approved",
@@ -72,7 +72,7 @@ class Counters:
 
     def to_dict(self) -> dict[str, Any]:
         """Returns all counters as a dictionary."""
-        numbers: dict[str, Any] = {name: getattr(self, name) for name in _NUMBERS}
+        numbers: dict[str, Any] = {name: getattr(self, name) for name in _COUNTER_NAMES}
         return {
             **numbers,
             "by_domain": dict(self.by_domain),
@@ -83,7 +83,7 @@ class Counters:
     def from_dict(cls, value: Mapping[str, Any]) -> Counters:
         """Parses the output of :meth:`to_dict`."""
         counters = cls()
-        for name in _NUMBERS:
+        for name in _COUNTER_NAMES:
             setattr(counters, name, _count(value[name]))
         for name in ("by_domain", "by_autonomy"):
             getattr(counters, name).update(
@@ -122,9 +122,9 @@ class PipelineState:
             "version": STATE_VERSION,
             "saved_at": time.time(),
             "counters": self.counters.to_dict(),
-            "queue": [_to_go_on(it) for it in self.queue],
-            "pending": [_to_go_on(it) for it in self.pending],
-            "completed": [_done_with(it) for it in self.completed],
+            "queue": [_serialize_unfinished(it) for it in self.queue],
+            "pending": [_serialize_unfinished(it) for it in self.pending],
+            "completed": [_serialize_completed(it) for it in self.completed],
             "rate_limits": self.rate_limits,
         }
 
@@ -153,7 +153,7 @@ class PipelineState:
         return cls(counters=counters, rate_limits=limits, **lists)
 
 
-def _to_go_on(opportunity: PipelineOpportunity) -> dict[str, Any]:
+def _serialize_unfinished(opportunity: PipelineOpportunity) -> dict[str, Any]:
     value = opportunity.to_dict()
     try:
         json.dumps(value, allow_nan=False)
@@ -162,7 +162,7 @@ def _to_go_on(opportunity: PipelineOpportunity) -> dict[str, Any]:
     return value
 
 
-def _done_with(opportunity: PipelineOpportunity) -> dict[str, Any]:
+def _serialize_completed(opportunity: PipelineOpportunity) -> dict[str, Any]:
     """Serializes a completed opportunity. Non-JSON values become their repr, as none is reused."""
     value = opportunity.to_dict()
     for name in ("execution_result", "action_plan", "context"):

@@ -111,10 +111,10 @@ class ProactiveSovereignEntity:
         self.config = config or EntityConfig()
         self.pipeline = pipeline or OpportunityPipeline(ihsan_threshold=self.config.ihsan_threshold)
         self._observers: list[tuple[str, Observer]] = []
-        self._mine: set[str] = set()
+        self._submitted_ids: set[str] = set()
         self._cycles = 0
         self._totals = {"observed": 0, "decided": 0, "submitted": 0, "errors": 0}
-        self._last: EntityCycleResult | None = None
+        self._last_cycle: EntityCycleResult | None = None
         self._checkpoint_due = time.monotonic() + self.config.checkpoint_interval
         self._stopping: asyncio.Event | None = None
         self._running = False
@@ -138,11 +138,11 @@ class ProactiveSovereignEntity:
         try:
             await self.pipeline.start()
             while not self._stopping.is_set():
-                began = time.monotonic()
+                started = time.monotonic()
                 await self.run_cycle()
-                pause = max(0.0, self.config.cycle_interval - (time.monotonic() - began))
+                delay = max(0.0, self.config.cycle_interval - (time.monotonic() - started))
                 try:
-                    await asyncio.wait_for(self._stopping.wait(), pause)
+                    await asyncio.wait_for(self._stopping.wait(), delay)
                 except asyncio.TimeoutError:
                     continue
         finally:
@@ -158,11 +158,11 @@ class ProactiveSovereignEntity:
 
     async def run_cycle(self) -> EntityCycleResult:
         """Runs one cycle: observe, decide, submit."""
-        began = time.monotonic()
+        started = time.monotonic()
         self._cycles += 1
         result = EntityCycleResult(self._cycles)
         for opportunity in await self._observe(result):
-            reason = self._decide(opportunity)
+            reason = self._skip_reason(opportunity)
             if reason is not None:
                 result.skipped[opportunity.id] = reason
                 continue
@@ -173,10 +173,10 @@ class ProactiveSovereignEntity:
             except (asyncio.QueueFull, ValueError) as error:
                 result.skipped[opportunity.id] = str(error)
                 continue
-            self._mine.add(opportunity.id)
+            self._submitted_ids.add(opportunity.id)
             result.submitted.append(opportunity.id)
         await self._checkpoint_if_due(result)
-        result.duration_ms = (time.monotonic() - began) * 1000
+        result.duration_ms = (time.monotonic() - started) * 1000
         for name, count in (
             ("observed", result.observed),
             ("decided", result.decided),
@@ -184,7 +184,7 @@ class ProactiveSovereignEntity:
             ("errors", len(result.errors)),
         ):
             self._totals[name] += count
-        self._last = result
+        self._last_cycle = result
         return result
 
     async def restore(self, path: PathLike | None = None) -> bool:
@@ -193,11 +193,11 @@ class ProactiveSovereignEntity:
         Raises:
             PipelineStateError: The file is invalid, or the pipeline is not empty.
         """
-        place = path if path is not None else self.config.checkpoint_path
-        if place is None:
+        checkpoint_path = path if path is not None else self.config.checkpoint_path
+        if checkpoint_path is None:
             return False
         try:
-            self.pipeline.load_state(place)
+            self.pipeline.load_state(checkpoint_path)
         except FileNotFoundError:
             return False
         return True
@@ -210,38 +210,38 @@ class ProactiveSovereignEntity:
             "cycles": self._cycles,
             **{f"total_{name}": count for name, count in self._totals.items()},
             "observers": [name for name, _ in self._observers],
-            "last_cycle_ms": None if self._last is None else self._last.duration_ms,
+            "last_cycle_ms": None if self._last_cycle is None else self._last_cycle.duration_ms,
             "pipeline": self.pipeline.stats(),
         }
 
     async def _observe(self, result: EntityCycleResult) -> list[PipelineOpportunity]:
-        seen: list[PipelineOpportunity] = []
+        observed: list[PipelineOpportunity] = []
         for name, observer in self._observers:
             try:
-                told = observer()
-                found = list(await told if inspect.isawaitable(told) else told)
-                for each in found:
-                    if not isinstance(each, PipelineOpportunity):
-                        raise TypeError(f"an observer must return opportunities, not {each!r}")
+                returned = observer()
+                batch = list(await returned if inspect.isawaitable(returned) else returned)
+                for item in batch:
+                    if not isinstance(item, PipelineOpportunity):
+                        raise TypeError(f"an observer must return opportunities, not {item!r}")
             except Exception as error:
                 logger.exception("the observer %s failed", name)
                 result.errors.append(f"{name}: {error!r}")
                 continue
-            if len(found) > _OBSERVED_MAX:
-                result.errors.append(f"{name}: only {_OBSERVED_MAX} of {len(found)} were accepted")
-            seen.extend(found[:_OBSERVED_MAX])
+            if len(batch) > _OBSERVED_MAX:
+                result.errors.append(f"{name}: only {_OBSERVED_MAX} of {len(batch)} were accepted")
+            observed.extend(batch[:_OBSERVED_MAX])
         # The most urgent first, since there may not be room for all.
-        seen.sort(key=lambda it: -it.urgency)
-        result.observed = len(seen)
-        return seen
+        observed.sort(key=lambda it: -it.urgency)
+        result.observed = len(observed)
+        return observed
 
-    def _decide(self, opportunity: PipelineOpportunity) -> str | None:
+    def _skip_reason(self, opportunity: PipelineOpportunity) -> str | None:
         """Returns the reason to skip the opportunity, or ``None`` to submit it."""
         if self.config.mode is EntityMode.REACTIVE:
             return "a reactive entity submits nothing"
-        self._mine = {name for name in self._mine if self.pipeline.holds(name)}
-        if len(self._mine) >= self.config.max_concurrent_goals:
-            return f"{len(self._mine)} goals are under way, which is the limit"
+        self._submitted_ids = {name for name in self._submitted_ids if self.pipeline.holds(name)}
+        if len(self._submitted_ids) >= self.config.max_concurrent_goals:
+            return f"{len(self._submitted_ids)} goals are under way, which is the limit"
         if self.pipeline.holds(opportunity.id):
             return "it is in the pipeline already"
         if 0 < opportunity.ihsan_score < self.config.ihsan_threshold:
@@ -250,11 +250,11 @@ class ProactiveSovereignEntity:
 
     def _level(self, opportunity: PipelineOpportunity) -> AutonomyLevel:
         if opportunity.ihsan_score == 0:
-            # Nobody measured it, so a person decides.
+            # Without an Ihsan score, the opportunity needs approval.
             return AutonomyLevel.OBSERVER
-        asked, level = opportunity.autonomy_level, self.config.default_autonomy
-        if asked is not AutonomyLevel.OBSERVER:
-            level = min(level, asked)
+        requested, level = opportunity.autonomy_level, self.config.default_autonomy
+        if requested is not AutonomyLevel.OBSERVER:
+            level = min(level, requested)
         if self.config.mode is EntityMode.PROACTIVE_SUGGEST:
             return min(level, AutonomyLevel.SUGGESTER)
         if self.config.mode is EntityMode.PROACTIVE_AUTO:

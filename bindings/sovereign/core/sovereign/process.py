@@ -28,7 +28,7 @@ logger = logging.getLogger(__name__)
 #: Seconds that a started node has to become ready.
 START_TIMEOUT = 30.0
 #: Seconds between readiness probes.
-_LOOK_EVERY = 0.05
+_PROBE_INTERVAL = 0.05
 #: Maximum retained output lines, and maximum characters per line.
 _LINES_MAX = 200
 _LINE_CHARS_MAX = 4096
@@ -71,8 +71,8 @@ class RustProcessManager:
         for name, port in (("api_port", api_port), ("gossip_port", gossip_port)):
             if not 0 <= port <= 65535:
                 raise ValueError(f"{name} must be between 0 and 65535, got {port}")
-        self._named = bizra_omega_path
-        self._asked_port = api_port
+        self._explicit_path = bizra_omega_path
+        self._requested_port = api_port
         self.api_port = api_port
         self.gossip_port = gossip_port
         self.data_dir = Path(data_dir) if data_dir is not None else default_data_dir()
@@ -84,14 +84,14 @@ class RustProcessManager:
         self._child: _Child | None = None
         self._is_starting = False
         self._on_exit: Callable[[int], object] | None = None
-        self._end: weakref.finalize[..., RustProcessManager] | None = None
+        self._finalizer: weakref.finalize[..., RustProcessManager] | None = None
         #: Error of the last start; ``None`` if it succeeded.
         self.last_error: str | None = None
 
     @property
     def bizra_omega_path(self) -> Path:
         """The given binary or build tree, or else :func:`~core.sovereign.binary.build_tree`."""
-        return build_tree(self._named)
+        return build_tree(self._explicit_path)
 
     @property
     def base_url(self) -> str:
@@ -104,7 +104,7 @@ class RustProcessManager:
     @property
     def pid(self) -> int | None:
         """Process id, or ``None`` if the process is not running."""
-        return self._child.pid if self._child is not None and self._child.runs() else None
+        return self._child.pid if self._child is not None and self._child.is_alive() else None
 
     @property
     def exit_code(self) -> int | None:
@@ -125,11 +125,15 @@ class RustProcessManager:
 
     def is_running(self) -> bool:
         """Whether the started process is running."""
-        return self._child is not None and self._child.runs()
+        return self._child is not None and self._child.is_alive()
 
     def uptime(self) -> float:
         """Returns the seconds since the process was started; 0 if it is not running."""
-        return time.monotonic() - self._child.began if self._child and self._child.runs() else 0.0
+        return (
+            time.monotonic() - self._child.started_at
+            if self._child and self._child.is_alive()
+            else 0.0
+        )
 
     async def start(self, wait_for_health: bool = True) -> bool:
         """Starts the node and waits until it is serving.
@@ -150,40 +154,40 @@ class RustProcessManager:
 
     async def _start(self, wait_for_health: bool) -> bool:
         self.last_error = None
-        self.api_port = self._asked_port
-        binary, where = find_binary(self._named)
+        self.api_port = self._requested_port
+        binary, origin_or_error = find_binary(self._explicit_path)
         if binary is None:
-            return self._failed(where)
-        taken = await asyncio.to_thread(_taken, self.host, self.api_port)
-        if taken is not None:
-            return self._failed(taken)
+            return self._failed(origin_or_error)
+        bind_error = await asyncio.to_thread(_bind_error, self.host, self.api_port)
+        if bind_error is not None:
+            return self._failed(bind_error)
         command = [
             str(binary),
             *("--host", self.host, "--port", str(self.api_port)),
             *("--gossip-port", str(self.gossip_port), "--data-dir", str(self.data_dir)),
             *self._extra_args,
         ]
-        logger.info("starting %s, found by %s", binary, where)
+        logger.info("starting %s, found by %s", binary, origin_or_error)
         try:
             # Spawning takes milliseconds, and in a thread it could not be undone on cancellation.
             child = _Child(command, {**os.environ, **self._env})
         except OSError as error:
             return self._failed(f"failed to start {binary}: {error}")
         self._child = child
-        if self._end is not None:
-            self._end.detach()
-        self._end = weakref.finalize(self, child.abandon, self._stop_timeout)
-        # At interpreter exit, _end_all stops all children together.
-        self._end.atexit = False
+        if self._finalizer is not None:
+            self._finalizer.detach()
+        self._finalizer = weakref.finalize(self, child.shut_down_in_background, self._stop_timeout)
+        # At interpreter exit, _stop_all stops all children together.
+        self._finalizer.atexit = False
         _CHILDREN.add(child)
-        child.watch(weakref.WeakMethod(self._ended))
+        child.watch(weakref.WeakMethod(self._on_unexpected_exit))
         if not wait_for_health:
             return True
         try:
-            problem = await self._serves(child)
+            problem = await self._wait_until_serving(child)
         except BaseException:
             # A cancelled caller would never stop the child, so stop it here.
-            child.ask_to_end()
+            child.terminate_gracefully()
             raise
         if problem is None:
             logger.info("the node is serving at %s", self.base_url)
@@ -191,32 +195,32 @@ class RustProcessManager:
         await asyncio.to_thread(self.stop)
         return self._failed(problem)
 
-    async def _serves(self, child: _Child) -> str | None:
+    async def _wait_until_serving(self, child: _Child) -> str | None:
         """Waits until the child is serving. Returns an error message, or ``None`` on success."""
-        until = time.monotonic() + self._start_timeout
-        while time.monotonic() < until:
-            if not child.runs():
-                return f"the node exited with {child.exit_code}: {child.last_words()}"
-            if await self._is_there(child):
+        deadline = time.monotonic() + self._start_timeout
+        while time.monotonic() < deadline:
+            if not child.is_alive():
+                return f"the node exited with {child.exit_code}: {child.last_line()}"
+            if await self._has_published_address(child):
                 async with RustAPIClient(
                     self.base_url, timeout=2.0, data_dir=self.data_dir
                 ) as client:
                     health = await client.health_check()
                 if health.serves():
                     return None
-            await asyncio.sleep(_LOOK_EVERY)
-        return f"the node is not ready after {self._start_timeout:g} s: {child.last_words()}"
+            await asyncio.sleep(_PROBE_INTERVAL)
+        return f"the node is not ready after {self._start_timeout:g} s: {child.last_line()}"
 
-    async def _is_there(self, child: _Child) -> bool:
+    async def _has_published_address(self, child: _Child) -> bool:
         """Whether the data directory's address file was written by this child, not another node."""
         try:
-            reached = await asyncio.to_thread(running_node, self.data_dir)
+            address = await asyncio.to_thread(running_node, self.data_dir)
         except PrivateFileError:
             return False
-        if reached is None or reached.pid != child.pid:
+        if address is None or address.pid != child.pid:
             return False
         if self.api_port == 0:
-            self.api_port = int(reached.url.rpartition(":")[2])
+            self.api_port = int(address.url.rpartition(":")[2])
         return True
 
     def _failed(self, reason: str) -> bool:
@@ -224,7 +228,7 @@ class RustProcessManager:
         logger.warning("failed to start the node: %s", reason)
         return False
 
-    def _ended(self, code: int) -> None:
+    def _on_unexpected_exit(self, code: int) -> None:
         logger.warning("the node exited unexpectedly with %s: %s", code, self.output[-1:])
         if self._on_exit is not None:
             try:
@@ -238,9 +242,9 @@ class RustProcessManager:
         Blocks until it has exited; in a coroutine use :meth:`astop`. Does nothing if none runs.
         """
         if self._child is not None:
-            self._child.end(self._stop_timeout)
-            if self._end is not None:
-                self._end.detach()
+            self._child.shut_down(self._stop_timeout)
+            if self._finalizer is not None:
+                self._finalizer.detach()
 
     async def astop(self) -> None:
         """Like :meth:`stop`, without blocking the event loop."""
@@ -261,22 +265,22 @@ class _Child:
             start_new_session=True,
         )
         self.pid = self._process.pid
-        self.began = time.monotonic()
+        self.started_at = time.monotonic()
         self.exit_code: int | None = None
         self.lines: deque[str] = deque(maxlen=_LINES_MAX)
-        self._owner = os.getpid()
-        self._is_asked = False
-        self._has_ended = threading.Event()
-        self._tell: weakref.WeakMethod[Callable[[int], None]] | None = None
+        self._parent_pid = os.getpid()
+        self._stop_requested = False
+        self._exited = threading.Event()
+        self._exit_callback: weakref.WeakMethod[Callable[[int], None]] | None = None
 
-    def watch(self, tell: weakref.WeakMethod[Callable[[int], None]]) -> None:
-        self._tell = tell
+    def watch(self, on_exit: weakref.WeakMethod[Callable[[int], None]]) -> None:
+        self._exit_callback = on_exit
         threading.Thread(target=self._drain, name="bizra-api-output", daemon=True).start()
 
-    def runs(self) -> bool:
+    def is_alive(self) -> bool:
         return self.exit_code is None
 
-    def last_words(self) -> str:
+    def last_line(self) -> str:
         return self.lines[-1] if self.lines else "no output"
 
     def _drain(self) -> None:
@@ -289,58 +293,60 @@ class _Child:
                     self.lines.append(line)
                     logger.debug("bizra-api: %s", line)
         self.exit_code = self._process.wait()
-        self._has_ended.set()
+        self._exited.set()
         _CHILDREN.discard(self)
-        tell = None if self._tell is None or self._is_asked else self._tell()
-        if tell is not None:
-            tell(self.exit_code)
+        on_exit = (
+            None if self._exit_callback is None or self._stop_requested else self._exit_callback()
+        )
+        if on_exit is not None:
+            on_exit(self.exit_code)
 
-    def ask_to_end(self) -> None:
-        if self.runs() and self._owner == os.getpid():
-            self._is_asked = True
+    def terminate_gracefully(self) -> None:
+        if self.is_alive() and self._parent_pid == os.getpid():
+            self._stop_requested = True
             self._process.terminate()
 
-    def abandon(self, timeout: float) -> None:
+    def shut_down_in_background(self, timeout: float) -> None:
         """Stops the process without blocking the garbage collector."""
-        if self.runs() and self._owner == os.getpid():
-            self.ask_to_end()
-            threading.Thread(target=self.end, args=(timeout,), daemon=True).start()
+        if self.is_alive() and self._parent_pid == os.getpid():
+            self.terminate_gracefully()
+            threading.Thread(target=self.shut_down, args=(timeout,), daemon=True).start()
 
-    def end(self, timeout: float) -> None:
+    def shut_down(self, timeout: float) -> None:
         """Sends SIGTERM, then SIGKILL, and waits for the exit. Does nothing in a forked child."""
-        if self._owner != os.getpid():
+        if self._parent_pid != os.getpid():
             return
-        self.ask_to_end()
-        if not self._has_ended.wait(timeout):
+        self.terminate_gracefully()
+        if not self._exited.wait(timeout):
             logger.warning("the node did not exit within %g s; killing it", timeout)
             self._process.kill()
-            self._has_ended.wait()
+            self._exited.wait()
 
 
 _CHILDREN: set[_Child] = set()
 
 
-def _end_all() -> None:
+def _stop_all() -> None:
     """Stops every running node that this interpreter started."""
     children = list(_CHILDREN)
     for child in children:
-        child.ask_to_end()
+        child.terminate_gracefully()
     for child in children:
-        child.end(10.0)
+        child.shut_down(10.0)
 
 
-atexit.register(_end_all)
+atexit.register(_stop_all)
 
 
-def _taken(host: str, port: int) -> str | None:
+def _bind_error(host: str, port: int) -> str | None:
     """Returns the reason why the address cannot be bound, or ``None`` if it can."""
     if port == 0:
         return None
     try:
-        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+        addresses = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
     except OSError as error:
         return f"failed to resolve {host}: {error.strerror}"
-    family, kind, _, _, address = found[0]
+    family, kind, _, _, address = addresses[0]
     with socket.socket(family, kind) as probe:
         # Like the node, ignore connections in TIME_WAIT.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

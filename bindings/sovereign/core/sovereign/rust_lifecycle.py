@@ -115,13 +115,13 @@ class RustLifecycleManager:
         if not self._running:
             self._running = True
             try:
-                health = await self._look()
+                health = await self._check_health()
                 if self._auto_start_api and not health.serves():
                     started = await self._start_api()
             except BaseException:
                 self._running = False
                 raise
-            self._health_task = asyncio.ensure_future(_keep_looking(weakref.ref(self)))
+            self._health_task = asyncio.ensure_future(_poll_health(weakref.ref(self)))
         return {
             "pyo3_available": self.pyo3_available,
             "api_started": started,
@@ -129,7 +129,7 @@ class RustLifecycleManager:
         }
 
     async def _start_api(self) -> bool:
-        await self._note(RustServiceHealth("bizra-api", RustServiceStatus.STARTING))
+        await self._record_health(RustServiceHealth("bizra-api", RustServiceStatus.STARTING))
         started = await self._process_manager.start(wait_for_health=True)
         if started and self._process_manager.api_port != self.api_port:
             # Port 0 let the system choose. The client must be ours, since nobody knew the port.
@@ -138,7 +138,7 @@ class RustLifecycleManager:
             self._api_client = RustAPIClient(
                 self._process_manager.base_url, data_dir=self._process_manager.data_dir
             )
-        await self._look()
+        await self._check_health()
         return started
 
     async def stop(self) -> None:
@@ -150,30 +150,30 @@ class RustLifecycleManager:
             await asyncio.wait([task])
         if self._process_manager.is_running():
             await self._process_manager.astop()
-            await self._note(RustServiceHealth("bizra-api", RustServiceStatus.STOPPED))
+            await self._record_health(RustServiceHealth("bizra-api", RustServiceStatus.STOPPED))
         await self._api_client.close()
 
     def set_health_callback(self, callback: HealthCallback | None) -> None:
         """Sets a callback that receives the node's health whenever its status changes."""
         self._health_callback = callback
 
-    async def _look(self) -> RustServiceHealth:
+    async def _check_health(self) -> RustServiceHealth:
         health = await self._api_client.health_check()
-        await self._note(health)
+        await self._record_health(health)
         return health
 
-    async def _note(self, health: RustServiceHealth) -> None:
-        before, self._last_health = self._last_health, health
-        if before is not None and before.status is health.status:
+    async def _record_health(self, health: RustServiceHealth) -> None:
+        previous, self._last_health = self._last_health, health
+        if previous is not None and previous.status is health.status:
             return
         if health.error is not None:
             logger.info("the node is %s: %s", health.status.name, health.error)
         if self._health_callback is None:
             return
         try:
-            told = self._health_callback(health)
-            if inspect.isawaitable(told):
-                await told
+            result = self._health_callback(health)
+            if inspect.isawaitable(result):
+                await result
         except Exception:
             logger.exception("the health callback failed")
 
@@ -189,7 +189,7 @@ class RustLifecycleManager:
             reasons["api"] = health.error
         for name, kind in (("patterns", "PatternMemory"), ("preferences", "PreferenceTracker")):
             reasons[name] = self._memories.reason(kind)
-        is_native = "native" if self._pyo3_available else "python"
+        threshold_backend = "native" if self._pyo3_available else "python"
         return {
             "pyo3_available": self.pyo3_available,
             "api_healthy": self.api_healthy,
@@ -201,7 +201,7 @@ class RustLifecycleManager:
             "requests_served": 0 if health is None else health.requests_served,
             "running": self._running,
             "backend": {
-                "thresholds": is_native,
+                "thresholds": threshold_backend,
                 "sign": signer_name(self._pyo3_module),
                 "patterns": self._memories.backend("PatternMemory"),
                 "preferences": self._memories.backend("PreferenceTracker"),
@@ -256,7 +256,7 @@ class RustLifecycleManager:
         try:
             return self._memories.learn(node_id, content, embedding, tags)
         except NativeUnavailable as error:
-            return self._nothing(error)
+            return self._log_unavailable(error)
 
     def pyo3_pattern_memory_recall(
         self, node_id: str, embedding: Sequence[float], limit: int = 5
@@ -268,14 +268,14 @@ class RustLifecycleManager:
         try:
             return self._memories.recall(node_id, embedding, limit)
         except NativeUnavailable as error:
-            return self._nothing(error)
+            return self._log_unavailable(error)
 
     def pyo3_preference_observe(self, pref_type: str, key: str, value: str) -> bool:
         """Records an observed preference. Returns False without the wheel."""
         try:
             self._memories.preferences().observe(pref_type, key, value)
         except NativeUnavailable as error:
-            self._nothing(error)
+            self._log_unavailable(error)
             return False
         return True
 
@@ -284,11 +284,11 @@ class RustLifecycleManager:
         try:
             return str(self._memories.preferences().apply_to_prompt(prompt))
         except NativeUnavailable as error:
-            self._nothing(error)
+            self._log_unavailable(error)
             return prompt
 
     @staticmethod
-    def _nothing(reason: NativeUnavailable) -> None:
+    def _log_unavailable(reason: NativeUnavailable) -> None:
         logger.info("memory is unavailable: %s", reason)
 
     async def api_check_gates(
@@ -319,23 +319,23 @@ class RustLifecycleManager:
         return await self._api_client.get_federation_status()
 
 
-async def _keep_looking(manager: weakref.ref[RustLifecycleManager]) -> None:
+async def _poll_health(manager_ref: weakref.ref[RustLifecycleManager]) -> None:
     """Checks the node's health periodically for as long as the manager is referenced."""
     while True:
-        found = manager()
-        if found is None:
+        manager = manager_ref()
+        if manager is None:
             return
-        pause = found._interval * (1 + random.uniform(-_JITTER, _JITTER))
-        del found
-        await asyncio.sleep(pause)
-        found = manager()
-        if found is None:
+        delay = manager._interval * (1 + random.uniform(-_JITTER, _JITTER))
+        del manager
+        await asyncio.sleep(delay)
+        manager = manager_ref()
+        if manager is None:
             return
         try:
-            await found._look()
+            await manager._check_health()
         except Exception:
             logger.exception("the health check failed")
-        del found
+        del manager
 
 
 async def create_rust_lifecycle(

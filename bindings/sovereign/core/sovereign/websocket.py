@@ -26,7 +26,7 @@ _Frame = Union[dict[str, Any], RustUnreachable]
 #: Maximum message size in bytes.
 MESSAGE_BYTES_MAX = 16 << 20
 #: Maximum buffered messages; beyond that the oldest are dropped and counted.
-_WAITING_MAX = 1024
+_INBOX_MAX = 1024
 #: Maximum buffered frames per request: more than a model's longest answer has.
 _FRAMES_MAX = 65536
 #: Timeout of the closing handshake in seconds.
@@ -48,11 +48,11 @@ class RustWebSocket:
 
     def __init__(self, connection: ClientConnection, timeout: float) -> None:
         self._connection = connection
-        self._waiting: deque[dict[str, Any]] = deque()
+        self._inbox: deque[dict[str, Any]] = deque()
         self._has_more = asyncio.Event()
         self._calls: dict[str, asyncio.Queue[_Frame]] = {}
         self._last_id = 0
-        self._ended: RustUnreachable | None = None
+        self._close_reason: RustUnreachable | None = None
         # Reads in the background, so that calls complete even while nobody calls receive().
         self._task = asyncio.ensure_future(self._read())
         self.timeout = timeout
@@ -87,15 +87,15 @@ class RustWebSocket:
                 **options,
             )
         except InvalidStatus as error:
-            answer = error.response
+            response = error.response
             raise RustAPIError.of(
-                answer.status_code, answer.headers, answer.body or b"", door.withheld
+                response.status_code, response.headers, response.body or b"", door.withheld
             ) from error
         except (OSError, EOFError, ValueError, InvalidHandshake) as error:
             raise RustUnreachable(f"no response from {door.url}: {error}") from error
         socket = cls(connection, timeout)
         try:
-            socket.welcome = await _within(timeout, socket.receive())
+            socket.welcome = await _with_timeout(timeout, socket.receive())
         except BaseException:
             await socket.close()
             raise
@@ -130,8 +130,8 @@ class RustWebSocket:
             RustUnreachable: The socket is closed.
         """
         text = json.dumps(message, allow_nan=False, ensure_ascii=False)
-        if self._ended is not None:
-            raise self._ended
+        if self._close_reason is not None:
+            raise self._close_reason
         try:
             await self._connection.send(text)
         except ConnectionClosed as error:
@@ -143,12 +143,12 @@ class RustWebSocket:
         Raises:
             RustUnreachable: The socket is closed and no buffered message is left.
         """
-        while not self._waiting:
-            if self._ended is not None:
-                raise self._ended
+        while not self._inbox:
+            if self._close_reason is not None:
+                raise self._close_reason
             self._has_more.clear()
             await self._has_more.wait()
-        return self._waiting.popleft()
+        return self._inbox.popleft()
 
     async def call(
         self, method: str, params: Mapping[str, Any] | None = None, *, timeout: float | None = None
@@ -160,8 +160,8 @@ class RustWebSocket:
             RustUnreachable: The socket is closed, or the call timed out.
         """
         message = {"type": "call", "method": method, "params": dict(params or {})}
-        answer = await self._ask(message, timeout if timeout is not None else self.timeout)
-        return answer.get("data")
+        response = await self._request(message, timeout if timeout is not None else self.timeout)
+        return response.get("data")
 
     async def subscribe(self, topic: str) -> None:
         """Subscribes to a topic, such as ``actors``; :meth:`receive` then returns its events.
@@ -169,7 +169,7 @@ class RustWebSocket:
         Raises:
             RustAPIError: The node refused.
         """
-        await self._ask({"type": "subscribe", "topic": topic}, self.timeout)
+        await self._request({"type": "subscribe", "topic": topic}, self.timeout)
 
     async def generate(
         self, prompt: str, *, timeout: float = 60.0, **parameters: Any
@@ -185,44 +185,44 @@ class RustWebSocket:
             RustAPIError: The node rejected the request, or the generation failed.
             RustUnreachable: The socket is closed, or no frame arrived in time.
         """
-        name, frames = self._expect()
-        is_over = False
+        request_id, frames = self._register_request()
+        is_done = False
         try:
-            await self.send({**parameters, "type": "generate", "id": name, "prompt": prompt})
-            while not is_over:
-                found = await _within(timeout, frames.get())
-                is_over = not isinstance(found, dict) or found.get("type") != "token"
-                yield _taken(found)
+            await self.send({**parameters, "type": "generate", "id": request_id, "prompt": prompt})
+            while not is_done:
+                frame = await _with_timeout(timeout, frames.get())
+                is_done = not isinstance(frame, dict) or frame.get("type") != "token"
+                yield _unwrap_frame(frame)
         finally:
-            del self._calls[name]
-            if not is_over and self._ended is None:
-                await self.send({"type": "cancel", "id": name})
+            del self._calls[request_id]
+            if not is_done and self._close_reason is None:
+                await self.send({"type": "cancel", "id": request_id})
 
-    async def _ask(self, message: Mapping[str, Any], timeout: float) -> dict[str, Any]:
-        name, frames = self._expect()
+    async def _request(self, message: Mapping[str, Any], timeout: float) -> dict[str, Any]:
+        request_id, frames = self._register_request()
         try:
-            await self.send({**message, "id": name})
-            return _taken(await _within(timeout, frames.get()))
+            await self.send({**message, "id": request_id})
+            return _unwrap_frame(await _with_timeout(timeout, frames.get()))
         finally:
-            del self._calls[name]
+            del self._calls[request_id]
 
-    def _expect(self) -> tuple[str, asyncio.Queue[_Frame]]:
+    def _register_request(self) -> tuple[str, asyncio.Queue[_Frame]]:
         """Returns a new request id and the queue that receives the frames with that id."""
         self._last_id += 1
-        name = f"{_ID_PREFIX}{self._last_id}"
-        frames = self._calls[name] = asyncio.Queue()
-        return name, frames
+        request_id = f"{_ID_PREFIX}{self._last_id}"
+        frames = self._calls[request_id] = asyncio.Queue()
+        return request_id, frames
 
     async def close(self) -> None:
         """Closes the connection gracefully. Idempotent."""
-        self._end(RustUnreachable("the socket was closed by this client"))
+        self._mark_closed(RustUnreachable("the socket was closed by this client"))
         await self._connection.close()
         await asyncio.wait([self._task])
 
-    def _end(self, reason: RustUnreachable) -> None:
+    def _mark_closed(self, reason: RustUnreachable) -> None:
         """Marks the connection as closed and wakes all waiters."""
-        if self._ended is None:
-            self._ended = reason
+        if self._close_reason is None:
+            self._close_reason = reason
             self._has_more.set()
             for frames in self._calls.values():
                 frames.put_nowait(reason)
@@ -231,44 +231,44 @@ class RustWebSocket:
         """Dispatches incoming messages until the connection closes."""
         try:
             while True:
-                self._hand_out(await self._connection.recv())
+                self._dispatch(await self._connection.recv())
         except ConnectionClosed as error:
-            self._end(RustUnreachable(f"the socket is closed: {error}"))
+            self._mark_closed(RustUnreachable(f"the socket is closed: {error}"))
         except RustUnreachable as reason:
-            self._end(reason)
+            self._mark_closed(reason)
             await self._connection.close()
 
-    def _hand_out(self, content: str | bytes) -> None:
+    def _dispatch(self, content: str | bytes) -> None:
         message = json_object(content)
         if message is None:
             raise RustUnreachable("a message is not a JSON object")
-        name = str(message.get("id"))
-        frames = self._calls.get(name)
+        request_id = str(message.get("id"))
+        frames = self._calls.get(request_id)
         if frames is not None:
             if frames.qsize() >= _FRAMES_MAX:
                 raise RustUnreachable(f"too many unread response frames (limit {_FRAMES_MAX})")
             frames.put_nowait(message)
             return
-        if name.startswith(_ID_PREFIX):
+        if request_id.startswith(_ID_PREFIX):
             return  # Late response to an abandoned request.
-        if len(self._waiting) >= _WAITING_MAX:
-            self._waiting.popleft()
+        if len(self._inbox) >= _INBOX_MAX:
+            self._inbox.popleft()
             self.missed += 1
-        self._waiting.append(message)
+        self._inbox.append(message)
         self._has_more.set()
 
 
-def _taken(found: _Frame) -> dict[str, Any]:
-    if isinstance(found, RustUnreachable):
-        raise found
-    if found.get("type") == "error":
-        status = found.get("status")
-        told = {**found, "error": found.get("message")}
-        raise RustAPIError(status if isinstance(status, int) else 0, told)
-    return found
+def _unwrap_frame(frame: _Frame) -> dict[str, Any]:
+    if isinstance(frame, RustUnreachable):
+        raise frame
+    if frame.get("type") == "error":
+        status = frame.get("status")
+        body = {**frame, "error": frame.get("message")}
+        raise RustAPIError(status if isinstance(status, int) else 0, body)
+    return frame
 
 
-async def _within(timeout: float, work: Awaitable[T]) -> T:
+async def _with_timeout(timeout: float, work: Awaitable[T]) -> T:
     try:
         return await asyncio.wait_for(work, timeout)
     except asyncio.TimeoutError as error:

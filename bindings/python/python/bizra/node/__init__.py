@@ -85,8 +85,8 @@ class ActorInfo:
     children: List["ActorInfo"]
 
 
-def _actor(told: Dict[str, Any]) -> ActorInfo:
-    return from_json(ActorInfo, told, children=[_actor(child) for child in told["children"]])
+def _parse_actor(data: Dict[str, Any]) -> ActorInfo:
+    return from_json(ActorInfo, data, children=[_parse_actor(child) for child in data["children"]])
 
 
 class Node:
@@ -144,7 +144,7 @@ class Node:
         config: Union[None, str, "os.PathLike[str]", Mapping[str, Any]] = None,
         http: bool = False,
     ) -> None:
-        self._take(_start(data_dir, config, http).wait())
+        self._attach(_start(data_dir, config, http).wait())
 
     @classmethod
     async def astart(
@@ -155,10 +155,10 @@ class Node:
     ) -> "Node":
         """Starts a node without blocking the event loop. Takes the arguments of ``Node(...)``."""
         node = cls.__new__(cls)
-        node._take(await answer(_start(data_dir, config, http)))
+        node._attach(await answer(_start(data_dir, config, http)))
         return node
 
-    def _take(self, port: _native.NodePort) -> None:
+    def _attach(self, port: _native.NodePort) -> None:
         self._port = port
         self._api = Api(port)
         self.identity = Identity(port)
@@ -188,19 +188,21 @@ class Node:
     @property
     def address(self) -> Optional[str]:
         """HTTP listen address as ``host:port``; None without ``http``."""
-        found = self._port.address
-        if found is None:
+        address = self._port.address
+        if address is None:
             return None
-        host, port = found
+        host, port = address
         return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
     def actors(self, *, timeout: Optional[float] = None) -> List[ActorInfo]:
         """Returns the supervision tree: the children of the root, in start order."""
-        return [_actor(it) for it in self._api.get("actors", timeout).wait()["actors"]]
+        return [_parse_actor(it) for it in self._api.get("actors", timeout).wait()["actors"]]
 
     async def aactors(self, *, timeout: Optional[float] = None) -> List[ActorInfo]:
         """Async version of :meth:`actors`."""
-        return [_actor(it) for it in (await answer(self._api.get("actors", timeout)))["actors"]]
+        return [
+            _parse_actor(it) for it in (await answer(self._api.get("actors", timeout)))["actors"]
+        ]
 
     def stop_actor(
         self, name: str, kind: str = "error", *, timeout: Optional[float] = None
@@ -264,14 +266,14 @@ def _start(
     if config is None or isinstance(config, (str, os.PathLike)):
         path = None if config is None else os.fspath(config)
         return _native.start_node(None, path, folder, http, wake)
-    values = json.dumps(_given(config), default=os.fspath)
+    values = json.dumps(_without_none(config), default=os.fspath)
     return _native.start_node(values, None, folder, http, wake)
 
 
-def _given(values: Mapping[str, Any]) -> Dict[str, Any]:
+def _without_none(values: Mapping[str, Any]) -> Dict[str, Any]:
     """Removes None values recursively, because TOML has no null."""
     return {
-        key: _given(value) if isinstance(value, Mapping) else value
+        key: _without_none(value) if isinstance(value, Mapping) else value
         for key, value in values.items()
         if value is not None
     }

@@ -25,9 +25,9 @@ class Api:
     def page(
         self, path: str, timeout: Optional[float], limit: int, **query: Optional[str]
     ) -> "_native.Call[Any]":
-        given = {name: value for name, value in query.items() if value is not None}
+        params = {name: value for name, value in query.items() if value is not None}
         # Clamped so that the endpoint reports OUT_OF_RANGE, and not a malformed query.
-        return self.get(f"{path}?{urlencode({'limit': max(limit, 0), **given})}", timeout)
+        return self.get(f"{path}?{urlencode({'limit': max(limit, 0), **params})}", timeout)
 
     def post(self, path: str, timeout: Optional[float], **body: Any) -> "_native.Call[Any]":
         return self._node.call("POST", path, json.dumps(body, default=_to_builtin), timeout)

@@ -80,13 +80,13 @@ class Envelopes:
         Detects replays and reports parents unknown to this node. Never raises for bad data.
         Pass ``fresh=False`` to accept an envelope past its TTL, such as that of a stored answer.
         """
-        return self._port.verify([_bytes(envelope)], fresh, timeout).wait()[0]
+        return self._port.verify([_serialize(envelope)], fresh, timeout).wait()[0]
 
     async def averify(
         self, envelope: EnvelopeLike, *, fresh: bool = True, timeout: Optional[float] = None
     ) -> Verification:
         """Async version of :meth:`verify`."""
-        return (await answer(self._port.verify([_bytes(envelope)], fresh, timeout)))[0]
+        return (await answer(self._port.verify([_serialize(envelope)], fresh, timeout)))[0]
 
     def verify_many(
         self,
@@ -96,7 +96,7 @@ class Envelopes:
         timeout: Optional[float] = None,
     ) -> List[Verification]:
         """Verifies a batch of up to 1024 envelopes, 64 MiB in total, each independently."""
-        items = [_bytes(envelope) for envelope in listed(envelopes)]
+        items = [_serialize(envelope) for envelope in listed(envelopes)]
         return self._port.verify(items, fresh, timeout).wait()
 
     async def averify_many(
@@ -107,7 +107,7 @@ class Envelopes:
         timeout: Optional[float] = None,
     ) -> List[Verification]:
         """Async version of :meth:`verify_many`."""
-        items = [_bytes(envelope) for envelope in listed(envelopes)]
+        items = [_serialize(envelope) for envelope in listed(envelopes)]
         return await answer(self._port.verify(items, fresh, timeout))
 
     def consume(self, envelope: EnvelopeLike, *, timeout: Optional[float] = None) -> Verification:
@@ -116,13 +116,13 @@ class Envelopes:
         The acceptance is persisted before the call returns. Not retried if the actor crashes: that
         raises :class:`bizra.Unavailable`, and the envelope may have been accepted.
         """
-        return self._port.consume(_bytes(envelope), timeout).wait()[0]
+        return self._port.consume(_serialize(envelope), timeout).wait()[0]
 
     async def aconsume(
         self, envelope: EnvelopeLike, *, timeout: Optional[float] = None
     ) -> Verification:
         """Async version of :meth:`consume`."""
-        return (await answer(self._port.consume(_bytes(envelope), timeout)))[0]
+        return (await answer(self._port.consume(_serialize(envelope), timeout)))[0]
 
     def get(self, id: str, *, timeout: Optional[float] = None) -> Optional[PCIEnvelope]:
         """Returns the envelope with this id, or None unless this node created and still stores it.
@@ -165,7 +165,7 @@ class Envelopes:
         return (await answer(call))["envelopes"]
 
 
-def _bytes(envelope: EnvelopeLike) -> Union[bytes, str]:
+def _serialize(envelope: EnvelopeLike) -> Union[bytes, str]:
     if isinstance(envelope, PCIEnvelope):
         return envelope.to_json()
     return json.dumps(envelope) if isinstance(envelope, dict) else envelope

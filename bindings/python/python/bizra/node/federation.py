@@ -67,12 +67,12 @@ class Federation:
         gates reject it, with the proposal and the receipt in its details, and
         :class:`bizra.InvalidInput` for a value out of range.
         """
-        left = time_left(timeout)
+        remaining = time_left(timeout)
         if source_node is None:
-            own = self._api.get("identity", timeout).wait()["identities"][0]
-            source_node = str(own["node_id"])
-        body = _proposal(pattern_id, pattern_embedding, confidence, content, source_node)
-        return self._api.post("federation/propose", left(), **body).wait()
+            identity = self._api.get("identity", timeout).wait()["identities"][0]
+            source_node = str(identity["node_id"])
+        body = _proposal_body(pattern_id, pattern_embedding, confidence, content, source_node)
+        return self._api.post("federation/propose", remaining(), **body).wait()
 
     async def apropose(
         self,
@@ -85,12 +85,12 @@ class Federation:
         timeout: Optional[float] = None,
     ) -> Dict[str, Any]:
         """Async version of :meth:`propose`."""
-        left = time_left(timeout)
+        remaining = time_left(timeout)
         if source_node is None:
-            own = (await answer(self._api.get("identity", timeout)))["identities"][0]
-            source_node = str(own["node_id"])
-        body = _proposal(pattern_id, pattern_embedding, confidence, content, source_node)
-        return await answer(self._api.post("federation/propose", left(), **body))
+            identity = (await answer(self._api.get("identity", timeout)))["identities"][0]
+            source_node = str(identity["node_id"])
+        body = _proposal_body(pattern_id, pattern_embedding, confidence, content, source_node)
+        return await answer(self._api.post("federation/propose", remaining(), **body))
 
     def proposal(
         self, proposal_id: str, *, timeout: Optional[float] = None
@@ -136,13 +136,17 @@ class Federation:
         return (await answer(call))["proposals"]
 
 
-def _proposal(
-    id: str, embedding: Sequence[float], confidence: float, content: Optional[str], by: NodeIdLike
+def _proposal_body(
+    id: str,
+    embedding: Sequence[float],
+    confidence: float,
+    content: Optional[str],
+    source: NodeIdLike,
 ) -> Dict[str, Any]:
     return {
         "pattern_id": id,
         "pattern_embedding": vector("pattern_embedding", embedding),
         "confidence": number(confidence),
         "content": content,
-        "source_node": hex_of(by),
+        "source_node": hex_of(source),
     }

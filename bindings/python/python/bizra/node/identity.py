@@ -30,8 +30,8 @@ class IdentityInfo:
     rotation: Optional[Dict[str, Any]]
 
 
-def _info(told: Dict[str, Any]) -> IdentityInfo:
-    return from_json(IdentityInfo, {"rotation": None, **told}, node_id=NodeId(told["node_id"]))
+def _parse_info(data: Dict[str, Any]) -> IdentityInfo:
+    return from_json(IdentityInfo, {"rotation": None, **data}, node_id=NodeId(data["node_id"]))
 
 
 class Identity:
@@ -67,12 +67,12 @@ class Identity:
     def list(self, *, timeout: Optional[float] = None) -> List[IdentityInfo]:
         """Lists all identities of the node, the active one first."""
         call = self._api.get("identity", timeout)
-        return [_info(it) for it in call.wait()["identities"]]
+        return [_parse_info(it) for it in call.wait()["identities"]]
 
     async def alist(self, *, timeout: Optional[float] = None) -> List[IdentityInfo]:
         """Async version of :meth:`list`."""
         call = self._api.get("identity", timeout)
-        return [_info(it) for it in (await answer(call))["identities"]]
+        return [_parse_info(it) for it in (await answer(call))["identities"]]
 
     def sign(self, message: Data, *, timeout: Optional[float] = None) -> str:
         """Signs the domain-separated digest of a message, as :meth:`bizra.NodeIdentity.sign` does.
@@ -128,14 +128,14 @@ class Identity:
         self, claims: Sequence[Claim], *, timeout: Optional[float] = None
     ) -> List[bool]:
         """Verifies up to 1024 (message, signature, public key) triples; results are in order."""
-        return [why is None for why in self._port.verify(listed(claims), timeout).wait()]
+        return [error is None for error in self._port.verify(listed(claims), timeout).wait()]
 
     async def averify_many(
         self, claims: Sequence[Claim], *, timeout: Optional[float] = None
     ) -> List[bool]:
         """Async version of :meth:`verify_many`."""
         verdicts = await answer(self._port.verify(listed(claims), timeout))
-        return [why is None for why in verdicts]
+        return [error is None for error in verdicts]
 
     def generate(
         self,
@@ -152,7 +152,7 @@ class Identity:
         key was created.
         """
         call = self._api.post("identity/generate", timeout, label=label, activate=activate)
-        return _info(call.wait())
+        return _parse_info(call.wait())
 
     async def agenerate(
         self,
@@ -163,7 +163,7 @@ class Identity:
     ) -> IdentityInfo:
         """Async version of :meth:`generate`."""
         call = self._api.post("identity/generate", timeout, label=label, activate=activate)
-        return _info(await answer(call))
+        return _parse_info(await answer(call))
 
     def activate(
         self, node_id: NodeIdLike, *, timeout: Optional[float] = None
@@ -173,11 +173,11 @@ class Identity:
         Raises :class:`bizra.NotFound` for an unknown identity.
         """
         call = self._api.post("identity/activate", timeout, node_id=hex_of(node_id))
-        return _info(call.wait())
+        return _parse_info(call.wait())
 
     async def aactivate(
         self, node_id: NodeIdLike, *, timeout: Optional[float] = None
     ) -> IdentityInfo:
         """Async version of :meth:`activate`."""
         call = self._api.post("identity/activate", timeout, node_id=hex_of(node_id))
-        return _info(await answer(call))
+        return _parse_info(await answer(call))

@@ -51,7 +51,7 @@ class Answer:
     completion_tokens: int
     #: Whether the two token counts are estimates.
     tokens_estimated: bool
-    #: Finish reason: stop or length.
+    #: Finish reason, such as stop, length or timeout.
     finish_reason: str
     #: Total duration in milliseconds.
     duration_ms: float
@@ -118,10 +118,10 @@ class Recommendation:
     available: List[str]
 
 
-def _answer(told: Dict[str, Any]) -> Answer:
-    attempts = [Attempt(**attempt) for attempt in told["attempts"]]
-    envelope = PCIEnvelope.from_json(json.dumps(told["envelope"]))
-    return Answer(**{**told, "attempts": attempts, "envelope": envelope})
+def _parse_answer(data: Dict[str, Any]) -> Answer:
+    attempts = [Attempt(**attempt) for attempt in data["attempts"]]
+    envelope = PCIEnvelope.from_json(json.dumps(data["envelope"]))
+    return Answer(**{**data, "attempts": attempts, "envelope": envelope})
 
 
 class Stream:
@@ -148,13 +148,13 @@ class Stream:
         if self._answer is not None:
             raise StopIteration
         try:
-            piece = self._port.next().wait()
+            chunk = self._port.next().wait()
         except BaseException:
             self._port.close()
             raise
-        if isinstance(piece, str):
-            return piece
-        self._answer = _answer(piece)
+        if isinstance(chunk, str):
+            return chunk
+        self._answer = _parse_answer(chunk)
         raise StopIteration
 
     def __aiter__(self) -> AsyncIterator[str]:
@@ -168,13 +168,13 @@ class Stream:
             if call.done():
                 # Yield to other tasks even while chunks arrive faster than they are read.
                 await asyncio.sleep(0)
-            piece = await answer(call)
+            chunk = await answer(call)
         except BaseException:
             self._port.close()
             raise
-        if isinstance(piece, str):
-            return piece
-        self._answer = _answer(piece)
+        if isinstance(chunk, str):
+            return chunk
+        self._answer = _parse_answer(chunk)
         raise StopAsyncIteration
 
     def close(self) -> None:
@@ -211,7 +211,7 @@ class Inference:
 
     Generation continues as long as tokens arrive, unless ``timeout`` or ``http.generate_seconds``
     sets a limit in seconds, which includes queueing. At that limit the text so far is returned with
-    the finish reason ``length``.
+    the finish reason ``timeout``.
 
     Raises :class:`bizra.InvalidInput` for a value out of range, :class:`bizra.NotFound` for an
     unknown model, :class:`bizra.GateRejected` if the gates reject the prompt or the answer, with
@@ -247,7 +247,7 @@ class Inference:
         timeout: Optional[float] = None,
     ) -> Answer:
         """Generates a complete answer to a prompt."""
-        return _answer(self._port.generate(_asked(locals()), timeout).wait())
+        return _parse_answer(self._port.generate(_request(locals()), timeout).wait())
 
     async def agenerate(
         self,
@@ -269,7 +269,7 @@ class Inference:
         timeout: Optional[float] = None,
     ) -> Answer:
         """Async version of :meth:`generate`. Cancelling it cancels the generation."""
-        return _answer(await answer(self._port.generate(_asked(locals()), timeout)))
+        return _parse_answer(await answer(self._port.generate(_request(locals()), timeout)))
 
     def stream(
         self,
@@ -295,7 +295,7 @@ class Inference:
         Generation starts at once; a slow reader applies backpressure. A stream is not retried if an
         actor crashes.
         """
-        return Stream(self._port.stream(_asked(locals()), timeout))
+        return Stream(self._port.stream(_request(locals()), timeout))
 
     def models(self, *, timeout: Optional[float] = None) -> List[Model]:
         """Lists the discovered models, edge tier first."""
@@ -339,7 +339,7 @@ class Inference:
         return self._api.post("inference/tier", timeout, prompt=prompt, **body)
 
 
-def _asked(arguments: Dict[str, Any]) -> Dict[str, Any]:
+def _request(arguments: Dict[str, Any]) -> Dict[str, Any]:
     """Prepares the arguments of a generation method. The native module reads them by name."""
     stop = arguments["stop"]
     return {**arguments, "stop": [stop] if isinstance(stop, str) else list(stop)}

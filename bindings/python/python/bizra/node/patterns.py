@@ -123,16 +123,18 @@ class Pattern:
     similar: Sequence[Similar] = ()
 
 
-def _similar(told: Dict[str, Any]) -> List[Similar]:
-    return [Similar(**it) for it in told.get("similar", ())]
+def _parse_similar(data: Dict[str, Any]) -> List[Similar]:
+    return [Similar(**it) for it in data.get("similar", ())]
 
 
-def _learned(told: Dict[str, Any]) -> Learned:
-    return from_json(Learned, told, similar=_similar(told))
+def _parse_learned(data: Dict[str, Any]) -> Learned:
+    return from_json(Learned, data, similar=_parse_similar(data))
 
 
-def _pattern(told: Dict[str, Any]) -> Pattern:
-    return from_json(Pattern, told, embedder=Embedder(**told["embedder"]), similar=_similar(told))
+def _pattern(data: Dict[str, Any]) -> Pattern:
+    return from_json(
+        Pattern, data, embedder=Embedder(**data["embedder"]), similar=_parse_similar(data)
+    )
 
 
 class Patterns:
@@ -189,21 +191,21 @@ class Patterns:
         A pattern that does not fit is refused individually. An invalid one fails the whole batch
         with :class:`bizra.InvalidInput`.
         """
-        patterns = [_taught(lesson) for lesson in lessons]
+        patterns = [_lesson_body(lesson) for lesson in lessons]
         if not patterns:
             return []
         call = self._api.post("patterns/batch", timeout, patterns=patterns)
-        return [_learned(it) for it in call.wait()["results"]]
+        return [_parse_learned(it) for it in call.wait()["results"]]
 
     async def alearn_many(
         self, lessons: Sequence[Lesson], *, timeout: Optional[float] = None
     ) -> List[Learned]:
         """Async version of :meth:`learn_many`."""
-        patterns = [_taught(lesson) for lesson in lessons]
+        patterns = [_lesson_body(lesson) for lesson in lessons]
         if not patterns:
             return []
         call = self._api.post("patterns/batch", timeout, patterns=patterns)
-        return [_learned(it) for it in (await answer(call))["results"]]
+        return [_parse_learned(it) for it in (await answer(call))["results"]]
 
     def recall(
         self,
@@ -223,8 +225,10 @@ class Patterns:
         Results are sorted best first. ``limit`` is 1 to 100; ``min_similarity`` is -1 to 1, by
         default 0.5. ``tags`` (all must match), ``source`` and ``elevated`` are optional filters.
         """
-        asked = _asked(text, limit, embedding, embedder, min_similarity, tags, source, elevated)
-        call = self._api.post("patterns/recall", timeout, **asked)
+        body = _recall_body(
+            text, limit, embedding, embedder, min_similarity, tags, source, elevated
+        )
+        call = self._api.post("patterns/recall", timeout, **body)
         return [_pattern(it) for it in call.wait()["patterns"]]
 
     async def arecall(
@@ -241,8 +245,10 @@ class Patterns:
         timeout: Optional[float] = None,
     ) -> List[Pattern]:
         """Async version of :meth:`recall`."""
-        asked = _asked(text, limit, embedding, embedder, min_similarity, tags, source, elevated)
-        call = self._api.post("patterns/recall", timeout, **asked)
+        body = _recall_body(
+            text, limit, embedding, embedder, min_similarity, tags, source, elevated
+        )
+        call = self._api.post("patterns/recall", timeout, **body)
         return [_pattern(it) for it in (await answer(call))["patterns"]]
 
     def get(self, id: str, *, timeout: Optional[float] = None) -> Optional[Pattern]:
@@ -361,34 +367,36 @@ class Patterns:
         Raises :class:`bizra.InvalidInput` with the code ``NOT_A_CANDIDATE`` for any other pattern,
         and :class:`bizra.GateRejected` if the gates reject it.
         """
-        left = time_left(timeout)
+        remaining = time_left(timeout)
         self._api.post(_path(id, "/elevate"), timeout).wait()
-        return _pattern({**self._api.get(_path(id), left()).wait(), "content": None})
+        return _pattern({**self._api.get(_path(id), remaining()).wait(), "content": None})
 
     async def aelevate(self, id: str, *, timeout: Optional[float] = None) -> Pattern:
         """Async version of :meth:`elevate`."""
-        left = time_left(timeout)
+        remaining = time_left(timeout)
         await answer(self._api.post(_path(id, "/elevate"), timeout))
-        return _pattern({**await answer(self._api.get(_path(id), left())), "content": None})
+        return _pattern({**await answer(self._api.get(_path(id), remaining())), "content": None})
 
 
 def _path(id: str, action: str = "") -> str:
     return f"patterns/{segment(id)}{action}"
 
 
-def _embedded(embedding: Optional[Sequence[float]], embedder: Optional[Embedder]) -> Dict[str, Any]:
+def _embedding_fields(
+    embedding: Optional[Sequence[float]], embedder: Optional[Embedder]
+) -> Dict[str, Any]:
     return {
         "embedding": None if embedding is None else vector("embedding", embedding),
         "embedder": None if embedder is None else Embedder(*embedder)._asdict(),
     }
 
 
-def _taught(lesson: Lesson) -> Dict[str, Any]:
-    embedded = _embedded(lesson.embedding, lesson.embedder)
-    return {"content": lesson.content, "tags": [*lesson.tags], "source": lesson.source, **embedded}
+def _lesson_body(lesson: Lesson) -> Dict[str, Any]:
+    fields = _embedding_fields(lesson.embedding, lesson.embedder)
+    return {"content": lesson.content, "tags": [*lesson.tags], "source": lesson.source, **fields}
 
 
-def _asked(
+def _recall_body(
     text: Optional[str],
     limit: int,
     embedding: Optional[Sequence[float]],
@@ -400,7 +408,7 @@ def _asked(
 ) -> Dict[str, Any]:
     return {
         "query": text,
-        **_embedded(embedding, embedder),
+        **_embedding_fields(embedding, embedder),
         "limit": limit,
         "min_similarity": None if min_similarity is None else number(min_similarity),
         "tags": list(tags),
@@ -410,10 +418,10 @@ def _asked(
 
 
 def _single(learned: List[Learned]) -> Learned:
-    only = learned[0]
-    if only.outcome == "refused":
-        raise Unavailable(only.error or "", "PATTERNS_FULL")
-    return only
+    result = learned[0]
+    if result.outcome == "refused":
+        raise Unavailable(result.error or "", "PATTERNS_FULL")
+    return result
 
 
 def _stats(stats: Dict[str, Any]) -> Dict[str, Any]:
