@@ -64,7 +64,7 @@ CREATE TABLE usage (
     PRIMARY KEY (day, account, machine, model, replica)
 ) WITH (fillfactor = 70);
 
--- Apart from `replicas`, so that a long upload does not delay a sync.
+-- Separate from `replicas`, so that a long upload does not delay a sync.
 CREATE TABLE logs (
     replica text PRIMARY KEY,
     size bigint NOT NULL DEFAULT 0,

@@ -1,8 +1,8 @@
 // Sign-in with an API key or the node's token.
 import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 import { exportChat, hasUnsavedWork, unsavedChats } from "./conversation.js";
-import { accessError, account, enter, promptSignIn, signIn, signInPrompt, signOut } from "./node.js";
-import { Problem } from "./words.js";
+import { accessError, account, restoreSession, promptSignIn, signIn, signInPrompt, signOut } from "./node.js";
+import { ErrorMessage } from "./words.js";
 
 /** Offers to export the conversations that could not be saved, while the user has no access to the chat. */
 function UnsavedChats() {
@@ -29,7 +29,7 @@ function SignInForm({ title, reason, close }) {
     <p>Enter the API key that the node's owner gave you. If you are the owner, <code>bizra token</code> on the node's machine prints your token.</p>
     <input name="secret" type="password" required autocomplete="current-password" aria-label="API key or token" placeholder="API key or token" />
     <label class="check"><input name="remember" type="checkbox" />Stay signed in on this device</label>
-    <${Problem} error=${error} />
+    <${ErrorMessage} error=${error} />
     <${UnsavedChats} />
     <p class="actions">
       <button type="button" onClick=${() => close(false)}>Cancel</button>
@@ -68,10 +68,10 @@ export function SignedOut() {
   const needsSignIn = error.status === 401;
   return html`<section class="empty">
     <h1>${needsSignIn ? "Sign in to use this node" : "The node is not available"}</h1>
-    ${!needsSignIn && html`<${Problem} error=${error} />`}
+    ${!needsSignIn && html`<${ErrorMessage} error=${error} />`}
     <${UnsavedChats} />
     <p class="actions">
-      <button class="main" onClick=${needsSignIn ? () => promptSignIn() : enter}>${needsSignIn ? "Sign in" : "Try again"}</button>
+      <button class="main" onClick=${needsSignIn ? () => promptSignIn() : restoreSession}>${needsSignIn ? "Sign in" : "Try again"}</button>
     </p>
   </section>`;
 }

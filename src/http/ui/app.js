@@ -1,29 +1,29 @@
 // App shell: shows one view at a time, selected by the URL fragment.
 import { html, render, useEffect, useState } from "./preact.js";
-import { account, enter, useNode } from "./node.js";
+import { account, restoreSession, usePolling } from "./node.js";
 import { AccountButton, SignInDialog, SignedOut } from "./account.js";
 import { Actors } from "./actors.js";
 import { Envelopes } from "./envelopes.js";
-import { useFindings } from "./findings.js";
+import { useAlerts } from "./findings.js";
 import { COLOURS, Health } from "./health.js";
 import { Keys } from "./keys.js";
-import { Machines } from "./machines.js";
+import { Federation } from "./machines.js";
 import { Memory } from "./memory.js";
 import { Models } from "./models.js";
 import { ProofDialog } from "./proof.js";
-import { Talk } from "./talk.js";
+import { Chat } from "./talk.js";
 import { Usage } from "./usage.js";
-import { Dot } from "./words.js";
+import { StatusDot } from "./words.js";
 
 /** Views by URL fragment, in the order of the navigation. Users with an API key see only those `isForKeys`. */
 const VIEWS = {
-  talk: { title: "Chat", component: Talk, isForKeys: true },
+  talk: { title: "Chat", component: Chat, isForKeys: true },
   memory: { title: "Memory", component: Memory, isForKeys: true },
   models: { title: "Models", component: Models },
   keys: { title: "API keys", component: Keys },
   usage: { title: "Usage", component: Usage, isForKeys: true },
   envelopes: { title: "Envelopes", component: Envelopes, isForKeys: true },
-  machines: { title: "Federation", component: Machines },
+  machines: { title: "Federation", component: Federation },
   actors: { title: "Actors", component: Actors },
   health: { title: "Health", component: Health },
 };
@@ -45,16 +45,16 @@ function App() {
   const view = allowed.includes(requested) ? requested : "talk";
   const { title, component } = VIEWS[view];
   // The 503 body of an unhealthy node has the same keys as a healthy response.
-  const { data, error } = useNode("/api/v1/health", 2, "actors");
-  const findings = useFindings();
+  const { data, error } = usePolling("/api/v1/health", 2, "actors");
+  const findings = useAlerts();
   const health = error ? error.body : data;
   useEffect(() => {
-    enter();
+    restoreSession();
   }, []);
   useEffect(() => {
     document.title = `${title} \u00b7 bizra`;
   }, [title]);
-  const status = html`<${Dot} state=${error?.status === 0 ? "bad" : COLOURS[health?.status] ?? ""} />${error?.status === 0 ? "unreachable" : health?.status}${findings.length > 0 && `, ${findings.length} to review`}`;
+  const status = html`<${StatusDot} state=${error?.status === 0 ? "bad" : COLOURS[health?.status] ?? ""} />${error?.status === 0 ? "unreachable" : health?.status}${findings.length > 0 && `, ${findings.length} to review`}`;
   // Without "./", accessibility checkers take a link that is scrolled out of the navigation for a broken skip link.
   return html`
     <header>

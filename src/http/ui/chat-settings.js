@@ -4,7 +4,7 @@ import { Field, FormDialog } from "./controls.js";
 import { changeSettings } from "./conversation.js";
 import { listTools } from "./generation.js";
 import { account } from "./node.js";
-import { Problem } from "./words.js";
+import { ErrorMessage } from "./words.js";
 
 /** Numeric request parameters: name, label, minimum, maximum and step. */
 const SAMPLING = [
@@ -38,7 +38,7 @@ function ToolChoice({ chosen, setChosen }) {
   const missing = tools ? chosen.filter((name) => !tools.some((it) => it.name === name)) : [];
   return html`<fieldset class="tools">
     <legend>Tools</legend>
-    <${Problem} error=${error} />
+    <${ErrorMessage} error=${error} />
     ${tools && html`<p class="quiet">${tools.length > 0
       ? "The model may call the tools that you select, without asking you first."
       : html`This node has no tools. Add an MCP server under <code>[agents.mcp]</code> in <code>node.toml</code>.`}</p>`}
@@ -56,8 +56,8 @@ export function ChatSettings({ chat, close }) {
   const [tools, setTools] = useState(settings.tools ?? []);
   const change = ({ target }) => setSampling({ ...sampling, [target.name]: target.value });
   const submit = () => {
-    const given = Object.entries(sampling).filter(([, value]) => value !== "");
-    const typed = given.map(([name, value]) => [name, name === "reasoning_effort" ? value : Number(value)]);
+    const nonEmpty = Object.entries(sampling).filter(([, value]) => value !== "");
+    const typed = nonEmpty.map(([name, value]) => [name, name === "reasoning_effort" ? value : Number(value)]);
     changeSettings(chat, { system: system.trim(), sampling: Object.fromEntries(typed), tools });
     close();
   };

@@ -3,10 +3,10 @@ import { html, useLayoutEffect, useRef, useState } from "./preact.js";
 import { ChatSettings } from "./chat-settings.js";
 import { changeSettings, usesMemory } from "./conversation.js";
 import { direction } from "./direction.js";
-import { ask } from "./generation.js";
+import { sendMessage } from "./generation.js";
 import { Icon, IconButton } from "./icons.js";
 import { isSendKey } from "./message.js";
-import { Problem } from "./words.js";
+import { ErrorMessage } from "./words.js";
 
 const IMAGES_MAX = 4;
 /** Maximum length of an image's longer side, in pixels. Models use no more, and uploads stay small. */
@@ -44,17 +44,17 @@ export function Composer({ chat, models, payload }) {
   const [images, setImages] = useState([]);
   const [error, setError] = useState(null);
   const [showsSettings, setShowsSettings] = useState(false);
-  const [box, filePicker] = [useRef(), useRef()];
+  const [textarea, filePicker] = [useRef(), useRef()];
   const setDraft = (text) => {
     chat.draft = text;
-    box.current.dir = direction(text) ?? "ltr";
+    textarea.current.dir = direction(text) ?? "ltr";
   };
   useLayoutEffect(() => {
-    setDraft(box.current.value = chat.draft);
+    setDraft(textarea.current.value = chat.draft);
     // The user may have started a search while the conversation was loading.
     if (document.activeElement?.matches("input")) return;
     // On a phone, the keyboard would cover the conversation.
-    if (!matchMedia("(pointer: coarse)").matches) box.current.focus();
+    if (!matchMedia("(pointer: coarse)").matches) textarea.current.focus();
   }, []);
   const readsImages = models.some((it) => it.reads_images && (settings.model === "auto" || it.name === settings.model));
   const attach = async (files) => {
@@ -68,21 +68,21 @@ export function Composer({ chat, models, payload }) {
   const paste = ({ clipboardData: { files } }) => readsImages && files.length > 0 && attach([...files]);
   const submit = (event) => {
     event.preventDefault();
-    const text = box.current.value.trim();
+    const text = textarea.current.value.trim();
     if (running || (!text && images.length === 0)) return;
-    setDraft(box.current.value = "");
+    setDraft(textarea.current.value = "");
     setImages([]);
     setError(null);
-    ask(chat, { text, images: images.length > 0 ? images : undefined });
+    sendMessage(chat, { text, images: images.length > 0 ? images : undefined });
   };
   const names = [...new Set(models.map((it) => it.name))];
   const isCustomized = settings.system || settings.tools?.length > 0 || Object.keys(settings.sampling ?? {}).length > 0;
   return html`<form class="composer" onSubmit=${submit}>
-      <${Problem} error=${error} />
-      ${images.length > 0 && html`<p class="attached">${images.map((url, at) => html`
-        <button type="button" aria-label="Remove this image" title="Remove" onClick=${() => setImages(images.toSpliced(at, 1))}><img src=${url} alt="" /></button>`)}
+      <${ErrorMessage} error=${error} />
+      ${images.length > 0 && html`<p class="attached">${images.map((url, index) => html`
+        <button type="button" aria-label="Remove this image" title="Remove" onClick=${() => setImages(images.toSpliced(index, 1))}><img src=${url} alt="" /></button>`)}
       </p>`}
-      <textarea key="text" ref=${box} rows="1" aria-label="Message" placeholder="Ask something" onPaste=${paste}
+      <textarea key="text" ref=${textarea} rows="1" aria-label="Message" placeholder="Ask something" onPaste=${paste}
         onInput=${(event) => setDraft(event.target.value)} onKeyDown=${(event) => isSendKey(event) && submit(event)}></textarea>
       <div>
         ${readsImages && html`

@@ -1,6 +1,6 @@
 // Dialogs, buttons and form fields of the management views.
 import { html, useLayoutEffect, useRef, useState } from "./preact.js";
-import { Problem } from "./words.js";
+import { ErrorMessage } from "./words.js";
 
 /** Returns `[run, { isBusy, error }]`. `run` calls the async `action`, unless the previous call is still running. */
 export function useAction(action) {
@@ -43,7 +43,7 @@ export function FormDialog({ title, verb, isDestructive, onSubmit, onClose, chil
     <form onSubmit=${submit}>
       ${children}
       <div class="footer">
-        <${Problem} error=${error} />
+        <${ErrorMessage} error=${error} />
         <p class="actions">
           <button type="button" autofocus=${isDestructive} onClick=${onClose}>Cancel</button>
           <button class=${isDestructive ? "destructive" : "main"} aria-busy=${Boolean(isBusy)}>${verb}</button>
@@ -57,7 +57,7 @@ export function FormDialog({ title, verb, isDestructive, onSubmit, onClose, chil
 export function ActionButton({ verb, subject, action }) {
   const [run, { isBusy, error }] = useAction(action);
   return html`<button aria-label=${subject && `${verb} ${subject}`} aria-busy=${Boolean(isBusy)} onClick=${() => run()}>${verb}</button>
-    <${Problem} error=${error} />`;
+    <${ErrorMessage} error=${error} />`;
 }
 
 /** Button that runs the async `action` after a confirmation, in which `children` explain the consequences. */

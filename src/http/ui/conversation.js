@@ -7,17 +7,17 @@
 // last one shown. A message is `{ role, text, parent }`. A user's may have `images`. An answer may have `reasoning`,
 // `calls`, `proof`, `error`, `isRejected`, `isRunning` or `isStopped`, and has the `system` prompt and `tools` of its request.
 // Messages are replaced, never mutated, so that the others do not re-render.
-import { NodeError, account, act, hasSignedOut, shared } from "./node.js";
+import { NodeError, account, sendInteractive, hasSignedOut, createStore } from "./node.js";
 import { download } from "./words.js";
 
 export const TITLE_CHARS_MAX = 200;
 const MODEL_STORAGE_KEY = "bizra-model";
 
 /** Counts this page's changes to the list of conversations. */
-export const listVersion = shared(0);
+export const listVersion = createStore(0);
 
 /** Conversations whose last save failed. */
-export const unsavedChats = shared([]);
+export const unsavedChats = createStore([]);
 
 /** Conversations in memory: the open one, and those with work in progress, a draft or unsaved messages. */
 const chats = new Set();
@@ -27,21 +27,21 @@ const pathOf = (id) => `/api/v1/conversations/${encodeURIComponent(id)}`;
 // `crypto.randomUUID` is missing on pages that are served over plain HTTP.
 const randomId = () => [...crypto.getRandomValues(new Uint8Array(12))].map((it) => it.toString(16).padStart(2, "0")).join("");
 
-export function update(chat, part) {
-  chat.set({ ...chat.get(), ...part });
-  if ("saveError" in part) unsavedChats.set([...chats].filter((it) => it.get().saveError));
+export function update(chat, changes) {
+  chat.set({ ...chat.get(), ...changes });
+  if ("saveError" in changes) unsavedChats.set([...chats].filter((it) => it.get().saveError));
 }
 
 function create(state) {
   const settings = { model: localStorage.getItem(MODEL_STORAGE_KEY) ?? "auto" };
-  const chat = shared({ revision: 0, title: "", settings, messages: [], leaf: null, ...state });
+  const chat = createStore({ revision: 0, title: "", settings, messages: [], leaf: null, ...state });
   chats.add(chat);
   return Object.assign(chat, { saved: Promise.resolve(), draft: "" });
 }
 
 const isBusy = (chat) => chat.get().running || chat.get().savesPending > 0;
 
-/** Whether the node has all of `chat`, and no answer is running. */
+/** Whether `chat` is fully saved and no answer is running. */
 export const isSettled = (chat) => !isBusy(chat) && !chat.get().saveError;
 
 /** Whether leaving the page would lose messages, other than on a node that stores none. */
@@ -52,14 +52,14 @@ addEventListener("beforeunload", (event) => !hasSignedOut && hasUnsavedWork() &&
 async function load(chat) {
   const before = chat.get();
   try {
-    const { revision, content } = await (await act("GET", pathOf(before.id))).json();
-    // The user was faster. Saving will notice the conflict.
+    const { revision, content } = await (await sendInteractive("GET", pathOf(before.id))).json();
+    // Keep edits made during the request. The next save detects any conflict.
     if (chat.get() !== before || revision === before.revision) return;
     const { settings = before.settings, leaf } = content.metadata ?? {};
     // Another client of the API may have saved a plain list, or a cycle.
-    const isTree = leaf != null && content.messages.every(({ parent }, at) => parent == null || parent < at);
-    const messages = content.messages.map(({ metadata, parent, ...message }, at) => (
-      { ...metadata, ...message, parent: isTree ? parent : at > 0 ? at - 1 : null }
+    const isTree = leaf != null && content.messages.every(({ parent }, index) => parent == null || parent < index);
+    const messages = content.messages.map(({ metadata, parent, ...message }, index) => (
+      { ...metadata, ...message, parent: isTree ? parent : index > 0 ? index - 1 : null }
     ));
     const last = messages.length > 0 ? messages.length - 1 : null;
     chat.set({ id: before.id, revision, title: content.title, settings, messages, leaf: messages[leaf] ? leaf : last });
@@ -71,8 +71,8 @@ async function load(chat) {
 
 /** Returns the conversation `id`, which starts loading unless it is in memory. */
 function find(id) {
-  const known = [...chats].find((it) => it.get().id === id && !it.get().loadError);
-  if (known) return known;
+  const cached = [...chats].find((it) => it.get().id === id && !it.get().loadError);
+  if (cached) return cached;
   const chat = create({ id, isLoading: true });
   chat.saved = load(chat);
   return chat;
@@ -100,7 +100,7 @@ function contentOf({ title, settings, messages, leaf }) {
 
 /** Prepares `chat`, which was changed elsewhere, for saving as a copy. Throws if it was deleted: only the user may undo that. */
 async function detach(chat) {
-  const response = await act("GET", pathOf(chat.get().id)).catch((error) => {
+  const response = await sendInteractive("GET", pathOf(chat.get().id)).catch((error) => {
     throw error.status === 404 ? new NodeError(404, { error: "This conversation was deleted elsewhere.", code: "CONVERSATION_DELETED" }) : error;
   });
   const { content } = await response.json();
@@ -113,7 +113,7 @@ async function write(chat, isCopy) {
   const state = chat.get();
   if (state.isDeleted || state.messages.length === 0) return;
   try {
-    const { revision } = await (await act("POST", pathOf(state.id), { revision: state.revision, content: contentOf(state) })).json();
+    const { revision } = await (await sendInteractive("POST", pathOf(state.id), { revision: state.revision, content: contentOf(state) })).json();
     update(chat, { revision, saveError: null });
     listVersion.set(listVersion.get() + 1);
   } catch (error) {
@@ -137,19 +137,19 @@ export function saveAsNew(chat) {
   return save(chat);
 }
 
-/** Whether a conversation with these settings answers from memory. The API key decides until the user has. */
+/** Whether a conversation with these settings answers from memory. Defaults to the API key's setting. */
 export const usesMemory = (settings) => settings.usesMemory ?? account.get()?.usesMemory ?? false;
 
-export function changeSettings(chat, part) {
-  if (part.model) localStorage.setItem(MODEL_STORAGE_KEY, part.model);
-  update(chat, { settings: { ...chat.get().settings, ...part } });
+export function changeSettings(chat, changes) {
+  if (changes.model) localStorage.setItem(MODEL_STORAGE_KEY, changes.model);
+  update(chat, { settings: { ...chat.get().settings, ...changes } });
   save(chat);
 }
 
 /** Returns the indices of the messages from the first one to `leaf`. */
 export function branch(messages, leaf) {
   const indices = [];
-  for (let at = leaf; at != null; at = messages[at].parent) indices.push(at);
+  for (let index = leaf; index != null; index = messages[index].parent) indices.push(index);
   return indices.reverse();
 }
 
@@ -161,9 +161,9 @@ export function append(chat, message) {
   return messages.length;
 }
 
-export function changeMessage(chat, at, part) {
+export function changeMessage(chat, index, changes) {
   const { messages } = chat.get();
-  update(chat, { messages: messages.with(at, { ...messages[at], ...part }) });
+  update(chat, { messages: messages.with(index, { ...messages[index], ...changes }) });
 }
 
 /** Shows the message `at`, followed by the newest messages that continue it. */
@@ -192,7 +192,7 @@ export async function rename(id, title) {
 export async function remove(id) {
   const chat = [...chats].find((it) => it.get().id === id);
   await chat?.saved;
-  await act("DELETE", pathOf(id)).catch((error) => {
+  await sendInteractive("DELETE", pathOf(id)).catch((error) => {
     if (error.status !== 404) throw error;
   });
   listVersion.set(listVersion.get() + 1);
@@ -219,6 +219,6 @@ export async function exportChat(id, format) {
       .map((source) => `[${source.number}] ${source.document ?? "Saved note"}:\n\n${source.text.replace(/^/gm, "> ")}`),
   ];
   const system = state.settings.system ? ["## System", state.settings.system] : [];
-  const sections = branch(state.messages, state.leaf).flatMap((at) => section(state.messages[at]));
+  const sections = branch(state.messages, state.leaf).flatMap((index) => section(state.messages[index]));
   download(name, "text/markdown", `${[`# ${state.title}`, ...system, ...sections].filter(Boolean).join("\n\n")}\n`);
 }

@@ -1,17 +1,17 @@
 // Envelopes view: search in the envelopes that this node has signed. An API key sees only its own.
 import { html, useEffect, useRef, useState } from "./preact.js";
 import { ConfirmButton, useAction } from "./controls.js";
-import { account, act, listen, useNode } from "./node.js";
-import { show } from "./proof.js";
+import { account, sendInteractive, subscribe, usePolling } from "./node.js";
+import { showProof } from "./proof.js";
 import { accountName } from "./usage.js";
-import { Problem } from "./words.js";
+import { ErrorMessage } from "./words.js";
 
 const PAGE_SIZE = 25;
 
-/** Pause before each request of a search. It lets the user finish typing, and stays below the node's rate limit. */
-const PAUSE_MS = 200;
+/** Delay before each search request. It debounces typing, and stays below the node's rate limit. */
+const SEARCH_DELAY_MS = 200;
 
-/** Requests after which a search waits for the user. Each searches about 5,000 answers. */
+/** Maximum requests per search, until the user loads more. Each scans about 5,000 answers. */
 const REQUESTS_MAX = 20;
 
 /**
@@ -24,16 +24,16 @@ function useSearch(path) {
   const load = async (matches, next) => {
     running.current?.abort();
     const { signal } = (running.current = new AbortController());
-    const wanted = matches.length + PAGE_SIZE;
+    const targetCount = matches.length + PAGE_SIZE;
     setResults((last) => ({ ...last, isBusy: true, error: null }));
     try {
       // The node limits the work per request, so a page can be short or empty although there are more matches.
       for (let requests = 1, isBusy = true; isBusy; requests++) {
-        if (requests > 1 || path.includes("&q=")) await new Promise((resolve) => setTimeout(resolve, PAUSE_MS));
-        const response = await act("GET", next === null ? path : `${path}&before=${next}`, undefined, signal);
+        if (requests > 1 || path.includes("&q=")) await new Promise((resolve) => setTimeout(resolve, SEARCH_DELAY_MS));
+        const response = await sendInteractive("GET", next === null ? path : `${path}&before=${next}`, undefined, signal);
         const page = await response.json();
         [matches, next] = [[...matches, ...page.matches], page.next];
-        isBusy = next !== null && matches.length < wanted && requests < REQUESTS_MAX;
+        isBusy = next !== null && matches.length < targetCount && requests < REQUESTS_MAX;
         setResults({ matches, next, isBusy });
       }
     } catch (error) {
@@ -52,17 +52,17 @@ function useSearch(path) {
 /** Marks the search words in `text`. */
 function highlighted(text, query) {
   const words = query.split(/\s+/).filter(Boolean).map((word) => word.replace(/[\\^$.*+?()[\]{}|]/g, "\\$&"));
-  return words.length ? text.split(new RegExp(`(${words.join("|")})`, "iu")).map((part, at) => (at % 2 ? html`<mark>${part}</mark>` : part)) : text;
+  return words.length ? text.split(new RegExp(`(${words.join("|")})`, "iu")).map((part, index) => (index % 2 ? html`<mark>${part}</mark>` : part)) : text;
 }
 
 function Entry({ match: { index, stored_ms: storedMs, account: requester, envelope }, query, onErased }) {
   const { isOwner } = account.get();
   const [open, { error }] = useAction(async () => {
-    const found = await (await act("GET", `/api/v1/pci/envelope/${envelope.id}`)).json();
-    if (found.envelope) show(found.envelope);
+    const found = await (await sendInteractive("GET", `/api/v1/pci/envelope/${envelope.id}`)).json();
+    if (found.envelope) showProof(found.envelope);
     else onErased();
   });
-  const erase = () => act("POST", "/api/v1/pci/envelopes/erase", { ids: [envelope.id] }).then(onErased);
+  const erase = () => sendInteractive("POST", "/api/v1/pci/envelopes/erase", { ids: [envelope.id] }).then(onErased);
   const subject = `envelope ${index}`;
   return html`<li class="row envelope">
     <div>
@@ -82,7 +82,7 @@ function Entry({ match: { index, stored_ms: storedMs, account: requester, envelo
       ${isOwner && html`<${ConfirmButton} verb="Erase" subject=${subject} action=${erase}>
         Its text is erased from the envelope log for good. Its hashes remain, so saved copies stay valid. Erasing rewrites the store, which can take minutes.
       <//>`}
-      <${Problem} error=${error} />
+      <${ErrorMessage} error=${error} />
     </div>`}
   </li>`;
 }
@@ -91,13 +91,13 @@ function Search() {
   const { isOwner } = account.get();
   const [query, setQuery] = useState("");
   const [requester, setRequester] = useState("");
-  const keys = useNode(isOwner ? "/api/v1/keys" : null, 60).data?.keys.filter((it) => !it.terms.member) ?? [];
+  const keys = usePolling(isOwner ? "/api/v1/keys" : null, 60).data?.keys.filter((it) => !it.terms.member) ?? [];
   const parameters = new URLSearchParams(Object.entries({ limit: PAGE_SIZE, q: query, account: requester }).filter(([, value]) => value));
   const path = `/api/v1/${isOwner ? "pci/envelopes/search" : "key/envelopes"}?${parameters}`;
   const { matches, next, isBusy, error, more, restart, markErased } = useSearch(path);
   // The list does not reload by itself: rows would move under the pointer, and each search is audited.
   const [hasNewer, setHasNewer] = useState(false);
-  useEffect(() => listen(({ topic, data }) => topic === "envelopes" && data.what === "made" && setHasNewer(true)), []);
+  useEffect(() => subscribe(({ topic, data }) => topic === "envelopes" && data.what === "made" && setHasNewer(true)), []);
   useEffect(() => setHasNewer(false), [path]);
   const refresh = (event) => {
     event.preventDefault();
@@ -119,7 +119,7 @@ function Search() {
       </select>`}
       <button class=${hasNewer ? "main" : ""}>${hasNewer ? "Show new envelopes" : "Refresh"}</button>
     </form>
-    <${Problem} error=${error} />
+    <${ErrorMessage} error=${error} />
     <ul aria-busy=${Boolean(isBusy)}>${matches.map((it) => html`<${Entry} key=${it.index} match=${it} query=${query} onErased=${() => markErased(it.index)} />`)}</ul>
     <div class="actions">
       ${next !== null && html`<button aria-busy=${Boolean(isBusy)} onClick=${() => isBusy || more()}>Show older envelopes</button>`}

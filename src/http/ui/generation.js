@@ -1,6 +1,6 @@
 // Generates the answers of a conversation, and runs the tools that the model calls.
 import { append, branch, changeMessage, save, update, usesMemory } from "./conversation.js";
-import { NodeError, act, events } from "./node.js";
+import { NodeError, sendInteractive, readSseEvents } from "./node.js";
 
 /** Maximum rounds of tool calls per question. After that, the model must answer without tools. */
 const TOOL_ROUNDS_MAX = 8;
@@ -13,14 +13,14 @@ const REJECTION_CODES = ["CONSTITUTION_VIOLATION", "context_length_exceeded", "B
 const isRejection = (error) => REJECTION_CODES.includes(error.code) || /^(messages|images)/.test(error.body?.error?.param ?? "");
 
 async function callMcp(method, params, signal) {
-  const { result, error } = await (await act("POST", "/api/v1/mcp", { jsonrpc: "2.0", id: 1, method, params }, signal)).json();
+  const { result, error } = await (await sendInteractive("POST", "/api/v1/mcp", { jsonrpc: "2.0", id: 1, method, params }, signal)).json();
   if (error) throw new Error(error.message);
   return result;
 }
 
 /** Resolves to the tools of the node's agents and MCP servers. API keys have no access to them. */
 export async function listTools(signal) {
-  // `generate` only calls a model again.
+  // The `generate` tool is omitted, because it would only call a model again.
   return (await callMcp("tools/list", {}, signal)).tools.filter(({ name }) => name !== "generate");
 }
 
@@ -55,7 +55,7 @@ export function promptOf(messages, at) {
 async function stream(chat, at, signal) {
   const { messages, settings } = chat.get();
   const request = { model: settings.model, ...settings.sampling, ...promptOf(messages, at), stream: true, bizra: { memory: usesMemory(settings) } };
-  const response = await act("POST", "/v1/chat/completions", request, signal);
+  const response = await sendInteractive("POST", "/v1/chat/completions", request, signal);
   const answer = { text: "" };
   let timer = null;
   const flush = () => {
@@ -64,12 +64,12 @@ async function stream(chat, at, signal) {
     changeMessage(chat, at, answer);
   };
   try {
-    for await (const chunk of events(response)) {
+    for await (const chunk of readSseEvents(response)) {
       if (chunk.error) throw new NodeError(response.status, chunk);
       const { content, reasoning_content: reasoning, tool_calls: calls } = chunk.choices[0]?.delta ?? {};
       if (content) answer.text += content;
       if (reasoning) answer.reasoning = (answer.reasoning ?? "") + reasoning;
-      // The node sends each call in one piece.
+      // The node sends each tool call whole, in a single chunk.
       if (calls) answer.calls = [...answer.calls ?? [], ...calls.map((call) => ({ id: call.id, ...call.function }))];
       if (chunk.bizra) Object.assign(answer, { proof: chunk.bizra, envelope_id: chunk.bizra.envelope_id });
       timer ??= setTimeout(flush, UPDATE_INTERVAL_MS);
@@ -124,7 +124,7 @@ async function answerOnce(chat, parent, mayUseTools, signal) {
 }
 
 /** Answers the user's message `at`. An earlier answer to it is kept as another version. */
-export async function answer(chat, at) {
+export async function generateAnswer(chat, at) {
   if (chat.get().running) return;
   const running = new AbortController();
   update(chat, { running });
@@ -136,9 +136,9 @@ export async function answer(chat, at) {
 }
 
 /** Adds a message of the user after the message `parent`, and answers it. */
-export async function ask(chat, { text, images, parent = chat.get().leaf }) {
+export async function sendMessage(chat, { text, images, parent = chat.get().leaf }) {
   if (chat.get().running) return;
   const at = append(chat, { role: "user", text: text.toWellFormed(), images, parent });
   save(chat);
-  await answer(chat, at);
+  await generateAnswer(chat, at);
 }

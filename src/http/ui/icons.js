@@ -21,5 +21,5 @@ const PATHS = {
 
 export const Icon = ({ name }) => html`<svg class="icon" viewBox="0 0 24 24" aria-hidden="true"><path d=${PATHS[name]} /></svg>`;
 
-export const IconButton = ({ icon, label, class: more = "", ...rest }) => html`
-  <button type="button" class="icon-button ${more}" aria-label=${label} title=${label} ...${rest}><${Icon} name=${icon} /></button>`;
+export const IconButton = ({ icon, label, class: extraClass = "", ...rest }) => html`
+  <button type="button" class="icon-button ${extraClass}" aria-label=${label} title=${label} ...${rest}><${Icon} name=${icon} /></button>`;

@@ -1,9 +1,9 @@
 // API keys view: create, change and revoke keys.
 import { html, useState } from "./preact.js";
 import { ActionButton, Checkbox, Copyable, Field, FormDialog, Modal } from "./controls.js";
-import { act, refetch, useNode } from "./node.js";
+import { sendInteractive, refetch, usePolling } from "./node.js";
 import { Budget, limits } from "./usage.js";
-import { Dot, Problem } from "./words.js";
+import { StatusDot, ErrorMessage } from "./words.js";
 
 /** Maximum number of rows; the filter finds the other keys. */
 const ROWS_MAX = 100;
@@ -12,15 +12,15 @@ const ROWS_MAX = 100;
 const FILTER_MIN = 10;
 
 async function change(method, path, body) {
-  const response = await act(method, `/api/v1/keys/${path}`, body);
+  const response = await sendInteractive(method, `/api/v1/keys/${path}`, body);
   refetch("keys");
   return response.json();
 }
 
 /** Formats a timestamp as the local date of an `<input type="date">`. */
 function localDate(timestamp) {
-  const at = new Date(timestamp);
-  return new Date(at - at.getTimezoneOffset() * 60_000).toISOString().slice(0, 10);
+  const date = new Date(timestamp);
+  return new Date(date - date.getTimezoneOffset() * 60_000).toISOString().slice(0, 10);
 }
 
 const toggled = (list, item) => (list.includes(item) ? list.filter((it) => it !== item) : [...list, item]);
@@ -30,8 +30,8 @@ function KeyForm({ existing, onCreated, onClose }) {
   const terms = existing?.terms ?? { models: [] };
   const [models, setModels] = useState(terms.models);
   const [members, setMembers] = useState(terms.allowed_members ?? null);
-  const available = useNode("/api/v1/inference/models", 60).data?.models.map((it) => it.name) ?? [];
-  const peers = useNode("/api/v1/federation/peers", 60).data?.peers ?? [];
+  const available = usePolling("/api/v1/inference/models", 60).data?.models.map((it) => it.name) ?? [];
+  const peers = usePolling("/api/v1/federation/peers", 60).data?.peers ?? [];
   // A key may name models and members that are gone, or not here yet.
   const modelNames = [...new Set([...terms.models, terms.fallback_model, ...available])].filter(Boolean);
   const listedId = (peer) => (terms.allowed_members?.includes(peer.peer_id) ? peer.peer_id : peer.node_id);
@@ -142,7 +142,7 @@ function Revoke({ apiKey: { name, terms }, onClose }) {
   const ignoreUnknown = (error) => error.code === "KEY_UNKNOWN" || Promise.reject(error);
   const submit = async (form) => {
     await change("DELETE", name).catch(ignoreUnknown);
-    if (form.has("erase")) await act("POST", "/api/v1/pci/envelopes/erase", { key: name }).catch(ignoreUnknown);
+    if (form.has("erase")) await sendInteractive("POST", "/api/v1/pci/envelopes/erase", { key: name }).catch(ignoreUnknown);
     onClose();
   };
   return html`<${FormDialog} title="Revoke ${name}?" verb="Revoke" isDestructive onSubmit=${submit} onClose=${onClose}>
@@ -158,7 +158,7 @@ function KeyRow({ apiKey, onEdit, onRevoke }) {
   const facts = limits(terms).filter(([, value]) => value).map(([label, value]) => `${label}: ${value}`);
   return html`<li class="row key">
     <div>
-      <strong><${Dot} state=${expired ? "bad" : suspended ? "warn" : "good"} />${name}</strong>
+      <strong><${StatusDot} state=${expired ? "bad" : suspended ? "warn" : "good"} />${name}</strong>
       ${[expired && "expired", suspended && "suspended", terms.member && "member"].filter(Boolean).map((it) => html` <span class="badge">${it}</span>`)}
       <p class="quiet">${facts.join(" \u00b7 ")}</p>
       ${suspended && html`<p class="quiet">Restored from a backup. Reactivate it unless you revoked it after the backup was made.</p>`}
@@ -173,7 +173,7 @@ function KeyRow({ apiKey, onEdit, onRevoke }) {
 }
 
 export function Keys() {
-  const { data, error } = useNode("/api/v1/keys", 5, "keys");
+  const { data, error } = usePolling("/api/v1/keys", 5, "keys");
   const [dialog, open] = useState(null);
   const [filter, setFilter] = useState("");
   const close = () => open(null);
@@ -185,7 +185,7 @@ export function Keys() {
   return html`<section>
     <div class="heading"><h1>API keys</h1><button class="main" onClick=${() => edit(null)}>Create a key</button></div>
     <p>Give each person or program its own key instead of the node's token. A key sees only its own data.</p>
-    <${Problem} error=${error} />
+    <${ErrorMessage} error=${error} />
     ${(all.length >= FILTER_MIN || filter) && html`<input type="search" aria-label="Filter by name" placeholder="Filter by name" onInput=${(event) => setFilter(event.target.value)} />`}
     ${data && keys.length === 0 && html`<p class="placeholder">${all.length ? "No key has such a name." : "No API keys yet."}</p>`}
     <ul>${keys.slice(0, ROWS_MAX).map((key) => html`<${KeyRow} key=${key.name} apiKey=${key} onEdit=${() => edit(key)} onRevoke=${() => revoke(key)} />`)}</ul>

@@ -1,8 +1,8 @@
 // Federation view: members, invitations and consensus status.
 import { html, useState } from "./preact.js";
 import { ActionButton, Checkbox, ConfirmButton, Copyable, Field, FormDialog, Modal } from "./controls.js";
-import { act, refetch, useNode } from "./node.js";
-import { Dot, Facts, Problem } from "./words.js";
+import { sendInteractive, refetch, usePolling } from "./node.js";
+import { StatusDot, DefinitionList, ErrorMessage } from "./words.js";
 
 /** Colour and label of each liveness state. */
 const STATES = { alive: ["good", "online"], suspect: ["warn", "not responding"], dead: ["bad", "offline"] };
@@ -10,7 +10,7 @@ const STATES = { alive: ["good", "online"], suspect: ["warn", "not responding"],
 const dateAndTime = (at) => new Date(at).toLocaleString([], { dateStyle: "medium", timeStyle: "short" });
 
 async function change(method, path, body) {
-  const response = await act(method, `/api/v1/federation/${path}`, body);
+  const response = await sendInteractive(method, `/api/v1/federation/${path}`, body);
   refetch("federation");
   return response.json();
 }
@@ -18,12 +18,12 @@ async function change(method, path, body) {
 function Member({ peer, isAdmin }) {
   const { name, node_id: id, blocked, score, checked_answers: checked } = peer;
   const [colour, state] = blocked ? ["bad", "blocked"] : STATES[peer.state] ?? ["", peer.state];
-  const isDoubted = peer.trouble === "distrusted" || peer.foreign_answers > 0 || (score ?? 1) < 1;
+  const isDistrusted = peer.trouble === "distrusted" || peer.foreign_answers > 0 || (score ?? 1) < 1;
   return html`<li class="row member">
     <div>
-      <strong><${Dot} state=${colour} />${name}</strong> <span class="badge">${state}</span> ${peer.role === "admin" && html`<span class="badge">admin</span>`}
+      <strong><${StatusDot} state=${colour} />${name}</strong> <span class="badge">${state}</span> ${peer.role === "admin" && html`<span class="badge">admin</span>`}
       ${peer.note && html`<p>${peer.note}</p>`}
-      <${Facts} of=${[
+      <${DefinitionList} of=${[
         ["Models", peer.models.join(", ")],
         ["Reputation", score == null ? null : `${Math.round(score * 100)} %`],
         ["Spot checks", checked > 0 ? `${checked - peer.foreign_answers} of ${checked} passed` : null],
@@ -35,7 +35,7 @@ function Member({ peer, isAdmin }) {
       ]} />
     </div>
     <div class="actions">
-      ${isDoubted && html`<${ConfirmButton} verb="Trust" subject="${name} again" action=${() => change("POST", `peers/${id}/forgive`)}>
+      ${isDistrusted && html`<${ConfirmButton} verb="Trust" subject="${name} again" action=${() => change("POST", `peers/${id}/forgive`)}>
         Its invalid answers and failed spot checks are forgotten, and it gets requests again.
       <//>`}
       ${blocked
@@ -93,13 +93,13 @@ const Rename = ({ name, onClose }) => html`<${FormDialog} title="Rename this nod
 
 /** Consensus status and validators of the federation. */
 function Consensus() {
-  const { data } = useNode("/api/v1/federation/chain", 5, "consensus");
+  const { data } = usePolling("/api/v1/federation/chain", 5, "consensus");
   const Validator = ({ name, node_id: id, height, evidence }) => html`<span>
-    <${Dot} state=${evidence ? "bad" : height == null ? "warn" : "good"} />${name} (${id.slice(0, 8)})${height == null && ", offline"}${evidence && ", voted twice"}
+    <${StatusDot} state=${evidence ? "bad" : height == null ? "warn" : "good"} />${name} (${id.slice(0, 8)})${height == null && ", offline"}${evidence && ", voted twice"}
   </span>`;
   return data && html`<h2>Consensus</h2>
     <p>${data.summary}</p>
-    ${data.federation && html`<${Facts} of=${[
+    ${data.federation && html`<${DefinitionList} of=${[
       ["Federation", data.genesis.genesis.name],
       ["Blocks", data.height],
       ["Validators", data.validators.map(Validator)],
@@ -108,8 +108,8 @@ function Consensus() {
     ]} />`}`;
 }
 
-export function Machines() {
-  const { data, error } = useNode("/api/v1/federation/status", 5, "federation");
+export function Federation() {
+  const { data, error } = usePolling("/api/v1/federation/status", 5, "federation");
   const [Dialog, setDialog] = useState(null);
   const open = (component) => () => setDialog(() => component);
   const isFederated = data?.mode === "federated";
@@ -123,14 +123,14 @@ export function Machines() {
       </div>
     </div>
     <p>The members of a federation use each other's models.${isFederated && !isAdmin && " Only admins can invite and remove members."}</p>
-    <${Problem} error=${error} />
+    <${ErrorMessage} error=${error} />
     ${data && html`
       <h2>Other members</h2>
       ${data.peer_list.length === 0 && html`<p class="placeholder">No other members yet.</p>`}
       <ul aria-label="Other members">${data.peer_list.map((peer) => html`<${Member} key=${peer.node_id} peer=${peer} isAdmin=${isAdmin} />`)}</ul>
       <h2>This node</h2>
       <div class="row member own">
-        <${Facts} of=${[
+        <${DefinitionList} of=${[
           ["Name", data.name ?? "the machine's host name"],
           ["Role", data.role],
           ["Node id", html`<code>${data.node_id}</code>`],

@@ -1,6 +1,6 @@
 // Worker that parses Markdown, highlights code and typesets formulas, so that none of this delays a frame.
 //
-// It answers a text with sections of blocks, each a node as JSON: `{ tag, attributes, children }` or
+// For each text, it returns sections of blocks, each a node as JSON: `{ tag, attributes, children }` or
 // `{ tag, attributes, html }`. Tags and attribute names are constants of this file; `html` is untrusted. Long blocks are
 // split into rows, items or lines, so that the page can replace only the part that changed.
 import { direction } from "./direction.js";
@@ -125,8 +125,8 @@ function highlight(code, language) {
   const add = (token, type) => {
     if (Array.isArray(token)) return token.forEach((it) => add(it, type));
     if (typeof token !== "string") return add(token.content, `${token.type} ${[token.alias ?? []].flat().join(" ")}`);
-    token.split("\n").forEach((text, at) => {
-      if (at > 0) lines.push("");
+    token.split("\n").forEach((text, index) => {
+      if (index > 0) lines.push("");
       lines[lines.length - 1] += type && text ? `<span class="token ${type}">${escape(text)}</span>` : escape(text);
     });
   };
@@ -142,7 +142,7 @@ const LINE_CHARS_MAX = 4000;
 /** Blocks per section. The style sheet lets the browser skip sections that are out of view. */
 const SECTION_BLOCKS = 24;
 
-const chunksOf = (items, size) => Array.from({ length: Math.ceil(items.length / size) || 1 }, (_, at) => items.slice(at * size, (at + 1) * size));
+const chunksOf = (items, size) => Array.from({ length: Math.ceil(items.length / size) || 1 }, (_, index) => items.slice(index * size, (index + 1) * size));
 
 const element = (tag, attributes, children) => ({ tag, attributes, children });
 const leaf = (tag, attributes, html) => ({ tag, attributes, html });
@@ -176,19 +176,19 @@ function paragraph({ text, tokens }) {
 function table({ header, rows, raw }) {
   const cell = (tag) => ({ text, tokens, align }) => leaf(tag, { class: align, dir: direction(text) }, inline(tokens));
   const head = element("thead", {}, [element("tr", {}, header.map((it) => cell(it.text ? "th" : "td")(it)))]);
-  const body = (some) => element("tbody", {}, some.map((row) => element("tr", {}, row.map(cell("td")))));
-  const tables = chunksOf(rows, TABLE_ROWS_MAX).map((some) => element("table", {}, [head, body(some)]));
+  const body = (chunk) => element("tbody", {}, chunk.map((row) => element("tr", {}, row.map(cell("td")))));
+  const tables = chunksOf(rows, TABLE_ROWS_MAX).map((chunk) => element("table", {}, [head, body(chunk)]));
   return element("div", { class: "table", tabindex: 0, dir: direction(raw) }, tables);
 }
 
 function listItem({ task, checked, tokens }) {
   if (!task) return element("li", {}, blocks(tokens));
-  const box = element("input", { type: "checkbox", disabled: "", checked: checked ? "" : null, "aria-label": "Done" }, []);
-  return element("li", { class: "task" }, [box, ...blocks(tokens)]);
+  const checkbox = element("input", { type: "checkbox", disabled: "", checked: checked ? "" : null, "aria-label": "Done" }, []);
+  return element("li", { class: "task" }, [checkbox, ...blocks(tokens)]);
 }
 
 function list({ ordered, start, items, raw }) {
-  const part = (some, at) => element(ordered ? "ol" : "ul", { start: ordered ? start + at * LIST_ITEMS_MAX : null, dir: direction(raw) }, some.map(listItem));
+  const part = (chunk, index) => element(ordered ? "ol" : "ul", { start: ordered ? start + index * LIST_ITEMS_MAX : null, dir: direction(raw) }, chunk.map(listItem));
   const parts = chunksOf(items, LIST_ITEMS_MAX).map(part);
   return parts.length > 1 ? element("div", { class: "long-list" }, parts) : parts[0];
 }
@@ -235,7 +235,7 @@ async function render(text) {
     cache.set(key, json);
     return json;
   });
-  return all.length > 0 ? chunksOf(all, SECTION_BLOCKS).map((some) => `{"tag":"div","attributes":{},"children":[${some}]}`) : [];
+  return all.length > 0 ? chunksOf(all, SECTION_BLOCKS).map((chunk) => `{"tag":"div","attributes":{},"children":[${chunk}]}`) : [];
 }
 
 self.Prism = { manual: true, disableWorkerMessageHandler: true };

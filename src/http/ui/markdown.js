@@ -57,7 +57,7 @@ async function loadSanitizer() {
 
 const sleep = (ms) => new Promise((resolve) => setTimeout(resolve, ms));
 
-/** The node of the worker that each element shows, and for top-level elements its JSON. */
+/** The parsed node that each DOM element renders, and for top-level elements its JSON. */
 const shownNodes = new WeakMap();
 const shownJson = new WeakMap();
 let sliceEnd = 0;
@@ -68,13 +68,13 @@ let sliceEnd = 0;
  */
 async function patch(parent, nodes) {
   let element = parent.firstChild;
-  for (const given of nodes) {
-    if (!element || shownJson.get(element) !== given) {
+  for (const nodeOrJson of nodes) {
+    if (!element || shownJson.get(element) !== nodeOrJson) {
       if (performance.now() > sliceEnd) {
         await sleep(0);
         sliceEnd = performance.now() + SLICE_MS;
       }
-      const node = typeof given === "string" ? JSON.parse(given) : given;
+      const node = typeof nodeOrJson === "string" ? JSON.parse(nodeOrJson) : nodeOrJson;
       let old = shownNodes.get(element);
       if (old?.tag !== node.tag || !old.children !== !node.children) {
         const created = document.createElement(node.tag);
@@ -88,7 +88,7 @@ async function patch(parent, nodes) {
       if (node.children) await patch(element, node.children);
       else if (node.html !== old.html) element.replaceChildren(/[<&]/.test(node.html) ? sanitizer.sanitize(node.html) : node.html);
       shownNodes.set(element, node);
-      if (node !== given) shownJson.set(element, given);
+      if (node !== nodeOrJson) shownJson.set(element, nodeOrJson);
     }
     element = element.nextSibling;
   }
@@ -111,17 +111,17 @@ async function renderPending() {
       const text = pending.get(root);
       pending.delete(root);
       if (!root.isConnected) continue;
-      const began = performance.now();
+      const startMs = performance.now();
       // A text that the worker failed on would fail again with each token that is added.
-      const isHopeless = root.classList.contains("plain") && text.startsWith(root.textContent);
-      const sections = sanitizer && !isHopeless && await parse(text);
-      parseMs = performance.now() - began;
+      const hasFailedBefore = root.classList.contains("plain") && text.startsWith(root.textContent);
+      const sections = sanitizer && !hasFailedBefore && await parse(text);
+      parseMs = performance.now() - startMs;
       root.classList.toggle("plain", !sections && text !== "");
       if (sections) await patch(root, sections);
       else root.textContent = text;
       root.setAttribute("aria-busy", pending.has(root));
     }
-    // Leaves the processor to the model while a long answer streams.
+    // Throttles parsing, to leave CPU time for inference while a long answer streams.
     await sleep(Math.min(2 * parseMs, 250));
   }
   isRendering = false;

@@ -1,18 +1,18 @@
 // Memory view: the user's documents, a test search, and preferences.
 import { html, useEffect, useLayoutEffect, useState } from "./preact.js";
-import { NodeError, act, events, promptSignIn, shared, useNode } from "./node.js";
-import { Problem } from "./words.js";
+import { NodeError, sendInteractive, readSseEvents, promptSignIn, createStore, usePolling } from "./node.js";
+import { ErrorMessage } from "./words.js";
 
 const DOCUMENTS = "/api/v1/memory/documents";
 const PREFERENCE_TITLES = { language: "Language", style: "Style", verbosity: "Length", code_style: "Code" };
 
-const count = (number, noun) => `${number.toLocaleString()} ${noun}${number === 1 ? "" : "s"}`;
-const post = async (path, body) => (await act("POST", path, body)).json();
+const plural = (number, noun) => `${number.toLocaleString()} ${noun}${number === 1 ? "" : "s"}`;
+const post = async (path, body) => (await sendInteractive("POST", path, body)).json();
 
 /** Files that are waiting, being added or have failed: `{ file, cancel, progress, error }`. They outlive the view. */
-const uploads = shared([]);
+const uploads = createStore([]);
 /** Number of changes to the documents, so that the list is fetched again after each. */
-const revision = shared(0);
+const revision = createStore(0);
 let queue = Promise.resolve();
 
 const dismiss = (file) => uploads.set(uploads.get().filter((it) => it.file !== file));
@@ -26,8 +26,8 @@ const toBase64 = (file) => new Promise((resolve, reject) => {
 });
 
 async function upload(file, signal) {
-  const response = await act("POST", DOCUMENTS, { name: file.name, data: await toBase64(file), stream: true }, signal);
-  for await (const event of events(response)) {
+  const response = await sendInteractive("POST", DOCUMENTS, { name: file.name, data: await toBase64(file), stream: true }, signal);
+  for await (const event of readSseEvents(response)) {
     if (event.error) throw new NodeError(response.status, event);
     if (event.name) return;
     update(file, { progress: event });
@@ -51,10 +51,10 @@ function addFiles(files) {
 }
 
 const Upload = ({ file, cancel, progress, error }) => html`<li class="row">
-  <div><strong dir="auto">${file.name}</strong><${Problem} error=${error} /></div>
+  <div><strong dir="auto">${file.name}</strong><${ErrorMessage} error=${error} /></div>
   <div class="actions">
     ${!error && (progress?.chunks
-      ? html`<label>${progress.embedded} of ${count(progress.chunks, "chunk")} <progress max=${progress.chunks} value=${progress.embedded}></progress></label>`
+      ? html`<label>${progress.embedded} of ${plural(progress.chunks, "chunk")} <progress max=${progress.chunks} value=${progress.embedded}></progress></label>`
       : html`<span class="quiet">${progress ? "Reading" : "Waiting"}</span>`)}
     <button onClick=${() => (cancel.abort(), dismiss(file))}>${error ? "Dismiss" : "Cancel"}</button>
   </div>
@@ -63,12 +63,12 @@ const Upload = ({ file, cancel, progress, error }) => html`<li class="row">
 function StoredDocument({ name, chunks, embedder, added_at: addedAt }) {
   const [error, setError] = useState(null);
   const remove = () => confirm(`Delete ${name}? Conversations keep the passages that their answers used.`) &&
-    act("DELETE", `${DOCUMENTS}/${encodeURIComponent(name)}`).then(() => revision.set(revision.get() + 1), setError);
+    sendInteractive("DELETE", `${DOCUMENTS}/${encodeURIComponent(name)}`).then(() => revision.set(revision.get() + 1), setError);
   return html`<li class="row">
     <div>
       <strong dir="auto">${name}</strong>
-      <p class="quiet">${[count(chunks, "chunk"), embedder.name.replace(/@\w*$/, ""), new Date(addedAt).toLocaleDateString()].join(" \u00b7 ")}</p>
-      <${Problem} error=${error} />
+      <p class="quiet">${[plural(chunks, "chunk"), embedder.name.replace(/@\w*$/, ""), new Date(addedAt).toLocaleDateString()].join(" \u00b7 ")}</p>
+      <${ErrorMessage} error=${error} />
     </div>
     <button class="danger" aria-label="Delete ${name}" onClick=${remove}>Delete</button>
   </li>`;
@@ -78,22 +78,22 @@ function StoredDocument({ name, chunks, embedder, added_at: addedAt }) {
 function useFileDrop() {
   const [isDragging, setIsDragging] = useState(false);
   useLayoutEffect(() => {
-    const listening = new AbortController();
+    const controller = new AbortController();
     for (const type of ["dragover", "dragleave", "drop"]) {
       addEventListener(type, (event) => {
         if (!event.dataTransfer.types.includes("Files")) return;
         event.preventDefault();
         setIsDragging(type === "dragover");
         if (type === "drop") addFiles(event.dataTransfer.files);
-      }, { signal: listening.signal });
+      }, { signal: controller.signal });
     }
-    return () => listening.abort();
+    return () => controller.abort();
   }, []);
   return isDragging;
 }
 
 function Documents() {
-  const { data, error } = useNode(`${DOCUMENTS}?revision=${revision.use()}`, 10, "models");
+  const { data, error } = usePolling(`${DOCUMENTS}?revision=${revision.use()}`, 10, "models");
   const isDragging = useFileDrop();
   const choose = ({ target }) => {
     addFiles([...target.files]);
@@ -102,7 +102,7 @@ function Documents() {
   const chunks = data?.documents.reduce((sum, it) => sum + it.chunks, 0);
   return html`
     <h2>Documents</h2>
-    <${Problem} error=${error} />
+    <${ErrorMessage} error=${error} />
     ${data?.account === "anonymous" && html`<p class="actions">
       Everybody who uses this machine without signing in shares these documents.
       <button onClick=${() => promptSignIn().then(() => revision.set(revision.get() + 1))}>Sign in to see yours</button>
@@ -119,7 +119,7 @@ function Documents() {
       ${uploads.use().map((it) => html`<${Upload} key=${it.file} ...${it} />`)}
       ${data?.documents.map((it) => html`<${StoredDocument} key=${it.name} ...${it} />`)}
     </ul>
-    ${chunks > 0 && html`<p class="quiet" role="status">${count(data.documents.length, "document")}, ${chunks.toLocaleString()} of ${count(data.chunks_max, "chunk")}</p>`}`;
+    ${chunks > 0 && html`<p class="quiet" role="status">${plural(data.documents.length, "document")}, ${chunks.toLocaleString()} of ${plural(data.chunks_max, "chunk")}</p>`}`;
 }
 
 function Search() {
@@ -131,14 +131,14 @@ function Search() {
   };
   const summary = found && (found.sources.length === 0
     ? "Nothing matches."
-    : `${count(found.sources.length, "source")}, ${found.rerank_model ? `reranked by ${found.rerank_model}` : "by cosine similarity"}`);
+    : `${plural(found.sources.length, "source")}, ${found.rerank_model ? `reranked by ${found.rerank_model}` : "by cosine similarity"}`);
   return html`
     <h2>Test search</h2>
     <form class="inline" onSubmit=${submit}>
       <input name="query" type="search" dir="auto" aria-label="Question" placeholder="Ask as you would in a chat" required />
       <button disabled=${isBusy}>Search</button>
     </form>
-    <${Problem} error=${error} />
+    <${ErrorMessage} error=${error} />
     <p class="quiet" role="status">${isBusy ? "Searching" : summary}</p>
     <ol class="matches">${found?.sources.map((it) => html`<li>
       <p>[${it.number}] <strong dir="auto">${it.document ?? "Pattern"}</strong> <span class="quiet">score ${it.score.toFixed(2)}</span></p>
@@ -156,7 +156,7 @@ function Preferences() {
   const [own, setOwn] = useState(null);
   const [error, setError] = useState(null);
   useEffect(() => {
-    act("GET", "/api/v1/preferences/own").then((response) => response.json()).then(setOwn, setError);
+    sendInteractive("GET", "/api/v1/preferences/own").then((response) => response.json()).then(setOwn, setError);
   }, []);
   const set = (change) => (lastChange = lastChange.then(() => post("/api/v1/preferences/set", change)).then(
     (stored) => (setOwn((last) => ({ ...last, ...stored })), setError(null), true),
@@ -189,7 +189,7 @@ function Preferences() {
         <input name="choice" aria-label="Your choice, in at most three words" placeholder="Choice: metric" required />
         <button>Add</button>
       </form>`}
-    <${Problem} error=${error} />`;
+    <${ErrorMessage} error=${error} />`;
 }
 
 export const Memory = () => html`<section>

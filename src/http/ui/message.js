@@ -2,11 +2,11 @@
 import { Component, html, useEffect, useLayoutEffect, useRef, useState } from "./preact.js";
 import { branch, citedNumbers, showVersion } from "./conversation.js";
 import { direction } from "./direction.js";
-import { answer, ask, promptOf } from "./generation.js";
+import { generateAnswer, sendMessage, promptOf } from "./generation.js";
 import { IconButton } from "./icons.js";
 import { Markdown } from "./markdown.js";
-import { check, save, show } from "./proof.js";
-import { Dot, Facts, Problem, copyText, span } from "./words.js";
+import { verifyEnvelope, downloadBundle, showProof } from "./proof.js";
+import { StatusDot, DefinitionList, ErrorMessage, copyText, formatDuration } from "./words.js";
 
 const plural = (count, noun) => `${count.toLocaleString()} ${noun}${count === 1 ? "" : "s"}`;
 
@@ -20,9 +20,9 @@ function Disclosure({ summary, class: name, children }) {
 }
 
 function ToolCall({ call: { name, arguments: json, result, isError }, isRunning }) {
-  const [state, words] = result == null ? ["", isRunning ? "Calling" : "Cancelled"] : isError ? ["bad", "Failed"] : ["good", "Called"];
-  return html`<${Disclosure} class="tool-call" summary=${html`<span><${Dot} state=${state} />${words} <code>${name}</code></span>`}>
-    <${Facts} of=${[["Arguments", html`<pre>${json}</pre>`], ["Result", result != null ? html`<pre>${result}</pre>` : null]]} />
+  const [state, label] = result == null ? ["", isRunning ? "Calling" : "Cancelled"] : isError ? ["bad", "Failed"] : ["good", "Called"];
+  return html`<${Disclosure} class="tool-call" summary=${html`<span><${StatusDot} state=${state} />${label} <code>${name}</code></span>`}>
+    <${DefinitionList} of=${[["Arguments", html`<pre>${json}</pre>`], ["Result", result != null ? html`<pre>${result}</pre>` : null]]} />
   <//>`;
 }
 
@@ -57,7 +57,7 @@ function useVerification(element, { proof, text }) {
     const observer = new IntersectionObserver((entries) => {
       if (!entries.some((it) => it.isIntersecting)) return;
       observer.disconnect();
-      check(proof.envelope, text).then(setReport, (error) => setReport({ isUnchecked: true, error: error.message }));
+      verifyEnvelope(proof.envelope, text).then(setReport, (error) => setReport({ isUnchecked: true, error: error.message }));
     });
     observer.observe(element.current);
     return () => observer.disconnect();
@@ -71,20 +71,20 @@ function Proof({ chat, at, message }) {
   const element = useRef();
   const report = useVerification(element, message);
   const [error, setError] = useState(null);
-  const saveBundle = () => save({ ...proof, reasoning }, promptOf(chat.get().messages, at)).then(() => setError(null), setError);
+  const saveBundle = () => downloadBundle({ ...proof, reasoning }, promptOf(chat.get().messages, at)).then(() => setError(null), setError);
   const [state, verdict] = !report ? ["", "Checking the proof"] : report.valid ? ["good", "Valid proof"] : report.isUnchecked ? ["warn", "Proof not checked"] : ["bad", "Not valid"];
   // A retry lists the same values again.
   const redacted = Object.entries(Object.assign({}, ...(payload.egress ?? []).map((it) => it.redacted)));
   const redactions = redacted.reduce((sum, [, count]) => sum + count, 0);
   return html`<details class="proof" ref=${element}>
     <summary>
-      <span><${Dot} state=${state} />${verdict}</span>
+      <span><${StatusDot} state=${state} />${verdict}</span>
       <span>${payload.model} on ${machinesOf(payload)}</span>
       ${redactions > 0 && html`<span class="redacted">${plural(redactions, "secret")} redacted</span>`}
     </summary>
     <div>
-      <${Problem} error=${error ?? (report?.error && { message: report.error })} />
-      <${Facts} of=${[
+      <${ErrorMessage} error=${error ?? (report?.error && { message: report.error })} />
+      <${DefinitionList} of=${[
         ["Served as", payload.served_model],
         ["Engine", payload.engine ?? payload.attempts?.at(-1)?.backend],
         ["Sent to", [...new Set(payload.egress?.map((it) => it.destination))].join(", ")],
@@ -92,11 +92,11 @@ function Proof({ chat, at, message }) {
         ["Gates passed", gates.output?.passed.join?.(", ")],
         ["Preferences", proof.preferences?.text],
         ["Tokens", `${payload.prompt_tokens?.toLocaleString()} in the prompt, ${payload.completion_tokens?.toLocaleString()} generated`],
-        ["Speed", `${proof.tokens_per_second.toFixed(0)} tokens/s, ${span(proof.duration_ms / 1000)}`],
+        ["Speed", `${proof.tokens_per_second.toFixed(0)} tokens/s, ${formatDuration(proof.duration_ms / 1000)}`],
       ]} />
       <p class="actions">
         <button onClick=${saveBundle}>Save proof</button>
-        <button onClick=${() => show(proof.envelope, text)}>Check</button>
+        <button onClick=${() => showProof(proof.envelope, text)}>Check</button>
       </p>
     </div>
   </details>`;
@@ -114,21 +114,21 @@ function Versions({ chat, at, versions, isLocked }) {
 const CopyButton = ({ text }) => text && html`<${IconButton} icon="copy" label="Copy" onClick=${(event) => copyText(text, event.currentTarget)} />`;
 
 function Editor({ chat, message: { text, images, parent }, close }) {
-  const box = useRef();
+  const textarea = useRef();
   // `useEffect` runs after the next frame, and would overwrite what was typed by then.
   useLayoutEffect(() => {
-    box.current.value = text;
-    box.current.focus();
+    textarea.current.value = text;
+    textarea.current.focus();
   }, []);
   const submit = (event) => {
     event.preventDefault();
-    if (!box.current.value.trim() || chat.get().running) return;
-    ask(chat, { text: box.current.value.trim(), images, parent });
+    if (!textarea.current.value.trim() || chat.get().running) return;
+    sendMessage(chat, { text: textarea.current.value.trim(), images, parent });
     close();
   };
-  const press = (event) => (event.key === "Escape" ? close() : isSendKey(event) && submit(event));
+  const onKeyDown = (event) => (event.key === "Escape" ? close() : isSendKey(event) && submit(event));
   return html`<form class="editor" onSubmit=${submit}>
-    <textarea ref=${box} aria-label="Edited text" dir=${direction(text)} onKeyDown=${press}></textarea>
+    <textarea ref=${textarea} aria-label="Edited text" dir=${direction(text)} onKeyDown=${onKeyDown}></textarea>
     <p class="actions"><button type="button" onClick=${close}>Cancel</button><button class="main">Save and send</button></p>
   </form>`;
 }
@@ -150,7 +150,7 @@ function Question(props) {
       <${Versions} ...${props} />
       <${CopyButton} text=${message.text} />
       <${IconButton} icon="edit" label="Edit" disabled=${isLocked} onClick=${() => setEditing(true)} />
-      ${isLast && !isLocked && html`<button onClick=${() => answer(chat, at)}>Answer</button>`}
+      ${isLast && !isLocked && html`<button onClick=${() => generateAnswer(chat, at)}>Answer</button>`}
     </div>
   </li>`;
 }
@@ -162,7 +162,7 @@ function Answer(props) {
   const { text, reasoning, calls, proof, error, isRunning, isStopped, envelope_id: envelopeId } = message;
   const regenerate = () => {
     const { messages } = chat.get();
-    answer(chat, branch(messages, at).findLast((index) => messages[index].role === "user"));
+    generateAnswer(chat, branch(messages, at).findLast((index) => messages[index].role === "user"));
   };
   const isThinking = isRunning && !text && !calls;
   const note = proof ? UNFINISHED[proof.envelope.payload.finish_reason]

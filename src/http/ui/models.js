@@ -1,14 +1,14 @@
 // Models view: pull, unload and remove models, and see those of other backends.
 import { html } from "./preact.js";
 import { ActionButton, ConfirmButton, useAction } from "./controls.js";
-import { act, refetch, shared, useNode } from "./node.js";
-import { Dot, Problem, size, weights } from "./words.js";
+import { sendInteractive, refetch, createStore, usePolling } from "./node.js";
+import { StatusDot, ErrorMessage, formatBytes, formatParameterCount } from "./words.js";
 
-const post = (path, body) => act("POST", path, body).then(() => refetch("models"));
+const post = (path, body) => sendInteractive("POST", path, body).then(() => refetch("models"));
 const pull = (name) => post("/api/v1/models/pull", { name });
 
 /** Ids of the failed pulls that the user has dismissed. The node lists them until it restarts. */
-const dismissed = shared([]);
+const dismissed = createStore([]);
 
 const isInstalled = ({ state }) => state === "installed" || state === "loaded";
 const isUnfinished = (pull) => pull?.state === "queued" || pull?.state === "running";
@@ -18,7 +18,7 @@ const Row = ({ name, about, facts, error, children }) => html`<li class="row mod
     <strong>${name}</strong>
     ${about && html`<p>${about}</p>`}
     <p class="quiet">${facts.filter(Boolean).join(" \u00b7 ")}</p>
-    <${Problem} error=${error} />
+    <${ErrorMessage} error=${error} />
   </div>
   <div class="actions">${children}</div>
 </li>`;
@@ -28,7 +28,7 @@ function Remove({ model: { name, state, bytes_here: bytes } }) {
   // Forced, because the user has confirmed, and the model may have been loaded since the last poll.
   const remove = () => post("/api/v1/models/remove", { name, force: true });
   return html`<${ConfirmButton} verb="Remove" subject=${name} action=${remove}>
-    ${state === "loaded" && "The model is loaded, and may be in use. "}Its files (${size(bytes)}) are deleted from the node's model store. You can pull or import it again later.
+    ${state === "loaded" && "The model is loaded, and may be in use. "}Its files (${formatBytes(bytes)}) are deleted from the node's model store. You can pull or import it again later.
   <//>`;
 }
 
@@ -39,13 +39,13 @@ function Model({ served, stored }) {
   const [colour, state] = isLoaded ? ["good", "loaded"] : served?.available === false ? ["warn", "unavailable"] : ["", "not loaded"];
   const unload = () => post("/api/generate", { model: name, keep_alive: 0 });
   return html`<${Row} name=${name} about=${served?.note} facts=${[
-    stored ? size(stored.bytes) : `backend ${served.backend}`,
-    parameters && `${weights(parameters)} parameters`,
+    stored ? formatBytes(stored.bytes) : `backend ${served.backend}`,
+    parameters && `${formatParameterCount(parameters)} parameters`,
     quantization,
     context && `context window of ${context.toLocaleString()} tokens`,
     (served ?? stored).capabilities.join(", "),
   ]}>
-    <span class="state"><${Dot} state=${colour} />${state}</span>
+    <span class="state"><${StatusDot} state=${colour} />${state}</span>
     ${served?.loaded && served.tier !== "Pool" && html`<${ActionButton} verb="Unload" subject=${name} action=${unload} />`}
     ${stored && html`<${Remove} model=${stored} />`}
   <//>`;
@@ -56,7 +56,7 @@ const STAGES = { pausing: "waiting to retry" };
 function Progress({ pull: { id, name, stage, bytes, total } }) {
   return html`
     <label class="progress">
-      <span>${STAGES[stage] ?? stage ?? "waiting"}${total > 0 && `, ${size(bytes)} of ${size(total)}`}</span>
+      <span>${STAGES[stage] ?? stage ?? "waiting"}${total > 0 && `, ${formatBytes(bytes)} of ${formatBytes(total)}`}</span>
       ${total > 0 ? html`<progress key="known" max=${total} value=${bytes} />` : html`<progress key="unknown" />`}
     </label>
     <${ActionButton} verb="Cancel" subject="the pull of ${name}" action=${() => post(`/api/v1/models/pulls/${id}/cancel`)} />`;
@@ -68,13 +68,13 @@ function Pullable({ model, latest }) {
   const verb = { partial: "Resume", cached: "Link" }[state] ?? (latest?.state === "failed" ? "Retry" : "Pull");
   const isPulling = isUnfinished(latest);
   return html`<${Row} name=${name} about=${model.description} error=${latest?.reason && latest.state !== "cancelled" && { message: latest.reason }} facts=${[
-    model.bytes > 0 && size(model.bytes),
-    model.memory_bytes && `needs ${size(model.memory_bytes)} of memory`,
+    model.bytes > 0 && formatBytes(model.bytes),
+    model.memory_bytes && `needs ${formatBytes(model.memory_bytes)} of memory`,
     model.licence,
     model.capabilities?.join(", "),
     model.tried === false && "not tested by this project",
     latest?.state === "cancelled" && "cancelled",
-    !isPulling && { partial: `${size(model.bytes_here)} downloaded`, damaged: "its file is damaged", missing: "its file is missing" }[state],
+    !isPulling && { partial: `${formatBytes(model.bytes_here)} downloaded`, damaged: "its file is damaged", missing: "its file is missing" }[state],
   ]}>
     ${isPulling ? html`<${Progress} pull=${latest} />` : html`<${ActionButton} verb=${verb} subject=${name} action=${() => pull(name)} />`}
     ${latest?.state === "failed" && html`<button aria-label="Dismiss the error of ${name}" onClick=${() => dismissed.set([...dismissed.get(), latest.id])}>Dismiss</button>`}
@@ -102,16 +102,16 @@ function PullByName({ freeBytes }) {
       <input name="model" aria-label="Model to pull" placeholder="hf.co/OWNER/REPO[:QUANT]" required autocomplete="off" autocapitalize="none" spellcheck=${false} />
       <button class="main" aria-busy=${Boolean(isBusy)}>Pull</button>
     </div>
-    <p class="quiet">Enter a repository on Hugging Face, or choose from the catalogue below.${freeBytes != null && ` ${size(freeBytes)} of disk space is free.`}</p>
-    <${Problem} error=${error} />
+    <p class="quiet">Enter a repository on Hugging Face, or choose from the catalogue below.${freeBytes != null && ` ${formatBytes(freeBytes)} of disk space is free.`}</p>
+    <${ErrorMessage} error=${error} />
   </form>`;
 }
 
 const Group = ({ title, children }) => children.length > 0 && html`<h2>${title}</h2><ul aria-label=${title}>${children}</ul>`;
 
 export function Models() {
-  const router = useNode("/api/v1/inference/models", 5, "models");
-  const store = useNode("/api/v1/models", 5, "models");
+  const router = usePolling("/api/v1/inference/models", 5, "models");
+  const store = usePolling("/api/v1/models", 5, "models");
   const served = router.data?.models ?? [];
   const { models = [], pulls = [], free_bytes: freeBytes } = store.data ?? {};
   const installed = models.filter(isInstalled);
@@ -125,11 +125,11 @@ export function Models() {
   const unlisted = pulls.filter((it) => it === latestPull(it.name) && !["done", "cancelled"].includes(it.state) && !models.some(({ name }) => name === it.name));
   const pullable = [...unlisted.map(({ name, total }) => ({ name, bytes: total })), ...models.filter((it) => !isInstalled(it))];
   const isStarted = ({ name, state }) => !["available", "cached"].includes(state) || isUnfinished(latestPull(name)) || latestPull(name)?.state === "failed";
-  const rows = (some) => some.map((it) => html`<${Pullable} key=${it.name} model=${it} latest=${latestPull(it.name)} />`);
+  const rows = (subset) => subset.map((it) => html`<${Pullable} key=${it.name} model=${it} latest=${latestPull(it.name)} />`);
   return html`<section>
     <h1>Models</h1>
     <${PullByName} freeBytes=${freeBytes} />
-    <${Problem} error=${router.error ?? store.error} />
+    <${ErrorMessage} error=${router.error ?? store.error} />
     <${Group} title="Downloads">${rows(pullable.filter(isStarted))}<//>
     <${Group} title="Installed">${installed.map((it) => html`<${Model} key=${it.name} stored=${it} served=${servedAs(it)} />`)}<//>
     <${Group} title="Other available models">

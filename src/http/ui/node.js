@@ -2,21 +2,21 @@
 import { useEffect, useLayoutEffect, useState } from "./preact.js";
 
 /** Creates shared state. Components that call `use` re-render when it is set. */
-export function shared(value) {
-  const drawn = new Set();
+export function createStore(value) {
+  const subscribers = new Set();
   return {
     get: () => value,
     set(next) {
       value = next;
-      drawn.forEach((draw) => draw(next));
+      subscribers.forEach((notify) => notify(next));
     },
     use() {
-      const [, draw] = useState(value);
+      const [, notify] = useState(value);
       // `useEffect` runs after the next frame, and the component would show a stale value until then.
       useLayoutEffect(() => {
-        drawn.add(draw);
-        draw(value);
-        return () => drawn.delete(draw);
+        subscribers.add(notify);
+        notify(value);
+        return () => subscribers.delete(notify);
       }, []);
       return value;
     },
@@ -44,27 +44,27 @@ const isApiKey = (secret) => Boolean(secret?.startsWith(API_KEY_PREFIX));
  * The current user: `{ isOwner, name, isSignedIn }`, or null without access. `name` is the API key's name or "owner".
  * A visitor on the node's machine counts as the owner without signing in, and is asked for the token when needed.
  */
-export const account = shared(null);
+export const account = createStore(null);
 
-/** Why the page has no access: a `NodeError`, or null. */
-export const accessError = shared(null);
+/** Reason that access failed: a `NodeError`, or null. */
+export const accessError = createStore(null);
 
 /** The open sign-in dialog, if any: `{ title, reason, close }`. */
-export const signInPrompt = shared(null);
+export const signInPrompt = createStore(null);
 
-let prompting = null;
+let pendingSignIn = null;
 
 /** Opens the sign-in dialog and resolves to whether the user signed in. Concurrent callers share one dialog. */
 export function promptSignIn(title = "Sign in", reason = null) {
-  prompting ??= new Promise((resolve) => {
+  pendingSignIn ??= new Promise((resolve) => {
     const close = (isSignedIn) => {
-      prompting = null;
+      pendingSignIn = null;
       signInPrompt.set(null);
       resolve(isSignedIn);
     };
     signInPrompt.set({ title, reason, close });
   });
-  return prompting;
+  return pendingSignIn;
 }
 
 /** Returns the account of `secret`, which may be null. Throws the node's reason if it grants no access. */
@@ -91,14 +91,14 @@ export async function signIn(secret, isRemembered) {
   // The views hold data of the previous user.
   if (hasShownData && secret !== credential && (isApiKey(credential) || isApiKey(secret))) return location.reload();
   credential = secret;
-  await admit(next);
+  await grantAccess(next);
   signInPrompt.get()?.close(true);
 }
 
-/** Whether the page is unloading after a sign-out, which nothing may hold up. */
+/** Whether the page is unloading after a sign-out, in which case no unsaved-work warning is shown. */
 export let hasSignedOut = false;
 
-function leave() {
+function endSession() {
   hasSignedOut = true;
   credential = null;
   forgetCredential();
@@ -106,25 +106,25 @@ function leave() {
 }
 
 const signOuts = new BroadcastChannel("bizra-sign-out");
-signOuts.onmessage = () => credential && leave();
+signOuts.onmessage = () => credential && endSession();
 
 /** Signs out in all tabs of this browser. */
 export function signOut() {
   signOuts.postMessage(null);
-  leave();
+  endSession();
 }
 
 let hasShownData = false;
 
-async function admit(user) {
+async function grantAccess(user) {
   hasShownData = true;
   accessError.set(null);
   account.set(user);
-  // Events are not for API keys. Some topics need the token, and a retried call may emit events: reconnect first.
+  // API keys cannot subscribe to events. Some topics need the token, and a retried call may emit events: reconnect first.
   if (user.isOwner) await connect();
 }
 
-function deny(error) {
+function denyAccess(error) {
   account.set(null);
   accessError.set(error);
   if (error.status !== 401) return;
@@ -133,7 +133,7 @@ function deny(error) {
 }
 
 /** Identifies the user by the stored credential, and asks for one if the node requires it. */
-export const enter = () => identify(credential).then(admit, deny);
+export const restoreSession = () => identify(credential).then(grantAccess, denyAccess);
 
 async function request(secret, method, path, body, signal) {
   const headers = {};
@@ -150,19 +150,19 @@ async function request(secret, method, path, body, signal) {
   throw new NodeError(response.status, await response.json().catch(() => ({})));
 }
 
-/** Sends a request in the background: unlike `act`, it never asks for the token. */
+/** Sends a request in the background: unlike `sendInteractive`, it never asks for the token. */
 export async function send(method, path, body, signal) {
   try {
     return await request(credential, method, path, body, signal);
   } catch (error) {
     // The key was revoked or has expired since the user signed in.
-    if (error.status === 401 && account.get()?.isOwner === false) deny(error);
+    if (error.status === 401 && account.get()?.isOwner === false) denyAccess(error);
     throw error;
   }
 }
 
 /** Sends a user-initiated request. If it needs the node's token, asks the owner for it and retries. */
-export async function act(method, path, body, signal) {
+export async function sendInteractive(method, path, body, signal) {
   for (;;) {
     try {
       return await send(method, path, body, signal);
@@ -174,7 +174,7 @@ export async function act(method, path, body, signal) {
 }
 
 /** Yields the JSON of each server-sent event of a response, up to `[DONE]`. */
-export async function* events(response) {
+export async function* readSseEvents(response) {
   // Not every browser can iterate over a stream with `for await`.
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = "";
@@ -193,20 +193,20 @@ export async function* events(response) {
 const listeners = new Set();
 
 /** Calls `listener` with each event `{ topic, at, data }` of the node. Returns an unsubscribe function. */
-export function listen(listener) {
+export function subscribe(listener) {
   listeners.add(listener);
   return () => listeners.delete(listener);
 }
 
-/** Makes the `useNode` calls for `topic` fetch again, so that a change shows without waiting for the next poll. */
+/** Makes the `usePolling` calls for `topic` fetch again, so that a change shows without waiting for the next poll. */
 export const refetch = (topic) => listeners.forEach((listener) => listener({ topic, data: {} }));
 
 let socket = null;
-let retry;
+let reconnectTimer;
 
 /** Opens the socket, replacing any previous one. Resolves when it has subscribed, or has failed. */
 function connect() {
-  clearTimeout(retry);
+  clearTimeout(reconnectTimer);
   if (socket) {
     socket.onclose = null;
     socket.close();
@@ -227,54 +227,54 @@ function connect() {
     };
     socket.onclose = () => {
       resolve();
-      retry = setTimeout(connect, 2000);
+      reconnectTimer = setTimeout(connect, 2000);
     };
   });
 }
 
 /** Delay in milliseconds from an event to the refetch, which coalesces bursts of events. */
-const PAUSE_MS = 250;
+const REFETCH_DELAY_MS = 250;
 
 /**
  * Polls `path` with GET and returns `{ data, error, ms }`. Refetches every `seconds`, and soon after
  * an event of `topic`, but not while the page is hidden. On an error, the previous data is retained.
  * A null `path` polls nothing.
  */
-export function useNode(path, seconds, topic) {
-  const [answer, setAnswer] = useState({});
+export function usePolling(path, seconds, topic) {
+  const [result, setResult] = useState({});
   useEffect(() => {
     if (!path) return;
     let timer;
-    let due = Infinity;
-    let isOver = false;
-    const plan = (wait) => {
-      if (isOver || due <= Date.now() + wait) return;
+    let dueMs = Infinity;
+    let isCancelled = false;
+    const schedule = (delayMs) => {
+      if (isCancelled || dueMs <= Date.now() + delayMs) return;
       clearTimeout(timer);
-      due = Date.now() + wait;
-      timer = setTimeout(refresh, wait);
+      dueMs = Date.now() + delayMs;
+      timer = setTimeout(refresh, delayMs);
     };
     const refresh = async () => {
-      due = Infinity;
+      dueMs = Infinity;
       if (!document.hidden) {
-        const began = performance.now();
+        const startMs = performance.now();
         const next = await send("GET", path).then((response) => response.json()).then(
-          (data) => () => ({ data, ms: performance.now() - began }),
+          (data) => () => ({ data, ms: performance.now() - startMs }),
           (error) => (last) => ({ data: last.data, error }),
         );
-        if (!isOver) setAnswer(next);
+        if (!isCancelled) setResult(next);
       }
-      plan(seconds * 1000);
+      schedule(seconds * 1000);
     };
-    const look = () => plan(0);
-    const leave = listen((event) => event.topic === topic && plan(PAUSE_MS));
-    document.addEventListener("visibilitychange", look);
-    look();
+    const refreshNow = () => schedule(0);
+    const unsubscribe = subscribe((event) => event.topic === topic && schedule(REFETCH_DELAY_MS));
+    document.addEventListener("visibilitychange", refreshNow);
+    refreshNow();
     return () => {
-      isOver = true;
+      isCancelled = true;
       clearTimeout(timer);
-      document.removeEventListener("visibilitychange", look);
-      leave();
+      document.removeEventListener("visibilitychange", refreshNow);
+      unsubscribe();
     };
   }, [path]);
-  return answer;
+  return result;
 }

@@ -1,11 +1,11 @@
 // Envelope dialog: validity, gate verdicts and download.
 import { html, useEffect, useLayoutEffect, useRef, useState } from "./preact.js";
-import { act, shared } from "./node.js";
-import { Dot, Facts, Problem, download } from "./words.js";
+import { sendInteractive, createStore } from "./node.js";
+import { StatusDot, DefinitionList, ErrorMessage, download } from "./words.js";
 
 /** Verifies an envelope on the node, and checks that its payload matches `text`, if given. */
-export async function check(envelope, text) {
-  const response = await act("POST", "/api/v1/pci/envelope/verify?fresh=false", envelope);
+export async function verifyEnvelope(envelope, text) {
+  const response = await sendInteractive("POST", "/api/v1/pci/envelope/verify?fresh=false", envelope);
   const report = await response.json();
   if (!report.valid || text === undefined || (envelope.payload.text ?? "") === text) return report;
   return { ...report, valid: false, error: "The text on this page is not the one that was signed." };
@@ -15,18 +15,18 @@ export async function check(envelope, text) {
  * Downloads an answer as a bundle, which `bizra envelope verify` checks without a node. `response` is the node's
  * `bizra` field or just `{ envelope }`; with `request`, the bundle has the question.
  */
-export async function save(response, request) {
+export async function downloadBundle(response, request) {
   const { id } = response.envelope;
-  const exported = await act("POST", `/api/v1/pci/envelope/${id}/bundle`, { response, request });
+  const exported = await sendInteractive("POST", `/api/v1/pci/envelope/${id}/bundle`, { response, request });
   download(`${id}.json`, "application/json", JSON.stringify(await exported.json(), null, 2));
 }
 
-const shown = shared(null);
+const openProof = createStore(null);
 
 /** Opens an envelope in a dialog. */
-export const show = (envelope, text) => shown.set({ envelope, text });
+export const showProof = (envelope, text) => openProof.set({ envelope, text });
 
-const CONTENTS = { input: "Question", output: "Answer", system: "Instructions", history: "Earlier messages", calls: "Tool calls" };
+const CONTENT_LABELS = { input: "Question", output: "Answer", system: "Instructions", history: "Earlier messages", calls: "Tool calls" };
 
 /** Lists the `[gate, hasPassed]` pairs of a summary, or of the full receipt that refusals and old envelopes have. */
 function verdicts({ gates, passed, failed = [] }) {
@@ -35,25 +35,25 @@ function verdicts({ gates, passed, failed = [] }) {
 }
 
 const Receipt = ({ content, receipt }) => html`<tbody>
-  <tr><th colspan="2" scope="rowgroup">${CONTENTS[content] ?? content}</th></tr>
+  <tr><th colspan="2" scope="rowgroup">${CONTENT_LABELS[content] ?? content}</th></tr>
   ${verdicts(receipt).map(([gate, hasPassed]) => html`<tr>
     <td>${gate}</td>
-    <td><${Dot} state=${hasPassed ? "good" : "warn"} />${hasPassed ? "passed" : "not met"}</td>
+    <td><${StatusDot} state=${hasPassed ? "good" : "warn"} />${hasPassed ? "passed" : "not met"}</td>
   </tr>`)}
 </tbody>`;
 
 function Proof({ envelope, text }) {
   const [{ report, error }, setReport] = useState({});
   useEffect(() => {
-    check(envelope, text).then((report) => setReport({ report }), (error) => setReport({ error }));
+    verifyEnvelope(envelope, text).then((report) => setReport({ report }), (error) => setReport({ error }));
   }, [envelope]);
   const age = report?.checks.find(({ check, passed }) => check === "time" && passed)?.detail;
   const gates = Object.entries(envelope.gates ?? {}).filter(([, receipt]) => receipt);
   return html`
-    <h2 tabindex="-1" autofocus>${report ? html`<${Dot} state=${report.valid ? "good" : "bad"} />${report.valid ? "Valid proof" : "Not valid"}` : "Checking"}</h2>
-    <${Problem} error=${error ?? (report?.error && { message: report.error })} />
-    <ul class="checks">${report?.checks.map(({ check, passed }) => html`<li><${Dot} state=${passed ? "good" : "bad"} />${check.replace("_", " ")}</li>`)}</ul>
-    <${Facts} of=${[
+    <h2 tabindex="-1" autofocus>${report ? html`<${StatusDot} state=${report.valid ? "good" : "bad"} />${report.valid ? "Valid proof" : "Not valid"}` : "Checking"}</h2>
+    <${ErrorMessage} error=${error ?? (report?.error && { message: report.error })} />
+    <ul class="checks">${report?.checks.map(({ check, passed }) => html`<li><${StatusDot} state=${passed ? "good" : "bad"} />${check.replace("_", " ")}</li>`)}</ul>
+    <${DefinitionList} of=${[
       ["Issued", [new Date(envelope.timestamp).toLocaleString(), age].filter(Boolean).join(", ")],
       ["Signed by", html`<code>${envelope.sender}</code>`],
       ["Model", envelope.payload?.model],
@@ -65,18 +65,18 @@ function Proof({ envelope, text }) {
 }
 
 export function ProofDialog() {
-  const open = shown.use();
+  const open = openProof.use();
   const dialog = useRef();
   const [error, setError] = useState(null);
   useLayoutEffect(() => {
     setError(null);
     if (open) dialog.current.showModal();
   }, [open]);
-  return html`<dialog ref=${dialog} onClose=${() => shown.set(null)} aria-label="Proof">
+  return html`<dialog ref=${dialog} onClose=${() => openProof.set(null)} aria-label="Proof">
     ${open && html`<${Proof} ...${open} />
-      <${Problem} error=${error} />
+      <${ErrorMessage} error=${error} />
       <form method="dialog" class="actions">
-        <button type="button" onClick=${() => save({ envelope: open.envelope }).catch(setError)}>Save without the question</button>
+        <button type="button" onClick=${() => downloadBundle({ envelope: open.envelope }).catch(setError)}>Save without the question</button>
         <button class="main">Close</button>
       </form>`}
   </dialog>`;

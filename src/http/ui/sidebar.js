@@ -5,9 +5,9 @@ import { TITLE_CHARS_MAX, exportChat, listVersion, refresh, remove, rename, unsa
 import { direction } from "./direction.js";
 import { Icon, IconButton } from "./icons.js";
 import { send } from "./node.js";
-import { Problem } from "./words.js";
+import { ErrorMessage } from "./words.js";
 
-/** Pause in typing after which a search starts. */
+/** Debounce delay of the search field. */
 const SEARCH_DELAY_MS = 200;
 const DAY_MS = 86_400_000;
 
@@ -16,8 +16,8 @@ function useConversations(search) {
   const version = listVersion.use();
   const [list, setList] = useState({});
   useEffect(() => {
-    const control = new AbortController();
-    const { signal } = control;
+    const controller = new AbortController();
+    const { signal } = controller;
     const fetchList = () => send("GET", `/api/v1/conversations?search=${encodeURIComponent(search)}`, undefined, signal)
       .then((response) => response.json())
       .then(setList, (error) => signal.aborted || setList((last) => ({ ...last, error })));
@@ -25,7 +25,7 @@ function useConversations(search) {
     addEventListener("focus", fetchList, { signal });
     return () => {
       clearTimeout(timer);
-      control.abort();
+      controller.abort();
     };
   }, [search, version]);
   return list;
@@ -49,7 +49,7 @@ function ConversationDialog({ summary: { id, title }, close }) {
       <input aria-label="Title" required pattern=".*\\S.*" maxlength=${TITLE_CHARS_MAX} dir=${direction(name)} value=${name} onInput=${(event) => setName(event.target.value)} />
       <button class="main">Rename</button>
     </form>
-    <${Problem} error=${error} />
+    <${ErrorMessage} error=${error} />
     <div class="actions">
       <button onClick=${() => exportChat(id, "md").then(close, setError)}>Export Markdown</button>
       <button onClick=${() => exportChat(id, "json").then(close, setError)}>Export JSON</button>
@@ -81,7 +81,7 @@ export function Sidebar({ chat, openId, isOpen, close }) {
     </div>
     ${!isDisabled && html`<input type="search" aria-label="Search conversations" placeholder="Search" maxlength="200" dir="auto" value=${search} onInput=${(event) => setSearch(event.target.value)} />`}
     <div class="sidebar-list">
-      ${isDisabled ? html`<p class="quiet">This node stores no conversations. They end when you leave the page.</p>` : html`<${Problem} error=${error} />`}
+      ${isDisabled ? html`<p class="quiet">This node stores no conversations. They end when you leave the page.</p>` : html`<${ErrorMessage} error=${error} />`}
       ${conversations && groups.length === 0 && html`<p class="quiet">${search.trim() ? "No conversation has these words." : "Your conversations will appear here."}</p>`}
       ${groups.map(([name, summaries]) => html`
         <p class="period" aria-hidden="true">${name}</p>

@@ -3,14 +3,14 @@ import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "./p
 import { Composer } from "./composer.js";
 import { ActionButton } from "./controls.js";
 import { branch, changeSettings, exportChat, isSettled, openChat, remove, save, saveAsNew } from "./conversation.js";
-import { ask } from "./generation.js";
+import { sendMessage } from "./generation.js";
 import { IconButton } from "./icons.js";
 import { Message } from "./message.js";
-import { account, useNode } from "./node.js";
+import { account, usePolling } from "./node.js";
 import { Sidebar } from "./sidebar.js";
-import { Problem } from "./words.js";
+import { ErrorMessage } from "./words.js";
 
-const IDEAS = ["What is gravity?", "Write a haiku about the sea.", "Explain what a hash is, in two sentences."];
+const EXAMPLE_PROMPTS = ["What is gravity?", "Write a haiku about the sea.", "Explain what a hash is, in two sentences."];
 
 /** Number of messages rendered initially, and added by each "Show earlier messages". */
 const PAGE_SIZE = 100;
@@ -24,7 +24,7 @@ function Welcome({ chat, models }) {
     <p>Each answer comes with a signed proof that anybody can check.</p>
     ${isDemo && html`<p class="quiet">${models.length > 0 ? "There is only a demo model here, which knows nothing." : "No model is available."}${" "}
       ${account.get().isOwner ? html`<a href="#models">Pull a real one</a>.` : "Ask the node's owner for a real one."}</p>`}
-    <p class="ideas">${IDEAS.map((text) => html`<button onClick=${() => ask(chat, { text })}>${text}</button>`)}</p>
+    <p class="ideas">${EXAMPLE_PROMPTS.map((text) => html`<button onClick=${() => sendMessage(chat, { text })}>${text}</button>`)}</p>
   </div>`;
 }
 
@@ -77,7 +77,7 @@ function Conversation({ chat, models, openList }) {
   const shown = useMemo(() => branch(messages, leaf), [leaf, messages.length, chat.get().revision]);
   const hasMessages = shown.length > 0;
   useLayoutEffect(() => {
-    // The address names the conversation from its first message on, so that it can be reloaded and bookmarked.
+    // The URL has the conversation id from the first message on, so that it can be reloaded and bookmarked.
     if (hasMessages && location.hash.startsWith("#talk") === Boolean(location.hash)) location.replace(`#talk/${id}`);
   }, [id, hasMessages]);
   useEffect(() => {
@@ -94,7 +94,7 @@ function Conversation({ chat, models, openList }) {
       <${IconButton} icon="plus" label="New chat" onClick=${() => location.assign("#talk/new")} />
     </div>
     ${hasMessages ? html`<${Transcript} chat=${chat} shown=${shown} />`
-      : loadError ? html`<div class="empty"><h1>This conversation cannot be opened</h1><${Problem} error=${loadError} /></div>`
+      : loadError ? html`<div class="empty"><h1>This conversation cannot be opened</h1><${ErrorMessage} error=${loadError} /></div>`
       : isLoading ? html`<div class="empty"><p class="waiting">Loading</p></div>`
       : html`<${Welcome} chat=${chat} models=${models} />`}
     <div class="bottom">
@@ -112,10 +112,10 @@ function Conversation({ chat, models, openList }) {
 }
 
 /** `item` is the id of the conversation to open, or "new". */
-export function Talk({ item }) {
+export function Chat({ item }) {
   const chat = useMemo(() => openChat(item), [item]);
   const [showsList, setShowsList] = useState(false);
-  const { data } = useNode("/api/v1/inference/models", 10, "models");
+  const { data } = usePolling("/api/v1/inference/models", 10, "models");
   const models = data?.models.filter((it) => it.available && it.capabilities.includes("completion"));
   return html`<section class="talk">
     <${Sidebar} chat=${chat} openId=${item} isOpen=${showsList} close=${() => setShowsList(false)} />

@@ -1,14 +1,14 @@
 // Usage view: tokens by day, account and model. An API key sees only its own, with its budget and limits.
 import { html, useState } from "./preact.js";
-import { account, useNode } from "./node.js";
-import { Facts, Problem, span } from "./words.js";
+import { account, usePolling } from "./node.js";
+import { DefinitionList, ErrorMessage, formatDuration } from "./words.js";
 
 const DAY_MS = 86_400_000;
 
 /** Maximum number of rows of a ranking. */
 const ROWS_MAX = 20;
 
-const count = (number) => number.toLocaleString();
+const formatCount = (number) => number.toLocaleString();
 const compact = new Intl.NumberFormat(undefined, { notation: "compact", maximumSignificantDigits: 3 }).format;
 const tokens = (usage) => usage.input_tokens + usage.output_tokens;
 
@@ -29,7 +29,7 @@ export function accountName(name) {
 /** Returns the limits of a key, apart from its budget, as pairs of label and value; null where it has none. */
 export const limits = (terms) => [
   ["Models", terms.models.join(", ") || "all"],
-  ["Rate limit", terms.requests_per_minute && `${count(terms.requests_per_minute)} per minute`],
+  ["Rate limit", terms.requests_per_minute && `${formatCount(terms.requests_per_minute)} per minute`],
   ["Valid until", terms.expires && new Date(terms.expires).toLocaleString([], { dateStyle: "medium", timeStyle: "short" })],
   ["Fallback model", terms.fallback_model],
   ["Priority", terms.priority],
@@ -39,14 +39,14 @@ export const limits = (terms) => [
 
 /** Tokens that a key has used today, and the rest of its budget. */
 export function Budget({ apiKey: { name, tokens_today: spent, terms: { tokens_per_day: budget } } }) {
-  if (budget == null) return html`<div class="budget"><p>${count(spent)} tokens today</p><p class="quiet">No budget limit</p></div>`;
+  if (budget == null) return html`<div class="budget"><p>${formatCount(spent)} tokens today</p><p class="quiet">No budget limit</p></div>`;
   const share = spent >= budget ? 1 : spent / budget;
   return html`<div class="budget">
-    <p>${share < 1 ? `${count(budget - spent)} tokens left today` : "Budget spent"}</p>
+    <p>${share < 1 ? `${formatCount(budget - spent)} tokens left today` : "Budget spent"}</p>
     <div class="bar ${share === 1 ? "bad" : share >= 0.9 ? "warn" : ""}" role="meter" aria-label="Budget used by ${name}" aria-valuenow=${Math.round(100 * share)}>
       <span style=${{ width: `${100 * share}%` }} />
     </div>
-    <p class="quiet">${count(spent)} of ${count(budget)} used</p>
+    <p class="quiet">${formatCount(spent)} of ${formatCount(budget)} used</p>
   </div>`;
 }
 
@@ -56,21 +56,21 @@ const segments = (usage, max, dimension) => ["input", "output"].map((part) => ht
 
 /** Column chart of the tokens on each of the last `days` days. */
 function DailyChart({ daily, days }) {
-  const [pointed, setPointed] = useState(null);
+  const [hovered, setHovered] = useState(null);
   const date = (daysAgo) => new Date(Date.now() - daysAgo * DAY_MS).toLocaleDateString([], { month: "short", day: "numeric", timeZone: "UTC" });
-  const columns = Array.from({ length: days }, (_, at) => days - 1 - at)
+  const columns = Array.from({ length: days }, (_, index) => days - 1 - index)
     .map((daysAgo) => ({ daysAgo, ...total(daily.filter((it) => it.days_ago === daysAgo)) }));
-  const peak = columns.reduce((most, it) => (tokens(it) >= tokens(most) ? it : most));
-  const shown = columns.find((it) => it.daysAgo === pointed) ?? peak;
-  const describe = (it) => `${date(it.daysAgo)}: ${count(tokens(it))} tokens`;
+  const peak = columns.reduce((max, it) => (tokens(it) >= tokens(max) ? it : max));
+  const shown = columns.find((it) => it.daysAgo === hovered) ?? peak;
+  const describe = (it) => `${date(it.daysAgo)}: ${formatCount(tokens(it))} tokens`;
   return html`<figure class="daily">
     <figcaption>
       <h2>Tokens per day</h2>
       <span class="quiet"><span class="swatch input" />Input <span class="swatch output" />Output</span>
     </figcaption>
     <p class="quiet">${shown === peak && "Peak on "}${describe(shown)}</p>
-    <div class="plot" role="img" aria-label=${columns.filter(tokens).map(describe).join("; ")} onMouseLeave=${() => setPointed(null)}>
-      ${columns.map((it) => html`<div onMouseEnter=${() => setPointed(it.daysAgo)}>${segments(it, tokens(peak) || 1, "height")}</div>`)}
+    <div class="plot" role="img" aria-label=${columns.filter(tokens).map(describe).join("; ")} onMouseLeave=${() => setHovered(null)}>
+      ${columns.map((it) => html`<div onMouseEnter=${() => setHovered(it.daysAgo)}>${segments(it, tokens(peak) || 1, "height")}</div>`)}
     </div>
     <p class="axis quiet"><span>${date(days - 1)}</span><span>Today (UTC)</span></p>
   </figure>`;
@@ -83,7 +83,7 @@ function Ranking({ title, rows, labelOf }) {
     <h2>${title}</h2>
     <ul aria-label=${title}>${groups.slice(0, ROWS_MAX).map((it) => html`<li key=${it.label}>
       <span>${it.label}</span>
-      <span class="quiet">${count(tokens(it))} tokens, ${count(it.requests)} ${it.requests === 1 ? "request" : "requests"}</span>
+      <span class="quiet">${formatCount(tokens(it))} tokens, ${formatCount(it.requests)} ${it.requests === 1 ? "request" : "requests"}</span>
       <div class="bar">${segments(it, tokens(groups[0]) || 1, "width")}</div>
     </li>`)}</ul>
     ${groups.length > ROWS_MAX && html`<p class="quiet">And ${groups.length - ROWS_MAX} more that used less.</p>`}
@@ -92,30 +92,30 @@ function Ranking({ title, rows, labelOf }) {
 
 function Totals({ usage }) {
   const figures = [["Requests", usage.requests], ["Input tokens", usage.input_tokens], ["Cached input", usage.cached_tokens], ["Output tokens", usage.output_tokens]];
-  return html`<dl class="tiles">${figures.map(([name, value]) => html`<div><dt>${name}</dt><dd title=${count(value)}>${compact(value)}</dd></div>`)}</dl>`;
+  return html`<dl class="tiles">${figures.map(([name, value]) => html`<div><dt>${name}</dt><dd title=${formatCount(value)}>${compact(value)}</dd></div>`)}</dl>`;
 }
 
 /** Budget and limits of the signed-in key. */
 function OwnKey() {
-  const { data: key } = useNode("/api/v1/key", 5);
-  const reset = key?.terms.tokens_per_day == null ? null : `in ${span((DAY_MS - Date.now() % DAY_MS) / 1000)}, at midnight UTC`;
-  return key && html`<div class="card"><${Budget} apiKey=${key} /><${Facts} of=${[["Budget resets", reset], ...limits(key.terms)]} /></div>`;
+  const { data: key } = usePolling("/api/v1/key", 5);
+  const reset = key?.terms.tokens_per_day == null ? null : `in ${formatDuration((DAY_MS - Date.now() % DAY_MS) / 1000)}, at midnight UTC`;
+  return key && html`<div class="card"><${Budget} apiKey=${key} /><${DefinitionList} of=${[["Budget resets", reset], ...limits(key.terms)]} /></div>`;
 }
 
 /** Tokens that this node and each member have served for each other. */
 function Balances() {
-  const members = useNode("/api/v1/pool/balance", 10).data?.members;
+  const members = usePolling("/api/v1/pool/balance", 10).data?.members;
   return members?.length > 0 && html`<h2>Between members, all time</h2>
     <table class="balances">
       <thead><tr><th scope="col">Member</th>${["Tokens it served", "Tokens it used", "Not signed yet"].map((name) => html`<th scope="col" class="number">${name}</th>`)}</tr></thead>
-      <tbody>${members.map((it) => html`<tr><td>${it.name}</td>${[it.gave, it.took, it.unsigned].map((cell) => html`<td class="number">${count(cell)}</td>`)}</tr>`)}</tbody>
+      <tbody>${members.map((it) => html`<tr><td>${it.name}</td>${[it.gave, it.took, it.unsigned].map((cell) => html`<td class="number">${formatCount(cell)}</td>`)}</tr>`)}</tbody>
     </table>`;
 }
 
 export function Usage() {
   const { isOwner } = account.get();
   const [days, setDays] = useState(30);
-  const { data, error } = useNode(`/api/v1/${isOwner ? "" : "key/"}usage?days=${days}`, 5);
+  const { data, error } = usePolling(`/api/v1/${isOwner ? "" : "key/"}usage?days=${days}`, 5);
   const modelOf = (it) => (it.machine === "local" ? it.model : `${it.model} on ${accountName(it.machine)}`);
   return html`<section>
     <div class="heading">
@@ -125,7 +125,7 @@ export function Usage() {
       </select>
     </div>
     ${isOwner ? html`<p>To limit a person or program, give it an <a href="#keys">API key</a> with a budget.</p>` : html`<${OwnKey} />`}
-    <${Problem} error=${error} />
+    <${ErrorMessage} error=${error} />
     ${data?.usage.length === 0 && html`<p class="placeholder">No requests in this period.</p>`}
     ${data?.usage.length > 0 && html`
       <${Totals} usage=${total(data.usage)} />

@@ -2,13 +2,13 @@
 import { html } from "./preact.js";
 
 /** Formats a byte count: `98 MB`. */
-export function size(bytes) {
+export function formatBytes(bytes) {
   const [unit, name] = bytes >= 1e9 ? [1e9, "GB"] : [1e6, "MB"];
   return `${(bytes / unit).toFixed(bytes >= 10 * unit ? 0 : 1)} ${name}`;
 }
 
 /** Formats a duration: `1.2 s`, `5 min`. */
-export function span(seconds) {
+export function formatDuration(seconds) {
   if (seconds < 1) return `${Math.round(seconds * 1000)} ms`;
   if (seconds < 60) return `${seconds.toFixed(seconds < 10 ? 1 : 0)} s`;
   if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
@@ -17,19 +17,19 @@ export function span(seconds) {
 }
 
 /** Formats a parameter count: `135 M`. */
-export const weights = (count) => (count >= 1e9 ? `${(count / 1e9).toFixed(1)} B` : `${Math.round(count / 1e6)} M`);
+export const formatParameterCount = (count) => (count >= 1e9 ? `${(count / 1e9).toFixed(1)} B` : `${Math.round(count / 1e6)} M`);
 
 /** Formats the local time of day, from Unix milliseconds or a timestamp such as `2026-01-31T12:00:00Z`. */
-export const clock = (at) => new Date(at).toLocaleTimeString();
+export const formatTime = (timestamp) => new Date(timestamp).toLocaleTimeString();
 
 /** Status dot for `state`: `good`, `warn`, `bad` or empty. Decorative: the adjacent text gives the status. */
-export const Dot = ({ state }) => html`<span class="dot ${state}" aria-hidden="true"></span>`;
+export const StatusDot = ({ state }) => html`<span class="dot ${state}" aria-hidden="true"></span>`;
 
 /** Error message, rendered only if there is an error. */
-export const Problem = ({ error }) => error && html`<p class="problem" role="alert">${error.message}</p>`;
+export const ErrorMessage = ({ error }) => error && html`<p class="problem" role="alert">${error.message}</p>`;
 
 /** Definition list of name and value pairs. Pairs without a value are omitted. */
-export const Facts = ({ of }) => html`<dl class="facts">
+export const DefinitionList = ({ of }) => html`<dl class="facts">
   ${of.filter(([, value]) => value != null && value.length !== 0).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}
 </dl>`;
 
