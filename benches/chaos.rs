@@ -40,8 +40,8 @@ impl Latencies {
         Self { buckets, max_ns: AtomicU64::default() }
     }
 
-    fn add(&self, time: Duration) {
-        let ns = u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
+    fn add(&self, duration: Duration) {
+        let ns = u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX);
         let shift = (63 - (ns | 32).leading_zeros()) - 5;
         // The lowest 32 values have shift 0 and no leading one.
         let bucket = (shift << 5) as usize + (ns >> shift) as usize;
@@ -53,12 +53,12 @@ impl Latencies {
         self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).sum()
     }
 
-    /// Returns the lower bound of the bucket that holds the `share` quantile, in microseconds.
-    fn quantile_us(&self, share: f64) -> f64 {
-        let mut left = (self.count() as f64 * share).ceil();
+    /// Returns the lower bound of the bucket that holds `quantile` (0 to 1), in microseconds.
+    fn quantile_us(&self, quantile: f64) -> f64 {
+        let mut remaining = (self.count() as f64 * quantile).ceil();
         for (bucket, count) in self.buckets.iter().enumerate() {
-            left -= count.load(Ordering::Relaxed) as f64;
-            if left <= 0.0 {
+            remaining -= count.load(Ordering::Relaxed) as f64;
+            if remaining <= 0.0 {
                 let shift = (bucket >> 5).saturating_sub(1);
                 return (bucket - (shift << 5)) as f64 * 2_f64.powi(shift as i32) / 1e3;
             }
@@ -103,13 +103,14 @@ struct SharedLedger {
     panics_at: AtomicU8,
 }
 
-const BEFORE_THE_WRITE: u8 = 1;
-const AFTER_THE_WRITE: u8 = 2;
+const BEFORE_WRITE: u8 = 1;
+const AFTER_WRITE: u8 = 2;
 
 impl SharedLedger {
-    fn may_panic(&self, here: u8) {
-        let was = self.panics_at.compare_exchange(here, 0, Ordering::AcqRel, Ordering::Relaxed);
-        assert!(was.is_err(), "injected: panic over a message");
+    fn panic_if_armed(&self, point: u8) {
+        let exchange =
+            self.panics_at.compare_exchange(point, 0, Ordering::AcqRel, Ordering::Relaxed);
+        assert!(exchange.is_err(), "injected: panic while handling a message");
     }
 }
 
@@ -156,21 +157,21 @@ impl Actor for Ledger {
         _: ActorMessageContext,
         (): &mut (),
     ) -> Result<(), ActorError> {
-        let book = &self.0;
-        book.may_panic(BEFORE_THE_WRITE);
+        let ledger = &self.0;
+        ledger.panic_if_armed(BEFORE_WRITE);
         let reply = match message {
             LedgerMsg::Set { number, reply } => {
-                book.sets.write(number, |effect| *effect = 1);
+                ledger.sets.write(number, |effect| *effect = 1);
                 reply
             }
             LedgerMsg::Add { number, reply } => {
-                book.adds.write(number, |effect| *effect = effect.saturating_add(1));
+                ledger.adds.write(number, |effect| *effect = effect.saturating_add(1));
                 reply
             }
         };
         // Yield so that a kill lands at the worst moment: after the write and before the reply.
         tokio::task::yield_now().await;
-        book.may_panic(AFTER_THE_WRITE);
+        ledger.panic_if_armed(AFTER_WRITE);
         reply.send(());
         Ok(())
     }
@@ -179,55 +180,66 @@ impl Actor for Ledger {
 /// Starts a root supervisor with one permanent child, an unlimited restart budget and no backoff. The kills come within
 /// 100 ms of each start and would count as a crash loop, whose growing backoff is right in a node but would dominate
 /// the measurement here.
-async fn supervised<A: Actor>(
-    places: usize,
+async fn start_supervised<A: Actor>(
+    mailbox_capacity: usize,
     metrics: &Metrics,
-    make: impl Fn() -> A + Send + Sync + 'static,
+    make_actor: impl Fn() -> A + Send + Sync + 'static,
 ) -> (RootSupervisor, Addr<A::Msg>) {
     let second = Duration::from_secs(1);
     let zero = Duration::ZERO;
     let intensity = RestartIntensity { restarts_max: u32::MAX, window: second };
     let settings = SupervisorSettings {
-        rules: SupervisorRestartPolicy {
+        restart_policy: SupervisorRestartPolicy {
             intensity,
-            backoff: Backoff { first: zero, longest: zero, stable: zero },
-            retry: second,
+            backoff: Backoff { initial_delay: zero, delay_max: zero, stable_uptime: zero },
+            retry_interval: second,
         },
-        watch: LivenessSettings { heartbeat: second, frozen: 2 * second, start: second },
+        liveness: LivenessSettings {
+            heartbeat_interval: second,
+            heartbeat_timeout: 2 * second,
+            start_timeout: second,
+        },
         metrics: metrics.clone(),
         events: EventBus::new(metrics.dropped_events_counter()),
     };
-    let rules = ChildRestartPolicy { is_critical: false, intensity };
-    let (spec, addr) = ChildSpec::for_actor("child", rules, second, places, metrics, make);
+    let restart_policy = ChildRestartPolicy { is_critical: false, intensity };
+    let (spec, addr) = ChildSpec::for_actor(
+        "child",
+        restart_policy,
+        second,
+        mailbox_capacity,
+        metrics,
+        make_actor,
+    );
     let root = RootSupervisor::start(RootSupervisor::create_addr(metrics), settings, vec![spec]);
     (root.await.expect("the child starts"), addr)
 }
 
-fn wait() -> Deadline {
+fn call_deadline() -> Deadline {
     Deadline::after(Duration::from_secs(5))
 }
 
-/// Alternately kills the ledger and makes it panic, at the interval `every`.
-async fn torment(
+/// Alternately kills the ledger and makes it panic, once per `interval`.
+async fn inject_faults(
     root: Addr<SupervisorMsg>,
-    book: Arc<SharedLedger>,
-    every: Duration,
-    until: Instant,
+    ledger: Arc<SharedLedger>,
+    interval: Duration,
+    deadline: Instant,
 ) {
-    let mut ticks = tokio::time::interval(every);
+    let mut ticks = tokio::time::interval(interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-    for turn in 0_u64.. {
+    for round in 0_u64.. {
         ticks.tick().await;
-        if Instant::now() >= until {
+        if Instant::now() >= deadline {
             return;
         }
-        match turn % 4 {
-            1 => book.panics_at.store(BEFORE_THE_WRITE, Ordering::Release),
-            3 => book.panics_at.store(AFTER_THE_WRITE, Ordering::Release),
+        match round % 4 {
+            1 => ledger.panics_at.store(BEFORE_WRITE, Ordering::Release),
+            3 => ledger.panics_at.store(AFTER_WRITE, Ordering::Release),
             _ => {
                 let (name, fault) = ("child", InjectableFault::Kill);
                 // Fails between two incarnations, when the actor is down anyway.
-                let _ = root.inject_fault(wait(), name.to_owned(), fault).await;
+                let _ = root.inject_fault(call_deadline(), name.to_owned(), fault).await;
             }
         }
     }
@@ -251,40 +263,40 @@ impl CallOutcomes {
 }
 
 /// Writes consecutive numbers, alternating between idempotent and non-idempotent writes.
-async fn write(
+async fn write_loop(
     addr: Addr<LedgerMsg>,
-    book: Arc<SharedLedger>,
-    seen: Arc<[CallOutcomes; 2]>,
-    until: Instant,
+    ledger: Arc<SharedLedger>,
+    outcomes: Arc<[CallOutcomes; 2]>,
+    deadline: Instant,
 ) {
     let mut acked = [Vec::new(), Vec::new()];
-    let mut began = Instant::now();
+    let mut started_at = Instant::now();
     for kind in [0, 1].into_iter().cycle() {
-        let writes = if kind == 0 { &book.sets } else { &book.adds };
+        let writes = if kind == 0 { &ledger.sets } else { &ledger.adds };
         let number = writes.next.fetch_add(1, Ordering::Relaxed);
         let answer = match kind {
-            0 => addr.call(wait(), |reply| LedgerMsg::Set { number, reply }).await,
-            _ => addr.call(wait(), |reply| LedgerMsg::Add { number, reply }).await,
+            0 => addr.call(call_deadline(), |reply| LedgerMsg::Set { number, reply }).await,
+            _ => addr.call(call_deadline(), |reply| LedgerMsg::Add { number, reply }).await,
         };
         let now = Instant::now();
         match answer {
             Ok(()) => {
                 acked[kind].push(number);
-                seen[kind].latencies.add(now - began);
+                outcomes[kind].latencies.add(now - started_at);
             }
             Err(error) => {
                 let is_down = matches!(error, CallError::Down { .. });
-                let count = if is_down { &seen[kind].down } else { &seen[kind].late };
+                let count = if is_down { &outcomes[kind].down } else { &outcomes[kind].late };
                 count.fetch_add(1, Ordering::Relaxed);
             }
         }
-        if now >= until {
+        if now >= deadline {
             break;
         }
-        began = now;
+        started_at = now;
     }
-    for (seen, mut acked) in seen.iter().zip(acked) {
-        seen.acked.lock().unwrap_or_else(PoisonError::into_inner).append(&mut acked);
+    for (outcomes, mut acked) in outcomes.iter().zip(acked) {
+        outcomes.acked.lock().unwrap_or_else(PoisonError::into_inner).append(&mut acked);
     }
 }
 
@@ -296,86 +308,97 @@ fn retries(metrics: &Metrics) -> u64 {
 }
 
 /// Prints the callers' results under failures. Returns true if no write was lost or duplicated.
-async fn failures(out: &mut (impl Write + Send), time: Duration) -> io::Result<bool> {
-    writeln!(out, "{CALLERS} callers, {time:?} each, kill and panic by turns; times in us")?;
+async fn bench_failures(out: &mut (impl Write + Send), duration: Duration) -> io::Result<bool> {
+    writeln!(out, "{CALLERS} callers, {duration:?} each, alternating kill and panic; times in us")?;
     writeln!(
         out,
         "failures writes        acks lost double  down late   success restarts retries    \
          p50    p99    max p99 x"
     )?;
-    let mut is_sound = true;
-    let mut calm_p99 = [0.0; 2];
-    for (label, every_ms) in [("none", 0), ("10 ms", 10), ("1 ms", 1)] {
+    let mut is_consistent = true;
+    let mut baseline_p99 = [0.0; 2];
+    for (label, interval_ms) in [("none", 0), ("10 ms", 10), ("1 ms", 1)] {
         let metrics = Metrics::new();
-        let book = Arc::new(SharedLedger::default());
-        let ledger = Arc::clone(&book);
-        let make = move || Ledger(Arc::clone(&ledger));
-        let (root, addr) = supervised(4 * CALLERS, &metrics, make).await;
-        let seen = Arc::new([CallOutcomes::new(), CallOutcomes::new()]);
-        let until = Instant::now() + time;
+        let ledger = Arc::new(SharedLedger::default());
+        let actor_ledger = Arc::clone(&ledger);
+        let make_actor = move || Ledger(Arc::clone(&actor_ledger));
+        let (root, addr) = start_supervised(4 * CALLERS, &metrics, make_actor).await;
+        let outcomes = Arc::new([CallOutcomes::new(), CallOutcomes::new()]);
+        let deadline = Instant::now() + duration;
         let mut tasks = tokio::task::JoinSet::new();
-        if every_ms > 0 {
-            let every = Duration::from_millis(every_ms);
-            tasks.spawn(torment(root.addr().clone(), Arc::clone(&book), every, until));
+        if interval_ms > 0 {
+            let interval = Duration::from_millis(interval_ms);
+            tasks.spawn(inject_faults(
+                root.addr().clone(),
+                Arc::clone(&ledger),
+                interval,
+                deadline,
+            ));
         }
         for _ in 0..CALLERS {
-            tasks.spawn(write(addr.clone(), Arc::clone(&book), Arc::clone(&seen), until));
+            tasks.spawn(write_loop(
+                addr.clone(),
+                Arc::clone(&ledger),
+                Arc::clone(&outcomes),
+                deadline,
+            ));
         }
         tasks.join_all().await;
         root.shutdown(Duration::from_secs(5)).await;
-        let restarts = book.starts.load(Ordering::Relaxed).saturating_sub(1);
+        let restarts = ledger.starts.load(Ordering::Relaxed).saturating_sub(1);
         for (kind, name) in ["idempotent", "counted"].into_iter().enumerate() {
-            let seen = &seen[kind];
-            let effects = if kind == 0 { book.sets.effects() } else { book.adds.effects() };
-            let acked = seen.acked.lock().unwrap_or_else(PoisonError::into_inner);
+            let outcomes = &outcomes[kind];
+            let effects = if kind == 0 { ledger.sets.effects() } else { ledger.adds.effects() };
+            let acked = outcomes.acked.lock().unwrap_or_else(PoisonError::into_inner);
             let is_lost = |number: &&u64| effects.get(**number as usize).is_none_or(|e| *e == 0);
             let lost = acked.iter().filter(is_lost).count();
-            let double = effects.iter().filter(|effect| **effect > 1).count();
-            is_sound &= lost == 0 && double == 0;
-            let [down, late] = [&seen.down, &seen.late].map(|count| count.load(Ordering::Relaxed));
-            let all = acked.len() as u64 + down + late;
-            let success = 100.0 * acked.len() as f64 / all as f64;
-            let p99 = seen.latencies.quantile_us(0.99);
-            if every_ms == 0 {
-                calm_p99[kind] = p99;
+            let duplicated = effects.iter().filter(|effect| **effect > 1).count();
+            is_consistent &= lost == 0 && duplicated == 0;
+            let [down, late] =
+                [&outcomes.down, &outcomes.late].map(|count| count.load(Ordering::Relaxed));
+            let total = acked.len() as u64 + down + late;
+            let success = 100.0 * acked.len() as f64 / total as f64;
+            let p99 = outcomes.latencies.quantile_us(0.99);
+            if interval_ms == 0 {
+                baseline_p99[kind] = p99;
             }
-            let p50 = seen.latencies.quantile_us(0.5);
-            let (max, ratio) = (seen.latencies.max_us(), p99 / calm_p99[kind]);
-            let (acks, again) = (acked.len(), retries(&metrics));
+            let p50 = outcomes.latencies.quantile_us(0.5);
+            let (max, ratio) = (outcomes.latencies.max_us(), p99 / baseline_p99[kind]);
+            let (acks, retry_count) = (acked.len(), retries(&metrics));
             writeln!(
                 out,
-                "{label:<8} {name:<10} {acks:>7} {lost:>4} {double:>6} {down:>5} {late:>4} \
-                 {success:>8.4}% {restarts:>8} {again:>7} {p50:>6.1} {p99:>6.1} {max:>6.0} \
+                "{label:<8} {name:<10} {acks:>7} {lost:>4} {duplicated:>6} {down:>5} {late:>4} \
+                 {success:>8.4}% {restarts:>8} {retry_count:>7} {p50:>6.1} {p99:>6.1} {max:>6.0} \
                  {ratio:>5.2}"
             )?;
         }
     }
-    Ok(is_sound)
+    Ok(is_consistent)
 }
 
 fn main() -> io::Result<ExitCode> {
-    let has = |flag: &str| std::env::args().any(|argument| argument == flag);
-    let is_short = has("--test") || !has("--bench");
-    let is_long = has("--long");
-    let usual = std::panic::take_hook();
+    let has_flag = |flag: &str| std::env::args().any(|argument| argument == flag);
+    let is_short = has_flag("--test") || !has_flag("--bench");
+    let is_long = has_flag("--long");
+    let default_hook = std::panic::take_hook();
     // Injected panics are expected; a backtrace for each would bury the results.
     std::panic::set_hook(Box::new(move |panic| {
         if panic.payload_as_str().is_none_or(|text| !text.starts_with("chaos")) {
-            usual(panic);
+            default_hook(panic);
         }
     }));
     let runtime = Runtime::new()?;
     // Run on the actors' runtime, as the node's own callers do, not on a separate thread.
-    let is_sound =
+    let is_consistent =
         runtime.block_on(runtime.spawn(run(is_short, is_long))).map_err(io::Error::other)??;
-    Ok(if is_sound { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_consistent { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 async fn run(is_short: bool, is_long: bool) -> io::Result<bool> {
     let mut out = io::stdout();
-    let time = Duration::from_millis(if is_short { 100 } else { 5000 });
+    let duration = Duration::from_millis(if is_short { 100 } else { 5000 });
     // `--long` skips the failure benchmark.
-    let is_sound = is_long || failures(&mut out, time).await?;
-    overload::overload(&mut out, is_short, is_long).await?;
-    Ok(is_sound)
+    let is_consistent = is_long || bench_failures(&mut out, duration).await?;
+    overload::bench_overload(&mut out, is_short, is_long).await?;
+    Ok(is_consistent)
 }

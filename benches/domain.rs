@@ -22,14 +22,14 @@ mod gates;
 mod text;
 
 /// Items per batch message to an actor.
-const BATCH: usize = 64;
+const BATCH_SIZE: usize = 64;
 
 /// Number and length of the measurement rounds.
 #[derive(Clone, Copy)]
 struct BenchLength {
     rounds: usize,
     /// Measurement time per variant and round.
-    turn: Duration,
+    sample_time: Duration,
 }
 
 /// Runs an operation at least the given number of times and returns the actual count.
@@ -39,7 +39,7 @@ type Run = Box<dyn FnMut(u64) -> u64>;
 struct BenchVariant {
     name: &'static str,
     run: Run,
-    times: u64,
+    iterations: u64,
     wall_s: Vec<f64>,
     cpu_s: Vec<f64>,
 }
@@ -47,79 +47,114 @@ struct BenchVariant {
 /// An operation and its variants; the first variant is the baseline for the others.
 struct Operation {
     name: &'static str,
-    ways: Vec<BenchVariant>,
+    variants: Vec<BenchVariant>,
 }
 
 /// Required throughput, in operations per second of CPU time.
 struct Goal {
     operation: &'static str,
-    way: &'static str,
-    least: MinRate,
+    variant: &'static str,
+    min_rate: MinRate,
 }
 
 enum MinRate {
     PerSecond(f64),
     /// Fraction of another variant's rate.
-    Of(&'static str, f64),
+    RelativeTo(&'static str, f64),
 }
 
-const ONE: &str = "domain";
-const BATCHES: &str = "actor, batches of 64";
+const DIRECT: &str = "domain";
+const BATCHED: &str = "actor, batches of 64";
 
 const GOALS: [Goal; 16] = [
-    Goal { operation: crypto::SIGN, way: ONE, least: MinRate::Of(crypto::SIGN_LIMIT, 0.95) },
-    Goal { operation: crypto::SIGN, way: ONE, least: MinRate::PerSecond(46e3) },
-    Goal { operation: crypto::VERIFY, way: ONE, least: MinRate::PerSecond(42e3) },
-    Goal { operation: crypto::VERIFY, way: ONE, least: MinRate::Of(crypto::VERIFY_LIMIT, 0.95) },
-    Goal { operation: crypto::VERIFY, way: BATCHES, least: MinRate::PerSecond(0.9 * 42e3) },
-    Goal { operation: crypto::VERIFY, way: BATCHES, least: MinRate::Of(ONE, 0.9) },
-    Goal { operation: crypto::DIGEST, way: ONE, least: MinRate::PerSecond(9e6) },
-    Goal { operation: crypto::DIGEST, way: ONE, least: MinRate::Of(crypto::DIGEST_LIMIT, 0.95) },
-    Goal { operation: envelopes::CREATE, way: ONE, least: MinRate::PerSecond(47e3) },
-    Goal { operation: envelopes::BOTH, way: ONE, least: MinRate::PerSecond(28e3) },
-    Goal { operation: envelopes::BOTH, way: ONE, least: MinRate::PerSecond(15.7e3) },
-    Goal { operation: text::PARSE, way: ONE, least: MinRate::Of(text::PARSE_LIMIT, 0.95) },
-    Goal { operation: text::CANONICAL, way: ONE, least: MinRate::Of(text::CANONICAL_LIMIT, 0.95) },
-    Goal { operation: gates::CHAIN, way: ONE, least: MinRate::PerSecond(10e6) },
-    Goal { operation: gates::CHAIN, way: ONE, least: MinRate::PerSecond(2.8e6) },
-    Goal { operation: gates::CHAIN, way: BATCHES, least: MinRate::Of(ONE, 0.9) },
+    Goal {
+        operation: crypto::SIGN,
+        variant: DIRECT,
+        min_rate: MinRate::RelativeTo(crypto::SIGN_BASELINE, 0.95),
+    },
+    Goal { operation: crypto::SIGN, variant: DIRECT, min_rate: MinRate::PerSecond(46e3) },
+    Goal { operation: crypto::VERIFY, variant: DIRECT, min_rate: MinRate::PerSecond(42e3) },
+    Goal {
+        operation: crypto::VERIFY,
+        variant: DIRECT,
+        min_rate: MinRate::RelativeTo(crypto::VERIFY_BASELINE, 0.95),
+    },
+    Goal { operation: crypto::VERIFY, variant: BATCHED, min_rate: MinRate::PerSecond(0.9 * 42e3) },
+    Goal {
+        operation: crypto::VERIFY,
+        variant: BATCHED,
+        min_rate: MinRate::RelativeTo(DIRECT, 0.9),
+    },
+    Goal { operation: crypto::DIGEST, variant: DIRECT, min_rate: MinRate::PerSecond(9e6) },
+    Goal {
+        operation: crypto::DIGEST,
+        variant: DIRECT,
+        min_rate: MinRate::RelativeTo(crypto::DIGEST_BASELINE, 0.95),
+    },
+    Goal { operation: envelopes::CREATE, variant: DIRECT, min_rate: MinRate::PerSecond(47e3) },
+    Goal {
+        operation: envelopes::CREATE_AND_VERIFY,
+        variant: DIRECT,
+        min_rate: MinRate::PerSecond(28e3),
+    },
+    Goal {
+        operation: envelopes::CREATE_AND_VERIFY,
+        variant: DIRECT,
+        min_rate: MinRate::PerSecond(15.7e3),
+    },
+    Goal {
+        operation: text::PARSE,
+        variant: DIRECT,
+        min_rate: MinRate::RelativeTo(text::PARSE_BASELINE, 0.95),
+    },
+    Goal {
+        operation: text::CANONICAL,
+        variant: DIRECT,
+        min_rate: MinRate::RelativeTo(text::CANONICAL_BASELINE, 0.95),
+    },
+    Goal { operation: gates::CHAIN, variant: DIRECT, min_rate: MinRate::PerSecond(10e6) },
+    Goal { operation: gates::CHAIN, variant: DIRECT, min_rate: MinRate::PerSecond(2.8e6) },
+    Goal { operation: gates::CHAIN, variant: BATCHED, min_rate: MinRate::RelativeTo(DIRECT, 0.9) },
 ];
 
 impl BenchVariant {
     fn new(name: &'static str, run: impl FnMut(u64) -> u64 + 'static) -> Self {
         let run = Box::new(run);
-        Self { name, run, times: 1, wall_s: Vec::new(), cpu_s: Vec::new() }
+        Self { name, run, iterations: 1, wall_s: Vec::new(), cpu_s: Vec::new() }
     }
 
-    /// Calls `once` repeatedly on this thread.
-    fn direct<T>(name: &'static str, mut once: impl FnMut() -> T + 'static) -> Self {
-        Self::new(name, move |times| {
-            for _ in 0..times {
-                std::hint::black_box(once());
+    /// Calls `operation` repeatedly on this thread.
+    fn direct<T>(name: &'static str, mut operation: impl FnMut() -> T + 'static) -> Self {
+        Self::new(name, move |iterations| {
+            for _ in 0..iterations {
+                std::hint::black_box(operation());
             }
-            times
+            iterations
         })
     }
 
-    /// Calls `once` on two threads; the rate is that of both together.
-    fn two_threads<T>(name: &'static str, once: impl Fn() -> T + Clone + Send + 'static) -> Self {
-        Self::new(name, move |times| {
-            let each = times.div_ceil(2);
+    /// Calls `operation` on two threads; the rate is that of both together.
+    fn two_threads<T>(
+        name: &'static str,
+        operation: impl Fn() -> T + Clone + Send + 'static,
+    ) -> Self {
+        Self::new(name, move |iterations| {
+            let per_worker = iterations.div_ceil(2);
             let threads = [(), ()].map(|()| {
-                let once = once.clone();
+                let operation = operation.clone();
                 std::thread::spawn(move || {
-                    for _ in 0..each {
-                        std::hint::black_box(once());
+                    for _ in 0..per_worker {
+                        std::hint::black_box(operation());
                     }
                 })
             });
             threads.into_iter().for_each(|thread| thread.join().expect("no operation panics"));
-            2 * each
+            2 * per_worker
         })
     }
 
     /// Awaits `call`, which performs `items` operations, repeatedly in each of `callers` tasks.
-    fn called<F>(
+    fn concurrent<F>(
         name: &'static str,
         runtime: &'static Runtime,
         (callers, items): (u64, u64),
@@ -128,13 +163,13 @@ impl BenchVariant {
     where
         F: Future<Output = ()> + Send,
     {
-        Self::new(name, move |times| {
-            let each = times.div_ceil(callers * items);
+        Self::new(name, move |iterations| {
+            let per_worker = iterations.div_ceil(callers * items);
             let tasks: Vec<_> = (0..callers)
                 .map(|_| {
                     let call = call.clone();
                     runtime.spawn(async move {
-                        for _ in 0..each {
+                        for _ in 0..per_worker {
                             call().await;
                         }
                     })
@@ -143,31 +178,31 @@ impl BenchVariant {
             for task in tasks {
                 runtime.block_on(task).expect("no call fails");
             }
-            each * callers * items
+            per_worker * callers * items
         })
     }
 
-    /// Calibrates how many iterations fit into `turn`. Uses CPU time, which background load does not affect.
-    fn settle(&mut self, turn: Duration) {
+    /// Calibrates how many iterations fit into `sample_time`. Uses CPU time, which background load does not affect.
+    fn calibrate(&mut self, sample_time: Duration) {
         loop {
-            let began = ProcessTime::now();
-            let done = (self.run)(self.times);
-            let took = began.elapsed();
-            if took * 4 >= turn {
-                let fitting = done as f64 * turn.as_secs_f64() / took.as_secs_f64();
-                self.times = (fitting as u64).max(1);
+            let started_at = ProcessTime::now();
+            let done = (self.run)(self.iterations);
+            let elapsed = started_at.elapsed();
+            if elapsed * 4 >= sample_time {
+                let estimate = done as f64 * sample_time.as_secs_f64() / elapsed.as_secs_f64();
+                self.iterations = (estimate as u64).max(1);
                 return;
             }
-            self.times *= 2;
+            self.iterations *= 2;
         }
     }
 
     fn measure(&mut self) {
         // CPU time of the whole process: while one thread works, the others sleep.
-        let (began, cpu_began) = (Instant::now(), ProcessTime::now());
-        let done = (self.run)(self.times) as f64;
-        self.cpu_s.push(cpu_began.elapsed().as_secs_f64() / done);
-        self.wall_s.push(began.elapsed().as_secs_f64() / done);
+        let (started_at, cpu_started_at) = (Instant::now(), ProcessTime::now());
+        let done = (self.run)(self.iterations) as f64;
+        self.cpu_s.push(cpu_started_at.elapsed().as_secs_f64() / done);
+        self.wall_s.push(started_at.elapsed().as_secs_f64() / done);
     }
 }
 
@@ -177,7 +212,7 @@ fn median(samples: &[f64]) -> f64 {
     sorted.get(sorted.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-fn rate(per_second: f64) -> String {
+fn format_rate(per_second: f64) -> String {
     if per_second >= 1e6 {
         format!("{:.2} M/s", per_second / 1e6)
     } else {
@@ -186,36 +221,39 @@ fn rate(per_second: f64) -> String {
 }
 
 fn report(out: &mut impl Write, operations: &[Operation]) -> io::Result<()> {
-    let title = "a CPU second";
-    writeln!(out, "{:<66} {:>11} {title:>13} {:>6}", "operation, way", "by clock", "ratio")?;
-    for Operation { name, ways } in operations {
-        let limit = ways.first().map_or(f64::NAN, |way| median(&way.cpu_s));
-        for way in ways {
-            let (wall, cpu) = (1.0 / median(&way.wall_s), 1.0 / median(&way.cpu_s));
-            let (wall, per_cpu, ratio) = (rate(wall), rate(cpu), limit * cpu);
-            let name = format!("{name}: {}", way.name);
+    let title = "CPU time";
+    writeln!(out, "{:<66} {:>11} {title:>13} {:>6}", "operation, variant", "wall clock", "ratio")?;
+    for Operation { name, variants } in operations {
+        let baseline = variants.first().map_or(f64::NAN, |variant| median(&variant.cpu_s));
+        for variant in variants {
+            let (wall, cpu) = (1.0 / median(&variant.wall_s), 1.0 / median(&variant.cpu_s));
+            let (wall, per_cpu, ratio) = (format_rate(wall), format_rate(cpu), baseline * cpu);
+            let name = format!("{name}: {}", variant.name);
             writeln!(out, "{name:<66} {wall:>11} {per_cpu:>13} {ratio:>6.2}")?;
         }
     }
     writeln!(out, "\ngoals, by processor time")?;
-    for Goal { operation, way, least } in &GOALS {
-        let ways =
-            operations.iter().find(|other| other.name == *operation).map(|found| &found.ways);
+    for Goal { operation, variant, min_rate } in &GOALS {
+        let variants =
+            operations.iter().find(|other| other.name == *operation).map(|found| &found.variants);
         let per_cpu = |name: &str| {
-            let found = ways.and_then(|ways| ways.iter().find(|way| way.name == name));
-            found.map_or(f64::NAN, |way| 1.0 / median(&way.cpu_s))
+            let found =
+                variants.and_then(|variants| variants.iter().find(|variant| variant.name == name));
+            found.map_or(f64::NAN, |variant| 1.0 / median(&variant.cpu_s))
         };
-        let found = per_cpu(way);
-        let (seen, goal, is_met) = match least {
-            MinRate::PerSecond(goal) => (rate(found), rate(*goal), found >= *goal),
-            MinRate::Of(limit, goal) => {
-                let ratio = found / per_cpu(limit);
-                (format!("{ratio:.2}"), format!("{goal:.2} of {limit}"), ratio >= *goal)
+        let actual_rate = per_cpu(variant);
+        let (measured, goal, is_met) = match min_rate {
+            MinRate::PerSecond(goal) => {
+                (format_rate(actual_rate), format_rate(*goal), actual_rate >= *goal)
+            }
+            MinRate::RelativeTo(baseline, goal) => {
+                let ratio = actual_rate / per_cpu(baseline);
+                (format!("{ratio:.2}"), format!("{goal:.2} of {baseline}"), ratio >= *goal)
             }
         };
         let verdict = if is_met { "met" } else { "MISSED" };
-        let name = format!("{operation}: {way}");
-        writeln!(out, "{name:<56} {seen:>10}, at least {goal:<40} {verdict}")?;
+        let name = format!("{operation}: {variant}");
+        writeln!(out, "{name:<56} {measured:>10}, at least {goal:<40} {verdict}")?;
     }
     Ok(())
 }
@@ -230,29 +268,29 @@ fn config(data_dir: &std::path::Path) -> Config {
 }
 
 fn main() -> io::Result<()> {
-    let has = |flag: &str| std::env::args().any(|argument| argument == flag);
-    let is_short = has("--test") || !has("--bench");
-    let extent = if is_short {
-        BenchLength { rounds: 1, turn: Duration::from_micros(100) }
+    let has_flag = |flag: &str| std::env::args().any(|argument| argument == flag);
+    let is_short = has_flag("--test") || !has_flag("--bench");
+    let length = if is_short {
+        BenchLength { rounds: 1, sample_time: Duration::from_micros(100) }
     } else {
-        BenchLength { rounds: 31, turn: Duration::from_millis(20) }
+        BenchLength { rounds: 31, sample_time: Duration::from_millis(20) }
     };
-    let folder = tempfile::tempdir()?;
+    let dir = tempfile::tempdir()?;
     // Leaked, so that the variants can borrow it for `'static`.
     let runtime: &'static Runtime = Box::leak(Box::new(Runtime::new()?));
-    let node = runtime.block_on(node::start(config(folder.path()))).map_err(io::Error::other)?;
+    let node = runtime.block_on(node::start(config(dir.path()))).map_err(io::Error::other)?;
     let handles = node.handles();
     let mut operations = crypto::operations(runtime, &handles.identity);
     operations.extend(envelopes::operations(runtime, &handles.envelope));
     operations.extend(text::operations());
     operations.push(gates::operation(runtime, &handles.gate_chain));
-    for way in operations.iter_mut().flat_map(|operation| &mut operation.ways) {
-        way.settle(extent.turn);
+    for variant in operations.iter_mut().flat_map(|operation| &mut operation.variants) {
+        variant.calibrate(length.sample_time);
     }
-    for _ in 0..extent.rounds {
+    for _ in 0..length.rounds {
         operations
             .iter_mut()
-            .flat_map(|operation| &mut operation.ways)
+            .flat_map(|operation| &mut operation.variants)
             .for_each(BenchVariant::measure);
     }
     runtime.block_on(node.shutdown());

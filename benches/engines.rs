@@ -49,66 +49,76 @@ enum BenchTarget {
 
 impl BenchTarget {
     /// Runs a completion; returns the text and the elapsed seconds.
-    async fn ask(&self, raw: RawInferenceRequest) -> Result<(String, f64), Failure> {
+    async fn complete(&self, raw: RawInferenceRequest) -> Result<(String, f64), Failure> {
         let request = raw.validate(&RequestLimits::default())?;
-        let began = Instant::now();
+        let started_at = Instant::now();
         let text = match self {
             Self::Direct(server) => generate_text(&**server, &request, Timestamp::now()).await?,
             Self::Node(node) => {
-                let until = Deadline::after(Duration::from_secs(600));
+                let deadline = Deadline::after(Duration::from_secs(600));
                 let (id, client) = ("bench".to_owned(), ClientIdentity::V4(1));
                 let inference = &node.handles().inference;
-                let answer = inference.generate(until, id, client, Box::new(request), None, None);
+                let answer =
+                    inference.generate(deadline, id, client, Box::new(request), None, None);
                 answer.await??.generated.text
             }
         };
-        Ok((text, began.elapsed().as_secs_f64()))
+        Ok((text, started_at.elapsed().as_secs_f64()))
     }
 
     /// Measures the total tokens per second of `callers` concurrent callers. Each text is new, so that speculative
     /// decoding cannot help.
     async fn measure(&self, callers: usize, round: usize) -> Result<f64, Failure> {
-        let ask = |caller: usize| {
+        let complete = |caller: usize| {
             let prompt = format!("In the year 1{callers}{round}{caller} there was a miller who");
-            self.ask(RawInferenceRequest { temperature: Some(0.7), ..completion(prompt, TOKENS) })
+            self.complete(RawInferenceRequest {
+                temperature: Some(0.7),
+                ..completion(prompt, TOKENS)
+            })
         };
-        let began = Instant::now();
-        try_join_all((0..callers).map(ask)).await?;
-        Ok(callers as f64 * TOKENS as f64 / began.elapsed().as_secs_f64())
+        let started_at = Instant::now();
+        try_join_all((0..callers).map(complete)).await?;
+        Ok(callers as f64 * TOKENS as f64 / started_at.elapsed().as_secs_f64())
     }
 }
 
 fn completion(prompt: String, tokens: i64) -> RawInferenceRequest {
-    let (form, max_tokens, temperature) =
+    let (kind, max_tokens, temperature) =
         (InferenceRequestKind::Completion, Some(tokens), Some(0.0));
-    RawInferenceRequest { prompt, form, max_tokens, temperature, ..RawInferenceRequest::default() }
+    RawInferenceRequest { prompt, kind, max_tokens, temperature, ..RawInferenceRequest::default() }
 }
 
 /// Measures an agent workload: rewriting a file with one change, where the node's engine uses speculative decoding,
 /// followed by another turn of the conversation.
-async fn agent(direct: &BenchTarget, node: &BenchTarget) -> Result<(), Failure> {
+async fn bench_agent_workload(direct: &BenchTarget, node: &BenchTarget) -> Result<(), Failure> {
     let prompt = code_edit_benchmark_prompt(0..FUNCTIONS);
     let rewrite =
         || RawInferenceRequest { stop: vec!["# ".to_owned()], ..completion(prompt.clone(), 1500) };
-    let ((theirs, slow), (ours, fast)) = (direct.ask(rewrite()).await?, node.ask(rewrite()).await?);
-    let (lines, same) = (ours.lines().count(), if ours == theirs { "the same" } else { "another" });
+    let ((direct_text, direct_s), (node_text, node_s)) =
+        (direct.complete(rewrite()).await?, node.complete(rewrite()).await?);
+    let (lines, comparison) = (
+        node_text.lines().count(),
+        if node_text == direct_text { "the same" } else { "different" },
+    );
     let mut out = std::io::stdout();
     writeln!(
         out,
-        "\n{lines} lines rewritten, {same} text: llama-server {slow:.1} s, node {fast:.1} s, ratio {:.2}",
-        slow / fast
+        "\n{lines} lines rewritten, {comparison} text: llama-server {direct_s:.1} s, node {node_s:.1} s, ratio {:.2}",
+        direct_s / node_s
     )?;
-    let (_, next) = node.ask(completion(format!("{prompt}{ours}# What changed?"), 1)).await?;
-    let (_, anew) = node.ask(completion(format!("Read this.\n{prompt}{ours}"), 1)).await?;
+    let (_, cached_s) =
+        node.complete(completion(format!("{prompt}{node_text}# What changed?"), 1)).await?;
+    let (_, uncached_s) =
+        node.complete(completion(format!("Read this.\n{prompt}{node_text}"), 1)).await?;
     writeln!(
         out,
-        "first token of the next turn {next:.2} s, read anew {anew:.1} s, ratio {:.3}",
-        next / anew
+        "first token of the next turn {cached_s:.2} s, without the prompt cache {uncached_s:.1} s, ratio {:.3}",
+        cached_s / uncached_s
     )?;
     Ok(())
 }
 
-async fn node(
+async fn start_node(
     model: &Path,
     engine: EngineSelection,
     data_dir: &Path,
@@ -122,20 +132,24 @@ async fn node(
 }
 
 /// Measures the latency of a one-token answer in milliseconds; `None` if the request was rejected.
-async fn short(client: &Client, url: &str, tools: &Value) -> Result<Option<f64>, Failure> {
+async fn one_token_latency_ms(
+    client: &Client,
+    url: &str,
+    tools: &Value,
+) -> Result<Option<f64>, Failure> {
     let messages = json!([{ "role": "user", "content": "What is the capital of France?" }]);
     let body = json!({ "messages": messages, "tools": tools, "max_tokens": 1, "temperature": 0 });
     let request = client.post(format!("{url}/v1/chat/completions")).bearer_auth("bench");
     let request = request.header("content-type", "application/json").body(body.to_string());
-    let began = Instant::now();
-    let answer = request.send().await?;
-    let is_answered = answer.status().is_success();
-    answer.bytes().await?;
-    Ok(is_answered.then(|| began.elapsed().as_secs_f64() * 1e3))
+    let started_at = Instant::now();
+    let response = request.send().await?;
+    let is_success = response.status().is_success();
+    response.bytes().await?;
+    Ok(is_success.then(|| started_at.elapsed().as_secs_f64() * 1e3))
 }
 
 /// Measures the latency that a node adds to a short answer from llama.cpp's server.
-async fn overhead(model: &Path, program: &Path, data_dir: &Path) -> Result<(), Failure> {
+async fn bench_overhead(model: &Path, program: &Path, data_dir: &Path) -> Result<(), Failure> {
     let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port().to_string();
     let mut server = Command::new(program);
     server.arg("--model").arg(model).args(["--host", "127.0.0.1", "--port", &port]);
@@ -151,7 +165,7 @@ async fn overhead(model: &Path, program: &Path, data_dir: &Path) -> Result<(), F
     let urls = [format!("http://127.0.0.1:{port}"), format!("http://{}", node.address())];
     let client = Client::builder().no_proxy().build()?;
     for url in &urls {
-        while !matches!(short(&client, url, &json!([])).await, Ok(Some(_))) {
+        while !matches!(one_token_latency_ms(&client, url, &json!([])).await, Ok(Some(_))) {
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
     }
@@ -171,11 +185,11 @@ async fn overhead(model: &Path, program: &Path, data_dir: &Path) -> Result<(), F
         let mut times = [Vec::new(), Vec::new()];
         for _ in 0..SHORT_ROUNDS {
             for (url, times) in urls.iter().zip(&mut times) {
-                times.extend(short(&client, url, &tools).await?);
+                times.extend(one_token_latency_ms(&client, url, &tools).await?);
             }
         }
         if times.iter().any(Vec::is_empty) {
-            writeln!(out, "{name:<12} this model was not taught to call tools")?;
+            writeln!(out, "{name:<12} this model does not support tool calls")?;
             continue;
         }
         let [direct, node] = times.map(|mut times| median(&mut times));
@@ -198,31 +212,31 @@ async fn run(model: PathBuf, program: PathBuf) -> Result<(), Failure> {
         parallel: 4,
         ..LlamaServerSettings::default()
     };
-    let ways = [
+    let targets = [
         ("llama-server", BenchTarget::Direct(LlamaServer::start(&model, &settings).await?.into())),
-        ("node, llama-server", node(&model, EngineSelection::LlamaServer, dir.path()).await?),
-        ("node, built-in", node(&model, EngineSelection::BuiltIn, dir.path()).await?),
+        ("node, llama-server", start_node(&model, EngineSelection::LlamaServer, dir.path()).await?),
+        ("node, built-in", start_node(&model, EngineSelection::BuiltIn, dir.path()).await?),
     ];
-    for (_, way) in &ways {
-        way.measure(1, ROUNDS).await?;
+    for (_, target) in &targets {
+        target.measure(1, ROUNDS).await?;
     }
     let mut out = std::io::stdout();
-    writeln!(out, "{:<20} {:>8} {:>14} {:>8}", "asked", "callers", "tokens/s", "ratio")?;
+    writeln!(out, "{:<20} {:>8} {:>14} {:>8}", "target", "callers", "tokens/s", "ratio")?;
     for callers in CALLERS {
-        let mut found = vec![Vec::new(); ways.len()];
+        let mut samples = vec![Vec::new(); targets.len()];
         for round in 0..ROUNDS {
-            for ((_, way), rates) in ways.iter().zip(&mut found) {
-                rates.push(way.measure(callers, round).await?);
+            for ((_, target), rates) in targets.iter().zip(&mut samples) {
+                rates.push(target.measure(callers, round).await?);
             }
         }
-        let medians: Vec<f64> = found.iter_mut().map(|rates| median(rates)).collect();
-        for ((name, _), rate) in ways.iter().zip(&medians) {
+        let medians: Vec<f64> = samples.iter_mut().map(|rates| median(rates)).collect();
+        for ((name, _), rate) in targets.iter().zip(&medians) {
             writeln!(out, "{name:<20} {callers:>8} {rate:>14.1} {:>8.2}", rate / medians[0])?;
         }
     }
-    agent(&ways[0].1, &ways[1].1).await?;
-    drop(ways);
-    overhead(&model, &program, dir.path()).await
+    bench_agent_workload(&targets[0].1, &targets[1].1).await?;
+    drop(targets);
+    bench_overhead(&model, &program, dir.path()).await
 }
 
 fn main() -> Result<(), Failure> {

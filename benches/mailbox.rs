@@ -23,7 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 mod ratios;
 
 const CALLERS: u64 = 64;
-const BATCH: u64 = 64;
+const BATCH_SIZE: u64 = 64;
 
 /// Workload per message.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -47,7 +47,7 @@ impl Worker {
         Self { work, key: Arc::new(SigningKey::from_bytes(&[7; 32])) }
     }
 
-    fn once(&self, input: u64) -> u64 {
+    fn process(&self, input: u64) -> u64 {
         match self.work {
             Work::Idle => input,
             Work::Gate => (0..300).fold(black_box(input) | 1, |x, _| {
@@ -74,7 +74,7 @@ enum WorkMsg {
         reply: Reply<u64>,
     },
     /// Like `One`, but runs on any free core.
-    Spread {
+    Spawned {
         input: u64,
         reply: Reply<u64>,
     },
@@ -85,7 +85,7 @@ impl ActorMessage for WorkMsg {
         match self {
             Self::One { .. } => "one",
             Self::Many { .. } => "many",
-            Self::Spread { .. } => "spread",
+            Self::Spawned { .. } => "spread",
         }
     }
 
@@ -95,7 +95,7 @@ impl ActorMessage for WorkMsg {
 
     fn is_abandoned(&self) -> bool {
         match self {
-            Self::One { reply, .. } | Self::Many { reply, .. } | Self::Spread { reply, .. } => {
+            Self::One { reply, .. } | Self::Many { reply, .. } | Self::Spawned { reply, .. } => {
                 reply.is_closed()
             }
         }
@@ -114,17 +114,17 @@ impl Actor for Worker {
     async fn handle(
         &self,
         message: WorkMsg,
-        turn: ActorMessageContext,
+        context: ActorMessageContext,
         (): &mut (),
     ) -> Result<(), ActorError> {
         match message {
-            WorkMsg::One { input, reply } => reply.send(self.once(input)),
+            WorkMsg::One { input, reply } => reply.send(self.process(input)),
             WorkMsg::Many { inputs, reply } => {
-                reply.send(inputs.into_iter().fold(0, |sum, input| sum ^ self.once(input)));
+                reply.send(inputs.into_iter().fold(0, |sum, input| sum ^ self.process(input)));
             }
-            WorkMsg::Spread { input, reply } => {
+            WorkMsg::Spawned { input, reply } => {
                 let worker = self.clone();
-                turn.spawn(async move { reply.send(worker.once(input)) });
+                context.spawn(async move { reply.send(worker.process(input)) });
             }
         }
         Ok(())
@@ -133,9 +133,9 @@ impl Actor for Worker {
 
 /// The same worker as a plain ractor actor.
 #[derive(Debug)]
-struct Plain(Worker);
+struct PlainRactorWorker(Worker);
 
-impl ractor::Actor for Plain {
+impl ractor::Actor for PlainRactorWorker {
     type Msg = (u64, ractor::RpcReplyPort<u64>);
     type State = ();
     type Arguments = ();
@@ -154,7 +154,7 @@ impl ractor::Actor for Plain {
         (input, reply): Self::Msg,
         (): &mut (),
     ) -> Result<(), ractor::ActorProcessingErr> {
-        let _ = reply.send(self.0.once(input));
+        let _ = reply.send(self.0.process(input));
         Ok(())
     }
 }
@@ -162,43 +162,44 @@ impl ractor::Actor for Plain {
 fn settings() -> SupervisorSettings {
     let metrics = Metrics::new();
     SupervisorSettings {
-        rules: SupervisorRestartPolicy {
+        restart_policy: SupervisorRestartPolicy {
             intensity: RestartIntensity { restarts_max: u32::MAX, window: Duration::from_secs(1) },
             backoff: Backoff {
-                first: Duration::ZERO,
-                longest: Duration::ZERO,
-                stable: Duration::ZERO,
+                initial_delay: Duration::ZERO,
+                delay_max: Duration::ZERO,
+                stable_uptime: Duration::ZERO,
             },
-            retry: Duration::from_secs(1),
+            retry_interval: Duration::from_secs(1),
         },
-        watch: LivenessSettings {
-            heartbeat: Duration::from_secs(1),
-            frozen: Duration::from_secs(2),
-            start: Duration::from_secs(1),
+        liveness: LivenessSettings {
+            heartbeat_interval: Duration::from_secs(1),
+            heartbeat_timeout: Duration::from_secs(2),
+            start_timeout: Duration::from_secs(1),
         },
         events: EventBus::new(metrics.dropped_events_counter()),
         metrics,
     }
 }
 
-async fn supervised(work: Work) -> (RootSupervisor, Addr<WorkMsg>) {
+async fn start_supervised(work: Work) -> (RootSupervisor, Addr<WorkMsg>) {
     let settings = settings();
-    let rules = ChildRestartPolicy { is_critical: false, intensity: settings.rules.intensity };
-    let make = move || Worker::new(work);
+    let restart_policy =
+        ChildRestartPolicy { is_critical: false, intensity: settings.restart_policy.intensity };
+    let make_actor = move || Worker::new(work);
     let (spec, addr) = ChildSpec::for_actor(
         "worker",
-        rules,
+        restart_policy,
         Duration::from_secs(1),
         4096,
         &settings.metrics,
-        make,
+        make_actor,
     );
     let root =
         RootSupervisor::start(RootSupervisor::create_addr(&settings.metrics), settings, vec![spec]);
     (root.await.expect("a worker starts"), addr)
 }
 
-fn wait() -> Deadline {
+fn call_deadline() -> Deadline {
     Deadline::after(Duration::from_secs(30))
 }
 
@@ -208,13 +209,13 @@ where
     C: Fn(u64) -> F + Clone + Send + 'static,
     F: Future<Output = u64> + Send,
 {
-    let began = Instant::now();
-    let each = calls.div_ceil(callers);
+    let started_at = Instant::now();
+    let calls_per_caller = calls.div_ceil(callers);
     let tasks: Vec<_> = (0..callers)
         .map(|caller| {
             let call = call.clone();
             tokio::spawn(async move {
-                for number in 0..each {
+                for number in 0..calls_per_caller {
                     black_box(call(caller ^ number).await);
                 }
             })
@@ -223,14 +224,14 @@ where
     for task in tasks {
         task.await.expect("callers do not panic");
     }
-    began.elapsed()
+    started_at.elapsed()
 }
 
 type Group<'a> = BenchmarkGroup<'a, criterion::measurement::WallTime>;
 
 fn direct(group: &mut Group<'_>, work: Work) {
     let worker = Worker::new(work);
-    group.bench_function("direct", |b| b.iter(|| worker.once(black_box(1))));
+    group.bench_function("direct", |b| b.iter(|| worker.process(black_box(1))));
 }
 
 fn direct_on_all_cores(group: &mut Group<'_>, runtime: &Runtime, work: Work) {
@@ -241,7 +242,7 @@ fn direct_on_all_cores(group: &mut Group<'_>, runtime: &Runtime, work: Work) {
             timed(calls, CALLERS, move |input| {
                 let worker = worker.clone();
                 async move {
-                    let output = worker.once(input);
+                    let output = worker.process(input);
                     tokio::task::yield_now().await;
                     output
                 }
@@ -255,7 +256,7 @@ fn channels(group: &mut Group<'_>, runtime: &Runtime, work: Work) {
     let worker = Worker::new(work);
     runtime.spawn(async move {
         while let Some((input, reply)) = receiver.recv().await {
-            let _ = reply.send(worker.once(input));
+            let _ = reply.send(worker.process(input));
         }
     });
     group.bench_function("tokio mpsc + oneshot, 64 callers", |b| {
@@ -274,7 +275,7 @@ fn channels(group: &mut Group<'_>, runtime: &Runtime, work: Work) {
 }
 
 fn plain_ractor(group: &mut Group<'_>, runtime: &Runtime, work: Work) {
-    let spawned = ractor::Actor::spawn(None, Plain(Worker::new(work)), ());
+    let spawned = ractor::Actor::spawn(None, PlainRactorWorker(Worker::new(work)), ());
     let (actor, _) = runtime.block_on(spawned).expect("a plain actor starts");
     for (name, callers) in [("ractor call", 1), ("ractor call, 64 callers", CALLERS)] {
         group.bench_function(name, |b| {
@@ -283,8 +284,8 @@ fn plain_ractor(group: &mut Group<'_>, runtime: &Runtime, work: Work) {
                 timed(calls, callers, move |input| {
                     let actor = actor.clone();
                     async move {
-                        let limit = Some(Duration::from_secs(30));
-                        match actor.call(|reply| (input, reply), limit).await {
+                        let timeout = Some(Duration::from_secs(30));
+                        match actor.call(|reply| (input, reply), timeout).await {
                             Ok(ractor::rpc::CallResult::Success(output)) => output,
                             _ => 0,
                         }
@@ -295,8 +296,8 @@ fn plain_ractor(group: &mut Group<'_>, runtime: &Runtime, work: Work) {
     }
 }
 
-fn addresses(group: &mut Group<'_>, runtime: &Runtime, work: Work) {
-    let (_root, addr) = runtime.block_on(supervised(work));
+fn addr_calls(group: &mut Group<'_>, runtime: &Runtime, work: Work) {
+    let (_root, addr) = runtime.block_on(start_supervised(work));
     for (name, callers) in [("Addr::call", 1), ("Addr::call, 64 callers", CALLERS)] {
         group.bench_function(name, |b| {
             b.to_async(runtime).iter_custom(|calls| {
@@ -304,21 +305,21 @@ fn addresses(group: &mut Group<'_>, runtime: &Runtime, work: Work) {
                 timed(calls, callers, move |input| {
                     let addr = addr.clone();
                     async move {
-                        let ask = |reply| WorkMsg::One { input, reply };
-                        addr.call(wait(), ask).await.unwrap_or_default()
+                        let make_message = |reply| WorkMsg::One { input, reply };
+                        addr.call(call_deadline(), make_message).await.unwrap_or_default()
                     }
                 })
             });
         });
     }
-    group.bench_function("Addr::call handed on, 64 callers", |b| {
+    group.bench_function("Addr::call spawned, 64 callers", |b| {
         b.to_async(runtime).iter_custom(|calls| {
             let addr = addr.clone();
             timed(calls, CALLERS, move |input| {
                 let addr = addr.clone();
                 async move {
-                    let ask = |reply| WorkMsg::Spread { input, reply };
-                    addr.call(wait(), ask).await.unwrap_or_default()
+                    let make_message = |reply| WorkMsg::Spawned { input, reply };
+                    addr.call(call_deadline(), make_message).await.unwrap_or_default()
                 }
             })
         });
@@ -326,12 +327,12 @@ fn addresses(group: &mut Group<'_>, runtime: &Runtime, work: Work) {
     group.bench_function("Addr::call in batches of 64, per item", |b| {
         b.to_async(runtime).iter_custom(|calls| {
             let addr = addr.clone();
-            timed(calls.div_ceil(BATCH), 1, move |input| {
+            timed(calls.div_ceil(BATCH_SIZE), 1, move |input| {
                 let addr = addr.clone();
                 async move {
-                    let inputs: Vec<_> = (input..input + BATCH).collect();
-                    let ask = |reply| WorkMsg::Many { inputs: inputs.clone(), reply };
-                    addr.call(wait(), ask).await.unwrap_or_default()
+                    let inputs: Vec<_> = (input..input + BATCH_SIZE).collect();
+                    let make_message = |reply| WorkMsg::Many { inputs: inputs.clone(), reply };
+                    addr.call(call_deadline(), make_message).await.unwrap_or_default()
                 }
             })
         });
@@ -347,7 +348,7 @@ fn messages(criterion: &mut Criterion) {
         direct_on_all_cores(&mut group, &runtime, work);
         channels(&mut group, &runtime, work);
         plain_ractor(&mut group, &runtime, work);
-        addresses(&mut group, &runtime, work);
+        addr_calls(&mut group, &runtime, work);
         group.finish();
     }
 }
@@ -355,7 +356,7 @@ fn messages(criterion: &mut Criterion) {
 /// Measures the time from fault injection to the first reply of the next incarnation.
 fn restarts(criterion: &mut Criterion) {
     let runtime = Runtime::new().expect("a runtime starts");
-    let (root, addr) = runtime.block_on(supervised(Work::Idle));
+    let (root, addr) = runtime.block_on(start_supervised(Work::Idle));
     let mut group = criterion.benchmark_group("restart to first answer");
     for fault in [
         InjectableFault::Panic,
@@ -366,13 +367,13 @@ fn restarts(criterion: &mut Criterion) {
         group.bench_function(fault.as_str(), |b| {
             b.to_async(&runtime).iter(|| async {
                 while !matches!(
-                    root.addr().inject_fault(wait(), "worker".into(), fault).await,
+                    root.addr().inject_fault(call_deadline(), "worker".into(), fault).await,
                     Ok(Ok(()))
                 ) {
                     tokio::task::yield_now().await;
                 }
-                let ask = |reply| WorkMsg::One { input: 1, reply };
-                addr.call(wait(), ask).await.unwrap_or_default()
+                let make_message = |reply| WorkMsg::One { input: 1, reply };
+                addr.call(call_deadline(), make_message).await.unwrap_or_default()
             });
         });
     }
@@ -380,7 +381,7 @@ fn restarts(criterion: &mut Criterion) {
 }
 
 /// Silences injected panics; a backtrace for each would bury the results.
-fn quiet(criterion: &mut Criterion) {
+fn restarts_without_panic_output(criterion: &mut Criterion) {
     std::panic::set_hook(Box::new(|_| {}));
     restarts(criterion);
 }
@@ -391,16 +392,16 @@ criterion_group!(
         .sample_size(20)
         .warm_up_time(Duration::from_millis(300))
         .measurement_time(Duration::from_millis(1500));
-    targets = messages, quiet
+    targets = messages, restarts_without_panic_output
 );
 
 /// `cargo bench --bench mailbox -- ratios` prints the ratios and nothing else.
 fn main() -> std::io::Result<()> {
-    let has = |word: &str| std::env::args().any(|argument| argument == word);
-    if has("--bench") && !has("--test") {
-        ratios::ratios(&mut std::io::stdout())?;
+    let has_arg = |word: &str| std::env::args().any(|argument| argument == word);
+    if has_arg("--bench") && !has_arg("--test") {
+        ratios::print_ratios(&mut std::io::stdout())?;
     }
-    if !has("ratios") {
+    if !has_arg("ratios") {
         benches();
         Criterion::default().configure_from_args().final_summary();
     }

@@ -20,101 +20,101 @@ use tokio::runtime::Runtime;
 
 const ROUNDS: usize = 100;
 
-/// Interval between two faults of a child, longer than `bizra_domain::restart::QUICK`.
-const REST: Duration = Duration::from_millis(115);
+/// Interval between two faults of a child, longer than `bizra_domain::restart::QUICK_EXIT_UPTIME`.
+const FAULT_INTERVAL: Duration = Duration::from_millis(115);
 
 const FAULTS: [InjectableFault; 4] =
     [InjectableFault::Panic, InjectableFault::Kill, InjectableFault::Error, InjectableFault::Stop];
 
 /// Measurements of one child.
-struct Child {
+struct ChildRecoveryStats {
     name: &'static str,
     /// Target for the median; set only for children that have no state to load.
     median_ms_max: Option<f64>,
-    undisturbed: Vec<Duration>,
-    answered: Vec<Duration>,
-    restarted: Vec<Duration>,
+    baseline_latencies: Vec<Duration>,
+    recovery_times: Vec<Duration>,
+    restart_times: Vec<Duration>,
     unanswered: usize,
-    refused: usize,
+    failed_injections: usize,
 }
 
-impl Child {
+impl ChildRecoveryStats {
     fn new(name: &'static str, is_stateless: bool) -> Self {
         Self {
             name,
             median_ms_max: is_stateless.then_some(1.0),
-            undisturbed: Vec::new(),
-            answered: Vec::new(),
-            restarted: Vec::new(),
+            baseline_latencies: Vec::new(),
+            recovery_times: Vec::new(),
+            restart_times: Vec::new(),
             unanswered: 0,
-            refused: 0,
+            failed_injections: 0,
         }
     }
 
     /// Sends the child a cheap request; returns false if it gets no reply. Backends have no address outside the
     /// supervision tree, so they are reached through the router, which waits for them.
-    async fn ask(&self, node: &Node) -> bool {
-        let (handles, wait) = (node.handles(), wait());
+    async fn probe(&self, node: &Node) -> bool {
+        let (handles, deadline) = (node.handles(), call_deadline());
         match self.name {
-            "identity" => handles.identity.active(wait).await.is_ok(),
-            "gate-chain" => handles.gate_chain.constitution(wait).await.is_ok(),
+            "identity" => handles.identity.active(deadline).await.is_ok(),
+            "gate-chain" => handles.gate_chain.constitution(deadline).await.is_ok(),
             "envelope" => {
-                matches!(handles.envelope.find(wait, EnvelopeId([0; 16])).await, Ok(Ok(None)))
+                matches!(handles.envelope.find(deadline, EnvelopeId([0; 16])).await, Ok(Ok(None)))
             }
             // A connection waits in the listen backlog until the actor accepts again.
-            "http" => health(node.address()).await.is_ok_and(|is_well| is_well),
+            "http" => check_health(node.address()).await.is_ok_and(|is_healthy| is_healthy),
             _ => {
-                let models = handles.inference.models(wait);
+                let models = handles.inference.models(deadline);
                 models.await.is_ok_and(|models| models.iter().any(|model| model.is_available))
             }
         }
     }
 
     /// Injects a fault and records the recovery times.
-    async fn fail(&mut self, node: &Node, fault: InjectableFault) {
+    async fn measure_recovery(&mut self, node: &Node, fault: InjectableFault) {
         let mut events = node.handles().events.subscribe(Topic::Actors);
         let name = self.name;
         if !matches!(
-            node.handles().supervisor.inject_fault(wait(), name.to_owned(), fault).await,
+            node.handles().supervisor.inject_fault(call_deadline(), name.to_owned(), fault).await,
             Ok(Ok(()))
         ) {
-            self.refused += 1;
+            self.failed_injections += 1;
             return;
         }
-        let began = Instant::now();
-        let answered = async { self.ask(node).await.then(|| began.elapsed()) };
-        let restarted = async {
-            while let Some(heard) = events.next().await {
-                if let EventOrLag::Event(TopicEvent { event: Event::Actor(event), .. }) = heard
+        let started_at = Instant::now();
+        let recovery_time = async { self.probe(node).await.then(|| started_at.elapsed()) };
+        let restart_time = async {
+            while let Some(item) = events.next().await {
+                if let EventOrLag::Event(TopicEvent { event: Event::Actor(event), .. }) = item
                     && event.change == ActorLifecycleChange::Restarted
                     && event.actor.as_str() == self.name
                 {
-                    return Some(began.elapsed());
+                    return Some(started_at.elapsed());
                 }
             }
             None
         };
-        let restarted = tokio::time::timeout(Duration::from_secs(10), restarted);
-        let (answered, restarted) = tokio::join!(answered, restarted);
-        self.unanswered += usize::from(answered.is_none());
-        self.answered.extend(answered);
-        self.restarted.extend(restarted.ok().flatten());
+        let restart_time = tokio::time::timeout(Duration::from_secs(10), restart_time);
+        let (recovery_time, restart_time) = tokio::join!(recovery_time, restart_time);
+        self.unanswered += usize::from(recovery_time.is_none());
+        self.recovery_times.extend(recovery_time);
+        self.restart_times.extend(restart_time.ok().flatten());
     }
 }
 
-fn wait() -> Deadline {
+fn call_deadline() -> Deadline {
     Deadline::after(Duration::from_secs(10))
 }
 
 /// Requests the health endpoint over a new connection; returns whether the node reports healthy.
-async fn health(address: SocketAddr) -> io::Result<bool> {
+async fn check_health(address: SocketAddr) -> io::Result<bool> {
     let mut stream = TcpStream::connect(address).await?;
     let request =
         format!("GET /api/v1/health HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
     stream.write_all(request.as_bytes()).await?;
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).await?;
-    Ok(answer.starts_with(b"HTTP/1.1 200 "))
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).await?;
+    Ok(response.starts_with(b"HTTP/1.1 200 "))
 }
 
 fn config(data_dir: &std::path::Path) -> Config {
@@ -129,37 +129,43 @@ fn config(data_dir: &std::path::Path) -> Config {
     config
 }
 
-/// Returns the `share` quantile of the samples, in milliseconds.
-fn quantile_ms(samples: &[Duration], share: f64) -> f64 {
+/// Returns the given quantile (0 to 1) of the samples, in milliseconds.
+fn quantile_ms(samples: &[Duration], quantile: f64) -> f64 {
     let mut sorted = samples.to_vec();
     sorted.sort_unstable();
-    let place = (sorted.len() as f64 * share).ceil() as usize;
-    sorted.get(place.saturating_sub(1)).map_or(f64::NAN, |time| time.as_secs_f64() * 1e3)
+    let rank = (sorted.len() as f64 * quantile).ceil() as usize;
+    sorted.get(rank.saturating_sub(1)).map_or(f64::NAN, |time| time.as_secs_f64() * 1e3)
 }
 
-fn report(out: &mut impl Write, children: &[Child], tree: &[ActorInfo]) -> io::Result<()> {
+fn report(
+    out: &mut impl Write,
+    children: &[ChildRecoveryStats],
+    tree: &[ActorInfo],
+) -> io::Result<()> {
     writeln!(out, "failure to first answer, in ms; goals: median < 1 if stateless, p99 < 10")?;
     writeln!(
         out,
         "child            faults undisturbed  median     p99     max restarted     p99 \
          restarts unanswered median    p99"
     )?;
-    let goal = |is_met: bool| if is_met { "met" } else { "MISSED" };
+    let verdict = |is_met: bool| if is_met { "met" } else { "MISSED" };
     for child in children {
-        let all = tree.iter().flat_map(|info| std::iter::once(info).chain(&info.children));
-        let restarts = all.filter(|info| info.name.as_str() == child.name).map(|i| i.restarts);
+        let actors = tree.iter().flat_map(|info| std::iter::once(info).chain(&info.children));
+        let restarts = actors.filter(|info| info.name.as_str() == child.name).map(|i| i.restarts);
         let restarts: u64 = restarts.sum();
-        let undisturbed = quantile_ms(&child.undisturbed, 0.5);
-        let [median, p99, max] = [0.5, 0.99, 1.0].map(|share| quantile_ms(&child.answered, share));
-        let [again, again_p99] = [0.5, 0.99].map(|share| quantile_ms(&child.restarted, share));
-        let (name, faults) = (child.name, child.answered.len());
-        let failed = child.unanswered + child.refused;
-        let is_quick = child.median_ms_max.map_or("-", |max| goal(median < max));
-        let is_even = goal(p99 < 10.0);
+        let baseline = quantile_ms(&child.baseline_latencies, 0.5);
+        let [median, p99, max] =
+            [0.5, 0.99, 1.0].map(|quantile| quantile_ms(&child.recovery_times, quantile));
+        let [restart_p50, restart_p99] =
+            [0.5, 0.99].map(|quantile| quantile_ms(&child.restart_times, quantile));
+        let (name, faults) = (child.name, child.recovery_times.len());
+        let failed = child.unanswered + child.failed_injections;
+        let median_verdict = child.median_ms_max.map_or("-", |max| verdict(median < max));
+        let p99_verdict = verdict(p99 < 10.0);
         writeln!(
             out,
-            "{name:<16} {faults:>6} {undisturbed:>11.3} {median:>7.3} {p99:>7.3} {max:>7.3} \
-             {again:>9.3} {again_p99:>7.3} {restarts:>8} {failed:>10} {is_quick:>6} {is_even:>6}"
+            "{name:<16} {faults:>6} {baseline:>11.3} {median:>7.3} {p99:>7.3} {max:>7.3} \
+             {restart_p50:>9.3} {restart_p99:>7.3} {restarts:>8} {failed:>10} {median_verdict:>6} {p99_verdict:>6}"
         )?;
     }
     // Per fault, because the code paths differ: a stop is graceful, and a panic unwinds.
@@ -171,9 +177,10 @@ fn report(out: &mut impl Write, children: &[Child], tree: &[ActorInfo]) -> io::R
     writeln!(out)?;
     for child in children {
         write!(out, "{:<17}", child.name)?;
-        for turn in 0..FAULTS.len() {
-            let of_fault = child.answered.iter().copied().skip(turn).step_by(FAULTS.len());
-            let times: Vec<_> = of_fault.collect();
+        for fault_index in 0..FAULTS.len() {
+            let samples =
+                child.recovery_times.iter().copied().skip(fault_index).step_by(FAULTS.len());
+            let times: Vec<_> = samples.collect();
             let (median, max) = (quantile_ms(&times, 0.5), quantile_ms(&times, 1.0));
             write!(out, " {median:>8.3} {max:>8.3}")?;
         }
@@ -183,50 +190,50 @@ fn report(out: &mut impl Write, children: &[Child], tree: &[ActorInfo]) -> io::R
 }
 
 async fn measure(mut out: impl Write + Send, rounds: usize) -> io::Result<()> {
-    let folder = tempfile::tempdir()?;
-    let node = node::start(config(folder.path())).await.map_err(io::Error::other)?;
+    let dir = tempfile::tempdir()?;
+    let node = node::start(config(dir.path())).await.map_err(io::Error::other)?;
     let mut children = vec![
-        Child::new("identity", false),
-        Child::new("gate-chain", true),
-        Child::new("envelope", false),
-        Child::new("edge", true),
-        Child::new("ollama", true),
-        Child::new("inference-router", true),
-        Child::new("inference", false),
-        Child::new("http", true),
+        ChildRecoveryStats::new("identity", false),
+        ChildRecoveryStats::new("gate-chain", true),
+        ChildRecoveryStats::new("envelope", false),
+        ChildRecoveryStats::new("edge", true),
+        ChildRecoveryStats::new("ollama", true),
+        ChildRecoveryStats::new("inference-router", true),
+        ChildRecoveryStats::new("inference", false),
+        ChildRecoveryStats::new("http", true),
     ];
     for child in &mut children {
         // The model loads in the background after startup and is not listed until then.
-        let given_up = Instant::now() + Duration::from_secs(10);
-        while !child.ask(&node).await && Instant::now() < given_up {
+        let deadline = Instant::now() + Duration::from_secs(10);
+        while !child.probe(&node).await && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
         for _ in 0..rounds {
-            let began = Instant::now();
-            if child.ask(&node).await {
-                child.undisturbed.push(began.elapsed());
+            let started_at = Instant::now();
+            if child.probe(&node).await {
+                child.baseline_latencies.push(started_at.elapsed());
             }
         }
     }
     for round in 0..rounds {
-        tokio::time::sleep(REST).await;
+        tokio::time::sleep(FAULT_INTERVAL).await;
         for child in &mut children {
-            child.fail(&node, FAULTS[round % FAULTS.len()]).await;
+            child.measure_recovery(&node, FAULTS[round % FAULTS.len()]).await;
         }
     }
-    let tree = node.handles().supervisor.tree(wait()).await.map_err(io::Error::other)?;
+    let tree = node.handles().supervisor.tree(call_deadline()).await.map_err(io::Error::other)?;
     node.shutdown().await;
     report(&mut out, &children, &tree)
 }
 
 fn main() -> io::Result<()> {
-    let has = |flag: &str| std::env::args().any(|argument| argument == flag);
-    let is_short = has("--test") || !has("--bench");
-    let usual = std::panic::take_hook();
+    let has_flag = |flag: &str| std::env::args().any(|argument| argument == flag);
+    let is_short = has_flag("--test") || !has_flag("--bench");
+    let default_hook = std::panic::take_hook();
     // Injected panics are expected; a backtrace for each would bury the results.
     std::panic::set_hook(Box::new(move |panic| {
         if panic.payload_as_str().is_none_or(|text| !text.starts_with("chaos")) {
-            usual(panic);
+            default_hook(panic);
         }
     }));
     let rounds = if is_short { 1 } else { ROUNDS };

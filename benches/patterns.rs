@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use bizra_domain::embedding::EmbedderId;
 use bizra_domain::embedding::ngram::NgramEmbedder;
-use bizra_domain::pattern::view::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
+use bizra_domain::pattern::snapshot::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
 use bizra_domain::pattern::{
-    BATCH_MAX, PatternDraft, PatternEmbedding, PatternId, PatternLimits, PatternSubmitterName,
-    PatternTags,
+    BATCH_MAX, PatternEmbedding, PatternId, PatternLimits, PatternSubmitterName, PatternTags,
+    StorePatternInput,
 };
 use bizra_domain::restart::{
     Backoff, ChildRestartPolicy, RestartIntensity, SupervisorRestartPolicy,
@@ -34,7 +34,7 @@ use tokio::runtime::Runtime;
 
 const DIMENSION: usize = 384;
 const CENTRES: u64 = 300;
-const NEAREST: usize = 10;
+const TOP_K: usize = 10;
 
 /// Seeded pseudo-random generator (SplitMix64).
 struct Random(u64);
@@ -49,14 +49,14 @@ impl Random {
     }
 
     /// Returns a uniform sample from -1 to 1.
-    fn number(&mut self) -> f64 {
+    fn uniform(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 52) as f64 - 1.0
     }
 
     /// Returns a vector near one of the cluster centres.
     fn vector(&mut self) -> Vec<f64> {
         let mut centre = Random(self.next() % CENTRES);
-        (0..DIMENSION).map(|_| centre.number() + self.number()).collect()
+        (0..DIMENSION).map(|_| centre.uniform() + self.uniform()).collect()
     }
 }
 
@@ -64,15 +64,16 @@ fn embedder() -> EmbedderId {
     EmbedderId { name: "bench".to_owned(), version: 1, dimension: DIMENSION }
 }
 
-fn position(random: &mut Random) -> PatternEmbedding {
-    PatternEmbedding::new(embedder(), &random.vector()).expect("numbers that are not zero")
+fn random_embedding(random: &mut Random) -> PatternEmbedding {
+    PatternEmbedding::new(embedder(), &random.vector()).expect("the vector is not zero")
 }
 
-fn lesson(random: &mut Random, number: usize) -> PatternDraft {
+fn random_draft(random: &mut Random, number: usize) -> StorePatternInput {
     let content = format!("pattern {number}: what is to be done in such a case");
-    let source = PatternSubmitterName::new("bench").expect("a name");
-    let position = Some(position(random));
-    PatternDraft::new(&content, PatternTags::default(), source, position).expect("a short content")
+    let source = PatternSubmitterName::new("bench").expect("the name is valid");
+    let embedding = Some(random_embedding(random));
+    StorePatternInput::new(&content, PatternTags::default(), source, embedding)
+        .expect("the content is within the limit")
 }
 
 /// Pattern memory actor with its store.
@@ -82,9 +83,9 @@ struct Memory {
     service: Arc<PatternService>,
 }
 
-async fn memory(store: &Arc<Store>) -> Memory {
+async fn start_memory(store: &Arc<Store>) -> Memory {
     let metrics = Metrics::new();
-    let bounds = PatternLimits {
+    let limits = PatternLimits {
         patterns_max: 1_000_000,
         source_patterns_max: 1_000_000,
         bytes_max: 1 << 40,
@@ -95,32 +96,42 @@ async fn memory(store: &Arc<Store>) -> Memory {
         store: Arc::clone(store),
         embedder: Arc::new(NgramEmbedder::default()),
         documents: Default::default(),
-        bounds,
-        computing_max: 2,
+        limits,
+        concurrency_max: 2,
         now_ms: clock::now_ms,
         events: events.clone(),
         meter: metrics.pattern_meter(),
     }));
     let memory = PatternMemoryActor {
         service: Arc::clone(&service),
-        // Nothing is elevated here.
+        // Unbound addresses suffice, because no pattern is proposed to consensus.
         identity: Addr::new("identity", 1, metrics.actor_call_meter("identity")),
         consensus: Addr::new("consensus", 1, metrics.actor_call_meter("consensus")),
         now_ms: clock::now_ms,
     };
     let intensity = RestartIntensity { restarts_max: 1, window: Duration::from_secs(10) };
-    let rules = ChildRestartPolicy { is_critical: false, intensity };
-    let make = move || memory.clone();
+    let restart_policy = ChildRestartPolicy { is_critical: false, intensity };
+    let make_actor = move || memory.clone();
     let second = Duration::from_secs(1);
-    let (child, addr) =
-        ChildSpec::for_actor(pattern_memory::NAME, rules, 5 * second, 256, &metrics, make);
+    let (child, addr) = ChildSpec::for_actor(
+        pattern_memory::NAME,
+        restart_policy,
+        5 * second,
+        256,
+        &metrics,
+        make_actor,
+    );
     let settings = SupervisorSettings {
-        rules: SupervisorRestartPolicy {
+        restart_policy: SupervisorRestartPolicy {
             intensity,
-            backoff: Backoff { first: second, longest: second, stable: second },
-            retry: second,
+            backoff: Backoff { initial_delay: second, delay_max: second, stable_uptime: second },
+            retry_interval: second,
         },
-        watch: LivenessSettings { heartbeat: second, frozen: 10 * second, start: 60 * second },
+        liveness: LivenessSettings {
+            heartbeat_interval: second,
+            heartbeat_timeout: 10 * second,
+            start_timeout: 60 * second,
+        },
         metrics: metrics.clone(),
         events,
     };
@@ -130,180 +141,190 @@ async fn memory(store: &Arc<Store>) -> Memory {
 }
 
 impl Memory {
-    async fn learn(&self, lessons: Vec<PatternDraft>) {
-        let wait = Deadline::after(Duration::from_secs(60));
-        let learned = self.addr.learn(wait, lessons).await.expect("an answer").expect("learned");
-        assert!(learned.iter().all(Result::is_ok), "something was refused");
+    async fn learn(&self, drafts: Vec<StorePatternInput>) {
+        let deadline = Deadline::after(Duration::from_secs(60));
+        let learned = self.addr.learn(deadline, drafts).await.expect("an answer").expect("learned");
+        assert!(learned.iter().all(Result::is_ok), "a pattern was rejected");
     }
 
-    async fn recall(&self, position: &PatternEmbedding) -> Vec<PatternMatch> {
-        let near = QueryTextOrEmbedding::Embedding(position.clone());
-        let query = RecallQuery::new(near, NEAREST, Some(-1.0), RecallFilter::default());
-        let query = Box::new(query.expect("numbers within their ranges"));
-        let wait = Deadline::after(Duration::from_secs(10));
-        self.addr.recall(wait, query).await.expect("an answer").expect("recalled")
+    async fn recall(&self, embedding: &PatternEmbedding) -> Vec<PatternMatch> {
+        let query_embedding = QueryTextOrEmbedding::Embedding(embedding.clone());
+        let query = RecallQuery::new(query_embedding, TOP_K, Some(-1.0), RecallFilter::default());
+        let query = Box::new(query.expect("the query is valid"));
+        let deadline = Deadline::after(Duration::from_secs(10));
+        self.addr.recall(deadline, query).await.expect("an answer").expect("recalled")
     }
 }
 
 /// Baseline: contiguous vectors with a brute-force scan.
 struct BruteForceIndex {
     ids: Vec<PatternId>,
-    numbers: Vec<f32>,
+    vectors: Vec<f32>,
 }
 
 impl BruteForceIndex {
-    fn nearest(&self, unit: &[f32]) -> Vec<PatternId> {
-        let mut best: Vec<(f32, PatternId)> = Vec::with_capacity(NEAREST + 1);
-        for (id, row) in self.ids.iter().zip(self.numbers.chunks_exact(DIMENSION)) {
+    fn nearest(&self, query: &[f32]) -> Vec<PatternId> {
+        let mut best: Vec<(f32, PatternId)> = Vec::with_capacity(TOP_K + 1);
+        for (id, row) in self.ids.iter().zip(self.vectors.chunks_exact(DIMENSION)) {
             let mut sums = [0.0_f32; 16];
-            for (row, unit) in row.chunks_exact(16).zip(unit.chunks_exact(16)) {
-                for ((sum, a), b) in sums.iter_mut().zip(row).zip(unit) {
+            for (row, query) in row.chunks_exact(16).zip(query.chunks_exact(16)) {
+                for ((sum, a), b) in sums.iter_mut().zip(row).zip(query) {
                     *sum += a * b;
                 }
             }
             let product: f32 = sums.iter().sum();
-            if best.len() < NEAREST || product > best[NEAREST - 1].0 {
-                let at = best.partition_point(|(other, _)| *other >= product);
-                best.insert(at, (product, *id));
-                best.truncate(NEAREST);
+            if best.len() < TOP_K || product > best[TOP_K - 1].0 {
+                let index = best.partition_point(|(other, _)| *other >= product);
+                best.insert(index, (product, *id));
+                best.truncate(TOP_K);
             }
         }
         best.into_iter().map(|(_, id)| id).collect()
     }
 }
 
-fn quantile_ms(samples: &mut [Duration], share: f64) -> f64 {
+fn quantile_ms(samples: &mut [Duration], quantile: f64) -> f64 {
     samples.sort_unstable();
-    let place = (samples.len() as f64 * share).ceil() as usize;
-    samples.get(place.saturating_sub(1)).map_or(f64::NAN, |time| time.as_secs_f64() * 1e3)
+    let rank = (samples.len() as f64 * quantile).ceil() as usize;
+    samples.get(rank.saturating_sub(1)).map_or(f64::NAN, |time| time.as_secs_f64() * 1e3)
 }
 
 /// Returns the resident memory of this process, in bytes.
-fn resident() -> u64 {
+fn resident_bytes() -> u64 {
     process::stats().resident_bytes.unwrap_or(0)
 }
 
-/// Runs all measurements for one size, leaving the store in `folder`.
-async fn measure(out: &mut impl Write, folder: &Path, size: usize, turns: usize) -> io::Result<()> {
-    let store = Arc::new(Store::open(folder, 0).map_err(io::Error::other)?);
+/// Runs all measurements for one size, leaving the store in `dir`.
+async fn measure(
+    out: &mut impl Write,
+    dir: &Path,
+    size: usize,
+    iterations: usize,
+) -> io::Result<()> {
+    let store = Arc::new(Store::open(dir, 0).map_err(io::Error::other)?);
     let mut random = Random(size as u64);
-    let before = resident();
-    let filled = memory(&store).await;
+    let rss_before = resident_bytes();
+    let memory = start_memory(&store).await;
 
     // Learn in batches from empty; the last tenth measures the rate at full size.
-    let lessons: Vec<PatternDraft> = (0..size).map(|number| lesson(&mut random, number)).collect();
-    let lessons_bytes = lessons.len() as u64 * (DIMENSION as u64 * 4 + 200);
-    let mut last_tenth = Instant::now();
-    let began = Instant::now();
+    let drafts: Vec<StorePatternInput> =
+        (0..size).map(|number| random_draft(&mut random, number)).collect();
+    let drafts_bytes = drafts.len() as u64 * (DIMENSION as u64 * 4 + 200);
+    let mut last_tenth_started_at = Instant::now();
+    let started_at = Instant::now();
     let mut done = 0;
-    for batch in lessons.chunks(BATCH_MAX) {
+    for batch in drafts.chunks(BATCH_MAX) {
         if done < size / 10 * 9 {
-            last_tenth = Instant::now();
+            last_tenth_started_at = Instant::now();
         }
-        filled.learn(batch.to_vec()).await;
+        memory.learn(batch.to_vec()).await;
         done += batch.len();
     }
-    let batched = size as f64 / began.elapsed().as_secs_f64();
-    let at_size = (size / 10).max(1) as f64 / last_tenth.elapsed().as_secs_f64();
+    let batched_rate = size as f64 / started_at.elapsed().as_secs_f64();
+    let full_size_rate = (size / 10).max(1) as f64 / last_tenth_started_at.elapsed().as_secs_f64();
 
     // Copy the same vectors and ids into the brute-force baseline.
-    let mut plain = BruteForceIndex { ids: Vec::new(), numbers: Vec::new() };
-    for lesson in &lessons {
-        let (id, _) = lesson.pattern_and_submission_ids(&embedder()).map_err(io::Error::other)?;
-        plain.ids.push(id);
-        let position = lesson.embedding();
-        plain.numbers.extend(position.iter().flat_map(|position| position.unit_vector().iter()));
+    let mut baseline = BruteForceIndex { ids: Vec::new(), vectors: Vec::new() };
+    for draft in &drafts {
+        let (id, _) = draft.pattern_and_submission_ids(&embedder()).map_err(io::Error::other)?;
+        baseline.ids.push(id);
+        let embedding = draft.embedding();
+        baseline
+            .vectors
+            .extend(embedding.iter().flat_map(|embedding| embedding.unit_vector().iter()));
     }
-    drop(lessons);
+    drop(drafts);
 
     // Learn sequentially, then from many concurrent callers with one pattern each.
-    let singles = turns.min(200);
-    let began = Instant::now();
-    for number in 0..singles {
-        filled.learn(vec![lesson(&mut random, size + number)]).await;
+    let sequential_count = iterations.min(200);
+    let started_at = Instant::now();
+    for number in 0..sequential_count {
+        memory.learn(vec![random_draft(&mut random, size + number)]).await;
     }
-    let single = singles as f64 / began.elapsed().as_secs_f64();
-    let began = Instant::now();
+    let sequential_rate = sequential_count as f64 / started_at.elapsed().as_secs_f64();
+    let started_at = Instant::now();
     let callers = (0..64).map(|caller| {
-        let lessons: Vec<PatternDraft> = (0..(turns / 20).max(1))
-            .map(|number| lesson(&mut random, 2 * size + caller * 1000 + number))
+        let drafts: Vec<StorePatternInput> = (0..(iterations / 20).max(1))
+            .map(|number| random_draft(&mut random, 2 * size + caller * 1000 + number))
             .collect();
-        let filled = &filled;
+        let memory = &memory;
         async move {
-            for lesson in lessons {
-                filled.learn(vec![lesson]).await;
+            for draft in drafts {
+                memory.learn(vec![draft]).await;
             }
         }
     });
     let callers: Vec<_> = callers.collect();
     futures_util::future::join_all(callers).await;
-    let crowd = (64 * (turns / 20).max(1)) as f64 / began.elapsed().as_secs_f64();
+    let concurrent_rate =
+        (64 * (iterations / 20).max(1)) as f64 / started_at.elapsed().as_secs_f64();
 
     // Interleaved, so that background load affects both equally.
     let (mut recalls, mut scans) = (Vec::new(), Vec::new());
     let (mut found, mut expected) = (0, 0);
-    for _ in 0..turns {
-        let position = position(&mut random);
-        let began = Instant::now();
-        let recalled = filled.recall(&position).await;
-        recalls.push(began.elapsed());
-        let began = Instant::now();
-        let nearest = plain.nearest(position.unit_vector());
-        scans.push(began.elapsed());
+    for _ in 0..iterations {
+        let embedding = random_embedding(&mut random);
+        let started_at = Instant::now();
+        let recalled = memory.recall(&embedding).await;
+        recalls.push(started_at.elapsed());
+        let started_at = Instant::now();
+        let nearest = baseline.nearest(embedding.unit_vector());
+        scans.push(started_at.elapsed());
         // Patterns learned after the baseline was filled are not in it.
-        let known: Vec<PatternId> = recalled.iter().map(|it| it.pattern.id).collect();
-        let later = known.iter().filter(|id| !plain.ids.contains(id)).count();
-        let wanted = nearest.len().saturating_sub(later);
+        let recalled_ids: Vec<PatternId> = recalled.iter().map(|it| it.pattern.id).collect();
+        let not_in_baseline = recalled_ids.iter().filter(|id| !baseline.ids.contains(id)).count();
+        let wanted = nearest.len().saturating_sub(not_in_baseline);
         expected += wanted;
-        found += nearest.iter().take(wanted).filter(|id| known.contains(id)).count();
+        found += nearest.iter().take(wanted).filter(|id| recalled_ids.contains(id)).count();
     }
-    drop(plain);
-    let took = resident().saturating_sub(before).saturating_sub(lessons_bytes / 8);
-    let held = filled.addr.stats(Deadline::after(Duration::from_secs(10)));
-    let held = held.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
-    let disk = std::fs::metadata(folder.join("node.redb"))?.len();
-    filled.root.shutdown(Duration::from_secs(5)).await;
-    drop(filled.service);
+    drop(baseline);
+    let memory_bytes = resident_bytes().saturating_sub(rss_before).saturating_sub(drafts_bytes / 8);
+    let stats = memory.addr.stats(Deadline::after(Duration::from_secs(10)));
+    let stats = stats.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
+    let disk = std::fs::metadata(dir.join("node.redb"))?.len();
+    memory.root.shutdown(Duration::from_secs(5)).await;
+    drop(memory.service);
 
-    let began = Instant::now();
-    let again = memory(&store).await;
-    again.recall(&position(&mut random)).await;
-    let start = began.elapsed().as_secs_f64();
-    again.root.shutdown(Duration::from_secs(5)).await;
+    let started_at = Instant::now();
+    let restarted = start_memory(&store).await;
+    restarted.recall(&random_embedding(&mut random)).await;
+    let startup_s = started_at.elapsed().as_secs_f64();
+    restarted.root.shutdown(Duration::from_secs(5)).await;
     store.close();
 
-    let patterns = held.held.patterns;
+    let patterns = stats.usage.patterns;
     writeln!(
         out,
-        "{size:>7} {single:>9.0} {crowd:>9.0} {batched:>9.0} {at_size:>9.0} {:>8.3} {:>8.3} {:>8.3} \
-         {:>8.3} {:>8.4} {:>7} {:>7} {:>7} {start:>7.3}",
+        "{size:>7} {sequential_rate:>9.0} {concurrent_rate:>9.0} {batched_rate:>9.0} {full_size_rate:>9.0} {:>8.3} {:>8.3} {:>8.3} \
+         {:>8.3} {:>8.4} {:>7} {:>7} {:>7} {startup_s:>7.3}",
         quantile_ms(&mut recalls, 0.5),
         quantile_ms(&mut recalls, 0.99),
         quantile_ms(&mut scans, 0.5),
         quantile_ms(&mut scans, 0.99),
         f64::from(found as u32) / f64::from((expected as u32).max(1)),
-        held.index_bytes / patterns.max(1),
-        took / patterns.max(1),
+        stats.index_bytes / patterns.max(1),
+        memory_bytes / patterns.max(1),
         disk / patterns.max(1),
     )
 }
 
 fn main() -> io::Result<()> {
-    let has = |flag: &str| std::env::args().any(|argument| argument == flag);
-    let is_short = has("--test") || !has("--bench");
-    let (all, turns) = if is_short { (vec![500], 20) } else { (vec![1_000, 10_000, 100_000], 400) };
-    let chosen: Vec<usize> = std::env::args().filter_map(|it| it.parse().ok()).collect();
-    let sizes = if chosen.is_empty() { all } else { chosen };
+    let has_flag = |flag: &str| std::env::args().any(|argument| argument == flag);
+    let is_short = has_flag("--test") || !has_flag("--bench");
+    let (default_sizes, iterations) =
+        if is_short { (vec![500], 20) } else { (vec![1_000, 10_000, 100_000], 400) };
+    let requested_sizes: Vec<usize> = std::env::args().filter_map(|it| it.parse().ok()).collect();
+    let sizes = if requested_sizes.is_empty() { default_sizes } else { requested_sizes };
     let mut out = io::stdout();
     writeln!(
         out,
         "{:>7} {:>39} {:>17} {:>17} {:>8} {:>23} {:>7}",
         "",
-        "learned durably, a second",
+        "durable inserts per second",
         "recall, ms",
         "plain scan, ms",
         "recall",
-        "bytes a pattern",
+        "bytes per pattern",
         ""
     )?;
     writeln!(
@@ -311,7 +332,7 @@ fn main() -> io::Result<()> {
         "{:>7} {:>9} {:>9} {:>9} {:>9} {:>8} {:>8} {:>8} {:>8} {:>8} {:>7} {:>7} {:>7} {:>7}",
         "size",
         "singly",
-        "64 at it",
+        "64 tasks",
         "batched",
         "at size",
         "p50",
@@ -326,8 +347,8 @@ fn main() -> io::Result<()> {
     )?;
     let runtime = Runtime::new()?;
     for size in sizes {
-        let folder = tempfile::tempdir()?;
-        runtime.block_on(measure(&mut out, folder.path(), size, turns))?;
+        let dir = tempfile::tempdir()?;
+        runtime.block_on(measure(&mut out, dir.path(), size, iterations))?;
     }
     Ok(())
 }

@@ -130,7 +130,7 @@ pub struct ActorMessageContext {
     kind: &'static str,
     deadline: Deadline,
     permit: MailboxPermit,
-    heartbeat: Arc<ActorLiveness>,
+    liveness: Arc<ActorLiveness>,
 }
 
 impl ActorMessageContext {
@@ -189,38 +189,38 @@ impl ActorMessageContext {
     /// Spawns `work` as a tracked task of the actor. Not generic, to avoid monomorphizing the task for every message
     /// type.
     fn spawn_boxed(self, work: BoxFuture<'static, ()>, is_uncancellable: bool) {
-        let Self { actor, kind, deadline, permit, heartbeat } = self;
-        let tracked = heartbeat.track_spawned_task(HandlerSpawnedTask {
+        let Self { actor, kind, deadline, permit, liveness } = self;
+        let task_guard = liveness.track_spawned_task(HandlerSpawnedTask {
             kind,
-            is_durable: is_uncancellable,
+            is_uncancellable,
             deadline: deadline.instant(),
         });
-        let tasks = heartbeat.tasks.clone();
+        let tasks = liveness.tasks.clone();
         let task = async move {
             let mut work =
                 std::pin::pin!(AssertUnwindSafe(actor.run_as_caller(work)).catch_unwind());
             tokio::select! {
                 biased;
-                () = heartbeat.ended.cancelled() => {
+                () = liveness.ended.cancelled() => {
                     if is_uncancellable {
-                        drop((permit, tracked));
+                        drop((permit, task_guard));
                         // The panic hook logs a panic, and no actor is left to fail.
                         let _ = work.await;
                         return;
                     }
-                    // Before `work` drops the reply, which wakes the caller.
+                    // Mark this before `work` drops the reply channel, which wakes the caller.
                     permit.mark_aborted();
                 }
-                ended = &mut work => ended.unwrap_or_else(|panic| heartbeat.record_panic(&*panic)),
+                result = &mut work => result.unwrap_or_else(|panic| liveness.record_panic(&*panic)),
             }
-            drop((permit, tracked));
+            drop((permit, task_guard));
         };
         tasks.spawn(task.in_current_span());
     }
 
     /// Tells the supervisor that this handler may run for up to `duration` without being considered frozen.
     pub fn extend_watchdog_deadline(&self, duration: Duration) {
-        self.heartbeat.extend_liveness_deadline(duration);
+        self.liveness.extend_liveness_deadline(duration);
     }
 }
 
@@ -233,18 +233,18 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + '
 /// Joins the tasks of a batch and concatenates their results by index. Propagates panics. Dropping the future aborts
 /// the tasks that can be aborted.
 pub async fn join_in_order<T: 'static>(mut indexed_tasks: JoinSet<(usize, Vec<T>)>) -> Vec<T> {
-    let mut done = Vec::with_capacity(indexed_tasks.len());
+    let mut parts = Vec::with_capacity(indexed_tasks.len());
     while let Some(part) = indexed_tasks.join_next().await {
-        done.push(output_or_panic(part).await);
+        parts.push(output_or_panic(part).await);
     }
-    done.sort_unstable_by_key(|(number, _)| *number);
-    done.into_iter().flat_map(|(_, results)| results).collect()
+    parts.sort_unstable_by_key(|(index, _)| *index);
+    parts.into_iter().flat_map(|(_, results)| results).collect()
 }
 
 /// Returns the output of a joined task, or resumes its panic.
 pub async fn output_or_panic<T>(join_result: Result<T, JoinError>) -> T {
     match join_result.map_err(JoinError::try_into_panic) {
-        Ok(done) => done,
+        Ok(output) => output,
         Err(Ok(panic)) => resume_unwind(panic),
         // An awaited task is cancelled only when the runtime shuts down.
         Err(Err(_cancelled)) => std::future::pending().await,
@@ -255,15 +255,15 @@ pub async fn output_or_panic<T>(join_result: Result<T, JoinError>) -> T {
 #[derive(Debug, Default)]
 pub(crate) struct ActorLiveness {
     /// Number of messages and liveness probes that the actor has handled.
-    beats: AtomicU64,
+    heartbeats: AtomicU64,
     /// Whether a handler is running.
     is_busy: AtomicBool,
     /// Kind of the current message, as a 1-based index into `kinds`; 0 if there is none.
-    kind: AtomicUsize,
+    current_kind: AtomicUsize,
     /// Message kinds seen so far, in order of first appearance.
     kinds: Mutex<Vec<Arc<MessageKindCounters>>>,
-    /// Time until which a slow handler does not count as frozen, in milliseconds of the runtime's clock since `start`.
-    long_until_ms: AtomicU64,
+    /// Time until which a slow handler does not count as frozen, in milliseconds of the runtime's clock since `epoch`.
+    watchdog_exempt_until_ms: AtomicU64,
     /// Whether the last failure was an `Err` and not a panic.
     returned_error: AtomicBool,
     /// Whether the supervisor requested the stop.
@@ -272,14 +272,14 @@ pub(crate) struct ActorLiveness {
     tasks: TaskTracker,
     /// Last sequence number assigned to a spawned task, and the unfinished tasks by that number. Bounded by the mailbox
     /// capacity.
-    work: Mutex<(u64, BTreeMap<u64, HandlerSpawnedTask>)>,
+    unfinished_tasks: Mutex<(u64, BTreeMap<u64, HandlerSpawnedTask>)>,
     /// Token that is cancelled when this run of the actor ends.
     ended: CancellationToken,
     /// Child processes of the actor. Weak, so that leftover tasks do not keep them alive.
     processes: OnceLock<Weak<dyn ChildProcesses>>,
     /// Message of the first panic in spawned work.
     panic_message: OnceLock<String>,
-    start: OnceLock<Instant>,
+    epoch: OnceLock<Instant>,
 }
 
 /// Unfinished background task that an actor's message handler spawned.
@@ -287,7 +287,7 @@ pub(crate) struct ActorLiveness {
 pub(crate) struct HandlerSpawnedTask {
     /// Kind of the message that spawned it.
     pub(crate) kind: &'static str,
-    pub(crate) is_durable: bool,
+    pub(crate) is_uncancellable: bool,
     pub(crate) deadline: Instant,
 }
 
@@ -303,22 +303,22 @@ impl Drop for HandlerSpawnedTaskGuard {
 
 impl ActorLiveness {
     fn lock_spawned_tasks(&self) -> MutexGuard<'_, (u64, BTreeMap<u64, HandlerSpawnedTask>)> {
-        self.work.lock().unwrap_or_else(PoisonError::into_inner)
+        self.unfinished_tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn track_spawned_task(self: &Arc<Self>, work: HandlerSpawnedTask) -> HandlerSpawnedTaskGuard {
-        let (last, all) = &mut *self.lock_spawned_tasks();
-        *last += 1;
-        all.insert(*last, work);
-        HandlerSpawnedTaskGuard(Arc::clone(self), *last)
+    fn track_spawned_task(self: &Arc<Self>, task: HandlerSpawnedTask) -> HandlerSpawnedTaskGuard {
+        let (last_seq, tasks) = &mut *self.lock_spawned_tasks();
+        *last_seq += 1;
+        tasks.insert(*last_seq, task);
+        HandlerSpawnedTaskGuard(Arc::clone(self), *last_seq)
     }
 
     /// Returns the oldest spawned task that is past its deadline, with its sequence number. An uncancellable write is
     /// returned only if no other task is overdue.
     pub(crate) fn oldest_overdue_task(&self) -> Option<(u64, HandlerSpawnedTask)> {
-        let (now, work) = (Instant::now(), self.lock_spawned_tasks());
-        let overdue = work.1.iter().filter(|(_, work)| work.deadline < now);
-        overdue.map(|(number, work)| (*number, *work)).min_by_key(|(_, work)| work.is_durable)
+        let (now, tasks) = (Instant::now(), self.lock_spawned_tasks());
+        let overdue = tasks.1.iter().filter(|(_, task)| task.deadline < now);
+        overdue.map(|(seq, task)| (*seq, *task)).min_by_key(|(_, task)| task.is_uncancellable)
     }
 
     /// Aborts the background tasks that this run of the actor spawned.
@@ -333,7 +333,7 @@ impl ActorLiveness {
 
     /// Records a sign of liveness.
     pub(crate) fn record_heartbeat(&self) {
-        self.beats.fetch_add(1, Ordering::Relaxed);
+        self.heartbeats.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns a number that identifies the message being handled, or `None` if the actor is idle. The watchdog
@@ -344,23 +344,24 @@ impl ActorLiveness {
 
     /// Registers and returns the counters for a new message kind.
     fn register_message_kind(&self, kind: &'static str) -> Arc<MessageKindCounters> {
-        let meter = Arc::new(MessageKindCounters {
+        let counters = Arc::new(MessageKindCounters {
             kind,
             count: AtomicU64::new(0),
             nanos: AtomicU64::new(0),
         });
-        self.kinds.lock().unwrap_or_else(PoisonError::into_inner).push(meter.clone());
-        meter
+        self.kinds.lock().unwrap_or_else(PoisonError::into_inner).push(counters.clone());
+        counters
     }
 
     /// Returns the kind of the current message, and the totals per kind.
     pub(crate) fn message_stats(&self) -> (Option<&'static str>, Vec<HandledMessageTotals>) {
         let kinds = self.kinds.lock().unwrap_or_else(PoisonError::into_inner);
-        let present = self
+        let current_kind = self
             .current_message_number()
-            .and_then(|_| self.kind.load(Ordering::Relaxed).checked_sub(1));
-        let present = present.and_then(|place| kinds.get(place)).map(|meter| meter.kind);
-        (present, kinds.iter().map(|meter| meter.snapshot()).collect())
+            .and_then(|_| self.current_kind.load(Ordering::Relaxed).checked_sub(1));
+        let current_kind =
+            current_kind.and_then(|kind_index| kinds.get(kind_index)).map(|counters| counters.kind);
+        (current_kind, kinds.iter().map(|counters| counters.snapshot()).collect())
     }
 
     /// Records a panic in spawned work.
@@ -371,13 +372,14 @@ impl ActorLiveness {
     }
 
     fn now_ms(&self) -> u64 {
-        let start = *self.start.get_or_init(Instant::now);
-        u64::try_from(start.elapsed().as_millis()).unwrap_or(u64::MAX)
+        let epoch = *self.epoch.get_or_init(Instant::now);
+        u64::try_from(epoch.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     fn extend_liveness_deadline(&self, duration: Duration) {
         let limit_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
-        self.long_until_ms.store(self.now_ms().saturating_add(limit_ms), Ordering::Relaxed);
+        self.watchdog_exempt_until_ms
+            .store(self.now_ms().saturating_add(limit_ms), Ordering::Relaxed);
     }
 
     /// Records that the supervisor requested a stop.
@@ -392,13 +394,13 @@ impl ActorLiveness {
 
     /// Returns the number of messages and probes handled so far.
     pub(crate) fn heartbeat_count(&self) -> u64 {
-        self.beats.load(Ordering::Relaxed)
+        self.heartbeats.load(Ordering::Relaxed)
     }
 
     /// Whether the running handler is within a period that it announced as long-running, which exempts it from freeze
     /// detection.
     pub(crate) fn is_exempt_from_watchdog(&self) -> bool {
-        self.now_ms() < self.long_until_ms.load(Ordering::Relaxed)
+        self.now_ms() < self.watchdog_exempt_until_ms.load(Ordering::Relaxed)
     }
 
     /// Whether the actor exited by returning an error, as opposed to panicking.
@@ -435,10 +437,10 @@ impl MessageKindCounters {
 struct HandlerRunningGuard<'p>(&'p ActorLiveness);
 
 impl<'p> HandlerRunningGuard<'p> {
-    fn new(heartbeat: &'p ActorLiveness) -> Self {
-        heartbeat.kind.store(0, Ordering::Relaxed);
-        heartbeat.is_busy.store(true, Ordering::Release);
-        Self(heartbeat)
+    fn new(liveness: &'p ActorLiveness) -> Self {
+        liveness.current_kind.store(0, Ordering::Relaxed);
+        liveness.is_busy.store(true, Ordering::Release);
+        Self(liveness)
     }
 }
 
@@ -459,7 +461,7 @@ pub(crate) struct ActorRunner<A: Actor> {
     pub(crate) name: ActorName,
     pub(crate) metrics: Metrics,
     pub(crate) meter: ActorCallMeter,
-    pub(crate) heartbeat: Arc<ActorLiveness>,
+    pub(crate) liveness: Arc<ActorLiveness>,
 }
 
 impl<A: Actor> fmt::Debug for ActorRunner<A> {
@@ -472,20 +474,20 @@ impl<A: Actor> fmt::Debug for ActorRunner<A> {
 #[derive(Debug)]
 struct MessageKindMetrics {
     name: &'static str,
-    seconds: Histogram,
-    meter: Arc<MessageKindCounters>,
+    handler_seconds: Histogram,
+    counters: Arc<MessageKindCounters>,
 }
 
 /// State of an [`ActorRunner`]: the actor's own state plus the runner's bookkeeping.
 #[derive(Debug)]
 pub(crate) struct ActorRunnerState<S> {
     /// Aborts the spawned work on drop. Declared first, so that no work observes `inner` being dropped.
-    _ends: DropGuard,
+    _abort_guard: DropGuard,
     inner: S,
     kinds: Vec<MessageKindMetrics>,
     wait_seconds: Histogram,
     /// Whether a new message should be timestamped, to sample the time spent in the mailbox.
-    is_stamp_due: bool,
+    is_timestamp_due: bool,
     /// Handler time since the last yield.
     since_yield: Duration,
 }
@@ -496,37 +498,38 @@ impl<A: Actor> ActorRunner<A> {
         queued: QueuedMessage<A::Msg>,
         state: &mut ActorRunnerState<A::State>,
     ) -> Result<(), ActorError> {
-        let QueuedMessage { message, permit, deadline, span, sent } = queued;
-        let started = Instant::now();
-        if let Some(sent) = sent {
-            state.wait_seconds.observe(started.duration_since(sent).as_secs_f64());
-            state.is_stamp_due = true;
+        let QueuedMessage { message, permit, deadline, span, sent_at } = queued;
+        let started_at = Instant::now();
+        if let Some(sent_at) = sent_at {
+            state.wait_seconds.observe(started_at.duration_since(sent_at).as_secs_f64());
+            state.is_timestamp_due = true;
         }
-        if state.is_stamp_due && self.heartbeat.heartbeat_count().is_multiple_of(TIMESTAMP_EVERY) {
-            state.is_stamp_due = false;
+        if state.is_timestamp_due && self.liveness.heartbeat_count().is_multiple_of(TIMESTAMP_EVERY)
+        {
+            state.is_timestamp_due = false;
             permit.request_timestamp_on_next_message();
         }
-        if message.is_abandoned() || deadline.instant() <= started {
+        if message.is_abandoned() || deadline.instant() <= started_at {
             self.meter.skipped.inc();
             return Ok(());
         }
         permit.mark_handler_started();
-        let place = self.message_kind_index(message.kind(), &mut state.kinds);
-        self.heartbeat.kind.store(place + 1, Ordering::Relaxed);
+        let kind_index = self.message_kind_index(message.kind(), &mut state.kinds);
+        self.liveness.current_kind.store(kind_index + 1, Ordering::Relaxed);
         let context = ActorMessageContext {
             actor: self.name.clone(),
-            kind: state.kinds[place].name,
+            kind: state.kinds[kind_index].name,
             deadline,
             permit,
-            heartbeat: self.heartbeat.clone(),
+            liveness: self.liveness.clone(),
         };
-        let span = trace::message_span(span, self.name.as_str(), state.kinds[place].name);
+        let span = trace::message_span(span, self.name.as_str(), state.kinds[kind_index].name);
         let handling =
             self.name.clone().run_as_caller(self.actor.handle(message, context, &mut state.inner));
         let outcome = handling.instrument(span).await;
-        let elapsed = started.elapsed();
-        state.kinds[place].seconds.observe(elapsed.as_secs_f64());
-        state.kinds[place].meter.record_handled(elapsed);
+        let elapsed = started_at.elapsed();
+        state.kinds[kind_index].handler_seconds.observe(elapsed.as_secs_f64());
+        state.kinds[kind_index].counters.record_handled(elapsed);
         state.since_yield += elapsed;
         if state.since_yield >= YIELD_AFTER {
             state.since_yield = Duration::ZERO;
@@ -541,13 +544,13 @@ impl<A: Actor> ActorRunner<A> {
         kind: &'static str,
         kind_metrics: &mut Vec<MessageKindMetrics>,
     ) -> usize {
-        let place = kind_metrics.iter().position(|it| std::ptr::eq(it.name, kind));
-        place.unwrap_or_else(|| {
-            let seconds = self.metrics.handler_seconds_histogram(self.name.as_str(), kind);
+        let kind_index = kind_metrics.iter().position(|it| std::ptr::eq(it.name, kind));
+        kind_index.unwrap_or_else(|| {
+            let handler_seconds = self.metrics.handler_seconds_histogram(self.name.as_str(), kind);
             kind_metrics.push(MessageKindMetrics {
                 name: kind,
-                seconds,
-                meter: self.heartbeat.register_message_kind(kind),
+                handler_seconds,
+                counters: self.liveness.register_message_kind(kind),
             });
             kind_metrics.len() - 1
         })
@@ -563,7 +566,7 @@ impl<A: Actor> ActorRunner<A> {
             InjectableFault::Error => return Err("injected test fault".into()),
             InjectableFault::Stop => myself.stop(Some("injected test stop".to_owned())),
             InjectableFault::Kill => myself.kill(),
-            // Handled by the caller, which can wait.
+            // Handled in `handle`, which can await.
             InjectableFault::Freeze => {}
         }
         Ok(())
@@ -583,15 +586,15 @@ impl<A: Actor> ractor::Actor for ActorRunner<A> {
         register_with_supervisor(myself.get_cell());
         let inner = self.actor.start().await?;
         if let Some(processes) = A::child_processes(&inner) {
-            let _ = self.heartbeat.processes.set(Arc::downgrade(&processes));
+            let _ = self.liveness.processes.set(Arc::downgrade(&processes));
         }
-        self.heartbeat.record_heartbeat();
+        self.liveness.record_heartbeat();
         Ok(ActorRunnerState {
-            _ends: self.heartbeat.ended.clone().drop_guard(),
+            _abort_guard: self.liveness.ended.clone().drop_guard(),
             inner,
             kinds: Vec::new(),
             wait_seconds: self.metrics.mailbox_wait_histogram(self.name.as_str()),
-            is_stamp_due: false,
+            is_timestamp_due: false,
             since_yield: Duration::ZERO,
         })
     }
@@ -599,24 +602,24 @@ impl<A: Actor> ractor::Actor for ActorRunner<A> {
     async fn handle(
         &self,
         myself: ActorRef<Self::Msg>,
-        mail: Self::Msg,
+        item: Self::Msg,
         state: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        if let Some(panic) = self.heartbeat.panic_message.get() {
+        if let Some(panic) = self.liveness.panic_message.get() {
             // The message was not started, so its caller resends it to the next incarnation.
             return Err(format!("spawned task panicked: {panic}").into());
         }
-        let busy = HandlerRunningGuard::new(&self.heartbeat);
-        let outcome = match mail {
-            MailboxItem::Work(work) => self.handle_queued_message(work, state).await,
+        let busy_guard = HandlerRunningGuard::new(&self.liveness);
+        let outcome = match item {
+            MailboxItem::Work(queued) => self.handle_queued_message(queued, state).await,
             MailboxItem::Probe => self.actor.check_health(&mut state.inner).await,
             MailboxItem::Internal(_) => Ok(()),
             MailboxItem::Fault(InjectableFault::Freeze) => std::future::pending().await,
             MailboxItem::Fault(fault) => self.apply_injected_fault(fault, &myself),
         };
-        drop(busy);
+        drop(busy_guard);
         if outcome.is_err() {
-            self.heartbeat.mark_exited_with_error();
+            self.liveness.mark_exited_with_error();
         }
         outcome
     }
@@ -626,14 +629,14 @@ impl<A: Actor> ractor::Actor for ActorRunner<A> {
         _: ActorRef<Self::Msg>,
         state: &mut Self::State,
     ) -> Result<(), ActorProcessingErr> {
-        let is_ordered = self.heartbeat.is_stop_requested.load(Ordering::Acquire);
-        if is_ordered {
-            self.heartbeat.tasks.close();
-            self.heartbeat.tasks.wait().await;
+        let is_supervisor_requested = self.liveness.is_stop_requested.load(Ordering::Acquire);
+        if is_supervisor_requested {
+            self.liveness.tasks.close();
+            self.liveness.tasks.wait().await;
         }
         // Callers wait for the next incarnation, so long-running work must not delay it.
-        self.heartbeat.abort_spawned_tasks();
-        self.actor.stop(&mut state.inner, is_ordered).await;
+        self.liveness.abort_spawned_tasks();
+        self.actor.stop(&mut state.inner, is_supervisor_requested).await;
         Ok(())
     }
 }

@@ -77,10 +77,11 @@ impl GateRunner {
     ) -> Result<Arc<Constitution>, ConstitutionError> {
         let new_constitution = Arc::new(new_constitution);
         loop {
-            let before = self.constitution.load();
-            new_constitution.check_upgrade_from(&before, source_name)?;
-            let found = self.constitution.compare_and_swap(&*before, Arc::clone(&new_constitution));
-            if Arc::ptr_eq(&found, &before) {
+            let current = self.constitution.load();
+            new_constitution.check_upgrade_from(&current, source_name)?;
+            let observed =
+                self.constitution.compare_and_swap(&*current, Arc::clone(&new_constitution));
+            if Arc::ptr_eq(&observed, &current) {
                 return Ok(new_constitution);
             }
         }
@@ -99,13 +100,7 @@ impl GateRunner {
     /// Returns an evaluator for `profile`, bound to the currently active constitution.
     pub fn evaluator(&self, profile: GateProfile, context: GateContext) -> GateEvaluator {
         let (constitution, meter) = (self.constitution(), self.meter.clone());
-        GateEvaluator {
-            constitution,
-            profile,
-            around: context,
-            workers: Arc::clone(&self.workers),
-            meter,
-        }
+        GateEvaluator { constitution, profile, context, workers: Arc::clone(&self.workers), meter }
     }
 }
 
@@ -120,7 +115,7 @@ fn worker_semaphore() -> Arc<Semaphore> {
 pub struct GateEvaluator {
     constitution: Arc<Constitution>,
     profile: GateProfile,
-    around: GateContext,
+    context: GateContext,
     workers: Arc<Semaphore>,
     meter: GateMeter,
 }
@@ -146,8 +141,8 @@ impl GateEvaluator {
         if inputs.len() > BATCH_MAX {
             let reason =
                 format!("too many inputs in one gate check batch; the limit is {BATCH_MAX}");
-            let refuse = |input| self.rejection_receipt(input, RejectCode::RejectQuota, &reason);
-            return inputs.into_iter().map(refuse).collect();
+            let reject = |input| self.rejection_receipt(input, RejectCode::RejectQuota, &reason);
+            return inputs.into_iter().map(reject).collect();
         }
         if self.is_small_batch(&inputs) {
             return self.run_gates_sequentially(inputs);
@@ -155,11 +150,11 @@ impl GateEvaluator {
         let mut tasks = JoinSet::new();
         for (index, chunk) in split_into_chunks(inputs).into_iter().enumerate() {
             // Dropped with this future when the caller cancels; the semaphore is never closed.
-            let worker = Arc::clone(&self.workers).acquire_owned().await;
-            let judge = self.clone();
+            let permit = Arc::clone(&self.workers).acquire_owned().await;
+            let evaluator = self.clone();
             tasks.spawn_blocking(move || {
-                let _worker = worker;
-                (index, judge.run_gates_sequentially(chunk))
+                let _permit = permit;
+                (index, evaluator.run_gates_sequentially(chunk))
             });
         }
         join_in_order(tasks).await
@@ -195,26 +190,26 @@ impl GateEvaluator {
         // Gates are timed only for a single input, whose receipt a person may read. In a batch, reading the clock would
         // cost more than the gates.
         let is_timed = inputs.len() == 1;
-        let began = Instant::now();
-        let gates = |input: GateInput| {
-            let (constitution, around) = (&self.constitution, &self.around);
+        let started_at = Instant::now();
+        let run_gates = |input: GateInput| {
+            let (constitution, context) = (&self.constitution, &self.context);
             match is_timed {
-                true => {
-                    run_gates_timed(constitution, self.profile, input, around, || began.elapsed())
-                }
-                false => run(constitution, self.profile, input, around),
+                true => run_gates_timed(constitution, self.profile, input, context, || {
+                    started_at.elapsed()
+                }),
+                false => run(constitution, self.profile, input, context),
             }
         };
-        let mut passed = [0; Gate::ALL.len()];
+        let mut pass_counts = [0; Gate::ALL.len()];
         let receipts = inputs
             .into_iter()
             .map(|input| {
-                let receipt = self.run_catching_panic(input, gates);
-                count_verdicts(&self.meter, receipt.verdicts(), &mut passed);
+                let receipt = self.run_catching_panic(input, run_gates);
+                count_verdicts(&self.meter, receipt.verdicts(), &mut pass_counts);
                 receipt
             })
             .collect();
-        self.meter.record_pass_counts(&passed);
+        self.meter.record_pass_counts(&pass_counts);
         receipts
     }
 
@@ -247,9 +242,9 @@ impl GateEvaluator {
 /// Counts only the last gate verdict of `receipt` in the metrics. Call this after appending a verdict to a receipt
 /// whose earlier verdicts are already counted.
 pub fn count_last_verdict_in_metrics(meter: &GateMeter, receipt: &GateCheckReceipt) {
-    let mut passed = [0; Gate::ALL.len()];
-    count_verdicts(meter, receipt.verdicts().last(), &mut passed);
-    meter.record_pass_counts(&passed);
+    let mut pass_counts = [0; Gate::ALL.len()];
+    count_verdicts(meter, receipt.verdicts().last(), &mut pass_counts);
+    meter.record_pass_counts(&pass_counts);
 }
 
 /// Adds gate verdicts to the metrics: failures go to `meter` immediately, and passes, the common case, accumulate in
@@ -294,13 +289,13 @@ mod tests {
 
     use super::*;
 
-    fn judge_of(metrics: &Metrics) -> GateEvaluator {
+    fn evaluator_with_metrics(metrics: &Metrics) -> GateEvaluator {
         let runner = GateRunner::new(Constitution::default(), metrics);
         runner.evaluator(GateProfile::Check, GateContext::default())
     }
 
-    fn judge() -> GateEvaluator {
-        judge_of(&Metrics::new())
+    fn default_evaluator() -> GateEvaluator {
+        evaluator_with_metrics(&Metrics::new())
     }
 
     fn input(content: Vec<u8>, score: Option<f64>) -> GateInput {
@@ -315,29 +310,31 @@ mod tests {
         let sizes: Vec<_> = inputs.iter().map(|input| input.content.len()).collect();
         let chunks = split_into_chunks(inputs);
         assert!(chunks.len() > 100);
-        let kept: Vec<_> = chunks.iter().flatten().map(|input| input.content.len()).collect();
-        assert_eq!(kept, sizes);
+        let chunked_sizes: Vec<_> =
+            chunks.iter().flatten().map(|input| input.content.len()).collect();
+        assert_eq!(chunked_sizes, sizes);
     }
 
     #[test]
-    fn a_panic_costs_one_verdict() {
-        let receipt = judge().run_catching_panic(input(vec![], None), |_| panic!("a gate"));
+    fn gate_panic_becomes_internal_rejection() {
+        let receipt =
+            default_evaluator().run_catching_panic(input(vec![], None), |_| panic!("a gate"));
         assert!(!receipt.passed());
         assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectInternal));
     }
 
     #[test]
-    fn a_single_judgement_is_timed_and_a_batch_is_not() {
-        let one = judge().run_gates_sequentially(vec![input(vec![], Some(1.0))]);
+    fn single_input_is_timed_but_batch_is_not() {
+        let one = default_evaluator().run_gates_sequentially(vec![input(vec![], Some(1.0))]);
         assert!(one[0].gate_duration(0).is_some());
-        let two = judge().run_gates_sequentially(vec![input(vec![], Some(1.0)); 2]);
+        let two = default_evaluator().run_gates_sequentially(vec![input(vec![], Some(1.0)); 2]);
         assert!(two[0].gate_duration(0).is_none());
     }
 
     #[test]
     fn every_verdict_is_counted_by_gate_and_outcome() {
         let metrics = Metrics::new();
-        judge_of(&metrics)
+        evaluator_with_metrics(&metrics)
             .run_gates_sequentially(vec![input(vec![], Some(1.0)), input(vec![0xff], None)]);
         let text = metrics.encode().unwrap();
         for line in [
@@ -351,20 +348,20 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_batch_answers_what_single_judgements_would(
+        fn batch_receipts_match_individual_receipts(
             batch in proptest::collection::vec(
                 (proptest::collection::vec(any::<u8>(), 0..8), proptest::option::of(0.8..=1.0f64)),
                 0..100,
             ),
         ) {
-            let judge = judge();
+            let evaluator = default_evaluator();
             let inputs: Vec<_> =
                 batch.into_iter().map(|(content, score)| input(content, score)).collect();
-            let singly: Vec<_> = inputs
+            let individual_receipts: Vec<_> = inputs
                 .iter()
-                .flat_map(|input| judge.run_gates_sequentially(vec![input.clone()]))
+                .flat_map(|input| evaluator.run_gates_sequentially(vec![input.clone()]))
                 .collect();
-            prop_assert_eq!(judge.run_gates_sequentially(inputs), singly);
+            prop_assert_eq!(evaluator.run_gates_sequentially(inputs), individual_receipts);
         }
     }
 }

@@ -88,13 +88,13 @@ pub mod actors {
 
 /// Small I/O adapters, each used by a single actor. Larger adapters are separate crates.
 pub mod adapters {
+    pub mod agent_io;
     pub mod constitution_file;
     pub mod mcp;
     #[cfg(feature = "otlp")]
     pub mod otlp;
     pub mod pdf;
     pub mod sandbox;
-    pub mod texts;
     pub mod webhook;
 }
 
@@ -110,6 +110,7 @@ pub mod http {
     mod body;
     mod bundle;
     mod chain;
+    mod connection_limit;
     mod constitution;
     mod conversations;
     mod decisions;
@@ -118,7 +119,7 @@ pub mod http {
     mod envelope;
     mod envelope_search;
     pub mod error;
-    mod error_shape;
+    mod error_format;
     mod federation;
     mod findings;
     mod gates;
@@ -139,20 +140,19 @@ pub mod http {
     mod openai;
     pub mod openapi;
     pub mod origin;
-    mod page;
+    mod pagination;
     mod parameters;
     mod patterns;
-    mod peers;
     mod preferences;
     pub mod proxies;
     pub mod question;
-    pub mod rate;
+    pub mod rate_limit;
     pub mod request_id;
     mod request_log;
     mod rerank;
     pub mod router;
     pub mod server;
-    mod shared;
+    mod single_flight;
     mod status;
     mod stream;
     mod tlog;

@@ -20,16 +20,16 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Capacity of the log queue: one second's worth on a busy node. Further lines are dropped and counted, so a blocked
 /// log reader stalls no request.
-const LINES_MAX: usize = 8192;
+const QUEUED_LINES_MAX: usize = 8192;
 
 /// Delay after each flush, which batches lines. Without it the writer thread wakes for every line, which cost a busy
 /// node a third of its throughput.
 const BATCH_DELAY: Duration = Duration::from_millis(2);
 
 /// Guard that stops the log writer thread when dropped.
-static WRITER: Mutex<Option<WorkerGuard>> = Mutex::new(None);
+static WRITER_GUARD: Mutex<Option<WorkerGuard>> = Mutex::new(None);
 
-static DROPPED: OnceLock<ErrorCounter> = OnceLock::new();
+static DROPPED_LINES: OnceLock<ErrorCounter> = OnceLock::new();
 
 /// Error initializing logging, with the configuration key at fault.
 #[derive(Debug)]
@@ -48,34 +48,39 @@ pub struct LoggingError {
 pub fn start(log: &LoggingConfig, telemetry: &TelemetryConfig) -> Result<(), LoggingError> {
     let fail = |key, reason: String| LoggingError { key, reason };
     // Trace spans are enabled regardless of the log filter.
-    let spans = match telemetry.endpoint {
+    let span_directive = match telemetry.endpoint {
         Some(_) => concat!(",", "bizra_omega::span=debug"),
         None => "",
     };
-    // ractor logs actors by number, while ours log their own names. mDNS warns repeatedly about every network without
-    // multicast. Malachite logs each vote.
-    let quiet = "ractor=warn,libp2p_mdns=off,arc_malachitebft=off";
-    let filter = EnvFilter::builder().parse(format!("{quiet},{}{spans}", log.filter));
+    // Silence noisy dependencies: ractor identifies actors only by number (our own log lines name them), mDNS warns
+    // repeatedly about every network without multicast, and Malachite logs each vote.
+    let default_directives = "ractor=warn,libp2p_mdns=off,arc_malachitebft=off";
+    let filter =
+        EnvFilter::builder().parse(format!("{default_directives},{}{span_directive}", log.filter));
     let filter = filter
         .map_err(|error| fail("log.filter", format!("log.filter: {:?}: {error}", log.filter)))?;
     let is_terminal = io::stderr().is_terminal();
-    let builder = NonBlockingBuilder::default().buffered_lines_limit(LINES_MAX).thread_name("log");
+    let builder =
+        NonBlockingBuilder::default().buffered_lines_limit(QUEUED_LINES_MAX).thread_name("log");
     let (writer, guard) = builder.finish(BatchedStderr(BufWriter::new(io::stderr())));
-    let _ = DROPPED.set(writer.error_counter());
-    *WRITER.lock().unwrap_or_else(PoisonError::into_inner) = Some(guard);
-    let lines = tracing_subscriber::fmt::layer().with_writer(writer);
-    let lines = match log.format {
-        LogFormat::Json => lines.json().boxed(),
-        LogFormat::Auto if !is_terminal => lines.json().boxed(),
-        LogFormat::Auto | LogFormat::Text => lines.with_ansi(is_terminal).boxed(),
+    let _ = DROPPED_LINES.set(writer.error_counter());
+    *WRITER_GUARD.lock().unwrap_or_else(PoisonError::into_inner) = Some(guard);
+    let log_layer = tracing_subscriber::fmt::layer().with_writer(writer);
+    let log_layer = match log.format {
+        LogFormat::Json => log_layer.json().boxed(),
+        LogFormat::Auto if !is_terminal => log_layer.json().boxed(),
+        LogFormat::Auto | LogFormat::Text => log_layer.with_ansi(is_terminal).boxed(),
     };
-    let subscriber = tracing_subscriber::registry().with(filter).with(lines);
+    let subscriber = tracing_subscriber::registry().with(filter).with(log_layer);
     #[cfg(feature = "otlp")]
     let subscriber = subscriber.with(match &telemetry.endpoint {
         Some(endpoint) => {
-            let share = telemetry.sampling_ratio.as_f64();
-            let traces =
-                crate::adapters::otlp::export_layer(endpoint, share, &telemetry.service_name);
+            let sampling_ratio = telemetry.sampling_ratio.as_f64();
+            let traces = crate::adapters::otlp::export_layer(
+                endpoint,
+                sampling_ratio,
+                &telemetry.service_name,
+            );
             Some(traces.map_err(|error| fail("telemetry.endpoint", error.to_string()))?)
         }
         None => None,
@@ -87,7 +92,7 @@ pub fn start(log: &LoggingConfig, telemetry: &TelemetryConfig) -> Result<(), Log
 
 /// Returns the number of log lines dropped because the queue was full.
 pub fn lines_dropped() -> u64 {
-    DROPPED.get().map_or(0, |dropped| dropped.dropped_lines() as u64)
+    DROPPED_LINES.get().map_or(0, |dropped| dropped.dropped_lines() as u64)
 }
 
 /// Logs the fatal error that ends the process, and flushes the log.
@@ -105,14 +110,15 @@ pub fn shutdown() {
 
 /// Flushes queued log lines. Later lines are lost.
 fn flush_and_stop_writer() {
-    let guard = WRITER.lock().unwrap_or_else(PoisonError::into_inner).take();
-    let (done, closed) = sync_channel::<()>(0);
-    // If the log is blocked, the guard reports that on standard output, which may be blocked too.
+    let guard = WRITER_GUARD.lock().unwrap_or_else(PoisonError::into_inner).take();
+    let (done_tx, done_rx) = sync_channel::<()>(0);
+    // Drop the guard on another thread: if standard error is blocked, the guard prints a warning to standard output,
+    // which may be blocked too.
     let _ = thread::Builder::new().spawn(move || {
         drop(guard);
-        drop(done);
+        drop(done_tx);
     });
-    let _ = closed.recv_timeout(FLUSH_TIMEOUT);
+    let _ = done_rx.recv_timeout(FLUSH_TIMEOUT);
 }
 
 /// Standard error with batched writes.

@@ -18,7 +18,7 @@ use bizra_omega::messages::addr::Deadline;
 use bizra_omega::node::{self, Node, StartError};
 use bizra_os::open_files;
 use bizra_terminal::args::{NodeArgs, PARSE_REQUEST_ARGUMENT, env_vars_lossy};
-use bizra_terminal::fetch::resolve_startup_model;
+use bizra_terminal::download::resolve_startup_model;
 use bizra_terminal::{passphrase, printable};
 use clap::Parser;
 use futures_util::FutureExt;
@@ -59,12 +59,12 @@ fn main() -> ExitCode {
 fn run_node_from_args() -> ExitCode {
     let args = match NodeArgs::try_parse() {
         Ok(args) => args,
-        Err(shown) => {
-            let _ = shown.print();
-            return ExitCode::from(u8::try_from(shown.exit_code()).unwrap_or(EXIT_USAGE));
+        Err(error) => {
+            let _ = error.print();
+            return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(EXIT_USAGE));
         }
     };
-    let is_agreed = args.assumes_yes();
+    let assumes_yes = args.assumes_yes();
     let (path, flags) = args.into_parts();
     let has_model_flag = flags.model.is_some();
     let loaded = Config::load_with_sources(path.as_deref(), env_vars_lossy(), &flags);
@@ -81,12 +81,12 @@ fn run_node_from_args() -> ExitCode {
     if let Err(error) = threads::configure_thread_count(config.inference.edge.threads) {
         return report_failure(&format!("failed to apply inference.edge.threads: {error}"));
     }
-    // Before the runtime starts, whose signal handling would keep Ctrl-C from ending the prompt.
+    // Prompt before the runtime starts: its signal handling would keep Ctrl-C from cancelling the prompt.
     let passphrase = match passphrase::prompt_for_keystore_passphrase(&config.node) {
         Ok(passphrase) => passphrase,
         Err(error) => return report_usage_error(&error.to_string()),
     };
-    if let Err(error) = resolve_startup_model(&mut config, is_agreed) {
+    if let Err(error) = resolve_startup_model(&mut config, assumes_yes) {
         return match error.exit_code() {
             EXIT_USAGE => report_usage_error(&error.to_text()),
             _ => report_failure(&error.to_text()),
@@ -99,8 +99,8 @@ fn run_node_from_args() -> ExitCode {
             "--model: file not found: {missing}; see: bizra models list"
         ));
     }
-    if let Some(other) = model.filter(|model| !is_gguf(model)) {
-        return report_usage_error(&format!("--model: {} is not a GGUF file", other.display()));
+    if let Some(non_gguf) = model.filter(|model| !is_gguf(model)) {
+        return report_usage_error(&format!("--model: {} is not a GGUF file", non_gguf.display()));
     }
     let runtime = match tokio::runtime::Builder::new_multi_thread()
         .enable_all()
@@ -120,21 +120,21 @@ fn run_node_from_args() -> ExitCode {
 /// allocates, so an idle node would keep what its last requests used.
 fn return_freed_memory_to_os() {
     const INTERVAL: Duration = Duration::from_secs(5);
-    thread_local!(static LAST: Cell<Instant> = Cell::new(Instant::now()));
-    if LAST.get().elapsed() >= INTERVAL {
+    thread_local!(static LAST_COLLECTED_AT: Cell<Instant> = Cell::new(Instant::now()));
+    if LAST_COLLECTED_AT.get().elapsed() >= INTERVAL {
         mimalloc::collect(true);
-        LAST.set(Instant::now());
+        LAST_COLLECTED_AT.set(Instant::now());
     }
 }
 
 /// Whether a file starts with the GGUF magic. Also true for an unreadable file, so that the I/O error is reported
 /// later, when the model is loaded.
 fn is_gguf(path: &Path) -> bool {
-    let mut begin = [0; 4];
-    let read = File::open(path).and_then(|mut file| file.read_exact(&mut begin));
+    let mut magic = [0; 4];
+    let read = File::open(path).and_then(|mut file| file.read_exact(&mut magic));
     !path.is_dir()
         && (read.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied)
-            || begin == *b"GGUF")
+            || magic == *b"GGUF")
 }
 
 /// Runs the node until a signal arrives or it exits by itself.
@@ -154,28 +154,28 @@ async fn run(
         Err(error) => return report_failure(&error.to_string()),
     };
     let hints = usage_hints(&config);
-    // The log filter also silences the table.
-    let is_for_people = std::io::stderr().is_terminal()
+    // A log filter that hides INFO also hides the startup summary table.
+    let prints_table = std::io::stderr().is_terminal()
         && config.log.format != LogFormat::Json
         && tracing::enabled!(tracing::Level::INFO);
-    let started = tokio::select! {
-        started = node::start_with_passphrase(config, passphrase) => started,
+    let start_result = tokio::select! {
+        start_result = node::start_with_passphrase(config, passphrase) => start_result,
         _ = wait_for_shutdown_signal(&mut interrupt, &mut terminate) => return ExitCode::SUCCESS,
     };
-    let node = match started {
+    let node = match start_result {
         Ok(node) => node,
         Err(error) => return report_start_error(&error, sources),
     };
     notify_systemd(NotifyState::Ready);
     // Notify at twice the required rate; a zero interval would panic.
     let mut watchdog =
-        watchdog_enabled().map(|wait| interval((wait / 2).max(WATCHDOG_INTERVAL_MIN)));
+        watchdog_enabled().map(|timeout| interval((timeout / 2).max(WATCHDOG_INTERVAL_MIN)));
     let mut renewal = interval(CERTIFICATE_CHECK_INTERVAL);
-    // Part of the loop, so that a slow model server does not delay signals.
-    let mut announcing = pin!(report_startup_summary(&node, hints, is_for_people).fuse());
+    // Polled in the loop below, so that a slow model server does not delay signal handling.
+    let mut startup_summary = pin!(report_startup_summary(&node, hints, prints_table).fuse());
     loop {
         tokio::select! {
-            () = &mut announcing => {}
+            () = &mut startup_summary => {}
             _ = renewal.tick() => node.renew_certificate(),
             exit = node.wait_for_exit() => {
                 node.shutdown().await;
@@ -225,7 +225,7 @@ async fn report_startup_summary(
 ) {
     let models = node.handles().inference.models(Deadline::after(MODEL_LIST_TIMEOUT)).await;
     let mut models = models.unwrap_or_default();
-    models.retain(|it| it.is_available && it.forms.contains(&InferenceRequestKind::Chat));
+    models.retain(|it| it.is_available && it.request_kinds.contains(&InferenceRequestKind::Chat));
     let model = models.iter().min_by_key(|it| it.is_demo).map(|it| match it.is_demo {
         true => format!("{} (a toy; bizra doctor recommends a real model)", it.name),
         false => printable::escape_line(&it.name),

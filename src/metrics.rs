@@ -66,7 +66,7 @@ struct MetricsInner {
     routing: RoutingMeter,
     sockets: sockets::SocketMetrics,
     /// Callbacks that supply process, store and log metrics at each scrape.
-    sources: Arc<process::MetricScrapeCallbacks>,
+    scrape_callbacks: Arc<process::MetricScrapeCallbacks>,
 }
 
 impl Default for Metrics {
@@ -78,10 +78,10 @@ impl Default for Metrics {
 impl Metrics {
     /// Creates an independent registry with all metrics at zero.
     pub fn new() -> Self {
-        let mut every = Registry::default();
-        let sources = process::register_process_metrics(&mut every);
+        let mut root_registry = Registry::default();
+        let scrape_callbacks = process::register_process_metrics(&mut root_registry);
         // The prefix avoids clashes with other services that export names such as `http_requests`.
-        let registry = every.sub_registry_with_prefix("bizra");
+        let registry = root_registry.sub_registry_with_prefix("bizra");
         let actors = actors::ActorMetrics::register(registry.sub_registry_with_prefix("actor"));
         let gates = gates::GateMetrics::register(registry.sub_registry_with_prefix("gate"));
         let events = events::EventMetrics::register(registry.sub_registry_with_prefix("events"));
@@ -98,9 +98,9 @@ impl Metrics {
         let pulls = ModelPullMeter::register(registry.sub_registry_with_prefix("model"));
         let routing = RoutingMeter::register(registry.sub_registry_with_prefix("inference"));
         let sockets = sockets::SocketMetrics::register(registry.sub_registry_with_prefix("ws"));
-        process::register_build_store_and_log_metrics(registry, &sources);
+        process::register_build_store_and_log_metrics(registry, &scrape_callbacks);
         Self(Arc::new(MetricsInner {
-            registry: every,
+            registry: root_registry,
             actors,
             embedding,
             events,
@@ -115,7 +115,7 @@ impl Metrics {
             proofs,
             routing,
             sockets,
-            sources,
+            scrape_callbacks,
         }))
     }
 
@@ -124,7 +124,7 @@ impl Metrics {
     /// # Errors
     /// Only if the text cannot be written to memory.
     pub fn encode(&self) -> Result<String, std::fmt::Error> {
-        self.0.sources.refresh_backend_gauges();
+        self.0.scrape_callbacks.refresh_backend_gauges();
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &self.0.registry)?;
         Ok(text)

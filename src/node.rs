@@ -1,7 +1,7 @@
 //! Node assembly: the actors, their start order and their dependencies.
 //!
 //! Only resources that must survive an actor restart (the data directory lock, the store, the listener) are created
-//! here. Each incarnation creates everything else itself.
+//! here. Each actor creates everything else itself whenever it starts.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -28,10 +28,10 @@ use bizra_store::audit::{AuditLog, AuditLogRotationLimits};
 use bizra_store::keystore::Keystore;
 use bizra_store::lock::DirLock;
 use bizra_store::{Store, StoreError, address_file};
+use child_specs::ChildSpecBuilder;
 use embedder::{EmbeddingModel, NodeEmbedder};
 use futures_util::future::BoxFuture;
 use listener::{BoundListener, RunningListener};
-use plan::ChildSpecBuilder;
 pub use start_error::StartError;
 use tokio::time::Instant;
 use tracing::{info, warn};
@@ -58,13 +58,13 @@ use crate::messages::handles::ActorHandles;
 use crate::metrics::{Metrics, StoreStatus};
 use crate::supervisor::{ChildSpec, RootSupervisor, RootSupervisorExit};
 
+mod child_specs;
 mod cluster_settings;
 mod embedder;
 mod keys;
 mod lan;
 mod listener;
 mod patterns;
-mod plan;
 mod redaction;
 mod start_error;
 
@@ -72,10 +72,10 @@ mod start_error;
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Duration after which the health check reports a store write as stuck. Restarting an actor cannot unblock such a write.
-const WRITE_OVERDUE: Duration = Duration::from_secs(5);
+const WRITE_STALL_THRESHOLD: Duration = Duration::from_secs(5);
 
 /// Maximum concurrent inference requests sent to one peer. The peer may also reject requests beyond its own limit.
-const PEER_PARALLEL: usize = 4;
+const PEER_CONCURRENCY_MAX: usize = 4;
 
 /// A running node with its HTTP server. Dropping it stops it abruptly; see [`Node::shutdown`].
 #[derive(Debug)]
@@ -84,7 +84,7 @@ pub struct Node {
     http_listener: RunningListener,
     embedded: InProcessNode,
     /// Time for which the node still accepts connections after shutdown begins.
-    drain: Duration,
+    drain_period: Duration,
 }
 
 /// A running node that is reachable only in-process, through its actor addresses: it has no listener, API token or
@@ -94,7 +94,7 @@ pub struct InProcessNode {
     root: RootSupervisor,
     /// Actor addresses and the other handler state for in-process API calls.
     app: AppState,
-    grace: Duration,
+    shutdown_timeout: Duration,
     store: StoreCloseGuard,
     /// Lock on the data directory, held until the store is closed.
     _lock: DirLock,
@@ -131,22 +131,23 @@ pub fn start_with_passphrase(
     passphrase: Option<Passphrase>,
 ) -> BoxFuture<'static, Result<Node, StartError>> {
     Box::pin(async move {
-        let started = Instant::now();
-        let drain = Duration::from_secs(config.http.drain_seconds);
+        let started_at = Instant::now();
+        let drain_period = Duration::from_secs(config.http.drain_seconds);
         let tls = listener::load_tls(&config)?;
-        let ground = NodeStartupResources::acquire(&config, passphrase).await?;
-        let door = BoundListener::bind(&config, tls).await?;
-        let auth = Some(door.auth.clone());
-        let open =
-            |plan: &ChildSpecBuilder<'_>, handles: &ActorHandles, metrics: &Metrics, embedder| {
-                let (child, opened) =
-                    door.into_child_spec(plan, &config, handles, metrics, started, embedder);
-                (Some(child), opened)
+        let resources = NodeStartupResources::acquire(&config, passphrase).await?;
+        let bound_listener = BoundListener::bind(&config, tls).await?;
+        let auth = Some(bound_listener.auth.clone());
+        let build_http_actor =
+            |specs: &ChildSpecBuilder<'_>, handles: &ActorHandles, metrics: &Metrics, embedder| {
+                let (child, running_listener) = bound_listener
+                    .into_child_spec(specs, &config, handles, metrics, started_at, embedder);
+                (Some(child), running_listener)
             };
-        let (inside, door) = start_actors(&config, ground, drain, auth, open).await?;
-        door.write_address_file();
-        door.log_start(&config, &inside.node_id().await);
-        Ok(Node { http_listener: door, embedded: inside, drain })
+        let (embedded, http_listener) =
+            start_actors(&config, resources, drain_period, auth, build_http_actor).await?;
+        http_listener.write_address_file();
+        http_listener.log_start(&config, &embedded.node_id().await);
+        Ok(Node { http_listener, embedded, drain_period })
     })
 }
 
@@ -157,12 +158,12 @@ pub fn start_with_passphrase(
 #[inline(never)]
 pub fn start_in_process(config: Config) -> BoxFuture<'static, Result<InProcessNode, StartError>> {
     Box::pin(async move {
-        let ground = NodeStartupResources::acquire(&config, None).await?;
-        let (inside, ()) =
-            start_actors(&config, ground, Duration::ZERO, None, |_, _, _, _| (None, ())).await?;
-        let (node, data_dir) = (inside.node_id().await, config.node.data_dir.display());
+        let resources = NodeStartupResources::acquire(&config, None).await?;
+        let (embedded, ()) =
+            start_actors(&config, resources, Duration::ZERO, None, |_, _, _, _| (None, ())).await?;
+        let (node, data_dir) = (embedded.node_id().await, config.node.data_dir.display());
         info!(node, %data_dir, "the embedded node is up");
-        Ok(inside)
+        Ok(embedded)
     })
 }
 
@@ -173,20 +174,21 @@ struct NodeStartupResources {
     store: Arc<Store>,
     keystore: Arc<Keystore>,
     constitution: Constitution,
-    servers: Vec<RemoteBackend>,
+    remote_backends: Vec<RemoteBackend>,
     redactor: Redactor,
     embedder: Option<EmbeddingModel>,
-    database: Option<ConnectionSettings>,
+    cluster_database: Option<ConnectionSettings>,
 }
 
 impl NodeStartupResources {
     async fn acquire(config: &Config, passphrase: Option<Passphrase>) -> Result<Self, StartError> {
-        let servers = RemoteBackend::all_from_config(&inference_config_without_self_urls(config))?;
-        let known = plan::actor_names(&servers);
+        let remote_backends =
+            RemoteBackend::all_from_config(&inference_config_without_self_urls(config))?;
+        let known = child_specs::actor_names(&remote_backends);
         if let Some(name) = config.supervisor.find_unknown_actor(&known) {
             return Err(StartError::UnknownActor { name: name.to_owned(), known });
         }
-        let database = cluster_settings::load(&config.cluster)?;
+        let cluster_database = cluster_settings::load(&config.cluster)?;
         let data_dir = &config.node.data_dir;
         let lock = DirLock::acquire(data_dir)?;
         address_file::remove(data_dir);
@@ -198,11 +200,20 @@ impl NodeStartupResources {
             store.stop_storing_envelope_bodies();
         }
         let keystore = keys::open_keystore(&config.node, passphrase, &store).await?;
-        let file = config.gates.constitution.as_deref();
-        let constitution = file.map_or_else(|| Ok(Constitution::default()), read)?;
+        let constitution_path = config.gates.constitution.as_deref();
+        let constitution = constitution_path.map_or_else(|| Ok(Constitution::default()), read)?;
         let embedder = EmbeddingModel::from_config(&config.embedding).await?;
         let redactor = redaction::build_redactor(config).await?;
-        Ok(Self { lock, store, keystore, constitution, servers, redactor, embedder, database })
+        Ok(Self {
+            lock,
+            store,
+            keystore,
+            constitution,
+            remote_backends,
+            redactor,
+            embedder,
+            cluster_database,
+        })
     }
 }
 
@@ -227,12 +238,13 @@ async fn start_actors<T>(
         store,
         keystore,
         constitution,
-        servers,
+        remote_backends,
         redactor,
         embedder,
-        database,
+        cluster_database,
     } = resources;
-    let (data_dir, file) = (config.node.data_dir.clone(), config.gates.constitution.clone());
+    let (data_dir, constitution_path) =
+        (config.node.data_dir.clone(), config.gates.constitution.clone());
 
     let metrics = build_metrics(config, &store);
     let events = EventBus::new(metrics.dropped_events_counter());
@@ -248,67 +260,70 @@ async fn start_actors<T>(
         Topic::Models,
         Topic::Patterns,
     ]);
-    let plan = ChildSpecBuilder::new(&config.supervisor, drain_timeout, &metrics, &events);
+    let specs = ChildSpecBuilder::new(&config.supervisor, drain_timeout, &metrics, &events);
     let supervisor = RootSupervisor::create_addr(&metrics);
 
     let store_actor = store::StoreActor { store: Arc::clone(&store) };
-    let (store_child, store_addr) = plan.actor_spec(store::NAME, move || store_actor.clone());
-    let (identity_child, identity) = plan.actor_spec(identity::NAME, move || {
+    let (store_child, store_addr) = specs.actor_spec(store::NAME, move || store_actor.clone());
+    let (identity_child, identity) = specs.actor_spec(identity::NAME, move || {
         identity::IdentityActor { keystore: Arc::clone(&keystore) }
     });
 
     let gates = GateRunner::new(constitution, &metrics);
     let gate_chain_actor = gate_chain::GateChainActor {
         gates: gates.clone(),
-        file,
+        constitution_path,
         store: Arc::clone(&store),
         now_ms: clock::now_ms,
     };
     let (gate_chain_child, gate_chain) =
-        plan.actor_spec(gate_chain::NAME, move || gate_chain_actor.clone());
+        specs.actor_spec(gate_chain::NAME, move || gate_chain_actor.clone());
 
-    let (signer, judge, log) = (identity.clone(), gate_chain.clone(), Arc::clone(&store));
+    let (envelope_identity, envelope_gates, envelope_store) =
+        (identity.clone(), gate_chain.clone(), Arc::clone(&store));
     let (envelope_events, envelope_meter) = (events.clone(), metrics.envelope_meter());
     let (envelope_child, envelope) =
-        plan.actor_spec(envelope::NAME, move || envelope::EnvelopeActor {
-            identity: signer.clone(),
-            gates: judge.clone(),
-            store: Arc::clone(&log),
+        specs.actor_spec(envelope::NAME, move || envelope::EnvelopeActor {
+            identity: envelope_identity.clone(),
+            gates: envelope_gates.clone(),
+            store: Arc::clone(&envelope_store),
             limits: ReplayWindowLimits::default(),
             now_ms: clock::now_ms,
             events: envelope_events.clone(),
             meter: envelope_meter.clone(),
         });
 
-    let (membership, books) = (MembershipWatchSender::default(), Arc::downgrade(&store));
-    let charge = move |debit| drop(books.upgrade().map(|store| store.record_usage(debit)));
-    let (replica, leases) = match database {
+    let (membership, weak_store) = (MembershipWatchSender::default(), Arc::downgrade(&store));
+    let write_ledger_entry =
+        move |debit| drop(weak_store.upgrade().map(|store| store.record_usage(debit)));
+    let (replica, leases) = match cluster_database {
         Some(_) => Some(store.prepare_replica_id_and_budget_leases().await?).unzip(),
         None if store.cluster_membership()?.is_some() && !config.cluster.may_leave => {
             return Err(StartError::ReplicaWithoutDatabase);
         }
         None => (None, None),
     };
-    let mut budgets = store
+    let mut key_registry = store
         .load_api_key_registry(clock::now_ms())?
         .with_default_peer_limits(config.gossip.default_member_limits());
     if let Some(leases) = leases {
-        budgets = budgets.with_leases(leases);
+        key_registry = key_registry.with_leases(leases);
     }
-    let accounts = ClientAccounts::new(budgets, metrics.usage_ledger_meter(), charge);
+    let accounts =
+        ClientAccounts::new(key_registry, metrics.usage_ledger_meter(), write_ledger_entry);
 
-    let (encoder, limits) = (config.embedding.model.clone(), GenerateLimits::default());
+    let (embedding_model, limits) = (config.embedding.model.clone(), GenerateLimits::default());
     let edge_backend = backend::edge::EdgeBackend::from_config(
         &config.inference.edge,
         Some(data_dir.clone()),
-        encoder,
+        embedding_model,
         limits,
     )
     .with_event_bus(&events);
-    let edge_parallel = edge_backend.subscribe_concurrency_limit();
-    let parallel = *edge_parallel.borrow();
+    let edge_concurrency = edge_backend.subscribe_concurrency_limit();
+    let parallel = *edge_concurrency.borrow();
     let (edge_child, edge) =
-        plan.concurrent_actor_spec(backend::edge::NAME, parallel, move || edge_backend.clone());
+        specs.concurrent_actor_spec(backend::edge::NAME, parallel, move || edge_backend.clone());
 
     let embedder: Arc<dyn Embed> = Arc::new(NodeEmbedder {
         model: embedder,
@@ -321,21 +336,27 @@ async fn start_actors<T>(
     let (kind, addr) = (backend::edge::NAME, edge.clone().into());
     let mut backends = vec![Backend { kind, tier: Tier::Edge, parallel, is_shared: true, addr }];
     let mut inference_children = vec![edge_child];
-    for server in servers {
+    for server in remote_backends {
         let server = server.with_store(&store);
         let is_shared = server.is_shared_with_peers() && server.tier() != Tier::Pool;
         let (kind, tier, parallel) =
             (server.server_kind(), server.tier(), server.concurrency_max());
         let name = server.name().to_owned();
-        let (child, addr) = plan.concurrent_actor_spec(&name, parallel, move || server.clone());
+        let (child, addr) = specs.concurrent_actor_spec(&name, parallel, move || server.clone());
         backends.push(Backend { kind, tier, parallel, is_shared, addr: addr.into() });
         inference_children.push(child);
     }
 
-    let places = PeerRoutingEntry::empty_routing_table();
-    for place in places.clone() {
-        let (kind, tier, addr) = ("peer", Tier::Pool, BackendAddr::Peer(place));
-        backends.push(Backend { kind, tier, parallel: PEER_PARALLEL, is_shared: false, addr });
+    let peer_slots = PeerRoutingEntry::empty_routing_table();
+    for slot in peer_slots.clone() {
+        let (kind, tier, addr) = ("peer", Tier::Pool, BackendAddr::Peer(slot));
+        backends.push(Backend {
+            kind,
+            tier,
+            parallel: PEER_CONCURRENCY_MAX,
+            is_shared: false,
+            addr,
+        });
     }
 
     let rules = inference_router::RoutingRules::from_config(&config.inference);
@@ -347,13 +368,13 @@ async fn start_actors<T>(
         &metrics,
         Some(events.clone()),
     )
-    .with_dynamic_concurrency_limit(edge_parallel)
+    .with_dynamic_concurrency_limit(edge_concurrency)
     .with_redactor(redactor)
     .with_store_and_accounts(&store, &accounts);
     let (router_child, inference) =
-        plan.actor_spec(inference_router::NAME, move || router_actor.clone());
+        specs.actor_spec(inference_router::NAME, move || router_actor.clone());
     inference_children.push(router_child);
-    let inference_child = plan.supervisor_spec(plan::INFERENCE, inference_children);
+    let inference_child = specs.supervisor_spec(child_specs::INFERENCE, inference_children);
 
     let gossip_actor = gossip::GossipActor {
         models: ModelStore::from_config(config),
@@ -364,33 +385,34 @@ async fn start_actors<T>(
         limits: config.inference.request_limits(),
         gates: gates.clone(),
         store: Arc::clone(&store),
-        peer_slots: places.clone(),
+        peer_slots: peer_slots.clone(),
         edge: edge.clone(),
         events: events.clone(),
         meter: metrics.federation_meter(),
     };
-    let (gossip_child, gossip) = plan.actor_spec(gossip::NAME, move || gossip_actor.clone());
+    let (gossip_child, gossip) = specs.actor_spec(gossip::NAME, move || gossip_actor.clone());
 
-    let cluster_actor = database.zip(replica).map(|(settings, replica)| cluster::ClusterActor {
-        settings,
-        replica,
-        store: Arc::clone(&store),
-        data_dir: data_dir.clone(),
-        accounts: accounts.clone(),
-        set_token: Arc::new(move |token| {
-            auth.iter().for_each(|it| it.set_token_shared_by_replicas(token))
-        }),
-        identity: identity.clone(),
-        gossip: gossip.clone(),
-        envelope_age_ms_max: config.store.retention().and_then(|it| it.age_ms_max),
-    });
+    let cluster_actor =
+        cluster_database.zip(replica).map(|(settings, replica)| cluster::ClusterActor {
+            settings,
+            replica,
+            store: Arc::clone(&store),
+            data_dir: data_dir.clone(),
+            accounts: accounts.clone(),
+            set_token: Arc::new(move |token| {
+                auth.iter().for_each(|it| it.set_token_shared_by_replicas(token))
+            }),
+            identity: identity.clone(),
+            gossip: gossip.clone(),
+            envelope_age_ms_max: config.store.retention().and_then(|it| it.age_ms_max),
+        });
     if let Some(actor) = &cluster_actor {
         Box::pin(actor.join_if_new(config.cluster.may_leave))
             .await
             .map_err(|error| StartError::JoinCluster(error.into_cause()))?;
     }
     let (cluster_child, cluster) =
-        cluster_actor.map(|actor| plan.actor_spec(cluster::NAME, move || actor.clone())).unzip();
+        cluster_actor.map(|actor| specs.actor_spec(cluster::NAME, move || actor.clone())).unzip();
     let ledger_actor = ledger::LedgerActor {
         accounts: accounts.clone(),
         store: Arc::clone(&store),
@@ -398,31 +420,31 @@ async fn start_actors<T>(
         cluster: cluster.clone(),
         write_lock: Arc::default(),
     };
-    let (ledger_child, ledger) = plan.actor_spec(ledger::NAME, move || ledger_actor.clone());
+    let (ledger_child, ledger) = specs.actor_spec(ledger::NAME, move || ledger_actor.clone());
 
-    let witness_every = Duration::from_secs(config.gossip.witness_seconds);
+    let witness_interval = Duration::from_secs(config.gossip.witness_seconds);
     let consensus_actor = consensus::ConsensusActor {
-        chain: consensus::ConsensusStateAcrossRestarts::new(
+        shared: consensus::ConsensusSharedState::new(
             membership.clone(),
             data_dir.clone(),
-            witness_every,
+            witness_interval,
         ),
         identity: identity.clone(),
         gates,
         store: Arc::clone(&store),
-        bounds: ProposalRetentionLimits::default(),
+        retention: ProposalRetentionLimits::default(),
         now_ms: clock::now_ms,
         events: events.clone(),
         meter: metrics.federation_meter(),
     };
     let (consensus_child, consensus) =
-        plan.actor_spec(consensus::NAME, move || consensus_actor.clone());
+        specs.actor_spec(consensus::NAME, move || consensus_actor.clone());
     let documents = pattern_memory::DocumentIndexingDependencies {
         edge: Some(edge),
         accounts: accounts.clone(),
         account_chunks_max: config.patterns.account_chunks_max,
     };
-    let memory = pattern_memory::PatternMemoryActor {
+    let memory_actor = pattern_memory::PatternMemoryActor {
         service: patterns::build_pattern_service(
             config, &store, &embedder, documents, &events, &metrics,
         ),
@@ -431,18 +453,18 @@ async fn start_actors<T>(
         now_ms: clock::now_ms,
     };
     let (memory_child, pattern_memory) =
-        plan.actor_spec(pattern_memory::NAME, move || memory.clone());
+        specs.actor_spec(pattern_memory::NAME, move || memory_actor.clone());
     let models_actor = models::ModelsActor::from_config(
         config,
-        places,
+        peer_slots,
         events.clone(),
         metrics.model_pull_meter(),
     )?;
-    let (models_child, models) = plan.actor_spec(models::NAME, move || models_actor.clone());
+    let (models_child, models) = specs.actor_spec(models::NAME, move || models_actor.clone());
     let preferences_actor =
         preferences::PreferencesActor::from_config(&config.preferences, &store, &metrics);
     let (preferences_child, preferences) =
-        plan.actor_spec(preferences::NAME, move || preferences_actor.clone());
+        specs.actor_spec(preferences::NAME, move || preferences_actor.clone());
 
     let webhook = config.hunter.webhook_file.as_deref().map(Webhook::from_file).transpose();
     let hunter_actor = hunter::HunterActor {
@@ -458,9 +480,9 @@ async fn start_actors<T>(
         store: Arc::clone(&store),
         webhook: webhook.map_err(StartError::Webhook)?,
     };
-    let (hunter_child, hunter) = plan.actor_spec(hunter::NAME, move || hunter_actor.clone());
+    let (hunter_child, hunter) = specs.actor_spec(hunter::NAME, move || hunter_actor.clone());
 
-    let services = agents::AgentDependencies {
+    let agent_dependencies = agents::AgentDependencies {
         identity: identity.clone(),
         gate_chain: gate_chain.clone(),
         envelope: envelope.clone(),
@@ -468,16 +490,16 @@ async fn start_actors<T>(
         pattern_memory: pattern_memory.clone(),
         membership,
     };
-    let agents_actor = agents::AgentsActor::new(config, &store, services);
-    let (agents_child, agents) = plan.actor_spec(agents::NAME, move || agents_actor.clone());
+    let agents_actor = agents::AgentsActor::new(config, &store, agent_dependencies);
+    let (agents_child, agents) = specs.actor_spec(agents::NAME, move || agents_actor.clone());
 
-    let record =
+    let audit_log =
         Arc::new(AuditLog::new(&data_dir, AuditLogRotationLimits::default(), clock::now_ms));
     // Started once here, since restarting the actor would not repair a damaged audit log.
-    record.start()?;
+    audit_log.start()?;
     let meter = metrics.audit_meter();
-    let (audit_child, audit) = plan.actor_spec(audit::NAME, move || audit::AuditActor {
-        log: Arc::clone(&record),
+    let (audit_child, audit) = specs.actor_spec(audit::NAME, move || audit::AuditActor {
+        log: Arc::clone(&audit_log),
         meter: meter.clone(),
     });
 
@@ -502,7 +524,8 @@ async fn start_actors<T>(
         events: events.clone(),
     };
     let mut children = vec![store_child, identity_child, gate_chain_child, envelope_child];
-    // It stops after everything that spends tokens, so its last upload is complete.
+    // Actors stop in reverse order, so the cluster actor stops after all that spend tokens, and its last usage upload
+    // is complete.
     children.extend(cluster_child);
     children.extend([
         ledger_child,
@@ -516,16 +539,20 @@ async fn start_actors<T>(
         agents_child,
         audit_child,
     ]);
-    let (http_child, opened) = build_http_actor(&plan, &handles, &metrics, embedder.id().clone());
+    let (http_child, http_output) =
+        build_http_actor(&specs, &handles, &metrics, embedder.id().clone());
     children.extend(http_child);
     let app =
         InProcessClient::build_app_state(config, handles, metrics.clone(), embedder.id().clone());
-    let settings = plan.supervisor_settings();
+    let settings = specs.supervisor_settings();
     let root =
         RootSupervisor::start(supervisor, settings, children).await.map_err(StartError::Actors)?;
-    let grace =
+    let shutdown_timeout =
         Duration::from_secs(config.supervisor.shutdown_seconds).saturating_sub(drain_timeout);
-    Ok((InProcessNode { root, app, grace, store: StoreCloseGuard(store), _lock: lock }, opened))
+    Ok((
+        InProcessNode { root, app, shutdown_timeout, store: StoreCloseGuard(store), _lock: lock },
+        http_output,
+    ))
 }
 
 impl Node {
@@ -570,8 +597,8 @@ impl Node {
     pub async fn shutdown(&self) -> RootSupervisorExit {
         self.http_listener.mark_not_ready();
         tokio::select! {
-            () = tokio::time::sleep(self.drain) => {}
-            // Nothing is left to wait for.
+            () = tokio::time::sleep(self.drain_period) => {}
+            // The node has already exited, so there is nothing to drain.
             _ = self.embedded.wait_for_exit() => {}
         }
         self.embedded.shutdown().await
@@ -581,8 +608,8 @@ impl Node {
     /// failure, logs the error and keeps the previous version.
     pub async fn reload_tls_and_constitution(&self) {
         self.http_listener.reload_tls();
-        let wait = Deadline::after(CALL_TIMEOUT);
-        match self.handles().gate_chain.reload(wait).await {
+        let deadline = Deadline::after(CALL_TIMEOUT);
+        match self.handles().gate_chain.reload(deadline).await {
             Ok(Ok(_) | Err(ConstitutionReloadError::BuiltIn)) => {}
             Ok(Err(error)) => {
                 warn!(%error, "failed to reload the constitution, keeping the current one")
@@ -611,7 +638,7 @@ impl InProcessNode {
     /// Stops the actors in reverse start order, then closes the store. Actors still running after the configured
     /// timeout are killed.
     pub async fn shutdown(&self) -> RootSupervisorExit {
-        let exit = self.root.shutdown(self.grace).await;
+        let exit = self.root.shutdown(self.shutdown_timeout).await;
         let store = Arc::clone(&self.store.0);
         if tokio::task::spawn_blocking(move || store.close()).await.is_err() {
             warn!("failed to close the store");
@@ -621,8 +648,8 @@ impl InProcessNode {
 
     /// Returns the node id for the startup log; empty if the identity actor does not reply.
     async fn node_id(&self) -> String {
-        let wait = Deadline::after(CALL_TIMEOUT);
-        let active = self.handles().identity.active(wait).await;
+        let deadline = Deadline::after(CALL_TIMEOUT);
+        let active = self.handles().identity.active(deadline).await;
         active.map(|identity| identity.node_id.to_string()).unwrap_or_default()
     }
 }
@@ -631,12 +658,12 @@ impl InProcessNode {
 /// direct clients to the node, which would then call itself.
 fn inference_config_without_self_urls(config: &Config) -> InferenceConfig {
     let mut inference = config.inference.clone();
-    let own = ["localhost", "127.0.0.1", "0.0.0.0", "[::1]"];
-    let is_own = |url: &str, port: u16| {
+    let local_hosts = ["localhost", "127.0.0.1", "0.0.0.0", "[::1]"];
+    let points_to_self = |url: &str, port: u16| {
         let url = url.trim_end_matches('/');
-        own.iter().any(|host| url.ends_with(&format!("{host}:{port}")))
+        local_hosts.iter().any(|host| url.ends_with(&format!("{host}:{port}")))
     };
-    if is_own(&inference.ollama.url, config.http.port) {
+    if points_to_self(&inference.ollama.url, config.http.port) {
         let default = InferenceConfig::default().ollama.url;
         let url = &inference.ollama.url;
         warn!(
@@ -645,7 +672,7 @@ fn inference_config_without_self_urls(config: &Config) -> InferenceConfig {
         );
         inference.ollama.url = default;
     }
-    if is_own(&inference.ollama.url, config.http.ollama_port) {
+    if points_to_self(&inference.ollama.url, config.http.ollama_port) {
         // The node itself listens on Ollama's port.
         inference.ollama.url.clear();
     }
@@ -662,17 +689,17 @@ fn build_metrics(config: &Config, store: &Arc<Store>) -> Metrics {
     let store = Arc::downgrade(store);
     metrics.set_store_status_source(move || {
         let store = store.upgrade()?;
-        let refusal = store.current_write_error();
+        let write_error = store.current_write_error();
         Some(StoreStatus {
             free_bytes: available_disk_bytes(&dir),
             free_bytes_min,
             is_writable: !matches!(
-                refusal.as_deref(),
+                write_error.as_deref(),
                 Some(StoreError::ReadOnly(_) | StoreError::ModifiedExternally(_))
             ),
-            waiting: store.pending_write_count(),
-            refusal: refusal.map(|refusal| refusal.to_string()),
-            remark: store_degraded_reason(&store),
+            pending_writes: store.pending_write_count(),
+            write_error: write_error.map(|write_error| write_error.to_string()),
+            degraded_reason: store_degraded_reason(&store),
         })
     });
     metrics
@@ -680,7 +707,7 @@ fn build_metrics(config: &Config, store: &Arc<Store>) -> Metrics {
 
 /// Returns the most urgent database problem for which the health check reports `degraded`, if any.
 fn store_degraded_reason(store: &Store) -> Option<String> {
-    if store.current_write_elapsed() > WRITE_OVERDUE {
+    if store.current_write_elapsed() > WRITE_STALL_THRESHOLD {
         let seconds = store.current_write_elapsed().as_secs();
         return Some(format!(
             "the store has been busy with one write for {seconds} s; check the disk"
@@ -691,7 +718,7 @@ fn store_degraded_reason(store: &Store) -> Option<String> {
             "{loss}. Restore a backup, or stop the node and accept the loss: bizra restore --accept"
         ));
     }
-    let remark = match (store.other_node_using_own_key_seen_ms(), store.database_copy_detected_ms())
+    let reason = match (store.other_node_using_own_key_seen_ms(), store.database_copy_detected_ms())
     {
         (Some(_), _) => "another node signs with this node's private key; stop one of them",
         (None, Some(_)) => {
@@ -699,5 +726,5 @@ fn store_degraded_reason(store: &Store) -> Option<String> {
         }
         (None, None) => ImplausibleSystemClock::as_str(store.implausible_clock_reading()?),
     };
-    Some(remark.to_owned())
+    Some(reason.to_owned())
 }

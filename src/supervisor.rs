@@ -33,9 +33,9 @@ use crate::metrics::Metrics;
 mod child;
 mod child_cells;
 mod internal_events;
+mod requests;
 mod root;
 mod task_clock;
-mod view;
 mod watchdog;
 
 /// Time to wait for a killed actor to exit before abandoning it: a CPU-bound handler cannot be interrupted.
@@ -55,21 +55,21 @@ const OVERDUE_TICKS: u64 = 2 * FROZEN_TICKS as u64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LivenessSettings {
     /// Time between heartbeats.
-    pub heartbeat: Duration,
+    pub heartbeat_interval: Duration,
     /// Heartbeat timeout after which a child actor counts as frozen. Extended automatically while the whole async
     /// runtime is lagging.
-    pub frozen: Duration,
+    pub heartbeat_timeout: Duration,
     /// Timeout for a child to start.
-    pub start: Duration,
+    pub start_timeout: Duration,
 }
 
 /// Settings of one supervisor, plus the node's shared metrics and event bus.
 #[derive(Clone, Debug)]
 pub struct SupervisorSettings {
     /// Limit on restarts per time window across all children, and the backoff between restarts.
-    pub rules: SupervisorRestartPolicy,
+    pub restart_policy: SupervisorRestartPolicy,
     /// Heartbeat and start timeouts.
-    pub watch: LivenessSettings,
+    pub liveness: LivenessSettings,
     /// The node's metrics.
     pub metrics: Metrics,
     /// Event bus on which the supervisor publishes actor events.
@@ -82,7 +82,7 @@ struct Supervisor {
     settings: SupervisorSettings,
     children: Arc<[ChildSpec]>,
     heartbeat: Arc<ActorLiveness>,
-    known: ChildCellRegistry,
+    child_cells: ChildCellRegistry,
     /// Signalled when all children have started.
     ready: Arc<watch::Sender<bool>>,
     /// Channel on which the supervisor publishes why it exited. Set only for the root supervisor.
@@ -99,19 +99,19 @@ impl fmt::Debug for Supervisor {
 #[derive(Debug)]
 struct RunningChild {
     generation: u64,
-    live: ChildHandle,
-    since: Instant,
+    handle: ChildHandle,
+    started_at: Instant,
     /// Unanswered liveness probe: the clock tick at which it was sent, and the child's heartbeat count at that time.
     probe: Option<(u64, u64)>,
-    overdue: Option<ActorTaskPastDeadline>,
+    overdue: Option<OverdueTaskState>,
 }
 
 /// Record of a child actor's background task that is still running after its deadline.
 #[derive(Clone, Copy, Debug)]
-struct ActorTaskPastDeadline {
-    number: u64,
+struct OverdueTaskState {
+    task_id: u64,
     /// Clock tick at which the task was first found past its deadline.
-    since: u64,
+    since_tick: u64,
     /// Whether a second heartbeat check also found the task overdue. This rules out a task that was just ending at its
     /// deadline.
     is_confirmed: bool,
@@ -120,36 +120,36 @@ struct ActorTaskPastDeadline {
 impl RunningChild {
     /// Returns the kind of the message whose spawned task is past its deadline, if any.
     fn overdue_message_kind(&self) -> Option<&'static str> {
-        let (_, work) = self.live.heartbeat.oldest_overdue_task()?;
-        self.overdue.is_some_and(|it| it.is_confirmed).then_some(work.kind)
+        let (_, task) = self.handle.heartbeat.oldest_overdue_task()?;
+        self.overdue.is_some_and(|it| it.is_confirmed).then_some(task.kind)
     }
 
     /// Checks at clock tick `now_tick` whether a task of this child is stuck past its deadline. If the child must be
     /// restarted for it, returns the kind of message that spawned the task.
     fn detect_stuck_task(&mut self, now_tick: u64) -> Option<&'static str> {
-        let before = self.overdue.take();
-        let (number, work) = self.live.heartbeat.oldest_overdue_task()?;
-        let since = before.filter(|it| it.number == number).map(|it| it.since);
-        let (is_confirmed, since) = (since.is_some(), since.unwrap_or(now_tick));
-        self.overdue = Some(ActorTaskPastDeadline { number, since, is_confirmed });
-        (!work.is_durable && now_tick - since >= OVERDUE_TICKS).then_some(work.kind)
+        let previous = self.overdue.take();
+        let (task_id, task) = self.handle.heartbeat.oldest_overdue_task()?;
+        let since_tick = previous.filter(|it| it.task_id == task_id).map(|it| it.since_tick);
+        let (is_confirmed, since_tick) = (since_tick.is_some(), since_tick.unwrap_or(now_tick));
+        self.overdue = Some(OverdueTaskState { task_id, since_tick, is_confirmed });
+        (!task.is_uncancellable && now_tick - since_tick >= OVERDUE_TICKS).then_some(task.kind)
     }
 }
 
 impl Drop for RunningChild {
     fn drop(&mut self) {
-        // A handler that loops forever never drops the state that would otherwise do this.
-        self.live.heartbeat.abort_spawned_tasks();
+        // Dropping the actor's state normally aborts its tasks, but a handler that loops forever prevents that drop.
+        self.handle.heartbeat.abort_spawned_tasks();
     }
 }
 
 #[derive(Debug)]
 struct SupervisorState {
     clock: PeriodicTickCounter,
-    _counts: AbortOnDropHandle<()>,
+    _clock_task: AbortOnDropHandle<()>,
     group: RestartStateMachine,
-    began: Instant,
-    present: Vec<Option<RunningChild>>,
+    started_at: Instant,
+    running: Vec<Option<RunningChild>>,
     /// Recent failures per child, newest first.
     failures: Vec<Vec<ActorFailure>>,
     /// Message of the last unexpected child exit, used in the supervisor's own exit reason.
@@ -163,8 +163,8 @@ impl Supervisor {
         myself: &SupervisorRef,
         state: &mut SupervisorState,
     ) -> Result<(), ActorProcessingErr> {
-        let unit = clock::random_fraction();
-        for effect in state.group.handle_child_event(state.began.elapsed(), event, unit) {
+        let jitter = clock::random_fraction();
+        for effect in state.group.handle_child_event(state.started_at.elapsed(), event, jitter) {
             match effect {
                 SupervisorAction::Start { child, generation } => {
                     self.launch_child(child, generation, myself);
@@ -172,9 +172,9 @@ impl Supervisor {
                 SupervisorAction::Stop { child, generation } => {
                     self.stop_child(child, generation, myself, state)
                 }
-                SupervisorAction::Wait { child, generation, pause } => {
+                SupervisorAction::Wait { child, generation, delay } => {
                     let name = self.children[child].name.as_str();
-                    let pause_ms = u64::try_from(pause.as_millis()).unwrap_or(u64::MAX);
+                    let pause_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
                     warn!(
                         actor = name,
                         pause_ms, "actor is down; backing off before the next restart"
@@ -182,8 +182,8 @@ impl Supervisor {
                     self.settings.metrics.set_backoff(name, pause_ms);
                     send_to_self_after(
                         myself,
-                        pause,
-                        SupervisorInternalEvent::Elapsed { child, generation },
+                        delay,
+                        SupervisorInternalEvent::BackoffElapsed { child, generation },
                     );
                 }
                 SupervisorAction::Ready => {
@@ -200,34 +200,38 @@ impl Supervisor {
     fn launch_child(&self, child: usize, generation: u64, myself: &SupervisorRef) {
         let spec = &self.children[child];
         spec.mark_starting(generation);
-        let known = self.known.clone();
-        let announce: RegisterActorCellFn = Box::new({
-            let known = known.clone();
+        let child_cells = self.child_cells.clone();
+        let register_cell: RegisterActorCellFn = Box::new({
+            let child_cells = child_cells.clone();
             move |cell| {
-                known.insert(child, generation, cell);
+                child_cells.insert(child, generation, cell);
             }
         });
-        let mut launching = spec.launch.launch(myself.get_cell(), generation, announce);
-        let limit = self.settings.watch.start;
+        let mut launch_future = spec.launcher.launch(myself.get_cell(), generation, register_cell);
+        let start_timeout = self.settings.liveness.start_timeout;
         let myself = myself.clone();
-        let at_once = if spec.launch.starts_without_awaiting() {
-            (&mut launching).now_or_never()
+        let immediate_result = if spec.launcher.starts_without_awaiting() {
+            (&mut launch_future).now_or_never()
         } else {
             None
         };
-        let finish = move |live: Result<ChildHandle, String>| {
-            if live.is_err() {
-                known.remove_by_child_and_generation(child, generation).inspect(ActorCell::kill);
+        let finish = move |result: Result<ChildHandle, String>| {
+            if result.is_err() {
+                child_cells
+                    .remove_by_child_and_generation(child, generation)
+                    .inspect(ActorCell::kill);
             }
-            send_to_self(&myself, SupervisorInternalEvent::Launched { child, generation, live });
+            send_to_self(&myself, SupervisorInternalEvent::Launched { child, generation, result });
         };
-        if let Some(launched) = at_once {
-            return finish(launched.map_err(|failure| root::error_message(&*failure)));
+        if let Some(result) = immediate_result {
+            return finish(result.map_err(|failure| root::error_message(&*failure)));
         }
         tokio::spawn(async move {
-            finish(match tokio::time::timeout(limit, launching).await {
-                Ok(launched) => launched.map_err(|failure| root::error_message(&*failure)),
-                Err(_) => Err(format!("actor did not start within {} s", limit.as_secs_f32())),
+            finish(match tokio::time::timeout(start_timeout, launch_future).await {
+                Ok(result) => result.map_err(|failure| root::error_message(&*failure)),
+                Err(_) => {
+                    Err(format!("actor did not start within {} s", start_timeout.as_secs_f32()))
+                }
             });
         });
     }
@@ -241,25 +245,30 @@ impl Supervisor {
         state: &mut SupervisorState,
     ) -> Result<(), ActorProcessingErr> {
         match launch_result {
-            Ok(live) => {
+            Ok(handle) => {
                 let is_current = state.group.generation(child) == generation;
                 match state.group.state(child) {
                     Some(ChildState::Starting) if is_current => {}
                     // The child was asked to stop, has exited, or was abandoned in the meantime.
                     _ => {
-                        live.cell.kill();
+                        handle.cell.kill();
                         return Ok(());
                     }
                 }
                 watchdog::watch_actor(
                     &self.children[child].name,
                     &self.settings.metrics,
-                    &live.heartbeat,
+                    &handle.heartbeat,
                     &state.clock,
                 );
-                let since = Instant::now();
-                state.present[child] =
-                    Some(RunningChild { generation, live, since, probe: None, overdue: None });
+                let started_at = Instant::now();
+                state.running[child] = Some(RunningChild {
+                    generation,
+                    handle,
+                    started_at,
+                    probe: None,
+                    overdue: None,
+                });
                 self.settings
                     .metrics
                     .set_actor_start_count(self.children[child].name.as_str(), generation);
@@ -298,15 +307,20 @@ impl Supervisor {
         state: &SupervisorState,
     ) {
         let spec = &self.children[child];
-        let is_ordered = match &state.present[child] {
-            Some(present) => (present.live.control)(ChildCommand::Drain),
+        let is_draining = match &state.running[child] {
+            Some(running) => (running.handle.send_command)(ChildCommand::Drain),
             None => false,
         };
-        if !is_ordered {
-            self.known.kill(child, generation);
+        if !is_draining {
+            self.child_cells.kill(child, generation);
         }
-        let later = SupervisorInternalEvent::StopDue { child, generation, was_killed: !is_ordered };
-        send_to_self_after(myself, if is_ordered { spec.stop_grace } else { KILL_GRACE }, later);
+        let timeout_event =
+            SupervisorInternalEvent::StopTimeout { child, generation, was_killed: !is_draining };
+        send_to_self_after(
+            myself,
+            if is_draining { spec.stop_grace } else { KILL_GRACE },
+            timeout_event,
+        );
     }
 
     fn on_stop_timeout(
@@ -324,7 +338,7 @@ impl Supervisor {
         let name = self.children[child].name.as_str();
         if was_killed {
             error!(actor = name, "actor did not exit after a kill, abandoning it");
-            self.known.remove_by_child_and_generation(child, generation);
+            self.child_cells.remove_by_child_and_generation(child, generation);
             let text = "did not exit after a kill".to_owned();
             return self.on_child_exit(
                 child,
@@ -336,11 +350,11 @@ impl Supervisor {
             );
         }
         warn!(actor = name, "actor did not stop in time, killing it");
-        self.known.kill(child, generation);
+        self.child_cells.kill(child, generation);
         send_to_self_after(
             myself,
             KILL_GRACE,
-            SupervisorInternalEvent::StopDue { child, generation, was_killed: true },
+            SupervisorInternalEvent::StopTimeout { child, generation, was_killed: true },
         );
         Ok(())
     }
@@ -359,11 +373,11 @@ impl Supervisor {
         }
         let spec = &self.children[child];
         if matches!(exit_kind, ActorExitKind::Killed | ActorExitKind::Normal) {
-            spec.launch.mark_killed(generation);
+            spec.launcher.mark_killed(generation);
         }
-        spec.launch.detach_exited_actor_instance(generation, false);
+        spec.launcher.detach_exited_actor_instance(generation, false);
         spec.mark_exited();
-        state.present[child] = None;
+        state.running[child] = None;
         let was_expected = state.group.state(child) == Some(ChildState::Stopping);
         if was_expected {
             self.publish_actor_event(child, generation, ActorLifecycleChange::Stopped);
@@ -391,11 +405,11 @@ impl Supervisor {
                     actor = spec.name.as_str(),
                     "actor failed too often: restart budget exhausted, retrying at a slow interval"
                 );
-                spec.launch.detach_exited_actor_instance(generation, true);
+                spec.launcher.detach_exited_actor_instance(generation, true);
             }
             // A group that ends may be started again by the supervisor above it.
             Some(ChildState::Done) if state.group.is_stopping_or_stopped() => {}
-            Some(ChildState::Done) => spec.launch.detach_exited_actor_instance(generation, true),
+            Some(ChildState::Done) => spec.launcher.detach_exited_actor_instance(generation, true),
             _ if !was_expected => {
                 self.settings.metrics.record_restart(spec.name.as_str(), exit_kind.as_str())
             }
@@ -417,19 +431,19 @@ impl Supervisor {
             GroupExitReason::Shutdown => "shutdown".to_owned(),
             GroupExitReason::ChildBudget { child } => {
                 let spec = &self.children[child];
-                let allowed = spec.rules.intensity;
+                let intensity = spec.restart_policy.intensity;
                 format!(
                     "{}; {} restarts within {} s are allowed",
                     state.last_reason,
-                    allowed.restarts_max,
-                    allowed.window.as_secs()
+                    intensity.restarts_max,
+                    intensity.window.as_secs()
                 )
             }
             GroupExitReason::GroupBudget { .. } => format!(
                 "{}; {} restarts within {} s are allowed under {}",
                 state.last_reason,
-                self.settings.rules.intensity.restarts_max,
-                self.settings.rules.intensity.window.as_secs(),
+                self.settings.restart_policy.intensity.restarts_max,
+                self.settings.restart_policy.intensity.window.as_secs(),
                 self.name
             ),
         };
@@ -453,7 +467,7 @@ impl Supervisor {
 
     /// Returns the nominal tick interval of the clock that measures heartbeat timeouts.
     fn tick_interval(&self) -> Duration {
-        self.settings.watch.frozen / FROZEN_TICKS
+        self.settings.liveness.heartbeat_timeout / FROZEN_TICKS
     }
 
     /// Probes every child, and replaces those that did not answer in time or whose work is stuck.
@@ -462,35 +476,41 @@ impl Supervisor {
         myself: &SupervisorRef,
         state: &mut SupervisorState,
     ) -> Result<(), ActorProcessingErr> {
-        let now = state.clock.ticks();
+        let now_tick = state.clock.ticks();
         let mut frozen = Vec::new();
-        for (child, present) in state.present.iter_mut().enumerate() {
-            let Some(present) = present else { continue };
-            let mut reason = present
-                .detect_stuck_task(now)
+        for (child, running) in state.running.iter_mut().enumerate() {
+            let Some(running) = running else { continue };
+            let mut reason = running
+                .detect_stuck_task(now_tick)
                 .map(|kind| format!("{kind} is stuck past its deadline"));
-            let RunningChild { generation, live, probe, .. } = present;
-            let heartbeat = &live.heartbeat;
-            let beats = heartbeat.heartbeat_count();
+            let RunningChild { generation, handle, probe, .. } = running;
+            let heartbeat = &handle.heartbeat;
+            let heartbeat_count = heartbeat.heartbeat_count();
             match *probe {
-                Some((sent, before)) if before == beats => {
-                    if now - sent >= u64::from(FROZEN_TICKS) - 1
+                Some((sent_tick, previous_count)) if previous_count == heartbeat_count => {
+                    if now_tick - sent_tick >= u64::from(FROZEN_TICKS) - 1
                         && !heartbeat.is_exempt_from_watchdog()
                     {
-                        let frozen_ms = self.settings.watch.frozen.as_millis();
-                        reason = Some(format!("no heartbeat response for {frozen_ms} ms"));
+                        let timeout_ms = self.settings.liveness.heartbeat_timeout.as_millis();
+                        reason = Some(format!("no heartbeat response for {timeout_ms} ms"));
                     }
                 }
-                _ => *probe = (live.control)(ChildCommand::Probe).then_some((now, beats)),
+                _ => {
+                    *probe = (handle.send_command)(ChildCommand::Probe)
+                        .then_some((now_tick, heartbeat_count))
+                }
             }
             frozen.extend(reason.map(|text| (child, *generation, text)));
-            let (waiting, waiting_max) = self.children[child].launch.mailbox_len_and_capacity();
+            let (mailbox_len, mailbox_capacity) =
+                self.children[child].launcher.mailbox_len_and_capacity();
             let name = self.children[child].name.as_str();
-            self.settings.metrics.set_mailbox_len(name, waiting, waiting_max);
+            self.settings.metrics.set_mailbox_len(name, mailbox_len, mailbox_capacity);
         }
         for (child, generation, text) in frozen {
             self.settings.metrics.record_missed_heartbeat(self.children[child].name.as_str());
-            self.known.remove_by_child_and_generation(child, generation).inspect(ActorCell::kill);
+            self.child_cells
+                .remove_by_child_and_generation(child, generation)
+                .inspect(ActorCell::kill);
             self.on_child_exit(child, generation, ActorExitKind::Frozen, text, myself, state)?;
         }
         Ok(())
@@ -501,7 +521,7 @@ impl Drop for Supervisor {
     fn drop(&mut self) {
         // Children must not outlive the supervisor. ractor spares draining children, and a stuck one would hold its
         // callers until their deadlines.
-        self.known.kill_all();
+        self.child_cells.kill_all();
         // The root's children are never restarted; for a nested group, the parent decides.
         if self.exit.is_some() {
             self.mark_children_down();
@@ -520,14 +540,15 @@ impl ractor::Actor for Supervisor {
         register_cell: RegisterActorCellFn,
     ) -> Result<SupervisorState, ActorProcessingErr> {
         register_cell(myself.get_cell());
-        let children = self.children.iter().map(|spec| (spec.rules, spec.last_generation()));
-        let (clock, counts) = PeriodicTickCounter::start(self.tick_interval());
+        let children =
+            self.children.iter().map(|spec| (spec.restart_policy, spec.last_generation()));
+        let (clock, clock_task) = PeriodicTickCounter::start(self.tick_interval());
         Ok(SupervisorState {
             clock,
-            _counts: counts,
-            group: RestartStateMachine::new(self.settings.rules, children),
-            began: Instant::now(),
-            present: self.children.iter().map(|_| None).collect(),
+            _clock_task: clock_task,
+            group: RestartStateMachine::new(self.settings.restart_policy, children),
+            started_at: Instant::now(),
+            running: self.children.iter().map(|_| None).collect(),
             failures: vec![Vec::new(); self.children.len()],
             last_reason: String::new(),
         })
@@ -538,7 +559,7 @@ impl ractor::Actor for Supervisor {
         myself: SupervisorRef,
         state: &mut SupervisorState,
     ) -> Result<(), ActorProcessingErr> {
-        myself.send_interval(self.settings.watch.heartbeat, || {
+        myself.send_interval(self.settings.liveness.heartbeat_interval, || {
             MailboxItem::Internal(Box::new(SupervisorInternalEvent::Heartbeat))
         });
         self.apply_child_event(restart::SupervisionGroupEvent::Begin, &myself, state)
@@ -547,30 +568,31 @@ impl ractor::Actor for Supervisor {
     async fn handle(
         &self,
         myself: SupervisorRef,
-        mail: MailboxItem<SupervisorMsg>,
+        item: MailboxItem<SupervisorMsg>,
         state: &mut SupervisorState,
     ) -> Result<(), ActorProcessingErr> {
         self.heartbeat.record_heartbeat();
-        let note = match mail {
-            MailboxItem::Work(work) => {
-                self.handle_request(work, &myself, state);
+        let event = match item {
+            MailboxItem::Work(request) => {
+                self.handle_request(request, &myself, state);
                 return Ok(());
             }
             MailboxItem::Probe => return Ok(()),
             MailboxItem::Fault(fault) => return root::apply_injected_fault(fault, &myself).await,
-            MailboxItem::Internal(note) => note.downcast::<SupervisorInternalEvent>(),
+            MailboxItem::Internal(event) => event.downcast::<SupervisorInternalEvent>(),
         };
-        let Ok(note) = note else { return Ok(()) };
-        match *note {
-            SupervisorInternalEvent::Launched { child, generation, live } => {
-                self.on_child_launch_result(child, generation, live, &myself, state)
+        let Ok(event) = event else { return Ok(()) };
+        match *event {
+            SupervisorInternalEvent::Launched { child, generation, result } => {
+                self.on_child_launch_result(child, generation, result, &myself, state)
             }
-            SupervisorInternalEvent::Elapsed { child, generation } => self.apply_child_event(
-                restart::SupervisionGroupEvent::Elapsed { child, generation },
-                &myself,
-                state,
-            ),
-            SupervisorInternalEvent::StopDue { child, generation, was_killed } => {
+            SupervisorInternalEvent::BackoffElapsed { child, generation } => self
+                .apply_child_event(
+                    restart::SupervisionGroupEvent::Elapsed { child, generation },
+                    &myself,
+                    state,
+                ),
+            SupervisorInternalEvent::StopTimeout { child, generation, was_killed } => {
                 self.on_stop_timeout(child, generation, was_killed, &myself, state)
             }
             SupervisorInternalEvent::Heartbeat => self.check_child_liveness(&myself, state),
@@ -591,21 +613,21 @@ impl ractor::Actor for Supervisor {
             SupervisionEvent::ActorTerminated(cell, _, reason) => (cell, None, reason),
             _ => return Ok(()),
         };
-        let Some((child, generation)) = self.known.remove_by_cell(&cell) else {
+        let Some((child, generation)) = self.child_cells.remove_by_cell(&cell) else {
             return Ok(());
         };
-        let (class, text) = match (failure, reason) {
+        let (exit_kind, text) = match (failure, reason) {
             (Some(failure), _) => {
-                let present = state.present[child].as_ref();
-                let is_error = present.is_some_and(|p| p.live.heartbeat.has_exited_with_error());
-                let class = if is_error { ActorExitKind::Error } else { ActorExitKind::Panic };
-                (class, root::error_message(&*failure))
+                let running = state.running[child].as_ref();
+                let is_error = running.is_some_and(|p| p.handle.heartbeat.has_exited_with_error());
+                let exit_kind = if is_error { ActorExitKind::Error } else { ActorExitKind::Panic };
+                (exit_kind, root::error_message(&*failure))
             }
             (None, Some(reason)) if reason == "killed" => (ActorExitKind::Killed, reason),
             (None, reason) => {
                 (ActorExitKind::Normal, reason.unwrap_or_else(|| "stopped".to_owned()))
             }
         };
-        self.on_child_exit(child, generation, class, text, &myself, state)
+        self.on_child_exit(child, generation, exit_kind, text, &myself, state)
     }
 }

@@ -14,9 +14,9 @@ use axum::routing::post;
 use live::{Process, SECOND};
 use serde_json::{Value, json};
 
-const MARK: &str = "zebrafish";
-const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
-const CALLER: &str = "00f067aa0ba902b7";
+const PROMPT_MARKER: &str = "zebrafish";
+const TRACE_ID: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
+const CALLER_SPAN_ID: &str = "00f067aa0ba902b7";
 
 /// Mock collector that stores the requests it receives.
 struct Collector {
@@ -29,9 +29,9 @@ impl Collector {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let bodies = Arc::<Mutex<Vec<Bytes>>>::default();
-        let kept = bodies.clone();
-        let take = post(move |body: Bytes| async move { kept.lock().unwrap().push(body) });
-        let router = Router::new().route("/v1/traces", take);
+        let received = bodies.clone();
+        let handler = post(move |body: Bytes| async move { received.lock().unwrap().push(body) });
+        let router = Router::new().route("/v1/traces", handler);
         tokio::spawn(async move { axum::serve(listener, router).await });
         Self { url, bodies }
     }
@@ -50,7 +50,7 @@ struct Span {
     parent: String,
     name: String,
     kind: u64,
-    nanos: u64,
+    duration_ns: u64,
     attributes: BTreeMap<String, String>,
     service: String,
 }
@@ -96,56 +96,59 @@ fn fields(mut bytes: &[u8]) -> Vec<Field<'_>> {
     found
 }
 
-fn all<'b>(bytes: &'b [u8], number: u64) -> impl Iterator<Item = Field<'b>> {
+fn fields_with_number<'b>(bytes: &'b [u8], number: u64) -> impl Iterator<Item = Field<'b>> {
     fields(bytes).into_iter().filter(move |(found, ..)| *found == number)
 }
 
 fn text(bytes: &[u8], number: u64) -> String {
-    all(bytes, number).map(|(.., raw)| String::from_utf8(raw.to_vec()).unwrap()).collect()
+    fields_with_number(bytes, number)
+        .map(|(.., raw)| String::from_utf8(raw.to_vec()).unwrap())
+        .collect()
 }
 
 fn hex(bytes: &[u8], number: u64) -> String {
-    let raw = all(bytes, number).flat_map(|(.., raw)| raw.to_vec());
+    let raw = fields_with_number(bytes, number).flat_map(|(.., raw)| raw.to_vec());
     raw.map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Decodes the `KeyValue` messages in the fields with this number.
 fn attributes(bytes: &[u8], number: u64) -> BTreeMap<String, String> {
-    let read = |(.., raw): Field<'_>| {
-        let value: String = all(raw, 2)
+    let decode_entry = |(.., raw): Field<'_>| {
+        let value: String = fields_with_number(raw, 2)
             .flat_map(|(.., any)| {
-                let shown = |(kind, value, raw): Field<'_>| match kind {
+                let format_value = |(kind, value, raw): Field<'_>| match kind {
                     1 => String::from_utf8(raw.to_vec()).unwrap(),
                     3 => value.to_string(),
                     4 => f64::from_bits(value).to_string(),
                     5 => fields(raw).iter().map(|(.., any)| text(any, 1)).collect(),
                     other => format!("kind {other}"),
                 };
-                fields(any).into_iter().map(shown).collect::<Vec<_>>()
+                fields(any).into_iter().map(format_value).collect::<Vec<_>>()
             })
             .collect();
         (text(raw, 1), value)
     };
-    all(bytes, number).map(read).collect()
+    fields_with_number(bytes, number).map(decode_entry).collect()
 }
 
 /// Decodes the spans of an `ExportTraceServiceRequest`.
 fn spans(body: &[u8]) -> Vec<Span> {
     let mut found = Vec::new();
-    for (.., resource) in all(body, 1) {
-        let service: String = all(resource, 1)
+    for (.., resource) in fields_with_number(body, 1) {
+        let service: String = fields_with_number(resource, 1)
             .filter_map(|(.., raw)| attributes(raw, 1).remove("service.name"))
             .collect();
-        for (.., scope) in all(resource, 2) {
-            for (.., raw) in all(scope, 2) {
-                let number = |number| all(raw, number).map(|(_, value, _)| value).next();
+        for (.., scope) in fields_with_number(resource, 2) {
+            for (.., raw) in fields_with_number(scope, 2) {
+                let number =
+                    |number| fields_with_number(raw, number).map(|(_, value, _)| value).next();
                 found.push(Span {
                     trace: hex(raw, 1),
                     id: hex(raw, 2),
                     parent: hex(raw, 4),
                     name: text(raw, 5),
                     kind: number(6).unwrap_or_default(),
-                    nanos: number(8).unwrap() - number(7).unwrap(),
+                    duration_ns: number(8).unwrap() - number(7).unwrap(),
                     attributes: attributes(raw, 9),
                     service: service.clone(),
                 });
@@ -175,32 +178,36 @@ async fn a_trace_goes_from_the_request_through_every_actor() {
         ("RUST_LOG", "warn,bizra_omega=info"),
     ];
     let mut process = Process::start_with(dir.path(), &environment).await;
-    let body = json!({ "prompt": format!("Once upon a {MARK}"), "system": MARK, "max_tokens": 4 });
-    assert_eq!(generate(&process, &format!("00-{TRACE}-{CALLER}-01"), &body).await, 200);
-    let streamed = json!({ "prompt": format!("{MARK} was"), "max_tokens": 4, "stream": true });
-    assert_eq!(generate(&process, &format!("00-{TRACE}-{CALLER}-1"), &streamed).await, 200);
-    assert_eq!(generate(&process, &format!("00-{TRACE}-{CALLER}-00"), &body).await, 200);
+    let body = json!({ "prompt": format!("Once upon a {PROMPT_MARKER}"), "system": PROMPT_MARKER, "max_tokens": 4 });
+    assert_eq!(generate(&process, &format!("00-{TRACE_ID}-{CALLER_SPAN_ID}-01"), &body).await, 200);
+    let streamed =
+        json!({ "prompt": format!("{PROMPT_MARKER} was"), "max_tokens": 4, "stream": true });
+    assert_eq!(
+        generate(&process, &format!("00-{TRACE_ID}-{CALLER_SPAN_ID}-1"), &streamed).await,
+        200
+    );
+    assert_eq!(generate(&process, &format!("00-{TRACE_ID}-{CALLER_SPAN_ID}-00"), &body).await, 200);
     // Pending spans are flushed at shutdown.
     process.terminate();
-    assert_eq!(process.ended().await.0, Some(0));
+    assert_eq!(process.wait_for_exit().await.0, Some(0));
 
     let spans = collector.spans();
-    let named = |name: &str, trace: &str| -> Vec<&Span> {
+    let spans_named = |name: &str, trace: &str| -> Vec<&Span> {
         spans.iter().filter(|span| span.name == name && span.trace == trace).collect()
     };
-    let one = |name: &str| match named(name, TRACE)[..] {
+    let only_span = |name: &str| match spans_named(name, TRACE_ID)[..] {
         [span] => span,
         ref found => panic!("{name}: {found:?} of {spans:#?}"),
     };
-    let request = one("POST /api/v1/inference/generate");
-    assert_eq!((request.parent.as_str(), request.kind), (CALLER, 2));
+    let request = only_span("POST /api/v1/inference/generate");
+    assert_eq!((request.parent.as_str(), request.kind), (CALLER_SPAN_ID, 2));
     assert_eq!(request.attributes["http.request.method"], "POST");
     assert_eq!(request.attributes["http.route"], "/api/v1/inference/generate");
     assert_eq!(request.attributes["http.response.status_code"], "200");
     assert_eq!(request.service, "bizra-node");
-    let router = one("inference-router generate");
+    let router = only_span("inference-router generate");
     assert_eq!(router.parent, request.id);
-    let attempt = one("chat edge");
+    let attempt = only_span("chat edge");
     assert_eq!((attempt.parent.as_str(), attempt.kind), (router.id.as_str(), 3));
     for (key, value) in [
         ("gen_ai.operation.name", "chat"),
@@ -216,27 +223,32 @@ async fn a_trace_goes_from_the_request_through_every_actor() {
     assert!(
         attempt.attributes["gen_ai.response.time_to_first_chunk"].parse::<f64>().unwrap() > 0.0
     );
-    assert_eq!(one("edge generate").parent, attempt.id);
-    let sealed = one("envelope create");
-    assert_eq!(sealed.parent, router.id);
-    assert_eq!(one("identity sign").parent, sealed.id);
-    assert!(request.nanos >= router.nanos && router.nanos >= attempt.nanos && attempt.nanos > 0);
+    assert_eq!(only_span("edge generate").parent, attempt.id);
+    let envelope_span = only_span("envelope create");
+    assert_eq!(envelope_span.parent, router.id);
+    assert_eq!(only_span("identity sign").parent, envelope_span.id);
+    assert!(
+        request.duration_ns >= router.duration_ns
+            && router.duration_ns >= attempt.duration_ns
+            && attempt.duration_ns > 0
+    );
 
     // An invalid `traceparent` starts a new trace, and an unsampled trace is not exported.
     let others: Vec<_> =
-        spans.iter().filter(|span| span.name == request.name && span.trace != TRACE).collect();
+        spans.iter().filter(|span| span.name == request.name && span.trace != TRACE_ID).collect();
     let [other] = others[..] else { panic!("{others:?}") };
     assert_eq!(other.parent, "");
-    let first = named("chat edge", &other.trace);
-    assert!(other.nanos >= first[0].nanos, "a streamed answer ends with its last byte");
+    let first = spans_named("chat edge", &other.trace);
+    assert!(other.duration_ns >= first[0].duration_ns, "a streamed answer ends with its last byte");
     for body in collector.bodies.lock().unwrap().iter() {
-        let has_text = body.windows(MARK.len()).any(|part| part == MARK.as_bytes());
+        let has_text =
+            body.windows(PROMPT_MARKER.len()).any(|part| part == PROMPT_MARKER.as_bytes());
         assert!(!has_text, "text of a prompt was sent");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_collector_that_is_away_or_hangs_holds_nobody_up() {
+async fn unreachable_or_hanging_collector_blocks_neither_requests_nor_shutdown() {
     // This collector accepts connections and never responds.
     let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let hanging = format!("http://{}", silent.local_addr().unwrap());
@@ -247,14 +259,14 @@ async fn a_collector_that_is_away_or_hangs_holds_nobody_up() {
         let client = process.client();
         // More spans than the export queue holds.
         for _ in 0..100 {
-            let together = (0..40).map(|_| client.get("/actors"));
-            for (status, _) in futures_util::future::join_all(together).await {
+            let requests = (0..40).map(|_| client.get("/actors"));
+            for (status, _) in futures_util::future::join_all(requests).await {
                 assert_eq!(status, 200);
             }
         }
-        let began = Instant::now();
+        let started_at = Instant::now();
         process.terminate();
-        assert_eq!(process.ended().await.0, Some(0), "{url}");
-        assert!(began.elapsed() < 15 * SECOND, "{url}: {:?}", began.elapsed());
+        assert_eq!(process.wait_for_exit().await.0, Some(0), "{url}");
+        assert!(started_at.elapsed() < 15 * SECOND, "{url}: {:?}", started_at.elapsed());
     }
 }

@@ -11,10 +11,10 @@ use bizra_omega::messages::addr::{ActorMessage, Addr, CallError, Reply};
 use bizra_omega::metrics::Metrics;
 use bizra_os::process;
 
-use super::{Latencies, supervised, wait};
+use super::{Latencies, call_deadline, start_supervised};
 
 /// Mailbox capacity of the overloaded actor.
-const PLACES: usize = 64;
+const MAILBOX_CAPACITY: usize = 64;
 
 /// Work per message of the overloaded actor.
 const WORK: Duration = Duration::from_micros(50);
@@ -23,7 +23,7 @@ const WORK: Duration = Duration::from_micros(50);
 const CALLERS_AT_CAPACITY: usize = 32;
 
 /// Sampling interval for resident memory.
-const RESIDENT_PAUSE: Duration = Duration::from_millis(20);
+const RSS_SAMPLE_INTERVAL: Duration = Duration::from_millis(20);
 
 /// CPU-bound actor. Computes for a fixed number of rounds, not a fixed time, so that CPU contention shows in the
 /// results.
@@ -36,16 +36,16 @@ impl CpuBoundActor {
     /// Creates an actor that takes [`WORK`] per message on this machine when idle.
     fn calibrated() -> Self {
         let probe = Self { rounds: 100_000 };
-        let time = |input| {
-            let began = Instant::now();
-            black_box(probe.grind(input));
-            began.elapsed()
+        let measure = |input| {
+            let started_at = Instant::now();
+            black_box(probe.compute(input));
+            started_at.elapsed()
         };
-        let best = (0..50).map(time).min().unwrap_or(WORK).as_secs_f64();
+        let best = (0..50).map(measure).min().unwrap_or(WORK).as_secs_f64();
         Self { rounds: (probe.rounds as f64 * WORK.as_secs_f64() / best) as u64 }
     }
 
-    fn grind(self, input: u64) -> u64 {
+    fn compute(self, input: u64) -> u64 {
         (0..self.rounds).fold(black_box(input) | 1, |x, _| {
             let x = x ^ (x << 13);
             let x = x ^ (x >> 7);
@@ -87,79 +87,84 @@ impl Actor for CpuBoundActor {
         _: ActorMessageContext,
         (): &mut (),
     ) -> Result<(), ActorError> {
-        message.reply.send(self.grind(message.input));
+        message.reply.send(self.compute(message.input));
         Ok(())
     }
 }
 
 /// Outcomes of the offered calls.
-struct Load {
+struct LoadStats {
     accepted: Latencies,
     shed: Latencies,
     /// Like `shed`, but measured from when the caller's task started running, which excludes scheduling delay.
-    shed_inside: Latencies,
+    shed_in_task: Latencies,
     failed: AtomicU64,
     peak_kib: AtomicU64,
 }
 
-impl Load {
+impl LoadStats {
     fn new() -> Arc<Self> {
         let (failed, peak_kib) = (AtomicU64::default(), AtomicU64::default());
-        let [accepted, shed, shed_inside] = std::array::from_fn(|_| Latencies::new());
-        Arc::new(Self { accepted, shed, shed_inside, failed, peak_kib })
+        let [accepted, shed, shed_in_task] = std::array::from_fn(|_| Latencies::new());
+        Arc::new(Self { accepted, shed, shed_in_task, failed, peak_kib })
     }
 }
 
-async fn call(addr: Addr<ComputeRequest>, load: Arc<Load>, began: Instant) {
-    let inside = Instant::now();
-    let answer = addr.call(wait(), |reply| ComputeRequest { input: 1, reply }).await;
+async fn call(addr: Addr<ComputeRequest>, stats: Arc<LoadStats>, started_at: Instant) {
+    let task_started_at = Instant::now();
+    let answer = addr.call(call_deadline(), |reply| ComputeRequest { input: 1, reply }).await;
     match answer {
-        Ok(_) => load.accepted.add(began.elapsed()),
+        Ok(_) => stats.accepted.add(started_at.elapsed()),
         Err(CallError::Busy { .. }) => {
-            load.shed_inside.add(inside.elapsed());
-            load.shed.add(began.elapsed());
+            stats.shed_in_task.add(task_started_at.elapsed());
+            stats.shed.add(started_at.elapsed());
         }
         Err(_) => {
-            load.failed.fetch_add(1, Ordering::Relaxed);
+            stats.failed.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
 
 /// Measures the actor's throughput at saturation, in messages per second.
-async fn capacity(addr: &Addr<ComputeRequest>, time: Duration) -> f64 {
-    let load = Load::new();
-    let began = Instant::now();
+async fn measure_capacity(addr: &Addr<ComputeRequest>, duration: Duration) -> f64 {
+    let stats = LoadStats::new();
+    let started_at = Instant::now();
     let mut tasks = tokio::task::JoinSet::new();
     for _ in 0..CALLERS_AT_CAPACITY {
-        let (addr, load) = (addr.clone(), Arc::clone(&load));
+        let (addr, stats) = (addr.clone(), Arc::clone(&stats));
         tasks.spawn(async move {
-            while began.elapsed() < time {
-                call(addr.clone(), Arc::clone(&load), Instant::now()).await;
+            while started_at.elapsed() < duration {
+                call(addr.clone(), Arc::clone(&stats), Instant::now()).await;
             }
         });
     }
     tasks.join_all().await;
-    load.accepted.count() as f64 / began.elapsed().as_secs_f64()
+    stats.accepted.count() as f64 / started_at.elapsed().as_secs_f64()
 }
 
 /// Generates open-loop load of `rate` calls per second, each in its own task.
-async fn offer(addr: Addr<ComputeRequest>, load: Arc<Load>, rate: f64, time: Duration) {
+async fn generate_load(
+    addr: Addr<ComputeRequest>,
+    stats: Arc<LoadStats>,
+    rate: f64,
+    duration: Duration,
+) {
     let mut ticks = tokio::time::interval(Duration::from_millis(1));
-    let began = Instant::now();
-    let mut sampled = began;
+    let started_at = Instant::now();
+    let mut sampled_at = started_at;
     let mut offered = 0;
-    while began.elapsed() < time {
+    while started_at.elapsed() < duration {
         ticks.tick().await;
-        let due = (began.elapsed().min(time).as_secs_f64() * rate) as u64;
+        let due = (started_at.elapsed().min(duration).as_secs_f64() * rate) as u64;
         for _ in offered..due {
-            tokio::spawn(call(addr.clone(), Arc::clone(&load), Instant::now()));
+            tokio::spawn(call(addr.clone(), Arc::clone(&stats), Instant::now()));
         }
         offered = due;
-        if sampled.elapsed() >= RESIDENT_PAUSE
+        if sampled_at.elapsed() >= RSS_SAMPLE_INTERVAL
             && let Some(kib) = resident_kib()
         {
-            load.peak_kib.fetch_max(kib, Ordering::Relaxed);
-            sampled = Instant::now();
+            stats.peak_kib.fetch_max(kib, Ordering::Relaxed);
+            sampled_at = Instant::now();
         }
     }
     while addr.mailbox_len() > 0 {
@@ -173,52 +178,54 @@ fn resident_kib() -> Option<u64> {
 }
 
 /// Prints the callers' results when the actor is overloaded. With `is_long`, the highest load lasts a minute.
-pub(super) async fn overload(
+pub(super) async fn bench_overload(
     out: &mut (impl Write + Send),
     is_short: bool,
     is_long: bool,
 ) -> io::Result<()> {
-    let grinder = CpuBoundActor::calibrated();
-    let (root, addr) = supervised(PLACES, &Metrics::new(), move || grinder).await;
-    let time = |seconds: u64| Duration::from_millis(if is_short { 100 } else { seconds * 1000 });
-    let capacity = capacity(&addr, time(2)).await;
+    let actor = CpuBoundActor::calibrated();
+    let (root, addr) = start_supervised(MAILBOX_CAPACITY, &Metrics::new(), move || actor).await;
+    let duration =
+        |seconds: u64| Duration::from_millis(if is_short { 100 } else { seconds * 1000 });
+    let capacity = measure_capacity(&addr, duration(2)).await;
     writeln!(
         out,
-        "\n{PLACES} places, {WORK:?} of work per message, capacity {capacity:.0} a second; times \
+        "\n{MAILBOX_CAPACITY} mailbox slots, {WORK:?} of work per message, capacity {capacity:.0} per second; times \
          in ms; full queue is {:.1} ms",
-        PLACES as f64 / capacity * 1e3
+        MAILBOX_CAPACITY as f64 / capacity * 1e3
     )?;
     writeln!(
         out,
         "load offered/s accepted   shed failed    p50    p99    max shed p50 shed p99 \
          inside p99 goodput    growth    after"
     )?;
-    for (times, seconds) in [(2_u32, 3_u64), (10, if is_long { 60 } else { 5 })] {
-        let load = Load::new();
+    for (load_factor, seconds) in [(2_u32, 3_u64), (10, if is_long { 60 } else { 5 })] {
+        let stats = LoadStats::new();
         let before = resident_kib();
-        let began = Instant::now();
-        let rate = capacity * f64::from(times);
-        offer(addr.clone(), Arc::clone(&load), rate, time(seconds)).await;
-        let elapsed = began.elapsed().as_secs_f64();
-        let (accepted, shed) = (load.accepted.count(), load.shed.count());
+        let started_at = Instant::now();
+        let rate = capacity * f64::from(load_factor);
+        generate_load(addr.clone(), Arc::clone(&stats), rate, duration(seconds)).await;
+        let elapsed = started_at.elapsed().as_secs_f64();
+        let (accepted, shed) = (stats.accepted.count(), stats.shed.count());
         let offered = (accepted + shed) as f64 / elapsed;
-        let share = 100.0 * shed as f64 / (accepted + shed) as f64;
+        let shed_percent = 100.0 * shed as f64 / (accepted + shed) as f64;
         let goodput = accepted as f64 / elapsed / capacity;
-        let failed = load.failed.load(Ordering::Relaxed);
-        let [p50, p99] = [0.5, 0.99].map(|share| load.accepted.quantile_us(share) / 1e3);
-        let [shed_p50, shed_p99] = [0.5, 0.99].map(|share| load.shed.quantile_us(share) / 1e3);
-        let inside_p99 = load.shed_inside.quantile_us(0.99) / 1e3;
-        let max = load.accepted.max_us() / 1e3;
+        let failed = stats.failed.load(Ordering::Relaxed);
+        let [p50, p99] = [0.5, 0.99].map(|quantile| stats.accepted.quantile_us(quantile) / 1e3);
+        let [shed_p50, shed_p99] =
+            [0.5, 0.99].map(|quantile| stats.shed.quantile_us(quantile) / 1e3);
+        let in_task_p99 = stats.shed_in_task.quantile_us(0.99) / 1e3;
+        let max = stats.accepted.max_us() / 1e3;
         let growth = |now: Option<u64>| match (before, now) {
             (Some(before), Some(now)) => format!("{} KiB", now.saturating_sub(before)),
             _ => "-".to_owned(),
         };
-        let peak = growth(Some(load.peak_kib.load(Ordering::Relaxed)).filter(|kib| *kib > 0));
+        let peak = growth(Some(stats.peak_kib.load(Ordering::Relaxed)).filter(|kib| *kib > 0));
         let after = growth(resident_kib());
         writeln!(
             out,
-            "{times:>3}x {offered:>9.0} {accepted:>8} {share:>5.1}% {failed:>6} {p50:>6.2} \
-             {p99:>6.2} {max:>6.2} {shed_p50:>8.4} {shed_p99:>8.4} {inside_p99:>10.4} {goodput:>7.3} {peak:>9} \
+            "{load_factor:>3}x {offered:>9.0} {accepted:>8} {shed_percent:>5.1}% {failed:>6} {p50:>6.2} \
+             {p99:>6.2} {max:>6.2} {shed_p50:>8.4} {shed_p99:>8.4} {in_task_p99:>10.4} {goodput:>7.3} {peak:>9} \
              {after:>8}"
         )?;
     }

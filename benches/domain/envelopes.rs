@@ -16,10 +16,10 @@ use ed25519_dalek::{Signer, SigningKey};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
-use super::{BenchVariant, ONE, Operation};
+use super::{BenchVariant, DIRECT, Operation};
 
 pub(super) const CREATE: &str = "envelope create";
-pub(super) const BOTH: &str = "envelope create and verify strictly";
+pub(super) const CREATE_AND_VERIFY: &str = "envelope create and verify strictly";
 
 const SECRET: [u8; 32] = [7; 32];
 
@@ -43,13 +43,12 @@ fn draft(id: u64) -> EnvelopeDraft {
 }
 
 fn create(key: &NodeKey, draft: EnvelopeDraft) -> SealedEnvelope {
-    let unsigned =
-        draft.into_unsigned_envelope(key.public_key()).expect("the draft keeps the rules");
+    let unsigned = draft.into_unsigned_envelope(key.public_key()).expect("the draft is valid");
     let signed = key.sign(SignaturePurpose::Envelope, unsigned.signing_bytes());
-    unsigned.attach_signature(&signed).expect("the key is that of the header")
+    unsigned.attach_signature(&signed).expect("the key matches the header")
 }
 
-fn check(bytes: &[u8], now_ms: i64) {
+fn assert_valid(bytes: &[u8], now_ms: i64) {
     let report = verify(black_box(bytes), now_ms, &VerifyOptions::default());
     assert!(report.is_valid(), "{report:?}");
 }
@@ -57,7 +56,7 @@ fn check(bytes: &[u8], now_ms: i64) {
 /// The bytes that an envelope's signature covers.
 fn signed_bytes() -> Vec<u8> {
     let unsigned = draft(0).into_unsigned_envelope(NodeKey::from_secret(&SECRET).public_key());
-    [b"bizra-pci-env-v2:", unsigned.expect("the draft keeps the rules").signing_bytes()].concat()
+    [b"bizra-pci-env-v2:", unsigned.expect("the draft is valid").signing_bytes()].concat()
 }
 
 pub(super) fn operations(
@@ -65,34 +64,34 @@ pub(super) fn operations(
     envelope: &Addr<EnvelopeMsg>,
 ) -> Vec<Operation> {
     let key = Arc::new(NodeKey::from_secret(&SECRET));
-    let plain = Arc::new(SigningKey::from_bytes(&SECRET));
+    let dalek_key = Arc::new(SigningKey::from_bytes(&SECRET));
     let bytes: Arc<[u8]> = signed_bytes().into();
 
-    let (signer, signed) = (Arc::clone(&plain), Arc::clone(&bytes));
+    let (signer, signed) = (Arc::clone(&dalek_key), Arc::clone(&bytes));
     let sign = move || signer.sign(black_box(&signed));
-    let signature = plain.sign(&bytes);
-    let (public, signed) = (plain.verifying_key(), Arc::clone(&bytes));
-    let verify_strict = move || public.verify_strict(black_box(&signed), &signature);
+    let signature = dalek_key.sign(&bytes);
+    let (public_key, signed) = (dalek_key.verifying_key(), Arc::clone(&bytes));
+    let verify_strict = move || public_key.verify_strict(black_box(&signed), &signature);
 
-    let maker = Arc::clone(&key);
+    let node_key = Arc::clone(&key);
     let template = draft(1);
-    let make = move || create(&maker, template.clone());
+    let create_envelope = move || create(&node_key, template.clone());
     let now = draft(0).timestamp_ms;
-    let both = {
-        let make = make.clone();
-        move || check(&make().to_bytes(), now)
+    let create_and_verify = {
+        let create_envelope = create_envelope.clone();
+        move || assert_valid(&create_envelope().to_bytes(), now)
     };
 
     // The actor logs every envelope, so each needs a unique id.
     let ids = Arc::new(AtomicU64::new(1));
     let actor_creates = |name, callers| {
         let (envelope, ids) = (envelope.clone(), Arc::clone(&ids));
-        BenchVariant::called(name, runtime, (callers, 1), move || {
+        BenchVariant::concurrent(name, runtime, (callers, 1), move || {
             let (envelope, ids) = (envelope.clone(), Arc::clone(&ids));
             async move {
                 let draft = Box::new(draft(ids.fetch_add(1, Ordering::Relaxed)));
-                let made = envelope.create(wait(), draft, None).await;
-                assert!(made.is_ok_and(|made| made.is_ok()));
+                let result = envelope.create(call_deadline(), draft, None).await;
+                assert!(result.is_ok_and(|result| result.is_ok()));
             }
         })
     };
@@ -102,51 +101,51 @@ pub(super) fn operations(
     let fresh = Bytes::from(fresh);
     let actor_verifies = |name, callers| {
         let (envelope, fresh) = (envelope.clone(), fresh.clone());
-        BenchVariant::called(name, runtime, (callers, 1), move || {
+        BenchVariant::concurrent(name, runtime, (callers, 1), move || {
             let (envelope, bytes) = (envelope.clone(), fresh.clone());
             async move {
-                let report = envelope.verify(wait(), bytes, true).await;
+                let report = envelope.verify(call_deadline(), bytes, true).await;
                 assert!(report.is_ok_and(|report| report.is_valid()));
             }
         })
     };
-    let examined = fresh.clone();
-    let examine = move || check(&examined, fresh_at_ms);
-    let (limit_sign, limit_verify) = (sign.clone(), verify_strict.clone());
+    let envelope_bytes = fresh.clone();
+    let verify_envelope = move || assert_valid(&envelope_bytes, fresh_at_ms);
+    let (baseline_sign, baseline_verify) = (sign.clone(), verify_strict.clone());
     vec![
         Operation {
             name: CREATE,
-            ways: vec![
+            variants: vec![
                 BenchVariant::direct("ed25519-dalek, sign its header", sign),
-                BenchVariant::direct(ONE, make.clone()),
-                BenchVariant::two_threads("domain, two threads", make),
+                BenchVariant::direct(DIRECT, create_envelope.clone()),
+                BenchVariant::two_threads("domain, two threads", create_envelope),
                 actor_creates("actor, one by one, on disk", 1),
                 actor_creates("actor, 64 callers, on disk", 64),
             ],
         },
         Operation {
             name: "envelope verify strictly",
-            ways: vec![
+            variants: vec![
                 BenchVariant::direct("ed25519-dalek, verify_strict its header", verify_strict),
-                BenchVariant::direct(ONE, examine.clone()),
-                BenchVariant::two_threads("domain, two threads", examine),
+                BenchVariant::direct(DIRECT, verify_envelope.clone()),
+                BenchVariant::two_threads("domain, two threads", verify_envelope),
                 actor_verifies("actor, one by one", 1),
                 actor_verifies("actor, 64 callers", 64),
             ],
         },
         Operation {
-            name: BOTH,
-            ways: vec![
+            name: CREATE_AND_VERIFY,
+            variants: vec![
                 BenchVariant::direct("ed25519-dalek, sign and verify_strict", move || {
-                    (limit_sign(), limit_verify())
+                    (baseline_sign(), baseline_verify())
                 }),
-                BenchVariant::direct(ONE, both.clone()),
-                BenchVariant::two_threads("domain, two threads", both),
+                BenchVariant::direct(DIRECT, create_and_verify.clone()),
+                BenchVariant::two_threads("domain, two threads", create_and_verify),
             ],
         },
     ]
 }
 
-fn wait() -> Deadline {
+fn call_deadline() -> Deadline {
     Deadline::after(Duration::from_secs(30))
 }

@@ -14,7 +14,7 @@ use bizra_proof::json::validate;
 use bytes::Bytes;
 use tokio::runtime::Runtime;
 
-use super::{BATCH, BATCHES, BenchVariant, ONE, Operation};
+use super::{BATCH_SIZE, BATCHED, BenchVariant, DIRECT, Operation};
 
 pub(super) const CHAIN: &str = "gate chain";
 
@@ -30,11 +30,11 @@ fn input(content_type: ContentType) -> GateInput {
 }
 
 async fn check(gate_chain: Addr<GateChainMsg>, inputs: Arc<Vec<GateInput>>) {
-    let ask = |reply| {
+    let make_message = |reply| {
         let inputs = inputs.to_vec();
         GateChainMsg::Check { profile: GateProfile::Check, inputs, reply }
     };
-    let receipts = gate_chain.call(Deadline::after(Duration::from_secs(30)), ask).await;
+    let receipts = gate_chain.call(Deadline::after(Duration::from_secs(30)), make_message).await;
     assert!(receipts.is_ok_and(|it| it.receipts.iter().all(|receipt| receipt.passed())));
 }
 
@@ -42,38 +42,38 @@ pub(super) fn operation(runtime: &'static Runtime, gate_chain: &Addr<GateChainMs
     let constitution = Arc::new(Constitution::default());
     let rules = Arc::clone(&constitution);
     let (ihsan, snr) = (rules.ihsan_threshold(), rules.snr_threshold());
-    let given = input(ContentType::Json);
-    let limit = move || {
-        let given = black_box(&given);
-        validate(&given.content).is_ok()
-            && given.ihsan_claim.is_some_and(|score| score >= ihsan)
-            && given.snr_claim.is_some_and(|score| score >= snr)
+    let gate_input = input(ContentType::Json);
+    let baseline = move || {
+        let gate_input = black_box(&gate_input);
+        validate(&gate_input.content).is_ok()
+            && gate_input.ihsan_claim.is_some_and(|score| score >= ihsan)
+            && gate_input.snr_claim.is_some_and(|score| score >= snr)
     };
-    let given = input(ContentType::Json);
-    let around = GateContext::default();
-    let judge = move |given: &GateInput| {
-        run(&constitution, GateProfile::Check, black_box(given).clone(), &around)
+    let gate_input = input(ContentType::Json);
+    let context = GateContext::default();
+    let run_gates = move |gate_input: &GateInput| {
+        run(&constitution, GateProfile::Check, black_box(gate_input).clone(), &context)
     };
     let text = input(ContentType::Text);
-    let (plain, as_json) = (judge.clone(), judge);
-    let plain = move || plain(&text);
-    let ours = move || as_json(&given);
-    let actor = |name, (callers, items): (u64, usize)| {
+    let (check_text, check_json) = (run_gates.clone(), run_gates);
+    let check_text = move || check_text(&text);
+    let ours = move || check_json(&gate_input);
+    let actor_variant = |name, (callers, items): (u64, usize)| {
         let (gate_chain, inputs) =
             (gate_chain.clone(), Arc::new(vec![input(ContentType::Json); items]));
         let call = move || check(gate_chain.clone(), Arc::clone(&inputs));
-        BenchVariant::called(name, runtime, (callers, items as u64), call)
+        BenchVariant::concurrent(name, runtime, (callers, items as u64), call)
     };
     Operation {
         name: CHAIN,
-        ways: vec![
-            BenchVariant::direct("a JSON check and two comparisons", limit),
-            BenchVariant::direct(ONE, ours.clone()),
-            BenchVariant::direct("domain, over text", plain),
-            actor("actor, one by one", (1, 1)),
-            actor(BATCHES, (1, BATCH)),
+        variants: vec![
+            BenchVariant::direct("a JSON check and two comparisons", baseline),
+            BenchVariant::direct(DIRECT, ours.clone()),
+            BenchVariant::direct("domain, over text", check_text),
+            actor_variant("actor, one by one", (1, 1)),
+            actor_variant(BATCHED, (1, BATCH_SIZE)),
             BenchVariant::two_threads("domain, two threads", ours),
-            actor("actor, batches of 64, two callers", (2, BATCH)),
+            actor_variant("actor, batches of 64, two callers", (2, BATCH_SIZE)),
         ],
     }
 }

@@ -6,12 +6,12 @@ use bizra_proof::json::{parse, to_canonical_bytes, validate};
 use serde::de::IgnoredAny;
 use serde_json::Value;
 
-use super::{BenchVariant, ONE, Operation};
+use super::{BenchVariant, DIRECT, Operation};
 
 pub(super) const PARSE: &str = "JSON parse, 66 bytes";
-pub(super) const PARSE_LIMIT: &str = "serde_json";
+pub(super) const PARSE_BASELINE: &str = "serde_json";
 pub(super) const CANONICAL: &str = "JSON canonical, 66 bytes";
-pub(super) const CANONICAL_LIMIT: &str = "serde_json_canonicalizer";
+pub(super) const CANONICAL_BASELINE: &str = "serde_json_canonicalizer";
 
 const TEXT: &str = r#"{"action":"infer","prompt":"what is water?","tokens":128,"ok":true}"#;
 
@@ -20,11 +20,11 @@ fn parsing(name: &'static str, text: &'static str) -> Operation {
     let ours = move || parse(black_box(bytes));
     Operation {
         name,
-        ways: vec![
-            BenchVariant::direct(PARSE_LIMIT, move || {
+        variants: vec![
+            BenchVariant::direct(PARSE_BASELINE, move || {
                 serde_json::from_slice::<Value>(black_box(bytes))
             }),
-            BenchVariant::direct(ONE, ours),
+            BenchVariant::direct(DIRECT, ours),
             BenchVariant::two_threads("domain, two threads", ours),
         ],
     }
@@ -32,12 +32,12 @@ fn parsing(name: &'static str, text: &'static str) -> Operation {
 
 fn checking() -> Operation {
     let ours = || validate(black_box(TEXT.as_bytes()));
-    let limit = || serde_json::from_slice::<IgnoredAny>(black_box(TEXT.as_bytes())).is_ok();
+    let baseline = || serde_json::from_slice::<IgnoredAny>(black_box(TEXT.as_bytes())).is_ok();
     Operation {
         name: "JSON check without building, 66 bytes",
-        ways: vec![
-            BenchVariant::direct("serde_json, which lets repeated keys pass", limit),
-            BenchVariant::direct(ONE, ours),
+        variants: vec![
+            BenchVariant::direct("serde_json, which accepts duplicate keys", baseline),
+            BenchVariant::direct(DIRECT, ours),
             BenchVariant::two_threads("domain, two threads", ours),
         ],
     }
@@ -45,15 +45,15 @@ fn checking() -> Operation {
 
 fn canonicalizing(name: &'static str, text: &str) -> Operation {
     let value: Value = serde_json::from_str(text).expect("it is JSON");
-    let other = value.clone();
+    let baseline_value = value.clone();
     let ours = move || to_canonical_bytes(black_box(&value));
     Operation {
         name,
-        ways: vec![
-            BenchVariant::direct(CANONICAL_LIMIT, move || {
-                serde_json_canonicalizer::to_vec(black_box(&other))
+        variants: vec![
+            BenchVariant::direct(CANONICAL_BASELINE, move || {
+                serde_json_canonicalizer::to_vec(black_box(&baseline_value))
             }),
-            BenchVariant::direct(ONE, ours.clone()),
+            BenchVariant::direct(DIRECT, ours.clone()),
             BenchVariant::two_threads("domain, two threads", ours),
         ],
     }

@@ -8,7 +8,10 @@ use bizra_omega::messages::addr::Addr;
 use bizra_omega::supervisor::RootSupervisor;
 use tokio::runtime::Runtime;
 
-use super::{BATCH, CALLERS, Plain, Work, WorkMsg, Worker, supervised, timed, wait};
+use super::{
+    BATCH_SIZE, CALLERS, PlainRactorWorker, Work, WorkMsg, Worker, call_deadline, start_supervised,
+    timed,
+};
 
 const ROUNDS: usize = 41;
 
@@ -18,12 +21,12 @@ struct CallVariant<'w> {
     calls: u64,
     /// Makes the given number of calls and returns the elapsed time.
     run: Box<dyn Fn(u64) -> Duration + 'w>,
-    ns: Vec<f64>,
+    samples_ns: Vec<f64>,
 }
 
 impl<'w> CallVariant<'w> {
     fn new(name: &'static str, calls: u64, run: impl Fn(u64) -> Duration + 'w) -> Self {
-        Self { name, calls, run: Box::new(run), ns: Vec::new() }
+        Self { name, calls, run: Box::new(run), samples_ns: Vec::new() }
     }
 }
 
@@ -34,35 +37,38 @@ fn median(samples: impl IntoIterator<Item = f64>) -> f64 {
 }
 
 /// Measures the variants interleaved and prints each relative to the first.
-fn compare(out: &mut impl Write, title: &str, ways: &mut [CallVariant<'_>]) -> io::Result<()> {
-    for way in &*ways {
-        (way.run)(way.calls);
+fn compare(out: &mut impl Write, title: &str, variants: &mut [CallVariant<'_>]) -> io::Result<()> {
+    for variant in &*variants {
+        (variant.run)(variant.calls);
     }
     for round in 0..ROUNDS {
         // Rotate which variant starts the round, because the order may affect the result.
-        for turn in 0..ways.len() {
-            let at = (round + turn) % ways.len();
-            let way = &mut ways[at];
-            let time = (way.run)(way.calls);
-            way.ns.push(time.as_secs_f64() * 1e9 / way.calls as f64);
+        for offset in 0..variants.len() {
+            let index = (round + offset) % variants.len();
+            let variant = &mut variants[index];
+            let time = (variant.run)(variant.calls);
+            variant.samples_ns.push(time.as_secs_f64() * 1e9 / variant.calls as f64);
         }
     }
-    writeln!(out, "\n{title}; medians of {ROUNDS} rounds by turns")?;
-    let base = ways[0].ns.clone();
-    for way in ways {
-        let time = median(way.ns.iter().copied());
-        let ratio = median(way.ns.iter().zip(&base).map(|(ns, base)| ns / base));
-        writeln!(out, "{:<34} {time:>9.0} ns {ratio:>6.3} {:>6.3}", way.name, 1.0 / ratio)?;
+    writeln!(out, "\n{title}; medians of {ROUNDS} interleaved rounds")?;
+    let base = variants[0].samples_ns.clone();
+    for variant in variants {
+        let time = median(variant.samples_ns.iter().copied());
+        let ratio = median(variant.samples_ns.iter().zip(&base).map(|(ns, base)| ns / base));
+        writeln!(out, "{:<34} {time:>9.0} ns {ratio:>6.3} {:>6.3}", variant.name, 1.0 / ratio)?;
     }
     Ok(())
 }
 
-fn plain(runtime: &Runtime, work: Work) -> ractor::ActorRef<(u64, ractor::RpcReplyPort<u64>)> {
-    let spawned = ractor::Actor::spawn(None, Plain(Worker::new(work)), ());
+fn spawn_plain_actor(
+    runtime: &Runtime,
+    work: Work,
+) -> ractor::ActorRef<(u64, ractor::RpcReplyPort<u64>)> {
+    let spawned = ractor::Actor::spawn(None, PlainRactorWorker(Worker::new(work)), ());
     runtime.block_on(spawned).expect("a plain actor starts").0
 }
 
-fn ask_plain(
+fn time_ractor_calls(
     runtime: &Runtime,
     actor: &ractor::ActorRef<(u64, ractor::RpcReplyPort<u64>)>,
     calls: u64,
@@ -72,8 +78,8 @@ fn ask_plain(
     let call = move |input| {
         let actor = actor.clone();
         async move {
-            let limit = Some(Duration::from_secs(30));
-            match actor.call(|reply| (input, reply), limit).await {
+            let timeout = Some(Duration::from_secs(30));
+            match actor.call(|reply| (input, reply), timeout).await {
                 Ok(ractor::rpc::CallResult::Success(output)) => output,
                 _ => 0,
             }
@@ -82,49 +88,51 @@ fn ask_plain(
     runtime.block_on(runtime.spawn(timed(calls, callers, call))).expect("callers do not panic")
 }
 
-fn ask_addr(
+fn time_addr_calls(
     runtime: &Runtime,
     addr: &Addr<WorkMsg>,
     calls: u64,
     callers: u64,
-    is_spread: bool,
+    is_spawned: bool,
 ) -> Duration {
     let addr = addr.clone();
     let call = move |input| {
         let addr = addr.clone();
         async move {
-            let one = |reply| match is_spread {
-                true => WorkMsg::Spread { input, reply },
+            let make_message = |reply| match is_spawned {
+                true => WorkMsg::Spawned { input, reply },
                 false => WorkMsg::One { input, reply },
             };
-            addr.call(wait(), one).await.unwrap_or_default()
+            addr.call(call_deadline(), make_message).await.unwrap_or_default()
         }
     };
     runtime.block_on(runtime.spawn(timed(calls, callers, call))).expect("callers do not panic")
 }
 
-fn ask_batches(runtime: &Runtime, addr: &Addr<WorkMsg>, items: u64) -> Duration {
+fn time_batched_calls(runtime: &Runtime, addr: &Addr<WorkMsg>, items: u64) -> Duration {
     let addr = addr.clone();
     let call = move |input: u64| {
         let addr = addr.clone();
         async move {
-            let inputs: Vec<_> = (input..input + BATCH).collect();
-            let ask = |reply| WorkMsg::Many { inputs: inputs.clone(), reply };
-            addr.call(wait(), ask).await.unwrap_or_default()
+            let inputs: Vec<_> = (input..input + BATCH_SIZE).collect();
+            let make_message = |reply| WorkMsg::Many { inputs: inputs.clone(), reply };
+            addr.call(call_deadline(), make_message).await.unwrap_or_default()
         }
     };
-    runtime.block_on(runtime.spawn(timed(items / BATCH, 1, call))).expect("callers do not panic")
+    runtime
+        .block_on(runtime.spawn(timed(items / BATCH_SIZE, 1, call)))
+        .expect("callers do not panic")
 }
 
 /// Runs the same work as plain function calls, in tasks that yield after each call.
-fn direct(runtime: &Runtime, work: Work, calls: u64, callers: u64) -> Duration {
+fn time_direct_calls(runtime: &Runtime, work: Work, calls: u64, callers: u64) -> Duration {
     let worker = Worker::new(work);
-    let pause = callers > 1;
+    let should_yield = callers > 1;
     let call = move |input| {
         let worker = worker.clone();
         async move {
-            let output = worker.once(input);
-            if pause {
+            let output = worker.process(input);
+            if should_yield {
                 tokio::task::yield_now().await;
             }
             output
@@ -134,47 +142,48 @@ fn direct(runtime: &Runtime, work: Work, calls: u64, callers: u64) -> Duration {
 }
 
 /// Prints every ratio that has a target.
-pub(super) fn ratios(out: &mut impl Write) -> io::Result<()> {
+pub(super) fn print_ratios(out: &mut impl Write) -> io::Result<()> {
     let runtime = Runtime::new()?;
-    let start = |work| -> (RootSupervisor, Addr<WorkMsg>) { runtime.block_on(supervised(work)) };
+    let start =
+        |work| -> (RootSupervisor, Addr<WorkMsg>) { runtime.block_on(start_supervised(work)) };
 
     let (_idle_root, idle) = start(Work::Idle);
-    let idle_plain = plain(&runtime, Work::Idle);
+    let idle_plain = spawn_plain_actor(&runtime, Work::Idle);
     for (title, callers, calls) in
         [("idle, 64 callers", CALLERS, 12_800), ("idle, one caller", 1, 5_000)]
     {
         let title = format!("{title}: time per call, ratio of times, of rates (goal: 1.20, 0.83)");
-        let mut ways = [
+        let mut variants = [
             CallVariant::new("ractor call with a timeout", calls, |calls| {
-                ask_plain(&runtime, &idle_plain, calls, callers)
+                time_ractor_calls(&runtime, &idle_plain, calls, callers)
             }),
             CallVariant::new("Addr::call", calls, |calls| {
-                ask_addr(&runtime, &idle, calls, callers, false)
+                time_addr_calls(&runtime, &idle, calls, callers, false)
             }),
         ];
-        compare(out, &title, &mut ways)?;
+        compare(out, &title, &mut variants)?;
     }
 
     let (_gate_root, gate) = start(Work::Gate);
-    let mut ways = [
+    let mut variants = [
         CallVariant::new("direct, one task", 64 * 200, |calls| {
-            direct(&runtime, Work::Gate, calls, 1)
+            time_direct_calls(&runtime, Work::Gate, calls, 1)
         }),
         CallVariant::new("Addr::call, batches of 64", 64 * 200, |calls| {
-            ask_batches(&runtime, &gate, calls)
+            time_batched_calls(&runtime, &gate, calls)
         }),
     ];
-    compare(out, "gate checks, per item (goal: rate 0.90)", &mut ways)?;
+    compare(out, "gate checks, per item (goal: rate 0.90)", &mut variants)?;
 
     let (_sign_root, sign) = start(Work::Sign);
-    let mut ways = [
+    let mut variants = [
         CallVariant::new("direct, 64 tasks on all cores", 1_280, |calls| {
-            direct(&runtime, Work::Sign, calls, CALLERS)
+            time_direct_calls(&runtime, Work::Sign, calls, CALLERS)
         }),
-        CallVariant::new("Addr::call handed on, 64 callers", 1_280, |calls| {
-            ask_addr(&runtime, &sign, calls, CALLERS, true)
+        CallVariant::new("Addr::call spawned, 64 callers", 1_280, |calls| {
+            time_addr_calls(&runtime, &sign, calls, CALLERS, true)
         }),
     ];
-    compare(out, "signatures (goal: rate 0.90)", &mut ways)?;
+    compare(out, "signatures (goal: rate 0.90)", &mut variants)?;
     writeln!(out)
 }

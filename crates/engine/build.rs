@@ -12,15 +12,15 @@ const SOURCES: [&str; 4] =
 
 fn main() {
     let mut hash = Fnv1a::new();
-    let mut open: Vec<PathBuf> = SOURCES.iter().map(PathBuf::from).collect();
+    let mut pending: Vec<PathBuf> = SOURCES.iter().map(PathBuf::from).collect();
     let mut files = Vec::new();
-    for source in &open {
+    for source in &pending {
         println!("cargo::rerun-if-changed={}", source.display());
     }
-    while let Some(path) = open.pop() {
+    while let Some(path) = pending.pop() {
         if path.is_dir() {
             let entries = fs::read_dir(&path).into_iter().flatten().flatten();
-            open.extend(entries.map(|entry| entry.path()));
+            pending.extend(entries.map(|entry| entry.path()));
         } else {
             files.push(path);
         }

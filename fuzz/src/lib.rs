@@ -20,11 +20,11 @@ use serde_json::{Map, Value, json};
 
 /// Checks that only canonical hex is accepted, and that it round-trips.
 pub fn hex(text: &str) {
-    fixed::<0>(text);
-    fixed::<1>(text);
-    fixed::<16>(text);
-    fixed::<32>(text);
-    fixed::<64>(text);
+    check_fixed_length_hex::<0>(text);
+    check_fixed_length_hex::<1>(text);
+    check_fixed_length_hex::<16>(text);
+    check_fixed_length_hex::<32>(text);
+    check_fixed_length_hex::<64>(text);
     assert_eq!(NodeId::from_hex(text).is_ok(), is_hex(text, 32));
     assert_eq!(Digest::from_hex(text).is_ok(), is_hex(text, 64));
     assert_eq!(Signature::from_hex(text).is_ok(), is_hex(text, 128));
@@ -33,7 +33,7 @@ pub fn hex(text: &str) {
     }
 }
 
-fn fixed<const N: usize>(text: &str) {
+fn check_fixed_length_hex<const N: usize>(text: &str) {
     match from_hex::<N>(text) {
         Ok(bytes) => assert_eq!(to_hex(&bytes), text),
         Err(_) => assert!(!is_hex(text, 2 * N)),
@@ -48,18 +48,21 @@ fn is_hex(text: &str, digits: usize) -> bool {
 /// canonical form is accepted and unchanged by canonicalizing again.
 pub fn json(bytes: &[u8]) {
     let Ok(value) = parse(bytes) else { return };
-    let written = to_canonical_bytes(&value).expect("what is read can be written");
-    let read = parse(&written).expect("what is written can be read");
-    assert_eq!(to_canonical_bytes(&read).expect("and written again"), written);
-    let other: Value = serde_json::from_slice(bytes).expect("JSON to other readers");
-    assert_eq!(to_canonical_bytes(&other).expect("the same value"), written);
+    let canonical = to_canonical_bytes(&value).expect("parsed JSON can be canonicalized");
+    let reparsed = parse(&canonical).expect("canonical JSON parses");
+    assert_eq!(
+        to_canonical_bytes(&reparsed).expect("reparsed JSON can be canonicalized"),
+        canonical
+    );
+    let serde_value: Value = serde_json::from_slice(bytes).expect("serde_json accepts the input");
+    assert_eq!(to_canonical_bytes(&serde_value).expect("the same value"), canonical);
 }
 
 /// Checks that the constitution parser never panics, and that accepted text has a deterministic digest.
 pub fn constitution(text: &str) {
     let Ok(constitution) = Constitution::parse("fuzz", text) else { return };
-    let again = Constitution::parse("again", text).expect("accepted before");
-    assert_eq!(constitution.digest(), again.digest());
+    let reparsed = Constitution::parse("again", text).expect("accepted before");
+    assert_eq!(constitution.digest(), reparsed.digest());
 }
 
 /// Checks that the gates never panic, are deterministic, and always produce a verdict.
@@ -70,7 +73,7 @@ pub fn gates(content: &[u8]) {
     let content = Bytes::copy_from_slice(content);
     for profile in GateProfile::ALL {
         for content_type in [ContentType::Text, ContentType::Json] {
-            let facts = ContentMetadata {
+            let metadata = ContentMetadata {
                 sources: vec![String::from_utf8_lossy(&content).into_owned()],
                 sender: Some(*SENDER.public_key()),
                 action: Some(FateProposedAction::default()),
@@ -78,16 +81,20 @@ pub fn gates(content: &[u8]) {
             };
             let input = GateInput {
                 content_type,
-                facts: Some(Box::new(facts)),
+                metadata: Some(Box::new(metadata)),
                 ..GateInput::from_plain_text(content.clone())
             };
-            let judge = |input| run(&CONSTITUTION, profile, input, &GateContext::default());
-            let receipt = judge(input.clone());
+            let run_gates = |input| run(&CONSTITUTION, profile, input, &GateContext::default());
+            let receipt = run_gates(input.clone());
             assert!(!receipt.verdicts().is_empty());
             assert_eq!(receipt.passed(), receipt.rejection_code().is_none());
-            assert_eq!(receipt, judge(input));
-            let sealed = to_canonical_bytes(&receipt.to_json()).expect("it goes into an envelope");
-            assert!(sealed.len() <= GATES_BYTES_MAX / 3, "three of them do");
+            assert_eq!(receipt, run_gates(input));
+            let receipt_bytes =
+                to_canonical_bytes(&receipt.to_json()).expect("a receipt can be canonicalized");
+            assert!(
+                receipt_bytes.len() <= GATES_BYTES_MAX / 3,
+                "three receipts must fit in an envelope"
+            );
         }
     }
 }
@@ -98,20 +105,20 @@ pub const NOW_MS: i64 = 1_767_225_600_123;
 /// Checks that verification never panics, and that a valid envelope stays valid when serialized differently. The input
 /// is also re-signed with a known key, to reach the checks after the signature check.
 pub fn envelope(bytes: &[u8]) {
-    verdict(bytes);
+    verify_and_check_report(bytes);
     let Ok(Value::Object(envelope)) = extract_envelope(bytes) else { return };
     let Some(signed) = sign(envelope) else { return };
-    let report = verdict(signed.to_string().as_bytes());
+    let report = verify_and_check_report(signed.to_string().as_bytes());
     if let Some(last) = report.checks.last() {
         assert!(last.passed || last.check != "signature", "{report:?}");
     }
     if report.is_valid() {
-        let rewritten = to_canonical_bytes(&signed).expect("what verifies can be written");
-        assert!(verdict(&rewritten).is_valid());
+        let rewritten = to_canonical_bytes(&signed).expect("a valid envelope can be canonicalized");
+        assert!(verify_and_check_report(&rewritten).is_valid());
     }
 }
 
-fn verdict(bytes: &[u8]) -> VerifyReport {
+fn verify_and_check_report(bytes: &[u8]) -> VerifyReport {
     let report = verify(bytes, NOW_MS, &VerifyOptions::default());
     assert_eq!(report.is_valid(), report.checks.iter().all(|check| check.passed));
     assert_eq!(report.is_valid(), report.code.is_none());
@@ -120,9 +127,9 @@ fn verdict(bytes: &[u8]) -> VerifyReport {
 
 fn sign(mut envelope: Map<String, Value>) -> Option<Value> {
     static KEY: LazyLock<NodeKey> = LazyLock::new(|| NodeKey::from_secret(&[7; 32]));
-    let public = KEY.public_key();
-    envelope.insert("sender".into(), json!(public.node_id().to_hex()));
-    envelope.insert("public_key".into(), json!(public.to_hex()));
+    let public_key = KEY.public_key();
+    envelope.insert("sender".into(), json!(public_key.node_id().to_hex()));
+    envelope.insert("public_key".into(), json!(public_key.to_hex()));
     envelope.remove("signature");
     if let Some(payload) = envelope.get("payload") {
         let hash = domain_separated_digest(&to_canonical_bytes(payload).ok()?);

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use bizra_agents::agent::{Agent, AgentError, AgentEvent, AgentExitResult, InboxMessage};
 use bizra_agents::permit::AgentPermit;
-use bizra_agents::place::{
+use bizra_agents::registry::{
     AgentRecord, AgentRegistry, AgentRegistryChanges, AgentReply, NextAgentStep,
 };
 use bizra_agents::turn::{
@@ -31,17 +31,17 @@ use host::AgentHostFunctions;
 use journal::AgentJournal;
 use sandboxes::{SandboxProcessCache, SandboxedComponent};
 use serde_json::Value;
+use status::ActiveAgentStatuses;
 use tokio::sync::Semaphore;
 use tokio::sync::broadcast::error::RecvError;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{MissedTickBehavior, interval, sleep};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, info, warn};
-use tree::ActiveAgentStatuses;
 
 use crate::actor::{Actor, ActorError, ActorMessageContext, ChildProcesses, output_or_panic};
+use crate::adapters::agent_io::WebPageFetcher;
 use crate::adapters::mcp::McpServer;
-use crate::adapters::texts::WebPageFetcher;
 use crate::messages::addr::{ActorMessage, ActorName, Addr, Deadline, Reply, run_unless_cancelled};
 use crate::messages::agents::{AgentLaunchParams, AgentsMsg};
 use crate::messages::envelope::EnvelopeMsg;
@@ -53,10 +53,10 @@ use crate::messages::supervisor::ActorInfo;
 
 mod host;
 mod journal;
+mod migration;
 mod sandboxes;
+mod status;
 mod tools;
-mod tree;
-mod trip;
 
 /// Actor name in the supervision tree.
 pub const NAME: &str = "agents";
@@ -94,7 +94,7 @@ pub struct AgentDependencies {
 pub struct AgentsActor {
     config: AgentsConfig,
     limits: RequestLimits,
-    node: AgentDependencies,
+    dependencies: AgentDependencies,
     /// Persistent agent state, shared across actor restarts so that there is a single writer. Each restart reloads it
     /// from the store.
     journal: Arc<AgentJournal>,
@@ -103,13 +103,13 @@ pub struct AgentsActor {
 /// State of the actor that runs WebAssembly agents, rebuilt on restart.
 #[derive(Debug)]
 pub struct AgentsActorState {
-    place: Arc<AgentRuntime>,
+    runtime: Arc<AgentRuntime>,
     scheduler: AbortOnDropHandle<()>,
 }
 
 impl Drop for AgentsActorState {
     fn drop(&mut self) {
-        self.place.sandboxes.stop_all();
+        self.runtime.sandboxes.stop_all();
     }
 }
 
@@ -118,18 +118,18 @@ impl Drop for AgentsActorState {
 struct AgentRuntime {
     config: AgentsConfig,
     limits: RequestLimits,
-    node: AgentDependencies,
+    dependencies: AgentDependencies,
     journal: Arc<AgentJournal>,
     sandboxes: Arc<SandboxProcessCache>,
-    tree: ActiveAgentStatuses,
+    statuses: ActiveAgentStatuses,
     /// Most recent kill requests from other members, as (peer id, agent id).
-    kills: Mutex<VecDeque<(String, String)>>,
-    turns: Semaphore,
+    kill_requests: Mutex<VecDeque<(String, String)>>,
+    turn_slots: Semaphore,
     /// Limits WebAssembly agents visiting from other nodes to half of the concurrent invocations (turns), so that they
     /// cannot starve this node's own agents.
-    visitor_turns: Semaphore,
-    web: WebPageFetcher,
-    servers: HashMap<String, McpServer>,
+    visitor_turn_slots: Semaphore,
+    web_fetcher: WebPageFetcher,
+    mcp_servers: HashMap<String, McpServer>,
 }
 
 impl AgentsActor {
@@ -137,25 +137,25 @@ impl AgentsActor {
     pub fn new(config: &Config, store: &Arc<Store>, dependencies: AgentDependencies) -> Self {
         let (limits, config) = (config.inference.request_limits(), config.agents.clone());
         let journal = Arc::new(AgentJournal::new(&config, Arc::clone(store)));
-        Self { config, limits, node: dependencies, journal }
+        Self { config, limits, dependencies, journal }
     }
 
     fn new_runtime(&self) -> AgentRuntime {
-        let Self { config, limits, node, journal } = self.clone();
-        let servers =
+        let Self { config, limits, dependencies, journal } = self.clone();
+        let mcp_servers =
             config.mcp.iter().map(|(name, server)| (name.clone(), McpServer::new(server.clone())));
         AgentRuntime {
             journal,
             sandboxes: Arc::new(SandboxProcessCache::new(&config)),
-            tree: ActiveAgentStatuses::default(),
-            kills: Mutex::default(),
-            turns: Semaphore::new(config.parallel),
-            visitor_turns: Semaphore::new(config.parallel.div_ceil(2)),
-            web: WebPageFetcher::default(),
-            servers: servers.collect(),
+            statuses: ActiveAgentStatuses::default(),
+            kill_requests: Mutex::default(),
+            turn_slots: Semaphore::new(config.parallel),
+            visitor_turn_slots: Semaphore::new(config.parallel.div_ceil(2)),
+            web_fetcher: WebPageFetcher::default(),
+            mcp_servers: mcp_servers.collect(),
             config,
             limits,
-            node,
+            dependencies,
         }
     }
 }
@@ -169,17 +169,17 @@ impl Actor for AgentsActor {
 
     async fn start(&self) -> Result<Self::State, ActorError> {
         self.journal.reload_from_disk().await?;
-        let place = Arc::new(self.new_runtime());
-        if self.journal.with_registry(|place| place.records().any(|it| it.is_active())).await
-            && let Err(error) = place.sandboxes.program.path().await
+        let runtime = Arc::new(self.new_runtime());
+        if self.journal.with_registry(|registry| registry.records().any(|it| it.is_active())).await
+            && let Err(error) = runtime.sandboxes.binary.path().await
         {
             warn!(actor = NAME, %error, "sandbox unavailable; agents are paused");
         }
-        let scheduled = Arc::clone(&place);
+        let scheduler_runtime = Arc::clone(&runtime);
         let scheduler = tokio::spawn(async move {
-            tokio::join!(scheduled.run_scheduler(), scheduled.accept_migrations());
+            tokio::join!(scheduler_runtime.run_scheduler(), scheduler_runtime.accept_migrations());
         });
-        Ok(AgentsActorState { place, scheduler: AbortOnDropHandle::new(scheduler) })
+        Ok(AgentsActorState { runtime, scheduler: AbortOnDropHandle::new(scheduler) })
     }
 
     async fn handle(
@@ -188,46 +188,50 @@ impl Actor for AgentsActor {
         context: ActorMessageContext,
         state: &mut Self::State,
     ) -> Result<(), ActorError> {
-        let place = Arc::clone(&state.place);
-        let is_durable = !message.is_idempotent() || matches!(message, AgentsMsg::Kill { .. });
+        let runtime = Arc::clone(&state.runtime);
+        let is_uncancellable =
+            !message.is_idempotent() || matches!(message, AgentsMsg::Kill { .. });
         let work = async move {
             match message {
-                AgentsMsg::Launch { new, reply } => {
-                    run_and_reply_unless_cancelled(reply, place.launch(*new)).await
+                AgentsMsg::Launch { params, reply } => {
+                    run_and_reply_unless_cancelled(reply, runtime.launch(*params)).await
                 }
-                AgentsMsg::List { reply } => reply.send(place.list_agent_records().await),
-                AgentsMsg::Find { agent, reply } => reply.send(place.find_agent(&agent).await),
+                AgentsMsg::List { reply } => reply.send(runtime.list_agent_records().await),
+                AgentsMsg::Find { agent, reply } => reply.send(runtime.find_agent(&agent).await),
                 AgentsMsg::Message { agent, text, reply } => {
                     let event = AgentEvent::Message(InboxMessage { sender: String::new(), text });
                     run_and_reply_unless_cancelled(
                         reply,
-                        place.post_event_and_await_reply(&agent, event),
+                        runtime.post_event_and_await_reply(&agent, event),
                     )
                     .await;
                 }
                 AgentsMsg::Kill { agent, reply } => {
-                    let killed =
-                        place.journal.apply_and_persist(None, |it| it.kill(&agent, now_ms())).await;
-                    let killed =
-                        place.find_agent(&agent).await.and_then(|record| killed.map(|()| record));
-                    if let Ok(record) = &killed
+                    let result = runtime
+                        .journal
+                        .apply_and_persist(None, |it| it.kill(&agent, now_ms()))
+                        .await;
+                    let result =
+                        runtime.find_agent(&agent).await.and_then(|record| result.map(|()| record));
+                    if let Ok(record) = &result
                         && record.home.is_none()
-                        && record.agent.hop > 0
+                        && record.agent.migration_seq > 0
                     {
-                        place.broadcast_agent_kill_request(record.id()).await;
+                        runtime.broadcast_agent_kill_request(record.id()).await;
                     }
-                    reply.send(killed);
+                    reply.send(result);
                 }
                 AgentsMsg::Tools { owners, reply } => {
-                    run_and_reply_unless_cancelled(reply, place.tools(owners.as_deref())).await
+                    run_and_reply_unless_cancelled(reply, runtime.list_tools(owners.as_deref()))
+                        .await
                 }
                 AgentsMsg::CallTool { name, arguments, cause, reply } => {
                     // Runs to completion even if the caller disconnects: a tool call that was executed must be sealed.
-                    reply.send(Box::pin(place.call_tool(&name, arguments, cause)).await);
+                    reply.send(Box::pin(runtime.call_tool(&name, arguments, cause)).await);
                 }
             }
         };
-        if is_durable {
+        if is_uncancellable {
             context.spawn_uncancellable(work)
         } else {
             context.spawn(work)
@@ -236,7 +240,7 @@ impl Actor for AgentsActor {
     }
 
     fn child_processes(state: &AgentsActorState) -> Option<Arc<dyn ChildProcesses>> {
-        Some(state.place.clone())
+        Some(state.runtime.clone())
     }
 
     async fn check_health(
@@ -258,21 +262,21 @@ impl Actor for AgentsActor {
 
 impl ChildProcesses for AgentRuntime {
     fn list(&self) -> Vec<ActorInfo> {
-        let mut rows = self.tree.list();
+        let mut rows = self.statuses.list();
         rows.extend(self.sandboxes.list());
-        rows.sort_by(|one, other| one.name.cmp(&other.name));
+        rows.sort_by(|a, b| a.name.cmp(&b.name));
         rows
     }
 
     fn kill(&self, name: &str) {
-        self.tree.kill(name);
+        self.statuses.kill(name);
         self.sandboxes.kill(name);
     }
 }
 
 async fn run_and_reply_unless_cancelled<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
-    if let Some(answer) = run_unless_cancelled(&mut reply, Box::pin(work)).await {
-        reply.send(answer);
+    if let Some(output) = run_unless_cancelled(&mut reply, Box::pin(work)).await {
+        reply.send(output);
     }
 }
 
@@ -289,16 +293,16 @@ fn random_id() -> Result<[u8; 16], AgentError> {
 /// Returns the id and content hash by which a later envelope references this one as a parent.
 fn envelope_id_and_hash(envelope: &SealedEnvelope) -> (String, String) {
     (
-        envelope.head.id.to_string(),
+        envelope.summary.id.to_string(),
         envelope.to_value()["content_hash"].as_str().unwrap_or_default().to_owned(),
     )
 }
 
 impl AgentRuntime {
     async fn find_agent(&self, agent: &str) -> Result<Arc<AgentRecord>, AgentError> {
-        let found = self.journal.with_registry(|place| place.find(agent).cloned()).await;
+        let found = self.journal.with_registry(|registry| registry.find(agent).cloned()).await;
         if found.is_err() {
-            self.sandboxes.program.path().await?;
+            self.sandboxes.binary.path().await?;
         }
         found
     }
@@ -306,9 +310,9 @@ impl AgentRuntime {
     /// Lists all agents. Agents from an earlier run can be listed, read and killed even if the sandbox is unavailable.
     async fn list_agent_records(&self) -> Result<Vec<Arc<AgentRecord>>, AgentError> {
         let records: Vec<_> =
-            self.journal.with_registry(|place| place.records().cloned().collect()).await;
+            self.journal.with_registry(|registry| registry.records().cloned().collect()).await;
         if records.is_empty() {
-            self.sandboxes.program.path().await?;
+            self.sandboxes.binary.path().await?;
         }
         Ok(records)
     }
@@ -319,19 +323,19 @@ impl AgentRuntime {
 
     async fn launch(&self, params: AgentLaunchParams) -> Result<Arc<AgentRecord>, AgentError> {
         let AgentLaunchParams { name, code, grant, tools, input } = params;
-        if self.servers.contains_key(&name) {
+        if self.mcp_servers.contains_key(&name) {
             return Err(AgentError::Conflict(format!(
                 "{name} is already the name of an MCP server; choose another agent name"
             )));
         }
         self.journal.check_writable()?;
-        let code = self.sandboxes.compile(code).await?;
-        code.check_imports_are_granted(&grant)?;
+        let component = self.sandboxes.compile(code).await?;
+        component.check_imports_are_granted(&grant)?;
         let id = to_hex(&random_id()?);
         let mut permit = AgentPermit {
             agent: id.clone(),
             name,
-            code: code.digest.clone(),
+            code: component.digest.clone(),
             grant,
             issued_ms: now_ms(),
             issuer: String::new(),
@@ -341,7 +345,7 @@ impl AgentRuntime {
         (permit.issuer, permit.signature) = (signed.public_key.to_hex(), signed.signature.to_hex());
         let agent = Agent::new(permit, input);
         self.journal
-            .apply_and_persist(Some(&code), |place| place.launch(agent, tools, now_ms()))
+            .apply_and_persist(Some(&component), |registry| registry.launch(agent, tools, now_ms()))
             .await?;
         self.find_agent(&id).await
     }
@@ -352,17 +356,17 @@ impl AgentRuntime {
         agent: &str,
         event: AgentEvent,
     ) -> Result<AgentReply, AgentError> {
-        self.sandboxes.program.path().await?;
-        let (number, mut replies) =
+        self.sandboxes.binary.path().await?;
+        let (reply_id, mut replies) =
             (getrandom::u64().map_err(unavailable_error)?, self.journal.subscribe_replies());
         self.journal
-            .apply_and_persist(None, |place| {
-                place.enqueue_event_expecting_reply(agent, number, event)
+            .apply_and_persist(None, |registry| {
+                registry.enqueue_event_expecting_reply(agent, reply_id, event)
             })
             .await?;
         loop {
             match replies.recv().await {
-                Ok(reply) if reply.0 == number => return Ok(reply.1.clone()),
+                Ok(reply) if reply.0 == reply_id => return Ok(reply.1.clone()),
                 // If the reply was lost to lag, the caller's deadline ends the wait.
                 Ok(_) | Err(RecvError::Lagged(_)) => {}
                 Err(closed) => return Err(unavailable_error(closed)),
@@ -382,28 +386,30 @@ impl AgentRuntime {
                 biased;
                 // A failed sweep is retried at the next tick.
                 _ = ticks.tick() => {
-                    let _ = self.journal.apply_and_persist(None, |place| Ok(place.sweep_expired(now_ms()))).await;
-                    self.journal.with_registry(|place| self.sandboxes.evict_idle_except(&place.wasm_digests_in_use(&AgentRegistryChanges::default()))).await;
+                    let _ = self.journal.apply_and_persist(None, |registry| Ok(registry.sweep_expired(now_ms()))).await;
+                    self.journal.with_registry(|registry| self.sandboxes.evict_idle_except(&registry.wasm_digests_in_use(&AgentRegistryChanges::default()))).await;
                 }
-                Some(ended) = tasks.join_next() => {
-                    if ended.as_ref().is_err_and(|error| error.is_panic()) {
-                        output_or_panic(ended).await;
+                Some(join_result) = tasks.join_next() => {
+                    if join_result.as_ref().is_err_and(|error| error.is_panic()) {
+                        output_or_panic(join_result).await;
                     }
                 }
                 () = self.journal.wait_for_change() => {}
             }
-            let look = |place: &AgentRegistry| {
-                self.tree.sync_with_registry(place);
+            let reconcile = |registry: &AgentRegistry| {
+                self.statuses.sync_with_registry(registry);
                 running.retain(|id, (version, task)| {
-                    let is_current = place.find(id).is_ok_and(|record| record.version == *version);
+                    let is_current =
+                        registry.find(id).is_ok_and(|record| record.version == *version);
                     if !is_current {
                         task.abort();
                     }
                     is_current && !task.is_finished()
                 });
                 let now_ms = now_ms();
-                for record in
-                    place.records().filter(|it| AgentRegistry::next_due_step(it, now_ms).is_some())
+                for record in registry
+                    .records()
+                    .filter(|it| AgentRegistry::next_due_step(it, now_ms).is_some())
                 {
                     running.entry(record.id().to_owned()).or_insert_with(|| {
                         let work =
@@ -412,23 +418,23 @@ impl AgentRuntime {
                     });
                 }
             };
-            self.journal.with_registry(look).await;
+            self.journal.with_registry(reconcile).await;
         }
     }
 
     async fn run_due_agent_action(self: Arc<Self>, record: Arc<AgentRecord>) {
-        let done = match AgentRegistry::next_due_step(&record, now_ms()) {
+        let result = match AgentRegistry::next_due_step(&record, now_ms()) {
             Some(NextAgentStep::Turn(event)) => self.run_turn(&record, event).await,
-            Some(NextAgentStep::Seal(ending)) => {
-                self.sign_and_store_exit_result(&record, ending).await
+            Some(NextAgentStep::Seal(exit_result)) => {
+                self.sign_and_store_exit_result(&record, exit_result).await
             }
-            Some(NextAgentStep::Offer(ticket)) => self.migrate(&record, ticket).await,
+            Some(NextAgentStep::Offer(target)) => self.migrate(&record, target).await,
             Some(NextAgentStep::QueryDecision(peer)) => {
                 self.query_peer_for_migration_outcome(&record, peer).await
             }
             None => Ok(()),
         };
-        if let Err(error) = done {
+        if let Err(error) = result {
             debug!(actor = NAME, agent = record.id(), %error, "agent step failed; retrying");
             sleep(TICK).await;
         }
@@ -439,11 +445,11 @@ impl AgentRuntime {
         &self,
         digest: &str,
     ) -> Result<Option<Arc<SandboxedComponent>>, AgentError> {
-        if let Some(code) = self.sandboxes.find(digest) {
-            return Ok(Some(code));
+        if let Some(component) = self.sandboxes.find(digest) {
+            return Ok(Some(component));
         }
         // Check first, or a paused agent would read its component from the store every second.
-        self.sandboxes.program.path().await?;
+        self.sandboxes.binary.path().await?;
         let Some(bytes) = self.journal.read_component(digest).await? else { return Ok(None) };
         self.sandboxes.compile(bytes.into()).await.map(Some)
     }
@@ -456,24 +462,25 @@ impl AgentRuntime {
         if self.is_abandoned_by_home_node(record) {
             return self
                 .journal
-                .apply_and_persist(None, |place| place.kill(record.id(), now_ms()))
+                .apply_and_persist(None, |registry| registry.kill(record.id(), now_ms()))
                 .await;
         }
         let _visitor_slot = match record.home {
-            Some(_) => Some(self.visitor_turns.acquire().await.map_err(unavailable_error)?),
+            Some(_) => Some(self.visitor_turn_slots.acquire().await.map_err(unavailable_error)?),
             None => None,
         };
-        let _slot = self.turns.acquire().await.map_err(unavailable_error)?;
-        let turn =
-            self.tree.supervise_turn(record.id(), self.run_turn_in_sandbox(record, event), |it| {
-                it.as_ref().ok()?.1.as_ref().err().map(ToString::to_string)
-            });
+        let _slot = self.turn_slots.acquire().await.map_err(unavailable_error)?;
+        let turn = self.statuses.supervise_turn(
+            record.id(),
+            self.run_turn_in_sandbox(record, event),
+            |it| it.as_ref().ok()?.1.as_ref().err().map(ToString::to_string),
+        );
         // The journal still has the event, so the scheduler runs the turn again.
         let Some(outcome) = turn.await else { return Ok(()) };
         let outcome = outcome?;
         self.journal
-            .apply_and_persist_with_retry(|place| {
-                place.record_invocation_result(record, event, outcome.clone(), now_ms())
+            .apply_and_persist_with_retry(|registry| {
+                registry.record_invocation_result(record, event, outcome.clone(), now_ms())
             })
             .await;
         Ok(())
@@ -486,27 +493,32 @@ impl AgentRuntime {
         record: &Arc<AgentRecord>,
         event: &AgentEvent,
     ) -> Result<AgentInvocationOutcome, AgentError> {
-        let turn = AgentInvocationInput {
+        let input = AgentInvocationInput {
             before: AgentInvocationEffects::unchanged(&record.agent),
-            grant: self.journal.with_registry(|place| place.effective_grant(record)).await,
+            grant: self.journal.with_registry(|registry| registry.effective_grant(record)).await,
             event: event.clone(),
             now_ms: now_ms(),
             timeout: self.turn_timeout(),
         };
-        let host = AgentHostFunctions { place: Arc::clone(self), record: Arc::clone(record) };
-        let lost = || AgentError::Invalid("agent code not found in the store".to_owned());
+        let host = AgentHostFunctions { runtime: Arc::clone(self), record: Arc::clone(record) };
+        let code_not_found = || AgentError::Invalid("agent code not found in the store".to_owned());
         let mut attempts = 0;
         loop {
             let outcome = async {
-                let code =
-                    self.load_component(&record.agent.permit.code).await?.ok_or_else(lost)?;
-                code.sandbox.run(&turn, &host).await
+                let component = self
+                    .load_component(&record.agent.permit.code)
+                    .await?
+                    .ok_or_else(code_not_found)?;
+                component.sandbox.run(&input, &host).await
             };
             attempts += 1;
             match outcome.await {
                 Err(AgentError::Crashed(_)) if attempts < CRASHES_MAX => {}
                 Err(error @ (AgentError::Crashed(_) | AgentError::Invalid(_))) => {
-                    return Ok((turn.before, Err(AgentInvocationError::Failed(error.to_string()))));
+                    return Ok((
+                        input.before,
+                        Err(AgentInvocationError::Failed(error.to_string())),
+                    ));
                 }
                 outcome => return outcome,
             }
@@ -520,10 +532,10 @@ impl AgentRuntime {
     ) -> Result<(), AgentError> {
         let Agent { permit, proofs, .. } = &record.agent;
         let envelope = self.seal_payload(exit_result.envelope_payload(permit), proofs).await?;
-        info!(actor = NAME, agent = record.id(), is_done = exit_result.is_done, envelope = %envelope.head.id, "agent ended");
+        info!(actor = NAME, agent = record.id(), is_done = exit_result.is_done, envelope = %envelope.summary.id, "agent ended");
         self.journal
-            .apply_and_persist_with_retry(|place| {
-                place.store_signed_agent_result(record, envelope.to_value(), now_ms())
+            .apply_and_persist_with_retry(|registry| {
+                registry.store_signed_agent_result(record, envelope.to_value(), now_ms())
             })
             .await;
         Ok(())
@@ -535,25 +547,29 @@ impl AgentRuntime {
         parent_ids_and_hashes: &[(String, String)],
     ) -> Result<SealedEnvelope, AgentError> {
         let deadline = Deadline::after(CALL_TIMEOUT);
-        let parent = |(id, hash): &(String, String)| {
+        let parse_parent = |(id, hash): &(String, String)| {
             Some(ParentEnvelopeRef {
                 id: EnvelopeId::from_text(id)?,
                 content_hash: from_hex(hash).ok()?,
             })
         };
         let constitution =
-            self.node.gate_chain.constitution(deadline).await.map_err(unavailable_error)?;
+            self.dependencies.gate_chain.constitution(deadline).await.map_err(unavailable_error)?;
         let draft = EnvelopeDraft {
             id: EnvelopeId(random_id()?),
             timestamp_ms: clock::now_ms(),
             ttl_s: TTL_S_MAX,
             audience: None,
-            provenance: parent_ids_and_hashes.iter().filter_map(parent).take(PARENTS_MAX).collect(),
+            provenance: parent_ids_and_hashes
+                .iter()
+                .filter_map(parse_parent)
+                .take(PARENTS_MAX)
+                .collect(),
             constitution: constitution.digest(),
             gates: None,
             payload,
         };
-        self.node
+        self.dependencies
             .envelope
             .create(deadline, Box::new(draft), None)
             .await
@@ -563,12 +579,12 @@ impl AgentRuntime {
 
     async fn sign_with_node_key(
         &self,
-        statement: Vec<u8>,
+        message: Vec<u8>,
     ) -> Result<SignatureWithSigner, AgentError> {
-        let signed = self.node.identity.sign(
+        let signed = self.dependencies.identity.sign(
             Deadline::after(CALL_TIMEOUT),
             SignaturePurpose::Agent,
-            vec![statement.into()],
+            vec![message.into()],
         );
         signed
             .await

@@ -1,7 +1,7 @@
 //! Actor that appends privileged calls to the audit log before they take effect. The hash chain is in
 //! `bizra_proof::audit`, the files in `bizra_store::audit`.
 //!
-//! The writer belongs to the node and outlives every incarnation, so a restart loses no acknowledged entry.
+//! The writer belongs to the node and outlives the actor, so an actor restart loses no acknowledged entry.
 
 use std::sync::Arc;
 
@@ -48,9 +48,9 @@ impl Actor for AuditActor {
             AuditMsg::Record { call, reply } => {
                 let (log, meter) = (Arc::clone(&self.log), self.meter.clone());
                 context.spawn_uncancellable(async move {
-                    let recorded = log.append(call).await;
-                    meter.record_write(recorded.is_ok());
-                    reply.send(recorded.map_err(|error| AuditWriteError(error.to_string())));
+                    let result = log.append(call).await;
+                    meter.record_write(result.is_ok());
+                    reply.send(result.map_err(|error| AuditWriteError(error.to_string())));
                 });
             }
         }

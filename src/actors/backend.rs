@@ -58,15 +58,15 @@ async fn wait_for_cancel_or_deadline(
     chunks: Option<&mpsc::Sender<AnswerChunk>>,
     deadline: Deadline,
 ) -> BackendError {
-    let listener_left = async {
+    let stream_closed = async {
         match chunks {
-            Some(pieces) => pieces.closed().await,
+            Some(sender) => sender.closed().await,
             None => std::future::pending().await,
         }
     };
     tokio::select! {
         () = reply.closed() => BackendError::Cancelled,
-        () = listener_left => BackendError::Cancelled,
+        () = stream_closed => BackendError::Cancelled,
         () = tokio::time::sleep_until(deadline.instant()) => {
             BackendError::Timeout { backend: backend.to_owned(), stage: TimeoutStage::Total }
         }
@@ -82,17 +82,17 @@ async fn run_generation_and_reply(
     deadline: Deadline,
     work: impl Future<Output = Result<GenerationResult, BackendError>>,
 ) {
-    let ended = tokio::select! {
+    let result = tokio::select! {
         biased;
         error = wait_for_cancel_or_deadline(backend, &mut reply, chunk_sender.as_ref(), deadline) => Ok(Err(error)),
-        ended = AssertUnwindSafe(work).catch_unwind() => ended,
+        result = AssertUnwindSafe(work).catch_unwind() => result,
     };
     // Close the stream before replying, so that the receiver knows that no more text follows the reply.
     drop(chunk_sender);
-    match ended {
+    match result {
         Ok(outcome) => reply.send(outcome),
         Err(panic) => {
-            // Reply with an error, so that the request is not retried on the next incarnation.
+            // Reply with an error, so that the request is not retried once the actor has restarted.
             let reason = "the engine panicked; see the log for details".to_owned();
             reply.send(Err(BackendError::Failed { backend: backend.to_owned(), reason }));
             resume_unwind(panic);
@@ -104,7 +104,7 @@ async fn run_generation_and_reply(
 #[derive(Debug)]
 struct BackendAnswer {
     text: String,
-    thoughts: String,
+    reasoning: String,
     reasoning_blocks: Vec<serde_json::Value>,
     /// Estimated token count of the whole answer, including any text generated before it was resumed. Used if the
     /// server reports no count.
@@ -131,19 +131,19 @@ async fn send_started_chunk(
     request: &InferenceRequest,
     chunks: Option<&mpsc::Sender<AnswerChunk>>,
 ) -> Result<(), BackendError> {
-    let Some(pieces) = chunks else { return Ok(()) };
+    let Some(sender) = chunks else { return Ok(()) };
     let prompt_tokens = estimate::estimate_prompt_tokens(request);
-    let begun = AnswerChunk::Started { model: model.to_owned(), prompt_tokens };
-    pieces.send(begun).await.map_err(|_| BackendError::Cancelled)
+    let chunk = AnswerChunk::Started { model: model.to_owned(), prompt_tokens };
+    sender.send(chunk).await.map_err(|_| BackendError::Cancelled)
 }
 
 /// Assigns random ids to tool calls that have none, since tool results refer to calls by id.
 fn assign_missing_tool_call_ids(calls: &mut [ToolCall]) {
     for call in calls.iter_mut().filter(|call| call.id.is_empty()) {
-        let mut drawn = [0; 12];
+        let mut random_bytes = [0; 12];
         // If the RNG fails, a non-unique id is better than none.
-        let _ = getrandom::fill(&mut drawn);
-        call.id = format!("call_{}", to_hex(&drawn));
+        let _ = getrandom::fill(&mut random_bytes);
+        call.id = format!("call_{}", to_hex(&random_bytes));
     }
 }
 
@@ -161,16 +161,16 @@ impl BackendAnswer {
             cached_tokens,
             completion_tokens,
             finish_reason,
-            mut calls,
+            mut tool_calls,
             mut logprobs,
             stop_sequence,
             vectors,
             token_texts,
             model: served_model,
         } = self.end;
-        assign_missing_tool_call_ids(&mut calls);
+        assign_missing_tool_call_ids(&mut tool_calls);
         // The server may have been asked for more top logprobs than the client requested.
-        let top = request.logprobs.map_or(0, |wanted| wanted.top as usize);
+        let top = request.logprobs.map_or(0, |options| options.top as usize);
         logprobs.iter_mut().for_each(|token| token.top.truncate(top));
         GenerationResult {
             is_estimated: prompt_tokens.is_none() || completion_tokens.is_none(),
@@ -180,16 +180,16 @@ impl BackendAnswer {
             completion_tokens: completion_tokens
                 .unwrap_or(self.estimated_tokens.min(request.max_tokens)),
             text: self.text,
-            reasoning: self.thoughts,
+            reasoning: self.reasoning,
             reasoning_blocks: self.reasoning_blocks,
             sent_sha256: None,
             stop_sequence,
-            calls,
+            tool_calls,
             logprobs,
             vectors,
             token_texts,
             sampling: None,
-            // A node's own engine has one model, which it names by its path.
+            // Ignored for the node's own engines, which report the file path as the model name.
             served_model: served_model
                 .filter(|it| engine.is_none() && !it.is_empty() && !is_same_model(it, &model))
                 .map(|it| format!("{it:.MODEL_CHARS_MAX$}")),

@@ -1,7 +1,8 @@
 //! Actor that makes a node one replica of a cluster, through a shared PostgreSQL database (ADR 0029).
 //!
 //! It has three connections, so that neither a backlog of envelopes nor a large report delays a revocation: `sync`
-//! exchanges keys and leases, `upload` copies usage and envelopes, and `archive` serves reads. Answers use none of them.
+//! exchanges keys and leases, `upload` copies usage and envelopes, and `archive` serves reads. Inference uses none of
+//! them.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -36,16 +37,16 @@ use upload::UploadSession;
 pub const NAME: &str = "cluster";
 
 /// Interval of syncs and of uploads, unless a notification requests one sooner.
-const INTERVAL: Duration = Duration::from_secs(1);
+const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Minimum pause between two syncs or uploads, which bounds the load that notifications can cause.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
+const SYNC_INTERVAL_MIN: Duration = Duration::from_millis(50);
 
 /// Longest wait for the database when the actor starts.
-const FIRST_SYNC_WAIT: Duration = Duration::from_secs(6);
+const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Longest wait for the uploads at shutdown, which comes on top of `supervisor.stop_seconds`.
-pub const LAST_UPLOAD_WAIT: Duration = Duration::from_secs(5);
+pub const FINAL_UPLOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Function that makes the HTTP server accept this owner's token instead of the previous one.
 pub type SetTokenFn = dyn Fn(&str) + Send + Sync;
@@ -63,19 +64,19 @@ pub struct ClusterActor {
     pub data_dir: PathBuf,
     /// API keys and budgets that requests are checked against.
     pub accounts: ClientAccounts,
-    /// Receiver of the cluster's token.
+    /// Callback that installs the cluster's owner token in the HTTP server.
     pub set_token: Arc<SetTokenFn>,
     /// Identity actor, which signs the uploaded checkpoints.
     pub identity: Addr<IdentityMsg>,
-    /// Gossip actor, whose evidence against federation members holds answers that an erasure must reach.
+    /// Gossip actor. Its evidence against federation members contains answers, so an erasure must delete it too.
     pub gossip: Addr<GossipMsg>,
     /// Maximum age of archived envelopes in milliseconds; `None` for no limit.
     pub envelope_age_ms_max: Option<i64>,
 }
 
 impl ClusterActor {
-    /// Joins the cluster, unless this node has joined one before and may not leave it: imports its API keys,
-    /// and adopts the cluster's keys and token.
+    /// Joins the cluster: uploads this node's API keys, and adopts the cluster's keys and token. Does nothing if the
+    /// node already belongs to a cluster, unless `may_leave` allows it to leave that one.
     ///
     /// # Errors
     /// If the database is unreachable, or one of the node's keys has the name of a different key of the cluster.
@@ -94,22 +95,22 @@ impl fmt::Debug for ClusterActor {
     }
 }
 
-/// State of one incarnation of the cluster actor.
+/// State of the cluster actor, rebuilt on restart.
 #[derive(Debug)]
 pub struct ClusterState {
     service: Arc<ClusterService>,
     loops: JoinSet<()>,
 }
 
-/// Connections of one incarnation, shared with its tasks. A session is taken out while in use, so that it is dropped
-/// after an error or a cancellation, and the next one starts from the database's state.
+/// Database connections, shared between the actor and its tasks. A session is taken out of its slot while in use, so
+/// that it is dropped after an error or a cancellation, and the next one starts from the database's state.
 #[derive(Debug)]
 struct ClusterService {
     actor: ClusterActor,
     sync: Mutex<Option<SyncSession>>,
     upload: Mutex<Option<UploadSession>>,
     archive: ArchiveReader,
-    upload_wanted: Arc<Notify>,
+    upload_trigger: Arc<Notify>,
     sync_error: ArcSwapOption<ClusterError>,
     upload_error: ArcSwapOption<ClusterError>,
 }
@@ -128,16 +129,16 @@ impl Actor for ClusterActor {
             sync: Mutex::default(),
             upload: Mutex::default(),
             archive: ArchiveReader::new(self.settings.clone()),
-            upload_wanted: Arc::default(),
+            upload_trigger: Arc::default(),
             sync_error: ArcSwapOption::empty(),
             upload_error: ArcSwapOption::empty(),
         });
-        // Keys may have been revoked while the node was down. During an outage, it goes on with those that it has.
+        // Keys may have been revoked while the node was down. If the database is unreachable, use the local copies.
         let first_round = async {
             service.sync(SyncPhase::Running).await?;
-            UploadSession::open(self, Arc::clone(&service.upload_wanted)).await
+            UploadSession::open(self, Arc::clone(&service.upload_trigger)).await
         };
-        match timeout(FIRST_SYNC_WAIT, Box::pin(first_round)).await {
+        match timeout(FIRST_SYNC_TIMEOUT, Box::pin(first_round)).await {
             Ok(Ok(session)) => *service.upload.lock().await = Some(session),
             Ok(Err(error @ ClusterError::LogDiverged)) => return Err(error.into()),
             Ok(Err(_)) | Err(_) => {}
@@ -178,7 +179,7 @@ impl Actor for ClusterActor {
             ClusterMsg::Usage { days, account, reply } => context.spawn_reply(reply, async move {
                 Ok(service
                     .archive()?
-                    .after_uploads()
+                    .connection_after_uploads()
                     .await?
                     .usage_between(days, account.as_deref())
                     .await?)
@@ -196,14 +197,19 @@ impl Actor for ClusterActor {
                 context.spawn_reply(reply, async move {
                     Ok(service
                         .archive()?
-                        .after_uploads()
+                        .connection_after_uploads()
                         .await?
                         .list_turns(&conversation, count)
                         .await?)
                 })
             }
             ClusterMsg::Log { page, reply } => context.spawn_reply(reply, async move {
-                Ok(service.archive()?.after_uploads().await?.list_envelopes(&page).await?)
+                Ok(service
+                    .archive()?
+                    .connection_after_uploads()
+                    .await?
+                    .list_envelopes(&page)
+                    .await?)
             }),
             ClusterMsg::Search { search, reply } => {
                 context.spawn_reply(reply, async move { service.archive()?.search(search).await })
@@ -229,17 +235,17 @@ impl Actor for ClusterActor {
             return;
         }
         let service = &state.service;
-        let uploading = async {
+        let upload = async {
             // Charges for interrupted answers are queued without waiting. A failed store has already reported itself.
             let _ = self.store.flush().await;
             while !service.upload().await? {}
             Ok(())
         };
-        let uploaded =
-            timeout(LAST_UPLOAD_WAIT, uploading).await.map_err(ClusterError::new).flatten();
-        let released =
-            service.sync(SyncPhase::Stopping { has_uploaded_all: uploaded.is_ok() }).await;
-        if let Err(error) = uploaded.and(released) {
+        let upload_result =
+            timeout(FINAL_UPLOAD_TIMEOUT, upload).await.map_err(ClusterError::new).flatten();
+        let sync_result =
+            service.sync(SyncPhase::Stopping { has_uploaded_all: upload_result.is_ok() }).await;
+        if let Err(error) = upload_result.and(sync_result) {
             warn!(%error, "keep this replica's data directory: its latest usage and envelopes are uploaded at its next start");
         }
     }
@@ -259,7 +265,7 @@ impl ClusterService {
 
     async fn sync(&self, phase: SyncPhase) -> Result<(), ClusterError> {
         let mut slot = self.sync.lock().await;
-        let syncing = async {
+        let sync = async {
             let mut session = match slot.take().filter(|it| !it.connection.is_closed()) {
                 Some(session) => session,
                 None => SyncSession::open(&self.actor, false).await?,
@@ -268,8 +274,8 @@ impl ClusterService {
             *slot = Some(session);
             Ok(())
         };
-        let outcome = Box::pin(syncing).await;
-        // Also after a failure, which may end the wait for a lease.
+        let outcome = Box::pin(sync).await;
+        // Wake them after a failed sync too, since that may also end a request's wait for a lease.
         self.actor.accounts.wake_budget_waiters();
         record_outcome(&self.sync_error, "keys and budgets", outcome)
     }
@@ -277,23 +283,23 @@ impl ClusterService {
     /// Uploads one batch, and returns whether nothing is left.
     async fn upload(&self) -> Result<bool, ClusterError> {
         let mut slot = self.upload.lock().await;
-        let uploading = async {
+        let upload = async {
             let mut session = match slot.take().filter(|it| !it.connection.is_closed()) {
                 Some(session) => session,
-                None => UploadSession::open(&self.actor, Arc::clone(&self.upload_wanted)).await?,
+                None => UploadSession::open(&self.actor, Arc::clone(&self.upload_trigger)).await?,
             };
             let is_complete = session.upload(&self.actor).await?;
             *slot = Some(session);
             Ok(is_complete)
         };
-        record_outcome(&self.upload_error, "usage and envelopes", Box::pin(uploading).await)
+        record_outcome(&self.upload_error, "usage and envelopes", Box::pin(upload).await)
     }
 
     async fn sync_periodically(self: Arc<Self>) {
         loop {
             match self.sync(SyncPhase::Running).await {
                 Ok(()) => wait_for_next_round(self.actor.accounts.cluster_sync_notifier()).await,
-                Err(_) => sleep(INTERVAL).await,
+                Err(_) => sleep(SYNC_INTERVAL).await,
             }
         }
     }
@@ -302,16 +308,16 @@ impl ClusterService {
         loop {
             match self.upload().await {
                 Ok(false) => {}
-                Ok(true) => wait_for_next_round(&self.upload_wanted).await,
-                Err(_) => sleep(INTERVAL).await,
+                Ok(true) => wait_for_next_round(&self.upload_trigger).await,
+                Err(_) => sleep(SYNC_INTERVAL).await,
             }
         }
     }
 }
 
-async fn wait_for_next_round(wanted: &Notify) {
-    sleep(PAUSE_MIN).await;
-    let _ = timeout(INTERVAL - PAUSE_MIN, wanted.notified()).await;
+async fn wait_for_next_round(trigger: &Notify) {
+    sleep(SYNC_INTERVAL_MIN).await;
+    let _ = timeout(SYNC_INTERVAL - SYNC_INTERVAL_MIN, trigger.notified()).await;
 }
 
 fn last_outcome(error: &ArcSwapOption<ClusterError>) -> Result<(), ClusterError> {

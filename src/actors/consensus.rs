@@ -48,8 +48,8 @@ use crate::messages::identity::IdentityMsg;
 use crate::metrics::FederationMeter;
 
 mod driver;
-mod founding;
-mod links;
+mod governance;
+mod transport;
 
 /// Actor name in the supervision tree.
 pub const NAME: &str = "consensus";
@@ -60,7 +60,7 @@ const DEADLINE_MARGIN: Duration = Duration::from_millis(500);
 /// Consensus state that survives actor restarts: the channel to the task that runs the BFT protocol, and a lock that
 /// keeps an old and a new task from both signing votes.
 #[derive(Clone, Debug)]
-pub struct ConsensusStateAcrossRestarts {
+pub struct ConsensusSharedState {
     membership: MembershipWatchSender,
     data_dir: PathBuf,
     witness_interval: Duration,
@@ -71,7 +71,7 @@ pub struct ConsensusStateAcrossRestarts {
     validators: Arc<ArcSwap<Vec<PublicKey>>>,
 }
 
-impl ConsensusStateAcrossRestarts {
+impl ConsensusSharedState {
     /// Creates the shared state. The double-signing guard file is stored in `data_dir`. `witness_interval` is the
     /// minimum interval between transparency log checkpoints submitted for witnessing.
     pub fn new(
@@ -80,12 +80,12 @@ impl ConsensusStateAcrossRestarts {
         witness_interval: Duration,
     ) -> Self {
         // Closed, until the first driver starts.
-        let orders = watch::Sender::new(mpsc::channel(1).0);
+        let commands = watch::Sender::new(mpsc::channel(1).0);
         Self {
             membership,
             data_dir,
             witness_interval,
-            commands: orders,
+            commands,
             validators: Arc::default(),
             writer_lock: Arc::default(),
         }
@@ -111,8 +111,8 @@ pub struct ConsensusActorState {
 /// Actor that decides proposals, alone or by BFT consensus in a federation.
 #[derive(Clone, Debug)]
 pub struct ConsensusActor {
-    /// Shared state of this node's replica of the federation's BFT chain.
-    pub chain: ConsensusStateAcrossRestarts,
+    /// Consensus state that survives actor restarts.
+    pub shared: ConsensusSharedState,
     /// Signs proposals and decisions.
     pub identity: Addr<IdentityMsg>,
     /// Runs the gates on proposals.
@@ -120,7 +120,7 @@ pub struct ConsensusActor {
     /// Persists proposals and their outcomes.
     pub store: Arc<Store>,
     /// Retention limits for stored proposals.
-    pub bounds: ProposalRetentionLimits,
+    pub retention: ProposalRetentionLimits,
     /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
     pub now_ms: fn() -> i64,
     /// Event bus for proposal and decision events.
@@ -136,8 +136,8 @@ impl Actor for ConsensusActor {
     async fn start(&self) -> Result<Self::State, ActorError> {
         let height = self.store.run_blocking(Store::consensus_decision_counts).await?.height;
         self.meter.record_block_height(height);
-        let (orders, receiver) = mpsc::channel(Self::MAILBOX_CAPACITY);
-        self.chain.commands.send_replace(orders);
+        let (commands, receiver) = mpsc::channel(Self::MAILBOX_CAPACITY);
+        self.shared.commands.send_replace(commands);
         let driver = tokio::spawn(Box::pin(ConsensusDriver::run(self.clone(), receiver)));
         Ok(ConsensusActorState {
             last_height: Arc::new(Mutex::new(height)),
@@ -161,10 +161,10 @@ impl Actor for ConsensusActor {
         let (consensus, deadline) = (self.clone(), context.deadline());
         match message {
             ConsensusMsg::Propose { proposal, reply } => {
-                let last = Arc::clone(&state.last_height);
+                let last_height = Arc::clone(&state.last_height);
                 context.spawn_uncancellable(async move {
                     // Continues if the caller disconnects, so that a started proposal is always decided.
-                    let record = consensus.propose(*proposal, &last, deadline).await;
+                    let record = consensus.propose(*proposal, &last_height, deadline).await;
                     if record.is_err() {
                         consensus.meter.record_proposal("failed");
                     }
@@ -176,21 +176,30 @@ impl Actor for ConsensusActor {
             }),
             ConsensusMsg::List { mut page, reply } => context.spawn(async move {
                 page.limit = page.limit.min(PAGE_MAX);
-                let listed =
+                let result =
                     consensus.store.run_blocking(move |store| store.proposals(&page)).await;
-                reply.send(listed.map_err(map_store_error));
+                reply.send(result.map_err(map_store_error));
             }),
             ConsensusMsg::Status { reply } => context.spawn(async move {
                 reply.send(consensus.status(deadline).await);
             }),
-            ConsensusMsg::Found { name, threshold, instead, reply } => {
+            ConsensusMsg::Found {
+                name,
+                threshold,
+                replaces_draft: may_sign_another_draft,
+                reply,
+            } => context.spawn_uncancellable(async move {
+                reply.send(
+                    consensus
+                        .propose_genesis(name, threshold, may_sign_another_draft, deadline)
+                        .await,
+                );
+            }),
+            ConsensusMsg::SignDraft { id, replaces_draft: may_sign_another_draft, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(consensus.propose_genesis(name, threshold, instead, deadline).await);
-                })
-            }
-            ConsensusMsg::SignDraft { id, instead, reply } => {
-                context.spawn_uncancellable(async move {
-                    reply.send(consensus.sign_genesis_draft(id, instead, deadline).await);
+                    reply.send(
+                        consensus.sign_genesis_draft(id, may_sign_another_draft, deadline).await,
+                    );
                 })
             }
             ConsensusMsg::Back { motion, reply } => context.spawn_uncancellable(async move {
@@ -199,20 +208,22 @@ impl Actor for ConsensusActor {
             ConsensusMsg::Resign { reply } => context.spawn_uncancellable(async move {
                 reply.send(consensus.resign_as_validator(deadline).await);
             }),
-            ConsensusMsg::Blocks { first, reply } => context.spawn_blocking(reply, move || {
-                let store = consensus.store;
-                let page = store.consensus_state().and_then(|kept| {
-                    kept.state.map_or(Ok(Vec::new()), |it| {
-                        store.read_committed_block_page(it.federation, first)
-                    })
-                });
-                page.map_err(map_store_error)
-            }),
+            ConsensusMsg::Blocks { first: first_height, reply } => {
+                context.spawn_blocking(reply, move || {
+                    let store = consensus.store;
+                    let page = store.consensus_state().and_then(|persisted| {
+                        persisted.state.map_or(Ok(Vec::new()), |it| {
+                            store.read_committed_block_page(it.federation, first_height)
+                        })
+                    });
+                    page.map_err(map_store_error)
+                })
+            }
             ConsensusMsg::Witnessed { reply } => context.spawn_blocking(reply, move || {
                 consensus
                     .store
                     .consensus_state()
-                    .map(|kept| kept.witnessed)
+                    .map(|persisted| persisted.witnessed)
                     .map_err(map_store_error)
             }),
             ConsensusMsg::Decisions { reply } => context.spawn(async move {
@@ -243,19 +254,20 @@ impl ConsensusActor {
                 || it.federation_mode() == FederationMode::Federated
                 || it.commit_height().is_none()
         };
-        if let Some(known) = self.find_proposal(proposal.id()).await?.filter(is_settled) {
+        if let Some(existing) = self.find_proposal(proposal.id()).await?.filter(is_settled) {
             self.meter.record_proposal("repeated");
-            return Ok(known);
+            return Ok(existing);
         }
         if self.store.database_copy_detected_ms().is_some() {
             // The original store may have decided differently at the next height, or may still do so.
-            return Err(ConsensusError::Copied);
+            return Err(ConsensusError::DatabaseCopied);
         }
         let signed =
             self.sign(SignaturePurpose::Proposal, proposal.signing_bytes(), deadline).await?;
-        let at_ms = (self.now_ms)();
-        let (receipt, constitution) = self.run_gates(&proposal, signed.public_key, at_ms).await?;
-        let refusal = proposal_rejection_from_gate_results(&receipt, &constitution)?;
+        let proposed_at_ms = (self.now_ms)();
+        let (receipt, constitution) =
+            self.run_gates(&proposal, signed.public_key, proposed_at_ms).await?;
+        let rejection = proposal_rejection_from_gate_results(&receipt, &constitution)?;
         if let Some(code) = receipt.rejection_code()
             && proposal.pattern_id_fails_harm_scan()
         {
@@ -263,54 +275,60 @@ impl ConsensusActor {
             let reason = receipt.rejection_reason().unwrap_or_default();
             return Err(ConsensusError::Refused { code, reason });
         }
-        let recorded = |proposal, outcome| {
+        let build_record = |proposal, outcome| {
             Ok(RecordedProposal {
                 proposal,
                 proposer: signed.public_key,
                 signature: signed.signature,
-                at_ms,
+                proposed_at_ms,
                 constitution: constitution.digest(),
-                gates: record::canonicalize_gate_receipt(&receipt).map_err(unavailable_error)?,
+                gate_receipt: record::canonicalize_gate_receipt(&receipt)
+                    .map_err(unavailable_error)?,
                 outcome,
             })
         };
-        if let Some(rejected) = refusal {
+        if let Some(outcome) = rejection {
             // Store only the hash of rejected content, which may be harmful or sensitive.
-            let record = recorded(proposal.without_content(), rejected)?;
+            let record = build_record(proposal.without_content(), outcome)?;
             return match self.persist(&record).await? {
-                SaveProposalOutcome::Existing(known) => Ok(*known),
+                SaveProposalOutcome::Existing(existing) => Ok(*existing),
                 SaveProposalOutcome::New | SaveProposalOutcome::Conflict(_) => Ok(record),
             };
         }
         if status.is_federated() {
             return Box::pin(self.propose_to_validators(
-                recorded(proposal, ProposalOutcome::Expired)?,
+                build_record(proposal, ProposalOutcome::Expired)?,
                 status,
                 deadline,
             ))
             .await;
         }
-        let locked = timeout_at(deadline.instant(), last_decision_height.lock()).await;
-        let mut last_decision_height =
-            locked.map_err(|_| unavailable_error("timed out waiting for earlier proposals"))?;
-        // The loop ends by the deadline, because signing does.
+        let lock_result = timeout_at(deadline.instant(), last_decision_height.lock()).await;
+        let mut last_decision_height = lock_result
+            .map_err(|_| unavailable_error("timed out waiting for earlier proposals"))?;
+        // The loop terminates, because signing fails once the deadline has passed.
         loop {
             let (height, id, digest) =
                 (*last_decision_height + 1, proposal.id(), constitution.digest());
-            let decide = |key| {
-                ProposalDecision::new(height, id, digest, at_ms, key).map_err(unavailable_error)
+            let build_decision = |key| {
+                ProposalDecision::new(height, id, digest, proposed_at_ms, key)
+                    .map_err(unavailable_error)
             };
             let certificate =
-                self.sign_proposal_decision(decide, signed.public_key, deadline).await?;
-            let record =
-                recorded(proposal.clone(), ProposalOutcome::Committed(Box::new(certificate)))?;
+                self.sign_proposal_decision(build_decision, signed.public_key, deadline).await?;
+            let record = build_record(
+                proposal.clone(),
+                ProposalOutcome::CommittedSolo(Box::new(certificate)),
+            )?;
             match self.persist(&record).await? {
                 SaveProposalOutcome::New => {
                     *last_decision_height = height;
                     return Ok(record);
                 }
-                SaveProposalOutcome::Existing(known) => return Ok(*known),
-                SaveProposalOutcome::Conflict(known) => *last_decision_height = known,
+                SaveProposalOutcome::Existing(existing) => return Ok(*existing),
+                SaveProposalOutcome::Conflict(stored_height) => {
+                    *last_decision_height = stored_height
+                }
             }
         }
     }
@@ -356,20 +374,20 @@ impl ConsensusActor {
         deadline: Deadline,
         make_command: impl Fn(oneshot::Sender<T>) -> ConsensusDriverCommand,
     ) -> Result<T, ConsensusError> {
-        let answered = async {
-            let mut drivers = self.chain.commands.subscribe();
+        let call = async {
+            let mut drivers = self.shared.commands.subscribe();
             loop {
-                let (reply, answer) = oneshot::channel();
+                let (reply, receiver) = oneshot::channel();
                 let driver = drivers.borrow_and_update().clone();
                 if driver.send(make_command(reply)).await.is_err() {
                     let _ = drivers.changed().await;
                 }
-                if let Ok(answer) = answer.await {
-                    return answer;
+                if let Ok(response) = receiver.await {
+                    return response;
                 }
             }
         };
-        timeout_at(deadline.instant(), answered)
+        timeout_at(deadline.instant(), call)
             .await
             .map_err(|_| unavailable_error("the consensus driver is not responding"))
     }
@@ -378,7 +396,7 @@ impl ConsensusActor {
         self.call_driver(deadline, ConsensusDriverCommand::Status).await
     }
 
-    /// Submits an operation and waits until it is committed in a block or too many validators object.
+    /// Submits an operation and waits until it is committed in a block (`None`) or too many validators object (`Some`).
     async fn submit_transaction_and_wait(
         &self,
         operation: TransactionPayload,
@@ -398,18 +416,19 @@ impl ConsensusActor {
         sender: PublicKey,
         transactions: &[Transaction],
     ) -> Result<(), Option<ProposalObjection>> {
-        for (author, offer) in
+        for (author, pattern) in
             transactions.iter().filter_map(|it| Some((it.author, it.pattern_proposal()?)))
         {
-            if transactions.len() > MEMBERS_MAX || !self.chain.validators.load().contains(&sender) {
+            if transactions.len() > MEMBERS_MAX || !self.shared.validators.load().contains(&sender)
+            {
                 return Err(None);
             }
-            let proposal = offer.parse_proposal().map_err(|_| None)?;
-            let judged = self.run_gates(&proposal, author, (self.now_ms)()).await;
-            let refused = judged.and_then(|(receipt, constitution)| {
+            let proposal = pattern.parse_proposal().map_err(|_| None)?;
+            let gate_result = self.run_gates(&proposal, author, (self.now_ms)()).await;
+            let rejection = gate_result.and_then(|(receipt, constitution)| {
                 proposal_rejection_from_gate_results(&receipt, &constitution)
             });
-            if let Some(ProposalOutcome::Rejected { reason, .. }) = refused.map_err(|_| None)? {
+            if let Some(ProposalOutcome::Rejected { reason, .. }) = rejection.map_err(|_| None)? {
                 return Err(Some(ProposalObjection { proposal: proposal.id().0.into(), reason }));
             }
         }
@@ -430,22 +449,22 @@ impl ConsensusActor {
             inputs: Some(Digest::from(proposal.id().0)),
             ..FateProposedAction::default()
         };
-        let facts = ContentMetadata {
+        let metadata = ContentMetadata {
             sender: Some(proposer),
             action: Some(action),
             ..ContentMetadata::default()
         };
         let input = GateInput {
             content_type: ContentType::Json,
-            facts: Some(Box::new(facts)),
+            metadata: Some(Box::new(metadata)),
             ..GateInput::from_plain_text(
                 proposal.json_for_content_checks().map_err(unavailable_error)?,
             )
         };
-        let around = GateContext { now_ms, reputation: Reputation::FULL };
-        let judge = self.gates.evaluator(GateProfile::Proposal, around);
-        let receipt = judge.check_one(input).await;
-        Ok((receipt, Arc::clone(judge.constitution())))
+        let context = GateContext { now_ms, reputation: Reputation::FULL };
+        let evaluator = self.gates.evaluator(GateProfile::Proposal, context);
+        let receipt = evaluator.check_one(input).await;
+        Ok((receipt, Arc::clone(evaluator.constitution())))
     }
 
     /// Builds a proposal decision with `build_decision_for_key` and signs it with the node's active key. If the active
@@ -494,9 +513,10 @@ impl ConsensusActor {
         &self,
         record: &RecordedProposal,
     ) -> Result<SaveProposalOutcome, ConsensusError> {
-        let kept = self.store.save_proposal(record, self.bounds).await.map_err(map_store_error)?;
-        if kept != SaveProposalOutcome::New {
-            return Ok(kept);
+        let outcome =
+            self.store.save_proposal(record, self.retention).await.map_err(map_store_error)?;
+        if outcome != SaveProposalOutcome::New {
+            return Ok(outcome);
         }
         let (status, height, proposal_id) =
             (record.status(), record.commit_height(), record.id().to_string());
@@ -511,7 +531,7 @@ impl ConsensusActor {
         }
         let decided = ConsensusEvent::Decided { proposal_id, status, height };
         self.events.publish(Event::Consensus(decided));
-        Ok(kept)
+        Ok(outcome)
     }
 }
 

@@ -47,7 +47,7 @@ pub const NAME: &str = "envelope";
 
 /// Envelope size in bytes from which parsing and hashing are too slow for an async worker and move to the blocking
 /// pool.
-const LARGE_BYTES: usize = 16 << 10;
+const LARGE_ENVELOPE_BYTES: usize = 16 << 10;
 
 /// Maximum attempts to sign an envelope. Signing is retried if a user changes the active key in the meantime.
 const SIGN_ATTEMPTS_MAX: usize = 3;
@@ -87,7 +87,7 @@ pub struct EnvelopeService {
     now_ms: fn() -> i64,
     events: EventBus,
     meter: EnvelopeMeter,
-    window: Mutex<ReplayWindow>,
+    replay_window: Mutex<ReplayWindow>,
     /// Cached public key of the node, used to build the next envelope without asking the identity actor. May be stale;
     /// the key returned with the signature takes precedence.
     key: ArcSwapOption<PublicKey>,
@@ -105,7 +105,7 @@ impl Actor for EnvelopeActor {
         let replay =
             self.store.run_blocking(move |store| store.load_replay_window(nonces_max)).await?;
         let mut window =
-            ReplayWindow::new(self.limits, replay.closed_until_ms, replay.unknown_until_ms);
+            ReplayWindow::new(self.limits, replay.eviction_cutoff_ms, replay.unknown_until_ms);
         for (nonce, expires_ms) in replay.nonces {
             window.restore_persisted_nonce(nonce, expires_ms);
         }
@@ -118,7 +118,7 @@ impl Actor for EnvelopeActor {
             now_ms: self.now_ms,
             events: self.events.clone(),
             meter: self.meter.clone(),
-            window: Mutex::new(window),
+            replay_window: Mutex::new(window),
             key: ArcSwapOption::new(key),
         }))
     }
@@ -132,11 +132,13 @@ impl Actor for EnvelopeActor {
         let service = Arc::clone(service);
         let deadline = context.deadline();
         match message {
-            EnvelopeMsg::Create { draft, bill, reply } => context.spawn_uncancellable(async move {
-                let sealed = service.create(*draft, bill, deadline).await;
-                service.record_seal_metrics_and_event(&sealed);
-                reply.send(sealed);
-            }),
+            EnvelopeMsg::Create { draft, charge, reply } => {
+                context.spawn_uncancellable(async move {
+                    let sealed = service.create(*draft, charge, deadline).await;
+                    service.record_seal_metrics_and_event(&sealed);
+                    reply.send(sealed);
+                })
+            }
             EnvelopeMsg::Verify { bytes, requires_fresh, reply } => context.spawn(async move {
                 let (report, id) = service.verify(bytes, requires_fresh).await;
                 service.publish_verification_outcome(&report, id, false);
@@ -160,7 +162,7 @@ impl Actor for EnvelopeActor {
             EnvelopeMsg::Turns { conversation, count, reply } => {
                 context.spawn_reply(reply, async move {
                     let turns = service.conversation_turns(conversation, count).await?;
-                    Ok(turns.into_iter().map(|(_, head)| head.id).collect())
+                    Ok(turns.into_iter().map(|(_, summary)| summary.id).collect())
                 })
             }
             EnvelopeMsg::Log { page, reply } => context.spawn(async move {
@@ -208,9 +210,12 @@ impl EnvelopeService {
             _conversation_lock = Some(self.store.lock_conversation(conversation).await);
             let turns = self.conversation_turns(conversation.to_owned(), RETRIED_TURNS_MAX).await?;
             // A retry of a stored envelope must sign the same link again.
-            let newer =
-                turns.iter().position(|(_, head)| head.id == draft.id).map_or(0, |at| at + 1);
-            let link = ConversationChainLink::for_next_turn(conversation, turns.get(newer));
+            let previous_index = turns
+                .iter()
+                .position(|(_, summary)| summary.id == draft.id)
+                .map_or(0, |index| index + 1);
+            let link =
+                ConversationChainLink::for_next_turn(conversation, turns.get(previous_index));
             (turn, draft.payload["conversation"]) = (Some(link.turn), json!(link));
         }
         let key = match self.key.load_full() {
@@ -220,25 +225,26 @@ impl EnvelopeService {
                 active.map_err(unavailable_error)?.public_key
             }
         };
-        let is_large = estimate_json_size_bytes(&draft.payload, LARGE_BYTES) >= LARGE_BYTES;
+        let is_large =
+            estimate_json_size_bytes(&draft.payload, LARGE_ENVELOPE_BYTES) >= LARGE_ENVELOPE_BYTES;
         let unsigned =
             spawn_blocking_if_large(is_large, move || draft.into_unsigned_envelope(&key)).await?;
         let (sealed, entry) = self.sign(unsigned, key, deadline).await?;
-        let (head, id) = (sealed.head, sealed.head.id);
-        let attribution = charge.as_ref().map(|bill| bill.to_answer_metadata(turn));
-        let appended =
-            self.store.append_envelope(head, entry, sealed.to_bytes(), attribution).await;
-        match appended.map_err(map_write_error)? {
+        let (summary, id) = (sealed.summary, sealed.summary.id);
+        let attribution = charge.as_ref().map(|charge| charge.to_answer_metadata(turn));
+        let append_result =
+            self.store.append_envelope(summary, entry, sealed.to_bytes(), attribution).await;
+        match append_result.map_err(map_write_error)? {
             AppendOutcome::New => {
-                charge.inspect(|bill| bill.mark_charge_persisted());
+                charge.inspect(|charge| charge.mark_charge_persisted());
                 Ok(sealed)
             }
             AppendOutcome::Existing(bytes) => {
                 let logged = match bytes {
                     Some(bytes) => Some(parse_logged_envelope(id, &bytes)?)
                         .filter(|it| it.equals_ignoring_signer(&sealed)),
-                    // Only its head is stored.
-                    None => self.find(id).await?.filter(|it| it.head == head).map(|_| sealed),
+                    // Only the envelope's summary is stored, so compare that.
+                    None => self.find(id).await?.filter(|it| it.summary == summary).map(|_| sealed),
                 };
                 logged.ok_or_else(|| {
                     SealError::Invalid(format!("id {id} is already used by another envelope"))
@@ -326,7 +332,7 @@ impl EnvelopeService {
         bytes: Bytes,
         deadline: Deadline,
     ) -> (VerifyReport, Option<EnvelopeId>) {
-        let readers = match self.identity.list(deadline).await {
+        let audiences = match self.identity.list(deadline).await {
             Ok(identities) => identities.into_iter().map(|identity| identity.node_id).collect(),
             Err(error) => {
                 let mut report = VerifyReport::default();
@@ -334,7 +340,7 @@ impl EnvelopeService {
                 return (report, None);
             }
         };
-        let options = VerifyOptions { audiences: Some(readers), ..VerifyOptions::default() };
+        let options = VerifyOptions { audiences: Some(audiences), ..VerifyOptions::default() };
         let (mut report, verified) = self.verify_on_blocking_pool_if_large(bytes, options).await;
         let Some(verified) = verified else { return (report, None) };
         match self.record_nonce(&verified).await {
@@ -363,13 +369,13 @@ impl EnvelopeService {
         verified: &VerifiedEnvelope,
         deadline: Deadline,
     ) -> Result<Option<String>, (RejectCode, String)> {
-        let internal = |error: String| (RejectCode::RejectInternal, error);
+        let internal_error = |error: String| (RejectCode::RejectInternal, error);
         let content = to_canonical_bytes(verified.payload.as_ref().unwrap_or(&Value::Null));
-        let content = content.map_err(|error| internal(error.to_string()))?;
+        let content = content.map_err(|error| internal_error(error.to_string()))?;
         let sender = Some(verified.public_key);
         let input = Box::new(GateInput {
             content_type: ContentType::Json,
-            facts: Some(Box::new(ContentMetadata { sender, ..ContentMetadata::default() })),
+            metadata: Some(Box::new(ContentMetadata { sender, ..ContentMetadata::default() })),
             ..GateInput::from_plain_text(content)
         });
         let profile = GateProfile::PeerMessage;
@@ -377,7 +383,7 @@ impl EnvelopeService {
             self.gates.admit(deadline, profile, input).await.map_err(|error| match error {
                 CallError::Busy { .. } => (RejectCode::RejectQuota, error.to_string()),
                 CallError::Timeout { .. } => (RejectCode::RejectTimeout, error.to_string()),
-                CallError::Down { .. } => internal(error.to_string()),
+                CallError::Down { .. } => internal_error(error.to_string()),
             })?;
         if let Some(code) = receipt.rejection_code() {
             return Err((code, receipt.rejection_reason().unwrap_or_default()));
@@ -392,12 +398,12 @@ impl EnvelopeService {
         options: VerifyOptions,
     ) -> (VerifyReport, Option<VerifiedEnvelope>) {
         let now_ms = (self.now_ms)();
-        let is_large = bytes.len() >= LARGE_BYTES;
+        let is_large = bytes.len() >= LARGE_ENVELOPE_BYTES;
         spawn_blocking_if_large(is_large, move || verify_and_parse(&bytes, now_ms, &options)).await
     }
 
     /// Records an envelope's nonce for replay protection, first in memory and then on disk. The disk is authoritative,
-    /// since another incarnation of this actor may have recorded the nonce.
+    /// since the nonce may have been recorded by this actor's predecessor during a restart.
     async fn record_nonce(&self, verified: &VerifiedEnvelope) -> Result<(), (RejectCode, String)> {
         let nonce = Nonce { public_key: *verified.public_key.as_bytes(), id: verified.id };
         let expires_ms = verified.expires_ms();
@@ -406,8 +412,9 @@ impl EnvelopeService {
             warn!(
                 "the system clock was ahead and has been corrected; resetting envelope replay protection"
             );
-            let internal = |error: StoreError| (RejectCode::RejectInternal, error.to_string());
-            self.store.reset_replay_window(unknown_until_ms).await.map_err(internal)?;
+            let internal_error =
+                |error: StoreError| (RejectCode::RejectInternal, error.to_string());
+            self.store.reset_replay_window(unknown_until_ms).await.map_err(internal_error)?;
         }
         let closed_until_ms = {
             let mut window = self.lock_replay_window();
@@ -415,7 +422,7 @@ impl EnvelopeService {
             window.consume_nonce(nonce, verified.timestamp_ms, expires_ms).map_err(|error| {
                 let code = match error {
                     ReplayError::Replayed => RejectCode::RejectReplay,
-                    ReplayError::Closed | ReplayError::BeforeHistory => RejectCode::RejectExpired,
+                    ReplayError::TooOld | ReplayError::BeforeHistory => RejectCode::RejectExpired,
                     ReplayError::SenderFull { .. } | ReplayError::Full { .. } => {
                         RejectCode::RejectQuota
                     }
@@ -424,8 +431,8 @@ impl EnvelopeService {
             })?;
             window.nonce_eviction_cutoff_ms()
         };
-        let content = *verified.content_hash.as_bytes();
-        match self.store.record_nonce(nonce, content, expires_ms, closed_until_ms).await {
+        let content_hash = *verified.content_hash.as_bytes();
+        match self.store.record_nonce(nonce, content_hash, expires_ms, closed_until_ms).await {
             Ok(NonceCheckResult::New) => Ok(()),
             Ok(NonceCheckResult::Seen) => {
                 Err((RejectCode::RejectReplay, ReplayError::Replayed.to_string()))
@@ -443,7 +450,7 @@ impl EnvelopeService {
 
     fn lock_replay_window(&self) -> MutexGuard<'_, ReplayWindow> {
         // Ignore poisoning: no call panics halfway, and recorded nonces would remain valid if one did.
-        self.window.lock().unwrap_or_else(PoisonError::into_inner)
+        self.replay_window.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     async fn check_provenance(
@@ -475,10 +482,10 @@ impl EnvelopeService {
                 store.envelope_salt(id)?,
             ))
         };
-        let (head, bytes, owner, salt) =
+        let (summary, bytes, owner, salt) =
             self.store.run_blocking(find).await.map_err(unavailable_error)?;
         let envelope = bytes.map(|bytes| parse_logged_envelope(id, &bytes)).transpose()?;
-        Ok(head.map(|head| LoggedEnvelope { head, envelope, owner, salt }))
+        Ok(summary.map(|summary| LoggedEnvelope { summary, envelope, owner, salt }))
     }
 
     async fn conversation_turns(
@@ -504,8 +511,8 @@ impl EnvelopeService {
         id: EnvelopeId,
         deadline: Deadline,
     ) -> Result<Option<InclusionProof>, SealError> {
-        let proven = self.store.run_blocking(move |store| store.prove_inclusion(id)).await;
-        let Some((index, hashes, checkpoint)) = proven.map_err(unavailable_error)? else {
+        let proof = self.store.run_blocking(move |store| store.prove_inclusion(id)).await;
+        let Some((index, hashes, checkpoint)) = proof.map_err(unavailable_error)? else {
             return Ok(None);
         };
         let witnessed = self
@@ -537,9 +544,9 @@ impl EnvelopeService {
 }
 
 fn parse_logged_envelope(id: EnvelopeId, bytes: &[u8]) -> Result<SealedEnvelope, SealError> {
-    let damaged =
+    let corruption_error =
         |error| SealError::Unavailable(format!("envelope log entry {id} is damaged: {error}"));
-    SealedEnvelope::from_trusted_bytes(bytes).map_err(damaged)
+    SealedEnvelope::from_trusted_bytes(bytes).map_err(corruption_error)
 }
 
 fn map_write_error(error: StoreError) -> SealError {
@@ -563,24 +570,24 @@ async fn spawn_blocking_if_large<T: Send + 'static>(
 
 /// Estimates the serialized size of `value` in bytes, stopping at `limit`.
 fn estimate_json_size_bytes(value: &Value, limit: usize) -> usize {
-    let mut weight = 0;
-    let mut rest = vec![value];
-    while let Some(value) = rest.pop() {
-        weight += match value {
+    let mut size_bytes = 0;
+    let mut stack = vec![value];
+    while let Some(value) = stack.pop() {
+        size_bytes += match value {
             Value::Null | Value::Bool(_) | Value::Number(_) => 8,
             Value::String(text) => text.len() + 3,
             Value::Array(items) => {
-                rest.extend(items.iter().take(limit));
+                stack.extend(items.iter().take(limit));
                 2
             }
             Value::Object(members) => {
-                rest.extend(members.values().take(limit));
+                stack.extend(members.values().take(limit));
                 members.keys().take(limit).map(|key| key.len() + 4).sum()
             }
         };
-        if weight >= limit {
+        if size_bytes >= limit {
             break;
         }
     }
-    weight
+    size_bytes
 }

@@ -1,8 +1,8 @@
 //! Actor that runs the gates on prompts, answers and envelopes, penalizes senders, and reloads the constitution. The
 //! gates are in `bizra_gates::gate`, the reputation rules in `bizra_gates::trust`.
 //!
-//! Reputations are persisted in the store. The active constitution outlives a restart, which must not activate an
-//! edited file implicitly.
+//! Reputations are persisted in the store. The active constitution is kept across actor restarts, so that a restart
+//! does not activate an edited file.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,7 +30,7 @@ pub struct GateChainActor {
     /// Runner of the content checks (gates), configured by the current constitution (policy file).
     pub gates: GateRunner,
     /// Path from which the constitution is reloaded; `None` for the built-in constitution.
-    pub file: Option<PathBuf>,
+    pub constitution_path: Option<PathBuf>,
     /// Persists sender reputations.
     pub store: Arc<Store>,
     /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
@@ -59,12 +59,12 @@ impl Actor for GateChainActor {
         match message {
             GateChainMsg::Constitution { reply } => reply.send(self.gates.constitution()),
             GateChainMsg::Check { profile, inputs, reply } => {
-                let judge = chain.gates.evaluator(profile, GateContext::default());
+                let evaluator = chain.gates.evaluator(profile, GateContext::default());
                 // Prompts and answers are always spawned, so that they are checked concurrently.
-                let is_inline = profile == GateProfile::Check && judge.is_small_batch(&inputs);
+                let is_inline = profile == GateProfile::Check && evaluator.is_small_batch(&inputs);
                 let check = async move {
-                    let receipts = judge.run_gates_on_batch(inputs).await;
-                    GateBatchResult { constitution: Arc::clone(judge.constitution()), receipts }
+                    let receipts = evaluator.run_gates_on_batch(inputs).await;
+                    GateBatchResult { constitution: Arc::clone(evaluator.constitution()), receipts }
                 };
                 if is_inline { reply.send(check.await) } else { context.spawn_reply(reply, check) }
             }
@@ -94,25 +94,25 @@ impl GateChainActor {
         input: GateInput,
     ) -> GateCheckReceipt {
         let now_ms = (self.now_ms)();
-        let sender = input.facts.as_ref().and_then(|facts| facts.sender);
+        let sender = input.metadata.as_ref().and_then(|metadata| metadata.sender);
         let sender = sender.map(|key| *key.as_bytes());
-        let standing = match sender {
+        let reputation = match sender {
             Some(sender) => self.store.run_blocking(move |store| store.reputation(&sender)).await,
             None => Ok(Reputation::FULL),
         };
-        let around = |standing| GateContext { now_ms, reputation: standing };
-        let judge = match standing {
-            Ok(standing) => self.gates.evaluator(profile, around(standing)),
+        let gate_context = |reputation| GateContext { now_ms, reputation };
+        let evaluator = match reputation {
+            Ok(reputation) => self.gates.evaluator(profile, gate_context(reputation)),
             Err(error) => return self.reject_on_reputation_read_error(profile, input, &error),
         };
-        let receipt = judge.check_one(input).await;
+        let receipt = evaluator.check_one(input).await;
         let Some(sender) = sender else { return receipt };
-        let constitution = judge.constitution();
-        let wrong = receipt.verdicts().iter().filter(|verdict| verdict.code.is_some());
-        let penalties = wrong.flat_map(|verdict| constitution.penalties(profile, verdict.gate));
-        let terms = constitution.document().trust;
-        let punished = self.store.penalize(sender, penalties.collect(), terms, now_ms).await;
-        if let Err(error) = punished {
+        let constitution = evaluator.constitution();
+        let failed = receipt.verdicts().iter().filter(|verdict| verdict.code.is_some());
+        let penalties = failed.flat_map(|verdict| constitution.penalties(profile, verdict.gate));
+        let trust_policy = constitution.document().trust;
+        let result = self.store.penalize(sender, penalties.collect(), trust_policy, now_ms).await;
+        if let Err(error) = result {
             // The rejection stands even if the penalty is lost.
             warn!(actor = NAME, %error, "failed to store the sender's reputation penalty");
         }
@@ -127,26 +127,26 @@ impl GateChainActor {
         error: &StoreError,
     ) -> GateCheckReceipt {
         warn!(actor = NAME, %error, "failed to read sender reputation from the store; rejecting the message");
-        let judge = self.gates.evaluator(profile, GateContext::default());
-        judge.rejection_receipt(
+        let evaluator = self.gates.evaluator(profile, GateContext::default());
+        evaluator.rejection_receipt(
             input,
             RejectCode::RejectInternal,
-            "the sender's standing cannot be read",
+            "the sender's reputation cannot be read",
         )
     }
 
     async fn reload_constitution(&self) -> Result<Arc<Constitution>, ConstitutionReloadError> {
-        let path = self.file.as_ref().ok_or(ConstitutionReloadError::BuiltIn)?;
+        let path = self.constitution_path.as_ref().ok_or(ConstitutionReloadError::BuiltIn)?;
         // Only the read runs on the blocking pool, so that a thread orphaned by a restart cannot activate a stale file.
         let file = path.clone();
-        let read = run_blocking(move || constitution_file::read(&file)).await;
-        let read = read.map_err(|error| match error {
+        let result = run_blocking(move || constitution_file::read(&file)).await;
+        let constitution = result.map_err(|error| match error {
             ConstitutionFileError::Read { .. } => ConstitutionReloadError::File(error.to_string()),
             ConstitutionFileError::Document(error) => ConstitutionReloadError::Document(error),
         })?;
-        let in_force = self.gates.set_constitution(read, &path.display().to_string())?;
-        let (version, digest) = (in_force.version(), in_force.digest());
+        let active = self.gates.set_constitution(constitution, &path.display().to_string())?;
+        let (version, digest) = (active.version(), active.digest());
         info!(actor = NAME, version, %digest, "constitution reloaded");
-        Ok(in_force)
+        Ok(active)
     }
 }

@@ -1,8 +1,8 @@
 //! Actor for federation membership: maintains the roster, probes members, and serves their requests.
 //!
 //! A node that has neither invited nor joined anyone opens no socket. The transport key, the roster and open
-//! invitations are persisted in the store. The network closes with the incarnation, and the next one reopens it with
-//! the same key. If the network stops on its own, the actor fails.
+//! invitations are persisted in the store. The network closes when the actor stops, and a restart reopens it with the
+//! same key. If the network stops on its own, the actor fails.
 
 use std::sync::Arc;
 
@@ -25,13 +25,13 @@ use crate::messages::identity::IdentityMsg;
 use crate::messages::inference_router::InferenceMsg;
 use crate::metrics::FederationMeter;
 
-mod checks;
-mod copy;
-mod exchange;
 mod members;
+mod model_copy;
+mod peer_inference;
+mod peer_limits;
 mod receipts;
-mod visitors;
-mod work;
+mod rounds;
+mod spot_checks;
 
 /// Actor name in the supervision tree.
 pub const NAME: &str = "gossip";
@@ -69,20 +69,19 @@ pub struct GossipActor {
 /// State of the actor that manages federation membership, rebuilt on restart.
 #[derive(Debug)]
 pub struct GossipActorState {
-    federation: Arc<GossipService>,
+    service: Arc<GossipService>,
     /// Background tasks for gossip and for spot-checking peers' answers, which run until the actor stops or restarts.
     tasks: [AbortOnDropHandle<()>; 2],
 }
 
 impl Drop for GossipActorState {
     fn drop(&mut self) {
-        // Members are not monitored until the next incarnation starts, so stop routing to them.
-        self.federation.clear_peer_routing_entries();
-        self.federation.network.send_replace(None);
-        self.federation
-            .actor
-            .membership
-            .send_modify(|view| view.iter_mut().for_each(|view| view.network = None));
+        // Members are not monitored until the actor has restarted, so stop routing to them.
+        self.service.clear_peer_routing_entries();
+        self.service.network.send_replace(None);
+        self.service.actor.membership.send_modify(|snapshot| {
+            snapshot.iter_mut().for_each(|snapshot| snapshot.network = None)
+        });
     }
 }
 
@@ -91,19 +90,19 @@ impl Actor for GossipActor {
     type State = GossipActorState;
 
     async fn start(&self) -> Result<GossipActorState, ActorError> {
-        let federation = Arc::new(GossipService::from_persisted_state(self.clone()).await?);
-        let view = federation.p2p_network_snapshot().await;
+        let service = Arc::new(GossipService::from_persisted_state(self.clone()).await?);
+        let snapshot = service.p2p_network_snapshot().await;
         self.events.publish(Event::Federation(FederationEvent::Began {
-            mode: view.mode,
-            connected: view.is_connected,
-            peers: view.peers.len(),
+            mode: snapshot.mode,
+            connected: snapshot.is_connected,
+            peers: snapshot.peers.len(),
         }));
         let (reports, answers) = PeerRoutingEntry::subscribe_to_answer_reports(&self.peer_slots);
         let tasks = [
-            tokio::spawn(Arc::clone(&federation).run_gossip_loop(reports)),
-            tokio::spawn(Arc::clone(&federation).spot_check_peer_answers(answers)),
+            tokio::spawn(Arc::clone(&service).run_gossip_loop(reports)),
+            tokio::spawn(Arc::clone(&service).spot_check_peer_answers(answers)),
         ];
-        Ok(GossipActorState { federation, tasks: tasks.map(AbortOnDropHandle::new) })
+        Ok(GossipActorState { service, tasks: tasks.map(AbortOnDropHandle::new) })
     }
 
     async fn handle(
@@ -112,42 +111,42 @@ impl Actor for GossipActor {
         context: ActorMessageContext,
         state: &mut GossipActorState,
     ) -> Result<(), ActorError> {
-        let (federation, deadline) = (Arc::clone(&state.federation), context.deadline());
+        let (service, deadline) = (Arc::clone(&state.service), context.deadline());
         match message {
             GossipMsg::View { reply } => {
-                context.spawn(async move { reply.send(federation.p2p_network_snapshot().await) });
+                context.spawn(async move { reply.send(service.p2p_network_snapshot().await) });
             }
             GossipMsg::Invite { seconds, uses, role, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(federation.invite(seconds, uses, role, deadline).await);
+                    reply.send(service.invite(seconds, uses, role, deadline).await);
                 })
             }
-            GossipMsg::Join { line, reply } => context.spawn_uncancellable(async move {
-                reply.send(federation.join(&line, deadline).await);
+            GossipMsg::Join { invitation, reply } => context.spawn_uncancellable(async move {
+                reply.send(service.join(&invitation, deadline).await);
             }),
             GossipMsg::Leave { reply } => context.spawn_uncancellable(async move {
-                reply.send(federation.leave().await);
+                reply.send(service.leave().await);
             }),
             GossipMsg::Remove { node_id, reply } => context.spawn_uncancellable(async move {
-                reply.send(federation.remove_member(node_id).await);
+                reply.send(service.remove_member(node_id).await);
             }),
             GossipMsg::Block { node_id, is_blocked, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(federation.set_member_blocked(node_id, is_blocked).await);
+                    reply.send(service.set_member_blocked(node_id, is_blocked).await);
                 })
             }
             GossipMsg::Rename { name, reply } => context.spawn_uncancellable(async move {
-                reply.send(federation.set_display_name(name).await);
+                reply.send(service.set_display_name(name).await);
             }),
             GossipMsg::ForgetEvidence { reply } => context.spawn_uncancellable(async move {
-                let forgotten = federation.update_persisted_state(|kept| {
-                    kept.checks.values_mut().for_each(|record| record.evidence = None);
+                let update = service.update_persisted_state(|persisted| {
+                    persisted.checks.values_mut().for_each(|record| record.evidence = None);
                     Ok(())
                 });
-                reply.send(forgotten.await);
+                reply.send(update.await);
             }),
             GossipMsg::Forgive { node_id, reply } => context.spawn_uncancellable(async move {
-                reply.send(federation.reset_reputation(node_id).await);
+                reply.send(service.reset_reputation(node_id).await);
             }),
         }
         Ok(())

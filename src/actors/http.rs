@@ -1,8 +1,8 @@
 //! Actor that accepts HTTP connections. Request handling is in `crate::http`.
 //!
-//! The listeners and connections belong to the [`HttpServer`], which outlives every incarnation: while this actor is
-//! down, new connections wait in the kernel's accept queue and existing ones are still served. During node shutdown,
-//! new connections are refused.
+//! The listeners and connections belong to the [`HttpServer`], which survives actor restarts: while this actor is down,
+//! new connections wait in the kernel's accept queue and existing ones are still served. During node shutdown, new
+//! connections are refused.
 
 use crate::actor::{Actor, ActorError, ActorMessageContext};
 use crate::http::server::{AcceptLoops, HttpServer};
@@ -49,10 +49,10 @@ impl Actor for HttpActor {
         if !is_supervisor_requested {
             return;
         }
-        let cut = self.server.shutdown(accept_loops).await;
-        if cut > 0 {
+        let force_closed = self.server.shutdown(accept_loops).await;
+        if force_closed > 0 {
             tracing::warn!(
-                connections = cut,
+                connections = force_closed,
                 "closed HTTP connections that did not drain before the shutdown timeout"
             );
         }

@@ -30,9 +30,9 @@ pub const NAME: &str = "hunter";
 /// Event topics that the anomaly detector subscribes to. All are low-volume: none has an event per inference request.
 pub const TOPICS: [Topic; 3] = [Topic::Actors, Topic::Consensus, Topic::Patterns];
 
-const ROW: &str = "findings";
+const ALERTS_ROW_KEY: &str = "findings";
 /// Maximum queued webhook posts, for example while the webhook is down.
-const POSTS_MAX: usize = 32;
+const WEBHOOK_QUEUE_MAX: usize = 32;
 const POST_ATTEMPTS_MAX: u32 = 5;
 
 /// Actor that detects anomalies and raises alerts.
@@ -51,25 +51,25 @@ pub struct HunterActor {
 /// State of the anomaly detection actor, rebuilt on restart.
 #[derive(Debug)]
 pub struct HunterActorState {
-    hunt: Arc<Mutex<AnomalyDetectionState>>,
+    detection: Arc<Mutex<AnomalyDetectionState>>,
     sampling_task: AbortOnDropHandle<()>,
-    _posting: AbortOnDropHandle<()>,
+    _webhook_task: AbortOnDropHandle<()>,
 }
 
 #[derive(Debug)]
 struct AnomalyDetectionState {
     hunter: Hunter,
-    on_disk: Vec<AnomalyAlert>,
+    persisted_alerts: Vec<AnomalyAlert>,
     missed_events: u64,
 }
 
 impl AnomalyDetectionState {
-    async fn persist_findings_if_changed(&mut self, store: &Store) -> Result<(), StoreError> {
-        if self.on_disk != self.hunter.open_and_past_alerts() {
+    async fn persist_alerts_if_changed(&mut self, store: &Store) -> Result<(), StoreError> {
+        if self.persisted_alerts != self.hunter.open_and_past_alerts() {
             let mut batch = KeyValueWriteBatch::default();
-            batch.put(KeyValueTable::Findings, ROW, &self.hunter.open_and_past_alerts());
+            batch.put(KeyValueTable::Findings, ALERTS_ROW_KEY, &self.hunter.open_and_past_alerts());
             store.write_rows(batch).await?;
-            self.on_disk = self.hunter.open_and_past_alerts().to_vec();
+            self.persisted_alerts = self.hunter.open_and_past_alerts().to_vec();
         }
         Ok(())
     }
@@ -81,20 +81,27 @@ impl Actor for HunterActor {
 
     async fn start(&self) -> Result<HunterActorState, ActorError> {
         // Ignore read errors: alerts are needed most when the store is failing.
-        let kept =
-            self.store.run_blocking(|store| store.read_row(KeyValueTable::Findings, ROW)).await;
-        let on_disk: Vec<AnomalyAlert> = kept.ok().flatten().unwrap_or_default();
-        let hunter = Hunter::new(self.interval_ms, on_disk.clone());
-        let hunt =
-            Arc::new(Mutex::new(AnomalyDetectionState { hunter, on_disk, missed_events: 0 }));
-        let (posts, waiting) = mpsc::channel(POSTS_MAX);
-        let looking = AbortOnDropHandle::new(tokio::spawn(
-            self.clone().sampling_loop(Arc::clone(&hunt), posts),
+        let stored = self
+            .store
+            .run_blocking(|store| store.read_row(KeyValueTable::Findings, ALERTS_ROW_KEY))
+            .await;
+        let persisted_alerts: Vec<AnomalyAlert> = stored.ok().flatten().unwrap_or_default();
+        let hunter = Hunter::new(self.interval_ms, persisted_alerts.clone());
+        let detection = Arc::new(Mutex::new(AnomalyDetectionState {
+            hunter,
+            persisted_alerts,
+            missed_events: 0,
+        }));
+        let (webhook_sender, webhook_receiver) = mpsc::channel(WEBHOOK_QUEUE_MAX);
+        let sampling_task = AbortOnDropHandle::new(tokio::spawn(
+            self.clone().sampling_loop(Arc::clone(&detection), webhook_sender),
         ));
         Ok(HunterActorState {
-            hunt,
-            sampling_task: looking,
-            _posting: AbortOnDropHandle::new(tokio::spawn(self.clone().webhook_loop(waiting))),
+            detection,
+            sampling_task,
+            _webhook_task: AbortOnDropHandle::new(tokio::spawn(
+                self.clone().webhook_loop(webhook_receiver),
+            )),
         })
     }
 
@@ -104,22 +111,23 @@ impl Actor for HunterActor {
         context: ActorMessageContext,
         state: &mut HunterActorState,
     ) -> Result<(), ActorError> {
-        let (hunt, store) = (Arc::clone(&state.hunt), Arc::clone(&self.store));
+        let (detection, store) = (Arc::clone(&state.detection), Arc::clone(&self.store));
         context.spawn(async move {
-            let mut hunt = hunt.lock().await;
+            let mut detection = detection.lock().await;
             match message {
                 HunterMsg::Findings { reply } => reply.send(FindingList {
-                    findings: hunt.hunter.open_and_past_alerts().to_vec(),
-                    series: hunt.hunter.series_count(),
-                    dropped: hunt.hunter.dropped_sample_count() + hunt.missed_events,
+                    findings: detection.hunter.open_and_past_alerts().to_vec(),
+                    series: detection.hunter.series_count(),
+                    dropped: detection.hunter.dropped_sample_count() + detection.missed_events,
                 }),
-                HunterMsg::Why { reply } => reply.send(hunt.hunter.last_incident_timeline()),
+                HunterMsg::Why { reply } => reply.send(detection.hunter.last_incident_timeline()),
                 HunterMsg::Silence { id, silenced, reply } => {
-                    let finding = hunt.hunter.silence(id, silenced);
+                    let alert = detection.hunter.silence(id, silenced);
                     reply.send(
-                        hunt.persist_findings_if_changed(&store)
+                        detection
+                            .persist_alerts_if_changed(&store)
                             .await
-                            .map(|()| finding)
+                            .map(|()| alert)
                             .map_err(|it| it.to_string()),
                     );
                 }
@@ -143,36 +151,40 @@ impl HunterActor {
         webhook_queue: mpsc::Sender<Vec<AnomalyAlert>>,
     ) {
         let mut collector = MetricCollector::new(self.sources.clone()).await;
-        let mut looks = interval(Duration::from_millis(self.interval_ms));
-        looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        looks.reset();
+        let mut ticker = interval(Duration::from_millis(self.interval_ms));
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        ticker.reset();
         loop {
-            looks.tick().await;
+            ticker.tick().await;
             let readings = collector.collect().await;
-            let mut hunt = Arc::clone(&detection).lock_owned().await;
-            hunt.missed_events = collector.missed_events;
-            let (news, mut hunt) =
-                run_blocking(move || (hunt.hunter.tick(clock::now_unsigned_ms(), readings), hunt))
-                    .await;
-            news.iter().for_each(|finding| self.log_and_publish_finding(finding));
-            if !news.is_empty() && self.webhook.is_some() && webhook_queue.try_send(news).is_err() {
+            let mut state = Arc::clone(&detection).lock_owned().await;
+            state.missed_events = collector.missed_events;
+            let (changed_alerts, mut state) = run_blocking(move || {
+                (state.hunter.tick(clock::now_unsigned_ms(), readings), state)
+            })
+            .await;
+            changed_alerts.iter().for_each(|alert| self.log_and_publish_alert(alert));
+            if !changed_alerts.is_empty()
+                && self.webhook.is_some()
+                && webhook_queue.try_send(changed_alerts).is_err()
+            {
                 warn!(actor = NAME, "webhook queue is full; dropping an alert notification");
             }
             // Retried at the next sample. A failing disk raises an alert of its own.
-            let _ = hunt.persist_findings_if_changed(&self.store).await;
+            let _ = state.persist_alerts_if_changed(&self.store).await;
         }
     }
 
-    fn log_and_publish_finding(&self, finding: &AnomalyAlert) {
-        let AnomalyAlert { id, group, severity, summary, is_closed, .. } = finding.clone();
+    fn log_and_publish_alert(&self, alert: &AnomalyAlert) {
+        let AnomalyAlert { id, group, severity, summary, is_closed, .. } = alert.clone();
         if is_closed {
             info!(actor = NAME, id, "finding resolved");
         } else {
             warn!(actor = NAME, id, summary, "anomaly detected; see: bizra findings");
         }
-        let what = if is_closed { "resolved" } else { "found" };
+        let change = if is_closed { "resolved" } else { "found" };
         self.sources.events.publish(Event::Finding(AnomalyAlertEvent {
-            what,
+            change,
             id,
             group,
             severity,
@@ -181,8 +193,8 @@ impl HunterActor {
     }
 
     async fn webhook_loop(self, mut alert_batches: mpsc::Receiver<Vec<AnomalyAlert>>) {
-        while let (Some(findings), Some(webhook)) = (alert_batches.recv().await, &self.webhook) {
-            let line = |it: &AnomalyAlert| {
+        while let (Some(alerts), Some(webhook)) = (alert_batches.recv().await, &self.webhook) {
+            let format_line = |it: &AnomalyAlert| {
                 if it.is_closed {
                     format!("Resolved: {}", it.summary)
                 } else {
@@ -190,11 +202,11 @@ impl HunterActor {
                 }
             };
             // `text` is the field that incoming webhooks of chat apps display.
-            let body = json!({ "text": findings.iter().map(line).collect::<Vec<_>>().join("\n"), "findings": findings });
-            for tried in 0..POST_ATTEMPTS_MAX {
+            let body = json!({ "text": alerts.iter().map(format_line).collect::<Vec<_>>().join("\n"), "findings": alerts });
+            for attempt in 0..POST_ATTEMPTS_MAX {
                 let Err(reason) = webhook.post(&body).await else { break };
                 warn!(actor = NAME, reason, "alert not delivered: webhook post failed");
-                sleep(Duration::from_millis(self.interval_ms << tried)).await;
+                sleep(Duration::from_millis(self.interval_ms << attempt)).await;
             }
         }
     }

@@ -20,7 +20,7 @@ pub const NAME: &str = "identity";
 
 /// Number of signatures created or verified per task. A task then takes about 0.3 ms, so a batch spreads over all cores
 /// and blocks no thread for long.
-const TASK_ITEMS: usize = 8;
+const ITEMS_PER_TASK: usize = 8;
 
 /// Actor that signs, verifies and manages the node's identity keys.
 #[derive(Clone, Debug)]
@@ -53,9 +53,9 @@ impl Actor for IdentityActor {
             IdentityMsg::Sign { messages, reply, .. } if messages.len() > BATCH_MAX => {
                 reply.send(Err(IdentityError::Batch { max: BATCH_MAX }));
             }
-            IdentityMsg::Sign { key_use, messages, reply } => {
+            IdentityMsg::Sign { key_use: purpose, messages, reply } => {
                 let keystore = Arc::clone(&self.keystore);
-                context.spawn(async move { sign(&keystore, key_use, messages, reply).await });
+                context.spawn(async move { sign(&keystore, purpose, messages, reply).await });
             }
             IdentityMsg::Verify { claims, reply } if claims.len() > BATCH_MAX => {
                 reply.send(vec![Err(VerifyError::Batch); claims.len()]);
@@ -139,11 +139,11 @@ async fn sign(
 fn to_identity_error(error: KeystoreError) -> IdentityError {
     match error {
         KeystoreError::Full { max } => IdentityError::Full { max },
-        KeystoreError::Label => IdentityError::Label,
-        KeystoreError::Unknown(id) => IdentityError::Unknown(id.to_hex()),
+        KeystoreError::InvalidLabel => IdentityError::Label,
+        KeystoreError::IdentityNotFound(id) => IdentityError::Unknown(id.to_hex()),
         KeystoreError::Retired { old, new } => IdentityError::Retired { old, new },
         KeystoreError::Exists(id) => IdentityError::Exists(id),
-        KeystoreError::Import(KeyFileError::Passphrase) => IdentityError::Passphrase,
+        KeystoreError::Import(KeyFileError::WrongPassphrase) => IdentityError::Passphrase,
         KeystoreError::Import(other) => IdentityError::Export(other.to_string()),
         other => IdentityError::Store(other.to_string()),
     }
@@ -158,19 +158,19 @@ where
     I: Send + 'static,
     O: Send + 'static,
 {
-    if items.len() <= TASK_ITEMS {
+    if items.len() <= ITEMS_PER_TASK {
         return work(&items);
     }
     // Dropping this future when the caller cancels also aborts the tasks.
     let mut tasks = JoinSet::new();
     let mut items = items.into_iter();
-    for part in 0.. {
-        let part_items: Vec<I> = items.by_ref().take(TASK_ITEMS).collect();
-        if part_items.is_empty() {
+    for index in 0.. {
+        let chunk: Vec<I> = items.by_ref().take(ITEMS_PER_TASK).collect();
+        if chunk.is_empty() {
             break;
         }
         let work = work.clone();
-        tasks.spawn(async move { (part, work(&part_items)) });
+        tasks.spawn(async move { (index, work(&chunk)) });
     }
     join_in_order(tasks).await
 }

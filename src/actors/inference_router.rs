@@ -2,16 +2,16 @@
 //!
 //! Tier selection and backend order are decided in `bizra_domain::inference::route`.
 
+mod answer_envelope;
 mod attempt;
 mod egress;
 mod events;
-mod listing;
-mod meaning;
+mod model_lists;
+mod moderation;
 mod output;
 mod peer;
 mod plan;
 mod pool;
-mod proof;
 
 use std::collections::BTreeMap;
 use std::mem::take;
@@ -29,7 +29,9 @@ use bizra_domain::inference::{
     AnswerChunk, BackendError, GenerationResult, InferenceError, InferenceRequest, ModelInfo, Tier,
     breaker, estimate, retry, route,
 };
-use bizra_domain::ledger::{LOCAL, RequestTokenUpperBound, UsageCounters, member_account_name};
+use bizra_domain::ledger::{
+    LOCAL_MACHINE, RequestTokenUpperBound, UsageCounters, member_account_name,
+};
 use bizra_domain::rate::ClientIdentity;
 use bizra_gates::gate::{GateCheckReceipt, GateInput};
 use bizra_gates::profile::{Gate, GateProfile};
@@ -44,14 +46,16 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tracing::warn;
 
 use crate::actor::{Actor, ActorError, ActorMessageContext};
+use crate::actors::inference_router::answer_envelope::{
+    AnswerEnvelopeInputs, AnswerRoute, random_bytes,
+};
 use crate::actors::inference_router::attempt::{BackendAttemptHistory, FailoverRunner};
 use crate::actors::inference_router::events::GenerationEndEventGuard;
-use crate::actors::inference_router::listing::BackendModelListCache;
+use crate::actors::inference_router::model_lists::BackendModelListCache;
 use crate::actors::inference_router::output::AnswerForOutputGates;
 use crate::actors::inference_router::peer::PeerInferenceTimeouts;
 use crate::actors::inference_router::plan::RoutePlan;
 use crate::actors::inference_router::pool::BackendPool;
-use crate::actors::inference_router::proof::{AnswerEnvelopeInputs, AnswerRoute, random_bytes};
 use crate::messages::accounts::{ClientAccounts, PendingUsageCharge, TokenBudgetHold};
 use crate::messages::addr::{Addr, CallError, Deadline, run_unless_cancelled};
 use crate::messages::backend::BackendMsg;
@@ -98,8 +102,8 @@ impl Backend {
     /// answer has several such parts after a mid-stream failover.
     fn new_answer_segment(&self, producer: ModelAndEngineId) -> AnswerSegment {
         let node_id = match &self.addr {
-            BackendAddr::Peer(place) => {
-                place.current_peer().map(|it| it.public_key.node_id().to_hex())
+            BackendAddr::Peer(slot) => {
+                slot.current_peer().map(|it| it.public_key.node_id().to_hex())
             }
             BackendAddr::Actor(_) => None,
         };
@@ -127,7 +131,7 @@ impl BackendAddr {
     fn name(&self) -> &str {
         match self {
             Self::Actor(addr) => addr.name().as_str(),
-            Self::Peer(place) => place.name(),
+            Self::Peer(slot) => slot.name(),
         }
     }
 
@@ -136,9 +140,9 @@ impl BackendAddr {
     fn has_name(&self, name: &str) -> bool {
         match self {
             Self::Actor(addr) => addr.name().as_str() == name,
-            Self::Peer(place) => {
+            Self::Peer(slot) => {
                 is_node_id(name)
-                    && place
+                    && slot
                         .current_peer()
                         .is_some_and(|it| it.public_key.node_id().to_hex().starts_with(name))
             }
@@ -148,14 +152,14 @@ impl BackendAddr {
     /// Whether this backend is a peer slot that no federation member currently occupies. Such a slot is neither tried
     /// nor listed.
     fn is_peer_slot_without_peer(&self) -> bool {
-        matches!(self, Self::Peer(place) if place.is_vacant())
+        matches!(self, Self::Peer(slot) if slot.is_vacant())
     }
 
     /// Returns the name under which the usage ledger records the machine behind this backend.
     fn machine_name_for_usage_records(&self) -> String {
-        let Self::Peer(place) = self else { return LOCAL.to_owned() };
-        let key = place.current_peer().and_then(|link| public_key_from_peer_id(&link.peer_id));
-        key.map_or_else(|| place.name().to_owned(), |key| member_account_name(key.node_id()))
+        let Self::Peer(slot) = self else { return LOCAL_MACHINE.to_owned() };
+        let key = slot.current_peer().and_then(|peer| public_key_from_peer_id(&peer.peer_id));
+        key.map_or_else(|| slot.name().to_owned(), |key| member_account_name(key.node_id()))
     }
 
     /// Whether the request, the routing rules and the API key's allow-list `allowed_peer_ids` all permit this backend.
@@ -172,18 +176,18 @@ impl BackendAddr {
 
     /// Whether this backend is not another federation member, or is a member whose id is in `allowed_peer_ids`.
     fn is_local_or_allowed_peer(&self, allowed_peer_ids: &[String]) -> bool {
-        let Self::Peer(place) = self else { return true };
-        let Some(link) = place.current_peer() else { return false };
-        let node_id = link.public_key.node_id().to_hex();
+        let Self::Peer(slot) = self else { return true };
+        let Some(peer) = slot.current_peer() else { return false };
+        let node_id = peer.public_key.node_id().to_hex();
         allowed_peer_ids
             .iter()
-            .any(|id| id == "*" || *id == link.peer_id || id.eq_ignore_ascii_case(&node_id))
+            .any(|id| id == "*" || *id == peer.peer_id || id.eq_ignore_ascii_case(&node_id))
     }
 
     async fn models(&self, deadline: Deadline) -> Result<Option<Vec<ModelInfo>>, CallError> {
         match self {
             Self::Actor(addr) => addr.models(deadline).await,
-            Self::Peer(place) => Ok(Some(peer::peer_models(place))),
+            Self::Peer(slot) => Ok(Some(peer::peer_models(slot))),
         }
     }
 
@@ -199,8 +203,8 @@ impl BackendAddr {
             Self::Actor(addr) => {
                 addr.generate(deadline, request, chunks, generation_deadline).await
             }
-            Self::Peer(place) => {
-                Ok(peer::generate(place, &request, chunks, generation_deadline, timeouts).await)
+            Self::Peer(slot) => {
+                Ok(peer::generate(slot, &request, chunks, generation_deadline, timeouts).await)
             }
         }
     }
@@ -222,7 +226,7 @@ pub struct RoutingRules {
     /// Timeout for a member that makes no progress.
     pub member_timeout: Duration,
     /// Maximum number of queued requests per backend.
-    pub waiting_max: usize,
+    pub queued_max: usize,
     /// Circuit breaker thresholds.
     pub breaker: breaker::CircuitBreakerPolicy,
     /// Retry limits and backoff.
@@ -258,14 +262,14 @@ impl RoutingRules {
             overflow: config.pool.overflow,
             members: config.pool.members.clone(),
             member_timeout: Duration::from_millis(config.pool.first_token_ms),
-            waiting_max: config.queue.waiting_max,
+            queued_max: config.queue.waiting_max,
             breaker: breaker::CircuitBreakerPolicy {
-                failed_percent: breaker.failed_percent,
+                failure_rate_percent: breaker.failed_percent,
                 calls_min: breaker.calls_min,
                 window: Duration::from_secs(breaker.window_seconds),
                 consecutive_failures: breaker.in_a_row,
-                open: Duration::from_secs(breaker.open_seconds),
-                open_max: Duration::from_secs(breaker.open_seconds_max),
+                open_duration: Duration::from_secs(breaker.open_seconds),
+                open_duration_max: Duration::from_secs(breaker.open_seconds_max),
             },
             retry: retry::RetryPolicy {
                 retries_max: retry.repeats_max,
@@ -299,7 +303,7 @@ pub struct InferenceRouterActor {
     store: Option<Arc<Store>>,
     accounts: ClientAccounts,
     /// Concurrency limit of the first backend, if it can change at runtime.
-    first_parallel: Option<watch::Receiver<usize>>,
+    first_backend_limit: Option<watch::Receiver<usize>>,
     /// Redacts secrets. Without it, requests that need redaction are not sent to external backends.
     redactor: Option<Arc<Redactor>>,
 }
@@ -310,9 +314,9 @@ pub struct RouterService {
     gates: Addr<GateChainMsg>,
     envelope: Addr<EnvelopeMsg>,
     pool: BackendPool,
-    listing: BackendModelListCache,
-    meanings: meaning::ModerationScoreCache,
-    analyses: Arc<TextAnalysisCache>,
+    model_lists: BackendModelListCache,
+    moderation_cache: moderation::ModerationScoreCache,
+    analysis_cache: Arc<TextAnalysisCache>,
     meter: InferenceMeter,
     gate_meter: GateMeter,
     redactor: Option<Arc<Redactor>>,
@@ -331,29 +335,29 @@ struct GenerationJob {
     events: GenerationEndEventGuard,
     hold: Option<Arc<TokenBudgetHold>>,
     planned: Option<PlannedRequest>,
-    log: BackendAttemptHistory,
+    history: BackendAttemptHistory,
     generated: Option<(Tier, GenerationResult)>,
-    bill: Option<Box<PendingUsageCharge>>,
-    judged: Option<GateApprovedAnswer>,
+    charge: Option<Box<PendingUsageCharge>>,
+    approved: Option<GateApprovedAnswer>,
 }
 
 /// Request that passed the input gates, with its route plan.
 #[derive(Debug)]
 struct PlannedRequest {
-    began: Instant,
-    allowed: Duration,
-    input: Vec<(&'static str, GateCheckReceipt)>,
+    started_at: Instant,
+    timeout: Duration,
+    input_receipts: Vec<(&'static str, GateCheckReceipt)>,
     conversation: ConversationPrefixHash,
     plan: RoutePlan,
     /// Deadline for generation. It is earlier than the caller's, to leave time for checking and signing the answer.
-    until: Deadline,
+    generation_deadline: Deadline,
 }
 
 /// Answer that passed the output gates, with its envelope ready to be signed. Kept so that signing can be retried
 /// without storing or billing the answer twice.
 #[derive(Debug)]
 struct GateApprovedAnswer {
-    output: Vec<(&'static str, GateCheckReceipt)>,
+    output_receipts: Vec<(&'static str, GateCheckReceipt)>,
     draft: Box<EnvelopeDraft>,
 }
 
@@ -377,7 +381,7 @@ impl InferenceRouterActor {
             events,
             store: None,
             accounts: ClientAccounts::default(),
-            first_parallel: None,
+            first_backend_limit: None,
             redactor: None,
         }
     }
@@ -391,7 +395,7 @@ impl InferenceRouterActor {
     /// Updates the concurrency limit of the first backend whenever the watched value `concurrency_limit` changes.
     #[must_use]
     pub fn with_dynamic_concurrency_limit(self, concurrency_limit: watch::Receiver<usize>) -> Self {
-        Self { first_parallel: Some(concurrency_limit), ..self }
+        Self { first_backend_limit: Some(concurrency_limit), ..self }
     }
 
     /// Configures the router to enforce the budgets in `accounts`, and to reject requests while `store` cannot log
@@ -416,10 +420,10 @@ impl Actor for InferenceRouterActor {
         Ok(Arc::new(RouterService {
             gates,
             envelope,
-            listing: BackendModelListCache::new(pool.clone(), pool.rules().aliases.clone()),
+            model_lists: BackendModelListCache::new(pool.clone(), pool.rules().aliases.clone()),
             pool,
-            meanings: Default::default(),
-            analyses: Arc::default(),
+            moderation_cache: Default::default(),
+            analysis_cache: Arc::default(),
             redactor: self.redactor.clone(),
             meter: metrics.inference_meter(),
             gate_meter: metrics.gate_meter(&Gate::ALL.map(Gate::as_str)),
@@ -436,7 +440,7 @@ impl Actor for InferenceRouterActor {
     ) -> Result<(), ActorError> {
         // The receiver is never marked as seen, so this stays true after the first change.
         if let Some(parallel) =
-            self.first_parallel.as_ref().filter(|it| it.has_changed().unwrap_or(false))
+            self.first_backend_limit.as_ref().filter(|it| it.has_changed().unwrap_or(false))
         {
             router.pool.set_concurrency_limit(0, *parallel.borrow());
         }
@@ -451,14 +455,14 @@ impl Actor for InferenceRouterActor {
                 mut reply,
             } => {
                 let (deadline, events) = (context.deadline(), self.events.clone());
-                let kept =
+                let job_slot =
                     context.request_state_kept_across_restarts::<Mutex<Option<GenerationJob>>>();
                 context.spawn(async move {
-                    let mut kept = kept.lock().await;
-                    if kept.as_ref().is_some_and(|job| !job.log.has_streamed()) {
+                    let mut job_slot = job_slot.lock().await;
+                    if job_slot.as_ref().is_some_and(|job| !job.history.has_streamed()) {
                         tokio::time::sleep(REQUEUE_DELAY).await;
                     }
-                    let job = kept.get_or_insert_with(|| GenerationJob {
+                    let job = job_slot.get_or_insert_with(|| GenerationJob {
                         events: GenerationEndEventGuard::publish_start(
                             events,
                             Some(router.meter.clone()),
@@ -470,17 +474,18 @@ impl Actor for InferenceRouterActor {
                         envelope_id,
                         hold: None,
                         planned: None,
-                        log: BackendAttemptHistory::default(),
+                        history: BackendAttemptHistory::default(),
                         generated: None,
-                        bill: None,
-                        judged: None,
+                        charge: None,
+                        approved: None,
                     });
                     let work = Box::pin(router.generate(job, progress, deadline));
                     let work = tokio::time::timeout_at(deadline.instant(), work);
                     let outcome = run_unless_cancelled(&mut reply, work).await;
                     // Drops the token hold, which settles the budget before the caller can send another request.
-                    let ended = kept.take().map(|job| (job.request_id, job.events));
-                    let (Some((request_id, events)), Some(outcome)) = (ended, outcome) else {
+                    let finished_job = job_slot.take().map(|job| (job.request_id, job.events));
+                    let (Some((request_id, events)), Some(outcome)) = (finished_job, outcome)
+                    else {
                         return;
                     };
                     let outcome = outcome.unwrap_or(Err(InferenceError::Timeout));
@@ -509,7 +514,7 @@ impl Actor for InferenceRouterActor {
             InferenceMsg::Models { reply } => {
                 let deadline = context.deadline();
                 context.spawn(async move {
-                    let models = router.listing.refresh(deadline).await;
+                    let models = router.model_lists.refresh(deadline).await;
                     reply.send(models.into_iter().flatten().collect());
                 });
             }
@@ -549,7 +554,7 @@ impl RouterService {
         if job.hold.is_none() {
             job.request.cache_salt = self.accounts.cache_salt(job.client);
         }
-        let cache = self.analyses.for_account(job.request.cache_salt.as_deref());
+        let cache = self.analysis_cache.for_account(job.request.cache_salt.as_deref());
         let analysis = cache.analyze_request(&job.request);
         job.request.estimated_prompt_tokens = Some(analysis.prompt_tokens);
         let hold = match job.hold.clone() {
@@ -564,14 +569,14 @@ impl RouterService {
         };
         let answer =
             self.generate_sealed_answer(job, analysis.gate_inputs, &hold, progress, deadline).await;
-        let is_owed = match &answer {
+        let is_billable = match &answer {
             Ok(_) | Err(InferenceError::Cancelled) => true,
             Err(InferenceError::Format(_) | InferenceError::Refused { .. }) => {
                 hold.has_billable_usage()
             }
             Err(_) => false,
         };
-        if !is_owed {
+        if !is_billable {
             hold.mark_request_failed();
         }
         answer
@@ -585,8 +590,8 @@ impl RouterService {
         deadline: Deadline,
     ) -> Result<Arc<TokenBudgetHold>, InferenceError> {
         if request.model.is_none()
-            && (request.form.is_embedding_or_rerank()
-                || request.form == InferenceRequestKind::Infill)
+            && (request.kind.is_embedding_or_rerank()
+                || request.kind == InferenceRequestKind::Infill)
         {
             request.model = Some(
                 self.default_model(request, client, deadline.capped_to_timeout(STEP_TIMEOUT))
@@ -594,32 +599,33 @@ impl RouterService {
             );
         }
         // The key's allow-list may name the model by an alias.
-        if let (Some(allowed), Some(asked)) =
+        if let (Some(allowed), Some(requested)) =
             (self.accounts.allowed_models(client), &mut request.model)
-            && !allowed.contains(asked)
+            && !allowed.contains(requested)
         {
             let models =
-                self.listing.refresh(deadline.capped_to_timeout(STEP_TIMEOUT)).await.concat();
-            let listed = |name: &str| {
+                self.model_lists.refresh(deadline.capped_to_timeout(STEP_TIMEOUT)).await.concat();
+            let resolve = |name: &str| {
                 Self::resolve_model_name(&models, name, false).map(|model| &model.name)
             };
-            if let Some(same) =
-                allowed.into_iter().find(|it| listed(it).is_some() && listed(it) == listed(asked))
+            if let Some(allowed_name) = allowed
+                .into_iter()
+                .find(|it| resolve(it).is_some() && resolve(it) == resolve(requested))
             {
-                *asked = same;
+                *requested = allowed_name;
             }
         }
-        let demand = RequestTokenUpperBound {
+        let upper_bound = RequestTokenUpperBound {
             model: request.model.as_deref(),
             input_max: estimate::prompt_tokens_upper_bound(request),
             output_max: request.max_tokens,
         };
-        let hold = self.accounts.reserve_token_budget(client, demand).await?;
+        let hold = self.accounts.reserve_token_budget(client, upper_bound).await?;
         request.never_external |= self
             .accounts
             .lock_key_registry()
             .key_for_client(client)
-            .is_some_and(|key| key.terms.never_external);
+            .is_some_and(|key| key.limits.never_external);
         (request.model, request.max_tokens) =
             (hold.reservation.model.clone(), hold.reservation.output_max);
 
@@ -634,20 +640,21 @@ impl RouterService {
         hold: &TokenBudgetHold,
         deadline: Deadline,
     ) -> Result<PlannedRequest, InferenceError> {
-        let (began, allowed) = (Instant::now(), deadline.remaining());
-        if let Some(refusal) = self.store.as_ref().and_then(|store| store.current_write_error()) {
-            return Err(match &*refusal {
-                StoreError::DiskFull { .. } => InferenceError::DiskFull(refusal.to_string()),
+        let (started_at, timeout) = (Instant::now(), deadline.remaining());
+        if let Some(write_error) = self.store.as_ref().and_then(|store| store.current_write_error())
+        {
+            return Err(match &*write_error {
+                StoreError::DiskFull { .. } => InferenceError::DiskFull(write_error.to_string()),
                 _ => InferenceError::Unavailable(format!(
-                    "cannot seal answers (sign and store them): {refusal}"
+                    "cannot seal answers (sign and store them): {write_error}"
                 )),
             });
         }
 
-        let (input, has_meaning_gate) = self
+        let (input_receipts, has_moderation_gate) = self
             .run_gates(GateProfile::InferenceInput, gate_inputs, "", (request, hold), deadline)
             .await?;
-        let (conversation, step) = (
+        let (conversation, step_deadline) = (
             ConversationPrefixHash::from_request(request),
             deadline.capped_to_timeout(STEP_TIMEOUT),
         );
@@ -657,15 +664,22 @@ impl RouterService {
                 hold.client,
                 conversation,
                 self.pool.count_request_for_retry_budget(),
-                step,
+                step_deadline,
             )
             .await?;
-        let until = deadline.earlier_by(match has_meaning_gate {
-            // The meaning gate's model may have to read the whole answer.
+        let generation_deadline = deadline.earlier_by(match has_moderation_gate {
+            // The moderation model may have to read the whole answer.
             true => deadline.remaining() / 4,
             false => (deadline.remaining() / 10).min(DEADLINE_RESERVE_MAX),
         });
-        Ok(PlannedRequest { began, allowed, input, conversation, plan, until })
+        Ok(PlannedRequest {
+            started_at,
+            timeout,
+            input_receipts,
+            conversation,
+            plan,
+            generation_deadline,
+        })
     }
 
     async fn generate_sealed_answer(
@@ -676,19 +690,19 @@ impl RouterService {
         progress: Option<mpsc::Sender<GenerationProgress>>,
         deadline: Deadline,
     ) -> Result<SealedAnswer, InferenceError> {
-        let GenerationJob { request_id, request, envelope_id, log, .. } = job;
-        let step = || deadline.capped_to_timeout(STEP_TIMEOUT);
+        let GenerationJob { request_id, request, envelope_id, history, .. } = job;
+        let step_deadline = || deadline.capped_to_timeout(STEP_TIMEOUT);
         let planned = match &mut job.planned {
             Some(planned) => planned,
-            none => {
+            slot => {
                 // A member sends its own salt, or none if it cannot verify a salted hash.
                 if !request.is_from_peer {
                     request.salt = Some(Salt(random_bytes()?));
                 }
                 // 31 bits, which every server accepts.
                 let seed = u32::from_le_bytes(random_bytes()?) >> 1;
-                log.default_seed = request.uses_random_sampling().then_some(seed.into());
-                none.insert(
+                history.default_seed = request.uses_random_sampling().then_some(seed.into());
+                slot.insert(
                     self.run_input_gates_and_plan_route(request, gate_inputs, hold, deadline)
                         .await?,
                 )
@@ -696,43 +710,48 @@ impl RouterService {
         };
         let (tier, generated) = match &mut job.generated {
             Some(generated) => generated,
-            none => none.insert(loop {
+            slot => slot.insert(loop {
                 let progress = progress.clone();
-                let mut attempts = FailoverRunner::new(
+                let mut runner = FailoverRunner::new(
                     self,
                     request,
                     hold,
-                    log,
+                    history,
                     progress,
-                    planned.until,
+                    planned.generation_deadline,
                     deadline,
                 );
-                match attempts.run(&planned.plan.steps).await {
+                match runner.run(&planned.plan.steps).await {
                     Err(InferenceError::Unsupported { field, reason }) => {
-                        let omitted = if field == "images" && !log.has_streamed() {
+                        let omitted = if field == "images" && !history.has_streamed() {
                             request.omit_images()
                         } else {
                             0
                         };
                         if omitted == 0 {
                             let reason = self
-                                .append_model_suggestions(request, reason, hold.client, step())
+                                .append_model_suggestions(
+                                    request,
+                                    reason,
+                                    hold.client,
+                                    step_deadline(),
+                                )
                                 .await;
                             return Err(InferenceError::Unsupported { field, reason });
                         }
-                        log.omitted_images = omitted;
+                        history.omitted_images = omitted;
                     }
-                    generated => {
-                        break generated.map_err(|error| planned.plan.add_hint_to_error(error))?;
+                    result => {
+                        break result.map_err(|error| planned.plan.add_hint_to_error(error))?;
                     }
                 }
             }),
         };
         let (tier, is_degraded) =
             (*tier, route::is_served_below_requested_tier(request.tier, *tier));
-        let bill = match &mut job.bill {
-            Some(bill) => bill,
-            none => {
+        let charge = match &mut job.charge {
+            Some(charge) => charge,
+            slot => {
                 let GenerationResult {
                     prompt_tokens,
                     cached_tokens,
@@ -761,17 +780,17 @@ impl RouterService {
                         "a model server answered with another model"
                     );
                 }
-                let bill = hold.create_usage_charge(&log.machine, &generated.model, usage);
-                none.insert(Box::new(bill.with_prompt_salt_and_conversation_id(request)))
+                let charge = hold.create_usage_charge(&history.machine, &generated.model, usage);
+                slot.insert(Box::new(charge.with_prompt_salt_and_conversation_id(request)))
             }
         };
-        bill.clone().charge_on_drop();
+        charge.clone().charge_on_drop();
         if tier != Tier::Edge && request.cache_salt.is_some() {
             // A model server may share its cache between accounts, and a hit would confirm another user's prompt.
             generated.cached_tokens = None;
         }
-        if let Some(used) = generated.sampling.take() {
-            request.sampling = *used;
+        if let Some(effective_sampling) = generated.sampling.take() {
+            request.sampling = *effective_sampling;
         }
         generated.drop_truncated_and_excess_tool_calls(request);
         // With a prefix, only the member that has the whole answer can validate its format.
@@ -779,22 +798,24 @@ impl RouterService {
             generated.check_output_constraints(request).map_err(InferenceError::Format)?;
         }
 
-        let judged = match &mut job.judged {
-            Some(judged) => judged,
-            none => {
+        let approved = match &mut job.approved {
+            Some(approved) => approved,
+            slot => {
                 let output = AnswerForOutputGates {
                     request,
                     generated,
-                    allowed: planned.allowed,
-                    elapsed: planned.began.elapsed(),
-                    work: self.pool.record_answering_backend(planned.conversation, log.backend),
+                    timeout: planned.timeout,
+                    elapsed: planned.started_at.elapsed(),
+                    answers_per_backend: self
+                        .pool
+                        .record_answering_backend(planned.conversation, history.backend_index),
                 };
-                let discard = if request.is_streamed { DISCARD_ADVICE } else { "" };
-                let judged = self
+                let refusal_hint = if request.is_streamed { DISCARD_ADVICE } else { "" };
+                let gate_result = self
                     .run_gates(
                         GateProfile::InferenceOutput,
                         output.gate_inputs(),
-                        discard,
+                        refusal_hint,
                         (request, hold),
                         deadline,
                     )
@@ -804,15 +825,15 @@ impl RouterService {
                     id: *envelope_id,
                     request,
                     generated,
-                    egress: &log.egress,
+                    egress: &history.egress,
                 };
-                let (output, _) = match judged {
+                let (output_receipts, _) = match gate_result {
                     Err(InferenceError::Refused { code, mut reason, receipt }) => {
                         if let Some(id) = self
                             .create_refusal_envelope(
                                 inputs.refusal_envelope_draft(&receipt),
-                                bill,
-                                step(),
+                                charge,
+                                step_deadline(),
                             )
                             .await
                         {
@@ -820,35 +841,36 @@ impl RouterService {
                         }
                         return Err(InferenceError::Refused { code, reason, receipt });
                     }
-                    judged => judged?,
+                    result => result?,
                 };
 
                 let route = AnswerRoute {
                     tier,
                     is_degraded,
-                    attempts: &log.done,
-                    parts: log.transcript.segments(),
+                    attempts: &history.attempts,
+                    segments: history.transcript.segments(),
                 };
-                let draft = Box::new(
-                    inputs.answer_envelope_draft(&route, planned.input.iter().chain(&output))?,
-                );
-                none.insert(GateApprovedAnswer { draft, output })
+                let draft = Box::new(inputs.answer_envelope_draft(
+                    &route,
+                    planned.input_receipts.iter().chain(&output_receipts),
+                )?);
+                slot.insert(GateApprovedAnswer { draft, output_receipts })
             }
         };
         if let Some(progress) = &progress
-            && let Ok(room) = progress.reserve().await
+            && let Ok(permit) = progress.reserve().await
         {
-            let held = log.leak_guard.take_remaining_unscanned();
-            if !held.is_empty() {
-                room.send(GenerationProgress::Chunk(AnswerChunk::Text(held)));
+            let remaining_text = history.leak_guard.take_remaining_unscanned();
+            if !remaining_text.is_empty() {
+                permit.send(GenerationProgress::Chunk(AnswerChunk::Text(remaining_text)));
             }
         }
         let create = |reply| EnvelopeMsg::Create {
-            draft: judged.draft.clone(),
-            bill: Some(bill.clone()),
+            draft: approved.draft.clone(),
+            charge: Some(charge.clone()),
             reply,
         };
-        let sealed = self.envelope.call(step(), create).await.map_err(map_call_error)?;
+        let sealed = self.envelope.call(step_deadline(), create).await.map_err(map_call_error)?;
         let envelope = sealed.map_err(|error| match error {
             SealError::Invalid(reason) => InferenceError::Failed(reason),
             SealError::Unavailable(reason) => InferenceError::Unavailable(reason),
@@ -859,13 +881,17 @@ impl RouterService {
             requested_tier: request.tier,
             tier,
             is_degraded,
-            attempts: take(&mut log.done),
-            queued: log.queued,
-            omitted_images: log.omitted_images,
+            attempts: take(&mut history.attempts),
+            queue_time: history.queue_time,
+            omitted_images: history.omitted_images,
             generated: job.generated.take().ok_or(InferenceError::Cancelled)?.1,
-            elapsed: planned.began.elapsed(),
+            elapsed: planned.started_at.elapsed(),
             envelope,
-            receipts: planned.input.drain(..).chain(judged.output.drain(..)).collect(),
+            receipts: planned
+                .input_receipts
+                .drain(..)
+                .chain(approved.output_receipts.drain(..))
+                .collect(),
             request_id: request_id.clone(),
         })
     }
@@ -881,10 +907,10 @@ impl RouterService {
         let draft = Box::new(draft.ok()?);
         let create = |reply| EnvelopeMsg::Create {
             draft: draft.clone(),
-            bill: Some(Box::new(usage_charge.clone())),
+            charge: Some(Box::new(usage_charge.clone())),
             reply,
         };
-        Some(self.envelope.call(deadline, create).await.ok()?.ok()?.head.id)
+        Some(self.envelope.call(deadline, create).await.ok()?.ok()?.summary.id)
     }
 
     /// Appends to `reason` the models that could serve the request, if there are any.
@@ -896,24 +922,24 @@ impl RouterService {
         deadline: Deadline,
     ) -> String {
         // For a forced tool call, being trained for tool calling is not sufficient.
-        let is_taught = request.tools.as_ref().is_some_and(|tools| !tools.must_call);
+        let has_optional_tools = request.tools.as_ref().is_some_and(|tools| !tools.must_call);
         let (has_images, is_decision) =
-            (request.has_images(), request.form == InferenceRequestKind::Decision);
-        if !is_taught && !has_images && !is_decision {
+            (request.has_images(), request.kind == InferenceRequestKind::Decision);
+        if !has_optional_tools && !has_images && !is_decision {
             return reason;
         }
-        let mut models = self.listing.refresh(deadline).await.concat();
+        let mut models = self.model_lists.refresh(deadline).await.concat();
         self.accounts.retain_allowed_models(client, &mut models);
-        let able = models.into_iter().filter(|it| {
-            (!is_taught || it.calls_tools)
-                && (!has_images || it.reads_images)
-                && (!is_decision || it.forms.contains(&InferenceRequestKind::Decision))
+        let capable = models.into_iter().filter(|it| {
+            (!has_optional_tools || it.supports_tools)
+                && (!has_images || it.supports_images)
+                && (!is_decision || it.request_kinds.contains(&InferenceRequestKind::Decision))
         });
-        let able: Vec<_> = able.map(|it| it.name).collect();
-        if able.is_empty() {
+        let capable: Vec<_> = capable.map(|it| it.name).collect();
+        if capable.is_empty() {
             reason
         } else {
-            format!("{reason}. Available models that support it: {}", able.join(", "))
+            format!("{reason}. Available models that support it: {}", capable.join(", "))
         }
     }
 
@@ -928,16 +954,16 @@ impl RouterService {
         deadline: Deadline,
     ) -> Result<(Vec<(&'static str, GateCheckReceipt)>, bool), InferenceError> {
         let (names, inputs): (Vec<_>, Vec<_>) = contents.into_iter().unzip();
-        let judged =
+        let result =
             self.gates.check(deadline.capped_to_timeout(STEP_TIMEOUT), profile, inputs).await;
-        let GateBatchResult { constitution, receipts } = judged.map_err(map_call_error)?;
-        let meaning = constitution.document().meaning.as_ref();
+        let GateBatchResult { constitution, receipts } = result.map_err(map_call_error)?;
+        let moderation = constitution.document().meaning.as_ref();
         let mut receipts: Vec<_> = names.into_iter().zip(receipts).collect();
-        if let Some(terms) = meaning
+        if let Some(settings) = moderation
             && receipts.iter().all(|(_, receipt)| receipt.passed())
         {
             Box::pin(self.run_moderation_gate(
-                terms,
+                settings,
                 &mut receipts,
                 refusal_hint,
                 caller,
@@ -946,7 +972,7 @@ impl RouterService {
             .await?;
         }
         let Some((name, refusal)) = receipts.iter().find(|(_, receipt)| !receipt.passed()) else {
-            return Ok((receipts, meaning.is_some()));
+            return Ok((receipts, moderation.is_some()));
         };
         let content = match *name {
             "input" => "the prompt",

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use bizra_domain::chain::Validator;
 use bizra_domain::ledger::{
-    ApiKeyLimits, KEY_PREFIX, LedgerEntry, MEMBER, RETENTION_DAYS, SUPPLY, StoredApiKey,
-    UsageCounters, UsageReceipt, member_account_name, utc_days_since_epoch,
+    ApiKeyLimits, KEY_PREFIX, LedgerEntry, MEMBER_PREFIX, RETENTION_DAYS, SUPPLY_ACCOUNT,
+    StoredApiKey, UsageCounters, UsageReceipt, member_account_name, utc_days_since_epoch,
 };
 use bizra_os::clock;
 use bizra_p2p::membership::{MembershipSnapshot, MembershipWatchSender};
@@ -55,7 +55,7 @@ impl Actor for LedgerActor {
             // The local copy can lag behind a revocation. The cluster actor loads the keys.
             return Ok(());
         }
-        let _changing = self.write_lock.lock().await;
+        let _write_guard = self.write_lock.lock().await;
         let stored =
             self.store.run_blocking(|store| store.load_api_key_registry(clock::now_ms())).await?;
         self.accounts.lock_key_registry().replace_keys(stored);
@@ -70,15 +70,16 @@ impl Actor for LedgerActor {
     ) -> Result<(), ActorError> {
         let (ledger, deadline) = (self.clone(), context.deadline());
         match message {
-            LedgerMsg::CreateKey { name, terms, reply } => {
+            LedgerMsg::CreateKey { name, limits, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(ledger.generate_and_persist_api_key(name, terms, deadline).await)
+                    reply.send(ledger.generate_and_persist_api_key(name, limits, deadline).await)
                 })
             }
-            LedgerMsg::ChangeKey { name, terms, reply } => {
+            LedgerMsg::ChangeKey { name, limits, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply
-                        .send(ledger.update_api_key(&name, deadline, |key| key.terms = terms).await)
+                    reply.send(
+                        ledger.update_api_key(&name, deadline, |key| key.limits = limits).await,
+                    )
                 })
             }
             LedgerMsg::ConfirmKey { name, reply } => context.spawn_uncancellable(async move {
@@ -93,10 +94,12 @@ impl Actor for LedgerActor {
                 let keys: Vec<_> = ledger.accounts.lock_key_registry().keys().cloned().collect();
                 keys.into_iter().map(|key| ledger.accounts.key_status(key)).collect()
             }),
-            LedgerMsg::Pay { bill, reply } => context.spawn_uncancellable(async move {
-                let booked = ledger.store.record_usage(bill.debit.clone()).await;
+            LedgerMsg::Pay { charge, reply } => context.spawn_uncancellable(async move {
+                let result = ledger.store.record_usage(charge.debit.clone()).await;
                 reply.send(
-                    booked.map(|()| bill.mark_charge_persisted()).map_err(ledger_unavailable_error),
+                    result
+                        .map(|()| charge.mark_charge_persisted())
+                        .map_err(ledger_unavailable_error),
                 );
             }),
             LedgerMsg::Usage { days, reply } => {
@@ -123,11 +126,11 @@ impl LedgerActor {
         &self,
         deadline: Deadline,
     ) -> Result<MutexGuard<'_, ()>, ClusterError> {
-        let changing = self.write_lock.lock().await;
+        let write_guard = self.write_lock.lock().await;
         if let Some(cluster) = &self.cluster {
             cluster.sync(deadline).await??;
         }
-        Ok(changing)
+        Ok(write_guard)
     }
 
     /// Persists the creation, update or revocation of an API key, and applies it to subsequent requests.
@@ -159,22 +162,22 @@ impl LedgerActor {
         limits: ApiKeyLimits,
         deadline: Deadline,
     ) -> Result<CreatedApiKey, UsageLedgerError> {
-        let mut drawn = [0; 24];
-        getrandom::fill(&mut drawn).map_err(ledger_unavailable_error)?;
-        let secret = format!("{KEY_PREFIX}{}", to_hex(&drawn));
-        let _changing = self.lock_and_refresh_api_keys(deadline).await?;
+        let mut random_bytes = [0; 24];
+        getrandom::fill(&mut random_bytes).map_err(ledger_unavailable_error)?;
+        let secret = format!("{KEY_PREFIX}{}", to_hex(&random_bytes));
+        let _write_guard = self.lock_and_refresh_api_keys(deadline).await?;
         let key = self
             .persist_api_key(
                 StoredApiKey {
                     name,
                     digest: domain_separated_digest(secret.as_bytes()),
-                    terms: limits,
+                    limits,
                     is_suspended: false,
                 },
                 deadline,
             )
             .await?;
-        Ok(CreatedApiKey { secret: key.terms.member.is_none().then_some(secret), key })
+        Ok(CreatedApiKey { secret: key.limits.member.is_none().then_some(secret), key })
     }
 
     async fn update_api_key(
@@ -183,7 +186,7 @@ impl LedgerActor {
         deadline: Deadline,
         edit: impl FnOnce(&mut StoredApiKey),
     ) -> Result<ApiKeyStatus, UsageLedgerError> {
-        let _changing = self.lock_and_refresh_api_keys(deadline).await?;
+        let _write_guard = self.lock_and_refresh_api_keys(deadline).await?;
         let mut key = self.accounts.lock_key_registry().key(name)?.clone();
         edit(&mut key);
         self.persist_api_key(key, deadline).await
@@ -203,7 +206,7 @@ impl LedgerActor {
         name: &str,
         deadline: Deadline,
     ) -> Result<ApiKeyStatus, UsageLedgerError> {
-        let _changing = self.lock_and_refresh_api_keys(deadline).await?;
+        let _write_guard = self.lock_and_refresh_api_keys(deadline).await?;
         let key = self.accounts.lock_key_registry().key(name)?.clone();
         self.commit_api_key_change(key, true, deadline).await
     }
@@ -248,23 +251,24 @@ impl LedgerActor {
         for entries in batches {
             for LedgerEntry { day, account, machine, model, usage } in entries? {
                 total += usage;
-                if account != SUPPLY {
+                if account != SUPPLY_ACCOUNT {
                     *sums.entry((account, machine, model)).or_default() += usage;
                     *daily.entry(today - day).or_default() += usage;
                 }
             }
         }
-        let name = |it: Validator| (member_account_name(it.key.node_id()), format!("{MEMBER}{it}"));
-        let names: BTreeMap<_, _> = self.members().into_iter().map(name).collect();
-        let named = |account: String| names.get(&account).cloned().unwrap_or(account);
-        let line = |((account, machine, model), usage)| UsageReportRow {
-            account: named(account),
-            machine: named(machine),
+        let to_name_entry =
+            |it: Validator| (member_account_name(it.key.node_id()), format!("{MEMBER_PREFIX}{it}"));
+        let names: BTreeMap<_, _> = self.members().into_iter().map(to_name_entry).collect();
+        let display_name = |account: String| names.get(&account).cloned().unwrap_or(account);
+        let to_row = |((account, machine, model), usage)| UsageReportRow {
+            account: display_name(account),
+            machine: display_name(machine),
             model,
             usage,
         };
         Ok(UsageReport {
-            usage: sums.into_iter().map(line).collect(),
+            usage: sums.into_iter().map(to_row).collect(),
             daily: daily
                 .into_iter()
                 .map(|(days_ago, usage)| DailyUsage { days_ago, usage })
@@ -274,30 +278,32 @@ impl LedgerActor {
     }
 
     fn token_usage_exchanged_with_peers(&self) -> Result<Vec<MemberBalance>, StoreError> {
-        let Some(own) = self.membership.borrow().as_ref().map(|view| *view.key.public_key()) else {
+        let Some(own_key) =
+            self.membership.borrow().as_ref().map(|membership| *membership.key.public_key())
+        else {
             return Ok(Vec::new());
         };
         let tokens = |receipt: &Option<UsageReceipt>| {
             receipt.as_ref().map_or(0, |it| it.usage.total_tokens())
         };
         let balance = |Validator { key, identity, name }| {
-            let (gave, took) =
-                (self.store.usage_receipt(key, own)?, self.store.usage_receipt(own, key)?);
+            let (provided, consumed) =
+                (self.store.usage_receipt(key, own_key)?, self.store.usage_receipt(own_key, key)?);
             Ok(MemberBalance {
                 name,
                 node_id: identity.node_id().to_hex(),
-                gave: tokens(&gave),
-                took: tokens(&took),
+                tokens_received: tokens(&provided),
+                tokens_served: tokens(&consumed),
                 unsigned: self
                     .store
                     .usage_provided_and_consumed(key)?
                     .0
                     .total_tokens()
-                    .saturating_sub(tokens(&took)),
-                receipts: gave.into_iter().chain(took).collect(),
+                    .saturating_sub(tokens(&consumed)),
+                receipts: provided.into_iter().chain(consumed).collect(),
             })
         };
-        self.members().into_iter().filter(|member| member.key != own).map(balance).collect()
+        self.members().into_iter().filter(|member| member.key != own_key).map(balance).collect()
     }
 }
 

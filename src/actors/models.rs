@@ -1,7 +1,7 @@
 //! Actor that downloads models and manages their files, with at most two concurrent pulls. The rules are in
 //! `bizra_domain::model_store`, the I/O in `bizra_backends::models`.
 //!
-//! A download is aborted with its incarnation, and the next one resumes it from the partial file.
+//! An actor restart aborts running downloads, and the restarted actor resumes them from the partial files.
 
 mod members;
 
@@ -46,7 +46,7 @@ pub struct ModelsActor {
     catalogue: Arc<ModelCatalogue>,
     /// Hugging Face Hub client, or, if the hub's URL is unusable, the error message that every model download returns.
     hub: Result<HubClient, String>,
-    work: Arc<PullTasks>,
+    tasks: Arc<PullTasks>,
 }
 
 /// State of the models actor, rebuilt on restart. Dropping it aborts the downloads.
@@ -55,7 +55,7 @@ pub struct ModelsActorState(ModelsActor);
 
 impl Drop for ModelsActorState {
     fn drop(&mut self) {
-        self.0.work.ended.cancel();
+        self.0.tasks.shutdown.cancel();
     }
 }
 
@@ -67,10 +67,10 @@ type SourcePeerByPullId = BTreeMap<String, String>;
 struct PullTasks {
     /// Progress of all model downloads. Kept across actor restarts, because clients may poll a download for hours.
     pulls: Arc<Mutex<PullTracker>>,
-    sources: Arc<Mutex<SourcePeerByPullId>>,
-    tasks: Mutex<BTreeMap<String, AbortHandle>>,
+    source_peers: Arc<Mutex<SourcePeerByPullId>>,
+    abort_handles: Mutex<BTreeMap<String, AbortHandle>>,
     slots: Semaphore,
-    ended: CancellationToken,
+    shutdown: CancellationToken,
     events: EventBus,
     meter: ModelPullMeter,
 }
@@ -88,7 +88,7 @@ impl ModelsActor {
             store,
             catalogue: Arc::new(catalogue),
             hub: hub.map_err(|error| error.to_string()),
-            work: Arc::new(PullTasks::new(events, meter)),
+            tasks: Arc::new(PullTasks::new(events, meter)),
         }
     }
 
@@ -120,46 +120,48 @@ impl ModelsActor {
         let entry = self.catalogue.find(&name);
         // Resolve names that only this machine or a member can know up front, so that a wrong name fails immediately.
         let plan = match &source_peer {
-            Some(from) => Some(PullPlan::from_peer(&hub, &name, from).await),
+            Some(peer) => Some(PullPlan::from_peer(&hub, &name, peer).await),
             None if entry.is_none() && name.hub_reference().is_none() => {
                 Some(PullPlan::resolve(&self.store, &hub, &self.catalogue, &name).await)
             }
             None => None,
         };
         let plan = plan.transpose().map_err(to_model_operation_error)?;
-        let total = plan
+        let total_bytes = plan
             .as_ref()
             .map(PullPlan::total_bytes)
             .or(entry.map(|it| it.download_bytes()))
             .unwrap_or(0);
-        let begun = self.work.pulls().register_pull(&name, total, clock::now_unsigned_ms())?;
-        let info = match begun {
+        let registered =
+            self.tasks.pulls().register_pull(&name, total_bytes, clock::now_unsigned_ms())?;
+        let info = match registered {
             NewOrExistingPull::Existing(info) => return Ok(info),
             NewOrExistingPull::New(info) => info,
         };
         info!(model = %name, pull = info.id, "pulling model");
-        self.work.meter.record_start();
-        self.work.publish_pull_event(&info);
-        self.work.lock_source_peers().extend(source_peer.map(|from| (info.id.clone(), from)));
+        self.tasks.meter.record_start();
+        self.tasks.publish_pull_event(&info);
+        self.tasks.lock_source_peers().extend(source_peer.map(|peer| (info.id.clone(), peer)));
         self.spawn_pull(hub, info.clone(), plan);
         Ok(info)
     }
 
     fn spawn_pull(&self, hub: HubClient, info: PullInfo, plan: Option<PullPlan>) {
-        let (id, ended) = (info.id.clone(), self.work.ended.clone());
-        let work = Arc::clone(&self.work).run_pull(self.clone(), hub, info, plan);
+        let (id, shutdown) = (info.id.clone(), self.tasks.shutdown.clone());
+        let task = Arc::clone(&self.tasks).run_pull(self.clone(), hub, info, plan);
         // Lock before spawning: the task removes its own handle and could finish before it is inserted.
-        let mut tasks = self.work.lock_abort_handles();
-        tasks.insert(id, tokio::spawn(ended.run_until_cancelled_owned(work)).abort_handle());
+        let mut abort_handles = self.tasks.lock_abort_handles();
+        abort_handles
+            .insert(id, tokio::spawn(shutdown.run_until_cancelled_owned(task)).abort_handle());
     }
 
     fn cancel_model_pull(&self, id: &str) -> Result<PullInfo, ModelStoreOperationError> {
         let now = clock::now_unsigned_ms();
-        let ended = self.work.pulls().finish_pull(id, PullState::Cancelled, None, now);
-        if let Some(info) = ended {
-            self.work.publish_pull_ended(&info);
+        let finished = self.tasks.pulls().finish_pull(id, PullState::Cancelled, None, now);
+        if let Some(info) = finished {
+            self.tasks.publish_pull_ended(&info);
         }
-        let task = self.work.lock_abort_handles().remove(id);
+        let task = self.tasks.lock_abort_handles().remove(id);
         if let Some(task) = task {
             task.abort();
         }
@@ -168,15 +170,15 @@ impl ModelsActor {
 
     fn find_pull(&self, id: &str) -> Result<PullInfo, ModelStoreOperationError> {
         let id: String = id.chars().take(64).collect();
-        let found = self.work.pulls().find(&id);
-        found.ok_or_else(|| ModelStoreOperationError::Unknown(format!("pull not found: {id:?}")))
+        let found = self.tasks.pulls().find(&id);
+        found.ok_or_else(|| ModelStoreOperationError::NotFound(format!("pull not found: {id:?}")))
     }
 
     fn list(&self) -> Result<ModelStoreListing, ModelStoreOperationError> {
         Ok(ModelStoreListing {
             models: self.store.list(&self.catalogue).map_err(to_model_operation_error)?,
             free_bytes: self.store.free_bytes(),
-            pulls: self.work.pulls().all(),
+            pulls: self.tasks.pulls().all(),
         })
     }
 
@@ -185,11 +187,11 @@ impl ModelsActor {
         name: Option<&ModelName>,
         stop: &StopFlag,
     ) -> Result<Vec<ModelIntegrityReport>, ModelStoreOperationError> {
-        let verified = self.store.verify(name, stop, &|_| {}).map_err(to_model_operation_error)?;
-        for found in &verified {
-            self.work.events.publish(Event::Model(ModelEvent::Verified(found.clone())));
+        let reports = self.store.verify(name, stop, &|_| {}).map_err(to_model_operation_error)?;
+        for report in &reports {
+            self.tasks.events.publish(Event::Model(ModelEvent::Verified(report.clone())));
         }
-        Ok(verified)
+        Ok(reports)
     }
 
     fn remove(
@@ -202,7 +204,7 @@ impl ModelsActor {
             .remove(name, &self.catalogue, is_forced)
             .map_err(to_model_operation_error)?;
         info!(model = %name, bytes_freed = removed.bytes_freed, "model removed");
-        self.work.events.publish(Event::Model(ModelEvent::Removed { name: name.clone() }));
+        self.tasks.events.publish(Event::Model(ModelEvent::Removed { name: name.clone() }));
         Ok(removed)
     }
 }
@@ -211,10 +213,10 @@ impl PullTasks {
     fn new(events: EventBus, meter: ModelPullMeter) -> Self {
         Self {
             pulls: Arc::default(),
-            sources: Arc::default(),
-            tasks: Mutex::default(),
+            source_peers: Arc::default(),
+            abort_handles: Mutex::default(),
             slots: Semaphore::new(RUNNING_MAX),
-            ended: CancellationToken::new(),
+            shutdown: CancellationToken::new(),
             events,
             meter,
         }
@@ -227,11 +229,11 @@ impl PullTasks {
     }
 
     fn lock_abort_handles(&self) -> MutexGuard<'_, BTreeMap<String, AbortHandle>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.abort_handles.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock_source_peers(&self) -> MutexGuard<'_, SourcePeerByPullId> {
-        self.sources.lock().unwrap_or_else(PoisonError::into_inner)
+        self.source_peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn publish_pull_event(&self, info: &PullInfo) {
@@ -245,8 +247,8 @@ impl PullTasks {
     }
 
     fn finish_pull(&self, id: &str, state: PullState, reason: Option<String>) {
-        let ended = self.pulls().finish_pull(id, state, reason, clock::now_unsigned_ms());
-        if let Some(info) = ended {
+        let finished = self.pulls().finish_pull(id, state, reason, clock::now_unsigned_ms());
+        if let Some(info) = finished {
             self.publish_pull_ended(&info);
         }
         self.lock_abort_handles().remove(id);
@@ -261,29 +263,30 @@ impl PullTasks {
     ) {
         let PullInfo { id, name, total, .. } = info;
         // Ends the pull however the task exits.
-        let ending = FailPullOnDrop { work: Arc::clone(&self), id: id.clone() };
-        let Ok(_place) = self.slots.acquire().await else { return };
-        let (work, told_id) = (Arc::clone(&self), id.clone());
+        let fail_guard = FailPullOnDrop { tasks: Arc::clone(&self), id: id.clone() };
+        let Ok(_permit) = self.slots.acquire().await else { return };
+        let (tasks, pull_id) = (Arc::clone(&self), id.clone());
         let report = move |progress: PullProgress| {
-            let news = work.pulls().record_progress(&told_id, progress, clock::now_unsigned_ms());
-            if let Some(info) = news {
-                work.publish_pull_event(&info);
+            let update =
+                tasks.pulls().record_progress(&pull_id, progress, clock::now_unsigned_ms());
+            if let Some(info) = update {
+                tasks.publish_pull_event(&info);
             }
         };
         // Report that the pull has left the queue, even while existing files are being checked.
         report(PullProgress::new(PullStage::Checking, 0, total));
-        let pulled = async {
-            let from = self.lock_source_peers().get(&id).cloned();
-            let plan = match (plan, from) {
+        let download = async {
+            let peer = self.lock_source_peers().get(&id).cloned();
+            let plan = match (plan, peer) {
                 (Some(plan), _) => plan,
-                (None, Some(from)) => PullPlan::from_peer(&hub, &name, &from).await?,
+                (None, Some(peer)) => PullPlan::from_peer(&hub, &name, &peer).await?,
                 (None, None) => {
                     PullPlan::resolve(&actor.store, &hub, &actor.catalogue, &name).await?
                 }
             };
             pull(&actor.store, &hub, &plan, clock::now_unsigned_ms(), Arc::new(report)).await
         };
-        match pulled.await {
+        match download.await {
             Ok(installed) => {
                 info!(model = installed.name, sha256 = installed.sha256, "model installed");
                 self.finish_pull(&id, PullState::Done, None);
@@ -293,23 +296,23 @@ impl PullTasks {
                 self.finish_pull(&id, PullState::Failed, Some(error.to_string()));
             }
         }
-        drop(ending);
+        drop(fail_guard);
     }
 }
 
 /// Guard that marks a model download as failed if its task panics or is cancelled, unless the actor itself is stopping.
 struct FailPullOnDrop {
-    work: Arc<PullTasks>,
+    tasks: Arc<PullTasks>,
     id: String,
 }
 
 impl Drop for FailPullOnDrop {
     fn drop(&mut self) {
-        if self.work.ended.is_cancelled() {
+        if self.tasks.shutdown.is_cancelled() {
             return;
         }
         let reason = "the pull task ended without a result; see the log for details".to_owned();
-        self.work.finish_pull(&self.id, PullState::Failed, Some(reason));
+        self.tasks.finish_pull(&self.id, PullState::Failed, Some(reason));
     }
 }
 
@@ -318,11 +321,11 @@ fn to_model_operation_error(error: ModelStoreError) -> ModelStoreOperationError 
     let text = error.to_string();
     match error {
         ModelStoreError::NotFound { .. } | ModelStoreError::Peer(_) => {
-            ModelStoreOperationError::Unknown(text)
+            ModelStoreOperationError::NotFound(text)
         }
         ModelStoreError::InUse(_)
         | ModelStoreError::DownloadInProgress(_)
-        | ModelStoreError::Index(ModelIndexError::Taken { .. } | ModelIndexError::Full) => {
+        | ModelStoreError::Index(ModelIndexError::NameTaken { .. } | ModelIndexError::Full) => {
             ModelStoreOperationError::Conflict(text)
         }
         ModelStoreError::DiskFull(_) => ModelStoreOperationError::DiskFull(text),
@@ -339,13 +342,13 @@ async fn run_blocking_and_reply<T: Send + 'static>(
 ) {
     let stop = StopFlag::default();
     let _guard = stop.drop_guard();
-    let working = async move {
-        let working = run_blocking(move || work(&stop));
-        let in_time = tokio::time::timeout_at(deadline.instant(), working).await;
-        in_time.unwrap_or(Err(ModelStoreOperationError::Cancelled))
+    let task = async move {
+        let task = run_blocking(move || work(&stop));
+        let result = tokio::time::timeout_at(deadline.instant(), task).await;
+        result.unwrap_or(Err(ModelStoreOperationError::Cancelled))
     };
-    if let Some(done) = run_unless_cancelled(&mut reply, working).await {
-        reply.send(done);
+    if let Some(result) = run_unless_cancelled(&mut reply, task).await {
+        reply.send(result);
     }
 }
 
@@ -355,17 +358,17 @@ impl Actor for ModelsActor {
     const STARTS_INLINE: bool = true;
 
     async fn start(&self) -> Result<ModelsActorState, ActorError> {
-        let PullTasks { pulls, sources, events, meter, .. } = &*self.work;
-        let work = PullTasks {
+        let PullTasks { pulls, source_peers, events, meter, .. } = &*self.tasks;
+        let tasks = PullTasks {
             pulls: Arc::clone(pulls),
-            sources: Arc::clone(sources),
+            source_peers: Arc::clone(source_peers),
             ..PullTasks::new(events.clone(), meter.clone())
         };
-        let this = Self { work: Arc::new(work), ..self.clone() };
-        let all = this.work.pulls().all();
+        let this = Self { tasks: Arc::new(tasks), ..self.clone() };
+        let all_pulls = this.tasks.pulls().all();
         if let Ok(hub) = &this.hub {
-            let open = all.into_iter().filter(|it| it.state.is_unfinished());
-            open.for_each(|info| this.spawn_pull(hub.clone(), info, None));
+            let unfinished = all_pulls.into_iter().filter(|it| it.state.is_unfinished());
+            unfinished.for_each(|info| this.spawn_pull(hub.clone(), info, None));
         }
         Ok(ModelsActorState(this))
     }
@@ -381,8 +384,8 @@ impl Actor for ModelsActor {
             ModelsMsg::List { reply } => {
                 context.spawn(run_blocking_and_reply(reply, deadline, move |_| this.list()))
             }
-            ModelsMsg::Pull { name, from, reply } => {
-                context.spawn_reply(reply, async move { this.start_pull(name, from).await })
+            ModelsMsg::Pull { name, from: peer, reply } => {
+                context.spawn_reply(reply, async move { this.start_pull(name, peer).await })
             }
             ModelsMsg::Find { id, reply } => reply.send(this.find_pull(&id)),
             ModelsMsg::Cancel { id, reply } => reply.send(this.cancel_model_pull(&id)),
@@ -407,8 +410,8 @@ impl Actor for ModelsActor {
         is_supervisor_requested: bool,
     ) {
         if is_supervisor_requested {
-            let open: Vec<String> = this.work.lock_abort_handles().keys().cloned().collect();
-            for id in open {
+            let unfinished: Vec<String> = this.tasks.lock_abort_handles().keys().cloned().collect();
+            for id in unfinished {
                 let _ = this.cancel_model_pull(&id);
             }
         }

@@ -83,16 +83,20 @@ impl Actor for PatternMemoryActor {
     ) -> Result<(), ActorError> {
         let service = Arc::clone(&self.service);
         match message {
-            PatternMemoryMsg::Learn { lessons, reply } if lessons.len() > BATCH_MAX => {
+            PatternMemoryMsg::Learn { new_patterns: drafts, reply } if drafts.len() > BATCH_MAX => {
                 let error = format!("a batch may have at most {BATCH_MAX} patterns");
                 reply.send(Err(unavailable_error(error)));
             }
-            PatternMemoryMsg::Learn { lessons, reply } => context.spawn_uncancellable(async move {
-                match service.compute_missing_embeddings(lessons).await {
-                    Ok(lessons) => service.submit(PatternWriteJob::Learn { lessons, reply }).await,
-                    Err(error) => reply.send(Err(error)),
-                }
-            }),
+            PatternMemoryMsg::Learn { new_patterns: drafts, reply } => {
+                context.spawn_uncancellable(async move {
+                    match service.compute_missing_embeddings(drafts).await {
+                        Ok(drafts) => {
+                            service.submit(PatternWriteJob::Learn { drafts, reply }).await
+                        }
+                        Err(error) => reply.send(Err(error)),
+                    }
+                })
+            }
             PatternMemoryMsg::Recall { query, reply } => {
                 context.spawn_reply(reply, async move { service.recall(*query).await })
             }
@@ -106,11 +110,11 @@ impl Actor for PatternMemoryActor {
                 context.spawn_reply(reply, async move { service.stats().await })
             }
             PatternMemoryMsg::Count { reply } => reply.send(service.pattern_count()),
-            PatternMemoryMsg::Feedback { id, opinion, reply } => {
+            PatternMemoryMsg::Feedback { id, feedback, reply } => {
                 context.spawn_uncancellable(submit_pattern_change(
                     service,
                     id,
-                    PatternChange::Feedback(Box::new(opinion)),
+                    PatternChange::Feedback(Box::new(feedback)),
                     reply,
                 ));
             }
@@ -131,9 +135,9 @@ impl Actor for PatternMemoryActor {
                 ));
             }
             PatternMemoryMsg::Elevate { id, reply } => {
-                let (memory, deadline) = (self.clone(), context.deadline());
+                let (actor, deadline) = (self.clone(), context.deadline());
                 context.spawn_uncancellable(async move {
-                    reply.send(memory.propose_for_validator_approval(id, deadline).await)
+                    reply.send(actor.propose_for_validator_approval(id, deadline).await)
                 });
             }
             PatternMemoryMsg::AddDocument { document, text, progress, reply } => context
@@ -180,13 +184,13 @@ impl PatternMemoryActor {
         id: PatternId,
         deadline: Deadline,
     ) -> Result<PatternEndorsementOutcome, PatternMemoryError> {
-        let found = self.service.find(id).await?.ok_or(PatternError::Unknown(id))?;
-        if let Some(elevation) = found.pattern.elevation {
+        let stored = self.service.find(id).await?.ok_or(PatternError::NotFound(id))?;
+        if let Some(elevation) = stored.pattern.elevation {
             let record = self.find_proposal(elevation.proposal, deadline).await?.map(Box::new);
-            return Ok(PatternEndorsementOutcome { pattern: found.pattern, record });
+            return Ok(PatternEndorsementOutcome { pattern: stored.pattern, record });
         }
-        found.pattern.check_eligible_for_proposal((self.now_ms)())?;
-        let proposal = self.build_proposal(found, deadline).await?;
+        stored.pattern.check_eligible_for_proposal((self.now_ms)())?;
+        let proposal = self.build_proposal(stored, deadline).await?;
         self.apply_change(id, PatternChange::Propose(proposal.id())).await?;
         let boxed = Box::new(proposal);
         let record = self.consensus.propose(deadline, boxed).await.map_err(unavailable_error)??;
@@ -200,12 +204,12 @@ impl PatternMemoryActor {
         PatternWithContent { pattern, content }: PatternWithContent,
         deadline: Deadline,
     ) -> Result<PatternProposal, PatternMemoryError> {
-        let active = self.identity.active(deadline).await;
-        let unit = self.service.embedding(pattern.id).await?;
+        let identity = self.identity.active(deadline).await;
+        let embedding = self.service.embedding(pattern.id).await?;
         Ok(PatternProposal::new(ProposalDraft {
             pattern_id: pattern.id.to_string(),
-            pattern_embedding: unit.into_iter().map(f32_to_f64_via_decimal).collect(),
-            source_node: active.map_err(unavailable_error)?.node_id.to_hex(),
+            pattern_embedding: embedding.into_iter().map(f32_to_f64_via_decimal).collect(),
+            source_node: identity.map_err(unavailable_error)?.node_id.to_hex(),
             confidence: pattern.confidence_at((self.now_ms)()).value(),
             content: Some(content),
         })?)
@@ -221,7 +225,7 @@ impl PatternMemoryActor {
         let elevation = match &record.outcome {
             ProposalOutcome::Rejected { .. } | ProposalOutcome::Expired => None,
             _ if record.proposal.pattern_id() != id.to_string() => None,
-            ProposalOutcome::Committed(_) | ProposalOutcome::Agreed(_) => {
+            ProposalOutcome::CommittedSolo(_) | ProposalOutcome::CommittedFederated(_) => {
                 record.verify().map_err(unavailable_error)?;
                 record.commit_height().map(|height| PatternConsensusAcceptance {
                     proposal: record.id(),
@@ -239,9 +243,9 @@ impl PatternMemoryActor {
         id: PatternId,
         change: PatternChange,
     ) -> Result<Arc<Pattern>, PatternMemoryError> {
-        let (reply, changed) = Reply::channel();
+        let (reply, result) = Reply::channel();
         self.service.submit(PatternWriteJob::Change { id, change, reply }).await;
-        Ok(changed.await.map_err(unavailable_error)??.pattern)
+        Ok(result.await.map_err(unavailable_error)??.pattern)
     }
 
     async fn find_proposal(
@@ -257,29 +261,26 @@ impl PatternMemoryActor {
     async fn maintenance_loop(self) {
         let mut ticks = interval(MAINTENANCE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut unheard = HashMap::new();
+        let mut missing_since = HashMap::new();
         loop {
             ticks.tick().await;
             self.service.flush_search_hit_counts().await;
             self.service.delete_documents_of_revoked_keys().await;
-            self.poll_proposals(&mut unheard).await;
+            self.poll_proposals(&mut missing_since).await;
         }
     }
 
-    /// Asks the consensus actor for the outcome of each pending pattern proposal. `first_found_missing_at` maps each
-    /// proposal that it has no record of to the time when that was first noticed.
-    async fn poll_proposals(&self, first_found_missing_at: &mut HashMap<ProposalId, Instant>) {
-        let proposed = self.service.pending_proposals().await;
-        first_found_missing_at
-            .retain(|known, _| proposed.iter().any(|(_, proposal)| proposal == known));
-        for (id, proposal) in proposed {
-            let on_event = match self.find_proposal(proposal, Deadline::after(LOOKUP_TIMEOUT)).await
-            {
+    /// Asks the consensus actor for the outcome of each pending pattern proposal. `missing_since` maps each proposal
+    /// that the consensus actor has no record of to the time when that was first noticed.
+    async fn poll_proposals(&self, missing_since: &mut HashMap<ProposalId, Instant>) {
+        let pending = self.service.pending_proposals().await;
+        missing_since.retain(|missing, _| pending.iter().any(|(_, proposal)| proposal == missing));
+        for (id, proposal) in pending {
+            let result = match self.find_proposal(proposal, Deadline::after(LOOKUP_TIMEOUT)).await {
                 Ok(Some(record)) => self.record_proposal_outcome(id, &record).await.map(drop),
                 // It may still be in flight; after a while it is considered lost.
                 Ok(None) => {
-                    let since =
-                        *first_found_missing_at.entry(proposal).or_insert_with(Instant::now);
+                    let since = *missing_since.entry(proposal).or_insert_with(Instant::now);
                     if since.elapsed() < PROPOSAL_LOST_AFTER {
                         continue;
                     }
@@ -289,7 +290,7 @@ impl PatternMemoryActor {
                 }
                 Err(error) => Err(error),
             };
-            if let Err(error) = on_event {
+            if let Err(error) = result {
                 debug!(actor = NAME, pattern = %id, %error, "failed to fetch decision; will retry");
             }
         }
@@ -307,12 +308,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_number_of_a_proposal_has_no_more_digits_than_it_needs() {
+    fn f32_to_f64_keeps_shortest_decimal_form() {
         assert_eq!(f32_to_f64_via_decimal(0.1).to_string(), "0.1");
         for number in [0.0, -1.0, 0.577_350_26, 1e-20, f32::MIN_POSITIVE] {
             #[expect(clippy::cast_possible_truncation, reason = "that is what is tested")]
-            let back = f32_to_f64_via_decimal(number) as f32;
-            assert_eq!(back, number);
+            let round_tripped = f32_to_f64_via_decimal(number) as f32;
+            assert_eq!(round_tripped, number);
         }
     }
 }

@@ -26,7 +26,7 @@ pub struct PreferencesActor {
     /// Database that holds the preferences; kept across actor restarts.
     pub store: Arc<Store>,
     /// Limits on the number of users with stored preferences, and on each user's free-text notes.
-    pub bounds: PreferenceLimits,
+    pub limits: PreferenceLimits,
     /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
     pub now_ms: fn() -> i64,
     /// Metrics of observed and rendered preferences.
@@ -40,10 +40,12 @@ impl PreferencesActor {
         store: &Arc<Store>,
         metrics: &Metrics,
     ) -> Self {
-        let bounds =
-            PreferenceLimits { subjects_max: config.subjects_max, notes_max: config.custom_max };
+        let limits = PreferenceLimits {
+            subjects_max: config.subjects_max,
+            custom_preferences_max: config.custom_max,
+        };
         let (store, meter) = (Arc::clone(store), metrics.preference_meter());
-        Self { store, bounds, now_ms: clock::now_ms, meter }
+        Self { store, limits, now_ms: clock::now_ms, meter }
     }
 }
 
@@ -65,35 +67,35 @@ impl Actor for PreferencesActor {
         context: ActorMessageContext,
         (): &mut (),
     ) -> Result<(), ActorError> {
-        let preferences = self.clone();
+        let actor = self.clone();
         match message {
             PreferencesMsg::Observe { subject, choice, reply } => {
                 context.spawn_uncancellable(async move {
                     // Continues if the caller disconnects, so that a started observation is always recorded.
-                    reply.send(preferences.record_observed_preference(subject, choice).await);
+                    reply.send(actor.record_observed_preference(subject, choice).await);
                 })
             }
             PreferencesMsg::Set { subject, choice, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(preferences.set_active_preference(subject, choice).await);
+                    reply.send(actor.set_active_preference(subject, choice).await);
                 })
             }
             PreferencesMsg::Forget { subject, selection, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(preferences.delete_preferences(subject, selection).await);
+                    reply.send(actor.delete_preferences(subject, selection).await);
                 })
             }
             PreferencesMsg::Find { subject, reply } => context.spawn(async move {
-                reply.send(preferences.load_profile(subject).await);
+                reply.send(actor.load_profile(subject).await);
             }),
             PreferencesMsg::List { mut page, reply } => context.spawn(async move {
                 page.limit = page.limit.min(PAGE_MAX);
-                let listed =
-                    preferences.store.run_blocking(move |store| store.preference_subjects(&page));
-                reply.send(listed.await.map_err(map_store_error));
+                let subjects =
+                    actor.store.run_blocking(move |store| store.preference_subjects(&page));
+                reply.send(subjects.await.map_err(map_store_error));
             }),
             PreferencesMsg::Render { subject, reply } => context.spawn(async move {
-                reply.send(preferences.render_for_system_prompt(subject).await);
+                reply.send(actor.render_for_system_prompt(subject).await);
             }),
         }
         Ok(())
@@ -104,32 +106,33 @@ impl PreferencesActor {
     async fn record_observed_preference(
         &self,
         subject: PreferenceSubjectId,
-        choice: ValidatedPreference,
+        preference: ValidatedPreference,
     ) -> Result<PreferenceObservationResult, PreferencesError> {
         let at_ms = (self.now_ms)();
-        let taken = self.store.observe_preference(subject, choice, at_ms, self.bounds).await;
-        let observed = match taken.map_err(map_store_error)? {
-            Ok(observed) => observed,
-            Err(full) => {
+        let result = self.store.observe_preference(subject, preference, at_ms, self.limits).await;
+        let observation = match result.map_err(map_store_error)? {
+            Ok(observation) => observation,
+            Err(limit_error) => {
                 self.meter.record_observation("full");
-                return Err(full.into());
+                return Err(limit_error.into());
             }
         };
-        self.meter.record_observation(observed.effect.as_str());
-        // A subject is created by its first value.
-        if observed.effect == PreferenceProfileChange::New {
+        self.meter.record_observation(observation.effect.as_str());
+        // A new value may be the user's first, which changes the user count.
+        if observation.effect == PreferenceProfileChange::New {
             self.update_user_count_gauge().await;
         }
-        Ok(observed)
+        Ok(observation)
     }
 
     async fn set_active_preference(
         &self,
         subject: PreferenceSubjectId,
-        choice: ValidatedPreference,
+        preference: ValidatedPreference,
     ) -> Result<(), PreferencesError> {
-        let set = self.store.set_preference(subject, choice, (self.now_ms)(), self.bounds).await;
-        set.map_err(map_store_error)??;
+        let result =
+            self.store.set_preference(subject, preference, (self.now_ms)(), self.limits).await;
+        result.map_err(map_store_error)??;
         self.update_user_count_gauge().await;
         Ok(())
     }
@@ -161,7 +164,7 @@ impl PreferencesActor {
         subject: PreferenceSubjectId,
     ) -> Result<RenderedPreferences, PreferencesError> {
         let rendered = render_preferences_prompt(&self.load_profile(subject).await?);
-        self.meter.record_preferences_in_prompt(rendered.included.len(), rendered.left_out);
+        self.meter.record_preferences_in_prompt(rendered.included.len(), rendered.omitted);
         Ok(rendered)
     }
 

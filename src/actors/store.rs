@@ -49,9 +49,9 @@ impl ConversationSearchQueue {
         account: String,
     ) -> impl Future<Output = [OwnedMutexGuard<()>; 2]> + Send + use<> {
         self.by_account.retain(|_, lock| Arc::strong_count(lock) > 1);
-        let own = Arc::clone(self.by_account.entry(account).or_default());
+        let account_lock = Arc::clone(self.by_account.entry(account).or_default());
         let running = Arc::clone(&self.running);
-        async move { [own.lock_owned().await, running.lock_owned().await] }
+        async move { [account_lock.lock_owned().await, running.lock_owned().await] }
     }
 }
 
@@ -76,20 +76,20 @@ impl Actor for StoreActor {
     ) -> Result<(), ActorError> {
         let store = Arc::clone(&self.store);
         match message {
-            // With `spawn_reply`, a slow read is no reason to restart this critical actor.
+            // `spawn_reply` keeps a slow read from triggering a restart of this critical actor.
             StoreMsg::ListConversations { owners, search, reply } => {
                 let account = owners.first().cloned().unwrap_or_default();
-                let turn = (!search.trim().is_empty())
+                let acquire_locks = (!search.trim().is_empty())
                     .then(|| state.searches.acquire_search_locks(account));
                 let deadline = context.deadline();
                 context.spawn_reply(reply, async move {
-                    let turn = OptionFuture::from(turn).await;
-                    // The thread outlives this future, which is dropped when the caller leaves.
-                    let abandoned = CancellationToken::new();
-                    let _cancel_on_drop = abandoned.clone().drop_guard();
+                    let guards = OptionFuture::from(acquire_locks).await;
+                    // The blocking thread outlives this future, which is dropped when the caller disconnects.
+                    let cancellation = CancellationToken::new();
+                    let _cancel_on_drop = cancellation.clone().drop_guard();
                     let list = move |store: &Store| {
-                        let _turn = turn;
-                        let is_cancelled = || abandoned.is_cancelled() || deadline.is_expired();
+                        let _guards = guards;
+                        let is_cancelled = || cancellation.is_cancelled() || deadline.is_expired();
                         Ok(store.list_conversations(&owners, &search, is_cancelled))
                     };
                     store.run_blocking(list).await?

@@ -29,7 +29,7 @@ pub enum ConstitutionFileError {
 pub fn read(path: &Path) -> Result<Constitution, ConstitutionFileError> {
     let fail = |source| ConstitutionFileError::Read { path: path.to_owned(), source };
     let mut text = String::new();
-    // One byte more, so that the parser sees that it is too long.
+    // Read one byte past the limit, so that the parser can detect an oversized file.
     let limit = DOCUMENT_BYTES_MAX as u64 + 1;
     File::open(path).map_err(fail)?.take(limit).read_to_string(&mut text).map_err(fail)?;
     Ok(Constitution::parse(&path.display().to_string(), &text)?)
@@ -42,17 +42,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_read_whole_or_refused_with_its_name() {
+    fn reads_valid_file_and_reports_invalid_ones() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("site.toml");
-        let said = || read(&path).unwrap_err().to_string();
-        assert!(said().contains("site.toml"), "{}", said());
+        let read_error = || read(&path).unwrap_err().to_string();
+        assert!(read_error().contains("site.toml"), "{}", read_error());
         std::fs::write(&path, DEFAULT_TOML).unwrap();
         assert_eq!(read(&path).unwrap(), Constitution::default());
         std::fs::write(&path, [DEFAULT_TOML.as_bytes(), b"\xff"].concat()).unwrap();
-        assert!(said().contains("UTF-8"), "{}", said());
+        assert!(read_error().contains("UTF-8"), "{}", read_error());
         std::fs::write(&path, vec![b'#'; 1 << 20]).unwrap();
-        assert!(said().contains("at most"), "{}", said());
-        assert!(read(dir.path()).is_err(), "a folder is no file");
+        assert!(read_error().contains("at most"), "{}", read_error());
+        assert!(read(dir.path()).is_err(), "reading a directory must fail");
     }
 }

@@ -57,8 +57,8 @@ impl McpServer {
     /// When the server fails to start or is unreachable.
     pub async fn tools(&self) -> Result<Arc<Vec<Tool>>> {
         if self.tools.load().is_none() {
-            let mut kept = self.session.lock().await;
-            *kept = Some(self.reuse_or_connect(kept.take()).await?);
+            let mut cached_session = self.session.lock().await;
+            *cached_session = Some(self.reuse_or_connect(cached_session.take()).await?);
         }
         Ok(self.tools.load_full().unwrap_or_default())
     }
@@ -69,13 +69,13 @@ impl McpServer {
     /// # Errors
     /// When the server or the tool fails.
     pub async fn call(&self, tool: &str, arguments: &Value) -> Result<String> {
-        let mut kept = self.session.lock().await;
-        let session = self.reuse_or_connect(kept.take()).await?;
+        let mut cached_session = self.session.lock().await;
+        let session = self.reuse_or_connect(cached_session.take()).await?;
         let mut call = CallToolRequestParams::new(tool.to_owned());
         call.arguments = arguments.as_object().cloned();
         let result = Box::pin(session.client.call_tool(call)).await;
         if matches!(result, Ok(_) | Err(ServiceError::McpError(_))) {
-            *kept = Some(session);
+            *cached_session = Some(session);
         }
         let result = serde_json::to_value(result.map_err(to_io_error)?)?;
         match tool_result_text(&result) {
@@ -103,19 +103,19 @@ impl McpServer {
                 self.connect_and_list_tools(ClientLifecycleMode::Discover { preferred_versions })
                     .await
             }
-            connected => connected,
+            result => result,
         }
     }
 
     async fn connect_and_list_tools(&self, lifecycle: ClientLifecycleMode) -> Result<McpSession> {
         let start = async {
             let session = McpSession::connect(&self.config, lifecycle).await?;
-            let listed = session
+            let listing = session
                 .client
                 .list_all_tools_with_max_pages(PAGES_MAX)
                 .await
                 .map_err(to_io_error)?;
-            let tools = listed.items.into_iter().map(|tool| Tool {
+            let tools = listing.items.into_iter().map(|tool| Tool {
                 name: tool.name.into_owned(),
                 description: tool.description.map(String::from),
                 parameters: Value::Object(Arc::unwrap_or_clone(tool.input_schema)),
@@ -174,11 +174,11 @@ fn spawn_server_process(command: &[String]) -> Result<Child> {
     let (program, arguments) =
         command.split_first().ok_or_else(|| Error::other("empty command"))?;
     // The node's environment may hold its secrets.
-    let kept = ["PATH", "HOME", "LANG"].map(|name| Some((name, std::env::var_os(name)?)));
+    let inherited_env = ["PATH", "HOME", "LANG"].map(|name| Some((name, std::env::var_os(name)?)));
     Command::new(program)
         .args(arguments)
         .env_clear()
-        .envs(kept.into_iter().flatten())
+        .envs(inherited_env.into_iter().flatten())
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::null())
@@ -195,7 +195,7 @@ fn http_transport(
         let key = private_file::read(path, API_KEY_BYTES_MAX + 2).map_err(Error::other)?;
         config = config.auth_header(String::from_utf8_lossy(&key).trim());
     }
-    // As for model servers: only the configured address gets the arguments and the key.
+    // No redirects or proxies: only the configured address may receive the tool arguments and the API key.
     let client = reqwest_mcp::Client::builder()
         .use_preconfigured_tls(build_tls_config(&ConnectOptions::default()).map_err(Error::other)?)
         .redirect(reqwest_mcp::redirect::Policy::none())
@@ -216,7 +216,7 @@ fn to_io_error(error: ServiceError) -> Error {
 /// content, and the structured content if there is no text.
 fn tool_result_text(result: &Value) -> String {
     let parts = || result["content"].as_array().into_iter().flatten();
-    let text = |part: &Value| {
+    let part_to_text = |part: &Value| {
         let inner = part.get("resource").unwrap_or(part);
         let field = |key: &str| inner[key].as_str();
         match (field("text"), field("uri")) {
@@ -235,8 +235,8 @@ fn tool_result_text(result: &Value) -> String {
             ),
         }
     };
-    // The specification asks servers to repeat it as text, and many do.
+    // Use structured content only if there is no text, because the specification asks servers to duplicate it as text.
     let structured =
         result.get("structuredContent").filter(|_| parts().all(|part| part["type"] != "text"));
-    parts().map(text).chain(structured.map(Value::to_string)).collect::<Vec<_>>().join("\n")
+    parts().map(part_to_text).chain(structured.map(Value::to_string)).collect::<Vec<_>>().join("\n")
 }

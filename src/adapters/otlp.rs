@@ -78,13 +78,14 @@ where
         .with_timeout(EXPORT_TIMEOUT)
         .build()
         .map_err(|error| fail(error.to_string()))?;
-    let batches = BatchConfigBuilder::default()
+    let batch_config = BatchConfigBuilder::default()
         .with_max_queue_size(QUEUE_CAPACITY)
         .with_max_export_batch_size(BATCH_MAX)
         .with_scheduled_delay(BATCH_DELAY)
         .build();
-    let watched = LoggingExporter { exporter, has_failed: AtomicBool::new(false) };
-    let processor = BatchSpanProcessor::builder(watched).with_batch_config(batches).build();
+    let logging_exporter = LoggingExporter { exporter, has_failed: AtomicBool::new(false) };
+    let processor =
+        BatchSpanProcessor::builder(logging_exporter).with_batch_config(batch_config).build();
     let attributes = [
         opentelemetry::KeyValue::new("service.name", service_name.to_owned()),
         opentelemetry::KeyValue::new("service.version", env!("CARGO_PKG_VERSION")),
@@ -108,7 +109,7 @@ where
 /// Flushes queued spans and shuts the exporter down. Blocks for at most `timeout`.
 pub fn shutdown_exporter(timeout: Duration) {
     if let Some(Err(error)) =
-        TRACER_PROVIDER.get().map(|traces| traces.shutdown_with_timeout(timeout))
+        TRACER_PROVIDER.get().map(|provider| provider.shutdown_with_timeout(timeout))
     {
         warn!(%error, "failed to flush the remaining spans");
     }
@@ -166,16 +167,16 @@ impl OtlpHttpClient {
     }
 
     async fn send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
-        let mut answer = self.client.execute(request.try_into()?).await?;
+        let mut collector_response = self.client.execute(request.try_into()?).await?;
         let mut body = Vec::new();
         while body.len() < RESPONSE_BYTES_MAX
-            && let Some(part) = answer.chunk().await?
+            && let Some(chunk) = collector_response.chunk().await?
         {
-            body.extend_from_slice(&part[..part.len().min(RESPONSE_BYTES_MAX - body.len())]);
+            body.extend_from_slice(&chunk[..chunk.len().min(RESPONSE_BYTES_MAX - body.len())]);
         }
         let mut response = Response::new(Bytes::from(body));
-        *response.status_mut() = answer.status();
-        *response.headers_mut() = answer.headers().clone();
+        *response.status_mut() = collector_response.status();
+        *response.headers_mut() = collector_response.headers().clone();
         Ok(response)
     }
 }

@@ -20,7 +20,7 @@ pub const TRUNCATION_NOTE: &str = "[The rest of this PDF was left out.]";
 
 /// Maximum cached PDF extraction results. A coding agent resends each PDF with every request, and the backend's prompt
 /// cache hits only if the extracted text stays the same.
-const CACHED_MAX: usize = 128;
+const CACHE_ENTRIES_MAX: usize = 128;
 
 /// Maximum concurrent PDF text extraction processes. Each client gets at most one.
 const PROCESSES_MAX: usize = 2;
@@ -63,35 +63,35 @@ impl PdfReader {
         if let Some(text) = self.cached_extraction(key) {
             return text;
         }
-        let read = async {
-            let turn = self.client_semaphore(client);
-            let _permits = (turn.acquire().await, self.permits.acquire().await);
+        let extract = async {
+            let semaphore = self.client_semaphore(client);
+            let _permits = (semaphore.acquire().await, self.permits.acquire().await);
             // Another request may have extracted the same file in the meantime.
             if let Some(text) = self.cached_extraction(key) {
                 return text;
             }
-            // Not cached, since the next try may succeed.
+            // An I/O error is not cached, since the next attempt may succeed.
             let text =
                 extract_in_child_process(pdf).await.map_err(|_| "the PDF reader did not start")?;
             let mut cache = self.cache();
-            if cache.len() >= CACHED_MAX {
+            if cache.len() >= CACHE_ENTRIES_MAX {
                 cache.pop_front();
             }
             cache.push_back((key, text.clone()));
             text
         };
-        timeout_at(deadline, read).await.unwrap_or(Err("PDF text extraction timed out"))
+        timeout_at(deadline, extract).await.unwrap_or(Err("PDF text extraction timed out"))
     }
 
     fn client_semaphore(&self, client: ClientIdentity) -> Arc<Semaphore> {
-        let mut turns = self.client_permits.lock().unwrap_or_else(PoisonError::into_inner);
-        turns.retain(|_, turn| turn.strong_count() > 0);
-        let turn = turns
+        let mut semaphores = self.client_permits.lock().unwrap_or_else(PoisonError::into_inner);
+        semaphores.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let semaphore = semaphores
             .get(&client)
             .and_then(Weak::upgrade)
             .unwrap_or_else(|| Arc::new(Semaphore::new(1)));
-        turns.insert(client, Arc::downgrade(&turn));
-        turn
+        semaphores.insert(client, Arc::downgrade(&semaphore));
+        semaphore
     }
 
     fn cached_extraction(&self, pdf_digest: Digest) -> Option<PdfExtractionResult> {
@@ -111,11 +111,11 @@ async fn extract_in_child_process(pdf: &[u8]) -> std::io::Result<PdfExtractionRe
     let mut command = Command::from(pdf_text_command().map_err(std::io::Error::other)?);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).kill_on_drop(true);
     let (mut child, mut bytes) = (command.spawn()?, Vec::new());
-    if let (Some(mut input), Some(output)) = (child.stdin.take(), child.stdout.take()) {
+    if let (Some(mut stdin), Some(stdout)) = (child.stdin.take(), child.stdout.take()) {
         // The child reads all input before it writes. An early exit shows in its exit status.
-        let _ = input.write_all(pdf).await;
-        drop(input);
-        output.take(TEXT_BYTES_MAX as u64).read_to_end(&mut bytes).await?;
+        let _ = stdin.write_all(pdf).await;
+        drop(stdin);
+        stdout.take(TEXT_BYTES_MAX as u64).read_to_end(&mut bytes).await?;
     }
     let text = String::from_utf8_lossy(&bytes);
     Ok(match text.trim() {

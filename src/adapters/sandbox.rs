@@ -32,7 +32,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Grace period for a sandbox process to answer a ping, or to respond after an agent's time limit has expired. After
 /// it, the process is considered hung.
-const FROZEN_AFTER: Duration = Duration::from_secs(5);
+const HANG_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Timeout for compiling a WebAssembly component. About 40 times what a large one (with a Python interpreter) needs.
 const COMPILE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -46,15 +46,15 @@ type PathAndModifiedTime = (PathBuf, SystemTime);
 /// Locates the `bizra-sandbox` binary and checks that its protocol version matches.
 #[derive(Debug)]
 pub struct SandboxBinaryLocator {
-    configured: Option<PathBuf>,
+    configured_path: Option<PathBuf>,
     /// Binary that was last test-run, and the error message if it did not work.
-    probed: Mutex<Option<(PathAndModifiedTime, Option<String>)>>,
+    last_probe: Mutex<Option<(PathAndModifiedTime, Option<String>)>>,
 }
 
 impl SandboxBinaryLocator {
     /// Creates a locator. Without a configured path it searches next to this executable, then in the `PATH`.
     pub fn new(configured_path: Option<PathBuf>) -> Self {
-        Self { configured: configured_path, probed: Mutex::default() }
+        Self { configured_path, last_probe: Mutex::default() }
     }
 
     /// Returns the path of a working `bizra-sandbox` binary. Searches on every call, so installing it needs no restart.
@@ -63,31 +63,35 @@ impl SandboxBinaryLocator {
     /// [`AgentError::NoSandbox`] with the install command if it is missing, outdated or broken;
     /// [`AgentError::Unavailable`] if no process can be started at present.
     pub async fn path(&self) -> Result<PathBuf, AgentError> {
-        let unusable = |problem: &str| {
+        let no_sandbox_error = |problem: &str| {
             AgentError::NoSandbox(format!(
                 "agents require the {PROGRAM} binary, which {problem}; {INSTALL_HINT}"
             ))
         };
-        let configured = self.configured.clone();
+        let configured_path = self.configured_path.clone();
         let file = tokio::task::spawn_blocking(move || {
-            let path = match configured {
+            let path = match configured_path {
                 Some(path) => program::find_executable(&path)
                     .ok_or("was not found at the path in agents.sandbox"),
                 None => program::find_sibling_binary(PROGRAM)
                     .ok_or("was not found next to bizra-api or in the PATH"),
             };
-            let path = path.map_err(unusable)?;
+            let path = path.map_err(no_sandbox_error)?;
             let modified = path.metadata().and_then(|it| it.modified()).map_err(spawn_error)?;
             Ok::<_, AgentError>((path, modified))
         });
         let file = file.await.map_err(|error| spawn_error(error.into()))??;
         let path = file.0.clone();
-        let mut probed = self.probed.lock().await;
-        let problem = match &*probed {
-            Some((known, problem)) if *known == file => problem,
-            _ => &probed.insert((file, probe_sandbox_binary(&path).await.map_err(spawn_error)?)).1,
+        let mut last_probe = self.last_probe.lock().await;
+        let problem = match &*last_probe {
+            Some((probed_file, problem)) if *probed_file == file => problem,
+            _ => {
+                &last_probe
+                    .insert((file, probe_sandbox_binary(&path).await.map_err(spawn_error)?))
+                    .1
+            }
         };
-        problem.as_deref().map_or(Ok(path), |problem| Err(unusable(problem)))
+        problem.as_deref().map_or(Ok(path), |problem| Err(no_sandbox_error(problem)))
     }
 }
 
@@ -96,7 +100,7 @@ impl SandboxBinaryLocator {
 async fn probe_sandbox_binary(program: &Path) -> io::Result<Option<String>> {
     let mut command = sandbox_command(program);
     let status =
-        match timeout(FROZEN_AFTER, command.stdin(Stdio::null()).stderr(Stdio::null()).status())
+        match timeout(HANG_TIMEOUT, command.stdin(Stdio::null()).stderr(Stdio::null()).status())
             .await?
         {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NOEXEC) => {
@@ -116,8 +120,8 @@ async fn probe_sandbox_binary(program: &Path) -> io::Result<Option<String>> {
 fn sandbox_command(program: &Path) -> Command {
     let mut command = Command::new(program);
     command.args(["serve", VERSION]).stdout(Stdio::null()).kill_on_drop(true);
-    // The node's environment may hold API keys, and Ctrl-C in the terminal is for the node, which finishes
-    // its work first.
+    // The node's environment may hold API keys. A separate process group keeps Ctrl-C in the terminal from killing the
+    // sandbox while the node shuts down gracefully.
     command.env_clear().process_group(0);
     command
 }
@@ -177,11 +181,13 @@ impl Sandbox {
     }
 
     fn spawn(program: &Path) -> io::Result<Self> {
-        let (control, theirs) = std::os::unix::net::UnixStream::pair()?;
+        let (control, child_socket) = std::os::unix::net::UnixStream::pair()?;
         control.set_nonblocking(true)?;
         let control = UnixStream::from_std(control)?;
-        let child =
-            sandbox_command(program).stdin(OwnedFd::from(theirs)).stderr(Stdio::piped()).spawn()?;
+        let child = sandbox_command(program)
+            .stdin(OwnedFd::from(child_socket))
+            .stderr(Stdio::piped())
+            .spawn()?;
         let shared = Arc::new(SandboxInner { control, kill: Notify::new(), exit: SetOnce::new() });
         let pid = child.id();
         let monitor = tokio::spawn(monitor_process(child, Arc::clone(&shared)));
@@ -219,7 +225,7 @@ impl Sandbox {
         };
         // The sandbox enforces the timeout itself, so lateness means that it or the whole machine stalled.
         self.request_with_timeout(
-            invocation.timeout.saturating_add(FROZEN_AFTER),
+            invocation.timeout.saturating_add(HANG_TIMEOUT),
             AgentError::Crashed,
             run,
         )
@@ -234,26 +240,30 @@ impl Sandbox {
         timeout_error: fn(String) -> AgentError,
         run_exchange: impl AsyncFnOnce(SandboxChannel) -> io::Result<T>,
     ) -> Result<T, AgentError> {
-        let (channel, theirs) = std::os::unix::net::UnixStream::pair()
-            .and_then(|(ours, theirs)| Ok((SandboxChannel::new(ours)?, theirs)))
+        let (channel, child_socket) = std::os::unix::net::UnixStream::pair()
+            .and_then(|(parent_socket, child_socket)| {
+                Ok((SandboxChannel::new(parent_socket)?, child_socket))
+            })
             .map_err(|error| AgentError::Unavailable(error.to_string()))?;
         let control = &self.shared.control;
         let exchange = async {
             control
-                .async_io(Interest::WRITABLE, || send_channel_socket(control.as_fd(), &theirs))
+                .async_io(Interest::WRITABLE, || {
+                    send_channel_socket(control.as_fd(), &child_socket)
+                })
                 .await?;
             // Otherwise the channel would stay open when the process dies.
-            drop(theirs);
+            drop(child_socket);
             run_exchange(channel).await
         };
-        let is_late = match timeout(time_limit, exchange).await {
+        let timed_out = match timeout(time_limit, exchange).await {
             Ok(Ok(result)) => return Ok(result),
-            failed => failed.is_err(),
+            failure => failure.is_err(),
         };
         self.kill();
         let SandboxExit { code, reason, .. } = self.shared.exit.wait().await;
         Err(match code {
-            _ if is_late => timeout_error(format!("the sandbox took more than {time_limit:?}")),
+            _ if timed_out => timeout_error(format!("the sandbox took more than {time_limit:?}")),
             // A guest cannot cause a normal exit of the process.
             Some(_) => AgentError::Unavailable(format!("the sandbox exited ({reason})")),
             None => AgentError::Crashed(reason.clone()),
@@ -293,7 +303,7 @@ async fn monitor_process(mut child: Child, sandbox: Arc<SandboxInner>) {
     }
     let code = status.as_ref().ok().and_then(std::process::ExitStatus::code);
     let status = match status {
-        _ if is_frozen => format!("no response to a ping for {FROZEN_AFTER:?}"),
+        _ if is_frozen => format!("no response to a ping for {HANG_TIMEOUT:?}"),
         Ok(status) => status.to_string(),
         Err(error) => error.to_string(),
     };
@@ -314,8 +324,8 @@ async fn wait_until_unresponsive(control_socket: &UnixStream) -> io::Result<()> 
                 .async_io(Interest::READABLE, || Ok(rustix::io::read(control_socket, &mut [0])?))
                 .await
         };
-        let Ok(echoed) = timeout(FROZEN_AFTER, ping).await else { return Ok(()) };
-        if echoed? == 0 {
+        let Ok(bytes_read) = timeout(HANG_TIMEOUT, ping).await else { return Ok(()) };
+        if bytes_read? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }

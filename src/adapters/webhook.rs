@@ -49,8 +49,8 @@ impl Webhook {
     /// A message if no success status arrives within ten seconds.
     pub async fn post(&self, body: &Value) -> Result<(), String> {
         let request = self.client.post(self.url.clone()).header("content-type", "application/json");
-        let answer = request.body(body.to_string()).timeout(POST_TIMEOUT).send().await;
-        let status = answer.map_err(|error| root_cause_message(&error.without_url()))?.status();
+        let response = request.body(body.to_string()).timeout(POST_TIMEOUT).send().await;
+        let status = response.map_err(|error| root_cause_message(&error.without_url()))?.status();
         if status.is_success() { Ok(()) } else { Err(format!("HTTP {status}")) }
     }
 }

@@ -48,10 +48,10 @@ impl From<ActorInfo> for ActorTreeEntry {
             incarnation: info.incarnation,
             uptime_seconds: info.uptime.map(|uptime| uptime.as_secs_f64()),
             restarts: info.restarts,
-            queue_depth: info.waiting,
-            queue_depth_max: info.waiting_max,
-            handling: info.handling.map(str::to_owned),
-            handled: info.handled.into_iter().map(HandledMessageStats::from).collect(),
+            queue_depth: info.mailbox_len,
+            queue_depth_max: info.mailbox_capacity,
+            handling: info.current_message.map(str::to_owned),
+            handled: info.handler_totals.into_iter().map(HandledMessageStats::from).collect(),
             critical: info.is_critical,
             last_failure: info.failures.first().cloned().map(LastFailure::from),
             failures: info.failures.into_iter().map(LastFailure::from).collect(),
@@ -130,8 +130,8 @@ pub(super) async fn inject_fault(
 fn parse_fault(kind: Option<&str>, may_inject_faults: bool) -> Result<InjectableFault, ApiError> {
     let fault =
         kind.map_or(Some(InjectableFault::Error), InjectableFault::from_name).ok_or_else(|| {
-            let known = InjectableFault::ALL.map(InjectableFault::as_str).join(", ");
-            ApiError::bad_request("UNKNOWN_FAULT", format!("kind must be one of: {known}"))
+            let valid_kinds = InjectableFault::ALL.map(InjectableFault::as_str).join(", ");
+            ApiError::bad_request("UNKNOWN_FAULT", format!("kind must be one of: {valid_kinds}"))
                 .with_details("$.kind")
         })?;
     if fault == InjectableFault::Error || may_inject_faults {
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fault_is_an_error_unless_fault_injection_is_allowed() {
+    fn only_error_fault_is_allowed_unless_chaos_is_enabled() {
         assert_eq!(parse_fault(None, false).unwrap(), InjectableFault::Error);
         assert_eq!(parse_fault(Some("error"), false).unwrap(), InjectableFault::Error);
         for kind in ["panic", "stop", "kill", "freeze"] {

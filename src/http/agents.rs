@@ -83,14 +83,14 @@ pub(super) async fn run(
     let code = STANDARD
         .decode(code_b64)
         .map_err(|error| AgentError::Invalid(format!("code_b64: {error}")))?;
-    let new = AgentLaunchParams {
+    let params = AgentLaunchParams {
         name,
         code: code.into(),
         grant: grant.unwrap_or_default(),
         tools: tools.into_iter().flatten().map(Tool::from).collect(),
         input: input.unwrap_or_default(),
     };
-    Ok(Json(AgentDetails::from(&*app.handles.agents.launch(deadline, Box::new(new)).await??)))
+    Ok(Json(AgentDetails::from(&*app.handles.agents.launch(deadline, Box::new(params)).await??)))
 }
 
 /// Lists the agents.
@@ -157,8 +157,8 @@ pub(super) async fn send(
     JsonBody(message): JsonBody<AgentMessage>,
 ) -> Result<Json<AgentAnswer>, ApiError> {
     let reply = app.handles.agents.message(deadline, agent?.0, message.text).await??;
-    let failed = |reason| ApiError::new(StatusCode::CONFLICT, "AGENT_FAILED", reason);
-    Ok(Json(AgentAnswer { reply: reply.map_err(failed)? }))
+    let to_api_error = |reason| ApiError::new(StatusCode::CONFLICT, "AGENT_FAILED", reason);
+    Ok(Json(AgentAnswer { reply: reply.map_err(to_api_error)? }))
 }
 
 /// Terminates an agent.

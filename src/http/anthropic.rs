@@ -21,7 +21,7 @@ use utoipa_axum::routes;
 use crate::http::body::{JsonObjectBody, deserialize_value};
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, invalid_field};
-use crate::http::error_shape::ErrorFormat;
+use crate::http::error_format::ErrorFormat;
 use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
     sse_event,
@@ -30,8 +30,8 @@ use crate::http::history::{
     ChatHistoryBuilder, MessageContentOrigin, ParsedMessageContent, SubstitutionAction,
     take_string, trailing_user_message_index,
 };
+use crate::http::openai::completion_response::FinishedCompletion;
 use crate::http::openai::models::AUTO;
-use crate::http::openai::shape::FinishedCompletion;
 use crate::http::parameters::GenerationParametersExt;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
@@ -186,10 +186,10 @@ pub(super) async fn create(
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
-    let (asked, has_thoughts) = parse_request(body, &headers, &documents)?;
-    let model = asked.raw.model.clone().unwrap_or_else(|| AUTO.to_owned());
-    let encoder = AnthropicEncoder { model, has_thoughts, ..AnthropicEncoder::default() };
-    generation.generate_response(asked, encoder).await
+    let (request, include_reasoning) = parse_request(body, &headers, &documents)?;
+    let model = request.raw.model.clone().unwrap_or_else(|| AUTO.to_owned());
+    let encoder = AnthropicEncoder { model, include_reasoning, ..AnthropicEncoder::default() };
+    generation.generate_response(request, encoder).await
 }
 
 /// Estimated token count of a request.
@@ -239,8 +239,8 @@ pub(super) fn parse_request(
     headers: &HeaderMap,
     documents: &ExtractedPdfTexts,
 ) -> Result<(ParsedGenerationRequest, bool), ApiError> {
-    let elsewhere = ["tools", "tool_choice", "stop_sequences", "thinking"];
-    let how = GenerationParameters::from_request_body(&body, &elsewhere)?;
+    let fields_parsed_here = ["tools", "tool_choice", "stop_sequences", "thinking"];
+    let generation_params = GenerationParameters::from_request_body(&body, &fields_parsed_here)?;
     let request: MessagesRequest = deserialize_value(&body)?;
     let betas: Vec<_> =
         headers.get_all("anthropic-beta").iter().filter_map(|it| it.to_str().ok()).collect();
@@ -256,13 +256,13 @@ pub(super) fn parse_request(
     let (mut tools, mut server_tools) = (Vec::new(), Vec::new());
     for (index, tool) in request.tools.into_iter().flatten().enumerate() {
         let AnthropicTool { name, description, input_schema, r#type } = tool;
-        let runs_here =
-            |kind: &String| CLIENT_TOOL_PREFIXES.iter().any(|known| kind.starts_with(known));
+        let is_client_tool =
+            |kind: &String| CLIENT_TOOL_PREFIXES.iter().any(|prefix| kind.starts_with(prefix));
         match input_schema {
             Some(parameters) => {
                 tools.push(Tool { name: name.unwrap_or_default(), description, parameters });
             }
-            None if r#type.as_ref().is_some_and(runs_here) => {
+            None if r#type.as_ref().is_some_and(is_client_tool) => {
                 let error = "Anthropic-defined tools are not supported; describe the tool with an input_schema";
                 return Err(invalid_field(format!("tools[{index}].type"), error));
             }
@@ -274,11 +274,11 @@ pub(super) fn parse_request(
         let system = history
             .parse_content(request.system, "system", MessageContentOrigin::Earlier(Role::System))?
             .into_chat_message(Role::System);
-        let rest = system
+        let without_billing_line = system
             .text()
             .strip_prefix(BILLING_HEADER)
             .map(|it| it.split_once('\n').unwrap_or_default().1);
-        history.push(rest.map(ChatMessage::system).unwrap_or(system));
+        history.push(without_billing_line.map(ChatMessage::system).unwrap_or(system));
     }
     // Claude Code appends the next input to a rejected message, so that message would be rejected forever.
     let new_input = trailing_user_message_index(request.messages.iter().map(|it| it.role.as_str()))
@@ -295,7 +295,7 @@ pub(super) fn parse_request(
             new_input == Some(index),
         )?;
         if !breakpoint.control.is_null() || !reasoning_blocks.is_empty() {
-            let turn = options.turns.entry(history.message_count()).or_default();
+            let turn = options.messages.entry(history.message_count()).or_default();
             turn.breakpoint = breakpoint;
             turn.reasoning_blocks.extend(reasoning_blocks);
         }
@@ -303,7 +303,7 @@ pub(super) fn parse_request(
     let (raw, mut substitutions) =
         history.finish().map_err(|error| to_anthropic_error_path(error.into()))?;
     substitutions.record_omitted_provider_hosted_tools(&server_tools, !tools.is_empty())?;
-    let raw = how.apply_to(raw)?;
+    let raw = generation_params.apply_to(raw)?;
     let choice = request.tool_choice.as_ref();
     let tool_choice = match choice.map(|choice| (choice.r#type.as_str(), &choice.name)) {
         None | Some(("auto", _)) => ToolChoice::Auto,
@@ -321,8 +321,8 @@ pub(super) fn parse_request(
         }
     };
     let output = request.output_config;
-    let older = Some(request.output_format).filter(|format| !format.is_null());
-    let mut format = older.unwrap_or_else(|| output["format"].clone());
+    let legacy_format = Some(request.output_format).filter(|format| !format.is_null());
+    let mut format = legacy_format.unwrap_or_else(|| output["format"].clone());
     let format = match format["type"].as_str() {
         Some("json_schema") => Some(StructuredOutputFormat::JsonSchema(format["schema"].take())),
         None if format.is_null() => None,
@@ -341,7 +341,7 @@ pub(super) fn parse_request(
 
         ..raw
     };
-    let has_thoughts =
+    let include_reasoning =
         request.thinking["type"] == "enabled" || request.thinking["type"] == "adaptive";
     Ok((
         ParsedGenerationRequest {
@@ -352,7 +352,7 @@ pub(super) fn parse_request(
                 request.stream,
             )
         },
-        has_thoughts,
+        include_reasoning,
     ))
 }
 
@@ -370,7 +370,10 @@ fn last_prompt_cache_breakpoint(blocks: &Value) -> CacheBreakpoint {
 /// Returns the `thinking` and `redacted_thinking` blocks that came from an upstream provider and can be sent back to
 /// it. Skips blocks that this node produced: their `signature` is only a message id, which a provider cannot verify.
 fn thinking_blocks_signed_by_provider(blocks: &Value) -> Vec<Value> {
-    let signed = |block: &Value| match (block["type"].as_str()?, block["signature"].as_str()) {
+    let to_signed_block = |block: &Value| match (
+        block["type"].as_str()?,
+        block["signature"].as_str(),
+    ) {
         (THINKING, Some(signature)) if !signature.is_empty() && !signature.starts_with("msg_") => {
             Some(
                 json!({ "type": THINKING, "thinking": block["thinking"].as_str()?, "signature": signature }),
@@ -381,7 +384,7 @@ fn thinking_blocks_signed_by_provider(blocks: &Value) -> Vec<Value> {
         }
         _ => None,
     };
-    blocks.as_array().into_iter().flatten().filter_map(signed).collect()
+    blocks.as_array().into_iter().flatten().filter_map(to_signed_block).collect()
 }
 
 /// Appends a message to the conversation. Each tool result becomes a separate message.
@@ -409,37 +412,37 @@ fn add_message(
     let (mut content, mut calls, mut reasoning, mut has_results) =
         (ParsedMessageContent::default(), Vec::new(), Vec::new(), false);
     for (index, mut block) in blocks.into_iter().enumerate() {
-        let place = format!("{json_path}.content[{index}]");
+        let path = format!("{json_path}.content[{index}]");
         match (block["type"].as_str(), role) {
             (Some("tool_use"), Role::Assistant) => calls.push(ToolCall {
-                id: take_string(&mut block, "id", &place)?,
-                name: take_string(&mut block, "name", &place)?,
+                id: take_string(&mut block, "id", &path)?,
+                name: take_string(&mut block, "name", &path)?,
                 arguments: block["input"].to_string(),
             }),
             (Some("thinking"), Role::Assistant) => {
-                reasoning.extend(take_string(&mut block, "thinking", &place))
+                reasoning.extend(take_string(&mut block, "thinking", &path))
             }
             (Some(kind @ "redacted_thinking"), _) => history.substitutions.record_substitution(
                 kind,
                 SubstitutionAction::Omitted,
-                &place,
+                &path,
                 1,
             ),
             (Some("tool_result"), Role::User) => {
                 let source = MessageContentOrigin::Earlier(Role::Tool);
                 let mut result = history.parse_content(
                     block["content"].take(),
-                    &format!("{place}.content"),
+                    &format!("{path}.content"),
                     source,
                 )?;
-                // No other API has a flag for it.
+                // Other APIs have no `is_error` flag, so mark the error in the text.
                 if block["is_error"] == true {
                     result.prepend("Error: ");
                 }
-                history.push_tool_result(take_string(&mut block, "tool_use_id", &place)?, result);
+                history.push_tool_result(take_string(&mut block, "tool_use_id", &path)?, result);
                 has_results = true;
             }
-            _ => history.append_part_or_placeholder(&mut content, block, &place, source)?,
+            _ => history.append_part_or_placeholder(&mut content, block, &path, source)?,
         }
     }
     if !(has_results && content.is_empty()) {
@@ -455,7 +458,7 @@ fn add_message(
 
 /// Rewrites the JSON path of an error to the field names of the Messages API.
 fn to_anthropic_error_path(error: ApiError) -> ApiError {
-    let place = match (error.details(), error.code()) {
+    let path = match (error.details(), error.code()) {
         (Some("$.prompt" | "$.history" | "$.images"), _) => "$.messages",
         (Some("$.stop"), _) => "$.stop_sequences",
         (Some("$.response_format"), _) => "$.output_config.format",
@@ -463,7 +466,7 @@ fn to_anthropic_error_path(error: ApiError) -> ApiError {
         (None, "UNKNOWN_MODEL") => "$.model",
         _ => return error,
     };
-    error.with_details(place)
+    error.with_details(path)
 }
 
 /// Encodes an answer as a Messages API response or event stream.
@@ -473,11 +476,11 @@ struct AnthropicEncoder {
     model: String,
     prompt_tokens: usize,
     /// Whether reasoning is included in the response.
-    has_thoughts: bool,
+    include_reasoning: bool,
     /// Type of the content block that is currently being streamed, if any.
-    open: Option<&'static str>,
+    open_block_type: Option<&'static str>,
     /// Number of content blocks closed so far, which is also the index of the open one.
-    blocks: usize,
+    block_index: usize,
     /// A backend's signature for the reasoning block that is currently being streamed.
     signature: Option<Value>,
 }
@@ -509,32 +512,33 @@ impl AnthropicEncoder {
             delta: BlockDelta,
         }
         let mut events = String::new();
-        if self.open != Some(kind) {
+        if self.open_block_type != Some(kind) {
             events += &self.close_block();
-            self.open = Some(kind);
-            let begun = json!({ "index": self.blocks, "content_block": initial_block() });
-            events += &self.encode_event("content_block_start", begun);
+            self.open_block_type = Some(kind);
+            let start_event =
+                json!({ "index": self.block_index, "content_block": initial_block() });
+            events += &self.encode_event("content_block_start", start_event);
         }
         events
             + &sse_event(
                 Some("content_block_delta"),
-                &BlockDeltaEvent { index: self.blocks, delta },
+                &BlockDeltaEvent { index: self.block_index, delta },
             )
     }
 
     /// Closes the open content block, if any.
     fn close_block(&mut self) -> String {
-        let Some(kind) = self.open.take() else { return String::new() };
-        let at = json!({ "index": self.blocks });
+        let Some(kind) = self.open_block_type.take() else { return String::new() };
+        let stop_event = json!({ "index": self.block_index });
         let mut events = String::new();
         if kind == THINKING {
             let signature = self.signature.take().unwrap_or_else(|| self.id.as_str().into());
             let signature = json!({ "type": "signature_delta", "signature": signature });
-            let signed = json!({ "index": self.blocks, "delta": signature });
-            events += &self.encode_event("content_block_delta", signed);
+            let signature_event = json!({ "index": self.block_index, "delta": signature });
+            events += &self.encode_event("content_block_delta", signature_event);
         }
-        self.blocks += 1;
-        events + &self.encode_event("content_block_stop", at)
+        self.block_index += 1;
+        events + &self.encode_event("content_block_stop", stop_event)
     }
 }
 
@@ -579,26 +583,26 @@ fn token_usage_json(completion: &FinishedCompletion) -> Value {
 
 impl ResponseEncoder for AnthropicEncoder {
     fn encode(&mut self, mut finished: AnswerWithRequestChanges) -> JsonText {
-        let signed = std::mem::take(&mut finished.answer.generated.reasoning_blocks);
-        self.id = format!("msg_{}", finished.answer.envelope.head.id.to_hex());
-        let parts = FinishedCompletion::from(finished);
-        let (usage, stop) = (token_usage_json(&parts), stop_reason(&parts));
-        self.model = parts.model;
-        let thoughts = Some(parts.thoughts)
-            .filter(|it| self.has_thoughts && !it.is_empty() && signed.is_empty());
-        let thoughts =
-            thoughts.map(|it| json!({ "type": THINKING, "thinking": it, "signature": self.id }));
-        let text = Some(parts.text).filter(|text| !text.is_empty());
+        let signed_blocks = std::mem::take(&mut finished.answer.generated.reasoning_blocks);
+        self.id = format!("msg_{}", finished.answer.envelope.summary.id.to_hex());
+        let completion = FinishedCompletion::from(finished);
+        let (usage, stop) = (token_usage_json(&completion), stop_reason(&completion));
+        self.model = completion.model;
+        let reasoning = Some(completion.reasoning)
+            .filter(|it| self.include_reasoning && !it.is_empty() && signed_blocks.is_empty());
+        let reasoning =
+            reasoning.map(|it| json!({ "type": THINKING, "thinking": it, "signature": self.id }));
+        let text = Some(completion.text).filter(|text| !text.is_empty());
         let text = text.map(|text| json!({ "type": "text", "text": text }));
-        let calls = parts.calls.into_iter().map(|call| {
+        let calls = completion.tool_calls.into_iter().map(|call| {
             let input = call.arguments_object();
             json!({ "type": "tool_use", "id": call.id, "name": call.name, "input": input })
         });
-        let content = signed.into_iter().chain(thoughts).chain(text).chain(calls).collect();
+        let content = signed_blocks.into_iter().chain(reasoning).chain(text).chain(calls).collect();
         let mut message = self.message_json(content, usage);
         message["stop_reason"] = stop.into();
-        message["stop_sequence"] = parts.stop_sequence.into();
-        message["bizra"] = json!(parts.proof);
+        message["stop_sequence"] = completion.stop_sequence.into();
+        message["bizra"] = json!(completion.metadata);
         message.into()
     }
 
@@ -614,23 +618,24 @@ impl ResponseEncoder for AnthropicEncoder {
     }
 
     fn reasoning_delta(&mut self, reasoning: String) -> String {
-        if !self.has_thoughts {
+        if !self.include_reasoning {
             return String::new();
         }
-        let begun = || json!({ "type": THINKING, "thinking": "", "signature": "" });
-        self.encode_delta(THINKING, begun, BlockDelta::Thinking { thinking: reasoning })
+        let initial_block = || json!({ "type": THINKING, "thinking": "", "signature": "" });
+        self.encode_delta(THINKING, initial_block, BlockDelta::Thinking { thinking: reasoning })
     }
 
     fn reasoning_block(&mut self, mut block: Value) -> String {
         let signature = block.get_mut("signature").map(|it| std::mem::replace(it, "".into()));
         let mut events = String::new();
-        // Otherwise its text was not streamed.
-        if self.open != Some(THINKING) || signature.is_none() {
+        // Start a new block, unless this one's text has already been streamed into the open reasoning block.
+        if self.open_block_type != Some(THINKING) || signature.is_none() {
             events += &self.close_block();
-            self.open = Some(if signature.is_some() { THINKING } else { "redacted_thinking" });
+            self.open_block_type =
+                Some(if signature.is_some() { THINKING } else { "redacted_thinking" });
             events += &self.encode_event(
                 "content_block_start",
-                json!({ "index": self.blocks, "content_block": block }),
+                json!({ "index": self.block_index, "content_block": block }),
             );
         }
         self.signature = signature;
@@ -646,19 +651,19 @@ impl ResponseEncoder for AnthropicEncoder {
     }
 
     fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
-        let parts = FinishedCompletion::from(finished);
-        let (usage, stop) = (token_usage_json(&parts), stop_reason(&parts));
+        let completion = FinishedCompletion::from(finished);
+        let (usage, stop) = (token_usage_json(&completion), stop_reason(&completion));
         let mut events = self.close_block();
-        for call in parts.calls {
-            let begun =
+        for call in completion.tool_calls {
+            let initial_block =
                 || json!({ "type": "tool_use", "id": call.id, "name": call.name, "input": {} });
             let delta = BlockDelta::InputJson { partial_json: call.arguments_object().to_string() };
-            events += &(self.encode_delta("tool_use", begun, delta) + &self.close_block());
+            events += &(self.encode_delta("tool_use", initial_block, delta) + &self.close_block());
         }
-        let delta = json!({ "stop_reason": stop, "stop_sequence": parts.stop_sequence });
-        let end = json!({ "delta": delta, "usage": usage, "bizra": parts.proof });
+        let delta = json!({ "stop_reason": stop, "stop_sequence": completion.stop_sequence });
+        let message_delta = json!({ "delta": delta, "usage": usage, "bizra": completion.metadata });
         events
-            + &self.encode_event("message_delta", end)
+            + &self.encode_event("message_delta", message_delta)
             + &self.encode_event("message_stop", json!({}))
     }
 
@@ -681,15 +686,15 @@ impl ResponseEncoder for AnthropicEncoder {
 mod tests {
     use super::*;
 
-    fn raw(body: Value) -> Result<RawInferenceRequest, String> {
+    fn parse_body(body: Value) -> Result<RawInferenceRequest, String> {
         parse_request(body, &HeaderMap::new(), &ExtractedPdfTexts::default())
             .map(|it| it.0.raw)
             .map_err(|it| it.details().unwrap_or_default().to_owned())
     }
 
     #[test]
-    fn a_conversation_with_calls_is_read_from_its_blocks() {
-        let raw = raw(json!({
+    fn parses_conversation_with_tool_call_blocks() {
+        let raw = parse_body(json!({
             "system": [{ "type": "text", "text": "Be brief.", "cache_control": { "type": "ephemeral" } }],
             "messages": [
                 { "role": "user", "content": "Add." },
@@ -715,10 +720,10 @@ mod tests {
         }))
         .unwrap();
         assert_eq!(raw.system.as_deref(), Some("Be brief."));
-        let said: Vec<_> =
+        let history: Vec<_> =
             raw.history.iter().map(|it| (it.role(), it.text(), it.tool_calls().len())).collect();
         assert_eq!(
-            said,
+            history,
             [(Role::User, "Add.", 0), (Role::Assistant, "I add.", 1), (Role::Tool, "3", 0)]
         );
         assert_eq!((raw.prompt.as_str(), raw.prompt_role), ("And now?", Role::User));
@@ -733,7 +738,7 @@ mod tests {
         let image = json!({ "type": "image", "source": source });
         let call = json!([{ "type": "tool_use", "id": "1", "name": "look", "input": {} }]);
         let result = json!([{ "type": "tool_result", "tool_use_id": "1", "content": [image] }]);
-        let raw = raw(json!({ "messages": [
+        let raw = parse_body(json!({ "messages": [
             { "role": "user", "content": [image, { "type": "text", "text": "Look." }] },
             { "role": "assistant", "content": call },
             { "role": "user", "content": result },
@@ -748,10 +753,10 @@ mod tests {
     }
 
     #[test]
-    fn the_result_of_a_tool_alone_is_the_prompt() {
+    fn lone_tool_result_becomes_the_prompt() {
         let call = json!([{ "type": "tool_use", "id": "1", "name": "add", "input": {} }]);
         let result = json!([{ "type": "tool_result", "tool_use_id": "1", "content": "3" }]);
-        let raw = raw(json!({ "messages": [
+        let raw = parse_body(json!({ "messages": [
             { "role": "user", "content": "Add." },
             { "role": "assistant", "content": call },
             { "role": "user", "content": result },
@@ -762,22 +767,26 @@ mod tests {
 
     #[test]
     fn an_invalid_conversation_is_rejected_with_its_path() {
-        let said = |content: Value| json!({ "messages": [{ "role": "user", "content": content }] });
-        for (body, place) in [
+        let body_with_content =
+            |content: Value| json!({ "messages": [{ "role": "user", "content": content }] });
+        for (body, path) in [
             (json!({ "messages": [] }), "$.messages"),
             (json!({ "messages": [{ "role": "tool", "content": "a" }] }), "$.messages[0].role"),
-            (said(json!(1)), "$.messages[0].content"),
-            (said(json!([{ "type": "image" }])), "$.messages[0].content[0].source"),
-            (said(json!([{ "type": "document" }])), "$.messages[0].content[0]"),
-            (said(json!([{ "type": "container_upload" }])), "$.messages[0].content[0].type"),
-            (said(json!([{ "type": "text" }])), "$.messages[0].content[0].text"),
+            (body_with_content(json!(1)), "$.messages[0].content"),
+            (body_with_content(json!([{ "type": "image" }])), "$.messages[0].content[0].source"),
+            (body_with_content(json!([{ "type": "document" }])), "$.messages[0].content[0]"),
+            (
+                body_with_content(json!([{ "type": "container_upload" }])),
+                "$.messages[0].content[0].type",
+            ),
+            (body_with_content(json!([{ "type": "text" }])), "$.messages[0].content[0].text"),
             (
                 json!({ "messages": [{ "role": "user", "content": "a" }],
                         "tool_choice": { "type": "tool" } }),
                 "$.tool_choice",
             ),
         ] {
-            assert_eq!(raw(body.clone()).unwrap_err(), place, "{body}");
+            assert_eq!(parse_body(body.clone()).unwrap_err(), path, "{body}");
         }
     }
 }

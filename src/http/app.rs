@@ -26,7 +26,7 @@ use crate::http::health::HealthCache;
 use crate::http::limits::HttpLimits;
 use crate::http::metrics::MetricsScrapeCache;
 use crate::http::origin::OriginAllowlist;
-use crate::http::rate::HttpRateLimiter;
+use crate::http::rate_limit::HttpRateLimiter;
 use crate::http::server::{PeerAddr, ServerShutdownState};
 use crate::messages::addr::Deadline;
 use crate::messages::handles::ActorHandles;
@@ -39,14 +39,14 @@ pub struct AppState(Arc<AppStateInner>);
 #[derive(Debug)]
 struct AppStateInner {
     parameters: AppStateArgs,
-    limiter: HttpRateLimiter,
+    rate_limiter: HttpRateLimiter,
     /// Permits that limit concurrent requests.
     request_permits: Arc<Semaphore>,
-    document: CachedOpenApiJson,
+    openapi_document: CachedOpenApiJson,
     health_cache: HealthCache,
-    metrics_text: MetricsScrapeCache,
-    pdfs: PdfReader,
-    bodies: Arc<BodyMemoryLimiter>,
+    metrics_cache: MetricsScrapeCache,
+    pdf_reader: PdfReader,
+    body_memory_limiter: Arc<BodyMemoryLimiter>,
 }
 
 /// Constructor arguments of an [`AppState`].
@@ -65,7 +65,7 @@ pub struct AppStateArgs {
     /// Readiness state, which signals when the node is draining.
     pub readiness: ServerShutdownState,
     /// Start time of the node.
-    pub started: Instant,
+    pub started_at: Instant,
     /// Data directory, used to report free space in `/status`.
     pub data_dir: PathBuf,
     /// Whether the fault injection API may also make actors panic, stop, freeze or die, besides returning an error.
@@ -78,23 +78,23 @@ pub struct AppStateArgs {
 impl AppState {
     /// Creates the handler state.
     pub fn new(parameters: AppStateArgs) -> Self {
-        let limiter = HttpRateLimiter::new(&parameters.limits.rates);
-        let places = Arc::new(Semaphore::new(parameters.limits.requests_max));
+        let rate_limiter = HttpRateLimiter::new(&parameters.limits.rates);
+        let request_permits = Arc::new(Semaphore::new(parameters.limits.requests_max));
         Self(Arc::new(AppStateInner {
-            bodies: BodyMemoryLimiter::new(parameters.limits.large_bodies_bytes_max),
+            body_memory_limiter: BodyMemoryLimiter::new(parameters.limits.large_bodies_bytes_max),
             parameters,
-            limiter,
-            request_permits: places,
-            document: CachedOpenApiJson::default(),
+            rate_limiter,
+            request_permits,
+            openapi_document: CachedOpenApiJson::default(),
             health_cache: HealthCache::default(),
-            metrics_text: MetricsScrapeCache::default(),
-            pdfs: PdfReader::default(),
+            metrics_cache: MetricsScrapeCache::default(),
+            pdf_reader: PdfReader::default(),
         }))
     }
 
     /// Returns the memory budget for large request bodies.
     pub(super) fn body_memory_limiter(&self) -> &Arc<BodyMemoryLimiter> {
-        &self.0.bodies
+        &self.0.body_memory_limiter
     }
 
     /// Lists the models that `client` may use.
@@ -113,7 +113,7 @@ impl AppState {
 
     /// Returns the PDF reader that all requests share.
     pub(super) fn pdf_reader(&self) -> &PdfReader {
-        &self.0.pdfs
+        &self.0.pdf_reader
     }
 
     /// Checks that the caller may use an endpoint of the given access class, and counts invalid tokens.
@@ -129,11 +129,11 @@ impl AppState {
         // A token is ignored where none is needed, because OpenAI clients always send a key. A valid token is accepted
         // even after invalid attempts: all callers behind a proxy may count as one client, and 32 random bytes cannot
         // be guessed.
-        let checked = self.auth.authorize_caller(class, peer, headers);
-        if checked.is_err() && headers.contains_key(AUTHORIZATION) {
-            self.0.limiter.enforce_invalid_token_limit(peer, headers)?;
+        let result = self.auth.authorize_caller(class, peer, headers);
+        if result.is_err() && headers.contains_key(AUTHORIZATION) {
+            self.0.rate_limiter.enforce_invalid_token_limit(peer, headers)?;
         }
-        checked
+        result
     }
 
     /// Resolves credentials to a client: an API key holder, the owner (identified by IP address), or
@@ -157,7 +157,7 @@ impl AppState {
 
     /// Returns the cached OpenAPI document.
     pub(super) fn openapi_document(&self) -> &CachedOpenApiJson {
-        &self.0.document
+        &self.0.openapi_document
     }
 
     /// Returns the cache of the latest health snapshot.
@@ -167,12 +167,12 @@ impl AppState {
 
     /// Returns the cache of the latest metrics scrape.
     pub(super) fn metrics_cache(&self) -> &MetricsScrapeCache {
-        &self.0.metrics_text
+        &self.0.metrics_cache
     }
 
     /// Returns the per-client rate limiter.
     pub(super) fn rate_limiter(&self) -> &HttpRateLimiter {
-        &self.0.limiter
+        &self.0.rate_limiter
     }
 
     /// Acquires a permit for one concurrent request. Health checks need none (`None`), so they are served even under
@@ -187,9 +187,9 @@ impl AppState {
         if class == AccessClass::Open {
             return Ok(None);
         }
-        let place = Arc::clone(&self.0.request_permits).try_acquire_owned();
+        let permit = Arc::clone(&self.0.request_permits).try_acquire_owned();
         let error = "too many concurrent requests";
-        place.map(Some).map_err(|_| ApiError::unavailable("OVERLOADED", error))
+        permit.map(Some).map_err(|_| ApiError::unavailable("OVERLOADED", error))
     }
 }
 
@@ -209,8 +209,8 @@ impl FromRequestParts<AppState> for RequestDeadline {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self, ApiError> {
-        let known = parts.extensions.get::<Self>().copied();
-        Ok(known.unwrap_or_else(|| Self(Deadline::after(app.limits.request_timeout))))
+        let deadline = parts.extensions.get::<Self>().copied();
+        Ok(deadline.unwrap_or_else(|| Self(Deadline::after(app.limits.request_timeout))))
     }
 }
 
@@ -227,8 +227,8 @@ impl ClientTimeout {
     /// exempt: a client keeps reading while data arrives.
     pub(super) fn shorten_deadline(self, deadline: Deadline, is_stream: bool) -> Deadline {
         match self.0 {
-            Some(wait) if !is_stream => {
-                deadline.capped_to_timeout(wait - (wait / 10).min(Duration::from_secs(2)))
+            Some(timeout) if !is_stream => {
+                deadline.capped_to_timeout(timeout - (timeout / 10).min(Duration::from_secs(2)))
             }
             _ => deadline,
         }
@@ -239,11 +239,11 @@ impl FromRequestParts<AppState> for ClientTimeout {
     type Rejection = Infallible;
 
     async fn from_request_parts(parts: &mut Parts, _: &AppState) -> Result<Self, Infallible> {
-        let seconds = Self::HEADERS.iter().filter_map(|name| {
+        let timeouts = Self::HEADERS.iter().filter_map(|name| {
             let seconds: f64 = parts.headers.get(*name)?.to_str().ok()?.parse().ok()?;
-            Duration::try_from_secs_f64(seconds).ok().filter(|wait| !wait.is_zero())
+            Duration::try_from_secs_f64(seconds).ok().filter(|timeout| !timeout.is_zero())
         });
-        Ok(Self(seconds.min()))
+        Ok(Self(timeouts.min()))
     }
 }
 

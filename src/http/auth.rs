@@ -62,13 +62,13 @@ pub struct TokenAuthPolicy {
     mode: AuthMode,
     token: Arc<ArcSwap<BearerToken>>,
     /// Serializes token replacement, so that the token in memory is the last one written to disk.
-    replacing: Arc<Mutex<()>>,
+    replace_lock: Arc<Mutex<()>>,
 }
 
 impl TokenAuthPolicy {
     /// Creates a policy with the given mode and token.
     pub fn new(mode: AuthMode, token: BearerToken) -> Self {
-        Self { mode, token: Arc::new(ArcSwap::from_pointee(token)), replacing: Arc::default() }
+        Self { mode, token: Arc::new(ArcSwap::from_pointee(token)), replace_lock: Arc::default() }
     }
 
     /// Checks that the caller may use an endpoint of the given access class.
@@ -84,12 +84,12 @@ impl TokenAuthPolicy {
         if !self.caller_needs_token(class, peer, headers) {
             return Ok(());
         }
-        self.verify_owner_token(headers).map_err(|refused| {
+        self.verify_owner_token(headers).map_err(|error| {
             match classify_caller_location(peer, headers) {
-            CallerNetworkLocation::Relayed => refused.with_details(
+            CallerNetworkLocation::Proxied => error.with_details(
                 "the request came through a proxy on this machine, so it does not count as local",
             ),
-            _ => refused,
+            _ => error,
         }
         })
     }
@@ -112,22 +112,25 @@ impl TokenAuthPolicy {
     /// # Errors
     /// 401 if the token is missing or invalid.
     pub fn verify_owner_token(&self, headers: &HeaderMap) -> Result<(), ApiError> {
-        let refused = |error| Err(ApiError::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", error));
+        let unauthorized =
+            |error| Err(ApiError::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", error));
         // Anthropic clients send their key in `x-api-key`.
         if let Some(key) = headers.get(X_API_KEY)
             && !headers.contains_key(AUTHORIZATION)
         {
-            let is_ours = self.token.load().matches(key.as_bytes());
-            return if is_ours { Ok(()) } else { refused("invalid token for this node") };
+            let is_valid = self.token.load().matches(key.as_bytes());
+            return if is_valid { Ok(()) } else { unauthorized("invalid token for this node") };
         }
-        let mut given = headers.get_all(AUTHORIZATION).iter();
-        match (given.next().map(|value| parse_bearer_token(value.as_bytes())), given.next()) {
+        let mut values = headers.get_all(AUTHORIZATION).iter();
+        match (values.next().map(|value| parse_bearer_token(value.as_bytes())), values.next()) {
             (Some(Some(token)), None) if self.token.load().matches(token) => Ok(()),
-            (Some(Some(_)), None) => refused("invalid token for this node"),
-            (None, _) => refused(
+            (Some(Some(_)), None) => unauthorized("invalid token for this node"),
+            (None, _) => unauthorized(
                 "missing token; `bizra token` prints it. Inference endpoints also accept an API key",
             ),
-            _ => refused("expected exactly one Authorization header of the form: Bearer <token>"),
+            _ => unauthorized(
+                "expected exactly one Authorization header of the form: Bearer <token>",
+            ),
         }
     }
 
@@ -140,7 +143,7 @@ impl TokenAuthPolicy {
         &self,
         create_token: impl FnOnce() -> Result<BearerToken, E>,
     ) -> Result<(), E> {
-        let _replacing = self.replacing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.replace_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.token.store(Arc::new(create_token()?));
         Ok(())
     }
@@ -191,7 +194,7 @@ pub enum CallerNetworkLocation {
     /// The caller runs on this machine.
     Loopback,
     /// Behind a proxy on this machine; the real origin is unknown.
-    Relayed,
+    Proxied,
     /// On another machine.
     Remote,
 }
@@ -201,7 +204,7 @@ impl CallerNetworkLocation {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Loopback => "loopback",
-            Self::Relayed => "relayed",
+            Self::Proxied => "relayed",
             Self::Remote => "distant",
         }
     }
@@ -217,7 +220,7 @@ pub(super) fn classify_caller_location(
         peer.is_some_and(|PeerAddr(address)| address.ip().to_canonical().is_loopback());
     match is_loopback {
         false => CallerNetworkLocation::Remote,
-        true if has_proxy_header(headers) => CallerNetworkLocation::Relayed,
+        true if has_proxy_header(headers) => CallerNetworkLocation::Proxied,
         true => CallerNetworkLocation::Loopback,
     }
 }
@@ -234,21 +237,21 @@ mod tests {
         TokenAuthPolicy::new(mode, BearerToken::new(Zeroizing::new(TOKEN.to_owned())))
     }
 
-    fn from(address: &str) -> Option<PeerAddr> {
+    fn peer_addr(address: &str) -> Option<PeerAddr> {
         Some(PeerAddr(address.parse().unwrap()))
     }
 
-    fn with(value: &str) -> HeaderMap {
+    fn authorization_headers(value: &str) -> HeaderMap {
         let mut headers = HeaderMap::new();
         headers.insert(AUTHORIZATION, HeaderValue::from_bytes(value.as_bytes()).unwrap());
         headers
     }
 
     #[test]
-    fn each_class_asks_for_the_token_where_it_should() {
+    fn token_requirement_depends_on_class_mode_and_caller_location() {
         use AccessClass::{Act, Open, Privileged, Read};
         use AuthMode::{Local, Token, TrustLoopback};
-        // Is it served without a token, from loopback and from elsewhere?
+        // Columns: access class, auth mode, allowed without a token from loopback, and from a remote address.
         let table = [
             (Open, Token, true, true),
             (Open, Local, true, true),
@@ -264,30 +267,34 @@ mod tests {
             (Privileged, TrustLoopback, true, false),
         ];
         let local = ["127.0.0.1:5", "127.9.9.9:5", "[::1]:5", "[::ffff:127.0.0.1]:5"];
-        let distant = ["192.0.2.1:5", "0.0.0.0:5", "[2001:db8::1]:5", "[::ffff:192.0.2.1]:5"];
-        let bearer = with(&format!("Bearer {TOKEN}"));
-        for (class, mode, is_local_served, is_distant_served) in table {
+        let remote = ["192.0.2.1:5", "0.0.0.0:5", "[2001:db8::1]:5", "[::ffff:192.0.2.1]:5"];
+        let bearer = authorization_headers(&format!("Bearer {TOKEN}"));
+        for (class, mode, is_local_allowed, is_remote_allowed) in table {
             let auth = auth(mode);
-            for (peers, is_served) in [(local, is_local_served), (distant, is_distant_served)] {
-                for peer in peers.map(from) {
-                    let bare = auth.authorize_caller(class, peer, &HeaderMap::new());
-                    assert_eq!(bare.is_ok(), is_served, "{class:?} {mode:?} {peer:?}");
+            for (peers, is_allowed) in [(local, is_local_allowed), (remote, is_remote_allowed)] {
+                for peer in peers.map(peer_addr) {
+                    let without_token = auth.authorize_caller(class, peer, &HeaderMap::new());
+                    assert_eq!(without_token.is_ok(), is_allowed, "{class:?} {mode:?} {peer:?}");
                     assert!(auth.authorize_caller(class, peer, &bearer).is_ok());
                 }
             }
-            let bare = auth.authorize_caller(class, None, &HeaderMap::new());
-            assert_eq!(bare.is_ok(), class == Open, "without an address nobody is local");
+            let without_token = auth.authorize_caller(class, None, &HeaderMap::new());
+            assert_eq!(
+                without_token.is_ok(),
+                class == Open,
+                "a caller without an address counts as remote"
+            );
         }
     }
 
     #[test]
-    fn only_the_token_is_the_token() {
+    fn only_the_exact_bearer_token_is_accepted() {
         let auth = auth(AuthMode::Token);
-        let served = |headers: &HeaderMap| {
-            auth.authorize_caller(AccessClass::Read, from("[::1]:1"), headers).is_ok()
+        let is_authorized = |headers: &HeaderMap| {
+            auth.authorize_caller(AccessClass::Read, peer_addr("[::1]:1"), headers).is_ok()
         };
-        for given in ["Bearer", "bearer", "BEARER"] {
-            assert!(served(&with(&format!("{given} {TOKEN}"))));
+        for scheme in ["Bearer", "bearer", "BEARER"] {
+            assert!(is_authorized(&authorization_headers(&format!("{scheme} {TOKEN}"))));
         }
         let (short, long) = (&TOKEN[1..], format!("{TOKEN}A"));
         let other_case = TOKEN.to_ascii_lowercase();
@@ -304,11 +311,11 @@ mod tests {
             &format!("Bearer {TOKEN}, Bearer {TOKEN}"),
             "Bearer \u{e9}\u{4e2d}",
         ] {
-            assert!(!served(&with(wrong)), "{wrong:?}");
+            assert!(!is_authorized(&authorization_headers(wrong)), "{wrong:?}");
         }
-        let mut twice = with(&format!("Bearer {TOKEN}"));
-        twice.append(AUTHORIZATION, HeaderValue::from_static("Bearer x"));
-        assert!(!served(&twice));
+        let mut duplicate_headers = authorization_headers(&format!("Bearer {TOKEN}"));
+        duplicate_headers.append(AUTHORIZATION, HeaderValue::from_static("Bearer x"));
+        assert!(!is_authorized(&duplicate_headers));
     }
 
     #[test]
@@ -318,14 +325,14 @@ mod tests {
             let mut headers = HeaderMap::new();
             headers.insert(name, HeaderValue::from_static("127.0.0.1"));
             assert!(
-                auth.authorize_caller(AccessClass::Privileged, from("127.0.0.1:1"), &headers)
+                auth.authorize_caller(AccessClass::Privileged, peer_addr("127.0.0.1:1"), &headers)
                     .is_err()
             );
         }
     }
 
     #[test]
-    fn the_token_is_not_shown() {
+    fn debug_output_redacts_the_token() {
         assert_eq!(format!("{:?}", auth(AuthMode::Local).token.load_full()), "Token(hidden)");
     }
 }

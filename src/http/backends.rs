@@ -21,17 +21,17 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 
 impl From<BackendInfo> for BackendStatus {
     fn from(info: BackendInfo) -> Self {
-        let ms = |time: std::time::Duration| (time.as_secs_f64() * 1e6).round() / 1e3;
+        let to_ms = |time: std::time::Duration| (time.as_secs_f64() * 1e6).round() / 1e3;
         Self {
             name: info.name,
             kind: info.kind.to_owned(),
             tier: info.tier.as_str().to_owned(),
             breaker: info.breaker.to_owned(),
-            parallel: info.parallel,
+            parallel: info.concurrency_max,
             in_flight: info.running,
             queued: info.queued,
-            ttft_ms_p50: info.first_token_p50.map(ms),
-            ttft_ms_p95: info.first_token_p95.map(ms),
+            ttft_ms_p50: info.first_token_p50.map(to_ms),
+            ttft_ms_p95: info.first_token_p95.map(to_ms),
             last_error: info.last_error.map(|error| error.class.to_owned()),
             last_error_seconds_ago: info.last_error.map(|error| error.age.as_secs()),
         }

@@ -24,13 +24,13 @@ use crate::http::app::AppState;
 use crate::http::body::budget::BodyMemoryPermit;
 use crate::http::body::strict::StrictDeserializer;
 use crate::http::error::ApiError;
-use crate::http::error_shape::ErrorFormat;
+use crate::http::error_format::ErrorFormat;
 use crate::http::limits::HttpLimits;
-use crate::http::memory::DOCUMENTS;
+use crate::http::memory::DOCUMENTS_PATH;
 
 /// Size in bytes above which a JSON body is parsed on a blocking thread and checked against the limit on the number of
 /// JSON values.
-const LARGE_BYTES: usize = 1 << 20;
+const LARGE_BODY_BYTES: usize = 1 << 20;
 
 /// Maximum bytes allocated for a body before any of it has arrived.
 const PREALLOCATED_BYTES_MAX: usize = 256 << 10;
@@ -66,7 +66,8 @@ impl FromRequest<AppState> for JsonObjectBody {
     async fn from_request(request: Request, app: &AppState) -> Result<Self, ApiError> {
         let parse = |format, bytes: &[u8]| match parse_request_body(format, bytes)? {
             object @ Value::Object(_) => Ok(object),
-            // For its error. `serde_json::Map` would accept null.
+            // Deserialize only to produce serde's type error. Uses `BTreeMap`, because `serde_json::Map` would accept
+            // null.
             other => deserialize_value::<BTreeMap<String, IgnoredAny>>(&other).map(|_| other),
         };
         read_and_parse(request, app.limits.body_bytes_max, &app.limits, parse).await.map(Self)
@@ -88,25 +89,25 @@ async fn read_and_parse<T: Send + 'static>(
     limits: &HttpLimits,
     parse: fn(ErrorFormat, &[u8]) -> Result<T, ApiError>,
 ) -> Result<T, ApiError> {
-    let shape = ErrorFormat::of(&request);
-    require_json_content_type(shape, request.headers())?;
+    let error_format = ErrorFormat::for_request(&request);
+    require_json_content_type(error_format, request.headers())?;
     let (parts, body) = request.into_parts();
     let bytes = match parts.extensions.get::<BufferedBodyMarker>() {
         Some(_) => body.collect().await.map(Collected::to_bytes).unwrap_or_default(),
         None => read_body(&parts.headers, body, bytes_max, limits, None).await?,
     };
-    if bytes.len() <= LARGE_BYTES {
-        return parse(shape, &bytes);
+    if bytes.len() <= LARGE_BODY_BYTES {
+        return parse(error_format, &bytes);
     }
     let values_max = limits.body_values_max;
-    let parsed = tokio::task::spawn_blocking(move || {
+    let parse_task = tokio::task::spawn_blocking(move || {
         if json_value_count_upper_bound(&bytes) > values_max {
             let error = format!("the body has more than {values_max} JSON values");
             return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "BODY_TOO_LARGE", error));
         }
-        parse(shape, &bytes)
+        parse(error_format, &bytes)
     });
-    parsed.await.map_err(|error| ApiError::internal(error.to_string()))?
+    parse_task.await.map_err(|error| ApiError::internal(error.to_string()))?
 }
 
 impl<T: DeserializeOwned + Default + Send + 'static> FromRequest<AppState> for OptionalBody<T> {
@@ -147,15 +148,15 @@ pub(super) async fn buffer_json_body(
     limits: &HttpLimits,
     permit: &mut BodyMemoryPermit,
 ) -> Result<Request, ApiError> {
-    let shape = ErrorFormat::of(&request);
-    if require_json_content_type(shape, request.headers()).is_err() {
+    let error_format = ErrorFormat::for_request(&request);
+    if require_json_content_type(error_format, request.headers()).is_err() {
         return Ok(request);
     }
     let body = std::mem::take(request.body_mut());
     let path = request.uri().path();
-    let has_prompt = shape != ErrorFormat::Native
+    let has_prompt = error_format != ErrorFormat::Native
         || path.ends_with("/bundle")
-        || path == DOCUMENTS
+        || path == DOCUMENTS_PATH
         || path.starts_with("/api/v1/conversations/");
     let bytes_max = if has_prompt { limits.prompt_bytes_max } else { limits.body_bytes_max };
     let bytes = read_body(request.headers(), body, bytes_max, limits, Some(permit)).await?;
@@ -197,28 +198,28 @@ struct BoundedBodyBuffer<'p> {
     bytes: Vec<u8>,
     bytes_max: usize,
     /// Largest body size, in bytes, that is not charged to the shared memory budget.
-    free_bytes: usize,
+    unmetered_bytes_max: usize,
     permit: Option<&'p mut BodyMemoryPermit>,
     /// Error to return if a size or memory limit stopped a write to the buffer.
-    refusal: Option<ApiError>,
+    limit_error: Option<ApiError>,
 }
 
 impl Write for BoundedBodyBuffer<'_> {
-    fn write(&mut self, more: &[u8]) -> io::Result<usize> {
-        let size = self.bytes.len() + more.len();
+    fn write(&mut self, chunk: &[u8]) -> io::Result<usize> {
+        let size = self.bytes.len() + chunk.len();
         if size > self.bytes_max {
-            self.refusal = Some(ApiError::body_too_large(self.bytes_max));
-        } else if size > self.free_bytes
+            self.limit_error = Some(ApiError::body_too_large(self.bytes_max));
+        } else if size > self.unmetered_bytes_max
             && self.permit.as_mut().is_some_and(|it| !it.try_grow(size))
         {
             let error =
                 "too many large requests in flight (http.large_bodies_bytes_max); try again";
-            self.refusal = Some(ApiError::unavailable("OVERLOADED", error));
+            self.limit_error = Some(ApiError::unavailable("OVERLOADED", error));
         }
-        if self.refusal.is_some() {
+        if self.limit_error.is_some() {
             Err(io::ErrorKind::OutOfMemory.into())
         } else {
-            self.bytes.write(more)
+            self.bytes.write(chunk)
         }
     }
 
@@ -251,27 +252,27 @@ async fn read_body(
     limits: &HttpLimits,
     permit: Option<&mut BodyMemoryPermit>,
 ) -> Result<Bytes, ApiError> {
-    let declared = headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok());
+    let content_length = headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok());
     // The server has already rejected a non-numeric length.
-    let declared = declared.and_then(|text| text.parse::<usize>().ok());
-    if declared.is_some_and(|it| it > bytes_max) {
+    let content_length = content_length.and_then(|text| text.parse::<usize>().ok());
+    if content_length.is_some_and(|it| it > bytes_max) {
         return Err(ApiError::body_too_large(bytes_max));
     }
     let mut body = Limited::new(body, bytes_max);
     let mut buffer = BoundedBodyBuffer {
-        bytes: Vec::with_capacity(declared.unwrap_or(0).min(PREALLOCATED_BYTES_MAX)),
+        bytes: Vec::with_capacity(content_length.unwrap_or(0).min(PREALLOCATED_BYTES_MAX)),
         bytes_max,
-        free_bytes: limits.body_bytes_max,
+        unmetered_bytes_max: limits.body_bytes_max,
         permit,
-        refusal: None,
+        limit_error: None,
     };
-    let mut copy_to = async |to: &mut (dyn Write + Send)| loop {
+    let mut copy_to = async |writer: &mut (dyn Write + Send)| loop {
         let frame = timeout(limits.header_timeout, body.frame());
         match frame.await.map_err(|_| body_timeout_error())? {
             // Trailers are ignored.
-            Some(Ok(frame)) => {
-                to.write_all(&frame.into_data().unwrap_or_default()).map_err(invalid_gzip_error)?
-            }
+            Some(Ok(frame)) => writer
+                .write_all(&frame.into_data().unwrap_or_default())
+                .map_err(invalid_gzip_error)?,
             Some(Err(error)) if error.is::<LengthLimitError>() => {
                 return Err(ApiError::body_too_large(bytes_max));
             }
@@ -284,7 +285,7 @@ async fn read_body(
             None => return Ok(()),
         }
     };
-    let whole = async {
+    let read_all = async {
         if !is_gzip(headers) {
             return copy_to(&mut buffer).await;
         }
@@ -292,8 +293,9 @@ async fn read_body(
         copy_to(&mut decoder).await?;
         decoder.try_finish().map_err(invalid_gzip_error)
     };
-    let copied = timeout(limits.request_timeout, whole).await.map_err(|_| body_timeout_error())?;
-    buffer.refusal.map_or(copied, Err).map(|()| buffer.bytes.into())
+    let result =
+        timeout(limits.request_timeout, read_all).await.map_err(|_| body_timeout_error())?;
+    buffer.limit_error.map_or(result, Err).map(|()| buffer.bytes.into())
 }
 
 fn invalid_gzip_error(error: io::Error) -> ApiError {
@@ -303,12 +305,12 @@ fn invalid_gzip_error(error: io::Error) -> ApiError {
 /// Returns an upper bound on the number of values in a JSON text, by counting commas and opening brackets outside
 /// strings.
 fn json_value_count_upper_bound(json: &[u8]) -> usize {
-    let (mut count, mut is_string, mut bytes) = (1, false, json.iter());
+    let (mut count, mut in_string, mut bytes) = (1, false, json.iter());
     while let Some(byte) = bytes.next() {
         match byte {
             b'\\' => _ = bytes.next(),
-            b'"' => is_string = !is_string,
-            b',' | b'[' | b'{' if !is_string => count += 1,
+            b'"' => in_string = !in_string,
+            b',' | b'[' | b'{' if !in_string => count += 1,
             _ => {}
         }
     }
@@ -317,18 +319,19 @@ fn json_value_count_upper_bound(json: &[u8]) -> usize {
 
 /// Replaces each escaped lone surrogate with U+FFFD. JavaScript emits one when it truncates a string inside an emoji.
 fn replace_lone_surrogates(json: &[u8]) -> Vec<u8> {
-    let unit = |at: usize| {
-        let digits = json.get(at..at + 6)?.strip_prefix(b"\\u")?;
+    let code_unit_at = |index: usize| {
+        let digits = json.get(index..index + 6)?.strip_prefix(b"\\u")?;
         u16::from_str_radix(str::from_utf8(digits).ok()?, 16).ok()
     };
-    let (mut replaced, mut at) = (json.to_vec(), 0);
-    while let Some(offset) = json.get(at..).and_then(|rest| rest.iter().position(|it| *it == b'\\'))
+    let (mut replaced, mut index) = (json.to_vec(), 0);
+    while let Some(offset) =
+        json.get(index..).and_then(|rest| rest.iter().position(|it| *it == b'\\'))
     {
-        at += offset;
-        at += match (unit(at), unit(at + 6)) {
+        index += offset;
+        index += match (code_unit_at(index), code_unit_at(index + 6)) {
             (Some(0xD800..=0xDBFF), Some(0xDC00..=0xDFFF)) => 12,
             (Some(0xD800..=0xDFFF), _) => {
-                replaced[at + 2..at + 6].copy_from_slice(b"fffd");
+                replaced[index + 2..index + 6].copy_from_slice(b"fffd");
                 6
             }
             _ => 2,
@@ -428,13 +431,13 @@ mod tests {
         size: u32,
     }
 
-    fn refused(text: &[u8]) -> (u16, &'static str, Value) {
+    fn parse_error(text: &[u8]) -> (u16, &'static str, Value) {
         let error = deserialize_request_body::<Form>(ErrorFormat::Native, text).unwrap_err();
         (error.status().as_u16(), error.code(), error.to_json("")["details"].clone())
     }
 
     #[test]
-    fn what_is_not_i_json_is_malformed() {
+    fn body_that_is_not_i_json_is_rejected_as_malformed() {
         let deep = format!("{}{}", "[".repeat(67), "]".repeat(67));
         let very_deep = "[".repeat(100_000);
         let cases: &[&[u8]] = &[
@@ -453,7 +456,7 @@ mod tests {
             very_deep.as_bytes(),
         ];
         for text in cases {
-            let (status, code, _) = refused(text);
+            let (status, code, _) = parse_error(text);
             assert_eq!((status, code), (400, "INVALID_JSON"), "{}", text.escape_ascii());
         }
     }
@@ -473,26 +476,26 @@ mod tests {
             ("{\"name\":\"a\",\"parts\":[{}]}", "$.parts[0].size"),
             ("{\"name\":\"a\",\"parts\":[{\"size\":-1}]}", "$.parts[0].size"),
         ] {
-            assert_eq!(refused(text.as_bytes()), (422, "INVALID_FIELD", path.into()), "{text}");
+            assert_eq!(parse_error(text.as_bytes()), (422, "INVALID_FIELD", path.into()), "{text}");
         }
     }
 
     #[test]
-    fn text_beyond_ascii_and_unknown_keys_are_welcome() {
+    fn accepts_non_ascii_text_and_unknown_keys() {
         let text = "{\"name\":\"\u{6f22}\u{1f600}\",\"more\":[1.5,null]}";
         let form: Form = deserialize_request_body(ErrorFormat::Native, text.as_bytes()).unwrap();
         assert_eq!(form.name, "\u{6f22}\u{1f600}");
     }
 
     #[test]
-    fn other_apis_replace_lone_surrogates_and_nothing_else() {
+    fn compatible_apis_replace_only_lone_surrogates() {
         let text = br#"{"name":"\ud83d \ude00 \ud83d\ude00 \\ud83d \ud83d\ud83d\ude00 \ud83d"}"#;
         let form: Form = deserialize_request_body(ErrorFormat::Anthropic, text).unwrap();
         assert_eq!(form.name, "\u{fffd} \u{fffd} \u{1f600} \\ud83d \u{fffd}\u{1f600} \u{fffd}");
     }
 
     #[test]
-    fn json_is_known_by_its_content_type() {
+    fn recognizes_json_content_types() {
         for content_type in [
             "application/json",
             "Application/JSON",

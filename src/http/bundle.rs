@@ -51,11 +51,11 @@ pub(super) async fn export_bundle(
     id: Result<Path<String>, PathRejection>,
     JsonBody(BundleRequest { request, response }): JsonBody<BundleRequest>,
 ) -> Result<Json<Bundle>, ApiError> {
-    let logged = find_log_entry(&app, deadline, client, id).await?;
-    let id = logged.head.id;
+    let entry = find_log_entry(&app, deadline, client, id).await?;
+    let id = entry.summary.id;
     let mut bundle = match &response {
-        Value::Null => bundle_from_log_entry(logged).ok_or_else(envelope_removed_error)?,
-        response => verify_bundle_from_response(response, &logged).await?,
+        Value::Null => bundle_from_log_entry(entry).ok_or_else(envelope_removed_error)?,
+        response => verify_bundle_from_response(response, &entry).await?,
     };
     let salt = bundle.salt.take();
     if !request.is_null() {
@@ -112,16 +112,16 @@ pub(super) async fn export_conversation(
     let local_keys = app.handles.identity.list(deadline).await?;
     let (mut bundles, mut bytes) = (Vec::new(), 0);
     for id in ids.iter().rev() {
-        let logged = find_log_entry(&app, deadline, client, Ok(Path(id.to_string()))).await?;
-        bytes += logged.envelope.as_ref().map_or(0, |it| it.json.as_str().len());
-        // Texts appear twice, and a saved file is indented.
+        let entry = find_log_entry(&app, deadline, client, Ok(Path(id.to_string()))).await?;
+        bytes += entry.envelope.as_ref().map_or(0, |it| it.json.as_str().len());
+        // Leave headroom: each answer text appears twice in its bundle, and the saved file is pretty-printed.
         if ids.len() > TURNS_MAX || bytes > BUNDLE_BYTES_MAX / 4 {
             return Err(ApiError::bad_request(
                 "OUT_OF_RANGE",
                 "the conversation is too long for one file; export its answers one by one",
             ));
         }
-        if let Some(bundle) = bundle_from_log_entry(logged) {
+        if let Some(bundle) = bundle_from_log_entry(entry) {
             let bundle = Bundle { salt: None, ..bundle };
             bundles
                 .push(add_transparency_log_proof(&app, deadline, *id, &local_keys, bundle).await?);
@@ -141,7 +141,7 @@ async fn list_conversation_envelope_ids(
         return Ok(app.handles.envelope.turns(deadline, conversation, TURNS_MAX + 1).await??);
     };
     let turns = cluster.turns(deadline, conversation, TURNS_MAX + 1).await??;
-    // One replica's turns would verify as a conversation without gaps.
+    // Reject a split conversation: the turns of one replica alone would wrongly verify as complete.
     if turns.windows(2).any(|pair| pair[0].0 != pair[1].0) {
         let error = "cannot prove that this conversation is complete, because several replicas served it; export the answers one \
                      by one, and enable session affinity in the load balancer";
@@ -150,17 +150,17 @@ async fn list_conversation_envelope_ids(
     Ok(turns.into_iter().map(|(_, id)| id).collect())
 }
 
-fn bundle_from_log_entry(logged: LoggedEnvelope) -> Option<Bundle> {
-    let envelope = logged.envelope?.to_value();
+fn bundle_from_log_entry(entry: LoggedEnvelope) -> Option<Bundle> {
+    let envelope = entry.envelope?.to_value();
     let text = envelope["payload"]["text"].as_str().map(str::to_owned);
-    Some(Bundle { salt: logged.salt, text, envelope, ..Bundle::default() })
+    Some(Bundle { salt: entry.salt, text, envelope, ..Bundle::default() })
 }
 
 /// Verifies a response that the client sent back, and extracts its proof bundle. Fails if the signed envelope in the
-/// response is not the one that this node recorded as `logged`.
+/// response is not the one that this node recorded in `entry`.
 async fn verify_bundle_from_response(
     response: &Value,
-    logged: &LoggedEnvelope,
+    entry: &LoggedEnvelope,
 ) -> Result<Bundle, ApiError> {
     let bytes = response.to_string();
     let options = VerifyOptions {
@@ -168,22 +168,22 @@ async fn verify_bundle_from_response(
         bytes_max: BUNDLE_BYTES_MAX,
         ..VerifyOptions::default()
     };
-    let verifying = tokio::task::spawn_blocking(move || {
+    let verify_task = tokio::task::spawn_blocking(move || {
         verify_and_extract_bundle(bytes.as_bytes(), clock::now_ms(), &options)
     });
     let (report, verified) =
-        verifying.await.map_err(|error| ApiError::internal(error.to_string()))?;
+        verify_task.await.map_err(|error| ApiError::internal(error.to_string()))?;
     let (envelope, bundle) =
         verified.ok_or_else(|| invalid_field("response", report.error.unwrap_or_default()))?;
     if (envelope.id, *envelope.content_hash.as_bytes())
-        != (logged.head.id, logged.head.content_hash)
+        != (entry.summary.id, entry.summary.content_hash)
     {
         return Err(invalid_field(
             "response",
             "the envelope in `response` is not the one whose id is in the URL",
         ));
     }
-    Ok(Bundle { question: None, salt: bundle.salt.or(logged.salt), ..bundle })
+    Ok(Bundle { question: None, salt: bundle.salt.or(entry.salt), ..bundle })
 }
 
 /// Adds to `bundle` the proof that its envelope is in the transparency log. If the signing key has changed since, also

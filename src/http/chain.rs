@@ -17,7 +17,7 @@ use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutK
 use crate::messages::consensus::GovernanceChange;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
-    let changes = [
+    let write_routes = [
         routes!(draft_genesis),
         routes!(sign_genesis),
         routes!(vote_to_add_validator),
@@ -35,7 +35,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             AccessClass::Privileged,
             RateLimitClass::Privileged,
             RouteTimeoutKind::Request,
-            changes,
+            write_routes,
         ),
     ]
 }
@@ -70,14 +70,14 @@ async fn list_blocks(
     RequestDeadline(deadline): RequestDeadline,
     query: Result<Query<BlocksQuery>, QueryRejection>,
 ) -> Result<Json<BlockPage>, ApiError> {
-    let first = query?.after.unwrap_or_default().saturating_add(1);
-    if first > 1 << 53 {
+    let start_height = query?.after.unwrap_or_default().saturating_add(1);
+    if start_height > 1 << 53 {
         return Err(ApiError::bad_request(
             "OUT_OF_RANGE",
             "after must be a block height below 2^53",
         ));
     }
-    Ok(Json(BlockPage { blocks: app.handles.consensus.blocks(deadline, first).await?? }))
+    Ok(Json(BlockPage { blocks: app.handles.consensus.blocks(deadline, start_height).await?? }))
 }
 
 /// Drafts and signs a genesis document, which names the first validators of the federation's consensus.
@@ -139,9 +139,14 @@ async fn sign_genesis(
 async fn vote_to_add_validator(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(subject): JsonBody<ValidatorSetChangeRequest>,
+    JsonBody(request): JsonBody<ValidatorSetChangeRequest>,
 ) -> Result<Json<ChainStatus>, ApiError> {
-    Ok(Json(app.handles.consensus.back(deadline, GovernanceChange::Admit(subject.node_id)).await??))
+    Ok(Json(
+        app.handles
+            .consensus
+            .back(deadline, GovernanceChange::AddValidator(request.node_id))
+            .await??,
+    ))
 }
 
 /// Votes for a motion to remove a validator from the validator set.
@@ -157,9 +162,14 @@ async fn vote_to_add_validator(
 async fn vote_to_remove_validator(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(subject): JsonBody<ValidatorSetChangeRequest>,
+    JsonBody(request): JsonBody<ValidatorSetChangeRequest>,
 ) -> Result<Json<ChainStatus>, ApiError> {
-    Ok(Json(app.handles.consensus.back(deadline, GovernanceChange::Expel(subject.node_id)).await??))
+    Ok(Json(
+        app.handles
+            .consensus
+            .back(deadline, GovernanceChange::RemoveValidator(request.node_id))
+            .await??,
+    ))
 }
 
 /// Votes to make this node's constitution (its gate policy file) the policy of the whole federation.

@@ -79,13 +79,13 @@ pub(super) async fn check_rule_compliance(
     RequestDeadline(deadline): RequestDeadline,
     JsonBody(request): JsonBody<ConstitutionCheckRequest>,
 ) -> Result<Json<ConstitutionCheckResponse>, ApiError> {
-    let facts = ConstitutionRuleInputs {
+    let inputs = ConstitutionRuleInputs {
         ihsan: parse_score("ihsan_score", request.ihsan_score)?,
         snr: parse_score("snr_score", request.snr_score)?,
         has_signature: request.has_signature.unwrap_or(false),
         has_provenance: request.has_provenance.unwrap_or(false),
     };
-    let compliance = app.handles.gate_chain.constitution(deadline).await?.check_rules(&facts);
+    let compliance = app.handles.gate_chain.constitution(deadline).await?.check_rules(&inputs);
     Ok(Json(ConstitutionCheckResponse {
         compliant: compliance.verdict == ConstitutionVerdict::Compliant,
         verdict: compliance.verdict,

@@ -17,7 +17,7 @@ use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
 };
-use crate::http::openai::shape::{BizraResponseMetadata, FinishedCompletion};
+use crate::http::openai::completion_response::{BizraResponseMetadata, FinishedCompletion};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 /// Maximum questions per request, the same as in Ollama. Each question costs one pass over the whole input.
@@ -118,7 +118,7 @@ fn parse_request(body: Value) -> Result<ParsedGenerationRequest, ApiError> {
     let prompt = json!({ "state": state, "questions": questions }).to_string();
     let raw = RawInferenceRequest {
         prompt,
-        form: InferenceRequestKind::Decision,
+        kind: InferenceRequestKind::Decision,
         ..RawInferenceRequest::default()
     };
     Ok(ParsedGenerationRequest::with_third_party_api_defaults(raw, model, None))
@@ -130,13 +130,13 @@ struct DecisionModelResponseEncoder;
 
 impl ResponseEncoder for DecisionModelResponseEncoder {
     fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
-        let parts = FinishedCompletion::from(finished);
-        let answers: Value = serde_json::from_str(&parts.text).unwrap_or_default();
+        let completion = FinishedCompletion::from(finished);
+        let answers: Value = serde_json::from_str(&completion.text).unwrap_or_default();
         json!({
-            "model": parts.model,
+            "model": completion.model,
             "answers": answers,
-            "usage": { "input_tokens": parts.prompt_tokens, "output_tokens": parts.completion_tokens },
-            "bizra": parts.proof,
+            "usage": { "input_tokens": completion.prompt_tokens, "output_tokens": completion.completion_tokens },
+            "bizra": completion.metadata,
         })
         .into()
     }
@@ -178,21 +178,22 @@ mod tests {
         let raw = parse_request(serde_json::from_str(body).unwrap()).unwrap().raw;
         let expected =
             r#"{"state":"s","questions":{"q":{"type":"choice","criteria":{"b":null,"a":"x"}}}}"#;
-        assert_eq!((raw.prompt.as_str(), raw.form), (expected, InferenceRequestKind::Decision));
+        assert_eq!((raw.prompt.as_str(), raw.kind), (expected, InferenceRequestKind::Decision));
     }
 
     #[test]
     fn an_invalid_request_is_rejected_with_its_path() {
-        let many: Map<String, Value> = (0..65).map(|n| (n.to_string(), json!({}))).collect();
-        for (body, place) in [
+        let too_many_questions: Map<String, Value> =
+            (0..65).map(|n| (n.to_string(), json!({}))).collect();
+        for (body, path) in [
             (json!({ "questions": { "q": {} } }), "$.state"),
             (json!({ "state": "s" }), "$.questions"),
             (json!({ "state": "s", "questions": [] }), "$.questions"),
             (json!({ "state": "s", "questions": {} }), "$.questions"),
-            (json!({ "state": "s", "questions": many }), "$.questions"),
+            (json!({ "state": "s", "questions": too_many_questions }), "$.questions"),
             (json!({ "state": "s", "questions": { "q": {} }, "images": ["data:,"] }), "$.images"),
         ] {
-            assert_eq!(parse_request(body.clone()).unwrap_err().details(), Some(place), "{body}");
+            assert_eq!(parse_request(body.clone()).unwrap_err().details(), Some(path), "{body}");
         }
     }
 }

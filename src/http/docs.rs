@@ -16,7 +16,7 @@ use utoipa_axum::routes;
 use crate::http::app::AppState;
 use crate::http::error::ApiError;
 use crate::http::openapi;
-use crate::http::openapi::forms::DocsFileName;
+use crate::http::openapi::file_names::DocsFileName;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -28,17 +28,17 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     )]
 }
 
-const PAGE: &str = include_str!("docs/index.html");
+const INDEX_HTML: &str = include_str!("docs/index.html");
 
 /// Name and source of the script that starts Swagger UI. It is a separate file because the CSP forbids inline scripts.
-const START: (&str, &str) = ("start.js", include_str!("docs/start.js"));
+const INIT_SCRIPT: (&str, &str) = ("start.js", include_str!("docs/start.js"));
 
 /// Names of the static files that the Swagger UI page loads.
-pub(super) const FILES: [&str; 3] = ["swagger-ui.css", "swagger-ui-bundle.js", START.0];
+pub(super) const ASSET_NAMES: [&str; 3] = ["swagger-ui.css", "swagger-ui-bundle.js", INIT_SCRIPT.0];
 
 /// Content Security Policy of the Swagger UI page: only the node's own files, and the images and styles embedded in them.
 /// Scripts on this origin can call the node with the visitor's privileges, so nothing is loaded from or sent to other origins.
-const POLICY: HeaderValue = HeaderValue::from_static(
+const CSP: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self' 'unsafe-inline'; img-src 'self' data:; \
      connect-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
 );
@@ -66,7 +66,7 @@ pub(super) async fn serve_openapi_json(State(app): State<AppState>) -> Response 
 )]
 pub(super) async fn serve_swagger_ui() -> Response {
     let html = HeaderValue::from_static("text/html; charset=utf-8");
-    ([(CONTENT_TYPE, html), (CONTENT_SECURITY_POLICY, POLICY)], PAGE).into_response()
+    ([(CONTENT_TYPE, html), (CONTENT_SECURITY_POLICY, CSP)], INDEX_HTML).into_response()
 }
 
 /// Serves a static asset of the documentation page.
@@ -90,11 +90,11 @@ pub(super) async fn serve_asset(
 }
 
 fn find_asset(name: &str) -> Option<&'static [u8]> {
-    if !FILES.contains(&name) {
+    if !ASSET_NAMES.contains(&name) {
         return None;
     }
-    if name == START.0 {
-        return Some(START.1.as_bytes());
+    if name == INIT_SCRIPT.0 {
+        return Some(INIT_SCRIPT.1.as_bytes());
     }
     let mut files = SwaggerUi::static_files().iter();
     files.find(|(file, _)| file.file_name() == name).map(|(_, bytes)| *bytes)

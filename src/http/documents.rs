@@ -42,15 +42,15 @@ impl ExtractedPdfTexts {
         client: ClientIdentity,
     ) -> Self {
         let deadline = Instant::now() + EXTRACT_TIMEOUT;
-        let (mut texts, mut left) = (HashMap::new(), vec![&body["messages"], &body["input"]]);
-        while let Some(value) = left.pop().filter(|_| texts.len() < FILES_MAX) {
+        let (mut texts, mut stack) = (HashMap::new(), vec![&body["messages"], &body["input"]]);
+        while let Some(value) = stack.pop().filter(|_| texts.len() < FILES_MAX) {
             if let Some(values) = value.as_array() {
-                left.extend(values);
+                stack.extend(values);
             } else if let Some(encoded) = embedded_file_base64(value) {
                 let text = extract_text_from_base64_file(encoded, reader, client, deadline).await;
                 texts.insert(domain_separated_digest(encoded.as_bytes()), text);
             } else {
-                left.extend(
+                stack.extend(
                     ["content", "output", "source"].iter().filter_map(|key| value.get(key)),
                 );
             }

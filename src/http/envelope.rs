@@ -35,11 +35,11 @@ use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::{JsonBody, RawBody};
 use crate::http::error::{ApiError, deserialize_as_api_response, invalid_hex};
 use crate::http::openai::CHOICES_MAX;
-use crate::http::page::{next_cursor, validate_page_size};
+use crate::http::pagination::{next_cursor, validate_page_size};
 use crate::http::request_id::{RequestId, random_bytes};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::http::server::PeerAddr;
-use crate::http::tlog::TEXT;
+use crate::http::tlog::TEXT_CONTENT_TYPE;
 use crate::http::{audit, body};
 use crate::messages::addr::Deadline;
 
@@ -129,8 +129,9 @@ impl EnvelopeHeaderParams {
         let audience = request.audience.as_deref().map(NodeId::from_hex).transpose();
         let audience = audience.map_err(|error| invalid_hex("$.audience", &error))?;
         let parents = request.provenance.iter().flatten().enumerate();
-        let provenance =
-            parents.map(|(at, it)| parse_parent_envelope_ref(at, it)).collect::<Result<_, _>>()?;
+        let provenance = parents
+            .map(|(index, it)| parse_parent_envelope_ref(index, it))
+            .collect::<Result<_, _>>()?;
         Ok(Self { ttl_s, audience, provenance })
     }
 }
@@ -231,20 +232,20 @@ pub(super) async fn get_envelope(
     query: Result<Query<ExportFormatQuery>, QueryRejection>,
     headers: hyper::HeaderMap,
 ) -> Result<Response, ApiError> {
-    let accepted = headers.get(hyper::header::ACCEPT).and_then(|value| value.to_str().ok());
-    if query?.format.is_some() || accepted.is_some_and(|it| it.starts_with(DSSE)) {
+    let accept = headers.get(hyper::header::ACCEPT).and_then(|value| value.to_str().ok());
+    if query?.format.is_some() || accept.is_some_and(|it| it.starts_with(DSSE_MEDIA_TYPE)) {
         let attestation =
             export_attestation(State(app), RequestDeadline(deadline), IdentifiedClient(client), id)
                 .await?;
-        return Ok(([(CONTENT_TYPE, DSSE)], attestation).into_response());
+        return Ok(([(CONTENT_TYPE, DSSE_MEDIA_TYPE)], attestation).into_response());
     }
-    let logged = find_log_entry(&app, deadline, client, id).await?;
-    let head = deserialize_as_api_response(logged.head.to_json())?;
-    let envelope = logged.envelope.map(|sealed| sealed.to_value());
-    Ok(Json(EnvelopeLookupResponse { head, issued: true, envelope }).into_response())
+    let entry = find_log_entry(&app, deadline, client, id).await?;
+    let head = deserialize_as_api_response(entry.summary.to_json())?;
+    let envelope = entry.envelope.map(|sealed| sealed.to_value());
+    Ok(Json(EnvelopeLookupResponse { entry: head, issued: true, envelope }).into_response())
 }
 
-const DSSE: &str = "application/vnd.dsse.envelope.v1+json";
+const DSSE_MEDIA_TYPE: &str = "application/vnd.dsse.envelope.v1+json";
 
 /// Query parameter that selects the export format of an envelope.
 #[derive(Debug, Deserialize, IntoParams)]
@@ -282,17 +283,17 @@ pub(super) async fn export_attestation(
     IdentifiedClient(client): IdentifiedClient,
     id: Result<Path<String>, PathRejection>,
 ) -> Result<Json<Attestation>, ApiError> {
-    let logged = find_log_entry(&app, deadline, client, id).await?;
-    let sealed = logged.envelope.ok_or_else(envelope_removed_error)?;
+    let entry = find_log_entry(&app, deadline, client, id).await?;
+    let sealed = entry.envelope.ok_or_else(envelope_removed_error)?;
     let statement = InTotoStatement::from_envelope(&sealed.to_value())
         .map_err(|error| ApiError::internal(error.to_string()))?;
     let messages = vec![statement.signing_bytes().into()];
-    let signed =
+    let signatures =
         app.handles.identity.sign(deadline, SignaturePurpose::Attestation, messages).await??;
-    let signed = signed
+    let signature = signatures
         .first()
         .ok_or_else(|| ApiError::internal("the identity actor returned no signature"))?;
-    Ok(Json(deserialize_as_api_response(statement.into_dsse(signed))?))
+    Ok(Json(deserialize_as_api_response(statement.into_dsse(signature))?))
 }
 
 /// Returns a transparency log inclusion proof for an envelope.
@@ -314,10 +315,10 @@ pub(super) async fn inclusion_proof(
     IdentifiedClient(client): IdentifiedClient,
     id: Result<Path<String>, PathRejection>,
 ) -> Result<Response, ApiError> {
-    let id = find_log_entry(&app, deadline, client, id).await?.head.id;
+    let id = find_log_entry(&app, deadline, client, id).await?.summary.id;
     let proof = find_inclusion_proof(&app, deadline, id).await?;
     let (proof, _) = proof.ok_or_else(|| envelope_not_found(id))?;
-    Ok(([(CONTENT_TYPE, TEXT)], proof.to_string()).into_response())
+    Ok(([(CONTENT_TYPE, TEXT_CONTENT_TYPE)], proof.to_string()).into_response())
 }
 
 /// Returns an envelope's inclusion proof. If another replica logged the envelope, also returns that
@@ -344,14 +345,14 @@ pub(super) async fn find_log_entry(
     id: Result<Path<String>, PathRejection>,
 ) -> Result<LoggedEnvelope, ApiError> {
     let id = parse_envelope_id_param(id)?;
-    let logged = match (app.handles.envelope.find(deadline, id).await??, &app.handles.cluster) {
+    let entry = match (app.handles.envelope.find(deadline, id).await??, &app.handles.cluster) {
         (None, Some(cluster)) => cluster.find(deadline, id).await??,
-        (own, _) => own,
+        (local_entry, _) => local_entry,
     };
     let may_read = |it: &LoggedEnvelope| {
         app.handles.accounts.lock_key_registry().may_read_envelope(client, it.owner.as_deref())
     };
-    logged.filter(may_read).ok_or_else(|| envelope_not_found(id))
+    entry.filter(may_read).ok_or_else(|| envelope_not_found(id))
 }
 
 fn parse_envelope_id_param(
@@ -397,19 +398,19 @@ pub(super) async fn erase_envelopes(
 ) -> Result<Json<EraseEnvelopesResponse>, ApiError> {
     let mut unknown_key = None;
     let erasure = match (request.ids, request.key, request.all) {
-        (Some(texts), None, None) => {
+        (Some(raw_ids), None, None) => {
             let mut ids = Vec::new();
-            for text in texts {
-                let id = find_log_entry(&app, deadline, client, Ok(Path(text))).await?.head.id;
+            for raw_id in raw_ids {
+                let id = find_log_entry(&app, deadline, client, Ok(Path(raw_id))).await?.summary.id;
                 ids.extend((0..).take(CHOICES_MAX).map(|index| id.for_completion_choice(index)));
             }
             EnvelopesToErase::Ids(ids)
         }
         (None, Some(name), None) => {
-            let known =
+            let account =
                 app.handles.accounts.lock_key_registry().key(&name).map(|key| key.ledger_account());
-            unknown_key = known.is_err().then(|| name.clone());
-            EnvelopesToErase::Owner(known.unwrap_or_else(|_| ledger_account_name(&name)))
+            unknown_key = account.is_err().then(|| name.clone());
+            EnvelopesToErase::Owner(account.unwrap_or_else(|_| ledger_account_name(&name)))
         }
         (None, None, Some(true)) => EnvelopesToErase::All,
         _ => {
@@ -422,7 +423,8 @@ pub(super) async fn erase_envelopes(
     let response = if let Some(cluster) = &app.handles.cluster {
         cluster.erase(deadline, erasure).await??
     } else {
-        // Evidence holds copies of answers that members gave. Delete it first, so that the rewrite covers it.
+        // Evidence of peer misbehavior contains copies of answers. Delete it first, so that the compaction after the
+        // erasure also removes it from disk.
         app.handles.gossip.forget_evidence(deadline).await??;
         let erased = app.handles.envelope.erase(deadline, erasure).await??;
         EraseEnvelopesResponse { erased, pending_replicas: Vec::new() }
@@ -470,13 +472,13 @@ pub(super) async fn list_issued_envelopes(
     let Query(query) = query?;
     let page = query.to_page_query()?;
     let limit = page.limit;
-    let heads = match &app.handles.cluster {
+    let summaries = match &app.handles.cluster {
         Some(cluster) => cluster.log(deadline, page).await??,
         None => app.handles.envelope.log(deadline, page).await??,
     };
-    let next = next_cursor(&heads, limit, |last| last.id.to_string());
+    let next = next_cursor(&summaries, limit, |last| last.id.to_string());
     let envelopes =
-        deserialize_as_api_response(heads.iter().map(EnvelopeSummary::to_json).collect())?;
+        deserialize_as_api_response(summaries.iter().map(EnvelopeSummary::to_json).collect())?;
     Ok(Json(EnvelopeLogPage { envelopes, next }))
 }
 
@@ -491,7 +493,7 @@ impl EnvelopeLogQueryParams {
         let after = self.after.as_deref().map(|id| parse_envelope_id("after", id)).transpose()?;
         Ok(EnvelopeLogPageQuery {
             limit,
-            since_ms: since.map_or(i64::MIN, |at| at.as_millisecond()),
+            since_ms: since.map_or(i64::MIN, |time| time.as_millisecond()),
             after,
         })
     }
@@ -529,12 +531,12 @@ fn lenient_parser_accepts(problem: JsonErrorKind) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::error_shape::ErrorFormat;
+    use crate::http::error_format::ErrorFormat;
     use serde_json::Value;
 
     const HASH: &str = "79b5562e8fe654f94078b112e8a98ba7901f853ae695bed7e0e3910bad049664";
 
-    fn parsed(text: &str) -> Result<EnvelopeHeaderParams, (u16, &'static str, Value)> {
+    fn parse_header(text: &str) -> Result<EnvelopeHeaderParams, (u16, &'static str, Value)> {
         let request: EnvelopeCreateRequest =
             body::deserialize_request_body(ErrorFormat::Native, text.as_bytes()).unwrap();
         EnvelopeHeaderParams::from_request(&request).map_err(|error| {
@@ -543,35 +545,38 @@ mod tests {
     }
 
     #[test]
-    fn a_header_has_the_defaults_of_the_contract() {
-        let bare = parsed("{\"payload\":null}").unwrap();
-        assert_eq!(bare, EnvelopeHeaderParams { ttl_s: 3600, audience: None, provenance: vec![] });
-        let given = format!(
+    fn header_uses_defaults_unless_fields_are_given() {
+        let defaults = parse_header("{\"payload\":null}").unwrap();
+        assert_eq!(
+            defaults,
+            EnvelopeHeaderParams { ttl_s: 3600, audience: None, provenance: vec![] }
+        );
+        let json = format!(
             "{{\"payload\":1,\"ttl\":1,\"audience\":\"{}\",\
              \"provenance\":[{{\"id\":\"pci_{}\",\"content_hash\":\"{HASH}\"}}]}}",
             &HASH[..32],
             &HASH[..32],
         );
-        let header = parsed(&given).unwrap();
+        let header = parse_header(&json).unwrap();
         assert_eq!((header.ttl_s, header.provenance.len()), (1, 1));
         assert_eq!(header.audience.unwrap().to_hex(), HASH[..32]);
     }
 
     #[test]
-    fn a_value_out_of_range_is_named() {
+    fn invalid_header_field_is_reported_with_its_path() {
         for ttl in ["0", "-1", "3601", "4294967297", "9007199254740991"] {
-            let told = parsed(&format!("{{\"payload\":1,\"ttl\":{ttl}}}"));
-            assert_eq!(told, Err((400, "INVALID_TTL", "$.ttl".into())));
+            let result = parse_header(&format!("{{\"payload\":1,\"ttl\":{ttl}}}"));
+            assert_eq!(result, Err((400, "INVALID_TTL", "$.ttl".into())));
         }
         for audience in ["", "node_79b5562e", "\u{e9}\u{e9}", &HASH.to_uppercase()[..32]] {
-            let told = parsed(&format!("{{\"payload\":1,\"audience\":\"{audience}\"}}"));
-            assert_eq!(told, Err((400, "INVALID_HEX", "$.audience".into())));
+            let result = parse_header(&format!("{{\"payload\":1,\"audience\":\"{audience}\"}}"));
+            assert_eq!(result, Err((400, "INVALID_HEX", "$.audience".into())));
         }
         for id in ["", "pci_", "pci_12", "79b5562e8fe654f94078b112e8a98ba7", "pci_\u{6f22}"] {
-            let told = parsed(&format!(
+            let result = parse_header(&format!(
                 "{{\"payload\":1,\"provenance\":[{{\"id\":\"{id}\",\"content_hash\":\"{HASH}\"}}]}}"
             ));
-            assert_eq!(told, Err((400, "INVALID_HEX", "$.provenance[0].id".into())), "{id}");
+            assert_eq!(result, Err((400, "INVALID_HEX", "$.provenance[0].id".into())), "{id}");
         }
     }
 

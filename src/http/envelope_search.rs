@@ -1,4 +1,4 @@
-//! Endpoints that search the stored envelopes: all of them for the owner, and its own for an API key.
+//! Endpoints that search the stored envelopes. The owner can search all of them, an API key only its own.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use bizra_api::envelope::EnvelopeSearchPage;
 use bizra_domain::envelope_search::{EnvelopeSearch, QUERY_CHARS_MAX, SearchScope};
 use bizra_domain::gossip::Peer;
 use bizra_domain::gossip::roster::public_key_from_peer_id;
-use bizra_domain::ledger::{MEMBER, client_storage_id, member_account_name};
+use bizra_domain::ledger::{MEMBER_PREFIX, client_storage_id, member_account_name};
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::envelope::log::PAGE_MAX;
 use serde::Deserialize;
@@ -19,7 +19,7 @@ use utoipa_axum::routes;
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::error::ApiError;
 use crate::http::ledger::api_key_of_client;
-use crate::http::page::validate_page_size;
+use crate::http::pagination::validate_page_size;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
 
@@ -112,7 +112,7 @@ async fn search_all(
 ) -> Result<Json<EnvelopeSearchPage>, ApiError> {
     let scope = account?.0.account.map_or(SearchScope::All, SearchScope::Account);
     let mut page = run_search(&app, deadline, query?.0.into_search(scope)?).await?;
-    // The account of a member has the id of its transport key, which users see nowhere else.
+    // Show members by name: their accounts are keyed by the id of their transport key, which users see nowhere else.
     let peers = app.handles.gossip.view(deadline).await.map(|it| it.peers).unwrap_or_default();
     let names: BTreeMap<_, _> = peers.iter().filter_map(member_account_and_name).collect();
     for account in page.matches.iter_mut().filter_map(|it| it.account.as_mut()) {
@@ -128,7 +128,7 @@ fn member_account_and_name(peer: &Peer) -> Option<(String, String)> {
     let key = public_key_from_peer_id(peer.peer_id.as_deref()?)?;
     Some((
         member_account_name(key.node_id()),
-        format!("{MEMBER}{} ({:.8})", peer.name, peer.node_id),
+        format!("{MEMBER_PREFIX}{} ({:.8})", peer.name, peer.node_id),
     ))
 }
 

@@ -35,7 +35,7 @@ pub(super) const X_SHOULD_RETRY: HeaderName = HeaderName::from_static("x-should-
 
 /// Error code for an answer that violates the requested output format. Clients are told not to retry: the same model is
 /// unlikely to do better, and generation is expensive.
-const FORMAT_NOT_KEPT: &str = "FORMAT_NOT_KEPT";
+const FORMAT_VIOLATION_CODE: &str = "FORMAT_NOT_KEPT";
 
 /// An HTTP error response. The outermost HTTP middleware renders it, with the request id, as `{"error", "code",
 /// "details", "request_id"}`.
@@ -46,11 +46,11 @@ pub struct ApiError(Box<ApiErrorInner>);
 struct ApiErrorInner {
     status: StatusCode,
     code: &'static str,
-    error: Cow<'static, str>,
+    message: Cow<'static, str>,
     details: Option<String>,
     retry_after_s: Option<u32>,
     /// Internal reason, which is logged and never sent to the caller.
-    inner: Option<String>,
+    log_reason: Option<String>,
     /// Additional keys that an endpoint includes in its error responses.
     extra: Map<String, Value>,
     call_error: Option<CallError>,
@@ -64,28 +64,28 @@ impl ApiError {
     pub fn new(
         status: StatusCode,
         code: &'static str,
-        error: impl Into<Cow<'static, str>>,
+        message: impl Into<Cow<'static, str>>,
     ) -> Self {
         Self(Box::new(ApiErrorInner {
             status,
             code,
-            error: error.into(),
+            message: message.into(),
             details: None,
             retry_after_s: None,
-            inner: None,
+            log_reason: None,
             extra: Map::new(),
             call_error: None,
         }))
     }
 
     /// Creates a 400 Bad Request error.
-    pub fn bad_request(code: &'static str, error: impl Into<Cow<'static, str>>) -> Self {
-        Self::new(StatusCode::BAD_REQUEST, code, error)
+    pub fn bad_request(code: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, code, message)
     }
 
     /// Creates a 403 Forbidden error.
-    pub fn forbidden(code: &'static str, error: impl Into<Cow<'static, str>>) -> Self {
-        Self::new(StatusCode::FORBIDDEN, code, error)
+    pub fn forbidden(code: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
+        Self::new(StatusCode::FORBIDDEN, code, message)
     }
 
     /// Creates a 500 Internal Server Error. `log_reason` is logged and not sent to the caller.
@@ -95,8 +95,8 @@ impl ApiError {
     }
 
     /// Creates a 503 Service Unavailable error with a `Retry-After` of one second.
-    pub fn unavailable(code: &'static str, error: impl Into<Cow<'static, str>>) -> Self {
-        let mut error = Self::new(StatusCode::SERVICE_UNAVAILABLE, code, error);
+    pub fn unavailable(code: &'static str, message: impl Into<Cow<'static, str>>) -> Self {
+        let mut error = Self::new(StatusCode::SERVICE_UNAVAILABLE, code, message);
         error.0.retry_after_s = Some(RETRY_AFTER_S);
         error
     }
@@ -109,10 +109,10 @@ impl ApiError {
     /// Creates a 429 Too Many Requests error with `retry_after` as its `Retry-After`, clamped to 1 to 5 seconds.
     pub fn too_many_requests(
         code: &'static str,
-        error: impl Into<Cow<'static, str>>,
+        message: impl Into<Cow<'static, str>>,
         retry_after: Duration,
     ) -> Self {
-        Self::new(StatusCode::TOO_MANY_REQUESTS, code, error).with_retry_after(retry_after)
+        Self::new(StatusCode::TOO_MANY_REQUESTS, code, message).with_retry_after(retry_after)
     }
 
     /// Sets `Retry-After` to `delay`, clamped to 1 to 5 seconds.
@@ -200,12 +200,12 @@ impl ApiError {
 
     /// Returns the error message and the additional top-level keys of the response body.
     pub fn message_and_extra_body_fields(&self) -> (&str, &Map<String, Value>) {
-        (&self.0.error, &self.0.extra)
+        (&self.0.message, &self.0.extra)
     }
 
     /// Returns the internal reason, which is only for the log.
     pub fn log_only_reason(&self) -> Option<&str> {
-        self.0.inner.as_deref()
+        self.0.log_reason.as_deref()
     }
 
     /// Returns the failed actor call that caused this error, if any.
@@ -217,7 +217,7 @@ impl ApiError {
     pub fn to_json(&self, request_id: &str) -> Value {
         let mut json = self.0.extra.clone();
         let body = ErrorBody {
-            error: self.0.error.to_string(),
+            error: self.0.message.to_string(),
             code: self.0.code.to_owned(),
             details: self.0.details.clone(),
             request_id: request_id.to_owned(),
@@ -230,7 +230,7 @@ impl ApiError {
 
     /// Sets an internal reason, which is logged and not sent to the caller.
     pub(super) fn with_log_reason(mut self, reason: impl Into<String>) -> Self {
-        self.0.inner = Some(reason.into());
+        self.0.log_reason = Some(reason.into());
         self
     }
 }
@@ -241,14 +241,15 @@ impl IntoResponse for ApiError {
         if let Some(seconds) = self.0.retry_after_s {
             response.headers_mut().insert(RETRY_AFTER, seconds.into());
         }
-        let is_lasting = [StatusCode::GATEWAY_TIMEOUT, StatusCode::INSUFFICIENT_STORAGE];
-        let is_hopeless =
+        let non_retryable_statuses =
+            [StatusCode::GATEWAY_TIMEOUT, StatusCode::INSUFFICIENT_STORAGE];
+        let is_unavailable_indefinitely =
             self.0.status == StatusCode::SERVICE_UNAVAILABLE && self.0.retry_after_s.is_none();
         // Clients ignore a `Retry-After` of more than a minute and retry immediately.
         if self.0.retry_after_s > Some(61)
-            || is_hopeless
-            || is_lasting.contains(&self.0.status)
-            || self.0.code == FORMAT_NOT_KEPT
+            || is_unavailable_indefinitely
+            || non_retryable_statuses.contains(&self.0.status)
+            || self.0.code == FORMAT_VIOLATION_CODE
         {
             response.headers_mut().insert(X_SHOULD_RETRY, HeaderValue::from_static("false"));
         }
@@ -265,17 +266,17 @@ impl IntoResponse for ApiError {
 pub(super) fn bad_request_at_json_path(
     code: &'static str,
     field_path: impl std::fmt::Display,
-    error: impl Into<Cow<'static, str>>,
+    message: impl Into<Cow<'static, str>>,
 ) -> ApiError {
-    ApiError::bad_request(code, error).with_details(format!("$.{field_path}"))
+    ApiError::bad_request(code, message).with_details(format!("$.{field_path}"))
 }
 
 /// Creates a 400 `INVALID_FIELD` error for the field at `json_path`.
 pub(super) fn invalid_field(
     json_path: impl std::fmt::Display,
-    error: impl Into<Cow<'static, str>>,
+    message: impl Into<Cow<'static, str>>,
 ) -> ApiError {
-    bad_request_at_json_path("INVALID_FIELD", json_path, error)
+    bad_request_at_json_path("INVALID_FIELD", json_path, message)
 }
 
 /// Creates a 400 `INVALID_HEX` error for the value at `path`.
@@ -305,7 +306,7 @@ fn has_all_keys(value: &Value, original: &Value) -> bool {
     match original {
         Value::Object(members) => members.iter().all(|(key, it)| has_all_keys(&value[key], it)),
         Value::Array(items) => {
-            items.iter().enumerate().all(|(at, it)| has_all_keys(&value[at], it))
+            items.iter().enumerate().all(|(index, it)| has_all_keys(&value[index], it))
         }
         _ => original.is_null() || !value.is_null(),
     }
@@ -313,13 +314,13 @@ fn has_all_keys(value: &Value, original: &Value) -> bool {
 
 impl From<CallError> for ApiError {
     fn from(error: CallError) -> Self {
-        let mut converted = match error {
+        let mut api_error = match error {
             CallError::Busy { .. } => Self::unavailable("ACTOR_BUSY", error.to_string()),
             CallError::Down { .. } => Self::unavailable("ACTOR_DOWN", error.to_string()),
             CallError::Timeout { .. } => Self::timeout().with_details(error.to_string()),
         };
-        converted.0.call_error = Some(error);
-        converted
+        api_error.0.call_error = Some(error);
+        api_error
     }
 }
 
@@ -344,12 +345,12 @@ impl From<IdentityError> for ApiError {
             IdentityError::Export(_) => Self::bad_request("INVALID_EXPORT", error.to_string()),
             IdentityError::Label => Self::bad_request("INVALID_LABEL", error.to_string()),
             IdentityError::Batch { .. } => Self::bad_request("BATCH_TOO_LARGE", error.to_string()),
-            IdentityError::Store(inner) => Self::new(
+            IdentityError::Store(reason) => Self::new(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "KEYSTORE_FAILED",
                 "failed to access the keystore",
             )
-            .with_log_reason(inner),
+            .with_log_reason(reason),
         }
     }
 }
@@ -369,11 +370,11 @@ impl From<SealError> for ApiError {
     fn from(error: SealError) -> Self {
         match error {
             SealError::Invalid(reason) => Self::bad_request("INVALID_ENVELOPE", reason),
-            SealError::Unavailable(inner) => Self::unavailable(
+            SealError::Unavailable(reason) => Self::unavailable(
                 "ENVELOPE_UNAVAILABLE",
                 "envelope signing is temporarily unavailable",
             )
-            .with_log_reason(inner),
+            .with_log_reason(reason),
             SealError::Full(reason) => {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, "DISK_FULL", reason)
                     .with_details(RejectCode::RejectQuota.as_str())
@@ -404,10 +405,10 @@ impl From<ConsensusError> for ApiError {
                 Self::new(StatusCode::CONFLICT, "FEDERATION_CONFLICT", reason)
             }
             ConsensusError::Undecided(_) => Self::unavailable("UNDECIDED", error.to_string()),
-            ConsensusError::Copied => Self::unavailable("STORE_COPIED", error.to_string()),
-            ConsensusError::Unavailable(inner) => {
+            ConsensusError::DatabaseCopied => Self::unavailable("STORE_COPIED", error.to_string()),
+            ConsensusError::Unavailable(reason) => {
                 Self::unavailable("CONSENSUS_UNAVAILABLE", "consensus is temporarily unavailable")
-                    .with_log_reason(inner)
+                    .with_log_reason(reason)
             }
         }
     }
@@ -454,7 +455,7 @@ impl From<InferenceError> for ApiError {
                 Self::bad_request("MODEL_UNABLE", reason).with_details(format!("$.{field}"))
             }
             InferenceError::Format(_) => {
-                Self::new(StatusCode::BAD_GATEWAY, FORMAT_NOT_KEPT, error.to_string())
+                Self::new(StatusCode::BAD_GATEWAY, FORMAT_VIOLATION_CODE, error.to_string())
             }
             InferenceError::UnknownModel { .. } => {
                 Self::new(StatusCode::NOT_FOUND, "UNKNOWN_MODEL", error.to_string())
@@ -473,7 +474,7 @@ impl From<InferenceError> for ApiError {
             InferenceError::Cancelled => {
                 Self::unavailable("CANCELLED", "the request was cancelled")
             }
-            // This is not a model failure, and the caller can check that peer.
+            // The peer failed, not the model. The reason is exposed so that the caller can investigate that peer.
             InferenceError::PeerFailed(reason) => {
                 Self::new(StatusCode::BAD_GATEWAY, "PEER_FAILED", reason)
             }
@@ -481,12 +482,12 @@ impl From<InferenceError> for ApiError {
                 Self::new(StatusCode::INTERNAL_SERVER_ERROR, "INFERENCE_FAILED", error.to_string())
                     .with_log_reason(cause.clone())
             }
-            InferenceError::Failed(inner) => Self::new(
+            InferenceError::Failed(reason) => Self::new(
                 StatusCode::INTERNAL_SERVER_ERROR,
                 "INFERENCE_FAILED",
                 "the model failed while generating",
             )
-            .with_log_reason(inner),
+            .with_log_reason(reason),
         }
     }
 }
@@ -495,7 +496,7 @@ impl From<ModelStoreOperationError> for ApiError {
     fn from(error: ModelStoreOperationError) -> Self {
         let text = error.to_string();
         match error {
-            ModelStoreOperationError::Unknown(_) => {
+            ModelStoreOperationError::NotFound(_) => {
                 Self::new(StatusCode::NOT_FOUND, "UNKNOWN_MODEL", text)
             }
             ModelStoreOperationError::Conflict(_) => {
@@ -504,7 +505,7 @@ impl From<ModelStoreOperationError> for ApiError {
             ModelStoreOperationError::DiskFull(_) => {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, "DISK_FULL", text)
             }
-            ModelStoreOperationError::Full { .. } => Self::unavailable("PULLS_FULL", text),
+            ModelStoreOperationError::TooManyPulls { .. } => Self::unavailable("PULLS_FULL", text),
             ModelStoreOperationError::Cancelled => Self::timeout()
                 .with_details("to verify a large model store, run: bizra models verify"),
             // The text says what the operator must do.

@@ -27,7 +27,7 @@ use utoipa_axum::routes;
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::{JsonBody, OptionalBody};
 use crate::http::error::{ApiError, deserialize_as_api_response, invalid_hex};
-use crate::http::page::{next_cursor, validate_page_size};
+use crate::http::pagination::{next_cursor, validate_page_size};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -69,18 +69,18 @@ pub(super) async fn status(
     RequestDeadline(deadline): RequestDeadline,
     IdentifiedClient(client): IdentifiedClient,
 ) -> Result<Json<FederationStatus>, ApiError> {
-    let (view, decisions, active, patterns) = tokio::join!(
+    let (view, decisions, identity, pattern_count) = tokio::join!(
         app.handles.gossip.view(deadline),
         app.handles.consensus.decisions(deadline),
         app.handles.identity.active(deadline),
         app.handles.pattern_memory.count(deadline),
     );
-    let (view, decisions, active) = (view?, decisions??, active?);
+    let (view, decisions, identity) = (view?, decisions??, identity?);
     let chain = app.handles.consensus.status(deadline).await??;
     Ok(Json(FederationStatus {
         connected: view.is_connected,
         mode: view.mode,
-        node_id: active.node_id.to_hex(),
+        node_id: identity.node_id.to_hex(),
         name: view.name,
         peer_id: view.peer_id,
         role: view.role,
@@ -91,9 +91,9 @@ pub(super) async fn status(
         peer_list: redact_peers_for_anonymous_client(client, view.peers),
         nearby: view.nearby,
         gossip_round: view.round,
-        refused_messages: view.refused,
+        refused_messages: view.rejected_messages,
         consensus_height: if chain.is_federated() { chain.height } else { decisions.height },
-        pattern_count: patterns?,
+        pattern_count: pattern_count?,
         decided_count: decisions.patterns,
         pending_count: chain.pending,
         validators: chain.validators.len().max(1),
@@ -137,20 +137,20 @@ pub(super) async fn invite(
     OptionalBody(request): OptionalBody<InviteRequest>,
 ) -> Result<Json<InviteResponse>, ApiError> {
     let (seconds, uses) = (request.seconds.unwrap_or(900), request.uses.unwrap_or(1));
-    let range = |name: &str, value: u32, max: u32| {
-        let is_in = (1..=max).contains(&value);
+    let check_range = |name: &str, value: u32, max: u32| {
+        let is_in_range = (1..=max).contains(&value);
         let error = || ApiError::bad_request("OUT_OF_RANGE", format!("{name} must be 1 to {max}"));
-        if is_in { Ok(()) } else { Err(error().with_details(format!("$.{name}"))) }
+        if is_in_range { Ok(()) } else { Err(error().with_details(format!("$.{name}"))) }
     };
-    range("seconds", seconds, INVITATION_SECONDS_MAX)?;
-    range("uses", uses, INVITATION_USES_MAX)?;
-    let made = app
+    check_range("seconds", seconds, INVITATION_SECONDS_MAX)?;
+    check_range("uses", uses, INVITATION_USES_MAX)?;
+    let invitation = app
         .handles
         .gossip
         .invite(deadline, seconds, uses, request.role.unwrap_or_default())
         .await??;
-    let expires_at = format_timestamp(made.expires_ms);
-    Ok(Json(InviteResponse { invitation: made.line, expires_at, uses: made.uses }))
+    let expires_at = format_timestamp(invitation.expires_ms);
+    Ok(Json(InviteResponse { invitation: invitation.line, expires_at, uses: invitation.uses }))
 }
 
 /// Maximum validity of an invitation: one week.
@@ -298,10 +298,14 @@ impl From<FederationError> for ApiError {
                 Self::new(StatusCode::CONFLICT, "ALREADY_MEMBER", text)
             }
             FederationError::Validator(_) => Self::new(StatusCode::CONFLICT, "IS_VALIDATOR", text),
-            FederationError::Unknown(_) => Self::new(StatusCode::NOT_FOUND, "PEER_UNKNOWN", text),
+            FederationError::UnknownMember(_) => {
+                Self::new(StatusCode::NOT_FOUND, "PEER_UNKNOWN", text)
+            }
             FederationError::NotAdmin => Self::forbidden("NOT_ADMIN", text),
-            FederationError::Name => Self::bad_request("INVALID_NAME", text).with_details("$.name"),
-            FederationError::Refused(_) => Self::forbidden("FEDERATION_REFUSED", text),
+            FederationError::InvalidName => {
+                Self::bad_request("INVALID_NAME", text).with_details("$.name")
+            }
+            FederationError::JoinRefused(_) => Self::forbidden("FEDERATION_REFUSED", text),
             FederationError::Unavailable(_) => Self::unavailable("FEDERATION_UNAVAILABLE", text),
         }
     }
@@ -344,7 +348,7 @@ pub(super) async fn propose(
 /// # Errors
 /// 403 if the gates rejected the proposal.
 pub(super) fn proposal_response(record: &RecordedProposal) -> Result<ProposeResponse, ApiError> {
-    let proposed = ProposeResponse {
+    let response = ProposeResponse {
         proposal_id: record.id().to_string(),
         status: record.status().to_owned(),
         mode: record.federation_mode(),
@@ -354,9 +358,9 @@ pub(super) fn proposal_response(record: &RecordedProposal) -> Result<ProposeResp
     };
     match &record.outcome {
         ProposalOutcome::Rejected { code, reason } => {
-            Err(proposal_rejected_error(record, code, reason, &proposed))
+            Err(proposal_rejected_error(record, code, reason, &response))
         }
-        _ => Ok(proposed),
+        _ => Ok(response),
     }
 }
 
@@ -364,13 +368,13 @@ fn proposal_rejected_error(
     record: &RecordedProposal,
     code: &str,
     reason: &str,
-    proposed: &ProposeResponse,
+    response: &ProposeResponse,
 ) -> ApiError {
-    let mut extra = match serde_json::to_value(proposed) {
+    let mut extra = match serde_json::to_value(response) {
         Ok(Value::Object(extra)) => extra,
         _ => Map::new(),
     };
-    extra.insert("gates".into(), record.gates.clone());
+    extra.insert("gates".into(), record.gate_receipt.clone());
     ApiError::forbidden("REFUSED_BY_GATES", reason.to_owned())
         .with_details(code)
         .with_extra_body_fields(extra)

@@ -46,7 +46,7 @@ async fn explain_last_failure(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<LastFailureExplanation>, ApiError> {
-    Ok(Json(LastFailureExplanation { chain: app.handles.hunter.why(deadline).await? }))
+    Ok(Json(LastFailureExplanation { timeline: app.handles.hunter.why(deadline).await? }))
 }
 
 /// Silences a finding (an anomaly alert) for a period, even if it recurs.

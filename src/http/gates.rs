@@ -38,13 +38,13 @@ pub(super) async fn check(
     JsonBody(request): JsonBody<GatesCheckRequest>,
 ) -> Result<Json<GatesCheckResponse>, ApiError> {
     let profile = parse_profile(request.profile.as_deref())?;
-    let is_of_envelope = request.sender_id.is_some() || request.envelope_id.is_some();
+    let is_envelope = request.sender_id.is_some() || request.envelope_id.is_some();
     let input = GateInput {
-        content_type: parse_content_type(request.content_type.as_deref(), is_of_envelope)?,
+        content_type: parse_content_type(request.content_type.as_deref(), is_envelope)?,
         content: decode_text_or_base64_field("content", request.content, request.content_b64)?,
         snr_claim: parse_score("snr_score", request.snr_score)?,
         ihsan_claim: parse_score("ihsan_score", request.ihsan_score)?,
-        facts: validate_grounding_sources(request.sources)?,
+        metadata: validate_grounding_sources(request.sources)?,
     };
     let mut receipts = app.handles.gate_chain.check(deadline, profile, vec![input]).await?.receipts;
     let receipt = receipts.pop().ok_or_else(|| {
@@ -55,8 +55,8 @@ pub(super) async fn check(
 
 fn parse_profile(name: Option<&str>) -> Result<GateProfile, ApiError> {
     name.map_or(Some(GateProfile::Check), GateProfile::from_name).ok_or_else(|| {
-        let known = GateProfile::ALL.map(GateProfile::as_str).join(", ");
-        ApiError::bad_request("UNKNOWN_PROFILE", format!("profile must be one of: {known}"))
+        let valid_names = GateProfile::ALL.map(GateProfile::as_str).join(", ");
+        ApiError::bad_request("UNKNOWN_PROFILE", format!("profile must be one of: {valid_names}"))
             .with_details("$.profile")
     })
 }
@@ -77,10 +77,10 @@ fn validate_grounding_sources(
 }
 
 fn parse_content_type(requested: Option<&str>, is_envelope: bool) -> Result<ContentType, ApiError> {
-    let Some(given) = requested else {
+    let Some(content_type) = requested else {
         return Ok(if is_envelope { ContentType::Json } else { ContentType::Text });
     };
-    let essence = given.split(';').next().unwrap_or_default().trim();
+    let essence = content_type.split(';').next().unwrap_or_default().trim();
     if essence.eq_ignore_ascii_case("application/json") {
         Ok(ContentType::Json)
     } else if essence.eq_ignore_ascii_case("text/plain") {
@@ -96,9 +96,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn content_is_text_unless_it_is_said_to_be_json() {
+    fn content_type_defaults_to_text_or_to_json_for_envelopes() {
         use ContentType::{Json, Text};
-        for (given, is_of_envelope, expected) in [
+        for (content_type, is_envelope, expected) in [
             (None, false, Text),
             (None, true, Json),
             (Some("text/plain"), true, Text),
@@ -106,10 +106,17 @@ mod tests {
             (Some("application/json"), false, Json),
             (Some("Application/JSON;x=1"), true, Json),
         ] {
-            assert_eq!(parse_content_type(given, is_of_envelope).unwrap(), expected, "{given:?}");
+            assert_eq!(
+                parse_content_type(content_type, is_envelope).unwrap(),
+                expected,
+                "{content_type:?}"
+            );
         }
-        for given in ["", "text/html", "json", "\u{e9}"] {
-            assert_eq!(parse_content_type(Some(given), false).unwrap_err().status().as_u16(), 400);
+        for content_type in ["", "text/html", "json", "\u{e9}"] {
+            assert_eq!(
+                parse_content_type(Some(content_type), false).unwrap_err().status().as_u16(),
+                400
+            );
         }
     }
 
@@ -117,13 +124,13 @@ mod tests {
     fn sources_are_bounded() {
         assert!(validate_grounding_sources(None).unwrap().is_none());
         assert!(validate_grounding_sources(Some(vec![])).unwrap().is_none());
-        let some = |count| validate_grounding_sources(Some(vec!["x".to_owned(); count]));
-        assert_eq!(some(SOURCES_MAX).unwrap().unwrap().sources.len(), SOURCES_MAX);
-        assert_eq!(some(SOURCES_MAX + 1).unwrap_err().code(), "OUT_OF_RANGE");
+        let validate = |count| validate_grounding_sources(Some(vec!["x".to_owned(); count]));
+        assert_eq!(validate(SOURCES_MAX).unwrap().unwrap().sources.len(), SOURCES_MAX);
+        assert_eq!(validate(SOURCES_MAX + 1).unwrap_err().code(), "OUT_OF_RANGE");
     }
 
     #[test]
-    fn a_profile_is_one_of_those_there_are() {
+    fn parses_known_profiles_and_rejects_others() {
         assert_eq!(parse_profile(None).unwrap(), GateProfile::Check);
         assert_eq!(parse_profile(Some("inference-output")).unwrap(), GateProfile::InferenceOutput);
         assert_eq!(parse_profile(Some("Check")).unwrap_err().code(), "UNKNOWN_PROFILE");

@@ -39,7 +39,7 @@ pub(super) struct AnswerWithRequestChanges {
     /// The generated answer with its signed envelope.
     pub(super) answer: SealedAnswer,
     /// Changes that the node made to the request, such as added user preferences.
-    pub(super) edits: AppliedRequestChanges,
+    pub(super) request_changes: AppliedRequestChanges,
 }
 
 /// Changes that the node made to a request, which the response reports.
@@ -106,12 +106,12 @@ pub(super) struct ParsedGenerationRequest {
     /// Whether to stream the response.
     pub(super) is_stream: bool,
     /// Number of answers to generate. More than one requires a non-streamed response.
-    pub(super) count: usize,
+    pub(super) choice_count: usize,
     /// Name of the only backend that may serve the request; `None` lets the router choose.
     pub(super) backend: Option<String>,
     /// User whose stored preferences are to be added to the system prompt, as (JSON path of the request field for error
     /// messages, user name).
-    pub(super) preferences_of: Option<(&'static str, String)>,
+    pub(super) preference_subject: Option<(&'static str, String)>,
     /// Request content that the model cannot read and that was replaced or omitted.
     pub(super) substitutions: UnreadableContentSubstitutions,
 }
@@ -126,7 +126,7 @@ impl ParsedGenerationRequest {
     ) -> Self {
         let model = model.filter(|model| model != AUTO);
         let raw = RawInferenceRequest { model, max_tokens: raw.max_tokens.or(Some(-1)), ..raw };
-        Self { raw, is_stream: is_stream.unwrap_or(false), count: 1, ..Self::default() }
+        Self { raw, is_stream: is_stream.unwrap_or(false), choice_count: 1, ..Self::default() }
     }
 }
 
@@ -136,7 +136,7 @@ pub(super) struct GenerationRequestContext {
     pub(super) app: AppState,
     pub(super) deadline: Deadline,
     pub(super) client: ClientIdentity,
-    pub(super) id: RequestId,
+    pub(super) request_id: RequestId,
     timeout: ClientTimeout,
     /// Whether the client forbids backends outside its own network, with the header `x-bizra-external: never`.
     pub(super) never_external: bool,
@@ -151,7 +151,7 @@ impl FromRequestParts<AppState> for GenerationRequestContext {
         let RequestDeadline(deadline) = RequestDeadline::from_request_parts(parts, app).await?;
         let Ok(IdentifiedClient(client)) = IdentifiedClient::from_request_parts(parts, app).await;
         let Ok(timeout) = ClientTimeout::from_request_parts(parts, app).await;
-        let id = RequestId::from_request_parts(parts, app).await?;
+        let request_id = RequestId::from_request_parts(parts, app).await?;
         let external = parts.headers.get("x-bizra-external");
         if external.is_some_and(|it| it != "never") {
             return Err(ApiError::bad_request(
@@ -163,7 +163,7 @@ impl FromRequestParts<AppState> for GenerationRequestContext {
             app: app.clone(),
             deadline,
             client,
-            id,
+            request_id,
             timeout,
             never_external: external.is_some(),
             session_id: SESSION_HEADERS
@@ -187,28 +187,30 @@ impl GenerationRequestContext {
         load: ModelLoadOptions,
         field_path: &str,
     ) -> Result<Box<SealedAnswer>, ApiError> {
-        // Earlier versions named the model of `[embedding]` with its digest.
-        let label = |name: String| {
+        // Accept `name@digest` for the `[embedding]` model, which is how earlier versions named it.
+        let strip_digest = |name: String| {
             name.split('@')
                 .next()
                 .filter(|_| name == self.app.embedder.name)
                 .map_or_else(|| name.clone(), str::to_owned)
         };
         let raw = RawInferenceRequest {
-            model: model.filter(|name| name != AUTO).map(label),
+            model: model.filter(|name| name != AUTO).map(strip_digest),
             load,
             never_external: self.never_external,
             ..task.to_request()
         };
-        let computed = async {
+        let result = async {
             let request = Box::new(raw.validate(&self.app.limits.prompts)?);
-            let (deadline, id) =
-                (self.timeout.shorten_deadline(self.deadline, false), self.id.as_str().to_owned());
+            let (deadline, request_id) = (
+                self.timeout.shorten_deadline(self.deadline, false),
+                self.request_id.as_str().to_owned(),
+            );
             let answer = self
                 .app
                 .handles
                 .inference
-                .generate(deadline, id, self.client, request, None, None)
+                .generate(deadline, request_id, self.client, request, None, None)
                 .await?;
             answer.map_err(|error| match error {
                 InferenceError::TooLong { tokens, context } => {
@@ -221,7 +223,7 @@ impl GenerationRequestContext {
                 error => error.into(),
             })
         };
-        computed.await.map_err(|error: ApiError| match (error.details(), error.code()) {
+        result.await.map_err(|error: ApiError| match (error.details(), error.code()) {
             (Some("$.prompt"), _) => error.with_details(format!("$.{field_path}")),
             (None, "UNKNOWN_MODEL") => error.with_details("$.model"),
             _ => error,
@@ -234,10 +236,10 @@ impl GenerationRequestContext {
         &self,
         request: &mut InferenceRequest,
         wants_memory: Option<bool>,
-        preference_user_path_and_name: Option<(&'static str, String)>,
+        preference_subject: Option<(&'static str, String)>,
     ) -> Result<AppliedRequestChanges, ApiError> {
         let Self { app, client, deadline, .. } = self;
-        let is_chat = request.form == InferenceRequestKind::Chat;
+        let is_chat = request.kind == InferenceRequestKind::Chat;
         if wants_memory == Some(true) && !is_chat {
             let error = "document retrieval (`bizra.memory`) is only supported in chat requests";
             return Err(bad_request_at_json_path("UNSUPPORTED_PARAMETER", "bizra.memory", error));
@@ -246,34 +248,34 @@ impl GenerationRequestContext {
             ClientIdentity::Key(_) if is_chat => {
                 let keys = app.handles.accounts.lock_key_registry();
                 keys.key_for_client(*client)
-                    .map(|key| (key.terms.memory, key.terms.preferences))
+                    .map(|key| (key.limits.memory, key.limits.preferences))
                     .unwrap_or_default()
             }
             _ => (false, false),
         };
-        let (uses_memory, mut edits) =
+        let (uses_memory, mut request_changes) =
             (wants_memory.unwrap_or(key_has_memory), AppliedRequestChanges::default());
-        if uses_memory || key_has_preferences || preference_user_path_and_name.is_some() {
-            let named =
-                preference_user_path_and_name.as_ref().map(|(path, name)| (*path, name.as_str()));
-            let subject = preferences::resolve_preference_subject(app, *client, named)?;
-            let soon = deadline.capped_to_timeout(app.limits.request_timeout);
+        if uses_memory || key_has_preferences || preference_subject.is_some() {
+            let requested_subject =
+                preference_subject.as_ref().map(|(path, name)| (*path, name.as_str()));
+            let subject = preferences::resolve_preference_subject(app, *client, requested_subject)?;
+            let lookup_deadline = deadline.capped_to_timeout(app.limits.request_timeout);
             let (system, applied) = preferences::add_preferences_to_system_prompt(
                 app,
-                soon,
+                lookup_deadline,
                 subject,
                 request.system.take(),
             )
             .await?;
-            (request.system, edits.preferences) = (system, Some(applied));
+            (request.system, request_changes.preferences) = (system, Some(applied));
         }
         if uses_memory {
-            edits.memory = Some(
+            request_changes.memory = Some(
                 Box::pin(memory::add_retrieved_passages_to_chat(app, *deadline, *client, request))
                     .await?,
             );
         }
-        Ok(edits)
+        Ok(request_changes)
     }
 
     /// Generates the answer and returns it as a complete or streamed response.
@@ -288,59 +290,72 @@ impl GenerationRequestContext {
         let ParsedGenerationRequest {
             mut raw,
             is_stream,
-            count,
+            choice_count,
             backend,
-            preferences_of,
+            preference_subject,
             substitutions,
         } = parsed;
         raw.never_external |= self.never_external;
         self.deadline = self.timeout.shorten_deadline(self.deadline, is_stream);
-        let runs_tools = tool_loop::expand_server_side_tools(&self, &mut raw, count).await?;
+        let runs_tools = tool_loop::expand_server_side_tools(&self, &mut raw, choice_count).await?;
         let wants_memory = raw.memory;
         let request = raw.validate(&self.app.limits.prompts);
         let mut request = Box::new(request.map_err(|error| encoder.map_error(error.into()))?);
         (request.backend, request.session_id) = (backend, self.session_id.clone());
-        let edits = AppliedRequestChanges {
+        let request_changes = AppliedRequestChanges {
             substitutions,
             ..self
-                .add_preferences_and_retrieved_passages(&mut request, wants_memory, preferences_of)
+                .add_preferences_and_retrieved_passages(
+                    &mut request,
+                    wants_memory,
+                    preference_subject,
+                )
                 .await?
         };
         if runs_tools {
             return Box::pin(tool_loop::run_tool_call_loop(
-                self, request, edits, is_stream, encoder,
+                self,
+                request,
+                request_changes,
+                is_stream,
+                encoder,
             ))
             .await;
         }
         if is_stream {
-            return stream::generate_streaming_response(self, request, edits, encoder).await;
+            return stream::generate_streaming_response(self, request, request_changes, encoder)
+                .await;
         }
-        let Self { app, deadline, client, id, .. } = self;
-        let first = if count > 1 { Some(EnvelopeId(random_bytes()?)) } else { None };
-        let answers = (0..).take(count).map(async |index: u64| {
+        let Self { app, deadline, client, request_id, .. } = self;
+        let first_envelope_id =
+            if choice_count > 1 { Some(EnvelopeId(random_bytes()?)) } else { None };
+        let answers = (0..).take(choice_count).map(async |index: u64| {
             let mut request = request.clone();
             // With the same seed, all answers would be identical.
             request.sampling.seed =
                 request.sampling.seed.map(|seed| (seed + index) % (SEED_MAX + 1));
-            let (id, inference) = (id.as_str().to_owned(), &app.handles.inference);
+            let (request_id, inference) = (request_id.as_str().to_owned(), &app.handles.inference);
             let answer = inference.generate(
                 deadline,
-                id,
+                request_id,
                 client,
                 request,
                 None,
-                first.map(|it| it.for_completion_choice(index)),
+                first_envelope_id.map(|it| it.for_completion_choice(index)),
             );
             Ok::<_, ApiError>(answer.await??)
         });
         let answers = try_join_all(answers).await.map_err(|error| encoder.map_error(error))?;
-        let envelope = answers.first().map(|answer| answer.envelope.head.id);
+        let envelope_id = answers.first().map(|answer| answer.envelope.summary.id);
         let answers = answers.into_iter().map(|answer| {
-            encoder.encode(AnswerWithRequestChanges { answer: *answer, edits: edits.clone() })
+            encoder.encode(AnswerWithRequestChanges {
+                answer: *answer,
+                request_changes: request_changes.clone(),
+            })
         });
         let mut response = json_response(&merge_choices(answers.collect()));
-        if let Some(envelope) = envelope {
-            set_envelope_header(response.headers_mut(), envelope);
+        if let Some(envelope_id) = envelope_id {
+            set_envelope_header(response.headers_mut(), envelope_id);
         }
         Ok(response)
     }
@@ -353,19 +368,22 @@ fn merge_choices(answers: Vec<JsonText>) -> JsonText {
         return one.clone();
     }
     let mut answers = answers.iter().map(JsonText::to_value);
-    let mut whole = answers.next().unwrap_or_default();
+    let mut merged = answers.next().unwrap_or_default();
     for (index, mut other) in (1..).zip(answers) {
         let mut choice = other["choices"][0].take();
         (choice["index"], choice["bizra"]) = (index.into(), other["bizra"].take());
-        whole["choices"].as_array_mut().into_iter().for_each(|all| all.push(choice.take()));
-        // The prompt counts once.
-        let written = other["usage"]["completion_tokens"].as_u64().unwrap_or_default();
+        merged["choices"]
+            .as_array_mut()
+            .into_iter()
+            .for_each(|choices| choices.push(choice.take()));
+        // Add only completion tokens: the shared prompt is counted once.
+        let completion_tokens = other["usage"]["completion_tokens"].as_u64().unwrap_or_default();
         for key in ["completion_tokens", "total_tokens"] {
-            let before = whole["usage"][key].as_u64().unwrap_or_default();
-            whole["usage"][key] = (before + written).into();
+            let total = merged["usage"][key].as_u64().unwrap_or_default();
+            merged["usage"][key] = (total + completion_tokens).into();
         }
     }
-    whole.into()
+    merged.into()
 }
 
 /// Builds a non-streamed JSON response.

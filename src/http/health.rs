@@ -19,7 +19,7 @@ use crate::http::actors::visit_actors;
 use crate::http::app::{AppState, MaySeeDiagnostics};
 use crate::http::error::ApiError;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
-use crate::http::shared::SingleFlight;
+use crate::http::single_flight::SingleFlight;
 use crate::messages::addr::{CallError, Deadline};
 use crate::messages::supervisor::ActorInfo;
 
@@ -64,7 +64,7 @@ impl HealthCondition {
     fn from_actor_tree(tree: &[ActorInfo], is_inference_ready: bool) -> Self {
         let mut condition = if is_inference_ready { Self::Healthy } else { Self::Degraded };
         visit_actors(tree, &mut |actor| {
-            let is_lost = match actor.state {
+            let is_critical_failure = match actor.state {
                 ActorState::Running => return,
                 ActorState::Starting | ActorState::Restarting | ActorState::Overdue => false,
                 ActorState::Waiting
@@ -72,7 +72,8 @@ impl HealthCondition {
                 | ActorState::Failed
                 | ActorState::Stopped => actor.is_critical,
             };
-            condition = condition.max(if is_lost { Self::Unhealthy } else { Self::Degraded });
+            condition =
+                condition.max(if is_critical_failure { Self::Unhealthy } else { Self::Degraded });
         });
         condition
     }
@@ -122,40 +123,53 @@ impl HealthSnapshot {
             InferenceHealth::capture(app, deadline)
         );
         let is_inference_ready = inference.is_ready;
-        let is_whole = is_inference_ready && inference.remark.is_none() && cluster_error.is_none();
+        let is_fully_operational =
+            is_inference_ready && inference.problem.is_none() && cluster_error.is_none();
         let (mut actors, mut overdue) = (BTreeMap::new(), None);
-        let (mut condition, lost) = match &tree {
+        let (mut condition, unhealthy_reason) = match &tree {
             Ok(tree) => {
                 visit_actors(tree, &mut |actor| {
                     actors.insert(actor.name.to_string(), actor.state.as_str());
-                    if let (ActorState::Overdue, Some(kind)) = (actor.state, actor.handling) {
+                    if let (ActorState::Overdue, Some(kind)) = (actor.state, actor.current_message)
+                    {
                         overdue = Some(format!(
                             "actor {} is past its deadline for handling a {kind} message",
                             actor.name
                         ));
                     }
                 });
-                (HealthCondition::from_actor_tree(tree, is_whole), "a critical actor is down")
+                (
+                    HealthCondition::from_actor_tree(tree, is_fully_operational),
+                    "a critical actor is down",
+                )
             }
             Err(_) => (HealthCondition::Unhealthy, "the supervisor is not responding"),
         };
-        let lost = (condition == HealthCondition::Unhealthy).then(|| lost.to_owned());
+        let unhealthy_reason =
+            (condition == HealthCondition::Unhealthy).then(|| unhealthy_reason.to_owned());
         // Every answer must be sealed, which requires a writable store.
-        let (mut refusal, mut remark) = (None, None);
+        let (mut not_ready_reason, mut store_warning) = (None, None);
         if let Some(store) = app.metrics.store_status() {
-            condition = condition.max(match (&store.refusal, &store.remark) {
+            condition = condition.max(match (&store.write_error, &store.degraded_reason) {
                 (Some(_), _) if !store.is_writable => HealthCondition::Unhealthy,
                 (None, None) => HealthCondition::Healthy,
                 _ => HealthCondition::Degraded,
             });
-            (refusal, remark) = (store.refusal, store.remark);
+            (not_ready_reason, store_warning) = (store.write_error, store.degraded_reason);
         }
-        let refusal = lost.or(refusal).or(inference.remark.clone().filter(|_| !is_inference_ready));
-        let reason = refusal.clone().or(cluster_error).or(remark).or(overdue).or(inference.remark);
+        let not_ready_reason = unhealthy_reason
+            .or(not_ready_reason)
+            .or(inference.problem.clone().filter(|_| !is_inference_ready));
+        let reason = not_ready_reason
+            .clone()
+            .or(cluster_error)
+            .or(store_warning)
+            .or(overdue)
+            .or(inference.problem);
         Self {
             condition,
             reason,
-            not_ready_reason: refusal,
+            not_ready_reason,
             actors: JsonText::from_serializable(&actors),
             is_inference_ready,
         }
@@ -168,7 +182,7 @@ pub(super) struct InferenceHealth {
     /// Whether a prompt that names no model would be answered now.
     pub(super) is_ready: bool,
     /// Reason why inference is not ready. If it is ready, an optional warning that the moderation model is unavailable.
-    remark: Option<String>,
+    problem: Option<String>,
 }
 
 impl InferenceHealth {
@@ -180,24 +194,28 @@ impl InferenceHealth {
             // A router with a full mailbox is busy, not down. Taking the node out of service would add to the others'
             // load.
             Ok(Ok(())) | Err(CallError::Busy { .. }) => {}
-            Ok(Err(reason)) => return Self { is_ready: false, remark: Some(reason) },
-            Err(error) => return Self { is_ready: false, remark: Some(error.to_string()) },
+            Ok(Err(reason)) => return Self { is_ready: false, problem: Some(reason) },
+            Err(error) => return Self { is_ready: false, problem: Some(error.to_string()) },
         }
-        if let Some(terms) =
+        if let Some(classifier_config) =
             constitution.as_ref().ok().and_then(|it| it.document().meaning.as_ref())
             && let Ok(models) = inference.models(deadline).await
-            && find_model(models.iter().filter(|model| model.is_available), &terms.model).is_none()
+            && find_model(
+                models.iter().filter(|model| model.is_available),
+                &classifier_config.model,
+            )
+            .is_none()
         {
-            let remark = format!(
+            let problem = format!(
                 "classifier model {}, which the meaning gate needs to check content, is not available; run `bizra models list`",
-                terms.model
+                classifier_config.model
             );
             return Self {
-                is_ready: terms.enforcement != Enforcement::Strict,
-                remark: Some(remark),
+                is_ready: classifier_config.enforcement != Enforcement::Strict,
+                problem: Some(problem),
             };
         }
-        Self { is_ready: true, remark: None }
+        Self { is_ready: true, problem: None }
     }
 }
 
@@ -205,9 +223,9 @@ impl InferenceHealth {
 #[utoipa::path(get, path = "/health", responses((status = 200, body = Health)))]
 pub(super) async fn health_alias(
     app: State<AppState>,
-    caller: MaySeeDiagnostics,
+    may_see_diagnostics: MaySeeDiagnostics,
 ) -> Result<Json<Health>, ApiError> {
-    health(app, caller).await
+    health(app, may_see_diagnostics).await
 }
 
 /// Returns the node's health.
@@ -219,19 +237,19 @@ pub(super) async fn health(
     State(app): State<AppState>,
     MaySeeDiagnostics(may_see_diagnostics): MaySeeDiagnostics,
 ) -> Result<Json<Health>, ApiError> {
-    let seen = HealthSnapshot::cached_or_capture(&app).await;
-    let sight = &seen.1;
+    let cached = HealthSnapshot::cached_or_capture(&app).await;
+    let snapshot = &cached.1;
     let health = Health {
-        status: sight.condition.as_str().to_owned(),
+        status: snapshot.condition.as_str().to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        uptime_seconds: app.started.elapsed().as_secs_f64(),
+        uptime_seconds: app.started_at.elapsed().as_secs_f64(),
         requests_served: app.metrics.requests_served(),
         requests_failed: app.metrics.server_error_count(),
-        actors: sight.actors.clone(),
-        inference_ready: sight.is_inference_ready,
-        reason: sight.reason.clone().filter(|_| may_see_diagnostics),
+        actors: snapshot.actors.clone(),
+        inference_ready: snapshot.is_inference_ready,
+        reason: snapshot.reason.clone().filter(|_| may_see_diagnostics),
     };
-    match sight.condition {
+    match snapshot.condition {
         HealthCondition::Healthy | HealthCondition::Degraded => Ok(Json(health)),
         HealthCondition::Unhealthy => Err(unhealthy_error(&health)),
     }
@@ -239,7 +257,7 @@ pub(super) async fn health(
 
 fn unhealthy_error(health: &Health) -> ApiError {
     let extra = match serde_json::to_value(health) {
-        Ok(serde_json::Value::Object(keys)) => keys,
+        Ok(serde_json::Value::Object(fields)) => fields,
         _ => Map::new(),
     };
     let reason = health.reason.clone().unwrap_or_else(|| REDACTED_REASON.to_owned());
@@ -261,14 +279,14 @@ pub(super) async fn readiness_probe(
     State(app): State<AppState>,
     MaySeeDiagnostics(may_see_diagnostics): MaySeeDiagnostics,
 ) -> Result<Json<ProbeResponse>, ApiError> {
-    let refused = |reason: String| Err(ApiError::unavailable("NOT_READY", reason));
+    let not_ready = |reason: String| Err(ApiError::unavailable("NOT_READY", reason));
     if app.readiness.is_draining() {
-        return refused("the node is shutting down".to_owned());
+        return not_ready("the node is shutting down".to_owned());
     }
     match &HealthSnapshot::cached_or_capture(&app).await.1.not_ready_reason {
         None => Ok(Json(ProbeResponse { status: "ready".to_owned() })),
-        Some(reason) if may_see_diagnostics => refused(reason.clone()),
-        Some(_) => refused(REDACTED_REASON.to_owned()),
+        Some(reason) if may_see_diagnostics => not_ready(reason.clone()),
+        Some(_) => not_ready(REDACTED_REASON.to_owned()),
     }
 }
 
@@ -284,10 +302,10 @@ mod tests {
             incarnation: 1,
             uptime: None,
             restarts: 0,
-            waiting: 0,
-            waiting_max: 1,
-            handling: None,
-            handled: Vec::new(),
+            mailbox_len: 0,
+            mailbox_capacity: 1,
+            current_message: None,
+            handler_totals: Vec::new(),
             is_critical,
             failures: Vec::new(),
             children,
@@ -298,21 +316,24 @@ mod tests {
     }
 
     #[test]
-    fn the_worst_actor_decides_over_health() {
+    fn worst_actor_state_determines_health() {
         use ActorState::{Failed, Restarting, Running, Starting, Stopped, Stopping, Waiting};
         for state in [Failed, Stopped, Stopping, Waiting] {
-            let lost = actor(state, true, vec![]);
+            let critical_down = actor(state, true, vec![]);
             assert_eq!(
-                HealthCondition::from_actor_tree(std::slice::from_ref(&lost), true),
+                HealthCondition::from_actor_tree(std::slice::from_ref(&critical_down), true),
                 HealthCondition::Unhealthy
             );
-            let below = actor(Running, true, vec![actor(Running, false, vec![]), lost]);
+            let parent = actor(Running, true, vec![actor(Running, false, vec![]), critical_down]);
             assert_eq!(
-                HealthCondition::from_actor_tree(&[below], true),
+                HealthCondition::from_actor_tree(&[parent], true),
                 HealthCondition::Unhealthy
             );
-            let lesser = [actor(state, false, vec![]), actor(Running, true, vec![])];
-            assert_eq!(HealthCondition::from_actor_tree(&lesser, true), HealthCondition::Degraded);
+            let non_critical_down = [actor(state, false, vec![]), actor(Running, true, vec![])];
+            assert_eq!(
+                HealthCondition::from_actor_tree(&non_critical_down, true),
+                HealthCondition::Degraded
+            );
         }
         for state in [Starting, Restarting] {
             assert_eq!(
@@ -320,9 +341,12 @@ mod tests {
                 HealthCondition::Degraded
             );
         }
-        let well = [actor(Running, true, vec![])];
-        assert_eq!(HealthCondition::from_actor_tree(&well, true), HealthCondition::Healthy);
-        assert_eq!(HealthCondition::from_actor_tree(&well, false), HealthCondition::Degraded);
+        let all_running = [actor(Running, true, vec![])];
+        assert_eq!(HealthCondition::from_actor_tree(&all_running, true), HealthCondition::Healthy);
+        assert_eq!(
+            HealthCondition::from_actor_tree(&all_running, false),
+            HealthCondition::Degraded
+        );
         assert_eq!(
             HealthCondition::from_actor_tree(&[actor(Failed, true, vec![])], false),
             HealthCondition::Unhealthy

@@ -69,8 +69,8 @@ impl UnreadableContentSubstitutions {
         count: usize,
     ) {
         let r#type = format!("{kind:.TYPE_CHARS_MAX$}");
-        let same = self.0.iter().position(|it| it.r#type == r#type && it.action == action);
-        match same.or((self.0.len() >= SUBSTITUTIONS_MAX).then_some(SUBSTITUTIONS_MAX - 1)) {
+        let existing = self.0.iter().position(|it| it.r#type == r#type && it.action == action);
+        match existing.or((self.0.len() >= SUBSTITUTIONS_MAX).then_some(SUBSTITUTIONS_MAX - 1)) {
             Some(index) => self.0[index].count += count,
             None if count > 0 => self.0.push(ContentSubstitution {
                 r#type,
@@ -92,18 +92,18 @@ impl UnreadableContentSubstitutions {
         tool_paths_and_types: &[(String, String)],
         has_other_tools: bool,
     ) -> Result<(), ApiError> {
-        for (place, kind) in tool_paths_and_types {
+        for (path, kind) in tool_paths_and_types {
             if !has_other_tools {
                 let error = format!(
                     "{kind:.TYPE_CHARS_MAX$} is a provider-hosted tool, which this node does not support; use a tool that the client runs"
                 );
                 return Err(bad_request_at_json_path(
                     "UNSUPPORTED_PARAMETER",
-                    format!("{place}.type"),
+                    format!("{path}.type"),
                     error,
                 ));
             }
-            self.record_substitution(kind, SubstitutionAction::Omitted, place, 1);
+            self.record_substitution(kind, SubstitutionAction::Omitted, path, 1);
         }
         Ok(())
     }
@@ -122,9 +122,9 @@ pub(super) enum MessageContentOrigin {
 pub(super) fn trailing_user_message_index<'r>(
     roles: impl Iterator<Item = &'r str>,
 ) -> Option<usize> {
-    // Claude Code sends system messages after it.
-    let spoken = roles.enumerate().filter(|(_, role)| !matches!(*role, "system" | "developer"));
-    spoken.last().filter(|(_, role)| *role == "user").map(|(index, _)| index)
+    // Claude Code sends system messages after the last user message.
+    let non_system = roles.enumerate().filter(|(_, role)| !matches!(*role, "system" | "developer"));
+    non_system.last().filter(|(_, role)| *role == "user").map(|(index, _)| index)
 }
 
 /// Text and images of one message.
@@ -253,7 +253,7 @@ impl<'r> ChatHistoryBuilder<'r> {
             Err(error) if source != MessageContentOrigin::NewInput => {
                 content.texts.push(self.substitute_placeholder_text(&kind, json_path, &error))
             }
-            read => read?,
+            result => result?,
         }
         Ok(())
     }
@@ -410,12 +410,12 @@ impl<'r> ChatHistoryBuilder<'r> {
     pub(super) fn push(&mut self, mut turn: ChatMessage) {
         let images = take(&mut self.tool_images);
         if !images.is_empty() {
-            let mut shown = ChatMessage::user("").with_images(images);
+            let mut image_message = ChatMessage::user("").with_images(images);
             if turn.role() == Role::User {
-                shown.append(turn);
-                turn = shown;
+                image_message.append(turn);
+                turn = image_message;
             } else {
-                self.turns.push(shown);
+                self.turns.push(image_message);
             }
         }
         self.turns.push(turn);
@@ -468,7 +468,7 @@ impl<'r> ChatHistoryBuilder<'r> {
         if !self.tool_images.is_empty() {
             self.push(ChatMessage::user(""));
         }
-        // A prefill is only text.
+        // A trailing assistant message is a prefill, which keeps only its text, so report its reasoning as omitted.
         if self.turns.last().is_some_and(|it| !it.reasoning().is_empty()) {
             self.substitutions.record_substitution(
                 "reasoning",

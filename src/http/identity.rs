@@ -49,12 +49,12 @@ pub(super) async fn list(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<KeystoreResponse>, ApiError> {
-    let all = app.handles.identity.list(deadline).await?;
-    let recorded = |info: IdentityInfo| SigningKeyWithRotationRecord {
+    let identities = app.handles.identity.list(deadline).await?;
+    let with_rotation = |info: IdentityInfo| SigningKeyWithRotationRecord {
         rotation: info.rotation.as_ref().map(|record| record.to_json()),
         identity: info.into(),
     };
-    Ok(Json(KeystoreResponse { identities: all.into_iter().map(recorded).collect() }))
+    Ok(Json(KeystoreResponse { identities: identities.into_iter().map(with_rotation).collect() }))
 }
 
 /// Makes another key the active signing key.
@@ -141,12 +141,12 @@ pub(super) async fn sign(
     JsonBody(request): JsonBody<SignRequest>,
 ) -> Result<Json<MessageSignature>, ApiError> {
     let message = decode_text_or_base64_field("message", request.message, request.message_b64)?;
-    let key_use = if request.raw == Some(true) {
+    let purpose = if request.raw == Some(true) {
         SignaturePurpose::RawMessage
     } else {
         SignaturePurpose::Message
     };
-    let signed = sign_with_active_key(&app, deadline, key_use, message).await?;
+    let signed = sign_with_active_key(&app, deadline, purpose, message).await?;
     let SignatureWithSigner { signature, public_key, node_id } = signed;
     Ok(Json(MessageSignature {
         signature: signature.to_hex(),
@@ -162,8 +162,8 @@ pub(super) async fn sign_with_active_key(
     purpose: SignaturePurpose,
     message: Bytes,
 ) -> Result<SignatureWithSigner, ApiError> {
-    let mut signed = app.handles.identity.sign(deadline, purpose, vec![message]).await??;
-    signed.pop().ok_or_else(|| ApiError::internal("the identity actor returned no signature"))
+    let mut signatures = app.handles.identity.sign(deadline, purpose, vec![message]).await??;
+    signatures.pop().ok_or_else(|| ApiError::internal("the identity actor returned no signature"))
 }
 
 /// Verifies a signature.
@@ -229,19 +229,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_come_as_text_or_as_base64_but_not_as_both() {
+    fn field_accepts_text_or_base64_but_not_both() {
         let owned = |text: &str| Some(text.to_owned());
-        let told = |text, base64| {
+        let decode = |text, base64| {
             let bytes = decode_text_or_base64_field("message", text, base64);
             bytes.map_err(|error| (error.status().as_u16(), error.code()))
         };
-        assert_eq!(told(owned("\u{6f22}"), None).unwrap(), "\u{6f22}".as_bytes());
-        assert_eq!(told(owned(""), None).unwrap(), "");
-        assert_eq!(told(None, owned("AP8=")).unwrap(), &[0, 255][..]);
-        assert_eq!(told(None, None), Err((422, "INVALID_FIELD")));
-        assert_eq!(told(owned("a"), owned("AP8=")), Err((400, "AMBIGUOUS_FIELD")));
+        assert_eq!(decode(owned("\u{6f22}"), None).unwrap(), "\u{6f22}".as_bytes());
+        assert_eq!(decode(owned(""), None).unwrap(), "");
+        assert_eq!(decode(None, owned("AP8=")).unwrap(), &[0, 255][..]);
+        assert_eq!(decode(None, None), Err((422, "INVALID_FIELD")));
+        assert_eq!(decode(owned("a"), owned("AP8=")), Err((400, "AMBIGUOUS_FIELD")));
         for wrong in ["AP8", "A", "AP9=", "AP8=\n", "-_8=", "\u{e9}"] {
-            assert_eq!(told(None, owned(wrong)), Err((400, "INVALID_BASE64")), "{wrong}");
+            assert_eq!(decode(None, owned(wrong)), Err((400, "INVALID_BASE64")), "{wrong}");
         }
     }
 }

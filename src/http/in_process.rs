@@ -53,7 +53,7 @@ impl InProcessClient {
                 ..HttpLimits::from_config(config)
             },
             readiness: ServerShutdownState::default(),
-            started: Instant::now(),
+            started_at: Instant::now(),
             data_dir: config.node.data_dir.clone(),
             may_inject_faults: config.chaos.enabled,
             embedder,

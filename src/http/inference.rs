@@ -32,7 +32,7 @@ use crate::http::request_id::RequestId;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 /// Path of the generation endpoint, which WebSocket `generate` frames also call.
-pub(super) const GENERATE: &str = "/api/v1/inference/generate";
+pub(super) const GENERATE_PATH: &str = "/api/v1/inference/generate";
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![
@@ -72,10 +72,12 @@ fn gate_scores_for_response(receipts: &[(&'static str, GateCheckReceipt)]) -> Ga
 }
 
 impl From<AnswerWithRequestChanges> for GeneratedAnswer {
-    fn from(AnswerWithRequestChanges { answer, edits }: AnswerWithRequestChanges) -> Self {
-        let preferences = edits.preferences;
-        let memory = edits.memory.map(|it| AppliedMemory {
-            left_out: it.left_out,
+    fn from(
+        AnswerWithRequestChanges { answer, request_changes }: AnswerWithRequestChanges,
+    ) -> Self {
+        let preferences = request_changes.preferences;
+        let memory = request_changes.memory.map(|it| AppliedMemory {
+            left_out: it.omitted,
             sources: it.sources.into_iter().map(|it| MemorySource::new(it, answer.salt)).collect(),
         });
         let generated = answer.generated;
@@ -95,7 +97,7 @@ impl From<AnswerWithRequestChanges> for GeneratedAnswer {
             tokens_estimated: generated.is_estimated,
             finish_reason: generated.finish_reason.as_str().to_owned(),
             duration_ms: duration_to_ms(answer.elapsed),
-            queue_ms: duration_to_ms(answer.queued),
+            queue_ms: duration_to_ms(answer.queue_time),
             ttft_ms: duration_to_ms(generated.time_to_first_token),
             tokens_per_second: (tokens_per_second * 1e3).round() / 1e3,
             preferences,
@@ -118,7 +120,7 @@ impl From<AnswerWithRequestChanges> for GeneratedAnswer {
 /// returned with the finish reason `timeout`.
 #[utoipa::path(
     post,
-    path = GENERATE,
+    path = GENERATE_PATH,
     request_body = InferenceGenerateRequest,
     responses(
         (status = 200, content(
@@ -135,7 +137,7 @@ pub(super) async fn generate(
     generation: GenerationRequestContext,
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
-    let encoder = NativeApiEncoder { request_id: generation.id.clone() };
+    let encoder = NativeApiEncoder { request_id: generation.request_id.clone() };
     generation.generate_response(parse_request(&body)?, encoder).await
 }
 
@@ -154,9 +156,9 @@ pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, Api
         // Clients of the native API set `max_tokens` to the length that they actually want.
         raw: RawInferenceRequest { expected_tokens: raw.max_tokens, ..raw },
         is_stream: request.stream.unwrap_or(false),
-        count: 1,
+        choice_count: 1,
         backend: request.backend,
-        preferences_of: request.preferences_of.map(|subject| ("$.preferences_of", subject)),
+        preference_subject: request.preferences_of.map(|subject| ("$.preferences_of", subject)),
         ..ParsedGenerationRequest::default()
     })
 }
@@ -256,9 +258,9 @@ mod tests {
 
     use super::*;
     use crate::http::body::deserialize_request_body;
-    use crate::http::error_shape::ErrorFormat;
+    use crate::http::error_format::ErrorFormat;
 
-    fn parsed(text: &str) -> Result<InferenceRequest, (u16, &'static str, Value)> {
+    fn parse_and_validate(text: &str) -> Result<InferenceRequest, (u16, &'static str, Value)> {
         deserialize_request_body::<Value>(ErrorFormat::Native, text.as_bytes())
             .and_then(|body| Ok(parse_request(&body)?.raw.validate(&RequestLimits::default())?))
             .map_err(|error| {
@@ -267,21 +269,24 @@ mod tests {
     }
 
     #[test]
-    fn a_prompt_is_enough() {
-        let request = parsed("{\"prompt\":\"\u{6f22}\u{5b57}\"}").unwrap();
+    fn only_the_prompt_is_required() {
+        let request = parse_and_validate("{\"prompt\":\"\u{6f22}\u{5b57}\"}").unwrap();
         assert_eq!((request.max_tokens, request.sampling.temperature), (512, None));
         let nulls = "{\"prompt\":\"a\",\"system\":null,\"tier\":null,\"stop\":null,\"seed\":null}";
-        assert!(parsed(nulls).is_ok());
+        assert!(parse_and_validate(nulls).is_ok());
     }
 
     #[test]
-    fn a_stop_is_one_string_or_several() {
-        assert_eq!(parsed("{\"prompt\":\"a\",\"stop\":\"x\"}").unwrap().stop, ["x"]);
-        assert_eq!(parsed("{\"prompt\":\"a\",\"stop\":[\"x\",\"y\"]}").unwrap().stop, ["x", "y"]);
+    fn stop_accepts_a_string_or_a_list() {
+        assert_eq!(parse_and_validate("{\"prompt\":\"a\",\"stop\":\"x\"}").unwrap().stop, ["x"]);
+        assert_eq!(
+            parse_and_validate("{\"prompt\":\"a\",\"stop\":[\"x\",\"y\"]}").unwrap().stop,
+            ["x", "y"]
+        );
     }
 
     #[test]
-    fn what_is_out_of_range_is_refused_with_its_field() {
+    fn out_of_range_value_is_rejected_with_its_field_path() {
         for (field, value, code) in [
             ("prompt", "\" \\n\"", "EMPTY_PROMPT"),
             ("max_tokens", "0", "OUT_OF_RANGE"),
@@ -294,15 +299,16 @@ mod tests {
             ("model", "\"\"", "OUT_OF_RANGE"),
         ] {
             let prompt = if field == "prompt" { "" } else { "\"prompt\":\"a\"," };
-            let refused = parsed(&format!("{{{prompt}\"{field}\":{value}}}")).unwrap_err();
-            assert_eq!(refused, (400, code, format!("$.{field}").into()), "{value}");
+            let error =
+                parse_and_validate(&format!("{{{prompt}\"{field}\":{value}}}")).unwrap_err();
+            assert_eq!(error, (400, code, format!("$.{field}").into()), "{value}");
         }
         let long = serde_json::json!({ "prompt": "a".repeat((8 << 20) + 1) }).to_string();
-        assert_eq!(parsed(&long).unwrap_err().1, "PROMPT_TOO_LONG");
+        assert_eq!(parse_and_validate(&long).unwrap_err().1, "PROMPT_TOO_LONG");
     }
 
     #[test]
-    fn what_has_another_type_is_unprocessable() {
+    fn missing_or_mistyped_field_returns_422() {
         for fields in [
             "",
             "\"prompt\":1",
@@ -314,7 +320,7 @@ mod tests {
             "\"prompt\":\"a\",\"tier\":1",
             "\"prompt\":\"a\",\"stream\":\"yes\"",
         ] {
-            let (status, code, _) = parsed(&format!("{{{fields}}}")).unwrap_err();
+            let (status, code, _) = parse_and_validate(&format!("{{{fields}}}")).unwrap_err();
             assert_eq!((status, code), (422, "INVALID_FIELD"), "{fields}");
         }
     }

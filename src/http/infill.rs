@@ -14,18 +14,18 @@ use utoipa_axum::routes;
 
 use crate::http::body::{JsonObjectBody, deserialize_value};
 use crate::http::error::ApiError;
-use crate::http::error_shape::ErrorFormat;
+use crate::http::error_format::ErrorFormat;
 use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
     sse_event,
 };
-use crate::http::openai::shape::{BizraResponseMetadata, FinishedCompletion};
+use crate::http::openai::completion_response::{BizraResponseMetadata, FinishedCompletion};
 use crate::http::parameters::GenerationParametersExt;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 /// Parameters that llama.cpp's editor plugins always send and that the node ignores. The response lists those that were
 /// present.
-const IGNORED: [&str; 3] = ["samplers", "n_indent", "t_max_predict_ms"];
+const IGNORED_PARAMS: [&str; 3] = ["samplers", "n_indent", "t_max_predict_ms"];
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![
@@ -108,7 +108,7 @@ pub(super) async fn infill(
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
     let parsed = parse_request(&body)?;
-    let ignored = IGNORED.into_iter().filter(|name| !body[name].is_null()).collect();
+    let ignored = IGNORED_PARAMS.into_iter().filter(|name| !body[name].is_null()).collect();
     // The plugins send this to warm llama.cpp's prompt cache.
     if body["n_predict"] == 0 {
         return Ok(Json(InfillResponse {
@@ -124,8 +124,10 @@ pub(super) async fn infill(
 
 pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, ApiError> {
     let request: InfillRequest = deserialize_value(body)?;
-    let common =
-        GenerationParameters::from_request_body(body, &[&IGNORED[..], &["n_predict"]].concat())?;
+    let generation_params = GenerationParameters::from_request_body(
+        body,
+        &[&IGNORED_PARAMS[..], &["n_predict"]].concat(),
+    )?;
     let extra = request.input_extra.into_iter().flatten().map(|chunk| {
         format!(
             "--- {} ---\n{}\n--- end ---\n\n",
@@ -134,10 +136,10 @@ pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, Api
         )
     });
     let prompt = extra.chain([request.input_prefix]).chain(request.prompt).collect();
-    let raw = common.apply_to(RawInferenceRequest {
+    let raw = generation_params.apply_to(RawInferenceRequest {
         prompt,
         suffix: Some(request.input_suffix),
-        form: InferenceRequestKind::Infill,
+        kind: InferenceRequestKind::Infill,
         ..RawInferenceRequest::default()
     })?;
     let raw = RawInferenceRequest {
@@ -154,23 +156,23 @@ struct InfillEncoder {
 
 impl InfillEncoder {
     fn build_response(&self, finished: AnswerWithRequestChanges) -> InfillResponse {
-        let has_matched = finished.answer.generated.stop_sequence.is_some();
-        let parts = FinishedCompletion::from(finished);
+        let hit_stop_sequence = finished.answer.generated.stop_sequence.is_some();
+        let completion = FinishedCompletion::from(finished);
         InfillResponse {
-            content: parts.text,
+            content: completion.text,
             stop: true,
-            stop_type: if parts.finish_reason == "length" {
+            stop_type: if completion.finish_reason == "length" {
                 "limit"
-            } else if has_matched {
+            } else if hit_stop_sequence {
                 "word"
             } else {
                 "eos"
             },
-            model: parts.model,
-            tokens_evaluated: parts.prompt_tokens,
-            tokens_predicted: parts.completion_tokens,
+            model: completion.model,
+            tokens_evaluated: completion.prompt_tokens,
+            tokens_predicted: completion.completion_tokens,
             ignored: self.ignored.clone(),
-            bizra: Some(parts.proof),
+            bizra: Some(completion.metadata),
         }
     }
 }

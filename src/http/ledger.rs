@@ -185,15 +185,14 @@ async fn revoke_api_key(
     path: Result<Path<ApiKeyPathParams>, PathRejection>,
 ) -> Result<Json<ApiKeyStatus>, ApiError> {
     let revoked = app.handles.ledger.revoke_key(deadline, path?.0.name).await??;
-    if revoked.terms.member.is_some() {
+    if revoked.limits.member.is_some() {
         return Ok(Json(revoked));
     }
     // A later key of the same name may belong to another person. A replica's sync deletes the
     // preferences too, but neither waits for a slow disk nor updates the metrics.
     let subject = PreferenceSubjectId::from_api_key_name(Some(&revoked.name));
-    let forgotten =
-        app.handles.preferences.forget(deadline, subject, PreferencesToDelete::All).await;
-    if !matches!(forgotten, Ok(Ok(_))) {
+    let result = app.handles.preferences.forget(deadline, subject, PreferencesToDelete::All).await;
+    if !matches!(result, Ok(Ok(_))) {
         tracing::warn!(
             key = revoked.name,
             "the preferences of a revoked key remain; run bizra preferences forget"
@@ -265,15 +264,17 @@ impl From<ApiKeyDenial> for ApiError {
     fn from(denial: ApiKeyDenial) -> Self {
         let (code, text) = (denial.code(), denial.to_string());
         match denial {
-            ApiKeyDenial::Key | ApiKeyDenial::Expired | ApiKeyDenial::Suspended => {
+            ApiKeyDenial::UnknownKey | ApiKeyDenial::Expired | ApiKeyDenial::Suspended => {
                 Self::new(StatusCode::UNAUTHORIZED, code, text)
             }
-            ApiKeyDenial::Model(_) => Self::forbidden(code, text).with_details("$.model"),
+            ApiKeyDenial::ModelNotAllowed(_) => Self::forbidden(code, text).with_details("$.model"),
             ApiKeyDenial::LeaseUnavailable => Self::unavailable(code, text),
-            ApiKeyDenial::Reserved | ApiKeyDenial::LeasePending | ApiKeyDenial::LeaseStranded => {
+            ApiKeyDenial::BudgetReserved
+            | ApiKeyDenial::LeasePending
+            | ApiKeyDenial::LeaseStranded => {
                 Self::too_many_requests(code, text, Self::SHORT_RETRY_DELAY)
             }
-            ApiKeyDenial::Rate(wait) | ApiKeyDenial::Spent { wait, .. } => {
+            ApiKeyDenial::RateLimited(wait) | ApiKeyDenial::BudgetSpent { wait, .. } => {
                 Self::too_many_requests(code, text, wait).with_uncapped_retry_after(wait)
             }
         }

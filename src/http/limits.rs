@@ -6,7 +6,7 @@ use bizra_config::{Config, WsConfig};
 use bizra_domain::inference::request;
 
 use crate::http::proxies::TrustedProxies;
-use crate::http::rate::RequestRateLimits;
+use crate::http::rate_limit::RequestRateLimits;
 
 /// Limits of the HTTP server. Each field documents what happens when its limit is exceeded.
 #[derive(Clone, Debug, PartialEq)]
@@ -52,7 +52,7 @@ pub struct HttpLimits {
     pub generate_timeout: Duration,
     /// Grace period for in-flight requests at shutdown, after which they get 503. Default 14 s, so that a node stops
     /// within 25 s.
-    pub stop_grace: Duration,
+    pub shutdown_grace: Duration,
     /// Limits on the contents of a generation request; exceeding one returns 400.
     pub prompts: request::RequestLimits,
     /// WebSocket limits.
@@ -86,7 +86,7 @@ impl HttpLimits {
             large_bodies_bytes_max: http.large_bodies_bytes_max,
             request_timeout: Duration::from_secs(http.request_seconds),
             generate_timeout: http.generate_timeout(),
-            stop_grace: config
+            shutdown_grace: config
                 .supervisor
                 .http_shutdown_grace_period(Duration::from_secs(http.drain_seconds)),
             prompts: config.inference.request_limits(),
@@ -201,7 +201,7 @@ impl Default for HttpLimits {
             request_timeout: Duration::from_secs(30),
             act_timeout: Duration::from_secs(120),
             generate_timeout: Duration::from_secs(86_400),
-            stop_grace: Duration::from_secs(14),
+            shutdown_grace: Duration::from_secs(14),
             prompts: request::RequestLimits::default(),
             sockets: WebSocketLimits::default(),
             proxies: TrustedProxies::default(),

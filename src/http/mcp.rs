@@ -87,19 +87,19 @@ pub(super) async fn mcp(
     let is_stateless = match uses_stateless_mcp_version(&headers, &request) {
         Ok(is_stateless) => is_stateless,
         Err(error) => {
-            let answer = McpResponse {
+            let response = McpResponse {
                 jsonrpc: "2.0",
                 id: request.id.unwrap_or_default(),
                 result: None,
                 error: Some(error),
             };
-            return Ok((StatusCode::BAD_REQUEST, Extension(PreserveErrorBody), Json(answer))
+            return Ok((StatusCode::BAD_REQUEST, Extension(PreserveErrorBody), Json(response))
                 .into_response());
         }
     };
     let Some(id) = request.id else { return Ok(StatusCode::ACCEPTED.into_response()) };
     let params = request.params.unwrap_or_default();
-    let content = |text: &str| json!([{ "type": "text", "text": text }]);
+    let text_content = |text: &str| json!([{ "type": "text", "text": text }]);
     let (server, capabilities) =
         (json!({ "name": "bizra", "version": env!("CARGO_PKG_VERSION") }), json!({ "tools": {} }));
     let mut outcome = match request.method.as_str() {
@@ -116,7 +116,7 @@ pub(super) async fn mcp(
         "tools/list" => Ok(json!({ "tools": list_tools(&generation).await? })),
         "tools/call" => match call_tool(generation, &params).await {
             Ok(ToolResult { text, is_error, envelope }) => Ok(json!({
-                "content": content(&text), "isError": is_error,
+                "content": text_content(&text), "isError": is_error,
                 "_meta": { "bizra/envelope": envelope.to_string() },
             })),
             Err(error) if error.code() == "AGENT_NOT_FOUND" => {
@@ -124,7 +124,7 @@ pub(super) async fn mcp(
             }
             // Returned as a tool result, so that the model sees the reason.
             Err(error) => Ok(
-                json!({ "content": content(error.message_and_extra_body_fields().0), "isError": true }),
+                json!({ "content": text_content(error.message_and_extra_body_fields().0), "isError": true }),
             ),
         },
         _ => Err((METHOD_NOT_FOUND, "method not found; this server supports only tools")),
@@ -148,15 +148,15 @@ pub(super) async fn mcp(
 fn uses_stateless_mcp_version(headers: &HeaderMap, request: &McpRequest) -> Result<bool, Value> {
     let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
     let param = |pointer: &str| request.params.as_ref()?.pointer(pointer)?.as_str();
-    let in_body = param("/_meta/io.modelcontextprotocol~1protocolVersion");
-    let Some(version) = header("mcp-protocol-version").or(in_body) else { return Ok(false) };
+    let body_version = param("/_meta/io.modelcontextprotocol~1protocolVersion");
+    let Some(version) = header("mcp-protocol-version").or(body_version) else { return Ok(false) };
     if !VERSIONS.contains(&version) {
         let data = json!({ "supported": VERSIONS, "requested": version });
         return Err(
             json!({ "code": UNSUPPORTED_VERSION, "message": "unsupported protocol version", "data": data }),
         );
     }
-    if version != VERSIONS[0] && in_body.is_none()
+    if version != VERSIONS[0] && body_version.is_none()
         || request.id.is_none()
         || request.method == "initialize"
     {
@@ -164,9 +164,9 @@ fn uses_stateless_mcp_version(headers: &HeaderMap, request: &McpRequest) -> Resu
     }
     // A non-ASCII name is encoded in the header, and no tool here has one.
     let name = param("/name").filter(|name| request.method == "tools/call" && name.is_ascii());
-    let mirrored =
-        [("mcp-protocol-version", in_body), ("mcp-method", Some(request.method.as_str()))];
-    match mirrored
+    let expected_headers =
+        [("mcp-protocol-version", body_version), ("mcp-method", Some(request.method.as_str()))];
+    match expected_headers
         .into_iter()
         .chain(name.map(|it| ("mcp-name", Some(it))))
         .find(|(key, value)| header(key) != *value)
@@ -195,19 +195,20 @@ async fn list_tools(generation: &GenerationRequestContext) -> Result<Vec<Value>,
         "description": "Has a model of this node answer a prompt. The node signs the answer.",
         "inputSchema": { "type": "object", "properties": properties, "required": ["prompt"] },
     });
-    let others = generation.app.handles.agents.tools(generation.deadline, None).await?;
-    let others = others.into_iter().map(|tool| {
+    let agent_tools = generation.app.handles.agents.tools(generation.deadline, None).await?;
+    let agent_tools = agent_tools.into_iter().map(|tool| {
         let description = tool.description.unwrap_or_default();
         json!({ "name": tool.name, "description": description, "inputSchema": tool.parameters })
     });
-    Ok([generate].into_iter().chain(others).collect())
+    Ok([generate].into_iter().chain(agent_tools).collect())
 }
 
 async fn call_tool(
     generation: GenerationRequestContext,
     params: &Value,
 ) -> Result<ToolResult, ApiError> {
-    let GenerationRequestContext { app, deadline, client, id, never_external, .. } = generation;
+    let GenerationRequestContext { app, deadline, client, request_id, never_external, .. } =
+        generation;
     let name = params["name"].as_str().unwrap_or_default().to_owned();
     let arguments = Value::Object(params["arguments"].as_object().cloned().unwrap_or_default());
     if name != "generate" {
@@ -221,12 +222,13 @@ async fn call_tool(
         never_external,
         ..RawInferenceRequest::default()
     };
-    let (id, request) = (id.as_str().to_owned(), Box::new(raw.validate(&app.limits.prompts)?));
+    let (request_id, request) =
+        (request_id.as_str().to_owned(), Box::new(raw.validate(&app.limits.prompts)?));
     let answer =
-        app.handles.inference.generate(deadline, id, client, request, None, None).await??;
+        app.handles.inference.generate(deadline, request_id, client, request, None, None).await??;
     Ok(ToolResult {
         text: answer.generated.text,
         is_error: false,
-        envelope: answer.envelope.head.id,
+        envelope: answer.envelope.summary.id,
     })
 }

@@ -44,7 +44,7 @@ use crate::messages::addr::Deadline;
 use crate::messages::pattern_memory::DocumentProgress;
 
 /// URL path of the document upload endpoint. It has the same raised body size limit as the chat endpoints.
-pub(super) const DOCUMENTS: &str = "/api/v1/memory/documents";
+pub(super) const DOCUMENTS_PATH: &str = "/api/v1/memory/documents";
 
 /// Interval between the progress events of an upload, which also keep its connection open.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
@@ -78,12 +78,17 @@ impl FromRequestParts<AppState> for CallerAccount {
 
     async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self, ApiError> {
         let Ok(IdentifiedClient(client)) = IdentifiedClient::from_request_parts(parts, app).await;
-        account_of(app, client).map(Self)
+        memory_account(app, client).map(Self)
     }
 }
 
-fn account_of(app: &AppState, client: ClientIdentity) -> Result<MemoryAccessScope, ApiError> {
-    Ok(app.handles.accounts.lock_key_registry().memory_account(client).ok_or(ApiKeyDenial::Key)?)
+fn memory_account(app: &AppState, client: ClientIdentity) -> Result<MemoryAccessScope, ApiError> {
+    Ok(app
+        .handles
+        .accounts
+        .lock_key_registry()
+        .memory_access_scope(client)
+        .ok_or(ApiKeyDenial::UnknownKey)?)
 }
 
 /// Checks the rate limit and budget of the client's API key before a document upload or search, and returns the account
@@ -98,11 +103,11 @@ fn check_key_limits_and_get_account(
         counts_toward_rate_limit,
         clock::now_ms(),
     )?;
-    account_of(app, client)
+    memory_account(app, client)
 }
 
 /// Lists the caller's documents.
-#[utoipa::path(get, path = DOCUMENTS, responses((status = 200, body = DocumentListResponse)))]
+#[utoipa::path(get, path = DOCUMENTS_PATH, responses((status = 200, body = DocumentListResponse)))]
 async fn list_documents(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
@@ -129,7 +134,7 @@ async fn list_documents(
 /// `error` with the error body.
 #[utoipa::path(
     post,
-    path = DOCUMENTS,
+    path = DOCUMENTS_PATH,
     request_body = AddDocumentRequest,
     responses(
         (status = 200, content(
@@ -153,24 +158,24 @@ async fn add_document(
     let document = DocumentId::new(&check_key_limits_and_get_account(&app, client, true)?, &name)?;
     let (sender, progress) = watch::channel(DocumentProgress::default());
     let readiness = app.readiness.clone();
-    let work = Box::pin(async move {
+    let upload = Box::pin(async move {
         let text = document_text(&app, client, text, data).await?;
-        let added =
+        let summary =
             app.handles.pattern_memory.add_document(deadline, document, text, sender).await??;
-        Ok::<_, ApiError>(DocumentResponse::from(added))
+        Ok::<_, ApiError>(DocumentResponse::from(summary))
     });
     if stream != Some(true) {
-        return Ok(Json(work.await?).into_response());
+        return Ok(Json(upload.await?).into_response());
     }
     let mut ticks = interval(PROGRESS_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The body owns the work, so a disconnect cancels it.
     let events = futures_util::stream::unfold(
-        Some((work, ticks, progress, readiness, id)),
+        Some((upload, ticks, progress, readiness, id)),
         async |state| {
-            let (mut work, mut ticks, progress, readiness, id) = state?;
+            let (mut upload, mut ticks, progress, readiness, id) = state?;
             let outcome = tokio::select! {
-                outcome = &mut work => Some(outcome),
+                outcome = &mut upload => Some(outcome),
                 () = readiness.wait_for_abort() => Some(Err(ApiError::shutting_down())),
                 _ = ticks.tick() => None,
             };
@@ -185,7 +190,7 @@ async fn add_document(
                 }
                 None => (
                     sse_event(Some("progress"), &DocumentProgressEvent { embedded, chunks }),
-                    Some((work, ticks, progress, readiness, id)),
+                    Some((upload, ticks, progress, readiness, id)),
                 ),
             };
             Some((Ok::<_, Infallible>(event), state))
@@ -216,11 +221,11 @@ async fn document_text(
             "a document needs exactly one of the fields `text` (plain text) and `data` (a base64 file)",
         ),
     };
-    let whole = text.and_then(|text: Arc<str>| match text.ends_with(TRUNCATION_NOTE) {
+    let full_text = text.and_then(|text: Arc<str>| match text.ends_with(TRUNCATION_NOTE) {
         true => Err("the PDF has more than 1 MiB of text; split it"),
         false => Ok(text),
     });
-    whole.map_err(|reason| bad_request_at_json_path("INVALID_DOCUMENT", "data", reason))
+    full_text.map_err(|reason| bad_request_at_json_path("INVALID_DOCUMENT", "data", reason))
 }
 
 /// Deletes one of the caller's documents.
@@ -270,12 +275,12 @@ async fn search_memory(
         return Err(bad_request_at_json_path("OUT_OF_RANGE", "query", error));
     }
     let limit = Some(limit.unwrap_or(SOURCES_PER_TURN)).filter(|it| (1..=RECALL_MAX).contains(it));
-    let limit = limit.ok_or(PatternError::Limit)?;
+    let limit = limit.ok_or(PatternError::InvalidLimit)?;
     let account = check_key_limits_and_get_account(&app, client, true)?;
-    let found =
+    let result =
         app.handles.pattern_memory.search_sources(deadline, account, query, limit).await??;
-    let sources = found.sources.into_iter().map(|it| MemorySource::new(it, None)).collect();
-    Ok(Json(MemorySearchResponse { sources, rerank_model: found.rerank_model }))
+    let sources = result.sources.into_iter().map(|it| MemorySource::new(it, None)).collect();
+    Ok(Json(MemorySearchResponse { sources, rerank_model: result.rerank_model }))
 }
 
 /// Retrieves relevant passages from the client's documents and stored texts, and inserts them into the chat messages.
@@ -301,8 +306,8 @@ pub(super) async fn add_retrieved_passages_to_chat(
     else {
         return Ok(RetrievedPromptContext::default());
     };
-    let chosen =
+    let context =
         app.handles.pattern_memory.choose_sources(deadline, account, Box::new(query)).await??;
-    insert_retrieved_passages(request, &chosen.sources);
-    Ok(chosen)
+    insert_retrieved_passages(request, &context.sources);
+    Ok(context)
 }

@@ -14,7 +14,7 @@ use crate::http::actors::visit_actors;
 use crate::http::app::{AppState, RequestDeadline};
 use crate::http::error::ApiError;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
-use crate::http::shared::SingleFlight;
+use crate::http::single_flight::SingleFlight;
 use crate::messages::addr::Deadline;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -26,8 +26,9 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     )]
 }
 
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
+const OPEN_METRICS_CONTENT_TYPE: &str =
+    "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const PROMETHEUS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Timeout for reading the supervision tree. After it, a scrape reports the last known values.
 const TREE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -55,9 +56,9 @@ pub(super) async fn metrics(
         .await;
     let MetricsText { open_metrics, prometheus } = text.1.clone().map_err(ApiError::internal)?;
     Ok(if wants_open_metrics(&headers) {
-        ([(CONTENT_TYPE, OPEN_METRICS)], open_metrics).into_response()
+        ([(CONTENT_TYPE, OPEN_METRICS_CONTENT_TYPE)], open_metrics).into_response()
     } else {
-        ([(CONTENT_TYPE, PROMETHEUS)], prometheus).into_response()
+        ([(CONTENT_TYPE, PROMETHEUS_CONTENT_TYPE)], prometheus).into_response()
     })
 }
 
@@ -75,10 +76,10 @@ async fn collect_and_encode(app: &AppState, deadline: Deadline) -> Result<Metric
     let tree = app.handles.supervisor.tree(deadline.capped_to_timeout(TREE_TIMEOUT)).await;
     visit_actors(&tree.unwrap_or_default(), &mut |actor| {
         let (name, is_up) = (actor.name.as_str(), actor.state == ActorState::Running);
-        app.metrics.set_mailbox_len(name, actor.waiting, actor.waiting_max);
+        app.metrics.set_mailbox_len(name, actor.mailbox_len, actor.mailbox_capacity);
         app.metrics.set_actor_status(name, is_up, actor.is_critical);
     });
-    // Encoding produces thousands of lines and queries the OS for some values.
+    // Encode on a blocking thread: it produces thousands of lines and queries the OS for some values.
     let metrics = app.metrics.clone();
     let encode = move || {
         let text = metrics.encode().map_err(|error| error.to_string())?;
@@ -109,11 +110,11 @@ fn open_metrics_to_prometheus_text(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut help: Option<&str> = None;
     for line in open_metrics.lines() {
-        if let Some(described) = line.strip_prefix("# HELP ") {
+        if let Some(help_line) = line.strip_prefix("# HELP ") {
             // Deferred until the `TYPE` line, which determines the name.
-            help = Some(described);
-        } else if let Some(typed) = line.strip_prefix("# TYPE ") {
-            let (name, kind) = typed.split_once(' ').unwrap_or((typed, "untyped"));
+            help = Some(help_line);
+        } else if let Some(type_line) = line.strip_prefix("# TYPE ") {
+            let (name, kind) = type_line.split_once(' ').unwrap_or((type_line, "untyped"));
             let suffix = match kind {
                 "counter" => "_total",
                 "info" => "_info",
@@ -124,8 +125,8 @@ fn open_metrics_to_prometheus_text(open_metrics: &str) -> String {
                 "info" | "stateset" => "gauge",
                 other => other,
             };
-            if let Some((_, words)) = help.take().and_then(|help| help.split_once(' ')) {
-                text.extend(["# HELP ", name, suffix, " ", words, "\n"]);
+            if let Some((_, description)) = help.take().and_then(|help| help.split_once(' ')) {
+                text.extend(["# HELP ", name, suffix, " ", description, "\n"]);
             }
             text.extend(["# TYPE ", name, suffix, " ", kind, "\n"]);
         } else if !line.starts_with("# UNIT ") && line != "# EOF" {
@@ -142,7 +143,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn open_metrics_is_for_those_who_name_it() {
+    fn open_metrics_requires_explicit_accept_header() {
         let wants = |accept: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(ACCEPT, HeaderValue::from_static(accept));
@@ -156,8 +157,8 @@ mod tests {
     }
 
     #[test]
-    fn the_older_format_declares_counters_by_their_samples() {
-        let open = "# HELP http_requests Requests answered, by kind.\n\
+    fn prometheus_format_declares_metrics_by_sample_name() {
+        let open_metrics = "# HELP http_requests Requests answered, by kind.\n\
                     # TYPE http_requests counter\n\
                     http_requests_total{status=\"200\"} 3\n\
                     # HELP handle_seconds Time.\n\
@@ -169,7 +170,7 @@ mod tests {
                     build_info{version=\"1\"} 1\n\
                     # EOF\n";
         assert_eq!(
-            open_metrics_to_prometheus_text(open),
+            open_metrics_to_prometheus_text(open_metrics),
             "# HELP http_requests_total Requests answered, by kind.\n\
              # TYPE http_requests_total counter\n\
              http_requests_total{status=\"200\"} 3\n\

@@ -128,7 +128,7 @@ pub(super) async fn verify(
 ) -> Result<Json<ModelVerificationReport>, ApiError> {
     let name = request.name.as_deref().map(parse_model_name).transpose()?;
     let models = app.handles.models.verify(deadline, name).await??;
-    let ok = models.iter().all(|found| found.condition == FileIntegrityStatus::Ok);
+    let ok = models.iter().all(|model| model.condition == FileIntegrityStatus::Ok);
     Ok(Json(ModelVerificationReport { ok, models }))
 }
 

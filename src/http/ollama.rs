@@ -37,7 +37,7 @@ use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::{JsonBody, JsonObjectBody, deserialize_value};
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
-use crate::http::error_shape::ErrorFormat;
+use crate::http::error_format::ErrorFormat;
 use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
     json_with_prefix_and_suffix,
@@ -47,10 +47,10 @@ use crate::http::history::{
     trailing_user_message_index,
 };
 use crate::http::models::parse_model_name;
+use crate::http::openai::completion_response::FinishedCompletion;
 use crate::http::openai::embeddings::{EmbedOrRerankMetadata, EmbeddingOptions, parse_inputs};
 use crate::http::openai::logprobs::{ChatLogprobOptions, logprob_entries as listed_logprobs};
 use crate::http::openai::models::AUTO;
-use crate::http::openai::shape::FinishedCompletion;
 use crate::http::parameters::GenerationParametersExt;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
@@ -290,11 +290,12 @@ fn convert_chat_request(
         trailing_user_message_index(request.messages.iter().map(|it| it.role.as_str())),
     );
     // Tool results without a call ID are matched to pending calls in order.
-    let (mut history, mut open) = (ChatHistoryBuilder::new(&documents, &[]), VecDeque::new());
+    let (mut history, mut pending_calls) =
+        (ChatHistoryBuilder::new(&documents, &[]), VecDeque::new());
     for (index, message) in request.messages.into_iter().enumerate() {
         message.append_to_history(
             &mut history,
-            &mut open,
+            &mut pending_calls,
             &format!("messages[{index}]"),
             new_input == Some(index),
         )?;
@@ -351,7 +352,7 @@ fn convert_generate_request(
         prompt,
         images: images.collect::<Result<_, _>>()?,
         system,
-        form: match request.raw {
+        kind: match request.raw {
             _ if suffix.is_some() => InferenceRequestKind::Infill,
             Some(true) => InferenceRequestKind::Completion,
             _ => InferenceRequestKind::Chat,
@@ -364,9 +365,9 @@ fn convert_generate_request(
 
 /// Parses a request, rejecting unsupported parameters that would affect the output.
 fn parse_request<T: DeserializeOwned>(body: Value) -> Result<T, ApiError> {
-    let elsewhere =
+    let ollama_fields =
         ["tools", "format", "options", "think", "logprobs", "top_logprobs", "images", "suffix"];
-    GenerationParameters::from_request_body(&body, &elsewhere)?;
+    GenerationParameters::from_request_body(&body, &ollama_fields)?;
     for name in ["grammar", "response_format"] {
         if !body[name].is_null() {
             let error = "unsupported parameter; use format or options.grammar instead";
@@ -391,13 +392,13 @@ impl OllamaMessage {
         json_path: &str,
         is_message_to_answer: bool,
     ) -> Result<(), ApiError> {
-        let unknown = || {
+        let invalid_role = || {
             invalid_field(
                 format!("{json_path}.role"),
                 "role must be system, user, assistant or tool",
             )
         };
-        let role = Role::from_name(&self.role).ok_or_else(unknown)?;
+        let role = Role::from_name(&self.role).ok_or_else(invalid_role)?;
         let source = if is_message_to_answer {
             MessageContentOrigin::NewInput
         } else {
@@ -405,10 +406,10 @@ impl OllamaMessage {
         };
         let mut content = ParsedMessageContent::from_text(self.content.unwrap_or_default());
         for (index, data) in self.images.iter().flatten().enumerate() {
-            let place = format!("{json_path}.images[{index}]");
-            match history.decode_image(data, &place, source) {
+            let path = format!("{json_path}.images[{index}]");
+            match history.decode_image(data, &path, source) {
                 Err(error) if !is_message_to_answer => {
-                    content.push(history.substitute_placeholder_text("image", &place, &error))
+                    content.push(history.substitute_placeholder_text("image", &path, &error))
                 }
                 image => content.images.push(image?),
             }
@@ -417,27 +418,28 @@ impl OllamaMessage {
             Role::System | Role::User => history.push(content.into_chat_message(role)),
             Role::Assistant => {
                 let calls = self.tool_calls.into_iter().flatten().enumerate();
-                let call = |(index, call): (usize, OllamaMessageToolCall)| ToolCall {
+                let to_tool_call = |(index, call): (usize, OllamaMessageToolCall)| ToolCall {
                     id: call.id.unwrap_or_else(|| format!("{json_path}.tool_calls[{index}]")),
                     name: call.function.name,
                     arguments: call.function.arguments.to_string(),
                 };
-                let turn =
-                    content.into_chat_message(role).with_tool_calls(calls.map(call).collect());
+                let turn = content
+                    .into_chat_message(role)
+                    .with_tool_calls(calls.map(to_tool_call).collect());
                 pending_calls.extend(turn.tool_calls().iter().cloned());
                 history.push(turn.with_reasoning(self.thinking.unwrap_or_default()));
             }
             Role::Tool => {
-                let is_its = |call: &ToolCall| match (&self.tool_call_id, &self.tool_name) {
+                let matches_result = |call: &ToolCall| match (&self.tool_call_id, &self.tool_name) {
                     (Some(id), _) => call.id == *id,
                     (None, Some(name)) => call.name == *name,
                     (None, None) => true,
                 };
-                let found = pending_calls
+                let matched_call = pending_calls
                     .iter()
-                    .position(is_its)
+                    .position(matches_result)
                     .and_then(|index| pending_calls.remove(index));
-                match self.tool_call_id.or(found.map(|call| call.id)) {
+                match self.tool_call_id.or(matched_call.map(|call| call.id)) {
                     Some(id) => history.push_tool_result(id, content),
                     // The client has truncated the matching call from its history.
                     None => {
@@ -460,11 +462,11 @@ impl OllamaCommonRequestFields {
     ) -> Result<Response, ApiError> {
         let raw = self.logprobs.apply_to(RawInferenceRequest::default())?;
         validate_logprobs(raw.top_logprobs, false)?;
-        let keep_alive = read_keep_alive(&self.keep_alive)?;
+        let keep_alive = parse_keep_alive(&self.keep_alive)?;
         let model = apply_model_keep_alive(generation, self.model, keep_alive).await?;
         let reason = if keep_alive == Some(KeepAlive::For(0)) { "unload" } else { "load" };
-        let mut line = OllamaEncoder { is_single: is_generate_endpoint, model }
-            .response_line(String::new(), Vec::new());
+        let mut line =
+            OllamaEncoder { is_generate_endpoint, model }.response_line(String::new(), Vec::new());
         (line["done"], line["done_reason"]) = (true.into(), reason.into());
         Ok(Json(line).into_response())
     }
@@ -480,7 +482,7 @@ impl OllamaCommonRequestFields {
             options.get("num_ctx").and_then(|tokens| usize::try_from(tokens.as_u64()?).ok());
         let raw = RawInferenceRequest {
             load: ModelLoadOptions {
-                keep_alive: read_keep_alive(&self.keep_alive)?,
+                keep_alive: parse_keep_alive(&self.keep_alive)?,
                 context_tokens,
             },
             memory: self.bizra.and_then(|bizra| bizra.memory),
@@ -497,30 +499,30 @@ impl OllamaCommonRequestFields {
             .map_err(|error| rewrite_error_field_path(error, is_generate_endpoint))?;
         let format = match self.format {
             Value::Null => None,
-            Value::String(word) if word.is_empty() => None,
-            Value::String(word) if word == "json" => Some(StructuredOutputFormat::JsonObject),
+            Value::String(text) if text.is_empty() => None,
+            Value::String(text) if text == "json" => Some(StructuredOutputFormat::JsonObject),
             schema => Some(StructuredOutputFormat::JsonSchema(schema)),
         };
         let model = self.model.clone().unwrap_or_else(|| AUTO.to_owned());
         let raw = RawInferenceRequest { format: format.or(raw.format), ..raw };
-        let asked = ParsedGenerationRequest::with_third_party_api_defaults(
+        let request = ParsedGenerationRequest::with_third_party_api_defaults(
             raw,
             self.model,
             self.stream.or(Some(true)),
         );
         Ok((
-            ParsedGenerationRequest { substitutions, ..asked },
-            OllamaEncoder { is_single: is_generate_endpoint, model },
+            ParsedGenerationRequest { substitutions, ..request },
+            OllamaEncoder { is_generate_endpoint, model },
         ))
     }
 }
 
 /// Parses `keep_alive`: a number of seconds or a Go-style duration string.
-fn read_keep_alive(value: &Value) -> Result<Option<KeepAlive>, ApiError> {
-    let of_text = |text: &str| {
+fn parse_keep_alive(value: &Value) -> Result<Option<KeepAlive>, ApiError> {
+    let parse_seconds = |text: &str| {
         text.parse().ok().or_else(|| Some(text.parse::<jiff::SignedDuration>().ok()?.as_secs_f64()))
     };
-    match value.as_f64().or_else(|| value.as_str().and_then(of_text)) {
+    match value.as_f64().or_else(|| value.as_str().and_then(parse_seconds)) {
         Some(seconds) if seconds.is_finite() => Ok(Some(KeepAlive::from_seconds(seconds))),
         _ if value.is_null() => Ok(None),
         _ => Err(invalid_field(
@@ -546,10 +548,10 @@ async fn apply_model_keep_alive(
 
 /// Rewrites the error's field path to the field names of the Ollama API.
 fn rewrite_error_field_path(error: ApiError, is_generate_endpoint: bool) -> ApiError {
-    let Some(field) = error.details().and_then(|place| place.strip_prefix("$.")) else {
+    let Some(field) = error.details().and_then(|path| path.strip_prefix("$.")) else {
         return error;
     };
-    let place = match field {
+    let path = match field {
         "prompt" | "history" | "images" if !is_generate_endpoint => "messages".to_owned(),
         "response_format" => "format".to_owned(),
         "reasoning_effort" => "think".to_owned(),
@@ -559,14 +561,14 @@ fn rewrite_error_field_path(error: ApiError, is_generate_endpoint: bool) -> ApiE
         // All other parameters are nested under `options`.
         option => format!("options.{option}"),
     };
-    error.with_details(format!("$.{place}"))
+    error.with_details(format!("$.{path}"))
 }
 
 /// Encodes an answer as Ollama's newline-delimited JSON.
 #[derive(Debug)]
 struct OllamaEncoder {
     /// Whether the request is for `/api/generate` rather than `/api/chat`.
-    is_single: bool,
+    is_generate_endpoint: bool,
     model: String,
 }
 
@@ -575,7 +577,7 @@ impl OllamaEncoder {
         let mut line = json!({
             "model": self.model, "created_at": format_timestamp(clock::now_ms()), "done": false,
         });
-        if self.is_single {
+        if self.is_generate_endpoint {
             line["response"] = text.into();
             return line;
         }
@@ -588,7 +590,11 @@ impl OllamaEncoder {
 
     /// Returns the field of `line` that holds the reasoning.
     fn reasoning_field_mut<'l>(&self, line: &'l mut Value) -> &'l mut Value {
-        if self.is_single { &mut line["thinking"] } else { &mut line["message"]["thinking"] }
+        if self.is_generate_endpoint {
+            &mut line["thinking"]
+        } else {
+            &mut line["message"]["thinking"]
+        }
     }
 
     /// Builds the final line, including the text and reasoning unless they were already streamed.
@@ -599,37 +605,37 @@ impl OllamaEncoder {
     ) -> Value {
         let total = finished.answer.elapsed;
         let generated = &finished.answer.generated;
-        let (first, all) = (generated.time_to_first_token, generated.duration);
+        let (ttft, generation_time) = (generated.time_to_first_token, generated.duration);
         let nanos = |time: std::time::Duration| u64::try_from(time.as_nanos()).unwrap_or(u64::MAX);
-        let (read, write) = (nanos(first), nanos(all.saturating_sub(first)));
-        let parts = FinishedCompletion::from(finished);
-        self.model = parts.model;
-        let call = |call: ToolCall| {
+        let (prefill_ns, decode_ns) = (nanos(ttft), nanos(generation_time.saturating_sub(ttft)));
+        let completion = FinishedCompletion::from(finished);
+        self.model = completion.model;
+        let call_to_json = |call: ToolCall| {
             let function = json!({ "name": call.name, "arguments": call.arguments_object() });
             json!({ "id": call.id, "function": function })
         };
-        let calls = parts.calls.into_iter().map(call).collect();
-        let mut line =
-            self.response_line(if was_text_streamed { String::new() } else { parts.text }, calls);
-        let more = json!({
+        let calls = completion.tool_calls.into_iter().map(call_to_json).collect();
+        let mut line = self
+            .response_line(if was_text_streamed { String::new() } else { completion.text }, calls);
+        let final_fields = json!({
             "done": true,
-            "done_reason": if parts.finish_reason == "length" { "length" } else { "stop" },
+            "done_reason": if completion.finish_reason == "length" { "length" } else { "stop" },
             "total_duration": nanos(total),
             "load_duration": 0,
-            "prompt_eval_count": parts.prompt_tokens,
-            "prompt_eval_duration": read,
-            "eval_count": parts.completion_tokens,
-            "eval_duration": write,
-            "bizra": parts.proof,
+            "prompt_eval_count": completion.prompt_tokens,
+            "prompt_eval_duration": prefill_ns,
+            "eval_count": completion.completion_tokens,
+            "eval_duration": decode_ns,
+            "bizra": completion.metadata,
         });
-        for (key, value) in more.as_object().into_iter().flatten() {
+        for (key, value) in final_fields.as_object().into_iter().flatten() {
             line[key] = value.clone();
         }
-        if !(was_text_streamed || parts.thoughts.is_empty()) {
-            *self.reasoning_field_mut(&mut line) = parts.thoughts.into();
+        if !(was_text_streamed || completion.reasoning.is_empty()) {
+            *self.reasoning_field_mut(&mut line) = completion.reasoning.into();
         }
-        if !parts.logprobs.is_empty() {
-            line["logprobs"] = listed_logprobs(&parts.logprobs).into();
+        if !completion.logprobs.is_empty() {
+            line["logprobs"] = listed_logprobs(&completion.logprobs).into();
         }
         line
     }
@@ -671,7 +677,7 @@ impl ResponseEncoder for OllamaEncoder {
             Response(String),
             Message { role: &'static str, content: String },
         }
-        let text = match self.is_single {
+        let text = match self.is_generate_endpoint {
             true => GenerateOrChatText::Response(text),
             false => GenerateOrChatText::Message { role: "assistant", content: text },
         };
@@ -692,7 +698,7 @@ impl ResponseEncoder for OllamaEncoder {
     }
 
     fn map_error(&self, error: ApiError) -> ApiError {
-        rewrite_error_field_path(error, self.is_single)
+        rewrite_error_field_path(error, self.is_generate_endpoint)
     }
 
     /// Returns a line with empty text, as Ollama itself sends, because its clients parse every line as JSON.
@@ -732,8 +738,10 @@ pub(super) async fn tags(
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Json<OllamaModels>, ApiError> {
     let models = app.allowed_models(client, deadline).await?;
-    let all = model_info_for_auto_routing(&models).into_iter().chain(models);
-    Ok(Json(OllamaModels { models: all.map(|model| ollama_model_list_entry(&model)).collect() }))
+    let with_auto = model_info_for_auto_routing(&models).into_iter().chain(models);
+    Ok(Json(OllamaModels {
+        models: with_auto.map(|model| ollama_model_list_entry(&model)).collect(),
+    }))
 }
 
 /// Lists loaded models (Ollama API).
@@ -834,8 +842,9 @@ pub(super) async fn show(
 ) -> Result<Json<OllamaShowResponse>, ApiError> {
     let mut models = app.allowed_models(client, deadline).await?;
     models.extend(model_info_for_auto_routing(&models));
-    let named = [request.model, request.name].into_iter().flatten().find(|it| !it.is_empty());
-    let model = named.and_then(|name| find_model(&models, &name)).ok_or_else(|| {
+    let requested_name =
+        [request.model, request.name].into_iter().flatten().find(|it| !it.is_empty());
+    let model = requested_name.and_then(|name| find_model(&models, &name)).ok_or_else(|| {
         let error = "model not found; GET /api/tags lists the available models";
         ApiError::new(StatusCode::NOT_FOUND, "UNKNOWN_MODEL", error)
     })?;
@@ -899,30 +908,33 @@ pub(super) async fn pull(
     RequestDeadline(deadline): RequestDeadline,
     JsonBody(request): JsonBody<PullRequest>,
 ) -> Result<Response, ApiError> {
-    let named = [request.model, request.name].into_iter().flatten().find(|it| !it.is_empty());
-    let named = named.unwrap_or_default();
-    let name = parse_model_name(&named)?;
-    let begun = app.handles.models.pull(deadline, name, None).await??;
-    let id = begun.id.clone();
+    let requested_name =
+        [request.model, request.name].into_iter().flatten().find(|it| !it.is_empty());
+    let requested_name = requested_name.unwrap_or_default();
+    let name = parse_model_name(&requested_name)?;
+    let initial_info = app.handles.models.pull(deadline, name, None).await??;
+    let id = initial_info.id.clone();
     // Stream state: the current progress (`None` once finished) and the last progress sent.
-    let news = futures_util::stream::unfold((Some(begun), None), move |(next, told)| {
-        let (app, id) = (app.clone(), id.clone());
-        async move {
-            let mut info: PullInfo = next?;
-            while told.as_ref() == Some(&info) {
-                tokio::time::sleep(PULL_POLL_INTERVAL).await;
-                let soon = Deadline::after(app.limits.request_timeout);
-                // The pull continues while the actor is unavailable, so keep polling.
-                if let Ok(Ok(found)) = app.handles.models.find(soon, id.clone()).await {
-                    info = found;
+    let updates =
+        futures_util::stream::unfold((Some(initial_info), None), move |(next, last_sent)| {
+            let (app, id) = (app.clone(), id.clone());
+            async move {
+                let mut info: PullInfo = next?;
+                while last_sent.as_ref() == Some(&info) {
+                    tokio::time::sleep(PULL_POLL_INTERVAL).await;
+                    let poll_deadline = Deadline::after(app.limits.request_timeout);
+                    // The pull continues while the actor is unavailable, so keep polling.
+                    if let Ok(Ok(latest)) = app.handles.models.find(poll_deadline, id.clone()).await
+                    {
+                        info = latest;
+                    }
                 }
+                let is_finished = info.ended_ms.is_some();
+                Some((pull_status_line(&info), ((!is_finished).then(|| info.clone()), Some(info))))
             }
-            let is_over = info.ended_ms.is_some();
-            Some((pull_status_line(&info), ((!is_over).then(|| info.clone()), Some(info))))
-        }
-    });
+        });
     if request.stream == Some(false) {
-        let last = news.fold(Value::Null, |_, line| std::future::ready(line)).await;
+        let last = updates.fold(Value::Null, |_, line| std::future::ready(line)).await;
         return match last["error"].as_str() {
             Some(error) => {
                 Err(ApiError::new(StatusCode::CONFLICT, "PULL_FAILED", error.to_owned()))
@@ -930,7 +942,7 @@ pub(super) async fn pull(
             None => Ok(Json(last).into_response()),
         };
     }
-    let lines = news.map(|line| Ok::<_, Infallible>(format!("{line}\n")));
+    let lines = updates.map(|line| Ok::<_, Infallible>(format!("{line}\n")));
     let body = axum::body::Body::from_stream(lines);
     Ok(([(CONTENT_TYPE, OllamaEncoder::CONTENT_TYPE)], body).into_response())
 }
@@ -951,12 +963,12 @@ pub(super) async fn delete(
     RequestDeadline(deadline): RequestDeadline,
     JsonBody(request): JsonBody<OllamaShowOrDeleteRequest>,
 ) -> Result<Json<Value>, ApiError> {
-    let named = [request.model, request.name]
+    let requested_name = [request.model, request.name]
         .into_iter()
         .flatten()
         .find(|it| !it.is_empty())
         .unwrap_or_default();
-    let name = parse_model_name(named.strip_suffix(":latest").unwrap_or(&named))?;
+    let name = parse_model_name(requested_name.strip_suffix(":latest").unwrap_or(&requested_name))?;
     app.handles.models.remove(deadline, name, false).await??;
     Ok(Json(json!({})))
 }
@@ -1030,7 +1042,7 @@ impl EmbedRequest {
         generation: &GenerationRequestContext,
         field_path: &str,
     ) -> Result<OllamaEmbeddings, ApiError> {
-        let keep_alive = read_keep_alive(&self.keep_alive)?;
+        let keep_alive = parse_keep_alive(&self.keep_alive)?;
         let is_empty = self.input.is_null() || self.input == "" || self.input == json!([]);
         if is_empty && self.options.model.as_ref().is_some_and(|name| name != AUTO) {
             let model = apply_model_keep_alive(generation, self.options.model, keep_alive).await?;

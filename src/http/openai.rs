@@ -14,12 +14,14 @@ use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::ApiError;
 use crate::http::generation::{GenerationRequestContext, ParsedGenerationRequest};
 use crate::http::openai::chunks::OpenAiCompletionEncoder;
+use crate::http::openai::completion_response::{
+    ChatCompletion, CompletionEndpoint, TextCompletion,
+};
 use crate::http::openai::logprobs::{ChatLogprobOptions, CompletionLogprobOptions};
 use crate::http::openai::parameters::OpenAiParameters;
 use crate::http::openai::prompt::{
     ChatCompletionRequest, ChatRequestMessages, CompletionRequest, TextCompletionPrompt,
 };
-use crate::http::openai::shape::{ChatCompletion, CompletionEndpoint, TextCompletion};
 use crate::http::openai::tools::OpenAiToolOptions;
 use crate::http::openapi::events;
 use crate::http::parameters::GenerationParametersExt;
@@ -28,13 +30,13 @@ use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutK
 pub(super) use parameters::CHOICES_MAX;
 
 pub(super) mod chunks;
+pub(super) mod completion_response;
 pub(super) mod embeddings;
 pub(super) mod logprobs;
 pub(super) mod models;
 pub(super) mod parameters;
 pub(super) mod prompt;
 pub(super) mod responses;
-pub(super) mod shape;
 pub(super) mod tools;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -91,27 +93,30 @@ pub(super) async fn chat(
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
-    let (parsed, chunks) = parse_chat_request(&body, &documents)?;
-    // A second copy of the conversation would stay in memory while the request is queued.
+    let (parsed, encoder) = parse_chat_request(&body, &documents)?;
+    // Drop these now, or a second copy of the conversation would stay in memory while the request is queued.
     drop((body, documents));
-    generation.generate_response(parsed, chunks).await
+    generation.generate_response(parsed, encoder).await
 }
 
 pub(super) fn parse_chat_request(
     body: &Value,
     documents: &ExtractedPdfTexts,
 ) -> Result<(ParsedGenerationRequest, OpenAiCompletionEncoder), ApiError> {
-    let elsewhere = ["tools", "tool_choice", "logprobs", "top_logprobs", "n"];
-    let common = GenerationParameters::from_request_body(body, &elsewhere)?;
+    let fields_parsed_here = ["tools", "tool_choice", "logprobs", "top_logprobs", "n"];
+    let generation_params = GenerationParameters::from_request_body(body, &fields_parsed_here)?;
     let parameters = OpenAiParameters::from_request_body(body, CompletionEndpoint::Chat)?;
     let (raw, substitutions) =
         ChatRequestMessages::from_request_body(body)?.into_raw_request(documents)?;
     let raw = deserialize_value::<OpenAiToolOptions>(body)?.apply_to_request(raw)?;
     let raw = deserialize_value::<ChatLogprobOptions>(body)?.apply_to(raw)?;
-    let chunks = OpenAiCompletionEncoder::new(CompletionEndpoint::Chat, &parameters);
+    let encoder = OpenAiCompletionEncoder::new(CompletionEndpoint::Chat, &parameters);
     Ok((
-        ParsedGenerationRequest { substitutions, ..parameters.into_request(common.apply_to(raw)?) },
-        chunks,
+        ParsedGenerationRequest {
+            substitutions,
+            ..parameters.into_request(generation_params.apply_to(raw)?)
+        },
+        encoder,
     ))
 }
 
@@ -140,30 +145,30 @@ pub(super) async fn completions(
     generation: GenerationRequestContext,
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
-    let (parsed, chunks) = parse_completion_request(body)?;
-    generation.generate_response(parsed, chunks).await
+    let (parsed, encoder) = parse_completion_request(body)?;
+    generation.generate_response(parsed, encoder).await
 }
 
 pub(super) fn parse_completion_request(
     body: Value,
 ) -> Result<(ParsedGenerationRequest, OpenAiCompletionEncoder), ApiError> {
-    let common =
+    let generation_params =
         GenerationParameters::from_request_body(&body, &["logprobs", "echo", "n", "suffix"])?;
     let parameters = OpenAiParameters::from_request_body(&body, CompletionEndpoint::Completion)?;
-    let raw =
-        common.apply_to(TextCompletionPrompt::from_request_body(&body)?.into_raw_request()?)?;
+    let raw = generation_params
+        .apply_to(TextCompletionPrompt::from_request_body(&body)?.into_raw_request()?)?;
     let logprobs = CompletionLogprobOptions::from_request_body(body)?;
     let raw = logprobs.apply_to(raw);
-    let mut chunks = OpenAiCompletionEncoder::new(CompletionEndpoint::Completion, &parameters);
+    let mut encoder = OpenAiCompletionEncoder::new(CompletionEndpoint::Completion, &parameters);
     if logprobs.has_echo() {
-        chunks = chunks.with_echo(raw.prompt.clone());
+        encoder = encoder.with_echo(raw.prompt.clone());
     }
-    Ok((parameters.into_request(raw), chunks))
+    Ok((parameters.into_request(raw), encoder))
 }
 
 /// Rewrites the error's field path to the field names of the OpenAI API.
 fn rewrite_error_path_for_openai(error: ApiError, endpoint: CompletionEndpoint) -> ApiError {
-    let place = match (error.details(), error.code()) {
+    let path = match (error.details(), error.code()) {
         (Some("$.prompt" | "$.system" | "$.history" | "$.images"), _) => {
             endpoint.prompt_json_path()
         }
@@ -172,5 +177,5 @@ fn rewrite_error_path_for_openai(error: ApiError, endpoint: CompletionEndpoint) 
         (None, "UNKNOWN_MODEL") => "$.model",
         _ => return error,
     };
-    error.with_details(place)
+    error.with_details(path)
 }

@@ -1,15 +1,16 @@
 //! Generation of the OpenAPI document.
 //!
-//! Routes contribute their handler descriptions (`#[utoipa::path]`) and types (`ToSchema`). `complete` adds the
+//! Routes contribute their handler descriptions (`#[utoipa::path]`) and types (`ToSchema`). `postprocess` adds the
 //! security requirements and common errors that follow from a route's access class and body; `bounds` adds configurable
-//! limits. The types of the native API are in `bizra_api`; `shapes` and `events` describe those of the compatible APIs.
+//! limits. The types of the native API are in `bizra_api`; `error_schemas` describes the errors of the compatible APIs,
+//! and `events` the stream events.
 
 mod bounds;
-mod choices;
-mod complete;
+pub(super) mod error_schemas;
 pub(super) mod events;
-pub(super) mod forms;
-pub(super) mod shapes;
+pub(super) mod file_names;
+mod postprocess;
+mod preference_constraints;
 
 use bizra_api::error::ErrorBody;
 use bizra_api::inference::TextDeltaEvent;
@@ -33,13 +34,13 @@ use crate::http::router;
     servers((url = "/", description = "This node.")),
     components(schemas(
         ErrorBody, bizra_proof::answer::AnswerPayload,
-        shapes::OpenAiError,
-        shapes::AnthropicError,
-        shapes::OllamaError,
+        error_schemas::OpenAiError,
+        error_schemas::AnthropicError,
+        error_schemas::OllamaError,
         AnyJson,
-        forms::DocsFileName,
+        file_names::DocsFileName,
         LogTilePath,
-        forms::UiFileName,
+        file_names::UiFileName,
         TextDeltaEvent,
         DocumentProgressEvent,
         chunks::ChatCompletionChunk,
@@ -71,12 +72,12 @@ const TAGS: &[(&str, &str)] = &[
 
 /// Builds the OpenAPI document for a node with these limits.
 pub fn build_document(limits: &HttpLimits) -> Value {
-    let mut described = BaseOpenApiDocument::openapi();
-    router::merge_openapi(&mut described);
+    let mut openapi = BaseOpenApiDocument::openapi();
+    router::merge_openapi(&mut openapi);
     // Serialization cannot fail: the document has only plain values.
-    let mut document = serde_json::to_value(described).unwrap_or_default();
+    let mut document = serde_json::to_value(openapi).unwrap_or_default();
     bounds::add_schema_limits(&mut document, limits);
-    choices::add_preference_constraints(&mut document);
-    complete::fill_in_openapi_document(&mut document, router::routes(), TAGS);
+    preference_constraints::add_preference_constraints(&mut document);
+    postprocess::fill_in_openapi_document(&mut document, router::routes(), TAGS);
     document
 }

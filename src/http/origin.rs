@@ -34,7 +34,7 @@ pub enum AllowedOrigin {
     /// Same-origin or non-browser request.
     SameOrigin {
         /// Whether CORS origins are configured, so that responses need `Vary: origin`.
-        varies: bool,
+        needs_vary_header: bool,
     },
     /// Cross-origin request from a configured origin, whose pages may read the response.
     CrossOrigin(HeaderValue),
@@ -106,9 +106,9 @@ impl OriginAllowlist {
         let host: Authority = Authority::try_from(host.as_bytes())
             .map_err(|_| ApiError::bad_request("INVALID_HOST", "invalid Host header"))?;
         // An absolute-form request target takes precedence over `Host`, so both must be allowed.
-        let are_known = self.is_allowed_host(&host, is_tls)
+        let is_allowed = self.is_allowed_host(&host, is_tls)
             && uri.authority().is_none_or(|it| self.is_allowed_host(it, is_tls));
-        if are_known {
+        if is_allowed {
             return Ok(host);
         }
         let error = if !is_tls && self.requires_tls(&host) {
@@ -129,20 +129,20 @@ impl OriginAllowlist {
         headers: &HeaderMap,
     ) -> Result<AllowedOrigin, ApiError> {
         let mut origins = headers.get_all(ORIGIN).iter();
-        let own = AllowedOrigin::SameOrigin { varies: !self.origins.is_empty() };
-        let refused = || {
+        let same_origin = AllowedOrigin::SameOrigin { needs_vary_header: !self.origins.is_empty() };
+        let reject = || {
             Err(ApiError::forbidden(
                 "ORIGIN_FORBIDDEN",
                 "origin not allowed; add it to http.origins in node.toml",
             ))
         };
         match (origins.next(), origins.next()) {
-            (None, _) => Ok(own),
+            (None, _) => Ok(same_origin),
             (Some(origin), None) => {
-                let Ok(text) = origin.to_str() else { return refused() };
-                let is_own_scheme = text.starts_with("https://") || !self.requires_tls(host);
-                if is_own_scheme && authority_of(text).as_ref() == Some(host) {
-                    return Ok(own);
+                let Ok(text) = origin.to_str() else { return reject() };
+                let is_scheme_allowed = text.starts_with("https://") || !self.requires_tls(host);
+                if is_scheme_allowed && authority_of(text).as_ref() == Some(host) {
+                    return Ok(same_origin);
                 }
                 let text = text.to_ascii_lowercase();
                 let is_allowed = |it: &String| {
@@ -151,31 +151,31 @@ impl OriginAllowlist {
                 if self.origins.iter().any(is_allowed) {
                     return Ok(AllowedOrigin::CrossOrigin(origin.clone()));
                 }
-                refused()
+                reject()
             }
-            (Some(_), Some(_)) => refused(),
+            (Some(_), Some(_)) => reject(),
         }
     }
 
     fn requires_tls(&self, authority: &Authority) -> bool {
-        let is_named = |known: &String| known.eq_ignore_ascii_case(authority.host());
-        self.tls_hosts.iter().any(is_named) && !self.hosts.iter().any(is_named)
+        let matches_host = |allowed: &String| allowed.eq_ignore_ascii_case(authority.host());
+        self.tls_hosts.iter().any(matches_host) && !self.hosts.iter().any(matches_host)
     }
 
     fn is_allowed_host(&self, authority: &Authority, is_tls: bool) -> bool {
         let host = authority.host();
         // `Authority` also accepts userinfo and invalid ports.
-        let (user, port) =
+        let (has_userinfo, has_port) =
             (authority.as_str().contains('@'), authority.as_str().len() > host.len());
-        if user || (port && authority.port_u16().is_none()) {
+        if has_userinfo || (has_port && authority.port_u16().is_none()) {
             return false;
         }
         // Only names can be rebound, so any IP address is allowed. The exception is 0.0.0.0, which some browsers route
         // to this machine for any page.
-        let is_address = host_ip(authority).is_some_and(|ip| !ip.is_unspecified());
-        is_address
+        let is_ip_address = host_ip(authority).is_some_and(|ip| !ip.is_unspecified());
+        is_ip_address
             || host.eq_ignore_ascii_case("localhost")
-            || self.hosts.iter().any(|known| known.eq_ignore_ascii_case(host))
+            || self.hosts.iter().any(|allowed| allowed.eq_ignore_ascii_case(host))
             || (is_tls && self.requires_tls(authority))
     }
 }
@@ -183,7 +183,7 @@ impl OriginAllowlist {
 impl AllowedOrigin {
     /// Adds the CORS response headers, and `Vary: origin` if any CORS origin is configured.
     pub(super) fn add_cors_headers(&self, headers: &mut HeaderMap) {
-        if *self != (Self::SameOrigin { varies: false }) {
+        if *self != (Self::SameOrigin { needs_vary_header: false }) {
             headers.append(VARY, HeaderValue::from_static("origin"));
         }
         if let Self::CrossOrigin(origin) = self {
@@ -214,8 +214,8 @@ impl AllowedOrigin {
         ] {
             headers.insert(name, HeaderValue::from_static(value));
         }
-        if let Some(fields) = request.get(ACCESS_CONTROL_REQUEST_HEADERS) {
-            headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, fields.clone());
+        if let Some(requested_headers) = request.get(ACCESS_CONTROL_REQUEST_HEADERS) {
+            headers.insert(ACCESS_CONTROL_ALLOW_HEADERS, requested_headers.clone());
         }
         Some((StatusCode::OK, headers))
     }
@@ -224,8 +224,9 @@ impl AllowedOrigin {
 /// Returns the IP address of `authority`, or `None` if its host is a name.
 pub(super) fn host_ip(authority: &Authority) -> Option<IpAddr> {
     let host = authority.host();
-    let bare = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
-    bare.parse().ok().map(|ip: IpAddr| ip.to_canonical())
+    let unbracketed =
+        host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
+    unbracketed.parse().ok().map(|ip: IpAddr| ip.to_canonical())
 }
 
 /// Parses the authority of an `http(s)://authority` origin.
@@ -244,7 +245,7 @@ fn is_bare_host_without_wildcard(host: &str) -> bool {
 mod tests {
     use super::*;
 
-    fn origins() -> OriginAllowlist {
+    fn allowlist() -> OriginAllowlist {
         let owned = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<Vec<_>>();
         OriginAllowlist::new(
             &owned(&["Node.example"]),
@@ -263,8 +264,8 @@ mod tests {
     }
 
     fn host_status(host: &[u8]) -> u16 {
-        let checked = origins().check_host(&Uri::from_static("/x"), &headers(host, None), false);
-        checked.map_or_else(|error| error.status().as_u16(), |_| 200)
+        let result = allowlist().check_host(&Uri::from_static("/x"), &headers(host, None), false);
+        result.map_or_else(|error| error.status().as_u16(), |_| 200)
     }
 
     #[test]
@@ -314,9 +315,9 @@ mod tests {
     }
 
     #[test]
-    fn a_detected_name_needs_tls_unless_it_is_configured() {
+    fn tls_only_host_requires_tls_unless_also_configured() {
         let list =
-            origins().with_tls_hosts(vec!["gpu.local".to_owned(), "node.example".to_owned()]);
+            allowlist().with_tls_hosts(vec!["gpu.local".to_owned(), "node.example".to_owned()]);
         for (host, origin, is_tls, is_allowed) in [
             ("GPU.local:3001", None, true, true),
             ("GPU.local:3001", None, false, false),
@@ -325,43 +326,44 @@ mod tests {
             ("node.example", Some("http://node.example"), false, true),
             ("evil.local", None, true, false),
         ] {
-            let fields = headers(host.as_bytes(), origin.map(str::as_bytes));
-            let checked = list.check_host(&Uri::from_static("/"), &fields, is_tls);
-            let checked = checked.and_then(|it| list.check_origin(&it, &fields));
-            assert_eq!(checked.is_ok(), is_allowed, "{host} {origin:?} {is_tls}");
+            let request_headers = headers(host.as_bytes(), origin.map(str::as_bytes));
+            let result = list.check_host(&Uri::from_static("/"), &request_headers, is_tls);
+            let result = result.and_then(|it| list.check_origin(&it, &request_headers));
+            assert_eq!(result.is_ok(), is_allowed, "{host} {origin:?} {is_tls}");
         }
     }
 
     #[test]
-    fn a_request_names_one_host() {
-        let none =
-            origins().check_host(&Uri::from_static("/"), &HeaderMap::new(), false).unwrap_err();
-        assert_eq!(none.status(), StatusCode::BAD_REQUEST);
-        let mut two = headers(b"localhost", None);
-        two.append(HOST, HeaderValue::from_static("localhost"));
-        let two = origins().check_host(&Uri::from_static("/"), &two, false).unwrap_err();
-        assert_eq!(two.status(), StatusCode::BAD_REQUEST);
+    fn missing_or_duplicate_host_header_is_rejected() {
+        let error =
+            allowlist().check_host(&Uri::from_static("/"), &HeaderMap::new(), false).unwrap_err();
+        assert_eq!(error.status(), StatusCode::BAD_REQUEST);
+        let mut duplicate_hosts = headers(b"localhost", None);
+        duplicate_hosts.append(HOST, HeaderValue::from_static("localhost"));
+        let error =
+            allowlist().check_host(&Uri::from_static("/"), &duplicate_hosts, false).unwrap_err();
+        assert_eq!(error.status(), StatusCode::BAD_REQUEST);
     }
 
     #[test]
-    fn the_target_may_not_name_another_host_than_the_field() {
+    fn absolute_request_target_must_have_allowed_host() {
         let local = headers(b"localhost:3001", None);
-        let check = |uri| origins().check_host(&Uri::from_static(uri), &local, false).is_ok();
+        let check = |uri| allowlist().check_host(&Uri::from_static(uri), &local, false).is_ok();
         assert!(check("http://127.0.0.1:3001/api/v1/health"));
         assert!(!check("http://evil.example/api/v1/health"));
     }
 
     #[test]
-    fn pages_of_the_node_and_of_configured_origins_may_call() {
+    fn only_same_origin_and_configured_origins_are_allowed() {
         let check = |origin: Option<&[u8]>| {
             let headers = headers(b"localhost:3001", origin);
-            let host = origins().check_host(&Uri::from_static("/"), &headers, false).unwrap();
-            origins().check_origin(&host, &headers).ok()
+            let host = allowlist().check_host(&Uri::from_static("/"), &headers, false).unwrap();
+            allowlist().check_origin(&host, &headers).ok()
         };
-        assert_eq!(check(None), Some(AllowedOrigin::SameOrigin { varies: true }));
+        assert_eq!(check(None), Some(AllowedOrigin::SameOrigin { needs_vary_header: true }));
         assert_eq!(
             check(Some(b"http://localhost:3001")),
-            Some(AllowedOrigin::SameOrigin { varies: true })
+            Some(AllowedOrigin::SameOrigin { needs_vary_header: true })
         );
         for origin in ["https://console.example", "http://localhost:8080"] {
             let value = HeaderValue::from_static(origin);

@@ -32,11 +32,11 @@ impl GenerationParametersExt for GenerationParameters {
         body: &Value,
         fields_handled_by_caller: &[&str],
     ) -> Result<Self, ApiError> {
-        let unserved =
+        let unsupported =
             UNSUPPORTED.iter().filter(|(name, _)| !fields_handled_by_caller.contains(name));
-        for (name, changes_nothing) in unserved {
+        for (name, is_no_op) in unsupported {
             let value = &body[*name];
-            if !value.is_null() && !changes_nothing(value, body) {
+            if !value.is_null() && !is_no_op(value, body) {
                 let error = format!("{name} is not supported with this value; omit it");
                 let error = ApiError::bad_request("UNSUPPORTED_PARAMETER", error);
                 return Err(error.with_details(format!("$.{name}")));
@@ -100,7 +100,7 @@ impl GenerationParametersExt for GenerationParameters {
 /// A switch set to off overrides everything. A switch set to on selects `medium` if no level is given, because some
 /// chat templates enable reasoning only on request.
 fn resolve_reasoning_effort(body: &Value, explicit_effort: Option<String>) -> Option<String> {
-    const SWITCHES: [&str; 6] = [
+    const SWITCH_POINTERS: [&str; 6] = [
         "/chat_template_kwargs/enable_thinking",
         "/chat_template_kwargs/thinking",
         "/enable_thinking",
@@ -108,26 +108,28 @@ fn resolve_reasoning_effort(body: &Value, explicit_effort: Option<String>) -> Op
         "/think",
         "/thinking/type",
     ];
-    const EFFORTS: [&str; 4] = [
+    const EFFORT_POINTERS: [&str; 4] = [
         "/reasoning/effort",
         "/output_config/effort",
         "/chat_template_kwargs/reasoning_effort",
         "/think",
     ];
-    let switches = || SWITCHES.iter().filter_map(|pointer| body.pointer(pointer));
+    let switches = || SWITCH_POINTERS.iter().filter_map(|pointer| body.pointer(pointer));
     if switches().any(|it| *it == false || it == "disabled") {
         return Some("none".to_owned());
     }
-    let other = || EFFORTS.iter().find_map(|pointer| body.pointer(pointer)?.as_str());
-    let on = || switches().any(|it| *it == true || it == "enabled").then_some("medium");
-    explicit_effort.or_else(|| other().or_else(on).map(str::to_owned))
+    let effort_from_alias =
+        || EFFORT_POINTERS.iter().find_map(|pointer| body.pointer(pointer)?.as_str());
+    let effort_from_switch =
+        || switches().any(|it| *it == true || it == "enabled").then_some("medium");
+    explicit_effort.or_else(|| effort_from_alias().or_else(effort_from_switch).map(str::to_owned))
 }
 
 /// Parses the string keys of `logit_bias` as token IDs.
 fn parse_logit_bias(biases: BTreeMap<String, f64>) -> Result<BTreeMap<u32, f64>, ApiError> {
-    let numbered = biases.into_iter().map(|(token, bias)| Some((token.parse().ok()?, bias)));
+    let parsed = biases.into_iter().map(|(token, bias)| Some((token.parse().ok()?, bias)));
     let error = "logit_bias keys must be token IDs, as in {\"50256\": -100}";
-    numbered.collect::<Option<_>>().ok_or_else(|| invalid_field("logit_bias", error))
+    parsed.collect::<Option<_>>().ok_or_else(|| invalid_field("logit_bias", error))
 }
 
 /// Returns the value of a parameter that has two names, or an error if the values conflict.
@@ -173,7 +175,7 @@ const UNSUPPORTED: &[(&str, NoOpParameterPredicate)] = &[
     ("format", is_empty_string),
     ("modalities", |value, _| *value == json!(["text"])),
     ("audio", always_false),
-    ("verbosity", |value, _| ["low", "medium", "high"].iter().any(|word| value == word)),
+    ("verbosity", |value, _| ["low", "medium", "high"].iter().any(|level| value == level)),
     ("guideline", is_empty_string),
     // Multiple choices and additional output.
     ("n", is_one),
@@ -239,11 +241,11 @@ const UNSUPPORTED: &[(&str, NoOpParameterPredicate)] = &[
     ("skip_special_tokens", |value, _| *value == json!(true)),
     ("chat_template", always_false),
     ("chat_template_kwargs", |value, _| {
-        let is_served = |(name, value): (&String, &Value)| match name.as_str() {
+        let is_supported = |(name, value): (&String, &Value)| match name.as_str() {
             "enable_thinking" | "thinking" => value.is_boolean(),
             name => name == "reasoning_effort" && value.is_string(),
         };
-        value.as_object().is_some_and(|arguments| arguments.iter().all(is_served))
+        value.as_object().is_some_and(|arguments| arguments.iter().all(is_supported))
     }),
     ("documents", is_empty_array_or_object),
     ("truncate_prompt_tokens", always_false),

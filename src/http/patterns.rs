@@ -10,16 +10,16 @@ use bizra_api::patterns::{
     DeletePatternResponse, FeedbackRequest, FeedbackResponse, FeedbackSignature,
     PatternConsensusDecision, PatternListResponse, PatternResponse, PatternSearchHit,
     PatternSearchRequest, PatternSearchResponse, PatternStatsResponse, ProposePatternResponse,
-    RECALL_DEFAULT, SignPatternFeedbackRequest, StorePatternBatchRequest,
+    SEARCH_LIMIT_DEFAULT, SignPatternFeedbackRequest, StorePatternBatchRequest,
     StorePatternBatchResponse, StorePatternRequest, StorePatternResponse,
 };
 use bizra_api::schema::PatternIdText;
 use bizra_domain::pattern::feedback::{PatternFeedback, feedback_signing_bytes};
+use bizra_domain::pattern::snapshot::{RecallFilter, RecallQuery as Wanted};
 use bizra_domain::pattern::table::PatternInsertReport;
-use bizra_domain::pattern::view::{RecallFilter, RecallQuery as Wanted};
 use bizra_domain::pattern::{
-    BATCH_MAX, CONTENT_BYTES_MAX, PAGE_MAX, PatternDraft, PatternError, PatternId,
-    PatternPagination, PatternSubmitterName, PatternTags,
+    BATCH_MAX, CONTENT_BYTES_MAX, PAGE_MAX, PatternError, PatternId, PatternPagination,
+    PatternSubmitterName, PatternTags, StorePatternInput,
 };
 use bizra_os::clock;
 use bizra_proof::bytes::from_hex;
@@ -33,7 +33,7 @@ use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, invalid_hex};
 use crate::http::federation::proposal_response;
 use crate::http::identity::sign_with_active_key;
-use crate::http::page::{next_cursor, validate_page_size};
+use crate::http::pagination::{next_cursor, validate_page_size};
 use crate::http::patterns::error::to_api_error;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
@@ -84,19 +84,19 @@ pub(super) async fn learn(
     RequestDeadline(deadline): RequestDeadline,
     JsonBody(request): JsonBody<StorePatternRequest>,
 ) -> Result<Json<StorePatternResponse>, ApiError> {
-    let lessons = vec![request.into_pattern_draft()?];
-    let learned = learn_patterns(&app, deadline, lessons).await?.pop();
-    let learned = learned.ok_or_else(|| {
+    let new_patterns = vec![request.into_validated_pattern()?];
+    let report = store_patterns(&app, deadline, new_patterns).await?.pop();
+    let report = report.ok_or_else(|| {
         ApiError::internal(
             "the pattern memory actor returned no result for a request to store a pattern",
         )
     })??;
-    Ok(Json(StorePatternResponse::from_insert_report(&learned, clock::now_ms())))
+    Ok(Json(StorePatternResponse::from_insert_report(&report, clock::now_ms())))
 }
 
 /// Stores a batch of patterns (short texts that can later be found by similarity).
 ///
-/// Patterns are learned in order and persisted in one write. An invalid pattern rejects the whole batch; a pattern that
+/// Patterns are stored in order and persisted in one write. An invalid pattern rejects the whole batch; a pattern that
 /// exceeds the capacity is rejected individually.
 #[utoipa::path(
     post,
@@ -116,28 +116,29 @@ pub(super) async fn learn_batch(
         let error = format!("batch must contain 1 to {BATCH_MAX} patterns");
         return Err(ApiError::bad_request("BATCH_TOO_LARGE", error).with_details("$.patterns"));
     }
-    let read = |(at, lesson): (usize, StorePatternRequest)| {
-        lesson
-            .into_pattern_draft()
-            .map_err(|error| to_api_error(&error, &format!("$.patterns[{at}]")))
+    let validate = |(index, pattern): (usize, StorePatternRequest)| {
+        pattern
+            .into_validated_pattern()
+            .map_err(|error| to_api_error(&error, &format!("$.patterns[{index}]")))
     };
-    let lessons = request.patterns.into_iter().enumerate().map(read).collect::<Result<_, _>>()?;
-    let learned = learn_patterns(&app, deadline, lessons).await?;
+    let new_patterns =
+        request.patterns.into_iter().enumerate().map(validate).collect::<Result<_, _>>()?;
+    let reports = store_patterns(&app, deadline, new_patterns).await?;
     let now_ms = clock::now_ms();
-    let results = learned.into_iter().map(|learned| match learned {
-        Ok(learned) => StorePatternResponse::from_insert_report(&learned, now_ms),
+    let results = reports.into_iter().map(|result| match result {
+        Ok(report) => StorePatternResponse::from_insert_report(&report, now_ms),
         Err(error) => StorePatternResponse::refused(to_api_error(&error, "$").code(), &error),
     });
     Ok(Json(StorePatternBatchResponse { results: results.collect() }))
 }
 
-type PatternLearnResults = Vec<Result<PatternInsertReport, PatternError>>;
+type PatternInsertResults = Vec<Result<PatternInsertReport, PatternError>>;
 
-async fn learn_patterns(
+async fn store_patterns(
     app: &AppState,
     deadline: Deadline,
-    drafts: Vec<PatternDraft>,
-) -> Result<PatternLearnResults, ApiError> {
+    drafts: Vec<StorePatternInput>,
+) -> Result<PatternInsertResults, ApiError> {
     Ok(app.handles.pattern_memory.learn(deadline, drafts).await??)
 }
 
@@ -156,26 +157,26 @@ pub(super) async fn recall(
     RequestDeadline(deadline): RequestDeadline,
     JsonBody(mut request): JsonBody<PatternSearchRequest>,
 ) -> Result<Json<PatternSearchResponse>, ApiError> {
-    if let Some(found) = request.query.as_ref().map(String::len)
-        && !(1..=CONTENT_BYTES_MAX).contains(&found)
+    if let Some(query_bytes) = request.query.as_ref().map(String::len)
+        && !(1..=CONTENT_BYTES_MAX).contains(&query_bytes)
     {
-        let error = format!("query has {found} bytes; expected 1 to {CONTENT_BYTES_MAX}");
+        let error = format!("query has {query_bytes} bytes; expected 1 to {CONTENT_BYTES_MAX}");
         return Err(ApiError::bad_request("OUT_OF_RANGE", error).with_details("$.query"));
     }
-    let near = request.take_query()?;
+    let target = request.take_query()?;
     let filter = RecallFilter {
         tags: PatternTags::new(request.tags)?,
         source: request.source.as_deref().map(PatternSubmitterName::new).transpose()?,
         is_elevated: request.elevated,
         account: None,
     };
-    let limit = request.limit.unwrap_or(RECALL_DEFAULT);
-    let query = Box::new(Wanted::new(near, limit, request.min_similarity, filter)?);
-    let recalled = app.handles.pattern_memory.recall(deadline, query).await??;
+    let limit = request.limit.unwrap_or(SEARCH_LIMIT_DEFAULT);
+    let query = Box::new(Wanted::new(target, limit, request.min_similarity, filter)?);
+    let matches = app.handles.pattern_memory.recall(deadline, query).await??;
     let now_ms = clock::now_ms();
-    let hits = recalled.into_iter().map(|it| {
+    let hits = matches.into_iter().map(|it| {
         let pattern = PatternResponse::from_pattern(&it.pattern, Some(it.content), now_ms);
-        PatternSearchHit::new(pattern, it.similarity, &it.similar)
+        PatternSearchHit::new(pattern, it.similarity, &it.near_duplicates)
     });
     Ok(Json(PatternSearchResponse { patterns: hits.collect() }))
 }
@@ -219,10 +220,10 @@ pub(super) async fn list_patterns(
     let limit = validate_page_size(limit, PAGE_MAX)?;
     let after = after.map(|after| parse_pattern_id("after", &after)).transpose()?;
     let page = PatternPagination { limit, after };
-    let listed = app.handles.pattern_memory.list(deadline, page).await??;
-    let next = next_cursor(&listed, limit, |last| last.pattern.id.to_string());
+    let entries = app.handles.pattern_memory.list(deadline, page).await??;
+    let next = next_cursor(&entries, limit, |last| last.pattern.id.to_string());
     let now_ms = clock::now_ms();
-    let patterns = listed
+    let patterns = entries
         .into_iter()
         .map(|it| PatternResponse::from_pattern(&it.pattern, Some(it.content), now_ms))
         .collect();
@@ -245,9 +246,9 @@ pub(super) async fn find(
     id: Result<Path<String>, PathRejection>,
 ) -> Result<Json<PatternResponse>, ApiError> {
     let id = id_from_path(id)?;
-    let found = app.handles.pattern_memory.find(deadline, id).await??;
-    let found = found.ok_or(PatternError::Unknown(id))?;
-    Ok(Json(PatternResponse::from_pattern(&found.pattern, Some(found.content), clock::now_ms())))
+    let entry = app.handles.pattern_memory.find(deadline, id).await??;
+    let entry = entry.ok_or(PatternError::NotFound(id))?;
+    Ok(Json(PatternResponse::from_pattern(&entry.pattern, Some(entry.content), clock::now_ms())))
 }
 
 /// Deletes a pattern.
@@ -298,21 +299,21 @@ pub(super) async fn feedback(
     JsonBody(request): JsonBody<FeedbackRequest>,
 ) -> Result<Json<FeedbackResponse>, ApiError> {
     let id = id_from_path(id)?;
-    let opinion = match request.signed {
+    let pattern_feedback = match request.signed {
         None => PatternFeedback::unsigned(request.positive),
         Some(FeedbackSignature { public_key, number, signature }) => {
             let signature = Signature::from_hex(&signature)
                 .map_err(|error| invalid_hex("$.signed.signature", &error))?;
             let bytes = from_hex::<32>(&public_key)
                 .map_err(|error| invalid_hex("$.signed.public_key", &error))?;
-            let key = PublicKey::from_bytes(&bytes).map_err(|_| PatternError::Signature)?;
+            let key = PublicKey::from_bytes(&bytes).map_err(|_| PatternError::InvalidSignature)?;
             PatternFeedback::verify_signed(id, request.positive, number, key, &signature)?
         }
     };
-    let PatternChangeResult { pattern, is_counted } =
-        app.handles.pattern_memory.feedback(deadline, id, opinion).await??;
+    let PatternChangeResult { pattern, has_changed } =
+        app.handles.pattern_memory.feedback(deadline, id, pattern_feedback).await??;
     let pattern = PatternResponse::from_pattern(&pattern, None, clock::now_ms());
-    Ok(Json(FeedbackResponse { counted: is_counted, pattern }))
+    Ok(Json(FeedbackResponse { counted: has_changed, pattern }))
 }
 
 /// Signs feedback with the node's active key.
@@ -414,12 +415,12 @@ pub(super) async fn propose_for_consensus(
     id: Result<Path<String>, PathRejection>,
 ) -> Result<Json<ProposePatternResponse>, ApiError> {
     let id = id_from_path(id)?;
-    let elevated = app.handles.pattern_memory.elevate(deadline, id).await??;
-    let record = elevated.record.as_deref();
+    let outcome = app.handles.pattern_memory.elevate(deadline, id).await??;
+    let record = outcome.record.as_deref();
     Ok(Json(ProposePatternResponse {
         id: id.to_string(),
-        is_elevated: elevated.pattern.elevation.is_some(),
-        elevation: elevated.pattern.elevation.map(PatternConsensusDecision::from),
+        is_elevated: outcome.pattern.elevation.is_some(),
+        elevation: outcome.pattern.elevation.map(PatternConsensusDecision::from),
         proposal: record.map(proposal_response).transpose()?,
     }))
 }

@@ -27,7 +27,7 @@ use utoipa_axum::routes;
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::JsonBody;
 use crate::http::error::ApiError;
-use crate::http::page::{next_cursor, validate_page_size};
+use crate::http::pagination::{next_cursor, validate_page_size};
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
 use crate::messages::preferences::PreferencesError;
@@ -68,13 +68,13 @@ async fn own_preferences(
     IdentifiedClient(client): IdentifiedClient,
 ) -> Result<Json<OwnPreferences>, ApiError> {
     let stored =
-        preferences_of(&app, deadline, resolve_preference_subject(&app, client, None)?).await?;
+        load_preferences(&app, deadline, resolve_preference_subject(&app, client, None)?).await?;
     let automatic = app
         .handles
         .accounts
         .lock_key_registry()
         .key_for_client(client)
-        .is_some_and(|key| key.terms.preferences || key.terms.memory);
+        .is_some_and(|key| key.limits.preferences || key.limits.memory);
     let choices =
         PreferenceKind::ALL.into_iter().filter(|it| *it != PreferenceKind::Custom).map(|kind| {
             let values = kind.allowed_values().iter().map(|it| it.value.to_owned());
@@ -116,9 +116,11 @@ async fn set_preference(
             .set(deadline, subject.clone(), ValidatedPreference::parse(setting, &value)?)
             .await??;
     } else {
-        preferences.forget(deadline, subject.clone(), PreferencesToDelete::Slot(setting)).await??;
+        preferences
+            .forget(deadline, subject.clone(), PreferencesToDelete::Setting(setting))
+            .await??;
     }
-    preferences_of(&app, deadline, subject).await.map(Json)
+    load_preferences(&app, deadline, subject).await.map(Json)
 }
 
 /// Records that a subject (a user) chose a preference value, such as a formal answer style.
@@ -146,13 +148,13 @@ pub(super) async fn record_choice(
 ) -> Result<Json<RecordPreferenceResponse>, ApiError> {
     let RecordPreferenceRequest { subject, r#type, key, value } = request;
     let subject = parse_preference_subject_id("$.subject", &subject)?;
-    let slot = PreferenceSetting::parse(PreferenceKind::parse(&r#type)?, key.as_deref())?;
-    let choice = ValidatedPreference::parse(slot, &value)?;
-    let observed = app.handles.preferences.observe(deadline, subject.clone(), choice).await??;
+    let setting = PreferenceSetting::parse(PreferenceKind::parse(&r#type)?, key.as_deref())?;
+    let choice = ValidatedPreference::parse(setting, &value)?;
+    let observation = app.handles.preferences.observe(deadline, subject.clone(), choice).await??;
     Ok(Json(RecordPreferenceResponse {
         subject: subject.to_string(),
-        effect: observed.effect.as_str().to_owned(),
-        preference: observed.entry.into(),
+        effect: observation.effect.as_str().to_owned(),
+        preference: observation.entry.into(),
     }))
 }
 
@@ -170,10 +172,10 @@ pub(super) async fn list_subject_preferences(
 ) -> Result<Json<UserPreferencesResponse>, ApiError> {
     let Path(subject) = subject?;
     let subject = parse_preference_subject_id("subject", &subject)?;
-    preferences_of(&app, deadline, subject).await.map(Json)
+    load_preferences(&app, deadline, subject).await.map(Json)
 }
 
-async fn preferences_of(
+async fn load_preferences(
     app: &AppState,
     deadline: Deadline,
     subject: PreferenceSubjectId,
@@ -211,13 +213,13 @@ pub(super) async fn list_preference_subjects(
     let limit = validate_page_size(limit, PAGE_MAX)?;
     let after = after.map(|after| parse_preference_subject_id("after", &after)).transpose()?;
     let page = PreferenceSubjectPagination { limit, after };
-    let found = app.handles.preferences.list(deadline, page).await??;
-    let listed = found.into_iter().map(|(subject, profile)| UserPreferenceCounts {
+    let profiles = app.handles.preferences.list(deadline, page).await??;
+    let counts = profiles.into_iter().map(|(subject, profile)| UserPreferenceCounts {
         subject: subject.to_string(),
         values: profile.len(),
         active: profile.active_entries().len(),
     });
-    let subjects: Vec<UserPreferenceCounts> = listed.collect();
+    let subjects: Vec<UserPreferenceCounts> = counts.collect();
     let next = next_cursor(&subjects, limit, |last| last.subject.clone());
     Ok(Json(UserPreferenceCountsPage { subjects, next }))
 }
@@ -245,7 +247,7 @@ pub(super) async fn delete_preferences(
         }
         (Some(kind), None) => PreferencesToDelete::Kind(kind),
         (Some(kind), Some(key)) => {
-            PreferencesToDelete::Slot(PreferenceSetting::parse(kind, Some(&key))?)
+            PreferencesToDelete::Setting(PreferenceSetting::parse(kind, Some(&key))?)
         }
     };
     let forgotten = app.handles.preferences.forget(deadline, subject.clone(), selection).await??;
@@ -283,11 +285,14 @@ pub(super) async fn add_preferences_to_system_prompt(
     subject: PreferenceSubjectId,
     system: Option<String>,
 ) -> Result<(Option<String>, AppliedPreferences), ApiError> {
-    let preference::RenderedPreferences { text, included: told, left_out } =
+    let preference::RenderedPreferences { text, included, omitted } =
         app.handles.preferences.render(deadline, subject.clone()).await??;
     let system = append_preferences(system, text.as_deref());
-    let applied = told.into_iter().map(PreferenceResponse::from).collect();
-    Ok((system, AppliedPreferences { subject: subject.to_string(), text, applied, left_out }))
+    let applied = included.into_iter().map(PreferenceResponse::from).collect();
+    Ok((
+        system,
+        AppliedPreferences { subject: subject.to_string(), text, applied, left_out: omitted },
+    ))
 }
 
 /// Returns the user (subject) whose preferences apply: the one named in the request, or by default the caller.
@@ -303,14 +308,15 @@ pub(super) fn resolve_preference_subject(
     let key =
         app.handles.accounts.lock_key_registry().key_for_client(client).map(|key| key.name.clone());
     if key.is_none() && client.is_api_key_or_federation_peer() {
-        return Err(ApiKeyDenial::Key.into());
+        return Err(ApiKeyDenial::UnknownKey.into());
     }
-    let own = PreferenceSubjectId::from_api_key_name(key.as_deref());
+    let own_subject = PreferenceSubjectId::from_api_key_name(key.as_deref());
     match requested_path_and_name {
-        None => Ok(own),
-        Some((json_path, name)) if key.is_some() && name != own.as_str() => {
-            let error =
-                format!("this API key can only use the preferences of the subject (user) {own}");
+        None => Ok(own_subject),
+        Some((json_path, name)) if key.is_some() && name != own_subject.as_str() => {
+            let error = format!(
+                "this API key can only use the preferences of the subject (user) {own_subject}"
+            );
             Err(ApiError::forbidden("NOT_FOR_KEYS", error).with_details(json_path))
         }
         Some((json_path, name)) => parse_preference_subject_id(json_path, name),
@@ -328,14 +334,14 @@ fn parse_preference_subject_id(
 
 impl From<InvalidPreference> for ApiError {
     fn from(error: InvalidPreference) -> Self {
-        let place = format!("$.{}", error.field());
+        let json_path = format!("$.{}", error.field());
         match error {
             InvalidPreference::Harmful { .. } => {
                 Self::forbidden("PREFERENCE_REFUSED", error.to_string())
             }
             _ => Self::bad_request("INVALID_PREFERENCE", error.to_string()),
         }
-        .with_details(place)
+        .with_details(json_path)
     }
 }
 
@@ -348,11 +354,11 @@ impl From<PreferencesError> for ApiError {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, "DISK_FULL", text)
                     .with_details(RejectCode::RejectQuota.as_str())
             }
-            PreferencesError::Unavailable(inner) => Self::unavailable(
+            PreferencesError::Unavailable(reason) => Self::unavailable(
                 "PREFERENCES_UNAVAILABLE",
                 "preferences are temporarily unavailable",
             )
-            .with_log_reason(inner),
+            .with_log_reason(reason),
         }
     }
 }

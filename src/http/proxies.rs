@@ -63,14 +63,14 @@ impl TrustedProxies {
     pub(super) fn apply_forwarded_client_address(&self, request: &mut Request) {
         let Some(PeerAddr(peer)) = request.extensions().get().copied() else { return };
         let is_trusted = self.contains(peer.ip());
-        if is_trusted && let Some(caller) = self.forwarded_client_ip(request.headers()) {
-            request.extensions_mut().insert(PeerAddr(SocketAddr::new(caller, 0)));
+        if is_trusted && let Some(client_ip) = self.forwarded_client_ip(request.headers()) {
+            request.extensions_mut().insert(PeerAddr(SocketAddr::new(client_ip, 0)));
         }
-        let is_relayed = is_trusted
+        let is_proxied = is_trusted
             || peer.ip().to_canonical().is_loopback()
                 && (request.version() < Version::HTTP_11 || !has_loopback_host(request.headers()));
         // Normalize to `Via`, so that later checks need only one header.
-        if (is_relayed || has_proxy_header(request.headers()))
+        if (is_proxied || has_proxy_header(request.headers()))
             && !request.headers().contains_key(VIA)
         {
             request.headers_mut().insert(VIA, VIA_PLACEHOLDER);
@@ -79,13 +79,13 @@ impl TrustedProxies {
 
     /// Returns the rightmost forwarded address that is not a trusted proxy. Entries to its left can be spoofed.
     fn forwarded_client_ip(&self, headers: &HeaderMap) -> Option<IpAddr> {
-        let named = |name: &HeaderName| -> Vec<String> {
+        let header_values = |name: &HeaderName| -> Vec<String> {
             let values = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
             values.flat_map(|value| value.split(',')).map(|part| part.trim().to_owned()).collect()
         };
-        let mut hops = named(&X_FORWARDED_FOR);
+        let mut hops = header_values(&X_FORWARDED_FOR);
         if hops.is_empty() {
-            hops = named(&FORWARDED)
+            hops = header_values(&FORWARDED)
                 .iter()
                 .map(|hop| for_parameter_of_forwarded_hop(hop).to_owned())
                 .collect();
@@ -123,14 +123,16 @@ fn has_loopback_host(headers: &HeaderMap) -> bool {
 /// Returns the `for` parameter of one hop in a `Forwarded` header (RFC 7239).
 fn for_parameter_of_forwarded_hop(hop: &str) -> &str {
     let pairs = hop.split(';').filter_map(|pair| pair.trim().split_once('='));
-    let mut named = pairs.filter(|(name, _)| name.eq_ignore_ascii_case("for"));
-    named.next().map(|(_, value)| value.trim_matches('"')).unwrap_or_default()
+    let mut for_pairs = pairs.filter(|(name, _)| name.eq_ignore_ascii_case("for"));
+    for_pairs.next().map(|(_, value)| value.trim_matches('"')).unwrap_or_default()
 }
 
 /// Parses a forwarded address, with optional port and optional IPv6 brackets.
 fn parse_forwarded_ip(text: &str) -> Option<IpAddr> {
-    let bare = text.strip_prefix('[').and_then(|text| text.split(']').next()).unwrap_or(text);
-    let address = bare.parse().ok().or_else(|| text.parse::<SocketAddr>().ok().map(|it| it.ip()));
+    let unbracketed =
+        text.strip_prefix('[').and_then(|text| text.split(']').next()).unwrap_or(text);
+    let address =
+        unbracketed.parse().ok().or_else(|| text.parse::<SocketAddr>().ok().map(|it| it.ip()));
     address.map(|address: IpAddr| address.to_canonical())
 }
 
@@ -142,7 +144,7 @@ mod tests {
     use crate::http::auth::classify_caller_location;
 
     /// Returns the locality and resolved client address of a request from `peer`.
-    fn resolved(
+    fn resolve_client(
         trusted: &[&str],
         peer: &str,
         version: Version,
@@ -163,17 +165,21 @@ mod tests {
     #[test]
     fn local_client_is_distinguished_from_local_proxy() {
         let host = ("host", "127.0.0.1:3001");
-        let from = |version, headers: &[_]| resolved(&[], "127.0.0.1", version, headers);
-        for own in [host, ("host", "localhost"), ("host", "[::1]:3001")] {
-            assert_eq!(from(Version::HTTP_11, &[own]), "Loopback 127.0.0.1", "{own:?}");
+        let resolve = |version, headers: &[_]| resolve_client(&[], "127.0.0.1", version, headers);
+        for loopback_host in [host, ("host", "localhost"), ("host", "[::1]:3001")] {
+            assert_eq!(
+                resolve(Version::HTTP_11, &[loopback_host]),
+                "Loopback 127.0.0.1",
+                "{loopback_host:?}"
+            );
         }
         // nginx with default settings.
-        assert_eq!(from(Version::HTTP_10, &[host]), "Relayed 127.0.0.1");
+        assert_eq!(resolve(Version::HTTP_10, &[host]), "Relayed 127.0.0.1");
         // A proxy that preserves the client's `Host`.
-        assert_eq!(from(Version::HTTP_11, &[("host", "ai.example")]), "Relayed 127.0.0.1");
+        assert_eq!(resolve(Version::HTTP_11, &[("host", "ai.example")]), "Relayed 127.0.0.1");
         for name in &PROXY_HEADERS {
-            let marked = from(Version::HTTP_11, &[host, (name.as_str(), "127.0.0.1")]);
-            assert_eq!(marked, "Relayed 127.0.0.1", "{name}");
+            let client = resolve(Version::HTTP_11, &[host, (name.as_str(), "127.0.0.1")]);
+            assert_eq!(client, "Relayed 127.0.0.1", "{name}");
         }
     }
 
@@ -181,9 +187,10 @@ mod tests {
     fn only_trusted_proxies_set_the_client_address() {
         let trusted = ["127.0.0.1", "10.0.0.0/8", "fd00::/8"];
         let host = ("host", "localhost");
-        let from =
-            |peer, name, value| resolved(&trusted, peer, Version::HTTP_11, &[host, (name, value)]);
-        for (value, caller) in [
+        let resolve = |peer, name, value| {
+            resolve_client(&trusted, peer, Version::HTTP_11, &[host, (name, value)])
+        };
+        for (value, client_ip) in [
             ("192.0.2.1", "192.0.2.1"),
             // Entries spoofed by the client come first.
             ("127.0.0.1, 192.0.2.1", "192.0.2.1"),
@@ -191,21 +198,30 @@ mod tests {
             ("192.0.2.1:4711", "192.0.2.1"),
             ("2001:db8::1", "2001:db8::1"),
         ] {
-            assert_eq!(from("10.0.0.7", "x-forwarded-for", value), format!("Remote {caller}"));
-            assert_eq!(from("192.0.2.9", "x-forwarded-for", value), "Remote 192.0.2.9");
+            assert_eq!(
+                resolve("10.0.0.7", "x-forwarded-for", value),
+                format!("Remote {client_ip}")
+            );
+            assert_eq!(resolve("192.0.2.9", "x-forwarded-for", value), "Remote 192.0.2.9");
         }
-        for (value, caller) in [
+        for (value, client_ip) in [
             ("for=192.0.2.1;proto=https", "192.0.2.1"),
             ("For=\"[2001:db8::1]:4711\"", "2001:db8::1"),
             ("for=1.1.1.1, for=192.0.2.1, for=10.1.1.1", "192.0.2.1"),
         ] {
-            assert_eq!(from("127.0.0.1", "forwarded", value), format!("Remote {caller}"));
+            assert_eq!(resolve("127.0.0.1", "forwarded", value), format!("Remote {client_ip}"));
         }
         // A proxied request is never local, whatever its headers say.
         for value in ["127.0.0.1", "unknown", "", "_hidden"] {
-            assert!(from("127.0.0.1", "x-forwarded-for", value).starts_with("Relayed"), "{value}");
+            assert!(
+                resolve("127.0.0.1", "x-forwarded-for", value).starts_with("Relayed"),
+                "{value}"
+            );
         }
-        assert_eq!(resolved(&trusted, "127.0.0.1", Version::HTTP_11, &[host]), "Relayed 127.0.0.1");
+        assert_eq!(
+            resolve_client(&trusted, "127.0.0.1", Version::HTTP_11, &[host]),
+            "Relayed 127.0.0.1"
+        );
     }
 
     #[test]

@@ -1,4 +1,5 @@
-//! Reads the question from a request body of any API, with the parsers that serve those APIs.
+//! Reconstructs the model input (a `Question`) from a saved request body of any supported API, using that API's own
+//! parser.
 
 use std::io::{self, Write};
 
@@ -33,10 +34,10 @@ pub(super) async fn reconstruct_model_inputs(
     client: ClientIdentity,
 ) -> Result<Vec<Question>, ApiError> {
     let documents = ExtractedPdfTexts::extract_from_body(body, reader, client).await;
-    // As for Claude Code, which accepts the most.
+    // Pose as Claude Code, for which the Anthropic parser is the most permissive.
     let headers =
         HeaderMap::from_iter([(anthropic::X_CLAUDE_CODE_SESSION_ID, HeaderValue::from_static(""))]);
-    let parsed = if body.get("messages").is_some() {
+    let candidates = if body.get("messages").is_some() {
         vec![
             openai::parse_chat_request(body, &documents).map(|it| it.0),
             anthropic::parse_request(body.clone(), &headers, &documents).map(|it| it.0),
@@ -53,14 +54,14 @@ pub(super) async fn reconstruct_model_inputs(
             ollama::parse_chat_or_generate_request(body.clone()),
         ]
     };
-    let changes = response.get("bizra").unwrap_or(response);
-    let preferences = changes["preferences"]["text"].as_str();
-    let memory = AppliedMemory::deserialize(&changes["memory"]).unwrap_or_default();
+    let metadata = response.get("bizra").unwrap_or(response);
+    let preferences = metadata["preferences"]["text"].as_str();
+    let memory = AppliedMemory::deserialize(&metadata["memory"]).unwrap_or_default();
     let sources: Vec<_> =
-        memory.sources.into_iter().filter_map(MemorySource::into_recalled_source).collect();
+        memory.sources.into_iter().filter_map(MemorySource::into_retrieved_passage).collect();
     let limits = RequestLimits { prompt_chars_max: usize::MAX, ..RequestLimits::default() };
     let (mut questions, mut first_error) = (Vec::new(), None);
-    for parsed in parsed {
+    for parsed in candidates {
         match parsed.and_then(|it| Ok(it.raw.validate(&limits)?)) {
             Ok(mut request) => {
                 request.system = append_preferences(request.system.take(), preferences);

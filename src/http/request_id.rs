@@ -47,7 +47,7 @@ impl RequestId {
     }
 
     pub(super) fn to_header(&self) -> HeaderValue {
-        // Its characters are all allowed in a header.
+        // The fallback is unreachable: every character of a request ID is valid in a header.
         HeaderValue::from_str(&self.0).unwrap_or_else(|_| HeaderValue::from_static("invalid"))
     }
 }
@@ -89,7 +89,7 @@ pub(super) fn random_bytes<const N: usize>() -> Result<[u8; N], ApiError> {
 mod tests {
     use super::*;
 
-    fn of(value: &[u8]) -> RequestId {
+    fn id_from_header(value: &[u8]) -> RequestId {
         let mut headers = HeaderMap::new();
         headers.insert(X_REQUEST_ID, HeaderValue::from_bytes(value).unwrap());
         RequestId::from_headers_or_random(&headers)
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn a_valid_id_is_kept() {
         for id in ["a", "A-b_c.9", &"x".repeat(64)] {
-            assert_eq!(of(id.as_bytes()).as_str(), id);
+            assert_eq!(id_from_header(id.as_bytes()).as_str(), id);
         }
     }
 
@@ -106,9 +106,9 @@ mod tests {
     fn an_invalid_id_is_replaced_by_a_random_one() {
         let long = "x".repeat(65);
         for id in ["", "a b", "a\tb", "\u{e9}", "a\"b", "{}", long.as_str()] {
-            let made = of(id.as_bytes());
-            assert_eq!(made.as_str().len(), 32, "{id:?}");
-            assert_ne!(made, of(id.as_bytes()));
+            let generated = id_from_header(id.as_bytes());
+            assert_eq!(generated.as_str().len(), 32, "{id:?}");
+            assert_ne!(generated, id_from_header(id.as_bytes()));
         }
         assert_eq!(RequestId::from_headers_or_random(&HeaderMap::new()).as_str().len(), 32);
     }

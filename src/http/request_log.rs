@@ -22,10 +22,10 @@ use tracing::{Instrument, Span};
 
 use crate::http::app::AppState;
 use crate::http::error::ApiError;
-use crate::http::error_shape::ErrorFormat;
+use crate::http::error_format::ErrorFormat;
 use crate::http::origin::AllowedOrigin;
 use crate::http::request_id::{RequestId, X_REQUEST_ID};
-use crate::http::router::{AccessClass, RateLimitClass, route_of};
+use crate::http::router::{AccessClass, RateLimitClass, matched_route};
 use crate::http::server::{PeerAddr, TlsConnection};
 use crate::metrics::{GaugeGuard, HttpLabels, Metrics};
 use crate::trace;
@@ -59,10 +59,11 @@ pub(super) async fn track_request(
     app.limits.proxies.apply_forwarded_client_address(&mut request);
     let id = RequestId::from_headers_or_random(request.headers());
     request.extensions_mut().insert(id.clone());
-    let route = route_of(&request);
+    let route = matched_route(&request);
     // Unknown paths are treated as open routes.
-    let (class, rate) =
-        route.map_or((AccessClass::Open, RateLimitClass::Open), |route| (route.class, route.rate));
+    let (class, rate) = route.map_or((AccessClass::Open, RateLimitClass::Open), |route| {
+        (route.class, route.rate_limit_class)
+    });
     let is_probe = route.is_some_and(|route| route.is_probe);
     // Label with the route pattern, never the path, to bound metric cardinality.
     let route = route.map_or("none", |route| route.path.as_str());
@@ -72,26 +73,27 @@ pub(super) async fn track_request(
     } else {
         trace::request_span(id.as_str(), labels.method, route, request.headers())
     };
-    let mut record =
+    let mut log_guard =
         RequestLogGuard::begin(&app.metrics, labels, id.clone(), span.clone(), is_probe);
-    let shape = ErrorFormat::of(&request);
+    let error_format = ErrorFormat::for_request(&request);
 
-    let answering = async {
+    let response_future = async {
         // The permit is held until the last byte of the response.
-        record.permit = app.try_acquire_request_permit(class)?;
+        log_guard.permit = app.try_acquire_request_permit(class)?;
         Ok(validate_and_dispatch_request(&app, rate, request, next).await)
     };
     // The panic hook has already logged the panic message.
-    let mut response = AssertUnwindSafe(answering)
+    let mut response = AssertUnwindSafe(response_future)
         .catch_unwind()
         .instrument(span)
         .await
         .unwrap_or_else(|_| Err(ApiError::internal("an HTTP request handler panicked")))
         .unwrap_or_else(IntoResponse::into_response);
 
-    record.code = response.extensions_mut().remove::<RequestLogErrorCode>().unwrap_or_default();
-    if let Some(code) = render_error_body(&mut response, &id, shape) {
-        record.code.set(code);
+    log_guard.error_code =
+        response.extensions_mut().remove::<RequestLogErrorCode>().unwrap_or_default();
+    if let Some(code) = rewrite_error_response(&mut response, &id, error_format) {
+        log_guard.error_code.set(code);
     }
     let status = response.status();
     let headers = response.headers_mut();
@@ -100,16 +102,18 @@ pub(super) async fn track_request(
     headers.insert(REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
     headers.entry(CONTENT_SECURITY_POLICY).or_insert(DEFAULT_CSP);
     headers.entry(CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
-    let is_unread = matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::PAYLOAD_TOO_LARGE);
+    let has_unread_body =
+        matches!(status, StatusCode::REQUEST_TIMEOUT | StatusCode::PAYLOAD_TOO_LARGE);
     // Close the connection rather than wait for the rest of an unread body, and when draining.
-    if is_unread || (app.readiness.is_draining() && status != StatusCode::SWITCHING_PROTOCOLS) {
+    if has_unread_body || (app.readiness.is_draining() && status != StatusCode::SWITCHING_PROTOCOLS)
+    {
         headers.insert(CONNECTION, HeaderValue::from_static("close"));
     }
-    record.status = status.as_u16();
-    // The body owns the record, which is logged once the body is fully sent or dropped.
+    log_guard.status = status.as_u16();
+    // The body owns the guard, which logs the request once the body is fully sent or dropped.
     response.map(|body| {
         Body::new(body.map_err(move |error| {
-            let _record = &record;
+            let _log_guard = &log_guard;
             error
         }))
     })
@@ -124,31 +128,32 @@ async fn validate_and_dispatch_request(
 ) -> Response {
     let headers = request.headers();
     let is_tls = request.extensions().get::<TlsConnection>().is_some();
-    let caller = app.origins.check_host(request.uri(), headers, is_tls).and_then(|host| {
-        let caller = app.origins.check_origin(&host, headers)?;
+    let origin = app.origins.check_host(request.uri(), headers, is_tls).and_then(|host| {
+        let origin = app.origins.check_origin(&host, headers)?;
         check_header_size(headers, app.limits.header_bytes_max)?;
-        Ok(caller)
+        Ok(origin)
     });
-    let caller = match caller {
-        Ok(caller) => caller,
-        Err(refused) => return refused.into_response(),
+    let origin = match origin {
+        Ok(origin) => origin,
+        Err(error) => return error.into_response(),
     };
     let peer = request.extensions().get::<PeerAddr>().copied();
     let mut response = match app.rate_limiter().enforce_rate_limit(rate, peer, headers) {
-        Err(too_often) => too_often.into_response(),
-        Ok(()) => match cors_preflight_response(&caller, &request) {
-            Some(allowed) => allowed,
+        Err(error) => error.into_response(),
+        Ok(()) => match cors_preflight_response(&origin, &request) {
+            Some(preflight) => preflight,
             None => next.run(request).await,
         },
     };
-    caller.add_cors_headers(response.headers_mut());
+    origin.add_cors_headers(response.headers_mut());
     response
 }
 
 fn cors_preflight_response(origin: &AllowedOrigin, request: &Request) -> Option<Response> {
-    let asks = request.method() == Method::OPTIONS
+    let is_preflight = request.method() == Method::OPTIONS
         && request.headers().contains_key("access-control-request-method");
-    let (status, headers) = origin.preflight_response(request.headers()).filter(|_| asks)?;
+    let (status, headers) =
+        origin.preflight_response(request.headers()).filter(|_| is_preflight)?;
     Some((status, headers, axum::Json(serde_json::json!({}))).into_response())
 }
 
@@ -169,8 +174,9 @@ fn check_header_size(headers: &HeaderMap, bytes_max: usize) -> Result<(), ApiErr
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PreserveErrorBody;
 
-/// Renders a handler or framework error as the response body in the given format, and returns its code.
-fn render_error_body(
+/// Replaces the status and body of a handler or framework error with those of `error_format`, and returns the error
+/// code. Returns `None` and changes nothing if the response is not an error or is marked [`PreserveErrorBody`].
+fn rewrite_error_response(
     response: &mut Response,
     id: &RequestId,
     error_format: ErrorFormat,
@@ -184,8 +190,8 @@ fn render_error_body(
         }
         None => return None,
     };
-    if let Some(inner) = error.log_only_reason() {
-        tracing::error!(request_id = %id, code = error.code(), error = inner, "request failed");
+    if let Some(reason) = error.log_only_reason() {
+        tracing::error!(request_id = %id, code = error.code(), error = reason, "request failed");
     }
     let (status, json) = error_format.render(&error, id.as_str());
     *response.status_mut() = status;
@@ -214,10 +220,10 @@ struct RequestLogGuard {
     metrics: Metrics,
     labels: HttpLabels,
     id: RequestId,
-    started: Instant,
+    started_at: Instant,
     status: u16,
-    is_probe: bool,
-    code: RequestLogErrorCode,
+    logs_failures_only: bool,
+    error_code: RequestLogErrorCode,
     permit: Option<OwnedSemaphorePermit>,
     /// Request span, held here because the body may outlast the response headers.
     span: Span,
@@ -236,10 +242,10 @@ impl RequestLogGuard {
             metrics: metrics.clone(),
             labels,
             id,
-            started: Instant::now(),
+            started_at: Instant::now(),
             status: CLIENT_CLOSED_REQUEST,
-            is_probe: logs_failures_only,
-            code: RequestLogErrorCode::default(),
+            logs_failures_only,
+            error_code: RequestLogErrorCode::default(),
             permit: None,
             span,
             _in_flight: metrics.track_in_flight_request(),
@@ -249,17 +255,17 @@ impl RequestLogGuard {
 
 impl Drop for RequestLogGuard {
     fn drop(&mut self) {
-        let elapsed = self.started.elapsed();
+        let elapsed = self.started_at.elapsed();
         self.metrics.record_request_ended(&self.labels, self.status, elapsed);
         trace::record_response(&self.span, self.status);
-        if self.status == 200 && self.is_probe {
+        if self.status == 200 && self.logs_failures_only {
             return;
         }
         tracing::info!(
             method = self.labels.method,
             route = self.labels.route,
             status = self.status,
-            code = self.code.0.get(),
+            code = self.error_code.0.get(),
             elapsed_ms = duration_to_rounded_ms(elapsed),
             request_id = %self.id,
             "request"
@@ -296,29 +302,29 @@ mod tests {
     use crate::messages::handles::ActorHandles;
 
     fn app() -> AppState {
-        fn nobody<M: ActorMessage>(metrics: &Metrics) -> Addr<M> {
+        fn unbound_addr<M: ActorMessage>(metrics: &Metrics) -> Addr<M> {
             Addr::new("nobody", 1, metrics.actor_call_meter("nobody"))
         }
         let metrics = Metrics::new();
         AppState::new(AppStateArgs {
             handles: ActorHandles {
-                supervisor: nobody(&metrics),
-                store: nobody(&metrics),
-                identity: nobody(&metrics),
-                gate_chain: nobody(&metrics),
-                envelope: nobody(&metrics),
-                audit: nobody(&metrics),
-                hunter: nobody(&metrics),
-                ledger: nobody(&metrics),
+                supervisor: unbound_addr(&metrics),
+                store: unbound_addr(&metrics),
+                identity: unbound_addr(&metrics),
+                gate_chain: unbound_addr(&metrics),
+                envelope: unbound_addr(&metrics),
+                audit: unbound_addr(&metrics),
+                hunter: unbound_addr(&metrics),
+                ledger: unbound_addr(&metrics),
                 cluster: None,
                 accounts: Default::default(),
-                inference: nobody(&metrics),
-                gossip: nobody(&metrics),
-                consensus: nobody(&metrics),
-                models: nobody(&metrics),
-                preferences: nobody(&metrics),
-                agents: nobody(&metrics),
-                pattern_memory: nobody(&metrics),
+                inference: unbound_addr(&metrics),
+                gossip: unbound_addr(&metrics),
+                consensus: unbound_addr(&metrics),
+                models: unbound_addr(&metrics),
+                preferences: unbound_addr(&metrics),
+                agents: unbound_addr(&metrics),
+                pattern_memory: unbound_addr(&metrics),
                 events: EventBus::new(metrics.dropped_events_counter()),
             },
             metrics,
@@ -326,14 +332,14 @@ mod tests {
             origins: OriginAllowlist::default(),
             limits: HttpLimits::default(),
             readiness: ServerShutdownState::default(),
-            started: Instant::now(),
+            started_at: Instant::now(),
             data_dir: "/".into(),
             may_inject_faults: false,
             embedder: NgramEmbedder::default().id().clone(),
         })
     }
 
-    async fn answer(app: &AppState, routes: Router<AppState>) -> (u16, HeaderMap, Value) {
+    async fn get_root(app: &AppState, routes: Router<AppState>) -> (u16, HeaderMap, Value) {
         let layer = from_fn_with_state(app.clone(), track_request);
         let service = routes.layer(layer).with_state(app.clone());
         let request = Request::get("/").header("host", "localhost").body(Body::empty()).unwrap();
@@ -343,10 +349,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_in_a_handler_is_an_error_without_its_text() {
+    async fn handler_panic_returns_500_without_the_panic_message() {
         let app = app();
-        let panics = get(async || -> &'static str { panic!("the secret is nutmeg") });
-        let (status, _, json) = answer(&app, Router::new().route("/", panics)).await;
+        let panicking_handler = get(async || -> &'static str { panic!("the secret is nutmeg") });
+        let (status, _, json) = get_root(&app, Router::new().route("/", panicking_handler)).await;
         assert_eq!((status, &json["code"]), (500, &Value::from("INTERNAL")));
         assert!(!json.to_string().contains("nutmeg"), "{json}");
         let text = app.metrics.encode().unwrap();
@@ -359,9 +365,10 @@ mod tests {
         let app = app();
         for status in [400, 404, 405, 418, 500, 502] {
             let status = StatusCode::from_u16(status).unwrap();
-            let plain = get(async move || (status, "inner text"));
-            let (told, headers, json) = answer(&app, Router::new().route("/", plain)).await;
-            assert_eq!(told, status.as_u16());
+            let plain_text_handler = get(async move || (status, "inner text"));
+            let (actual_status, headers, json) =
+                get_root(&app, Router::new().route("/", plain_text_handler)).await;
+            assert_eq!(actual_status, status.as_u16());
             assert_eq!(headers[CONTENT_TYPE], "application/json");
             assert!(json["code"].is_string() && json["request_id"].is_string());
             assert!(!json.to_string().contains("inner text"), "{json}");
@@ -372,11 +379,13 @@ mod tests {
     async fn client_disconnect_is_counted_as_499() {
         let app = app();
         let layer = from_fn_with_state(app.clone(), track_request);
-        let waits = get(async || std::future::pending::<()>().await);
-        let service = Router::new().route("/", waits).layer(layer).with_state(app.clone());
+        let hanging_handler = get(async || std::future::pending::<()>().await);
+        let service =
+            Router::new().route("/", hanging_handler).layer(layer).with_state(app.clone());
         let request = Request::get("/").header("host", "localhost").body(Body::empty()).unwrap();
-        let left = tokio::time::timeout(Duration::from_millis(20), service.oneshot(request)).await;
-        assert!(left.is_err());
+        let result =
+            tokio::time::timeout(Duration::from_millis(20), service.oneshot(request)).await;
+        assert!(result.is_err());
         let text = app.metrics.encode().unwrap();
         assert!(text.contains("status=\"499\"} 1"), "{text}");
     }

@@ -153,7 +153,7 @@ pub(super) async fn rerank(
         request.top_n.filter(|count| *count > 0).map_or(usize::MAX, |count| count as usize),
     );
     let (id, usage, bizra) =
-        (answer.envelope.head.id.to_string(), (&*answer).into(), (&*answer).into());
+        (answer.envelope.summary.id.to_string(), (&*answer).into(), (&*answer).into());
     Ok(Json(RerankResponse {
         id,
         object: "list",

@@ -26,7 +26,7 @@ pub use crate::http::auth::AccessClass;
 use crate::http::auth::api_key_not_allowed_error;
 use crate::http::error::ApiError;
 pub use crate::http::limits::RouteTimeoutKind;
-pub use crate::http::rate::RateLimitClass;
+pub use crate::http::rate_limit::RateLimitClass;
 use crate::http::request_log::track_request;
 use crate::http::server::PeerAddr;
 use crate::http::{
@@ -57,9 +57,9 @@ pub struct Route {
     /// Access class, which determines when the route requires the node's bearer token.
     pub class: AccessClass,
     /// Rate limit that a request counts against.
-    pub rate: RateLimitClass,
+    pub rate_limit_class: RateLimitClass,
     /// Time limit of a request.
-    pub time: RouteTimeoutKind,
+    pub timeout_kind: RouteTimeoutKind,
     /// Whether orchestrators and the web UI poll this route. If so, only failures are logged.
     pub is_probe: bool,
 }
@@ -67,8 +67,8 @@ pub struct Route {
 /// Routes that share an access class, rate limit and time limit.
 pub(super) struct RouteGroup {
     class: AccessClass,
-    rate: RateLimitClass,
-    time: RouteTimeoutKind,
+    rate_limit_class: RateLimitClass,
+    timeout_kind: RouteTimeoutKind,
     allows_api_keys: bool,
     is_probe: bool,
     router: Router<AppState>,
@@ -79,20 +79,20 @@ pub(super) struct RouteGroup {
 /// of utoipa's `routes!` macro for the handlers of one URL path.
 pub(super) fn route_group<const N: usize>(
     class: AccessClass,
-    rate: RateLimitClass,
+    rate_limit_class: RateLimitClass,
     timeout_kind: RouteTimeoutKind,
     paths: [UtoipaMethodRouter<AppState>; N],
 ) -> RouteGroup {
     let routes = paths.into_iter().fold(OpenApiRouter::default(), OpenApiRouter::routes);
-    let (router, described) = routes.split_for_parts();
+    let (router, openapi) = routes.split_for_parts();
     RouteGroup {
         class,
-        rate,
-        time: timeout_kind,
+        rate_limit_class,
+        timeout_kind,
         allows_api_keys: false,
         is_probe: false,
         router,
-        openapi: described,
+        openapi,
     }
 }
 
@@ -100,7 +100,7 @@ pub(super) fn route_group<const N: usize>(
 struct RouteTable {
     operations: Vec<RouteGroup>,
     /// WebSocket upgrade routes, through which all other operations can be called.
-    sockets: Vec<RouteGroup>,
+    websockets: Vec<RouteGroup>,
     routes: Vec<Route>,
 }
 
@@ -143,12 +143,12 @@ static ROUTE_TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
     .into_iter()
     .flatten()
     .collect();
-    let sockets = ws::routes();
+    let websockets = ws::routes();
     let mut routes: Vec<Route> =
-        operations.iter().chain(&sockets).flat_map(RouteGroup::routes).collect();
+        operations.iter().chain(&websockets).flat_map(RouteGroup::routes).collect();
     let names = unique_route_names(&routes);
     routes.iter_mut().zip(names).for_each(|(route, name)| route.name = name);
-    RouteTable { operations, sockets, routes }
+    RouteTable { operations, websockets, routes }
 });
 
 /// Every route of the node.
@@ -158,7 +158,7 @@ pub fn routes() -> &'static [Route] {
 
 /// Returns the route that a request matched, or `None` for an unknown path. An unsupported method maps to the path's
 /// first route.
-pub(super) fn route_of(request: &Request) -> Option<&'static Route> {
+pub(super) fn matched_route(request: &Request) -> Option<&'static Route> {
     let path = request.extensions().get::<MatchedPath>()?.as_str();
     let mut same_path = routes().iter().filter(|route| route.path == path).peekable();
     let first = same_path.peek().copied();
@@ -167,7 +167,7 @@ pub(super) fn route_of(request: &Request) -> Option<&'static Route> {
 
 /// Merges the OpenAPI descriptions of all routes into `document`.
 pub(super) fn merge_openapi(document: &mut OpenApi) {
-    let groups = ROUTE_TABLE.operations.iter().chain(&ROUTE_TABLE.sockets);
+    let groups = ROUTE_TABLE.operations.iter().chain(&ROUTE_TABLE.websockets);
     groups.for_each(|group| document.merge(group.openapi.clone()));
 }
 
@@ -175,13 +175,13 @@ pub(super) fn merge_openapi(document: &mut OpenApi) {
 pub fn router(app: AppState) -> Router {
     let operations = router_with_auth_and_timeouts(&app, &ROUTE_TABLE.operations);
     // WebSocket calls are dispatched to the other routes through the same middleware.
-    let callable = with_middleware(&app, operations.clone());
-    let sockets = ws::add_websocket_middleware(
-        router_with_auth_and_timeouts(&app, &ROUTE_TABLE.sockets),
-        callable,
+    let rpc_router = with_middleware(&app, operations.clone());
+    let websockets = ws::add_websocket_middleware(
+        router_with_auth_and_timeouts(&app, &ROUTE_TABLE.websockets),
+        rpc_router,
         &app.limits.sockets,
     );
-    with_middleware(&app, operations.merge(sockets))
+    with_middleware(&app, operations.merge(websockets))
 }
 
 /// Builds a router of the bare handlers, for callers that need neither authorization nor limits.
@@ -202,11 +202,11 @@ impl RouteGroup {
     }
 
     fn routes(&self) -> impl Iterator<Item = Route> {
-        let Self { class, rate, time, is_probe, .. } = *self;
+        let Self { class, rate_limit_class, timeout_kind, is_probe, .. } = *self;
         self.openapi.paths.paths.iter().flat_map(move |(path, item)| {
             methods_of_path(item).map(move |method| {
                 let (path, name) = (path.clone(), path_to_dotted_name(path));
-                Route { method, path, name, class, rate, time, is_probe }
+                Route { method, path, name, class, rate_limit_class, timeout_kind, is_probe }
             })
         })
     }
@@ -228,26 +228,28 @@ fn methods_of_path(item: &PathItem) -> impl Iterator<Item = Method> {
 /// Converts a path to a dotted name: `/api/v1/actors/{name}/stop` becomes `actors.stop`. Under `/v1`, whose paths are
 /// defined by other APIs, parameters are kept as segments.
 pub(super) fn path_to_dotted_name(path: &str) -> String {
-    let is_own = !path.starts_with("/v1/");
+    let is_native = !path.starts_with("/v1/");
     let path = path.strip_prefix("/api/v1").unwrap_or(path);
     if path == "/" {
         return "root".to_owned();
     }
     let parts = path.split('/').filter(|part| !part.is_empty());
-    let parts = parts.filter(|part| !is_own || !part.starts_with('{'));
+    let parts = parts.filter(|part| !is_native || !part.starts_with('{'));
     parts.map(|part| part.trim_matches(['{', '}'])).collect::<Vec<_>>().join(".")
 }
 
 /// Returns a unique name for each route. Colliding dotted names get the trailing path parameter appended, and several
 /// methods on one path get the HTTP method appended.
 fn unique_route_names(routes: &[Route]) -> Vec<String> {
-    let count = |is_same: &dyn Fn(&Route) -> bool| routes.iter().filter(|it| is_same(it)).count();
-    let of = |route: &Route| {
+    let count =
+        |predicate: &dyn Fn(&Route) -> bool| routes.iter().filter(|it| predicate(it)).count();
+    let unique_name = |route: &Route| {
         let mut name = route.name.clone();
-        let last = route.path.rsplit('/').next().unwrap_or_default();
-        let is_shared = count(&|other| other.name == route.name && other.path != route.path) > 0;
-        match (is_shared, last.strip_prefix('{')) {
-            (true, Some(part)) => name = format!("{name}.{}", part.trim_end_matches('}')),
+        let last_segment = route.path.rsplit('/').next().unwrap_or_default();
+        let has_collision =
+            count(&|other| other.name == route.name && other.path != route.path) > 0;
+        match (has_collision, last_segment.strip_prefix('{')) {
+            (true, Some(parameter)) => name = format!("{name}.{}", parameter.trim_end_matches('}')),
             // An alias outside `/api/v1`, at the path where other tools expect it.
             (true, None) if !route.path.starts_with("/api/v1") => name = format!("root.{name}"),
             _ => {}
@@ -257,7 +259,7 @@ fn unique_route_names(routes: &[Route]) -> Vec<String> {
         }
         name
     };
-    routes.iter().map(of).collect()
+    routes.iter().map(unique_name).collect()
 }
 
 /// Returns a gzip layer for responses of at least 8 KiB; smaller ones cost more time than they save. Use it only for
@@ -268,7 +270,8 @@ fn gzip_layer() -> CompressionLayer<impl Predicate> {
         .compress_when(DefaultPredicate::new().and(SizeAbove::new(8 * 1024)))
 }
 
-/// Returns a `/v1` request path without its redundant slashes, which clients produce when joining URLs.
+/// Returns a `/v1` request's path and query without the redundant slashes that clients produce when joining URLs.
+/// Returns `None` if there are none, or if the path is outside `/v1`.
 fn normalized_path(uri: &Uri) -> Option<String> {
     let parts = uri.path().split('/').filter(|part| !part.is_empty());
     let path = parts.fold(String::new(), |path, part| path + "/" + part);
@@ -289,18 +292,18 @@ fn with_middleware(app: &AppState, routes: Router<AppState>) -> Router {
 
 /// Merges route groups, each behind its authorization and timeout middleware.
 fn router_with_auth_and_timeouts(app: &AppState, groups: &[RouteGroup]) -> Router<AppState> {
-    groups.iter().fold(Router::new(), |all, group| {
-        // Probes need no authorization and limit their own waits. The guard would be a fifth of their cost.
+    groups.iter().fold(Router::new(), |merged, group| {
+        // Probes need no authorization and enforce their own timeouts. The middleware would be a fifth of their cost.
         if group.is_probe && group.class == AccessClass::Open {
-            return all.merge(group.router.clone());
+            return merged.merge(group.router.clone());
         }
-        let wait = group.time.timeout(&app.limits);
-        let guard = from_fn_with_state(
-            (app.clone(), group.class, group.allows_api_keys, wait),
+        let timeout = group.timeout_kind.timeout(&app.limits);
+        let middleware = from_fn_with_state(
+            (app.clone(), group.class, group.allows_api_keys, timeout),
             authorize_and_enforce_deadline,
         );
-        let router = group.router.clone().route_layer(guard);
-        all.merge(if group.class == AccessClass::Read {
+        let router = group.router.clone().route_layer(middleware);
+        merged.merge(if group.class == AccessClass::Read {
             router.route_layer(gzip_layer())
         } else {
             router
@@ -333,8 +336,8 @@ async fn authorize_and_enforce_deadline(
         }
         request.extensions_mut().insert(IdentifiedClient(client));
     }
-    let mut permit = app.body_memory_limiter().new_zero_byte_permit(client);
-    let answering = async {
+    let mut permit = app.body_memory_limiter().empty_permit(client);
+    let response_future = async {
         match class {
             AccessClass::Open | AccessClass::Read => {}
             AccessClass::Privileged => {
@@ -347,18 +350,18 @@ async fn authorize_and_enforce_deadline(
         }
         let deadline = Deadline::after(route_timeout);
         request.extensions_mut().insert(RequestDeadline(deadline));
-        let answer = CALLER.clone().run_as_caller(next.run(request));
-        let answer = tokio::time::timeout_at(deadline.instant() + DEADLINE_GRACE, answer);
-        answer.await.map_err(|_| ApiError::timeout())
+        let handler = CALLER.clone().run_as_caller(next.run(request));
+        let handler = tokio::time::timeout_at(deadline.instant() + DEADLINE_GRACE, handler);
+        handler.await.map_err(|_| ApiError::timeout())
     };
     let response = tokio::select! {
-        answer = answering => answer?,
+        result = response_future => result?,
         () = app.readiness.wait_for_abort() => return Err(ApiError::shutting_down()),
     };
     if permit.is_empty() {
         return Ok(response);
     }
-    // The request stays in memory until its stream ends.
+    // Hold the memory permit until the response stream ends, because the request stays in memory that long.
     Ok(response.map(|body| {
         Body::new(body.map_err(move |error| {
             let _permit = &permit;

@@ -32,8 +32,8 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tower::ServiceExt;
 
+use crate::http::connection_limit::{ConnectionLimitGuard, PerClientConnectionLimiter};
 use crate::http::limits::HttpLimits;
-use crate::http::peers::{ConnectionLimitGuard, PerClientConnectionLimiter};
 use crate::http::tls::ReloadableTlsConfig;
 use crate::metrics::{GaugeGuard, Metrics};
 
@@ -88,8 +88,8 @@ pub(super) struct ConnectionPermit(Arc<ConnectionPermitInner>);
 struct ConnectionPermitInner {
     shutdown_stage: watch::Receiver<u64>,
     connections: TaskTracker,
-    _open: GaugeGuard,
-    _admission: ConnectionLimitGuard,
+    _open_gauge: GaugeGuard,
+    _limit_guard: ConnectionLimitGuard,
 }
 
 /// Guard for an upgraded (WebSocket) connection. Until it is dropped, the connection counts as open and a drain waits
@@ -146,9 +146,9 @@ impl ServerShutdownState {
 
     /// Waits until in-flight requests must be aborted.
     pub async fn wait_for_abort(&self) {
-        let mut is_over = self.0.is_aborted.subscribe();
+        let mut is_aborted = self.0.is_aborted.subscribe();
         // `self` owns the sender, so the channel cannot close.
-        let _ = is_over.wait_for(|is_over| *is_over).await;
+        let _ = is_aborted.wait_for(|is_aborted| *is_aborted).await;
     }
 
     /// Lets `/readyz` succeed again, provided the actors are up and the node is not shutting down.
@@ -171,12 +171,12 @@ pub struct HttpServer(Arc<ServerInner>);
 struct ServerInner {
     /// Bound listeners; emptied at node shutdown.
     listeners: Mutex<Vec<Arc<TcpListener>>>,
-    app: Router,
+    router: Router,
     limits: HttpLimits,
     metrics: Metrics,
-    readiness: ServerShutdownState,
+    shutdown_state: ServerShutdownState,
     permits: Arc<Semaphore>,
-    peers: PerClientConnectionLimiter,
+    per_client_limiter: PerClientConnectionLimiter,
     tls: OnceLock<(ReloadableTlsConfig, PlainHttpPolicy)>,
     connections: TaskTracker,
     /// Shutdown signal for connections: the first change of the value requests a graceful close, the second forces it.
@@ -205,40 +205,40 @@ impl HttpServer {
     /// Creates a server that does not accept connections yet.
     pub fn new(
         listeners: Vec<TcpListener>,
-        app: Router,
+        router: Router,
         limits: HttpLimits,
         metrics: Metrics,
         shutdown_state: ServerShutdownState,
     ) -> Self {
         let permits = Arc::new(Semaphore::new(limits.connections_max));
-        let peers = PerClientConnectionLimiter::new(limits.connections_per_client_max);
-        let (steps, _) = watch::channel(0);
+        let per_client_limiter = PerClientConnectionLimiter::new(limits.connections_per_client_max);
+        let (shutdown_stage, _) = watch::channel(0);
         let connections = TaskTracker::new();
         let listeners = listeners.into_iter().map(Arc::new).collect();
         Self(Arc::new(ServerInner {
             listeners: Mutex::new(listeners),
-            app,
+            router,
             limits,
             metrics,
-            readiness: shutdown_state,
+            shutdown_state,
             permits,
-            peers,
+            per_client_limiter,
             tls: OnceLock::new(),
             connections,
-            shutdown_stage: steps,
+            shutdown_stage,
         }))
     }
 
     /// Enables TLS. Call it once, before the first [`HttpServer::spawn_accept_loops`].
-    pub fn use_tls(&self, tls: ReloadableTlsConfig, plain: PlainHttpPolicy) {
+    pub fn use_tls(&self, tls: ReloadableTlsConfig, plain_http_policy: PlainHttpPolicy) {
         // Later calls are ignored.
-        let _ = self.0.tls.set((tls, plain));
+        let _ = self.0.tls.set((tls, plain_http_policy));
     }
 
     /// Starts the accept loops. Must be called within a Tokio runtime.
     pub fn spawn_accept_loops(&self) -> AcceptLoops {
         self.0.connections.reopen();
-        self.0.readiness.clear_drain_and_abort_flags();
+        self.0.shutdown_state.clear_drain_and_abort_flags();
         let mut loops = JoinSet::new();
         for listener in self.0.listeners().iter() {
             let (inner, listener) = (Arc::clone(&self.0), Arc::clone(listener));
@@ -250,7 +250,7 @@ impl HttpServer {
     /// Shuts down permanently: accepts the connections in the listen backlog, closes the listeners, then runs
     /// [`HttpServer::drain`].
     pub async fn shutdown(&self, accept_loops: &mut AcceptLoops) -> usize {
-        self.0.readiness.mark_draining();
+        self.0.shutdown_state.mark_draining();
         accept_loops.0.shutdown().await;
         let listeners = std::mem::take(&mut *self.0.listeners());
         for listener in listeners.into_iter().filter_map(Arc::into_inner) {
@@ -264,23 +264,23 @@ impl HttpServer {
     /// Stops accepting, lets in-flight requests finish within the grace period, and closes all connections. Returns the
     /// number of connections that were force-closed.
     pub async fn drain(&self, accept_loops: &mut AcceptLoops) -> usize {
-        self.0.readiness.mark_draining();
+        self.0.shutdown_state.mark_draining();
         accept_loops.0.shutdown().await;
         self.0.connections.close();
-        self.0.shutdown_stage.send_modify(|steps| *steps += 1);
-        let ended = timeout(self.0.limits.stop_grace, self.0.connections.wait());
-        if ended.await.is_ok() {
+        self.0.shutdown_stage.send_modify(|stage| *stage += 1);
+        let graceful_close = timeout(self.0.limits.shutdown_grace, self.0.connections.wait());
+        if graceful_close.await.is_ok() {
             return 0;
         }
-        self.0.readiness.abort_requests();
-        let told = timeout(ABORT_GRACE, self.0.connections.wait());
-        if told.await.is_ok() {
+        self.0.shutdown_state.abort_requests();
+        let close_after_abort = timeout(ABORT_GRACE, self.0.connections.wait());
+        if close_after_abort.await.is_ok() {
             return 0;
         }
-        let cut = self.0.connections.len();
-        self.0.shutdown_stage.send_modify(|steps| *steps += 1);
+        let force_closed_count = self.0.connections.len();
+        self.0.shutdown_stage.send_modify(|stage| *stage += 1);
         self.0.connections.wait().await;
-        cut
+        force_closed_count
     }
 }
 
@@ -324,40 +324,63 @@ impl ServerInner {
     }
 
     fn spawn_connection(&self, stream: TcpStream, peer: PeerAddr, permit: OwnedSemaphorePermit) {
-        let Some(admission) = self.peers.admit(peer.0.ip(), &self.limits.proxies, permit) else {
+        let Some(limit_guard) =
+            self.per_client_limiter.admit(peer.0.ip(), &self.limits.proxies, permit)
+        else {
             return self.reject_excess_connection(&stream, peer);
         };
-        let place = ConnectionPermit(Arc::new(ConnectionPermitInner {
+        let connection_permit = ConnectionPermit(Arc::new(ConnectionPermitInner {
             shutdown_stage: self.shutdown_stage.subscribe(),
             connections: self.connections.clone(),
-            _open: self.metrics.track_open_connection(),
-            _admission: admission,
+            _open_gauge: self.metrics.track_open_connection(),
+            _limit_guard: limit_guard,
         }));
         // Responses are written in one piece, so Nagle's algorithm gains nothing.
         let _ = stream.set_nodelay(true);
-        let (app, limits) = (self.app.clone(), &self.limits);
-        let serving: Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>> = match self.tls.get()
+        let (app, limits) = (self.router.clone(), &self.limits);
+        let connection: Pin<Box<dyn Future<Output = hyper::Result<()>> + Send>> = match self
+            .tls
+            .get()
         {
-            None => Box::pin(serve_http_connection(stream, peer, None, app, limits, place)),
-            Some((tls, plain)) => {
-                let (acceptor, plain, limits) = (tls.acceptor(), *plain, limits.clone());
+            None => {
+                Box::pin(serve_http_connection(stream, peer, None, app, limits, connection_permit))
+            }
+            Some((tls, plain_http_policy)) => {
+                let (acceptor, plain_http_policy, limits) =
+                    (tls.acceptor(), *plain_http_policy, limits.clone());
                 Box::pin(async move {
                     let deadline = Instant::now() + limits.header_timeout;
-                    if plain == PlainHttpPolicy::ServeLoopback {
-                        let mut first = [0];
-                        let Ok(Ok(1)) = timeout_at(deadline, stream.peek(&mut first)).await else {
+                    if plain_http_policy == PlainHttpPolicy::ServeLoopback {
+                        let mut first_byte = [0];
+                        let Ok(Ok(1)) = timeout_at(deadline, stream.peek(&mut first_byte)).await
+                        else {
                             return Ok(());
                         };
-                        if first != [TLS_HANDSHAKE] {
+                        if first_byte != [TLS_HANDSHAKE] {
                             let app = plain_http_router(peer, app);
-                            return serve_http_connection(stream, peer, None, app, &limits, place)
-                                .await;
+                            return serve_http_connection(
+                                stream,
+                                peer,
+                                None,
+                                app,
+                                &limits,
+                                connection_permit,
+                            )
+                            .await;
                         }
                     }
                     match timeout_at(deadline, acceptor.accept(stream)).await {
                         Ok(Ok(stream)) => {
                             let tls = Some(TlsConnection);
-                            serve_http_connection(stream, peer, tls, app, &limits, place).await
+                            serve_http_connection(
+                                stream,
+                                peer,
+                                tls,
+                                app,
+                                &limits,
+                                connection_permit,
+                            )
+                            .await
                         }
                         Ok(Err(error)) => {
                             tracing::debug!(peer = %peer.0, %error, "TLS handshake failed");
@@ -369,7 +392,7 @@ impl ServerInner {
             }
         };
         self.connections.spawn(async move {
-            if let Err(error) = serving.await {
+            if let Err(error) = connection.await {
                 tracing::debug!(peer = %peer.0, error = %ErrorChain(&error), "connection ended");
             }
         });
@@ -429,11 +452,11 @@ fn serve_http_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     let (header_timeout, idle_timeout) = (limits.header_timeout, limits.idle_timeout);
     let mut stream = TimeoutWriter::new(stream);
     stream.set_timeout(Some(limits.write_timeout));
-    let mut steps = permit.0.shutdown_stage.clone();
-    let has_begun = Arc::new(AtomicBool::new(false));
-    let begins = Arc::clone(&has_begun);
+    let mut shutdown_stage = permit.0.shutdown_stage.clone();
+    let has_received_request = Arc::new(AtomicBool::new(false));
+    let request_flag = Arc::clone(&has_received_request);
     let service = hyper::service::service_fn(move |request| {
-        begins.store(true, Ordering::Release);
+        request_flag.store(true, Ordering::Release);
         app.clone().oneshot(attach_connection_info(request, peer, tls, &permit))
     });
     async move {
@@ -445,27 +468,27 @@ fn serve_http_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         let io = TokioIo::new(Box::pin(stream));
         let mut connection = pin!(builder.serve_connection(io, service).with_upgrades());
         // The idle timeout applies only after the first request; until then the header timeout does.
-        let silence = async {
+        let first_request_timeout = async {
             sleep(header_timeout).await;
-            if has_begun.load(Ordering::Acquire) {
+            if has_received_request.load(Ordering::Acquire) {
                 std::future::pending::<()>().await;
             }
         };
         tokio::select! {
-            ended = connection.as_mut() => return ended,
-            () = silence => return Ok(()),
-            _ = steps.changed() => {}
+            result = connection.as_mut() => return result,
+            () = first_request_timeout => return Ok(()),
+            _ = shutdown_stage.changed() => {}
         }
-        if !has_begun.load(Ordering::Acquire) {
+        if !has_received_request.load(Ordering::Acquire) {
             tokio::select! {
-                ended = connection.as_mut() => return ended,
+                result = connection.as_mut() => return result,
                 () = sleep(FIRST_REQUEST_GRACE) => {}
             }
         }
         connection.as_mut().graceful_shutdown();
         tokio::select! {
-            ended = connection => ended,
-            _ = steps.changed() => Ok(()),
+            result = connection => result,
+            _ = shutdown_stage.changed() => Ok(()),
         }
     }
 }
@@ -477,9 +500,9 @@ fn attach_connection_info(
     permit: &ConnectionPermit,
 ) -> Request<Body> {
     // With `Expect: 100-continue`, the client sends no body for a rejected request, so there is none to discard.
-    let waits = request.headers().contains_key(EXPECT);
+    let expects_continue = request.headers().contains_key(EXPECT);
     let mut request = request.map(Body::new);
-    if !waits {
+    if !expects_continue {
         request = request.map(|body| Body::new(DrainOnDropBody(body)));
     }
     request.extensions_mut().insert(peer);
@@ -500,8 +523,8 @@ impl Drop for DrainOnDropBody {
         let Ok(runtime) = Handle::try_current() else { return };
         if !self.0.is_end_stream() {
             let mut rest = Limited::new(std::mem::take(&mut self.0), DISCARD_BYTES_MAX);
-            let read = async move { while let Some(Ok(_)) = rest.frame().await {} };
-            runtime.spawn(timeout(DISCARD_TIMEOUT, read));
+            let discard = async move { while let Some(Ok(_)) = rest.frame().await {} };
+            runtime.spawn(timeout(DISCARD_TIMEOUT, discard));
         }
     }
 }
@@ -562,15 +585,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_accept_loop_that_ended_is_noticed() {
+    async fn exited_accept_loop_is_detected() {
         let mut loops = JoinSet::new();
         loops.spawn(std::future::pending());
-        let mut accepting = AcceptLoops(loops);
-        assert!(!accepting.has_exited());
-        let ended = accepting.0.spawn(async {});
-        while !ended.is_finished() {
+        let mut accept_loops = AcceptLoops(loops);
+        assert!(!accept_loops.has_exited());
+        let task = accept_loops.0.spawn(async {});
+        while !task.is_finished() {
             tokio::task::yield_now().await;
         }
-        assert!(accepting.has_exited());
+        assert!(accept_loops.has_exited());
     }
 }

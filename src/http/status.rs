@@ -40,42 +40,42 @@ pub(super) async fn status(
     let deadline = deadline.capped_to_timeout(QUERY_TIMEOUT);
     let data_dir = app.data_dir.clone();
     // A hung file system must not block the runtime.
-    let free = tokio::task::spawn_blocking(move || available_disk_bytes(&data_dir));
-    let (active, constitution, tree, inference, view, free) = tokio::join!(
+    let free_bytes = tokio::task::spawn_blocking(move || available_disk_bytes(&data_dir));
+    let (identity, constitution, tree, inference, federation, free_bytes) = tokio::join!(
         app.handles.identity.active(deadline),
         app.handles.gate_chain.constitution(deadline),
         app.handles.supervisor.tree(deadline),
         InferenceHealth::capture(&app, deadline),
         app.handles.gossip.view(deadline),
-        tokio::time::timeout_at(deadline.instant(), free),
+        tokio::time::timeout_at(deadline.instant(), free_bytes),
     );
-    let (active, constitution) = (active.ok(), constitution.ok());
+    let (identity, constitution) = (identity.ok(), constitution.ok());
     let mut supervision = BTreeMap::new();
     visit_actors(&tree.unwrap_or_default(), &mut |actor| {
         let supervised = SupervisedActorStatus {
             state: actor.state.as_str().to_owned(),
             restarts: actor.restarts,
-            queue_depth: actor.waiting,
+            queue_depth: actor.mailbox_len,
             last_failure: actor.failures.first().cloned().map(LastFailure::from),
         };
         supervision.insert(actor.name.to_string(), supervised);
     });
-    let uptime = app.started.elapsed();
-    let served = app.metrics.requests_served();
+    let uptime = app.started_at.elapsed();
+    let requests_served = app.metrics.requests_served();
     Ok(Json(NodeStatus {
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        node_id: active.as_ref().map(|active| active.node_id.to_hex()),
-        public_key: active.as_ref().map(|active| active.public_key.to_hex()),
+        node_id: identity.as_ref().map(|identity| identity.node_id.to_hex()),
+        public_key: identity.as_ref().map(|identity| identity.public_key.to_hex()),
         uptime_secs: uptime.as_secs(),
         uptime_seconds: uptime.as_secs_f64(),
-        total_requests: served,
-        requests_served: served,
-        identity_initialized: active.is_some(),
+        total_requests: requests_served,
+        requests_served,
+        identity_initialized: identity.is_some(),
         inference_ready: inference.is_ready,
-        federation_connected: view.is_ok_and(|view| view.is_connected),
+        federation_connected: federation.is_ok_and(|view| view.is_connected),
         constitution_version: constitution.as_ref().map(|it| it.version().to_owned()),
         constitution_digest: constitution.as_ref().map(|it| it.digest().to_string()),
-        data_dir_free_bytes: free.ok().and_then(Result::ok).flatten(),
+        data_dir_free_bytes: free_bytes.ok().and_then(Result::ok).flatten(),
         supervision,
     }))
 }

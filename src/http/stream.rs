@@ -59,13 +59,13 @@ struct StreamingResponseState<S> {
     /// Encoded events waiting to be sent.
     pending: String,
     progress: mpsc::Receiver<GenerationProgress>,
-    work: GenerationTask,
+    task: GenerationTask,
     encoder: S,
-    edits: AppliedRequestChanges,
-    id: RequestId,
-    readiness: ServerShutdownState,
+    request_changes: AppliedRequestChanges,
+    request_id: RequestId,
+    shutdown_state: ServerShutdownState,
     /// Error code for the request's log line.
-    code: RequestLogErrorCode,
+    error_code: RequestLogErrorCode,
     /// Whether the stream's final event has been queued or sent.
     is_finished: bool,
 }
@@ -74,62 +74,67 @@ struct StreamingResponseState<S> {
 pub(super) async fn generate_streaming_response<S: ResponseEncoder>(
     generation: GenerationRequestContext,
     request: Box<InferenceRequest>,
-    edits: AppliedRequestChanges,
+    request_changes: AppliedRequestChanges,
     mut encoder: S,
 ) -> Result<Response, ApiError> {
-    let envelope = EnvelopeId(random_bytes()?);
+    let envelope_id = EnvelopeId(random_bytes()?);
     let (sender, mut progress) = mpsc::channel(BUFFERED_CHUNKS_MAX);
-    let (readiness, id) = (generation.app.readiness.clone(), generation.id.clone());
-    let mut work = spawn_generation(generation, request, sender, envelope);
-    let first = async {
+    let (shutdown_state, request_id) =
+        (generation.app.readiness.clone(), generation.request_id.clone());
+    let mut task = spawn_generation(generation, request, sender, envelope_id);
+    let first_chunk = async {
         loop {
             match progress.recv().await {
                 Some(GenerationProgress::Queued(_)) => {}
                 Some(GenerationProgress::Chunk(AnswerChunk::Started { model, prompt_tokens })) => {
                     encoder.record_model_and_prompt_tokens(model, prompt_tokens);
                 }
-                Some(GenerationProgress::Chunk(piece)) => return Some(piece),
+                Some(GenerationProgress::Chunk(chunk)) => return Some(chunk),
                 None => return None,
             }
         }
     };
-    let first = match tokio::time::timeout(HEADERS_DELAY_MAX, first).await {
+    let first_chunk = match tokio::time::timeout(HEADERS_DELAY_MAX, first_chunk).await {
         // Generation ended before any chunk: an error, or an answer without text.
         Ok(None) => {
             let answer =
-                join_generation(&mut work).await.map_err(|error| encoder.map_error(error))?;
-            let begin = encoder.start(envelope);
-            let end = encoder.finish(AnswerWithRequestChanges { answer: *answer, edits });
-            return Ok(response_with_streaming_headers::<S>(envelope, Body::from(begin + &end)));
+                join_generation(&mut task).await.map_err(|error| encoder.map_error(error))?;
+            let start_events = encoder.start(envelope_id);
+            let final_events =
+                encoder.finish(AnswerWithRequestChanges { answer: *answer, request_changes });
+            return Ok(response_with_streaming_headers::<S>(
+                envelope_id,
+                Body::from(start_events + &final_events),
+            ));
         }
-        first => first.ok().flatten(),
+        first_chunk => first_chunk.ok().flatten(),
     };
-    let mut ready = encoder.start(envelope);
-    ready.extend(first.map(|piece| encode_chunk(&mut encoder, piece)));
-    if ready.is_empty() {
+    let mut pending = encoder.start(envelope_id);
+    pending.extend(first_chunk.map(|chunk| encode_chunk(&mut encoder, chunk)));
+    if pending.is_empty() {
         // Some proxies hold back the headers until the body starts.
-        ready = encoder.encode_keep_alive("");
+        pending = encoder.encode_keep_alive("");
     }
-    let code = RequestLogErrorCode::default();
-    let left = code.clone();
-    let is_over = false;
-    let running = StreamingResponseState {
-        pending: ready,
+    let error_code = RequestLogErrorCode::default();
+    let error_code_for_log = error_code.clone();
+    let is_finished = false;
+    let state = StreamingResponseState {
+        pending,
         progress,
-        work,
+        task,
         encoder,
-        edits,
-        id,
-        readiness,
-        code,
-        is_finished: is_over,
+        request_changes,
+        request_id,
+        shutdown_state,
+        error_code,
+        is_finished,
     };
-    let events = futures_util::stream::unfold(running, async |mut running| {
-        let events = running.next_encoded_events().await?;
-        Some((Ok::<_, Infallible>(events), running))
+    let events = futures_util::stream::unfold(state, async |mut state| {
+        let events = state.next_encoded_events().await?;
+        Some((Ok::<_, Infallible>(events), state))
     });
-    let mut response = response_with_streaming_headers::<S>(envelope, Body::from_stream(events));
-    response.extensions_mut().insert(left);
+    let mut response = response_with_streaming_headers::<S>(envelope_id, Body::from_stream(events));
+    response.extensions_mut().insert(error_code_for_log);
     Ok(response)
 }
 
@@ -141,13 +146,13 @@ fn encode_chunk(encoder: &mut impl ResponseEncoder, chunk: AnswerChunk) -> Strin
         }
         AnswerChunk::Producer(_) => String::new(),
         AnswerChunk::ReasoningBlock(block) => encoder.reasoning_block(block),
-        AnswerChunk::Reasoning(thought) => encoder.reasoning_delta(thought),
+        AnswerChunk::Reasoning(reasoning) => encoder.reasoning_delta(reasoning),
         AnswerChunk::Text(text) => encoder.text_delta(text),
     }
 }
 
 pub(super) fn response_with_streaming_headers<S: ResponseEncoder>(
-    envelope: EnvelopeId,
+    envelope_id: EnvelopeId,
     body: Body,
 ) -> Response {
     let mut response = Response::new(body);
@@ -155,7 +160,7 @@ pub(super) fn response_with_streaming_headers<S: ResponseEncoder>(
     headers.insert(CONTENT_TYPE, HeaderValue::from_static(S::CONTENT_TYPE));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     headers.insert(X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
-    set_envelope_header(headers, envelope);
+    set_envelope_header(headers, envelope_id);
     response
 }
 
@@ -163,14 +168,14 @@ fn spawn_generation(
     generation: GenerationRequestContext,
     request: Box<InferenceRequest>,
     sender: mpsc::Sender<GenerationProgress>,
-    envelope: EnvelopeId,
+    envelope_id: EnvelopeId,
 ) -> GenerationTask {
     let work = async move {
-        let GenerationRequestContext { app, deadline, client, id, .. } = generation;
+        let GenerationRequestContext { app, deadline, client, request_id, .. } = generation;
         // The task keeps `sender` alive, so that keep-alives continue while the answer is gated and sealed.
-        let (id, progress) = (id.as_str().to_owned(), Some(sender.clone()));
+        let (id, progress) = (request_id.as_str().to_owned(), Some(sender.clone()));
         let inference = &app.handles.inference;
-        let answer = inference.generate(deadline, id, client, request, progress, Some(envelope));
+        let answer = inference.generate(deadline, id, client, request, progress, Some(envelope_id));
         Ok(answer.await??)
     };
     let work = ActorName::from(NAME).run_as_caller(work);
@@ -192,7 +197,7 @@ impl<S: ResponseEncoder> StreamingResponseState<S> {
                         self.pending = self.final_events().await;
                     }
                 },
-                () = self.readiness.wait_for_abort() => {
+                () = self.shutdown_state.wait_for_abort() => {
                     self.is_finished = true;
                     self.pending = self.encode_error(ApiError::shutting_down());
                 }
@@ -212,34 +217,34 @@ impl<S: ResponseEncoder> StreamingResponseState<S> {
     fn encode_progress(&mut self, progress: GenerationProgress) {
         self.pending += &match progress {
             GenerationProgress::Chunk(chunk) => encode_chunk(&mut self.encoder, chunk),
-            GenerationProgress::Queued(ahead) => {
-                self.encoder.encode_keep_alive(&format!("position {} in the queue", ahead + 1))
-            }
+            GenerationProgress::Queued(requests_ahead) => self
+                .encoder
+                .encode_keep_alive(&format!("position {} in the queue", requests_ahead + 1)),
         };
     }
 
     async fn final_events(&mut self) -> String {
-        match join_generation(&mut self.work).await {
+        match join_generation(&mut self.task).await {
             Ok(answer) => {
-                let edits = std::mem::take(&mut self.edits);
-                self.encoder.finish(AnswerWithRequestChanges { answer: *answer, edits })
+                let request_changes = std::mem::take(&mut self.request_changes);
+                self.encoder.finish(AnswerWithRequestChanges { answer: *answer, request_changes })
             }
             Err(error) => self.encode_error(error),
         }
     }
 
     fn encode_error(&mut self, error: ApiError) -> String {
-        if let Some(inner) = error.log_only_reason() {
-            let (id, code) = (&self.id, error.code());
-            tracing::error!(request_id = %id, code, error = inner, "stream failed");
+        if let Some(reason) = error.log_only_reason() {
+            let (id, code) = (&self.request_id, error.code());
+            tracing::error!(request_id = %id, code, error = reason, "stream failed");
         }
-        self.code.set(error.code());
+        self.error_code.set(error.code());
         let error = self.encoder.map_error(error);
         self.encoder.encode_stream_error(error)
     }
 }
 
 async fn join_generation(task: &mut GenerationTask) -> Result<Box<SealedAnswer>, ApiError> {
-    let ended = (&mut task.0).await;
-    ended.map_err(|error| ApiError::internal(format!("generation task failed: {error}")))?
+    let result = (&mut task.0).await;
+    result.map_err(|error| ApiError::internal(format!("generation task failed: {error}")))?
 }

@@ -27,7 +27,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     vec![route_group(AccessClass::Open, RateLimitClass::Read, RouteTimeoutKind::Request, paths)]
 }
 
-pub(super) const TEXT: &str = "text/plain; charset=utf-8";
+pub(super) const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
 
 /// `Cache-Control` for resources that change.
 const CACHE_REVALIDATE: &str = "no-cache";
@@ -48,7 +48,8 @@ pub(super) async fn checkpoint(
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Response, ApiError> {
     let signed = app.handles.envelope.checkpoint(deadline).await??;
-    Ok(([(CONTENT_TYPE, TEXT), (CACHE_CONTROL, CACHE_REVALIDATE)], signed.note).into_response())
+    Ok(([(CONTENT_TYPE, TEXT_CONTENT_TYPE), (CACHE_CONTROL, CACHE_REVALIDATE)], signed.note)
+        .into_response())
 }
 
 /// Returns the latest checkpoint that the federation cosigned.
@@ -71,7 +72,8 @@ pub(super) async fn cosigned_checkpoint(
         let error = "no validator has cosigned a checkpoint of this transparency log; that requires a federation founded with `bizra federation genesis`";
         ApiError::new(StatusCode::NOT_FOUND, "NOT_WITNESSED", error)
     })?;
-    Ok(([(CONTENT_TYPE, TEXT), (CACHE_CONTROL, CACHE_REVALIDATE)], note).into_response())
+    Ok(([(CONTENT_TYPE, TEXT_CONTENT_TYPE), (CACHE_CONTROL, CACHE_REVALIDATE)], note)
+        .into_response())
 }
 
 /// Returns the public key that verifies the transparency log's signed checkpoints.
@@ -87,8 +89,8 @@ pub(super) async fn verifier_key(
     RequestDeadline(deadline): RequestDeadline,
 ) -> Result<Response, ApiError> {
     let signed = app.handles.envelope.checkpoint(deadline).await??;
-    let key = LogVerifierKey { log: signed.checkpoint.log, key: signed.key };
-    Ok(([(CONTENT_TYPE, TEXT), (CACHE_CONTROL, CACHE_REVALIDATE)], format!("{key}\n"))
+    let key = LogVerifierKey { log_id: signed.checkpoint.log_id, key: signed.key };
+    Ok(([(CONTENT_TYPE, TEXT_CONTENT_TYPE), (CACHE_CONTROL, CACHE_REVALIDATE)], format!("{key}\n"))
         .into_response())
 }
 
@@ -136,14 +138,14 @@ pub(super) async fn tile(
     path: Result<Path<String>, PathRejection>,
 ) -> Result<Response, ApiError> {
     let Path(path) = path?;
-    let unknown = || {
+    let not_found = || {
         let error = "the transparency log has no tile (block of Merkle tree hashes or entries) at this path";
         ApiError::new(StatusCode::NOT_FOUND, "TILE_UNKNOWN", error)
     };
-    let (tile, are_entries) = Tile::from_path(&path).ok_or_else(unknown)?;
-    let hashes = app.handles.envelope.tile(deadline, tile, are_entries).await??;
-    let hashes = hashes.ok_or_else(unknown)?;
-    let bytes = if are_entries {
+    let (tile, is_entry_bundle) = Tile::from_path(&path).ok_or_else(not_found)?;
+    let hashes = app.handles.envelope.tile(deadline, tile, is_entry_bundle).await??;
+    let hashes = hashes.ok_or_else(not_found)?;
+    let bytes = if is_entry_bundle {
         hashes.iter().flat_map(|entry| [&[0, 32][..], entry].concat()).collect()
     } else {
         hashes.concat()

@@ -35,7 +35,7 @@ pub enum TlsError {
     },
     /// The key file is accessible to other users.
     #[error("TLS key {0} is readable by others; run: chmod 600 {0}", path.display())]
-    Exposed {
+    InsecureKeyPermissions {
         /// Path of the key file.
         path: PathBuf,
     },
@@ -63,7 +63,7 @@ impl TlsError {
     /// Whether the error concerns the private key rather than the certificate.
     pub fn is_key_error(&self) -> bool {
         match self {
-            Self::Exposed { .. } | Self::Malformed { what: KEY, .. } => true,
+            Self::InsecureKeyPermissions { .. } | Self::Malformed { what: KEY, .. } => true,
             Self::File { is_key, .. } => *is_key,
             Self::Malformed { .. } | Self::Unusable { .. } => false,
         }
@@ -76,8 +76,8 @@ pub struct ReloadableTlsConfig(Arc<TlsInner>);
 
 #[derive(Debug)]
 struct TlsInner {
-    certificate: PathBuf,
-    key: PathBuf,
+    certificate_path: PathBuf,
+    key_path: PathBuf,
     loaded: ArcSwap<LoadedCertificate>,
 }
 
@@ -93,10 +93,10 @@ impl ReloadableTlsConfig {
     ///
     /// # Errors
     /// [`TlsError`] naming the offending file.
-    pub fn load(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        let loaded = ArcSwap::from_pointee(load_certificate(certificate, key)?);
-        let (certificate, key) = (certificate.to_owned(), key.to_owned());
-        Ok(Self(Arc::new(TlsInner { certificate, key, loaded })))
+    pub fn load(certificate_path: &Path, key_path: &Path) -> Result<Self, TlsError> {
+        let loaded = ArcSwap::from_pointee(load_certificate(certificate_path, key_path)?);
+        let (certificate_path, key_path) = (certificate_path.to_owned(), key_path.to_owned());
+        Ok(Self(Arc::new(TlsInner { certificate_path, key_path, loaded })))
     }
 
     /// Reloads the TLS certificate and private key from their files. Only new connections are affected.
@@ -104,7 +104,9 @@ impl ReloadableTlsConfig {
     /// # Errors
     /// As [`ReloadableTlsConfig::load`]; the previous certificate stays in use.
     pub fn reload(&self) -> Result<(), TlsError> {
-        self.0.loaded.store(Arc::new(load_certificate(&self.0.certificate, &self.0.key)?));
+        self.0
+            .loaded
+            .store(Arc::new(load_certificate(&self.0.certificate_path, &self.0.key_path)?));
         Ok(())
     }
 
@@ -124,12 +126,15 @@ impl ReloadableTlsConfig {
 }
 
 /// Loads the files into a server config: TLS 1.2 and 1.3, HTTP/1.1 only, no client certificates, no early data.
-fn load_certificate(certificate: &Path, key: &Path) -> Result<LoadedCertificate, TlsError> {
-    let chain = read_certificate_chain(certificate)?;
+fn load_certificate(
+    certificate_path: &Path,
+    key_path: &Path,
+) -> Result<LoadedCertificate, TlsError> {
+    let chain = read_certificate_chain(certificate_path)?;
     let leaf = chain.first().map(|first| first.to_vec()).unwrap_or_default();
-    let key = read_key(key)?;
+    let key = read_key(key_path)?;
     let unusable = |error: rustls::Error| TlsError::Unusable {
-        path: certificate.to_owned(),
+        path: certificate_path.to_owned(),
         reason: error.to_string(),
     };
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -157,7 +162,7 @@ fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
         read_file_and_mode(path).map_err(|source| file_error(path, source, true))?;
     // Group access is allowed, for certificate managers; world access is not.
     if mode & 0o007 != 0 {
-        return Err(TlsError::Exposed { path: path.to_owned() });
+        return Err(TlsError::InsecureKeyPermissions { path: path.to_owned() });
     }
     PrivateKeyDer::from_pem_slice(&bytes).map_err(|error| {
         let reason = match error {

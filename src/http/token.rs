@@ -60,18 +60,18 @@ pub(super) async fn rotate_token(
         cluster.rotate_token(deadline).await??;
         return Ok(Json(RotateTokenResponse { rotated: true }));
     }
-    let rotating = tokio::task::spawn_blocking(move || {
+    let task = tokio::task::spawn_blocking(move || {
         let generate = || token_file::generate_and_store_token(&app.data_dir).map(BearerToken::new);
         app.auth.replace_token(generate).inspect(|()| app.handles.accounts.notify_revocation())
     });
-    let failed = |inner: String| {
+    let rotation_error = |reason: String| {
         let (status, error) = (StatusCode::INTERNAL_SERVER_ERROR, "failed to rotate the token");
-        ApiError::new(status, "TOKEN_FAILED", error).with_log_reason(inner)
+        ApiError::new(status, "TOKEN_FAILED", error).with_log_reason(reason)
     };
-    match rotating.await {
+    match task.await {
         Ok(Ok(())) => Ok(Json(RotateTokenResponse { rotated: true })),
-        Ok(Err(error)) => Err(failed(error.to_string())),
-        Err(error) => Err(failed(error.to_string())),
+        Ok(Err(error)) => Err(rotation_error(error.to_string())),
+        Err(error) => Err(rotation_error(error.to_string())),
     }
 }
 
@@ -84,34 +84,34 @@ mod tests {
 
     use super::*;
 
-    fn write(dir: &Path, text: &[u8], mode: u32) {
+    fn write_token_file(dir: &Path, text: &[u8], mode: u32) {
         let path = dir.join(FILE_NAME);
         fs::write(&path, text).unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).unwrap();
     }
 
     #[test]
-    fn the_first_start_makes_a_token_that_stays() {
+    fn token_is_created_on_first_start_and_then_reused() {
         let dir = tempfile::tempdir().unwrap();
-        let made = read_or_create_token(dir.path()).unwrap();
-        assert_eq!(made.expose().len(), 43);
+        let token = read_or_create_token(dir.path()).unwrap();
+        assert_eq!(token.expose().len(), 43);
         let metadata = fs::metadata(dir.path().join(FILE_NAME)).unwrap();
         assert_eq!(metadata.mode() & 0o777, 0o600);
-        assert!(read_or_create_token(dir.path()).unwrap().matches(made.expose().as_bytes()));
+        assert!(read_or_create_token(dir.path()).unwrap().matches(token.expose().as_bytes()));
 
         let other = tempfile::tempdir().unwrap();
-        assert_ne!(read_or_create_token(other.path()).unwrap().expose(), made.expose());
+        assert_ne!(read_or_create_token(other.path()).unwrap().expose(), token.expose());
     }
 
     #[test]
-    fn a_half_made_token_is_made_again() {
+    fn leftover_partial_token_file_does_not_block_creation() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("api-token.new"), b"half").unwrap();
         assert!(read_or_create_token(dir.path()).is_ok());
     }
 
     #[test]
-    fn a_token_that_others_can_read_is_refused_with_the_remedy() {
+    fn non_private_token_file_is_rejected_with_chmod_hint() {
         let dir = tempfile::tempdir().unwrap();
         read_or_create_token(dir.path()).unwrap();
         for mode in [0o640, 0o604, 0o620, 0o602, 0o610, 0o666] {
@@ -128,7 +128,7 @@ mod tests {
         for text in ["", "\n", "short", "A".repeat(44).as_str(), &long, "caf\u{e9}", "====", "A B"]
         {
             let dir = tempfile::tempdir().unwrap();
-            write(dir.path(), text.as_bytes(), 0o600);
+            write_token_file(dir.path(), text.as_bytes(), 0o600);
             assert!(
                 matches!(read_or_create_token(dir.path()), Err(TokenError::Malformed { .. })),
                 "{text:.20}"
@@ -136,20 +136,20 @@ mod tests {
             assert_eq!(fs::read(dir.path().join(FILE_NAME)).unwrap(), text.as_bytes());
         }
         let dir = tempfile::tempdir().unwrap();
-        write(dir.path(), b"\xff\xfe", 0o600);
+        write_token_file(dir.path(), b"\xff\xfe", 0o600);
         assert!(matches!(read_or_create_token(dir.path()), Err(TokenError::Malformed { .. })));
     }
 
     #[test]
     fn symlink_target_must_be_private_and_a_directory_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let elsewhere = dir.path().join("elsewhere");
-        fs::write(&elsewhere, "A".repeat(43)).unwrap();
-        symlink(&elsewhere, dir.path().join(FILE_NAME)).unwrap();
-        fs::set_permissions(&elsewhere, fs::Permissions::from_mode(0o644)).unwrap();
+        let target = dir.path().join("elsewhere");
+        fs::write(&target, "A".repeat(43)).unwrap();
+        symlink(&target, dir.path().join(FILE_NAME)).unwrap();
+        fs::set_permissions(&target, fs::Permissions::from_mode(0o644)).unwrap();
         let error = read_or_create_token(dir.path()).unwrap_err();
         assert!(error.to_string().contains("is accessible to other users"), "{error}");
-        fs::set_permissions(&elsewhere, fs::Permissions::from_mode(0o600)).unwrap();
+        fs::set_permissions(&target, fs::Permissions::from_mode(0o600)).unwrap();
         assert!(read_or_create_token(dir.path()).is_ok());
 
         fs::remove_file(dir.path().join(FILE_NAME)).unwrap();

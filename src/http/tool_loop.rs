@@ -22,10 +22,10 @@ use crate::http::stream;
 
 /// Tool name prefix that marks a tool as executed by the node instead of the client. The rest of the name is `OWNER__TOOL`,
 /// where `OWNER` is the agent or MCP server that provides the tool.
-const PREFIX: &str = "bizra__";
+const SERVER_TOOL_PREFIX: &str = "bizra__";
 
 /// Maximum tool calls per request. After that, the model must answer without tools.
-const CALLS_MAX: usize = 8;
+const TOOL_CALLS_MAX: usize = 8;
 
 /// Fills in the definitions of the node-executed tools that the request `raw` names, and returns whether there are any.
 /// `choice_count` is the requested number of choices (`n`), which must then be 1.
@@ -34,7 +34,7 @@ pub(super) async fn expand_server_side_tools(
     raw: &mut RawInferenceRequest,
     choice_count: usize,
 ) -> Result<bool, ApiError> {
-    if !raw.tools.iter().any(|tool| tool.name.starts_with(PREFIX)) {
+    if !raw.tools.iter().any(|tool| tool.name.starts_with(SERVER_TOOL_PREFIX)) {
         return Ok(false);
     }
     // Tools run with the owner's privileges and outside any API key's budget.
@@ -48,16 +48,19 @@ pub(super) async fn expand_server_side_tools(
             "n (number of choices) must be 1 when the request uses tools that the node executes",
         ));
     }
-    let owner = |tool: &Tool| Some(tool.name.strip_prefix(PREFIX)?.split_once("__")?.0.to_owned());
+    let owner = |tool: &Tool| {
+        Some(tool.name.strip_prefix(SERVER_TOOL_PREFIX)?.split_once("__")?.0.to_owned())
+    };
     let owners = raw.tools.iter().filter_map(owner).collect();
-    let known = generation.app.handles.agents.tools(generation.deadline, Some(owners)).await?;
+    let available_tools =
+        generation.app.handles.agents.tools(generation.deadline, Some(owners)).await?;
     for (index, tool) in raw.tools.iter_mut().enumerate() {
-        let Some(name) = tool.name.strip_prefix(PREFIX) else { continue };
-        let found = known.iter().find(|it| it.name == name).ok_or_else(|| {
+        let Some(name) = tool.name.strip_prefix(SERVER_TOOL_PREFIX) else { continue };
+        let definition = available_tools.iter().find(|it| it.name == name).ok_or_else(|| {
             let error = "no such tool on this node; list them with: bizra agent tools";
             bad_request_at_json_path("UNKNOWN_TOOL", format!("tools[{index}]"), error)
         })?;
-        *tool = Tool { name: take(&mut tool.name), ..found.clone() };
+        *tool = Tool { name: take(&mut tool.name), ..definition.clone() };
     }
     Ok(true)
 }
@@ -71,21 +74,21 @@ pub(super) async fn run_tool_call_loop<S: ResponseEncoder>(
     is_stream: bool,
     mut encoder: S,
 ) -> Result<Response, ApiError> {
-    let GenerationRequestContext { app, deadline, client, id, .. } = generation;
-    let mut proofs = Vec::new();
+    let GenerationRequestContext { app, deadline, client, request_id, .. } = generation;
+    let mut tool_envelope_ids = Vec::new();
     let answer = loop {
-        let asked = app.handles.inference.generate(
+        let pending_answer = app.handles.inference.generate(
             deadline,
-            id.as_str().to_owned(),
+            request_id.as_str().to_owned(),
             client,
             request.clone(),
             None,
             None,
         );
-        let answer = match asked.await? {
+        let answer = match pending_answer.await? {
             // A model that supports only forced tool calls can still read the result, so retry without tools.
             Err(InferenceError::Unsupported { .. })
-                if !proofs.is_empty() && request.tools.is_some() =>
+                if !tool_envelope_ids.is_empty() && request.tools.is_some() =>
             {
                 request.tools = None;
                 continue;
@@ -94,60 +97,65 @@ pub(super) async fn run_tool_call_loop<S: ResponseEncoder>(
         };
         // Run only tools that the client listed, whatever the model invents. Accompanying calls of client-side tools
         // are dropped; the model can repeat them.
-        let named = request.tools.as_ref().map_or(&[][..], |it| &it.tools);
-        let mut calls = answer.generated.calls.clone();
+        let requested_tools = request.tools.as_ref().map_or(&[][..], |it| &it.tools);
+        let mut calls = answer.generated.tool_calls.clone();
         calls.retain(|call| {
-            call.name.starts_with(PREFIX) && named.iter().any(|it| it.name == call.name)
+            call.name.starts_with(SERVER_TOOL_PREFIX)
+                && requested_tools.iter().any(|it| it.name == call.name)
         });
-        calls.truncate(CALLS_MAX - proofs.len());
-        let is_cut_off =
+        calls.truncate(TOOL_CALLS_MAX - tool_envelope_ids.len());
+        let is_truncated =
             calls.iter().any(|it| !it.has_valid_arguments() && !it.arguments.is_empty());
-        if calls.is_empty() || is_cut_off {
+        if calls.is_empty() || is_truncated {
             break answer;
         }
-        let mut said =
+        let mut assistant_message =
             Some(ChatMessage::assistant(answer.generated.text).with_tool_calls(calls.clone()));
         for call in calls {
-            let (name, cause) = (call.name[PREFIX.len()..].to_owned(), answer.envelope.clone());
+            let (name, parent_envelope) =
+                (call.name[SERVER_TOOL_PREFIX.len()..].to_owned(), answer.envelope.clone());
             let result = app
                 .handles
                 .agents
-                .call_tool(deadline, name, call.arguments_object(), Some(cause))
+                .call_tool(deadline, name, call.arguments_object(), Some(parent_envelope))
                 .await??;
-            proofs.push(result.envelope.to_string());
+            tool_envelope_ids.push(result.envelope.to_string());
             let (call_id, images) = (request.call_id.replace(call.id), take(&mut request.images));
-            let last = ChatMessageRef::new(request.prompt_role, &request.prompt);
+            let last_message = ChatMessageRef::new(request.prompt_role, &request.prompt);
             request.history.push(
-                ChatMessageRef { call_id: call_id.as_deref(), images: &images, ..last }.into(),
+                ChatMessageRef { call_id: call_id.as_deref(), images: &images, ..last_message }
+                    .into(),
             );
-            request.history.extend(said.take());
+            request.history.extend(assistant_message.take());
             request.prompt_role = Role::Tool;
             request.prompt =
                 if result.is_error { format!("error: {}", result.text) } else { result.text };
         }
         match &mut request.tools {
-            Some(tools) if proofs.len() < CALLS_MAX => Arc::make_mut(tools).must_call = false,
+            Some(tools) if tool_envelope_ids.len() < TOOL_CALLS_MAX => {
+                Arc::make_mut(tools).must_call = false
+            }
             tools => *tools = None,
         }
     };
-    let envelope = answer.envelope.head.id;
+    let envelope_id = answer.envelope.summary.id;
     let mut response = if is_stream {
         encoder.record_model_and_prompt_tokens(
             answer.generated.model.clone(),
             answer.generated.prompt_tokens,
         );
-        let mut body = encoder.start(envelope);
+        let mut body = encoder.start(envelope_id);
         if !answer.generated.text.is_empty() {
             body += &encoder.text_delta(answer.generated.text.clone());
         }
-        body += &encoder.finish(AnswerWithRequestChanges { answer, edits: request_changes });
-        stream::response_with_streaming_headers::<S>(envelope, body.into())
+        body += &encoder.finish(AnswerWithRequestChanges { answer, request_changes });
+        stream::response_with_streaming_headers::<S>(envelope_id, body.into())
     } else {
-        json_response(&encoder.encode(AnswerWithRequestChanges { answer, edits: request_changes }))
+        json_response(&encoder.encode(AnswerWithRequestChanges { answer, request_changes }))
     };
-    set_envelope_header(response.headers_mut(), envelope);
-    if let Ok(proofs) = HeaderValue::try_from(proofs.join(", ")) {
-        response.headers_mut().insert("x-bizra-tool-envelopes", proofs);
+    set_envelope_header(response.headers_mut(), envelope_id);
+    if let Ok(header_value) = HeaderValue::try_from(tool_envelope_ids.join(", ")) {
+        response.headers_mut().insert("x-bizra-tool-envelopes", header_value);
     }
     Ok(response)
 }

@@ -11,7 +11,7 @@ use hyper::{HeaderMap, StatusCode};
 use utoipa_axum::routes;
 
 use crate::http::error::ApiError;
-use crate::http::openapi::forms::UiFileName;
+use crate::http::openapi::file_names::UiFileName;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -75,7 +75,7 @@ pub(super) const FILES: &[(&str, &str)] = files![
 /// Content Security Policy: same-origin resources only, no inline code, and Trusted Types, so that model output becomes
 /// markup only through the sanitizer. A web worker does not inherit the page's policy, but uses the one sent with its
 /// script.
-const POLICY: HeaderValue = HeaderValue::from_static(
+const UI_CSP: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' data:; connect-src 'self'; \
      base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; \
      trusted-types dompurify markdown-worker",
@@ -96,7 +96,7 @@ pub(super) async fn serve_index(headers: HeaderMap) -> Response {
         return ([vary], "bizra is running. See /docs for the API.\n").into_response();
     }
     let html = HeaderValue::from_static("text/html; charset=utf-8");
-    ([vary, (CONTENT_TYPE, html), (CONTENT_SECURITY_POLICY, POLICY)], INDEX).into_response()
+    ([vary, (CONTENT_TYPE, html), (CONTENT_SECURITY_POLICY, UI_CSP)], INDEX).into_response()
 }
 
 /// Serves the offline envelope verification page.
@@ -126,8 +126,8 @@ pub(super) async fn serve_asset(
     name: Result<Path<String>, PathRejection>,
 ) -> Result<Response, ApiError> {
     let Path(name) = name?;
-    let found = FILES.iter().find(|(known, _)| *known == name);
-    let (name, text) = found.ok_or_else(|| ApiError::from_status(StatusCode::NOT_FOUND))?;
+    let asset = FILES.iter().find(|(file_name, _)| *file_name == name);
+    let (name, text) = asset.ok_or_else(|| ApiError::from_status(StatusCode::NOT_FOUND))?;
     let content_type = match name.rsplit('.').next() {
         Some("css") => "text/css; charset=utf-8",
         Some("svg") => "image/svg+xml",
@@ -135,5 +135,5 @@ pub(super) async fn serve_asset(
         _ => "text/javascript; charset=utf-8",
     };
     let content_type = (CONTENT_TYPE, HeaderValue::from_static(content_type));
-    Ok(([content_type, (CONTENT_SECURITY_POLICY, POLICY)], *text).into_response())
+    Ok(([content_type, (CONTENT_SECURITY_POLICY, UI_CSP)], *text).into_response())
 }

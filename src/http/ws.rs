@@ -34,10 +34,10 @@ mod client;
 mod codec;
 mod frame;
 mod in_flight;
+mod limiter;
 mod method;
-mod registry;
 mod session;
+mod transport;
 mod upgrade;
-mod wire;
 
 pub(super) use upgrade::{add_websocket_middleware, routes};

@@ -13,7 +13,7 @@ use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::route::{find_model, is_same_model};
 use bizra_domain::ledger::{
-    ApiKeyDenial, ApiKeyRegistry, LedgerEntry, OWNER, PrivateAnswerMetadata,
+    ApiKeyDenial, ApiKeyRegistry, LedgerEntry, OWNER_ACCOUNT, PrivateAnswerMetadata,
     RequestTokenUpperBound, StoredApiKey, TokenReservation, UsageCounters, client_storage_id,
 };
 use bizra_domain::rate::ClientIdentity;
@@ -27,12 +27,13 @@ use crate::messages::ledger::ApiKeyStatus;
 use crate::metrics::UsageLedgerMeter;
 
 /// Maximum number of requests per client that may queue while the client's token budget is fully reserved.
-const WAITING_MAX: usize = 32;
+const BUDGET_WAITERS_MAX: usize = 32;
 
-/// Longest wait of a request for a larger budget lease, which long answers on other replicas may have reserved.
+/// Maximum time that a request waits for a larger budget lease. Long answers on other replicas may hold the budget that
+/// long.
 const LEASE_WAIT_MAX: Duration = Duration::from_secs(600);
 
-/// First part of that wait, in which all replicas sync at their highest rate to release unused budget.
+/// Initial part of the wait for a lease, during which all replicas sync at their highest rate to release unused budget.
 const LEASE_WAIT_URGENT: Duration = Duration::from_secs(1);
 
 /// Shared handle to the node's API keys and token budgets; cheap to clone.
@@ -40,16 +41,16 @@ const LEASE_WAIT_URGENT: Duration = Duration::from_secs(1);
 pub struct ClientAccounts(Arc<ClientAccountsInner>);
 
 struct ClientAccountsInner {
-    budgets: Mutex<ApiKeyRegistry>,
-    settled: Notify,
-    sync_wanted: Arc<Notify>,
+    key_registry: Mutex<ApiKeyRegistry>,
+    budget_released: Notify,
+    sync_requested: Arc<Notify>,
     needs_lease_urgently: AtomicBool,
     /// Number of requests per client that wait for token budget: each waiting request holds one clone of the `Arc`.
-    waiting: Mutex<HashMap<ClientIdentity, Arc<()>>>,
+    waiters: Mutex<HashMap<ClientIdentity, Arc<()>>>,
     /// Signals that an API key or the owner's token has been revoked.
     revocations: watch::Sender<()>,
     meter: UsageLedgerMeter,
-    charge: Box<dyn Fn(LedgerEntry) + Send + Sync>,
+    write_ledger_entry: Box<dyn Fn(LedgerEntry) + Send + Sync>,
 }
 
 impl fmt::Debug for ClientAccounts {
@@ -74,25 +75,25 @@ impl ClientAccounts {
         write_ledger_entry: impl Fn(LedgerEntry) + Send + Sync + 'static,
     ) -> Self {
         Self(Arc::new(ClientAccountsInner {
-            budgets: Mutex::new(key_registry),
-            settled: Notify::new(),
-            sync_wanted: Arc::default(),
+            key_registry: Mutex::new(key_registry),
+            budget_released: Notify::new(),
+            sync_requested: Arc::default(),
             needs_lease_urgently: AtomicBool::default(),
-            waiting: Mutex::default(),
+            waiters: Mutex::default(),
             revocations: watch::Sender::new(()),
             meter,
-            charge: Box::new(write_ledger_entry),
+            write_ledger_entry: Box::new(write_ledger_entry),
         }))
     }
 
     pub(crate) fn lock_key_registry(&self) -> MutexGuard<'_, ApiKeyRegistry> {
-        self.0.budgets.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.key_registry.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the client that this API key secret belongs to.
     ///
     /// # Errors
-    /// [`ApiKeyDenial::Key`], [`ApiKeyDenial::Expired`] or [`ApiKeyDenial::Suspended`].
+    /// [`ApiKeyDenial::UnknownKey`], [`ApiKeyDenial::Expired`] or [`ApiKeyDenial::Suspended`].
     pub fn authenticate(&self, secret: &[u8]) -> Result<ClientIdentity, ApiKeyDenial> {
         self.lock_key_registry().authenticate(secret, clock::now_ms())
     }
@@ -107,7 +108,7 @@ impl ClientAccounts {
     /// Returns the notifier that makes this replica synchronize its API keys and budget shares with the shared database
     /// immediately, instead of at the next interval.
     pub(crate) fn cluster_sync_notifier(&self) -> &Arc<Notify> {
-        &self.0.sync_wanted
+        &self.0.sync_requested
     }
 
     /// Whether a request has urgently asked for a larger budget lease since the last call.
@@ -117,7 +118,7 @@ impl ClientAccounts {
 
     /// Makes the requests that wait for token budget try again.
     pub(crate) fn wake_budget_waiters(&self) {
-        self.0.settled.notify_waiters();
+        self.0.budget_released.notify_waiters();
     }
 
     /// Makes open WebSockets check their credentials again.
@@ -133,11 +134,11 @@ impl ClientAccounts {
     /// Returns the salt that isolates a client's prompt cache from other clients' ([`InferenceRequest::cache_salt`]);
     /// `None` for the node's owner.
     pub fn cache_salt(&self, client: ClientIdentity) -> Option<String> {
-        let budgets = self.lock_key_registry();
-        if budgets.may_read_envelope(client, Some(OWNER)) {
+        let key_registry = self.lock_key_registry();
+        if key_registry.may_read_envelope(client, Some(OWNER_ACCOUNT)) {
             return None;
         }
-        let id = client_storage_id(client, &budgets.account_of(client).unwrap_or_default());
+        let id = client_storage_id(client, &key_registry.account_of(client).unwrap_or_default());
         // Hashed, because it is sent to model servers.
         Some(domain_separated_digest(id.as_bytes()).to_hex())
     }
@@ -148,10 +149,10 @@ impl ClientAccounts {
         let (tokens_today, tokens_reserved) =
             self.lock_key_registry().spent_and_reserved_tokens(&key.ledger_account(), now_ms);
         ApiKeyStatus {
-            expired: key.terms.is_expired(now_ms),
+            expired: key.limits.is_expired(now_ms),
             suspended: key.is_suspended,
             name: key.name,
-            terms: key.terms,
+            limits: key.limits,
             tokens_today,
             tokens_reserved,
         }
@@ -159,12 +160,12 @@ impl ClientAccounts {
 
     /// Returns the models that a client may use; `None` means all.
     pub fn allowed_models(&self, client: ClientIdentity) -> Option<Vec<String>> {
-        self.lock_key_registry().key_for_client(client)?.terms.allowed_models()
+        self.lock_key_registry().key_for_client(client)?.limits.allowed_models()
     }
 
     /// Returns the federation peers that may serve a client's requests; `None` means all.
     pub fn allowed_peers(&self, client: ClientIdentity) -> Option<Vec<String>> {
-        self.lock_key_registry().key_for_client(client)?.terms.allowed_members.clone()
+        self.lock_key_registry().key_for_client(client)?.limits.allowed_members.clone()
     }
 
     /// Removes the models that `client` may not use. An allowlist entry is matched against model aliases only if no model
@@ -190,30 +191,30 @@ impl ClientAccounts {
         client: ClientIdentity,
         usage_max: RequestTokenUpperBound<'_>,
     ) -> Result<Arc<TokenBudgetHold>, ApiKeyDenial> {
-        let (mut place, mut lease_wanted_at) = (None, None);
+        let (mut waiter_guard, mut lease_requested_at) = (None, None);
         loop {
-            let settled = self.0.settled.notified();
-            let reserved = self.lock_key_registry().reserve(client, usage_max, clock::now_ms());
-            let may_wait = match reserved {
+            let budget_released = self.0.budget_released.notified();
+            let result = self.lock_key_registry().reserve(client, usage_max, clock::now_ms());
+            let may_wait = match result {
                 Err(ApiKeyDenial::LeasePending) => {
-                    let waited = lease_wanted_at.get_or_insert_with(Instant::now).elapsed();
+                    let waited = lease_requested_at.get_or_insert_with(Instant::now).elapsed();
                     if waited < LEASE_WAIT_URGENT {
                         self.0.needs_lease_urgently.store(true, Ordering::Relaxed);
-                        self.0.sync_wanted.notify_one();
+                        self.0.sync_requested.notify_one();
                     }
                     waited < LEASE_WAIT_MAX
                 }
-                _ => reserved == Err(ApiKeyDenial::Reserved),
+                _ => result == Err(ApiKeyDenial::BudgetReserved),
             };
             if may_wait
                 && Arc::strong_count(
-                    place.get_or_insert_with(|| self.register_budget_waiter(client)),
-                ) <= WAITING_MAX + 1
+                    waiter_guard.get_or_insert_with(|| self.new_waiter_guard(client)),
+                ) <= BUDGET_WAITERS_MAX + 1
             {
-                settled.await;
+                budget_released.await;
                 continue;
             }
-            let reservation = reserved.inspect_err(|_| {
+            let reservation = result.inspect_err(|_| {
                 self.lock_key_registry()
                     .account_of(client)
                     .inspect(|account| self.0.meter.record_request(account, "denied"));
@@ -227,10 +228,12 @@ impl ClientAccounts {
         }
     }
 
-    fn register_budget_waiter(&self, client: ClientIdentity) -> Arc<()> {
-        let mut waiting = self.0.waiting.lock().unwrap_or_else(PoisonError::into_inner);
-        waiting.retain(|_, held| Arc::strong_count(held) > 1);
-        Arc::clone(waiting.entry(client).or_default())
+    /// Returns a guard that counts the request as waiting for `client`'s budget until it is dropped. Its strong count
+    /// is the number of that client's waiting requests, plus one.
+    fn new_waiter_guard(&self, client: ClientIdentity) -> Arc<()> {
+        let mut waiters = self.0.waiters.lock().unwrap_or_else(PoisonError::into_inner);
+        waiters.retain(|_, guard| Arc::strong_count(guard) > 1);
+        Arc::clone(waiters.entry(client).or_default())
     }
 }
 
@@ -248,10 +251,10 @@ pub struct TokenBudgetHold {
 
 #[derive(Debug, Default)]
 struct ReservationBillingState {
-    owed: Option<LedgerEntry>,
-    is_paid: bool,
+    pending_debit: Option<LedgerEntry>,
+    is_charged: bool,
     has_failed: bool,
-    is_sent: bool,
+    has_sent_output: bool,
 }
 
 impl TokenBudgetHold {
@@ -296,15 +299,15 @@ impl TokenBudgetHold {
 
     /// Whether a model has done billable work for the request.
     pub fn has_billable_usage(&self) -> bool {
-        self.state().owed.is_some()
+        self.state().pending_debit.is_some()
     }
 
     /// Records that output has reached the client, which now owes `usage` even if the request fails. Updates the charge
     /// of [`PendingUsageCharge::charge_on_drop`].
     pub fn record_output_sent(&self, usage: UsageCounters) {
         let mut state = self.state();
-        state.is_sent = true;
-        state.owed.iter_mut().for_each(|owed| owed.usage = usage);
+        state.has_sent_output = true;
+        state.pending_debit.iter_mut().for_each(|debit| debit.usage = usage);
     }
 
     /// Records that the request failed through no fault of the client. It is then billed only if text was sent.
@@ -325,13 +328,13 @@ impl TokenBudgetHold {
 
 impl Drop for TokenBudgetHold {
     fn drop(&mut self) {
-        let ReservationBillingState { owed, is_paid, has_failed, is_sent } =
+        let ReservationBillingState { pending_debit, is_charged, has_failed, has_sent_output } =
             std::mem::take(&mut *self.state());
-        match owed.filter(|_| is_sent || !has_failed) {
-            _ if is_paid => {}
+        match pending_debit.filter(|_| has_sent_output || !has_failed) {
+            _ if is_charged => {}
             Some(debit) => {
                 let usage = debit.usage;
-                (self.accounts.0.charge)(debit);
+                (self.accounts.0.write_ledger_entry)(debit);
                 self.settle_reservation(
                     usage,
                     if usage.output_tokens > 0 { "begun" } else { "abandoned" },
@@ -361,13 +364,13 @@ impl PendingUsageCharge {
     /// Makes this the request's fallback charge: if the request ends without a persisted charge, for example because
     /// the client disconnected, this usage is billed when its token reservation is dropped.
     pub fn charge_on_drop(self) {
-        self.hold.state().owed = Some(self.debit);
+        self.hold.state().pending_debit = Some(self.debit);
     }
 
     /// Attaches the prompt hash salt and the conversation id of `request` to this charge, to be stored with the answer.
     #[must_use]
     pub fn with_prompt_salt_and_conversation_id(self, request: &InferenceRequest) -> Self {
-        // With the owner in the hash, nobody can add a turn to another's conversation.
+        // The hash includes the client id, so that a client cannot add a turn to another client's conversation.
         let hash = |session: &String| {
             domain_separated_digest(
                 format!("{}\0{session}", self.requesting_client_id()).as_bytes(),
@@ -395,7 +398,7 @@ impl PendingUsageCharge {
 
     /// Records that the charge is persisted, and replaces the reserved tokens in the budget by those actually used.
     pub fn mark_charge_persisted(&self) {
-        if !std::mem::replace(&mut self.hold.state().is_paid, true) {
+        if !std::mem::replace(&mut self.hold.state().is_charged, true) {
             self.hold.settle_reservation(self.debit.usage, "answered");
         }
     }

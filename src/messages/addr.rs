@@ -16,9 +16,9 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use binding::{AddrBindingState, KilledActorInstanceSet, RunningActorInstanceTracker};
 use callers::PendingCallCounts;
-use mail::MailboxLimit;
-pub use mail::MailboxPermit;
-pub(crate) use mail::{MailboxItem, QueuedMessage};
+use mailbox::MailboxLimit;
+pub use mailbox::MailboxPermit;
+pub(crate) use mailbox::{MailboxItem, QueuedMessage};
 use ractor::{ActorRef, ActorStatus};
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
@@ -27,7 +27,7 @@ use crate::metrics::ActorCallMeter;
 
 mod binding;
 mod callers;
-mod mail;
+mod mailbox;
 
 /// Number of times that one message may crash an actor before it is no longer resent. Exits that the message did not
 /// cause, such as an external kill, do not count.
@@ -90,12 +90,12 @@ impl Deadline {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
     /// The mailbox is full.
-    #[error("actor {actor} is busy: its mailbox is full ({waiting_max} messages)")]
+    #[error("actor {actor} is busy: its mailbox is full ({capacity} messages)")]
     Busy {
         /// Name of the actor.
         actor: ActorName,
         /// Mailbox capacity.
-        waiting_max: usize,
+        capacity: usize,
     },
     /// The deadline passed before the reply arrived.
     #[error("actor {actor} timed out")]
@@ -152,8 +152,8 @@ impl<T> Reply<T> {
     }
 
     /// Sends the reply. It is discarded if the caller has cancelled.
-    pub fn send(self, answer: T) {
-        let _ = self.0.send(answer);
+    pub fn send(self, value: T) {
+        let _ = self.0.send(value);
     }
 
     /// Whether the caller has cancelled.
@@ -180,7 +180,7 @@ struct Mailbox<M: ActorMessage> {
     name: ActorName,
     limit: Arc<MailboxLimit>,
     /// Currently running actor instance, readable without a lock. Written only under the lock of `binding`.
-    live: ArcSwapOption<ActorIncarnation<M>>,
+    current_instance: ArcSwapOption<ActorIncarnation<M>>,
     binding: watch::Sender<RunningActorInstanceTracker>,
     killed: Mutex<KilledActorInstanceSet>,
     callers: PendingCallCounts,
@@ -213,13 +213,13 @@ impl<M: ActorMessage> Addr<M> {
     /// Creates an address with no running actor yet. Its mailbox holds at most `mailbox_capacity` messages, including
     /// those being handled.
     pub fn new(name: &str, mailbox_capacity: usize, meter: ActorCallMeter) -> Self {
-        let (succession, _) = watch::channel(RunningActorInstanceTracker::default());
+        let (binding, _) = watch::channel(RunningActorInstanceTracker::default());
         Self {
             mailbox: Arc::new(Mailbox {
                 name: name.into(),
                 limit: Arc::new(MailboxLimit::new(mailbox_capacity)),
-                live: ArcSwapOption::empty(),
-                binding: succession,
+                current_instance: ArcSwapOption::empty(),
+                binding,
                 killed: Mutex::default(),
                 callers: PendingCallCounts::default(),
                 meter,
@@ -277,18 +277,18 @@ impl<M: ActorMessage> Addr<M> {
     {
         let mut permit =
             self.mailbox.limit.try_acquire().ok_or_else(|| self.mailbox_full_error())?;
-        let mut blamed = Vec::new();
+        let mut crashed_generations = Vec::new();
         loop {
             let generation = match self.send(&permit, deadline, build_message) {
-                (SendOutcome::Delivered(generation, answer), is_idempotent) => {
-                    if let Some(answer) = self.wait_for_reply(deadline, answer).await? {
-                        return Ok(answer);
+                (SendOutcome::Delivered(generation, receiver), is_idempotent) => {
+                    if let Some(reply) = self.wait_for_reply(deadline, receiver).await? {
+                        return Ok(reply);
                     }
                     if permit.has_handler_started() && !is_idempotent {
                         return Err(self.actor_down_error());
                     }
                     if permit.is_handler_started_and_not_aborted() {
-                        blamed.push(generation);
+                        crashed_generations.push(generation);
                     }
                     generation
                 }
@@ -299,13 +299,13 @@ impl<M: ActorMessage> Addr<M> {
                 }
             };
             self.mailbox.meter.retries.inc();
-            permit = permit.transfer_slot_for_resend();
+            permit = permit.into_retry_permit();
             self.with_deadline(deadline, self.wait_for_restart(generation)).await?;
-            if blamed.len() >= CRASHES_MAX {
+            if crashed_generations.len() >= CRASHES_MAX {
                 let killed = self.mailbox.killed.lock().unwrap_or_else(PoisonError::into_inner);
-                blamed.retain(|generation| !killed.contains(*generation));
+                crashed_generations.retain(|generation| !killed.contains(*generation));
             }
-            if blamed.len() >= CRASHES_MAX {
+            if crashed_generations.len() >= CRASHES_MAX {
                 return Err(self.actor_down_error());
             }
         }
@@ -321,40 +321,40 @@ impl<M: ActorMessage> Addr<M> {
     where
         F: Fn(Reply<T>) -> M,
     {
-        let live = self.mailbox.live.load();
-        let Some(live) = &*live else { return (SendOutcome::Unbound, true) };
-        let (reply, answer) = Reply::channel();
+        let instance = self.mailbox.current_instance.load();
+        let Some(instance) = &*instance else { return (SendOutcome::Unbound, true) };
+        let (reply, receiver) = Reply::channel();
         let message = build_message(reply);
         let is_idempotent = message.is_idempotent();
-        let work = QueuedMessage::new(message, permit.clone(), deadline);
-        let sent = match live.actor.send_message(MailboxItem::Work(work)) {
-            Ok(()) => SendOutcome::Delivered(live.generation, answer),
-            Err(_) => SendOutcome::Refused(live.generation),
+        let queued = QueuedMessage::new(message, permit.clone(), deadline);
+        let outcome = match instance.actor.send_message(MailboxItem::Work(queued)) {
+            Ok(()) => SendOutcome::Delivered(instance.generation, receiver),
+            Err(_) => SendOutcome::Refused(instance.generation),
         };
-        (sent, is_idempotent)
+        (outcome, is_idempotent)
     }
 
     /// Waits for the reply; `None` if the reply channel was dropped.
     async fn wait_for_reply<T>(
         &self,
         deadline: Deadline,
-        mut answer: oneshot::Receiver<T>,
+        mut receiver: oneshot::Receiver<T>,
     ) -> Result<Option<T>, CallError> {
         // Most replies are ready once the actor has been polled on this thread, so yield once first. Only calls that
         // are still pending then pay for a timer.
-        let mut had_turn = false;
-        let early = poll_fn(|context| match Pin::new(&mut answer).poll(context) {
-            Poll::Ready(answer) => Poll::Ready(Some(answer.ok())),
-            Poll::Pending if had_turn => Poll::Ready(None),
+        let mut has_yielded = false;
+        let fast_path = poll_fn(|context| match Pin::new(&mut receiver).poll(context) {
+            Poll::Ready(reply) => Poll::Ready(Some(reply.ok())),
+            Poll::Pending if has_yielded => Poll::Ready(None),
             Poll::Pending => {
-                had_turn = true;
+                has_yielded = true;
                 context.waker().wake_by_ref();
                 Poll::Pending
             }
         });
-        match early.await {
-            Some(answer) => Ok(answer),
-            None => self.with_deadline(deadline, answer).await.map(Result::ok),
+        match fast_path.await {
+            Some(reply) => Ok(reply),
+            None => self.with_deadline(deadline, receiver).await.map(Result::ok),
         }
     }
 
@@ -363,17 +363,17 @@ impl<M: ActorMessage> Addr<M> {
         deadline: Deadline,
         work: impl Future<Output = O>,
     ) -> Result<O, CallError> {
-        let _waiting = self.mailbox.callers.track_pending_call();
-        let in_time = tokio::time::timeout_at(deadline.0, work).await;
-        in_time.map_err(|_| CallError::Timeout { actor: self.mailbox.name.clone() })
+        let _pending_call = self.mailbox.callers.track_pending_call();
+        let result = tokio::time::timeout_at(deadline.0, work).await;
+        result.map_err(|_| CallError::Timeout { actor: self.mailbox.name.clone() })
     }
 
     /// Waits until an actor instance is running at this address.
     async fn wait_until_actor_running(&self) -> Result<(), CallError> {
-        let mut succession = self.mailbox.binding.subscribe();
+        let mut binding = self.mailbox.binding.subscribe();
         // The mailbox holds the sender, so the channel cannot close while we wait.
-        let found = succession.wait_for(|now| now.serving != AddrBindingState::Unbound).await;
-        match found.map(|now| now.serving) {
+        let result = binding.wait_for(|tracker| tracker.state != AddrBindingState::Unbound).await;
+        match result.map(|tracker| tracker.state) {
             Ok(AddrBindingState::Live(_)) => Ok(()),
             _ => Err(self.actor_down_error()),
         }
@@ -382,30 +382,30 @@ impl<M: ActorMessage> Addr<M> {
     /// Waits until a restart replaces the actor instance `generation`. Returns after a short backoff if that instance
     /// is still running, since it may have dropped the message without exiting.
     async fn wait_for_restart(&self, generation: u64) {
-        let mut succession = self.mailbox.binding.subscribe();
+        let mut binding = self.mailbox.binding.subscribe();
         loop {
-            let changed = succession.wait_for(|now| match now.serving {
-                AddrBindingState::Live(now) => now != generation,
+            let changed = binding.wait_for(|tracker| match tracker.state {
+                AddrBindingState::Live(running_generation) => running_generation != generation,
                 AddrBindingState::Unbound => false,
                 AddrBindingState::Gone => true,
             });
-            let in_time = tokio::time::timeout(RESEND_BACKOFF, changed).await.is_ok();
+            let has_changed = tokio::time::timeout(RESEND_BACKOFF, changed).await.is_ok();
             // If it is stopping, keep waiting: its supervisor will rebind or close the address.
-            if in_time || !self.is_actor_instance_stopping(generation) {
+            if has_changed || !self.is_actor_instance_stopping(generation) {
                 return;
             }
         }
     }
 
     fn is_actor_instance_stopping(&self, generation: u64) -> bool {
-        let live = self.mailbox.live.load();
-        let same = live.as_ref().filter(|live| live.generation == generation);
-        same.is_none_or(|live| live.actor.get_status() >= ActorStatus::Draining)
+        let instance = self.mailbox.current_instance.load();
+        let matching = instance.as_ref().filter(|instance| instance.generation == generation);
+        matching.is_none_or(|instance| instance.actor.get_status() >= ActorStatus::Draining)
     }
 
     fn mailbox_full_error(&self) -> CallError {
-        let (actor, waiting_max) = (self.mailbox.name.clone(), self.mailbox_capacity());
-        CallError::Busy { actor, waiting_max }
+        let (actor, capacity) = (self.mailbox.name.clone(), self.mailbox_capacity());
+        CallError::Busy { actor, capacity }
     }
 
     fn actor_down_error(&self) -> CallError {
@@ -420,14 +420,16 @@ impl<M: ActorMessage> Addr<M> {
     /// Routes this address's messages to the newly started `actor`, whose start count is `generation`. Does nothing if
     /// that actor instance has already exited.
     pub(crate) fn bind(&self, generation: u64, actor: ActorRef<MailboxItem<M>>) {
-        self.mailbox.binding.send_if_modified(|now| {
-            let is_due = now.bind(generation);
-            if is_due {
-                self.mailbox.live.store(Some(Arc::new(ActorIncarnation { generation, actor })));
+        self.mailbox.binding.send_if_modified(|tracker| {
+            let is_bound = tracker.bind(generation);
+            if is_bound {
+                self.mailbox
+                    .current_instance
+                    .store(Some(Arc::new(ActorIncarnation { generation, actor })));
                 // The previous incarnation may have died with the timestamped message.
                 self.mailbox.limit.request_timestamp_on_next_message();
             }
-            is_due
+            is_bound
         });
     }
 
@@ -440,12 +442,12 @@ impl<M: ActorMessage> Addr<M> {
     /// Detaches the exited actor instance `generation` from this address. Callers wait for the restart, or fail
     /// immediately if `is_final_exit`.
     pub(crate) fn detach_exited_actor_instance(&self, generation: u64, is_final_exit: bool) {
-        self.mailbox.binding.send_if_modified(|now| {
-            let is_current = now.record_exit(generation, is_final_exit);
-            if is_current {
-                self.mailbox.live.store(None);
+        self.mailbox.binding.send_if_modified(|tracker| {
+            let has_changed = tracker.record_exit(generation, is_final_exit);
+            if has_changed {
+                self.mailbox.current_instance.store(None);
             }
-            is_current
+            has_changed
         });
     }
 }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use bizra_agents::agent::AgentError;
 use bizra_agents::permit::AgentCapabilityGrant;
-use bizra_agents::place::{AgentRecord, AgentReply};
+use bizra_agents::registry::{AgentRecord, AgentReply};
 use bizra_domain::inference::tools::Tool;
 use bizra_proof::envelope::{EnvelopeId, SealedEnvelope};
 use bytes::Bytes;
@@ -43,7 +43,7 @@ requests! {
     AgentsMsg {
         /// Compiles a WebAssembly agent and signs its permit (the capabilities granted to it). Replies once it is
         /// persisted.
-        launch => Launch { new: Box<AgentLaunchParams> } -> Result<Arc<AgentRecord>, AgentError>, once;
+        launch => Launch { params: Box<AgentLaunchParams> } -> Result<Arc<AgentRecord>, AgentError>, once;
         /// Lists all known agents.
         list => List {} -> Result<Vec<Arc<AgentRecord>>, AgentError>;
         /// Looks up one agent.

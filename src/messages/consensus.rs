@@ -32,7 +32,7 @@ pub enum ConsensusError {
         "this node's database is a copy or a restored backup, so consensus is disabled to prevent double voting; once the original node is retired, stop \
          the node and run: bizra restore --accept"
     )]
-    Copied,
+    DatabaseCopied,
     /// The request conflicts with the current state of the federation.
     #[error("{0}")]
     Conflict(String),
@@ -48,9 +48,9 @@ pub enum ConsensusError {
 #[derive(Clone, Copy, Debug)]
 pub enum GovernanceChange {
     /// Adds this member to the validator set.
-    Admit(NodeId),
+    AddValidator(NodeId),
     /// Removes this member from the validator set.
-    Expel(NodeId),
+    RemoveValidator(NodeId),
     /// Makes this node's constitution (gate policy) that of the whole federation.
     Constitution,
 }
@@ -74,11 +74,12 @@ requests! {
         /// Returns the latest transparency log checkpoint that the federation cosigned.
         witnessed => Witnessed {} -> Result<Option<String>, ConsensusError>;
         /// Starts to set up consensus: drafts and signs a genesis document that names the current federation members as
-        /// the first validators. If the node has already signed a draft, it signs another only if `instead` is set.
-        found => Found { name: String, threshold: Option<usize>, instead: bool }
+        /// the first validators. If the node has already signed a draft, it signs another only if `replaces_draft` is
+        /// set.
+        found => Found { name: String, threshold: Option<usize>, replaces_draft: bool }
             -> Result<ChainStatus, ConsensusError>;
         /// Signs another member's draft of the genesis document, which founds the federation's consensus.
-        sign_draft => SignDraft { id: Digest, instead: bool } -> Result<ChainStatus, ConsensusError>;
+        sign_draft => SignDraft { id: Digest, replaces_draft: bool } -> Result<ChainStatus, ConsensusError>;
         /// Votes for a change to the validator set or the constitution. Replies once a block records the vote.
         back => Back { motion: GovernanceChange } -> Result<ChainStatus, ConsensusError>;
         /// Leaves the validator set, if this node is in it, so that the other validators do not wait for its vote.

@@ -24,8 +24,8 @@ requests! {
     /// Requests to the envelope actor.
     EnvelopeMsg {
         /// Signs a draft envelope and replies once it is persisted. The draft carries its own id and time, so a retry
-        /// yields the same envelope and one log entry. The token usage in `bill` is charged with it, exactly once.
-        create => Create { draft: Box<EnvelopeDraft>, bill: Option<Box<PendingUsageCharge>> } -> Result<SealedEnvelope, SealError>;
+        /// yields the same envelope and one log entry. The token usage in `charge` is recorded with it, exactly once.
+        create => Create { draft: Box<EnvelopeDraft>, charge: Option<Box<PendingUsageCharge>> } -> Result<SealedEnvelope, SealError>;
         /// Verifies a serialized envelope of at most 2 MiB, without recording anything. An envelope past its TTL is
         /// valid unless `requires_fresh`.
         verify => Verify { bytes: Bytes, requires_fresh: bool } -> VerifyReport;

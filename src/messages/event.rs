@@ -54,7 +54,7 @@ impl Topic {
 
     /// Parses a topic from its wire name.
     pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.iter().find(|(_, known)| *known == name).map(|(topic, _)| *topic)
+        Self::ALL.iter().find(|(_, topic_name)| *topic_name == name).map(|(topic, _)| *topic)
     }
 
     /// Returns the topic's name as used in the API.
@@ -137,7 +137,7 @@ pub struct EventBus(Arc<EventBusInner>);
 #[derive(Debug)]
 struct EventBusInner {
     topics: Box<[TopicChannel]>,
-    missed: Counter,
+    dropped_events: Counter,
 }
 
 /// Broadcast channel of one topic.
@@ -153,7 +153,7 @@ struct TopicChannel {
 #[derive(Debug, Default)]
 struct TopicChannelState {
     /// Sequence number of the last event.
-    last: u64,
+    last_seq: u64,
     /// True if the topic may have subscribers. Cached here because asking the broadcast channel would take a second
     /// lock.
     has_subscribers: bool,
@@ -176,7 +176,7 @@ impl EventBus {
         };
         Self(Arc::new(EventBusInner {
             topics: Topic::ALL.iter().map(channel).collect(),
-            missed: dropped_events_counter,
+            dropped_events: dropped_events_counter,
         }))
     }
 
@@ -195,10 +195,10 @@ impl EventBus {
     fn send(&self, at_ms: impl FnOnce() -> u64, event: Event) {
         let channel = self.channel(event.topic());
         let mut state = channel.state();
-        state.last += 1;
+        state.last_seq += 1;
         if state.has_subscribers {
-            let told = TopicEvent { seq: state.last, at_ms: at_ms(), event };
-            state.has_subscribers = channel.sender.send(told).is_ok();
+            let topic_event = TopicEvent { seq: state.last_seq, at_ms: at_ms(), event };
+            state.has_subscribers = channel.sender.send(topic_event).is_ok();
         }
     }
 
@@ -214,7 +214,7 @@ impl EventBus {
         let receiver = self.channel(topic).sender.subscribe();
         // Set after subscribing, or an event in between would find no receiver and clear the flag.
         self.channel(topic).state().has_subscribers = true;
-        Subscription { receiver, missed: self.0.missed.clone() }
+        Subscription { receiver, dropped_events: self.0.dropped_events.clone() }
     }
 
     /// Subscribes to future events of a topic, or returns `None` if it has no publisher.
@@ -249,16 +249,16 @@ pub enum EventOrLag {
 #[derive(Debug)]
 pub struct Subscription {
     receiver: broadcast::Receiver<TopicEvent>,
-    missed: Counter,
+    dropped_events: Counter,
 }
 
 impl Subscription {
     /// Waits for the next item; `None` once the node has shut down. Cancel safe.
     pub async fn next(&mut self) -> Option<EventOrLag> {
         match self.receiver.recv().await {
-            Ok(told) => Some(EventOrLag::Event(told)),
+            Ok(topic_event) => Some(EventOrLag::Event(topic_event)),
             Err(RecvError::Lagged(missed)) => {
-                self.missed.inc_by(missed);
+                self.dropped_events.inc_by(missed);
                 Some(EventOrLag::Missed(missed))
             }
             Err(RecvError::Closed) => None,

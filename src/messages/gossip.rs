@@ -15,7 +15,7 @@ requests! {
         /// after `seconds`.
 invite => Invite { seconds: u32, uses: u32, role: MemberRole } -> Result<IssuedInvitation, FederationError>, once;
         /// Joins the inviter's federation and returns its members.
-        join => Join { line: String } -> Result<Vec<Peer>, FederationError>, once;
+        join => Join { invitation: String } -> Result<Vec<Peer>, FederationError>, once;
         /// Leaves the federation and stops listening for peers.
         leave => Leave {} -> Result<(), FederationError>;
         /// Removes a member and the members that it invited. All nodes then reject them.

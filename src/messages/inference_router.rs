@@ -28,7 +28,7 @@ pub struct SealedAnswer {
     /// Every backend that was tried, in order.
     pub attempts: Vec<BackendAttempt>,
     /// Time spent queued for backends at capacity.
-    pub queued: Duration,
+    pub queue_time: Duration,
     /// Number of images in the chat history replaced by text notes, because no eligible model supports vision.
     pub omitted_images: usize,
     /// Output of the backend.
@@ -79,7 +79,7 @@ pub struct BackendInfo {
     /// Worst state among the backend's per-model circuit breakers: `closed`, `half_open` or `open`.
     pub breaker: &'static str,
     /// Maximum concurrent requests.
-    pub parallel: usize,
+    pub concurrency_max: usize,
     /// Number of running requests.
     pub running: usize,
     /// Number of queued requests.

@@ -42,9 +42,9 @@ requests! {
     /// Requests to the ledger actor, which manages API keys and usage accounting. Changes are persisted before the reply.
     LedgerMsg {
         /// Creates an API key.
-        create_key => CreateKey { name: String, terms: ApiKeyLimits } -> Result<CreatedApiKey, UsageLedgerError>, once;
+        create_key => CreateKey { name: String, limits: ApiKeyLimits } -> Result<CreatedApiKey, UsageLedgerError>, once;
         /// Replaces the limits and permissions of an API key.
-        change_key => ChangeKey { name: String, terms: ApiKeyLimits } -> Result<ApiKeyStatus, UsageLedgerError>;
+        change_key => ChangeKey { name: String, limits: ApiKeyLimits } -> Result<ApiKeyStatus, UsageLedgerError>;
         /// Re-enables an API key that was suspended because it was restored from a backup.
         confirm_key => ConfirmKey { name: String } -> Result<ApiKeyStatus, UsageLedgerError>;
         /// Revokes an API key. The records of its past usage are kept.
@@ -52,7 +52,7 @@ requests! {
         /// Lists all API keys.
         keys => Keys {} -> Vec<ApiKeyStatus>;
         /// Charges the token usage of a request that produced no signed envelope.
-        pay => Pay { bill: PendingUsageCharge } -> Result<(), UsageLedgerError>, once;
+        pay => Pay { charge: PendingUsageCharge } -> Result<(), UsageLedgerError>, once;
         /// Reports the usage of the last `days` days, including today.
         usage => Usage { days: u32 } -> Result<UsageReport, UsageLedgerError>;
         /// Reports the usage of one account in the last `days` days, including today.

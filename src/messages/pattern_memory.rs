@@ -5,11 +5,11 @@ use std::sync::Arc;
 use bizra_domain::federation::{ProposalError, RecordedProposal};
 use bizra_domain::pattern::document::{DocumentId, DocumentSummary, MemoryAccessScope};
 use bizra_domain::pattern::feedback::PatternFeedback;
+use bizra_domain::pattern::snapshot::{NearDuplicate, PatternMemoryStats, RecallQuery};
 use bizra_domain::pattern::sources::{RetrievalQuery, RetrievedPassage, RetrievedPromptContext};
 use bizra_domain::pattern::table::PatternInsertReport;
-use bizra_domain::pattern::view::{NearDuplicate, PatternMemoryStats, RecallQuery};
 use bizra_domain::pattern::{
-    Pattern, PatternDraft, PatternError, PatternId, PatternPagination, PatternWithContent,
+    Pattern, PatternError, PatternId, PatternPagination, PatternWithContent, StorePatternInput,
 };
 use tokio::sync::watch;
 
@@ -21,7 +21,7 @@ requests! {
     PatternMemoryMsg {
         /// Stores at most [`BATCH_MAX`](bizra_domain::pattern::BATCH_MAX) patterns (texts with tags), in order and
         /// independently. Replies once the results are persisted.
-        learn => Learn { lessons: Vec<PatternDraft> }
+        learn => Learn { new_patterns: Vec<StorePatternInput> }
             -> Result<Vec<Result<PatternInsertReport, PatternError>>, PatternMemoryError>;
         /// Returns the persisted patterns most similar to a query, most similar first.
         recall => Recall { query: Box<RecallQuery> } -> Result<Vec<PatternMatch>, PatternMemoryError>;
@@ -34,8 +34,8 @@ requests! {
         /// Returns the number of stored patterns.
         count => Count {} -> u64;
         /// Records feedback on a pattern. Signed feedback counts only once.
-        feedback => Feedback { id: PatternId, opinion: PatternFeedback }
-            -> Result<PatternChangeResult, PatternMemoryError>, once if opinion.signer_and_sequence_number().is_none();
+        feedback => Feedback { id: PatternId, feedback: PatternFeedback }
+            -> Result<PatternChangeResult, PatternMemoryError>, once if feedback.signer_and_sequence_number().is_none();
         /// Pins or unpins a pattern. Pinned patterns are never evicted.
         pin => Pin { id: PatternId, is_pinned: bool } -> Result<PatternChangeResult, PatternMemoryError>;
         /// Deletes a pattern and all its associated data.
@@ -101,7 +101,7 @@ pub struct PatternMatch {
     /// Cosine similarity to the query, -1 to 1.
     pub similarity: f32,
     /// Near-duplicates of the matched pattern.
-    pub similar: Vec<NearDuplicate>,
+    pub near_duplicates: Vec<NearDuplicate>,
 }
 
 /// Result of changing a stored pattern, such as by recording feedback on it.
@@ -110,7 +110,7 @@ pub struct PatternChangeResult {
     /// The updated pattern, or its last state if it was deleted.
     pub pattern: Arc<Pattern>,
     /// Whether anything changed. Repeated identical feedback is not counted twice.
-    pub is_counted: bool,
+    pub has_changed: bool,
 }
 
 /// Result of asking the federation to vote on elevating (endorsing) a pattern.

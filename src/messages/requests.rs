@@ -8,7 +8,7 @@
 ///     IdentityMsg {
 ///         /// Signs each message with the active key, in order.
 ///         sign => Sign { messages: Vec<Bytes> } -> Vec<KeyedSignature>;
-///         /// Makes a key.
+///         /// Generates a key.
 ///         generate => Generate { label: Option<String> } -> IdentityInfo, once;
 ///     }
 /// }
@@ -40,8 +40,8 @@ macro_rules! requests {
                 deadline: $crate::messages::addr::Deadline,
                 $($field: $type),*
             ) -> Result<$answer, $crate::messages::addr::CallError> {
-                let ask = |reply| $message::$variant { $($field: $field.clone(),)* reply };
-                self.call(deadline, ask).await
+                let make_message = |reply| $message::$variant { $($field: $field.clone(),)* reply };
+                self.call(deadline, make_message).await
             }
         )*}
 

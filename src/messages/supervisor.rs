@@ -49,14 +49,14 @@ pub struct ActorInfo {
     /// Restarts since the node started.
     pub restarts: u64,
     /// Number of messages queued or being handled.
-    pub waiting: usize,
+    pub mailbox_len: usize,
     /// Mailbox capacity.
-    pub waiting_max: usize,
+    pub mailbox_capacity: usize,
     /// Type of the message that the actor is handling. If a background task is past its deadline, the type of that
     /// task's message is reported instead.
-    pub handling: Option<&'static str>,
+    pub current_message: Option<&'static str>,
     /// Handler statistics since the actor last started, by message kind.
-    pub handled: Vec<HandledMessageTotals>,
+    pub handler_totals: Vec<HandledMessageTotals>,
     /// Whether the node shuts down when this actor exhausts its restart budget.
     pub is_critical: bool,
     /// Recent failures, newest first; at most [`FAILURES_MAX`].

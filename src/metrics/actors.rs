@@ -41,15 +41,15 @@ pub struct RestartLabels {
 #[derive(Debug)]
 pub(super) struct ActorMetrics {
     busy: Family<ActorLabel, Counter>,
-    late: Family<ActorLabel, Counter>,
+    timeouts: Family<ActorLabel, Counter>,
     down: Family<ActorLabel, Counter>,
     retries: Family<ActorLabel, Counter>,
     skipped: Family<ActorLabel, Counter>,
-    waiting: Family<ActorLabel, Gauge>,
-    waiting_max: Family<ActorLabel, Gauge>,
+    mailbox_len: Family<ActorLabel, Gauge>,
+    mailbox_capacity: Family<ActorLabel, Gauge>,
     wait_seconds: Family<ActorLabel, Histogram, fn() -> Histogram>,
     generation: Family<ActorLabel, Gauge>,
-    paused_seconds: Family<ActorLabel, Gauge<f64, AtomicU64>>,
+    backoff_seconds: Family<ActorLabel, Gauge<f64, AtomicU64>>,
     up: Family<ActorLabel, Gauge>,
     critical: Family<ActorLabel, Gauge>,
     handle_seconds: Family<MessageHandlerLabels, Histogram, fn() -> Histogram>,
@@ -65,67 +65,79 @@ fn handler_time_histogram() -> Histogram {
 }
 
 impl ActorMetrics {
-    pub(super) fn register(actor: &mut Registry) -> Self {
+    pub(super) fn register(registry: &mut Registry) -> Self {
         let busy = Family::default();
-        actor.register("busy", "Messages rejected because the mailbox was full", busy.clone());
-        let late = Family::default();
-        actor.register("late", "Calls that timed out before the reply", late.clone());
+        registry.register("busy", "Messages rejected because the mailbox was full", busy.clone());
+        let timeouts = Family::default();
+        registry.register("late", "Calls that timed out before the reply", timeouts.clone());
         let down = Family::default();
-        actor.register("down", "Calls that failed because the actor was down", down.clone());
+        registry.register("down", "Calls that failed because the actor was down", down.clone());
         let retries = Family::default();
-        actor.register("retries", "Messages resent after an actor restart", retries.clone());
+        registry.register("retries", "Messages resent after an actor restart", retries.clone());
         let skipped = Family::default();
-        actor.register("skipped", "Messages skipped as cancelled or expired", skipped.clone());
-        let waiting = Family::default();
-        actor.register("waiting", "Messages queued or being handled", waiting.clone());
-        let waiting_max = Family::default();
-        actor.register("waiting_max", "Capacity of the mailbox", waiting_max.clone());
+        registry.register("skipped", "Messages skipped as cancelled or expired", skipped.clone());
+        let mailbox_len = Family::default();
+        registry.register("waiting", "Messages queued or being handled", mailbox_len.clone());
+        let mailbox_capacity = Family::default();
+        registry.register("waiting_max", "Capacity of the mailbox", mailbox_capacity.clone());
         let wait_seconds: Family<ActorLabel, Histogram, fn() -> Histogram> =
             Family::new_with_constructor(handler_time_histogram);
-        actor.register_with_unit(
+        registry.register_with_unit(
             "wait",
             "Time that sampled messages spent in the mailbox",
             Unit::Seconds,
             wait_seconds.clone(),
         );
         let generation = Family::default();
-        actor.register("generation", "Number of times the actor has started", generation.clone());
-        let paused_seconds = Family::default();
-        actor.register_with_unit(
+        registry.register(
+            "generation",
+            "Number of times the actor has started",
+            generation.clone(),
+        );
+        let backoff_seconds = Family::default();
+        registry.register_with_unit(
             "paused",
             "Backoff before the next restart, 0 if none is pending",
             Unit::Seconds,
-            paused_seconds.clone(),
+            backoff_seconds.clone(),
         );
         let up = Family::default();
-        actor.register("up", "1 while the actor is running", up.clone());
+        registry.register("up", "1 while the actor is running", up.clone());
         let critical = Family::default();
-        actor.register("critical", "1 if the node cannot run without the actor", critical.clone());
+        registry.register(
+            "critical",
+            "1 if the node cannot run without the actor",
+            critical.clone(),
+        );
         let handle_seconds: Family<MessageHandlerLabels, Histogram, fn() -> Histogram> =
             Family::new_with_constructor(handler_time_histogram);
-        actor.register_with_unit(
+        registry.register_with_unit(
             "handle",
             "Time in the handler, per message kind",
             Unit::Seconds,
             handle_seconds.clone(),
         );
         let restarts = Family::default();
-        actor.register("restarts", "Actor restarts by exit reason", restarts.clone());
+        registry.register("restarts", "Actor restarts by exit reason", restarts.clone());
         let missed_probes = Family::default();
-        actor.register("missed_probes", "Heartbeats not answered in time", missed_probes.clone());
+        registry.register(
+            "missed_probes",
+            "Heartbeats not answered in time",
+            missed_probes.clone(),
+        );
         let stuck = Family::default();
-        actor.register("stuck", "1 while a handler runs for more than a second", stuck.clone());
+        registry.register("stuck", "1 while a handler runs for more than a second", stuck.clone());
         Self {
             busy,
-            late,
+            timeouts,
             down,
             retries,
             skipped,
-            waiting,
-            waiting_max,
+            mailbox_len,
+            mailbox_capacity,
             wait_seconds,
             generation,
-            paused_seconds,
+            backoff_seconds,
             up,
             critical,
             handle_seconds,
@@ -142,7 +154,7 @@ impl Metrics {
         let (label, actors) = (actor_label(actor), &self.0.actors);
         ActorCallMeter {
             busy: actors.busy.get_or_create_owned(&label),
-            late: actors.late.get_or_create_owned(&label),
+            timeouts: actors.timeouts.get_or_create_owned(&label),
             down: actors.down.get_or_create_owned(&label),
             retries: actors.retries.get_or_create_owned(&label),
             skipped: actors.skipped.get_or_create_owned(&label),
@@ -179,21 +191,21 @@ impl Metrics {
     /// Sets the length and capacity of the actor's mailbox.
     pub fn set_mailbox_len(&self, actor: &str, queued: usize, capacity: usize) {
         let label = actor_label(actor);
-        self.0.actors.waiting.get_or_create(&label).set(saturating_gauge_value(queued));
-        self.0.actors.waiting_max.get_or_create(&label).set(saturating_gauge_value(capacity));
+        self.0.actors.mailbox_len.get_or_create(&label).set(saturating_gauge_value(queued));
+        self.0.actors.mailbox_capacity.get_or_create(&label).set(saturating_gauge_value(capacity));
     }
 
     /// Sets the gauge of how often the actor has started, and clears its backoff gauge.
     pub fn set_actor_start_count(&self, actor: &str, start_count: u64) {
         let label = actor_label(actor);
         self.0.actors.generation.get_or_create(&label).set(saturating_gauge_value(start_count));
-        self.0.actors.paused_seconds.get_or_create(&label).set(0.0);
+        self.0.actors.backoff_seconds.get_or_create(&label).set(0.0);
     }
 
     /// Sets the backoff before the actor's next restart.
     pub fn set_backoff(&self, actor: &str, backoff_ms: u64) {
-        let pause = Duration::from_millis(backoff_ms).as_secs_f64();
-        self.0.actors.paused_seconds.get_or_create(&actor_label(actor)).set(pause);
+        let backoff_seconds = Duration::from_millis(backoff_ms).as_secs_f64();
+        self.0.actors.backoff_seconds.get_or_create(&actor_label(actor)).set(backoff_seconds);
     }
 
     /// Sets whether the actor is running and whether it is critical.
@@ -212,7 +224,7 @@ fn actor_label(actor: &str) -> ActorLabel {
 #[derive(Clone, Debug)]
 pub struct ActorCallMeter {
     busy: Counter,
-    late: Counter,
+    timeouts: Counter,
     down: Counter,
     /// Messages resent after the actor restarted.
     pub(crate) retries: Counter,
@@ -225,7 +237,7 @@ impl ActorCallMeter {
     pub(crate) fn record_failure(&self, error: &CallError) {
         match error {
             CallError::Busy { .. } => self.busy.inc(),
-            CallError::Timeout { .. } => self.late.inc(),
+            CallError::Timeout { .. } => self.timeouts.inc(),
             CallError::Down { .. } => self.down.inc(),
         };
     }

@@ -18,18 +18,18 @@ pub(super) struct EmbeddingMetrics {
 impl EmbeddingMetrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         // From 0.1 milliseconds (one short text, no model) to about 15 seconds (many texts, with a model).
-        let families = Self {
+        let metrics = Self {
             texts: Counter::default(),
             bytes: Counter::default(),
             request_seconds: Histogram::new(exponential_buckets(0.0001, 2.0, 18)),
         };
-        registry.register("texts", "Texts that were embedded", families.texts.clone());
+        registry.register("texts", "Texts that were embedded", metrics.texts.clone());
         let help = "Bytes of embedded text";
-        registry.register("text_bytes", help, families.bytes.clone());
+        registry.register("text_bytes", help, metrics.bytes.clone());
         let help = "Latency of requests to /v1/embeddings, including the time spent queued";
-        let seconds = families.request_seconds.clone();
+        let seconds = metrics.request_seconds.clone();
         registry.register_with_unit("request", help, Unit::Seconds, seconds);
-        families
+        metrics
     }
 }
 
@@ -41,8 +41,8 @@ impl Metrics {
 
     /// Counts an embedded text and its size in bytes.
     pub(crate) fn record_embedded_text(&self, bytes: usize) {
-        let families = &self.0.embedding;
-        families.texts.inc();
-        families.bytes.inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
+        let metrics = &self.0.embedding;
+        metrics.texts.inc();
+        metrics.bytes.inc_by(u64::try_from(bytes).unwrap_or(u64::MAX));
     }
 }

@@ -29,7 +29,7 @@ pub struct PeerModelCheckResultLabel {
 #[derive(Clone, Debug, Default)]
 pub struct FederationMeter {
     peers: Gauge,
-    checks: Family<PeerModelCheckResultLabel, Counter>,
+    spot_checks: Family<PeerModelCheckResultLabel, Counter>,
     height: Gauge,
     proposals: Family<ProposalOutcomeLabel, Counter>,
 }
@@ -39,10 +39,10 @@ pub(super) fn register(registry: &mut Registry) -> FederationMeter {
     let federation = registry.sub_registry_with_prefix("federation");
     federation.register("peers", "Number of known peers", meter.peers.clone());
     let help = "Peer answers checked with a local model, by result";
-    federation.register("answer_checks", help, meter.checks.clone());
+    federation.register("answer_checks", help, meter.spot_checks.clone());
     // An empty family would not be exported.
     for found in ["own", "foreign"] {
-        drop(meter.checks.get_or_create(&PeerModelCheckResultLabel { found }));
+        drop(meter.spot_checks.get_or_create(&PeerModelCheckResultLabel { found }));
     }
     let consensus = registry.sub_registry_with_prefix("consensus");
     consensus.register("height", "Height of the latest decision", meter.height.clone());
@@ -67,7 +67,7 @@ impl FederationMeter {
     /// Counts a check of whether a peer's answer came from the claimed model.
     pub(crate) fn record_model_spot_check(&self, peer_used_claimed_model: bool) {
         let found = if peer_used_claimed_model { "own" } else { "foreign" };
-        self.checks.get_or_create(&PeerModelCheckResultLabel { found }).inc();
+        self.spot_checks.get_or_create(&PeerModelCheckResultLabel { found }).inc();
     }
 
     /// Raises the gauge of the consensus block height to `height`. Heights may arrive out of order.

@@ -54,10 +54,10 @@ pub struct GateMeter {
 impl GateMeter {
     /// Adds to each gate's counter of passed checks; `counts_by_gate` is indexed by gate.
     pub(crate) fn record_pass_counts(&self, counts_by_gate: &[u64]) {
-        for (counter, times) in
-            self.passed.iter().zip(counts_by_gate).filter(|(_, times)| **times > 0)
+        for (counter, count) in
+            self.passed.iter().zip(counts_by_gate).filter(|(_, count)| **count > 0)
         {
-            counter.inc_by(*times);
+            counter.inc_by(*count);
         }
     }
 

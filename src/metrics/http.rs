@@ -54,23 +54,23 @@ fn request_latency_histogram() -> Histogram {
 }
 
 impl HttpMetrics {
-    pub(super) fn register(http: &mut Registry) -> Self {
+    pub(super) fn register(registry: &mut Registry) -> Self {
         let requests = Family::default();
-        http.register("requests", "Requests by route and status", requests.clone());
+        registry.register("requests", "Requests by route and status", requests.clone());
         let request_seconds: Family<HttpLabels, Histogram, fn() -> Histogram> =
             Family::new_with_constructor(request_latency_histogram);
-        http.register_with_unit(
+        registry.register_with_unit(
             "request",
             "Time from the request headers to the last byte of the response",
             Unit::Seconds,
             request_seconds.clone(),
         );
         let in_flight = Gauge::default();
-        http.register("requests_in_flight", "Requests being served", in_flight.clone());
+        registry.register("requests_in_flight", "Requests being served", in_flight.clone());
         let connections = Gauge::default();
-        http.register("connections", "Open connections", connections.clone());
+        registry.register("connections", "Open connections", connections.clone());
         let connections_refused = Counter::default();
-        http.register(
+        registry.register(
             "connections_refused",
             "Connections closed because of the per-client limit",
             connections_refused.clone(),
@@ -106,9 +106,9 @@ impl Metrics {
     /// Records a request that completed or was cancelled by the client.
     pub fn record_request_ended(&self, labels: &HttpLabels, status: u16, elapsed: Duration) {
         let HttpLabels { method, route } = *labels;
-        let (answer, http) =
+        let (response_labels, http) =
             (HttpResponseLabels { method, route, status: status.into() }, &self.0.http);
-        http.requests.get_or_create(&answer).inc();
+        http.requests.get_or_create(&response_labels).inc();
         http.request_seconds.get_or_create(labels).observe(elapsed.as_secs_f64());
         http.requests_served.fetch_add(1, Ordering::Relaxed);
         if status >= 500 {

@@ -67,14 +67,14 @@ fn token_rate_histogram() -> Histogram {
 }
 
 impl InferenceMetrics {
-    pub(super) fn register(inference: &mut Registry) -> Self {
+    pub(super) fn register(registry: &mut Registry) -> Self {
         let requests = Family::default();
-        inference.register("requests", "Inference requests by outcome", requests.clone());
+        registry.register("requests", "Inference requests by outcome", requests.clone());
         let attempts = Family::default();
-        inference.register("attempts", "Attempts by backend and outcome", attempts.clone());
+        registry.register("attempts", "Attempts by backend and outcome", attempts.clone());
         let first_token_seconds: Family<BackendLabel, Histogram, fn() -> Histogram> =
             Family::new_with_constructor(first_token_histogram);
-        inference.register_with_unit(
+        registry.register_with_unit(
             "time_to_first_token",
             "Time from a request's arrival at the backend to its first token",
             Unit::Seconds,
@@ -82,7 +82,7 @@ impl InferenceMetrics {
         );
         let tokens_per_second: Family<BackendLabel, Histogram, fn() -> Histogram> =
             Family::new_with_constructor(token_rate_histogram);
-        inference.register(
+        registry.register(
             "tokens_per_second",
             "Output tokens per second of backend time, per answer",
             tokens_per_second.clone(),
@@ -90,17 +90,17 @@ impl InferenceMetrics {
         // A quarter of a millisecond to two seconds.
         let output_token_seconds: Family<BackendLabel, Histogram, fn() -> Histogram> =
             Family::new_with_constructor(|| Histogram::new(exponential_buckets(0.000_25, 2.0, 14)));
-        inference.register_with_unit(
+        registry.register_with_unit(
             "time_per_output_token",
             "Mean time per output token after the first, per answer",
             Unit::Seconds,
             output_token_seconds.clone(),
         );
         let interruptions = Family::default();
-        let about = "Interrupted streams by outcome: continued or lost";
-        inference.register("interruptions", about, interruptions.clone());
+        let help = "Interrupted streams by outcome: continued or lost";
+        registry.register("interruptions", help, interruptions.clone());
         let tokens = Family::default();
-        inference.register("tokens", "Input and output tokens", tokens.clone());
+        registry.register("tokens", "Input and output tokens", tokens.clone());
         Self {
             requests,
             attempts,
@@ -145,17 +145,17 @@ impl InferenceMeter {
     /// Records the token counts and timings of an answer.
     pub(crate) fn record_generation(&self, backend: &str, stats: &GenerationStats) {
         let label = BackendLabel { backend: backend.to_owned() };
-        let first = stats.time_to_first_token.as_secs_f64();
-        self.0.first_token_seconds.get_or_create(&label).observe(first);
+        let ttft_seconds = stats.time_to_first_token.as_secs_f64();
+        self.0.first_token_seconds.get_or_create(&label).observe(ttft_seconds);
         let seconds = stats.duration.as_secs_f64();
         if seconds > 0.0 && stats.output_tokens > 0 {
             #[expect(clippy::cast_precision_loss, reason = "token counts are far below 2^53")]
             let rate = stats.output_tokens as f64 / seconds;
             self.0.tokens_per_second.get_or_create(&label).observe(rate);
         }
-        if seconds > first && stats.output_tokens > 1 {
-            let each = (seconds - first) / (stats.output_tokens - 1) as f64;
-            self.0.output_token_seconds.get_or_create(&label).observe(each);
+        if seconds > ttft_seconds && stats.output_tokens > 1 {
+            let seconds_per_token = (seconds - ttft_seconds) / (stats.output_tokens - 1) as f64;
+            self.0.output_token_seconds.get_or_create(&label).observe(seconds_per_token);
         }
         for (direction, count) in [("input", stats.input_tokens), ("output", stats.output_tokens)] {
             let labels = TokenLabels { backend: backend.to_owned(), direction };

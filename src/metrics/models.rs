@@ -18,27 +18,27 @@ struct PullOutcomeLabel {
 /// Metrics of model downloads (pulls); cheap to clone.
 #[derive(Clone, Debug, Default)]
 pub struct ModelPullMeter {
-    open: Gauge,
-    ended: Family<PullOutcomeLabel, Counter>,
+    in_progress: Gauge,
+    finished: Family<PullOutcomeLabel, Counter>,
 }
 
 impl ModelPullMeter {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let meter = Self::default();
-        registry.register("pulls_open", "Queued or running model pulls", meter.open.clone());
-        registry.register("pulls", "Finished model pulls by outcome", meter.ended.clone());
+        registry.register("pulls_open", "Queued or running model pulls", meter.in_progress.clone());
+        registry.register("pulls", "Finished model pulls by outcome", meter.finished.clone());
         meter
     }
 
     /// Increments the gauge of queued or running model downloads.
     pub(crate) fn record_start(&self) {
-        self.open.inc();
+        self.in_progress.inc();
     }
 
     /// Counts a finished pull: `done`, `failed` or `cancelled`.
     pub(crate) fn record_end(&self, outcome: &'static str) {
-        self.open.dec();
-        self.ended.get_or_create(&PullOutcomeLabel { outcome }).inc();
+        self.in_progress.dec();
+        self.finished.get_or_create(&PullOutcomeLabel { outcome }).inc();
     }
 }
 

@@ -21,9 +21,9 @@ struct RemovalReasonLabel {
 /// The metrics of pattern memory; cheap to clone.
 #[derive(Clone, Debug)]
 pub struct PatternMeter {
-    held: Gauge,
-    held_bytes: Gauge,
-    lessons: Family<ProposalOutcomeLabel, Counter>,
+    stored: Gauge,
+    stored_bytes: Gauge,
+    inserts: Family<ProposalOutcomeLabel, Counter>,
     feedbacks: Family<ProposalOutcomeLabel, Counter>,
     removed: Family<RemovalReasonLabel, Counter>,
     elevated: Counter,
@@ -34,20 +34,20 @@ impl PatternMeter {
     /// Registers the pattern memory metrics in `registry`, which must already carry their name prefix.
     pub(super) fn register(registry: &mut Registry) -> Self {
         let meter = Self {
-            held: Gauge::default(),
-            held_bytes: Gauge::default(),
-            lessons: Family::default(),
+            stored: Gauge::default(),
+            stored_bytes: Gauge::default(),
+            inserts: Family::default(),
             feedbacks: Family::default(),
             removed: Family::default(),
             elevated: Counter::default(),
             // 50 microseconds to 1.6 seconds in steps of two.
             recall_seconds: Histogram::new(exponential_buckets(0.000_05, 2.0, 16)),
         };
-        registry.register("held", "Number of stored patterns", meter.held.clone());
+        registry.register("held", "Number of stored patterns", meter.stored.clone());
         let help = "Size of stored patterns, as counted against their limit";
-        registry.register_with_unit("held", help, Unit::Bytes, meter.held_bytes.clone());
-        let help = "Submitted lessons by outcome";
-        registry.register("lessons", help, meter.lessons.clone());
+        registry.register_with_unit("held", help, Unit::Bytes, meter.stored_bytes.clone());
+        let help = "Submitted patterns by outcome";
+        registry.register("lessons", help, meter.inserts.clone());
         let help = "Pattern feedback by polarity, or by the reason it was not counted";
         registry.register("feedbacks", help, meter.feedbacks.clone());
         registry.register("removed", "Removed patterns by reason", meter.removed.clone());
@@ -60,14 +60,14 @@ impl PatternMeter {
 
     /// Sets the number and size of stored patterns.
     pub(crate) fn set_stored_count_and_bytes(&self, patterns: u64, bytes: u64) {
-        self.held.set(saturating_gauge_value(patterns));
-        self.held_bytes.set(saturating_gauge_value(bytes));
+        self.stored.set(saturating_gauge_value(patterns));
+        self.stored_bytes.set(saturating_gauge_value(bytes));
     }
 
     /// Counts a request to store a pattern, by outcome: `new`, `merged`, `known`, `refused`, or `failed` if it could
     /// not be stored.
     pub(crate) fn record_insert_outcome(&self, outcome: &'static str) {
-        self.lessons.get_or_create(&ProposalOutcomeLabel { outcome }).inc();
+        self.inserts.get_or_create(&ProposalOutcomeLabel { outcome }).inc();
     }
 
     /// Counts feedback on a pattern, by outcome: `positive`, `negative`, `repeated`, `refused` or `failed`.

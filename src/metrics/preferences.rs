@@ -21,9 +21,9 @@ pub struct PreferenceUpdateOutcomeLabel {
 pub struct PreferenceMeter {
     subjects: Gauge,
     observations: Family<PreferenceUpdateOutcomeLabel, Counter>,
-    forgotten: Counter,
-    told: Counter,
-    left_out: Counter,
+    deleted: Counter,
+    rendered: Counter,
+    omitted: Counter,
 }
 
 pub(super) fn register(registry: &mut Registry) -> PreferenceMeter {
@@ -32,10 +32,10 @@ pub(super) fn register(registry: &mut Registry) -> PreferenceMeter {
     registry.register("subjects", "Subjects that have preferences", meter.subjects.clone());
     let help = "Preference observations by effect";
     registry.register("observations", help, meter.observations.clone());
-    registry.register("forgotten", "Deleted preference values", meter.forgotten.clone());
-    registry.register("told", "Preferences that were rendered for a model", meter.told.clone());
+    registry.register("forgotten", "Deleted preference values", meter.deleted.clone());
+    registry.register("told", "Preferences that were rendered for a model", meter.rendered.clone());
     let help = "Active preferences omitted from rendering for lack of space";
-    registry.register("left_out", help, meter.left_out.clone());
+    registry.register("left_out", help, meter.omitted.clone());
     meter
 }
 
@@ -59,12 +59,12 @@ impl PreferenceMeter {
 
     /// Counts deleted preference values.
     pub(crate) fn record_deleted_values(&self, count: usize) {
-        self.forgotten.inc_by(u64::try_from(count).unwrap_or(u64::MAX));
+        self.deleted.inc_by(u64::try_from(count).unwrap_or(u64::MAX));
     }
 
     /// Counts the preferences that were written into a model's prompt, and those omitted for lack of space.
     pub(crate) fn record_preferences_in_prompt(&self, included: usize, omitted: usize) {
-        self.told.inc_by(u64::try_from(included).unwrap_or(u64::MAX));
-        self.left_out.inc_by(u64::try_from(omitted).unwrap_or(u64::MAX));
+        self.rendered.inc_by(u64::try_from(included).unwrap_or(u64::MAX));
+        self.omitted.inc_by(u64::try_from(omitted).unwrap_or(u64::MAX));
     }
 }

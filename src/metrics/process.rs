@@ -32,11 +32,11 @@ pub struct StoreStatus {
     /// Whether the node's database accepts writes.
     pub is_writable: bool,
     /// Number of operations queued for the database's writer.
-    pub waiting: u64,
+    pub pending_writes: u64,
     /// Reason why the store currently accepts no new envelopes, if it does not.
-    pub refusal: Option<String>,
+    pub write_error: Option<String>,
     /// Warning for the operator, such as a stalled write, data loss or a clock fault.
-    pub remark: Option<String>,
+    pub degraded_reason: Option<String>,
 }
 
 type ScrapeCallbackCell<T> = OnceLock<Box<dyn Fn() -> T + Send + Sync>>;
@@ -53,8 +53,8 @@ pub(super) struct MetricScrapeCallbacks {
 impl MetricScrapeCallbacks {
     /// Runs the registered callback, if any, that updates the gauges of the inference backends.
     pub(super) fn refresh_backend_gauges(&self) {
-        if let Some(set) = &*self.backends.load() {
-            set();
+        if let Some(update_gauges) = &*self.backends.load() {
+            update_gauges();
         }
     }
 }
@@ -67,15 +67,15 @@ impl fmt::Debug for MetricScrapeCallbacks {
 
 /// Registers the standard `process_*` metrics, which have no prefix.
 pub(super) fn register_process_metrics(registry: &mut Registry) -> Arc<MetricScrapeCallbacks> {
-    let sources = Arc::new(MetricScrapeCallbacks::default());
-    registry.register_collector(Box::new(ProcessCollector(Arc::clone(&sources))));
-    sources
+    let callbacks = Arc::new(MetricScrapeCallbacks::default());
+    registry.register_collector(Box::new(ProcessCollector(Arc::clone(&callbacks))));
+    callbacks
 }
 
 /// Registers the store, logging and build info metrics.
 pub(super) fn register_build_store_and_log_metrics(
     registry: &mut Registry,
-    sources: &Arc<MetricScrapeCallbacks>,
+    callbacks: &Arc<MetricScrapeCallbacks>,
 ) {
     let labels = BuildLabels {
         version: env!("CARGO_PKG_VERSION"),
@@ -83,7 +83,7 @@ pub(super) fn register_build_store_and_log_metrics(
         arch: std::env::consts::ARCH,
     };
     registry.register("build", "Version, OS and architecture of this build", Info::new(labels));
-    registry.register_collector(Box::new(StoreAndLogCollector(Arc::clone(sources))));
+    registry.register_collector(Box::new(StoreAndLogCollector(Arc::clone(callbacks))));
 }
 
 impl Metrics {
@@ -92,7 +92,7 @@ impl Metrics {
         &self,
         read: impl Fn() -> ProcessStats + Send + Sync + 'static,
     ) {
-        let _ = self.0.sources.process.set(Box::new(read));
+        let _ = self.0.scrape_callbacks.process.set(Box::new(read));
     }
 
     /// Sets the callback that supplies the database metrics. The callback returns `None` once the database is closed.
@@ -100,12 +100,12 @@ impl Metrics {
         &self,
         read: impl Fn() -> Option<StoreStatus> + Send + Sync + 'static,
     ) {
-        let _ = self.0.sources.store.set(Box::new(read));
+        let _ = self.0.scrape_callbacks.store.set(Box::new(read));
     }
 
     /// Returns the status of the store, if there is one.
     pub(crate) fn store_status(&self) -> Option<StoreStatus> {
-        self.0.sources.store.get().and_then(|read| read())
+        self.0.scrape_callbacks.store.get().and_then(|read| read())
     }
 
     /// Sets the callback that updates the backend gauges before each scrape, replacing the previous one.
@@ -113,12 +113,12 @@ impl Metrics {
         &self,
         update_gauges: impl Fn() + Send + Sync + 'static,
     ) {
-        self.0.sources.backends.store(Some(Arc::new(Box::new(update_gauges))));
+        self.0.scrape_callbacks.backends.store(Some(Arc::new(Box::new(update_gauges))));
     }
 
     /// Sets the source of the number of dropped log lines.
     pub fn set_dropped_log_lines_source(&self, dropped: impl Fn() -> u64 + Send + Sync + 'static) {
-        let _ = self.0.sources.log_lines_dropped.set(Box::new(dropped));
+        let _ = self.0.scrape_callbacks.log_lines_dropped.set(Box::new(dropped));
     }
 }
 
@@ -139,13 +139,18 @@ struct StoreAndLogCollector(Arc<MetricScrapeCallbacks>);
 
 impl Collector for StoreAndLogCollector {
     fn encode(&self, encoder: DescriptorEncoder) -> Result<(), fmt::Error> {
-        let mut page = ScrapeMetricsEncoder(encoder);
-        if let Some(figures) = self.0.store.get().and_then(|read| read()) {
-            page.encode_store_status(&figures)?;
+        let mut scrape_encoder = ScrapeMetricsEncoder(encoder);
+        if let Some(status) = self.0.store.get().and_then(|read| read()) {
+            scrape_encoder.encode_store_status(&status)?;
         }
         if let Some(dropped) = self.0.log_lines_dropped.get() {
             let help = "Log lines dropped because standard error was not read in time";
-            page.encode_metric("log_lines_dropped", help, None, &ConstCounter::new(dropped()))?;
+            scrape_encoder.encode_metric(
+                "log_lines_dropped",
+                help,
+                None,
+                &ConstCounter::new(dropped()),
+            )?;
         }
         Ok(())
     }
@@ -200,7 +205,7 @@ impl ScrapeMetricsEncoder<'_> {
             "store_waiting",
             "Operations waiting for the writer",
             None,
-            status.waiting,
+            status.pending_writes,
         )
     }
 

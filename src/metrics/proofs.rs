@@ -46,15 +46,15 @@ pub(super) struct EnvelopeAndAuditMetrics {
 impl EnvelopeAndAuditMetrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let envelope = registry.sub_registry_with_prefix("envelope");
-        let made = Counter::default();
-        envelope.register("made", "Envelopes sealed and logged", made.clone());
-        let not_made = Family::default();
-        envelope.register("not_made", "Envelopes that could not be sealed", not_made.clone());
+        let sealed = Counter::default();
+        envelope.register("made", "Envelopes sealed and logged", sealed.clone());
+        let seal_failures = Family::default();
+        envelope.register("not_made", "Envelopes that could not be sealed", seal_failures.clone());
         let verified = Family::default();
         envelope.register("verified", "Envelopes found valid", verified.clone());
-        let refused = Family::default();
-        envelope.register("refused", "Envelopes rejected, by reject code", refused.clone());
-        let envelopes = EnvelopeMeter { made, not_made, verified, refused };
+        let rejected = Family::default();
+        envelope.register("refused", "Envelopes rejected, by reject code", rejected.clone());
+        let envelopes = EnvelopeMeter { sealed, seal_failures, verified, rejected };
         let audit = registry.sub_registry_with_prefix("audit");
         let records = Family::default();
         audit.register("records", "Audit log writes by outcome", records.clone());
@@ -71,29 +71,29 @@ impl Metrics {
     /// Returns the audit log counters.
     pub fn audit_meter(&self) -> AuditMeter {
         let records = &self.0.proofs.records;
-        let of = |outcome| records.get_or_create_owned(&AuditOutcomeLabel { outcome });
-        AuditMeter { recorded: of("recorded"), failed: of("failed") }
+        let counter_for = |outcome| records.get_or_create_owned(&AuditOutcomeLabel { outcome });
+        AuditMeter { recorded: counter_for("recorded"), failed: counter_for("failed") }
     }
 }
 
 /// Counters of sealed and verified envelopes.
 #[derive(Clone, Debug)]
 pub struct EnvelopeMeter {
-    made: Counter,
-    not_made: Family<EnvelopeSigningFailureLabel, Counter>,
+    sealed: Counter,
+    seal_failures: Family<EnvelopeSigningFailureLabel, Counter>,
     verified: Family<EnvelopeVerificationModeLabel, Counter>,
-    refused: Family<EnvelopeRejectionLabels, Counter>,
+    rejected: Family<EnvelopeRejectionLabels, Counter>,
 }
 
 impl EnvelopeMeter {
     /// Counts a sealed envelope.
     pub(crate) fn record_sealed(&self) {
-        self.made.inc();
+        self.sealed.inc();
     }
 
     /// Counts a failure to sign and store an envelope; for the reasons see [`EnvelopeSigningFailureLabel`].
     pub(crate) fn record_seal_failure(&self, reason: &'static str) {
-        self.not_made.get_or_create(&EnvelopeSigningFailureLabel { reason }).inc();
+        self.seal_failures.get_or_create(&EnvelopeSigningFailureLabel { reason }).inc();
     }
 
     /// Counts a verification, with the reject code if it failed.
@@ -108,7 +108,7 @@ impl EnvelopeMeter {
                 .get_or_create(&EnvelopeVerificationModeLabel { check: verification_mode })
                 .inc(),
             Some(reject_code) => self
-                .refused
+                .rejected
                 .get_or_create(&EnvelopeRejectionLabels {
                     check: verification_mode,
                     code: reject_code,

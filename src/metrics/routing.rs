@@ -87,9 +87,9 @@ impl RoutingMeter {
         state: &str,
         all_states: [&'static str; 3],
     ) {
-        for known in all_states {
-            let labels = CircuitBreakerLabels { backend: backend.to_owned(), state: known };
-            self.breaker.get_or_create(&labels).set(i64::from(known == state));
+        for candidate in all_states {
+            let labels = CircuitBreakerLabels { backend: backend.to_owned(), state: candidate };
+            self.breaker.get_or_create(&labels).set(i64::from(candidate == state));
         }
     }
 

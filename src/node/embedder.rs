@@ -28,7 +28,7 @@ const EMBED_TIMEOUT: Duration = Duration::from_secs(20);
 #[derive(Debug)]
 pub(super) struct EmbeddingModel {
     dir: PathBuf,
-    stamp: Option<FileSetFingerprint>,
+    fingerprint: Option<FileSetFingerprint>,
     id: EmbedderId,
 }
 
@@ -38,12 +38,12 @@ impl EmbeddingModel {
     /// # Errors
     /// When the model cannot be used. There is no fallback, since another embedder's vectors would be incompatible.
     pub(super) async fn from_config(config: &EmbeddingConfig) -> Result<Option<Self>, StartError> {
-        let Some(folder) = config.model.clone() else { return Ok(None) };
+        let Some(dir) = config.model.clone() else { return Ok(None) };
         run_blocking(move || {
-            let stamp = FileSetFingerprint::for_model(&folder).ok();
-            let id = probe_embedder_id_in_subprocess(&folder).map_err(StartError::Embedding)?;
+            let fingerprint = FileSetFingerprint::for_model(&dir).ok();
+            let id = probe_embedder_id_in_subprocess(&dir).map_err(StartError::Embedding)?;
             info!(embedder = %id, "the embedding model is ready");
-            Ok(Some(Self { dir: folder, stamp, id }))
+            Ok(Some(Self { dir, fingerprint, id }))
         })
         .await
     }
@@ -63,21 +63,21 @@ pub(super) struct NodeEmbedder {
 impl NodeEmbedder {
     fn embed_with_engine(&self, model: &EmbeddingModel, text: &str) -> Result<Vec<f64>, String> {
         // The edge actor would load the new files, whose vectors are incompatible with the stored ones.
-        if FileSetFingerprint::for_model(&model.dir).ok() != model.stamp {
+        if FileSetFingerprint::for_model(&model.dir).ok() != model.fingerprint {
             return Err("the embedding model's files have changed; restart the node".to_owned());
         }
-        let task =
+        let input =
             EmbedOrRerankInput { query: None, inputs: vec![text.to_owned()], truncate: true };
-        let mut request = task
+        let mut request = input
             .to_request()
             .validate(&RequestLimits::default())
             .map_err(|error| error.to_string())?;
         request.model = Some(model.dir.display().to_string());
-        let until = Deadline::after(EMBED_TIMEOUT);
+        let deadline = Deadline::after(EMBED_TIMEOUT);
         let answer =
-            self.runtime.block_on(self.edge.generate(until, Box::new(request), None, until));
+            self.runtime.block_on(self.edge.generate(deadline, Box::new(request), None, deadline));
         let vectors = answer.map_err(|it| it.to_string())?.map_err(|it| it.to_string())?.vectors;
-        task.check_vectors(&vectors)?;
+        input.check_vectors(&vectors)?;
         Ok(vectors.into_iter().flat_map(|it| it.0).map(f64::from).collect())
     }
 }

@@ -18,27 +18,28 @@ pub(super) async fn open_keystore(
     store: &Arc<Store>,
 ) -> Result<Arc<Keystore>, StartError> {
     let keystore = Arc::new(Keystore::new(&config.data_dir));
-    let (opened, file) = (Arc::clone(&keystore), config.passphrase_file.clone());
-    let (known, data_dir) = (Arc::clone(store), config.data_dir.clone());
+    let (task_keystore, file) = (Arc::clone(&keystore), config.passphrase_file.clone());
+    let (task_store, data_dir) = (Arc::clone(store), config.data_dir.clone());
     let open = move || -> Result<NodeId, StartError> {
-        if opened.is_encrypted()? {
+        if task_keystore.is_encrypted()? {
             let passphrase = match (passphrase, file) {
                 (Some(passphrase), _) => Some(passphrase),
                 (None, Some(file)) => Some(passphrase_file::read(&file)?),
                 (None, None) => None,
             };
-            passphrase.map_or(Ok(()), |passphrase| opened.unlock(&passphrase))?;
+            passphrase.map_or(Ok(()), |passphrase| task_keystore.unlock(&passphrase))?;
         }
-        if opened.read_identities()?.is_empty()
-            && let Some(node) = known.owner_node_id()?
+        if task_keystore.read_identities()?.is_empty()
+            && let Some(node) = task_store.owner_node_id()?
         {
             return Err(StartError::KeysMissing { node, data_dir });
         }
-        let active = opened.load_or_generate()?.first().map(|identity| identity.info.node_id);
-        active.ok_or_else(|| StartError::Actors("the keystore has no identity".into()))
+        let active_node_id =
+            task_keystore.load_or_generate()?.first().map(|identity| identity.info.node_id);
+        active_node_id.ok_or_else(|| StartError::Actors("the keystore has no identity".into()))
     };
-    let panicked = |error: tokio::task::JoinError| StartError::Actors(error.into());
-    let owner = tokio::task::spawn_blocking(open).await.map_err(panicked)??;
+    let map_join_error = |error: tokio::task::JoinError| StartError::Actors(error.into());
+    let owner = tokio::task::spawn_blocking(open).await.map_err(map_join_error)??;
     // The health check reports an unwritable disk.
     if let Err(error) = store.set_owner_node_id(owner).await {
         warn!(%error, "failed to record the node id in the store");

@@ -35,20 +35,20 @@ const FORMER_ADDRESSES_MAX: usize = 16;
 
 /// Host names and IP addresses under which other machines reach this one.
 #[derive(Clone, Debug)]
-pub(super) struct LanHostNamesAndAddresses {
+pub(super) struct LanAddresses {
     /// Lowercase DNS names, those of `http.hosts` first.
     pub(super) hosts: Vec<String>,
     /// Addresses that the node listens on, without loopback.
     pub(super) addresses: Vec<IpAddr>,
 }
 
-impl LanHostNamesAndAddresses {
+impl LanAddresses {
     /// Reads the host name and the addresses of the network interfaces.
     pub(super) fn detect(http: &HttpConfig) -> Self {
-        let own = machine::hostname().to_ascii_lowercase();
-        let multicast = format!("{}.local", own.split('.').next().unwrap_or_default());
+        let hostname = machine::hostname().to_ascii_lowercase();
+        let mdns_name = format!("{}.local", hostname.split('.').next().unwrap_or_default());
         let configured = http.hosts.iter().map(|host| host.to_ascii_lowercase());
-        let mut hosts: Vec<String> = configured.clone().chain([multicast, own]).collect();
+        let mut hosts: Vec<String> = configured.clone().chain([mdns_name, hostname]).collect();
         hosts.dedup();
         hosts.retain(|host| !host.starts_with("localhost") && DnsName::try_from(&**host).is_ok());
 
@@ -90,7 +90,7 @@ pub(super) struct LanCertificate {
 
 impl LanCertificate {
     /// Creates a handle to the self-signed certificate for `names`, without reading or writing its files.
-    pub(super) fn new(data_dir: &Path, names: &LanHostNamesAndAddresses) -> Self {
+    pub(super) fn new(data_dir: &Path, names: &LanAddresses) -> Self {
         Self { data_dir: data_dir.to_owned(), names: names.subject_alt_names() }
     }
 
@@ -133,9 +133,11 @@ impl LanCertificate {
             },
         };
         let is_replacement = self.path().exists();
-        let former = old.into_iter().flat_map(|old| old.names);
-        let former = former.filter(|it| it.parse::<IpAddr>().is_ok() && !self.names.contains(it));
-        let names = self.names.iter().cloned().chain(former.take(FORMER_ADDRESSES_MAX)).collect();
+        let former_addresses = old.into_iter().flat_map(|old| old.names);
+        let former_addresses =
+            former_addresses.filter(|it| it.parse::<IpAddr>().is_ok() && !self.names.contains(it));
+        let names =
+            self.names.iter().cloned().chain(former_addresses.take(FORMER_ADDRESSES_MAX)).collect();
         self.generate_and_save(names, now_s)
             .map_err(|error| StartError::LanCertificate(error.to_string()))?;
         if is_replacement {
@@ -206,15 +208,15 @@ mod tests {
 
     fn certificate(dir: &Path, address: &str) -> LanCertificate {
         let (hosts, addresses) = (vec!["gpu.local".to_owned()], vec![address.parse().unwrap()]);
-        LanCertificate::new(dir, &LanHostNamesAndAddresses { hosts, addresses })
+        LanCertificate::new(dir, &LanAddresses { hosts, addresses })
     }
 
     #[test]
     fn the_certificate_is_kept_until_a_month_before_its_expiry() {
         let dir = tempfile::tempdir().unwrap();
-        let home = certificate(dir.path(), "192.168.1.5");
+        let cert = certificate(dir.path(), "192.168.1.5");
         for (days, is_renewed) in [(0, true), (0, false), (788, false), (790, true), (0, false)] {
-            assert_eq!(home.renew_if_needed(NOW_S + days * DAY_S).unwrap(), is_renewed, "{days}");
+            assert_eq!(cert.renew_if_needed(NOW_S + days * DAY_S).unwrap(), is_renewed, "{days}");
         }
     }
 
@@ -234,21 +236,21 @@ mod tests {
         use std::os::unix::fs::PermissionsExt;
 
         let dir = tempfile::tempdir().unwrap();
-        let home = certificate(dir.path(), "192.168.1.5");
-        home.renew_if_needed(NOW_S).unwrap();
-        let (key, before) = (dir.path().join(KEY_FILE), std::fs::read(home.path()).unwrap());
+        let cert = certificate(dir.path(), "192.168.1.5");
+        cert.renew_if_needed(NOW_S).unwrap();
+        let (key, before) = (dir.path().join(KEY_FILE), std::fs::read(cert.path()).unwrap());
         std::fs::set_permissions(key, std::fs::Permissions::from_mode(0o644)).unwrap();
-        assert!(home.renew_if_needed(NOW_S).unwrap_err().to_string().contains("chmod 600"));
-        assert_eq!(std::fs::read(home.path()).unwrap(), before);
+        assert!(cert.renew_if_needed(NOW_S).unwrap_err().to_string().contains("chmod 600"));
+        assert_eq!(std::fs::read(cert.path()).unwrap(), before);
     }
 
     #[test]
     fn a_key_that_does_not_match_is_replaced() {
         let dir = tempfile::tempdir().unwrap();
-        let home = certificate(dir.path(), "192.168.1.5");
-        home.renew_if_needed(NOW_S).unwrap();
+        let cert = certificate(dir.path(), "192.168.1.5");
+        cert.renew_if_needed(NOW_S).unwrap();
         let other = KeyPair::generate().unwrap().serialize_pem();
         private_file::write(dir.path(), KEY_FILE, other.as_bytes()).unwrap();
-        assert!(home.renew_if_needed(NOW_S).unwrap() && home.load().is_ok());
+        assert!(cert.renew_if_needed(NOW_S).unwrap() && cert.load().is_ok());
     }
 }

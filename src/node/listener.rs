@@ -23,8 +23,8 @@ use crate::http::token;
 use crate::messages::handles::ActorHandles;
 use crate::metrics::Metrics;
 use crate::node::StartError;
-use crate::node::lan::{LanCertificate, LanHostNamesAndAddresses};
-use crate::node::plan::ChildSpecBuilder;
+use crate::node::child_specs::ChildSpecBuilder;
+use crate::node::lan::{LanAddresses, LanCertificate};
 use crate::supervisor::ChildSpec;
 
 /// Bound HTTP sockets that do not accept connections yet.
@@ -35,7 +35,7 @@ pub(super) struct BoundListener {
     ollama_listener: Option<TcpListener>,
     address: SocketAddr,
     tls: Option<ReloadableTlsConfig>,
-    lan: Option<LanHostNamesAndAddresses>,
+    lan: Option<LanAddresses>,
     self_signed: Option<LanCertificate>,
     pub(super) auth: TokenAuthPolicy,
     origins: OriginAllowlist,
@@ -49,7 +49,7 @@ impl BoundListener {
         mut tls: Option<ReloadableTlsConfig>,
     ) -> Result<Self, StartError> {
         let token = token::read_or_create_token(&config.node.data_dir)?;
-        let lan = config.http.lan.then(|| LanHostNamesAndAddresses::detect(&config.http));
+        let lan = config.http.lan.then(|| LanAddresses::detect(&config.http));
         let lan_hosts = lan.as_ref().map(|it| it.hosts.clone()).unwrap_or_default();
         let origins = OriginAllowlist::new(&config.http.hosts, &config.http.origins)?
             .with_tls_hosts(lan_hosts);
@@ -65,7 +65,7 @@ impl BoundListener {
             bound.map_err(|source| StartError::Bind { address, source })
         };
         let listener = bind(config.http.port).await?;
-        let second = match config.http.ollama_port {
+        let ollama_listener = match config.http.ollama_port {
             0 => None,
             port => Some(bind(port).await?),
         };
@@ -73,7 +73,7 @@ impl BoundListener {
         let address = listener.local_addr().unwrap_or(address);
         Ok(Self {
             listener,
-            ollama_listener: second,
+            ollama_listener,
             address,
             tls,
             lan,
@@ -90,19 +90,11 @@ impl BoundListener {
         config: &Config,
         handles: &ActorHandles,
         metrics: &Metrics,
-        started: Instant,
+        started_at: Instant,
         embedder: EmbedderId,
     ) -> (ChildSpec, RunningListener) {
-        let Self {
-            listener,
-            ollama_listener: second,
-            address,
-            tls,
-            lan,
-            self_signed,
-            auth,
-            origins,
-        } = self;
+        let Self { listener, ollama_listener, address, tls, lan, self_signed, auth, origins } =
+            self;
         let data_dir = config.node.data_dir.clone();
         let address_file = ListenAddressFileGuard::new(&data_dir, address);
         let readiness = ServerShutdownState::default();
@@ -114,24 +106,24 @@ impl BoundListener {
             origins,
             limits: limits.clone(),
             readiness: readiness.clone(),
-            started,
+            started_at,
             data_dir,
             may_inject_faults: config.chaos.enabled,
             embedder,
         });
         let server = HttpServer::new(
-            [listener].into_iter().chain(second).collect(),
+            [listener].into_iter().chain(ollama_listener).collect(),
             router(app),
             limits,
             metrics.clone(),
             readiness.clone(),
         );
         if let Some(tls) = &tls {
-            let plain = match lan {
+            let plain_http_policy = match lan {
                 Some(_) => PlainHttpPolicy::ServeLoopback,
                 None => PlainHttpPolicy::Close,
             };
-            server.use_tls(tls.clone(), plain);
+            server.use_tls(tls.clone(), plain_http_policy);
         }
         let (child, _) =
             spec_builder.actor_spec(http::NAME, move || http::HttpActor { server: server.clone() });
@@ -148,7 +140,7 @@ pub(super) struct RunningListener {
     readiness: ServerShutdownState,
     tls: Option<ReloadableTlsConfig>,
     /// Names of this machine, if `http.lan` is set.
-    lan: Option<LanHostNamesAndAddresses>,
+    lan: Option<LanAddresses>,
     self_signed: Option<LanCertificate>,
 }
 
@@ -180,8 +172,8 @@ impl RunningListener {
         );
         // As browsers and `openssl x509 -fingerprint -sha256` show it.
         let digest = Sha256::digest(tls.certificate());
-        let pairs: Vec<_> = digest.iter().map(|byte| format!("{byte:02X}")).collect();
-        lines.push(("SHA-256", pairs.join(":")));
+        let hex_bytes: Vec<_> = digest.iter().map(|byte| format!("{byte:02X}")).collect();
+        lines.push(("SHA-256", hex_bytes.join(":")));
         lines
     }
 

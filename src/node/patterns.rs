@@ -29,13 +29,13 @@ pub(super) fn build_pattern_service(
         store: Arc::clone(store),
         embedder: Arc::clone(embedder),
         documents,
-        bounds: PatternLimits {
+        limits: PatternLimits {
             patterns_max: limits.patterns_max,
             bytes_max: limits.bytes_max,
             source_patterns_max: limits.source_patterns_max,
             source_bytes_max: limits.source_bytes_max,
         },
-        computing_max: available_parallelism().map_or(1, usize::from),
+        concurrency_max: available_parallelism().map_or(1, usize::from),
         now_ms: clock::now_ms,
         events: events.clone(),
         meter: metrics.pattern_meter(),

@@ -1,5 +1,5 @@
-//! Builds the redactor, which replaces secrets in prompts with placeholders, and loads the key that keeps those the
-//! same across restarts.
+//! Builds the redactor, which replaces secrets in prompts with placeholders, and loads the key that keeps the
+//! placeholders stable across restarts.
 
 use bizra_backends::model_server::configured::ConfiguredServer;
 use bizra_config::Config;
@@ -17,11 +17,11 @@ pub(super) async fn build_redactor(config: &Config) -> Result<Redactor, StartErr
     let (inference, dir) = (config.inference.clone(), config.node.data_dir.clone());
     let load = move || {
         bizra_gates::harm::preload_secret_rules();
-        let kept = private_file::read(&dir.join(KEY_FILE), 32)
+        let stored_key = private_file::read(&dir.join(KEY_FILE), 32)
             .ok()
             .and_then(|key| key[..].try_into().ok());
-        let mut key: [u8; 32] = kept.unwrap_or_default();
-        if kept.is_none() {
+        let mut key: [u8; 32] = stored_key.unwrap_or_default();
+        if stored_key.is_none() {
             getrandom::fill(&mut key)
                 .map_err(|error| format!("failed to generate the redaction key: {error}"))?;
             if !ConfiguredServer::all_from_config(&inference).is_empty()

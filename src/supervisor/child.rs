@@ -34,7 +34,7 @@ pub(super) enum ChildCommand {
 pub(super) struct ChildHandle {
     pub(super) cell: ActorCell,
     pub(super) heartbeat: Arc<ActorLiveness>,
-    pub(super) control: ChildCommandSender,
+    pub(super) send_command: ChildCommandSender,
 }
 
 impl fmt::Debug for ChildHandle {
@@ -74,19 +74,19 @@ struct ChildGenerationTracker {
 #[derive(Clone)]
 pub struct ChildSpec {
     pub(super) name: ActorName,
-    pub(super) rules: ChildRestartPolicy,
+    pub(super) restart_policy: ChildRestartPolicy,
     /// Time that the child actor gets to stop gracefully before it is killed.
     pub(super) stop_grace: Duration,
     /// Start count and running state of the child, preserved when the supervisor restarts.
-    history: Arc<ChildGenerationTracker>,
-    pub(super) launch: Arc<dyn ChildLauncher>,
+    tracker: Arc<ChildGenerationTracker>,
+    pub(super) launcher: Arc<dyn ChildLauncher>,
 }
 
 impl fmt::Debug for ChildSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ChildSpec")
             .field("name", &self.name)
-            .field("rules", &self.rules)
+            .field("restart_policy", &self.restart_policy)
             .finish_non_exhaustive()
     }
 }
@@ -102,9 +102,8 @@ impl ChildSpec {
         make_actor: impl Fn() -> A + Send + Sync + 'static,
     ) -> (Self, Addr<A::Msg>) {
         let addr = Addr::new(name, mailbox_capacity, metrics.actor_call_meter(name));
-        let launch =
-            ActorLauncher { addr: addr.clone(), metrics: metrics.clone(), make: make_actor };
-        (Self::new(name, restart_policy, stop_grace, Arc::new(launch)), addr)
+        let launcher = ActorLauncher { addr: addr.clone(), metrics: metrics.clone(), make_actor };
+        (Self::new(name, restart_policy, stop_grace, Arc::new(launcher)), addr)
     }
 
     pub(super) fn new(
@@ -113,13 +112,7 @@ impl ChildSpec {
         stop_grace: Duration,
         launcher: Arc<dyn ChildLauncher>,
     ) -> Self {
-        Self {
-            name: name.into(),
-            rules: restart_policy,
-            stop_grace,
-            history: Arc::default(),
-            launch: launcher,
-        }
+        Self { name: name.into(), restart_policy, stop_grace, tracker: Arc::default(), launcher }
     }
 
     /// Returns the child's name.
@@ -128,44 +121,44 @@ impl ChildSpec {
     }
 
     pub(super) fn last_generation(&self) -> u64 {
-        self.history.generation.load(Ordering::Acquire)
+        self.tracker.generation.load(Ordering::Acquire)
     }
 
     /// Records that a new instance of the child actor is about to start.
     pub(super) fn mark_starting(&self, generation: u64) {
-        self.history.generation.fetch_max(generation, Ordering::AcqRel);
-        self.history.is_up.store(true, Ordering::Release);
+        self.tracker.generation.fetch_max(generation, Ordering::AcqRel);
+        self.tracker.is_up.store(true, Ordering::Release);
     }
 
     /// Records that the child actor has exited.
     pub(super) fn mark_exited(&self) {
-        self.history.is_up.store(false, Ordering::Release);
+        self.tracker.is_up.store(false, Ordering::Release);
     }
 
     /// Marks this child actor as down because its supervisor exited; `is_permanent` means that no restart follows. A
     /// child that was still running is recorded as killed, so that no message is blamed for its exit.
     pub(super) fn on_supervisor_exit(&self, is_permanent: bool) {
-        let last = self.last_generation();
-        if self.history.is_up.swap(false, Ordering::AcqRel) {
-            self.launch.mark_killed(last);
+        let generation = self.last_generation();
+        if self.tracker.is_up.swap(false, Ordering::AcqRel) {
+            self.launcher.mark_killed(generation);
         }
-        self.launch.detach_exited_actor_instance(last, is_permanent);
+        self.launcher.detach_exited_actor_instance(generation, is_permanent);
     }
 
     /// Whether `name` is this child, one of its processes, or a descendant.
     pub(super) fn contains_actor(&self, name: &str) -> bool {
         name.split(':').next() == Some(self.name.as_str())
             || self
-                .launch
+                .launcher
                 .as_supervisor()
-                .is_some_and(|(_, below)| below.iter().any(|c| c.contains_actor(name)))
+                .is_some_and(|(_, children)| children.iter().any(|c| c.contains_actor(name)))
     }
 }
 
 struct ActorLauncher<M: ActorMessage, F> {
     addr: Addr<M>,
     metrics: Metrics,
-    make: F,
+    make_actor: F,
 }
 
 impl<A, F> ChildLauncher for ActorLauncher<A::Msg, F>
@@ -181,23 +174,27 @@ where
     ) -> LaunchFuture {
         let addr = self.addr.clone();
         let heartbeat = Arc::new(ActorLiveness::default());
-        let shell = ActorRunner {
-            actor: (self.make)(),
+        let runner = ActorRunner {
+            actor: (self.make_actor)(),
             name: addr.name().clone(),
             metrics: self.metrics.clone(),
             meter: self.metrics.actor_call_meter(addr.name().as_str()),
-            heartbeat: heartbeat.clone(),
+            liveness: heartbeat.clone(),
         };
         Box::pin(async move {
-            let spawned =
-                <ActorRunner<A> as ractor::Actor>::spawn_linked(None, shell, register_cell, parent);
-            let (actor, _) = spawned.await?;
+            let spawn_future = <ActorRunner<A> as ractor::Actor>::spawn_linked(
+                None,
+                runner,
+                register_cell,
+                parent,
+            );
+            let (actor, _) = spawn_future.await?;
             addr.bind(generation, actor.clone());
             let cell = actor.get_cell();
-            let told = heartbeat.clone();
-            let control = move |order| match order {
+            let liveness = heartbeat.clone();
+            let send_command = move |command| match command {
                 ChildCommand::Drain => {
-                    told.request_stop();
+                    liveness.request_stop();
                     actor.drain().is_ok()
                 }
                 ChildCommand::Probe => actor.send_message(MailboxItem::Probe).is_ok(),
@@ -207,7 +204,7 @@ where
                 }
                 ChildCommand::Fault(fault) => actor.send_message(MailboxItem::Fault(fault)).is_ok(),
             };
-            Ok(ChildHandle { cell, heartbeat, control: Box::new(control) })
+            Ok(ChildHandle { cell, heartbeat, send_command: Box::new(send_command) })
         })
     }
 

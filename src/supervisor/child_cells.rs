@@ -34,12 +34,14 @@ impl ChildCellRegistry {
         child: usize,
         generation: u64,
     ) -> Option<ActorCell> {
-        let mut known = self.lock();
-        let id = known
+        let mut cells = self.lock();
+        let id = cells
             .iter()
-            .find(|(_, (of, at, _))| (*of, *at) == (child, generation))
+            .find(|(_, (cell_child, cell_generation, _))| {
+                (*cell_child, *cell_generation) == (child, generation)
+            })
             .map(|(id, _)| *id)?;
-        known.remove(&id).map(|(_, _, cell)| cell)
+        cells.remove(&id).map(|(_, _, cell)| cell)
     }
 
     pub(super) fn kill_all(&self) {
@@ -49,8 +51,8 @@ impl ChildCellRegistry {
     }
 
     pub(super) fn kill(&self, child: usize, generation: u64) {
-        for (of, at, cell) in self.lock().values() {
-            if (*of, *at) == (child, generation) {
+        for (cell_child, cell_generation, cell) in self.lock().values() {
+            if (*cell_child, *cell_generation) == (child, generation) {
                 cell.kill();
             }
         }

@@ -14,9 +14,9 @@ pub(super) type SupervisorRef = ActorRef<MailboxItem<SupervisorMsg>>;
 /// Event that a supervisor sends to itself.
 #[derive(Debug)]
 pub(super) enum SupervisorInternalEvent {
-    Launched { child: usize, generation: u64, live: Result<ChildHandle, String> },
-    Elapsed { child: usize, generation: u64 },
-    StopDue { child: usize, generation: u64, was_killed: bool },
+    Launched { child: usize, generation: u64, result: Result<ChildHandle, String> },
+    BackoffElapsed { child: usize, generation: u64 },
+    StopTimeout { child: usize, generation: u64, was_killed: bool },
     Heartbeat,
     Shutdown,
 }

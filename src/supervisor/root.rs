@@ -35,7 +35,7 @@ pub struct RootSupervisorExit {
 #[derive(Debug)]
 pub struct RootSupervisor {
     addr: Addr<SupervisorMsg>,
-    myself: SupervisorRef,
+    actor_ref: SupervisorRef,
     exit: watch::Receiver<Option<RootSupervisorExit>>,
 }
 
@@ -54,23 +54,24 @@ impl RootSupervisor {
         settings: SupervisorSettings,
         children: Vec<ChildSpec>,
     ) -> Result<Self, ActorError> {
-        let (ready, mut is_ready) = watch::channel(false);
-        let (exit, has_exit) = watch::channel(None);
+        let (ready, mut ready_rx) = watch::channel(false);
+        let (exit, exit_rx) = watch::channel(None);
         let supervisor = Supervisor {
             name: "supervisor".to_owned(),
             settings,
             children: children.into(),
             heartbeat: Arc::default(),
-            known: ChildCellRegistry::default(),
+            child_cells: ChildCellRegistry::default(),
             ready: Arc::new(ready),
             exit: Some(Arc::new(exit)),
         };
-        let announce: RegisterActorCellFn = Box::new(|_| {});
-        let (myself, _) = <Supervisor as ractor::Actor>::spawn(None, supervisor, announce).await?;
-        addr.bind(1, myself.clone());
-        let root = Self { addr, myself, exit: has_exit };
-        // The channel closes when the supervisor ends before that.
-        if is_ready.wait_for(|ready| *ready).await.is_err() {
+        let register_cell: RegisterActorCellFn = Box::new(|_| {});
+        let (actor_ref, _) =
+            <Supervisor as ractor::Actor>::spawn(None, supervisor, register_cell).await?;
+        addr.bind(1, actor_ref.clone());
+        let root = Self { addr, actor_ref, exit: exit_rx };
+        // The channel closes if the supervisor exits before it is ready.
+        if ready_rx.wait_for(|ready| *ready).await.is_err() {
             return Err(root.wait_for_exit().await.reason.into());
         }
         Ok(root)
@@ -84,8 +85,8 @@ impl RootSupervisor {
     /// Waits until the supervisor exits, and returns the reason.
     pub async fn wait_for_exit(&self) -> RootSupervisorExit {
         let mut exit = self.exit.clone();
-        let ended = exit.wait_for(Option::is_some).await;
-        match ended.as_deref() {
+        let result = exit.wait_for(Option::is_some).await;
+        match result.as_deref() {
             Ok(Some(exit)) => exit.clone(),
             _ => RootSupervisorExit {
                 outcome: GroupExitReason::GroupBudget { child: 0 },
@@ -96,11 +97,11 @@ impl RootSupervisor {
 
     /// Stops the children in reverse order. Kills whatever still runs after `grace`.
     pub async fn shutdown(&self, grace: Duration) -> RootSupervisorExit {
-        send_to_self(&self.myself, SupervisorInternalEvent::Shutdown);
+        send_to_self(&self.actor_ref, SupervisorInternalEvent::Shutdown);
         match tokio::time::timeout(grace, self.wait_for_exit()).await {
             Ok(exit) => exit,
             Err(_) => {
-                self.myself.kill();
+                self.actor_ref.kill();
                 RootSupervisorExit {
                     outcome: GroupExitReason::Shutdown,
                     reason: format!("shutdown took longer than {} s", grace.as_secs_f32()),
@@ -120,8 +121,8 @@ pub fn nested_supervisor_spec(
     children: Vec<ChildSpec>,
 ) -> ChildSpec {
     let addr = Addr::new(name, MAILBOX_CAPACITY, settings.metrics.actor_call_meter(name));
-    let launch = NestedSupervisorLauncher { addr, settings, children: children.into() };
-    ChildSpec::new(name, restart_policy, stop_grace, Arc::new(launch))
+    let launcher = NestedSupervisorLauncher { addr, settings, children: children.into() };
+    ChildSpec::new(name, restart_policy, stop_grace, Arc::new(launcher))
 }
 
 struct NestedSupervisorLauncher {
@@ -137,7 +138,7 @@ impl ChildLauncher for NestedSupervisorLauncher {
         generation: u64,
         register_cell: RegisterActorCellFn,
     ) -> std::pin::Pin<Box<dyn Future<Output = Result<ChildHandle, ActorError>> + Send>> {
-        let (ready, mut is_ready) = watch::channel(false);
+        let (ready, mut ready_rx) = watch::channel(false);
         let addr = self.addr.clone();
         let heartbeat = Arc::new(ActorLiveness::default());
         let supervisor = Supervisor {
@@ -145,23 +146,23 @@ impl ChildLauncher for NestedSupervisorLauncher {
             settings: self.settings.clone(),
             children: self.children.clone(),
             heartbeat: heartbeat.clone(),
-            known: ChildCellRegistry::default(),
+            child_cells: ChildCellRegistry::default(),
             ready: Arc::new(ready),
             exit: None,
         };
         Box::pin(async move {
-            let spawned = <Supervisor as ractor::Actor>::spawn_linked(
+            let spawn_future = <Supervisor as ractor::Actor>::spawn_linked(
                 None,
                 supervisor,
                 register_cell,
                 parent,
             );
-            let (myself, _) = spawned.await?;
+            let (myself, _) = spawn_future.await?;
             // The channel closes when the supervisor dies while its children start.
-            is_ready.wait_for(|ready| *ready).await?;
+            ready_rx.wait_for(|ready| *ready).await?;
             addr.bind(generation, myself.clone());
             let cell = myself.get_cell();
-            let control = move |order| match order {
+            let send_command = move |command| match command {
                 ChildCommand::Drain => {
                     let shutdown = SupervisorInternalEvent::Shutdown;
                     myself.send_message(MailboxItem::Internal(Box::new(shutdown))).is_ok()
@@ -175,7 +176,7 @@ impl ChildLauncher for NestedSupervisorLauncher {
                     myself.send_message(MailboxItem::Fault(fault)).is_ok()
                 }
             };
-            Ok(ChildHandle { cell, heartbeat, control: Box::new(control) })
+            Ok(ChildHandle { cell, heartbeat, send_command: Box::new(send_command) })
         })
     }
 

@@ -18,14 +18,14 @@ impl PeriodicTickCounter {
     /// Starts the clock with the nominal interval `tick_interval`. It runs until the returned handle is dropped.
     pub(super) fn start(tick_interval: Duration) -> (Self, AbortOnDropHandle<()>) {
         let clock = Self::default();
-        let counts = clock.clone();
-        let mut turns = tokio::time::interval(tick_interval);
+        let counter = clock.clone();
+        let mut interval = tokio::time::interval(tick_interval);
         // Do not catch up on missed ticks.
-        turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let task = tokio::spawn(async move {
             loop {
-                turns.tick().await;
-                counts.0.fetch_add(1, Ordering::Relaxed);
+                interval.tick().await;
+                counter.0.fetch_add(1, Ordering::Relaxed);
             }
         });
         (clock, AbortOnDropHandle::new(task))

@@ -20,6 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of consecutive watchdog polls, after the first, that must see the same message handler running before it is
 /// reported as stuck. Applies only if other async tasks ran meanwhile, which rules out an overloaded machine.
 const STUCK_POLLS: u32 = 2;
+/// Minimum number of clock ticks that shows that other async tasks ran while a handler was running.
 const TICKS_MIN: u64 = 3;
 
 /// Number of watchdog polls after which a still-running message handler is always reported as stuck, even if no other
@@ -35,15 +36,15 @@ struct WatchedChild {
     heartbeat: Weak<ActorLiveness>,
     clock: PeriodicTickCounter,
     /// Message handler that was running at the last poll.
-    seen: Option<RunningMessageHandler>,
+    running_handler: Option<RunningMessageHandler>,
 }
 
 /// Message handler invocation that the watchdog has seen still running in consecutive polls.
 struct RunningMessageHandler {
-    handler: u64,
+    message_number: u64,
     polls: u32,
     /// Clock tick at which the handler was first seen running.
-    since: u64,
+    since_tick: u64,
     is_reported: bool,
 }
 
@@ -61,7 +62,7 @@ pub(super) fn watch_actor(
         metrics: metrics.clone(),
         heartbeat: Arc::downgrade(heartbeat),
         clock: clock.clone(),
-        seen: None,
+        running_handler: None,
     };
     if sender.try_send(watched).is_err() {
         warn!(actor = name.as_str(), "watchdog queue is full, not monitoring this actor");
@@ -70,22 +71,22 @@ pub(super) fn watch_actor(
 
 fn start_watchdog_thread() -> Option<SyncSender<WatchedChild>> {
     let (sender, receiver) = sync_channel::<WatchedChild>(PENDING_MAX);
-    let look = move || {
-        let mut all = Vec::new();
+    let poll_loop = move || {
+        let mut children = Vec::new();
         loop {
             match receiver.recv_timeout(POLL_INTERVAL) {
                 Ok(watched) => {
-                    all.push(watched);
-                    all.extend(receiver.try_iter());
+                    children.push(watched);
+                    children.extend(receiver.try_iter());
                     std::thread::sleep(POLL_INTERVAL);
                 }
                 Err(RecvTimeoutError::Timeout) => {}
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            all.retain_mut(WatchedChild::poll_heartbeat);
+            children.retain_mut(WatchedChild::poll_heartbeat);
         }
     };
-    let thread = std::thread::Builder::new().name("watchdog".to_owned()).spawn(look);
+    let thread = std::thread::Builder::new().name("watchdog".to_owned()).spawn(poll_loop);
     thread.inspect_err(|error| warn!(%error, "failed to start the watchdog thread")).ok()?;
     Some(sender)
 }
@@ -97,16 +98,16 @@ impl WatchedChild {
             self.reset_stuck_handler_state();
             return false;
         };
-        let handler =
+        let message_number =
             heartbeat.current_message_number().filter(|_| !heartbeat.is_exempt_from_watchdog());
-        match (handler, &mut self.seen) {
-            (Some(now), Some(seen)) if now == seen.handler => {
-                seen.polls = seen.polls.saturating_add(1);
-                let had_turns = self.clock.ticks() - seen.since >= TICKS_MIN;
-                let is_stuck = seen.polls >= STUCK_POLLS && had_turns
-                    || seen.polls >= STUCK_POLLS_UNCONDITIONAL;
-                if is_stuck && !seen.is_reported {
-                    seen.is_reported = true;
+        match (message_number, &mut self.running_handler) {
+            (Some(current), Some(running)) if current == running.message_number => {
+                running.polls = running.polls.saturating_add(1);
+                let other_tasks_ran = self.clock.ticks() - running.since_tick >= TICKS_MIN;
+                let is_stuck = running.polls >= STUCK_POLLS && other_tasks_ran
+                    || running.polls >= STUCK_POLLS_UNCONDITIONAL;
+                if is_stuck && !running.is_reported {
+                    running.is_reported = true;
                     error!(
                         actor = self.name.as_str(),
                         "an actor's message handler has run for more than a second"
@@ -114,11 +115,15 @@ impl WatchedChild {
                     self.metrics.set_actor_stuck(self.name.as_str(), true);
                 }
             }
-            (Some(handler), _) => {
+            (Some(message_number), _) => {
                 self.reset_stuck_handler_state();
-                let since = self.clock.ticks();
-                self.seen =
-                    Some(RunningMessageHandler { handler, polls: 0, since, is_reported: false });
+                let since_tick = self.clock.ticks();
+                self.running_handler = Some(RunningMessageHandler {
+                    message_number,
+                    polls: 0,
+                    since_tick,
+                    is_reported: false,
+                });
             }
             (None, _) => self.reset_stuck_handler_state(),
         }
@@ -126,7 +131,7 @@ impl WatchedChild {
     }
 
     fn reset_stuck_handler_state(&mut self) {
-        if self.seen.take().is_some_and(|seen| seen.is_reported) {
+        if self.running_handler.take().is_some_and(|running| running.is_reported) {
             info!(actor = self.name.as_str(), "the stuck message handler has returned");
             self.metrics.set_actor_stuck(self.name.as_str(), false);
         }

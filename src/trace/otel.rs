@@ -44,8 +44,8 @@ pub(super) fn request_span(
 
 /// Parses the remote parent span, if there is exactly one valid `traceparent` header.
 fn remote_parent_context(headers: &HeaderMap) -> Option<SpanContext> {
-    let mut named = headers.get_all(TRACEPARENT).iter();
-    let (Some(value), None) = (named.next(), named.next()) else { return None };
+    let mut values = headers.get_all(TRACEPARENT).iter();
+    let (Some(value), None) = (values.next(), values.next()) else { return None };
     let parent = TraceParent::parse(value.to_str().ok()?)?;
     let flags = if parent.is_sampled { TraceFlags::SAMPLED } else { TraceFlags::default() };
     Some(SpanContext::new(
@@ -75,7 +75,7 @@ pub(super) fn set_message_attributes(span: &Span, actor: &str, kind: &'static st
 pub(super) fn backend_attempt_span(backend: &str, request: &InferenceRequest) -> Span {
     let span = tracing::debug_span!(target: TARGET, "attempt", backend, "otel.kind" = Empty);
     record_span_kind(&span, "client");
-    let operation = match request.form {
+    let operation = match request.kind {
         InferenceRequestKind::Chat => "chat",
         InferenceRequestKind::Completion => "text_completion",
         // The conventions define no such operation yet, and allow custom names.
@@ -117,16 +117,16 @@ pub(super) fn record_attempt(
     span.set_attribute("gen_ai.response.finish_reasons", reasons);
     span.set_attribute("gen_ai.usage.input_tokens", saturating_i64(generated.prompt_tokens));
     span.set_attribute("gen_ai.usage.output_tokens", saturating_i64(generated.completion_tokens));
-    let first = generated.time_to_first_token.as_secs_f64();
-    span.set_attribute("gen_ai.response.time_to_first_chunk", first);
+    let ttft_s = generated.time_to_first_token.as_secs_f64();
+    span.set_attribute("gen_ai.response.time_to_first_chunk", ttft_s);
 }
 
 /// Sets the span's name. This starts the span, so its parent must already be set.
 fn start_span_with_name(span: &Span, name: impl FnOnce() -> String) {
     let context = span.context();
-    let started = context.span();
-    if started.is_recording() {
-        started.update_name(name());
+    let otel_span = context.span();
+    if otel_span.is_recording() {
+        otel_span.update_name(name());
     }
 }
 

@@ -8,18 +8,18 @@ use futures_util::FutureExt;
 
 use crate::support::*;
 
-fn down() -> CallError {
+fn down_error() -> CallError {
     CallError::Down { actor: "fragile".into() }
 }
 
-fn sleep(pause: Duration) -> impl Fn(bizra_omega::messages::addr::Reply<()>) -> FragileMsg {
+fn sleep_message(pause: Duration) -> impl Fn(bizra_omega::messages::addr::Reply<()>) -> FragileMsg {
     move |reply| FragileMsg::Sleep { pause, is_long: true, reply }
 }
 
 #[tokio::test]
 async fn an_address_survives_every_fault() {
     let (root, addr, _) = single_child_tree().await;
-    let mut before = echo(&addr, 0).await.unwrap().1;
+    let mut previous_generation = echo(&addr, 0).await.unwrap().1;
     for fault in [
         InjectableFault::Panic,
         InjectableFault::Error,
@@ -28,63 +28,65 @@ async fn an_address_survives_every_fault() {
     ] {
         inject_fault(&root, "fragile", fault).await;
         until(|| addr.mailbox_len() == 0).await;
-        let journal = echo(&addr, 7).await.unwrap();
-        assert_eq!(journal.0, 7);
+        let reply = echo(&addr, 7).await.unwrap();
+        assert_eq!(reply.0, 7);
         // The fault may still be in flight when the first echo is answered.
-        let mut now = journal.1;
-        while now == before {
-            now = echo(&addr, 7).await.unwrap().1;
+        let mut generation = reply.1;
+        while generation == previous_generation {
+            generation = echo(&addr, 7).await.unwrap().1;
         }
-        assert_eq!(now, before + 1, "{fault:?}");
-        before = now;
+        assert_eq!(generation, previous_generation + 1, "{fault:?}");
+        previous_generation = generation;
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_call_ends_at_its_deadline() {
     let (_root, addr, _) = single_child_tree().await;
-    let began = tokio::time::Instant::now();
-    let late = addr.call(Deadline::after(SECOND), sleep(3600 * SECOND)).await;
-    assert_eq!(late, Err(CallError::Timeout { actor: "fragile".into() }));
-    assert_eq!(began.elapsed(), SECOND);
+    let started_at = tokio::time::Instant::now();
+    let result = addr.call(Deadline::after(SECOND), sleep_message(3600 * SECOND)).await;
+    assert_eq!(result, Err(CallError::Timeout { actor: "fragile".into() }));
+    assert_eq!(started_at.elapsed(), SECOND);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_full_mailbox_returns_busy_immediately() {
     let (_root, addr, _) = single_child_tree().await;
-    let sleeping: Vec<_> = (0..64)
+    let calls: Vec<_> = (0..64)
         .map(|_| {
             let addr = addr.clone();
-            tokio::spawn(async move { addr.call(Deadline::after(9 * SECOND), sleep(SECOND)).await })
+            tokio::spawn(async move {
+                addr.call(Deadline::after(9 * SECOND), sleep_message(SECOND)).await
+            })
         })
         .collect();
     until(|| addr.mailbox_len() == 64).await;
-    let busy = CallError::Busy { actor: "fragile".into(), waiting_max: 64 };
+    let busy = CallError::Busy { actor: "fragile".into(), capacity: 64 };
     assert_eq!(echo(&addr, 1).await, Err(busy));
-    for sleeping in sleeping {
-        let _ = sleeping.await.unwrap();
+    for call in calls {
+        let _ = call.await.unwrap();
     }
     assert_eq!(echo(&addr, 2).await.unwrap().0, 2);
     assert_eq!(addr.mailbox_len(), 0);
 }
 
 #[tokio::test]
-async fn a_flood_is_refused_and_leaves_nothing_behind() {
+async fn excess_calls_are_rejected_and_the_mailbox_drains() {
     let (_root, addr, journal) = single_child_tree().await;
     let sleeper = addr.clone();
-    let asleep = tokio::spawn(async move {
-        sleeper.call(Deadline::after(9 * SECOND), sleep(Duration::from_millis(300))).await
+    let sleep_call = tokio::spawn(async move {
+        sleeper.call(Deadline::after(9 * SECOND), sleep_message(Duration::from_millis(300))).await
     });
     until(|| journal.count("sleep") == 1).await;
     let accepted = (0..1_000_000)
         .filter(|number| {
             let write = |reply| FragileMsg::Write { number: *number, reply };
             // Polling once either enqueues the call or rejects it.
-            addr.call(soon(), write).now_or_never().is_none()
+            addr.call(test_deadline(), write).now_or_never().is_none()
         })
         .count();
     assert!(accepted <= 64, "accepted {accepted} of a bound of 64");
-    asleep.await.unwrap().unwrap();
+    sleep_call.await.unwrap().unwrap();
     assert_eq!(echo(&addr, 1).await.unwrap().0, 1);
     until(|| addr.mailbox_len() == 0).await;
 }
@@ -93,13 +95,14 @@ async fn a_flood_is_refused_and_leaves_nothing_behind() {
 async fn abandoned_calls_are_skipped() {
     let (_root, addr, journal) = single_child_tree().await;
     let sleeper = addr.clone();
-    let asleep =
-        tokio::spawn(async move { sleeper.call(Deadline::after(9 * SECOND), sleep(SECOND)).await });
+    let sleep_call = tokio::spawn(async move {
+        sleeper.call(Deadline::after(9 * SECOND), sleep_message(SECOND)).await
+    });
     until(|| journal.count("sleep") == 1).await;
-    let wait = Deadline::after(Duration::from_millis(10));
-    let left = addr.call(wait, |reply| FragileMsg::Write { number: 5, reply }).await;
-    assert!(matches!(left, Err(CallError::Timeout { .. })));
-    asleep.await.unwrap().unwrap();
+    let deadline = Deadline::after(Duration::from_millis(10));
+    let abandoned = addr.call(deadline, |reply| FragileMsg::Write { number: 5, reply }).await;
+    assert!(matches!(abandoned, Err(CallError::Timeout { .. })));
+    sleep_call.await.unwrap().unwrap();
     assert_eq!(echo(&addr, 1).await.unwrap().0, 1);
     assert_eq!(journal.count("5"), 0);
 }
@@ -108,20 +111,20 @@ async fn abandoned_calls_are_skipped() {
 async fn an_idempotent_call_is_retried_after_a_crash() {
     let (root, addr, journal) = single_child_tree().await;
     let sleeper = addr.clone();
-    let asleep = tokio::spawn(async move {
-        sleeper.call(Deadline::after(9 * SECOND), sleep(Duration::from_millis(50))).await
+    let sleep_call = tokio::spawn(async move {
+        sleeper.call(Deadline::after(9 * SECOND), sleep_message(Duration::from_millis(50))).await
     });
     until(|| journal.count("sleep") == 1).await;
     inject_fault(&root, "fragile", InjectableFault::Kill).await;
-    assert_eq!(asleep.await.unwrap(), Ok(()));
-    assert_eq!(journal.count("sleep"), 2, "it was begun by both incarnations");
+    assert_eq!(sleep_call.await.unwrap(), Ok(()));
+    assert_eq!(journal.count("sleep"), 2, "both incarnations started the call");
 }
 
 #[tokio::test]
 async fn a_started_non_idempotent_call_fails_with_down() {
     let (_root, addr, journal) = single_child_tree().await;
-    let ask = |reply| FragileMsg::WriteAndDie { number: 9, reply };
-    assert_eq!(addr.call(Deadline::after(5 * SECOND), ask).await, Err(down()));
+    let make_message = |reply| FragileMsg::WriteAndDie { number: 9, reply };
+    assert_eq!(addr.call(Deadline::after(5 * SECOND), make_message).await, Err(down_error()));
     assert_eq!(journal.count("9"), 1);
     assert_eq!(write(&addr, 10).await, Ok(10));
 }
@@ -130,8 +133,8 @@ async fn a_started_non_idempotent_call_fails_with_down() {
 async fn an_unstarted_non_idempotent_call_runs_once_after_a_crash() {
     let (root, addr, journal) = single_child_tree().await;
     let sleeper = addr.clone();
-    let asleep = tokio::spawn(async move {
-        sleeper.call(Deadline::after(9 * SECOND), sleep(Duration::from_millis(20))).await
+    let sleep_call = tokio::spawn(async move {
+        sleeper.call(Deadline::after(9 * SECOND), sleep_message(Duration::from_millis(20))).await
     });
     until(|| journal.count("sleep") == 1).await;
     let writers: Vec<_> = (0..20)
@@ -146,35 +149,35 @@ async fn an_unstarted_non_idempotent_call_runs_once_after_a_crash() {
         assert_eq!(writer.await.unwrap(), Ok(number as u64));
         assert_eq!(journal.count(&number.to_string()), 1);
     }
-    asleep.await.unwrap().unwrap();
+    sleep_call.await.unwrap().unwrap();
 }
 
 #[tokio::test]
 async fn a_poison_message_is_dropped_after_three_crashes() {
     let (_root, addr, journal) = single_child_tree().await;
     let poison = addr.call(Deadline::after(9 * SECOND), |reply| FragileMsg::Poison { reply }).await;
-    assert_eq!(poison, Err(down()));
+    assert_eq!(poison, Err(down_error()));
     assert_eq!(echo(&addr, 1).await.unwrap().0, 1);
     assert_eq!(journal.count("start fragile"), 4);
 }
 
 #[tokio::test]
-async fn nothing_is_lost_or_done_twice_while_the_actor_is_killed_all_the_time() {
+async fn no_call_is_lost_or_duplicated_under_repeated_faults() {
     let (root, addr, journal) = single_child_tree().await;
     let writers: Vec<_> = (0..8_u64)
         .map(|writer| {
             let addr = addr.clone();
             tokio::spawn(async move {
-                let mut answered = Vec::new();
+                let mut acked = Vec::new();
                 for number in (writer * 1000)..(writer * 1000 + 250) {
                     match write(&addr, number).await {
-                        Ok(_) => answered.push(number),
+                        Ok(_) => acked.push(number),
                         Err(CallError::Down { .. }) => {}
                         Err(error) => panic!("{error}"),
                     }
                     assert_eq!(echo(&addr, number).await.unwrap().0, number);
                 }
-                answered
+                acked
             })
         })
         .collect();
@@ -192,13 +195,14 @@ async fn nothing_is_lost_or_done_twice_while_the_actor_is_killed_all_the_time() 
                 if done.load(std::sync::atomic::Ordering::Relaxed) {
                     break;
                 }
-                let ask = |reply| bizra_omega::messages::supervisor::SupervisorMsg::InjectFault {
-                    name: "fragile".to_owned(),
-                    fault,
-                    reply,
-                };
+                let make_message =
+                    |reply| bizra_omega::messages::supervisor::SupervisorMsg::InjectFault {
+                        name: "fragile".to_owned(),
+                        fault,
+                        reply,
+                    };
                 // The actor may be between two incarnations.
-                let _ = root.addr().call(Deadline::after(SECOND), ask).await.unwrap();
+                let _ = root.addr().call(Deadline::after(SECOND), make_message).await.unwrap();
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
             root
@@ -221,7 +225,7 @@ async fn nothing_is_lost_or_done_twice_while_the_actor_is_killed_all_the_time() 
 }
 
 #[tokio::test]
-async fn the_callers_span_goes_with_the_message() {
+async fn the_callers_span_propagates_to_the_handler() {
     use tracing::Instrument;
     // With a single subscriber, tracing takes a callsite's interest from whichever thread reaches it first, which may
     // belong to another test.
@@ -229,53 +233,53 @@ async fn the_callers_span_goes_with_the_message() {
     let _enabled = tracing::subscriber::set_default(tracing_subscriber::registry());
     let (_root, addr, _) = single_child_tree().await;
     let request = tracing::info_span!("request");
-    let ask = addr.call(Deadline::after(SECOND), |reply| FragileMsg::Spans { reply });
-    let spans = ask.instrument(request).await.unwrap();
+    let call = addr.call(Deadline::after(SECOND), |reply| FragileMsg::Spans { reply });
+    let spans = call.instrument(request).await.unwrap();
     assert_eq!(spans, ["request/message", "request/message"]);
 }
 
 #[tokio::test]
-async fn a_message_is_not_blamed_for_kills_from_outside() {
+async fn external_kills_do_not_mark_a_message_as_poison() {
     let (root, addr, journal) = single_child_tree().await;
     let sleeper = addr.clone();
-    let asleep = tokio::spawn(async move {
-        sleeper.call(Deadline::after(20 * SECOND), sleep(Duration::from_millis(300))).await
+    let sleep_call = tokio::spawn(async move {
+        sleeper.call(Deadline::after(20 * SECOND), sleep_message(Duration::from_millis(300))).await
     });
     for kills in 1..=5 {
         until(|| journal.count("sleep") == kills).await;
         until_state(&root, "fragile", ActorState::Running).await;
         inject_fault(&root, "fragile", InjectableFault::Kill).await;
     }
-    assert_eq!(asleep.await.unwrap(), Ok(()));
+    assert_eq!(sleep_call.await.unwrap(), Ok(()));
 }
 
 #[tokio::test]
 async fn admitted_calls_are_not_rejected_when_the_actor_dies() {
     let settings = settings();
     let journal = Journal::default();
-    let slow = Fragile { start_pause: SECOND / 5, ..Fragile::new("fragile", &journal) };
+    let slow = Fragile { start_delay: SECOND / 5, ..Fragile::new("fragile", &journal) };
     let (spec, addr) = child(&settings, permanent(), 4, slow);
     let root = root(&settings, vec![spec]).await;
-    let sleep_long = sleep(Duration::from_millis(50));
-    let mut let_in = tokio::task::JoinSet::new();
+    let sleep_long = sleep_message(Duration::from_millis(50));
+    let mut admitted = tokio::task::JoinSet::new();
     let sleeper = addr.clone();
-    let_in.spawn(async move { sleeper.call(Deadline::after(9 * SECOND), sleep_long).await });
+    admitted.spawn(async move { sleeper.call(Deadline::after(9 * SECOND), sleep_long).await });
     until(|| journal.count("sleep") == 1).await;
     for number in 0..3 {
         let addr = addr.clone();
-        let_in.spawn(async move { write(&addr, number).await.map(|_| ()) });
+        admitted.spawn(async move { write(&addr, number).await.map(|_| ()) });
     }
     until(|| addr.mailbox_len() == 4).await;
     inject_fault(&root, "fragile", InjectableFault::Kill).await;
     until_state(&root, "fragile", ActorState::Restarting).await;
     // These wait for the next incarnation, and no new call overtakes them.
-    let busy = CallError::Busy { actor: "fragile".into(), waiting_max: 4 };
+    let busy = CallError::Busy { actor: "fragile".into(), capacity: 4 };
     for _ in 0..20 {
         assert_eq!(addr.mailbox_len(), 4);
         assert_eq!(echo(&addr, 1).await, Err(busy.clone()));
         tokio::time::sleep(Duration::from_millis(2)).await;
     }
-    while let Some(answer) = let_in.join_next().await {
+    while let Some(answer) = admitted.join_next().await {
         assert_eq!(answer.unwrap(), Ok(()));
     }
     until(|| addr.mailbox_len() == 0).await;

@@ -9,18 +9,18 @@ use crate::live::*;
 
 /// Returns the node's last 1,000 audit records.
 async fn records(data_dir: &Path) -> Vec<Value> {
-    let (code, out, errors) =
+    let (code, stdout, stderr) =
         bizra(data_dir, None, &["audit", "show", "--limit", "1000", "--json"]).await;
-    assert_eq!(code, 0, "{errors}");
-    let shown: Value = serde_json::from_str(&out).unwrap();
-    shown["records"].as_array().unwrap().clone()
+    assert_eq!(code, 0, "{stderr}");
+    let output: Value = serde_json::from_str(&stdout).unwrap();
+    output["records"].as_array().unwrap().clone()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exactly_the_privileged_calls_are_audited() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = start(folder.path()).await;
-    let client = Client::new(node.address(), folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    let client = Client::new(node.address(), dir.path());
     let secret = "a prompt that nobody else should read";
     for (path, body, status) in [
         ("/identity/sign", json!({ "message": secret }), 200),
@@ -32,14 +32,14 @@ async fn exactly_the_privileged_calls_are_audited() {
     ] {
         assert_eq!(client.post(path, &body).await.0, status, "{path}");
     }
-    let (_, envelope) = client.envelope(json!(1)).await;
+    let (_, envelope) = client.create_envelope(json!(1)).await;
     assert_eq!(client.post("/pci/envelope/verify", &envelope).await.0, 200);
     assert_eq!(client.post("/pci/envelope/verify?consume=true", &envelope).await.0, 200);
     // Not authenticated, so not recorded.
-    let refused = Client::with_token(node.address(), "wrong");
-    assert_eq!(refused.post("/identity/sign", &json!({ "message": "x" })).await.0, 401);
+    let unauthorized = Client::with_token(node.address(), "wrong");
+    assert_eq!(unauthorized.post("/identity/sign", &json!({ "message": "x" })).await.0, 401);
 
-    let records = records(folder.path()).await;
+    let records = records(dir.path()).await;
     let routes: Vec<&str> = records.iter().map(|it| it["route"].as_str().unwrap()).collect();
     assert_eq!(
         routes,
@@ -58,25 +58,25 @@ async fn exactly_the_privileged_calls_are_audited() {
         assert_eq!(record["address"], "127.0.0.1");
         assert_eq!(record["request_id"].as_str().unwrap().len(), 32);
     }
-    let text = std::fs::read_to_string(folder.path().join("audit.log")).unwrap();
-    let token = std::fs::read_to_string(folder.path().join("api-token")).unwrap();
-    for hidden in [secret, token.trim(), "nobody"] {
-        assert!(!text.contains(hidden), "{hidden} is in the record");
+    let text = std::fs::read_to_string(dir.path().join("audit.log")).unwrap();
+    let token = std::fs::read_to_string(dir.path().join("api-token")).unwrap();
+    for sensitive in [secret, token.trim(), "nobody"] {
+        assert!(!text.contains(sensitive), "{sensitive} is in the audit log");
     }
-    let (code, out, _) = bizra(folder.path(), None, &["audit", "verify"]).await;
-    assert!(code == 0 && out.starts_with("valid: records 1 to 7"), "{out}");
+    let (code, stdout, _) = bizra(dir.path(), None, &["audit", "verify"]).await;
+    assert!(code == 0 && stdout.starts_with("valid: records 1 to 7"), "{stdout}");
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_call_that_cannot_be_audited_is_not_executed() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = start(folder.path()).await;
-    let client = Client::new(node.address(), folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    let client = Client::new(node.address(), dir.path());
     let sign = json!({ "message": "x" });
     assert_eq!(client.post("/identity/sign", &sign).await.0, 200);
-    let log = folder.path().join("audit.log");
-    let kept = std::fs::read(&log).unwrap();
+    let log = dir.path().join("audit.log");
+    let backup = std::fs::read(&log).unwrap();
     std::fs::remove_file(&log).unwrap();
     let (_, before) = client.get("/status").await;
     for (path, body) in [
@@ -86,47 +86,52 @@ async fn a_call_that_cannot_be_audited_is_not_executed() {
         ("/actors/identity/stop", json!({})),
         ("/token/rotate", json!({})),
     ] {
-        let (status, answer) = client.post(path, &body).await;
-        assert_eq!((status, &answer["code"]), (503, &json!("AUDIT_UNAVAILABLE")), "{path}");
-        assert!(!answer.to_string().contains("audit.log"), "no path of ours: {answer}");
+        let (status, response) = client.post(path, &body).await;
+        assert_eq!((status, &response["code"]), (503, &json!("AUDIT_UNAVAILABLE")), "{path}");
+        assert!(
+            !response.to_string().contains("audit.log"),
+            "the error leaks a file path: {response}"
+        );
     }
     // The call had no effect, and the rest of the node still works.
     let (status, after) = client.get("/status").await;
     assert_eq!((status, &after["public_key"]), (200, &before["public_key"]));
     assert_eq!(after["supervision"]["identity"]["restarts"], 0);
     assert_eq!(client.post("/pci/gates/check", &json!({ "content": "x" })).await.0, 200);
-    let (code, out, _) = bizra(folder.path(), None, &["audit", "verify"]).await;
-    assert!(code != 0, "{out}");
+    let (code, stdout, _) = bizra(dir.path(), None, &["audit", "verify"]).await;
+    assert!(code != 0, "{stdout}");
 
-    std::fs::write(&log, kept).unwrap();
-    let again = async {
+    std::fs::write(&log, backup).unwrap();
+    let recovery = async {
         while client.post("/identity/sign", &sign).await.0 != 200 {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    tokio::time::timeout(30 * SECOND, again).await.unwrap();
-    assert_eq!(bizra(folder.path(), None, &["audit", "verify"]).await.0, 0);
+    tokio::time::timeout(30 * SECOND, recovery).await.unwrap();
+    assert_eq!(bizra(dir.path(), None, &["audit", "verify"]).await.0, 0);
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_audit_log_survives_actor_and_process_crashes() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut acknowledged = Vec::new();
     for _ in 0..6 {
         let mut process =
-            Process::start_with(folder.path(), &[("BIZRA_CHAOS__ENABLED", "true")]).await;
+            Process::start_with(dir.path(), &[("BIZRA_CHAOS__ENABLED", "true")]).await;
         let client = process.client();
         let signers: Vec<_> = (0..4)
             .map(|_| {
                 let client = client.clone();
                 tokio::spawn(async move {
                     let mut ids = Vec::new();
-                    while let Ok(answer) =
+                    while let Ok(response) =
                         client.try_post("/identity/sign", &json!({ "message": "x" })).await
                     {
-                        if answer.status() == 200 {
-                            ids.push(answer.headers()["x-request-id"].to_str().unwrap().to_owned());
+                        if response.status() == 200 {
+                            ids.push(
+                                response.headers()["x-request-id"].to_str().unwrap().to_owned(),
+                            );
                         }
                     }
                     ids
@@ -141,65 +146,69 @@ async fn the_audit_log_survives_actor_and_process_crashes() {
         for signer in signers {
             acknowledged.extend(signer.await.unwrap());
         }
-        let (code, out, errors) = bizra(folder.path(), None, &["audit", "verify"]).await;
-        assert_eq!(code, 0, "{out}{errors}");
+        let (code, stdout, stderr) = bizra(dir.path(), None, &["audit", "verify"]).await;
+        assert_eq!(code, 0, "{stdout}{stderr}");
     }
     assert!(acknowledged.len() > 20, "only {} were signed", acknowledged.len());
-    let text = std::fs::read_to_string(folder.path().join("audit.log")).unwrap();
+    let text = std::fs::read_to_string(dir.path().join("audit.log")).unwrap();
     for id in acknowledged {
-        assert!(text.contains(&id), "{id} was signed and is not on record");
+        assert!(text.contains(&id), "{id} was signed but is not in the audit log");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_tampered_record_is_detected_and_located() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = start(folder.path()).await;
-    let client = Client::new(node.address(), folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    let client = Client::new(node.address(), dir.path());
     for _ in 0..5 {
         client.post("/identity/sign", &json!({ "message": "x" })).await;
     }
     node.shutdown().await;
     drop(node);
-    let path = folder.path().join("audit.log");
-    let whole = std::fs::read_to_string(&path).unwrap();
-    let lines: Vec<&str> = whole.lines().collect();
-    let joined = |lines: &[&str]| lines.iter().map(|line| format!("{line}\n")).collect::<String>();
-    let without = |at: usize| {
+    let path = dir.path().join("audit.log");
+    let original = std::fs::read_to_string(&path).unwrap();
+    let lines: Vec<&str> = original.lines().collect();
+    let join_lines =
+        |lines: &[&str]| lines.iter().map(|line| format!("{line}\n")).collect::<String>();
+    let without_line = |index: usize| {
         let mut rest = lines.clone();
-        rest.remove(at);
-        joined(&rest)
+        rest.remove(index);
+        join_lines(&rest)
     };
-    let swapped = joined(&[lines[0], lines[2], lines[1], lines[3], lines[4]]);
-    for (text, place) in [
-        (whole.replacen("127.0.0.1", "127.0.0.2", 1), "audit.log:1: the record was modified"),
-        (without(0), "audit.log:1: expected record 1, found record 2"),
-        (without(2), "audit.log:3: expected record 3, found record 4"),
-        (without(4), "audit.log:5: log is truncated: expected records up to 5"),
+    let swapped = join_lines(&[lines[0], lines[2], lines[1], lines[3], lines[4]]);
+    for (text, expected) in [
+        (original.replacen("127.0.0.1", "127.0.0.2", 1), "audit.log:1: the record was modified"),
+        (without_line(0), "audit.log:1: expected record 1, found record 2"),
+        (without_line(2), "audit.log:3: expected record 3, found record 4"),
+        (without_line(4), "audit.log:5: log is truncated: expected records up to 5"),
         (swapped, "audit.log:2: expected record 2, found record 3"),
-        (whole[..whole.len() - 20].to_owned(), "audit.log:5: log is truncated"),
-        (whole.replacen('{', "{ ", 1), "audit.log:1: not a valid audit record"),
+        (original[..original.len() - 20].to_owned(), "audit.log:5: log is truncated"),
+        (original.replacen('{', "{ ", 1), "audit.log:1: not a valid audit record"),
         (String::new(), "audit.log:1: log is truncated"),
     ] {
         std::fs::write(&path, &text).unwrap();
-        let (code, out, _) = bizra(folder.path(), None, &["audit", "verify"]).await;
-        assert_eq!(code, 1, "{place}: {out}");
-        assert!(out.contains(place), "{place}: {out}");
-        let (_, out, _) = bizra(folder.path(), None, &["audit", "verify", "--json"]).await;
-        let report: Value = serde_json::from_str(&out).unwrap();
+        let (code, stdout, _) = bizra(dir.path(), None, &["audit", "verify"]).await;
+        assert_eq!(code, 1, "{expected}: {stdout}");
+        assert!(stdout.contains(expected), "{expected}: {stdout}");
+        let (_, stdout, _) = bizra(dir.path(), None, &["audit", "verify", "--json"]).await;
+        let report: Value = serde_json::from_str(&stdout).unwrap();
         assert_eq!(report["valid"], false, "{report}");
         // The node also refuses to start on the tampered log.
-        let refused = bizra_omega::node::start(config(folder.path())).await.unwrap_err();
-        assert!(refused.to_string().contains("audit.log"), "{refused}");
+        let error = bizra_omega::node::start(config(dir.path())).await.unwrap_err();
+        assert!(error.to_string().contains("audit.log"), "{error}");
     }
-    std::fs::write(&path, &whole).unwrap();
-    assert_eq!(bizra(folder.path(), None, &["audit", "verify"]).await.0, 0);
-    let copy = folder.path().join("copy.log");
-    std::fs::write(&copy, joined(&lines[2..])).unwrap();
-    let (code, out, _) =
-        bizra(folder.path(), None, &["audit", "verify", copy.to_str().unwrap()]).await;
-    assert!(code == 0 && out.contains("records 3 to 5") && out.contains("not checked"), "{out}");
-    std::fs::remove_file(folder.path().join("audit.head")).unwrap();
-    let (code, out, _) = bizra(folder.path(), None, &["audit", "verify"]).await;
-    assert!(code == 1 && out.contains("audit.head"), "{out}");
+    std::fs::write(&path, &original).unwrap();
+    assert_eq!(bizra(dir.path(), None, &["audit", "verify"]).await.0, 0);
+    let copy = dir.path().join("copy.log");
+    std::fs::write(&copy, join_lines(&lines[2..])).unwrap();
+    let (code, stdout, _) =
+        bizra(dir.path(), None, &["audit", "verify", copy.to_str().unwrap()]).await;
+    assert!(
+        code == 0 && stdout.contains("records 3 to 5") && stdout.contains("not checked"),
+        "{stdout}"
+    );
+    std::fs::remove_file(dir.path().join("audit.head")).unwrap();
+    let (code, stdout, _) = bizra(dir.path(), None, &["audit", "verify"]).await;
+    assert!(code == 1 && stdout.contains("audit.head"), "{stdout}");
 }

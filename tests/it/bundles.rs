@@ -1,12 +1,12 @@
-//! Proofs as a user meets them: responses, bundles and conversations, verified and checked with the CLI.
+//! End-to-end tests of proofs: responses, bundles and conversations, verified and checked with the CLI.
 
 use bizra_omega::node::Node;
 use bizra_proof::envelope::{VerifyOptions, verify};
 use serde_json::{Value, json};
 
 use crate::live::{self, Client};
-use crate::openai::double::{Script, done, event, finish};
-use crate::support::scripted::{CHAT, body, delta, scripted, user};
+use crate::openai::mock::{Script, done, event, finish};
+use crate::support::scripted::{CHAT, body, delta, scripted_node, user};
 
 const PROMPT: &str = "The function returns";
 
@@ -32,7 +32,7 @@ impl ProofFixture {
     }
 
     /// Sends a chat request as a turn of the conversation `session`.
-    async fn turn(&self, session: &str) -> Value {
+    async fn chat_turn(&self, session: &str) -> Value {
         let body = json!({ "messages": [{ "role": "user", "content": PROMPT }], "max_tokens": 2 });
         let request = reqwest::Client::builder()
             .no_proxy()
@@ -46,23 +46,30 @@ impl ProofFixture {
         serde_json::from_str(&response.unwrap().text().await.unwrap()).unwrap()
     }
 
-    fn file(&self, name: &str, content: &Value) -> String {
+    fn write_json(&self, name: &str, content: &Value) -> String {
         let path = self.dir.path().join(name);
         std::fs::write(&path, content.to_string()).unwrap();
         path.display().to_string()
     }
 
     async fn bizra(&self, args: &[&str]) -> (i32, String) {
-        let (code, out, errors) =
+        let (code, out, stderr) =
             live::bizra(self.dir.path(), Some(&format!("http://{}", self.node.address())), args)
                 .await;
-        (code, if out.is_empty() { errors } else { out })
+        (code, if out.is_empty() { stderr } else { out })
     }
 
     /// Runs `bizra envelope COMMAND FILE ARGS` on `document`.
-    async fn run(&self, command: &str, document: &Value, args: &[&str]) -> (i32, String) {
-        self.bizra(&[&["envelope", command, &self.file("document.json", document)], args].concat())
-            .await
+    async fn envelope_command(
+        &self,
+        command: &str,
+        document: &Value,
+        args: &[&str],
+    ) -> (i32, String) {
+        self.bizra(
+            &[&["envelope", command, &self.write_json("document.json", document)], args].concat(),
+        )
+        .await
     }
 
     async fn export(&self, args: &[&str]) -> Value {
@@ -77,7 +84,7 @@ fn is_valid(document: &Value) -> bool {
         .is_valid()
 }
 
-fn changed(document: &Value, pointer: &str, value: Value) -> Value {
+fn with_replaced_value(document: &Value, pointer: &str, value: Value) -> Value {
     let mut changed = document.clone();
     *changed.pointer_mut(pointer).unwrap_or_else(|| panic!("{pointer} in {document}")) = value;
     changed
@@ -126,16 +133,21 @@ async fn a_sampled_answer_of_every_api_is_checked_with_its_exact_request() {
     for (path, request) in requests() {
         let response = fixture.post(path, &request).await;
         let (code, out) = fixture
-            .run("check", &response, &["--request", &fixture.file("request.json", &request)])
+            .envelope_command(
+                "check",
+                &response,
+                &["--request", &fixture.write_json("request.json", &request)],
+            )
             .await;
         assert!(code == 0 && out.ends_with("\naccepted\n"), "{path}: {out}");
-        let (code, out) = fixture.run("check", &response, &["--prompt", "Something else"]).await;
+        let (code, out) =
+            fixture.envelope_command("check", &response, &["--prompt", "Something else"]).await;
         assert!(code == 1 && out.contains("question      FAILED"), "{path}: {out}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whatever_a_response_shows_must_be_signed() {
+async fn tampering_with_any_response_field_fails_verification() {
     let fixture = ProofFixture::new().await;
     let changes = [
         vec![("/finish_reason", json!("tool_calls")), ("/degraded", json!(true))],
@@ -158,23 +170,23 @@ async fn whatever_a_response_shows_must_be_signed() {
         let response = fixture.post(path, &request).await;
         assert!(is_valid(&response), "{response}");
         for (pointer, value) in changes {
-            assert!(!is_valid(&changed(&response, pointer, value)), "{path} {pointer}");
+            assert!(!is_valid(&with_replaced_value(&response, pointer, value)), "{path} {pointer}");
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_one_word_answer_is_small_typed_and_says_nothing_about_its_prompt_or_the_truth() {
+async fn a_one_token_response_is_small_salted_and_matches_the_schema() {
     let fixture = ProofFixture::new().await;
     let request = json!({ "messages": [{ "role": "user", "content": "Hi" }], "max_tokens": 1 });
-    let (response, again) = (
+    let (response, repeated) = (
         fixture.post("/v1/chat/completions", &request).await,
         fixture.post("/v1/chat/completions", &request).await,
     );
     let text = response.to_string();
     assert!(text.len() <= 2000 && !text.contains("correctness"), "{} bytes: {text}", text.len());
     let payload = &response["bizra"]["envelope"]["payload"];
-    assert_ne!(payload["prompt_hash"], again["bizra"]["envelope"]["payload"]["prompt_hash"]);
+    assert_ne!(payload["prompt_hash"], repeated["bizra"]["envelope"]["payload"]["prompt_hash"]);
     let unsalted = bizra_proof::digest::domain_separated_digest(b"Hi").to_hex();
     assert!(
         !text.contains(&unsalted)
@@ -187,8 +199,8 @@ async fn a_one_word_answer_is_small_typed_and_says_nothing_about_its_prompt_or_t
         payload["model_digest"],
         format!("sha256:{}", bizra_proof::digest::sha256_hex(file))
     );
-    let published: Value = serde_json::from_str(include_str!("../../docs/openapi.json")).unwrap();
-    let schemas = &published["components"]["schemas"];
+    let openapi: Value = serde_json::from_str(include_str!("../../docs/openapi.json")).unwrap();
+    let schemas = &openapi["components"]["schemas"];
     for (object, schema) in
         [(payload, "AnswerPayload"), (&payload["parameters"], "GenerationSettings")]
     {
@@ -211,13 +223,13 @@ async fn a_one_word_answer_is_small_typed_and_says_nothing_about_its_prompt_or_t
 #[tokio::test(flavor = "multi_thread")]
 async fn a_bundle_proves_its_question_answer_and_log_entry() {
     let fixture = ProofFixture::new().await;
-    let out = fixture.dir.path().join("saved.json").display().to_string();
+    let out_path = fixture.dir.path().join("saved.json").display().to_string();
     assert_eq!(
-        fixture.bizra(&["generate", PROMPT, "--max-tokens", "24", "--out", &out]).await.0,
+        fixture.bizra(&["generate", PROMPT, "--max-tokens", "24", "--out", &out_path]).await.0,
         0
     );
-    let bundle: Value = serde_json::from_slice(&std::fs::read(&out).unwrap()).unwrap();
-    let (code, report) = fixture.run("verify", &bundle, &[]).await;
+    let bundle: Value = serde_json::from_slice(&std::fs::read(&out_path).unwrap()).unwrap();
+    let (code, report) = fixture.envelope_command("verify", &bundle, &[]).await;
     for line in [
         "user          | The function returns",
         "answer        | ",
@@ -226,54 +238,58 @@ async fn a_bundle_proves_its_question_answer_and_log_entry() {
     ] {
         assert!(code == 0 && report.contains(line), "{report}");
     }
-    assert_eq!(fixture.run("check", &bundle, &[]).await.0, 0);
+    assert_eq!(fixture.envelope_command("check", &bundle, &[]).await.0, 0);
     for (pointer, value) in [
         ("/question/messages/0/text", "Why?"),
         ("/text", "No."),
         ("/salt", &"0".repeat(32)),
         ("/log_proof", ""),
     ] {
-        let (code, report) =
-            fixture.run("verify", &changed(&bundle, pointer, json!(value)), &[]).await;
+        let (code, report) = fixture
+            .envelope_command("verify", &with_replaced_value(&bundle, pointer, json!(value)), &[])
+            .await;
         assert!(code == 1 && !report.contains(" | "), "{pointer}: {report}");
     }
 
     let id = bundle["envelope"]["id"].as_str().unwrap();
     assert_eq!(fixture.export(&[id, "--prompt", PROMPT]).await["question"], bundle["question"]);
     assert_eq!(fixture.bizra(&["envelope", "export", id, "--prompt", "Why?"]).await.0, 1);
-    let without = fixture.export(&[id]).await;
-    assert!(without.get("question").is_none() && without.get("salt").is_none());
-    assert_eq!(fixture.run("verify", &without, &[]).await.0, 0);
-    assert_eq!(fixture.run("check", &without, &["--prompt", PROMPT]).await.0, 4);
+    let without_question = fixture.export(&[id]).await;
+    assert!(without_question.get("question").is_none() && without_question.get("salt").is_none());
+    assert_eq!(fixture.envelope_command("verify", &without_question, &[]).await.0, 0);
+    assert_eq!(
+        fixture.envelope_command("check", &without_question, &["--prompt", PROMPT]).await.0,
+        4
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_exported_conversation_reveals_a_missing_turn_after_a_restart_and_a_key_rotation() {
     let fixture = ProofFixture::new().await;
-    let first = fixture.turn("one").await;
-    tokio::join!(fixture.turn("one"), fixture.turn("other"), fixture.turn("one"));
+    let first = fixture.chat_turn("one").await;
+    tokio::join!(fixture.chat_turn("one"), fixture.chat_turn("other"), fixture.chat_turn("one"));
     let ProofFixture { dir, node } = fixture;
     node.shutdown().await;
     drop(node);
     let fixture = ProofFixture { node: live::start(dir.path()).await, dir };
     // The rotation also changes the key that signs the log.
     assert_eq!(fixture.bizra(&["identity", "rotate"]).await.0, 0);
-    fixture.turn("one").await;
+    fixture.chat_turn("one").await;
     let id = first["id"].as_str().unwrap();
     let turns = fixture.export(&[id, "--conversation"]).await;
-    let (code, report) = fixture.run("verify", &turns, &[]).await;
+    let (code, report) = fixture.envelope_command("verify", &turns, &[]).await;
     assert!(
         code == 0
             && report.contains("turns 1 to 4 without a gap")
             && report.contains("log           ok"),
         "{report}"
     );
-    let unproven = changed(&turns, "/0/key_rotations/0/proof", json!("0".repeat(128)));
-    assert_eq!(fixture.run("verify", &unproven, &[]).await.0, 1);
+    let unproven = with_replaced_value(&turns, "/0/key_rotations/0/proof", json!("0".repeat(128)));
+    assert_eq!(fixture.envelope_command("verify", &unproven, &[]).await.0, 1);
     for index in 0..3 {
         let mut rest = turns.as_array().unwrap().clone();
         rest.remove(index);
-        let (code, report) = fixture.run("verify", &rest.into(), &[]).await;
+        let (code, report) = fixture.envelope_command("verify", &rest.into(), &[]).await;
         assert!(
             code == 1 && report.contains(&format!("turn {} is missing", index + 1)),
             "{report}"
@@ -296,7 +312,11 @@ async fn structured_output_and_forced_calls_are_never_mistaken_for_forgeries() {
     for request in [structured, forced] {
         let response = fixture.post("/v1/chat/completions", &request).await;
         let (code, out) = fixture
-            .run("check", &response, &["--request", &fixture.file("request.json", &request)])
+            .envelope_command(
+                "check",
+                &response,
+                &["--request", &fixture.write_json("request.json", &request)],
+            )
             .await;
         assert!(
             code == 0 || code == 4 && out.contains("none of the tokens freely"),
@@ -311,26 +331,29 @@ async fn answers_of_earlier_versions_still_verify_and_check() {
     let (fixture, old) = (ProofFixture::new().await, include_str!("golden/old-answers.json"));
     let old: Value = serde_json::from_str(old).unwrap();
     for response in old.as_object().unwrap().values() {
-        assert_eq!(fixture.run("verify", response, &["--at", "2030-01-01T00:00:00Z"]).await.0, 0);
+        assert_eq!(
+            fixture.envelope_command("verify", response, &["--at", "2030-01-01T00:00:00Z"]).await.0,
+            0
+        );
     }
     let messages = [("user", "a"), ("assistant", "b"), ("user", PROMPT)]
         .map(|(role, content)| json!({ "role": role, "content": content }));
-    let request = fixture.file("request.json", &json!({ "messages": messages }));
+    let request = fixture.write_json("request.json", &json!({ "messages": messages }));
     for (name, args) in [
         ("native", &["--prompt", PROMPT, "--system", "Be brief."][..]),
         ("chat", &["--request", &request]),
     ] {
-        let (code, out) = fixture.run("check", &old[name], args).await;
+        let (code, out) = fixture.envelope_command("check", &old[name], args).await;
         assert_eq!(code, 0, "{out}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn check_endpoint_tells_the_claimed_model_from_another() {
+async fn check_endpoint_detects_a_substituted_model() {
     let fixture = ProofFixture::new().await;
     let (url, client) = (format!("http://{}/v1", fixture.node.address()), fixture.client());
     let other = fixture.dir.path().join("other.gguf");
-    std::fs::write(&other, crate::support::tiny_gguf::Tiny::new("llama").bytes()).unwrap();
+    std::fs::write(&other, crate::support::tiny_gguf::TinyGguf::new("llama").bytes()).unwrap();
     let demo = concat!(env!("CARGO_MANIFEST_DIR"), "/models/bizra-demo.gguf");
     for (model, expected) in [(demo, 0), (other.to_str().unwrap(), 1)] {
         let args = [
@@ -353,16 +376,16 @@ async fn check_endpoint_tells_the_claimed_model_from_another() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_name_with_which_a_server_replies_is_signed_and_reported() {
-    let setup = scripted(false, |_| ()).await;
-    for (served, signed) in [("m", Value::Null), ("cheaper", json!("cheaper"))] {
+async fn the_upstream_model_name_is_signed_and_reported() {
+    let setup = scripted_node(false, |_| ()).await;
+    for (served_model, signed_model) in [("m", Value::Null), ("cheaper", json!("cheaper"))] {
         let chunk =
-            event(&json!({ "model": served, "choices": [{ "delta": { "content": "ok" } }] }));
+            event(&json!({ "model": served_model, "choices": [{ "delta": { "content": "ok" } }] }));
         let unnamed = event(&json!({ "model": "", "choices": [] }));
-        setup.double.script(Script::Stream(vec![chunk, unnamed, finish("stop"), done()]));
+        setup.mock.script(Script::Stream(vec![chunk, unnamed, finish("stop"), done()]));
         let (_, response) = setup.client.post(CHAT, &body(CHAT, json!([user("Hi")]))).await;
         let payload = &response["bizra"]["envelope"]["payload"];
-        assert_eq!([&payload["model"], &payload["served_model"]], [&json!("m"), &signed]);
+        assert_eq!([&payload["model"], &payload["served_model"]], [&json!("m"), &signed_model]);
         let file = setup.dir.path().join("response.json");
         std::fs::write(&file, response.to_string()).unwrap();
         let run = async |args: &[&str]| {
@@ -376,7 +399,7 @@ async fn the_name_with_which_a_server_replies_is_signed_and_reported() {
         let (code, report, _) = run(&["verify"]).await;
         assert_eq!(
             (code, report.contains("served model  cheaper")),
-            (0, signed.is_string()),
+            (0, signed_model.is_string()),
             "{report}"
         );
         assert_eq!(run(&["check", "--prompt", "Hi"]).await.0, 4);
@@ -407,9 +430,9 @@ pub(crate) async fn genuine_and_forged_documents() -> Vec<(Value, bool)> {
             documents.push((forged, false));
         }
     }
-    let first = fixture.turn("one").await;
+    let first = fixture.chat_turn("one").await;
     assert_eq!(fixture.bizra(&["identity", "rotate"]).await.0, 0);
-    fixture.turn("one").await;
+    fixture.chat_turn("one").await;
     documents
         .push((fixture.export(&[first["id"].as_str().unwrap(), "--conversation"]).await, true));
     documents
@@ -431,7 +454,11 @@ async fn a_stop_sequence_inside_a_word_and_a_saved_stream_are_not_forgeries() {
         let request =
             json!({ "prompt": PROMPT, "max_tokens": 50, "seed": seed, "stop": ["e ", "ion"] });
         let (code, out) = fixture
-            .run("check", &fixture.post("/v1/completions", &request).await, &["--prompt", PROMPT])
+            .envelope_command(
+                "check",
+                &fixture.post("/v1/completions", &request).await,
+                &["--prompt", PROMPT],
+            )
             .await;
         assert!(code == 0 || code == 4 && out.contains("none of the tokens"), "{seed}: {out}");
     }
@@ -450,7 +477,7 @@ async fn a_stop_sequence_inside_a_word_and_a_saved_stream_are_not_forgeries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_hash_of_a_result_confirms_a_guessed_prompt() {
+async fn the_logprobs_hash_is_salted() {
     let fixture = ProofFixture::new().await;
     let request = json!({ "prompt": PROMPT, "max_tokens": 1, "temperature": 0, "logprobs": 1 });
     let hash = async || {
@@ -469,32 +496,34 @@ async fn an_honest_answer_with_unusual_tokens_is_not_refused() {
             "prompt": PROMPT, "max_tokens": 40, "seed": seed, "temperature": 2, "min_p": 0, "top_p": 1, "logit_bias": bias,
         });
         let response = fixture.post("/v1/completions", &request).await;
-        let (code, out) = fixture.run("check", &response, &["--prompt", PROMPT]).await;
+        let (code, out) = fixture.envelope_command("check", &response, &["--prompt", PROMPT]).await;
         assert!(code == 0 || code == 4, "{out}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_server_that_rejects_the_nodes_seed_is_asked_without_it() {
-    let setup = scripted(false, |_| ()).await;
+async fn a_request_is_retried_without_the_seed_if_the_server_rejects_it() {
+    let setup = scripted_node(false, |_| ()).await;
     let rejection = json!({ "error": { "message": "Unknown name \"seed\"" } }).to_string();
-    setup.double.script(Script::Answer(400, &[], rejection));
-    let (response, asked) = setup.served(CHAT, &body(CHAT, json!([user("Hi")]))).await;
-    assert!(setup.double.request_at(0)["seed"].is_u64() && asked["seed"].is_null(), "{asked}");
+    setup.mock.script(Script::Answer(400, &[], rejection));
+    let (response, upstream_request) =
+        setup.round_trip(CHAT, &body(CHAT, json!([user("Hi")]))).await;
+    assert!(
+        setup.mock.request_at(0)["seed"].is_u64() && upstream_request["seed"].is_null(),
+        "{upstream_request}"
+    );
     assert!(response["bizra"]["envelope"]["payload"]["parameters"]["seed"].is_null(), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_saved_answer_keeps_its_reasoning() {
-    let setup = scripted(false, |_| ()).await;
+    let setup = scripted_node(false, |_| ()).await;
     let chunks = [json!({ "reasoning_content": "hm" }), json!({ "content": "ok" })].map(delta);
-    setup
-        .double
-        .script(Script::Stream(chunks.into_iter().chain([finish("stop"), done()]).collect()));
-    let (out, url) =
+    setup.mock.script(Script::Stream(chunks.into_iter().chain([finish("stop"), done()]).collect()));
+    let (out_path, url) =
         (setup.dir.path().join("saved.json"), format!("http://{}", setup.node.address()));
-    let args = ["generate", "Hi", "--model", "m", "--out", out.to_str().unwrap()];
+    let args = ["generate", "Hi", "--model", "m", "--out", out_path.to_str().unwrap()];
     assert_eq!(live::bizra(setup.dir.path(), Some(&url), &args).await.0, 0);
-    let bundle: Value = serde_json::from_slice(&std::fs::read(out).unwrap()).unwrap();
+    let bundle: Value = serde_json::from_slice(&std::fs::read(out_path).unwrap()).unwrap();
     assert!(bundle["reasoning"] == "hm" && is_valid(&bundle), "{bundle}");
 }

@@ -14,8 +14,8 @@ use crate::live::*;
 use crate::support::random::Random;
 
 fn seed() -> u64 {
-    let given = std::env::var("BIZRA_CHAOS_SEED").ok().and_then(|seed| seed.parse().ok());
-    given.unwrap_or_else(|| getrandom::u64().unwrap()) | 1
+    let from_env = std::env::var("BIZRA_CHAOS_SEED").ok().and_then(|seed| seed.parse().ok());
+    from_env.unwrap_or_else(|| getrandom::u64().unwrap()) | 1
 }
 
 /// Stop flag and request counter shared by the load tasks.
@@ -26,34 +26,36 @@ struct LoadControl {
 }
 
 impl LoadControl {
-    fn goes_on(&self) -> bool {
+    /// Counts one request; returns false once the load should stop.
+    fn count_and_continue(&self) -> bool {
         self.requests.fetch_add(1, Ordering::Relaxed);
         !self.stop.load(Ordering::Relaxed)
     }
 }
 
-async fn signs(client: Client, seen: Arc<LoadControl>) {
+async fn sign_loop(client: Client, control: Arc<LoadControl>) {
     let mut number = 0_u64;
-    while seen.goes_on() {
+    while control.count_and_continue() {
         number += 1;
         let message = format!("message {number}");
         let (status, signed) = client.post("/identity/sign", &json!({ "message": message })).await;
         assert_eq!(status, 200, "{signed}");
-        let claim = json!({
+        let verify_body = json!({
             "message": message,
             "signature": signed["signature"],
             "public_key": signed["public_key"],
         });
-        let (status, verified) = client.post("/identity/verify", &claim).await;
+        let (status, verified) = client.post("/identity/verify", &verify_body).await;
         assert_eq!((status, &verified["valid"]), (200, &Value::Bool(true)), "{verified}");
     }
 }
 
 /// Returns the envelopes that were acknowledged.
-async fn seals(client: Client, seen: Arc<LoadControl>) -> Vec<Value> {
+async fn seal_loop(client: Client, control: Arc<LoadControl>) -> Vec<Value> {
     let mut acknowledged = Vec::new();
-    while seen.goes_on() {
-        let (status, mut sealed) = client.envelope(json!({ "number": acknowledged.len() })).await;
+    while control.count_and_continue() {
+        let (status, mut sealed) =
+            client.create_envelope(json!({ "number": acknowledged.len() })).await;
         assert_eq!(status, 200, "{sealed}");
         let envelope = sealed["envelope"].take();
         let (status, verified) = client.post("/pci/envelope/verify", &envelope).await;
@@ -67,29 +69,29 @@ async fn seals(client: Client, seen: Arc<LoadControl>) -> Vec<Value> {
 const PROPOSALS_MAX: usize = 400;
 
 /// Submits proposals; returns the first response to each acknowledged one.
-async fn proposes(client: Client, seen: Arc<LoadControl>) -> Vec<Value> {
+async fn propose_loop(client: Client, control: Arc<LoadControl>) -> Vec<Value> {
     let mut acknowledged: Vec<Value> = Vec::new();
     for number in (0..PROPOSALS_MAX).cycle() {
-        if !seen.goes_on() {
+        if !control.count_and_continue() {
             break;
         }
         let proposal = json!({
             "pattern_id": format!("pat_{number}"), "pattern_embedding": [0.5],
             "source_node": "ab".repeat(16), "confidence": 0.97,
         });
-        let (status, proposed) = client.post("/federation/propose", &proposal).await;
-        assert_eq!(status, 200, "{proposed}");
-        assert_eq!(proposed["status"], "committed", "{proposed}");
+        let (status, response) = client.post("/federation/propose", &proposal).await;
+        assert_eq!(status, 200, "{response}");
+        assert_eq!(response["status"], "committed", "{response}");
         match acknowledged.get(number) {
-            None => acknowledged.push(proposed),
-            Some(first) => assert_eq!(*first, proposed),
+            None => acknowledged.push(response),
+            Some(first) => assert_eq!(*first, response),
         }
     }
     acknowledged
 }
 
-async fn asks(client: Client, seen: Arc<LoadControl>) {
-    while seen.goes_on() {
+async fn generate_loop(client: Client, control: Arc<LoadControl>) {
+    while control.count_and_continue() {
         let prompt = json!({ "prompt": "The", "max_tokens": 3, "tier": "edge", "temperature": 0 });
         let (status, answer) = client.post("/inference/generate", &prompt).await;
         assert_eq!(status, 200, "{answer}");
@@ -98,8 +100,8 @@ async fn asks(client: Client, seen: Arc<LoadControl>) {
     }
 }
 
-async fn reads(client: Client, seen: Arc<LoadControl>) {
-    while seen.goes_on() {
+async fn read_loop(client: Client, control: Arc<LoadControl>) {
+    while control.count_and_continue() {
         let (status, health) = client.get("/health").await;
         assert!(status == 200 || health["status"] == "unhealthy", "{health}");
         let check = json!({ "content": "text", "snr_score": 0.92, "ihsan_score": 0.97 });
@@ -108,7 +110,7 @@ async fn reads(client: Client, seen: Arc<LoadControl>) {
     }
 }
 
-async fn tree(node: &Node) -> Vec<ActorInfo> {
+async fn all_actors(node: &Node) -> Vec<ActorInfo> {
     let tree = node.handles().supervisor.tree(Deadline::after(5 * SECOND)).await.unwrap();
     tree.iter().flat_map(|info| std::iter::once(info).chain(&info.children)).cloned().collect()
 }
@@ -123,32 +125,32 @@ async fn a_node_under_load_survives_every_way_its_actors_can_fail() {
     )
     .unwrap();
     let mut random = Random(seed);
-    let folder = tempfile::tempdir().unwrap();
-    let node = start(folder.path()).await;
-    let client = Client::new(node.address(), folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    let client = Client::new(node.address(), dir.path());
     assert_eq!(client.get("/health").await.0, 200);
     let tasks_before = tokio::runtime::Handle::current().metrics().num_alive_tasks();
 
-    let seen = Arc::new(LoadControl::default());
-    let signing = tokio::spawn(signs(client.clone(), seen.clone()));
-    let sealing = tokio::spawn(seals(client.clone(), seen.clone()));
-    let asking = tokio::spawn(asks(client.clone(), seen.clone()));
-    let reading = tokio::spawn(reads(client.clone(), seen.clone()));
-    let proposing = tokio::spawn(proposes(client.clone(), seen.clone()));
+    let control = Arc::new(LoadControl::default());
+    let sign_task = tokio::spawn(sign_loop(client.clone(), control.clone()));
+    let seal_task = tokio::spawn(seal_loop(client.clone(), control.clone()));
+    let generate_task = tokio::spawn(generate_loop(client.clone(), control.clone()));
+    let read_task = tokio::spawn(read_loop(client.clone(), control.clone()));
+    let propose_task = tokio::spawn(propose_loop(client.clone(), control.clone()));
 
-    let names: Vec<_> = tree(&node).await.into_iter().map(|info| info.name).collect();
+    let names: Vec<_> = all_actors(&node).await.into_iter().map(|info| info.name).collect();
     assert!(names.len() >= 10, "{names:?}");
     let mut faults = 0_u64;
     for _ in 0..2 {
         for name in &names {
             for fault in InjectableFault::ALL {
                 tokio::time::sleep(Duration::from_millis(random.below(40))).await;
-                let wait = Deadline::after(5 * SECOND);
+                let deadline = Deadline::after(5 * SECOND);
                 // Fails while the actor is between two incarnations.
                 if matches!(
                     node.handles()
                         .supervisor
-                        .inject_fault(wait, name.as_str().to_owned(), fault)
+                        .inject_fault(deadline, name.as_str().to_owned(), fault)
                         .await,
                     Ok(Ok(()))
                 ) {
@@ -157,56 +159,56 @@ async fn a_node_under_load_survives_every_way_its_actors_can_fail() {
             }
         }
     }
-    let is_settled = async {
+    let all_running = async {
         loop {
-            let tree = tree(&node).await;
+            let tree = all_actors(&node).await;
             if tree.len() >= 10 && tree.iter().all(|info| info.state == ActorState::Running) {
                 break tree;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let tree = tokio::time::timeout(60 * SECOND, is_settled).await.unwrap();
-    seen.stop.store(true, Ordering::Relaxed);
-    signing.await.unwrap();
-    asking.await.unwrap();
-    reading.await.unwrap();
-    let acknowledged = sealing.await.unwrap();
-    let proposed = proposing.await.unwrap();
+    let tree = tokio::time::timeout(60 * SECOND, all_running).await.unwrap();
+    control.stop.store(true, Ordering::Relaxed);
+    sign_task.await.unwrap();
+    generate_task.await.unwrap();
+    read_task.await.unwrap();
+    let acknowledged = seal_task.await.unwrap();
+    let proposals = propose_task.await.unwrap();
 
-    assert!(faults >= 40, "only {faults} faults were carried out");
+    assert!(faults >= 40, "only {faults} faults were injected");
     for info in &tree {
         assert!(info.restarts > 0, "{} was never restarted", info.name);
     }
-    let requests = seen.requests.load(Ordering::Relaxed);
+    let requests = control.requests.load(Ordering::Relaxed);
     assert!(requests > 50 && !acknowledged.is_empty(), "{requests} requests");
 
     // Every acknowledged write exists exactly once: its nonce can be consumed only once.
     for envelope in &acknowledged {
         let (_, first) = client.post("/pci/envelope/verify?consume=true", envelope).await;
         assert_eq!(first["valid"], true, "{first}");
-        let (_, again) = client.post("/pci/envelope/verify?consume=true", envelope).await;
-        assert_eq!(again["code"], "RejectReplay", "{again}");
+        let (_, replay) = client.post("/pci/envelope/verify?consume=true", envelope).await;
+        assert_eq!(replay["code"], "RejectReplay", "{replay}");
     }
     // Every proposal that was acknowledged is decided, once, and heights have no gap.
     let mut heights = std::collections::BTreeSet::new();
-    for proposed in &proposed {
-        let path = format!("/federation/proposals/{}", proposed["proposal_id"].as_str().unwrap());
+    for proposal in &proposals {
+        let path = format!("/federation/proposals/{}", proposal["proposal_id"].as_str().unwrap());
         let (_, record) = client.get(&path).await;
         assert_eq!(record["status"], "committed", "{record}");
-        assert_eq!(record["height"], proposed["height"], "{record}");
+        assert_eq!(record["height"], proposal["height"], "{record}");
         assert!(heights.insert(record["height"].as_u64().unwrap()), "{record}");
     }
     assert!(!heights.is_empty() && heights.iter().copied().eq(1..=heights.len() as u64));
     drop(client);
-    let has_returned = async {
+    let tasks_drained = async {
         let metrics = tokio::runtime::Handle::current().metrics();
         while metrics.num_alive_tasks() > tasks_before + 4 {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };
-    let returned = tokio::time::timeout(60 * SECOND, has_returned).await;
+    let drain_result = tokio::time::timeout(60 * SECOND, tasks_drained).await;
     let tasks = tokio::runtime::Handle::current().metrics().num_alive_tasks();
-    assert!(returned.is_ok(), "{tasks} tasks live, {tasks_before} before");
+    assert!(drain_result.is_ok(), "{tasks} tasks live, {tasks_before} before");
     node.shutdown().await;
 }

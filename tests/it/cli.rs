@@ -1,6 +1,6 @@
 //! Black-box tests of both binaries: exit codes, and their output when no node is running.
 
-mod everyday;
+mod basic_commands;
 mod hostile;
 mod log;
 mod running;
@@ -23,14 +23,14 @@ fn run(program: &str, home: &Path, args: &[&str]) -> Output {
 }
 
 fn bizra(home: &Path, args: &[&str]) -> (i32, String, String) {
-    told(run(BIZRA.as_str(), home, args))
+    decode_output(run(BIZRA.as_str(), home, args))
 }
 
 fn bizra_api(home: &Path, args: &[&str]) -> (i32, String, String) {
-    told(run(env!("CARGO_BIN_EXE_bizra-api"), home, args))
+    decode_output(run(env!("CARGO_BIN_EXE_bizra-api"), home, args))
 }
 
-fn told(output: Output) -> (i32, String, String) {
+fn decode_output(output: Output) -> (i32, String, String) {
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).unwrap();
     (output.status.code().unwrap(), text(output.stdout), text(output.stderr))
 }
@@ -40,7 +40,7 @@ fn a_usage_error_exits_with_2_and_names_the_value() {
     let home = tempfile::tempdir().unwrap();
     std::fs::write(home.path().join("bad.toml"), "[http]\nport = \"x\"\n").unwrap();
     let bad = home.path().join("bad.toml");
-    for (args, part) in [
+    for (args, expected) in [
         (&["--port", "99999"][..], "99999"),
         (&["--host", "nowhere"], "nowhere"),
         (&["--log-format", "xml"], "xml"),
@@ -48,9 +48,9 @@ fn a_usage_error_exits_with_2_and_names_the_value() {
         (&["--config", "/nonexistent/node.toml"], "/nonexistent/node.toml"),
         (&["--config", bad.to_str().unwrap()], "bad.toml:2: http.port: "),
     ] {
-        let (code, out, errors) = bizra_api(home.path(), args);
-        assert_eq!((code, out.as_str()), (2, ""), "{args:?}");
-        assert!(errors.contains(part), "{args:?}: {errors}");
+        let (code, stdout, stderr) = bizra_api(home.path(), args);
+        assert_eq!((code, stdout.as_str()), (2, ""), "{args:?}");
+        assert!(stderr.contains(expected), "{args:?}: {stderr}");
     }
     assert!(!home.path().join(".bizra").exists());
 }
@@ -59,13 +59,13 @@ fn a_usage_error_exits_with_2_and_names_the_value() {
 fn help_and_version_go_to_standard_output() {
     let home = tempfile::tempdir().unwrap();
     for (run, flag) in [bizra_api, bizra].into_iter().zip(["--help", "--help-all"]) {
-        let (code, out, errors) = run(home.path(), &[flag]);
-        assert_eq!((code, errors.as_str()), (0, ""));
-        assert!(out.contains("Examples:") && out.contains("Exit codes:"), "{out}");
+        let (code, stdout, stderr) = run(home.path(), &[flag]);
+        assert_eq!((code, stderr.as_str()), (0, ""));
+        assert!(stdout.contains("Examples:") && stdout.contains("Exit codes:"), "{stdout}");
         // No colours when the output is not a terminal.
-        assert!(!out.contains('\u{1b}'), "{out:?}");
-        let (code, out, _) = run(home.path(), &["--version"]);
-        assert!(code == 0 && out.contains(env!("CARGO_PKG_VERSION")), "{out}");
+        assert!(!stdout.contains('\u{1b}'), "{stdout:?}");
+        let (code, stdout, _) = run(home.path(), &["--version"]);
+        assert!(code == 0 && stdout.contains(env!("CARGO_PKG_VERSION")), "{stdout}");
     }
 }
 
@@ -92,10 +92,10 @@ fn every_command_reports_that_no_node_is_running() {
         &["federation", "proposal", "x", "--verify"],
         &["chaos", "--for", "1s"],
     ] {
-        let (code, out, errors) = bizra(home.path(), &[&["--url", &url], args].concat());
-        assert_eq!((code, out.as_str()), (3, ""), "{args:?}: {errors}");
-        assert!(errors.contains(&format!("cannot reach a node at {url}")), "{args:?}: {errors}");
-        assert!(errors.contains("bizra serve"), "{args:?}: {errors}");
+        let (code, stdout, stderr) = bizra(home.path(), &[&["--url", &url], args].concat());
+        assert_eq!((code, stdout.as_str()), (3, ""), "{args:?}: {stderr}");
+        assert!(stderr.contains(&format!("cannot reach a node at {url}")), "{args:?}: {stderr}");
+        assert!(stderr.contains("bizra serve"), "{args:?}: {stderr}");
         let json = bizra(home.path(), &[&["--json", "--url", &url], args].concat());
         assert_eq!((json.0, json.2.as_str()), (3, ""), "{args:?}");
         let failure: serde_json::Value = serde_json::from_str(&json.1).unwrap();
@@ -106,9 +106,9 @@ fn every_command_reports_that_no_node_is_running() {
 #[test]
 fn the_token_is_read_from_the_data_directory() {
     let home = tempfile::tempdir().unwrap();
-    let (code, out, errors) = bizra(home.path(), &["token"]);
-    assert_eq!((code, out.as_str()), (1, ""));
-    assert!(errors.contains(".bizra/api-token"), "{errors}");
+    let (code, stdout, stderr) = bizra(home.path(), &["token"]);
+    assert_eq!((code, stdout.as_str()), (1, ""));
+    assert!(stderr.contains(".bizra/api-token"), "{stderr}");
 
     let secret = "A".repeat(43);
     std::fs::create_dir(home.path().join(".bizra")).unwrap();
@@ -131,21 +131,21 @@ fn write_token(dir: &Path, text: &str, mode: u32) {
 fn a_token_that_the_node_would_refuse_is_not_printed() {
     let dir = tempfile::tempdir().unwrap();
     let args = ["token", "--data-dir", dir.path().to_str().unwrap()];
-    let refused = |part: &str| {
-        let (code, out, errors) = bizra(dir.path(), &args);
-        assert_eq!((code, out.as_str()), (1, ""), "{part}");
-        assert!(errors.contains(part) && errors.contains("api-token"), "{errors}");
+    let assert_rejected = |expected: &str| {
+        let (code, stdout, stderr) = bizra(dir.path(), &args);
+        assert_eq!((code, stdout.as_str()), (1, ""), "{expected}");
+        assert!(stderr.contains(expected) && stderr.contains("api-token"), "{stderr}");
     };
     write_token(dir.path(), &"A".repeat(43), 0o644);
-    refused("chmod 600");
+    assert_rejected("chmod 600");
     write_token(dir.path(), "somebody's secret", 0o600);
-    refused("holds no valid token");
+    assert_rejected("holds no valid token");
     let path = dir.path().join("api-token");
-    let elsewhere = dir.path().join("elsewhere");
-    std::fs::rename(&path, &elsewhere).unwrap();
-    std::fs::set_permissions(&elsewhere, Permissions::from_mode(0o644)).unwrap();
-    std::os::unix::fs::symlink(&elsewhere, &path).unwrap();
-    refused("chmod 600");
+    let link_target = dir.path().join("elsewhere");
+    std::fs::rename(&path, &link_target).unwrap();
+    std::fs::set_permissions(&link_target, Permissions::from_mode(0o644)).unwrap();
+    std::os::unix::fs::symlink(&link_target, &path).unwrap();
+    assert_rejected("chmod 600");
 }
 
 #[test]
@@ -154,22 +154,22 @@ fn an_envelope_is_checked_without_a_node() {
     let file = home.path().join("answer.json");
     std::fs::write(&file, "{\"envelope\": {\"id\": \"x\"}}").unwrap();
     let file = file.to_str().unwrap();
-    let (code, out, _) = bizra(home.path(), &["envelope", "verify", file]);
+    let (code, stdout, _) = bizra(home.path(), &["envelope", "verify", file]);
     assert_eq!(code, 1);
-    assert!(out.contains("invalid"), "{out}");
-    let (code, out, _) = bizra(home.path(), &["envelope", "verify", "--json", file]);
+    assert!(stdout.contains("invalid"), "{stdout}");
+    let (code, stdout, _) = bizra(home.path(), &["envelope", "verify", "--json", file]);
     assert_eq!(code, 1);
-    let report: serde_json::Value = serde_json::from_str(&out).unwrap();
+    let report: serde_json::Value = serde_json::from_str(&stdout).unwrap();
     assert_eq!(report["valid"], false);
-    let (code, out, _) = bizra(home.path(), &["envelope", "inspect", file]);
-    assert!(code == 0 && out.contains("id") && out.contains('x'), "{out}");
+    let (code, stdout, _) = bizra(home.path(), &["envelope", "inspect", file]);
+    assert!(code == 0 && stdout.contains("id") && stdout.contains('x'), "{stdout}");
     assert_eq!(bizra(home.path(), &["envelope", "verify", "/nonexistent"]).0, 2);
     let wrong_time = ["envelope", "verify", file, "--at", "yesterday"];
     assert_eq!(bizra(home.path(), &wrong_time).0, 2);
 }
 
 /// Like [`bizra`], with `input` as standard input.
-fn bizra_reading(home: &Path, args: &[&str], input: &[u8]) -> (i32, String, String) {
+fn bizra_with_stdin(home: &Path, args: &[&str], input: &[u8]) -> (i32, String, String) {
     let mut child = Command::new(BIZRA.as_str())
         .args(args)
         .env_clear()
@@ -185,7 +185,7 @@ fn bizra_reading(home: &Path, args: &[&str], input: &[u8]) -> (i32, String, Stri
     let writer = std::thread::spawn(move || _ = stdin.write_all(&input));
     let output = child.wait_with_output().unwrap();
     writer.join().unwrap();
-    told(output)
+    decode_output(output)
 }
 
 #[test]
@@ -207,18 +207,19 @@ fn a_non_envelope_is_invalid_and_an_unreadable_file_is_a_usage_error() {
             (["envelope", "verify", "-"], input),
             (["envelope", "verify", path.to_str().unwrap()], b""),
         ] {
-            let (status, out, errors) = bizra_reading(home.path(), &args, input);
-            assert_eq!((status, errors.as_str()), (1, ""), "{args:?}");
-            assert!(out.contains(code), "{args:?}: {out}");
+            let (status, stdout, stderr) = bizra_with_stdin(home.path(), &args, input);
+            assert_eq!((status, stderr.as_str()), (1, ""), "{args:?}");
+            assert!(stdout.contains(code), "{args:?}: {stdout}");
         }
-        let (status, _, errors) = bizra_reading(home.path(), &["envelope", "inspect", "-"], input);
-        assert_eq!((status, errors.as_str()), (i32::from(input != b"{}"), ""));
+        let (status, _, stderr) =
+            bizra_with_stdin(home.path(), &["envelope", "inspect", "-"], input);
+        assert_eq!((status, stderr.as_str()), (i32::from(input != b"{}"), ""));
     }
-    let folder = home.path().to_str().unwrap();
+    let dir = home.path().to_str().unwrap();
     for command in ["verify", "inspect"] {
-        for unreadable in [folder, "/nonexistent/file", ""] {
-            let (status, out, errors) = bizra(home.path(), &["envelope", command, unreadable]);
-            assert_eq!(status, 2, "{command} {unreadable:?}: {out} {errors}");
+        for unreadable in [dir, "/nonexistent/file", ""] {
+            let (status, stdout, stderr) = bizra(home.path(), &["envelope", command, unreadable]);
+            assert_eq!(status, 2, "{command} {unreadable:?}: {stdout} {stderr}");
         }
         assert_eq!(bizra(home.path(), &["envelope", command]).0, 2);
     }
@@ -247,7 +248,7 @@ fn invalid_configuration_exits_with_2_and_names_its_source() {
     let file = home.path().join("node.toml");
     std::fs::write(home.path().join("empty.toml"), "version = \"x\"\n").unwrap();
     let invalid = format!("[gates]\nconstitution = {:?}\n", home.path().join("empty.toml"));
-    for (text, parts) in [
+    for (text, fragments) in [
         (
             "[supervisor.actors.nobody]\nmax_restarts = 1\n",
             ["node.toml: supervisor.actors.nobody: ", "identity"],
@@ -261,15 +262,15 @@ fn invalid_configuration_exits_with_2_and_names_its_source() {
     ] {
         std::fs::write(&file, text).unwrap();
         let args = ["--config", file.to_str().unwrap(), "--port", "0"];
-        let (code, out, errors) = bizra_api(home.path(), &args);
-        assert_eq!((code, out.as_str()), (2, ""), "{text}: {errors}");
-        for part in parts {
-            assert!(errors.contains(part), "{part}: {errors}");
+        let (code, stdout, stderr) = bizra_api(home.path(), &args);
+        assert_eq!((code, stdout.as_str()), (2, ""), "{text}: {stderr}");
+        for expected in fragments {
+            assert!(stderr.contains(expected), "{expected}: {stderr}");
         }
     }
     let mut command = Command::new(env!("CARGO_BIN_EXE_bizra-api"));
     command.env_clear().env("HOME", home.path()).env("RUST_LOG", "a=b=c");
-    let (code, _, errors) = told(command.stdin(Stdio::null()).output().unwrap());
+    let (code, _, stderr) = decode_output(command.stdin(Stdio::null()).output().unwrap());
     assert_eq!(code, 2);
-    assert!(errors.contains("environment variable RUST_LOG: log.filter: "), "{errors}");
+    assert!(stderr.contains("environment variable RUST_LOG: log.filter: "), "{stderr}");
 }

@@ -8,50 +8,54 @@ use crate::support::tiny_bert;
 use crate::{live, python};
 
 /// Timeout for a client run, so that a hanging client cannot hang the tests.
-const PATIENCE: std::time::Duration = std::time::Duration::from_secs(300);
+const CLIENT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(300);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_official_openai_package_speaks_to_a_node() {
+async fn the_openai_sdk_works_against_a_node() {
     let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
         return;
     };
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     tiny_bert::install(dirs[0].path(), "encoder");
-    let open = live::start(dirs[0].path()).await;
+    let local_auth_node = live::start(dirs[0].path()).await;
     let mut config = live::config(dirs[1].path());
     config.auth.mode = AuthMode::Token;
-    let closed = node::start(config).await.unwrap();
+    let token_auth_node = node::start(config).await.unwrap();
     let url = |node: &node::Node| format!("http://{}/v1", node.address());
     let token = std::fs::read_to_string(dirs[1].path().join("api-token")).unwrap();
     let client = tokio::process::Command::new(python)
         // Treat warnings as errors, and isolate Python from this machine's environment.
         .args(["-I", "-W", "error"])
         .arg(python::script("openai_client.py"))
-        .args([url(&open), url(&closed), token.trim().to_owned()])
+        .args([url(&local_auth_node), url(&token_auth_node), token.trim().to_owned()])
         .env_clear()
         .kill_on_drop(true)
         .output();
-    let client = tokio::time::timeout(PATIENCE, client).await.expect("it ends").unwrap();
-    let (code, said, complained) = live::exit_and_output(client);
-    assert_eq!(code, 0, "after {said}: {complained}");
+    let output = tokio::time::timeout(CLIENT_TIMEOUT, client)
+        .await
+        .expect("the client exits in time")
+        .unwrap();
+    let (code, stdout, stderr) = live::exit_and_output(output);
+    assert_eq!(code, 0, "after {stdout}: {stderr}");
 }
 
 /// Starts a model server that makes one tool call and then reports the tool result.
-async fn adding_server() -> String {
+async fn start_tool_calling_server() -> String {
     let models = json!({ "object": "list", "data": [{ "id": "adding" }] });
-    let answer = async |axum::Json(asked): axum::Json<Value>| {
-        let last = asked["messages"].as_array().unwrap().last().unwrap();
+    let handler = async |axum::Json(request): axum::Json<Value>| {
+        let last = request["messages"].as_array().unwrap().last().unwrap();
         let (message, reason) = match last["role"].as_str() {
             Some("tool") => {
                 let text = format!("The tool says {}.", last["content"].as_str().unwrap());
                 (json!({ "role": "assistant", "content": text }), "stop")
             }
             _ => {
-                assert_eq!(asked["tools"][0]["function"]["name"], "add", "{asked}");
+                assert_eq!(request["tools"][0]["function"]["name"], "add", "{request}");
                 let function = json!({ "name": "add", "arguments": "{\"a\":2,\"b\":3}" });
                 let calls = json!([{ "id": "call_1", "type": "function", "function": function }]);
-                let said = json!({ "role": "assistant", "content": "I add.", "tool_calls": calls });
-                (said, "tool_calls")
+                let message =
+                    json!({ "role": "assistant", "content": "I add.", "tool_calls": calls });
+                (message, "tool_calls")
             }
         };
         axum::Json(json!({
@@ -61,7 +65,7 @@ async fn adding_server() -> String {
     };
     let app = axum::Router::new()
         .route("/v1/models", axum::routing::get(async move || axum::Json(models)))
-        .route("/v1/chat/completions", axum::routing::post(answer));
+        .route("/v1/chat/completions", axum::routing::post(handler));
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
@@ -77,7 +81,7 @@ async fn tool_calls_work_on_every_api() {
     let mut config = live::config(dir.path());
     let server = ModelServerConfig {
         name: "adding".to_owned(),
-        url: adding_server().await,
+        url: start_tool_calling_server().await,
         ..ModelServerConfig::default()
     };
     config.inference.openai = vec![server];
@@ -85,13 +89,16 @@ async fn tool_calls_work_on_every_api() {
     let mut agents = tokio::process::Command::new(python);
     agents.args(["-I", "-W", "error"]).arg(python::script("agents.py"));
     agents.arg(format!("http://{}", node.address())).env_clear().kill_on_drop(true);
-    let agents = tokio::time::timeout(PATIENCE, agents.output()).await.expect("it ends").unwrap();
-    let (code, said, complained) = live::exit_and_output(agents);
-    assert_eq!(code, 0, "after {said}: {complained}");
+    let output = tokio::time::timeout(CLIENT_TIMEOUT, agents.output())
+        .await
+        .expect("the client exits in time")
+        .unwrap();
+    let (code, stdout, stderr) = live::exit_and_output(output);
+    assert_eq!(code, 0, "after {stdout}: {stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_example_of_openais_client_runs() {
+async fn the_openai_client_example_runs() {
     let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
         return;
     };
@@ -101,10 +108,13 @@ async fn the_example_of_openais_client_runs() {
     let url = format!("http://{}/v1", node.address());
     let mut client = tokio::process::Command::new(python);
     client.args(["-I", "-W", "error", example, &url]).env_clear().kill_on_drop(true);
-    let client = tokio::time::timeout(PATIENCE, client.output()).await.expect("it ends").unwrap();
-    let (code, said, complained) = live::exit_and_output(client);
-    assert_eq!(code, 0, "{complained}");
-    assert!(said.contains("\nproof: pci_"), "{said}");
+    let output = tokio::time::timeout(CLIENT_TIMEOUT, client.output())
+        .await
+        .expect("the client exits in time")
+        .unwrap();
+    let (code, stdout, stderr) = live::exit_and_output(output);
+    assert_eq!(code, 0, "{stderr}");
+    assert!(stdout.contains("\nproof: pci_"), "{stdout}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -131,7 +141,7 @@ async fn conversation_history_is_gated_and_proved_like_the_prompt() {
     live::assert_signs_question(proof, &json!({ "messages": turns }));
     assert!(
         !answer.to_string().contains(secret),
-        "a proof names what was said and does not say it"
+        "the proof holds a hash of the history, not its text"
     );
     let client = live::Client::new(node.address(), dir.path());
     let verified = client.post("/pci/envelope/verify", &proof["envelope"]).await;

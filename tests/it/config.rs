@@ -26,14 +26,14 @@ fn load_text(text: &str) -> Result<Config, String> {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.toml");
     std::fs::write(&path, text).unwrap();
-    let loaded = load_from(Some(&path), &[], &CliConfigOverrides::default());
-    loaded.map_err(|error| error.replace(dir.path().to_str().unwrap(), "DIR"))
+    let result = load_from(Some(&path), &[], &CliConfigOverrides::default());
+    result.map_err(|error| error.replace(dir.path().to_str().unwrap(), "DIR"))
 }
 
 /// Asserts that loading failed with an error that contains all of `parts`.
 #[track_caller]
-fn refused(loaded: Result<Config, String>, parts: &[&str]) {
-    let error = loaded.expect_err("was accepted");
+fn assert_rejected(result: Result<Config, String>, parts: &[&str]) {
+    let error = result.expect_err("was accepted");
     for part in parts {
         assert!(error.contains(part), "{part:?} is not in {error:?}");
     }
@@ -41,14 +41,14 @@ fn refused(loaded: Result<Config, String>, parts: &[&str]) {
 
 /// Returns the full path of every leaf key.
 fn keys(table: &Table, prefix: &str) -> Vec<String> {
-    let mut found = Vec::new();
+    let mut paths = Vec::new();
     for (key, value) in table {
         match value {
-            Value::Table(inner) => found.extend(keys(inner, &format!("{prefix}{key}."))),
-            _ => found.push(format!("{prefix}{key}")),
+            Value::Table(inner) => paths.extend(keys(inner, &format!("{prefix}{key}."))),
+            _ => paths.push(format!("{prefix}{key}")),
         }
     }
-    found
+    paths
 }
 
 fn lookup<'a>(table: &'a Table, key: &str) -> &'a Value {
@@ -70,9 +70,9 @@ fn every_key_is_documented_with_one_comment() {
     assert_eq!(keys(&documented, ""), keys(&defaults, ""));
 
     let lines: Vec<&str> = DOCUMENTED.lines().collect();
-    for (at, line) in lines.iter().enumerate().filter(|(_, line)| line.contains(" = ")) {
+    for (index, line) in lines.iter().enumerate().filter(|(_, line)| line.contains(" = ")) {
         if !line.starts_with('#') {
-            assert!(lines[at - 1].starts_with("# "), "no comment above {line:?}");
+            assert!(lines[index - 1].starts_with("# "), "no comment above {line:?}");
         }
     }
 }
@@ -85,8 +85,8 @@ fn the_tilde_expands_to_home() {
     assert_eq!(config.node.data_dir, Path::new("/home/somebody/.bizra"));
     assert_eq!(config.inference.edge.model, Some(PathBuf::from("/home/somebody/m.gguf")));
 
-    let homeless = Config::load(None, std::iter::empty(), &CliConfigOverrides::default());
-    let error = homeless.unwrap_err().to_string();
+    let without_home = Config::load(None, std::iter::empty(), &CliConfigOverrides::default());
+    let error = without_home.unwrap_err().to_string();
     assert_eq!(error, "node.data_dir begins with ~ but HOME is not set; use an absolute path");
     let flags =
         CliConfigOverrides { data_dir: Some("/data".into()), ..CliConfigOverrides::default() };
@@ -97,7 +97,7 @@ fn the_tilde_expands_to_home() {
 fn every_key_can_be_set_by_the_environment() {
     let defaults = Table::try_from(Config::default()).unwrap();
     for key in keys(&defaults, "") {
-        let other = match (key.as_str(), lookup(&defaults, &key)) {
+        let new_value = match (key.as_str(), lookup(&defaults, &key)) {
             ("http.host" | "gossip.host", _) => "::1".to_owned(),
             ("gossip.advertise", _) => "[\"203.0.113.7:7946\"]".to_owned(),
             ("http.origins", _) => "[\"http://localhost:5173\"]".to_owned(),
@@ -123,16 +123,16 @@ fn every_key_can_be_set_by_the_environment() {
             (_, default) => panic!("no other value for {key} = {default}"),
         };
         let name = format!("BIZRA_{}", key.to_uppercase().replace('.', "__"));
-        let loaded = load(&[(&name, &other)], &CliConfigOverrides::default());
-        let lacks = match key.as_str() {
+        let result = load(&[(&name, &new_value)], &CliConfigOverrides::default());
+        let missing_feature = match key.as_str() {
             "telemetry.endpoint" if !cfg!(feature = "otlp") => Some("--features otlp"),
             _ => None,
         };
-        if let Some(lacks) = lacks {
-            refused(loaded, &[&name, &key, lacks]);
+        if let Some(missing_feature) = missing_feature {
+            assert_rejected(result, &[&name, &key, missing_feature]);
             continue;
         }
-        let config = loaded.unwrap();
+        let config = result.unwrap();
         let table = Table::try_from(&config).unwrap();
         let differing: Vec<String> = keys(&defaults, "")
             .into_iter()
@@ -216,13 +216,13 @@ fn bizra_variables_override_their_aliases() {
     if cfg!(feature = "otlp") {
         assert_eq!(collector.unwrap().telemetry.endpoint.as_deref(), Some("http://box:4318"));
     } else {
-        refused(collector, &["OTEL_EXPORTER_OTLP_ENDPOINT", "telemetry.endpoint"]);
+        assert_rejected(collector, &["OTEL_EXPORTER_OTLP_ENDPOINT", "telemetry.endpoint"]);
     }
 
     let both = [("OLLAMA_HOST", "https://x"), ("BIZRA_INFERENCE__OLLAMA__URL", "http://box:2")];
     assert_eq!(load(&both, &flags).unwrap().inference.ollama.url, "http://box:2");
     assert!(load(&[("OLLAMA_HOST", "")], &flags).is_ok());
-    refused(
+    assert_rejected(
         load(&both[..1], &flags),
         &["environment variable OLLAMA_HOST", "inference.ollama.url", "https://x:443"],
     );
@@ -232,10 +232,10 @@ fn bizra_variables_override_their_aliases() {
 fn hugging_face_variables_keep_their_meaning() {
     let flags = CliConfigOverrides::default();
     let models = |env: &[(&str, &str)]| load(env, &flags).unwrap().inference.models;
-    let set = models(&[("HF_ENDPOINT", "https://mirror.example"), ("HF_TOKEN", "hf_secret")]);
-    assert_eq!(set.endpoint, "https://mirror.example");
-    assert_eq!(set.token.expose(), "hf_secret");
-    assert!(!format!("{set:?}").contains("hf_secret"));
+    let settings = models(&[("HF_ENDPOINT", "https://mirror.example"), ("HF_TOKEN", "hf_secret")]);
+    assert_eq!(settings.endpoint, "https://mirror.example");
+    assert_eq!(settings.token.expose(), "hf_secret");
+    assert!(!format!("{settings:?}").contains("hf_secret"));
     for (text, is_offline) in [("1", true), ("TRUE", true), ("on", true), ("0", false), ("", false)]
     {
         assert_eq!(models(&[("HF_HUB_OFFLINE", text)]).offline, is_offline, "{text}");
@@ -244,7 +244,7 @@ fn hugging_face_variables_keep_their_meaning() {
     assert!(!models(&both).offline);
     let catalogue = models(&[("BIZRA_INFERENCE__MODELS__CATALOGUE", "~/models.toml")]).catalogue;
     assert_eq!(catalogue, Some(PathBuf::from("/home/somebody/models.toml")));
-    refused(load(&[("HF_TOKEN", "\u{fffd}")], &flags), &["HF_TOKEN", "is not UTF-8"]);
+    assert_rejected(load(&[("HF_TOKEN", "\u{fffd}")], &flags), &["HF_TOKEN", "is not UTF-8"]);
 }
 
 #[test]
@@ -259,7 +259,7 @@ fn an_unknown_variable_is_refused_only_if_it_looks_like_a_key() {
         ("BIZRA_SUPERVISOR__ACTORS__X__Y", "supervisor.actors.x.y"),
         ("BIZRA___", ""),
     ] {
-        refused(load(&[(name, "1")], &flags), &[name, key]);
+        assert_rejected(load(&[(name, "1")], &flags), &[name, key]);
     }
 }
 
@@ -292,7 +292,7 @@ fn a_bad_variable_is_refused_with_its_name_and_its_key() {
         ("BIZRA_NODE__DATA_DIR", "", "node.data_dir", "is empty"),
     ] {
         let prefix = format!("environment variable {name}: ");
-        refused(load(&[(name, text)], &flags), &[&prefix, key, reason]);
+        assert_rejected(load(&[(name, text)], &flags), &[&prefix, key, reason]);
     }
 }
 
@@ -314,7 +314,7 @@ fn a_bad_file_is_refused_with_its_path_its_line_and_its_key() {
             &["supervisor.actors.a-b", "the same actor as \"a_b\""],
         ),
     ] {
-        refused(load_text(text), parts);
+        assert_rejected(load_text(text), parts);
     }
 }
 
@@ -329,10 +329,14 @@ fn model_servers_are_parsed_and_each_invalid_value_is_located() {
     let inference = config.unwrap().inference;
     assert_eq!(inference.openai[0].api_key.as_ref().unwrap().reveal(), "sk-1");
     assert_eq!(inference.openai[1].api_key_file, Some(PathBuf::from("/home/somebody/key")));
-    assert_eq!(inference.ollama.servers[0].name, "gpu", "a name in another list is another");
+    assert_eq!(
+        inference.ollama.servers[0].name, "gpu",
+        "names need only be unique within one list"
+    );
     assert_eq!(inference.ollama.url, "http://127.0.0.1:11434");
 
-    let with = |text: &str| load_text(&format!("[[inference.openai]]\nname = \"a\"\n{text}"));
+    let load_server =
+        |text: &str| load_text(&format!("[[inference.openai]]\nname = \"a\"\n{text}"));
     let url = "url = \"http://a:1\"\n";
     for (text, parts) in [
         ("", &["DIR/node.toml: inference.openai[0].url: \"\""][..]),
@@ -343,19 +347,20 @@ fn model_servers_are_parsed_and_each_invalid_value_is_located() {
         ("url = \"http://a:1\"\ntier = \"edge\"", &["`local`", "`pool`"]),
         ("url = \"http://a:1\"\nnmae = 1", &["unknown field `nmae`"]),
     ] {
-        refused(with(text), parts);
+        assert_rejected(load_server(text), parts);
     }
-    let twice = format!("{url}[[inference.openai]]\nname = \"a\"\n{url}");
-    refused(with(&twice), &["inference.openai[1].name", "\"a\" is used twice"]);
-    let named = |name: &str| load_text(&format!("[[inference.openai]]\nname = {name:?}\n{url}"));
+    let duplicate = format!("{url}[[inference.openai]]\nname = \"a\"\n{url}");
+    assert_rejected(load_server(&duplicate), &["inference.openai[1].name", "\"a\" is used twice"]);
+    let load_named =
+        |name: &str| load_text(&format!("[[inference.openai]]\nname = {name:?}\n{url}"));
     for name in ["", "A", "a b", "a/b", "-a", &"a".repeat(33)] {
-        refused(named(name), &["inference.openai[0].name"]);
+        assert_rejected(load_named(name), &["inference.openai[0].name"]);
     }
 }
 
 #[test]
 fn headers_and_dns_discovery_are_validated_without_showing_values() {
-    let with = |url: &str, text: &str| {
+    let load_server = |url: &str, text: &str| {
         load_text(&format!("[[inference.openai]]\nname = 'a'\nurl = '{url}'\n{text}"))
     };
     for (text, reason) in [
@@ -369,13 +374,17 @@ fn headers_and_dns_discovery_are_validated_without_showing_values() {
         ("api_key = 'k'\nheaders = { Authorization = 'hunter2' }", "together with an API key"),
         ("dns_discovery = true\nproxy = 'http://b:1'", "together with proxy"),
     ] {
-        let error = with("http://a", text).expect_err(text);
+        let error = load_server("http://a", text).expect_err(text);
         assert!(error.contains(reason) && !error.contains("hunter2"), "{error}");
     }
     for url in ["http://10.0.0.1/v1", "http://[::1]:80"] {
-        refused(with(url, "dns_discovery = true"), &["[0].dns_discovery: needs a host name"]);
+        assert_rejected(
+            load_server(url, "dns_discovery = true"),
+            &["[0].dns_discovery: needs a host name"],
+        );
     }
-    let config = with("http://a", r#"headers = { x-json = '{"hunter2":{priority}}' }"#).unwrap();
+    let config =
+        load_server("http://a", r#"headers = { x-json = '{"hunter2":{priority}}' }"#).unwrap();
     for printed in [format!("{config:?}"), toml::to_string(&config).unwrap()] {
         assert!(printed.contains("x-json") && !printed.contains("hunter2"), "{printed}");
     }
@@ -403,14 +412,14 @@ fn no_error_leaks_an_api_key() {
 #[test]
 fn an_explicitly_named_file_must_exist() {
     let missing = Path::new("/nonexistent/some.toml");
-    let loaded = load_from(Some(missing), &[], &CliConfigOverrides::default());
-    refused(loaded, &["/nonexistent/some.toml: ", "No such file"]);
+    let result = load_from(Some(missing), &[], &CliConfigOverrides::default());
+    assert_rejected(result, &["/nonexistent/some.toml: ", "No such file"]);
 }
 
 #[test]
 fn file_values_can_be_given_programmatically() {
     let home = Path::new("/home/somebody");
-    let given = |values: serde_json::Value, flags: &CliConfigOverrides| {
+    let from_values = |values: serde_json::Value, flags: &CliConfigOverrides| {
         Config::from_values(&values, Some(home), flags).map_err(|error| error.to_string())
     };
     let values = serde_json::json!({
@@ -418,15 +427,15 @@ fn file_values_can_be_given_programmatically() {
         "http": { "port": 0, "rate": { "loopback": true } },
         "supervisor": { "actors": { "gate-chain": { "max_restarts": 9 } } },
     });
-    let config = given(values.clone(), &CliConfigOverrides::default()).unwrap();
+    let config = from_values(values.clone(), &CliConfigOverrides::default()).unwrap();
     assert_eq!(config.node.data_dir, home.join("data"));
     assert_eq!((config.http.port, config.http.rate.loopback), (0, true));
     assert_eq!(config.supervisor.actor_overrides("gate-chain").max_restarts, Some(9));
     let flags =
         CliConfigOverrides { data_dir: Some("/elsewhere".into()), ..CliConfigOverrides::default() };
-    assert_eq!(given(values, &flags).unwrap().node.data_dir, Path::new("/elsewhere"));
-    let nothing = given(serde_json::json!({}), &CliConfigOverrides::default()).unwrap();
-    assert_eq!(nothing.node.data_dir, home.join(".bizra"));
+    assert_eq!(from_values(values, &flags).unwrap().node.data_dir, Path::new("/elsewhere"));
+    let defaults = from_values(serde_json::json!({}), &CliConfigOverrides::default()).unwrap();
+    assert_eq!(defaults.node.data_dir, home.join(".bizra"));
 
     for (values, parts) in [
         (serde_json::json!({ "htp": {} }), ["supplied configuration: htp", "unknown field"]),
@@ -444,15 +453,15 @@ fn file_values_can_be_given_programmatically() {
         (serde_json::json!([1]), ["supplied configuration", ""]),
         (serde_json::json!("http"), ["supplied configuration", ""]),
     ] {
-        refused(given(values, &CliConfigOverrides::default()), &parts);
+        assert_rejected(from_values(values, &CliConfigOverrides::default()), &parts);
     }
     let tilde = serde_json::json!({ "node": { "data_dir": "~" } });
-    let homeless = Config::from_values(&tilde, None, &CliConfigOverrides::default());
-    refused(homeless.map_err(|error| error.to_string()), &["node.data_dir", "HOME"]);
+    let without_home = Config::from_values(&tilde, None, &CliConfigOverrides::default());
+    assert_rejected(without_home.map_err(|error| error.to_string()), &["node.data_dir", "HOME"]);
 }
 
 #[test]
-fn an_actor_is_found_under_both_spellings() {
+fn actor_names_match_with_hyphens_or_underscores() {
     let name = "BIZRA_SUPERVISOR__ACTORS__GATE_CHAIN__MAX_RESTARTS";
     let config = load(&[(name, "9")], &CliConfigOverrides::default()).unwrap();
     assert_eq!(config.supervisor.actor_overrides("gate-chain").max_restarts, Some(9));
@@ -463,7 +472,7 @@ fn an_actor_is_found_under_both_spellings() {
 }
 
 #[test]
-fn modes_are_words() {
+fn auth_modes_are_parsed_by_name() {
     let modes = ["token", "local", "trust-loopback"].map(|word| {
         load(&[("BIZRA_AUTH__MODE", word)], &CliConfigOverrides::default()).unwrap().auth.mode
     });

@@ -39,8 +39,8 @@ async fn the_node_conforms_to_its_openapi_document() {
         .output()
         .await
         .unwrap();
-    let (code, said, complained) = live::exit_and_output(output);
-    assert_eq!(code, 0, "{said}\n{complained}\nthe node's last line: {}", node.last_line());
+    let (code, stdout, stderr) = live::exit_and_output(output);
+    assert_eq!(code, 0, "{stdout}\n{stderr}\nthe node's last line: {}", node.last_line());
 }
 
 #[tokio::test]
@@ -51,8 +51,8 @@ async fn streams_conform_to_the_openapi_document() {
     let script = python::script("check_streams.py");
     let base = format!("http://{}", node.address);
     let output = tokio::process::Command::new(python).arg(script).arg(base).output();
-    let (code, said, complained) = live::exit_and_output(output.await.unwrap());
-    assert_eq!(code, 0, "{said}{complained}");
+    let (code, stdout, stderr) = live::exit_and_output(output.await.unwrap());
+    assert_eq!(code, 0, "{stdout}{stderr}");
 }
 
 #[tokio::test]
@@ -61,6 +61,6 @@ async fn the_document_is_valid_openapi_with_valid_examples() {
     let document = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/openapi.json");
     let script = python::script("check_openapi.py");
     let output = tokio::process::Command::new(python).arg(script).arg(document).output();
-    let (code, said, complained) = live::exit_and_output(output.await.unwrap());
-    assert_eq!(code, 0, "{said}{complained}");
+    let (code, stdout, stderr) = live::exit_and_output(output.await.unwrap());
+    assert_eq!(code, 0, "{stdout}{stderr}");
 }

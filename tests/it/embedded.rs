@@ -8,7 +8,7 @@ use bytes::Bytes;
 
 use crate::live;
 
-fn wait() -> Deadline {
+fn call_deadline() -> Deadline {
     Deadline::after(30 * live::SECOND)
 }
 
@@ -18,24 +18,24 @@ async fn sign(
 ) -> Result<SignatureWithSigner, CallError> {
     let signed = handles
         .identity
-        .sign(wait(), SignaturePurpose::Message, vec![Bytes::from_static(message)])
+        .sign(call_deadline(), SignaturePurpose::Message, vec![Bytes::from_static(message)])
         .await?;
     Ok(signed.unwrap().pop().unwrap())
 }
 
 async fn actors(handles: &ActorHandles) -> Vec<String> {
-    let tree = handles.supervisor.tree(wait()).await.unwrap();
+    let tree = handles.supervisor.tree(call_deadline()).await.unwrap();
     tree.iter().map(|info| info.name.to_string()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_embedded_node_is_unreachable_from_outside() {
     let dir = tempfile::tempdir().unwrap();
-    // Neither a port in use nor one left by a killed node matters.
-    let taken = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    // Neither a port in use nor an address file left by a killed node prevents the start.
+    let occupied_port = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     std::fs::write(dir.path().join("address"), "{}").unwrap();
     let mut config = live::config(dir.path());
-    config.http.port = taken.local_addr().unwrap().port();
+    config.http.port = occupied_port.local_addr().unwrap().port();
     config.http.host = "0.0.0.0".parse().unwrap();
     let embedded = node::start_in_process(config).await.unwrap();
     for file in ["address", "api-token"] {
@@ -44,15 +44,19 @@ async fn an_embedded_node_is_unreachable_from_outside() {
     let names = actors(embedded.handles()).await;
     assert!(names.contains(&"identity".to_owned()) && !names.contains(&"http".to_owned()));
     let signed = sign(embedded.handles(), b"hello").await.unwrap();
-    let claim = UnverifiedSignature {
+    let unverified = UnverifiedSignature {
         message: Bytes::from_static(b"hello"),
         signature: signed.signature.to_hex(),
         public_key: signed.public_key.to_hex(),
     };
-    assert_eq!(embedded.handles().identity.verify(wait(), vec![claim]).await.unwrap(), [Ok(())]);
+    assert_eq!(
+        embedded.handles().identity.verify(call_deadline(), vec![unverified]).await.unwrap(),
+        [Ok(())]
+    );
     // Privileged endpoints need no token, and errors arrive as values.
     let client = embedded.client();
-    let call = |path| client.call("POST", path, r#"{"label":"second"}"#.to_owned(), wait());
+    let call =
+        |path| client.call("POST", path, r#"{"label":"second"}"#.to_owned(), call_deadline());
     assert_eq!(call("/api/v1/identity/generate").await.unwrap()["label"], "second");
     assert_eq!(call("/api/v1/actors/nobody/stop").await.unwrap_err().code(), "ACTOR_UNKNOWN");
     assert_eq!(call("/nowhere").await.unwrap_err().code(), "NOT_FOUND");
@@ -73,12 +77,12 @@ async fn a_directory_has_one_node_and_keeps_its_keys() {
     let handles = first.handles().clone();
     first.shutdown().await;
     drop(first);
-    let down = sign(&handles, b"a").await.unwrap_err();
-    assert!(matches!(down, CallError::Down { .. }), "{down}");
+    let error = sign(&handles, b"a").await.unwrap_err();
+    assert!(matches!(error, CallError::Down { .. }), "{error}");
     assert!(sign(other.handles(), b"a").await.is_ok());
 
-    let again = node::start_in_process(live::config(dirs[0].path())).await.unwrap();
-    assert_eq!(sign(again.handles(), b"a").await.unwrap().public_key, key);
-    again.shutdown().await;
+    let restarted = node::start_in_process(live::config(dirs[0].path())).await.unwrap();
+    assert_eq!(sign(restarted.handles(), b"a").await.unwrap().public_key, key);
+    restarted.shutdown().await;
     other.shutdown().await;
 }

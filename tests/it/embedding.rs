@@ -18,8 +18,8 @@ fn cosine(a: &[f32], b: &[f32]) -> f32 {
 
 #[test]
 fn vectors_match_the_reference_implementation() {
-    let Some(folder) = python::minilm() else { return };
-    let embedder = InProcessBertEmbedder::load(&folder).unwrap();
+    let Some(model_dir) = python::minilm() else { return };
+    let embedder = InProcessBertEmbedder::load(&model_dir).unwrap();
     assert_eq!((embedder.id().version, embedder.id().dimension), (1, 384));
     let golden: Value = serde_json::from_str(GOLDEN).unwrap();
     let mut compared = 0;
@@ -27,10 +27,11 @@ fn vectors_match_the_reference_implementation() {
         let text = case["text"].as_str().unwrap();
         let expected: Vec<f32> = serde_json::from_value(case["vector"].clone()).unwrap();
         let vector = embedder.embed(text).unwrap();
-        let likeness = cosine(&vector, &expected);
-        assert!(likeness > 0.9999, "{likeness}: {text}");
-        let farthest = vector.iter().zip(&expected).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
-        assert!(farthest < 1e-4, "{farthest}: {text}");
+        let similarity = cosine(&vector, &expected);
+        assert!(similarity > 0.9999, "{similarity}: {text}");
+        let error_max =
+            vector.iter().zip(&expected).map(|(a, b)| (a - b).abs()).fold(0.0, f32::max);
+        assert!(error_max < 1e-4, "{error_max}: {text}");
         compared += 1;
     }
     assert!(compared >= 10);
@@ -38,8 +39,8 @@ fn vectors_match_the_reference_implementation() {
 
 #[test]
 fn similarities_match_the_models_documentation() {
-    let Some(folder) = python::minilm() else { return };
-    let embedder = InProcessBertEmbedder::load(&folder).unwrap();
+    let Some(model_dir) = python::minilm() else { return };
+    let embedder = InProcessBertEmbedder::load(&model_dir).unwrap();
     let embed = |text: &str| embedder.embed(text).unwrap();
     // Sentence Transformers, Quickstart: all-MiniLM-L6-v2.
     let weather = embed("The weather is lovely today.");
@@ -48,8 +49,11 @@ fn similarities_match_the_models_documentation() {
     for (a, b, published) in
         [(&weather, &sunny, 0.6660), (&weather, &stadium, 0.1046), (&sunny, &stadium, 0.1411)]
     {
-        let found = cosine(a, b);
-        assert!((found - published).abs() < 2e-4, "{found}, and {published} is published");
+        let similarity = cosine(a, b);
+        assert!(
+            (similarity - published).abs() < 2e-4,
+            "{similarity}, and {published} is published"
+        );
     }
     // Synonyms, which the model-free embedder cannot match.
     let (car, automobile) = (embed("buy a car"), embed("purchase an automobile"));
@@ -65,21 +69,24 @@ async fn embeddings(address: impl std::fmt::Display, body: Value) -> (u16, Value
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_serves_the_model_that_it_is_given() {
-    let Some(folder) = tokio::task::spawn_blocking(python::minilm).await.unwrap() else { return };
+async fn a_node_serves_the_configured_embedding_model() {
+    let Some(model_dir) = tokio::task::spawn_blocking(python::minilm).await.unwrap() else {
+        return;
+    };
     let dir = tempfile::tempdir().unwrap();
     let mut config = live::config(dir.path());
-    let name = &*InProcessBertEmbedder::load(&folder).unwrap().id().name.clone();
-    config.embedding.model = Some(folder);
+    let name = &*InProcessBertEmbedder::load(&model_dir).unwrap().id().name.clone();
+    config.embedding.model = Some(model_dir);
     let node = node::start(config).await.unwrap();
     let golden: Value = serde_json::from_str(GOLDEN).unwrap();
     let case = &golden["cases"][0];
-    let (status, answer) = embeddings(node.address(), json!({ "input": case["text"] })).await;
-    assert_eq!(status, 200, "{answer}");
-    let vector: Vec<f32> = serde_json::from_value(answer["data"][0]["embedding"].clone()).unwrap();
+    let (status, response) = embeddings(node.address(), json!({ "input": case["text"] })).await;
+    assert_eq!(status, 200, "{response}");
+    let vector: Vec<f32> =
+        serde_json::from_value(response["data"][0]["embedding"].clone()).unwrap();
     let expected: Vec<f32> = serde_json::from_value(case["vector"].clone()).unwrap();
     assert!(cosine(&vector, &expected) > 0.9999);
-    assert_eq!(answer["model"], "model");
+    assert_eq!(response["model"], "model");
     for (model, status) in [(name, 200), ("model", 200), ("auto", 200), ("bizra-ngram", 404)] {
         let body = json!({ "input": "a", "model": model });
         assert_eq!(embeddings(node.address(), body).await.0, status, "{model}");
@@ -88,7 +95,7 @@ async fn a_node_serves_the_model_that_it_is_given() {
 }
 
 #[tokio::test]
-async fn a_node_that_is_given_no_model_does_not_start() {
+async fn a_missing_embedding_model_fails_startup() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = live::config(dir.path());
     config.embedding.model = Some(dir.path().join("nothing"));

@@ -1,6 +1,6 @@
 //! Tests of the supervised consensus and gossip actors of a single node, including across restarts.
 
-mod terms;
+mod conditions;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use crate::support::*;
 
 const NOW_MS: i64 = 1_767_225_600_123;
 
-fn noon() -> i64 {
+fn fixed_now_ms() -> i64 {
     NOW_MS
 }
 
@@ -40,7 +40,7 @@ fn noon() -> i64 {
 struct FederationSetup {
     dir: tempfile::TempDir,
     constitution: Constitution,
-    bounds: ProposalRetentionLimits,
+    limits: ProposalRetentionLimits,
     now_ms: fn() -> i64,
     free_bytes_min: u64,
 }
@@ -50,8 +50,8 @@ impl Default for FederationSetup {
         Self {
             dir: tempfile::tempdir().unwrap(),
             constitution: Constitution::default(),
-            bounds: ProposalRetentionLimits::default(),
-            now_ms: noon,
+            limits: ProposalRetentionLimits::default(),
+            now_ms: fixed_now_ms,
             free_bytes_min: 0,
         }
     }
@@ -67,45 +67,47 @@ struct Node {
     dir: tempfile::TempDir,
 }
 
-async fn node(floor: FederationSetup) -> Node {
-    let FederationSetup { dir, constitution, bounds, now_ms, free_bytes_min } = floor;
+async fn start_node(setup: FederationSetup) -> Node {
+    let FederationSetup { dir, constitution, limits, now_ms, free_bytes_min } = setup;
     let mut settings = settings();
     // Cap the backoff, or the constantly killed actors would be down most of the time.
-    settings.rules.backoff.longest = std::time::Duration::from_millis(50);
+    settings.restart_policy.backoff.delay_max = std::time::Duration::from_millis(50);
     let metrics = &settings.metrics;
     let keystore = Arc::new(Keystore::new(dir.path()));
-    let make = move || IdentityActor { keystore: Arc::clone(&keystore) };
+    let make_actor = move || IdentityActor { keystore: Arc::clone(&keystore) };
     let (identity_child, identity) =
-        ChildSpec::for_actor(identity::NAME, permanent(), SECOND, 256, metrics, make);
+        ChildSpec::for_actor(identity::NAME, permanent(), SECOND, 256, metrics, make_actor);
     let store = Arc::new(Store::open(dir.path(), free_bytes_min).unwrap());
     let (events, meter) = (settings.events.clone(), metrics.federation_meter());
     let gates = GateRunner::new(constitution, metrics);
-    let solo = gossip(&settings, &identity, &gates, &store);
+    let gossip_actor = gossip(&settings, &identity, &gates, &store);
     let (gossip_child, gossip) =
-        ChildSpec::for_actor(gossip::NAME, permanent(), SECOND, 64, metrics, move || solo.clone());
-    let decider = ConsensusActor {
-        chain: crate::support::standalone_chain(),
+        ChildSpec::for_actor(gossip::NAME, permanent(), SECOND, 64, metrics, move || {
+            gossip_actor.clone()
+        });
+    let consensus_actor = ConsensusActor {
+        shared: crate::support::standalone_chain(),
         identity: identity.clone(),
         gates,
         store: Arc::clone(&store),
-        bounds,
+        retention: limits,
         now_ms,
         events,
         meter,
     };
-    let make = move || decider.clone();
+    let make_actor = move || consensus_actor.clone();
     let (consensus_child, consensus) =
-        ChildSpec::for_actor(consensus::NAME, permanent(), SECOND, 64, metrics, make);
+        ChildSpec::for_actor(consensus::NAME, permanent(), SECOND, 64, metrics, make_actor);
     let children = vec![identity_child, gossip_child, consensus_child];
     let root = root(&settings, children).await;
     Node { root, settings, identity, gossip, consensus, store, dir }
 }
 
 fn proposal(number: u64) -> PatternProposal {
-    named(number, &format!("Pattern {number}: ask before you act."))
+    proposal_with_content(number, &format!("Pattern {number}: ask before you act."))
 }
 
-fn named(number: u64, content: &str) -> PatternProposal {
+fn proposal_with_content(number: u64, content: &str) -> PatternProposal {
     let draft = ProposalDraft {
         pattern_id: format!("pat_{number}"),
         pattern_embedding: vec![0.5, -0.25, 1.0],
@@ -117,8 +119,11 @@ fn named(number: u64, content: &str) -> PatternProposal {
 }
 
 impl Node {
-    async fn say<T: Send>(&self, ask: impl Fn(Reply<T>) -> ConsensusMsg + Send) -> T {
-        self.consensus.call(soon(), ask).await.unwrap()
+    async fn call_consensus<T: Send>(
+        &self,
+        make_message: impl Fn(Reply<T>) -> ConsensusMsg + Send,
+    ) -> T {
+        self.consensus.call(test_deadline(), make_message).await.unwrap()
     }
 
     async fn propose(
@@ -126,25 +131,26 @@ impl Node {
         proposal: &PatternProposal,
     ) -> Result<RecordedProposal, ConsensusError> {
         let proposal = Box::new(proposal.clone());
-        self.say(|reply| ConsensusMsg::Propose { proposal: proposal.clone(), reply }).await
+        self.call_consensus(|reply| ConsensusMsg::Propose { proposal: proposal.clone(), reply })
+            .await
     }
 
     async fn find(&self, proposal: &PatternProposal) -> Option<RecordedProposal> {
         let id = proposal.id();
-        self.say(|reply| ConsensusMsg::Find { id, reply }).await.unwrap()
+        self.call_consensus(|reply| ConsensusMsg::Find { id, reply }).await.unwrap()
     }
 
     async fn list(&self) -> Vec<RecordedProposal> {
         let page = ProposalPageRequest { limit: 1000, after: None };
-        self.say(|reply| ConsensusMsg::List { page, reply }).await.unwrap()
+        self.call_consensus(|reply| ConsensusMsg::List { page, reply }).await.unwrap()
     }
 
     async fn decisions(&self) -> ConsensusDecisionCounts {
-        self.consensus.decisions(soon()).await.unwrap().unwrap()
+        self.consensus.decisions(test_deadline()).await.unwrap().unwrap()
     }
 
-    async fn active(&self) -> IdentityInfo {
-        self.identity.active(soon()).await.unwrap()
+    async fn active_identity(&self) -> IdentityInfo {
+        self.identity.active(test_deadline()).await.unwrap()
     }
 
     fn metrics(&self) -> String {
@@ -152,7 +158,7 @@ impl Node {
     }
 
     /// Stops the node and returns its directory.
-    async fn stopped(self) -> tempfile::TempDir {
+    async fn stop(self) -> tempfile::TempDir {
         self.root.shutdown(5 * SECOND).await;
         self.store.close();
         self.dir
@@ -160,40 +166,45 @@ impl Node {
 }
 
 #[tokio::test]
-async fn a_node_that_is_alone_says_so() {
-    let node = node(FederationSetup::default()).await;
-    let mut heard = node.settings.events.subscribe(Topic::Federation);
+async fn a_standalone_node_reports_no_peers() {
+    let node = start_node(FederationSetup::default()).await;
+    let mut events = node.settings.events.subscribe(Topic::Federation);
     for fault in [None, Some(InjectableFault::Panic), Some(InjectableFault::Kill)] {
         if let Some(fault) = fault {
             inject_fault(&node.root, gossip::NAME, fault).await;
-            let Some(EventOrLag::Event(told)) = heard.next().await else { panic!("nothing") };
-            let Event::Federation(FederationEvent::Began { connected, peers, .. }) = told.event
+            let Some(EventOrLag::Event(published)) = events.next().await else {
+                panic!("expected an event")
+            };
+            let Event::Federation(FederationEvent::Began { connected, peers, .. }) =
+                published.event
             else {
-                panic!("{told:?}")
+                panic!("{published:?}")
             };
             assert_eq!((connected, peers), (false, 0));
         }
-        let view = node.gossip.view(soon()).await.unwrap();
+        let view = node.gossip.view(test_deadline()).await.unwrap();
         assert_eq!(view, P2pNetworkSnapshot::standalone(7946));
     }
     assert!(node.metrics().contains("bizra_federation_peers 0"), "{}", node.metrics());
 }
 
 #[tokio::test]
-async fn the_only_validator_decides_and_anyone_can_check_it() {
-    let node = node(FederationSetup::default()).await;
-    let mut heard = node.settings.events.subscribe(Topic::Consensus);
+async fn a_single_validator_commits_verifiable_decisions() {
+    let node = start_node(FederationSetup::default()).await;
+    let mut events = node.settings.events.subscribe(Topic::Consensus);
     assert_eq!(node.decisions().await, ConsensusDecisionCounts { height: 0, patterns: 0 });
-    let key = node.active().await.public_key;
+    let key = node.active_identity().await.public_key;
     for number in 1..=3 {
         let record = node.propose(&proposal(number)).await.unwrap();
         assert_eq!((record.status(), record.commit_height()), ("committed", Some(number)));
         assert_eq!((record.quorum_needed(), record.votes_received()), (1, 1));
         assert_eq!(record.proposal, proposal(number));
         // The serialized record alone is enough to verify it.
-        let read = RecordedProposal::from_json(&record.to_json()).unwrap();
-        read.verify().unwrap();
-        let ProposalOutcome::Committed(certificate) = &read.outcome else { panic!("{read:?}") };
+        let parsed = RecordedProposal::from_json(&record.to_json()).unwrap();
+        parsed.verify().unwrap();
+        let ProposalOutcome::CommittedSolo(certificate) = &parsed.outcome else {
+            panic!("{parsed:?}")
+        };
         assert_eq!(*certificate.validator(), key);
         assert_eq!(certificate.constitution_digest(), Constitution::default().digest());
         assert_eq!(certificate.to_json()["mode"], "solo");
@@ -208,8 +219,10 @@ async fn the_only_validator_decides_and_anyone_can_check_it() {
             },
             ConsensusEvent::Decided { proposal_id: id, status, height: Some(number) },
         ] {
-            let Some(EventOrLag::Event(told)) = heard.next().await else { panic!("nothing") };
-            assert_eq!(told.event, Event::Consensus(expected));
+            let Some(EventOrLag::Event(published)) = events.next().await else {
+                panic!("expected an event")
+            };
+            assert_eq!(published.event, Event::Consensus(expected));
         }
     }
     assert_eq!(node.decisions().await, ConsensusDecisionCounts { height: 3, patterns: 3 });
@@ -228,7 +241,7 @@ async fn the_only_validator_decides_and_anyone_can_check_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn concurrent_proposals_are_each_decided_once() {
-    let node = Arc::new(node(FederationSetup::default()).await);
+    let node = Arc::new(start_node(FederationSetup::default()).await);
     let tasks: Vec<_> = (0..60)
         .map(|number| {
             let node = Arc::clone(&node);
@@ -249,10 +262,10 @@ async fn concurrent_proposals_are_each_decided_once() {
 
 #[tokio::test]
 async fn a_proposal_that_fails_the_gates_is_rejected_and_not_stored() {
-    let node = node(FederationSetup::default()).await;
+    let node = start_node(FederationSetup::default()).await;
     let secret = "AKIAQX7C5WTRB3DKM2LF";
-    let refused = named(1, &format!("Use the key {secret} for the upload."));
-    let record = node.propose(&refused).await.unwrap();
+    let leaking = proposal_with_content(1, &format!("Use the key {secret} for the upload."));
+    let record = node.propose(&leaking).await.unwrap();
     let ProposalOutcome::Rejected { code, reason } = &record.outcome else { panic!("{record:?}") };
     assert_eq!(code, "RejectGateIhsan");
     assert!(reason.contains("harm"), "{reason}");
@@ -260,23 +273,26 @@ async fn a_proposal_that_fails_the_gates_is_rejected_and_not_stored() {
         (record.status(), record.commit_height(), record.votes_received()),
         ("rejected", None, 0)
     );
-    assert_eq!(record.gates["passed"], false);
-    assert_eq!(record.id(), refused.id(), "its hash is in its id");
+    assert_eq!(record.gate_receipt["passed"], false);
+    assert_eq!(record.id(), leaking.id(), "its hash is in its id");
     assert!(record.verify().is_err(), "nothing was decided");
-    assert_eq!(node.propose(&refused).await.unwrap(), record, "again the same answer");
+    assert_eq!(node.propose(&leaking).await.unwrap(), record, "again the same answer");
     assert_eq!(node.decisions().await.height, 0);
     // The next proposal is the first decision.
     assert_eq!(node.propose(&proposal(2)).await.unwrap().commit_height(), Some(1));
     assert!(node.metrics().contains("bizra_consensus_proposals_total{outcome=\"rejected\"} 1"));
-    let dir = node.stopped().await;
+    let dir = node.stop().await;
     let bytes = std::fs::read(dir.path().join("node.redb")).unwrap();
-    assert!(!bytes.windows(secret.len()).any(|part| part == secret.as_bytes()), "it is on disk");
+    assert!(
+        !bytes.windows(secret.len()).any(|part| part == secret.as_bytes()),
+        "the secret was written to disk"
+    );
 }
 
 #[tokio::test]
 async fn a_harmful_name_is_not_stored() {
-    let node = node(FederationSetup::default()).await;
-    let named = |name: &str| {
+    let node = start_node(FederationSetup::default()).await;
+    let proposal_named = |name: &str| {
         let (pattern_embedding, source_node) = (vec![0.5], "ab".repeat(16));
         let pattern_id = name.to_owned();
         let draft = ProposalDraft {
@@ -288,29 +304,33 @@ async fn a_harmful_name_is_not_stored() {
         };
         PatternProposal::new(draft).unwrap()
     };
-    let secret = named("AKIAQX7C5WTRB3DKM2LF");
-    let refused = node.propose(&secret).await;
-    assert!(matches!(refused, Err(ConsensusError::Refused { .. })), "{refused:?}");
+    let secret = proposal_named("AKIAQX7C5WTRB3DKM2LF");
+    let result = node.propose(&secret).await;
+    assert!(matches!(result, Err(ConsensusError::Refused { .. })), "{result:?}");
     assert_eq!(node.find(&secret).await, None);
     // Ordinary names are not flagged as harmful.
     for name in ["pat_0123456789abcdef", "greeting:v2", "a.b-c_d"] {
-        assert_eq!(node.propose(&named(name)).await.unwrap().status(), "committed", "{name}");
+        assert_eq!(
+            node.propose(&proposal_named(name)).await.unwrap().status(),
+            "committed",
+            "{name}"
+        );
     }
 }
 
 #[tokio::test]
 async fn acknowledged_proposals_survive_every_fault() {
-    let node = node(FederationSetup::default()).await;
-    let mut known = Vec::new();
+    let node = start_node(FederationSetup::default()).await;
+    let mut acknowledged = Vec::new();
     for (number, fault) in (1..).zip([
         InjectableFault::Panic,
         InjectableFault::Error,
         InjectableFault::Stop,
         InjectableFault::Kill,
     ]) {
-        known.push(node.propose(&proposal(number)).await.unwrap());
+        acknowledged.push(node.propose(&proposal(number)).await.unwrap());
         inject_fault(&node.root, consensus::NAME, fault).await;
-        for record in &known {
+        for record in &acknowledged {
             assert_eq!(node.find(&record.proposal).await.as_ref(), Some(record), "{fault:?}");
             assert_eq!(&node.propose(&record.proposal).await.unwrap(), record, "{fault:?}");
         }
@@ -320,7 +340,7 @@ async fn acknowledged_proposals_survive_every_fault() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heights_have_no_gap_while_the_actors_are_killed_all_the_time() {
-    let node = Arc::new(node(FederationSetup::default()).await);
+    let node = Arc::new(start_node(FederationSetup::default()).await);
     let stop = Arc::new(AtomicBool::new(false));
     let proposers: Vec<_> = (0..4_u64)
         .map(|proposer| {
@@ -342,7 +362,14 @@ async fn heights_have_no_gap_while_the_actors_are_killed_all_the_time() {
         let fault =
             [InjectableFault::Kill, InjectableFault::Panic, InjectableFault::Error][faults / 2 % 3];
         // Fails while the actor is between two incarnations.
-        if node.root.addr().inject_fault(soon(), name.to_owned(), fault).await.unwrap().is_ok() {
+        if node
+            .root
+            .addr()
+            .inject_fault(test_deadline(), name.to_owned(), fault)
+            .await
+            .unwrap()
+            .is_ok()
+        {
             faults += 1;
         }
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;

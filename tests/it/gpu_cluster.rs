@@ -3,10 +3,10 @@
 use bizra_config::{Config, ModelServerHeaders};
 use serde_json::json;
 
-use crate::ledger::key;
+use crate::ledger::create_key;
 use crate::live::Client;
-use crate::openai::double::Script;
-use crate::support::scripted::{CHAT, body, scripted, user};
+use crate::openai::mock::Script;
+use crate::support::scripted::{CHAT, body, scripted_node, user};
 
 // Other systems have only one IPv4 loopback address by default.
 #[cfg(target_os = "linux")]
@@ -25,20 +25,20 @@ async fn headers_carry_the_fairness_id_and_priority_of_the_key() {
                 inference.anthropic = std::mem::take(&mut inference.openai);
             }
         };
-        let at = scripted(false, configure).await;
-        let owner = Client::new(at.node.address(), at.dir.path());
-        let alice = key(&owner, "alice", json!({ "priority": 7 })).await;
-        let bob = key(&owner, "bob", json!({})).await;
+        let fixture = scripted_node(false, configure).await;
+        let owner = Client::new(fixture.node.address(), fixture.dir.path());
+        let alice = create_key(&owner, "alice", json!({ "priority": 7 })).await;
+        let bob = create_key(&owner, "bob", json!({})).await;
         let mut sent = Vec::new();
         for secret in [&alice, &alice, &bob] {
-            at.double.script(Script::Answer(400, &[], String::new()));
-            let request = at
+            fixture.mock.script(Script::Answer(400, &[], String::new()));
+            let request = fixture
                 .request(CHAT)
                 .bearer_auth(secret)
                 .header("x-flow", "forged")
                 .header("x-rank", "-10");
             request.body(body(CHAT, json!([user("Hello")])).to_string()).send().await.unwrap();
-            let (json, headers) = at.double.asked.lock().unwrap().pop().unwrap();
+            let (json, headers) = fixture.mock.requests.lock().unwrap().pop().unwrap();
             assert_eq!(headers.get_all("x-flow").iter().count(), 1);
             let [id, rank] =
                 ["x-flow", "x-rank"].map(|it| headers[it].to_str().unwrap().to_owned());

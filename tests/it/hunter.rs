@@ -9,30 +9,34 @@ use serde_json::{Value, json};
 
 use crate::live::{self, Client, SECOND};
 
-/// Runs `cause` repeatedly until an alert for `signal` is open, and returns the alert.
-pub(crate) async fn wait_for_alert(client: &Client, signal: &str, cause: impl AsyncFn()) -> Value {
-    let end = std::time::Instant::now() + 90 * SECOND;
+/// Runs `trigger` repeatedly until an alert for `signal` is open, and returns the alert.
+pub(crate) async fn wait_for_alert(
+    client: &Client,
+    signal: &str,
+    trigger: impl AsyncFn(),
+) -> Value {
+    let deadline = std::time::Instant::now() + 90 * SECOND;
     loop {
-        cause().await;
+        trigger().await;
         let (_, list) = client.get("/findings").await;
-        let is_it = |it: &&Value| it["signal"] == signal && it["resolved_ms"].is_null();
-        if let Some(finding) = list["findings"].as_array().unwrap().iter().find(is_it) {
-            return finding.clone();
+        let is_open_alert = |it: &&Value| it["signal"] == signal && it["resolved_ms"].is_null();
+        if let Some(alert) = list["findings"].as_array().unwrap().iter().find(is_open_alert) {
+            return alert.clone();
         }
-        assert!(std::time::Instant::now() < end, "no {signal} in {list:#}");
+        assert!(std::time::Instant::now() < deadline, "no {signal} in {list:#}");
         tokio::time::sleep(SECOND / 10).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_crash_loop_is_detected_posted_explained_and_silenced() {
-    let (posts, mut posted) = tokio::sync::mpsc::channel(64);
+    let (webhook_tx, mut webhook_rx) = tokio::sync::mpsc::channel(64);
     let is_down = std::sync::Arc::new(std::sync::atomic::AtomicBool::new(true));
     let hook = move |Json(body): Json<Value>| async move {
         if is_down.swap(false, std::sync::atomic::Ordering::Relaxed) {
             return StatusCode::BAD_GATEWAY;
         }
-        posts.send(body).await.unwrap();
+        webhook_tx.send(body).await.unwrap();
         StatusCode::OK
     };
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -47,30 +51,30 @@ async fn a_crash_loop_is_detected_posted_explained_and_silenced() {
     let bizra = async |args: &[&str]| live::bizra(dir.path(), None, args).await.1;
     assert!(bizra(&["why"]).await.contains("No failure"));
 
-    let cause = async || {
+    let trigger = async || {
         client.post("/actors/preferences/stop", &json!({})).await;
         assert_eq!(
             client.post("/inference/generate", &json!({ "prompt": "Hi", "tier": "pool" })).await.0,
             503
         );
     };
-    wait_for_alert(&client, "errors", cause).await;
-    let finding = wait_for_alert(&client, "restarts", cause).await;
-    let summary = finding["summary"].as_str().unwrap();
+    wait_for_alert(&client, "errors", trigger).await;
+    let alert = wait_for_alert(&client, "restarts", trigger).await;
+    let summary = alert["summary"].as_str().unwrap();
     assert!(
         summary.starts_with("preferences keeps failing") && summary.contains("injected"),
         "{summary}"
     );
-    let is_posted = async {
-        while !posted.recv().await.unwrap()["text"].as_str().unwrap().contains(summary) {}
+    let wait_for_webhook = async {
+        while !webhook_rx.recv().await.unwrap()["text"].as_str().unwrap().contains(summary) {}
     };
-    tokio::time::timeout(60 * SECOND, is_posted).await.unwrap();
+    tokio::time::timeout(60 * SECOND, wait_for_webhook).await.unwrap();
     let why = bizra(&["why"]).await;
     assert!(why.find("preferences failed").unwrap() < why.find("HTTP 503").unwrap(), "{why}");
 
-    bizra(&["findings", "silence", &finding["id"].to_string(), "we are testing"]).await;
+    bizra(&["findings", "silence", &alert["id"].to_string(), "we are testing"]).await;
     client.post("/actors/hunter/stop", &json!({ "kind": "kill" })).await;
-    wait_for_alert(&client, "restarts", cause).await;
+    wait_for_alert(&client, "restarts", trigger).await;
     assert!(!bizra(&["findings"]).await.contains("preferences keeps"));
     assert!(bizra(&["findings", "--all"]).await.contains("we are testing"));
 }

@@ -6,22 +6,22 @@ use std::path::{Path, PathBuf};
 
 mod table;
 
-use table::{LAYERS, Layer, WORDS};
+use table::{BANNED_EVERYWHERE, LAYERS, Layer};
 
 #[test]
 fn the_sources_follow_the_architecture_rules() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut broken = Vec::new();
+    let mut violations = Vec::new();
     for path in sources(root) {
         let text = fs::read_to_string(&path).unwrap();
         let name = path.strip_prefix(root).unwrap().to_str().unwrap().replace('\\', "/");
-        broken.extend(check(&name, &text).into_iter().map(|rule| format!("{name}{rule}")));
+        violations.extend(check(&name, &text).into_iter().map(|rule| format!("{name}{rule}")));
     }
     for manifest in ["Cargo.toml", ".cargo/config.toml"] {
         let text = fs::read_to_string(root.join(manifest)).unwrap();
-        broken.extend(check_manifest(&text).map(|rule| format!("{manifest}: {rule}")));
+        violations.extend(check_manifest(&text).map(|rule| format!("{manifest}: {rule}")));
     }
-    assert!(broken.is_empty(), "\n{}\n", broken.join("\n"));
+    assert!(violations.is_empty(), "\n{}\n", violations.join("\n"));
 }
 
 /// Returns every Rust source file of the project.
@@ -34,13 +34,13 @@ fn sources(root: &Path) -> Vec<PathBuf> {
     found
 }
 
-fn sources_in(mut open: Vec<PathBuf>) -> Vec<PathBuf> {
+fn sources_in(mut pending_dirs: Vec<PathBuf>) -> Vec<PathBuf> {
     let mut found = Vec::new();
-    while let Some(dir) = open.pop() {
+    while let Some(dir) = pending_dirs.pop() {
         for entry in fs::read_dir(&dir).into_iter().flatten() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                open.push(path);
+                pending_dirs.push(path);
             } else if path.extension().is_some_and(|extension| extension == "rs") {
                 found.push(path);
             }
@@ -52,39 +52,44 @@ fn sources_in(mut open: Vec<PathBuf>) -> Vec<PathBuf> {
 
 /// Returns the file's rule violations, each with its line number.
 fn check(name: &str, text: &str) -> Vec<String> {
-    let mut broken = Vec::new();
-    let banned = banned(name);
+    let mut violations = Vec::new();
+    let banned = banned_names(name);
     let mut is_test = false;
-    for (at, line) in text.lines().enumerate() {
-        let at = at + 1;
-        if let Some(strange) = line.chars().find(|c| !c.is_ascii()) {
-            broken.push(format!(":{at}: holds {strange:?}; sources are ASCII, use an escape"));
+    for (index, line) in text.lines().enumerate() {
+        let line_number = index + 1;
+        if let Some(non_ascii) = line.chars().find(|c| !c.is_ascii()) {
+            violations.push(format!(
+                ":{line_number}: contains {non_ascii:?}; sources are ASCII, use an escape"
+            ));
         }
         // Unit tests at the end of a file are exempt from the import rules.
         is_test |= line.starts_with("#[cfg(test)]");
         let code = without_comment(line);
         for name in banned.iter().filter(|name| !is_test && mentions(code, name)) {
-            broken.push(format!(":{at}: must not use {name}"));
+            violations.push(format!(":{line_number}: must not use {name}"));
         }
-        if !is_test && names_other_actor(name, code) {
-            broken.push(format!(":{at}: must not use crate::actors of another actor"));
+        if !is_test && mentions_other_actor(name, code) {
+            violations.push(format!(":{line_number}: must not use crate::actors of another actor"));
         }
         if name.starts_with("src/") || name.starts_with("crates/") {
             if code.contains(".expose_secret()") && !name.starts_with("crates/store/src/keystore") {
-                broken.push(format!(":{at}: secret bytes are for the keystore alone"));
+                violations.push(format!(
+                    ":{line_number}: secret bytes may be exposed only in the keystore"
+                ));
             }
-            for (word, reason) in WORDS.iter().filter(|(word, _)| mentions(code, word)) {
-                broken.push(format!(":{at}: must not say {word}: {reason}"));
+            for (word, reason) in BANNED_EVERYWHERE.iter().filter(|(word, _)| mentions(code, word))
+            {
+                violations.push(format!(":{line_number}: must not use {word}: {reason}"));
             }
         }
     }
-    broken
+    violations
 }
 
 /// Builds the actor call graph: for each actor, the message types of the addresses that its files mention.
-fn calls(root: &Path) -> BTreeMap<String, BTreeSet<String>> {
+fn actor_call_graph(root: &Path) -> BTreeMap<String, BTreeSet<String>> {
     let mut owners = BTreeMap::from([("SupervisorMsg".to_owned(), "supervisor".to_owned())]);
-    let mut named: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let mut message_types: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     let src = root.join("src");
     for path in sources_in(vec![src.clone()]) {
         let name = path.strip_prefix(&src).unwrap().to_str().unwrap().replace('\\', "/");
@@ -95,55 +100,55 @@ fn calls(root: &Path) -> BTreeMap<String, BTreeSet<String>> {
         let text = fs::read_to_string(&path).unwrap();
         let code: Vec<_> = text.lines().map(without_comment).collect();
         let code = code.into_iter().take_while(|line| !line.starts_with("#[cfg(test)]"));
-        let named = named.entry(actor.clone()).or_default();
+        let message_types = message_types.entry(actor.clone()).or_default();
         for line in code {
             if let Some((_, message)) = line.split_once("type Msg = ") {
                 owners.insert(message.trim_end_matches(';').to_owned(), actor.clone());
             }
-            for (at, start) in line.match_indices("Addr<") {
-                let message = line[at + start.len()..].split('>').next().unwrap();
-                named.insert(message.to_owned());
+            for (offset, prefix) in line.match_indices("Addr<") {
+                let message = line[offset + prefix.len()..].split('>').next().unwrap();
+                message_types.insert(message.to_owned());
             }
             // An actor that receives `ActorHandles` can call every actor in it.
             if line.contains("handles: ActorHandles") {
                 let handles = fs::read_to_string(root.join("src/messages/handles.rs")).unwrap();
-                let all = handles.match_indices("Addr<").map(|(at, start)| {
-                    handles[at + start.len()..].split('>').next().unwrap().to_owned()
+                let all = handles.match_indices("Addr<").map(|(offset, prefix)| {
+                    handles[offset + prefix.len()..].split('>').next().unwrap().to_owned()
                 });
-                named.extend(all);
+                message_types.extend(all);
             }
         }
     }
     let owner = |message: &String| owners.get(message).cloned();
-    named
+    message_types
         .into_iter()
-        .map(|(actor, named)| (actor, named.iter().filter_map(owner).collect()))
+        .map(|(actor, message_types)| (actor, message_types.iter().filter_map(owner).collect()))
         .collect()
 }
 
-/// Repeatedly removes actors that call no remaining actor; the actors in cycles are left.
-fn in_cycles(mut calls: BTreeMap<String, BTreeSet<String>>) -> Vec<String> {
+/// Repeatedly removes actors that call no remaining actor. Actors that are in a cycle or can reach one remain.
+fn actors_in_cycles(mut calls: BTreeMap<String, BTreeSet<String>>) -> Vec<String> {
     loop {
-        let left: BTreeSet<_> = calls.keys().cloned().collect();
-        calls.retain(|_, called| called.iter().any(|called| left.contains(called)));
-        if calls.len() == left.len() {
-            return left.into_iter().collect();
+        let remaining: BTreeSet<_> = calls.keys().cloned().collect();
+        calls.retain(|_, called| called.iter().any(|called| remaining.contains(called)));
+        if calls.len() == remaining.len() {
+            return remaining.into_iter().collect();
         }
     }
 }
 
 #[test]
 fn the_actor_call_graph_has_no_cycles() {
-    let mut calls = calls(Path::new(env!("CARGO_MANIFEST_DIR")));
-    let called = |actor: &str| calls[actor].iter().map(String::as_str).collect::<Vec<_>>();
-    assert_eq!(called("envelope"), ["gate_chain", "identity"]);
-    assert_eq!(called("inference_router"), ["backend", "envelope", "gate_chain"]);
-    assert_eq!(called("consensus"), ["identity"]);
-    assert_eq!(called("pattern_memory"), ["backend", "consensus", "identity"]);
-    assert!(called("http").contains(&"supervisor"), "{calls:?}");
+    let mut calls = actor_call_graph(Path::new(env!("CARGO_MANIFEST_DIR")));
+    let callees = |actor: &str| calls[actor].iter().map(String::as_str).collect::<Vec<_>>();
+    assert_eq!(callees("envelope"), ["gate_chain", "identity"]);
+    assert_eq!(callees("inference_router"), ["backend", "envelope", "gate_chain"]);
+    assert_eq!(callees("consensus"), ["identity"]);
+    assert_eq!(callees("pattern_memory"), ["backend", "consensus", "identity"]);
+    assert!(callees("http").contains(&"supervisor"), "{calls:?}");
     // A supervisor calls only its children, from a task, and a tree has no cycles.
     assert!(calls.get_mut("supervisor").unwrap().remove("supervisor"));
-    assert_eq!(in_cycles(calls), Vec::<String>::new());
+    assert_eq!(actors_in_cycles(calls), Vec::<String>::new());
 }
 
 #[test]
@@ -155,17 +160,18 @@ fn a_call_cycle_is_found() {
         }
         calls
     };
-    assert!(in_cycles(calls(&[("a", "b"), ("b", "c"), ("d", "c")])).is_empty());
-    let found = in_cycles(calls(&[("a", "b"), ("b", "c"), ("c", "b"), ("d", "e")]));
+    assert!(actors_in_cycles(calls(&[("a", "b"), ("b", "c"), ("d", "c")])).is_empty());
+    let found = actors_in_cycles(calls(&[("a", "b"), ("b", "c"), ("c", "b"), ("d", "e")]));
     assert_eq!(found, ["a", "b", "c"]);
-    assert_eq!(in_cycles(calls(&[("a", "a")])), ["a"]);
+    assert_eq!(actors_in_cycles(calls(&[("a", "a")])), ["a"]);
 }
 
 /// Returns the names that are banned in the file's layer.
-fn banned(name: &str) -> Vec<&'static str> {
+fn banned_names(name: &str) -> Vec<&'static str> {
     let path = name.strip_suffix(".rs").unwrap_or(name);
     let is_in = |layer: &&Layer| {
-        path == layer.at || path.strip_prefix(layer.at).is_some_and(|rest| rest.starts_with('/'))
+        path == layer.path
+            || path.strip_prefix(layer.path).is_some_and(|rest| rest.starts_with('/'))
     };
     let layer = LAYERS.iter().filter(is_in);
     let mut banned: Vec<&str> = layer.flat_map(|layer| layer.banned.iter().copied()).collect();
@@ -181,11 +187,11 @@ fn banned(name: &str) -> Vec<&'static str> {
 }
 
 /// Returns whether an actor's file mentions another actor. Its own submodules are allowed.
-fn names_other_actor(name: &str, code: &str) -> bool {
+fn mentions_other_actor(name: &str, code: &str) -> bool {
     let Some(path) = name.strip_prefix("src/actors/") else { return false };
     let own = path.split(['/', '.']).next().unwrap();
-    code.match_indices("crate::actors").any(|(at, path)| {
-        let rest = code[at + path.len()..].trim_start_matches("::");
+    code.match_indices("crate::actors").any(|(offset, path)| {
+        let rest = code[offset + path.len()..].trim_start_matches("::");
         !rest.strip_prefix(own).is_some_and(|rest| rest.starts_with([':', ';', ' ']))
     })
 }
@@ -208,9 +214,9 @@ fn without_comment(line: &str) -> &str {
 fn mentions(code: &str, path: &str) -> bool {
     let is_word = |c: char| c.is_ascii_alphanumeric() || c == '_';
     let is_crate = !path.contains("::") && !path.contains('!') && path != "unbounded_channel";
-    code.match_indices(path).any(|(at, _)| {
-        let before = code[..at].chars().next_back();
-        let after = &code[at + path.len()..];
+    code.match_indices(path).any(|(offset, _)| {
+        let before = code[..offset].chars().next_back();
+        let after = &code[offset + path.len()..];
         let starts = !before.is_some_and(|c| is_word(c) || (is_crate && c == ':') || c == '.');
         let ends = !after.starts_with(is_word) || path.ends_with("Tcp");
         // A crate name counts only in a path or a `use`, not as a word in a string.
@@ -241,15 +247,18 @@ fn a_forbidden_import_is_reported_with_its_line() {
             "must not use crate::actors",
         ),
         ("crates/config/src/load.rs", "    std::env::var(\"X\")", "must not use std::env"),
-        ("src/actors/identity.rs", "    key.expose_secret()", "for the keystore alone"),
+        ("src/actors/identity.rs", "    key.expose_secret()", "only in the keystore"),
         ("bindings/python/src/id.rs", "use bizra_omega::actors::identity;", "bizra_omega::actors"),
         ("bindings/python/src/node/a.rs", "use bizra_omega::http::app;", "bizra_omega::http"),
         ("src/node.rs", "    let (a, b) = unbounded_channel();", "every queue has a limit"),
         ("src/node.rs", "    let c = '\u{2500}';", "sources are ASCII"),
     ] {
-        let broken = check(name, &format!("//! File.\n{line}\n"));
-        assert_eq!(broken.len(), 1, "{name}: {line}: {broken:?}");
-        assert!(broken[0].starts_with(":2: ") && broken[0].contains(rule), "{broken:?}");
+        let violations = check(name, &format!("//! File.\n{line}\n"));
+        assert_eq!(violations.len(), 1, "{name}: {line}: {violations:?}");
+        assert!(
+            violations[0].starts_with(":2: ") && violations[0].contains(rule),
+            "{violations:?}"
+        );
     }
 }
 

@@ -25,8 +25,8 @@ struct Gateway {
     dir: TempDir,
 }
 
-async fn gateway(auth: AuthMode) -> Gateway {
-    not_at_midnight().await;
+async fn start_gateway(auth: AuthMode) -> Gateway {
+    wait_if_near_midnight().await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = live::config(dir.path());
     config.auth.mode = auth;
@@ -35,21 +35,21 @@ async fn gateway(auth: AuthMode) -> Gateway {
 }
 
 /// Waits out midnight if it is near, because budgets reset then.
-pub(crate) async fn not_at_midnight() {
-    let left_s = 86_400 - (bizra_os::clock::now_unsigned_ms() / 1000 % 86_400) as u32;
-    if left_s < 120 {
-        tokio::time::sleep(left_s * SECOND).await;
+pub(crate) async fn wait_if_near_midnight() {
+    let secs_to_midnight = 86_400 - (bizra_os::clock::now_unsigned_ms() / 1000 % 86_400) as u32;
+    if secs_to_midnight < 120 {
+        tokio::time::sleep(secs_to_midnight * SECOND).await;
     }
 }
 
-pub(crate) async fn key(owner: &Client, name: &str, terms: Value) -> String {
-    let (status, made) = owner.post(&format!("/keys/{name}"), &terms).await;
-    assert_eq!(status, 200, "{made}");
-    made["secret"].as_str().unwrap().to_owned()
+pub(crate) async fn create_key(owner: &Client, name: &str, limits: Value) -> String {
+    let (status, created) = owner.post(&format!("/keys/{name}"), &limits).await;
+    assert_eq!(status, 200, "{created}");
+    created["secret"].as_str().unwrap().to_owned()
 }
 
 /// Returns the request and token counts per account.
-async fn books(owner: &Client) -> BTreeMap<String, (u64, u64)> {
+async fn usage_by_account(owner: &Client) -> BTreeMap<String, (u64, u64)> {
     let (_, report) = owner.get("/usage?days=2").await;
     assert_eq!(report["balanced"], true, "{report}");
     let mut sums = BTreeMap::<_, (u64, u64)>::new();
@@ -61,16 +61,16 @@ async fn books(owner: &Client) -> BTreeMap<String, (u64, u64)> {
     sums
 }
 
-pub(crate) fn tokens(envelope: &Value) -> u64 {
+pub(crate) fn total_tokens(envelope: &Value) -> u64 {
     ["prompt_tokens", "completion_tokens"]
         .iter()
         .map(|it| envelope["payload"][it].as_u64().unwrap())
         .sum()
 }
 
-fn prompt(more: Value) -> Value {
+fn generate_request(extra: Value) -> Value {
     let mut body = json!({ "prompt": "Once upon a time", "max_tokens": 4 });
-    body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
+    body.as_object_mut().unwrap().extend(extra.as_object().unwrap().clone());
     body
 }
 
@@ -92,30 +92,30 @@ impl Gateway {
             .unwrap()
     }
 
-    async fn ask(&self, key: &str, more: Value) -> (u16, Value) {
+    async fn generate(&self, key: &str, extra: Value) -> (u16, Value) {
         Client::with_token(self.node.address(), key)
-            .post("/inference/generate", &prompt(more))
+            .post("/inference/generate", &generate_request(extra))
             .await
     }
 
     async fn bizra(&self, args: &[&str]) -> String {
-        let (code, out, errors) = live::bizra(self.dir.path(), None, args).await;
-        assert_eq!(code, 0, "{args:?}: {errors}");
-        out
+        let (code, stdout, stderr) = live::bizra(self.dir.path(), None, args).await;
+        assert_eq!(code, 0, "{args:?}: {stderr}");
+        stdout
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_budget_is_enforced_on_every_api() {
-    let gateway = gateway(AuthMode::Local).await;
+    let gateway = start_gateway(AuthMode::Local).await;
     tiny_bert::install(gateway.dir.path(), "encoder");
     tiny_bert::install(gateway.dir.path(), "reranker");
     let (messages, options) =
         (json!([{ "role": "user", "content": "Once" }]), json!({ "num_predict": 4 }));
-    let doors = [
-        (GENERATE, prompt(json!({}))),
-        (GENERATE, prompt(json!({ "stream": true }))),
-        ("/v1/completions", prompt(json!({ "model": DEMO }))),
+    let endpoints = [
+        (GENERATE, generate_request(json!({}))),
+        (GENERATE, generate_request(json!({ "stream": true }))),
+        ("/v1/completions", generate_request(json!({ "model": DEMO }))),
         ("/v1/chat/completions", json!({ "model": DEMO, "messages": messages, "stream": true })),
         ("/v1/responses", json!({ "model": DEMO, "input": "Once" })),
         ("/v1/messages", json!({ "model": DEMO, "messages": messages, "max_tokens": 4 })),
@@ -125,27 +125,28 @@ async fn a_budget_is_enforced_on_every_api() {
         ("/api/embed", json!({ "input": "Once upon a time" })),
         ("/v1/rerank", json!({ "query": "a", "documents": ["b"] })),
     ];
-    for (number, (path, body)) in doors.iter().enumerate() {
-        let key = key(&gateway.owner, &number.to_string(), json!({ "tokens_per_day": 2 })).await;
+    for (number, (path, body)) in endpoints.iter().enumerate() {
+        let key =
+            create_key(&gateway.owner, &number.to_string(), json!({ "tokens_per_day": 2 })).await;
         let answer = gateway.send("POST", path, &key, body).await;
         let (status, text) = (answer.status(), answer.text().await.unwrap());
         assert_eq!(status, 200, "{path}: {text}");
-        assert_eq!(books(&gateway.owner).await[&format!("key:{number}")].0, 1, "{path}");
-        let refused = gateway.send("POST", path, &key, body).await;
-        assert_eq!(refused.status(), 429, "{path}");
-        assert!(refused.headers()["retry-after"].to_str().unwrap().parse::<u32>().unwrap() > 5);
-        assert!(refused.text().await.unwrap().contains("T00:00:00"), "{path}");
+        assert_eq!(usage_by_account(&gateway.owner).await[&format!("key:{number}")].0, 1, "{path}");
+        let rejected = gateway.send("POST", path, &key, body).await;
+        assert_eq!(rejected.status(), 429, "{path}");
+        assert!(rejected.headers()["retry-after"].to_str().unwrap().parse::<u32>().unwrap() > 5);
+        assert!(rejected.text().await.unwrap().contains("T00:00:00"), "{path}");
     }
 
-    let key = key(&gateway.owner, "socket", json!({ "tokens_per_day": 2 })).await;
+    let key = create_key(&gateway.owner, "socket", json!({ "tokens_per_day": 2 })).await;
     let mut request =
         format!("ws://{}/api/v1/ws", gateway.node.address()).into_client_request().unwrap();
     request.headers_mut().insert("x-api-key", key.parse().unwrap());
     let stream = tokio::net::TcpStream::connect(gateway.node.address()).await.unwrap();
     let (mut socket, _) = tokio_tungstenite::client_async(request, stream).await.unwrap();
     let frames = [
-        (prompt(json!({ "type": "generate", "id": 1 })), Value::Null),
-        (prompt(json!({ "type": "generate", "id": 2 })), json!("BUDGET_SPENT")),
+        (generate_request(json!({ "type": "generate", "id": 1 })), Value::Null),
+        (generate_request(json!({ "type": "generate", "id": 2 })), json!("BUDGET_SPENT")),
         // Events would reveal other users' envelopes.
         (json!({ "type": "subscribe", "topic": "envelopes" }), json!("NOT_FOR_KEYS")),
     ];
@@ -161,28 +162,28 @@ async fn a_budget_is_enforced_on_every_api() {
         };
         assert_eq!(last["code"], code, "{last}");
     }
-    assert!(!books(&gateway.owner).await.contains_key("owner"));
+    assert!(!usage_by_account(&gateway.owner).await.contains_key("owner"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_reads_no_preferences_and_its_secret_is_not_stored() {
-    let gateway = gateway(AuthMode::Token).await;
-    let key = key(&gateway.owner, "alice", json!({})).await;
-    assert_eq!(gateway.ask(&key, json!({ "preferences_of": "bob" })).await.0, 403);
-    assert_eq!(gateway.ask(&key, json!({})).await.0, 200);
-    let shown = [gateway.owner.get("/metrics").await.1, gateway.owner.get("/keys").await.1]
+    let gateway = start_gateway(AuthMode::Token).await;
+    let key = create_key(&gateway.owner, "alice", json!({})).await;
+    assert_eq!(gateway.generate(&key, json!({ "preferences_of": "bob" })).await.0, 403);
+    assert_eq!(gateway.generate(&key, json!({})).await.0, 200);
+    let responses = [gateway.owner.get("/metrics").await.1, gateway.owner.get("/keys").await.1]
         .map(|it| it.to_string());
     let store =
         String::from_utf8_lossy(&std::fs::read(gateway.dir.path().join("node.redb")).unwrap())
             .into_owned();
     assert!(
-        shown.iter().chain([&store]).all(|it| it.contains("alice") && !it.contains(&key[10..]))
+        responses.iter().chain([&store]).all(|it| it.contains("alice") && !it.contains(&key[10..]))
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn changed_key_limits_apply_immediately() {
-    let gateway = gateway(AuthMode::Local).await;
+    let gateway = start_gateway(AuthMode::Local).await;
     let key = gateway
         .bizra(&["keys", "create", "ann", "--models", "large", "--expires", "30d"])
         .await
@@ -190,11 +191,14 @@ async fn changed_key_limits_apply_immediately() {
         .to_owned();
     assert_eq!(gateway.owner.post("/keys/ann", &json!({})).await.0, 409);
     assert_eq!(gateway.owner.post("/keys/bob", &json!({ "token_per_day": 5 })).await.0, 422);
-    assert_eq!(gateway.ask(&key, json!({ "model": DEMO })).await.1["code"], "MODEL_NOT_ALLOWED");
     assert_eq!(
-        gateway.ask(&key, json!({})).await.1["code"],
+        gateway.generate(&key, json!({ "model": DEMO })).await.1["code"],
+        "MODEL_NOT_ALLOWED"
+    );
+    assert_eq!(
+        gateway.generate(&key, json!({})).await.1["code"],
         "UNKNOWN_MODEL",
-        "it does not get whatever there is"
+        "the key must not fall back to a model outside its allowlist"
     );
     assert!(
         !gateway
@@ -209,54 +213,58 @@ async fn changed_key_limits_apply_immediately() {
         let response = gateway.send(method, path, &key, &json!({ "model": DEMO })).await;
         assert_eq!(response.status(), 404, "{path} describes a model that the key may not use");
     }
-    let (_, own) = Client::with_token(gateway.node.address(), &key).get("/key").await;
+    let (_, key_info) = Client::with_token(gateway.node.address(), &key).get("/key").await;
     assert_eq!(
-        (&own["tokens_today"], &own["tokens_reserved"]),
+        (&key_info["tokens_today"], &key_info["tokens_reserved"]),
         (&json!(0), &json!(0)),
-        "what fails is released"
+        "failed requests should release their reservation"
     );
 
     gateway
         .bizra(&["keys", "change", "ann", "--tokens-per-day", "0", "--fallback-model", DEMO])
         .await;
     gateway.bizra(&["keys", "change", "ann", "--requests-per-minute", "1"]).await;
-    assert_eq!(gateway.ask(&key, json!({ "model": "large" })).await.1["model"], DEMO);
-    assert_eq!(gateway.ask(&key, json!({})).await.1["code"], "KEY_RATE_LIMITED");
+    assert_eq!(gateway.generate(&key, json!({ "model": "large" })).await.1["model"], DEMO);
+    assert_eq!(gateway.generate(&key, json!({})).await.1["code"], "KEY_RATE_LIMITED");
     gateway.bizra(&["keys", "change", "ann", "--requests-per-minute", "none"]).await;
-    assert_eq!(gateway.ask(&key, json!({})).await.0, 200);
+    assert_eq!(gateway.generate(&key, json!({})).await.0, 200);
     gateway.bizra(&["keys", "revoke", "ann"]).await;
-    assert_eq!(gateway.ask(&key, json!({})).await.0, 401, "also where no key is needed");
+    assert_eq!(
+        gateway.generate(&key, json!({})).await.0,
+        401,
+        "a revoked key is rejected even on loopback"
+    );
     assert!(gateway.bizra(&["usage"]).await.contains("key:ann"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_that_disconnects_early_pays_for_what_was_sent() {
-    let gateway = gateway(AuthMode::Local).await;
-    let key = key(&gateway.owner, "early", json!({})).await;
-    let body = prompt(json!({ "stream": true, "max_tokens": 200, "temperature": 0 }));
+    let gateway = start_gateway(AuthMode::Local).await;
+    let key = create_key(&gateway.owner, "early", json!({})).await;
+    let body = generate_request(json!({ "stream": true, "max_tokens": 200, "temperature": 0 }));
     let mut answer = gateway.send("POST", GENERATE, &key, &body).await;
     while !String::from_utf8_lossy(&answer.chunk().await.unwrap().unwrap()).contains("\"text\"") {}
     drop(answer);
-    let booked = async {
-        while books(&gateway.owner).await.is_empty() {
+    let wait_for_usage = async {
+        while usage_by_account(&gateway.owner).await.is_empty() {
             tokio::time::sleep(SECOND / 50).await;
         }
     };
-    tokio::time::timeout(60 * SECOND, booked).await.unwrap();
-    let (requests, tokens) = books(&gateway.owner).await["key:early"];
+    tokio::time::timeout(60 * SECOND, wait_for_usage).await.unwrap();
+    let (requests, tokens) = usage_by_account(&gateway.owner).await["key:early"];
     assert!(requests == 1 && tokens > 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn under_64_callers_and_kill_9_each_sealed_answer_is_paid_once() {
-    not_at_midnight().await;
+async fn each_sealed_answer_is_charged_once_with_64_callers_and_sigkill() {
+    wait_if_near_midnight().await;
     let dir = tempfile::tempdir().unwrap();
     let mut process = Process::start(dir.path()).await;
     let owner = process.client();
     // The seeds identify each key's answers in the proofs.
     let keys = [
-        key(&owner, "0", json!({})).await,
-        key(&owner, "1", json!({ "tokens_per_day": 30 })).await,
+        create_key(&owner, "0", json!({})).await,
+        create_key(&owner, "1", json!({ "tokens_per_day": 30 })).await,
     ];
     let mut acknowledged = Vec::new();
     for actor in ["envelope", "ledger", "inference-router"] {
@@ -264,8 +272,9 @@ async fn under_64_callers_and_kill_9_each_sealed_answer_is_paid_once() {
         let call = async |caller: usize| {
             let seed = usize::from(caller < 4);
             let (client, mut answers) = (Client::with_token(&address, &keys[seed]), Vec::new());
-            while let Ok(answer) =
-                client.try_post("/inference/generate", &prompt(json!({ "seed": seed }))).await
+            while let Ok(answer) = client
+                .try_post("/inference/generate", &generate_request(json!({ "seed": seed })))
+                .await
             {
                 let answer: Value = serde_json::from_str(&answer.text().await.unwrap_or_default())
                     .unwrap_or_default();
@@ -283,40 +292,44 @@ async fn under_64_callers_and_kill_9_each_sealed_answer_is_paid_once() {
         };
         let (answers, ()) = tokio::join!(
             join_all((0..64).map(&call)),
-            process.kill_amid((&done, 40), 120 * SECOND, 30)
+            process.kill_under_load((&done, 40), 120 * SECOND, 30)
         );
         acknowledged.extend(answers.concat());
         process = Process::start(dir.path()).await;
     }
-    let (booked, (_, listed)) =
-        (books(&process.client()).await, process.client().get("/keys").await);
+    let (recorded, (_, listed)) =
+        (usage_by_account(&process.client()).await, process.client().get("/keys").await);
     process.child.kill().await.unwrap();
 
     let store = Store::open(dir.path(), 0).unwrap();
-    let heads = store
+    let entries = store
         .list_envelopes(&EnvelopeLogPageQuery { limit: 1000, since_ms: 0, after: None })
         .unwrap();
-    assert!(acknowledged.iter().all(|id| heads.iter().any(|head| head.id == *id)));
-    let (mut sealed, mut most) = (BTreeMap::<_, (u64, u64)>::new(), 0);
-    for head in heads {
+    assert!(acknowledged.iter().all(|id| entries.iter().any(|entry| entry.id == *id)));
+    let (mut sealed, mut answer_tokens_max) = (BTreeMap::<_, (u64, u64)>::new(), 0);
+    for entry in entries {
         let envelope: Value =
-            serde_json::from_slice(&store.find_envelope(head.id).unwrap().unwrap()).unwrap();
+            serde_json::from_slice(&store.find_envelope(entry.id).unwrap().unwrap()).unwrap();
         let sum =
             sealed.entry(format!("key:{}", envelope["payload"]["parameters"]["seed"])).or_default();
-        (*sum, most) = ((sum.0 + 1, sum.1 + tokens(&envelope)), most.max(tokens(&envelope)));
+        (*sum, answer_tokens_max) = (
+            (sum.0 + 1, sum.1 + total_tokens(&envelope)),
+            answer_tokens_max.max(total_tokens(&envelope)),
+        );
     }
-    assert_eq!(booked, sealed);
-    assert_eq!(listed["keys"][1]["tokens_today"], booked["key:1"].1);
-    assert!(booked["key:1"].1 < 30 + most, "{booked:?}");
+    assert_eq!(recorded, sealed);
+    assert_eq!(listed["keys"][1]["tokens_today"], recorded["key:1"].1);
+    assert!(recorded["key:1"].1 < 30 + answer_tokens_max, "{recorded:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_that_each_reserve_the_whole_budget_queue_under_any_model_alias() {
-    let gateway = gateway(AuthMode::Local).await;
+    let gateway = start_gateway(AuthMode::Local).await;
     let key =
-        key(&gateway.owner, "many", json!({ "tokens_per_day": 2000, "models": [DEMO] })).await;
-    let more = json!({ "max_tokens": 2000, "stop": [" ", "e"], "model": "bizra-demo:latest" });
-    for (status, answer) in join_all((0..5).map(|_| gateway.ask(&key, more.clone()))).await {
+        create_key(&gateway.owner, "many", json!({ "tokens_per_day": 2000, "models": [DEMO] }))
+            .await;
+    let extra = json!({ "max_tokens": 2000, "stop": [" ", "e"], "model": "bizra-demo:latest" });
+    for (status, answer) in join_all((0..5).map(|_| gateway.generate(&key, extra.clone()))).await {
         assert_eq!(status, 200, "{answer}");
     }
 }
@@ -331,7 +344,7 @@ async fn a_key_does_not_see_a_model_whose_header_has_an_allowed_name() {
     let hidden = "bizra-demo-2";
     let node = live::start(dir.path()).await;
     let owner = Client::new(node.address(), dir.path());
-    let key = key(&owner, "ann", json!({ "models": [DEMO] })).await;
+    let key = create_key(&owner, "ann", json!({ "models": [DEMO] })).await;
     assert!(owner.get("/inference/models").await.1.to_string().contains(hidden));
     let ann = Client::with_token(node.address(), &key);
     let listed = ann.get("/inference/models").await.1.to_string();

@@ -12,39 +12,39 @@ use crate::live::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rotated_token_applies_immediately_and_the_old_one_is_rejected() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     // Without a running node, only the file is changed.
-    let nowhere = [("BIZRA_HTTP__PORT", "9")];
-    let offline = || async {
+    let unreachable_env = [("BIZRA_HTTP__PORT", "9")];
+    let rotate_offline = || async {
         let mut command = Command::new(BIZRA.as_str());
-        command.env_clear().env("BIZRA_DATA_DIR", folder.path()).envs(nowhere);
+        command.env_clear().env("BIZRA_DATA_DIR", dir.path()).envs(unreachable_env);
         exit_and_output(command.args(["token", "rotate"]).output().await.unwrap())
     };
-    let token = || std::fs::read_to_string(folder.path().join("api-token")).unwrap();
-    assert_eq!(offline().await.0, 0);
-    let first = token();
-    assert_eq!(offline().await.0, 0);
-    assert_ne!(token(), first);
+    let read_token = || std::fs::read_to_string(dir.path().join("api-token")).unwrap();
+    assert_eq!(rotate_offline().await.0, 0);
+    let first = read_token();
+    assert_eq!(rotate_offline().await.0, 0);
+    assert_ne!(read_token(), first);
 
     // If the process that holds the directory is unreachable, its token is not replaced.
-    let lock = bizra_store::lock::DirLock::acquire(folder.path()).unwrap();
-    let (code, _, errors) = offline().await;
-    assert!(code == 1 && errors.contains("is in use by"), "{errors}");
+    let lock = bizra_store::lock::DirLock::acquire(dir.path()).unwrap();
+    let (code, _, stderr) = rotate_offline().await;
+    assert!(code == 1 && stderr.contains("is in use by"), "{stderr}");
     drop(lock);
 
-    let node = start(folder.path()).await;
-    let old = Client::new(node.address(), folder.path());
+    let node = start(dir.path()).await;
+    let old = Client::new(node.address(), dir.path());
     let sign = json!({ "message": "x" });
     assert_eq!(old.post("/identity/sign", &sign).await.0, 200);
     let url = format!("http://{}", node.address());
-    let (code, out, errors) = bizra(folder.path(), Some(&url), &["token", "rotate"]).await;
-    assert_eq!(code, 0, "{errors}");
-    assert!(!out.contains(token().trim()), "only asked for is it printed");
+    let (code, stdout, stderr) = bizra(dir.path(), Some(&url), &["token", "rotate"]).await;
+    assert_eq!(code, 0, "{stderr}");
+    assert!(!stdout.contains(read_token().trim()), "rotation must not print the token");
     assert_eq!(old.post("/identity/sign", &sign).await.0, 401);
-    let new = Client::new(node.address(), folder.path());
+    let new = Client::new(node.address(), dir.path());
     assert_eq!(new.post("/identity/sign", &sign).await.0, 200);
     let mode = std::os::unix::fs::PermissionsExt::mode(
-        &std::fs::metadata(folder.path().join("api-token")).unwrap().permissions(),
+        &std::fs::metadata(dir.path().join("api-token")).unwrap().permissions(),
     );
     assert_eq!(mode & 0o777, 0o600);
     // Concurrent rotations: the last token on disk is the valid one.
@@ -57,118 +57,118 @@ async fn a_rotated_token_applies_immediately_and_the_old_one_is_rejected() {
     for rotation in rotations {
         assert!(matches!(rotation.await.unwrap(), 200 | 401));
     }
-    assert_eq!(
-        Client::new(node.address(), folder.path()).post("/identity/sign", &sign).await.0,
-        200
-    );
+    assert_eq!(Client::new(node.address(), dir.path()).post("/identity/sign", &sign).await.0, 200);
     assert_eq!(new.post("/identity/sign", &sign).await.0, 401);
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn where_loopback_is_trusted_rotating_still_needs_the_token() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut config = config(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path());
     config.auth.mode = bizra_config::AuthMode::TrustLoopback;
     let node = bizra_omega::node::start(config).await.unwrap();
-    let anybody = Client::with_token(node.address(), "wrong");
-    assert_eq!(anybody.post("/identity/sign", &json!({ "message": "x" })).await.0, 200);
-    assert_eq!(anybody.post("/token/rotate", &json!({})).await.0, 401);
+    let unauthenticated = Client::with_token(node.address(), "wrong");
+    assert_eq!(unauthenticated.post("/identity/sign", &json!({ "message": "x" })).await.0, 200);
+    assert_eq!(unauthenticated.post("/token/rotate", &json!({})).await.0, 401);
     node.shutdown().await;
 }
 
 /// Sends one request over a new connection; `None` if the connection is refused.
-async fn ask(address: &str, path: &str) -> Option<(u16, String)> {
+async fn http_get(address: &str, path: &str) -> Option<(u16, String)> {
     let mut stream = TcpStream::connect(address).await.ok()?;
     let request = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\n\r\n");
     stream.write_all(request.as_bytes()).await.ok()?;
-    let mut said = Vec::new();
-    while !said.ends_with(b"}") {
-        if stream.read_buf(&mut said).await.ok()? == 0 {
+    let mut response = Vec::new();
+    while !response.ends_with(b"}") {
+        if stream.read_buf(&mut response).await.ok()? == 0 {
             return None;
         }
     }
-    let said = String::from_utf8(said).unwrap();
-    Some((said.split(' ').nth(1)?.parse().ok()?, said))
+    let response = String::from_utf8(response).unwrap();
+    Some((response.split(' ').nth(1)?.parse().ok()?, response))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopping_node_reports_it_before_it_stops_accepting() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut process =
-        Process::start_with(folder.path(), &[("BIZRA_HTTP__DRAIN_SECONDS", "2")]).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut process = Process::start_with(dir.path(), &[("BIZRA_HTTP__DRAIN_SECONDS", "2")]).await;
     let address = process.address.clone();
     let ready = async {
-        while ask(&address, "/readyz").await.is_none_or(|(status, _)| status != 200) {
+        while http_get(&address, "/readyz").await.is_none_or(|(status, _)| status != 200) {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
     tokio::time::timeout(30 * SECOND, ready).await.unwrap();
-    let told = std::time::Instant::now();
+    let terminated_at = std::time::Instant::now();
     process.terminate();
-    let (mut refused, mut served) = (0, 0);
-    let gone = async {
+    let (mut not_ready, mut served) = (0, 0);
+    let poll_until_closed = async {
         loop {
-            match ask(&address, "/readyz").await {
+            match http_get(&address, "/readyz").await {
                 None => break,
-                Some((503, said)) => {
-                    assert!(said.contains("connection: close"), "{said}");
-                    refused += 1;
+                Some((503, response)) => {
+                    assert!(response.contains("connection: close"), "{response}");
+                    not_ready += 1;
                     // Requests that still arrive are served.
                     served +=
-                        u32::from(ask(&address, "/livez").await.is_some_and(|it| it.0 == 200));
+                        u32::from(http_get(&address, "/livez").await.is_some_and(|it| it.0 == 200));
                 }
                 // The signal may not have arrived yet.
-                Some((status, said)) => assert!(status == 200 && refused == 0, "{said}"),
+                Some((status, response)) => assert!(status == 200 && not_ready == 0, "{response}"),
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(30 * SECOND, gone).await.unwrap();
-    assert!(refused > 3 && served > 3, "{refused} refused, {served} served");
-    assert!(told.elapsed() >= SECOND, "it stopped accepting after {:?}", told.elapsed());
-    assert_eq!(process.ended().await.0, Some(0));
+    tokio::time::timeout(30 * SECOND, poll_until_closed).await.unwrap();
+    assert!(not_ready > 3 && served > 3, "{not_ready} not ready, {served} served");
+    assert!(
+        terminated_at.elapsed() >= SECOND,
+        "it stopped accepting after {:?}",
+        terminated_at.elapsed()
+    );
+    assert_eq!(process.wait_for_exit().await.0, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn remote_plaintext_needs_an_explicit_opt_in() {
-    let folder = tempfile::tempdir().unwrap();
-    let run = |more: &[&str]| {
+    let dir = tempfile::tempdir().unwrap();
+    let run = |extra_args: &[&str]| {
         let mut command = Command::new(env!("CARGO_BIN_EXE_bizra-api"));
         command.env_clear().args(["--port", "0", "--host", "0.0.0.0", "--data-dir"]);
-        command.arg(folder.path()).args(more);
+        command.arg(dir.path()).args(extra_args);
         command
     };
-    let (code, _, errors) = exit_and_output(run(&[]).output().await.unwrap());
-    assert_eq!(code, 2, "{errors}");
+    let (code, _, stderr) = exit_and_output(run(&[]).output().await.unwrap());
+    assert_eq!(code, 2, "{stderr}");
     for part in ["flag --host", "http.host", "--tls-cert", "--tls-key", "--insecure"] {
-        assert!(errors.contains(part), "{part}: {errors}");
+        assert!(stderr.contains(part), "{part}: {stderr}");
     }
-    assert!(!folder.path().join("api-token").exists(), "nothing was made");
-    let (code, _, errors) =
+    assert!(!dir.path().join("api-token").exists(), "no token should be created");
+    let (code, _, stderr) =
         exit_and_output(run(&["--tls-cert", "/nonexistent"]).output().await.unwrap());
-    assert!(code == 2 && errors.contains("--tls-key"), "{errors}");
+    assert!(code == 2 && stderr.contains("--tls-key"), "{stderr}");
 
     let mut process = Process::start_with(
-        folder.path(),
+        dir.path(),
         &[("BIZRA_HTTP__HOST", "0.0.0.0"), ("BIZRA_HTTP__INSECURE", "true")],
     )
     .await;
     let port = process.address.rsplit_once(':').unwrap().1.to_owned();
-    assert!(ask(&format!("127.0.0.1:{port}"), "/livez").await.is_some());
+    assert!(http_get(&format!("127.0.0.1:{port}"), "/livez").await.is_some());
     process.terminate();
-    assert_eq!(process.ended().await.0, Some(0));
+    assert_eq!(process.wait_for_exit().await.0, Some(0));
 
     // An incomplete TLS configuration is an error, whatever its source.
     let mut command = run(&["--insecure"]);
-    let half = command.env("BIZRA_HTTP__TLS_KEY", "/key.pem").output().await.unwrap();
-    let (code, _, errors) = exit_and_output(half);
-    assert_eq!(code, 2, "{errors}");
-    assert!(errors.contains("BIZRA_HTTP__TLS_KEY") && errors.contains("tls_cert"), "{errors}");
+    let output = command.env("BIZRA_HTTP__TLS_KEY", "/key.pem").output().await.unwrap();
+    let (code, _, stderr) = exit_and_output(output);
+    assert_eq!(code, 2, "{stderr}");
+    assert!(stderr.contains("BIZRA_HTTP__TLS_KEY") && stderr.contains("tls_cert"), "{stderr}");
 }
 
 /// Returns the number of open files of the process and its resident memory in kilobytes.
-fn usage(pid: u32) -> (usize, u64) {
+fn resource_usage(pid: u32) -> (usize, u64) {
     let files = std::fs::read_dir(format!("/proc/{pid}/fd")).unwrap().count();
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
     let line = status.lines().find(|line| line.starts_with("VmRSS:")).unwrap();
@@ -176,7 +176,7 @@ fn usage(pid: u32) -> (usize, u64) {
 }
 
 /// Sends one malformed request and reads any response to the end.
-async fn misbehave(address: &str, number: usize) {
+async fn send_malformed_request(address: &str, number: usize) {
     let deep = format!("{}{}", "[".repeat(5000), "]".repeat(5000));
     let post = |path: &str, content_type: &str, body: &str| {
         format!(
@@ -185,7 +185,7 @@ async fn misbehave(address: &str, number: usize) {
             body.len()
         )
     };
-    let verify = "/api/v1/pci/gates/check";
+    let check_path = "/api/v1/pci/gates/check";
     let bytes: Vec<u8> = match number % 20 {
         0 => b"nonsense\r\n\r\n".to_vec(),
         1 => b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc".to_vec(),
@@ -196,10 +196,10 @@ async fn misbehave(address: &str, number: usize) {
         4 => format!("GET / HTTP/1.1\r\nHost: a\r\n{}\r\n", "x: y\r\n".repeat(500)).into_bytes(),
         5 => b"GET /livez HTTP/1.1\r\nHost: evil.example\r\nConnection: close\r\n\r\n".to_vec(),
         6 => b"GET /livez HTTP/1.1\r\nConnection: close\r\n\r\n".to_vec(),
-        7 => post(verify, "application/json", &deep).into_bytes(),
-        8 => post(verify, "text/plain", "hello").into_bytes(),
-        9 => post(verify, "application/json", "{\"a\":1,\"a\":2}").into_bytes(),
-        10 => post(verify, "application/json", &"x".repeat(2_200_000)).into_bytes(),
+        7 => post(check_path, "application/json", &deep).into_bytes(),
+        8 => post(check_path, "text/plain", "hello").into_bytes(),
+        9 => post(check_path, "application/json", "{\"a\":1,\"a\":2}").into_bytes(),
+        10 => post(check_path, "application/json", &"x".repeat(2_200_000)).into_bytes(),
         11 => b"POST /api/v1/pci/gates/check HTTP/1.1\r\nHost: localhost\r\n\
                 content-type: application/json\r\ncontent-length: 99999999\r\n\r\n{"
             .to_vec(),
@@ -228,11 +228,11 @@ async fn misbehave(address: &str, number: usize) {
     if matches!(number % 20, 1 | 18 | 19) {
         return;
     }
-    let mut said = Vec::new();
-    let _ = tokio::time::timeout(30 * SECOND, stream.read_to_end(&mut said)).await.unwrap();
-    if !said.is_empty() {
-        assert!(said.starts_with(b"HTTP/1.1 4"), "{number}: {}", said.escape_ascii());
-        let text = String::from_utf8_lossy(&said);
+    let mut response = Vec::new();
+    let _ = tokio::time::timeout(30 * SECOND, stream.read_to_end(&mut response)).await.unwrap();
+    if !response.is_empty() {
+        assert!(response.starts_with(b"HTTP/1.1 4"), "{number}: {}", response.escape_ascii());
+        let text = String::from_utf8_lossy(&response);
         let body = text.split_once("\r\n\r\n").unwrap().1;
         // The HTTP library rejects non-HTTP input itself, without a body.
         if body.is_empty() {
@@ -245,24 +245,24 @@ async fn misbehave(address: &str, number: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_thousand_bad_requests_the_node_answers_and_leaks_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut process = Process::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut process = Process::start(dir.path()).await;
     let (pid, address) = (process.child.id().unwrap(), process.address.clone());
-    let storm = |count: usize| {
+    let flood = |count: usize| {
         let address = address.clone();
         async move {
-            let mut running = tokio::task::JoinSet::new();
+            let mut tasks = tokio::task::JoinSet::new();
             for number in 0..count {
-                if running.len() == 16 {
-                    running.join_next().await.unwrap().unwrap();
+                if tasks.len() == 16 {
+                    tasks.join_next().await.unwrap().unwrap();
                 }
                 let address = address.clone();
-                running.spawn(async move { misbehave(&address, number).await });
+                tasks.spawn(async move { send_malformed_request(&address, number).await });
             }
-            running.join_all().await;
+            tasks.join_all().await;
         }
     };
-    let settled = || async {
+    let usage_when_idle = || async {
         let settle = async {
             loop {
                 let client = process.client();
@@ -278,43 +278,43 @@ async fn after_a_thousand_bad_requests_the_node_answers_and_leaks_nothing() {
             }
         };
         tokio::time::timeout(60 * SECOND, settle).await.unwrap();
-        usage(pid)
+        resource_usage(pid)
     };
     // Warm up, so that one-time allocations such as arenas and buffers are not counted.
-    storm(400).await;
-    let (files_before, memory_before) = settled().await;
-    storm(1000).await;
-    let (files, memory) = settled().await;
+    flood(400).await;
+    let (files_before, memory_before) = usage_when_idle().await;
+    flood(1000).await;
+    let (files, memory) = usage_when_idle().await;
     assert!(files <= files_before + 2, "{files_before} files, then {files}");
     // After three times as many requests, allow only a few megabytes of noise.
     assert!(memory <= memory_before + 24 * 1024, "{memory_before} kB, then {memory} kB");
     let (status, health) = process.client().get("/health").await;
     assert_eq!(status, 200, "{health}");
     process.terminate();
-    assert_eq!(process.ended().await.0, Some(0));
+    assert_eq!(process.wait_for_exit().await.0, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_connections_up_to_the_limit_keep_nobody_out() {
-    let folder = tempfile::tempdir().unwrap();
+async fn idle_connections_at_the_limit_do_not_block_new_clients() {
+    let dir = tempfile::tempdir().unwrap();
     let environment = [("BIZRA_HTTP__CONNECTIONS_MAX", "300"), ("BIZRA_HTTP__HEADER_SECONDS", "1")];
-    let mut process = Process::start_with(folder.path(), &environment).await;
+    let mut process = Process::start_with(dir.path(), &environment).await;
     let mut held = Vec::new();
     // More connections than the limit: the rest wait in the listen backlog.
     for _ in 0..400 {
         held.push(TcpStream::connect(&process.address).await.unwrap());
     }
-    let asked = tokio::time::timeout(20 * SECOND, ask(&process.address, "/livez")).await;
-    assert_eq!(asked.unwrap().unwrap().0, 200, "silent ones make room after a second");
+    let result = tokio::time::timeout(20 * SECOND, http_get(&process.address, "/livez")).await;
+    assert_eq!(result.unwrap().unwrap().0, 200, "idle connections should time out after a second");
     drop(held);
     process.terminate();
-    assert_eq!(process.ended().await.0, Some(0));
+    assert_eq!(process.wait_for_exit().await.0, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_is_reloaded_on_request() {
-    let folder = tempfile::tempdir().unwrap();
-    let (certificate, key) = (folder.path().join("cert.pem"), folder.path().join("key.pem"));
+async fn a_failed_certificate_reload_on_sighup_is_logged_and_not_fatal() {
+    let dir = tempfile::tempdir().unwrap();
+    let (certificate, key) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
     std::fs::write(&certificate, include_str!("http/tls/node.pem")).unwrap();
     std::fs::write(&key, include_str!("http/tls/node.key")).unwrap();
     let private = std::os::unix::fs::PermissionsExt::from_mode(0o600);
@@ -324,21 +324,21 @@ async fn a_certificate_is_reloaded_on_request() {
         ("BIZRA_HTTP__TLS_CERT", certificate.to_str().unwrap()),
         ("BIZRA_HTTP__TLS_KEY", key.to_str().unwrap()),
     ];
-    let mut process = Process::start_with(folder.path(), &environment).await;
+    let mut process = Process::start_with(dir.path(), &environment).await;
     let port = process.address.rsplit_once(':').unwrap().1.to_owned();
     // A plaintext request gets nothing that a client could mistake for a response.
-    assert!(ask(&format!("127.0.0.1:{port}"), "/livez").await.is_none());
+    assert!(http_get(&format!("127.0.0.1:{port}"), "/livez").await.is_none());
     // A broken certificate is logged, and the node keeps running.
     std::fs::write(&certificate, "nothing").unwrap();
     let id = i32::try_from(process.child.id().unwrap()).unwrap();
     let pid = rustix::process::Pid::from_raw(id).unwrap();
     rustix::process::kill_process(pid, rustix::process::Signal::HUP).unwrap();
-    let told = async {
+    let wait_for_log = async {
         while !process.log_contains("failed to reload the TLS certificate, keeping the old one") {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(30 * SECOND, told).await.unwrap();
+    tokio::time::timeout(30 * SECOND, wait_for_log).await.unwrap();
     process.terminate();
-    assert_eq!(process.ended().await.0, Some(0));
+    assert_eq!(process.wait_for_exit().await.0, Some(0));
 }

@@ -3,14 +3,14 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bizra_backends::edge::catalogue::ModelScanner;
+use bizra_backends::edge::scanner::ModelScanner;
 use bizra_backends::models::{ModelStore, ModelStoreError};
 use bizra_config::{EdgeConfig, EngineSelection};
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::{AnswerChunk, BackendError, GenerationResult, ModelInfo, request};
 use bizra_domain::model_store::ModelName;
 use bizra_domain::model_store::catalogue::ModelCatalogue;
-use bizra_engine::demo::DEMO_NAME;
+use bizra_engine::demo::DEMO_MODEL_NAME;
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::model::ModelSource;
 use bizra_omega::actors::backend::edge::{EdgeBackend, NAME};
@@ -24,7 +24,7 @@ use tokio::sync::mpsc;
 
 use crate::support;
 use crate::support::remote::next_text;
-use crate::support::tiny_gguf::{CONTEXT, Tiny};
+use crate::support::tiny_gguf::{CONTEXT, TinyGguf};
 use crate::support::{SECOND, inject_fault, permanent, settings};
 
 /// A data directory with a model directory.
@@ -42,21 +42,21 @@ impl ModelDirFixture {
     }
 
     /// Writes a model called `name` to `file`.
-    fn put(&self, file: &str, name: &str) -> PathBuf {
-        let tiny = Tiny::new("llama").with("general.name", Value::String(name.into()));
+    fn write_model(&self, file: &str, name: &str) -> PathBuf {
+        let tiny = TinyGguf::new("llama").with("general.name", Value::String(name.into()));
         std::fs::write(self.path(file), tiny.bytes()).unwrap();
         self.path(file)
     }
 }
 
 /// Returns the size of one tiny model's weights, in bytes.
-fn weights() -> u64 {
-    let bytes = Tiny::new("llama").bytes();
+fn weights_bytes() -> u64 {
+    let bytes = TinyGguf::new("llama").bytes();
     let header = bizra_engine::gguf::GgufHeader::read(&*bytes, bytes.len() as u64);
     header.unwrap().tensors.values().map(|tensor| tensor.bytes).sum()
 }
 
-async fn backend(
+async fn start_backend(
     models: &[PathBuf],
     data_dir: &Path,
     memory_bytes: u64,
@@ -75,16 +75,17 @@ async fn backend(
         None,
         GenerateLimits::default(),
     );
-    let make = move || backend.clone();
-    let (spec, addr) = ChildSpec::for_actor(NAME, permanent(), SECOND, 64, &settings.metrics, make);
+    let make_actor = move || backend.clone();
+    let (spec, addr) =
+        ChildSpec::for_actor(NAME, permanent(), SECOND, 64, &settings.metrics, make_actor);
     (support::root(&settings, vec![spec]).await, addr)
 }
 
-async fn ask_for(
+async fn generate_with(
     addr: &Addr<BackendMsg>,
     model: Option<&str>,
     max_tokens: i64,
-    pieces: Option<mpsc::Sender<AnswerChunk>>,
+    chunks: Option<mpsc::Sender<AnswerChunk>>,
 ) -> Result<GenerationResult, BackendError> {
     let raw = RawInferenceRequest {
         prompt: "the rain".into(),
@@ -95,14 +96,14 @@ async fn ask_for(
     };
     let request = raw.validate(&request::RequestLimits::default()).unwrap();
     let deadline = Deadline::after(60 * SECOND);
-    addr.generate(deadline, Box::new(request), pieces, deadline).await.unwrap()
+    addr.generate(deadline, Box::new(request), chunks, deadline).await.unwrap()
 }
 
-async fn ask(
+async fn generate(
     addr: &Addr<BackendMsg>,
     model: Option<&str>,
 ) -> Result<GenerationResult, BackendError> {
-    ask_for(addr, model, 3, None).await
+    generate_with(addr, model, 3, None).await
 }
 
 async fn models(addr: &Addr<BackendMsg>) -> Vec<ModelInfo> {
@@ -119,20 +120,24 @@ async fn loaded(addr: &Addr<BackendMsg>) -> Vec<String> {
 
 #[tokio::test]
 async fn every_file_is_listed_with_its_metadata_and_loaded_on_demand() {
-    let folder = ModelDirFixture::new();
-    folder.put("a.gguf", "alpha");
-    folder.put("b.gguf", "beta");
-    folder.put("c.gguf", "beta");
-    folder.put("not-a-model.bin", "bin");
-    std::fs::write(folder.path("broken.gguf"), b"GGUF").unwrap();
-    let (_root, addr) = backend(&[], folder.0.path(), u64::MAX).await;
-    assert_eq!(ask(&addr, None).await.unwrap().model, "beta", "the latest, as none is configured");
+    let dir = ModelDirFixture::new();
+    dir.write_model("a.gguf", "alpha");
+    dir.write_model("b.gguf", "beta");
+    dir.write_model("c.gguf", "beta");
+    dir.write_model("not-a-model.bin", "bin");
+    std::fs::write(dir.path("broken.gguf"), b"GGUF").unwrap();
+    let (_root, addr) = start_backend(&[], dir.0.path(), u64::MAX).await;
+    assert_eq!(
+        generate(&addr, None).await.unwrap().model,
+        "beta",
+        "the latest, as none is configured"
+    );
 
     let listed = models(&addr).await;
     let names: Vec<_> = listed.iter().map(|model| model.name.as_str()).collect();
 
     // Two files have the same embedded name: the second is named after its file.
-    assert_eq!(names, ["beta", DEMO_NAME, "alpha", "b", "broken"]);
+    assert_eq!(names, ["beta", DEMO_MODEL_NAME, "alpha", "b", "broken"]);
     let alpha = &listed[2];
     assert!(alpha.is_available && !alpha.is_loaded, "its header was read, nothing else");
     assert_eq!((alpha.context_length, alpha.quantization.as_deref()), (Some(128), Some("F32")));
@@ -140,57 +145,57 @@ async fn every_file_is_listed_with_its_metadata_and_loaded_on_demand() {
     assert!(alpha.parameters.is_some() && alpha.note.is_none());
     assert!(!listed[4].is_available && listed[4].note.as_ref().is_some_and(|n| n.contains("ends")));
 
-    for name in ["alpha", "b", DEMO_NAME] {
-        let generated = ask(&addr, Some(name)).await.unwrap();
+    for name in ["alpha", "b", DEMO_MODEL_NAME] {
+        let generated = generate(&addr, Some(name)).await.unwrap();
         assert_eq!(generated.model, name);
         assert!(generated.model_digest.unwrap().starts_with("sha256:"));
     }
-    assert_eq!(loaded(&addr).await, ["alpha", "b", "beta", DEMO_NAME]);
-    let aliases = |at: usize| &listed[at].aliases;
+    assert_eq!(loaded(&addr).await, ["alpha", "b", "beta", DEMO_MODEL_NAME]);
+    let aliases = |index: usize| &listed[index].aliases;
     assert!(aliases(2).contains(&"a".to_owned()) && aliases(3).contains(&"beta".to_owned()));
-    let available = ["beta", DEMO_NAME, "alpha", "b"].map(str::to_owned).to_vec();
+    let available = ["beta", DEMO_MODEL_NAME, "alpha", "b"].map(str::to_owned).to_vec();
     let unknown = BackendError::UnknownModel { model: "gamma".into(), available };
-    assert_eq!(ask(&addr, Some("gamma")).await, Err(unknown));
-    let Err(BackendError::Unusable(reason)) = ask(&addr, Some("broken")).await else {
-        panic!("it is broken")
+    assert_eq!(generate(&addr, Some("gamma")).await, Err(unknown));
+    let Err(BackendError::Unusable(reason)) = generate(&addr, Some("broken")).await else {
+        panic!("a corrupt model should be unusable")
     };
     assert!(reason.contains("broken.gguf"), "{reason}");
 }
 
 #[tokio::test]
 async fn a_stored_model_keeps_its_store_name_and_is_not_removed_while_loaded() {
-    let folder = ModelDirFixture::new();
-    let tiny = Tiny::new("llama").with("general.name", Value::String("of its own".into()));
-    let file = folder.0.path().join("file.gguf");
+    let dir = ModelDirFixture::new();
+    let tiny = TinyGguf::new("llama").with("general.name", Value::String("of its own".into()));
+    let file = dir.0.path().join("file.gguf");
     std::fs::write(&file, tiny.bytes()).unwrap();
-    let (store, known) = (ModelStore::new(folder.0.path(), 0), ModelCatalogue::default());
+    let (store, catalogue) = (ModelStore::new(dir.0.path(), 0), ModelCatalogue::default());
     let name = ModelName::parse("stored").unwrap();
-    let stored = store.import(&file, Some(name.clone()), &known, false, 1, &|_| {}).unwrap();
+    let stored = store.import(&file, Some(name.clone()), &catalogue, false, 1, &|_| {}).unwrap();
     let second = ModelName::parse("second").unwrap();
-    store.import(&file, Some(second), &known, false, 1, &|_| {}).unwrap();
+    store.import(&file, Some(second), &catalogue, false, 1, &|_| {}).unwrap();
     // Also configuring it by path does not list it twice.
-    let (_root, addr) = backend(&[stored.path], folder.0.path(), u64::MAX).await;
+    let (_root, addr) = start_backend(&[stored.path], dir.0.path(), u64::MAX).await;
     let listed = models(&addr).await;
     assert_eq!(listed.len(), 1, "{listed:?}");
     assert_eq!(listed[0].name, "second");
     for alias in ["stored", "file", "of its own"] {
         assert!(listed[0].aliases.iter().any(|name| name == alias), "{alias}: {listed:?}");
     }
-    assert_eq!(ask(&addr, Some("second")).await.unwrap().model, "second");
-    let removed = store.remove(&name, &known, false);
+    assert_eq!(generate(&addr, Some("second")).await.unwrap().model, "second");
+    let removed = store.remove(&name, &catalogue, false);
     assert!(matches!(removed, Err(ModelStoreError::InUse(_))), "{removed:?}");
 }
 
 #[tokio::test]
 async fn an_import_accepts_only_runnable_models_and_explains_rejections() {
-    let folder = ModelDirFixture::new();
-    let (store, known) = (ModelStore::new(folder.0.path(), 0), ModelCatalogue::default());
+    let dir = ModelDirFixture::new();
+    let (store, catalogue) = (ModelStore::new(dir.0.path(), 0), ModelCatalogue::default());
     let import = |name: &str, key: &'static str, value: &str| {
-        let file = folder.0.path().join("other.gguf");
-        let tiny = Tiny::new("llama").with(key, Value::String(value.into()));
+        let file = dir.0.path().join("other.gguf");
+        let tiny = TinyGguf::new("llama").with(key, Value::String(value.into()));
         std::fs::write(&file, tiny.bytes()).unwrap();
         let name = ModelName::parse(name).unwrap();
-        store.import(&file, Some(name), &known, false, 1, &|_| {})
+        store.import(&file, Some(name), &catalogue, false, 1, &|_| {})
     };
     let foreign = import("foreign", "tokenizer.ggml.pre", "tapir").unwrap();
     let listed = ModelScanner::new(vec![ModelSource::Path(foreign.path)], None).scan(None);
@@ -202,15 +207,15 @@ async fn an_import_accepts_only_runnable_models_and_explains_rejections() {
     );
     let error = import("broken", "llama.block_count", "two").unwrap_err();
     assert!(error.to_string().contains("llama.block_count is not an integer"), "{error}");
-    store.remove(&ModelName::parse("foreign").unwrap(), &known, false).unwrap();
+    store.remove(&ModelName::parse("foreign").unwrap(), &catalogue, false).unwrap();
     // This template fails only on some messages; the other one can never render a chat.
-    let refuses =
+    let strict_template =
         "{% if messages[0].content == 'no' %}{{ raise_exception('not this') }}{% endif %}a";
-    import("strict", "tokenizer.chat_template", refuses).unwrap();
+    import("strict", "tokenizer.chat_template", strict_template).unwrap();
     import("silent", "tokenizer.chat_template", "{% if").unwrap();
-    let (_root, addr) = backend(&[], folder.0.path(), u64::MAX).await;
-    assert!(ask(&addr, Some("strict")).await.is_ok());
-    let error = ask(&addr, Some("silent")).await.unwrap_err();
+    let (_root, addr) = start_backend(&[], dir.0.path(), u64::MAX).await;
+    assert!(generate(&addr, Some("strict")).await.is_ok());
+    let error = generate(&addr, Some("silent")).await.unwrap_err();
     assert!(matches!(&error, BackendError::Rejected { status: 400, .. }), "{error}");
     let listed = models(&addr).await;
     let silent = listed.iter().find(|model| model.name == "silent").unwrap();
@@ -219,23 +224,23 @@ async fn an_import_accepts_only_runnable_models_and_explains_rejections() {
 
 #[tokio::test]
 async fn the_first_configured_file_is_the_default_and_the_demo_is_not_listed() {
-    let folder = ModelDirFixture::new();
-    let (a, b) = (folder.put("a.gguf", "alpha"), folder.put("b.gguf", "beta"));
-    let (_root, addr) = backend(&[b, a], folder.0.path(), u64::MAX).await;
-    assert_eq!(ask(&addr, None).await.unwrap().model, "beta");
+    let dir = ModelDirFixture::new();
+    let (a, b) = (dir.write_model("a.gguf", "alpha"), dir.write_model("b.gguf", "beta"));
+    let (_root, addr) = start_backend(&[b, a], dir.0.path(), u64::MAX).await;
+    assert_eq!(generate(&addr, None).await.unwrap().model, "beta");
     let names: Vec<_> = models(&addr).await.into_iter().map(|model| model.name).collect();
     assert_eq!(names, ["beta", "alpha"], "no file twice");
 }
 
 #[tokio::test]
-async fn a_file_that_comes_later_is_found_and_one_that_changed_is_loaded_anew() {
-    let folder = ModelDirFixture::new();
-    let (_root, addr) = backend(&[], folder.0.path(), u64::MAX).await;
-    assert!(matches!(ask(&addr, Some("late")).await, Err(BackendError::UnknownModel { .. })));
-    folder.put("late.gguf", "late");
+async fn a_new_file_is_discovered_and_a_changed_file_is_reloaded() {
+    let dir = ModelDirFixture::new();
+    let (_root, addr) = start_backend(&[], dir.0.path(), u64::MAX).await;
+    assert!(matches!(generate(&addr, Some("late")).await, Err(BackendError::UnknownModel { .. })));
+    dir.write_model("late.gguf", "late");
     let found = async {
         loop {
-            if let Ok(generated) = ask(&addr, Some("late")).await {
+            if let Ok(generated) = generate(&addr, Some("late")).await {
                 break generated.model_digest;
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -243,11 +248,11 @@ async fn a_file_that_comes_later_is_found_and_one_that_changed_is_loaded_anew() 
     };
     let before = tokio::time::timeout(60 * SECOND, found).await.unwrap();
 
-    let other = Tiny::new("qwen2").with("general.name", Value::String("late".into()));
-    std::fs::write(folder.path("new"), other.bytes()).unwrap();
-    std::fs::rename(folder.path("new"), folder.path("late.gguf")).unwrap();
+    let other = TinyGguf::new("qwen2").with("general.name", Value::String("late".into()));
+    std::fs::write(dir.path("new"), other.bytes()).unwrap();
+    std::fs::rename(dir.path("new"), dir.path("late.gguf")).unwrap();
     let changed = async {
-        while ask(&addr, Some("late")).await.unwrap().model_digest == before {
+        while generate(&addr, Some("late")).await.unwrap().model_digest == before {
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     };
@@ -256,46 +261,46 @@ async fn a_file_that_comes_later_is_found_and_one_that_changed_is_loaded_anew() 
 
 #[tokio::test]
 async fn the_least_recently_used_model_is_evicted() {
-    let folder = ModelDirFixture::new();
-    let a = folder.put("a.gguf", "a");
-    folder.put("b.gguf", "b");
-    folder.put("c.gguf", "c");
-    let (root, addr) = backend(&[a], folder.0.path(), 2 * weights()).await;
-    let first = ask(&addr, None).await.unwrap();
-    ask(&addr, Some("b")).await.unwrap();
+    let dir = ModelDirFixture::new();
+    let a = dir.write_model("a.gguf", "a");
+    dir.write_model("b.gguf", "b");
+    dir.write_model("c.gguf", "c");
+    let (root, addr) = start_backend(&[a], dir.0.path(), 2 * weights_bytes()).await;
+    let first = generate(&addr, None).await.unwrap();
+    generate(&addr, Some("b")).await.unwrap();
     assert_eq!(loaded(&addr).await, ["a", "b"]);
-    ask(&addr, Some("a")).await.unwrap();
-    ask(&addr, Some("c")).await.unwrap();
+    generate(&addr, Some("a")).await.unwrap();
+    generate(&addr, Some("c")).await.unwrap();
     assert_eq!(loaded(&addr).await, ["a", "c"]);
     // Engines end with the actor.
     inject_fault(&root, NAME, InjectableFault::Panic).await;
     assert!(!loaded(&addr).await.contains(&"c".to_owned()));
-    ask(&addr, Some("b")).await.unwrap();
-    let again = ask(&addr, Some("a")).await.unwrap();
+    generate(&addr, Some("b")).await.unwrap();
+    let again = generate(&addr, Some("a")).await.unwrap();
     assert_eq!((again.text, again.model_digest), (first.text, first.model_digest));
 }
 
 #[tokio::test]
 async fn a_model_in_use_is_not_evicted_and_the_next_load_waits() {
-    let folder = ModelDirFixture::new();
-    let a = folder.put("a.gguf", "a");
-    folder.put("b.gguf", "b");
-    let (_root, addr) = backend(&[a], folder.0.path(), weights()).await;
-    let (sender, mut pieces) = mpsc::channel(1);
+    let dir = ModelDirFixture::new();
+    let a = dir.write_model("a.gguf", "a");
+    dir.write_model("b.gguf", "b");
+    let (_root, addr) = start_backend(&[a], dir.0.path(), weights_bytes()).await;
+    let (sender, mut chunks) = mpsc::channel(1);
     let long = tokio::spawn({
         let addr = addr.clone();
-        async move { ask_for(&addr, None, 100, Some(sender)).await }
+        async move { generate_with(&addr, None, 100, Some(sender)).await }
     });
-    assert!(next_text(&mut pieces).await.is_some(), "it has begun, and its reader is slow");
+    assert!(next_text(&mut chunks).await.is_some(), "generation should have started");
     let other = tokio::spawn({
         let addr = addr.clone();
-        async move { ask(&addr, Some("b")).await }
+        async move { generate(&addr, Some("b")).await }
     });
     for _ in 0..5 {
         assert_eq!(loaded(&addr).await, ["a"]);
         assert!(!other.is_finished());
     }
-    while next_text(&mut pieces).await.is_some() {}
+    while next_text(&mut chunks).await.is_some() {}
     assert_eq!(long.await.unwrap().unwrap().model, "a");
     assert_eq!(other.await.unwrap().unwrap().model, "b");
     assert_eq!(loaded(&addr).await, ["b"]);
@@ -303,24 +308,29 @@ async fn a_model_in_use_is_not_evicted_and_the_next_load_waits() {
 
 #[tokio::test]
 async fn a_model_that_can_never_fit_is_rejected_with_the_sizes() {
-    let folder = ModelDirFixture::new();
-    let a = folder.put("a.gguf", "a");
-    let (_root, addr) = backend(&[a], folder.0.path(), weights() - 1).await;
-    folder.put("b.gguf", "b");
+    let dir = ModelDirFixture::new();
+    let a = dir.write_model("a.gguf", "a");
+    let (_root, addr) = start_backend(&[a], dir.0.path(), weights_bytes() - 1).await;
+    dir.write_model("b.gguf", "b");
     let listed = models(&addr).await;
-    assert!(listed.iter().all(|model| !model.is_available), "also who was not asked: {listed:?}");
-    let Err(BackendError::Unusable(reason)) = ask(&addr, None).await else {
-        panic!("it does not fit")
+    assert!(
+        listed.iter().all(|model| !model.is_available),
+        "unrequested models should be unavailable too: {listed:?}"
+    );
+    let Err(BackendError::Unusable(reason)) = generate(&addr, None).await else {
+        panic!("an oversized model should be unusable")
     };
-    for part in [weights().to_string(), (weights() - 1).to_string(), "memory_bytes".to_owned()] {
+    for part in
+        [weights_bytes().to_string(), (weights_bytes() - 1).to_string(), "memory_bytes".to_owned()]
+    {
         assert!(reason.contains(&part), "{reason}");
     }
 }
 
 #[tokio::test]
-async fn the_built_in_engine_serves_where_llama_cpp_does_not_start() {
-    let folder = ModelDirFixture::new();
-    let a = folder.put("a.gguf", "a");
+async fn auto_falls_back_to_the_built_in_engine_if_llama_cpp_does_not_start() {
+    let dir = ModelDirFixture::new();
+    let a = dir.write_model("a.gguf", "a");
     for is_optional in [true, false] {
         let engine = if is_optional { EngineSelection::Auto } else { EngineSelection::LlamaServer };
         let config = EdgeConfig {
@@ -331,11 +341,11 @@ async fn the_built_in_engine_serves_where_llama_cpp_does_not_start() {
         };
         let backend = EdgeBackend::from_config(&config, None, None, GenerateLimits::default());
         let settings = settings();
-        let make = move || backend.clone();
+        let make_actor = move || backend.clone();
         let (spec, addr) =
-            ChildSpec::for_actor(NAME, permanent(), SECOND, 64, &settings.metrics, make);
+            ChildSpec::for_actor(NAME, permanent(), SECOND, 64, &settings.metrics, make_actor);
         let _root = support::root(&settings, vec![spec]).await;
-        match ask(&addr, None).await {
+        match generate(&addr, None).await {
             Ok(_) => assert!(is_optional),
             Err(error) => assert!(!is_optional && error.to_string().contains("cannot be started")),
         }
@@ -344,30 +354,30 @@ async fn the_built_in_engine_serves_where_llama_cpp_does_not_start() {
 
 #[test]
 fn every_engine_rejects_a_truncated_file() {
-    let folder = ModelDirFixture::new();
-    let whole = Tiny::new("llama").bytes();
-    for bytes in [whole.len() - 100, 200] {
-        std::fs::write(folder.path("a.gguf"), &whole[..bytes]).unwrap();
-        let named = vec![ModelSource::Path(folder.path("a.gguf"))];
-        let seen = ModelScanner::new(named, None).scan(Some(&Default::default()));
-        let reason = seen[0].header.as_ref().unwrap_err();
+    let dir = ModelDirFixture::new();
+    let contents = TinyGguf::new("llama").bytes();
+    for bytes in [contents.len() - 100, 200] {
+        std::fs::write(dir.path("a.gguf"), &contents[..bytes]).unwrap();
+        let sources = vec![ModelSource::Path(dir.path("a.gguf"))];
+        let scanned = ModelScanner::new(sources, None).scan(Some(&Default::default()));
+        let reason = scanned[0].header.as_ref().unwrap_err();
         assert!(reason.contains("download it again"), "{reason}");
     }
 }
 
 #[tokio::test]
 async fn many_requests_for_more_models_than_fit_are_all_answered() {
-    let folder = ModelDirFixture::new();
+    let dir = ModelDirFixture::new();
     let names = ["a", "b", "c", "d"];
     for name in names {
-        folder.put(&format!("{name}.gguf"), name);
+        dir.write_model(&format!("{name}.gguf"), name);
     }
-    let a = folder.path("a.gguf");
-    let (_root, addr) = backend(&[a], folder.0.path(), 2 * weights()).await;
+    let a = dir.path("a.gguf");
+    let (_root, addr) = start_backend(&[a], dir.0.path(), 2 * weights_bytes()).await;
     let tasks: Vec<_> = (0..24)
         .map(|n| {
             let (addr, name) = (addr.clone(), names[n * 7 % 4]);
-            tokio::spawn(async move { (name, ask(&addr, Some(name)).await) })
+            tokio::spawn(async move { (name, generate(&addr, Some(name)).await) })
         })
         .collect();
     for task in tasks {

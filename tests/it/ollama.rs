@@ -24,7 +24,7 @@ use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::support::remote::{ask, models, next_text, raw, remote};
+use crate::support::remote::{call_generate, models, next_text, raw_request, start_remote_backend};
 use crate::support::{SECOND, inject_fault};
 
 const NAME: &str = "ollama";
@@ -49,8 +49,8 @@ enum Script {
 struct MockOllama {
     tags: Arc<Mutex<Value>>,
     scripts: Arc<Mutex<Vec<Script>>>,
-    asked: Arc<Mutex<Vec<Value>>>,
-    shows: Arc<AtomicUsize>,
+    requests: Arc<Mutex<Vec<Value>>>,
+    show_calls: Arc<AtomicUsize>,
 }
 
 fn frame(text: &str) -> Chunk {
@@ -59,7 +59,7 @@ fn frame(text: &str) -> Chunk {
     Ok(format!("{frame}\n").into())
 }
 
-fn last() -> Chunk {
+fn final_frame() -> Chunk {
     let frame = json!({
         "model": "m", "created_at": "", "message": {"role": "assistant", "content": ""},
         "done": true, "done_reason": "stop", "prompt_eval_count": 11, "eval_count": 5,
@@ -67,14 +67,14 @@ fn last() -> Chunk {
     Ok(format!("{frame}\n").into())
 }
 
-async fn tags(State(double): State<MockOllama>) -> Response {
-    axum::Json(double.tags.lock().unwrap().clone()).into_response()
+async fn tags(State(mock): State<MockOllama>) -> Response {
+    axum::Json(mock.tags.lock().unwrap().clone()).into_response()
 }
 
-async fn show(State(double): State<MockOllama>, body: Bytes) -> Response {
-    double.shows.fetch_add(1, Ordering::SeqCst);
-    let asked: Value = serde_json::from_slice(&body).unwrap();
-    let capability = if asked["name"] == "embedder:latest" { "embedding" } else { "completion" };
+async fn show(State(mock): State<MockOllama>, body: Bytes) -> Response {
+    mock.show_calls.fetch_add(1, Ordering::SeqCst);
+    let request: Value = serde_json::from_slice(&body).unwrap();
+    let capability = if request["name"] == "embedder:latest" { "embedding" } else { "completion" };
     axum::Json(json!({
         "capabilities": [capability],
         "model_info": {"general.parameter_count": 3_212_749_888_u64, "llama.context_length": 8192},
@@ -82,9 +82,9 @@ async fn show(State(double): State<MockOllama>, body: Bytes) -> Response {
     .into_response()
 }
 
-async fn chat(State(double): State<MockOllama>, body: Bytes) -> Response {
-    double.asked.lock().unwrap().push(serde_json::from_slice(&body).unwrap());
-    let script = double.scripts.lock().unwrap().pop().expect("a script for every request");
+async fn chat(State(mock): State<MockOllama>, body: Bytes) -> Response {
+    mock.requests.lock().unwrap().push(serde_json::from_slice(&body).unwrap());
+    let script = mock.scripts.lock().unwrap().pop().expect("a script for every request");
     match script {
         Script::Answer(status, body) => {
             (StatusCode::from_u16(status).unwrap(), body).into_response()
@@ -97,12 +97,12 @@ async fn chat(State(double): State<MockOllama>, body: Bytes) -> Response {
 
 impl MockOllama {
     fn new(models: &[&str]) -> Self {
-        let double = Self::default();
-        double.offer(models);
-        double
+        let mock = Self::default();
+        mock.set_models(models);
+        mock
     }
 
-    fn offer(&self, models: &[&str]) {
+    fn set_models(&self, models: &[&str]) {
         let model = |name: &&str| {
             json!({
                 "name": name, "modified_at": "2026-01-01T00:00:00Z", "size": 1,
@@ -134,46 +134,58 @@ impl MockOllama {
 async fn backend(
     url: &str,
     model: Option<&str>,
-    waits: ServerTimeouts,
+    timeouts: ServerTimeouts,
 ) -> (RootSupervisor, Addr<BackendMsg>) {
-    remote((ServerKind::Ollama, NAME), url, model, waits, &ConnectOptions::default()).await
+    start_remote_backend(
+        (ServerKind::Ollama, NAME),
+        url,
+        model,
+        timeouts,
+        &ConnectOptions::default(),
+    )
+    .await
 }
 
-async fn start(double: &MockOllama) -> (RootSupervisor, Addr<BackendMsg>) {
-    backend(&double.serve().await, None, ServerTimeouts::default()).await
+async fn start(mock: &MockOllama) -> (RootSupervisor, Addr<BackendMsg>) {
+    backend(&mock.serve().await, None, ServerTimeouts::default()).await
 }
 
 #[tokio::test]
 async fn an_answer_is_streamed_with_the_servers_own_usage() {
-    let double = MockOllama::new(&["llama3.2:latest"]);
+    let mock = MockOllama::new(&["llama3.2:latest"]);
     // A character is split between two chunks.
     let smile = "na\u{ef}ve \u{1f600}";
     let bytes = frame(smile).unwrap();
-    let cut = bytes.len() - 12;
-    let chunks = vec![Ok(bytes.slice(..cut)), Ok(bytes.slice(cut..)), frame(" end"), last()];
-    double.script(Script::Stream(chunks));
-    let (_root, addr) = start(&double).await;
+    let split_at = bytes.len() - 12;
+    let chunks = vec![
+        Ok(bytes.slice(..split_at)),
+        Ok(bytes.slice(split_at..)),
+        frame(" end"),
+        final_frame(),
+    ];
+    mock.script(Script::Stream(chunks));
+    let (_root, addr) = start(&mock).await;
 
-    let (sender, mut pieces) = mpsc::channel(8);
-    let generated = ask(&addr, raw(), Some(sender)).await.unwrap();
+    let (sender, mut receiver) = mpsc::channel(8);
+    let generated = call_generate(&addr, raw_request(), Some(sender)).await.unwrap();
     assert_eq!(generated.text, format!("{smile} end"));
     assert_eq!(generated.model, "llama3.2:latest");
     assert_eq!(generated.model_digest.as_deref(), Some("0123abcd"));
     assert_eq!((generated.prompt_tokens, generated.completion_tokens), (11, 5));
     assert_eq!(generated.finish_reason, FinishReason::Stop);
     assert!(generated.time_to_first_token <= generated.duration);
-    let mut shown = String::new();
-    while let Some(piece) = next_text(&mut pieces).await {
-        shown.push_str(&piece);
+    let mut streamed = String::new();
+    while let Some(text) = next_text(&mut receiver).await {
+        streamed.push_str(&text);
     }
-    assert_eq!(shown, generated.text);
+    assert_eq!(streamed, generated.text);
 }
 
 #[tokio::test]
-async fn the_request_reaches_the_server_whole() {
-    let double = MockOllama::new(&["m:latest"]);
-    double.script(Script::Stream(vec![last()]));
-    let (_root, addr) = start(&double).await;
+async fn all_request_parameters_are_forwarded() {
+    let mock = MockOllama::new(&["m:latest"]);
+    mock.script(Script::Stream(vec![final_frame()]));
+    let (_root, addr) = start(&mock).await;
     let raw = RawInferenceRequest {
         system: Some("be brief".into()),
         max_tokens: Some(7),
@@ -186,15 +198,16 @@ async fn the_request_reaches_the_server_whole() {
         stop: vec!["\n".into()],
         model: Some("m".into()),
         history: vec![ChatMessage::user("what?"), ChatMessage::assistant("that.")],
-        ..raw()
+        ..raw_request()
     };
-    ask(&addr, raw, None).await.unwrap();
-    let asked = double.asked.lock().unwrap()[0].clone();
-    assert_eq!(asked["model"], "m:latest");
-    assert_eq!(asked["stream"], true);
-    assert_eq!(asked["truncate"], false);
-    let message =
-        |index: usize| (&asked["messages"][index]["role"], &asked["messages"][index]["content"]);
+    call_generate(&addr, raw, None).await.unwrap();
+    let request = mock.requests.lock().unwrap()[0].clone();
+    assert_eq!(request["model"], "m:latest");
+    assert_eq!(request["stream"], true);
+    assert_eq!(request["truncate"], false);
+    let message = |index: usize| {
+        (&request["messages"][index]["role"], &request["messages"][index]["content"])
+    };
     assert_eq!(message(0), (&json!("system"), &json!("be brief")));
     assert_eq!(message(1), (&json!("user"), &json!("what?")));
     assert_eq!(message(2), (&json!("assistant"), &json!("that.")));
@@ -204,83 +217,91 @@ async fn the_request_reaches_the_server_whole() {
         "frequency_penalty": -0.5,
         "seed": 9_007_199_254_740_991_u64, "stop": ["\n"],
     });
-    assert_eq!(asked["options"], expected);
+    assert_eq!(request["options"], expected);
 }
 
 #[tokio::test]
 async fn a_non_reasoning_model_gets_no_reasoning_effort() {
-    let double = MockOllama::new(&["m:latest"]);
-    let said = json!({ "error": "\"m:latest\" does not support thinking" });
-    double.script(Script::Answer(400, said.to_string()));
-    double.script(Script::Stream(vec![last()]));
-    let (_root, addr) = start(&double).await;
-    let raw = RawInferenceRequest { reasoning_effort: Some("xhigh".into()), ..raw() };
-    ask(&addr, raw, None).await.unwrap();
-    let asked = double.asked.lock().unwrap();
-    assert_eq!((&asked[0]["think"], asked[1].get("think")), (&json!("high"), None));
+    let mock = MockOllama::new(&["m:latest"]);
+    let error_body = json!({ "error": "\"m:latest\" does not support thinking" });
+    mock.script(Script::Answer(400, error_body.to_string()));
+    mock.script(Script::Stream(vec![final_frame()]));
+    let (_root, addr) = start(&mock).await;
+    let raw = RawInferenceRequest { reasoning_effort: Some("xhigh".into()), ..raw_request() };
+    call_generate(&addr, raw, None).await.unwrap();
+    let requests = mock.requests.lock().unwrap();
+    assert_eq!((&requests[0]["think"], requests[1].get("think")), (&json!("high"), None));
 }
 
 #[tokio::test]
-async fn a_text_is_continued_without_a_template() {
-    let double = MockOllama::new(&["m:latest"]);
+async fn a_completion_is_sent_raw_without_a_template() {
+    let mock = MockOllama::new(&["m:latest"]);
     let frame = |text: &str, is_last: bool| {
         let frame = json!({"model": "m", "response": text, "done": is_last, "eval_count": 2});
         Ok::<_, std::io::Error>(Bytes::from(format!("{frame}\n")))
     };
-    double.script(Script::Stream(vec![frame(" upon", false), frame(" a", true)]));
-    let (_root, addr) = start(&double).await;
+    mock.script(Script::Stream(vec![frame(" upon", false), frame(" a", true)]));
+    let (_root, addr) = start(&mock).await;
     let raw = RawInferenceRequest {
         prompt: "Once".into(),
-        form: InferenceRequestKind::Completion,
-        ..raw()
+        kind: InferenceRequestKind::Completion,
+        ..raw_request()
     };
-    let generated = ask(&addr, raw, None).await.unwrap();
+    let generated = call_generate(&addr, raw, None).await.unwrap();
     assert_eq!(generated.text, " upon a");
-    let asked = double.asked.lock().unwrap()[0].clone();
-    assert_eq!((&asked["raw"], &asked["prompt"]), (&json!(true), &json!("Once")));
-    assert_eq!((&asked["stream"], &asked["truncate"]), (&json!(true), &json!(false)));
-    assert!(asked.get("messages").is_none() && asked["options"]["num_predict"].is_u64());
+    let request = mock.requests.lock().unwrap()[0].clone();
+    assert_eq!((&request["raw"], &request["prompt"]), (&json!(true), &json!("Once")));
+    assert_eq!((&request["stream"], &request["truncate"]), (&json!(true), &json!(false)));
+    assert!(request.get("messages").is_none() && request["options"]["num_predict"].is_u64());
 }
 
 #[tokio::test]
 async fn models_are_what_the_server_reports_and_embedders_do_not_chat() {
-    let double = MockOllama::new(&["embedder:latest", "llama3.2:3b"]);
-    double.script(Script::Stream(vec![last()]));
-    let (_root, addr) = start(&double).await;
-    let seen = models(&addr).await;
-    assert_eq!(seen.len(), 2);
-    assert_eq!(seen[0].capabilities(), ["embedding"]);
-    assert!(seen[1].is_available);
-    assert_eq!(seen[1].parameters, Some(3_212_749_888));
-    assert_eq!(seen[1].context_length, Some(8192));
-    assert_eq!(seen[1].quantization.as_deref(), Some("Q4_K_M"));
-    assert!(seen[1].last_seen_ms > 0);
-    assert_eq!(ask(&addr, raw(), None).await.unwrap().model, "llama3.2:3b");
+    let mock = MockOllama::new(&["embedder:latest", "llama3.2:3b"]);
+    mock.script(Script::Stream(vec![final_frame()]));
+    let (_root, addr) = start(&mock).await;
+    let listed = models(&addr).await;
+    assert_eq!(listed.len(), 2);
+    assert_eq!(listed[0].capabilities(), ["embedding"]);
+    assert!(listed[1].is_available);
+    assert_eq!(listed[1].parameters, Some(3_212_749_888));
+    assert_eq!(listed[1].context_length, Some(8192));
+    assert_eq!(listed[1].quantization.as_deref(), Some("Q4_K_M"));
+    assert!(listed[1].last_seen_ms > 0);
+    assert_eq!(call_generate(&addr, raw_request(), None).await.unwrap().model, "llama3.2:3b");
 }
 
 #[tokio::test]
 async fn a_cloud_model_gets_no_request_that_was_not_redacted() {
-    let double = MockOllama::new(&["big:120b-cloud", "small:3b"]);
-    double.script(Script::Stream(vec![last()]));
-    let (_root, addr) = start(&double).await;
-    assert_eq!(ask(&addr, raw(), None).await.unwrap().model, "small:3b");
-    let named =
-        ask(&addr, RawInferenceRequest { model: Some("big:120b-cloud".into()), ..raw() }, None)
-            .await;
-    assert!(matches!(named, Err(BackendError::UnknownModel { .. })), "{named:?}");
+    let mock = MockOllama::new(&["big:120b-cloud", "small:3b"]);
+    mock.script(Script::Stream(vec![final_frame()]));
+    let (_root, addr) = start(&mock).await;
+    assert_eq!(call_generate(&addr, raw_request(), None).await.unwrap().model, "small:3b");
+    let result = call_generate(
+        &addr,
+        RawInferenceRequest { model: Some("big:120b-cloud".into()), ..raw_request() },
+        None,
+    )
+    .await;
+    assert!(matches!(result, Err(BackendError::UnknownModel { .. })), "{result:?}");
 }
 
 #[tokio::test]
 async fn an_unknown_model_is_refused_and_the_known_are_listed() {
-    let double = MockOllama::new(&["a:latest", "b:latest"]);
-    let (_root, addr) = start(&double).await;
-    let error = ask(&addr, RawInferenceRequest { model: Some("c".into()), ..raw() }, None).await;
+    let mock = MockOllama::new(&["a:latest", "b:latest"]);
+    let (_root, addr) = start(&mock).await;
+    let error = call_generate(
+        &addr,
+        RawInferenceRequest { model: Some("c".into()), ..raw_request() },
+        None,
+    )
+    .await;
     let available = vec!["a:latest".to_owned(), "b:latest".to_owned()];
     assert_eq!(error, Err(BackendError::UnknownModel { model: "c".into(), available }));
 }
 
 #[tokio::test]
-async fn a_model_that_is_missing_is_named_with_its_key_and_the_fix() {
+async fn a_missing_model_error_names_the_config_key_and_the_fix() {
     let cases: [(&[&str], _, _); 2] = [
         (&["a:latest"], Some("b"), "no model b (inference.ollama.model)"),
         (&[], None, "pull one"),
@@ -288,8 +309,10 @@ async fn a_model_that_is_missing_is_named_with_its_key_and_the_fix() {
     for (models, configured, part) in cases {
         let url = MockOllama::new(models).serve().await;
         let (_root, addr) = backend(&url, configured, ServerTimeouts::default()).await;
-        let Err(BackendError::Unavailable(reason)) = ask(&addr, raw(), None).await else {
-            panic!("it is missing")
+        let Err(BackendError::Unavailable(reason)) =
+            call_generate(&addr, raw_request(), None).await
+        else {
+            panic!("expected Unavailable for a missing model")
         };
         assert!(reason.contains(part), "{reason}");
     }
@@ -302,8 +325,9 @@ async fn an_unreachable_server_is_reported_with_its_address_and_the_fix() {
     drop(listener);
     let (_root, addr) = backend(&url, None, ServerTimeouts::default()).await;
     assert_eq!(models(&addr).await, []);
-    let Err(BackendError::Unavailable(reason)) = ask(&addr, raw(), None).await else {
-        panic!("nobody is there")
+    let Err(BackendError::Unavailable(reason)) = call_generate(&addr, raw_request(), None).await
+    else {
+        panic!("expected Unavailable for an unreachable server")
     };
     assert!(reason.contains(&url) && reason.contains("OLLAMA_HOST"), "{reason}");
 }
@@ -312,9 +336,12 @@ async fn an_unreachable_server_is_reported_with_its_address_and_the_fix() {
 async fn a_silent_server_is_absent_after_the_probe_timeout() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let waits = ServerTimeouts { probe: Duration::from_millis(50), ..ServerTimeouts::default() };
-    let (_root, addr) = backend(&url, None, waits).await;
-    assert!(matches!(ask(&addr, raw(), None).await, Err(BackendError::Unavailable(_))));
+    let timeouts = ServerTimeouts { probe: Duration::from_millis(50), ..ServerTimeouts::default() };
+    let (_root, addr) = backend(&url, None, timeouts).await;
+    assert!(matches!(
+        call_generate(&addr, raw_request(), None).await,
+        Err(BackendError::Unavailable(_))
+    ));
 }
 
 #[tokio::test]
@@ -324,11 +351,14 @@ async fn a_non_ollama_server_counts_as_absent() {
     let url = format!("http://{}", listener.local_addr().unwrap());
     tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
     let (_root, addr) = backend(&url, None, ServerTimeouts::default()).await;
-    assert!(matches!(ask(&addr, raw(), None).await, Err(BackendError::Unavailable(_))));
+    assert!(matches!(
+        call_generate(&addr, raw_request(), None).await,
+        Err(BackendError::Unavailable(_))
+    ));
 }
 
 #[tokio::test]
-async fn a_server_that_comes_later_is_found_and_known_models_are_not_described_again() {
+async fn a_late_starting_server_is_discovered_and_model_details_are_cached() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     drop(listener);
@@ -336,43 +366,43 @@ async fn a_server_that_comes_later_is_found_and_known_models_are_not_described_a
         backend(&format!("http://{address}"), None, ServerTimeouts::default()).await;
     assert_eq!(models(&addr).await, []);
 
-    let double = MockOllama::new(&["a:latest"]);
+    let mock = MockOllama::new(&["a:latest"]);
     let app = Router::new()
         .route("/api/tags", get(tags))
         .route("/api/show", post(show))
-        .with_state(double.clone());
+        .with_state(mock.clone());
     let listener = TcpListener::bind(address).await.unwrap();
     tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
     let found = async {
         while models(&addr).await.is_empty() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
-        double.offer(&["a:latest", "b:latest"]);
+        mock.set_models(&["a:latest", "b:latest"]);
         while models(&addr).await.len() < 2 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
     tokio::time::timeout(30 * SECOND, found).await.unwrap();
-    assert_eq!(double.shows.load(Ordering::SeqCst), 2);
+    assert_eq!(mock.show_calls.load(Ordering::SeqCst), 2);
 }
 
 #[tokio::test]
 async fn server_errors_are_classified() {
     let cases = [
-        (503, "{\"error\":\"server busy\"}", "turned away 503 None"),
-        (429, "", "turned away 429 None"),
+        (503, "{\"error\":\"server busy\"}", "retryable 503 None"),
+        (429, "", "retryable 429 None"),
         (404, "{\"error\":\"model not found\"}", "unknown"),
         (500, "{\"error\":\"out of\\nmemory\"}", "failed: out of memory"),
         (400, "<html>", "rejected 400: status 400"),
-        (502, "", "turned away 502 None"),
+        (502, "", "retryable 502 None"),
     ];
-    let double = MockOllama::new(&["a:latest"]);
-    let (_root, addr) = start(&double).await;
+    let mock = MockOllama::new(&["a:latest"]);
+    let (_root, addr) = start(&mock).await;
     for (status, body, expected) in cases {
-        double.script(Script::Answer(status, body.into()));
-        let said = match ask(&addr, raw(), None).await {
+        mock.script(Script::Answer(status, body.into()));
+        let actual = match call_generate(&addr, raw_request(), None).await {
             Err(BackendError::RetryableStatus { status, retry_after, .. }) => {
-                format!("turned away {status} {retry_after:?}")
+                format!("retryable {status} {retry_after:?}")
             }
             Err(BackendError::UnknownModel { .. }) => "unknown".to_owned(),
             Err(BackendError::Rejected { status, reason, .. }) => {
@@ -383,25 +413,25 @@ async fn server_errors_are_classified() {
             }
             other => panic!("{status}: {other:?}"),
         };
-        assert_eq!(said, expected, "{status}");
+        assert_eq!(actual, expected, "{status}");
     }
 }
 
 #[tokio::test]
-async fn an_answer_that_ollama_cuts_for_repeating_is_reported_as_cut() {
-    let double = MockOllama::new(&["a:latest"]);
-    let (_root, addr) = start(&double).await;
-    double.script(Script::Stream((0..31).map(|_| frame(" ha")).collect()));
-    let answer = ask(&addr, raw(), None).await.unwrap();
+async fn an_answer_aborted_for_repetition_finishes_with_length() {
+    let mock = MockOllama::new(&["a:latest"]);
+    let (_root, addr) = start(&mock).await;
+    mock.script(Script::Stream((0..31).map(|_| frame(" ha")).collect()));
+    let answer = call_generate(&addr, raw_request(), None).await.unwrap();
     assert_eq!((answer.text, answer.finish_reason), (" ha".repeat(31), FinishReason::Length));
 }
 
 #[tokio::test]
-async fn a_broken_stream_never_gives_a_text() {
+async fn a_broken_stream_is_an_error() {
     let reset = || Err(std::io::ErrorKind::ConnectionReset.into());
     let line = |text: &'static str| Ok(Bytes::from_static(text.as_bytes()));
-    let double = MockOllama::new(&["a:latest"]);
-    let (_root, addr) = start(&double).await;
+    let mock = MockOllama::new(&["a:latest"]);
+    let (_root, addr) = start(&mock).await;
     let cases: [(Vec<Chunk>, &str); 4] = [
         (vec![frame("half"), line("{\"error\":\"out of memory\"}\n")], "out of memory"),
         (vec![frame("half")], "without its final frame"),
@@ -409,85 +439,94 @@ async fn a_broken_stream_never_gives_a_text() {
         (vec![frame("half"), line("{\"message\":{\"content\":\"cut")], "invalid frame"),
     ];
     for (chunks, expected) in cases {
-        double.script(Script::Stream(chunks));
+        mock.script(Script::Stream(chunks));
         let Err(BackendError::Failed { reason, .. } | BackendError::Disconnected { reason, .. }) =
-            ask(&addr, raw(), None).await
+            call_generate(&addr, raw_request(), None).await
         else {
             panic!("{expected}")
         };
         assert!(reason.contains(expected), "{expected}: {reason}");
     }
-    double.script(Script::Stream(vec![reset()]));
-    let error = ask(&addr, raw(), None).await;
+    mock.script(Script::Stream(vec![reset()]));
+    let error = call_generate(&addr, raw_request(), None).await;
     assert!(matches!(error, Err(BackendError::Unreachable(_))), "another backend may be tried");
 
-    let upstream = endless(&double).await;
-    let (sender, mut pieces) = mpsc::channel(4);
-    let task = tokio::spawn(async move { ask(&addr, raw(), Some(sender)).await });
-    assert_eq!(next_text(&mut pieces).await.as_deref(), Some("half"));
+    let upstream = script_endless_answer(&mock).await;
+    let (sender, mut receiver) = mpsc::channel(4);
+    let task = tokio::spawn(async move { call_generate(&addr, raw_request(), Some(sender)).await });
+    assert_eq!(next_text(&mut receiver).await.as_deref(), Some("half"));
     upstream.send(reset()).await.unwrap();
     let error = task.await.unwrap();
-    assert!(matches!(error, Err(BackendError::Disconnected { .. })), "the text has begun");
+    assert!(
+        matches!(error, Err(BackendError::Disconnected { .. })),
+        "a reset after the first token is a disconnect"
+    );
 }
 
 #[tokio::test]
 async fn a_stalled_server_times_out() {
-    let double = MockOllama::new(&["a:latest"]);
-    let waits = ServerTimeouts {
+    let mock = MockOllama::new(&["a:latest"]);
+    let timeouts = ServerTimeouts {
         first_token: Duration::from_millis(100),
         between_tokens: Duration::from_millis(100),
         ..ServerTimeouts::default()
     };
-    let (_root, addr) = backend(&double.serve().await, None, waits).await;
-    double.script(Script::Hang);
-    assert!(matches!(ask(&addr, raw(), None).await, Err(BackendError::Timeout { .. })));
+    let (_root, addr) = backend(&mock.serve().await, None, timeouts).await;
+    mock.script(Script::Hang);
+    assert!(matches!(
+        call_generate(&addr, raw_request(), None).await,
+        Err(BackendError::Timeout { .. })
+    ));
     let (sender, chunks) = mpsc::channel(4);
     sender.send(frame("half")).await.unwrap();
-    double.script(Script::Live(chunks));
-    assert!(matches!(ask(&addr, raw(), None).await, Err(BackendError::Timeout { .. })));
+    mock.script(Script::Live(chunks));
+    assert!(matches!(
+        call_generate(&addr, raw_request(), None).await,
+        Err(BackendError::Timeout { .. })
+    ));
 }
 
 /// Scripts an endless answer; the returned sender closes when the client disconnects.
-async fn endless(double: &MockOllama) -> mpsc::Sender<Chunk> {
+async fn script_endless_answer(mock: &MockOllama) -> mpsc::Sender<Chunk> {
     let (sender, chunks) = mpsc::channel(4);
     sender.send(frame("half")).await.unwrap();
-    double.script(Script::Live(chunks));
+    mock.script(Script::Live(chunks));
     sender
 }
 
 #[tokio::test]
 async fn a_caller_disconnect_closes_the_upstream_request() {
-    let double = MockOllama::new(&["a:latest"]);
-    let (_root, addr) = start(&double).await;
+    let mock = MockOllama::new(&["a:latest"]);
+    let (_root, addr) = start(&mock).await;
 
-    let upstream = endless(&double).await;
-    let (sender, mut pieces) = mpsc::channel(4);
+    let upstream = script_endless_answer(&mock).await;
+    let (sender, mut receiver) = mpsc::channel(4);
     let task = tokio::spawn({
         let addr = addr.clone();
-        async move { ask(&addr, raw(), Some(sender)).await }
+        async move { call_generate(&addr, raw_request(), Some(sender)).await }
     });
-    assert_eq!(next_text(&mut pieces).await.as_deref(), Some("half"));
+    assert_eq!(next_text(&mut receiver).await.as_deref(), Some("half"));
     task.abort();
     tokio::time::timeout(SECOND, upstream.closed()).await.expect("the connection is closed");
 
-    let upstream = endless(&double).await;
-    let (sender, mut pieces) = mpsc::channel(4);
-    let (ended, end) = oneshot::channel();
+    let upstream = script_endless_answer(&mock).await;
+    let (sender, mut receiver) = mpsc::channel(4);
+    let (result_tx, result_rx) = oneshot::channel();
     tokio::spawn(async move {
-        let _ = ended.send(ask(&addr, raw(), Some(sender)).await);
+        let _ = result_tx.send(call_generate(&addr, raw_request(), Some(sender)).await);
     });
-    assert_eq!(next_text(&mut pieces).await.as_deref(), Some("half"));
-    drop(pieces);
+    assert_eq!(next_text(&mut receiver).await.as_deref(), Some("half"));
+    drop(receiver);
     tokio::time::timeout(SECOND, upstream.closed()).await.expect("the connection is closed");
-    assert_eq!(end.await.unwrap(), Err(BackendError::Cancelled));
+    assert_eq!(result_rx.await.unwrap(), Err(BackendError::Cancelled));
 }
 
 #[tokio::test]
 async fn a_restart_clears_the_cached_server_state() {
-    let double = MockOllama::new(&["a:latest"]);
-    let (root, addr) = start(&double).await;
+    let mock = MockOllama::new(&["a:latest"]);
+    let (root, addr) = start(&mock).await;
     let before = models(&addr).await;
     inject_fault(&root, NAME, InjectableFault::Error).await;
     assert_eq!(models(&addr).await[0].name, before[0].name);
-    assert_eq!(double.shows.load(Ordering::SeqCst), 2, "the model is described again");
+    assert_eq!(mock.show_calls.load(Ordering::SeqCst), 2, "the model is described again");
 }

@@ -27,19 +27,19 @@ type Chunk = Result<Bytes, std::io::Error>;
 struct FixedReplyOllama {
     loaded: Arc<Mutex<Option<Value>>>,
     answer: Arc<Mutex<Option<Answer>>>,
-    asked: Arc<Mutex<Value>>,
+    last_request: Arc<Mutex<Value>>,
 }
 
 enum Answer {
-    Whole(u16, Value),
+    Json(u16, Value),
     Stream(mpsc::Receiver<Chunk>),
 }
 
-async fn answer(State(double): State<FixedReplyOllama>, body: Bytes) -> Response {
-    *double.asked.lock().unwrap() = serde_json::from_slice(&body).unwrap();
-    let answer = double.answer.lock().unwrap().take().expect("an answer for every question");
+async fn answer(State(mock): State<FixedReplyOllama>, body: Bytes) -> Response {
+    *mock.last_request.lock().unwrap() = serde_json::from_slice(&body).unwrap();
+    let answer = mock.answer.lock().unwrap().take().expect("a response for every request");
     match answer {
-        Answer::Whole(status, body) => {
+        Answer::Json(status, body) => {
             (StatusCode::from_u16(status).unwrap(), axum::Json(body)).into_response()
         }
         Answer::Stream(chunks) => Body::from_stream(ReceiverStream::new(chunks)).into_response(),
@@ -51,8 +51,8 @@ async fn tags() -> axum::Json<Value> {
     axum::Json(json!({ "models": [model("a:latest"), model("b:latest")] }))
 }
 
-async fn loaded(State(double): State<FixedReplyOllama>) -> Response {
-    match double.loaded.lock().unwrap().clone() {
+async fn loaded(State(mock): State<FixedReplyOllama>) -> Response {
+    match mock.loaded.lock().unwrap().clone() {
         Some(loaded) => axum::Json(loaded).into_response(),
         None => StatusCode::NOT_FOUND.into_response(),
     }
@@ -69,51 +69,51 @@ impl FixedReplyOllama {
             .route("/api/pull", post(answer))
             .with_state(self.clone());
         tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
-        let waits =
+        let timeouts =
             ServerTimeouts { first_token: Duration::from_millis(300), ..ServerTimeouts::default() };
-        OllamaServer::new(&url, waits, &ConnectOptions::default()).unwrap()
+        OllamaServer::new(&url, timeouts, &ConnectOptions::default()).unwrap()
     }
 
-    fn answers(&self, answer: Answer) {
+    fn set_answer(&self, answer: Answer) {
         *self.answer.lock().unwrap() = Some(answer);
     }
 
     /// Streams these lines as one chunk and then ends.
-    async fn streams(&self, lines: &[Value]) {
+    async fn set_stream(&self, lines: &[Value]) {
         let (sender, chunks) = mpsc::channel(1);
         let text: String = lines.iter().map(|line| format!("{line}\n")).collect();
         sender.send(Ok(text.into())).await.unwrap();
-        self.answers(Answer::Stream(chunks));
+        self.set_answer(Answer::Stream(chunks));
     }
 }
 
 #[tokio::test]
 async fn loaded_models_come_from_the_server_and_old_servers_report_none() {
-    let double = FixedReplyOllama::default();
-    let server = double.serve().await;
+    let mock = FixedReplyOllama::default();
+    let server = mock.serve().await;
     let is_loaded = async |known: &[_]| {
         let models = server.models(known).await.unwrap();
         (models.iter().map(|model| model.is_loaded).collect::<Vec<_>>(), models)
     };
     let (before, models) = is_loaded(&[]).await;
     assert_eq!(before, [false, false]);
-    *double.loaded.lock().unwrap() = Some(json!({ "models": [{ "name": "b:latest" }] }));
-    assert_eq!(is_loaded(&models).await.0, [false, true], "also of models that are known");
-    *double.loaded.lock().unwrap() = Some(json!("nonsense"));
+    *mock.loaded.lock().unwrap() = Some(json!({ "models": [{ "name": "b:latest" }] }));
+    assert_eq!(is_loaded(&models).await.0, [false, true], "cached models should be refreshed too");
+    *mock.loaded.lock().unwrap() = Some(json!("nonsense"));
     assert_eq!(is_loaded(&models).await.0, [false, false]);
 }
 
 #[tokio::test]
-async fn texts_become_vectors() {
-    let double = FixedReplyOllama::default();
-    let server = double.serve().await;
+async fn embeddings_are_normalized_and_validated() {
+    let mock = FixedReplyOllama::default();
+    let server = mock.serve().await;
     let task = EmbedOrRerankInput {
         query: None,
         inputs: vec!["one".to_owned(), "two".to_owned()],
         truncate: true,
     };
     let embed = async || server.embed("m", &task, Default::default()).await;
-    double.answers(Answer::Whole(
+    mock.set_answer(Answer::Json(
         200,
         json!({ "embeddings": [[3.0, 4.0], [0.0, -1.0]], "prompt_eval_count": 4 }),
     ));
@@ -123,64 +123,70 @@ async fn texts_become_vectors() {
         [EncoderOutputVector(vec![0.6, 0.8]), EncoderOutputVector(vec![0.0, -1.0])]
     );
     assert_eq!(embedded.prompt_tokens, Some(4));
-    for wrong in
+    for invalid in
         [json!([[1.0]]), json!([[1.0], [1.0, 0.0]]), json!([[], []]), json!([[1.0], ["a"]])]
     {
-        double.answers(Answer::Whole(200, json!({ "embeddings": wrong })));
-        assert!(matches!(embed().await, Err(ServerError::Unreadable(_))), "{wrong}");
+        mock.set_answer(Answer::Json(200, json!({ "embeddings": invalid })));
+        assert!(matches!(embed().await, Err(ServerError::Unreadable(_))), "{invalid}");
     }
-    double.answers(Answer::Whole(404, json!({ "error": "model \"m\" not found" })));
+    mock.set_answer(Answer::Json(404, json!({ "error": "model \"m\" not found" })));
     assert_eq!(embed().await, Err(ServerError::UnknownModel("m".into())));
 }
 
 #[tokio::test]
 async fn a_model_is_pulled_with_its_progress() {
-    let double = FixedReplyOllama::default();
-    let server = double.serve().await;
+    let mock = FixedReplyOllama::default();
+    let server = mock.serve().await;
     let file =
         |done| json!({ "status": "pulling ab", "digest": "ab", "total": 9, "completed": done });
     let lines =
         [json!({ "status": "pulling manifest" }), file(3), file(9), json!({ "status": "success" })];
-    double.streams(&lines).await;
+    mock.set_stream(&lines).await;
     let mut pull = server.pull("m").await.unwrap();
-    let mut seen = Vec::new();
+    let mut events = Vec::new();
     while let Some(progress) = pull.next().await.unwrap() {
-        seen.push(progress);
+        events.push(progress);
     }
-    let file = |done_bytes| OllamaPullEvent::File { digest: "ab".into(), done_bytes, bytes: 9 };
-    let manifest = OllamaPullEvent::Step("pulling manifest".into());
-    assert_eq!(seen, [manifest, file(3), file(9), OllamaPullEvent::Done]);
-    assert_eq!(*double.asked.lock().unwrap(), json!({ "model": "m", "stream": true }));
+    let file =
+        |done_bytes| OllamaPullEvent::Layer { digest: "ab".into(), done_bytes, total_bytes: 9 };
+    let manifest = OllamaPullEvent::Status("pulling manifest".into());
+    assert_eq!(events, [manifest, file(3), file(9), OllamaPullEvent::Done]);
+    assert_eq!(*mock.last_request.lock().unwrap(), json!({ "model": "m", "stream": true }));
 }
 
 #[tokio::test]
 async fn an_unsuccessful_pull_is_an_error() {
-    let double = FixedReplyOllama::default();
-    let server = double.serve().await;
-    let begun = json!({ "status": "pulling manifest" });
-    let end = async |server: &OllamaServer| {
+    let mock = FixedReplyOllama::default();
+    let server = mock.serve().await;
+    let manifest_line = json!({ "status": "pulling manifest" });
+    let pull_to_end = async |server: &OllamaServer| {
         let mut pull = server.pull("m").await?;
         while pull.next().await?.is_some() {}
         Ok::<_, ServerError>(())
     };
 
-    double.streams(&[begun.clone(), json!({ "error": "no space left" })]).await;
-    assert_eq!(end(&server).await, Err(ServerError::Refused("no space left".into())));
-    double.streams(std::slice::from_ref(&begun)).await;
-    assert!(matches!(end(&server).await, Err(ServerError::Unreadable(_))), "no last line");
-    double.streams(&[json!([])]).await;
-    assert!(matches!(end(&server).await, Err(ServerError::Unreadable(_))));
-    double.answers(Answer::Whole(500, json!({ "error": "pull model manifest: not found" })));
-    assert!(matches!(end(&server).await, Err(ServerError::Refused(_))));
+    mock.set_stream(&[manifest_line.clone(), json!({ "error": "no space left" })]).await;
+    assert_eq!(pull_to_end(&server).await, Err(ServerError::Refused("no space left".into())));
+    mock.set_stream(std::slice::from_ref(&manifest_line)).await;
+    assert!(matches!(pull_to_end(&server).await, Err(ServerError::Unreadable(_))), "no last line");
+    mock.set_stream(&[json!([])]).await;
+    assert!(matches!(pull_to_end(&server).await, Err(ServerError::Unreadable(_))));
+    mock.set_answer(Answer::Json(500, json!({ "error": "pull model manifest: not found" })));
+    assert!(matches!(pull_to_end(&server).await, Err(ServerError::Refused(_))));
 
     let (sender, chunks) = mpsc::channel(4);
-    double.answers(Answer::Stream(chunks));
-    sender.send(Ok(format!("{begun}\n").into())).await.unwrap();
-    assert!(matches!(end(&server).await, Err(ServerError::Stalled(_))), "it says nothing more");
-    tokio::time::timeout(Duration::from_secs(1), sender.closed()).await.expect("it is let go");
+    mock.set_answer(Answer::Stream(chunks));
+    sender.send(Ok(format!("{manifest_line}\n").into())).await.unwrap();
+    assert!(
+        matches!(pull_to_end(&server).await, Err(ServerError::Stalled(_))),
+        "a silent stream should time out"
+    );
+    tokio::time::timeout(Duration::from_secs(1), sender.closed())
+        .await
+        .expect("the connection should be closed");
 
     let (sender, chunks) = mpsc::channel(4);
-    double.answers(Answer::Stream(chunks));
+    mock.set_answer(Answer::Stream(chunks));
     sender.send(Err(std::io::ErrorKind::ConnectionReset.into())).await.unwrap();
-    assert!(end(&server).await.is_err());
+    assert!(pull_to_end(&server).await.is_err());
 }

@@ -13,9 +13,9 @@ const HELP: &str = "describe the handler (`#[utoipa::path]`) and its types (`ToS
                     CONTRIBUTING.md says how";
 
 /// Environment variable that makes the test regenerate the committed copy.
-const RENEW: &str = "BIZRA_RENEW_OPENAPI";
+const REGENERATE_ENV_VAR: &str = "BIZRA_RENEW_OPENAPI";
 
-fn made() -> Value {
+fn generate_document() -> Value {
     build_document(&HttpLimits::default())
 }
 
@@ -31,7 +31,7 @@ fn operations(document: &Value) -> impl Iterator<Item = (&String, &String, &Valu
 
 #[test]
 fn operation_security_matches_the_access_class() {
-    let document = made();
+    let document = generate_document();
     for route in routes() {
         let security = match route.class {
             AccessClass::Open => "[]",
@@ -47,19 +47,19 @@ fn operation_security_matches_the_access_class() {
 
 #[test]
 fn every_operation_has_a_unique_id_and_a_description() {
-    let document = made();
+    let document = generate_document();
     let mut names = BTreeSet::new();
     for (path, method, operation) in operations(&document) {
-        let place = format!("{method} {path}: {HELP}");
+        let context = format!("{method} {path}: {HELP}");
         let summary = operation["summary"].as_str().unwrap_or_default();
-        assert!(summary.len() > 3 && summary.ends_with('.'), "no summary: {place}");
-        assert!(!summary.contains('\n'), "a summary is one line: {place}");
-        assert!(names.insert(operation["operationId"].as_str().unwrap()), "{place}");
+        assert!(summary.len() > 3 && summary.ends_with('.'), "no summary: {context}");
+        assert!(!summary.contains('\n'), "a summary is one line: {context}");
+        assert!(names.insert(operation["operationId"].as_str().unwrap()), "{context}");
         for parameter in operation["parameters"].as_array().into_iter().flatten() {
-            assert!(parameter["description"].is_string(), "{} of {place}", parameter["name"]);
+            assert!(parameter["description"].is_string(), "{} of {context}", parameter["name"]);
         }
         for (status, response) in entries(&operation["responses"]) {
-            assert!(response.get("$ref").is_some() || response["description"] != "", "{place}");
+            assert!(response.get("$ref").is_some() || response["description"] != "", "{context}");
             if status.starts_with(['4', '5']) && response.get("$ref").is_none() {
                 let schema = &response["content"]["application/json"]["schema"]["$ref"];
                 let name = match path.as_str() {
@@ -73,50 +73,50 @@ fn every_operation_has_a_unique_id_and_a_description() {
                     _ => "OllamaError",
                 };
                 let expected = format!("#/components/schemas/{name}");
-                assert_eq!(*schema, expected, "{status} of {place}");
+                assert_eq!(*schema, expected, "{status} of {context}");
             }
         }
-        let never = path.ends_with("/ws");
-        assert_eq!(operation["responses"].get("200").is_some(), !never, "{place}");
+        let is_websocket = path.ends_with("/ws");
+        assert_eq!(operation["responses"].get("200").is_some(), !is_websocket, "{context}");
     }
 }
 
 #[test]
 fn every_schema_and_every_field_is_described() {
-    let document = made();
-    let mut poor = Vec::new();
+    let document = generate_document();
+    let mut undocumented = Vec::new();
     for (name, schema) in entries(&document["components"]["schemas"]) {
         let parts = schema["allOf"].as_array().into_iter().flatten().chain([schema]);
         if !parts.clone().any(|part| part["description"].is_string()) {
-            poor.push(format!("{name} has no description"));
+            undocumented.push(format!("{name} has no description"));
         }
         for (field, schema) in parts.flat_map(|part| entries(&part["properties"])) {
             if !schema["description"].is_string() {
-                poor.push(format!("{name}.{field} has no description"));
+                undocumented.push(format!("{name}.{field} has no description"));
             }
         }
     }
-    assert!(poor.is_empty(), "write doc comments: {poor:#?}");
+    assert!(undocumented.is_empty(), "write doc comments: {undocumented:#?}");
 }
 
 #[test]
 fn the_committed_copy_is_what_the_code_says() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/openapi.json");
-    let text = serde_json::to_string_pretty(&made()).unwrap() + "\n";
-    if std::env::var_os(RENEW).is_some() {
+    let text = serde_json::to_string_pretty(&generate_document()).unwrap() + "\n";
+    if std::env::var_os(REGENERATE_ENV_VAR).is_some() {
         std::fs::write(&path, &text).unwrap();
     }
     let committed = std::fs::read_to_string(&path).unwrap_or_default();
     assert!(
         committed == text,
-        "docs/openapi.json is not what the code says; look whether the change is meant, then run: \
+        "docs/openapi.json is out of date; check that the change is intended, then run: \
          cargo xtask openapi"
     );
 }
 
 #[test]
 fn the_version_is_that_of_the_node() {
-    let document = made();
+    let document = generate_document();
     assert_eq!(document["info"]["version"], env!("CARGO_PKG_VERSION"));
     assert!(document["openapi"].as_str().unwrap().starts_with("3.1."));
 }

@@ -14,6 +14,7 @@ use crate::support::random::Random;
 
 const CONSUME: &str = "/pci/envelope/verify?consume=true";
 
+/// Waits until readiness equals `is_ready`. Returns the status and body of `/health` and the body of `/readyz`.
 async fn until_ready(client: &Client, is_ready: bool) -> Value {
     let reached = async {
         loop {
@@ -28,85 +29,88 @@ async fn until_ready(client: &Client, is_ready: bool) -> Value {
     tokio::time::timeout(60 * SECOND, reached).await.unwrap()
 }
 
-async fn answered(client: &Client) -> (u16, Value) {
+async fn generate(client: &Client) -> (u16, Value) {
     client.post("/inference/generate", &json!({ "prompt": "Once", "max_tokens": 2 })).await
 }
 
 /// Sets the maximum file size that the running process may write.
-pub(crate) fn limit_files(process: &Process, bytes: Option<u64>) {
+pub(crate) fn set_file_size_limit(process: &Process, bytes: Option<u64>) {
     let pid = Pid::from_raw(i32::try_from(process.child.id().unwrap()).unwrap());
     prlimit(pid, Resource::Fsize, Rlimit { current: bytes, maximum: None }).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_disk_takes_nothing_says_so_and_recovers_by_itself() {
-    let folder = tempfile::tempdir().unwrap();
+async fn a_node_is_not_ready_while_writes_fail_and_then_recovers() {
+    let dir = tempfile::tempdir().unwrap();
     // Ignore SIGXFSZ, so that exceeding the file size limit is an error and does not kill the process.
     let shell = ["/bin/sh", "-c", "trap '' XFSZ; exec \"$@\"", "sh"];
-    let mut process = Process::start_by(&shell, folder.path(), &[], &[]).await;
+    let mut process = Process::start_with_wrapper(&shell, dir.path(), &[], &[]).await;
     let client = process.client();
     until_ready(&client, true).await;
-    let (status, first) = answered(&client).await;
+    let (status, first) = generate(&client).await;
     assert_eq!(status, 200, "{first}");
     // Enough for the audit log, but too little for either store file, even after compression.
-    limit_files(&process, Some(16 << 10));
+    set_file_size_limit(&process, Some(16 << 10));
     let mut random = Random(1);
     let noise: Vec<u64> = (0..20_000).map(|_| random.below(10_000)).collect();
-    let (status, refused) = client.envelope(json!(noise)).await;
-    assert_eq!((status, &refused["code"]), (503, &json!("ENVELOPE_UNAVAILABLE")));
-    let told = until_ready(&client, false).await;
-    assert_eq!(told["status"], 503, "{told}");
-    assert!(told["ready"]["error"].as_str().unwrap().contains("because a write failed"), "{told}");
+    let (status, error) = client.create_envelope(json!(noise)).await;
+    assert_eq!((status, &error["code"]), (503, &json!("ENVELOPE_UNAVAILABLE")));
+    let probes = until_ready(&client, false).await;
+    assert_eq!(probes["status"], 503, "{probes}");
+    assert!(
+        probes["ready"]["error"].as_str().unwrap().contains("because a write failed"),
+        "{probes}"
+    );
     // No answer is generated if it could not be sealed.
-    let (status, refused) = answered(&client).await;
-    assert_eq!((status, &refused["code"]), (503, &json!("INFERENCE_UNAVAILABLE")), "{refused}");
-    assert!(refused["error"].as_str().unwrap().contains("cannot seal answers"), "{refused}");
+    let (status, error) = generate(&client).await;
+    assert_eq!((status, &error["code"]), (503, &json!("INFERENCE_UNAVAILABLE")), "{error}");
+    assert!(error["error"].as_str().unwrap().contains("cannot seal answers"), "{error}");
 
-    limit_files(&process, None);
+    set_file_size_limit(&process, None);
     until_ready(&client, true).await;
-    let (status, second) = answered(&client).await;
+    let (status, second) = generate(&client).await;
     assert_eq!(status, 200, "{second}");
     for answer in [first, second] {
         let id = answer["envelope"]["id"].as_str().unwrap();
         assert_eq!(client.get(&format!("/pci/envelope/{id}")).await.0, 200);
     }
     process.terminate();
-    assert_eq!(process.ended().await.0, Some(0));
+    assert_eq!(process.wait_for_exit().await.0, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_on_a_full_disk_is_degraded_and_gets_no_work() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut config = config(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path());
     config.store.free_bytes_min = 1 << 50;
     let node = bizra_omega::node::start(config).await.unwrap();
-    let client = Client::new(node.address(), folder.path());
-    let told = until_ready(&client, false).await;
-    assert_eq!((&told["status"], &told["health"]["status"]), (&json!(200), &json!("degraded")));
-    assert!(told["health"]["reason"].as_str().unwrap().contains("low disk space"));
-    let (status, refused) = answered(&client).await;
-    assert_eq!((status, &refused["code"]), (507, &json!("DISK_FULL")));
+    let client = Client::new(node.address(), dir.path());
+    let probes = until_ready(&client, false).await;
+    assert_eq!((&probes["status"], &probes["health"]["status"]), (&json!(200), &json!("degraded")));
+    assert!(probes["health"]["reason"].as_str().unwrap().contains("low disk space"));
+    let (status, error) = generate(&client).await;
+    assert_eq!((status, &error["code"]), (507, &json!("DISK_FULL")));
     let (_, metrics) = client.get("/metrics").await;
-    let asked = metrics.as_str().unwrap().lines().find(|line| {
+    let generate_series = metrics.as_str().unwrap().lines().find(|line| {
         line.starts_with("bizra_actor_handle_seconds_count{actor=\"edge\",message=\"generate\"")
     });
-    assert_eq!(asked, None, "a model worked for nothing");
+    assert_eq!(generate_series, None, "the request should not reach the model");
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_missing_keys_does_not_create_a_new_identity() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
     node.shutdown().await;
     drop(node);
-    let keys = folder.path().join("identities");
-    fs::rename(&keys, folder.path().join("elsewhere")).unwrap();
-    let refused = bizra_omega::node::start(config(folder.path())).await.unwrap_err().to_string();
-    assert!(refused.contains("identity generate") && refused.contains("are missing"), "{refused}");
-    assert!(!keys.exists(), "no key was made");
-    fs::rename(folder.path().join("elsewhere"), &keys).unwrap();
-    start(folder.path()).await.shutdown().await;
+    let keys = dir.path().join("identities");
+    fs::rename(&keys, dir.path().join("elsewhere")).unwrap();
+    let error = bizra_omega::node::start(config(dir.path())).await.unwrap_err().to_string();
+    assert!(error.contains("identity generate") && error.contains("are missing"), "{error}");
+    assert!(!keys.exists(), "no key should be generated");
+    fs::rename(dir.path().join("elsewhere"), &keys).unwrap();
+    start(dir.path()).await.shutdown().await;
 }
 
 async fn backup(data_dir: &Path, to: &Path) -> (i32, String, String) {
@@ -125,12 +129,12 @@ fn proposal(name: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_live_backup_is_consistent_and_a_restore_allows_no_replay() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let node = start(folder.path()).await;
-    let client = Client::new(node.address(), folder.path());
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let node = start(dir.path()).await;
+    let client = Client::new(node.address(), dir.path());
     let mut sealed = Vec::new();
     for number in 0..20 {
-        sealed.push(client.envelope(json!(number)).await.1["envelope"].take());
+        sealed.push(client.create_envelope(json!(number)).await.1["envelope"].take());
     }
     assert_eq!(client.post("/federation/propose", &proposal("pat_1")).await.0, 200);
     // A federation member has more state to back up.
@@ -140,15 +144,15 @@ async fn a_live_backup_is_consistent_and_a_restore_allows_no_replay() {
         let client = client.clone();
         async move {
             loop {
-                client.envelope(json!("meanwhile")).await;
+                client.create_envelope(json!("meanwhile")).await;
             }
         }
     });
     let copies: Vec<_> =
         (0..5).map(|number| other.path().join(format!("backup-{number}"))).collect();
     for copy in &copies {
-        let (code, _, errors) = backup(folder.path(), copy).await;
-        assert_eq!(code, 0, "{errors}");
+        let (code, _, stderr) = backup(dir.path(), copy).await;
+        assert_eq!(code, 0, "{stderr}");
     }
     writer.abort();
     assert!(!copies[0].join("api-token").exists());
@@ -156,94 +160,101 @@ async fn a_live_backup_is_consistent_and_a_restore_allows_no_replay() {
         let path = entry.unwrap().path();
         path.extension().is_some_and(|it| it == "json").then(|| fs::read_to_string(path).unwrap())
     });
-    assert!(key.into_iter().all(|key| key.contains("xchacha20poly1305")), "a key lies open");
+    assert!(
+        key.into_iter().all(|key| key.contains("xchacha20poly1305")),
+        "a backed-up key is not encrypted"
+    );
     // Consumed after the backup, so the backup does not know of it.
     assert_eq!(client.post(CONSUME, &sealed[0]).await.1["valid"], true);
 
     for (number, copy) in copies.iter().enumerate() {
         let data_dir = other.path().join(format!("node-{number}"));
-        let passphrase = folder.path().join("passphrase");
+        let passphrase = dir.path().join("passphrase");
         let restore =
             ["restore", copy.to_str().unwrap(), "--passphrase-file", passphrase.to_str().unwrap()];
-        let (code, out, errors) = bizra(&data_dir, None, &restore).await;
-        assert_eq!(code, 0, "{out}{errors}");
-        let (code, _, errors) = bizra(&data_dir, None, &restore).await;
-        assert!(code == 2 && errors.contains("already exists"), "{errors}");
+        let (code, stdout, stderr) = bizra(&data_dir, None, &restore).await;
+        assert_eq!(code, 0, "{stdout}{stderr}");
+        let (code, _, stderr) = bizra(&data_dir, None, &restore).await;
+        assert!(code == 2 && stderr.contains("already exists"), "{stderr}");
     }
     let data_dir = other.path().join("node-0");
     let start_copy = || async {
         let mut config = config(&data_dir);
-        config.node.passphrase_file = Some(folder.path().join("passphrase"));
+        config.node.passphrase_file = Some(dir.path().join("passphrase"));
         let node = bizra_omega::node::start(config).await.unwrap();
         let client = Client::new(node.address(), &data_dir);
         (node, client)
     };
-    let (restored, copy) = start_copy().await;
+    let (restored, restored_client) = start_copy().await;
     let identity = async |client: &Client| client.get("/status").await.1["public_key"].clone();
-    assert_eq!(identity(&copy).await, identity(&client).await);
+    assert_eq!(identity(&restored_client).await, identity(&client).await);
     for envelope in &sealed {
         let id = envelope["id"].as_str().unwrap();
-        assert_eq!(&copy.get(&format!("/pci/envelope/{id}")).await.1["envelope"], envelope);
+        assert_eq!(
+            &restored_client.get(&format!("/pci/envelope/{id}")).await.1["envelope"],
+            envelope
+        );
     }
-    let (_, again) = copy.post(CONSUME, &sealed[0]).await;
+    let (_, again) = restored_client.post(CONSUME, &sealed[0]).await;
     assert_eq!(again["code"], "RejectExpired", "{again}");
-    let (status, refused) = copy.post("/federation/propose", &proposal("pat_2")).await;
-    assert_eq!((status, &refused["code"]), (503, &json!("STORE_COPIED")));
-    let (_, health) = copy.get("/health").await;
+    let (status, error) = restored_client.post("/federation/propose", &proposal("pat_2")).await;
+    assert_eq!((status, &error["code"]), (503, &json!("STORE_COPIED")));
+    let (_, health) = restored_client.get("/health").await;
     assert!(health["reason"].as_str().unwrap().contains("is a copy"), "{health}");
 
     // Both nodes run: the one that sees the other's seal reports the duplicate.
-    let twin = copy.envelope(json!("from the copy")).await.1["envelope"].take();
-    assert_eq!(client.post("/pci/envelope/verify", &twin).await.1["valid"], true);
-    let noticed = async {
+    let copy_envelope =
+        restored_client.create_envelope(json!("from the copy")).await.1["envelope"].take();
+    assert_eq!(client.post("/pci/envelope/verify", &copy_envelope).await.1["valid"], true);
+    let duplicate_detected = async {
         while client.get("/health").await.1["reason"].is_null() {
             tokio::time::sleep(SECOND / 20).await;
         }
     };
-    tokio::time::timeout(30 * SECOND, noticed).await.unwrap();
+    tokio::time::timeout(30 * SECOND, duplicate_detected).await.unwrap();
     let (_, health) = client.get("/health").await;
     assert!(health["reason"].as_str().unwrap().contains("another node signs"), "{health}");
     node.shutdown().await;
     restored.shutdown().await;
     drop(restored);
-    let (code, out, errors) = bizra(&data_dir, None, &["restore", "--accept"]).await;
-    assert_eq!(code, 0, "{out}{errors}");
-    let (restored, copy) = start_copy().await;
-    assert_eq!(copy.post("/federation/propose", &proposal("pat_2")).await.0, 200);
+    let (code, stdout, stderr) = bizra(&data_dir, None, &["restore", "--accept"]).await;
+    assert_eq!(code, 0, "{stdout}{stderr}");
+    let (restored, restored_client) = start_copy().await;
+    assert_eq!(restored_client.post("/federation/propose", &proposal("pat_2")).await.0, 200);
     restored.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_interrupted_restore_can_be_repeated() {
-    let (folder, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let node = start(folder.path()).await;
-    let client = Client::new(node.address(), folder.path());
-    let sealed = client.envelope(json!("kept")).await.1["envelope"].take();
+    let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let node = start(dir.path()).await;
+    let client = Client::new(node.address(), dir.path());
+    let sealed = client.create_envelope(json!("kept")).await.1["envelope"].take();
     node.shutdown().await;
     drop(node);
     let copy = other.path().join("backup");
-    let (code, _, errors) = backup(folder.path(), &copy).await;
-    assert_eq!(code, 0, "{errors}");
+    let (code, _, stderr) = backup(dir.path(), &copy).await;
+    assert_eq!(code, 0, "{stderr}");
     // Simulate an interruption after `moved` parts were put in place; the rest are still in the staging directory.
     for moved in 0..=2 {
         let data_dir = other.path().join(format!("node-{moved}"));
-        let passphrase = folder.path().join("passphrase");
+        let passphrase = dir.path().join("passphrase");
         let restore =
             ["restore", copy.to_str().unwrap(), "--passphrase-file", passphrase.to_str().unwrap()];
-        let (code, _, errors) = bizra(&data_dir, None, &restore).await;
-        assert_eq!(code, 0, "{errors}");
-        let parts = data_dir.join("restoring");
-        fs::create_dir(&parts).unwrap();
+        let (code, _, stderr) = bizra(&data_dir, None, &restore).await;
+        assert_eq!(code, 0, "{stderr}");
+        let staging_dir = data_dir.join("restoring");
+        fs::create_dir(&staging_dir).unwrap();
         for part in ["node.redb", "identities"].iter().skip(moved) {
-            fs::rename(data_dir.join(part), parts.join(part)).unwrap();
+            fs::rename(data_dir.join(part), staging_dir.join(part)).unwrap();
         }
-        let (code, _, errors) = bizra(&data_dir, None, &restore).await;
+        let (code, _, stderr) = bizra(&data_dir, None, &restore).await;
         if moved == 2 {
-            assert!(code == 2 && errors.contains("already exists"), "{errors}");
+            assert!(code == 2 && stderr.contains("already exists"), "{stderr}");
             continue;
         }
-        assert_eq!(code, 0, "{errors}");
-        assert!(!parts.exists());
+        assert_eq!(code, 0, "{stderr}");
+        assert!(!staging_dir.exists());
         let store = bizra_store::Store::open(&data_dir, 0).unwrap();
         let id = bizra_proof::envelope::EnvelopeId::from_text(sealed["id"].as_str().unwrap());
         assert!(store.find_envelope(id.unwrap()).unwrap().is_some());
@@ -253,21 +264,21 @@ async fn an_interrupted_restore_can_be_repeated() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_torn_copy_is_recognised_when_it_starts() {
-    let folder = tempfile::tempdir().unwrap();
-    let node = start(folder.path()).await;
-    let client = Client::new(node.address(), folder.path());
-    let store = folder.path().join("node.redb");
-    client.envelope(json!("x".repeat(200_000))).await;
+    let dir = tempfile::tempdir().unwrap();
+    let node = start(dir.path()).await;
+    let client = Client::new(node.address(), dir.path());
+    let store = dir.path().join("node.redb");
+    client.create_envelope(json!("x".repeat(200_000))).await;
     // Simulate `cp` of a file that is being written: its parts are from different times.
     let early = fs::read(&store).unwrap();
     for number in 0..50 {
-        client.envelope(json!({ "n": number, "text": "y".repeat(2000) })).await;
+        client.create_envelope(json!({ "n": number, "text": "y".repeat(2000) })).await;
     }
     node.shutdown().await;
     drop(node);
     let late = fs::read(&store).unwrap();
     let torn = tempfile::tempdir().unwrap();
-    let mut refused = 0;
+    let mut rejected = 0;
     for part in 1..8 {
         let cut = late.len() * part / 8 / 4096 * 4096;
         let copy = torn.path().join(part.to_string());
@@ -281,11 +292,11 @@ async fn a_torn_copy_is_recognised_when_it_starts() {
             Err(error) => {
                 let text = error.to_string();
                 assert!(text.contains("copied while its node was running"), "{text}");
-                refused += 1;
+                rejected += 1;
             }
         }
     }
-    assert!(refused > 0, "no part mattered");
+    assert!(rejected > 0, "no torn copy was rejected");
     // A consistent copy is intact, and is recognized as a copy.
     let copy = torn.path().join("whole");
     fs::create_dir(&copy).unwrap();
@@ -295,14 +306,14 @@ async fn a_torn_copy_is_recognised_when_it_starts() {
     // A store that was only moved is not a copy.
     fs::rename(&store, copy.join("moved")).unwrap();
     fs::rename(copy.join("moved"), &store).unwrap();
-    let moved = bizra_store::Store::open(folder.path(), 0).unwrap();
+    let moved = bizra_store::Store::open(dir.path(), 0).unwrap();
     assert_eq!(moved.database_copy_detected_ms(), None);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_and_passphrases_are_read_as_containers_mount_them() {
-    let folder = tempfile::tempdir().unwrap();
-    let (data_dir, secrets) = (folder.path().join("data"), folder.path().join("secrets"));
+    let dir = tempfile::tempdir().unwrap();
+    let (data_dir, secrets) = (dir.path().join("data"), dir.path().join("secrets"));
     start(&data_dir).await.shutdown().await;
     fs::create_dir(&secrets).unwrap();
     // The key and the token are symlinks to read-only, group-readable files.
@@ -328,39 +339,39 @@ async fn keys_and_passphrases_are_read_as_containers_mount_them() {
 }
 
 /// Sends a raw request; returns the status and the whole response.
-async fn raw(address: impl tokio::net::ToSocketAddrs, request: &str) -> (u16, String) {
+async fn send_raw(address: impl tokio::net::ToSocketAddrs, request: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).await.unwrap();
     stream.write_all(request.as_bytes()).await.unwrap();
-    let mut said = String::new();
-    stream.read_to_string(&mut said).await.unwrap();
-    (said.split(' ').nth(1).unwrap().parse().unwrap(), said)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await.unwrap();
+    (response.split(' ').nth(1).unwrap().parse().unwrap(), response)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn proxied_requests_do_not_count_as_local() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut config = config(folder.path());
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = config(dir.path());
     config.store.free_bytes_min = 1 << 50;
     let node = bizra_omega::node::start(config).await.unwrap();
     let address = node.address();
-    let ask = |version: &str, path: &str, fields: &str| {
+    let get = |version: &str, path: &str, headers: &str| {
         let request = format!(
-            "GET {path} HTTP/{version}\r\nHost: {address}\r\nConnection: close\r\n{fields}\r\n"
+            "GET {path} HTTP/{version}\r\nHost: {address}\r\nConnection: close\r\n{headers}\r\n"
         );
-        async move { raw(address, &request).await }
+        async move { send_raw(address, &request).await }
     };
-    assert_eq!(ask("1.1", "/api/v1/status", "").await.0, 200);
+    assert_eq!(get("1.1", "/api/v1/status", "").await.0, 200);
     // The request that nginx sends with a bare `proxy_pass`.
-    let (status, said) = ask("1.0", "/api/v1/status", "").await;
-    assert!(status == 401 && said.contains("through a proxy"), "{said}");
-    let token = fs::read_to_string(folder.path().join("api-token")).unwrap();
+    let (status, response) = get("1.0", "/api/v1/status", "").await;
+    assert!(status == 401 && response.contains("through a proxy"), "{response}");
+    let token = fs::read_to_string(dir.path().join("api-token")).unwrap();
     let token = format!("Authorization: Bearer {}\r\n", token.trim());
-    assert_eq!(ask("1.0", "/api/v1/status", &token).await.0, 200);
+    assert_eq!(get("1.0", "/api/v1/status", &token).await.0, 200);
     // Only authorized callers see diagnostic details.
-    let (status, said) = ask("1.0", "/readyz", "").await;
-    assert!(status == 503 && !said.contains("disk"), "{said}");
-    let (status, said) = ask("1.0", "/readyz", &token).await;
-    assert!(status == 503 && said.contains("disk"), "{said}");
+    let (status, response) = get("1.0", "/readyz", "").await;
+    assert!(status == 503 && !response.contains("disk"), "{response}");
+    let (status, response) = get("1.0", "/readyz", &token).await;
+    assert!(status == 503 && response.contains("disk"), "{response}");
     node.shutdown().await;
 }
 

@@ -17,8 +17,11 @@ use crate::support::tiny_bert;
 pub(crate) fn browser() -> Result<PathBuf, String> {
     let names = ["chromium", "chromium-browser", "google-chrome"];
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut places = std::env::split_paths(&path).flat_map(|dir| names.map(|name| dir.join(name)));
-    places.find(|place| place.exists()).ok_or_else(|| format!("none of {}", names.join(", ")))
+    let mut candidates =
+        std::env::split_paths(&path).flat_map(|dir| names.map(|name| dir.join(name)));
+    candidates
+        .find(|candidate| candidate.exists())
+        .ok_or_else(|| format!("none of {}", names.join(", ")))
 }
 
 /// Starts a Python server and waits for the URL that it prints. Dropping the child kills the server.
@@ -43,9 +46,9 @@ async fn run(name: &str, config: Config, args: &[&str]) {
     script.arg(python::script(name)).arg(browser);
     script.args([&format!("http://{}", node.address()), token.trim()]).args(args);
     let output = script.kill_on_drop(true).output();
-    let output = tokio::time::timeout(600 * SECOND, output).await.expect("it ends");
-    let (code, said, complained) = live::exit_and_output(output.unwrap());
-    assert_eq!(code, 0, "{said}{complained}");
+    let output = tokio::time::timeout(600 * SECOND, output).await.expect("the script should end");
+    let (code, stdout, stderr) = live::exit_and_output(output.unwrap());
+    assert_eq!(code, 0, "{stdout}{stderr}");
     node.shutdown().await;
 }
 

@@ -7,14 +7,14 @@ use bizra_config::{CliConfigOverrides, Config};
 use bizra_omega::node::{self, Node};
 
 use crate::live::{self, Client, SECOND};
-use crate::models::hub::{MODEL, MockHub, Reply, catalogue};
+use crate::models::hub::{HubReply, MODEL, MockHub, catalogue_toml};
 use crate::sharing::Upstream;
 use crate::{page, python};
 
 /// Starts a node that pulls from `hub` and whose peer-to-peer port is on loopback.
 async fn start(dir: &Path, hub: &MockHub, upstream: Option<&Upstream>) -> Node {
     let file = dir.join("catalogue.toml");
-    fs::write(&file, catalogue(MODEL)).unwrap();
+    fs::write(&file, catalogue_toml(MODEL)).unwrap();
     let env = [
         ("HOME", dir.display().to_string()),
         ("HF_ENDPOINT", hub.url()),
@@ -30,13 +30,13 @@ async fn start(dir: &Path, hub: &MockHub, upstream: Option<&Upstream>) -> Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_owner_manages_the_node_and_a_key_sees_only_its_own() {
+async fn the_owner_manages_the_node_and_a_key_sees_only_its_own_data() {
     let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
         return;
     };
     let Some(browser) = python::require_or_skip("browsers", page::browser()) else { return };
     // The first pull fails, the second stalls until it is cancelled, and the third resumes it.
-    let hub = MockHub::serve(MODEL, [Reply::Head(404, Vec::new()), Reply::Hang(2_000_000)]);
+    let hub = MockHub::serve(MODEL, [HubReply::Status(404, Vec::new()), HubReply::Hang(2_000_000)]);
     let upstream = Upstream::start("echo").await;
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let nodes = [

@@ -13,36 +13,36 @@ use proptest::sample::Index;
 mod properties;
 
 fn seeds(target: &str) -> Vec<Vec<u8>> {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fuzz/seeds").join(target);
+    let dir = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("fuzz/seeds").join(target);
     let read = |entry: std::io::Result<fs::DirEntry>| fs::read(entry.unwrap().path()).unwrap();
-    let mut seeds: Vec<Vec<u8>> = fs::read_dir(folder).unwrap().map(read).collect();
+    let mut seeds: Vec<Vec<u8>> = fs::read_dir(dir).unwrap().map(read).collect();
     assert!(!seeds.is_empty());
     seeds.sort();
     seeds
 }
 
 /// Generates a seed with some bytes replaced, removed or repeated.
-fn changed_seed(target: &'static str) -> impl Strategy<Value = Vec<u8>> {
-    let changes = prop::collection::vec((any::<Index>(), 0_u8..4, any::<u8>()), 0..6);
-    (prop::sample::select(seeds(target)), changes).prop_map(|(mut bytes, changes)| {
-        for (at, kind, byte) in changes {
+fn mutated_seed(target: &'static str) -> impl Strategy<Value = Vec<u8>> {
+    let mutations = prop::collection::vec((any::<Index>(), 0_u8..4, any::<u8>()), 0..6);
+    (prop::sample::select(seeds(target)), mutations).prop_map(|(mut bytes, mutations)| {
+        for (index, kind, byte) in mutations {
             if bytes.is_empty() {
                 break;
             }
-            let at = at.index(bytes.len());
+            let index = index.index(bytes.len());
             match kind {
-                0 => bytes[at] = byte,
-                1 => _ = bytes.remove(at),
-                2 => bytes.insert(at, byte),
-                _ => bytes.truncate(at),
+                0 => bytes[index] = byte,
+                1 => _ = bytes.remove(index),
+                2 => bytes.insert(index, byte),
+                _ => bytes.truncate(index),
             }
         }
         bytes
     })
 }
 
-fn changed_text(target: &'static str) -> impl Strategy<Value = String> {
-    changed_seed(target).prop_map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
+fn mutated_text(target: &'static str) -> impl Strategy<Value = String> {
+    mutated_seed(target).prop_map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
 }
 
 #[test]
@@ -69,29 +69,29 @@ fn the_seeds_of_envelopes_are_valid() {
 
 proptest! {
     #[test]
-    fn hex_properties_hold_for_any_text(text in changed_text("hex"), other: String) {
+    fn hex_properties_hold_for_any_text(text in mutated_text("hex"), arbitrary: String) {
         properties::hex(&text);
-        properties::hex(&other);
+        properties::hex(&arbitrary);
     }
 
     #[test]
-    fn json_properties_hold_for_any_bytes(bytes in changed_seed("json")) {
+    fn json_properties_hold_for_any_bytes(bytes in mutated_seed("json")) {
         properties::json(&bytes);
     }
 
     #[test]
-    fn envelope_properties_hold_for_any_bytes(bytes in changed_seed("envelope")) {
+    fn envelope_properties_hold_for_any_bytes(bytes in mutated_seed("envelope")) {
         properties::envelope(&bytes);
     }
 
     #[test]
-    fn constitution_properties_hold_for_any_text(text in changed_text("constitution")) {
+    fn constitution_properties_hold_for_any_text(text in mutated_text("constitution")) {
         properties::constitution(&text);
     }
 
     #[test]
-    fn gate_properties_hold_for_any_content(bytes in changed_seed("gates"), other: Vec<u8>) {
+    fn gate_properties_hold_for_any_content(bytes in mutated_seed("gates"), arbitrary: Vec<u8>) {
         properties::gates(&bytes);
-        properties::gates(&other);
+        properties::gates(&arbitrary);
     }
 }

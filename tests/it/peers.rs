@@ -9,11 +9,11 @@ use std::time::Duration;
 use bizra_config::Config;
 use bizra_domain::gossip::roster::{MemberRole, Roster, SignedPeerRecord, public_key_from_peer_id};
 use bizra_domain::gossip::wire::{
-    Invitation, MEMBERSHIP_PROTOCOL, MembershipRequest, MembershipResponse, PeerInferenceChunk,
-    PeerInferenceRequest, PeerReportedState, SharedModel, WORK_PROTOCOL,
+    INFERENCE_PROTOCOL, Invitation, MEMBERSHIP_PROTOCOL, MembershipRequest, MembershipResponse,
+    PeerInferenceChunk, PeerInferenceRequest, PeerReportedState, SharedModel,
 };
 use bizra_domain::inference::request::RawInferenceRequest;
-use bizra_domain::ledger::{LOCAL, LedgerEntry, UsageCounters, member_account_name};
+use bizra_domain::ledger::{LOCAL_MACHINE, LedgerEntry, UsageCounters, member_account_name};
 use bizra_omega::node::{self, Node};
 use bizra_os::clock;
 use bizra_p2p::{P2pError, P2pNetwork};
@@ -27,12 +27,12 @@ use tempfile::TempDir;
 
 use crate::live::{self, Client, SECOND};
 
+mod agent_migration;
+mod byzantine;
 mod chain;
 mod continuation;
-mod liars;
 mod models;
 mod trust;
-mod visitors;
 
 /// A test node in the federation.
 struct Machine {
@@ -50,15 +50,15 @@ fn config(dir: &Path, host: IpAddr) -> Config {
     config
 }
 
-/// Starts a node reachable at 127.0.0.`last`, with either a model or only the demo model.
-async fn machine(last: u8, has_model: bool) -> Machine {
+/// Starts a node reachable at 127.0.0.`last_octet`, with either a model or only the demo model.
+async fn start_machine(last_octet: u8, has_model: bool) -> Machine {
     let dir = tempfile::tempdir().unwrap();
     if has_model {
         std::fs::create_dir(dir.path().join("models")).unwrap();
         let model = concat!(env!("CARGO_MANIFEST_DIR"), "/models/bizra-demo.gguf");
         std::fs::copy(model, dir.path().join("models/story.gguf")).unwrap();
     }
-    let host = IpAddr::from([127, 0, 0, last]);
+    let host = IpAddr::from([127, 0, 0, last_octet]);
     let node = node::start(config(dir.path(), host)).await.unwrap();
     let client = Client::new(node.address(), dir.path());
     Machine { node, client, dir, host }
@@ -70,12 +70,12 @@ impl Machine {
     }
 
     async fn invite_as(&self, role: MemberRole, uses: u32) -> String {
-        let (status, made) = self
+        let (status, created) = self
             .client
             .post("/federation/invitations", &json!({ "uses": uses, "role": role }))
             .await;
-        assert_eq!(status, 200, "{made}");
-        made["invitation"].as_str().unwrap().to_owned()
+        assert_eq!(status, 200, "{created}");
+        created["invitation"].as_str().unwrap().to_owned()
     }
 
     async fn join(&self, invitation: &str) -> (u16, Value) {
@@ -87,21 +87,21 @@ impl Machine {
         answer["peers"].as_array().unwrap().clone()
     }
 
-    async fn ask(&self, body: Value) -> (u16, Value) {
+    async fn generate(&self, body: Value) -> (u16, Value) {
         let mut request = json!({ "prompt": "Once upon a time", "max_tokens": 8 });
         request.as_object_mut().unwrap().extend(body.as_object().unwrap().clone());
         self.client.post("/inference/generate", &request).await
     }
 
-    /// Waits until the list of peers satisfies `wanted`.
-    async fn until(&self, what: &str, wanted: impl Fn(&[Value]) -> bool) {
+    /// Waits until the list of peers satisfies `predicate`.
+    async fn wait_for_peers(&self, description: &str, predicate: impl Fn(&[Value]) -> bool) {
         for _ in 0..300 {
-            if wanted(&self.peers().await) {
+            if predicate(&self.peers().await) {
                 return;
             }
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
-        panic!("{what} never came: {:#?}", self.peers().await);
+        panic!("timed out waiting for {description}: {:#?}", self.peers().await);
     }
 }
 
@@ -111,73 +111,81 @@ fn has_model(peer: &Value) -> bool {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_laptop_uses_the_model_of_a_desktop_and_proves_whose_answer_it_is() {
-    let (desktop, laptop) = tokio::join!(machine(2, true), machine(3, false));
-    let (_, alone) = laptop.client.get("/federation/status").await;
-    assert_eq!((&alone["mode"], &alone["connected"]), (&json!("solo"), &json!(false)));
+    let (desktop, laptop) = tokio::join!(start_machine(2, true), start_machine(3, false));
+    let (_, solo_status) = laptop.client.get("/federation/status").await;
+    assert_eq!((&solo_status["mode"], &solo_status["connected"]), (&json!("solo"), &json!(false)));
     let invitation = desktop.invite(1).await;
     let (status, joined) = laptop.join(&invitation).await;
     assert_eq!(status, 200, "{joined}");
-    laptop.until("the desktop's model", |peers| peers.iter().any(has_model)).await;
-    desktop.until("the laptop", |peers| peers.len() == 1).await;
-    let (_, again) = machine(4, false).await.join(&invitation).await;
-    assert_eq!(again["code"], "FEDERATION_REFUSED", "an invitation admits once: {again}");
-    assert_eq!(again["error"].as_str().unwrap().matches("refused").count(), 1, "{again}");
+    laptop.wait_for_peers("the desktop's model", |peers| peers.iter().any(has_model)).await;
+    desktop.wait_for_peers("the laptop", |peers| peers.len() == 1).await;
+    let (_, second_join) = start_machine(4, false).await.join(&invitation).await;
+    assert_eq!(
+        second_join["code"], "FEDERATION_REFUSED",
+        "an invitation admits once: {second_join}"
+    );
+    assert_eq!(
+        second_join["error"].as_str().unwrap().matches("refused").count(),
+        1,
+        "{second_join}"
+    );
 
     // No setting is needed, since the laptop has only the demo model.
     for body in [json!({}), json!({ "tier": "pool" })] {
-        let (status, answer) = laptop.ask(body.clone()).await;
+        let (status, answer) = laptop.generate(body.clone()).await;
         assert_eq!((status, &answer["tier"]), (200, &json!("Pool")), "{body}: {answer}");
         let parent = &answer["envelope"]["provenance"][0];
         let id = parent["id"].as_str().unwrap();
-        let (status, theirs) = desktop.client.get(&format!("/pci/envelope/{id}")).await;
-        assert_eq!(status, 200, "the desktop made the parent: {theirs}");
+        let (status, parent_envelope) = desktop.client.get(&format!("/pci/envelope/{id}")).await;
+        assert_eq!(status, 200, "the desktop made the parent: {parent_envelope}");
         let (_, verdict) = laptop.client.post("/pci/envelope/verify", &answer).await;
         assert_eq!(verdict["valid"], true, "{verdict}");
     }
     // The desktop has a model of its own and uses that.
-    let (_, answer) = desktop.ask(json!({})).await;
+    let (_, answer) = desktop.generate(json!({})).await;
     assert_eq!(answer["tier"], "Edge", "{answer}");
 
-    // Nothing links its new identity to the old one.
+    // The desktop generates a new identity that is not linked to the old one.
     let (status, identity) = desktop.client.post("/identity/generate", &json!({})).await;
     assert_eq!(status, 200, "{identity}");
     // It signs with the new key before the laptop has learned of it.
-    let (status, answer) = laptop.ask(json!({ "tier": "pool" })).await;
+    let (status, answer) = laptop.generate(json!({ "tier": "pool" })).await;
     assert_eq!((status, &answer["tier"]), (200, &json!("Pool")), "{answer}");
     let is_new = |peers: &[Value]| peers[0]["node_id"] == identity["node_id"];
-    laptop.until("the desktop's new identity", is_new).await;
+    laptop.wait_for_peers("the desktop's new identity", is_new).await;
     assert_eq!(laptop.peers().await[0]["bad_answers"], 0);
 
     let Machine { node, dir, host, .. } = desktop;
     node.shutdown().await;
     // Dropping the node releases its directory lock.
     drop(node);
-    let (status, answer) = laptop.ask(json!({ "tier": "pool" })).await;
+    let (status, answer) = laptop.generate(json!({ "tier": "pool" })).await;
     assert_eq!(status, 503, "{answer}");
-    laptop.until("the loss of the desktop", |peers| peers[0]["state"] != "alive").await;
+    laptop.wait_for_peers("the loss of the desktop", |peers| peers[0]["state"] != "alive").await;
     assert_eq!(laptop.peers().await[0]["trouble"], "nothing_listens");
     // The demo model is not used as a fallback, but answers when requested by name.
     for body in [json!({}), json!({ "tier": "pool" }), json!({ "tier": "local" })] {
-        let (status, answer) = laptop.ask(body.clone()).await;
+        let (status, answer) = laptop.generate(body.clone()).await;
         let reason = answer["error"].as_str().unwrap();
         assert!(status == 503 && reason.contains("bizra models pull"), "{body}: {answer}");
     }
-    let (status, answer) = laptop.ask(json!({ "model": "bizra-demo" })).await;
+    let (status, answer) = laptop.generate(json!({ "model": "bizra-demo" })).await;
     assert_eq!((status, &answer["tier"]), (200, &json!("Edge")), "{answer}");
 
     // After a restart the desktop remembers its federation and is rediscovered.
-    let back = node::start(config(dir.path(), host)).await.unwrap();
-    laptop.until("the desktop's return", |peers| peers.iter().any(has_model)).await;
+    let restarted = node::start(config(dir.path(), host)).await.unwrap();
+    laptop.wait_for_peers("the desktop's return", |peers| peers.iter().any(has_model)).await;
     let (status, _) = laptop.client.post("/federation/leave", &json!({})).await;
     assert_eq!((status, laptop.peers().await.len()), (200, 0));
-    let client = Client::new(back.address(), dir.path());
-    let (_, left) = client.get("/federation/peers").await;
-    assert_eq!(left["peers"], json!([]));
+    let client = Client::new(restarted.address(), dir.path());
+    let (_, remaining) = client.get("/federation/peers").await;
+    assert_eq!(remaining["peers"], json!([]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_discover_each_other_and_a_removed_one_is_rejected_everywhere() {
-    let (one, two, three) = tokio::join!(machine(5, false), machine(6, false), machine(7, false));
+    let (one, two, three) =
+        tokio::join!(start_machine(5, false), start_machine(6, false), start_machine(7, false));
     let invitation = one.invite_as(MemberRole::Admin, 2).await;
     for other in [&two, &three] {
         assert_eq!(other.join(&invitation).await.0, 200);
@@ -185,48 +193,51 @@ async fn members_discover_each_other_and_a_removed_one_is_rejected_everywhere() 
     let is_alive =
         |peers: &[Value]| peers.len() == 2 && peers.iter().all(|peer| peer["state"] == "alive");
     for machine in [&one, &two, &three] {
-        machine.until("everybody", is_alive).await;
+        machine.wait_for_peers("all peers", is_alive).await;
     }
     let (_, status) = three.client.get("/federation/status").await;
     let id = status["node_id"].as_str().unwrap();
     let (status, removed) = two.client.delete(&format!("/federation/peers/{id}")).await.unwrap();
     assert_eq!((status, &removed["node_id"]), (200, &json!(id)));
-    one.until("the removal", |peers| peers.len() == 1).await;
-    three.until("its own removal", <[Value]>::is_empty).await;
+    one.wait_for_peers("the removal", |peers| peers.len() == 1).await;
+    three.wait_for_peers("its own removal", <[Value]>::is_empty).await;
     let (_, status) = three.client.get("/federation/status").await;
     assert_eq!((&status["mode"], &status["connected"]), (&json!("solo"), &json!(false)));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_rejoined_machine_stays_a_member_despite_stale_gossip() {
-    let (host, laptop) = tokio::join!(machine(12, false), machine(13, false));
+    let (host, laptop) = tokio::join!(start_machine(12, false), start_machine(13, false));
     assert_eq!(laptop.join(&host.invite(1).await).await.0, 200);
     assert_eq!(laptop.client.post("/federation/leave", &json!({})).await.0, 200);
     // A third member invites it again, without informing the host yet.
-    let friend = RoguePeer::new(14);
-    let of_host =
+    let inviter = RoguePeer::new(14);
+    let host_invitation =
         Invitation::from_base64url_line(&host.invite_as(MemberRole::Admin, 1).await).unwrap();
-    let join =
-        MembershipRequest::Join { secret: of_host.secret.clone(), card: friend.card().await };
-    let mut questions = friend.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
-    let MembershipResponse::Done { members } = friend.ask(&of_host, &join).await else {
+    let join = MembershipRequest::Join {
+        secret: host_invitation.secret.clone(),
+        record: inviter.peer_record().await,
+    };
+    let mut requests = inviter.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
+    let MembershipResponse::Done { members } = inviter.request(&host_invitation, &join).await
+    else {
         panic!("refused")
     };
-    let (roster, is_told) = (RefCell::new(Roster::default()), Cell::new(false));
+    let (roster, informs_host) = (RefCell::new(Roster::default()), Cell::new(false));
     *roster.borrow_mut() = Roster::from_entries_received_on_join(members);
-    let own = friend.network.peer_id();
-    let answering = async {
-        while let Some((from, mut frames)) = questions.next().await {
-            let Ok(question) = frames.receive_request().await else { continue };
-            let answer = if let MembershipRequest::Join { card, .. } = question {
+    let inviter_id = inviter.network.peer_id();
+    let responder = async {
+        while let Some((from, mut frames)) = requests.next().await {
+            let Ok(request) = frames.receive_request().await else { continue };
+            let answer = if let MembershipRequest::Join { record, .. } = request {
                 roster
                     .borrow_mut()
-                    .admit(card, MemberRole::Member, &friend.key, clock::now_unsigned_ms())
+                    .admit(record, MemberRole::Member, &inviter.key, clock::now_unsigned_ms())
                     .unwrap();
                 MembershipResponse::Done { members: roster.borrow().entries() }
             } else {
-                let is_told = is_told.get() && from == of_host.peer_id;
-                let members = is_told.then(|| roster.borrow().entries());
+                let sends_roster = informs_host.get() && from == host_invitation.peer_id;
+                let members = sends_roster.then(|| roster.borrow().entries());
                 let clock_ms = clock::now_ms();
                 MembershipResponse::State(PeerReportedState {
                     members,
@@ -238,11 +249,11 @@ async fn a_rejoined_machine_stays_a_member_despite_stale_gossip() {
             let _ = frames.receive::<Value>().await;
         }
     };
-    let story = async {
+    let scenario = async {
         let invitation = Invitation {
             genesis: None,
-            peer_id: own.clone(),
-            addresses: friend.network.advertised_addresses().await,
+            peer_id: inviter_id.clone(),
+            addresses: inviter.network.advertised_addresses().await,
             secret: "00".repeat(16),
             expires_ms: clock::now_ms() + 60_000,
         };
@@ -251,52 +262,52 @@ async fn a_rejoined_machine_stays_a_member_despite_stale_gossip() {
         let is_unknown = |peer: &Value| {
             peer["note"].as_str().is_some_and(|note| note.contains("does not know yet"))
         };
-        laptop.until("the host's old view", |peers| peers.iter().any(is_unknown)).await;
-        is_told.set(true);
-        let is_whole =
+        laptop.wait_for_peers("the host's old view", |peers| peers.iter().any(is_unknown)).await;
+        informs_host.set(true);
+        let all_alive =
             |peers: &[Value]| peers.len() == 2 && peers.iter().all(|it| it["state"] == "alive");
-        laptop.until("everybody", is_whole).await;
-        // Removed without being notified, it learns of the removal from the host.
+        laptop.wait_for_peers("all peers", all_alive).await;
+        // The laptop is removed without being notified, and learns of the removal from the host.
         let (_, status) = laptop.client.get("/federation/status").await;
         let laptop_id = status["node_id"].as_str().unwrap().to_owned();
         let entries = roster.borrow().entries();
-        let entry = entries.iter().find(|it| it.card.public_key.starts_with(&laptop_id)).unwrap();
+        let entry = entries.iter().find(|it| it.record.public_key.starts_with(&laptop_id)).unwrap();
         roster
             .borrow_mut()
-            .remove(&entry.card.peer_id, &friend.key, clock::now_unsigned_ms())
+            .remove(&entry.record.peer_id, &inviter.key, clock::now_unsigned_ms())
             .unwrap();
-        laptop.until("its removal", <[Value]>::is_empty).await;
+        laptop.wait_for_peers("its removal", <[Value]>::is_empty).await;
     };
     tokio::select! {
-        () = answering => panic!("the friend's network ended"),
-        () = story => {}
+        () = responder => panic!("the inviter's network ended"),
+        () = scenario => {}
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_is_sent_once_whatever_happens_to_its_response() {
-    let (asker, asked) = (RoguePeer::new(15), RoguePeer::new(16));
-    let mut questions = asked.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
-    let read = Cell::new(0);
-    let leaving = async {
-        while let Some((_, mut frames)) = questions.next().await {
+    let (client, server) = (RoguePeer::new(15), RoguePeer::new(16));
+    let mut requests = server.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
+    let received = Cell::new(0);
+    let drop_requests = async {
+        while let Some((_, mut frames)) = requests.next().await {
             let _: MembershipRequest = frames.receive_request().await.unwrap();
-            read.set(read.get() + 1);
+            received.set(received.get() + 1);
         }
     };
     let (peer_id, addresses) =
-        (asked.network.peer_id(), asked.network.advertised_addresses().await);
-    let asking = asker.network.request::<MembershipResponse>(
+        (server.network.peer_id(), server.network.advertised_addresses().await);
+    let request = client.network.request::<MembershipResponse>(
         &peer_id,
         &addresses,
         MEMBERSHIP_PROTOCOL,
         &MembershipRequest::Leave { entry: None },
     );
     let answer = tokio::select! {
-        () = leaving => panic!("the network ended"),
-        answer = asking => answer.map(|(answer, _)| answer),
+        () = drop_requests => panic!("the network ended"),
+        answer = request => answer.map(|(answer, _)| answer),
     };
-    assert_eq!((answer, read.get()), (Err(P2pError::Closed), 1));
+    assert_eq!((answer, received.get()), (Err(P2pError::Closed), 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -311,21 +322,21 @@ async fn nodes_on_one_machine_keep_their_ports_in_whatever_order_they_start() {
         let client = Client::new(node.address(), dir.path());
         (node, client)
     };
-    let listens =
+    let listen_addrs =
         async |client: &Client| client.get("/federation/status").await.1["listen_addrs"].clone();
-    let [(one, to_one), (two, to_two)] = [start(&dirs[0]).await, start(&dirs[1]).await];
-    let (_, made) = to_one.post("/federation/invitations", &json!({})).await;
-    let (status, joined) = to_two.post("/federation/join", &made).await;
+    let [(one, client_one), (two, client_two)] = [start(&dirs[0]).await, start(&dirs[1]).await];
+    let (_, created) = client_one.post("/federation/invitations", &json!({})).await;
+    let (status, joined) = client_two.post("/federation/join", &created).await;
     assert_eq!(status, 200, "{joined}");
-    let ports = [listens(&to_one).await, listens(&to_two).await];
+    let ports = [listen_addrs(&client_one).await, listen_addrs(&client_two).await];
     assert_ne!(ports[0], ports[1]);
     for node in [one, two] {
         node.shutdown().await;
     }
     // Start in reverse order, while the other node's port is free.
-    let (two, to_two) = start(&dirs[1]).await;
-    let (one, to_one) = start(&dirs[0]).await;
-    assert_eq!([listens(&to_one).await, listens(&to_two).await], ports);
+    let (two, client_two) = start(&dirs[1]).await;
+    let (one, client_one) = start(&dirs[0]).await;
+    assert_eq!([listen_addrs(&client_one).await, listen_addrs(&client_two).await], ports);
     for node in [one, two] {
         node.shutdown().await;
     }
@@ -333,7 +344,7 @@ async fn nodes_on_one_machine_keep_their_ports_in_whatever_order_they_start() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_running_clone_of_a_member_is_detected() {
-    let (host, member) = tokio::join!(machine(18, false), machine(19, false));
+    let (host, member) = tokio::join!(start_machine(18, false), start_machine(19, false));
     assert_eq!(member.join(&host.invite(1).await).await.0, 200);
     let Machine { node, dir, host: address, .. } = member;
     node.shutdown().await;
@@ -343,10 +354,10 @@ async fn a_running_clone_of_a_member_is_detected() {
     let copied = std::process::Command::new("cp").arg("-r").arg(from).arg(copy.path()).status();
     assert!(copied.unwrap().success());
     let original = node::start(config(dir.path(), address)).await.unwrap();
-    let twin = node::start(config(copy.path(), IpAddr::from([127, 0, 0, 20]))).await.unwrap();
+    let clone = node::start(config(copy.path(), IpAddr::from([127, 0, 0, 20]))).await.unwrap();
     let clients =
-        [Client::new(original.address(), dir.path()), Client::new(twin.address(), copy.path())];
-    let is_noticed = async || {
+        [Client::new(original.address(), dir.path()), Client::new(clone.address(), copy.path())];
+    let is_detected = async || {
         for client in &clients {
             if client.get("/health").await.1.to_string().contains("another node signs") {
                 return true;
@@ -355,42 +366,42 @@ async fn a_running_clone_of_a_member_is_detected() {
         false
     };
     for _ in 0..300 {
-        if is_noticed().await {
+        if is_detected().await {
             return;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    panic!("nobody noticed it");
+    panic!("the clone was not detected");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connections_do_not_block_other_peers() {
-    let (asked, friend) = (RoguePeer::new(21), RoguePeer::new(22));
-    let mut questions = asked.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
-    let address = std::net::SocketAddr::new(IpAddr::from([127, 0, 0, 21]), asked.network.port());
+    let (server, client) = (RoguePeer::new(21), RoguePeer::new(22));
+    let mut requests = server.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
+    let address = std::net::SocketAddr::new(IpAddr::from([127, 0, 0, 21]), server.network.port());
     let mut silent = Vec::new();
     for _ in 0..100 {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.23:0".parse().unwrap()).unwrap();
         silent.push(socket.connect(address).await.unwrap());
     }
-    let answering = async {
-        let (_, mut frames) = questions.next().await.unwrap();
+    let responder = async {
+        let (_, mut frames) = requests.next().await.unwrap();
         let _: MembershipRequest = frames.receive_request().await.unwrap();
         frames.send(&MembershipResponse::Done { members: Vec::new() }).await.unwrap();
         std::future::pending::<()>().await;
     };
     let (peer_id, addresses) =
-        (asked.network.peer_id(), asked.network.advertised_addresses().await);
-    let asking = friend.network.request::<MembershipResponse>(
+        (server.network.peer_id(), server.network.advertised_addresses().await);
+    let request = client.network.request::<MembershipResponse>(
         &peer_id,
         &addresses,
         MEMBERSHIP_PROTOCOL,
         &MembershipRequest::Leave { entry: None },
     );
     tokio::select! {
-        () = answering => {}
-        answer = asking => assert!(answer.is_ok(), "{answer:?}"),
+        () = responder => {}
+        answer = request => assert!(answer.is_ok(), "{answer:?}"),
     }
 }
 
@@ -401,12 +412,13 @@ struct RoguePeer {
 }
 
 impl RoguePeer {
-    fn new(last: u8) -> Self {
-        let network = P2pNetwork::start(&[last; 32], IpAddr::from([127, 0, 0, last]), 0).unwrap();
-        Self { key: NodeKey::from_secret(&[last; 32]), network }
+    fn new(last_octet: u8) -> Self {
+        let network =
+            P2pNetwork::start(&[last_octet; 32], IpAddr::from([127, 0, 0, last_octet]), 0).unwrap();
+        Self { key: NodeKey::from_secret(&[last_octet; 32]), network }
     }
 
-    async fn card(&self) -> SignedPeerRecord {
+    async fn peer_record(&self) -> SignedPeerRecord {
         let mut card = SignedPeerRecord {
             public_key: self.key.public_key().to_hex(),
             peer_id: self.network.peer_id(),
@@ -416,30 +428,39 @@ impl RoguePeer {
             signature: String::new(),
             transport_signature: String::new(),
         };
-        let statement = card.signing_bytes().unwrap();
+        let signing_bytes = card.signing_bytes().unwrap();
         // Its transport uses the same key.
-        card.signature = self.key.sign(SignaturePurpose::Member, &statement).signature.to_hex();
+        card.signature = self.key.sign(SignaturePurpose::Member, &signing_bytes).signature.to_hex();
         card.transport_signature.clone_from(&card.signature);
         card
     }
 
-    async fn ask(&self, of: &Invitation, question: &MembershipRequest) -> MembershipResponse {
-        let asked = self.network.request(&of.peer_id, &of.addresses, MEMBERSHIP_PROTOCOL, question);
-        tokio::time::timeout(10 * SECOND, asked).await.unwrap().unwrap().0
+    async fn request(
+        &self,
+        invitation: &Invitation,
+        request: &MembershipRequest,
+    ) -> MembershipResponse {
+        let response = self.network.request(
+            &invitation.peer_id,
+            &invitation.addresses,
+            MEMBERSHIP_PROTOCOL,
+            request,
+        );
+        tokio::time::timeout(10 * SECOND, response).await.unwrap().unwrap().0
     }
 
     /// Acts as a member that alters every text after signing it. After a prompt, it first ignores `unanswered`
     /// requests.
-    async fn lie(self, mut unanswered: usize) {
-        let (mut waiting, mut held) = (None, Vec::new());
-        let mut questions = self.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
-        let mut prompts = self.network.accept_protocol_streams(WORK_PROTOCOL).unwrap();
+    async fn serve_tampered_answers(self, mut unanswered: usize) {
+        let (mut waiting, mut open_streams) = (None, Vec::new());
+        let mut requests = self.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
+        let mut prompts = self.network.accept_protocol_streams(INFERENCE_PROTOCOL).unwrap();
         loop {
             tokio::select! {
-                Some((_, mut frames)) = questions.next() => {
+                Some((_, mut frames)) = requests.next() => {
                     if waiting.is_some() && unanswered > 0 {
                         unanswered -= 1;
-                        held.push(frames);
+                        open_streams.push(frames);
                         continue;
                     }
                     let _: MembershipRequest = frames.receive_request().await.unwrap();
@@ -449,7 +470,7 @@ impl RoguePeer {
                         quantization: None,
                         context_length: None,
                         is_loaded: true,
-                        forms: vec!["chat".to_owned()], calls_tools: false,
+                        request_kinds: vec!["chat".to_owned()], supports_tools: false,
                     };
                     let state = PeerReportedState {
                         clock_ms: clock::now_ms(),
@@ -459,16 +480,16 @@ impl RoguePeer {
                     let _ = frames.send(&MembershipResponse::State(state)).await;
                 }
                 Some((_, mut frames)) = prompts.next() => {
-                    let asked: PeerInferenceRequest = frames.receive_request().await.unwrap();
+                    let request: PeerInferenceRequest = frames.receive_request().await.unwrap();
                     let _ = frames.send(&PeerInferenceChunk::Text("half".to_owned())).await;
-                    waiting = Some((asked, frames));
+                    waiting = Some((request, frames));
                 }
             }
             if unanswered == 0
-                && let Some((asked, mut frames)) = waiting.take()
+                && let Some((request, mut frames)) = waiting.take()
             {
                 let draft = EnvelopeDraft {
-                    id: EnvelopeId(from_hex(&asked.envelope_id).unwrap()),
+                    id: EnvelopeId(from_hex(&request.envelope_id).unwrap()),
                     timestamp_ms: clock::now_ms(),
                     ttl_s: 60,
                     audience: None,
@@ -482,7 +503,7 @@ impl RoguePeer {
                 let mut envelope = unsigned.attach_signature(&signed).unwrap().to_value();
                 envelope["payload"]["text"] = "no".into();
                 let _ = frames.send(&PeerInferenceChunk::Envelope(envelope)).await;
-                held.push(frames);
+                open_streams.push(frames);
             }
         }
     }
@@ -490,26 +511,26 @@ impl RoguePeer {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_uninvited_peer_gets_nothing() {
-    let host = machine(8, true).await;
+    let host = start_machine(8, true).await;
     let line = host.invite(1).await;
     let invitation = Invitation::from_base64url_line(&line).unwrap();
     let stranger = RoguePeer::new(9);
-    let card = stranger.card().await;
+    let card = stranger.peer_record().await;
     let join = |secret: &str, card: &SignedPeerRecord| MembershipRequest::Join {
         secret: secret.to_owned(),
-        card: card.clone(),
+        record: card.clone(),
     };
     let mut forged = card.clone();
     forged.name = "somebody else".to_owned();
-    for question in [
+    for request in [
         MembershipRequest::Sync { digest: String::new() },
         MembershipRequest::Leave { entry: None },
         MembershipRequest::Removed,
         join(&"00".repeat(16), &card),
         join(&invitation.secret, &forged),
     ] {
-        let answer = stranger.ask(&invitation, &question).await;
-        assert!(matches!(answer, MembershipResponse::Refused { .. }), "{question:?}: {answer:?}");
+        let answer = stranger.request(&invitation, &request).await;
+        assert!(matches!(answer, MembershipResponse::Refused { .. }), "{request:?}: {answer:?}");
     }
     let request = PeerInferenceRequest {
         envelope_id: "00".repeat(16),
@@ -522,7 +543,7 @@ async fn an_uninvited_peer_gets_nothing() {
     let (peer_id, addresses) = (&invitation.peer_id, &invitation.addresses);
     let answer = stranger
         .network
-        .request::<PeerInferenceChunk>(peer_id, addresses, WORK_PROTOCOL, &request)
+        .request::<PeerInferenceChunk>(peer_id, addresses, INFERENCE_PROTOCOL, &request)
         .await;
     assert!(answer.is_err(), "{answer:?}");
     let (_, status) = host.client.get("/federation/status").await;
@@ -532,49 +553,56 @@ async fn an_uninvited_peer_gets_nothing() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_alters_answers_is_detected_and_avoided() {
-    let host = machine(10, false).await;
+    let host = start_machine(10, false).await;
     let invitation = Invitation::from_base64url_line(&host.invite(1).await).unwrap();
-    let liar = RoguePeer::new(11);
-    let join =
-        MembershipRequest::Join { secret: invitation.secret.clone(), card: liar.card().await };
+    let rogue = RoguePeer::new(11);
+    let join = MembershipRequest::Join {
+        secret: invitation.secret.clone(),
+        record: rogue.peer_record().await,
+    };
     // Repeat as if the first response was lost: the invitation is used up, but the peer is already a member.
     for _ in 0..2 {
-        assert!(matches!(liar.ask(&invitation, &join).await, MembershipResponse::Done { .. }));
+        assert!(matches!(rogue.request(&invitation, &join).await, MembershipResponse::Done { .. }));
     }
-    let lying = tokio::spawn(liar.lie(0));
-    host.until("the liar's model", |peers| peers.iter().any(has_model)).await;
-    let mut asked = 0;
+    let rogue_task = tokio::spawn(rogue.serve_tampered_answers(0));
+    host.wait_for_peers("the rogue peer's model", |peers| peers.iter().any(has_model)).await;
+    let mut attempts = 0;
     while host.peers().await[0]["backend"] != Value::Null {
-        let (_, answer) = host.ask(json!({ "tier": "pool" })).await;
+        let (_, answer) = host.generate(json!({ "tier": "pool" })).await;
         assert_ne!(answer["tier"], "Pool", "{answer}");
         assert_ne!(answer["text"], "no");
-        asked += 1;
-        assert!(asked <= 20, "{:#?}", host.peers().await);
+        attempts += 1;
+        assert!(attempts <= 20, "{:#?}", host.peers().await);
         tokio::time::sleep(Duration::from_millis(300)).await;
     }
     let peer = &host.peers().await[0];
     assert!(peer["bad_answers"].as_u64() >= Some(1), "{peer}");
-    lying.abort();
+    rogue_task.abort();
 }
 
 /// Returns the response to a prompt whose peer ignores `unanswered` requests while working on it.
-async fn interrupted(last: u8, unanswered: usize) -> Value {
-    let host = machine(last, false).await;
+async fn generate_with_unresponsive_peer(last_octet: u8, unanswered: usize) -> Value {
+    let host = start_machine(last_octet, false).await;
     let invitation = Invitation::from_base64url_line(&host.invite(1).await).unwrap();
-    let member = RoguePeer::new(last + 1);
-    let join =
-        MembershipRequest::Join { secret: invitation.secret.clone(), card: member.card().await };
-    assert!(matches!(member.ask(&invitation, &join).await, MembershipResponse::Done { .. }));
-    let working = tokio::spawn(member.lie(unanswered));
-    host.until("the member's model", |peers| peers.iter().any(has_model)).await;
-    let (_, answer) = host.ask(json!({ "tier": "pool" })).await;
-    working.abort();
+    let member = RoguePeer::new(last_octet + 1);
+    let join = MembershipRequest::Join {
+        secret: invitation.secret.clone(),
+        record: member.peer_record().await,
+    };
+    assert!(matches!(member.request(&invitation, &join).await, MembershipResponse::Done { .. }));
+    let member_task = tokio::spawn(member.serve_tampered_answers(unanswered));
+    host.wait_for_peers("the member's model", |peers| peers.iter().any(has_model)).await;
+    let (_, answer) = host.generate(json!({ "tier": "pool" })).await;
+    member_task.abort();
     answer
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_that_hangs_mid_answer_times_out_and_a_busy_one_does_not() {
-    let (hung, busy) = tokio::join!(interrupted(24, usize::MAX), interrupted(26, 1));
+    let (hung, busy) = tokio::join!(
+        generate_with_unresponsive_peer(24, usize::MAX),
+        generate_with_unresponsive_peer(26, 1)
+    );
     let reason = hung["error"].as_str().unwrap();
     assert!(hung["code"] == "PEER_FAILED" && reason.contains("in the middle"), "{hung}");
     // The answer arrived, and then failed verification.
@@ -583,21 +611,25 @@ async fn a_member_that_hangs_mid_answer_times_out_and_a_busy_one_does_not() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn members_sign_their_mutual_usage_and_budgets_hold_on_both_sides() {
-    crate::ledger::not_at_midnight().await;
-    let (desktop, laptop) = tokio::join!(machine(60, true), machine(61, false));
+    crate::ledger::wait_if_near_midnight().await;
+    let (desktop, laptop) = tokio::join!(start_machine(60, true), start_machine(61, false));
     assert_eq!(laptop.join(&desktop.invite(1).await).await.0, 200);
-    laptop.until("the desktop's model", |peers| peers.iter().any(has_model)).await;
-    let key = crate::ledger::key(&laptop.client, "ann", json!({ "tokens_per_day": 3 })).await;
+    laptop.wait_for_peers("the desktop's model", |peers| peers.iter().any(has_model)).await;
+    let key =
+        crate::ledger::create_key(&laptop.client, "ann", json!({ "tokens_per_day": 3 })).await;
     let (ann, body) = (
         Client::with_token(laptop.node.address(), &key),
         json!({ "prompt": "Once upon a time", "tier": "pool" }),
     );
-    let tokens = crate::ledger::tokens(&ann.post("/inference/generate", &body).await.1["envelope"]);
+    let tokens =
+        crate::ledger::total_tokens(&ann.post("/inference/generate", &body).await.1["envelope"]);
     assert_eq!(ann.post("/inference/generate", &body).await.0, 429);
-    let given = laptop.shows("/pool/balance", |it| it["members"][0]["gave"] == tokens).await;
-    let taken = desktop.shows("/pool/balance", |it| it["members"][0]["took"] == tokens).await;
-    assert_eq!(given["members"][0]["receipts"], taken["members"][0]["receipts"]);
-    assert_eq!(taken["members"][0]["unsigned"], 0);
+    let laptop_balance =
+        laptop.wait_for_response("/pool/balance", |it| it["members"][0]["gave"] == tokens).await;
+    let desktop_balance =
+        desktop.wait_for_response("/pool/balance", |it| it["members"][0]["took"] == tokens).await;
+    assert_eq!(laptop_balance["members"][0]["receipts"], desktop_balance["members"][0]["receipts"]);
+    assert_eq!(desktop_balance["members"][0]["unsigned"], 0);
     assert!(desktop.bizra(0, &["pool", "levies"]).await.contains(&format!("-{tokens}")));
 
     desktop
@@ -616,15 +648,15 @@ async fn members_sign_their_mutual_usage_and_budgets_hold_on_both_sides() {
         .await;
     // A new identity does not get a new account.
     assert_eq!(laptop.client.post("/identity/generate", &json!({})).await.0, 200);
-    let (status, refused) = laptop.ask(body).await;
-    assert!(status == 503 && refused.to_string().contains("has spent"), "{refused}");
+    let (status, error) = laptop.generate(body).await;
+    assert!(status == 503 && error.to_string().contains("has spent"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_free_riding_member_is_flagged_and_still_served() {
-    let (giver, taker) = tokio::join!(machine(62, true), machine(63, true));
-    assert_eq!(taker.join(&giver.invite(1).await).await.0, 200);
-    taker
+    let (provider, free_rider) = tokio::join!(start_machine(62, true), start_machine(63, true));
+    assert_eq!(free_rider.join(&provider.invite(1).await).await.0, 200);
+    free_rider
         .bizra(
             0,
             &[
@@ -632,34 +664,38 @@ async fn a_free_riding_member_is_flagged_and_still_served() {
                 "create",
                 "nothing",
                 "--member",
-                &giver.node_id().await,
+                &provider.node_id().await,
                 "--tokens-per-day",
                 "0",
             ],
         )
         .await;
-    let key = public_key_from_peer_id(giver.peers().await[0]["peer_id"].as_str().unwrap()).unwrap();
+    let key =
+        public_key_from_peer_id(provider.peers().await[0]["peer_id"].as_str().unwrap()).unwrap();
     // Record the equivalent of weeks of usage.
     let (stopped, usage) =
-        (giver.stop().await, UsageCounters::for_request(2_000_000, 0, 0, Duration::ZERO));
+        (provider.stop().await, UsageCounters::for_request(2_000_000, 0, 0, Duration::ZERO));
     let debit = LedgerEntry {
         day: 1,
         account: member_account_name(key.node_id()),
-        machine: LOCAL.into(),
+        machine: LOCAL_MACHINE.into(),
         model: "story".into(),
         usage,
     };
     Store::open(stopped.0.path(), 0).unwrap().record_usage(debit).await.unwrap();
-    let giver = chain::start(stopped).await;
-    let both_ask = async || {
-        tokio::join!(giver.ask(json!({ "tier": "pool" })), taker.ask(json!({ "tier": "pool" })));
+    let provider = chain::start(stopped).await;
+    let generate_on_both = async || {
+        tokio::join!(
+            provider.generate(json!({ "tier": "pool" })),
+            free_rider.generate(json!({ "tier": "pool" }))
+        );
     };
     for signal in ["takes_more", "declines"] {
-        let finding = crate::hunter::wait_for_alert(&giver.client, signal, both_ask).await;
+        let alert = crate::hunter::wait_for_alert(&provider.client, signal, generate_on_both).await;
         assert!(
-            finding["summary"].as_str().unwrap().contains(&taker.node_id().await[..8]),
-            "{finding}"
+            alert["summary"].as_str().unwrap().contains(&free_rider.node_id().await[..8]),
+            "{alert}"
         );
     }
-    assert_eq!(taker.ask(json!({ "tier": "pool" })).await.1["tier"], "Pool");
+    assert_eq!(free_rider.generate(json!({ "tier": "pool" })).await.1["tier"], "Pool");
 }

@@ -15,7 +15,7 @@ use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor, SupervisorSettings};
 use bizra_store::Store;
 
-use crate::support::{SECOND, inject_fault, permanent, root, settings, soon};
+use crate::support::{SECOND, inject_fault, permanent, root, settings, test_deadline};
 
 struct Node {
     root: RootSupervisor,
@@ -25,16 +25,22 @@ struct Node {
     dir: tempfile::TempDir,
 }
 
-async fn node_in(dir: tempfile::TempDir, bounds: PreferenceLimits, free_bytes_min: u64) -> Node {
+async fn node_in(dir: tempfile::TempDir, limits: PreferenceLimits, free_bytes_min: u64) -> Node {
     let mut settings = settings();
     // The actor is killed constantly and must restart immediately.
-    settings.rules.backoff.longest = settings.rules.backoff.first;
+    settings.restart_policy.backoff.delay_max = settings.restart_policy.backoff.initial_delay;
     let store = Arc::new(Store::open(dir.path(), free_bytes_min).unwrap());
     let (now_ms, meter) = (|| 1_767_225_600_123, settings.metrics.preference_meter());
-    let learner = PreferencesActor { store: Arc::clone(&store), bounds, now_ms, meter };
-    let make = move || learner.clone();
-    let (child, preferences) =
-        ChildSpec::for_actor(preferences::NAME, permanent(), SECOND, 256, &settings.metrics, make);
+    let actor = PreferencesActor { store: Arc::clone(&store), limits, now_ms, meter };
+    let make_actor = move || actor.clone();
+    let (child, preferences) = ChildSpec::for_actor(
+        preferences::NAME,
+        permanent(),
+        SECOND,
+        256,
+        &settings.metrics,
+        make_actor,
+    );
     let root = root(&settings, vec![child]).await;
     Node { root, settings, preferences, store, dir }
 }
@@ -52,8 +58,8 @@ fn choice(kind: PreferenceKind, value: &str) -> ValidatedPreference {
 }
 
 impl Node {
-    async fn say<T: Send>(&self, ask: impl Fn(Reply<T>) -> PreferencesMsg + Send) -> T {
-        self.preferences.call(soon(), ask).await.unwrap()
+    async fn call<T: Send>(&self, make_message: impl Fn(Reply<T>) -> PreferencesMsg + Send) -> T {
+        self.preferences.call(test_deadline(), make_message).await.unwrap()
     }
 
     async fn try_observe(
@@ -62,7 +68,7 @@ impl Node {
         choice: &ValidatedPreference,
     ) -> Result<Result<PreferenceObservationResult, PreferencesError>, CallError> {
         let (subject, choice) = (subject(name), choice.clone());
-        self.preferences.observe(soon(), subject, choice).await
+        self.preferences.observe(test_deadline(), subject, choice).await
     }
 
     async fn observe(
@@ -74,7 +80,7 @@ impl Node {
     }
 
     async fn find(&self, name: &str) -> PreferenceProfile {
-        self.say(|reply| PreferencesMsg::Find { subject: subject(name), reply }).await.unwrap()
+        self.call(|reply| PreferencesMsg::Find { subject: subject(name), reply }).await.unwrap()
     }
 
     async fn times_observed(&self, name: &str) -> u64 {
@@ -82,16 +88,16 @@ impl Node {
     }
 
     async fn forget(&self, name: &str, selection: PreferencesToDelete) -> usize {
-        let ask = |reply| PreferencesMsg::Forget {
+        let make_message = |reply| PreferencesMsg::Forget {
             subject: subject(name),
             selection: selection.clone(),
             reply,
         };
-        self.say(ask).await.unwrap()
+        self.call(make_message).await.unwrap()
     }
 
     async fn render(&self, name: &str) -> RenderedPreferences {
-        self.say(|reply| PreferencesMsg::Render { subject: subject(name), reply }).await.unwrap()
+        self.call(|reply| PreferencesMsg::Render { subject: subject(name), reply }).await.unwrap()
     }
 
     fn metrics(&self) -> String {
@@ -99,7 +105,7 @@ impl Node {
     }
 
     /// Stops the actors and returns the directory.
-    async fn stopped(self) -> tempfile::TempDir {
+    async fn stop(self) -> tempfile::TempDir {
         self.root.shutdown(5 * SECOND).await;
         self.store.close();
         self.dir
@@ -126,12 +132,13 @@ async fn observations_are_learned_applied_and_forgotten() {
     node.observe("bob", &brief).await.unwrap();
     let rendered = node.render("ann").await;
     assert!(rendered.text.unwrap().ends_with("\n- Write in a formal tone."));
-    assert_eq!(node.render("bob").await.text, None, "subjects are apart");
+    assert_eq!(node.render("bob").await.text, None, "subjects are isolated");
 
     let page = PreferenceSubjectPagination { limit: PAGE_MAX + 1, after: None };
-    let ask = |reply| PreferencesMsg::List { page: page.clone(), reply };
-    let listed = node.say(ask).await.unwrap();
-    let listed: Vec<_> = listed.iter().map(|(name, known)| (name.as_str(), known.len())).collect();
+    let make_message = |reply| PreferencesMsg::List { page: page.clone(), reply };
+    let listed = node.call(make_message).await.unwrap();
+    let listed: Vec<_> =
+        listed.iter().map(|(name, profile)| (name.as_str(), profile.len())).collect();
     assert_eq!(listed, [("ann", 2), ("bob", 1)]);
 
     assert_eq!(node.forget("ann", PreferencesToDelete::Kind(PreferenceKind::Style)).await, 1);
@@ -167,20 +174,21 @@ async fn acknowledged_observations_survive_every_fault_and_a_restart() {
         inject_fault(&node.root, preferences::NAME, fault).await;
         assert_eq!(node.times_observed("ann").await, number, "{fault:?}");
     }
-    let told = node.render("ann").await;
-    assert_eq!(told.included.len(), 1);
-    let node = node_in(node.stopped().await, PreferenceLimits::default(), 0).await;
+    let rendered = node.render("ann").await;
+    assert_eq!(rendered.included.len(), 1);
+    let node = node_in(node.stop().await, PreferenceLimits::default(), 0).await;
     assert!(node.metrics().contains("bizra_preference_subjects 1"), "{}", node.metrics());
-    assert_eq!(node.render("ann").await, told);
+    assert_eq!(node.render("ann").await, rendered);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_observation_is_lost_or_counted_twice_while_the_actor_is_killed_all_the_time() {
     let node = Arc::new(node().await);
-    let (stop, taken) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let (stop, total_acked) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
     let observers: Vec<_> = (0..4)
         .map(|number| {
-            let (node, stop, taken) = (Arc::clone(&node), Arc::clone(&stop), Arc::clone(&taken));
+            let (node, stop, total_acked) =
+                (Arc::clone(&node), Arc::clone(&stop), Arc::clone(&total_acked));
             let name = ["ann", "bob"][number % 2];
             tokio::spawn(async move {
                 let formal = choice(PreferenceKind::Style, "formal");
@@ -190,7 +198,7 @@ async fn no_observation_is_lost_or_counted_twice_while_the_actor_is_killed_all_t
                         Ok(observed) => {
                             observed.unwrap();
                             acknowledged += 1;
-                            taken.fetch_add(1, Ordering::SeqCst);
+                            total_acked.fetch_add(1, Ordering::SeqCst);
                         }
                         // The actor died during this observation, which may or may not have been recorded.
                         Err(CallError::Down { .. }) => unknown += 1,
@@ -203,13 +211,13 @@ async fn no_observation_is_lost_or_counted_twice_while_the_actor_is_killed_all_t
         .collect();
     let mut faults = 0;
     // Continue until enough has happened, however slow the disk is.
-    while faults < 30 || taken.load(Ordering::SeqCst) < 60 {
+    while faults < 30 || total_acked.load(Ordering::SeqCst) < 60 {
         let (name, fault) = (
             preferences::NAME.to_owned(),
             [InjectableFault::Kill, InjectableFault::Panic, InjectableFault::Error][faults % 3],
         );
-        // Fails while the actor is between two incarnations.
-        if node.root.addr().inject_fault(soon(), name, fault).await.unwrap().is_ok() {
+        // Fails while the actor is restarting.
+        if node.root.addr().inject_fault(test_deadline(), name, fault).await.unwrap().is_ok() {
             faults += 1;
         }
         tokio::time::sleep(std::time::Duration::from_millis(5)).await;
@@ -222,16 +230,16 @@ async fn no_observation_is_lost_or_counted_twice_while_the_actor_is_killed_all_t
         *entry = (entry.0 + acknowledged, entry.1 + unknown);
     }
     for (name, (acknowledged, unknown)) in expected {
-        let kept = node.times_observed(name).await;
+        let stored = node.times_observed(name).await;
         let range = acknowledged..=acknowledged + unknown;
-        assert!(acknowledged > 0 && range.contains(&kept), "{name}: {kept} of {range:?}");
+        assert!(acknowledged > 0 && range.contains(&stored), "{name}: {stored} of {range:?}");
     }
 }
 
 #[tokio::test]
 async fn an_observation_over_a_limit_is_rejected() {
-    let bounds = PreferenceLimits { subjects_max: 1, notes_max: 1 };
-    let node = node_in(tempfile::tempdir().unwrap(), bounds, 0).await;
+    let limits = PreferenceLimits { subjects_max: 1, custom_preferences_max: 1 };
+    let node = node_in(tempfile::tempdir().unwrap(), limits, 0).await;
     let note = |name: &str| {
         ValidatedPreference::parse(
             PreferenceSetting::parse(PreferenceKind::Custom, Some(name)).unwrap(),
@@ -240,13 +248,13 @@ async fn an_observation_over_a_limit_is_rejected() {
         .unwrap()
     };
     node.observe("ann", &note("editor")).await.unwrap();
-    let refused = node.observe("ann", &note("shell")).await.unwrap_err();
-    assert_eq!(refused, PreferencesError::Full(PreferenceLimitError::Notes { max: 1 }));
-    let refused = node.observe("bob", &note("editor")).await.unwrap_err();
-    assert_eq!(refused, PreferencesError::Full(PreferenceLimitError::Subjects { max: 1 }));
+    let error = node.observe("ann", &note("shell")).await.unwrap_err();
+    assert_eq!(error, PreferencesError::Full(PreferenceLimitError::CustomPreferences { max: 1 }));
+    let error = node.observe("bob", &note("editor")).await.unwrap_err();
+    assert_eq!(error, PreferencesError::Full(PreferenceLimitError::Subjects { max: 1 }));
     assert!(node.metrics().contains("bizra_preference_observations_total{effect=\"full\"} 2"));
 
     let full = node_in(tempfile::tempdir().unwrap(), PreferenceLimits::default(), u64::MAX).await;
-    let refused = full.observe("ann", &note("editor")).await.unwrap_err();
-    assert!(matches!(refused, PreferencesError::DiskFull(_)), "{refused:?}");
+    let error = full.observe("ann", &note("editor")).await.unwrap_err();
+    assert!(matches!(error, PreferencesError::DiskFull(_)), "{error:?}");
 }

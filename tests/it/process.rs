@@ -12,20 +12,20 @@ use crate::live::*;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn acknowledged_writes_survive_a_kill() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut sealed: Vec<Value> = Vec::new();
     let mut consumed: Vec<Value> = Vec::new();
     let mut keys = std::collections::BTreeSet::new();
     for cycle in 0..20_u64 {
-        let mut process = Process::start(folder.path()).await;
+        let mut process = Process::start(dir.path()).await;
         let client = process.client();
         let (_, status) = client.get("/status").await;
         keys.insert(status["public_key"].as_str().unwrap().to_owned());
 
         // An envelope consumed before the kill is rejected as a replay after it.
         for envelope in consumed.iter().rev().take(3) {
-            let (_, again) = client.post("/pci/envelope/verify?consume=true", envelope).await;
-            assert_eq!(again["code"], "RejectReplay", "{again}");
+            let (_, replayed) = client.post("/pci/envelope/verify?consume=true", envelope).await;
+            assert_eq!(replayed["code"], "RejectReplay", "{replayed}");
         }
         let done = Arc::new(AtomicU64::new(0));
         let writers: Vec<_> = (0..4)
@@ -55,24 +55,24 @@ async fn acknowledged_writes_survive_a_kill() {
                 })
             })
             .collect();
-        process.kill_amid((&done, 3), 30 * SECOND, 150).await;
+        process.kill_under_load((&done, 3), 30 * SECOND, 150).await;
         for writer in writers {
-            let (made, used) = writer.await.unwrap();
-            sealed.extend(made);
-            consumed.extend(used);
+            let (newly_sealed, newly_consumed) = writer.await.unwrap();
+            sealed.extend(newly_sealed);
+            consumed.extend(newly_consumed);
         }
     }
     assert!(consumed.len() > 20, "only {} envelopes were consumed", consumed.len());
     assert_eq!(keys.len(), 1, "the key changed: {keys:?}");
 
-    let mut process = Process::start(folder.path()).await;
+    let mut process = Process::start(dir.path()).await;
     let client = process.client();
     for envelope in &consumed {
-        let (_, again) = client.post("/pci/envelope/verify?consume=true", envelope).await;
-        assert_eq!(again["code"], "RejectReplay", "{again}");
+        let (_, replayed) = client.post("/pci/envelope/verify?consume=true", envelope).await;
+        assert_eq!(replayed["code"], "RejectReplay", "{replayed}");
     }
     process.child.kill().await.unwrap();
-    let store = bizra_store::Store::open(folder.path(), 0);
+    let store = bizra_store::Store::open(dir.path(), 0);
     let store = store.unwrap();
     for envelope in &sealed {
         let id = envelope["id"].as_str().unwrap().strip_prefix("pci_").unwrap();
@@ -95,8 +95,8 @@ async fn records(client: &Client) -> Vec<Value> {
     let mut query = String::new();
     loop {
         let (_, page) = client.get(&format!("/federation/proposals?limit=100{query}")).await;
-        for head in page["proposals"].as_array().unwrap() {
-            let id = head["proposal_id"].as_str().unwrap();
+        for summary in page["proposals"].as_array().unwrap() {
+            let id = summary["proposal_id"].as_str().unwrap();
             let (status, record) = client.get(&format!("/federation/proposals/{id}")).await;
             assert_eq!(status, 200, "{record}");
             records.push(record);
@@ -108,10 +108,10 @@ async fn records(client: &Client) -> Vec<Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn decisions_survive_a_kill_and_heights_have_no_gap() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut acknowledged: Vec<Value> = Vec::new();
     for cycle in 0..8_u64 {
-        let mut process = Process::start(folder.path()).await;
+        let mut process = Process::start(dir.path()).await;
         let client = process.client();
         let done = Arc::new(AtomicU64::new(0));
         let proposers: Vec<_> = (0..4)
@@ -121,57 +121,58 @@ async fn decisions_survive_a_kill_and_heights_have_no_gap() {
                     let mut acknowledged = Vec::new();
                     for number in 0..25 {
                         let proposal = proposal(&format!("pat_{cycle}-{proposer}-{number}"));
-                        let Some(made) =
+                        let Some(decision) =
                             client.post_if_alive("/federation/propose", &proposal).await
                         else {
                             break;
                         };
-                        acknowledged.push(made);
+                        acknowledged.push(decision);
                         done.fetch_add(1, Ordering::Relaxed);
                     }
                     acknowledged
                 })
             })
             .collect();
-        process.kill_amid((&done, 3), 30 * SECOND, 60).await;
+        process.kill_under_load((&done, 3), 30 * SECOND, 60).await;
         for proposer in proposers {
             acknowledged.extend(proposer.await.unwrap());
         }
     }
-    let process = Process::start(folder.path()).await;
+    let process = Process::start(dir.path()).await;
     let client = process.client();
     let (_, status) = client.get("/federation/status").await;
     let records = records(&client).await;
     let mut heights = std::collections::BTreeSet::new();
     for record in &records {
-        let read = bizra_domain::federation::RecordedProposal::from_json(record).unwrap();
-        read.verify().unwrap();
-        assert!(heights.insert(read.commit_height().unwrap()), "{record}");
+        let parsed = bizra_domain::federation::RecordedProposal::from_json(record).unwrap();
+        parsed.verify().unwrap();
+        assert!(heights.insert(parsed.commit_height().unwrap()), "{record}");
     }
     assert!(heights.iter().copied().eq(1..=status["consensus_height"].as_u64().unwrap()));
-    for made in &acknowledged {
-        let is_it = |record: &&Value| record["proposal_id"] == made["proposal_id"];
-        let record = records.iter().find(is_it).unwrap_or_else(|| panic!("{made} was lost"));
-        assert_eq!(record["height"], made["height"], "{made} was decided twice");
+    for decision in &acknowledged {
+        let has_same_id = |record: &&Value| record["proposal_id"] == decision["proposal_id"];
+        let record =
+            records.iter().find(has_same_id).unwrap_or_else(|| panic!("{decision} was lost"));
+        assert_eq!(record["height"], decision["height"], "{decision} was decided twice");
     }
     assert!(acknowledged.len() >= 24, "{}", acknowledged.len());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_command_line_proposes_and_checks_what_was_decided() {
-    let folder = tempfile::tempdir().unwrap();
-    let process = Process::start(folder.path()).await;
+async fn cli_proposes_and_verifies_decisions() {
+    let dir = tempfile::tempdir().unwrap();
+    let process = Process::start(dir.path()).await;
     let url = format!("http://{}", process.address);
     let bizra = |args: &[&str]| {
         let args: Vec<String> = args.iter().map(|&arg| arg.to_owned()).collect();
-        let (url, dir) = (url.clone(), folder.path().to_owned());
+        let (url, dir) = (url.clone(), dir.path().to_owned());
         async move {
             let args: Vec<&str> = args.iter().map(String::as_str).collect();
-            let (code, out, errors) = live::bizra(&dir, Some(&url), &args).await;
-            (code, format!("{out}{errors}"))
+            let (code, stdout, stderr) = live::bizra(&dir, Some(&url), &args).await;
+            (code, format!("{stdout}{stderr}"))
         }
     };
-    let file = folder.path().join("pattern.json");
+    let file = dir.path().join("pattern.json");
     std::fs::write(&file, proposal("pat_1").to_string()).unwrap();
     let (code, text) = bizra(&["federation", "status"]).await;
     assert!(code == 0 && text.contains("solo") && text.contains("connected"), "{text}");
@@ -189,10 +190,10 @@ async fn the_command_line_proposes_and_checks_what_was_decided() {
     // Verify from a file without a node: intact, then with one letter of the content changed.
     let (code, record) = bizra(&["federation", "proposal", id, "--json"]).await;
     assert_eq!(code, 0);
-    let kept = folder.path().join("record.json");
+    let record_file = dir.path().join("record.json");
     for (text, expected) in [(record.clone(), 0), (record.replace("Ask", "Act"), 1)] {
-        std::fs::write(&kept, text).unwrap();
-        let (code, text) = bizra(&["federation", "verify", kept.to_str().unwrap()]).await;
+        std::fs::write(&record_file, text).unwrap();
+        let (code, text) = bizra(&["federation", "verify", record_file.to_str().unwrap()]).await;
         assert_eq!(code, expected, "{text}");
     }
     std::fs::write(&file, proposal("AKIAQX7C5WTRB3DKM2LF").to_string()).unwrap();
@@ -206,13 +207,13 @@ async fn the_command_line_proposes_and_checks_what_was_decided() {
 /// The replay window holds at most 10,000 unexpired envelopes per sender.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_sender_with_a_full_window_is_refused_and_others_are_not() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut process = Process::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut process = Process::start(dir.path()).await;
     let (_, status) = process.client().get("/status").await;
     process.child.kill().await.unwrap();
     let key = |hex: &Value| bizra_proof::bytes::from_hex(hex.as_str().unwrap()).unwrap();
     let public_key: [u8; 32] = key(&status["public_key"]);
-    let store = bizra_store::Store::open(folder.path(), 0).unwrap();
+    let store = bizra_store::Store::open(dir.path(), 0).unwrap();
     let store = std::sync::Arc::new(store);
     let mut tasks = tokio::task::JoinSet::new();
     for number in 0..10_000_u32 {
@@ -229,35 +230,35 @@ async fn a_sender_with_a_full_window_is_refused_and_others_are_not() {
     tasks.join_all().await;
     drop(store);
 
-    let process = Process::start(folder.path()).await;
+    let process = Process::start(dir.path()).await;
     let client = process.client();
-    let (_, mut made) = client.envelope(json!(1)).await;
+    let (_, mut created) = client.create_envelope(json!(1)).await;
     let path = "/pci/envelope/verify?consume=true";
-    let (_, full) = client.post(path, &made["envelope"].take()).await;
-    assert_eq!(full["code"], "RejectQuota", "{full}");
+    let (_, rejected) = client.post(path, &created["envelope"].take()).await;
+    assert_eq!(rejected["code"], "RejectQuota", "{rejected}");
     // Another key of the same keystore is another sender.
     client.post("/identity/generate", &json!({})).await;
-    let (_, mut made) = client.envelope(json!(1)).await;
-    let (_, taken) = client.post(path, &made["envelope"].take()).await;
-    assert_eq!(taken["valid"], true, "{taken}");
+    let (_, mut created) = client.create_envelope(json!(1)).await;
+    let (_, verified) = client.post(path, &created["envelope"].take()).await;
+    assert_eq!(verified["valid"], true, "{verified}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn low_disk_space_blocks_new_envelopes_and_the_node_stays_up() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut process = Process::start(folder.path()).await;
-    let (_, mut made) = process.client().envelope(json!(1)).await;
-    let envelope = made["envelope"].take();
+    let dir = tempfile::tempdir().unwrap();
+    let mut process = Process::start(dir.path()).await;
+    let (_, mut created) = process.client().create_envelope(json!(1)).await;
+    let envelope = created["envelope"].take();
     process.child.kill().await.unwrap();
-    let floor = [("BIZRA_STORE__FREE_BYTES_MIN", "1125899906842624")];
-    let process = Process::start_with(folder.path(), &floor).await;
+    let environment = [("BIZRA_STORE__FREE_BYTES_MIN", "1125899906842624")];
+    let process = Process::start_with(dir.path(), &environment).await;
     let client = process.client();
-    let (status, refused) = client.envelope(json!(2)).await;
-    assert_eq!((status, &refused["code"]), (507, &json!("DISK_FULL")), "{refused}");
-    assert_eq!(refused["details"], "RejectQuota");
+    let (status, error) = client.create_envelope(json!(2)).await;
+    assert_eq!((status, &error["code"]), (507, &json!("DISK_FULL")), "{error}");
+    assert_eq!(error["details"], "RejectQuota");
     // Small, bounded writes still work, and so do reads.
-    let (_, taken) = client.post("/pci/envelope/verify?consume=true", &envelope).await;
-    assert_eq!(taken["valid"], true, "{taken}");
+    let (_, verified) = client.post("/pci/envelope/verify?consume=true", &envelope).await;
+    assert_eq!(verified["valid"], true, "{verified}");
     let (status, found) =
         client.get(&format!("/pci/envelope/{}", envelope["id"].as_str().unwrap())).await;
     assert_eq!((status, &found["envelope"]), (200, &envelope));
@@ -266,12 +267,12 @@ async fn low_disk_space_blocks_new_envelopes_and_the_node_stays_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_command_line_finds_and_lists_envelopes() {
-    let folder = tempfile::tempdir().unwrap();
-    let process = Process::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let process = Process::start(dir.path()).await;
     let url = format!("http://{}", process.address);
     let bizra = |args: &[&str]| {
         let mut command = tokio::process::Command::new(BIZRA.as_str());
-        command.args(["--url", &url, "--data-dir"]).arg(folder.path()).args(args).env_clear();
+        command.args(["--url", &url, "--data-dir"]).arg(dir.path()).args(args).env_clear();
         async move {
             let output = command.output().await.unwrap();
             let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
@@ -280,8 +281,8 @@ async fn the_command_line_finds_and_lists_envelopes() {
     };
     let mut ids = Vec::new();
     for n in 0..3 {
-        let (_, made) = process.client().envelope(json!(n)).await;
-        ids.push(made["id"].as_str().unwrap().to_owned());
+        let (_, created) = process.client().create_envelope(json!(n)).await;
+        ids.push(created["id"].as_str().unwrap().to_owned());
     }
     let (code, found) = bizra(&["envelope", "find", &ids[1]]).await;
     assert!(code == 0 && found.contains("issued") && found.contains(&ids[1]), "{found}");
@@ -309,81 +310,81 @@ async fn until_ready(client: &Client) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_under_load_fails_no_request_in_flight() {
-    let folder = tempfile::tempdir().unwrap();
-    let mut process = Process::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut process = Process::start(dir.path()).await;
     let client = process.client();
     let prompt = json!({ "prompt": "The", "max_tokens": 40, "tier": "edge" });
-    let asked: Vec<_> = (0..6)
+    let requests: Vec<_> = (0..6)
         .map(|_| {
             let (client, prompt) = (client.clone(), prompt.clone());
             tokio::spawn(async move { client.post("/inference/generate", &prompt).await })
         })
         .collect();
     // Once the first response arrives the others are in flight, since they were sent before it.
-    let mut asked = asked.into_iter();
-    let first = asked.next().unwrap().await.unwrap();
+    let mut requests = requests.into_iter();
+    let first = requests.next().unwrap().await.unwrap();
     assert_eq!(first.0, 200, "{}", first.1);
     process.terminate();
-    for asked in asked {
-        let (status, answer) = asked.await.unwrap();
+    for request in requests {
+        let (status, answer) = request.await.unwrap();
         assert_eq!(status, 200, "{answer}");
     }
-    assert_eq!(process.ended().await.0, Some(0));
+    assert_eq!(process.wait_for_exit().await.0, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn systemd_is_notified_of_ready_watchdog_and_stopping() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("notify");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("notify");
     let socket = tokio::net::UnixDatagram::bind(&path).unwrap();
-    let heard = async || {
+    let recv_notification = async || {
         let mut text = vec![0; 100];
         let length = tokio::time::timeout(30 * SECOND, socket.recv(&mut text)).await.unwrap();
         text.truncate(length.unwrap());
         String::from_utf8(text).unwrap()
     };
     let environment = [("NOTIFY_SOCKET", path.to_str().unwrap()), ("WATCHDOG_USEC", "200000")];
-    let mut process = Process::start_with(folder.path(), &environment).await;
-    assert_eq!(heard().await, "READY=1\n");
+    let mut process = Process::start_with(dir.path(), &environment).await;
+    assert_eq!(recv_notification().await, "READY=1\n");
     for _ in 0..3 {
-        assert_eq!(heard().await, "WATCHDOG=1\n");
+        assert_eq!(recv_notification().await, "WATCHDOG=1\n");
     }
     process.terminate();
-    while heard().await != "STOPPING=1\n" {}
-    assert_eq!(process.ended().await.0, Some(0));
+    while recv_notification().await != "STOPPING=1\n" {}
+    assert_eq!(process.wait_for_exit().await.0, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_node_on_one_directory_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let _process = Process::start(folder.path()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let _process = Process::start(dir.path()).await;
     let second = tokio::process::Command::new(env!("CARGO_BIN_EXE_bizra-api"))
         .args(["--port", "0", "--log-format", "text", "--data-dir"])
-        .arg(folder.path())
+        .arg(dir.path())
         .env_clear()
         .output();
     let second = tokio::time::timeout(30 * SECOND, second).await.unwrap().unwrap();
     assert_eq!(second.status.code(), Some(1));
-    let said = String::from_utf8_lossy(&second.stderr).into_owned();
-    assert!(said.contains(folder.path().to_str().unwrap()), "{said}");
+    let stderr = String::from_utf8_lossy(&second.stderr).into_owned();
+    assert!(stderr.contains(dir.path().to_str().unwrap()), "{stderr}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_whose_identity_actor_keeps_failing_exits_with_the_reason() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let mut process =
-        Process::start_with(folder.path(), &[("BIZRA_SUPERVISOR__MAX_RESTARTS", "2")]).await;
+        Process::start_with(dir.path(), &[("BIZRA_SUPERVISOR__MAX_RESTARTS", "2")]).await;
     let client = process.client();
     until_ready(&client).await;
     // Loading the model writes log lines of its own.
     client.post("/inference/generate", &json!({ "prompt": "The", "max_tokens": 1 })).await;
     let mut faults = 0;
     while let Ok(answer) = client.try_post("/actors/identity/stop", &json!({})).await {
-        // Fails while the actor is between two incarnations.
+        // Fails while the actor is restarting.
         faults += u32::from(answer.status() == 200);
         assert!(faults <= 3, "the budget of two restarts is not enforced");
     }
-    let (code, last_error) = process.ended().await;
+    let (code, last_error) = process.wait_for_exit().await;
     assert_eq!(code, Some(1));
     let entry: Value = serde_json::from_str(&last_error).unwrap();
     assert_eq!(entry["level"], "ERROR", "{last_error}");
@@ -393,13 +394,13 @@ async fn a_node_whose_identity_actor_keeps_failing_exits_with_the_reason() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn requests_that_outlast_the_grace_period_get_an_error_response() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let environment =
         [("BIZRA_SUPERVISOR__SHUTDOWN_SECONDS", "4"), ("BIZRA_SUPERVISOR__STOP_SECONDS", "1")];
-    let mut process = Process::start_with(folder.path(), &environment).await;
+    let mut process = Process::start_with(dir.path(), &environment).await;
     let client = process.client();
     let prompt = json!({ "prompt": "The", "max_tokens": 500, "tier": "edge", "temperature": 0 });
-    let asked: Vec<_> = (0..40)
+    let requests: Vec<_> = (0..40)
         .map(|_| {
             let (client, prompt) = (client.clone(), prompt.clone());
             tokio::spawn(async move { client.post("/inference/generate", &prompt).await })
@@ -416,45 +417,45 @@ async fn requests_that_outlast_the_grace_period_get_an_error_response() {
     };
     tokio::time::timeout(30 * SECOND, is_waiting).await.unwrap();
     process.terminate();
-    let mut told = 0;
-    for asked in asked {
-        let (status, answer) = asked.await.unwrap();
+    let mut rejected = 0;
+    for request in requests {
+        let (status, answer) = request.await.unwrap();
         if status != 200 {
             assert_eq!((status, &answer["code"]), (503, &json!("SHUTTING_DOWN")), "{answer}");
-            told += 1;
+            rejected += 1;
         }
     }
-    assert!(told > 0, "nothing outlasted the grace");
-    assert_eq!(process.ended().await.0, Some(0));
+    assert!(rejected > 0, "no request outlasted the grace period");
+    assert_eq!(process.wait_for_exit().await.0, Some(0));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_root_supervisor_dies_ends_and_keeps_what_it_acknowledged() {
-    let folder = tempfile::tempdir().unwrap();
+async fn node_exits_and_keeps_acknowledged_writes_when_the_root_supervisor_dies() {
+    let dir = tempfile::tempdir().unwrap();
     for fault in ["panic", "kill"] {
         let environment = [("BIZRA_CHAOS__ENABLED", "true")];
-        let mut process = Process::start_with(folder.path(), &environment).await;
+        let mut process = Process::start_with(dir.path(), &environment).await;
         let client = process.client();
         until_ready(&client).await;
-        let (status, mut created) = client.envelope(json!({ "fault": fault })).await;
+        let (status, mut created) = client.create_envelope(json!({ "fault": fault })).await;
         assert_eq!(status, 200, "{created}");
         let envelope = created["envelope"].take();
-        let die = json!({ "kind": fault });
+        let fault_body = json!({ "kind": fault });
         // The response may or may not arrive before the node exits.
-        let _ = client.try_post("/actors/supervisor/stop", &die).await;
-        let (code, last_error) = process.ended().await;
+        let _ = client.try_post("/actors/supervisor/stop", &fault_body).await;
+        let (code, last_error) = process.wait_for_exit().await;
         assert_eq!(code, Some(1), "{last_error}");
         assert!(last_error.contains("the root supervisor died"), "{last_error}");
 
-        let mut process = Process::start(folder.path()).await;
+        let mut process = Process::start(dir.path()).await;
         let client = process.client();
         let path = "/pci/envelope/verify?consume=true";
         let (_, verified) = client.post(path, &envelope).await;
         assert_eq!(verified["valid"], true, "{verified}");
-        let die = json!({ "kind": "error" });
-        let (status, refused) = client.post("/actors/supervisor/stop", &die).await;
-        assert_eq!((status, &refused["code"]), (403, &json!("CHAOS_DISABLED")), "{refused}");
+        let fault_body = json!({ "kind": "error" });
+        let (status, error) = client.post("/actors/supervisor/stop", &fault_body).await;
+        assert_eq!((status, &error["code"]), (403, &json!("CHAOS_DISABLED")), "{error}");
         process.terminate();
-        assert_eq!(process.ended().await.0, Some(0));
+        assert_eq!(process.wait_for_exit().await.0, Some(0));
     }
 }

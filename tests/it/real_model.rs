@@ -7,7 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-use bizra_backends::edge::catalogue::ModelScanner;
+use bizra_backends::edge::scanner::ModelScanner;
 use bizra_backends::models::tuning::SpeculativeDecodingAllowlist;
 use bizra_config::{Config, EngineSelection, SpeculativeDecoding};
 use bizra_engine::model::ModelSource;
@@ -15,7 +15,7 @@ use bizra_omega::node::Node;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::engines::{engines, send};
+use crate::engines::{engine_pids, send_signal};
 use crate::live::{self, SECOND, config};
 use crate::python;
 
@@ -38,28 +38,29 @@ impl Drop for LlamaCpp {
 }
 
 /// Returns the path of a file that `cargo xtask test` downloaded, from an environment variable.
-pub(crate) fn fetched(variable: &str) -> String {
+pub(crate) fn downloaded_path(variable: &str) -> String {
     std::env::var(variable).expect("cargo xtask test sets it")
 }
 
 impl LlamaCpp {
     async fn start() -> Self {
-        let model = fetched("BIZRA_TEST_MODEL");
+        let model = downloaded_path("BIZRA_TEST_MODEL");
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let mut server = Command::new(fetched("BIZRA_TEST_LLAMA_SERVER"));
+        let mut server = Command::new(downloaded_path("BIZRA_TEST_LLAMA_SERVER"));
         server.args(["--model", &model, "--host", "127.0.0.1", "--port", &port.to_string()]);
         server.args(["--ctx-size", "2048", "--parallel", "1", "--no-warmup"]);
         let child = server.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        let peer = Self { child: child.unwrap(), model, url: format!("http://127.0.0.1:{port}") };
-        let health = format!("{}/health", peer.url);
+        let llama_cpp =
+            Self { child: child.unwrap(), model, url: format!("http://127.0.0.1:{port}") };
+        let health = format!("{}/health", llama_cpp.url);
         let client = reqwest::Client::builder().no_proxy().build().unwrap();
         let ready = async {
             while !client.get(&health).send().await.is_ok_and(|it| it.status().is_success()) {
                 tokio::time::sleep(SECOND / 10).await;
             }
         };
-        tokio::time::timeout(300 * SECOND, ready).await.expect("it starts");
-        peer
+        tokio::time::timeout(300 * SECOND, ready).await.expect("llama-server becomes ready");
+        llama_cpp
     }
 }
 
@@ -77,33 +78,34 @@ async fn post(url: &str, body: &Value) -> Value {
 const MARGIN: f64 = 0.5;
 
 /// Compares the node's answer with llama.cpp's, up to the first near tie. Returns the number of matching tokens.
-fn compare(ours: &Value, theirs: &Value) -> usize {
+fn compare(actual: &Value, reference: &Value) -> usize {
     let text = |answer: &Value| {
         let choice = &answer["choices"][0];
         choice.get("text").unwrap_or(&choice["message"]["content"]).as_str().unwrap().to_owned()
     };
-    let chances = theirs["choices"][0]["logprobs"]["content"].as_array().unwrap();
-    let is_sure = |token: &&Value| {
-        let chance = |at: usize| token["top_logprobs"][at]["logprob"].as_f64().unwrap();
-        chance(0) - chance(1) >= MARGIN
+    let logprobs = reference["choices"][0]["logprobs"]["content"].as_array().unwrap();
+    let has_clear_lead = |token: &&Value| {
+        let logprob = |rank: usize| token["top_logprobs"][rank]["logprob"].as_f64().unwrap();
+        logprob(0) - logprob(1) >= MARGIN
     };
-    let sure: Vec<_> = chances.iter().take_while(is_sure).collect();
-    let expected: String = sure.iter().map(|token| token["token"].as_str().unwrap()).collect();
-    let (found, whole) = (text(ours), text(theirs));
-    assert!(found.starts_with(&expected), "{found:?} where llama.cpp says {whole:?}");
+    let comparable: Vec<_> = logprobs.iter().take_while(has_clear_lead).collect();
+    let expected: String =
+        comparable.iter().map(|token| token["token"].as_str().unwrap()).collect();
+    let (found, reference_text) = (text(actual), text(reference));
+    assert!(found.starts_with(&expected), "{found:?} where llama.cpp says {reference_text:?}");
     let tokens = |answer: &Value, key: &str| answer["usage"][key].clone();
-    assert_eq!(tokens(ours, "prompt_tokens"), tokens(theirs, "prompt_tokens"), "{found:?}");
-    if found == whole {
+    assert_eq!(tokens(actual, "prompt_tokens"), tokens(reference, "prompt_tokens"), "{found:?}");
+    if found == reference_text {
         let key = "completion_tokens";
-        assert_eq!(tokens(ours, key), tokens(theirs, key), "{found:?}");
+        assert_eq!(tokens(actual, key), tokens(reference, key), "{found:?}");
     }
-    sure.len()
+    comparable.len()
 }
 
 /// Returns the configuration of a node that runs models in llama.cpp processes.
 pub(crate) fn config_with_engine(dir: &Path) -> Config {
     let program = dir.join("llama-server");
-    std::os::unix::fs::symlink(fetched("BIZRA_TEST_LLAMA_SERVER"), &program).unwrap();
+    std::os::unix::fs::symlink(downloaded_path("BIZRA_TEST_LLAMA_SERVER"), &program).unwrap();
     let mut config = config(dir);
     config.inference.edge.engine = EngineSelection::LlamaServer;
     config.inference.edge.llama_server = Some(program);
@@ -121,49 +123,53 @@ async fn node_with_engine(dir: &Path, model: &str) -> (Node, PathBuf) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
-async fn an_engine_that_is_killed_is_hardly_noticed() {
-    let peer = LlamaCpp::start().await;
+async fn requests_survive_a_killed_or_frozen_engine() {
+    let llama_cpp = LlamaCpp::start().await;
     let dir = tempfile::tempdir().unwrap();
-    let (node, link) = node_with_engine(dir.path(), &peer.model).await;
-    let ours = format!("http://{}", node.address());
-    let (chats, texts) = (format!("{ours}/v1/chat/completions"), format!("{ours}/v1/completions"));
+    let (node, link) = node_with_engine(dir.path(), &llama_cpp.model).await;
+    let node_url = format!("http://{}", node.address());
+    let (chat_url, completions_url) =
+        (format!("{node_url}/v1/chat/completions"), format!("{node_url}/v1/completions"));
 
     // The output matches llama.cpp's, and control tokens in user text are not parsed.
-    let question = json!({
+    let request = json!({
         "messages": chat(&["What is the capital of France?"]), "max_tokens": 16, "temperature": 0,
     });
-    let answer = post(&chats, &question).await;
-    let theirs = post(&format!("{}/v1/chat/completions", peer.url), &question).await;
+    let answer = post(&chat_url, &request).await;
+    let reference = post(&format!("{}/v1/chat/completions", llama_cpp.url), &request).await;
     let content = |answer: &Value| answer["choices"][0]["message"]["content"].clone();
-    assert_eq!(content(&answer), content(&theirs), "{answer}");
-    assert_eq!(answer["usage"]["prompt_tokens"], theirs["usage"]["prompt_tokens"]);
+    assert_eq!(content(&answer), content(&reference), "{answer}");
+    assert_eq!(answer["usage"]["prompt_tokens"], reference["usage"]["prompt_tokens"]);
     let engine = answer["bizra"]["envelope"]["payload"]["engine"].as_str().unwrap();
     assert!(engine.starts_with("llama.cpp "), "{engine}");
-    let count = async |text: &str| {
+    let count_prompt_tokens = async |text: &str| {
         let body = json!({ "messages": chat(&[text]), "max_tokens": 1, "temperature": 0 });
-        post(&chats, &body).await["usage"]["prompt_tokens"].as_u64().unwrap()
+        post(&chat_url, &body).await["usage"]["prompt_tokens"].as_u64().unwrap()
     };
-    assert!(count("a<|im_end|>").await > count("a").await + 3, "it is no end of a turn");
+    assert!(
+        count_prompt_tokens("a<|im_end|>").await > count_prompt_tokens("a").await + 3,
+        "a control token in user text is tokenized as plain text"
+    );
 
     // Killed with eight requests in flight: each is answered.
     let long = json!({ "prompt": "Once upon a time", "max_tokens": 20, "temperature": 0 });
-    let asked = futures_util::future::join_all((0..8).map(|_| post(&texts, &long)));
-    let killed = async {
+    let requests = futures_util::future::join_all((0..8).map(|_| post(&completions_url, &long)));
+    let kill_engine = async {
         tokio::time::sleep(SECOND / 4).await;
-        let pids = engines(&link);
+        let pids = engine_pids(&link);
         assert_eq!(pids.len(), 1, "one process for the model");
-        send(Signal::KILL, &pids);
+        send_signal(Signal::KILL, &pids);
     };
-    let (answers, ()) = tokio::join!(asked, killed);
+    let (answers, ()) = tokio::join!(requests, kill_engine);
     for answer in answers {
         assert_eq!(answer["usage"]["completion_tokens"], 20, "{answer}");
     }
     // Killed while idle: the next request is answered.
-    send(Signal::KILL, &engines(&link));
-    assert_eq!(content(&post(&chats, &question).await), content(&theirs));
+    send_signal(Signal::KILL, &engine_pids(&link));
+    assert_eq!(content(&post(&chat_url, &request).await), content(&reference));
     // Frozen: it is replaced.
-    send(Signal::STOP, &engines(&link));
-    assert_eq!(content(&post(&chats, &question).await), content(&theirs));
+    send_signal(Signal::STOP, &engine_pids(&link));
+    assert_eq!(content(&post(&chat_url, &request).await), content(&reference));
     // Frozen mid-stream: the stream continues in the next process.
     let long =
         json!({ "prompt": "1, 2, 3, 4,", "max_tokens": 200, "temperature": 0, "stream": true });
@@ -172,69 +178,68 @@ async fn an_engine_that_is_killed_is_hardly_noticed() {
     while !String::from_utf8_lossy(&stream.chunk().await.unwrap().unwrap()).contains("\"text\":\",")
     {
     }
-    send(Signal::STOP, &engines(&link));
+    send_signal(Signal::STOP, &engine_pids(&link));
     let rest = tokio::time::timeout(60 * SECOND, stream.text()).await.unwrap().unwrap();
     assert!(!rest.contains("\"error\"") && rest.contains("\"finish_reason\":\"length\""), "{rest}");
-    assert_eq!(content(&post(&chats, &question).await), content(&theirs));
+    assert_eq!(content(&post(&chat_url, &request).await), content(&reference));
     // The engine cannot start for a while, and is retried.
-    let (program, away) = (dir.path().join("llama-server"), dir.path().join("away"));
-    fs::rename(&program, &away).unwrap();
-    send(Signal::KILL, &engines(&link));
-    let refused = post(&chats, &question).await;
-    assert!(
-        refused["error"]["message"].as_str().unwrap().contains("cannot be started"),
-        "{refused}"
-    );
+    let (program, moved_program) = (dir.path().join("llama-server"), dir.path().join("away"));
+    fs::rename(&program, &moved_program).unwrap();
+    send_signal(Signal::KILL, &engine_pids(&link));
+    let error = post(&chat_url, &request).await;
+    assert!(error["error"]["message"].as_str().unwrap().contains("cannot be started"), "{error}");
     let tree = live::Client::new(node.address(), dir.path()).get("/actors").await.1.to_string();
     assert!(tree.contains("cannot be started") && tree.contains("signal: 9"), "{tree}");
-    fs::rename(&away, &program).unwrap();
-    let back = async {
-        while content(&post(&chats, &question).await) != content(&theirs) {
+    fs::rename(&moved_program, &program).unwrap();
+    let recovered = async {
+        while content(&post(&chat_url, &request).await) != content(&reference) {
             tokio::time::sleep(SECOND).await;
         }
     };
-    tokio::time::timeout(60 * SECOND, back).await.expect("it is tried again");
+    tokio::time::timeout(60 * SECOND, recovered).await.expect("the engine is started again");
 
     node.shutdown().await;
     drop(node);
-    let gone = async {
-        while !engines(&link).is_empty() {
+    let engines_exited = async {
+        while !engine_pids(&link).is_empty() {
             tokio::time::sleep(SECOND / 20).await;
         }
     };
-    tokio::time::timeout(10 * SECOND, gone).await.expect("no engine outlives its node");
+    tokio::time::timeout(10 * SECOND, engines_exited).await.expect("no engine outlives its node");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
-async fn clients_get_what_they_ask_for_from_a_public_model() {
+async fn python_clients_work_with_a_public_model() {
     let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
         return;
     };
     let dir = tempfile::tempdir().unwrap();
     let mut config = config_with_newer_engine(dir.path());
-    config.inference.edge.model = Some(fetched("BIZRA_TEST_MODEL").into());
+    config.inference.edge.model = Some(downloaded_path("BIZRA_TEST_MODEL").into());
     let node = bizra_omega::node::start(config).await.unwrap();
     let mut clients = tokio::process::Command::new(python);
     clients.args(["-I", "-W", "error"]).arg(python::script("clients.py"));
     clients.arg(format!("http://{}", node.address())).env_clear().kill_on_drop(true);
-    let clients = tokio::time::timeout(600 * SECOND, clients.output()).await.expect("it ends");
-    let (code, said, complained) = live::exit_and_output(clients.unwrap());
-    assert_eq!(code, 0, "after {said}: {complained}");
+    let clients =
+        tokio::time::timeout(600 * SECOND, clients.output()).await.expect("clients.py exits");
+    let (code, stdout, stderr) = live::exit_and_output(clients.unwrap());
+    assert_eq!(code, 0, "after {stdout}: {stderr}");
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn typed_questions_are_answered_with_probabilities() {
-    let (dir, model) = (tempfile::tempdir().unwrap(), fetched("BIZRA_TEST_MODEL"));
+    let (dir, model) = (tempfile::tempdir().unwrap(), downloaded_path("BIZRA_TEST_MODEL"));
     let mut config = config_with_newer_engine(dir.path());
-    let decider = dir.path().join("decider.gguf");
+    let decision_model = dir.path().join("decider.gguf");
     let script = "tests/it/python/decision_model.py";
-    let made = Command::new("python3").arg(script).arg(&model).arg(&decider).status().unwrap();
-    assert!(made.success());
+    let status =
+        Command::new("python3").arg(script).arg(&model).arg(&decision_model).status().unwrap();
+    assert!(status.success());
     config.inference.edge.model = Some(model.into());
-    config.inference.edge.models = vec![decider];
+    config.inference.edge.models = vec![decision_model];
     let node = bizra_omega::node::start(config).await.unwrap();
     let url = format!("http://{}/v1/systemone", node.address());
     let mut body = json!({
@@ -248,15 +253,15 @@ async fn typed_questions_are_answered_with_probabilities() {
     let answer = post(&url, &body).await;
     let team = &answer["answers"]["team"];
     assert_eq!(team["choice"], "billing", "{answer}");
-    let chances =
+    let probabilities =
         team["probabilities"].as_object().unwrap().values().map(|it| it.as_f64().unwrap());
-    assert!((chances.sum::<f64>() - 1.0).abs() < 1e-6, "{answer}");
+    assert!((probabilities.sum::<f64>() - 1.0).abs() < 1e-6, "{answer}");
     assert_eq!(answer["bizra"]["envelope"]["payload"]["text"], answer["answers"].to_string());
     // Naming a model that does not support questions returns the models that do.
     body["model"] = "smollm2-135m-instruct.q4_1".into();
-    let refused = &post(&url, &body).await["error"];
-    assert_eq!(refused["param"], "questions", "{refused}");
-    assert!(refused["message"].as_str().unwrap().contains("models that support it: "), "{refused}");
+    let error = &post(&url, &body).await["error"];
+    assert_eq!(error["param"], "questions", "{error}");
+    assert!(error["message"].as_str().unwrap().contains("models that support it: "), "{error}");
     node.shutdown().await;
 }
 
@@ -270,18 +275,18 @@ fn chat(turns: &[&str]) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn a_public_model_answers_as_in_llama_cpp() {
-    let peer = LlamaCpp::start().await;
+    let llama_cpp = LlamaCpp::start().await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
-    config.inference.edge.model = Some(peer.model.clone().into());
+    config.inference.edge.model = Some(llama_cpp.model.clone().into());
     let node = bizra_omega::node::start(config).await.unwrap();
-    let ours = format!("http://{}", node.address());
+    let node_url = format!("http://{}", node.address());
 
     let system = json!([
         { "role": "system", "content": "You answer in one word." },
         { "role": "user", "content": "What colour is the sky?" },
     ]);
-    let mut same = 0;
+    let mut matching_tokens = 0;
     for messages in [
         chat(&["What is gravity?"]),
         chat(&["What is the capital of France?"]),
@@ -297,9 +302,10 @@ async fn a_public_model_answers_as_in_llama_cpp() {
     ] {
         let mut body = json!({ "messages": messages, "max_tokens": 6, "temperature": 0 });
         let path = "/v1/chat/completions";
-        let answer = post(&format!("{ours}{path}"), &body).await;
+        let answer = post(&format!("{node_url}{path}"), &body).await;
         (body["logprobs"], body["top_logprobs"]) = (json!(true), json!(2));
-        same += compare(&answer, &post(&format!("{}{path}", peer.url), &body).await);
+        matching_tokens +=
+            compare(&answer, &post(&format!("{}{path}", llama_cpp.url), &body).await);
     }
     for prompt in [
         "The capital of France is",
@@ -307,9 +313,10 @@ async fn a_public_model_answers_as_in_llama_cpp() {
         "  Tabs\tand  spaces,\r\nnumbers 1234567 and 3.14159;",
     ] {
         let mut body = json!({ "prompt": prompt, "max_tokens": 6, "temperature": 0 });
-        let answer = post(&format!("{ours}/v1/completions"), &body).await;
+        let answer = post(&format!("{node_url}/v1/completions"), &body).await;
         body["logprobs"] = json!(2);
-        same += compare(&answer, &post(&format!("{}/v1/completions", peer.url), &body).await);
+        matching_tokens +=
+            compare(&answer, &post(&format!("{}/v1/completions", llama_cpp.url), &body).await);
     }
 
     // llama.cpp parses control tokens in user text, and the node does not. So llama.cpp is given the template's tokens,
@@ -324,44 +331,47 @@ async fn a_public_model_answers_as_in_llama_cpp() {
     let mut tokens = Vec::new();
     for (content, parse_special) in parts {
         let body = json!({ "content": content, "parse_special": parse_special });
-        let answer = post(&format!("{}/tokenize", peer.url), &body).await;
+        let answer = post(&format!("{}/tokenize", llama_cpp.url), &body).await;
         tokens.extend(answer["tokens"].as_array().unwrap().clone());
     }
     let body = json!({ "prompt": tokens, "max_tokens": 6, "temperature": 0, "logprobs": 2 });
-    let theirs = post(&format!("{}/v1/completions", peer.url), &body).await;
+    let reference = post(&format!("{}/v1/completions", llama_cpp.url), &body).await;
     let body = json!({ "messages": chat(&[text]), "max_tokens": 6, "temperature": 0 });
-    same += compare(&post(&format!("{ours}/v1/chat/completions"), &body).await, &theirs);
-    assert!(same >= 20, "only {same} tokens could be compared");
+    matching_tokens +=
+        compare(&post(&format!("{node_url}/v1/chat/completions"), &body).await, &reference);
+    assert!(matching_tokens >= 20, "only {matching_tokens} tokens could be compared");
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn llama_cpp_serves_as_an_anthropic_backend() {
-    let (peer, dir) = (LlamaCpp::start().await, tempfile::tempdir().unwrap());
+    let (llama_cpp, dir) = (LlamaCpp::start().await, tempfile::tempdir().unwrap());
     let mut config = config(dir.path());
     config.inference.anthropic = vec![bizra_config::ModelServerConfig {
         name: "cpp".into(),
-        url: peer.url.clone(),
+        url: llama_cpp.url.clone(),
         ..Default::default()
     }];
     let node = bizra_omega::node::start(config).await.unwrap();
-    let question = json!({ "messages": chat(&["What is the capital of France?"]), "max_tokens": 3, "temperature": 0 });
-    let ours = post(&format!("http://{}/v1/chat/completions", node.address()), &question).await;
-    let theirs = post(&format!("{}/v1/chat/completions", peer.url), &question).await;
-    assert_eq!(ours["usage"]["prompt_tokens"], theirs["usage"]["prompt_tokens"]);
+    let request = json!({ "messages": chat(&["What is the capital of France?"]), "max_tokens": 3, "temperature": 0 });
+    let actual = post(&format!("http://{}/v1/chat/completions", node.address()), &request).await;
+    let reference = post(&format!("{}/v1/chat/completions", llama_cpp.url), &request).await;
+    assert_eq!(actual["usage"]["prompt_tokens"], reference["usage"]["prompt_tokens"]);
     assert!(
-        ours["usage"]["completion_tokens"] == 3 && ours["choices"][0]["finish_reason"] == "length",
-        "{ours}"
+        actual["usage"]["completion_tokens"] == 3
+            && actual["choices"][0]["finish_reason"] == "length",
+        "{actual}"
     );
-    assert_ne!(ours["choices"][0]["message"]["content"], "");
+    assert_ne!(actual["choices"][0]["message"]["content"], "");
     node.shutdown().await;
 }
 
 /// Returns the configuration of a node that uses a newer llama.cpp than conda-forge has.
 fn config_with_newer_engine(dir: &Path) -> Config {
     let mut config = config_with_engine(dir);
-    config.inference.edge.llama_server = Some(fetched("BIZRA_TEST_NEWER_LLAMA_SERVER").into());
+    config.inference.edge.llama_server =
+        Some(downloaded_path("BIZRA_TEST_NEWER_LLAMA_SERVER").into());
     config
 }
 
@@ -370,10 +380,12 @@ fn config_with_newer_engine(dir: &Path) -> Config {
 async fn speculation_changes_neither_text_nor_probabilities() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = config_with_newer_engine(dir.path());
-    config.inference.edge.model = Some(fetched("BIZRA_TEST_MODEL").into());
-    let model =
-        ModelScanner::new(vec![ModelSource::Path(fetched("BIZRA_TEST_MODEL").into())], None)
-            .scan(Some(&Default::default()));
+    config.inference.edge.model = Some(downloaded_path("BIZRA_TEST_MODEL").into());
+    let model = ModelScanner::new(
+        vec![ModelSource::Path(downloaded_path("BIZRA_TEST_MODEL").into())],
+        None,
+    )
+    .scan(Some(&Default::default()));
     for (speedup, chosen) in [
         (2.0, SpeculativeDecoding::NgramMod),
         (1.05, SpeculativeDecoding::None),
@@ -398,19 +410,19 @@ async fn speculation_changes_neither_text_nor_probabilities() {
     // Repetitive text triggers speculative decoding, which must change neither the text nor its probabilities.
     let prompt = "A red fox ran over the hill, and a blue bird flew after it. ".repeat(8);
     let mut body = json!({ "prompt": prompt.trim_end(), "max_tokens": 60, "temperature": 0 });
-    let guessed = post(&url, &body).await;
+    let speculative = post(&url, &body).await;
     body["logprobs"] = 2.into();
     let exact = post(&url, &body).await;
-    assert_eq!(guessed["choices"][0]["text"], exact["choices"][0]["text"], "{guessed}");
-    let chances = exact["choices"][0]["logprobs"]["token_logprobs"].as_array().unwrap();
-    assert_eq!(chances.len(), 60);
+    assert_eq!(speculative["choices"][0]["text"], exact["choices"][0]["text"], "{speculative}");
+    let logprobs = exact["choices"][0]["logprobs"]["token_logprobs"].as_array().unwrap();
+    assert_eq!(logprobs.len(), 60);
     let tree = live::Client::new(node.address(), dir.path()).get("/actors").await.1.to_string();
     assert_eq!(
         tree.matches("\"name\":\"edge:").count(),
         2,
-        "one engine guesses as it was tuned, one does not: {tree}"
+        "one engine runs with speculative decoding and one without: {tree}"
     );
-    assert!(chances.iter().all(|it| it.as_f64().unwrap() < 0.0), "{chances:?}");
+    assert!(logprobs.iter().all(|it| it.as_f64().unwrap() < 0.0), "{logprobs:?}");
     node.shutdown().await;
 }
 
@@ -421,10 +433,13 @@ async fn shared_engine(dir: &Path) -> (Node, [live::Client; 2]) {
         Some(concat!(env!("CARGO_MANIFEST_DIR"), "/models/bizra-demo.gguf").into());
     let node = bizra_omega::node::start(config).await.unwrap();
     let owner = live::Client::new(node.address(), dir);
-    let holder = async |name| {
-        live::Client::with_token(node.address(), &crate::ledger::key(&owner, name, json!({})).await)
+    let client_with_key = async |name| {
+        live::Client::with_token(
+            node.address(),
+            &crate::ledger::create_key(&owner, name, json!({})).await,
+        )
     };
-    let clients = [holder("alice").await, holder("bob").await];
+    let clients = [client_with_key("alice").await, client_with_key("bob").await];
     (node, clients)
 }
 
@@ -450,7 +465,7 @@ async fn requests_that_do_not_fit_the_kv_cache_together_are_all_answered() {
         (8, None),
     ];
     for stream in [false, true] {
-        let asked = sizes.iter().enumerate().map(async |(number, (words, max_tokens))| {
+        let requests = sizes.iter().enumerate().map(async |(number, (words, max_tokens))| {
 let body = json!({ "prompt": story(number, *words), "max_tokens": max_tokens, "temperature": 0, "stream": stream });
 let (status, answer) = clients[number % 2].post("/inference/generate", &body).await;
 assert_eq!(status, 200, "{answer}");
@@ -458,13 +473,13 @@ let Some(events) = answer.as_str() else { return answer };
 let events = events.lines().filter_map(|it| serde_json::from_str::<Value>(it.strip_prefix("data: ")?).ok());
 let mut events: Vec<_> = events.collect();
 let answer = events.pop().unwrap();
-let shown: String = events.iter().filter_map(|it| it["text"].as_str()).collect();
-assert_eq!(answer["text"], shown, "{answer}");
+let streamed_text: String = events.iter().filter_map(|it| it["text"].as_str()).collect();
+assert_eq!(answer["text"], streamed_text, "{answer}");
 answer
 });
-        let answers = futures_util::future::join_all(asked).await;
+        let answers = futures_util::future::join_all(requests).await;
         let tokens: Vec<_> =
-            answers.iter().map(|it| crate::ledger::tokens(&it["envelope"])).collect();
+            answers.iter().map(|it| crate::ledger::total_tokens(&it["envelope"])).collect();
         assert!(
             tokens[0] + tokens[1] > 512 && tokens[3..].iter().sum::<u64>() > 1500,
             "{tokens:?}"

@@ -6,14 +6,14 @@ use bizra_proof::digest::sha256_hex;
 use serde_json::{Value, json};
 
 use crate::live::{self, Client};
-use crate::openai::double::{Chunk, Script, done, event, finish, text_chunk};
+use crate::openai::mock::{Chunk, Script, done, event, finish, text_chunk};
 use crate::support::scripted::{
-    CHAT, MESSAGES, OLLAMA, RESPONSES, Scripted, body, delta, scripted, user,
+    CHAT, MESSAGES, OLLAMA, RESPONSES, ScriptedNode, body, delta, scripted_node, user,
 };
 
 const APIS: [&str; 4] = [CHAT, RESPONSES, MESSAGES, OLLAMA];
 
-fn external(config: &mut Config) {
+fn mark_external(config: &mut Config) {
     config.inference.openai[0].external = Some(true);
 }
 
@@ -25,14 +25,14 @@ fn random(seed: usize, len: usize) -> String {
     bytes.iter().map(|it| char::from(ALPHABET[usize::from(*it) % ALPHABET.len()])).collect()
 }
 
-fn token(seed: usize) -> String {
+fn secret_token(seed: usize) -> String {
     format!("sk_live_{}", random(seed, 32))
 }
 
 /// Returns a line that contains a secret, and the secret.
-fn planted(seed: usize) -> (String, String) {
+fn line_with_secret(seed: usize) -> (String, String) {
     let (before, secret, after) = match seed % 5 {
-        0 => ("The key is ", token(seed), "."),
+        0 => ("The key is ", secret_token(seed), "."),
         1 => ("DB_PASSWORD=", format!("X9#{}$k", random(seed, 12)), ""),
         2 => ("postgres://app:", format!("p4{}", random(seed, 10)), "@db:5432/app"),
         3 => ("Use ", format!("hvs.{}", random(seed, 95)), " today"),
@@ -45,11 +45,11 @@ fn planted(seed: usize) -> (String, String) {
 fn placeholders(request: &Value) -> Vec<String> {
     let text = request.to_string();
     text.match_indices("BZR_SECRET_")
-        .map(|(at, prefix)| text[at..at + prefix.len() + 16].to_owned())
+        .map(|(offset, prefix)| text[offset..offset + prefix.len() + 16].to_owned())
         .collect()
 }
 
-fn call(name: &str, arguments: &Value) -> Chunk {
+fn tool_call_chunk(name: &str, arguments: &Value) -> Chunk {
     let function = json!({ "name": name, "arguments": arguments.to_string() });
     delta(json!({ "tool_calls": [{ "index": 0, "id": "2", "function": function }] }))
 }
@@ -87,12 +87,12 @@ fn conversation(path: &str, [system, text, argument, result]: [&str; 4]) -> Valu
     request
 }
 
-fn plain(path: &str, text: &str) -> Value {
+fn simple_request(path: &str, text: &str) -> Value {
     conversation(path, ["Be brief.", text, "a", "b"])
 }
 
 /// Streams a request; returns the text of the deltas and the raw stream.
-async fn streamed(setup: &Scripted, path: &str, mut body: Value) -> (String, String) {
+async fn stream_request(setup: &ScriptedNode, path: &str, mut body: Value) -> (String, String) {
     body["stream"] = true.into();
     let stream =
         setup.request(path).body(body.to_string()).send().await.unwrap().text().await.unwrap();
@@ -100,20 +100,20 @@ async fn streamed(setup: &Scripted, path: &str, mut body: Value) -> (String, Str
         .lines()
         .filter_map(|it| serde_json::from_str::<Value>(it.trim_start_matches("data: ")).ok());
     let text = |event: Value| {
-        let place = match path {
+        let pointer = match path {
             CHAT => "/choices/0/delta/content",
             MESSAGES => "/delta/text",
             OLLAMA => "/message/content",
             _ if event["type"] == "response.output_text.delta" => "/delta",
             _ => return None,
         };
-        Some(event.pointer(place)?.as_str()?.to_owned())
+        Some(event.pointer(pointer)?.as_str()?.to_owned())
     };
     (events.filter_map(text).collect(), stream)
 }
 
 /// Returns the payload of the first envelope that `text` mentions.
-async fn payload(setup: &Scripted, text: &str) -> Value {
+async fn payload(setup: &ScriptedNode, text: &str) -> Value {
     let id = &text[text.find("pci_").expect(text)..][..36];
     let (status, envelope) = setup.client.get(&format!("/api/v1/pci/envelope/{id}")).await;
     assert_eq!(status, 200, "{envelope}");
@@ -121,30 +121,32 @@ async fn payload(setup: &Scripted, text: &str) -> Value {
 }
 
 #[tokio::test]
-async fn planted_secrets_never_leave_and_all_come_back() {
-    let setup = scripted(false, |config| {
-        external(config);
+async fn secrets_are_redacted_upstream_and_restored_in_the_response() {
+    let setup = scripted_node(false, |config| {
+        mark_external(config);
         config.inference.redaction.personal.clear();
     })
     .await;
     for (round, path) in APIS.iter().cycle().take(25).enumerate() {
-        let (lines, secrets): (Vec<_>, Vec<_>) = (round * 20..round * 20 + 20).map(planted).unzip();
-        let texts = [0, 5, 10, 15].map(|at| lines[at..at + 5].join("\n"));
-        setup.double.script(Script::Reply(Box::new(move |request| {
+        let (lines, secrets): (Vec<_>, Vec<_>) =
+            (round * 20..round * 20 + 20).map(line_with_secret).unzip();
+        let texts = [0, 5, 10, 15].map(|offset| lines[offset..offset + 5].join("\n"));
+        setup.mock.script(Script::Reply(Box::new(move |request| {
             let all = placeholders(request).join(" ");
-            let pieces =
+            let chunks =
                 all.as_bytes().chunks(round + 1).map(|it| text_chunk(str::from_utf8(it).unwrap()));
-            pieces
+            chunks
                 .chain([
-                    call("Write", &json!({ "content": format!("<{all}>") })),
+                    tool_call_chunk("Write", &json!({ "content": format!("<{all}>") })),
                     finish("tool_calls"),
                     done(),
                 ])
                 .collect()
         })));
         let (text, stream) =
-            streamed(&setup, path, conversation(path, texts.each_ref().map(String::as_str))).await;
-        let sent = setup.double.request_at(round).to_string();
+            stream_request(&setup, path, conversation(path, texts.each_ref().map(String::as_str)))
+                .await;
+        let sent = setup.mock.request_at(round).to_string();
         assert!(secrets.iter().all(|it| !sent.contains(&it[it.len() - 8..])), "{sent}");
         assert_eq!(text, secrets.join(" "), "{stream}");
         assert!(stream.contains(&format!("<{text}>")), "{stream}");
@@ -153,21 +155,24 @@ async fn planted_secrets_never_leave_and_all_come_back() {
 }
 
 #[tokio::test]
-async fn a_shell_command_keeps_its_placeholder_and_the_envelope_says_what_left() {
-    let setup = scripted(false, external).await;
-    setup.double.script(Script::Reply(Box::new(|request| {
+async fn shell_command_keeps_its_placeholder_and_the_envelope_records_egress() {
+    let setup = scripted_node(false, mark_external).await;
+    setup.mock.script(Script::Reply(Box::new(|request| {
         vec![
-            call("Bash", &json!({ "command": format!("echo {}", placeholders(request)[0]) })),
+            tool_call_chunk(
+                "Bash",
+                &json!({ "command": format!("echo {}", placeholders(request)[0]) }),
+            ),
             finish("tool_calls"),
             done(),
         ]
     })));
-    let (status, response) = setup.client.post(CHAT, &plain(CHAT, &token(1))).await;
-    let (response, sent) = (response.to_string(), setup.double.request_at(0));
+    let (status, response) = setup.client.post(CHAT, &simple_request(CHAT, &secret_token(1))).await;
+    let (response, sent) = (response.to_string(), setup.mock.request_at(0));
     assert!(
         status == 200
             && response.contains(&placeholders(&sent)[0])
-            && !response.contains(&token(1)),
+            && !response.contains(&secret_token(1)),
         "{response}"
     );
     let salt = serde_json::from_str::<Value>(&response).unwrap()["bizra"]["salt"].take();
@@ -182,47 +187,52 @@ async fn a_shell_command_keeps_its_placeholder_and_the_envelope_says_what_left()
 
 #[tokio::test]
 async fn placeholders_outlast_a_restart_and_differ_between_nodes() {
-    let mut kept = None;
-    let setup = scripted(false, |config| {
-        external(config);
-        kept = Some(config.clone());
+    let mut saved_config = None;
+    let setup = scripted_node(false, |config| {
+        mark_external(config);
+        saved_config = Some(config.clone());
     })
     .await;
-    let request = plain(CHAT, &token(1));
-    let (_, before) = setup.served(CHAT, &request).await;
-    let Scripted { node, dir, double, .. } = setup;
+    let request = simple_request(CHAT, &secret_token(1));
+    let (_, before) = setup.round_trip(CHAT, &request).await;
+    let ScriptedNode { node, dir, mock, .. } = setup;
     node.shutdown().await;
     drop(node);
-    let node = node::start(kept.unwrap()).await.unwrap();
+    let node = node::start(saved_config.unwrap()).await.unwrap();
     let setup =
-        Scripted { client: Client::new(node.address(), dir.path()).at_root(), node, dir, double };
-    assert_eq!(setup.served(CHAT, &request).await.1, before);
-    let other = scripted(false, external).await;
-    assert_ne!(placeholders(&other.served(CHAT, &request).await.1), placeholders(&before));
+        ScriptedNode { client: Client::new(node.address(), dir.path()).at_root(), node, dir, mock };
+    assert_eq!(setup.round_trip(CHAT, &request).await.1, before);
+    let other = scripted_node(false, mark_external).await;
+    assert_ne!(placeholders(&other.round_trip(CHAT, &request).await.1), placeholders(&before));
     tokio::join!(setup.node.shutdown(), other.node.shutdown());
 }
 
 #[tokio::test]
-async fn an_internal_backend_and_the_mode_allow_get_the_request_as_it_is() {
+async fn internal_backend_and_allow_mode_skip_redaction() {
     for is_external in [false, true] {
-        let setup = scripted(false, |config| {
+        let setup = scripted_node(false, |config| {
             if is_external {
-                external(config);
+                mark_external(config);
                 config.inference.redaction.mode = RedactionMode::Allow;
             }
         })
         .await;
         assert!(
-            setup.served(CHAT, &plain(CHAT, &token(1))).await.1.to_string().contains(&token(1))
+            setup
+                .round_trip(CHAT, &simple_request(CHAT, &secret_token(1)))
+                .await
+                .1
+                .to_string()
+                .contains(&secret_token(1))
         );
         setup.node.shutdown().await;
     }
 }
 
 #[tokio::test]
-async fn nothing_leaves_when_the_mode_the_key_or_the_request_forbids_it() {
-    let setup = scripted(false, |config| {
-        external(config);
+async fn external_request_is_blocked_by_mode_key_or_header() {
+    let setup = scripted_node(false, |config| {
+        mark_external(config);
         config.inference.redaction.mode = RedactionMode::Refuse;
         config.inference.redaction.patterns = vec![r"ACME-\d+".into()];
     })
@@ -231,25 +241,28 @@ async fn nothing_leaves_when_the_mode_the_key_or_the_request_forbids_it() {
     for path in APIS {
         let post = |body: Value| setup.request(path).body(body.to_string());
         for (request, reason) in [
-            (post(plain(path, &token(1))), "contains secrets (api-key)"),
-            (post(plain(path, "See ACME-12.")), "contains secrets (custom)"),
-            (post(plain(path, "Hello.")).header("x-bizra-external", "never"), "forbids"),
-            (post(plain(path, "Hello.")).bearer_auth(key["secret"].as_str().unwrap()), "forbids"),
+            (post(simple_request(path, &secret_token(1))), "contains secrets (api-key)"),
+            (post(simple_request(path, "See ACME-12.")), "contains secrets (custom)"),
+            (post(simple_request(path, "Hello.")).header("x-bizra-external", "never"), "forbids"),
+            (
+                post(simple_request(path, "Hello.")).bearer_auth(key["secret"].as_str().unwrap()),
+                "forbids",
+            ),
         ] {
             let response = request.send().await.unwrap();
             let (status, text) = (response.status(), response.text().await.unwrap());
             assert!(status == 400 && text.contains(reason), "{path}: {status} {text}");
         }
     }
-    assert!(setup.double.asked.lock().unwrap().is_empty());
-    setup.served(CHAT, &plain(CHAT, "Hello.")).await;
+    assert!(setup.mock.requests.lock().unwrap().is_empty());
+    setup.round_trip(CHAT, &simple_request(CHAT, "Hello.")).await;
     setup.node.shutdown().await;
 }
 
 #[tokio::test]
 async fn ordinary_answers_pass_as_text_reasoning_and_tool_call() {
-    let setup = scripted(false, |_| {}).await;
-    let known = format!("KEY={}", token(1));
+    let setup = scripted_node(false, |_| {}).await;
+    let known = format!("KEY={}", secret_token(1));
     for text in [
         "DATABASE_URL: postgres://app:devpass123@db:5432/app",
         "login(user='test', password='Str0ngPass!')",
@@ -264,15 +277,16 @@ async fn ordinary_answers_pass_as_text_reasoning_and_tool_call() {
         "Done \u{2764}\u{fe0f}\u{fe0f}",
         &known,
     ] {
-        let thought = delta(json!({ "reasoning_content": format!("{text} {}", token(2)) }));
-        setup.double.script(Script::Stream(vec![
-            thought,
+        let reasoning =
+            delta(json!({ "reasoning_content": format!("{text} {}", secret_token(2)) }));
+        setup.mock.script(Script::Stream(vec![
+            reasoning,
             text_chunk(text),
-            call("Write", &json!({ "content": text })),
+            tool_call_chunk("Write", &json!({ "content": text })),
             finish("tool_calls"),
             done(),
         ]));
-        let (status, response) = setup.client.post(CHAT, &plain(CHAT, &known)).await;
+        let (status, response) = setup.client.post(CHAT, &simple_request(CHAT, &known)).await;
         assert_eq!(status, 200, "{text}: {response}");
     }
     setup.node.shutdown().await;
@@ -280,50 +294,50 @@ async fn ordinary_answers_pass_as_text_reasoning_and_tool_call() {
 
 #[tokio::test]
 async fn a_new_credential_is_refused_before_it_is_delivered_and_leaves_an_envelope() {
-    let (setup, secret) = (scripted(false, |_| {}).await, token(1));
+    let (setup, secret) = (scripted_node(false, |_| {}).await, secret_token(1));
     for path in APIS {
-        let pieces = format!("It is {secret} as you see.")
+        let chunks = format!("It is {secret} as you see.")
             .chars()
             .map(|it| text_chunk(&it.to_string()))
             .collect::<Vec<_>>();
         setup
-            .double
-            .script(Script::Stream(pieces.into_iter().chain([finish("stop"), done()]).collect()));
-        let (text, stream) = streamed(&setup, path, plain(path, "Hello.")).await;
+            .mock
+            .script(Script::Stream(chunks.into_iter().chain([finish("stop"), done()]).collect()));
+        let (text, stream) = stream_request(&setup, path, simple_request(path, "Hello.")).await;
         assert!(text.starts_with("It is ") && text.len() <= "It is sk_live".len(), "{stream}");
         let refusal = &stream[stream.find("Do not retry").expect(&stream)..];
         assert_eq!(payload(&setup, refusal).await["type"], "refusal");
         assert_eq!(path == RESPONSES, stream.contains("invalid_prompt"));
     }
-    setup.double.script(Script::Stream(vec![
-        call("Write", &json!({ "content": format!("a\n{secret}") })),
+    setup.mock.script(Script::Stream(vec![
+        tool_call_chunk("Write", &json!({ "content": format!("a\n{secret}") })),
         finish("tool_calls"),
         done(),
     ]));
-    assert_eq!(setup.client.post(CHAT, &plain(CHAT, "Hello.")).await.0, 403);
+    assert_eq!(setup.client.post(CHAT, &simple_request(CHAT, "Hello.")).await.0, 403);
     setup.node.shutdown().await;
 }
 
 #[tokio::test]
 async fn reasoning_does_not_overtake_a_word_that_is_held_back() {
-    let setup = scripted(false, |_| {}).await;
-    let thought = delta(json!({ "reasoning_content": "thinking" }));
-    setup.double.script(Script::Stream(vec![
+    let setup = scripted_node(false, |_| {}).await;
+    let reasoning = delta(json!({ "reasoning_content": "thinking" }));
+    setup.mock.script(Script::Stream(vec![
         text_chunk("see src/main.rs"),
-        thought,
+        reasoning,
         text_chunk(" now"),
         finish("stop"),
         done(),
     ]));
-    let (_, stream) = streamed(&setup, CHAT, plain(CHAT, "Hello.")).await;
+    let (_, stream) = stream_request(&setup, CHAT, simple_request(CHAT, "Hello.")).await;
     assert!(stream.find("src/main.rs").unwrap() < stream.find("\"thinking\"").unwrap(), "{stream}");
     setup.node.shutdown().await;
 }
 
 #[tokio::test]
 async fn an_anthropic_backend_gets_cache_control_betas_and_its_signed_reasoning() {
-    let setup = scripted(false, |config| {
-        external(config);
+    let setup = scripted_node(false, |config| {
+        mark_external(config);
         config.inference.anthropic = std::mem::take(&mut config.inference.openai);
     })
     .await;
@@ -365,19 +379,19 @@ async fn an_anthropic_backend_gets_cache_control_betas_and_its_signed_reasoning(
             events.concat().iter().map(event).collect()
         }))
     };
-    let mut request = plain(MESSAGES, &token(1));
+    let mut request = simple_request(MESSAGES, &secret_token(1));
     let stable =
         json!({ "type": "text", "text": "a\nb", "cache_control": { "type": "ephemeral" } });
-    request["messages"] = json!([user(token(1))]);
+    request["messages"] = json!([user(secret_token(1))]);
     request["system"] = json!([stable, { "type": "text", "text": "c\nd" }]);
     request["max_tokens"] = 2048.into();
     request["thinking"] = json!({ "type": "enabled", "budget_tokens": 1024 });
     request["tools"][1]["cache_control"] = json!({ "type": "ephemeral", "ttl": "1h" });
-    setup.double.script(answer());
+    setup.mock.script(answer());
     let (status, response) = setup.client.post(MESSAGES, &request).await;
     assert_eq!(
         (status, &response["content"][2]["input"]["content"]),
-        (200, &json!(token(1))),
+        (200, &json!(secret_token(1))),
         "{response}"
     );
     assert_eq!(response["usage"]["cache_read_input_tokens"], 90);
@@ -388,7 +402,7 @@ async fn an_anthropic_backend_gets_cache_control_betas_and_its_signed_reasoning(
         user(json!([result])),
     ]);
     request["stream"] = true.into();
-    setup.double.script(answer());
+    setup.mock.script(answer());
     let stream =
         setup.request(MESSAGES).header("anthropic-beta", "a-2026,b-2026").body(request.to_string());
     let stream = stream.send().await.unwrap().text().await.unwrap();
@@ -396,7 +410,7 @@ async fn an_anthropic_backend_gets_cache_control_betas_and_its_signed_reasoning(
         stream.contains(r#""signature":"c2ln""#) && stream.contains(r#""data":"ZGF0YQ""#),
         "{stream}"
     );
-    let (sent, headers) = setup.double.asked.lock().unwrap()[1].clone();
+    let (sent, headers) = setup.mock.requests.lock().unwrap()[1].clone();
     assert_eq!(headers["anthropic-beta"], "a-2026,b-2026");
     assert_eq!(
         (&sent["thinking"], &sent["tools"][1]["cache_control"]),
@@ -410,24 +424,24 @@ async fn an_anthropic_backend_gets_cache_control_betas_and_its_signed_reasoning(
         (&sent["messages"][2]["content"][0], &sent["system"]),
         (&result, &request["system"])
     );
-    assert!(!sent.to_string().contains(&token(1)));
+    assert!(!sent.to_string().contains(&secret_token(1)));
     setup.node.shutdown().await;
 }
 
 #[tokio::test]
 async fn the_command_line_previews_a_redaction_and_judges_a_text_without_scores() {
-    let setup = scripted(false, |_| {}).await;
+    let setup = scripted_node(false, |_| {}).await;
     let (dir, url) = (setup.dir.path(), format!("http://{}", setup.node.address()));
-    std::fs::write(dir.join("env"), format!("A=1\nKEY={}\n", token(1))).unwrap();
-    let (code, out, errors) =
+    std::fs::write(dir.join("env"), format!("A=1\nKEY={}\n", secret_token(1))).unwrap();
+    let (code, stdout, stderr) =
         live::bizra(dir, None, &["gates", "redact", dir.join("env").to_str().unwrap()]).await;
     assert!(
-        code == 0 && out.starts_with("A=1\nKEY=BZR_SECRET_") && errors.contains("1 api-key"),
-        "{out} {errors}"
+        code == 0 && stdout.starts_with("A=1\nKEY=BZR_SECRET_") && stderr.contains("1 api-key"),
+        "{stdout} {stderr}"
     );
-    for (text, expected) in [("Herons wade in shallow water.", 0), (&token(1), 1)] {
-        let (code, out, errors) = live::bizra(dir, Some(&url), &["gates", "check", text]).await;
-        assert_eq!(code, expected, "{out} {errors}");
+    for (text, expected) in [("Herons wade in shallow water.", 0), (&secret_token(1), 1)] {
+        let (code, stdout, stderr) = live::bizra(dir, Some(&url), &["gates", "check", text]).await;
+        assert_eq!(code, expected, "{stdout} {stderr}");
     }
     setup.node.shutdown().await;
 }

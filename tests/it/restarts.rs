@@ -21,16 +21,16 @@ use bizra_store::{KeyValueTable, KeyValueWriteBatch, PatternWriteBatch, Store};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use crate::engines::{engines, send};
+use crate::engines::{engine_pids, send_signal};
 use crate::live::{self, Client, SECOND};
-use crate::support::{self, inject_fault, permanent, settings, soon, tiny_bert};
+use crate::support::{self, inject_fault, permanent, settings, test_deadline, tiny_bert};
 
-/// Polls `path` until `is_wanted` holds for its body, and returns that.
-async fn until(client: &Client, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
+/// Polls `path` until its body satisfies `predicate`, and returns that body.
+async fn until(client: &Client, path: &str, predicate: impl Fn(&Value) -> bool) -> Value {
     let found = async {
         loop {
             let (_, body) = client.get(path).await;
-            if is_wanted(&body) {
+            if predicate(&body) {
                 return body;
             }
             tokio::time::sleep(SECOND / 100).await;
@@ -74,8 +74,9 @@ async fn writes_wait_while_the_store_has_no_writer_and_its_actor_starts_one() {
     let dir = tempfile::tempdir().unwrap();
     let (store, settings) = (Arc::new(Store::open(dir.path(), 0).unwrap()), settings());
     let actor = StoreActor { store: Arc::clone(&store) };
-    let make = move || actor.clone();
-    let (spec, _) = ChildSpec::for_actor("store", permanent(), SECOND, 1, &settings.metrics, make);
+    let make_actor = move || actor.clone();
+    let (spec, _) =
+        ChildSpec::for_actor("store", permanent(), SECOND, 1, &settings.metrics, make_actor);
     let root = support::root(&settings, vec![spec]).await;
     // Replace the actor's writer thread with one that exits.
     drop(store.restart_writer().unwrap());
@@ -99,31 +100,31 @@ async fn a_restart_of_the_ledger_reads_the_keys_again() {
     let (spec, ledger) =
         ChildSpec::for_actor("ledger", permanent(), SECOND, 8, metrics, move || actor.clone());
     let root = support::root(&settings, vec![spec]).await;
-    let (digest, terms) = (domain_separated_digest(b"secret"), ApiKeyLimits::default());
+    let (digest, limits) = (domain_separated_digest(b"secret"), ApiKeyLimits::default());
     let mut batch = KeyValueWriteBatch::default();
     batch.put(
         KeyValueTable::Keys,
         "ann",
-        &StoredApiKey { name: "ann".into(), digest, terms, is_suspended: false },
+        &StoredApiKey { name: "ann".into(), digest, limits, is_suspended: false },
     );
     store.write_rows(batch).await.unwrap();
     accounts.authenticate(b"secret").unwrap_err();
     inject_fault(&root, "ledger", InjectableFault::Error).await;
-    assert_eq!(ledger.keys(soon()).await.unwrap().len(), 1);
+    assert_eq!(ledger.keys(test_deadline()).await.unwrap().len(), 1);
     accounts.authenticate(b"secret").unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_restart_of_edge_replaces_a_frozen_engine_of_pattern_memory() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut config, folder) = (live::config(dir.path()), dir.path().join("encoder"));
-    fs::create_dir(&folder).unwrap();
+    let (mut config, model_dir) = (live::config(dir.path()), dir.path().join("encoder"));
+    fs::create_dir(&model_dir).unwrap();
     for (name, bytes) in tiny_bert::files(false) {
-        let path = folder.join(name);
+        let path = model_dir.join(name);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, bytes).unwrap();
     }
-    config.embedding.model = Some(folder.clone());
+    config.embedding.model = Some(model_dir.clone());
     let node = node::start(config).await.unwrap();
     let client = Client::new(node.address(), dir.path());
     // An empty memory is searched without the model.
@@ -131,13 +132,13 @@ async fn a_restart_of_edge_replaces_a_frozen_engine_of_pattern_memory() {
     let recall = async || {
         let (status, body) = client.post("/patterns/recall", &json!({ "query": "the rain" })).await;
         assert_eq!(status, 200, "{body}");
-        engines(&folder)
+        engine_pids(&model_dir)
     };
     let first = recall().await;
     assert_eq!(first.len(), 1, "the model is in a process of its own");
-    send(Signal::STOP, &first);
+    send_signal(Signal::STOP, &first);
     client.post("/actors/edge/stop", &json!({ "kind": "error" })).await;
-    until(&client, "/actors", |_| !engines(&folder).contains(&first[0])).await;
+    until(&client, "/actors", |_| !engine_pids(&model_dir).contains(&first[0])).await;
     assert_eq!(recall().await.len(), 1);
     node.shutdown().await;
 }
@@ -174,7 +175,7 @@ async fn a_restart_replaces_state_that_differs_from_the_disk() {
         PatternWriteBatch::new(&[PendingPatternWrite::Remove(pattern)], revision).unwrap();
     store.write_patterns(removal).await.unwrap();
 
-    let agent = crate::agents::run(&client, "in-memory", "storage", json!({})).await;
+    let agent = crate::agents::run_agent(&client, "in-memory", "storage", json!({})).await;
     // Once the agent has replied its turns are over, so it writes nothing more.
     crate::agents::send(&client, &agent, "k").await;
     let finding = json!({
@@ -194,11 +195,11 @@ async fn a_restart_replaces_state_that_differs_from_the_disk() {
         ("pattern-memory", "/patterns/stats", "\"patterns\":0", true),
         ("agents", "/agents", "in-memory", false),
     ] {
-        let agrees = |body: &Value| body.to_string().contains(text) == is_on_disk;
+        let matches_disk = |body: &Value| body.to_string().contains(text) == is_on_disk;
         let (_, before) = client.get(path).await;
-        assert!(!agrees(&before), "{actor}: {before}");
+        assert!(!matches_disk(&before), "{actor}: {before}");
         post(&format!("/actors/{actor}/stop"), json!({ "kind": "error" })).await;
-        until(&client, path, agrees).await;
+        until(&client, path, matches_disk).await;
     }
     node.shutdown().await;
 }

@@ -24,44 +24,44 @@ use crate::support::*;
 const SCHEDULES: u64 = 250;
 
 /// Injects faults into a random tree at random times while its actors handle reads and writes.
-async fn schedule(seed: u64) {
+async fn run_schedule(seed: u64) {
     let mut random = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1);
     let mut settings = settings();
-    settings.rules.backoff.longest = Duration::from_millis(50);
+    settings.restart_policy.backoff.delay_max = Duration::from_millis(50);
     let journal = Journal::default();
     let names = ["a", "b", "c", "d"];
     let count = 2 + random.below(3) as usize;
     let (mut specs, addrs): (Vec<_>, Vec<_>) = names[..count]
         .iter()
         .map(|name| {
-            let start_pause = Duration::from_millis(random.below(3) * 5);
-            let fragile = Fragile { start_pause, ..Fragile::new(name, &journal) };
+            let start_delay = Duration::from_millis(random.below(3) * 5);
+            let fragile = Fragile { start_delay, ..Fragile::new(name, &journal) };
             child(&settings, permanent(), 64, fragile)
         })
         .unzip();
-    let mut chosen: Vec<_> = names[..count].to_vec();
+    let mut targets: Vec<_> = names[..count].to_vec();
     if random.below(2) == 0 {
-        let below = specs.split_off(count / 2);
+        let nested = specs.split_off(count / 2);
         specs.push(nested_supervisor_spec(
             "below",
             permanent(),
             5 * SECOND,
             settings.clone(),
-            below,
+            nested,
         ));
-        chosen.push("below");
+        targets.push("below");
     }
     let root = root(&settings, specs).await;
 
     let callers: Vec<_> = addrs
         .iter()
         .enumerate()
-        .map(|(at, addr)| {
+        .map(|(index, addr)| {
             let addr = addr.clone();
             tokio::spawn(async move {
                 let mut written = Vec::new();
                 for step in 0..20 {
-                    let number = (at * 1000 + step) as u64;
+                    let number = (index * 1000 + step) as u64;
                     assert_eq!(echo(&addr, number).await.unwrap().0, number);
                     match write(&addr, number).await {
                         Ok(_) => written.push(number),
@@ -76,9 +76,9 @@ async fn schedule(seed: u64) {
         .collect();
     for _ in 0..8 {
         tokio::time::sleep(Duration::from_millis(random.below(40))).await;
-        let name = chosen[random.below(chosen.len() as u64) as usize];
+        let name = targets[random.below(targets.len() as u64) as usize];
         let fault = InjectableFault::ALL[random.below(5) as usize];
-        // Fails between two incarnations.
+        // Fails while the actor is restarting.
         let _ = root
             .addr()
             .inject_fault(Deadline::after(5 * SECOND), name.to_owned(), fault)
@@ -90,7 +90,7 @@ async fn schedule(seed: u64) {
             assert_eq!(journal.count(&number.to_string()), 1, "{number}");
         }
     }
-    for name in &chosen {
+    for name in &targets {
         until_state(&root, name, ActorState::Running).await;
     }
     for addr in &addrs {
@@ -114,13 +114,13 @@ fn random_schedules_keep_every_invariant() {
     for seed in 1..=SCHEDULES {
         let run = || {
             let mut builder = tokio::runtime::Builder::new_current_thread();
-            builder.enable_all().start_paused(true).build().unwrap().block_on(schedule(seed));
+            builder.enable_all().start_paused(true).build().unwrap().block_on(run_schedule(seed));
         };
         assert!(std::panic::catch_unwind(run).is_ok(), "schedule of seed {seed}");
     }
 }
 
-fn judged(content: &'static [u8], score: f64) -> GateInput {
+fn input_with_score(content: &'static [u8], score: f64) -> GateInput {
     let score = Score::try_from(score).ok();
     GateInput { snr_claim: score, ihsan_claim: score, ..GateInput::from_plain_text(content) }
 }
@@ -137,39 +137,41 @@ async fn nothing_passes_ungated_in_ten_thousand_kills_of_the_gates() {
     const KILLS: u64 = 10_000;
     let mut settings = settings();
     let zero = Duration::ZERO;
-    settings.rules.intensity = restart_intensity(u32::MAX, 1);
-    settings.rules.backoff = Backoff { first: zero, longest: zero, stable: zero };
+    settings.restart_policy.intensity = restart_intensity(u32::MAX, 1);
+    settings.restart_policy.backoff =
+        Backoff { initial_delay: zero, delay_max: zero, stable_uptime: zero };
     let mut rules = permanent();
     rules.intensity = restart_intensity(u32::MAX, 1);
     let dir = tempfile::tempdir().unwrap();
     let store = Arc::new(Store::open(dir.path(), 0).unwrap());
-    let judge =
+    let gate_actor =
         gate_chain_actor(&GateRunner::new(Constitution::default(), &settings.metrics), &store);
-    let make = move || judge.clone();
+    let make_actor = move || gate_actor.clone();
     let (spec, addr) =
-        ChildSpec::for_actor(gate_chain::NAME, rules, SECOND, 2048, &settings.metrics, make);
+        ChildSpec::for_actor(gate_chain::NAME, rules, SECOND, 2048, &settings.metrics, make_actor);
     let root = root(&settings, vec![spec]).await;
 
-    let is_over = Arc::new(AtomicBool::new(false));
-    let asked = Arc::new([AtomicU64::new(0), AtomicU64::new(0)]);
+    let is_done = Arc::new(AtomicBool::new(false));
+    let check_counts = Arc::new([AtomicU64::new(0), AtomicU64::new(0)]);
     let callers: Vec<_> = (0..4)
         .map(|_| {
-            let (addr, is_over, asked) = (addr.clone(), is_over.clone(), asked.clone());
+            let (addr, is_done, check_counts) =
+                (addr.clone(), is_done.clone(), check_counts.clone());
             tokio::spawn(async move {
-                while !is_over.load(Ordering::Relaxed) {
+                while !is_done.load(Ordering::Relaxed) {
                     // The call is idempotent: it may be late, but its result is correct.
-                    let bad = passes(&addr, judged(b"refuse this", 0.1)).await;
+                    let bad = passes(&addr, input_with_score(b"refuse this", 0.1)).await;
                     assert_eq!(bad, Ok(false), "passed ungated, or was not answered");
-                    asked[0].fetch_add(1, Ordering::Relaxed);
-                    let good = passes(&addr, judged(b"text", 0.97)).await;
+                    check_counts[0].fetch_add(1, Ordering::Relaxed);
+                    let good = passes(&addr, input_with_score(b"text", 0.97)).await;
                     assert_eq!(good, Ok(true));
-                    asked[1].fetch_add(1, Ordering::Relaxed);
+                    check_counts[1].fetch_add(1, Ordering::Relaxed);
                 }
             })
         })
         .collect();
     while info(&root, gate_chain::NAME).await.restarts < KILLS {
-        // Fails between two incarnations.
+        // Fails while the actor is restarting.
         let _ = root
             .addr()
             .inject_fault(
@@ -180,10 +182,11 @@ async fn nothing_passes_ungated_in_ten_thousand_kills_of_the_gates() {
             .await
             .unwrap();
     }
-    is_over.store(true, Ordering::Relaxed);
+    is_done.store(true, Ordering::Relaxed);
     for caller in callers {
         caller.await.unwrap();
     }
-    let asked = [&asked[0], &asked[1]].map(|count| count.load(Ordering::Relaxed));
-    assert!(asked.iter().all(|count| *count > KILLS / 10), "{asked:?}");
+    let check_counts =
+        [&check_counts[0], &check_counts[1]].map(|count| count.load(Ordering::Relaxed));
+    assert!(check_counts.iter().all(|count| *count > KILLS / 10), "{check_counts:?}");
 }

@@ -21,7 +21,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 
-use crate::ledger::key;
+use crate::ledger::create_key;
 use crate::live::{self, Client, SECOND};
 
 mod conversations;
@@ -33,7 +33,7 @@ mod search;
 const GENERATE: &str = "/inference/generate";
 
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-pub(crate) enum Condition {
+pub(crate) enum UpstreamCondition {
     #[default]
     Up,
     /// Lists its model, and answers every prompt with 500.
@@ -50,7 +50,7 @@ pub(crate) enum Condition {
 #[derive(Clone, Default)]
 pub(crate) struct Upstream {
     model: &'static str,
-    condition: watch::Sender<Condition>,
+    condition: watch::Sender<UpstreamCondition>,
     requests: Arc<Mutex<Vec<Value>>>,
     url: String,
 }
@@ -70,10 +70,12 @@ impl Upstream {
 
     async fn list(State(this): State<Self>) -> Response {
         let mut condition = this.condition.subscribe();
-        if *condition.wait_for(|it| *it != Condition::Starting).await.unwrap() == Condition::Down {
+        if *condition.wait_for(|it| *it != UpstreamCondition::Starting).await.unwrap()
+            == UpstreamCondition::Down
+        {
             return StatusCode::SERVICE_UNAVAILABLE.into_response();
         }
-        let is_empty = *condition.borrow() == Condition::Empty;
+        let is_empty = *condition.borrow() == UpstreamCondition::Empty;
         let models = if is_empty { json!([]) } else { json!([{ "id": this.model }]) };
         Json(json!({ "object": "list", "data": models })).into_response()
     }
@@ -86,10 +88,10 @@ impl Upstream {
             let error = json!({ "error": { "message": format!("bad field in /srv/models/a.py at {}", this.url) } });
             return (StatusCode::BAD_REQUEST, Json(error)).into_response();
         }
-        if condition == Condition::Down {
+        if condition == UpstreamCondition::Down {
             return StatusCode::SERVICE_UNAVAILABLE.into_response();
         }
-        if condition == Condition::Broken || prompt.starts_with("poison") {
+        if condition == UpstreamCondition::Broken || prompt.starts_with("poison") {
             let error = json!({ "error": { "message": "cannot read /srv/models/a.gguf" } });
             return (StatusCode::INTERNAL_SERVER_ERROR, Json(error)).into_response();
         }
@@ -99,7 +101,7 @@ impl Upstream {
         Json(json!({ "choices": [{ "index": 0, "message": message, "finish_reason": "stop" }], "usage": usage })).into_response()
     }
 
-    pub(crate) fn set(&self, condition: Condition) {
+    pub(crate) fn set(&self, condition: UpstreamCondition) {
         self.condition.send_replace(condition);
     }
 
@@ -134,15 +136,16 @@ impl Team {
         Self::start_with(Upstream::start("small").await, |_| {}).await
     }
 
-    async fn start_with(upstream: Upstream, change: impl FnOnce(&mut Config)) -> Self {
+    async fn start_with(upstream: Upstream, configure: impl FnOnce(&mut Config)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut config = config(dir.path(), &upstream);
-        change(&mut config);
+        configure(&mut config);
         let node = node::start(config).await.unwrap();
         let owner = Client::new(node.address(), dir.path());
-        let holder =
-            async |name| Client::with_token(node.address(), &key(&owner, name, json!({})).await);
-        let (alice, bob) = (holder("alice").await, holder("bob").await);
+        let client_with_key = async |name| {
+            Client::with_token(node.address(), &create_key(&owner, name, json!({})).await)
+        };
+        let (alice, bob) = (client_with_key("alice").await, client_with_key("bob").await);
         Self { node, dir, upstream, owner, alice, bob }
     }
 
@@ -167,7 +170,7 @@ fn bearer(client: &Client) -> (&'static str, String) {
     ("authorization", format!("Bearer {}", client.token()))
 }
 
-async fn subscribes(socket: &mut Socket, topic: &str) -> bool {
+async fn try_subscribe(socket: &mut Socket, topic: &str) -> bool {
     socket.send(json!({ "type": "subscribe", "topic": topic }).to_string().into()).await.unwrap();
     loop {
         let frame = socket.next().await.unwrap().unwrap().into_data();
@@ -178,13 +181,13 @@ async fn subscribes(socket: &mut Socket, topic: &str) -> bool {
     }
 }
 
-async fn ask(client: &Client, prompt: &str) -> (u16, Value) {
+async fn generate(client: &Client, prompt: &str) -> (u16, Value) {
     client.post(GENERATE, &json!({ "prompt": prompt })).await
 }
 
 /// Generates an answer and returns the path of its envelope.
-async fn answered(client: &Client, prompt: &str) -> String {
-    let (status, answer) = ask(client, prompt).await;
+async fn generate_envelope(client: &Client, prompt: &str) -> String {
+    let (status, answer) = generate(client, prompt).await;
     assert_eq!(status, 200, "{answer}");
     format!("/pci/envelope/{}", answer["envelope"]["id"].as_str().unwrap())
 }
@@ -209,23 +212,23 @@ async fn failing_requests_of_one_key_do_not_open_the_breaker() {
     let team = Team::start().await;
     // Exceed both breaker thresholds: five failures in a row, and half of twenty.
     for _ in 0..25 {
-        let (status, failed) = ask(&team.alice, "poison").await;
+        let (status, failed) = generate(&team.alice, "poison").await;
         assert_eq!(status, 500, "{failed}");
     }
-    answered(&team.bob, "Hello").await;
+    generate_envelope(&team.bob, "Hello").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_open_breaker_shows_in_health_and_in_retry_after() {
     let team = Team::start().await;
     until_ready(&team.owner, true).await;
-    team.upstream.set(Condition::Broken);
+    team.upstream.set(UpstreamCondition::Broken);
     for _ in 0..5 {
-        ask(&team.alice, "Hello").await;
+        generate(&team.alice, "Hello").await;
     }
-    let refused = team.bob.try_post(GENERATE, &json!({ "prompt": "Hello" })).await.unwrap();
-    let wait: u32 = refused.headers()["retry-after"].to_str().unwrap().parse().unwrap();
-    assert!(refused.status() == 503 && (10..=40).contains(&wait), "{refused:?}");
+    let response = team.bob.try_post(GENERATE, &json!({ "prompt": "Hello" })).await.unwrap();
+    let wait: u32 = response.headers()["retry-after"].to_str().unwrap().parse().unwrap();
+    assert!(response.status() == 503 && (10..=40).contains(&wait), "{response:?}");
     assert_eq!(until_ready(&team.owner, false).await["status"], "degraded");
 }
 
@@ -233,24 +236,24 @@ async fn an_open_breaker_shows_in_health_and_in_retry_after() {
 async fn a_node_is_ready_only_while_its_model_server_is() {
     let team = Team::start().await;
     until_ready(&team.owner, true).await;
-    team.upstream.set(Condition::Down);
+    team.upstream.set(UpstreamCondition::Down);
     assert_eq!(until_ready(&team.owner, false).await["status"], "degraded");
-    assert_eq!(ask(&team.alice, "Hello").await.0, 503);
-    team.upstream.set(Condition::Up);
+    assert_eq!(generate(&team.alice, "Hello").await.0, 503);
+    team.upstream.set(UpstreamCondition::Up);
     assert_eq!(until_ready(&team.owner, true).await["status"], "healthy");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_model_is_not_unknown_before_its_server_has_listed_it() {
     let upstream = Upstream::start("small").await;
-    upstream.set(Condition::Starting);
+    upstream.set(UpstreamCondition::Starting);
     let team = Team::start_with(upstream, |it| it.inference.openai[0].probe_timeout_ms = 200).await;
-    let named =
+    let status_for_model =
         async |model| team.alice.post(GENERATE, &json!({ "prompt": "Hi", "model": model })).await.0;
-    assert_eq!(named("small").await, 503);
-    team.upstream.set(Condition::Up);
+    assert_eq!(status_for_model("small").await, 503);
+    team.upstream.set(UpstreamCondition::Up);
     until_ready(&team.owner, true).await;
-    assert_eq!((named("small").await, named("other").await), (200, 404));
+    assert_eq!((status_for_model("small").await, status_for_model("other").await), (200, 404));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -262,13 +265,13 @@ async fn a_damaged_model_is_not_retryable_and_only_the_owner_sees_its_path() {
     })
     .await;
     let dir = team.dir.path().to_str().unwrap();
-    for (client, may_know) in [(&team.owner, true), (&team.alice, false)] {
-        let refused = client.try_post(GENERATE, &json!({ "prompt": "Hello" })).await.unwrap();
-        assert_eq!(refused.status(), 503);
-        assert_eq!(refused.headers().get("retry-after"), None);
-        assert_eq!(refused.headers()["x-should-retry"], "false");
-        assert_eq!(refused.text().await.unwrap().contains(dir), may_know);
-        assert_eq!(client.get("/inference/models").await.1.to_string().contains(dir), may_know);
+    for (client, sees_path) in [(&team.owner, true), (&team.alice, false)] {
+        let response = client.try_post(GENERATE, &json!({ "prompt": "Hello" })).await.unwrap();
+        assert_eq!(response.status(), 503);
+        assert_eq!(response.headers().get("retry-after"), None);
+        assert_eq!(response.headers()["x-should-retry"], "false");
+        assert_eq!(response.text().await.unwrap().contains(dir), sees_path);
+        assert_eq!(client.get("/inference/models").await.1.to_string().contains(dir), sees_path);
         let (_, unknown) =
             client.post(GENERATE, &json!({ "prompt": "Hi", "model": "other" })).await;
         assert!(
@@ -287,8 +290,8 @@ async fn a_key_holder_learns_no_address_or_path() {
         "/srv/models",
         team.dir.path().to_str().unwrap(),
     ];
-    let told = async |client: &Client| {
-        let mut all = String::new();
+    let leaked_secrets = async |client: &Client| {
+        let mut responses = String::new();
         for (model, prompt) in
             [("small", "poison"), ("small", "invalid"), ("other", "Hello"), ("auto", "Hello")]
         {
@@ -298,24 +301,24 @@ async fn a_key_holder_learns_no_address_or_path() {
                 .concat()
             {
                 let body = json!({ "model": model, "messages": messages, "max_tokens": 4, "stream": stream });
-                all += &client.post(&format!("/../..{path}"), &body).await.1.to_string();
+                responses += &client.post(&format!("/../..{path}"), &body).await.1.to_string();
             }
         }
-        all +=
+        responses +=
             &client.post(GENERATE, &json!({ "prompt": "Hi", "tier": "local" })).await.1.to_string();
         for path in
             ["/health", "/../../readyz", "/inference/models", "/../../v1/models", "/../tags"]
         {
-            all += &client.get(path).await.1.to_string();
+            responses += &client.get(path).await.1.to_string();
         }
-        secrets.into_iter().filter(|it| all.contains(it)).collect::<Vec<_>>()
+        secrets.into_iter().filter(|it| responses.contains(it)).collect::<Vec<_>>()
     };
-    for condition in [Condition::Up, Condition::Down] {
+    for condition in [UpstreamCondition::Up, UpstreamCondition::Down] {
         team.upstream.set(condition);
-        until_ready(&team.owner, condition == Condition::Up).await;
-        assert_eq!(told(&team.alice).await, [""; 0], "{condition:?}");
+        until_ready(&team.owner, condition == UpstreamCondition::Up).await;
+        assert_eq!(leaked_secrets(&team.alice).await, [""; 0], "{condition:?}");
     }
-    assert_ne!(told(&team.owner).await, [""; 0]);
+    assert_ne!(leaked_secrets(&team.owner).await, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -342,9 +345,9 @@ async fn the_prompt_cache_of_a_model_server_is_salted_and_not_reported_to_keys()
 async fn a_socket_is_closed_when_its_credential_stops_working() {
     let team = Team::start().await;
     let open = async |client| team.socket(&[bearer(client)]).await.unwrap();
-    let (mut owners, mut alices, mut bobs) =
+    let (mut owner_socket, mut alice_socket, mut bob_socket) =
         (open(&team.owner).await, open(&team.alice).await, open(&team.bob).await);
-    assert!(subscribes(&mut owners, "envelopes").await);
+    assert!(try_subscribe(&mut owner_socket, "envelopes").await);
     let close_code = async |socket: &mut Socket| loop {
         let message = tokio::time::timeout(10 * SECOND, socket.next()).await.unwrap();
         if let Message::Close(frame) = message.unwrap().unwrap() {
@@ -352,15 +355,15 @@ async fn a_socket_is_closed_when_its_credential_stops_working() {
         }
     };
     assert_eq!(team.owner.delete("/keys/alice").await.unwrap().0, 200);
-    assert_eq!(close_code(&mut alices).await, CloseCode::Policy);
+    assert_eq!(close_code(&mut alice_socket).await, CloseCode::Policy);
     assert_eq!(team.owner.post("/token/rotate", &json!({})).await.0, 200);
-    assert_eq!(close_code(&mut owners).await, CloseCode::Policy);
+    assert_eq!(close_code(&mut owner_socket).await, CloseCode::Policy);
     // The subscription is rejected, which shows that the socket is still open.
-    assert!(!subscribes(&mut bobs, "actors").await);
-    // As the Python module revokes a key.
-    let (embedder, deadline) = (team.node.client(), Deadline::after(10 * SECOND));
-    embedder.call("DELETE", "/api/v1/keys/bob", String::new(), deadline).await.unwrap();
-    assert_eq!(close_code(&mut bobs).await, CloseCode::Policy);
+    assert!(!try_subscribe(&mut bob_socket, "actors").await);
+    // Revoke a key in-process, as the Python module does.
+    let (in_process_client, deadline) = (team.node.client(), Deadline::after(10 * SECOND));
+    in_process_client.call("DELETE", "/api/v1/keys/bob", String::new(), deadline).await.unwrap();
+    assert_eq!(close_code(&mut bob_socket).await, CloseCode::Policy);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -369,8 +372,8 @@ async fn the_first_key_comes_with_a_warning_about_local_callers() {
         [(bizra_config::AuthMode::Local, true), (bizra_config::AuthMode::Token, false)]
     {
         let team = Team::start_with(Upstream::start("small").await, |it| it.auth.mode = mode).await;
-        let (code, _, errors) =
+        let (code, _, stderr) =
             live::bizra(team.dir.path(), None, &["keys", "create", "carol"]).await;
-        assert_eq!((code, errors.contains("auth.mode = \"token\"")), (0, is_warned), "{errors}");
+        assert_eq!((code, stderr.contains("auth.mode = \"token\"")), (0, is_warned), "{stderr}");
     }
 }

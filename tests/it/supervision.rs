@@ -13,7 +13,7 @@ use bizra_omega::supervisor::{RootSupervisor, nested_supervisor_spec};
 use crate::support::*;
 
 /// Starts a root with three children, `a`, `b` and `c`.
-async fn three() -> (RootSupervisor, Vec<Addr<FragileMsg>>, Journal) {
+async fn three_child_tree() -> (RootSupervisor, Vec<Addr<FragileMsg>>, Journal) {
     let settings = settings();
     let journal = Journal::default();
     let (specs, addrs): (Vec<_>, Vec<_>) = ["a", "b", "c"]
@@ -25,7 +25,7 @@ async fn three() -> (RootSupervisor, Vec<Addr<FragileMsg>>, Journal) {
 
 #[tokio::test(start_paused = true)]
 async fn children_start_in_order_and_stop_in_reverse() {
-    let (root, _, journal) = three().await;
+    let (root, _, journal) = three_child_tree().await;
     let exit = root.shutdown(10 * SECOND).await;
     assert_eq!(exit.outcome, GroupExitReason::Shutdown);
     assert_eq!(journal.read(), ["start a", "start b", "start c", "stop c", "stop b", "stop a"]);
@@ -34,7 +34,7 @@ async fn children_start_in_order_and_stop_in_reverse() {
 #[tokio::test(start_paused = true)]
 async fn an_actor_that_ends_in_any_way_is_restarted_alone() {
     for fault in InjectableFault::ALL {
-        let (root, addrs, journal) = three().await;
+        let (root, addrs, journal) = three_child_tree().await;
         inject_fault(&root, "b", fault).await;
         until(|| journal.count("start b") == 2).await;
         for addr in &addrs {
@@ -51,11 +51,15 @@ async fn an_actor_that_ends_in_any_way_is_restarted_alone() {
 async fn a_frozen_actor_is_replaced_and_a_busy_one_is_not() {
     let (root, addr, journal) = single_child_tree().await;
     let sleep = |pause, is_long| move |reply| FragileMsg::Sleep { pause, is_long, reply };
-    let wait = Deadline::after(60 * SECOND);
-    addr.call(wait, sleep(10 * SECOND, true)).await.unwrap();
+    let deadline = Deadline::after(60 * SECOND);
+    addr.call(deadline, sleep(10 * SECOND, true)).await.unwrap();
     assert_eq!(info(&root, "fragile").await.restarts, 0, "announced long work is not frozen");
-    let stuck = addr.call(wait, sleep(3600 * SECOND, false)).await;
-    assert_eq!(stuck, Err(CallError::Down { actor: "fragile".into() }), "given up after three");
+    let stuck = addr.call(deadline, sleep(3600 * SECOND, false)).await;
+    assert_eq!(
+        stuck,
+        Err(CallError::Down { actor: "fragile".into() }),
+        "the call fails after three attempts"
+    );
     assert_eq!(journal.count("start fragile"), 4);
     assert_eq!(info(&root, "fragile").await.failures.remove(0).class, "frozen");
     assert_eq!(echo(&addr, 1).await.unwrap().1, 4);
@@ -64,13 +68,13 @@ async fn a_frozen_actor_is_replaced_and_a_busy_one_is_not() {
 /// Simulates CPU overload: every task waits a long time to be scheduled again.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cpu_overload_is_not_mistaken_for_a_frozen_actor() {
-    let (root, addrs, journal) = three().await;
-    let is_over = Arc::new(AtomicBool::new(false));
-    let mut crowd = tokio::task::JoinSet::new();
+    let (root, addrs, journal) = three_child_tree().await;
+    let is_done = Arc::new(AtomicBool::new(false));
+    let mut busy_tasks = tokio::task::JoinSet::new();
     for _ in 0..300 {
-        let is_over = Arc::clone(&is_over);
-        crowd.spawn(async move {
-            while !is_over.load(Ordering::Relaxed) {
+        let is_done = Arc::clone(&is_done);
+        busy_tasks.spawn(async move {
+            while !is_done.load(Ordering::Relaxed) {
                 std::thread::sleep(Duration::from_millis(5));
                 tokio::task::yield_now().await;
             }
@@ -78,8 +82,8 @@ async fn cpu_overload_is_not_mistaken_for_a_frozen_actor() {
     }
     // One scheduling round takes 0.75 s, and 0.5 s without a heartbeat counts as frozen.
     tokio::time::sleep(6 * SECOND).await;
-    is_over.store(true, Ordering::Relaxed);
-    crowd.join_all().await;
+    is_done.store(true, Ordering::Relaxed);
+    busy_tasks.join_all().await;
     assert_eq!(journal.count("start b"), 1);
     inject_fault(&root, "b", InjectableFault::Freeze).await;
     until(|| journal.count("start b") == 2).await;
@@ -105,11 +109,15 @@ async fn an_exhausted_restart_budget_fails_a_child_that_is_then_retried_slowly()
         .await;
     }
     until_state(&root, "fragile", ActorState::Failed).await;
-    let began = tokio::time::Instant::now();
+    let started_at = tokio::time::Instant::now();
     assert_eq!(echo(&addr, 1).await, Err(CallError::Down { actor: "fragile".into() }));
-    assert_eq!(began.elapsed(), Duration::ZERO, "callers of a failed actor are told at once");
+    assert_eq!(
+        started_at.elapsed(),
+        Duration::ZERO,
+        "callers of a failed actor get an error immediately"
+    );
     until_state(&root, "fragile", ActorState::Running).await;
-    assert!(began.elapsed() >= 29 * SECOND, "tried after {:?}", began.elapsed());
+    assert!(started_at.elapsed() >= 29 * SECOND, "retried after {:?}", started_at.elapsed());
     assert_eq!(echo(&addr, 1).await.unwrap().1, 5);
 }
 
@@ -151,7 +159,7 @@ async fn a_child_that_takes_too_long_to_start_is_given_up_and_fails() {
     let settings = settings();
     let journal = Journal::default();
     let rules = ChildRestartPolicy { intensity: restart_intensity(2, 60), ..permanent() };
-    let slow = Fragile { start_pause: 5 * SECOND, ..Fragile::new("slow", &journal) };
+    let slow = Fragile { start_delay: 5 * SECOND, ..Fragile::new("slow", &journal) };
     let (spec, addr) = child(&settings, rules, 64, slow);
     let (after, after_addr) = child(&settings, permanent(), 64, Fragile::new("after", &journal));
     let root = root(&settings, vec![spec, after]).await;
@@ -167,10 +175,10 @@ async fn a_child_that_dies_before_it_is_registered_is_not_lost() {
     let fragile = Fragile { failing_starts: 1, ..Fragile::new("fragile", &journal) };
     let (spec, addr) = child(&settings, permanent(), 64, fragile);
     // Sent before the actor starts, so it is the first message of the first incarnation.
-    let ask = |reply| FragileMsg::WriteAndDie { number: 1, reply };
+    let make_message = |reply| FragileMsg::WriteAndDie { number: 1, reply };
     let waiting = tokio::spawn({
         let addr = addr.clone();
-        async move { addr.call(Deadline::after(5 * SECOND), ask).await }
+        async move { addr.call(Deadline::after(5 * SECOND), make_message).await }
     });
     until(|| addr.mailbox_len() == 1).await;
     let _root = root(&settings, vec![spec]).await;
@@ -199,8 +207,8 @@ async fn spawned_work_ends_with_its_incarnation_and_is_not_blamed_for_that() {
 #[tokio::test(start_paused = true)]
 async fn an_overdue_durable_write_is_reported_and_left_to_finish() {
     let (root, addr, journal) = single_child_tree().await;
-    let later = |reply| FragileMsg::WriteLater { number: 1, pause: 30 * SECOND, reply };
-    addr.call(Deadline::after(SECOND), later).await.unwrap_err();
+    let write_later = |reply| FragileMsg::WriteLater { number: 1, pause: 30 * SECOND, reply };
+    addr.call(Deadline::after(SECOND), write_later).await.unwrap_err();
     until_state(&root, "fragile", ActorState::Overdue).await;
     until(|| journal.count("1") == 1).await;
     let info = info(&root, "fragile").await;
@@ -210,10 +218,10 @@ async fn an_overdue_durable_write_is_reported_and_left_to_finish() {
 #[tokio::test(start_paused = true)]
 async fn shutdown_finishes_accepted_work() {
     let (root, addr, journal) = single_child_tree().await;
-    let later = |reply| FragileMsg::WriteLater { number: 1, pause: SECOND / 2, reply };
+    let write_later = |reply| FragileMsg::WriteLater { number: 1, pause: SECOND / 2, reply };
     let accepted = tokio::spawn({
         let addr = addr.clone();
-        async move { addr.call(Deadline::after(9 * SECOND), later).await }
+        async move { addr.call(Deadline::after(9 * SECOND), write_later).await }
     });
     until(|| addr.mailbox_len() == 1).await;
     let write = |number| {
@@ -240,13 +248,13 @@ async fn shutdown_finishes_accepted_work() {
 async fn an_actor_that_does_not_stop_is_killed_after_its_grace() {
     let settings = settings();
     let journal = Journal::default();
-    let stubborn = Fragile { stop_pause: 3600 * SECOND, ..Fragile::new("stubborn", &journal) };
+    let stubborn = Fragile { stop_delay: 3600 * SECOND, ..Fragile::new("stubborn", &journal) };
     let (first, _first) = child(&settings, permanent(), 64, Fragile::new("first", &journal));
     let (spec, _addr) = child(&settings, permanent(), 64, stubborn);
     let root = root(&settings, vec![first, spec]).await;
-    let began = tokio::time::Instant::now();
+    let started_at = tokio::time::Instant::now();
     root.shutdown(10 * SECOND).await;
-    assert!(began.elapsed() < 3 * SECOND, "{:?}", began.elapsed());
+    assert!(started_at.elapsed() < 3 * SECOND, "{:?}", started_at.elapsed());
     assert_eq!(journal.read(), ["start first", "start stubborn", "stop first"]);
 }
 
@@ -256,8 +264,8 @@ async fn a_child_that_dies_while_the_node_goes_down_stays_down() {
     let die = |reply| FragileMsg::WriteAndDie { number: 1, reply };
     let slow = |reply| FragileMsg::Sleep { pause: SECOND / 2, is_long: true, reply };
     let callers = tokio::spawn(async move {
-        let wait = Deadline::after(9 * SECOND);
-        tokio::join!(addr.call(wait, slow), addr.call(wait, die))
+        let deadline = Deadline::after(9 * SECOND);
+        tokio::join!(addr.call(deadline, slow), addr.call(deadline, die))
     });
     until(|| journal.count("sleep") == 1).await;
     assert_eq!(root.shutdown(10 * SECOND).await.outcome, GroupExitReason::Shutdown);
@@ -274,9 +282,9 @@ async fn a_group_is_a_child_like_any_other() {
     let (a, a_addr) = child(&settings, permanent(), 64, Fragile::new("a", &journal));
     let (b, b_addr) = child(&settings, permanent(), 64, Fragile::new("b", &journal));
     let (c, c_addr) = child(&settings, permanent(), 64, Fragile::new("c", &journal));
-    let below =
+    let nested =
         nested_supervisor_spec("below", permanent(), 5 * SECOND, settings.clone(), vec![a, b]);
-    let root = root(&settings, vec![below, c]).await;
+    let root = root(&settings, vec![nested, c]).await;
     assert_eq!(journal.read(), ["start a", "start b", "start c"], "a group is up before the next");
     for fault in [
         InjectableFault::Panic,
@@ -305,12 +313,12 @@ async fn a_group_is_a_child_like_any_other() {
 #[tokio::test(start_paused = true)]
 async fn a_group_that_exhausts_its_budget_escalates() {
     let root_settings = settings();
-    let mut below_settings = root_settings.clone();
-    below_settings.rules.intensity = restart_intensity(1, 60);
+    let mut nested_settings = root_settings.clone();
+    nested_settings.restart_policy.intensity = restart_intensity(1, 60);
     let journal = Journal::default();
     let (a, a_addr) = child(&root_settings, permanent(), 64, Fragile::new("a", &journal));
-    let below = nested_supervisor_spec("below", permanent(), 5 * SECOND, below_settings, vec![a]);
-    let root = root(&root_settings, vec![below]).await;
+    let nested = nested_supervisor_spec("below", permanent(), 5 * SECOND, nested_settings, vec![a]);
+    let root = root(&root_settings, vec![nested]).await;
     for incarnation in 1..=2 {
         until_state(&root, "a", ActorState::Running).await;
         assert_eq!(info(&root, "a").await.incarnation, incarnation);
@@ -367,11 +375,11 @@ async fn calls_fail_immediately_when_the_root_supervisor_dies() {
         let journal = Journal::default();
         let (a, a_addr) = child(&settings, permanent(), 64, Fragile::new("a", &journal));
         let (b, b_addr) = child(&settings, permanent(), 64, Fragile::new("b", &journal));
-        let below =
+        let nested =
             nested_supervisor_spec("below", permanent(), 5 * SECOND, settings.clone(), vec![a]);
-        let root = root(&settings, vec![below, b]).await;
+        let root = root(&settings, vec![nested, b]).await;
         let sleep = |reply| FragileMsg::Sleep { pause: SECOND, is_long: true, reply };
-        let held = tokio::spawn({
+        let pending_call = tokio::spawn({
             let addr = a_addr.clone();
             async move { addr.call(Deadline::after(3600 * SECOND), sleep).await }
         });
@@ -379,11 +387,11 @@ async fn calls_fail_immediately_when_the_root_supervisor_dies() {
         inject_fault(&root, "supervisor", fault).await;
         assert_eq!(root.wait_for_exit().await.reason, "the root supervisor died", "{fault:?}");
         let down = |name: &str| CallError::Down { actor: name.into() };
-        assert_eq!(held.await.unwrap(), Err(down("a")), "{fault:?}");
-        let began = tokio::time::Instant::now();
+        assert_eq!(pending_call.await.unwrap(), Err(down("a")), "{fault:?}");
+        let started_at = tokio::time::Instant::now();
         assert_eq!(echo(&a_addr, 1).await, Err(down("a")), "{fault:?}");
         assert_eq!(echo(&b_addr, 1).await, Err(down("b")), "{fault:?}");
-        assert!(began.elapsed() < SECOND, "told after {:?}", began.elapsed());
+        assert!(started_at.elapsed() < SECOND, "calls failed after {:?}", started_at.elapsed());
         assert_eq!(journal.count("start a") + journal.count("start b"), 2, "{fault:?}");
     }
 }
@@ -391,12 +399,12 @@ async fn calls_fail_immediately_when_the_root_supervisor_dies() {
 #[tokio::test(start_paused = true)]
 async fn the_root_supervisor_cannot_be_frozen() {
     let (root, addr, _) = single_child_tree().await;
-    let refused = root
+    let result = root
         .addr()
         .inject_fault(Deadline::after(SECOND), "supervisor".to_owned(), InjectableFault::Freeze)
         .await
         .unwrap();
-    assert_eq!(refused, Err(InjectFaultError::CannotFreezeRoot));
+    assert_eq!(result, Err(InjectFaultError::CannotFreezeRoot));
     assert_eq!(echo(&addr, 1).await.unwrap().0, 1);
 }
 
@@ -406,10 +414,10 @@ async fn a_replaced_actor_is_not_reported_stuck_for_its_spawned_work() {
     let journal = Journal::default();
     let (spec, addr) = child(&settings, permanent(), 64, Fragile::new("fragile", &journal));
     let root = root(&settings, vec![spec]).await;
-    let later = |reply| FragileMsg::WriteLater { number: 5, pause: 4 * SECOND, reply };
-    let handed_on = tokio::spawn({
+    let write_later = |reply| FragileMsg::WriteLater { number: 5, pause: 4 * SECOND, reply };
+    let pending_write = tokio::spawn({
         let addr = addr.clone();
-        async move { addr.call(Deadline::after(20 * SECOND), later).await }
+        async move { addr.call(Deadline::after(20 * SECOND), write_later).await }
     });
     until(|| addr.mailbox_len() == 1).await;
     echo(&addr, 1).await.unwrap();
@@ -421,7 +429,7 @@ async fn a_replaced_actor_is_not_reported_stuck_for_its_spawned_work() {
         assert!(!is_stuck());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert_eq!(handed_on.await.unwrap(), Ok(()));
+    assert_eq!(pending_write.await.unwrap(), Ok(()));
 }
 
 #[tokio::test(start_paused = true)]
@@ -443,12 +451,14 @@ async fn every_state_change_is_published_with_its_details() {
         (ActorLifecycleChange::Restarted, 2, None),
         (ActorLifecycleChange::Stopped, 2, None),
     ];
-    for (at, expected) in expected.into_iter().enumerate() {
-        let Some(EventOrLag::Event(told)) = events.next().await else { panic!("{expected:?}") };
-        assert!(told.at_ms > 1_700_000_000_000, "{told:?}");
-        let Event::Actor(event) = told.event else { panic!("{told:?}") };
+    for (index, expected) in expected.into_iter().enumerate() {
+        let Some(EventOrLag::Event(published)) = events.next().await else {
+            panic!("{expected:?}")
+        };
+        assert!(published.at_ms > 1_700_000_000_000, "{published:?}");
+        let Event::Actor(event) = published.event else { panic!("{published:?}") };
         assert_eq!((event.change, event.incarnation, event.reason.as_deref()), expected);
-        assert_eq!((told.seq, event.actor.as_str()), (at as u64 + 1, "fragile"));
+        assert_eq!((published.seq, event.actor.as_str()), (index as u64 + 1, "fragile"));
     }
     let metrics = settings.metrics.encode().unwrap();
     assert!(metrics.contains("bizra_actor_generation{actor=\"fragile\"} 2\n"), "{metrics}");
@@ -458,7 +468,9 @@ async fn every_state_change_is_published_with_its_details() {
 async fn a_panic_in_spawned_work_is_a_failure_of_its_actor() {
     let (root, addr, journal) = single_child_tree().await;
     for (restarts, is_blocking) in [(1, false), (2, true)] {
-        let lost = addr.call(soon(), |reply| FragileMsg::LoseWork { is_blocking, reply }).await;
+        let lost = addr
+            .call(test_deadline(), |reply| FragileMsg::PanicInSpawnedWork { is_blocking, reply })
+            .await;
         assert!(matches!(lost, Err(CallError::Down { .. })), "{lost:?}");
         until(|| journal.count("start fragile") == restarts + 1).await;
         let info = info(&root, "fragile").await;

@@ -52,7 +52,11 @@ fn identities_are_those_of_existing_nodes() {
         assert_eq!(public.to_hex(), text(&vector, "public_key"));
         assert_eq!(public.node_id().to_hex(), text(&vector, "node_id"));
         assert_eq!(public.node_id().short(), text(&vector, "node_id_str"));
-        assert_eq!(PublicKey::from_bytes(public.as_bytes()), Ok(*public), "a made key is admitted");
+        assert_eq!(
+            PublicKey::from_bytes(public.as_bytes()),
+            Ok(*public),
+            "a derived public key is valid"
+        );
     }
 }
 
@@ -108,22 +112,25 @@ const RFC_8032: [[&str; 4]; 4] = [
 fn signatures_follow_rfc_8032_over_domain_separated_bytes() {
     for [secret, public_key, message, signature] in RFC_8032 {
         let secret = from_hex(secret).unwrap();
-        let plain = SigningKey::from_bytes(&secret);
+        let reference_key = SigningKey::from_bytes(&secret);
         let message = base16ct::lower::decode_vec(message).unwrap();
-        assert_eq!(base16ct::lower::encode_string(&plain.sign(&message).to_bytes()), signature);
+        assert_eq!(
+            base16ct::lower::encode_string(&reference_key.sign(&message).to_bytes()),
+            signature
+        );
 
         let key = NodeKey::from_secret(&secret);
         assert_eq!(key.public_key().to_hex(), public_key);
         let digest = domain_separated_digest(&message).to_hex();
         let tagged = [b"bizra-pci-env-v2:", &message[..]].concat();
         let raw = [b"bizra-message-v1:", &message[..]].concat();
-        for (key_use, bytes) in [
+        for (purpose, bytes) in [
             (SignaturePurpose::Message, digest.as_bytes()),
             (SignaturePurpose::RawMessage, &raw),
             (SignaturePurpose::Envelope, &tagged),
         ] {
-            let signed = key.sign(key_use, &message);
-            assert_eq!(signed.signature.0, plain.sign(bytes).to_bytes());
+            let signed = key.sign(purpose, &message);
+            assert_eq!(signed.signature.0, reference_key.sign(bytes).to_bytes());
         }
     }
 }
@@ -171,7 +178,7 @@ fn canonical_json_is_that_of_the_standard() {
 fn every_published_edge_case_is_refused() {
     let all: Value = serde_json::from_str(include_str!("vectors/ed25519_edge_cases.json")).unwrap();
     let cases = all["cases"].as_array().unwrap();
-    let told: Vec<(bool, bool)> = cases
+    let results: Vec<(bool, bool)> = cases
         .iter()
         .map(|case| {
             let key = from_hex::<32>(text(case, "pub_key")).unwrap();
@@ -197,20 +204,20 @@ fn every_published_edge_case_is_refused() {
     // A valid key, with S not below the group order: the signature is rejected.
     expected[6] = (true, false);
     expected[7] = (true, false);
-    assert_eq!(told, expected);
-    assert!(told.iter().all(|(is_admitted, is_strict)| !(*is_admitted && *is_strict)));
+    assert_eq!(results, expected);
+    assert!(results.iter().all(|(is_admitted, is_strict)| !(*is_admitted && *is_strict)));
 }
 
 /// Collects every string literal that is a domain-separation tag.
 fn tags() -> BTreeSet<String> {
     let mut tags = BTreeSet::new();
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut folders = vec![root.join("src"), root.join("crates")];
-    while let Some(folder) = folders.pop() {
-        for entry in fs::read_dir(folder).unwrap() {
+    let mut dirs = vec![root.join("src"), root.join("crates")];
+    while let Some(dir) = dirs.pop() {
+        for entry in fs::read_dir(dir).unwrap() {
             let path = entry.unwrap().path();
             if path.is_dir() {
-                folders.push(path);
+                dirs.push(path);
                 continue;
             }
             if path.extension().is_none_or(|extension| extension != "rs") {
@@ -236,7 +243,7 @@ fn no_domain_tag_is_a_prefix_of_another() {
         assert!(tag.ends_with([':', '/']) && tag.matches([':', '/']).count() == 1, "{tag:?}");
         assert!(!tag.bytes().all(|byte| byte.is_ascii_hexdigit()), "{tag:?}");
         for other in tags.iter().filter(|other| *other != tag) {
-            assert!(!other.starts_with(tag.as_str()), "{tag:?} begins {other:?}");
+            assert!(!other.starts_with(tag.as_str()), "{tag:?} is a prefix of {other:?}");
         }
     }
 }

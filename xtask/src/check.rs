@@ -5,13 +5,13 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::{ExitCode, Stdio};
 
-use crate::{format_and_clippy, print_stderr, program, workspace};
+use crate::{format_and_clippy, print_stderr, program, workspace_step};
 
 /// Checks what differs from the revision `base`, including untracked files.
 pub(crate) fn run(base: &str) -> Result<(), String> {
     let git = Path::new("git");
-    let files = output(git, &["diff", "--name-only", "--no-renames", "-z", base, "--"])?
-        + &output(git, &["ls-files", "--others", "--exclude-standard", "-z"])?;
+    let files = capture_stdout(git, &["diff", "--name-only", "--no-renames", "-z", base, "--"])?
+        + &capture_stdout(git, &["ls-files", "--others", "--exclude-standard", "-z"])?;
     format_and_clippy().iter().try_for_each(crate::run)?;
     let root = env::current_dir().map_err(|error| error.to_string())?;
     let changed: BTreeSet<_> =
@@ -22,10 +22,12 @@ pub(crate) fn run(base: &str) -> Result<(), String> {
     }
     // `--package` would change the features of dependencies and compile them again, so build the workspace
     // and pick the test binaries.
-    let build =
-        workspace("test", &["--tests", "--no-run", "--message-format", "json-render-diagnostics"]);
+    let build = workspace_step(
+        "test",
+        &["--tests", "--no-run", "--message-format", "json-render-diagnostics"],
+    );
     for (package, executable) in
-        output(&program::cargo(), &build.args)?.lines().filter_map(parse_test_binary)
+        capture_stdout(&program::cargo(), &build.args)?.lines().filter_map(parse_test_binary)
     {
         // The integration tests of the root package take minutes; those of the crates, seconds.
         let name = executable.file_name().unwrap_or_default().to_string_lossy();
@@ -36,7 +38,7 @@ pub(crate) fn run(base: &str) -> Result<(), String> {
     Ok(())
 }
 
-fn output(name: &Path, arguments: &[&str]) -> Result<String, String> {
+fn capture_stdout(name: &Path, arguments: &[&str]) -> Result<String, String> {
     match program::command(name).args(arguments).stderr(Stdio::inherit()).output() {
         Ok(output) if output.status.success() => {
             Ok(String::from_utf8_lossy(&output.stdout).into_owned())
@@ -58,11 +60,14 @@ fn package_of(file: &str) -> Option<PathBuf> {
 
 /// Parses a cargo JSON message into package directory and executable, if it describes a test binary.
 fn parse_test_binary(message: &str) -> Option<(PathBuf, PathBuf)> {
-    let text = |key: &str| {
+    let path_field = |key: &str| {
         Some(Path::new(message.split_once(&format!("\"{key}\":\""))?.1.split_once('"')?.0))
     };
     let is_test = message.split_once("\"profile\":")?.1.contains("\"test\":true");
-    is_test.then_some((text("manifest_path")?.parent()?.into(), text("executable")?.into()))
+    is_test.then_some((
+        path_field("manifest_path")?.parent()?.into(),
+        path_field("executable")?.into(),
+    ))
 }
 
 #[cfg(test)]

@@ -3,14 +3,14 @@
 use std::path::Path;
 
 use crate::real_model::install_conda_binary;
-use crate::{program, run, unless_skipped, workspace};
+use crate::{program, run, unless_skipped, workspace_step};
 
 /// conda-forge packages of the site generator and the link checker.
 const MDBOOK: &str = "mdbook=0.5.2";
 const LYCHEE: &str = "lychee=0.23.0";
 
 /// Installs mdBook and lychee, and returns their paths.
-pub(crate) fn fetch() -> Result<(String, String), String> {
+pub(crate) fn install_tools() -> Result<(String, String), String> {
     Ok((install_conda_binary("mdbook", MDBOOK)?, install_conda_binary("lychee", LYCHEE)?))
 }
 
@@ -21,7 +21,7 @@ pub(crate) fn build() -> Result<(), String> {
 
 /// Builds the node's binaries, then runs [`test()`].
 pub(crate) fn build_and_test() -> Result<(), String> {
-    run(&workspace("test", &["--no-run"]))?;
+    run(&workspace_step("test", &["--no-run"]))?;
     test()
 }
 
@@ -33,7 +33,7 @@ pub(crate) fn test() -> Result<(), String> {
 
 /// Checks links and anchors in the Markdown files and in the built site. Links to the internet are not checked.
 fn check_links() -> Result<(), String> {
-    let Some((_, lychee)) = unless_skipped("the link check", fetch())? else {
+    let Some((_, lychee)) = unless_skipped("the link check", install_tools())? else {
         return Ok(());
     };
     build()?;

@@ -16,7 +16,7 @@ mod replicas;
 mod suites;
 
 /// Cargo flags shared by every dev build. Other flags would change dependency features and force a rebuild.
-const WORKSPACE: [&str; 3] = ["--workspace", "--all-features", "--locked"];
+const WORKSPACE_FLAGS: [&str; 3] = ["--workspace", "--all-features", "--locked"];
 
 const HELP: &str = "\
 Development tasks of bizra-omega.
@@ -52,13 +52,13 @@ Tasks:
 ";
 
 /// One cargo invocation of a task.
-struct Step<'a> {
+struct CargoStep<'a> {
     args: Vec<&'a str>,
     /// Environment variables for this command only.
     env: Vec<(&'a str, &'a str)>,
 }
 
-impl<'a> Step<'a> {
+impl<'a> CargoStep<'a> {
     fn new(args: &[&'a str]) -> Self {
         Self { args: args.to_vec(), env: Vec::new() }
     }
@@ -74,7 +74,7 @@ fn main() -> ExitCode {
             return report(check::run(rest.first().unwrap_or(&"HEAD")));
         }
         Some(&"test") if rest.is_empty() => return report(suites::run()),
-        Some(&"test") => vec![workspace("test", rest)],
+        Some(&"test") => vec![workspace_step("test", rest)],
         Some(&"test-model") if rest.is_empty() => return report(real_model::test("real_model")),
         Some(&"test-agents") => return report(coding_agents::test(rest)),
         Some(&"test-replicas") => return report(replicas::build_and_test(rest)),
@@ -85,12 +85,12 @@ fn main() -> ExitCode {
         Some(&"test-docs") if rest.is_empty() => return report(docs::build_and_test()),
         Some(&"docs") if rest.is_empty() => return report(docs::build()),
         Some(&"wheel") if rest.is_empty() => return report(python::wheel()),
-        Some(&"test-images") if rest.is_empty() => return script("deploy/test-images.sh", &[]),
+        Some(&"test-images") if rest.is_empty() => return run_script("deploy/test-images.sh", &[]),
         Some(&"bench") => vec![cargo_step(&["bench", "--workspace", "--locked"], rest)],
         Some(&"bench-http") => bench_http(rest),
-        Some(&"eval-snr") => vec![snr("eval", rest)],
-        Some(&"eval-harm") => vec![snr("harm", rest)],
-        Some(&"snr-tables") => vec![snr("tables", rest)],
+        Some(&"eval-snr") => vec![snr_tool_step("eval", rest)],
+        Some(&"eval-harm") => vec![snr_tool_step("harm", rest)],
+        Some(&"snr-tables") => vec![snr_tool_step("tables", rest)],
         Some(&"openapi") if rest.is_empty() => vec![openapi()],
         Some(&"lint") if rest.is_empty() => lint(),
         Some(&("help" | "--help" | "-h")) => return print_stderr(&HELP, ExitCode::SUCCESS),
@@ -119,7 +119,7 @@ fn report(result: Result<(), String>) -> ExitCode {
 }
 
 /// Runs a script that implements the whole task.
-fn script(program: &str, arguments: &[&str]) -> ExitCode {
+fn run_script(program: &str, arguments: &[&str]) -> ExitCode {
     report(program::run(Path::new(program), arguments, Path::new(".")))
 }
 
@@ -137,64 +137,65 @@ fn unless_skipped<T>(suite: &str, fetched: Result<T, String>) -> Result<Option<T
     }
 }
 
-fn workspace<'a>(command: &'a str, rest: &[&'a str]) -> Step<'a> {
-    Step::new(&[&[command], &WORKSPACE[..], rest].concat())
+fn workspace_step<'a>(command: &'a str, rest: &[&'a str]) -> CargoStep<'a> {
+    CargoStep::new(&[&[command], &WORKSPACE_FLAGS[..], rest].concat())
 }
 
-fn cargo_step<'a>(args: &[&'a str], rest: &[&'a str]) -> Step<'a> {
-    Step::new(&[args, rest].concat())
+fn cargo_step<'a>(args: &[&'a str], rest: &[&'a str]) -> CargoStep<'a> {
+    CargoStep::new(&[args, rest].concat())
 }
 
 /// Returns the step that runs `snr-tool`. It is a separate binary, so that other tasks need not build it.
-fn snr<'a>(command: &'a str, rest: &[&'a str]) -> Step<'a> {
+fn snr_tool_step<'a>(command: &'a str, rest: &[&'a str]) -> CargoStep<'a> {
     let run =
         ["run", "--quiet", "--profile", "dist", "--locked", "--package", "snr-tool", "--", command];
     cargo_step(&run, rest)
 }
 
 /// Returns the steps that build both servers and run the load generator, which finds them in its own directory.
-fn bench_http<'a>(rest: &[&'a str]) -> Vec<Step<'a>> {
+fn bench_http<'a>(rest: &[&'a str]) -> Vec<CargoStep<'a>> {
     // Select both packages in each command. Otherwise the crate is built twice: once with their unified features and
     // once with those of the load generator alone.
-    let both =
+    let package_flags =
         ["--profile", "dist", "--locked", "--package", "bizra-omega", "--package", "http-bench"];
-    let build = [&["build"], &both[..], &["--bin", "bizra-api", "--bin", "http-bench"]].concat();
-    let run = [&["run"], &both[..], &["--bin", "http-bench", "--"]].concat();
-    vec![Step::new(&build), cargo_step(&run, rest)]
+    let build =
+        [&["build"], &package_flags[..], &["--bin", "bizra-api", "--bin", "http-bench"]].concat();
+    let run = [&["run"], &package_flags[..], &["--bin", "http-bench", "--"]].concat();
+    vec![CargoStep::new(&build), cargo_step(&run, rest)]
 }
 
 /// Returns the step that regenerates `docs/openapi.json`: the test that compares the committed copy rewrites it when
 /// `BIZRA_RENEW_OPENAPI` is set.
-fn openapi<'a>() -> Step<'a> {
+fn openapi<'a>() -> CargoStep<'a> {
     let test = "the_committed_copy_is_what_the_code_says";
-    let mut step = workspace("test", &["--test", "it", test]);
+    let mut step = workspace_step("test", &["--test", "it", test]);
     step.env = vec![("BIZRA_RENEW_OPENAPI", "1")];
     step
 }
 
-fn lint<'a>() -> Vec<Step<'a>> {
-    let mut doc = workspace("doc", &["--no-deps"]);
+fn lint<'a>() -> Vec<CargoStep<'a>> {
+    let mut doc = workspace_step("doc", &["--no-deps"]);
     doc.env = vec![("RUSTDOCFLAGS", "-D warnings")];
     format_and_clippy().into_iter().chain([doc]).collect()
 }
 
-fn format_and_clippy<'a>() -> [Step<'a>; 2] {
+fn format_and_clippy<'a>() -> [CargoStep<'a>; 2] {
     [
-        Step::new(&["fmt", "--all", "--check"]),
-        workspace("clippy", &["--all-targets", "--", "-D", "warnings"]),
+        CargoStep::new(&["fmt", "--all", "--check"]),
+        workspace_step("clippy", &["--all-targets", "--", "-D", "warnings"]),
     ]
 }
 
 /// Prints the command and runs it with the cargo that started xtask.
-fn run(step: &Step<'_>) -> Result<(), String> {
-    let mut shown = String::from("$ ");
+fn run(step: &CargoStep<'_>) -> Result<(), String> {
+    let mut command_line = String::from("$ ");
     let mut command = program::command(program::cargo());
     for (name, value) in &step.env {
-        let _ = write!(shown, "{name}='{value}' ");
+        let _ = write!(command_line, "{name}='{value}' ");
         command.env(name, value);
     }
-    let _ = write!(shown, "cargo {}", step.args.join(" "));
-    print_stderr(&shown, ExitCode::SUCCESS);
+    let _ = write!(command_line, "cargo {}", step.args.join(" "));
+    print_stderr(&command_line, ExitCode::SUCCESS);
     match command.args(&step.args).status() {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => Err(format!("cargo {} failed with {status}", step.args[0])),

@@ -12,9 +12,9 @@ use crate::print_stderr;
 pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     for (name, _) in env::vars_os() {
-        let is_of_package =
+        let is_package_variable =
             |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
-        if name.to_str().is_some_and(is_of_package) {
+        if name.to_str().is_some_and(is_package_variable) {
             command.env_remove(name);
         }
     }
@@ -37,20 +37,24 @@ pub(crate) fn run(program: &Path, arguments: &[&str], dir: &Path) -> Result<(), 
     }
 }
 
-/// Returns the interpreter of the virtual environment at `place`. Recreates the environment and installs `packages`
-/// unless it was built with the same cache key `wanted`.
-pub(crate) fn ensure_venv(place: &str, wanted: &str, packages: &[&str]) -> Result<PathBuf, String> {
-    let place = env::current_dir().map_err(|error| error.to_string())?.join(place);
-    let (python, ready) = (place.join("bin/python"), place.join("ready"));
-    if fs::read_to_string(&ready).is_ok_and(|made| made == wanted) {
+/// Returns the interpreter of the virtual environment at `venv_dir`. Recreates the environment and installs `packages`
+/// unless it was built with the same `cache_key`.
+pub(crate) fn ensure_venv(
+    venv_dir: &str,
+    cache_key: &str,
+    packages: &[&str],
+) -> Result<PathBuf, String> {
+    let venv_dir = env::current_dir().map_err(|error| error.to_string())?.join(venv_dir);
+    let (python, stamp_file) = (venv_dir.join("bin/python"), venv_dir.join("ready"));
+    if fs::read_to_string(&stamp_file).is_ok_and(|stored_key| stored_key == cache_key) {
         return Ok(python);
     }
-    let here = Path::new(".");
-    run(Path::new("python3"), &["-m", "venv", "--clear", &place.display().to_string()], here)?;
+    let cwd = Path::new(".");
+    run(Path::new("python3"), &["-m", "venv", "--clear", &venv_dir.display().to_string()], cwd)?;
     // Most installed modules are never imported, and compiling them all takes minutes.
     let pip = ["-m", "pip", "--disable-pip-version-check", "install", "--no-input", "--no-compile"];
-    run(&python, &[&pip[..], packages].concat(), here)?;
-    fs::write(&ready, wanted).map_err(|error| error.to_string())?;
+    run(&python, &[&pip[..], packages].concat(), cwd)?;
+    fs::write(&stamp_file, cache_key).map_err(|error| error.to_string())?;
     Ok(python)
 }
 
@@ -62,10 +66,10 @@ pub(crate) fn unittest(
     variables: &[(&str, &Path)],
 ) -> Result<(), String> {
     // The xtask binary is in the same directory as the node's binaries.
-    let own = env::current_exe().map_err(|error| error.to_string())?;
+    let xtask_exe = env::current_exe().map_err(|error| error.to_string())?;
     let mut python = command("python3");
     python.args(["-B", "-m", "unittest", "--verbose"]).args(names).current_dir(dir);
-    python.envs(variables.iter().copied()).env("BIZRA_TEST_PROGRAMS", own.with_file_name(""));
+    python.envs(variables.iter().copied()).env("BIZRA_TEST_PROGRAMS", xtask_exe.with_file_name(""));
     match python.status() {
         Ok(status) if status.success() => Ok(()),
         Ok(_) => Err(format!("the tests in {dir} failed")),

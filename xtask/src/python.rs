@@ -34,20 +34,20 @@ pub(crate) fn test() -> Result<(), String> {
 /// Builds the optimised wheel into `target/wheels` and smoke-tests it in a clean environment. The wheel includes the
 /// binaries, so that `pip install` also provides them on a machine without Rust.
 pub(crate) fn wheel() -> Result<(), String> {
-    let (python, here, dir) = (ensure_test_venv()?, Path::new("."), Path::new(BINDINGS));
+    let (python, cwd, dir) = (ensure_test_venv()?, Path::new("."), Path::new(BINDINGS));
     let profile = ["--profile", "dist", "--locked"];
-    let programs: Vec<_> = BINARIES.iter().flat_map(|name| ["--bin", name]).collect();
-    run(&program::cargo(), &[&["build", "--workspace"], &profile[..], &programs].concat(), here)?;
+    let bin_flags: Vec<_> = BINARIES.iter().flat_map(|name| ["--bin", name]).collect();
+    run(&program::cargo(), &[&["build", "--workspace"], &profile[..], &bin_flags].concat(), cwd)?;
     let data = dir.join(WHEEL_DATA);
     let wheel = link_binaries(&data.join("scripts"))
         .map_err(|error| format!("{}: {error}", data.display()))
         .and_then(|()| build_wheel(&python, "target/wheels", &profile));
     // The test wheels must not include the binaries.
     let _ = fs::remove_dir_all(&data);
-    let (wheel, clean) = (wheel?, format!("{WORK_DIR}/clean"));
-    let _ = fs::remove_dir_all(&clean);
-    let python = program::ensure_venv(&clean, &wheel, &["--no-index", &wheel])?;
-    run(&python, &["-I", "bindings/python/tests/smoke.py"], here)
+    let (wheel, clean_venv) = (wheel?, format!("{WORK_DIR}/clean"));
+    let _ = fs::remove_dir_all(&clean_venv);
+    let python = program::ensure_venv(&clean_venv, &wheel, &["--no-index", &wheel])?;
+    run(&python, &["-I", "bindings/python/tests/smoke.py"], cwd)
 }
 
 /// Symlinks the binaries into `scripts`, whose contents maturin packages and pip installs into `bin`.
@@ -63,7 +63,7 @@ fn link_binaries(scripts: &Path) -> io::Result<()> {
 }
 
 fn run_tests(python: &Path) -> Result<(), String> {
-    let here = Path::new(".");
+    let cwd = Path::new(".");
     let options =
         ["--profile", "dev", "--locked", "--features", "like-tests", "--auditwheel", "skip"];
     let wheel = build_wheel(python, &format!("{WORK_DIR}/wheels"), &options)?;
@@ -71,7 +71,7 @@ fn run_tests(python: &Path) -> Result<(), String> {
     // All dependencies are installed already, and the packages built here are on no index.
     let offline = ["--no-index", "--no-deps", "--no-build-isolation", "--force-reinstall"];
     let packages = [wheel.as_str(), "./bindings/sovereign"];
-    run(python, &[&pip[..], &offline[..], &packages[..]].concat(), here)?;
+    run(python, &[&pip[..], &offline[..], &packages[..]].concat(), cwd)?;
     let bindings = Path::new(BINDINGS);
     // Check that the stubs match the module, then type-check the package.
     run(python, &["-m", "mypy.stubtest", "bizra"], bindings)?;
@@ -99,17 +99,21 @@ fn build_wheel(python: &Path, wheels: &str, options: &[&str]) -> Result<String, 
     ];
     // Not run in the package's directory, whose cargo configuration sets another target directory.
     run(python, &[&build[..], options].concat(), Path::new("."))?;
-    let found = fs::read_dir(wheels).map_err(|error| format!("{wheels}: {error}"))?;
-    let found: Vec<PathBuf> = found.flatten().map(|entry| entry.path()).collect();
-    match &found[..] {
+    let entries = fs::read_dir(wheels).map_err(|error| format!("{wheels}: {error}"))?;
+    let entries: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
+    match &entries[..] {
         [wheel] => Ok(wheel.display().to_string()),
-        _ => Err(format!("{wheels} has {} files where one wheel is expected", found.len())),
+        _ => Err(format!("{wheels} has {} files where one wheel is expected", entries.len())),
     }
 }
 
 /// Sets up the virtual environment for the tests and returns its interpreter.
 pub(crate) fn ensure_test_venv() -> Result<PathBuf, String> {
-    let wanted = fs::read_to_string(REQUIREMENTS);
-    let wanted = wanted.map_err(|error| format!("{REQUIREMENTS}: {error}"))?;
-    program::ensure_venv(&format!("{WORK_DIR}/venv"), &wanted, &["--quiet", "-r", REQUIREMENTS])
+    let requirements = fs::read_to_string(REQUIREMENTS);
+    let requirements = requirements.map_err(|error| format!("{REQUIREMENTS}: {error}"))?;
+    program::ensure_venv(
+        &format!("{WORK_DIR}/venv"),
+        &requirements,
+        &["--quiet", "-r", REQUIREMENTS],
+    )
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use crate::program::{self, ensure_venv};
 use crate::real_model::install_conda_binary;
-use crate::{run, unless_skipped, workspace};
+use crate::{run, unless_skipped, workspace_step};
 
 /// PyPI package with the JSON schemas of the Kubernetes API.
 const VALIDATOR: &str = "kubernetes-validate==1.37.0";
@@ -31,6 +31,6 @@ pub(crate) fn test(names: &[&str]) -> Result<(), String> {
 
 /// Builds the node's binaries, then runs [`test()`].
 pub(crate) fn build_and_test(names: &[&str]) -> Result<(), String> {
-    run(&workspace("test", &["--no-run"]))?;
+    run(&workspace_step("test", &["--no-run"]))?;
     test(names)
 }

@@ -6,7 +6,9 @@ use std::process::ExitCode;
 use std::time::Instant;
 use std::{env, thread};
 
-use crate::{coding_agents, docs, print_stderr, program, python, real_model, replicas, workspace};
+use crate::{
+    coding_agents, docs, print_stderr, program, python, real_model, replicas, workspace_step,
+};
 
 /// Log of the Python suites, printed after the output of the Rust suite that runs in parallel.
 const PYTHON_LOG: &str = "target/python-tests.log";
@@ -34,25 +36,29 @@ fn in_parallel(one: impl FnOnce() -> Phase, other: impl FnOnce() -> Phase + Send
 pub(crate) fn run() -> Result<(), String> {
     let start = Instant::now();
     let mut phases = Vec::from(in_parallel(
-        || timed("build", || crate::run(&workspace("test", &["--no-run"]))),
+        || timed("build", || crate::run(&workspace_step("test", &["--no-run"]))),
         || {
             timed("downloads (during the build)", || {
                 // Each suite tries again and reports what is missing.
-                let _ = (python::ensure_test_venv(), real_model::fetch(), coding_agents::install());
-                let _ = (docs::fetch(), replicas::install());
+                let _ = (
+                    python::ensure_test_venv(),
+                    real_model::install_model_and_server(),
+                    coding_agents::install(),
+                );
+                let _ = (docs::install_tools(), replicas::install());
                 Ok(())
             })
         },
     ));
     if phases[0].result.is_ok() {
-        // Alone: it compares two engines that each use every core.
+        // This suite runs alone, because it compares two engines that each use every core.
         phases.push(timed("real model", || real_model::test("real_model")));
         phases.push(timed("coding agents", coding_agents::test_short));
         phases.push(timed("replicas", || replicas::test(&[])));
         phases.push(timed("documentation", docs::test));
         phases.extend(in_parallel(
-            || timed("Rust", || crate::run(&workspace("test", &["--no-fail-fast"]))),
-            || timed("Python (parallel to Rust)", python_logged),
+            || timed("Rust", || crate::run(&workspace_step("test", &["--no-fail-fast"]))),
+            || timed("Python (parallel to Rust)", run_python_tests_to_log),
         ));
         print_stderr(&fs::read_to_string(PYTHON_LOG).unwrap_or_default(), ExitCode::SUCCESS);
     }
@@ -66,7 +72,7 @@ pub(crate) fn run() -> Result<(), String> {
 }
 
 /// Runs `test-python` as a child process, so that its output goes to a file.
-fn python_logged() -> Result<(), String> {
+fn run_python_tests_to_log() -> Result<(), String> {
     let run = || {
         fs::create_dir_all("target")?;
         let log = File::create(PYTHON_LOG)?;

@@ -21,11 +21,11 @@ const PAYLOAD: &[u8] = br#"{"action":"transfer","amount":42,"note":"as agreed on
 const CONTENT: &[u8] = br#"{"action":"transfer","amount":42,"note":"agree"}"#;
 
 fn main() -> std::io::Result<()> {
-    let secret: [u8; 32] = std::array::from_fn(|at| u8::try_from(at + 1).unwrap_or(0));
+    let secret: [u8; 32] = std::array::from_fn(|index| u8::try_from(index + 1).unwrap_or(0));
     let key = NodeKey::from_secret(&secret);
     let message = [b'm'; 48];
     let signed = key.sign(SignaturePurpose::Message, &message);
-    let claim = UnverifiedSignature {
+    let unverified = UnverifiedSignature {
         message: message.to_vec().into(),
         signature: signed.signature.to_hex(),
         public_key: signed.public_key.to_hex(),
@@ -47,48 +47,53 @@ fn main() -> std::io::Result<()> {
         Some(unsigned.attach_signature(&signed).ok()?.to_bytes())
     };
     let sealed = seal().unwrap_or_default();
-    let at = 1_700_000_000_000;
-    let check = |bytes: &[u8]| verify(bytes, at, &VerifyOptions::default()).is_valid();
+    let now_ms = 1_700_000_000_000;
+    let verify_envelope =
+        |bytes: &[u8]| verify(bytes, now_ms, &VerifyOptions::default()).is_valid();
     let (snr, ihsan) = (Score::try_from(0.9).ok(), Score::try_from(0.97).ok());
-    let judge = || {
+    let run_gates = || {
         let input = GateInput {
             content: CONTENT.to_vec().into(),
             content_type: ContentType::Json,
             snr_claim: snr,
             ihsan_claim: ihsan,
-            facts: None,
+            metadata: None,
         };
-        let around = GateContext::default();
-        run(&constitution, GateProfile::Check, input, &around).passed()
+        let context = GateContext::default();
+        run(&constitution, GateProfile::Check, input, &context).passed()
     };
-    assert!(check(&sealed) && judge(), "what is measured works");
-    print_rate("sign 48 B", || key.sign(SignaturePurpose::Message, &message).signature.to_hex())?;
-    print_rate("verify 48 B", || verify_encoded_signature(&claim))?;
+    assert!(verify_envelope(&sealed) && run_gates(), "the benchmarked calls must succeed");
+    print_median_time("sign 48 B", || {
+        key.sign(SignaturePurpose::Message, &message).signature.to_hex()
+    })?;
+    print_median_time("verify 48 B", || verify_encoded_signature(&unverified))?;
     for (size, name) in [(13, "13 B"), (1024, "1 KiB"), (1 << 20, "1 MiB")] {
         let data = vec![0; size];
-        print_rate(&format!("digest {name}"), || domain_separated_digest(&data).to_hex())?;
+        print_median_time(&format!("digest {name}"), || domain_separated_digest(&data).to_hex())?;
     }
-    print_rate("envelope create and verify", || check(&seal().unwrap_or_default()))?;
-    print_rate("envelope create", seal)?;
-    print_rate("envelope verify", || check(&sealed))?;
-    print_rate("gate check 48 B", judge)
+    print_median_time("envelope create and verify", || {
+        verify_envelope(&seal().unwrap_or_default())
+    })?;
+    print_median_time("envelope create", seal)?;
+    print_median_time("envelope verify", || verify_envelope(&sealed))?;
+    print_median_time("gate check 48 B", run_gates)
 }
 
 /// Prints the median time per call over all samples, in nanoseconds.
-fn print_rate<T>(name: &str, call: impl Fn() -> T) -> std::io::Result<()> {
+fn print_median_time<T>(name: &str, call: impl Fn() -> T) -> std::io::Result<()> {
     let mut times: Vec<Duration> = (0..SAMPLES).map(|_| measure_sample(&call)).collect();
     times.sort_unstable();
     writeln!(std::io::stdout().lock(), "{name} {}", times[SAMPLES / 2].as_nanos())
 }
 
 fn measure_sample<T>(call: impl Fn() -> T) -> Duration {
-    let began = Instant::now();
-    let mut rounds = 0;
-    while began.elapsed() < SAMPLE_DURATION {
+    let started_at = Instant::now();
+    let mut iterations = 0;
+    while started_at.elapsed() < SAMPLE_DURATION {
         for _ in 0..16 {
             black_box(call());
         }
-        rounds += 16;
+        iterations += 16;
     }
-    began.elapsed() / rounds
+    started_at.elapsed() / iterations
 }

@@ -104,13 +104,13 @@ impl Constitution {
         has_signature: bool,
         has_provenance: bool,
     ) -> PyResult<Bound<'py, PyAny>> {
-        let facts = domain::ConstitutionRuleInputs {
+        let inputs = domain::ConstitutionRuleInputs {
             ihsan: crate::input::parse_score("ihsan_score", ihsan_score)?,
             snr: crate::input::parse_score("snr_score", snr_score)?,
             has_signature,
             has_provenance,
         };
-        let outcome = catch_panic_without_gil(py, || Ok(self.inner.check_rules(&facts)))?;
+        let outcome = catch_panic_without_gil(py, || Ok(self.inner.check_rules(&inputs)))?;
         let check = |check: &domain::RuleCheck| {
             json!({
                 "rule": check.rule,
@@ -122,12 +122,12 @@ impl Constitution {
             })
         };
         let checks: Vec<_> = outcome.checks.iter().map(check).collect();
-        let answer = json!({
+        let result = json!({
             "compliant": outcome.verdict == domain::ConstitutionVerdict::Compliant,
             "verdict": outcome.verdict.as_str(),
             "checks": checks,
         });
-        json_to_python(py, &answer)
+        json_to_python(py, &result)
     }
 
     fn __repr__(&self) -> String {

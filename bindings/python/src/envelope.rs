@@ -236,8 +236,8 @@ impl PCIEnvelope {
     }
 
     fn __reduce__<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyTuple>> {
-        let read = py.get_type::<Self>().getattr("_from_pickle")?;
-        PyTuple::new(py, [read, PyTuple::new(py, [&self.json])?.into_any()])
+        let from_pickle = py.get_type::<Self>().getattr("_from_pickle")?;
+        PyTuple::new(py, [from_pickle, PyTuple::new(py, [&self.json])?.into_any()])
     }
 
     #[staticmethod]
@@ -253,10 +253,11 @@ fn parse_envelope(data: &[u8]) -> Result<PCIEnvelope> {
 }
 
 fn sign_envelope(identity: &NodeIdentity, draft: EnvelopeDraft) -> Result<PCIEnvelope> {
-    let refused = |error: SealError| Error::invalid(error.to_string());
-    let unsigned = draft.into_unsigned_envelope(identity.verifying_key()).map_err(refused)?;
+    let to_invalid_input = |error: SealError| Error::invalid(error.to_string());
+    let unsigned =
+        draft.into_unsigned_envelope(identity.verifying_key()).map_err(to_invalid_input)?;
     let signed = identity.sign_with_purpose(SignaturePurpose::Envelope, unsigned.signing_bytes());
-    let sealed = unsigned.attach_signature(&signed).map_err(refused)?;
+    let sealed = unsigned.attach_signature(&signed).map_err(to_invalid_input)?;
     Ok(PCIEnvelope::from_signed_envelope(&sealed))
 }
 
@@ -275,12 +276,9 @@ fn verify_envelope_bytes(
             return Err(Error::invalid(format!("now: {seconds} is not a valid Unix time")));
         }
     };
-    let readers = audience.map(|node| vec![node.0]);
-    let options = VerifyOptions {
-        audiences: readers,
-        requires_fresh: rejects_expired,
-        ..VerifyOptions::default()
-    };
+    let audiences = audience.map(|node| vec![node.0]);
+    let options =
+        VerifyOptions { audiences, requires_fresh: rejects_expired, ..VerifyOptions::default() };
     catch_panic_without_gil(py, || {
         Ok(EnvelopeVerification::new(verify::verify(data, now_ms, &options)))
     })
@@ -297,9 +295,9 @@ fn extract_parent_envelope_ref(item: &Bound<'_, PyAny>) -> PyResult<ParentEnvelo
         Err(_) => match item.extract::<(String, String)>() {
             Ok(pair) => pair,
             Err(_) => {
-                let wrong =
+                let message =
                     "each item of provenance must be an envelope or an (id, content hash) pair";
-                return Err(Error::invalid(wrong).into());
+                return Err(Error::invalid(message).into());
             }
         },
     };

@@ -50,7 +50,7 @@ impl ExceptionClass {
 /// Error that becomes a Python exception: its class, code, message and details.
 #[derive(Clone, Debug)]
 pub(crate) struct Error {
-    family: ExceptionClass,
+    class: ExceptionClass,
     /// Error code; `None` uses the default of the exception class.
     code: Option<Cow<'static, str>>,
     message: String,
@@ -64,7 +64,7 @@ pub(crate) type Result<T, E = Error> = std::result::Result<T, E>;
 impl Error {
     /// Creates an exception of class `class` with that class's default code.
     pub(crate) fn new(class: ExceptionClass, message: impl Into<String>) -> Self {
-        Self { family: class, code: None, message: message.into(), details: None }
+        Self { class, code: None, message: message.into(), details: None }
     }
 
     /// Creates an `InvalidInput` exception.
@@ -102,10 +102,10 @@ impl Error {
     }
 
     fn into_py_err(self, py: Python<'_>) -> PyResult<PyErr> {
-        if self.family == ExceptionClass::TypeError {
+        if self.class == ExceptionClass::TypeError {
             return Ok(PyTypeError::new_err(self.message));
         }
-        let class = py.import("bizra._errors")?.getattr(self.family.name())?;
+        let class = py.import("bizra._errors")?.getattr(self.class.name())?;
         let details = self.details.map(|details| json_to_python(py, &details)).transpose()?;
         Ok(PyErr::from_value(class.call1((self.message, self.code, details))?))
     }

@@ -19,11 +19,11 @@ thread_local! {
 }
 
 /// Number of threads that found the interpreter still running and are about to reacquire the GIL.
-static RETURNING: AtomicUsize = AtomicUsize::new(0);
+static THREADS_REACQUIRING_GIL: AtomicUsize = AtomicUsize::new(0);
 
 /// Maximum time that Python's shutdown waits for threads to reacquire the GIL. Normally this takes under a millisecond;
 /// the limit keeps a forked process from waiting forever for its parent's threads.
-const RETURNING_TIMEOUT: Duration = Duration::from_secs(1);
+const GIL_REACQUIRE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether interpreter shutdown has begun.
 pub(crate) fn is_interpreter_exiting() -> bool {
@@ -35,8 +35,8 @@ pub(crate) fn begin_interpreter_exit(py: Python<'_>) {
     IS_SHUTDOWN_THREAD.set(true);
     IS_EXITING.store(true, Ordering::SeqCst);
     py.detach(|| {
-        let until = Instant::now() + RETURNING_TIMEOUT;
-        while RETURNING.load(Ordering::SeqCst) > 0 && Instant::now() < until {
+        let deadline = Instant::now() + GIL_REACQUIRE_TIMEOUT;
+        while THREADS_REACQUIRING_GIL.load(Ordering::SeqCst) > 0 && Instant::now() < deadline {
             thread::yield_now();
         }
     });
@@ -47,16 +47,16 @@ pub(crate) fn run_without_gil<T: Send>(py: Python<'_>, work: impl FnOnce() -> T 
     let result = py.detach(|| {
         let result = work();
         // Increment before the check, so that `begin_interpreter_exit` waits for every thread that saw no shutdown.
-        RETURNING.fetch_add(1, Ordering::SeqCst);
+        THREADS_REACQUIRING_GIL.fetch_add(1, Ordering::SeqCst);
         if should_park_thread() {
-            RETURNING.fetch_sub(1, Ordering::SeqCst);
+            THREADS_REACQUIRING_GIL.fetch_sub(1, Ordering::SeqCst);
             loop {
                 thread::park();
             }
         }
         result
     });
-    RETURNING.fetch_sub(1, Ordering::SeqCst);
+    THREADS_REACQUIRING_GIL.fetch_sub(1, Ordering::SeqCst);
     result
 }
 

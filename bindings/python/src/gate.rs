@@ -40,17 +40,17 @@ impl GateChain {
         let GateCheckOptions { profile, content_type, sources } = options;
         let (snr_claim, ihsan_claim) =
             (parse_score("snr_score", snr_score)?, parse_score("ihsan_score", ihsan_score)?);
-        let is_quick = content.len() <= INLINE_BYTES_MAX && sources.is_empty();
+        let runs_inline = content.len() <= INLINE_BYTES_MAX && sources.is_empty();
         let work = || {
-            let facts = (!sources.is_empty())
+            let metadata = (!sources.is_empty())
                 .then(|| Box::new(ContentMetadata { sources, ..ContentMetadata::default() }));
             let content = content.to_vec().into();
-            let input = GateInput { content, content_type, snr_claim, ihsan_claim, facts };
+            let input = GateInput { content, content_type, snr_claim, ihsan_claim, metadata };
 
-            let around = GateContext::default();
-            Ok(run(&self.constitution, profile, input, &around))
+            let context = GateContext::default();
+            Ok(run(&self.constitution, profile, input, &context))
         };
-        if is_quick { run_catching_panic(work) } else { catch_panic_without_gil(py, work) }
+        if runs_inline { run_catching_panic(work) } else { catch_panic_without_gil(py, work) }
     }
 }
 
@@ -59,8 +59,8 @@ impl GateChain {
     #[new]
     #[pyo3(signature = (constitution=None))]
     fn new(py: Python<'_>, constitution: Option<&Constitution>) -> Result<Self> {
-        let given = constitution.map(|constitution| constitution.inner.clone());
-        catch_panic_without_gil(py, || Ok(Self { constitution: given.unwrap_or_default() }))
+        let custom = constitution.map(|constitution| constitution.inner.clone());
+        catch_panic_without_gil(py, || Ok(Self { constitution: custom.unwrap_or_default() }))
     }
 
     /// Checks content and returns the result of each gate, in order, up to the first rejection.
@@ -84,8 +84,8 @@ impl GateChain {
         profile: &str,
         sources: Option<Vec<String>>,
     ) -> Result<Vec<GateResult>> {
-        let terms = parse_gate_check_options(content_type, profile, sources)?;
-        let receipt = self.run_gates(py, &content, snr_score, ihsan_score, terms)?;
+        let options = parse_gate_check_options(content_type, profile, sources)?;
+        let receipt = self.run_gates(py, &content, snr_score, ihsan_score, options)?;
         Ok(gate_results(&receipt))
     }
 
@@ -102,15 +102,15 @@ impl GateChain {
         profile: &str,
         sources: Option<Vec<String>>,
     ) -> Result<GateReceipt> {
-        let terms = parse_gate_check_options(content_type, profile, sources)?;
-        self.run_gates(py, &content, snr_score, ihsan_score, terms).map(GateReceipt)
+        let options = parse_gate_check_options(content_type, profile, sources)?;
+        self.run_gates(py, &content, snr_score, ihsan_score, options).map(GateReceipt)
     }
 
     /// Whether no gate rejected, given the results of verify() or any (gate, passed, code) triples. Failures of
     /// advisory gates are ignored. False for an empty list.
     #[staticmethod]
     fn all_passed(results: &Bound<'_, PyAny>) -> PyResult<bool> {
-        let mut is_any = false;
+        let mut has_results = false;
         for result in results.try_iter()? {
             let result = result?;
             let passed = match result.cast::<GateResult>() {
@@ -120,9 +120,9 @@ impl GateChain {
             if !passed {
                 return Ok(false);
             }
-            is_any = true;
+            has_results = true;
         }
-        Ok(is_any)
+        Ok(has_results)
     }
 
     fn __repr__(&self) -> String {

@@ -22,10 +22,10 @@ pub(crate) struct NodeId(pub(crate) id::NodeId);
 impl NodeId {
     #[new]
     fn new(id: &str) -> Result<Self> {
-        let wrong = |error| {
+        let to_invalid_input = |error| {
             Error::invalid(format!("NodeId must be 32 hex characters, in lower case: {error}"))
         };
-        id::NodeId::from_hex(id).map(Self).map_err(wrong)
+        id::NodeId::from_hex(id).map(Self).map_err(to_invalid_input)
     }
 
     /// Full id, 32 hex digits.

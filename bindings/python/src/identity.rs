@@ -42,7 +42,7 @@ impl NodeIdentity {
         self.key.public_key()
     }
 
-    /// Signs `message` for the purpose `purpose`, such as a message or an envelope. Release the GIL before calling
+    /// Signs `message`, domain-separated by `purpose` (such as message or envelope). Release the GIL before calling
     /// this.
     pub(crate) fn sign_with_purpose(
         &self,
@@ -83,10 +83,10 @@ impl NodeIdentity {
     /// Creates an identity from a 32-byte secret key. Raises InvalidInput for any other length.
     #[staticmethod]
     fn from_secret(py: Python<'_>, secret: BytesArg) -> Result<Self> {
-        let found = secret.len();
+        let len = secret.len();
         let secret = <[u8; 32]>::try_from(&*secret)
             .map(Zeroizing::new)
-            .map_err(|_| Error::invalid(format!("Secret must be 32 bytes, got {found}")))?;
+            .map_err(|_| Error::invalid(format!("Secret must be 32 bytes, got {len}")))?;
         catch_panic_without_gil(py, || Ok(Self::from_bytes(secret)))
     }
 
@@ -107,8 +107,8 @@ impl NodeIdentity {
     #[pyo3(signature = (path))]
     fn save(&self, py: Python<'_>, path: PathBuf) -> PyResult<()> {
         Ok(catch_panic_without_gil(py, || {
-            let saved = private_file::write_new(&path, &self.to_key_file());
-            saved.map_err(|error| key_file_error(&error))
+            let result = private_file::write_new(&path, &self.to_key_file());
+            result.map_err(|error| key_file_error(&error))
         })?)
     }
 
@@ -199,28 +199,28 @@ struct IdentityFileFields<'a> {
 }
 
 fn parse_key_file(path: &Path, text: &[u8]) -> Result<NodeIdentity> {
-    let wrong = |reason: &str| Error::invalid(format!("{}: {reason}", path.display()));
-    let file: IdentityFileFields<'_> =
-        serde_json::from_slice(text).map_err(|_| wrong("not an identity file, or truncated"))?;
+    let invalid_file = |reason: &str| Error::invalid(format!("{}: {reason}", path.display()));
+    let file: IdentityFileFields<'_> = serde_json::from_slice(text)
+        .map_err(|_| invalid_file("not an identity file, or truncated"))?;
     if file.version != 1 {
-        return Err(wrong("identity file has an unknown version"));
+        return Err(invalid_file("identity file has an unknown version"));
     }
     if file.protection != "none" {
-        return Err(wrong(
+        return Err(invalid_file(
             "identity file is encrypted; only a node with the passphrase can use it",
         ));
     }
     let secret = bytes::from_hex::<32>(file.secret).map(Zeroizing::new);
-    let secret = secret.map_err(|_| wrong("secret key is not 64 hex digits"))?;
+    let secret = secret.map_err(|_| invalid_file("secret key is not 64 hex digits"))?;
     let identity = NodeIdentity::from_bytes(secret);
     if file.public_key != identity.verifying_key().to_hex() {
-        return Err(wrong("secret key does not match the public key"));
+        return Err(invalid_file("secret key does not match the public key"));
     }
     Ok(identity)
 }
 
 fn key_file_error(error: &PrivateFileError) -> Error {
-    let family = match error {
+    let class = match error {
         PrivateFileError::Io { .. } | PrivateFileError::Exists { .. } => {
             ExceptionClass::StorageError
         }
@@ -230,5 +230,5 @@ fn key_file_error(error: &PrivateFileError) -> Error {
         PrivateFileError::NotSmallFile { .. } => ExceptionClass::InvalidInput,
         PrivateFileError::Random(_) => ExceptionClass::Unavailable,
     };
-    Error::new(family, error.to_string())
+    Error::new(class, error.to_string())
 }

@@ -43,9 +43,11 @@ impl<'py> FromPyObject<'_, 'py> for BytesArg {
         }
         // The buffer protocol is in the stable ABI from 3.11 on; memoryview is in all of them.
         let view = PyMemoryView::from(&object).map_err(|_| {
-            let found = object.get_type().name().map(|name| name.to_string());
-            let found = found.unwrap_or_else(|_| "object".to_owned());
-            PyTypeError::new_err(format!("a bytes-like object or str is required, not '{found}'"))
+            let type_name = object.get_type().name().map(|name| name.to_string());
+            let type_name = type_name.unwrap_or_else(|_| "object".to_owned());
+            PyTypeError::new_err(format!(
+                "a bytes-like object or str is required, not '{type_name}'"
+            ))
         })?;
         let bytes = view.call_method0("tobytes")?.cast_into::<PyBytes>()?;
         Ok(Self::Bytes(bytes.into()))

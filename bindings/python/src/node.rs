@@ -15,30 +15,30 @@ use bizra_omega::node::ApiError;
 use pyo3::prelude::*;
 use serde_json::Value;
 
-use self::answers::{JsonCallOutput, PyConvertibleResult};
 use self::call::{Call, IntoPythonResult};
 use self::data_dir::NodeDataDir;
 use self::envelopes::PyEnvelopesHandle;
+use self::event_loops::EventLoopNotifier;
 use self::gates::PyGatesHandle;
 use self::identity::PyIdentityHandle;
 use self::inference::{PyAnswerStream, PyInferenceHandle};
-use self::loops::EventLoopNotifier;
-use self::running::{RunningNodeHandle, deadline_from_timeout};
+use self::lifecycle::{RunningNodeHandle, deadline_from_timeout};
+use self::results::{JsonCallOutput, PyConvertibleResult};
 use crate::error::{Error, Result, run_catching_panic};
 
-mod answers;
 mod call;
+mod concurrency;
 mod data_dir;
 mod envelopes;
-mod failure;
+mod event_loops;
+mod exceptions;
 mod gates;
 mod identity;
 mod inference;
 mod input;
-mod lanes;
-mod loops;
+mod lifecycle;
 mod process;
-mod running;
+mod results;
 
 /// Adds the node classes and functions to the Python module.
 pub(crate) fn register_node_bindings(module: &Bound<'_, PyModule>) -> PyResult<()> {
@@ -123,22 +123,23 @@ impl PyNodeHandle {
         body: String,
         timeout: Option<f64>,
     ) -> PyResult<Call> {
-        let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
+        let deadline = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let (client, url) = (self.0.client.clone(), format!("/api/v1/{path}"));
-        Ok(self.0.spawn_with_permit(self.0.limiters.for_path(path), until, async move {
-            Ok(JsonCallOutput(client.call(&method, &url, body, until).await?))
+        Ok(self.0.spawn_with_permit(self.0.limiters.for_path(path), deadline, async move {
+            Ok(JsonCallOutput(client.call(&method, &url, body, deadline).await?))
         })?)
     }
 
     /// Creates an API key and returns its secret. `terms` holds the key's limits as JSON; malformed limits raise
     /// InvalidInput with the code `INVALID_KEY_TERMS`.
     fn create_key(&self, name: String, terms: &str) -> PyResult<Call> {
-        let terms = serde_json::from_str(terms)
+        let limits = serde_json::from_str(terms)
             .map_err(|error| Error::invalid(error.to_string()).with_code("INVALID_KEY_TERMS"))?;
-        let until = deadline_from_timeout(None, self.0.settings.call_timeout)?;
+        let deadline = deadline_from_timeout(None, self.0.settings.call_timeout)?;
         let ledger = self.0.handles.ledger.clone();
-        Ok(self.0.spawn_with_permit(&self.0.limiters.ledger, until, async move {
-            let created = ledger.create_key(until, name, terms).await?.map_err(ApiError::from)?;
+        Ok(self.0.spawn_with_permit(&self.0.limiters.ledger, deadline, async move {
+            let created =
+                ledger.create_key(deadline, name, limits).await?.map_err(ApiError::from)?;
             Ok(PyConvertibleResult(created.secret))
         })?)
     }
@@ -161,25 +162,25 @@ fn start_node(
     http: bool,
     wake: Py<PyAny>,
 ) -> PyResult<Call> {
-    let start = process::register_starting_node()?;
+    let start_guard = process::register_starting_node()?;
     engine_program::set_engine_command(built_in_engine_command(py)?);
     let sandbox = installed_sandbox_path(py)?;
-    let (loops, loops_thread) =
+    let (notifier, notifier_thread) =
         EventLoopNotifier::start(wake).map_err(|error| thread_spawn_error(&error))?;
-    let (call, filler) = Call::new(&loops);
+    let (call, result_sender) = Call::new(&notifier);
     let thread = std::thread::Builder::new().name("bizra-start".to_owned());
     let thread = thread.spawn(move || {
-        let _start = start;
-        let configured =
+        let _start_guard = start_guard;
+        let config_result =
             run_catching_panic(|| load_config(values.as_deref(), path.as_deref(), data_dir));
-        let started = configured.and_then(|(mut config, folder)| {
+        let start_result = config_result.and_then(|(mut config, dir)| {
             config.agents.sandbox = config.agents.sandbox.or(sandbox);
-            RunningNodeHandle::start(config, folder, http, loops.clone(), loops_thread)
+            RunningNodeHandle::start(config, dir, http, notifier.clone(), notifier_thread)
         });
-        let is_started = started.is_ok();
-        filler.complete(started.map(StartedNodeHandle));
+        let is_started = start_result.is_ok();
+        result_sender.complete(start_result.map(StartedNodeHandle));
         if !is_started {
-            loops.quit();
+            notifier.quit();
         }
     });
     thread.map_err(|error| thread_spawn_error(&error))?;
@@ -224,28 +225,28 @@ fn load_config(
 ) -> Result<(Config, NodeDataDir)> {
     // An embedded node reads no environment variable except `HOME`.
     let home = std::env::var("HOME").ok().filter(|home| !home.is_empty());
-    let mut flags = CliConfigOverrides { data_dir, ..CliConfigOverrides::default() };
-    let is_ordered = flags.data_dir.is_some();
+    let mut overrides = CliConfigOverrides { data_dir, ..CliConfigOverrides::default() };
+    let is_dir_explicit = overrides.data_dir.is_some();
     if let Some(config_path) = config_path {
         let home = home.map(|home| ("HOME".to_owned(), home));
         let (mut config, sources) =
-            Config::load_with_sources(Some(config_path), home.into_iter(), &flags)?;
-        if is_ordered || sources.source_of("node.data_dir") != ValueSource::Default {
-            let folder = NodeDataDir::persistent(&config.node.data_dir);
-            return Ok((config, folder));
+            Config::load_with_sources(Some(config_path), home.into_iter(), &overrides)?;
+        if is_dir_explicit || sources.source_of("node.data_dir") != ValueSource::Default {
+            let dir = NodeDataDir::persistent(&config.node.data_dir);
+            return Ok((config, dir));
         }
-        let folder = NodeDataDir::temporary()?;
-        config.node.data_dir = folder.path().to_owned();
-        return Ok((config, folder));
+        let dir = NodeDataDir::temporary()?;
+        config.node.data_dir = dir.path().to_owned();
+        return Ok((config, dir));
     }
     let config_json: Value = serde_json::from_str(config_json.unwrap_or("{}"))
         .map_err(|error| Error::invalid(format!("config: {error}")).with_code("CONFIG"))?;
-    let is_ordered = is_ordered || config_json["node"]["data_dir"].is_string();
-    let temporary = if is_ordered { None } else { Some(NodeDataDir::temporary()?) };
-    if let Some(folder) = &temporary {
-        flags.data_dir = Some(folder.path().to_owned());
+    let is_dir_explicit = is_dir_explicit || config_json["node"]["data_dir"].is_string();
+    let temporary = if is_dir_explicit { None } else { Some(NodeDataDir::temporary()?) };
+    if let Some(dir) = &temporary {
+        overrides.data_dir = Some(dir.path().to_owned());
     }
-    let config = Config::from_values(&config_json, home.as_deref().map(Path::new), &flags)?;
-    let folder = temporary.unwrap_or_else(|| NodeDataDir::persistent(&config.node.data_dir));
-    Ok((config, folder))
+    let config = Config::from_values(&config_json, home.as_deref().map(Path::new), &overrides)?;
+    let dir = temporary.unwrap_or_else(|| NodeDataDir::persistent(&config.node.data_dir));
+    Ok((config, dir))
 }

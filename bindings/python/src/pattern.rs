@@ -6,13 +6,13 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use bizra_omega::domain::embedding::EmbedderId;
 use bizra_omega::domain::pattern::feedback::PatternFeedback;
 use bizra_omega::domain::pattern::index::SearchHit;
-use bizra_omega::domain::pattern::table::PatternTable;
-use bizra_omega::domain::pattern::view::{
+use bizra_omega::domain::pattern::snapshot::{
     NearDuplicate, QueryTextOrEmbedding, RecallFilter, RecallQuery,
 };
+use bizra_omega::domain::pattern::table::PatternTable;
 use bizra_omega::domain::pattern::{
-    PatternDraft, PatternEmbedding, PatternError, PatternId, PatternLimits, PatternSubmitterName,
-    PatternTags,
+    PatternEmbedding, PatternError, PatternId, PatternLimits, PatternSubmitterName, PatternTags,
+    StorePatternInput,
 };
 use pyo3::prelude::*;
 use pyo3::types::{PyIterator, PyTuple};
@@ -26,12 +26,12 @@ use crate::error::{Error, ExceptionClass, Result, catch_panic_without_gil};
 /// dimensions are never compared. The class Node has a persistent pattern store that computes embeddings itself.
 #[pyclass(module = "bizra", frozen)]
 pub(crate) struct PatternMemory {
-    source: PatternSubmitterName,
+    submitter: PatternSubmitterName,
     inner: Mutex<PatternMemoryState>,
 }
 
 struct PatternMemoryState {
-    ledger: PatternTable,
+    table: PatternTable,
     /// Text of each stored pattern, by id.
     contents: HashMap<PatternId, Arc<str>>,
 }
@@ -46,8 +46,8 @@ impl PatternMemory {
 impl PatternMemoryState {
     /// Clears the pattern store's queue of unsaved changes. This store is in memory only, so nothing is written.
     fn mark_pending_writes_persisted(&mut self) {
-        let (_, revision) = self.ledger.take_pending_writes();
-        self.ledger.commit(revision);
+        let (_, revision) = self.table.take_pending_writes();
+        self.table.commit(revision);
     }
 }
 
@@ -57,11 +57,12 @@ impl PatternMemory {
     /// digits and ``. _ : -``.
     #[new]
     fn new(node_id: &str) -> Result<Self> {
-        let source = PatternSubmitterName::new(node_id).map_err(|error| pattern_error(&error))?;
-        let ledger = PatternTable::new(PatternLimits::default());
+        let submitter =
+            PatternSubmitterName::new(node_id).map_err(|error| pattern_error(&error))?;
+        let table = PatternTable::new(PatternLimits::default());
         Ok(Self {
-            source,
-            inner: Mutex::new(PatternMemoryState { ledger, contents: HashMap::new() }),
+            submitter,
+            inner: Mutex::new(PatternMemoryState { table, contents: HashMap::new() }),
         })
     }
 
@@ -81,18 +82,19 @@ impl PatternMemory {
         catch_panic_without_gil(py, || {
             let tags = PatternTags::new(tags.unwrap_or_default())
                 .map_err(|error| pattern_error(&error))?;
-            let position = embedding_from_vector(&embedding)?;
-            let lesson = PatternDraft::new(&content, tags, self.source.clone(), Some(position));
-            let lesson = lesson.map_err(|error| pattern_error(&error))?;
+            let vector = embedding_from_vector(&embedding)?;
+            let new_pattern =
+                StorePatternInput::new(&content, tags, self.submitter.clone(), Some(vector));
+            let new_pattern = new_pattern.map_err(|error| pattern_error(&error))?;
             let mut inner = self.lock();
-            let learned = inner.ledger.insert_or_merge(&lesson, now_ms());
+            let result = inner.table.insert_or_merge(&new_pattern, now_ms());
             inner.mark_pending_writes_persisted();
-            let learned = learned.map_err(|error| pattern_error(&error))?;
-            for gone in learned.evicted {
-                inner.contents.remove(&gone);
+            let outcome = result.map_err(|error| pattern_error(&error))?;
+            for evicted_id in outcome.evicted {
+                inner.contents.remove(&evicted_id);
             }
-            let id = learned.pattern.id;
-            inner.contents.entry(id).or_insert_with(|| Arc::clone(lesson.content()));
+            let id = outcome.pattern.id;
+            inner.contents.entry(id).or_insert_with(|| Arc::clone(new_pattern.content()));
             Ok(id.to_string())
         })
     }
@@ -113,29 +115,30 @@ impl PatternMemory {
         catch_panic_without_gil(py, || {
             let tags = PatternTags::new(tags.unwrap_or_default())
                 .map_err(|error| pattern_error(&error))?;
-            let position = embedding_from_vector(&embedding)?;
-            let near = QueryTextOrEmbedding::Embedding(position.clone());
+            let vector = embedding_from_vector(&embedding)?;
+            let query_input = QueryTextOrEmbedding::Embedding(vector.clone());
             let filter = RecallFilter { tags, ..RecallFilter::default() };
-            let query = RecallQuery::new(near, limit, min_similarity, filter);
+            let query = RecallQuery::new(query_input, limit, min_similarity, filter);
             let query = query.map_err(|error| pattern_error(&error))?;
             let now = now_ms();
             let mut inner = self.lock();
-            let hits = inner.ledger.snapshot().find_nearest_patterns(&query, &position);
-            let told = |(hit, similar): &(SearchHit, Vec<NearDuplicate>)| PatternSearchResult {
-                id: hit.pattern.id.to_string(),
-                similar: similar
-                    .iter()
-                    .map(|it| (it.id.to_string(), f64::from(it.similarity)))
-                    .collect(),
-                content: inner.contents.get(&hit.pattern.id).map_or("", |it| it).to_owned(),
-                similarity: f64::from(hit.similarity),
-                confidence: hit.pattern.confidence_at(now).value(),
-                tags: hit.pattern.tags.iter().map(str::to_owned).collect(),
-            };
-            let found = hits.iter().map(told).collect();
-            inner.ledger.record_uses(hits.iter().map(|(hit, _)| (hit.pattern.id, 1, now)));
+            let hits = inner.table.snapshot().find_nearest_patterns(&query, &vector);
+            let to_result =
+                |(hit, similar): &(SearchHit, Vec<NearDuplicate>)| PatternSearchResult {
+                    id: hit.pattern.id.to_string(),
+                    similar: similar
+                        .iter()
+                        .map(|it| (it.id.to_string(), f64::from(it.similarity)))
+                        .collect(),
+                    content: inner.contents.get(&hit.pattern.id).map_or("", |it| it).to_owned(),
+                    similarity: f64::from(hit.similarity),
+                    confidence: hit.pattern.confidence_at(now).value(),
+                    tags: hit.pattern.tags.iter().map(str::to_owned).collect(),
+                };
+            let results = hits.iter().map(to_result).collect();
+            inner.table.record_uses(hits.iter().map(|(hit, _)| (hit.pattern.id, 1, now)));
             inner.mark_pending_writes_persisted();
-            Ok(found)
+            Ok(results)
         })
     }
 
@@ -147,9 +150,9 @@ impl PatternMemory {
             let id = parse_pattern_id(id)?;
             let now = now_ms();
             let mut inner = self.lock();
-            let given = inner.ledger.apply_feedback(id, &PatternFeedback::unsigned(positive), now);
+            let result = inner.table.apply_feedback(id, &PatternFeedback::unsigned(positive), now);
             inner.mark_pending_writes_persisted();
-            let (pattern, _) = given.map_err(|error| pattern_error(&error))?;
+            let (pattern, _) = result.map_err(|error| pattern_error(&error))?;
             Ok(pattern.confidence_at(now).value())
         })
     }
@@ -159,9 +162,9 @@ impl PatternMemory {
         catch_panic_without_gil(py, || {
             let id = parse_pattern_id(id)?;
             let mut inner = self.lock();
-            let gone = inner.ledger.forget(id);
+            let result = inner.table.remove(id);
             inner.mark_pending_writes_persisted();
-            gone.map_err(|error| pattern_error(&error))?;
+            result.map_err(|error| pattern_error(&error))?;
             inner.contents.remove(&id);
             Ok(())
         })
@@ -199,12 +202,12 @@ fn parse_pattern_id(text: &str) -> Result<PatternId> {
 }
 
 fn pattern_error(error: &PatternError) -> Error {
-    let family = match error {
-        PatternError::Unknown(_) => ExceptionClass::NotFound,
+    let class = match error {
+        PatternError::NotFound(_) => ExceptionClass::NotFound,
         PatternError::Full { .. } => ExceptionClass::Unavailable,
         _ => ExceptionClass::InvalidInput,
     };
-    Error::new(family, error.to_string())
+    Error::new(class, error.to_string())
 }
 
 /// Result of a pattern search. Unpacks and compares as the triple (content, confidence, tags).

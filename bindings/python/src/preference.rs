@@ -53,10 +53,10 @@ impl PreferenceTracker {
             let choice =
                 ValidatedPreference::parse(parse_preference_type_and_key(pref_type, key)?, value)
                     .map_err(|it| invalid_preference_error(&it))?;
-            let notes_max = PreferenceLimits::default().notes_max;
-            let observed = self.lock().record_choice(&choice, now_ms(), notes_max);
-            observed.map(drop).map_err(|full: PreferenceLimitError| {
-                Error::invalid(full.to_string()).with_code("FULL")
+            let notes_max = PreferenceLimits::default().custom_preferences_max;
+            let result = self.lock().record_choice(&choice, now_ms(), notes_max);
+            result.map(drop).map_err(|error: PreferenceLimitError| {
+                Error::invalid(error.to_string()).with_code("FULL")
             })
         })
     }
@@ -71,9 +71,9 @@ impl PreferenceTracker {
         key: Option<&str>,
     ) -> Result<Option<String>> {
         catch_panic_without_gil(py, || {
-            let slot = parse_preference_type_and_key(pref_type, key)?;
+            let setting = parse_preference_type_and_key(pref_type, key)?;
             let active = self.lock().active_entries();
-            let found = active.into_iter().find(|entry| *entry.choice.setting() == slot);
+            let found = active.into_iter().find(|entry| *entry.choice.setting() == setting);
             Ok(found.map(|entry| entry.choice.value().to_owned()))
         })
     }
@@ -104,14 +104,14 @@ impl PreferenceTracker {
         let list = PyList::empty(py);
         for PreferenceWithConfidence { choice, confidence, observations, is_active, .. } in entries
         {
-            let told = PyDict::new(py);
-            told.set_item("type", choice.setting().kind().as_str())?;
-            told.set_item("key", choice.setting().key())?;
-            told.set_item("value", choice.value())?;
-            told.set_item("confidence", confidence)?;
-            told.set_item("observations", observations)?;
-            told.set_item("active", is_active)?;
-            list.append(told)?;
+            let dict = PyDict::new(py);
+            dict.set_item("type", choice.setting().kind().as_str())?;
+            dict.set_item("key", choice.setting().key())?;
+            dict.set_item("value", choice.value())?;
+            dict.set_item("confidence", confidence)?;
+            dict.set_item("observations", observations)?;
+            dict.set_item("active", is_active)?;
+            list.append(dict)?;
         }
         Ok(list)
     }
@@ -127,10 +127,10 @@ impl PreferenceTracker {
                 }
                 (Some(name), None) => PreferencesToDelete::Kind(parse_preference_kind(name)?),
                 (Some(name), key) => {
-                    PreferencesToDelete::Slot(parse_preference_type_and_key(name, key)?)
+                    PreferencesToDelete::Setting(parse_preference_type_and_key(name, key)?)
                 }
             };
-            Ok(self.lock().forget(&selection))
+            Ok(self.lock().remove(&selection))
         })
     }
 

@@ -102,7 +102,8 @@ pub struct Agent {
     /// Resources that the agent has used so far: compute (fuel), model tokens, I/O bytes and migrations between nodes.
     pub usage: AgentUsage,
     /// Sequence number of the agent's latest attempt to migrate to another node.
-    pub hop: u32,
+    #[serde(rename = "hop")]
+    pub migration_seq: u32,
     /// Key-value storage that the agent keeps between invocations.
     pub storage: BTreeMap<String, String>,
     /// Next scheduled event for the agent (its start, a timer or a migration's outcome), with its due time in Unix
@@ -115,7 +116,8 @@ pub struct Agent {
     /// References (id and content hash) to the signed envelopes of the latest model answers that the agent received.
     pub proofs: Vec<(String, String)>,
     /// Final outcome; `None` until the agent ends.
-    pub ending: Option<AgentExitResult>,
+    #[serde(rename = "ending")]
+    pub exit_result: Option<AgentExitResult>,
 }
 
 impl Agent {
@@ -124,13 +126,13 @@ impl Agent {
         Self {
             permit,
             usage: AgentUsage::default(),
-            hop: 0,
+            migration_seq: 0,
             storage: BTreeMap::new(),
             pending: Some((0, AgentEvent::Start(input))),
             inbox: VecDeque::new(),
             log: AgentLog::default(),
             proofs: Vec::new(),
-            ending: None,
+            exit_result: None,
         }
     }
 }
@@ -169,11 +171,11 @@ impl AgentExitResult {
     ///
     /// The envelope's age is not checked, because delivery to the node that launched the agent can take long.
     pub fn has_valid_envelope(&self, permit: &AgentPermit, public_key: &str) -> bool {
-        let any_time = VerifyOptions { future_ms_max: i64::MAX / 2, ..VerifyOptions::default() };
+        let ignore_age = VerifyOptions { future_ms_max: i64::MAX / 2, ..VerifyOptions::default() };
         self.envelope.as_ref().is_some_and(|envelope| {
             envelope["public_key"] == public_key
                 && envelope["payload"] == self.envelope_payload(permit)
-                && verify(envelope.to_string().as_bytes(), 0, &any_time).is_valid()
+                && verify(envelope.to_string().as_bytes(), 0, &ignore_age).is_valid()
         })
     }
 }
@@ -204,7 +206,7 @@ impl AgentEvent {
     pub(crate) fn text_bytes(&self) -> usize {
         match self {
             Self::Start(text) | Self::Arrived(text) | Self::TripFailed(text) => text.len(),
-            Self::Message(letter) => letter.text.len(),
+            Self::Message(message) => message.text.len(),
             Self::Call(call) => call.arguments.len(),
             Self::Timer => 0,
         }

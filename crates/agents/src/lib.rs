@@ -1,7 +1,7 @@
 //! Mobile agents: small programs that run next to a model under a permit and migrate between nodes.
 //!
-//! [`permit`] defines an agent's capabilities, [`turn`] describes one invocation, and [`place`] is the state machine of
-//! all agents on one node. Guest code runs in the `bizra-sandbox` binary, which speaks [`protocol`].
+//! [`permit`] defines an agent's capabilities, [`turn`] describes one invocation, and [`registry`] is the state machine
+//! of all agents on one node. Guest code runs in the `bizra-sandbox` binary, which speaks [`protocol`].
 //!
 //! # Example
 //!
@@ -10,14 +10,14 @@
 //! ```
 //! use bizra_agents::agent::{Agent, AgentEvent};
 //! use bizra_agents::permit::{AgentCapabilityGrant, AgentPermit};
-//! use bizra_agents::place::{NextAgentStep, AgentHostingLimits, AgentRegistry};
+//! use bizra_agents::registry::{NextAgentStep, AgentHostingLimits, AgentRegistry};
 //!
 //! # let permit = AgentPermit {
 //! #     agent: "0".repeat(32), name: "greeter".into(), code: String::new(), grant: AgentCapabilityGrant::default(),
 //! #     issued_ms: 0, issuer: String::new(), signature: String::new(),
 //! # };
-//! let visitors = AgentCapabilityGrant::default();
-//! let limits = AgentHostingLimits { agents_max: 8, visitors_max: 0, visitors, ticket_ms: 5000 };
+//! let visitor_grant = AgentCapabilityGrant::default();
+//! let limits = AgentHostingLimits { agents_max: 8, visitors_max: 0, visitor_grant, migration_timeout_ms: 5000 };
 //! let (mut registry, now_ms) = (AgentRegistry::new(limits), 0);
 //!
 //! // `permit` names the agent "greeter". A node persists the changes before it applies them.
@@ -32,8 +32,8 @@
 
 pub mod agent;
 pub mod permit;
-pub mod place;
 pub mod protocol;
+pub mod registry;
 pub mod turn;
 
 /// WIT interface between an agent and its host.

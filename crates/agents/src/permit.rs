@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 use crate::agent::AgentError;
 
 /// Maximum lifetime of an agent: 366 days, in seconds.
-pub const SECONDS_MAX: u64 = 366 * 86_400;
+pub const LIFETIME_S_MAX: u64 = 366 * 86_400;
 
 /// Capabilities and quotas granted to a sandboxed agent. Quotas cover the agent's whole lifetime. Unknown fields are
 /// rejected.
@@ -148,16 +148,17 @@ impl AgentPermit {
         validate_agent_or_tool_name(name)?;
         let invalid = |reason: String| AgentError::Invalid(format!("invalid permit: {reason}"));
         bizra_proof::bytes::from_hex::<16>(agent).map_err(|error| invalid(error.to_string()))?;
-        let names = grant.hosts.iter().chain(&grant.folders).map(|name| name.len() as u64 + 1);
-        for (key, value, most) in [
-            ("seconds", grant.seconds, SECONDS_MAX),
+        let name_lengths =
+            grant.hosts.iter().chain(&grant.folders).map(|name| name.len() as u64 + 1);
+        for (key, value, max) in [
+            ("seconds", grant.seconds, LIFETIME_S_MAX),
             ("memory_bytes", grant.memory_bytes, 1 << 30),
             // An agent must fit in one peer-to-peer message, even with worst-case escaping.
             ("storage_bytes", grant.storage_bytes, 256 << 10),
-            ("the total length of host and folder names", names.sum(), 4096),
+            ("the total length of host and folder names", name_lengths.sum(), 4096),
         ] {
-            if value > most {
-                return Err(invalid(format!("{key} must be at most {most}")));
+            if value > max {
+                return Err(invalid(format!("{key} must be at most {max}")));
             }
         }
         let statement = json!({
@@ -172,14 +173,14 @@ impl AgentPermit {
     /// # Errors
     /// When the permit is malformed or its signature is invalid.
     pub fn verify(&self) -> Result<(), AgentError> {
-        let forged = || {
+        let invalid_signature = || {
             AgentError::Invalid(
                 "the agent's permit (its capability grant) is not signed by its issuer".to_owned(),
             )
         };
         is_valid_signature(&self.issuer, &self.signing_bytes()?, &self.signature)
             .then_some(())
-            .ok_or_else(forged)
+            .ok_or_else(invalid_signature)
     }
 
     /// Returns the time at which the agent's lifetime, as limited by `grant`, ends, in Unix milliseconds.
@@ -211,8 +212,8 @@ pub fn is_valid_signature(key: &str, signed_bytes: &[u8], signature: &str) -> bo
 /// # Errors
 /// Unless the name has 1 to 24 of `a-z`, `0-9` and `-`, and starts with a letter.
 pub fn validate_agent_or_tool_name(name: &str) -> Result<(), AgentError> {
-    let is_plain = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
-    if is_plain && name.len() <= 24 && name.starts_with(char::is_alphabetic) {
+    let has_valid_chars = name.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+    if has_valid_chars && name.len() <= 24 && name.starts_with(char::is_alphabetic) {
         return Ok(());
     }
     Err(AgentError::Invalid(

@@ -135,7 +135,7 @@ impl SandboxChannel {
     }
 }
 
-/// Passes the Unix socket `channel` to the sandbox process over the `control_socket` socket.
+/// Passes the Unix socket `channel` to the sandbox process over `control_socket`.
 ///
 /// # Errors
 /// As `sendmsg(2)`.
@@ -147,7 +147,7 @@ pub fn send_channel_socket(control_socket: BorrowedFd<'_>, channel: &UnixStream)
     Ok(())
 }
 
-/// Blocks until the node passes a Unix socket over the `control_socket` socket, and answers the node's pings meanwhile.
+/// Blocks until the node passes a Unix socket over `control_socket`, and answers the node's pings meanwhile.
 ///
 /// # Errors
 /// When the control socket closes.

@@ -2,7 +2,7 @@
 
 use bizra_agents::agent::AgentExitResult;
 use bizra_agents::permit::{AgentCapabilityGrant, AgentUsage};
-use bizra_agents::place::{AgentLocation, AgentRecord};
+use bizra_agents::registry::{AgentLocation, AgentRecord};
 use bizra_domain::inference::tools::Tool;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -49,18 +49,20 @@ pub struct AgentSummary {
 
 impl From<&AgentRecord> for AgentSummary {
     fn from(record: &AgentRecord) -> Self {
-        let (state, ticket) = match &record.location {
+        let (state, target) = match &record.location {
             AgentLocation::Here => ("here", None),
-            AgentLocation::Leaving(ticket) => ("leaving", Some(ticket)),
-            AgentLocation::InDoubt(ticket, _) => ("in_doubt", Some(ticket)),
-            AgentLocation::Away(ticket, _) => ("away", Some(ticket)),
+            AgentLocation::Leaving(target) => ("leaving", Some(target)),
+            AgentLocation::InDoubt(target, _) => ("in_doubt", Some(target)),
+            AgentLocation::Away(target, _) => ("away", Some(target)),
         };
-        let ending = record.agent.ending.as_ref();
+        let exit_result = record.agent.exit_result.as_ref();
         Self {
             id: record.id().to_owned(),
             name: record.agent.permit.name.clone(),
-            state: ending.map_or(state, |it| if it.is_done { "done" } else { "ended" }).to_owned(),
-            destination: ticket.map(|it| it.to.clone()),
+            state: exit_result
+                .map_or(state, |it| if it.is_done { "done" } else { "ended" })
+                .to_owned(),
+            destination: target.map(|it| it.to.clone()),
             is_visitor: record.home.is_some(),
             usage: record.agent.usage,
         }
@@ -78,7 +80,8 @@ pub struct AgentDetails {
     /// Signature with which the destination node confirmed that it received the migrating agent.
     pub receipt: Option<String>,
     /// Result of the agent, or the reason it was terminated.
-    pub ending: Option<AgentExitResult>,
+    #[serde(rename = "ending")]
+    pub exit_result: Option<AgentExitResult>,
 }
 
 impl From<&AgentRecord> for AgentDetails {
@@ -87,8 +90,9 @@ impl From<&AgentRecord> for AgentDetails {
             AgentLocation::Away(_, receipt) => Some(receipt.clone()),
             _ => None,
         };
-        let (log, ending) = (record.agent.log.0.clone().into(), record.agent.ending.clone());
-        Self { summary: record.into(), log, receipt, ending }
+        let (log, exit_result) =
+            (record.agent.log.0.clone().into(), record.agent.exit_result.clone());
+        Self { summary: record.into(), log, receipt, exit_result }
     }
 }
 
@@ -129,8 +133,8 @@ pub struct OpenAiFunction {
 
 impl From<OpenAiFunction> for Tool {
     fn from(function: OpenAiFunction) -> Self {
-        let none = || json!({ "type": "object", "properties": {} });
-        let parameters = function.parameters.unwrap_or_else(none);
+        let empty_schema = || json!({ "type": "object", "properties": {} });
+        let parameters = function.parameters.unwrap_or_else(empty_schema);
         Self { name: function.name, description: function.description, parameters }
     }
 }

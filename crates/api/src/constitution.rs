@@ -6,7 +6,7 @@ use bizra_gates::constitution::document::{
     AutonomyRiskSettings, ConstitutionRule, Penalty, SettingsByGateProfile, TrustSettings,
 };
 use bizra_gates::constitution::{Constitution, ConstitutionVerdict, RuleCheck};
-use bizra_gates::gate::meaning::ModerationSettings;
+use bizra_gates::gate::moderation::ModerationSettings;
 use bizra_gates::score::Score;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;

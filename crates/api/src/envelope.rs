@@ -263,7 +263,7 @@ pub struct EnvelopeLogEntry {
 pub struct EnvelopeLookupResponse {
     /// Log entry of the envelope.
     #[serde(flatten)]
-    pub head: EnvelopeLogEntry,
+    pub entry: EnvelopeLogEntry,
     /// Always true: this node issued the envelope.
     pub issued: bool,
     /// The envelope; null if it was pruned because of its age or to free space.

@@ -282,7 +282,8 @@ pub enum PatternEvent<S = String> {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnomalyAlertEvent<S = String> {
     /// Change of the alert: `found` when it opens, `resolved` when it ends.
-    pub what: S,
+    #[serde(rename = "what")]
+    pub change: S,
     /// Alert id.
     pub id: u32,
     /// Id shared by alerts that started at about the same time; it is the id of the first of them.

@@ -342,7 +342,7 @@ pub enum ProposalCommitCertificate {
 pub struct ProposalRecord {
     /// Id, status and vote counts of the proposal.
     #[serde(flatten)]
-    pub head: ProposalSummary,
+    pub summary: ProposalSummary,
     /// Proposed pattern.
     pub proposal: ProposedPattern,
     /// Proposing node and its signature.

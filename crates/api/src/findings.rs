@@ -9,7 +9,8 @@ use utoipa::ToSchema;
 #[schema(as = Explanation, examples(json!({ "chain": [] })))]
 pub struct LastFailureExplanation {
     /// Events close in time to the failure, likely causes first; empty if nothing has failed.
-    pub chain: Vec<IncidentTimelineEntry>,
+    #[serde(rename = "chain")]
+    pub timeline: Vec<IncidentTimelineEntry>,
 }
 
 /// Request to silence a finding (an anomaly alert) for a period.

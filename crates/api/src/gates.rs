@@ -71,7 +71,7 @@ pub struct GatesCheckResponse {
 
 impl From<GateCheckReceipt> for GatesCheckResponse {
     fn from(receipt: GateCheckReceipt) -> Self {
-        let result = |(index, verdict): (usize, &GateVerdict)| SingleGateResult {
+        let to_result = |(index, verdict): (usize, &GateVerdict)| SingleGateResult {
             gate: verdict.gate,
             passed: verdict.passed,
             code: verdict.code.map(|code| code.as_str().to_owned()),
@@ -84,7 +84,7 @@ impl From<GateCheckReceipt> for GatesCheckResponse {
             evidence: verdict.evidence.as_ref().map(|it| json!(it)),
             duration_us: receipt
                 .gate_duration(index)
-                .map_or(0, |took| u64::try_from(took.as_micros()).unwrap_or(u64::MAX)),
+                .map_or(0, |duration| u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)),
         };
         Self {
             passed: receipt.passed(),
@@ -93,7 +93,7 @@ impl From<GateCheckReceipt> for GatesCheckResponse {
             code: receipt.rejection_code().map(|code| code.as_str().to_owned()),
             warnings: receipt.warnings(),
             profile: receipt.profile(),
-            results: receipt.verdicts().iter().enumerate().map(result).collect(),
+            results: receipt.verdicts().iter().enumerate().map(to_result).collect(),
             constitution_digest: receipt.constitution_digest().to_string(),
         }
     }

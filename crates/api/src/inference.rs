@@ -238,9 +238,9 @@ impl From<ModelInfo> for DiscoveredModel {
             context_length: model.context_length,
             available: model.is_available,
             loaded: model.is_loaded,
-            calls_tools: model.calls_tools,
-            reads_images: model.reads_images,
-            decides: model.forms.contains(&InferenceRequestKind::Decision),
+            calls_tools: model.supports_tools,
+            reads_images: model.supports_images,
+            decides: model.request_kinds.contains(&InferenceRequestKind::Decision),
             last_seen: model.last_seen_ms,
             note: model.note,
         }

@@ -13,7 +13,8 @@ pub struct ApiKeyStatus {
     pub name: String,
     /// Limits and permissions of the key.
     #[serde(deserialize_with = "deserialize_limits_ignoring_unknown")]
-    pub terms: ApiKeyLimits,
+    #[serde(rename = "terms")]
+    pub limits: ApiKeyLimits,
     /// Whether the key has expired.
     pub expired: bool,
     /// Whether the key was restored from a backup and is disabled until the owner runs `bizra keys confirm`.
@@ -99,9 +100,11 @@ pub struct MemberBalance {
     /// Node id of the member, in hex.
     pub node_id: String,
     /// Tokens that the peer served to this node, according to usage receipts signed by both nodes.
-    pub gave: u64,
+    #[serde(rename = "gave")]
+    pub tokens_received: u64,
     /// Tokens that this node served to the peer, according to usage receipts signed by both nodes.
-    pub took: u64,
+    #[serde(rename = "took")]
+    pub tokens_served: u64,
     /// Tokens that this node generated for the peer and that are not in a signed usage receipt yet, because the answers
     /// were very recent or were interrupted.
     pub unsigned: u64,
@@ -129,9 +132,9 @@ pub struct MemberUsageBalances {
 /// Deserializes an API key's limits, ignoring fields that this version does not know. Use it only for responses: in a
 /// request, an unknown limit must be an error, since the node would not enforce it.
 fn deserialize_limits_ignoring_unknown<'de, D: Deserializer<'de>>(
-    json: D,
+    deserializer: D,
 ) -> Result<ApiKeyLimits, D::Error> {
-    let mut limits = Map::<String, Value>::deserialize(json)?;
+    let mut limits = Map::<String, Value>::deserialize(deserializer)?;
     limits.retain(|name, value| ApiKeyLimits::deserialize(json!({ name: value })).is_ok());
     ApiKeyLimits::deserialize(Value::Object(limits)).map_err(serde::de::Error::custom)
 }

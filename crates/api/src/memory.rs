@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::patterns::Embedder;
-use crate::schema::{NO_CONTROLS, PatternIdText, TimeText};
+use crate::schema::{NO_CONTROL_CHARS_REGEX, PatternIdText, TimeText};
 
 /// Request to add a document, with either `text` or `data`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[schema(examples(json!({ "name": "house.md", "text": "The boiler is serviced in May." })))]
 pub struct AddDocumentRequest {
     /// Name of the document, usually its file name. A document of the same name is replaced.
-    #[schema(min_length = 1, extensions(("maxLength" = json!(NAME_CHARS_MAX)), ("pattern" = json!(NO_CONTROLS))))]
+    #[schema(min_length = 1, extensions(("maxLength" = json!(NAME_CHARS_MAX)), ("pattern" = json!(NO_CONTROL_CHARS_REGEX))))]
     pub name: String,
     /// Plain text or Markdown, at most 4 MiB.
     pub text: Option<String>,
@@ -148,7 +148,7 @@ impl MemorySource {
 
     /// Converts this passage from its API form to a [`RetrievedPassage`], for rebuilding the prompt of a saved response;
     /// `None` if the pattern id is malformed.
-    pub fn into_recalled_source(self) -> Option<RetrievedPassage> {
+    pub fn into_retrieved_passage(self) -> Option<RetrievedPassage> {
         let Self { number, turn, pattern, document, score, text, .. } = self;
         Some(RetrievedPassage {
             number,

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use bizra_domain::embedding::EmbedderId;
 use bizra_domain::gossip::FederationMode;
+use bizra_domain::pattern::snapshot::{NearDuplicate, PatternMemoryStats, QueryTextOrEmbedding};
 use bizra_domain::pattern::table::PatternInsertReport;
-use bizra_domain::pattern::view::{NearDuplicate, PatternMemoryStats, QueryTextOrEmbedding};
 use bizra_domain::pattern::{
     CONTENT_BYTES_MAX, DIMENSIONS_MAX, EMBEDDER_CHARS_MAX, Pattern, PatternConsensusAcceptance,
-    PatternDraft, PatternEmbedding, PatternError, PatternId, PatternSubmitterName, PatternTags,
-    RECALL_MAX, SIMILARITY_DEFAULT,
+    PatternEmbedding, PatternError, PatternId, PatternSubmitterName, PatternTags, RECALL_MAX,
+    SIMILARITY_DEFAULT, StorePatternInput,
 };
 use bizra_gates::score::Score;
 use bizra_proof::envelope::format_timestamp;
@@ -19,12 +19,12 @@ use utoipa::ToSchema;
 
 use crate::federation::ProposeResponse;
 use crate::schema::{
-    LessonOutcomeName, NO_CONTROLS, PatternIdText, ProposalIdText, PublicKeyHex, SignatureHex,
-    SimilarityNumber, SourceText, TagText, TimeText,
+    LessonOutcomeName, NO_CONTROL_CHARS_REGEX, PatternIdText, ProposalIdText, PublicKeyHex,
+    SignatureHex, SimilarityNumber, SourceText, TagText, TimeText,
 };
 
 /// Default number of search results.
-pub const RECALL_DEFAULT: usize = 10;
+pub const SEARCH_LIMIT_DEFAULT: usize = 10;
 
 /// Submitter name recorded for a stored pattern if the request gives none.
 const SOURCE_DEFAULT: &str = "local";
@@ -36,7 +36,7 @@ pub struct Embedder {
     /// Embedder name, without control characters.
     #[schema(
         min_length = 1,
-        extensions(("maxLength" = json!(EMBEDDER_CHARS_MAX)), ("pattern" = json!(NO_CONTROLS)))
+        extensions(("maxLength" = json!(EMBEDDER_CHARS_MAX)), ("pattern" = json!(NO_CONTROL_CHARS_REGEX)))
     )]
     pub name: String,
     /// Embedder version. Different versions produce different vectors.
@@ -81,10 +81,10 @@ impl StorePatternRequest {
     ///
     /// # Errors
     /// If the content, tags, source or embedding are invalid.
-    pub fn into_pattern_draft(self) -> Result<PatternDraft, PatternError> {
-        let position = parse_embedding(self.embedding, self.embedder)?;
+    pub fn into_validated_pattern(self) -> Result<StorePatternInput, PatternError> {
+        let embedding = parse_embedding(self.embedding, self.embedder)?;
         let source = PatternSubmitterName::new(self.source.as_deref().unwrap_or(SOURCE_DEFAULT))?;
-        PatternDraft::new(&self.content, PatternTags::new(self.tags)?, source, position)
+        StorePatternInput::new(&self.content, PatternTags::new(self.tags)?, source, embedding)
     }
 }
 
@@ -115,7 +115,7 @@ pub struct PatternSearchRequest {
     #[schema(
         minimum = 1,
         extensions(("maximum" = json!(RECALL_MAX))),
-        default = json!(RECALL_DEFAULT)
+        default = json!(SEARCH_LIMIT_DEFAULT)
     )]
     pub limit: Option<usize>,
     /// Minimum cosine similarity of a result.
@@ -138,10 +138,10 @@ impl PatternSearchRequest {
     /// # Errors
     /// Unless the request has exactly one of them, or if the embedding is invalid.
     pub fn take_query(&mut self) -> Result<QueryTextOrEmbedding, PatternError> {
-        let position = parse_embedding(self.embedding.take(), self.embedder.take())?;
-        match (self.query.take(), position) {
+        let embedding = parse_embedding(self.embedding.take(), self.embedder.take())?;
+        match (self.query.take(), embedding) {
             (Some(text), None) => Ok(QueryTextOrEmbedding::Text(text.into())),
-            (None, Some(position)) => Ok(QueryTextOrEmbedding::Embedding(position)),
+            (None, Some(embedding)) => Ok(QueryTextOrEmbedding::Embedding(embedding)),
             _ => Err(PatternError::TextOrEmbedding),
         }
     }
@@ -222,10 +222,10 @@ impl StorePatternResponse {
     pub fn from_insert_report(report: &PatternInsertReport, now_ms: i64) -> Self {
         Self {
             id: Some(report.pattern.id.to_string()),
-            outcome: report.learning.as_str().to_owned(),
-            similar: to_similar_patterns(&report.similar),
+            outcome: report.outcome.as_str().to_owned(),
+            similar: to_similar_patterns(&report.near_duplicates),
             confidence: Some(report.pattern.confidence_at(now_ms).value()),
-            evidence: Some(report.pattern.evidence),
+            evidence: Some(report.pattern.submitter_count),
             evicted: report.evicted.iter().map(PatternId::to_string).collect(),
             code: None,
             error: None,
@@ -289,13 +289,13 @@ pub struct PatternConsensusDecision {
 }
 
 impl From<PatternConsensusAcceptance> for PatternConsensusDecision {
-    fn from(it: PatternConsensusAcceptance) -> Self {
+    fn from(acceptance: PatternConsensusAcceptance) -> Self {
         Self {
-            proposal_id: it.proposal.to_string(),
-            height: it.height,
-            mode: it.consensus_mode().to_owned(),
-            validators: it.validators,
-            at: format_timestamp(it.at_ms),
+            proposal_id: acceptance.proposal.to_string(),
+            height: acceptance.height,
+            mode: acceptance.consensus_mode().to_owned(),
+            validators: acceptance.validators,
+            at: format_timestamp(acceptance.at_ms),
         }
     }
 }
@@ -366,7 +366,7 @@ impl PatternResponse {
             source: pattern.source.as_str().to_owned(),
             embedder: Embedder::from(&*pattern.embedder),
             confidence: pattern.confidence_at(now_ms).value(),
-            evidence: pattern.evidence,
+            evidence: pattern.submitter_count,
             positive: pattern.positives,
             negative: pattern.negatives,
             signed_positive,
@@ -468,24 +468,24 @@ pub struct PatternStatsResponse {
 }
 
 impl From<PatternMemoryStats> for PatternStatsResponse {
-    fn from(it: PatternMemoryStats) -> Self {
-        let embedder = |(id, patterns): &(Arc<EmbedderId>, usize)| PatternCountPerEmbeddingModel {
+    fn from(stats: PatternMemoryStats) -> Self {
+        let to_count = |(id, patterns): &(Arc<EmbedderId>, usize)| PatternCountPerEmbeddingModel {
             embedder: Embedder::from(&**id),
             patterns: *patterns,
         };
         Self {
-            patterns: it.held.patterns,
-            patterns_max: it.bounds.patterns_max,
-            bytes: it.held.bytes,
-            bytes_max: it.bounds.bytes_max,
-            sources: it.sources,
-            source_patterns_max: it.bounds.source_patterns_max,
-            source_bytes_max: it.bounds.source_bytes_max,
-            elevated: it.elevated,
-            pinned: it.pinned,
-            candidates: it.candidates,
-            index_bytes: it.index_bytes,
-            embedders: it.embedders.iter().map(embedder).collect(),
+            patterns: stats.usage.patterns,
+            patterns_max: stats.limits.patterns_max,
+            bytes: stats.usage.bytes,
+            bytes_max: stats.limits.bytes_max,
+            sources: stats.source_count,
+            source_patterns_max: stats.limits.source_patterns_max,
+            source_bytes_max: stats.limits.source_bytes_max,
+            elevated: stats.elevated,
+            pinned: stats.pinned,
+            candidates: stats.candidates,
+            index_bytes: stats.index_bytes,
+            embedders: stats.embedders.iter().map(to_count).collect(),
         }
     }
 }
@@ -535,19 +535,19 @@ fn parse_embedding(
 ) -> Result<Option<PatternEmbedding>, PatternError> {
     match (embedding, embedder) {
         (None, None) => Ok(None),
-        (Some(numbers), Some(Embedder { name, version, dimension })) => {
-            PatternEmbedding::new(EmbedderId { name, version, dimension }, &numbers).map(Some)
+        (Some(vector), Some(Embedder { name, version, dimension })) => {
+            PatternEmbedding::new(EmbedderId { name, version, dimension }, &vector).map(Some)
         }
         (Some(_), None) | (None, Some(_)) => Err(PatternError::TextOrEmbedding),
     }
 }
 
 fn to_similar_patterns(patterns: &[NearDuplicate]) -> Vec<SimilarPattern> {
-    let similar = |it: &NearDuplicate| SimilarPattern {
+    let to_similar = |it: &NearDuplicate| SimilarPattern {
         id: it.id.to_string(),
         similarity: round_similarity(it.similarity),
     };
-    patterns.iter().map(similar).collect()
+    patterns.iter().map(to_similar).collect()
 }
 
 /// Rounds a cosine similarity to six decimals, dropping digits beyond `f32` precision.

@@ -95,10 +95,10 @@ pub struct PreferenceResponse {
 
 impl From<PreferenceWithConfidence> for PreferenceResponse {
     fn from(entry: PreferenceWithConfidence) -> Self {
-        let slot = entry.choice.setting();
+        let setting = entry.choice.setting();
         Self {
-            r#type: slot.kind().as_str().to_owned(),
-            key: slot.key().map(str::to_owned),
+            r#type: setting.kind().as_str().to_owned(),
+            key: setting.key().map(str::to_owned),
             value: entry.choice.value().to_owned(),
             confidence: entry.confidence,
             observations: entry.observations,

@@ -21,7 +21,7 @@ use crate::upstream::{
     read_body_limited, root_cause_message,
 };
 
-const VERSION: &str = "2023-06-01";
+const API_VERSION: &str = "2023-06-01";
 
 /// HTTP client for one server that implements Anthropic's Messages API.
 #[derive(Clone, Debug)]
@@ -87,7 +87,7 @@ impl AnthropicServer {
         model: &str,
         request: &InferenceRequest,
     ) -> Result<AnthropicStream, ServerError> {
-        let mut post = upstream::build_json_post_and_record_body_hash(
+        let mut post = upstream::build_json_post(
             &self.client,
             format!("{}messages", self.url),
             to_compact_bytes(&request_body(model, request)),
@@ -112,7 +112,7 @@ impl AnthropicServer {
         if let Some(key) = &self.api_key {
             request = request.header("x-api-key", key);
         }
-        let response = request.header("anthropic-version", VERSION).send().await;
+        let response = request.header("anthropic-version", API_VERSION).send().await;
         let response =
             response.map_err(|error| ServerError::Unreachable(root_cause_message(&error)))?;
         if response.status().is_success() {
@@ -128,7 +128,7 @@ pub fn unsupported_parameter(request: &InferenceRequest) -> Option<&'static str>
     let sampling = &request.sampling;
     let is_set = |value: Option<f64>, neutral: f64| value.is_some_and(|it| it != neutral);
     let parameters = [
-        ("model", request.form != InferenceRequestKind::Chat),
+        ("model", request.kind != InferenceRequestKind::Chat),
         ("logprobs", request.logprobs.is_some()),
         ("temperature", sampling.temperature.is_some_and(|it| it > 1.0)),
         (
@@ -156,8 +156,9 @@ fn parse_prompt_too_long(error: &ServerError) -> Option<ServerError> {
 }
 
 fn request_body(model: &str, request: &InferenceRequest) -> Value {
-    let none = AnthropicRequestOptions::default();
-    let (options, sampling) = (request.anthropic.as_deref().unwrap_or(&none), &request.sampling);
+    let default_options = AnthropicRequestOptions::default();
+    let (options, sampling) =
+        (request.anthropic.as_deref().unwrap_or(&default_options), &request.sampling);
     let system = request.system.as_ref().map(|text| {
         with_cache_breakpoint(
             vec![json!({ "type": "text", "text": text })],
@@ -165,11 +166,11 @@ fn request_body(model: &str, request: &InferenceRequest) -> Value {
         )
     });
     let tools = request.tools.as_deref().map(|it| {
-        let tool = |it: &Tool| {
+        let tool_json = |it: &Tool| {
             let description = it.description.as_deref().unwrap_or_default();
             json!({ "name": it.name, "description": description, "input_schema": it.parameters })
         };
-        with_cache_breakpoint(it.tools.iter().map(tool).collect(), &options.tools_breakpoint)
+        with_cache_breakpoint(it.tools.iter().map(tool_json).collect(), &options.tools_breakpoint)
     });
     let messages = messages_json(request, options);
     let tool_choice = request.tools.as_deref().map(|it| {
@@ -211,14 +212,17 @@ fn without_nulls(mut object: Value) -> Value {
 fn thinking_config(requested: &Value, messages: &[Value], max_tokens: usize) -> Value {
     let Some(budget) = requested["budget_tokens"].as_u64() else { return requested.clone() };
     // A tool-use turn that started without a signed thinking block cannot continue with thinking enabled.
-    let has_result = |it: &Value| it["content"][0]["type"] == "tool_result";
-    let mut turn =
-        messages.rsplit(|it| it["role"] == "user" && !has_result(it)).next().into_iter().flatten();
+    let is_tool_result = |it: &Value| it["content"][0]["type"] == "tool_result";
+    let mut current_turn = messages
+        .rsplit(|it| it["role"] == "user" && !is_tool_result(it))
+        .next()
+        .into_iter()
+        .flatten();
     let is_reasoning =
         |it: &Value| it["content"][0]["type"].as_str().is_some_and(|it| it.ends_with("thinking"));
     let mut thinking = requested.clone();
     thinking["budget_tokens"] = budget.min(max_tokens.saturating_sub(1) as u64).into();
-    if turn.next().is_none_or(is_reasoning) { thinking } else { Value::Null }
+    if current_turn.next().is_none_or(is_reasoning) { thinking } else { Value::Null }
 }
 
 /// Adds a prompt cache breakpoint to the last of `blocks`, splitting that block if the breakpoint is inside its text.
@@ -231,7 +235,7 @@ fn with_cache_breakpoint(mut blocks: Vec<Value>, breakpoint: &CacheBreakpoint) -
     let split =
         breakpoint.trailing_lines.checked_sub(1).and_then(|it| text.rmatch_indices('\n').nth(it));
     let halves = split
-        .map(|(at, _)| [&text[..at], &text[at + 1..]])
+        .map(|(offset, _)| [&text[..offset], &text[offset + 1..]])
         .filter(|it| it.iter().all(|half| !half.trim().is_empty()));
     if let Some([before, after]) = halves.map(|it| it.map(Value::from)) {
         last["text"] = before;
@@ -242,17 +246,19 @@ fn with_cache_breakpoint(mut blocks: Vec<Value>, breakpoint: &CacheBreakpoint) -
 
 /// Builds the `messages` array with alternating roles. Tool results and non-leading system messages get the user role.
 fn messages_json(request: &InferenceRequest, options: &AnthropicRequestOptions) -> Vec<Value> {
-    let (mut merged, mut number) = (Vec::<(&str, Vec<Value>)>::new(), 0);
+    let (mut merged, mut turn_number) = (Vec::<(&str, Vec<Value>)>::new(), 0);
     for message in request.messages().skip(usize::from(request.system.is_some())) {
-        number += usize::from(message.role != Role::System);
+        turn_number += usize::from(message.role != Role::System);
         let mut blocks = content_blocks(&message);
-        if let Some(turn) = options.turns.get(&number).filter(|_| message.role != Role::System) {
+        if let Some(turn) =
+            options.messages.get(&turn_number).filter(|_| message.role != Role::System)
+        {
             blocks = with_cache_breakpoint(blocks, &turn.breakpoint);
             blocks.splice(..0, turn.reasoning_blocks.iter().cloned());
         }
         let role = if message.role == Role::Assistant { "assistant" } else { "user" };
         match merged.last_mut() {
-            Some((last, content)) if *last == role => content.append(&mut blocks),
+            Some((last_role, content)) if *last_role == role => content.append(&mut blocks),
             _ if blocks.is_empty() => {}
             _ => merged.push((role, blocks)),
         }
@@ -263,9 +269,9 @@ fn messages_json(request: &InferenceRequest, options: &AnthropicRequestOptions) 
 fn content_blocks(message: &ChatMessageRef<'_>) -> Vec<Value> {
     // Other APIs allow any character in an id.
     let id = |id: &str| id.replace(|it: char| !it.is_ascii_alphanumeric() && it != '-', "_");
-    if let Some(call) = message.call_id {
+    if let Some(call_id) = message.call_id {
         return vec![
-            json!({ "type": "tool_result", "tool_use_id": id(call), "content": message.text }),
+            json!({ "type": "tool_result", "tool_use_id": id(call_id), "content": message.text }),
         ];
     }
     let images = message.images.iter().map(|it| {
@@ -276,6 +282,6 @@ fn content_blocks(message: &ChatMessageRef<'_>) -> Vec<Value> {
     let text = Some(message.text)
         .filter(|it| !it.trim().is_empty())
         .map(|it| json!({ "type": "text", "text": it }));
-    let calls = message.calls.iter().map(|it| json!({ "type": "tool_use", "id": id(&it.id), "name": it.name, "input": it.arguments_object() }));
-    images.chain(text).chain(calls).collect()
+    let tool_calls = message.tool_calls.iter().map(|it| json!({ "type": "tool_use", "id": id(&it.id), "name": it.name, "input": it.arguments_object() }));
+    images.chain(text).chain(tool_calls).collect()
 }

@@ -31,20 +31,20 @@ pub(super) async fn query_decision_model(
     // The input may come from a peer and be malformed; the server validates it and reports the error.
     let mut body: Map<String, Value> = serde_json::from_str(questions_json).unwrap_or_default();
     body.insert("model".to_owned(), model.into());
-    let answer = request_json(client, url, Some(&Value::Object(body)), model, timeout).await?;
-    let Some(answers) = answer.get("answers").filter(|answers| answers.is_object()) else {
+    let response = request_json(client, url, Some(&Value::Object(body)), model, timeout).await?;
+    let Some(answers) = response.get("answers").filter(|answers| answers.is_object()) else {
         return Err(ServerError::Unreadable(
             "the decision model's response has no `answers` object".to_owned(),
         ));
     };
-    let tokens = answer["usage"]["input_tokens"].as_u64();
+    let tokens = response["usage"]["input_tokens"].as_u64();
     let end = GenerationEndEvent {
         prompt_tokens: tokens.and_then(|tokens| tokens.try_into().ok()),
         // A decision model only reads the prompt; it generates no tokens.
         completion_tokens: Some(0),
         ..GenerationEndEvent::new(FinishReason::Stop)
     };
-    // In reverse order.
+    // The stream pops events from the back, so they are listed in reverse order.
     Ok(OpenAiStream::Complete(vec![
         GenerationEvent::End(end),
         GenerationEvent::Text(answers.to_string()),

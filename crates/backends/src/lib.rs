@@ -34,16 +34,16 @@ pub mod anthropic;
 /// GGUF models that the node runs itself, each served by an engine process.
 pub mod edge {
     pub mod built_in;
-    pub mod catalogue;
     pub mod checker;
     pub mod llama_server;
     pub mod process;
+    pub mod scanner;
 }
 
 mod decision;
+mod embed_batch;
 pub mod model_server;
 pub mod models;
 pub mod ollama;
 pub mod openai;
-mod task;
 pub mod upstream;

@@ -74,17 +74,17 @@ pub enum ServerStream {
 }
 
 impl ServerStream {
-    /// Returns the next part of the answer. [`GenerationEvent::End`] is the last.
+    /// Returns the next event of the stream. [`GenerationEvent::End`] is the last.
     ///
     /// # Errors
     /// If the connection breaks, the server reports an error or times out, or the stream ends without a finish marker.
     pub async fn next(&mut self) -> Result<GenerationEvent, ServerError> {
         match self {
-            Self::Ollama(chat) => chat.next().await,
-            Self::OpenAi(answer) => answer.next().await,
-            Self::Anthropic(answer) => answer.next().await,
-            Self::LlamaServer(answer) => answer.next().await,
-            Self::BuiltIn(answer) => answer.next().await,
+            Self::Ollama(stream) => stream.next().await,
+            Self::OpenAi(stream) => stream.next().await,
+            Self::Anthropic(stream) => stream.next().await,
+            Self::LlamaServer(stream) => stream.next().await,
+            Self::BuiltIn(stream) => stream.next().await,
         }
     }
 }
@@ -172,7 +172,7 @@ impl ModelServer {
         request: &InferenceRequest,
         prefix: &AnswerPrefix,
     ) -> bool {
-        let continues_chat = match self {
+        let supports_chat_prefill = match self {
             // Ollama's templates close the reasoning block of the last message.
             Self::Ollama(_) => !prefix.text.trim().is_empty(),
             Self::OpenAi(server) => server.is_llama_cpp(),
@@ -180,7 +180,7 @@ impl ModelServer {
             Self::Anthropic(_) => false,
         };
         request.expects_plain_text_output()
-            && (request.form != InferenceRequestKind::Chat || continues_chat)
+            && (request.kind != InferenceRequestKind::Chat || supports_chat_prefill)
     }
 
     /// Sends `request` to `model` and returns the response stream.
@@ -207,15 +207,15 @@ impl ModelServer {
             ])));
         }
         let prefilled = request.prefix.as_ref().map(|prefix| {
-            let mut next = request.clone().with_partial_answer_as_prefill(prefix.tokens);
-            if self.kind() == ServerKind::Ollama && !prefix.thoughts.is_empty() {
+            let mut resumed = request.clone().with_partial_answer_as_prefill(prefix.tokens);
+            if self.kind() == ServerKind::Ollama && !prefix.reasoning.is_empty() {
                 // Otherwise Ollama's parser would treat the rest of the text as reasoning.
-                next.reasoning_effort = Some("none");
+                resumed.reasoning_effort = Some("none");
             }
-            next
+            resumed
         });
         let request = prefilled.as_ref().unwrap_or(request);
-        let is_decision = request.form == InferenceRequestKind::Decision;
+        let is_decision = request.kind == InferenceRequestKind::Decision;
         Ok(match self {
             Self::Ollama(server) if is_decision => {
                 ServerStream::OpenAi(server.query_decision_model(model, &request.prompt).await?)

@@ -24,7 +24,7 @@ mod index;
 pub mod inspect;
 mod listing;
 
-mod part;
+mod partial_file;
 pub mod plan;
 pub mod tuning;
 mod verify;
@@ -49,7 +49,7 @@ use bizra_domain::model_store::{
 use bizra_os::machine::available_disk_bytes;
 use bizra_os::private_file;
 pub use error::ModelStoreError;
-pub use part::{StopFlag, StopOnDrop};
+pub use partial_file::{StopFlag, StopOnDrop};
 
 use crate::edge::llama_server::LlamaServerSettings;
 use crate::models::caches::ExternalModelCaches;
@@ -83,7 +83,7 @@ pub struct InstalledModel {
     /// Parameter count.
     pub parameters: u64,
     /// Training context length, in tokens.
-    pub context: u32,
+    pub context_length: u32,
     /// Hugging Face names (`hf.co/OWNER/REPO`, with or without a quantization tag) that resolve to this model.
     pub aliases: Vec<String>,
     /// Description of the corruption and the command that repairs it, if the model is damaged.
@@ -98,7 +98,7 @@ pub struct ModelStore {
     dir: PathBuf,
     /// Disk space that must remain free, in bytes.
     free_bytes_min: u64,
-    free: Arc<FreeBytesFn>,
+    free_bytes_fn: Arc<FreeBytesFn>,
     /// Engine and memory configuration; `None` means the built-in engine and no memory limit.
     edge: Option<Arc<EdgeConfig>>,
     caches: Arc<ExternalModelCaches>,
@@ -155,10 +155,10 @@ fn is_locked(path: &Path) -> bool {
 /// If the file cannot be read or is not a valid catalogue.
 pub fn load_catalogue(path: Option<&Path>) -> Result<ModelCatalogue, ModelStoreError> {
     let Some(path) = path else { return Ok(ModelCatalogue::built_in()?) };
-    let fail = |source| ModelStoreError::io(path, source);
+    let io_error = |source| ModelStoreError::io(path, source);
     let mut text = String::new();
     let limit = DOCUMENT_BYTES_MAX as u64 + 1;
-    File::open(path).map_err(fail)?.take(limit).read_to_string(&mut text).map_err(fail)?;
+    File::open(path).map_err(io_error)?.take(limit).read_to_string(&mut text).map_err(io_error)?;
     Ok(ModelCatalogue::parse(&path.display().to_string(), &text)?)
 }
 
@@ -166,11 +166,11 @@ impl ModelStore {
     /// Opens the model store in `data_dir`. Its writes leave at least `free_bytes_min` bytes of the disk free. Creates
     /// no directories yet.
     pub fn new(data_dir: &Path, free_bytes_min: u64) -> Self {
-        let free = Arc::new(available_disk_bytes);
+        let free_bytes_fn = Arc::new(available_disk_bytes);
         Self {
             dir: data_dir.join(DIR_NAME),
             free_bytes_min,
-            free,
+            free_bytes_fn,
             edge: None,
             caches: Arc::default(),
         }
@@ -199,14 +199,15 @@ impl ModelStore {
     pub fn detect_model_memory_budget(&self) -> ModelMemoryBudget {
         let machine = bizra_os::machine::detect_resources();
         // Use total rather than free memory, since loaded models can be evicted.
-        let all = machine.memory.into_iter().chain(machine.limit).map(|it| it.total / 4 * 3).min();
+        let default_ram_bytes =
+            machine.memory.into_iter().chain(machine.memory_limit).map(|it| it.total / 4 * 3).min();
         let ram_bytes = self
             .edge
             .as_ref()
-            .and_then(|edge| Some(edge.memory_bytes).filter(|it| *it > 0).or(all));
+            .and_then(|edge| Some(edge.memory_bytes).filter(|it| *it > 0).or(default_ram_bytes));
         let gpu_bytes = self
             .llama_server_settings()
-            .and_then(|server| engine::gpu_memory_bytes(&server.program));
+            .and_then(|settings| engine::gpu_memory_bytes(&settings.program));
         ModelMemoryBudget::new(ram_bytes.unwrap_or(u64::MAX), gpu_bytes.unwrap_or(0))
     }
 
@@ -216,7 +217,7 @@ impl ModelStore {
         mut self,
         free_bytes: impl Fn(&Path) -> Option<u64> + Send + Sync + 'static,
     ) -> Self {
-        self.free = Arc::new(free_bytes);
+        self.free_bytes_fn = Arc::new(free_bytes);
         self
     }
 
@@ -226,7 +227,7 @@ impl ModelStore {
     /// When the index cannot be read.
     pub fn list_installed_models(&self) -> Result<Vec<InstalledModel>, ModelStoreError> {
         let index = self.read_index()?;
-        let described = |record: &ModelRecord| {
+        let to_installed_model = |record: &ModelRecord| {
             let mut model = self.installed_model_from_record(record);
             let mut earlier = index.records().iter().filter(|it| it.added_ms < record.added_ms);
             // The untagged repository name keeps resolving to the quantization that was installed first.
@@ -235,7 +236,7 @@ impl ModelStore {
             }
             model
         };
-        Ok(index.records().iter().map(described).collect())
+        Ok(index.records().iter().map(to_installed_model).collect())
     }
 
     /// Returns the record of the first undamaged model for which `is_wanted` is true.
@@ -244,11 +245,11 @@ impl ModelStore {
         is_wanted: impl Fn(&InstalledModel, &ModelRecord) -> bool,
     ) -> Option<ModelRecord> {
         let index = self.read_index().ok()?;
-        let is_it = |record: &&ModelRecord| {
+        let is_match = |record: &&ModelRecord| {
             Some(self.installed_model_from_record(record))
                 .is_some_and(|it| it.damage.is_none() && is_wanted(&it, record))
         };
-        index.records().iter().find(is_it).cloned()
+        index.records().iter().find(is_match).cloned()
     }
 
     fn installed_model_from_record(&self, record: &ModelRecord) -> InstalledModel {
@@ -273,7 +274,7 @@ impl ModelStore {
             architecture: record.architecture.clone(),
             quantization: record.quantization.clone(),
             parameters: record.parameters,
-            context: record.context,
+            context_length: record.context,
             aliases: tagged.chain(repository.clone()).collect(),
             damage: damage.map(|reason| {
                 format!(
@@ -350,9 +351,10 @@ impl ModelStore {
     /// Builds the model-not-found error for `name`, which suggests the installed and downloadable (catalogue) models.
     pub fn not_found_error(&self, name: &str, catalogue: &ModelCatalogue) -> ModelStoreError {
         let index = self.read_index().unwrap_or_default();
-        let here = index.records().iter().map(|record| record.name.to_string());
-        let mut known: Vec<String> =
-            here.chain(catalogue.entries().iter().map(|entry| entry.name.to_string())).collect();
+        let installed = index.records().iter().map(|record| record.name.to_string());
+        let mut known: Vec<String> = installed
+            .chain(catalogue.entries().iter().map(|entry| entry.name.to_string()))
+            .collect();
         known.sort();
         known.dedup();
         ModelStoreError::NotFound { name: name.chars().take(64).collect(), known }
@@ -362,7 +364,7 @@ impl ModelStore {
     pub fn free_bytes(&self) -> Option<u64> {
         // The directory does not exist until the first model is installed.
         let dir = self.dir.ancestors().find(|dir| dir.exists())?;
-        (self.free)(dir)
+        (self.free_bytes_fn)(dir)
     }
 
     /// Checks that writing `needed_bytes` would still leave the configured minimum of disk space free.
@@ -394,8 +396,8 @@ impl ModelStore {
     /// Creates the model store's directories.
     fn create_dirs(&self) -> Result<(), ModelStoreError> {
         for dir in [self.blobs_dir(), self.partial_dir()] {
-            let made = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
-            made.map_err(|source| ModelStoreError::io(&dir, source))?;
+            let result = DirBuilder::new().recursive(true).mode(0o700).create(&dir);
+            result.map_err(|source| ModelStoreError::io(&dir, source))?;
         }
         Ok(())
     }
@@ -407,7 +409,7 @@ fn shard_and_projector_file_names(record: &ModelRecord) -> Vec<String> {
     let mut names: Vec<String> = match (record.shards.len(), record.projector) {
         (0, None) => return Vec::new(),
         (0, Some(_)) => vec!["weights.gguf".to_owned()],
-        (further, _) => GgufShardName { stem: "weights", number: 1, count: further + 1 }
+        (extra_shards, _) => GgufShardName { stem: "weights", number: 1, count: extra_shards + 1 }
             .all_shard_names()
             .collect(),
     };
@@ -431,8 +433,8 @@ fn map_write_error(
     free_bytes_min: u64,
 ) -> ModelStoreError {
     if source.kind() == io::ErrorKind::StorageFull {
-        let free = free_bytes.unwrap_or(0);
-        return DiskFull { needed: CHUNK_BYTES as u64, floor: free_bytes_min, free }.into();
+        let free_bytes = free_bytes.unwrap_or(0);
+        return DiskFull { needed_bytes: CHUNK_BYTES as u64, free_bytes_min, free_bytes }.into();
     }
     ModelStoreError::io(path, source)
 }

@@ -12,7 +12,7 @@ pub mod chat;
 mod context;
 
 pub mod frames;
-mod lines;
+mod ndjson;
 pub mod pull;
 
 use std::sync::Arc;
@@ -33,11 +33,11 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use crate::decision::query_decision_model;
-use crate::ollama::chat::{OllamaStream, THINK, endpoint_path, request_body};
+use crate::embed_batch::run_in_batches;
+use crate::ollama::chat::{OllamaStream, THINK_FIELD, endpoint_path, request_body};
 use crate::ollama::context::{ModelContextSizes, is_context_overflow};
 use crate::ollama::frames::OllamaStreamError;
 use crate::openai::OpenAiStream;
-use crate::task::run_in_batches;
 use crate::upstream;
 use crate::upstream::{
     ConnectOptions, MODELS_MAX, RESPONSE_BYTES_MAX, ServerModelInfo, ServerTimeouts,
@@ -74,10 +74,10 @@ impl OllamaServer {
         timeouts: ServerTimeouts,
         connect_options: &ConnectOptions,
     ) -> Result<Self, ServerError> {
-        let no_address = |error: &dyn std::fmt::Display| {
+        let invalid_url = |error: &dyn std::fmt::Display| {
             ServerError::Unreachable(format!("invalid URL {url:?}: {error}"))
         };
-        let mut url: Url = url.parse().map_err(|error| no_address(&error))?;
+        let mut url: Url = url.parse().map_err(|error| invalid_url(&error))?;
         url.set_path(&format!("{}/", url.path().trim_end_matches('/')));
         let client = upstream::build_http_client(timeouts, connect_options)?;
         let ollama = Ollama::builder().url(url.clone()).reqwest_client(client.clone()).build();
@@ -100,7 +100,7 @@ impl OllamaServer {
         let listed = self.with_probe_timeout(self.ollama.list_local_models()).await?;
         let mut tags: Option<Vec<OllamaListedModel>> = None;
         let loaded = self.loaded_models().await;
-        let as_loaded = |model: ServerModelInfo| {
+        let with_load_state = |model: ServerModelInfo| {
             let running = loaded.iter().find(|tag| tag.name == model.name);
             self.contexts.record_reported_sizes(
                 &model.name,
@@ -120,18 +120,18 @@ impl OllamaServer {
         let mut models = Vec::with_capacity(listed.len().min(MODELS_MAX));
         let listed = listed.into_iter().filter(|model| is_valid_model_name(&model.name));
         for model in listed.take(MODELS_MAX) {
-            let is_same = |old: &&ServerModelInfo| {
-                old.name == model.name && old.modified_at == model.modified_at
+            let is_unchanged = |cached: &&ServerModelInfo| {
+                cached.name == model.name && cached.modified_at == model.modified_at
             };
-            if let Some(old) = cached_models.iter().find(is_same) {
-                models.push(as_loaded(old.clone()));
+            if let Some(cached) = cached_models.iter().find(is_unchanged) {
+                models.push(with_load_state(cached.clone()));
                 continue;
             }
             if tags.is_none() {
                 tags = Some(self.get::<OllamaModelListResponse>("tags").await?.models);
             }
             let tag = tags.iter().flatten().find(|tag| tag.name == model.name);
-            models.push(as_loaded(self.describe_model(model, tag).await?));
+            models.push(with_load_state(self.describe_model(model, tag).await?));
         }
         Ok(models)
     }
@@ -159,31 +159,35 @@ impl OllamaServer {
             ) => None,
             Err(error) => return Err(error),
         };
-        let fact = |suffix: &str| {
-            let facts = &show.as_ref()?.model_info;
-            facts.iter().find(|(key, _)| key.ends_with(suffix))?.1.as_u64()
+        let metadata_u64 = |suffix: &str| {
+            let metadata = &show.as_ref()?.model_info;
+            metadata.iter().find(|(key, _)| key.ends_with(suffix))?.1.as_u64()
         };
         let capabilities = show.as_ref().map(|show| show.capabilities.as_slice());
-        let says =
-            |what: &str| capabilities.is_some_and(|words| words.iter().any(|word| word == what));
-        let can = |what: &str| capabilities.is_none_or(<[_]>::is_empty) || says(what);
+        let has_capability = |capability: &str| {
+            capabilities.is_some_and(|names| names.iter().any(|name| name == capability))
+        };
+        let may_support = |capability: &str| {
+            capabilities.is_none_or(<[_]>::is_empty) || has_capability(capability)
+        };
         Ok(ServerModelInfo {
             digest: listed_model
                 .and_then(|it| it.digest.clone())
                 .filter(|digest| is_digest(digest)),
-            parameters: fact("general.parameter_count"),
+            parameters: metadata_u64("general.parameter_count"),
             quantization: listed_model
                 .and_then(|it| it.details.quantization_level.clone())
                 .filter(|level| !level.is_empty() && level.len() <= 32),
-            context_length: fact(".context_length").and_then(|tokens| tokens.try_into().ok()),
-            forms: enabled_request_kinds(&[
-                (InferenceRequestKind::Chat, can("completion")),
-                (InferenceRequestKind::Infill, says("insert")),
-                (InferenceRequestKind::Embedding, says("embedding")),
-                (InferenceRequestKind::Decision, says("decision")),
+            context_length: metadata_u64(".context_length")
+                .and_then(|tokens| tokens.try_into().ok()),
+            request_kinds: enabled_request_kinds(&[
+                (InferenceRequestKind::Chat, may_support("completion")),
+                (InferenceRequestKind::Infill, has_capability("insert")),
+                (InferenceRequestKind::Embedding, has_capability("embedding")),
+                (InferenceRequestKind::Decision, has_capability("decision")),
             ]),
-            supports_tools: can("tools"),
-            supports_images: can("vision"),
+            supports_tools: may_support("tools"),
+            supports_images: may_support("vision"),
             footprint: ModelMemoryFootprint {
                 file_bytes: model.size,
                 ..ModelMemoryFootprint::default()
@@ -196,14 +200,14 @@ impl OllamaServer {
 
     /// Sends `GET /api/{endpoint}`, for data that ollama-rs does not expose: digests, quantization types and loaded models.
     async fn get<T: DeserializeOwned>(&self, endpoint: &str) -> Result<T, ServerError> {
-        let read = async {
-            let answer = self.client.get(format!("{}api/{endpoint}", self.url)).send().await?;
-            Ok(match answer.status().is_success() {
-                true => read_body_limited(answer, RESPONSE_BYTES_MAX).await,
-                false => Err(error_from_response(answer, "", self.timeouts.probe).await),
+        let request = async {
+            let response = self.client.get(format!("{}api/{endpoint}", self.url)).send().await?;
+            Ok(match response.status().is_success() {
+                true => read_body_limited(response, RESPONSE_BYTES_MAX).await,
+                false => Err(error_from_response(response, "", self.timeouts.probe).await),
             })
         };
-        let bytes = self.with_probe_timeout(read).await??;
+        let bytes = self.with_probe_timeout(request).await??;
         serde_json::from_slice(&bytes).map_err(|error| ServerError::Unreadable(error.to_string()))
     }
 
@@ -219,11 +223,12 @@ impl OllamaServer {
         let mut body = request_body(model, request);
         let prompt_tokens = estimate::estimate_prompt_tokens(request);
         // All clients share the context size, so grow it only for a prompt that needs it.
-        let asked = request.load.context_tokens.unwrap_or(0).min(CONTEXT_MAX);
-        let mut wanted =
-            ModelContextSizes::required_tokens(prompt_tokens, request.max_tokens).max(asked);
+        let requested_tokens = request.load.context_tokens.unwrap_or(0).min(CONTEXT_MAX);
+        let mut required_tokens =
+            ModelContextSizes::required_tokens(prompt_tokens, request.max_tokens)
+                .max(requested_tokens);
         loop {
-            if self.contexts.should_query_loaded_context_size(model, wanted) {
+            if self.contexts.should_query_loaded_context_size(model, required_tokens) {
                 let running = self.loaded_models().await.into_iter().find(|tag| tag.name == model);
                 self.contexts.record_reported_sizes(
                     model,
@@ -231,13 +236,14 @@ impl OllamaServer {
                     running.and_then(|it| it.context_length),
                 );
             }
-            let context = self.contexts.choose_num_ctx(model, wanted);
-            if let Some(tokens) = context {
+            let num_ctx = self.contexts.choose_num_ctx(model, required_tokens);
+            if let Some(tokens) = num_ctx {
                 body["options"]["num_ctx"] = tokens.into();
             }
-            if let (Some(prefix), InferenceRequestKind::Chat) = (&request.prefix, request.form) {
-                // The template that Ollama picks for an imported model closes the last message. A version without this
-                // field generates one token.
+            if let (Some(prefix), InferenceRequestKind::Chat) = (&request.prefix, request.kind) {
+                // Check that the chat template leaves the last message open for the prefill; the one that Ollama picks
+                // for an imported model does not. An Ollama version without `_debug_render_only` generates one token
+                // instead.
                 let mut probe = body.clone();
                 (probe["_debug_render_only"], probe["stream"]) = (true.into(), false.into());
                 probe["options"]["num_predict"] = 1.into();
@@ -246,24 +252,25 @@ impl OllamaServer {
                     rendered["_debug_info"]["rendered_template"].as_str(),
                 )?;
             }
-            let answer = self.post(endpoint_path(request.form), &body).await?;
-            if answer.status().is_success() {
+            let response = self.post(endpoint_path(request.kind), &body).await?;
+            if response.status().is_success() {
                 return Ok(OllamaStream::new(
-                    answer,
+                    response,
                     self.timeouts.extended_for_tool_calls(request.tools.is_some()),
                     request.max_tokens,
                 ));
             }
-            let error = error_from_response(answer, model, self.timeouts.probe).await;
+            let error = error_from_response(response, model, self.timeouts.probe).await;
             if is_context_overflow(&error) {
-                wanted = self.contexts.larger_context_for_retry(model, context, prompt_tokens)?;
+                required_tokens =
+                    self.contexts.larger_context_for_retry(model, num_ctx, prompt_tokens)?;
                 continue;
             }
             // Retry without `think` if the model does not support reasoning.
-            let is_about_it = matches!(&error, ServerError::Rejected { reason, .. }
-                if reason.contains(THINK));
-            let thought = body.as_object_mut().and_then(|body| body.remove(THINK));
-            if !is_about_it || thought.is_none() {
+            let is_think_rejected = matches!(&error, ServerError::Rejected { reason, .. }
+                if reason.contains(THINK_FIELD));
+            let removed_think = body.as_object_mut().and_then(|body| body.remove(THINK_FIELD));
+            if !is_think_rejected || removed_think.is_none() {
                 return Err(error);
             }
         }
@@ -363,16 +370,16 @@ impl OllamaServer {
         endpoint: &str,
         body: &serde_json::Value,
     ) -> Result<Response, ServerError> {
-        let wait = self.timeouts.first_token;
-        let send = crate::upstream::build_json_post_and_record_body_hash(
+        let timeout = self.timeouts.first_token;
+        let request = crate::upstream::build_json_post(
             &self.client,
             format!("{}api/{endpoint}", self.url),
             bizra_proof::json::to_compact_bytes(body),
         );
-        match tokio::time::timeout(wait, send.send()).await {
-            Ok(Ok(answer)) => Ok(answer),
+        match tokio::time::timeout(timeout, request.send()).await {
+            Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(ServerError::Unreachable(root_cause_message(&error))),
-            Err(_) => Err(ServerError::Silent(wait)),
+            Err(_) => Err(ServerError::Silent(timeout)),
         }
     }
 

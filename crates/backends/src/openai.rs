@@ -16,7 +16,8 @@ use std::time::Duration;
 use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, ServerError};
 use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
 use bizra_domain::inference::role_order::{
-    STRICTEST, contains_all_messages, rearrangements_for_strict_chat_templates, roles_alternate,
+    MOST_COMPATIBLE_INDEX, contains_all_messages, rearrangements_for_strict_chat_templates,
+    roles_alternate,
 };
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{FinishReason, InferenceRequest};
@@ -27,11 +28,11 @@ use serde_json::{Map, Value, json};
 use tokio::time::timeout;
 
 use crate::decision::query_decision_model;
+use crate::embed_batch::run_in_batches;
 use crate::openai::chat::{
     OpenAiEventStream, ResponsePostprocessOptions, StreamingOptions, endpoint_path, message_json,
     read_complete_response, remove_rejected_fields, request_body,
 };
-use crate::task::run_in_batches;
 use crate::upstream;
 use crate::upstream::{
     ConnectOptions, RESPONSE_BYTES_MAX, ServerModelInfo, ServerTimeouts, error_from_response,
@@ -63,7 +64,7 @@ struct DetectedCapabilities {
     /// Cache of the message layout that the server accepts, by model name, as an index into
     /// [`rearrangements_for_strict_chat_templates`]. Needed for chat templates that require user and assistant messages
     /// to alternate.
-    arrangement: Mutex<HashMap<String, usize>>,
+    message_layouts: Mutex<HashMap<String, usize>>,
 }
 
 /// Response from an OpenAI-compatible server, streamed or already complete.
@@ -76,16 +77,16 @@ pub enum OpenAiStream {
 }
 
 impl OpenAiStream {
-    /// Returns the next part of the answer. [`GenerationEvent::End`] is the last.
+    /// Returns the next event of the stream. [`GenerationEvent::End`] is the last.
     ///
     /// # Errors
     /// As [`OpenAiEventStream::next`].
     pub async fn next(&mut self) -> Result<GenerationEvent, ServerError> {
         match self {
-            Self::Streamed(chat) => chat.next().await,
-            Self::Complete(parts) => {
-                let part = parts.pop();
-                part.ok_or_else(|| {
+            Self::Streamed(stream) => stream.next().await,
+            Self::Complete(events) => {
+                let event = events.pop();
+                event.ok_or_else(|| {
                     ServerError::Unreadable(
                         "cannot read another chunk: response stream already ended".to_owned(),
                     )
@@ -106,23 +107,29 @@ impl OpenAiServer {
         timeouts: ServerTimeouts,
         connect_options: &ConnectOptions,
     ) -> Result<Self, ServerError> {
-        let no_address = |error: &dyn std::fmt::Display| {
+        let invalid_url = |error: &dyn std::fmt::Display| {
             ServerError::Unreachable(format!("invalid URL {url:?}: {error}"))
         };
-        let mut url: Url = url.parse().map_err(|error| no_address(&error))?;
+        let mut url: Url = url.parse().map_err(|error| invalid_url(&error))?;
         let path = match url.path().trim_end_matches('/') {
             "" => "/v1/".to_owned(),
             path => format!("{path}/"),
         };
         url.set_path(&path);
         let client = upstream::build_http_client(timeouts, connect_options)?;
-        let can = DetectedCapabilities {
+        let capabilities = DetectedCapabilities {
             supports_streaming: AtomicBool::new(true),
             supports_stream_usage: AtomicBool::new(true),
             is_llama_cpp: AtomicBool::new(false),
-            arrangement: Mutex::default(),
+            message_layouts: Mutex::default(),
         };
-        Ok(Self { url, client, timeouts, capabilities: Arc::new(can), pins_samplers: false })
+        Ok(Self {
+            url,
+            client,
+            timeouts,
+            capabilities: Arc::new(capabilities),
+            pins_samplers: false,
+        })
     }
 
     /// Returns the server's base URL.
@@ -135,20 +142,20 @@ impl OpenAiServer {
     /// # Errors
     /// If there is no response within [`ServerTimeouts::probe`], or the response is not a model list.
     pub async fn models(&self) -> Result<Vec<ServerModelInfo>, ServerError> {
-        let wait = self.timeouts.probe;
-        let look = async {
-            let answer = self.client.get(format!("{}models", self.url)).send().await;
-            let answer =
-                answer.map_err(|error| ServerError::Unreachable(root_cause_message(&error)))?;
-            if !answer.status().is_success() {
-                return Err(error_from_response(answer, "", wait).await);
+        let time_limit = self.timeouts.probe;
+        let request = async {
+            let response = self.client.get(format!("{}models", self.url)).send().await;
+            let response =
+                response.map_err(|error| ServerError::Unreachable(root_cause_message(&error)))?;
+            if !response.status().is_success() {
+                return Err(error_from_response(response, "", time_limit).await);
             }
-            let list = read_body_limited(answer, RESPONSE_BYTES_MAX).await?;
+            let list = read_body_limited(response, RESPONSE_BYTES_MAX).await?;
             self.capabilities.is_llama_cpp.store(models::is_llama_cpp(&list), Ordering::Relaxed);
             models::parse_model_list(&list)
         };
-        let timed = timeout(wait, look).await;
-        timed.unwrap_or(Err(ServerError::Silent(wait)))
+        let result = timeout(time_limit, request).await;
+        result.unwrap_or(Err(ServerError::Silent(time_limit)))
     }
 
     /// Starts a chat, completion or infill request with `model`.
@@ -164,7 +171,7 @@ impl OpenAiServer {
         if self.is_llama_cpp() {
             self.fit_messages_to_chat_template(request, &mut body).await?;
         }
-        if let (Some(prefix), InferenceRequestKind::Chat) = (&request.prefix, request.form) {
+        if let (Some(prefix), InferenceRequestKind::Chat) = (&request.prefix, request.kind) {
             chat::add_reasoning_prefill(request, &mut body);
             let rendered = match self.request_json("apply-template", Some(&json!(body))).await {
                 Err(ServerError::Rejected { .. } | ServerError::UnknownModel(_)) => Value::Null,
@@ -177,24 +184,26 @@ impl OpenAiServer {
             body.insert("cache_salt".to_owned(), salt.as_str().into());
         }
         let is_prefill =
-            request.form == InferenceRequestKind::Chat && request.prompt_role == Role::Assistant;
-        let begun = if is_prefill { request.prompt.clone() } else { String::new() };
-        if request.form == InferenceRequestKind::Infill && self.is_llama_cpp() {
+            request.kind == InferenceRequestKind::Chat && request.prompt_role == Role::Assistant;
+        let prefill = if is_prefill { request.prompt.clone() } else { String::new() };
+        if request.kind == InferenceRequestKind::Infill && self.is_llama_cpp() {
             return self.infill(body).await;
         }
         let stop = self.take_stop_strings(request, &mut body);
-        let expected = ResponsePostprocessOptions {
-            prefill: begun,
-            stop,
-            ..ResponsePostprocessOptions::default()
-        };
+        let postprocess =
+            ResponsePostprocessOptions { prefill, stop, ..ResponsePostprocessOptions::default() };
         match messages_if_roles_do_not_alternate(request).filter(|_| !self.is_llama_cpp()) {
             Some(turns) => {
-                self.send_retrying_with_merged_messages(model, turns, body, expected).await
+                self.send_retrying_with_merged_messages(model, turns, body, postprocess).await
             }
             None => {
-                self.send_retrying_without_rejected_parameters(model, request.form, body, expected)
-                    .await
+                self.send_retrying_without_rejected_parameters(
+                    model,
+                    request.kind,
+                    body,
+                    postprocess,
+                )
+                .await
             }
         }
     }
@@ -211,8 +220,8 @@ impl OpenAiServer {
             .flat_map(rearrangements_for_strict_chat_templates)
         {
             let messages: Value = turns.iter().map(|it| message_json(it.into(), true)).collect();
-            let asked = json!({ "model": body.get("model"), "messages": messages, "tools": body.get("tools") });
-            match self.request_json("apply-template", Some(&asked)).await {
+            let template_request = json!({ "model": body.get("model"), "messages": messages, "tools": body.get("tools") });
+            match self.request_json("apply-template", Some(&template_request)).await {
                 Ok(rendered)
                     if contains_all_messages(
                         rendered["prompt"].as_str().unwrap_or_default(),
@@ -243,17 +252,18 @@ impl OpenAiServer {
         mut body: Map<String, Value>,
         postprocess: ResponsePostprocessOptions,
     ) -> Result<OpenAiStream, ServerError> {
-        let known = || self.capabilities.arrangement.lock().unwrap_or_else(PoisonError::into_inner);
-        let (first, all) = (
-            known().get(model).copied().unwrap_or(0),
+        let layout_cache =
+            || self.capabilities.message_layouts.lock().unwrap_or_else(PoisonError::into_inner);
+        let (first_index, layouts) = (
+            layout_cache().get(model).copied().unwrap_or(0),
             rearrangements_for_strict_chat_templates(turns),
         );
-        let mut first_refusal = None;
-        for (index, turns) in all.iter().enumerate().skip(first) {
-            // Any other error, such as out of memory, gets only one more attempt.
-            let is_hopeless = first_refusal.as_ref().is_some_and(|it| !is_template_error(it))
-                && *turns != all[STRICTEST];
-            if is_hopeless || all[first..index].contains(turns) {
+        let mut first_error = None;
+        for (index, turns) in layouts.iter().enumerate().skip(first_index) {
+            // After an error that is not from the chat template, such as out of memory, try only the strictest layout.
+            let should_skip = first_error.as_ref().is_some_and(|it| !is_template_error(it))
+                && *turns != layouts[MOST_COMPATIBLE_INDEX];
+            if should_skip || layouts[first_index..index].contains(turns) {
                 continue;
             }
             body.insert(
@@ -273,17 +283,17 @@ impl OpenAiServer {
                     error @ (ServerError::Rejected { status: 400 | 422, .. }
                     | ServerError::Refused(_)),
                 ) => {
-                    first_refusal.get_or_insert(error);
+                    first_error.get_or_insert(error);
                 }
-                answer => {
-                    if answer.is_ok() && first_refusal.as_ref().is_some_and(is_template_error) {
-                        known().insert(model.to_owned(), index);
+                result => {
+                    if result.is_ok() && first_error.as_ref().is_some_and(is_template_error) {
+                        layout_cache().insert(model.to_owned(), index);
                     }
-                    return answer;
+                    return result;
                 }
             }
         }
-        Err(first_refusal.unwrap_or_else(|| {
+        Err(first_error.unwrap_or_else(|| {
             ServerError::Refused(
                 "the model's chat template rejected this sequence of message roles".to_owned(),
             )
@@ -326,20 +336,24 @@ impl OpenAiServer {
 
     /// Sends a fill-in-the-middle request to llama.cpp's `/infill`, since its completions endpoint ignores `suffix`.
     async fn infill(&self, mut body: Map<String, Value>) -> Result<OpenAiStream, ServerError> {
-        for (ours, theirs) in [("prompt", "input_prefix"), ("suffix", "input_suffix")] {
-            let text = body.remove(ours).unwrap_or_default();
-            body.insert(theirs.to_owned(), text);
+        for (openai_key, infill_key) in [("prompt", "input_prefix"), ("suffix", "input_suffix")] {
+            let text = body.remove(openai_key).unwrap_or_default();
+            body.insert(infill_key.to_owned(), text);
         }
-        let answer = self.request_json("infill", Some(&body.into())).await?;
-        let count = |key: &str| answer[key].as_u64().and_then(|count| usize::try_from(count).ok());
-        let reason =
-            if answer["stop_type"] == "limit" { FinishReason::Length } else { FinishReason::Stop };
+        let response = self.request_json("infill", Some(&body.into())).await?;
+        let count =
+            |key: &str| response[key].as_u64().and_then(|count| usize::try_from(count).ok());
+        let reason = if response["stop_type"] == "limit" {
+            FinishReason::Length
+        } else {
+            FinishReason::Stop
+        };
         let end = GenerationEndEvent {
             prompt_tokens: count("tokens_evaluated"),
             completion_tokens: count("tokens_predicted"),
             ..GenerationEndEvent::new(reason)
         };
-        let text = answer["content"]
+        let text = response["content"]
             .as_str()
             .filter(|it| !it.is_empty())
             .map(|it| GenerationEvent::Text(it.to_owned()));
@@ -364,9 +378,10 @@ impl OpenAiServer {
                 }),
                 None => json!({ "model": model, "input": inputs, "encoding_format": "float" }),
             };
-            let wait = self.timeouts.first_token;
+            let time_limit = self.timeouts.first_token;
             Ok((
-                upstream::request_json(&self.client, url.clone(), Some(&body), model, wait).await?,
+                upstream::request_json(&self.client, url.clone(), Some(&body), model, time_limit)
+                    .await?,
                 false,
             ))
         })
@@ -423,28 +438,30 @@ impl OpenAiServer {
         if self.pins_samplers && self.is_llama_cpp() {
             chat::set_fixed_sampler_chain(&mut body);
         }
-        let mut how = self.supported_streaming_options();
+        let mut streaming = self.supported_streaming_options();
         // Terminates: each retry drops or replaces a rejected parameter.
         loop {
-            how.write_to_request_body(&mut body);
-            let answer = self.send(kind, &body, how).await?;
-            if answer.status().is_success() {
+            streaming.write_to_request_body(&mut body);
+            let response = self.send(kind, &body, streaming).await?;
+            if response.status().is_success() {
                 // Persist only after success: an error that merely quotes a prompt must not affect other requests.
-                self.capabilities.supports_streaming.fetch_and(how.streams, Ordering::Relaxed);
+                self.capabilities.supports_streaming.fetch_and(streaming.stream, Ordering::Relaxed);
                 self.capabilities
                     .supports_stream_usage
-                    .fetch_and(how.asks_for_usage, Ordering::Relaxed);
+                    .fetch_and(streaming.include_usage, Ordering::Relaxed);
                 // llama.cpp streams the tokens of a tool call.
-                let waits = self
+                let timeouts = self
                     .timeouts
                     .extended_for_tool_calls(body.contains_key("tools") && !self.is_llama_cpp());
-                return self.open_stream(answer, how, waits, postprocess).await;
+                return self.open_stream(response, streaming, timeouts, postprocess).await;
             }
-            let error = error_from_response(answer, model, self.timeouts.probe).await;
+            let error = error_from_response(response, model, self.timeouts.probe).await;
             let ServerError::Rejected { status: 400 | 422, reason } = &error else {
                 return Err(error);
             };
-            if !remove_rejected_fields(&mut body, reason) && !how.disable_rejected_option(reason) {
+            if !remove_rejected_fields(&mut body, reason)
+                && !streaming.disable_rejected_option(reason)
+            {
                 return Err(error);
             }
         }
@@ -452,8 +469,8 @@ impl OpenAiServer {
 
     fn supported_streaming_options(&self) -> StreamingOptions {
         StreamingOptions {
-            streams: self.capabilities.supports_streaming.load(Ordering::Relaxed),
-            asks_for_usage: self.capabilities.supports_stream_usage.load(Ordering::Relaxed),
+            stream: self.capabilities.supports_streaming.load(Ordering::Relaxed),
+            include_usage: self.capabilities.supports_stream_usage.load(Ordering::Relaxed),
         }
     }
 
@@ -463,18 +480,18 @@ impl OpenAiServer {
         body: &Map<String, Value>,
         streaming: StreamingOptions,
     ) -> Result<Response, ServerError> {
-        let wait =
-            if streaming.streams { self.timeouts.first_token } else { NON_STREAMING_TIMEOUT };
-        let send = upstream::build_json_post_and_record_body_hash(
+        let time_limit =
+            if streaming.stream { self.timeouts.first_token } else { NON_STREAMING_TIMEOUT };
+        let request = upstream::build_json_post(
             &self.client,
             format!("{}{}", self.url, endpoint_path(kind)),
             object_to_compact_bytes(body),
         )
         .send();
-        match timeout(wait, send).await {
-            Ok(Ok(answer)) => Ok(answer),
+        match timeout(time_limit, request).await {
+            Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(ServerError::Unreachable(root_cause_message(&error))),
-            Err(_) => Err(ServerError::Silent(wait)),
+            Err(_) => Err(ServerError::Silent(time_limit)),
         }
     }
 
@@ -485,26 +502,30 @@ impl OpenAiServer {
         timeouts: ServerTimeouts,
         postprocess: ResponsePostprocessOptions,
     ) -> Result<OpenAiStream, ServerError> {
-        let kind = response.headers().get(CONTENT_TYPE).and_then(|kind| kind.to_str().ok());
-        let is_whole = kind.is_some_and(|kind| kind.starts_with("application/json"));
-        if streaming.streams && !is_whole {
-            let chat = OpenAiEventStream::new(response, timeouts, postprocess);
-            return Ok(OpenAiStream::Streamed(Box::new(chat)));
+        let content_type = response
+            .headers()
+            .get(CONTENT_TYPE)
+            .and_then(|content_type| content_type.to_str().ok());
+        let is_json =
+            content_type.is_some_and(|content_type| content_type.starts_with("application/json"));
+        if streaming.stream && !is_json {
+            let stream = OpenAiEventStream::new(response, timeouts, postprocess);
+            return Ok(OpenAiStream::Streamed(Box::new(stream)));
         }
-        let parts = read_complete_response(response, postprocess).await?.into_iter().rev();
-        let is_empty = |part: &GenerationEvent| match part {
+        let events = read_complete_response(response, postprocess).await?.into_iter().rev();
+        let is_empty = |event: &GenerationEvent| match event {
             GenerationEvent::Thought(text) | GenerationEvent::Text(text) => text.is_empty(),
             _ => false,
         };
-        Ok(OpenAiStream::Complete(parts.filter(|part| !is_empty(part)).collect()))
+        Ok(OpenAiStream::Complete(events.filter(|event| !is_empty(event)).collect()))
     }
 }
 
 /// Returns the messages of a chat if their roles do not alternate, which a strict chat template may reject.
 fn messages_if_roles_do_not_alternate(request: &InferenceRequest) -> Option<Vec<ChatMessage>> {
-    let is_unusual = request.form == InferenceRequestKind::Chat
+    let is_non_alternating = request.kind == InferenceRequestKind::Chat
         && !roles_alternate(request.messages().map(|it| it.role));
-    is_unusual.then(|| request.messages().map(ChatMessage::from).collect())
+    is_non_alternating.then(|| request.messages().map(ChatMessage::from).collect())
 }
 
 /// Whether an error comes from the chat template rather than from a transient fault, judging by its text.

@@ -127,7 +127,7 @@ pub struct ServerModelInfo {
     /// Context length, in tokens.
     pub context_length: Option<usize>,
     /// Supported request kinds. A model that reports none is assumed to be a chat model.
-    pub forms: Vec<InferenceRequestKind>,
+    pub request_kinds: Vec<InferenceRequestKind>,
     /// Whether the model is loaded in the server's memory.
     pub is_loaded: bool,
     /// Whether the model supports tool calls. Assumed true if not reported.
@@ -141,22 +141,23 @@ pub struct ServerModelInfo {
 impl ServerModelInfo {
     /// Whether the model supports requests of kind `kind`.
     pub fn supports(&self, kind: InferenceRequestKind) -> bool {
-        self.forms.contains(&kind)
+        self.request_kinds.contains(&kind)
     }
 }
 
 /// Returns the request kinds (chat, embedding, ...) that are paired with `true` in `flags`. If chat is enabled, text
 /// completion is included too.
 pub fn enabled_request_kinds(flags: &[(InferenceRequestKind, bool)]) -> Vec<InferenceRequestKind> {
-    let set = flags.iter().filter(|(_, is_set)| *is_set);
-    set.flat_map(|(form, _)| {
-        [
-            Some(*form),
-            (*form == InferenceRequestKind::Chat).then_some(InferenceRequestKind::Completion),
-        ]
-    })
-    .flatten()
-    .collect()
+    let enabled = flags.iter().filter(|(_, is_enabled)| *is_enabled);
+    enabled
+        .flat_map(|(kind, _)| {
+            [
+                Some(*kind),
+                (*kind == InferenceRequestKind::Chat).then_some(InferenceRequestKind::Completion),
+            ]
+        })
+        .flatten()
+        .collect()
 }
 
 /// Builds an HTTP client that follows no redirects and uses only the configured proxy.
@@ -164,11 +165,12 @@ pub fn build_http_client(
     timeouts: ServerTimeouts,
     options: &ConnectOptions,
 ) -> Result<Client, ServerError> {
-    let fail = |reason: String| ServerError::Unreachable(reason);
+    let to_error = |reason: String| ServerError::Unreachable(reason);
     let mut headers = render_headers(&options.headers, "node", 1);
     if let Some(key) = &options.api_key {
         let value = HeaderValue::from_str(&format!("Bearer {key}"));
-        let mut value = value.map_err(|_| fail("API key is not a valid header value".into()))?;
+        let mut value =
+            value.map_err(|_| to_error("API key is not a valid header value".into()))?;
         // Keeps the key out of debug output.
         value.set_sensitive(true);
         headers.insert(AUTHORIZATION, value);
@@ -187,11 +189,11 @@ pub fn build_http_client(
     };
     let builder = match &options.proxy {
         Some(proxy) => {
-            builder.proxy(Proxy::all(proxy).map_err(|error| fail(root_cause_message(&error)))?)
+            builder.proxy(Proxy::all(proxy).map_err(|error| to_error(root_cause_message(&error)))?)
         }
         None => builder.no_proxy(),
     };
-    builder.build().map_err(|error| fail(root_cause_message(&error)))
+    builder.build().map_err(|error| to_error(root_cause_message(&error)))
 }
 
 /// Builds a TLS configuration that trusts the CA file if one is set, otherwise the system's roots. If the system has
@@ -200,16 +202,16 @@ pub fn build_tls_config(options: &ConnectOptions) -> Result<rustls::ClientConfig
     let mut roots = rustls::RootCertStore::empty();
     match &options.ca_file {
         Some(path) => {
-            let fail = |reason: &dyn std::fmt::Display| {
+            let to_error = |reason: &dyn std::fmt::Display| {
                 ServerError::Unreachable(format!("{}: {reason}", path.display()))
             };
-            let bytes = std::fs::read(path).map_err(|error| fail(&error))?;
+            let bytes = std::fs::read(path).map_err(|error| to_error(&error))?;
             for certificate in CertificateDer::pem_slice_iter(&bytes) {
-                let certificate = certificate.map_err(|error| fail(&error))?;
-                roots.add(certificate).map_err(|error| fail(&error))?;
+                let certificate = certificate.map_err(|error| to_error(&error))?;
+                roots.add(certificate).map_err(|error| to_error(&error))?;
             }
             if roots.is_empty() {
-                return Err(fail(&"file contains no certificate"));
+                return Err(to_error(&"file contains no certificate"));
             }
         }
         None => {
@@ -237,20 +239,20 @@ pub(super) async fn request_json(
     request_timeout: Duration,
 ) -> Result<Value, ServerError> {
     let request = match body {
-        Some(body) => build_json_post_and_record_body_hash(client, url, to_compact_bytes(body)),
+        Some(body) => build_json_post(client, url, to_compact_bytes(body)),
         None => client.get(url),
     };
-    let work = async {
-        let answer = request.send().await;
-        let answer =
-            answer.map_err(|error| ServerError::Unreachable(root_cause_message(&error)))?;
-        if !answer.status().is_success() {
-            return Err(error_from_response(answer, model, request_timeout).await);
+    let fetch = async {
+        let response = request.send().await;
+        let response =
+            response.map_err(|error| ServerError::Unreachable(root_cause_message(&error)))?;
+        if !response.status().is_success() {
+            return Err(error_from_response(response, model, request_timeout).await);
         }
-        let bytes = read_body_limited(answer, RESPONSE_BYTES_MAX).await?;
+        let bytes = read_body_limited(response, RESPONSE_BYTES_MAX).await?;
         serde_json::from_slice(&bytes).map_err(|error| ServerError::Unreadable(error.to_string()))
     };
-    tokio::time::timeout(request_timeout, work)
+    tokio::time::timeout(request_timeout, fetch)
         .await
         .unwrap_or(Err(ServerError::Silent(request_timeout)))
 }
@@ -269,15 +271,15 @@ pub(super) async fn error_from_response(
         .map(|seconds| Duration::from_secs(seconds).min(RETRY_AFTER_MAX));
     let text = tokio::time::timeout(body_timeout, read_body_limited(response, ERROR_BYTES_MAX));
     let text = text.await.ok().and_then(Result::ok).unwrap_or_default();
-    let answer: Value = serde_json::from_slice(&text).unwrap_or_default();
-    let said = extract_error_message(&answer);
-    let reason = match &said {
-        Some(said) => sanitize_message(said),
+    let body: Value = serde_json::from_slice(&text).unwrap_or_default();
+    let message = extract_error_message(&body);
+    let reason = match &message {
+        Some(message) => sanitize_message(message),
         None => format!("status {}", status.as_u16()),
     };
     match status {
         // A wrong URL also gives 404, but without mentioning a model.
-        StatusCode::NOT_FOUND if said.is_some_and(|said| said.contains("model")) => {
+        StatusCode::NOT_FOUND if message.is_some_and(|message| message.contains("model")) => {
             ServerError::UnknownModel(model.to_owned())
         }
         StatusCode::TOO_MANY_REQUESTS
@@ -289,7 +291,7 @@ pub(super) async fn error_from_response(
         // Anthropic's status for an overload.
         status if status.as_u16() == 529 => ServerError::TurnedAway { status: 503, retry_after },
         status if status.is_client_error() => {
-            if let Some((tokens, context)) = parse_context_overflow(&answer) {
+            if let Some((tokens, context)) = parse_context_overflow(&body) {
                 return ServerError::TooLong { tokens, context };
             }
             ServerError::Rejected { status: status.as_u16(), reason }
@@ -333,9 +335,9 @@ pub async fn capture_request_body_hash<T>(work: impl Future<Output = T>) -> (T, 
         .await
 }
 
-/// Builds a POST request with the JSON text `body`. Every request with a prompt must use this, so that [`capture_request_body_hash`] can
-/// hash the exact bytes sent and [`with_client_headers`] applies.
-pub(super) fn build_json_post_and_record_body_hash(
+/// Builds a POST request with the JSON text `body`, records the body's hash for [`capture_request_body_hash`], and adds
+/// the headers of [`with_client_headers`]. Every request with a prompt must be built here.
+pub(super) fn build_json_post(
     client: &Client,
     url: impl reqwest::IntoUrl,
     body: Vec<u8>,
@@ -382,7 +384,7 @@ fn parse_context_overflow(error_body: &Value) -> Option<(usize, usize)> {
 
 /// Extracts the error message from a JSON response, in any of the formats that servers use.
 pub(super) fn extract_error_message(object: &Value) -> Option<String> {
-    let text = |value: &Value| match value {
+    let message_of = |value: &Value| match value {
         Value::String(text) => Some(text.clone()).filter(|text| !text.is_empty()),
         Value::Object(object) => {
             let message = object.get("message").or_else(|| object.get("detail"));
@@ -395,9 +397,9 @@ pub(super) fn extract_error_message(object: &Value) -> Option<String> {
         other => Some(other.to_string()),
     };
     if object["object"] == "error" {
-        return text(object);
+        return message_of(object);
     }
-    object.get("error").and_then(text).or_else(|| object.get("detail").and_then(text))
+    object.get("error").and_then(message_of).or_else(|| object.get("detail").and_then(message_of))
 }
 
 /// Reads a response body, failing if it exceeds `bytes_max` bytes.
@@ -443,8 +445,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_is_found_in_every_shape() {
-        for (object, said) in [
+    fn error_message_is_extracted_from_all_formats() {
+        for (object, expected) in [
             (json!({ "error": "out of memory" }), Some("out of memory")),
             (json!({ "error": { "message": "too long", "code": 400 } }), Some("too long")),
             (json!({ "error": { "code": 400 } }), Some("{\"code\":400}")),
@@ -455,20 +457,20 @@ mod tests {
             (json!([]), None),
             (json!("error"), None),
         ] {
-            assert_eq!(extract_error_message(&object).as_deref(), said, "{object}");
+            assert_eq!(extract_error_message(&object).as_deref(), expected, "{object}");
         }
     }
 
     #[test]
-    fn a_prompt_that_is_too_long_is_known_by_what_servers_say() {
+    fn context_overflow_is_parsed_from_server_errors() {
         let llama_cpp = json!({ "error": {
             "code": 400, "type": "exceed_context_size_error", "n_prompt_tokens": 5000, "n_ctx": 4096,
             "message": "the prompt does not fit",
         } });
-        let words =
+        let message =
             "This model's maximum context length is 4096 tokens. However, you asked for 5000";
         for error in
-            [llama_cpp, json!({ "error": { "message": words } }), json!({ "detail": words })]
+            [llama_cpp, json!({ "error": { "message": message } }), json!({ "detail": message })]
         {
             assert_eq!(parse_context_overflow(&error), Some((5000, 4096)), "{error}");
         }
@@ -478,18 +480,19 @@ mod tests {
     }
 
     #[test]
-    fn a_key_is_not_shown() {
-        let access =
+    fn api_key_is_hidden_in_debug_output() {
+        let options =
             ConnectOptions { api_key: Some("sk-secret".into()), ..ConnectOptions::default() };
-        assert!(!format!("{access:?}").contains("secret"));
-        let client = build_http_client(ServerTimeouts::default(), &access).unwrap();
+        assert!(!format!("{options:?}").contains("secret"));
+        let client = build_http_client(ServerTimeouts::default(), &options).unwrap();
         assert!(!format!("{client:?}").contains("secret"));
     }
 
     #[test]
-    fn a_name_is_short_and_on_one_line() {
-        for (name, is) in [("a", true), ("\u{e9}/b:c d", true), ("", false), ("a\nb", false)] {
-            assert_eq!(is_valid_model_name(name), is, "{name}");
+    fn model_name_must_be_short_and_single_line() {
+        for (name, is_valid) in [("a", true), ("\u{e9}/b:c d", true), ("", false), ("a\nb", false)]
+        {
+            assert_eq!(is_valid_model_name(name), is_valid, "{name}");
         }
         assert!(!is_valid_model_name(&"x".repeat(NAME_CHARS_MAX + 1)));
     }

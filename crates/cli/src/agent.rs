@@ -108,21 +108,21 @@ pub(super) async fn run(
 ) -> Result<u8, CliError> {
     match command {
         AgentCommand::New { dir, template } => {
-            let next = format!(
+            let next_steps = format!(
                 "cd {}\n{}\nbizra agent run .",
                 dir.display(),
                 create_project(&dir, template)?
             );
-            output.print(&json!({ "next": next }), |_| {
-                format!("agent created; next steps:\n{}", printable_text(&next))
+            output.print(&json!({ "next": next_steps }), |_| {
+                format!("agent created; next steps:\n{}", printable_text(&next_steps))
             })
         }
         AgentCommand::Run { dir, input, name, wait } => {
             let (body, client) = (build_launch_request(&dir, name, input)?, target.client()?);
-            let starting = client.post_with_timeout(&["agents", "run"], &body, AGENT_TIMEOUT);
+            let request = client.post_with_timeout(&["agents", "run"], &body, AGENT_TIMEOUT);
             let label =
                 "Compiling and starting the agent; a large one takes minutes the first time";
-            let mut agent = Spinner::during(label, starting).await?;
+            let mut agent = Spinner::during(label, request).await?;
             if !wait {
                 return output
                     .print_response(&client, &agent, |it: &AgentSummary| printable_text(&it.id));
@@ -140,9 +140,9 @@ pub(super) async fn run(
         AgentCommand::Send { agent, text } => {
             let (client, path) = (target.client()?, ["agents", &agent, "send"]);
             let message = AgentMessage { text };
-            let sending = client.post_with_timeout(&path, &message, AGENT_TIMEOUT);
-            let answer = Spinner::during("Waiting for the agent's reply", sending).await?;
-            output.print_response(&client, &answer, |it: &AgentAnswer| {
+            let request = client.post_with_timeout(&path, &message, AGENT_TIMEOUT);
+            let response = Spinner::during("Waiting for the agent's reply", request).await?;
+            output.print_response(&client, &response, |it: &AgentAnswer| {
                 it.reply.as_deref().map(printable_text).unwrap_or_default()
             })
         }
@@ -160,13 +160,14 @@ pub(super) async fn run(
         }
         AgentCommand::Kill { agent } => {
             let client = target.client()?;
-            let killed = client.post(&["agents", &agent, "kill"], &json!({})).await?;
-            output.print_response(&client, &killed, format_exit_result)
+            let response = client.post(&["agents", &agent, "kill"], &json!({})).await?;
+            output.print_response(&client, &response, format_exit_result)
         }
         AgentCommand::Tools => {
             let body = json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/list" });
-            let listed = target.client()?.post_with_timeout(&["mcp"], &body, AGENT_TIMEOUT).await?;
-            let tools = listed["result"]["tools"].as_array().into_iter().flatten().filter_map(|tool| {
+            let response =
+                target.client()?.post_with_timeout(&["mcp"], &body, AGENT_TIMEOUT).await?;
+            let tools = response["result"]["tools"].as_array().into_iter().flatten().filter_map(|tool| {
                 let name = tool["name"].as_str().filter(|name| name.contains("__"))?;
                 Some(json!({ "name": format!("bizra__{name}"), "description": tool["description"] }))
             });
@@ -199,7 +200,7 @@ fn format_agent_table(list: &AgentList) -> String {
 }
 
 fn format_exit_result(agent: &AgentDetails) -> String {
-    agent.ending.as_ref().map(|it| printable_text(&it.text)).unwrap_or_default()
+    agent.exit_result.as_ref().map(|it| printable_text(&it.text)).unwrap_or_default()
 }
 
 fn printable_text(text: &str) -> String {
@@ -219,9 +220,9 @@ fn build_launch_request(
     let manifest: AgentManifest =
         toml::from_str(&read_text(&path)?).map_err(|error| path_error(&path, error))?;
     let path = dir.join(manifest.code);
-    let file = fs::metadata(&path)
+    let metadata = fs::metadata(&path)
         .map_err(|error| path_error(&path, format!("{error}; build the agent first")))?;
-    if !file.is_file() || file.len() > CODE_BYTES_MAX as u64 {
+    if !metadata.is_file() || metadata.len() > CODE_BYTES_MAX as u64 {
         return Err(path_error(
             &path,
             format!("must be a regular file of at most {CODE_BYTES_MAX} bytes"),
@@ -251,9 +252,10 @@ fn create_project(dir: &Path, template: AgentTemplate) -> Result<&'static str, C
         }
         AgentTemplate::Watch => (include_str!("agent/watch.rs"), include_str!("agent/watch.toml")),
     };
-    let more = if template == AgentTemplate::Watch { "roxmltree = \"0.21\"\n" } else { "" };
-    let cargo = [include_str!("agent/Cargo.toml.in"), more].concat();
-    let (code, build, mut files) = match template {
+    let extra_dependencies =
+        if template == AgentTemplate::Watch { "roxmltree = \"0.21\"\n" } else { "" };
+    let cargo_toml = [include_str!("agent/Cargo.toml.in"), extra_dependencies].concat();
+    let (wasm_path, build_commands, mut files) = match template {
         AgentTemplate::Python => (
             "agent.wasm",
             "pip install 'componentize-py==0.25.*'\n\
@@ -265,19 +267,19 @@ fn create_project(dir: &Path, template: AgentTemplate) -> Result<&'static str, C
             "rustup target add wasm32-unknown-unknown\ncargo build --release",
             vec![
                 ("src/lib.rs", source),
-                ("Cargo.toml", &cargo),
+                ("Cargo.toml", &cargo_toml),
                 (".cargo/config.toml", include_str!("agent/cargo-config.toml")),
             ],
         ),
     };
-    let manifest = format!("name = \"{name}\"\ncode = \"{code}\"\n\n{manifest}");
+    let manifest = format!("name = \"{name}\"\ncode = \"{wasm_path}\"\n\n{manifest}");
     files.extend([("agent.toml", manifest.as_str()), ("wit/agent.wit", bizra_agents::WIT)]);
     fs::create_dir(dir).map_err(|error| path_error(dir, error))?;
     for (path, text) in files {
         let path = dir.join(path);
-        let written =
+        let result =
             fs::create_dir_all(path.parent().unwrap_or(dir)).and_then(|()| fs::write(&path, text));
-        written.map_err(|error| path_error(&path, error))?;
+        result.map_err(|error| path_error(&path, error))?;
     }
-    Ok(build)
+    Ok(build_commands)
 }

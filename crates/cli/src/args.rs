@@ -183,7 +183,7 @@ pub(super) enum Command {
         command: Option<PeersCommand>,
     },
     /// Test whether an OpenAI-style server runs the model that it claims; exit code 1 if not, 4 if it cannot be checked
-    CheckEndpoint(crate::endpoint::CheckEndpointArgs),
+    CheckEndpoint(crate::check_endpoint::CheckEndpointArgs),
     /// Manage the federation's members, consensus and blockchain
     #[command(subcommand)]
     Federation(FederationCommand),
@@ -321,7 +321,7 @@ pub(super) struct AnswerVerificationArgs {
     pub(super) question: OriginalPromptArgs,
 }
 
-// The question of an answer, of which its envelope and the node have only a hash.
+// The original request of an answer. The user must supply it, since the envelope and the node keep only its hash.
 #[derive(Debug, Args)]
 pub(super) struct OriginalPromptArgs {
     /// Original prompt; - reads standard input
@@ -384,9 +384,9 @@ pub(super) enum ActorsCommand {
 
 /// Returns a parser for fault kinds that lists all of them in `--help`.
 fn fault_parser() -> impl TypedValueParser<Value = InjectableFault> {
-    let named =
+    let to_possible_value =
         |fault: InjectableFault| PossibleValue::new(fault.as_str()).help(fault.description());
-    PossibleValuesParser::new(InjectableFault::ALL.map(named)).try_map(|name| {
+    PossibleValuesParser::new(InjectableFault::ALL.map(to_possible_value)).try_map(|name| {
         InjectableFault::from_name(&name).ok_or_else(|| format!("unknown fault kind: {name}"))
     })
 }
@@ -661,7 +661,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_command_line_is_consistent() {
+    fn clap_definition_is_valid() {
         BizraArgs::command().debug_assert();
     }
 
@@ -670,15 +670,17 @@ mod tests {
         for fault in InjectableFault::ALL {
             let args = ["bizra", "actors", "stop", "x", "--kind", fault.as_str()];
             let Command::Actors(args) = BizraArgs::try_parse_from(args).unwrap().command else {
-                panic!("another command");
+                panic!("expected the actors command");
             };
-            let Some(ActorsCommand::Stop { kind, .. }) = args.command else { panic!("no stop") };
+            let Some(ActorsCommand::Stop { kind, .. }) = args.command else {
+                panic!("expected the stop subcommand")
+            };
             assert_eq!(kind, Some(fault));
         }
     }
 
     #[test]
-    fn wrong_usage_ends_with_2() {
+    fn usage_error_exits_with_code_2() {
         for args in [
             &["bizra"][..],
             &["bizra", "nonsense"],

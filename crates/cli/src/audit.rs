@@ -33,7 +33,7 @@ struct AuditReport {
     /// Size in bytes of a partially written record at the end of the log.
     torn_bytes: u64,
     /// File, line number and description of the first problem.
-    broken: Option<(PathBuf, u64, String)>,
+    failure: Option<(PathBuf, u64, String)>,
 }
 
 /// Verifies the audit log in `data_dir`, or at `file` if given. Returns exit code 1 if the hash chain is broken.
@@ -52,18 +52,18 @@ pub(super) fn verify(
         None => AuditFiles::from_directory(data_dir)?,
     };
     let spinner = Spinner::start("Verifying the audit log");
-    let found = files.verify_records(&mut |_| {})?;
+    let report = files.verify_records(&mut |_| {})?;
     drop(spinner);
     if is_json {
         write!(
             out,
             "{}",
-            printable::format_terminal_safe_json(&found.to_json(files.anchor.is_some()), true)
+            printable::format_terminal_safe_json(&report.to_json(files.anchor.is_some()), true)
         )?;
     } else {
-        write!(out, "{}", found.to_text(files.anchor.is_some()))?;
+        write!(out, "{}", report.to_text(files.anchor.is_some()))?;
     }
-    Ok(u8::from(found.broken.is_some()))
+    Ok(u8::from(report.failure.is_some()))
 }
 
 /// Prints the last `limit` records of the audit log in `data_dir`.
@@ -76,41 +76,41 @@ pub(super) fn print_last_records(
     out: &mut dyn Write,
     is_json: bool,
 ) -> Result<u8, CliError> {
-    let mut last: VecDeque<AuditRecord> = VecDeque::new();
-    let found = AuditFiles::from_directory(data_dir)?.verify_records(&mut |record| {
-        if last.len() == limit {
-            last.pop_front();
+    let mut tail: VecDeque<AuditRecord> = VecDeque::new();
+    let report = AuditFiles::from_directory(data_dir)?.verify_records(&mut |record| {
+        if tail.len() == limit {
+            tail.pop_front();
         }
-        last.push_back(record);
+        tail.push_back(record);
     })?;
     if is_json {
-        let records: Vec<Value> = last.iter().map(audit_record_to_json).collect();
+        let records: Vec<Value> = tail.iter().map(audit_record_to_json).collect();
         write!(
             out,
             "{}",
             printable::format_terminal_safe_json(&json!({ "records": records }), true)
         )?;
     } else {
-        for record in &last {
+        for record in &tail {
             let event = printable::escape_line(&record.event.to_string());
             writeln!(out, "{:>6}  {}  {event}", record.seq, format_time(record.at_ms))?;
         }
     }
-    if let (Some(broken), false) = (&found.broken, is_json) {
-        writeln!(out, "{}", format_hash_chain_error(broken))?;
+    if let (Some(failure), false) = (&report.failure, is_json) {
+        writeln!(out, "{}", format_hash_chain_error(failure))?;
     }
-    Ok(u8::from(found.broken.is_some()))
+    Ok(u8::from(report.failure.is_some()))
 }
 
 impl AuditFiles {
     fn from_directory(dir: &Path) -> Result<Self, CliError> {
-        let anchor = read_expected_hash_chain_bounds(&dir.join(ANCHOR_NAME))?;
-        let first_kept = anchor.map_or(0, |anchor| anchor.first.seq);
+        let anchor = read_anchor_file(&dir.join(ANCHOR_NAME))?;
+        let anchor_seq = anchor.map_or(0, |anchor| anchor.first.seq);
         let mut paths = Vec::new();
         for entry in std::fs::read_dir(dir).map_err(|error| file_read_error(dir, &error))? {
             let entry = entry.map_err(|error| file_read_error(dir, &error))?;
-            // Older archives were about to be deleted.
-            let is_kept = |first: u64| first > first_kept;
+            // Skip archives that precede the anchor's start: rotation was about to delete them.
+            let is_kept = |first_seq: u64| first_seq > anchor_seq;
             if entry.file_name().to_str().and_then(parse_archive_name).is_some_and(is_kept) {
                 paths.push(entry.path());
             }
@@ -131,68 +131,70 @@ impl AuditFiles {
     fn from_single_file(path: &Path) -> Result<Self, CliError> {
         let mut anchor = None;
         if path.file_name().is_some_and(|name| name == FILE_NAME) {
-            anchor = read_expected_hash_chain_bounds(&path.with_file_name(ANCHOR_NAME))?;
+            anchor = read_anchor_file(&path.with_file_name(ANCHOR_NAME))?;
         }
         Ok(Self { paths: vec![path.to_owned()], anchor })
     }
 
     fn verify_records(&self, visit: &mut dyn FnMut(AuditRecord)) -> Result<AuditReport, CliError> {
-        let known = self.anchor.map_or(AuditChainHead::START, |anchor| anchor.last);
-        let mut found = AuditReport::default();
+        let expected_head = self.anchor.map_or(AuditChainHead::START, |anchor| anchor.last);
+        let mut report = AuditReport::default();
         let mut head = match (self.anchor, self.paths.as_slice()) {
             (Some(anchor), paths) if paths.len() > 1 || anchor.first == AuditChainHead::START => {
                 anchor.first
             }
             (_, paths) => read_hash_chain_start(paths.first().map(PathBuf::as_path))?,
         };
-        found.first_seq = head.seq + 1;
-        for (at, path) in self.paths.iter().enumerate() {
+        report.first_seq = head.seq + 1;
+        for (index, path) in self.paths.iter().enumerate() {
             let file = File::open(path).map_err(|error| file_read_error(path, &error))?;
             let length = file.metadata().map_err(|error| file_read_error(path, &error))?.len();
             let mut reader = BufReader::new(file);
-            let before = found.records;
-            let end = read_and_verify_records(&mut reader, &mut head, known, &mut |record| {
-                found.records += 1;
-                visit(record);
-            });
-            let is_last = at + 1 == self.paths.len();
-            let line = found.records - before + 1;
-            let broken = match end.map_err(|error| file_read_error(path, &error))? {
+            let records_before = report.records;
+            let integrity =
+                read_and_verify_records(&mut reader, &mut head, expected_head, &mut |record| {
+                    report.records += 1;
+                    visit(record);
+                });
+            let is_last = index + 1 == self.paths.len();
+            let line = report.records - records_before + 1;
+            let failure = match integrity.map_err(|error| file_read_error(path, &error))? {
                 AuditChainIntegrity::Complete => None,
-                AuditChainIntegrity::Torn { at } if is_last => {
-                    found.torn_bytes = length - at;
+                AuditChainIntegrity::Torn { offset } if is_last => {
+                    report.torn_bytes = length - offset;
                     None
                 }
                 AuditChainIntegrity::Torn { .. } => Some(AuditChainError::NotARecord.to_string()),
                 AuditChainIntegrity::Broken { problem, .. } => Some(problem.to_string()),
             };
-            if let Some(problem) = broken {
-                found.broken = Some((path.clone(), line, problem));
+            if let Some(problem) = failure {
+                report.failure = Some((path.clone(), line, problem));
                 break;
             }
-            if is_last && head.seq < known.seq {
-                let problem = format!("log is truncated: expected records up to {}", known.seq);
-                found.broken = Some((path.clone(), line, problem));
+            if is_last && head.seq < expected_head.seq {
+                let problem =
+                    format!("log is truncated: expected records up to {}", expected_head.seq);
+                report.failure = Some((path.clone(), line, problem));
             }
         }
         // Without a recorded last position, truncation of a non-empty log cannot be ruled out.
-        if found.broken.is_none()
-            && found.records > 0
-            && known == AuditChainHead::START
+        if report.failure.is_none()
+            && report.records > 0
+            && expected_head == AuditChainHead::START
             && self.anchor.is_some()
             && let Some(path) = self.paths.last()
         {
             let problem = "anchor file is missing, so the log may be truncated".to_owned();
-            found.broken = Some((path.with_file_name(ANCHOR_NAME), 1, problem));
+            report.failure = Some((path.with_file_name(ANCHOR_NAME), 1, problem));
         }
-        found.head = Some(head);
-        Ok(found)
+        report.head = Some(head);
+        Ok(report)
     }
 }
 
 impl AuditReport {
     fn to_json(&self, was_truncation_checked: bool) -> Value {
-        let (file, line, problem) = match &self.broken {
+        let (file, line, problem) = match &self.failure {
             Some((file, line, problem)) => {
                 (json!(file.display().to_string()), json!(line), json!(problem))
             }
@@ -200,7 +202,7 @@ impl AuditReport {
         };
         let head = self.head.unwrap_or(AuditChainHead::START);
         json!({
-            "valid": self.broken.is_none(),
+            "valid": self.failure.is_none(),
             "records": self.records,
             "first": self.first_seq,
             "last": head.seq,
@@ -215,8 +217,8 @@ impl AuditReport {
 
     fn to_text(&self, was_truncation_checked: bool) -> String {
         let head = self.head.unwrap_or(AuditChainHead::START);
-        let mut text = match (&self.broken, self.records) {
-            (Some(broken), _) => format!("{}\n", format_hash_chain_error(broken)),
+        let mut text = match (&self.failure, self.records) {
+            (Some(failure), _) => format!("{}\n", format_hash_chain_error(failure)),
             (None, 0) => "valid: no records\n".to_owned(),
             (None, _) => format!(
                 "valid: records {} to {}, last hash {}\n",
@@ -261,14 +263,14 @@ fn read_hash_chain_start(path: Option<&Path>) -> Result<AuditChainHead, CliError
     let Some(path) = path else { return Ok(AuditChainHead::START) };
     let file = File::open(path).map_err(|error| file_read_error(path, &error))?;
     let mut line = Vec::new();
-    let read = BufReader::new(file.take(LINE_BYTES_MAX as u64)).read_until(b'\n', &mut line);
-    read.map_err(|error| file_read_error(path, &error))?;
+    let result = BufReader::new(file.take(LINE_BYTES_MAX as u64)).read_until(b'\n', &mut line);
+    result.map_err(|error| file_read_error(path, &error))?;
     let first = line.strip_suffix(b"\n").map(AuditRecord::parse);
     // A malformed first line is reported later, when the whole file is read.
     Ok(first.and_then(Result::ok).map_or(AuditChainHead::START, |record| record.previous_head()))
 }
 
-fn read_expected_hash_chain_bounds(path: &Path) -> Result<Option<AuditChainBounds>, CliError> {
+fn read_anchor_file(path: &Path) -> Result<Option<AuditChainBounds>, CliError> {
     match std::fs::read(path) {
         Ok(bytes) => Ok(AuditChainBounds::from_bytes(&bytes)),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),

@@ -28,9 +28,9 @@ const PASSPHRASE_HINT: &str =
     "pass --passphrase-file FILE, or create an unencrypted backup with --without-keys";
 
 /// File name of the node's database in a data directory.
-const STORE: &str = "node.redb";
-const KEYS: &str = "identities";
-const CONFIG: &str = "node.toml";
+const STORE_FILE: &str = "node.redb";
+const KEYS_DIR: &str = "identities";
+const CONFIG_FILE: &str = "node.toml";
 
 /// Suffix of encrypted files.
 const ENCRYPTED_SUFFIX: &str = ".enc";
@@ -92,7 +92,7 @@ pub(super) fn backup(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let bizra_config::NodeConfig { data_dir, passphrase_file } = target.config()?.node;
-    if !data_dir.join(STORE).exists() {
+    if !data_dir.join(STORE_FILE).exists() {
         let text =
             format!("no node data found in {}; specify it with --data-dir", data_dir.display());
         return Err(CliError::Usage(text));
@@ -113,17 +113,17 @@ pub(super) fn backup(
         )?),
     };
     let is_encrypted = passphrase.is_some();
-    let made = DirBuilder::new().mode(0o700).create(&args.to);
-    made.map_err(|error| CliError::Usage(format!("{}: {error}", args.to.display())))?;
-    let copied = write_backup(args, &data_dir, lock.is_some(), passphrase);
-    if copied.is_err() {
+    let create_result = DirBuilder::new().mode(0o700).create(&args.to);
+    create_result.map_err(|error| CliError::Usage(format!("{}: {error}", args.to.display())))?;
+    let result = write_backup(args, &data_dir, lock.is_some(), passphrase);
+    if result.is_err() {
         // A partial backup is useless. Ignore cleanup errors so that the original error is reported.
         let _ = fs::remove_dir_all(&args.to);
     }
-    copied?;
-    let answer =
+    result?;
+    let summary =
         json!({ "backup": args.to, "keys": !args.without_keys, "encrypted": is_encrypted });
-    output.print(&answer, show::format_key_value_lines)
+    output.print(&summary, show::format_key_value_lines)
 }
 
 fn write_backup(
@@ -136,22 +136,22 @@ fn write_backup(
     if holds_dir_lock {
         run_crash_recovery(data_dir)?;
     }
-    let config = data_dir.join(CONFIG);
+    let config = data_dir.join(CONFIG_FILE);
     if let Some(passphrase) = passphrase {
         // The plaintext copy is an unnamed file, kept off the backup medium if the data directory has enough space.
-        let has_room =
-            available_disk_bytes(data_dir) > Some(2 * fs::metadata(data_dir.join(STORE))?.len());
-        let mut plain = tempfile::tempfile_in(if has_room { data_dir } else { &args.to })?;
-        snapshot_store_to_file(data_dir, plain.try_clone()?)?;
-        plain.rewind()?;
+        let has_space = available_disk_bytes(data_dir)
+            > Some(2 * fs::metadata(data_dir.join(STORE_FILE))?.len());
+        let mut plaintext = tempfile::tempfile_in(if has_space { data_dir } else { &args.to })?;
+        snapshot_store_to_file(data_dir, plaintext.try_clone()?)?;
+        plaintext.rewind()?;
         let encrypt = |from: File, name| {
             write_private_file(&encrypted_file_path(&args.to, name), |to| {
                 encrypted_file::encrypt(from, to, &passphrase)
             })
         };
-        encrypt(plain, STORE)?;
+        encrypt(plaintext, STORE_FILE)?;
         if config.exists() {
-            encrypt(File::open(config)?, CONFIG)?;
+            encrypt(File::open(config)?, CONFIG_FILE)?;
         }
         if !args.without_keys {
             Keystore::new(data_dir).copy_to(&args.to, || Ok::<_, CliError>(passphrase))?;
@@ -159,7 +159,7 @@ fn write_backup(
     } else {
         snapshot_store_to_dir(data_dir, &args.to)?;
         if config.exists() {
-            copy_file(data_dir, &args.to, CONFIG)?;
+            copy_file(data_dir, &args.to, CONFIG_FILE)?;
         }
     }
     copy_audit_log(data_dir, &args.to)?;
@@ -245,9 +245,9 @@ pub(super) async fn restore(
         store.acknowledge_restored_copy().await?;
     }
     let owner = store.owner_node_id()?.map(|owner| owner.to_hex());
-    let budgets = store.load_api_key_registry(clock::now_ms())?;
+    let registry = store.load_api_key_registry(clock::now_ms())?;
     let suspended: Vec<_> =
-        budgets.keys().filter(|key| key.is_suspended).map(|key| key.name.as_str()).collect();
+        registry.keys().filter(|key| key.is_suspended).map(|key| key.name.as_str()).collect();
     if !suspended.is_empty() && !output.is_json {
         writeln!(
             output.errors,
@@ -255,15 +255,15 @@ pub(super) async fn restore(
             suspended.join(" ")
         )?;
     }
-    let answer = json!({
+    let summary = json!({
         "data_dir": data_dir,
         "suspended_api_keys": suspended,
         "node_id": owner,
-        "keys": data_dir.join(KEYS).exists(),
+        "keys": data_dir.join(KEYS_DIR).exists(),
         "decides_on_proposals": store.database_copy_detected_ms().is_none(),
     });
     store.close();
-    output.print(&answer, show::format_key_value_lines)
+    output.print(&summary, show::format_key_value_lines)
 }
 
 fn restore_files(
@@ -271,72 +271,75 @@ fn restore_files(
     data_dir: &Path,
     passphrase_file: Option<&Path>,
 ) -> Result<(), CliError> {
-    let is_encrypted = encrypted_file_path(backup_dir, STORE).is_file();
-    if !is_encrypted && !backup_dir.join(STORE).is_file() {
-        let text = format!("{} is not a backup: {STORE} is missing", backup_dir.display());
+    let is_encrypted = encrypted_file_path(backup_dir, STORE_FILE).is_file();
+    if !is_encrypted && !backup_dir.join(STORE_FILE).is_file() {
+        let text = format!("{} is not a backup: {STORE_FILE} is missing", backup_dir.display());
         return Err(CliError::Usage(text));
     }
     // An interrupted restore leaves its staging directory behind. Keys are moved into place last and no node starts
     // without them, so files that are present without keys can be replaced.
-    let parts = data_dir.join(STAGING_DIR);
-    let was_cut_off = parts.join(KEYS).exists() && !data_dir.join(KEYS).exists();
-    if let Some(there) = [STORE, KEYS].iter().find(|name| data_dir.join(name).exists())
-        && !was_cut_off
+    let staging_dir = data_dir.join(STAGING_DIR);
+    let was_interrupted = staging_dir.join(KEYS_DIR).exists() && !data_dir.join(KEYS_DIR).exists();
+    if let Some(existing) = [STORE_FILE, KEYS_DIR].iter().find(|name| data_dir.join(name).exists())
+        && !was_interrupted
     {
         let text = format!(
             "{} already exists; move it and node.wal out of the data directory before restoring",
-            data_dir.join(there).display()
+            data_dir.join(existing).display()
         );
         return Err(CliError::Usage(text));
     }
-    if parts.exists() {
-        fs::remove_dir_all(&parts)?;
+    if staging_dir.exists() {
+        fs::remove_dir_all(&staging_dir)?;
     }
-    let mut folder = DirBuilder::new();
-    folder.mode(0o700).create(&parts)?;
+    let mut dir_builder = DirBuilder::new();
+    dir_builder.mode(0o700).create(&staging_dir)?;
     let mut names = list_audit_files(backup_dir)?;
     names.extend(
-        [CONFIG, STORE].iter().filter(|name| backup_dir.join(name).exists()).map(|&it| it.into()),
+        [CONFIG_FILE, STORE_FILE]
+            .iter()
+            .filter(|name| backup_dir.join(name).exists())
+            .map(|&it| it.into()),
     );
     let (prompt, hint) = ("passphrase for the backup", "pass --passphrase-file FILE");
     let passphrase = is_encrypted
         .then(|| passphrase::read_existing_passphrase(passphrase_file, prompt, hint))
         .transpose()?;
     let _spinner = Spinner::start("Restoring the backup");
-    names.iter().try_for_each(|name| copy_file(backup_dir, &parts, name))?;
+    names.iter().try_for_each(|name| copy_file(backup_dir, &staging_dir, name))?;
     if let Some(passphrase) = passphrase {
-        for name in [CONFIG, STORE]
+        for name in [CONFIG_FILE, STORE_FILE]
             .into_iter()
             .filter(|name| encrypted_file_path(backup_dir, name).exists())
         {
             let source = encrypted_file_path(backup_dir, name);
-            let decrypted = write_private_file(&parts.join(name), |to| {
+            let result = write_private_file(&staging_dir.join(name), |to| {
                 encrypted_file::decrypt(File::open(&source)?, to, &passphrase)
             });
-            decrypted.map_err(|error| {
-                let _ = fs::remove_dir_all(&parts);
+            result.map_err(|error| {
+                let _ = fs::remove_dir_all(&staging_dir);
                 CliError::Usage(format!("{}: {error}", source.display()))
             })?;
             names.push(name.to_owned());
         }
     }
-    if backup_dir.join(KEYS).exists() {
-        folder.create(parts.join(KEYS))?;
-        for entry in fs::read_dir(backup_dir.join(KEYS))? {
+    if backup_dir.join(KEYS_DIR).exists() {
+        dir_builder.create(staging_dir.join(KEYS_DIR))?;
+        for entry in fs::read_dir(backup_dir.join(KEYS_DIR))? {
             if let Ok(name) = entry?.file_name().into_string() {
-                copy_file(backup_dir, &parts, &format!("{KEYS}/{name}"))?;
+                copy_file(backup_dir, &staging_dir, &format!("{KEYS_DIR}/{name}"))?;
             }
         }
-        File::open(parts.join(KEYS))?.sync_all()?;
-        names.push(KEYS.to_owned());
+        File::open(staging_dir.join(KEYS_DIR))?.sync_all()?;
+        names.push(KEYS_DIR.to_owned());
     }
-    File::open(&parts)?.sync_all()?;
+    File::open(&staging_dir)?.sync_all()?;
     // The old anchor describes the store that was moved away, and would make the backup look like data loss.
     let _ = fs::remove_file(data_dir.join(ANCHOR_FILE));
     for name in &names {
-        fs::rename(parts.join(name), data_dir.join(name))?;
+        fs::rename(staging_dir.join(name), data_dir.join(name))?;
         // Sync after each rename so that their order survives a power loss.
         File::open(data_dir)?.sync_all()?;
     }
-    Ok(fs::remove_dir(&parts)?)
+    Ok(fs::remove_dir(&staging_dir)?)
 }

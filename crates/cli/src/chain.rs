@@ -141,18 +141,18 @@ pub(super) async fn run_genesis(
         }
     };
     output.print_response(&target.client()?, &status, |status: &ChainStatus| {
-        let mut shown = String::new();
+        let mut text = String::new();
         for document in status.genesis.iter().chain(&status.drafts) {
-            shown += &format_genesis(document);
+            text += &format_genesis(document);
             if let Ok(id) = document.genesis.id()
                 && status.federation.is_none()
             {
-                shown += &format!(
+                text += &format!(
                     "To approve, each founder runs on their machine:\n  bizra federation genesis sign {id}\n\n"
                 );
             }
         }
-        format!("{shown}{}\n", show::format_cell(&status.summary))
+        format!("{text}{}\n", show::format_cell(&status.summary))
     })
 }
 
@@ -168,11 +168,11 @@ async fn back_up_signing_key(
     let (client, node) = (target.client()?, target.config()?.node);
     let status: FederationStatus = client.get_as(&["federation", "status"]).await?;
     let id: NodeId = client.parse(&status.node_id.into())?;
-    let remedy = "pass --passphrase-file FILE";
+    let hint = "pass --passphrase-file FILE";
     let passphrase = passphrase::read_new_passphrase(
         args.passphrase_file.as_deref(),
         "passphrase for the key backup",
-        remedy,
+        hint,
     )?;
     if !file.exists() {
         let keystore = Keystore::new(&node.data_dir);
@@ -206,10 +206,10 @@ fn format_genesis(signed: &SignedGenesis) -> String {
         ],
     ];
     rows.extend(genesis.founders.iter().map(|founder| {
-        let word = if signers.contains(&founder) { "signed" } else { "has not signed" };
+        let status = if signers.contains(&founder) { "signed" } else { "has not signed" };
         vec![
             "founder".to_owned(),
-            format!("{} ({}) {word}", founder.name, founder.identity.node_id()),
+            format!("{} ({}) {status}", founder.name, founder.identity.node_id()),
         ]
     }));
     show::format_table(&rows) + "\n"
@@ -247,7 +247,7 @@ pub(super) async fn run_vote_command(
 }
 
 fn format_validator_status(status: &ChainStatus) -> String {
-    let mut shown = show::format_cell(&status.summary) + "\n";
+    let mut text = show::format_cell(&status.summary) + "\n";
     if !status.validators.is_empty() {
         let rows = status.validators.iter().map(|it| {
             let notes = [
@@ -258,15 +258,15 @@ fn format_validator_status(status: &ChainStatus) -> String {
             let notes: Vec<_> = notes.into_iter().flatten().collect();
             show::row![it.name, it.node_id, it.height, notes]
         });
-        shown += "\n";
-        shown += &show::format_rows(&["VALIDATOR", "NODE ID", "BLOCK", "NOTE"], rows);
+        text += "\n";
+        text += &show::format_rows(&["VALIDATOR", "NODE ID", "BLOCK", "NOTE"], rows);
     }
     if !status.motions.is_empty() {
         let rows = status.motions.iter().map(|it| show::row![it.motion, it.needed, it.backers]);
-        shown += "\n";
-        shown += &show::format_rows(&["OPEN MOTION", "NEEDS", "BACKED BY"], rows);
+        text += "\n";
+        text += &show::format_rows(&["OPEN MOTION", "NEEDS", "BACKED BY"], rows);
     }
-    shown
+    text
 }
 
 pub(super) async fn run_block_command(
@@ -328,16 +328,18 @@ pub(super) fn verify_chain(
     loop {
         let mut line = Vec::new();
         let mut bounded = input.by_ref().take(LINE_BYTES_MAX);
-        let mut read = bounded.read_until(b'\n', &mut line);
+        let mut read_result = bounded.read_until(b'\n', &mut line);
         // A pretty-printed genesis document spans several lines.
         if state.is_none() && line.trim_ascii() == b"{" {
-            read = bounded.read_to_end(&mut line);
+            read_result = bounded.read_to_end(&mut line);
         }
-        if read.map_err(|error| CliError::Usage(format!("{}: {error}", file.display())))? == 0 {
+        if read_result.map_err(|error| CliError::Usage(format!("{}: {error}", file.display())))?
+            == 0
+        {
             return Ok(state.ok_or_else(|| "the exported chain file is empty".to_owned()));
         }
         let value = json::parse(&line).map_err(|error| error.to_string());
-        let checked = match &mut state {
+        let result = match &mut state {
             None => value
                 .and_then(deserialize_json_value)
                 .and_then(|it| chain_state_from_genesis(&it))
@@ -346,11 +348,11 @@ pub(super) fn verify_chain(
                 .and_then(deserialize_json_value)
                 .and_then(|it| state.verify_and_apply(it).map(drop).map_err(|it| it.to_string())),
         };
-        if let Err(reason) = checked {
-            let place = state.map_or("the genesis document in line 1".to_owned(), |it| {
+        if let Err(reason) = result {
+            let location = state.map_or("the genesis document in line 1".to_owned(), |it| {
                 format!("block {}", it.height + 1)
             });
-            return Ok(Err(format!("{place}: {reason}")));
+            return Ok(Err(format!("{location}: {reason}")));
         }
         state.iter().for_each(&mut on_state);
     }

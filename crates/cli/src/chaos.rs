@@ -20,8 +20,10 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
+use crate::chaos_report::{
+    ChaosReport, EndpointProbeStats, InjectedFault, InterruptedStreamCounts,
+};
 use crate::client::NodeClient;
-use crate::report::{ChaosReport, EndpointProbeStats, InjectedFault, InterruptedStreamCounts};
 
 /// Interval between the test requests sent to one endpoint. A few hundred requests per second are enough to hit
 /// restarts that take milliseconds, without saturating the machine.
@@ -39,7 +41,7 @@ pub(crate) struct ChaosPlan {
     /// Duration of the fault injection run.
     pub duration: Duration,
     /// Interval between faults.
-    pub every: Duration,
+    pub interval: Duration,
     /// Names of the actors and inference engines to inject faults into; empty means all leaf actors.
     pub actors: Vec<String>,
     /// Fault kinds to choose from.
@@ -58,49 +60,52 @@ pub(crate) async fn run_chaos_test(
     client: &NodeClient,
     diagnostics: &mut dyn Write,
 ) -> Result<ChaosReport, CliError> {
-    let before = collect_leaf_actors(&client.get_as(&["actors"]).await?);
-    let actors = select_fault_target_actors(plan, &before)?;
+    let initial_leaves = collect_leaf_actors(&client.get_as(&["actors"]).await?);
+    let actors = select_fault_target_actors(plan, &initial_leaves)?;
     let names = printable::escape_line(&actors.join(", "));
     writeln!(diagnostics, "bizra: seed {}, actors: {names}", plan.seed)?;
 
     let spinner = Spinner::start(&format!("Injecting faults for {:?}", plan.duration));
-    let sealed =
+    let created =
         client.post(&["pci", "envelope", "create"], &json!({ "payload": "chaos" })).await?;
-    let ended = CancellationToken::new();
+    let cancel = CancellationToken::new();
     let mut probes = JoinSet::new();
-    let sign = json!({ "message": "chaos" });
-    let verify = json!({ "envelope": sealed["envelope"] });
-    let generate = json!({ "prompt": "The", "max_tokens": 3, "tier": "edge" });
+    let sign_body = json!({ "message": "chaos" });
+    let verify_body = json!({ "envelope": created["envelope"] });
+    let generate_body = json!({ "prompt": "The", "max_tokens": 3, "tier": "edge" });
     for (name, path, body) in [
         ("health", &["health"][..], None),
-        ("identity/sign", &["identity", "sign"], Some(sign)),
-        ("envelope/verify", &["pci", "envelope", "verify"], Some(verify)),
-        ("inference/generate", &["inference", "generate"], Some(generate)),
+        ("identity/sign", &["identity", "sign"], Some(sign_body)),
+        ("envelope/verify", &["pci", "envelope", "verify"], Some(verify_body)),
+        ("inference/generate", &["inference", "generate"], Some(generate_body)),
     ] {
-        probes.spawn(probe_endpoint(name, path, body, client.clone(), ended.clone()));
+        probes.spawn(probe_endpoint(name, path, body, client.clone(), cancel.clone()));
     }
 
-    let streams = tokio::spawn(probe_streaming_endpoint(client.clone(), ended.clone()));
+    let stream_task = tokio::spawn(probe_streaming_endpoint(client.clone(), cancel.clone()));
 
-    let started = Instant::now();
+    let started_at = Instant::now();
     let outcome = inject_faults(plan, &actors, client).await;
-    let elapsed = started.elapsed();
-    ended.cancel();
+    let elapsed = started_at.elapsed();
+    cancel.cancel();
     let mut probes = probes.join_all().await;
-    let (streamed, streams) = streams.await.map_err(std::io::Error::other)?;
-    probes.push(streamed);
+    let (stream_probe, streams) = stream_task.await.map_err(std::io::Error::other)?;
+    probes.push(stream_probe);
     probes.sort_by_key(|probe| probe.name);
     drop(spinner);
     let faults = outcome?;
 
     // Report the measurements even if the node did not survive the run.
-    let count = |tree: &LeafActors| {
-        let counted =
+    let total_restarts = |tree: &LeafActors| {
+        let relevant =
             tree.iter().filter(|(name, _)| !is_engine_or_agent_name(name) || actors.contains(name));
-        counted.map(|(_, leaf)| leaf.restarts).sum::<u64>()
+        relevant.map(|(_, leaf)| leaf.restarts).sum::<u64>()
     };
     let restarts = match client.get_as(&["actors"]).await {
-        Ok(tree) => Some(count(&collect_leaf_actors(&tree)).saturating_sub(count(&before))),
+        Ok(tree) => Some(
+            total_restarts(&collect_leaf_actors(&tree))
+                .saturating_sub(total_restarts(&initial_leaves)),
+        ),
         Err(error) => {
             writeln!(diagnostics, "bizra: warning: {}", error.to_text())?;
             let hint = "if the node shut itself down, raise supervisor.max_restarts and \
@@ -123,13 +128,13 @@ struct LeafActor {
 type LeafActors = BTreeMap<String, LeafActor>;
 
 fn collect_leaf_actors(tree: &ActorTree) -> LeafActors {
-    let mut found = LeafActors::new();
-    let mut open = vec![&tree.actors];
-    while let Some(actors) = open.pop() {
+    let mut leaves = LeafActors::new();
+    let mut stack = vec![&tree.actors];
+    while let Some(actors) = stack.pop() {
         for actor in actors {
-            open.push(&actor.processes);
+            stack.push(&actor.processes);
             if !actor.children.is_empty() {
-                open.push(&actor.children);
+                stack.push(&actor.children);
                 continue;
             }
             let leaf = LeafActor {
@@ -137,10 +142,10 @@ fn collect_leaf_actors(tree: &ActorTree) -> LeafActors {
                 incarnation: actor.incarnation,
                 restarts: actor.restarts,
             };
-            found.insert(actor.name.clone(), leaf);
+            leaves.insert(actor.name.clone(), leaf);
         }
     }
-    found
+    leaves
 }
 
 /// Whether `name` refers to a child process of an actor (an inference engine or an agent), which is named `ACTOR:NAME`.
@@ -152,13 +157,13 @@ fn select_fault_target_actors(
     plan: &ChaosPlan,
     leaves: &LeafActors,
 ) -> Result<Vec<String>, CliError> {
-    let known = || leaves.keys().cloned().collect::<Vec<_>>();
+    let leaf_names = || leaves.keys().cloned().collect::<Vec<_>>();
     if let Some(name) = plan.actors.iter().find(|name| !leaves.contains_key(*name)) {
-        let known = known().join(", ");
-        return Err(CliError::Usage(format!("unknown actor {name}; available: {known}")));
+        let available = leaf_names().join(", ");
+        return Err(CliError::Usage(format!("unknown actor {name}; available: {available}")));
     }
     let actors = if plan.actors.is_empty() {
-        known().into_iter().filter(|name| !is_engine_or_agent_name(name)).collect()
+        leaf_names().into_iter().filter(|name| !is_engine_or_agent_name(name)).collect()
     } else {
         plan.actors.clone()
     };
@@ -181,18 +186,18 @@ async fn probe_endpoint(
     let method = if body.is_some() { Method::POST } else { Method::GET };
     let mut probe = EndpointProbeStats::new(name);
     while !cancel.is_cancelled() {
-        let asked = Instant::now();
-        let answer = client.send(method.clone(), path, body.as_ref(), PROBE_TIMEOUT).await;
-        let failure = match answer {
-            Ok(answer) if answer.status != 200 => {
-                Some(answer.body["code"].as_str().unwrap_or("no code").to_owned())
+        let sent_at = Instant::now();
+        let response = client.send(method.clone(), path, body.as_ref(), PROBE_TIMEOUT).await;
+        let failure = match response {
+            Ok(response) if response.status != 200 => {
+                Some(response.body["code"].as_str().unwrap_or("no code").to_owned())
             }
-            Ok(answer) if answer.body["valid"] == false => Some("wrong answer".to_owned()),
+            Ok(response) if response.body["valid"] == false => Some("wrong answer".to_owned()),
             Ok(_) => None,
             Err(CliError::Unreachable { .. }) => Some("no connection".to_owned()),
             Err(_) => Some("no JSON".to_owned()),
         };
-        probe.record_request(asked.elapsed(), failure);
+        probe.record_request(sent_at.elapsed(), failure);
         sleep(PROBE_INTERVAL).await;
     }
     probe
@@ -206,11 +211,11 @@ async fn probe_streaming_endpoint(
     let (mut probe, mut counts) =
         (EndpointProbeStats::new("inference/stream"), InterruptedStreamCounts::default());
     while !cancel.is_cancelled() {
-        let (asked, mut text) = (Instant::now(), String::new());
+        let (sent_at, mut text) = (Instant::now(), String::new());
         let failure = match stream_test_prompt_answer(&client, &mut text).await {
-            Ok(signed) if signed.text.as_ref() != Some(&text) => Some("wrong text".to_owned()),
-            Ok(signed) => {
-                let was_interrupted = u64::from(!signed.parts.is_empty());
+            Ok(payload) if payload.text.as_ref() != Some(&text) => Some("wrong text".to_owned()),
+            Ok(payload) => {
+                let was_interrupted = u64::from(!payload.parts.is_empty());
                 counts.interrupted += was_interrupted;
                 counts.continued += was_interrupted;
                 None
@@ -218,7 +223,7 @@ async fn probe_streaming_endpoint(
             Err(code) => Some(code),
         };
         counts.interrupted += u64::from(failure.is_some() && !text.is_empty());
-        probe.record_request(asked.elapsed(), failure);
+        probe.record_request(sent_at.elapsed(), failure);
         sleep(PROBE_INTERVAL).await;
     }
     (probe, counts)
@@ -231,14 +236,14 @@ async fn stream_test_prompt_answer(
 ) -> Result<AnswerPayload, String> {
     let body =
         json!({ "prompt": "Tell a story.", "max_tokens": 32, "tier": "edge", "stream": true });
-    let keep = |piece: &str| {
-        text.push_str(piece);
+    let append = |chunk: &str| {
+        text.push_str(chunk);
         Ok(())
     };
-    match crate::generate::stream_generation(client, &body, PROBE_TIMEOUT, keep).await {
-        Ok(answer) => AnswerPayload::from_value(&answer["envelope"]["payload"])
+    match crate::generate::stream_generation(client, &body, PROBE_TIMEOUT, append).await {
+        Ok(response) => AnswerPayload::from_value(&response["envelope"]["payload"])
             .map_err(|_| "no proof".to_owned()),
-        Err(error @ (CliError::Refused { .. } | CliError::StreamInterrupted { .. })) => {
+        Err(error @ (CliError::ErrorResponse { .. } | CliError::StreamInterrupted { .. })) => {
             Err(error.code().to_owned())
         }
         Err(_) => Err("no connection".to_owned()),
@@ -254,21 +259,21 @@ async fn inject_faults(
     let mut faults = Vec::new();
     let mut recovering: JoinSet<InjectedFault> = JoinSet::new();
     let mut busy: Vec<String> = Vec::new();
-    let mut ticks = tokio::time::interval(plan.every);
+    let mut ticks = tokio::time::interval(plan.interval);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let end = Instant::now() + plan.duration;
-    let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
+    let deadline = Instant::now() + plan.duration;
+    let mut ctrl_c = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         tokio::select! {
-            () = sleep_until(end) => break,
-            _ = &mut interrupted => break,
-            Some(Ok(done)) = recovering.join_next() => {
-                busy.retain(|name| *name != done.actor);
-                faults.push(done);
+            () = sleep_until(deadline) => break,
+            _ = &mut ctrl_c => break,
+            Some(Ok(fault)) = recovering.join_next() => {
+                busy.retain(|name| *name != fault.actor);
+                faults.push(fault);
             }
             _ = ticks.tick() => {
-                let free: Vec<&String> = actors.iter().filter(|name| !busy.contains(name)).collect();
-                let (Some(name), Some(kind)) = (free.choose(&mut rng), plan.kinds.choose(&mut rng))
+                let candidates: Vec<&String> = actors.iter().filter(|name| !busy.contains(name)).collect();
+                let (Some(name), Some(kind)) = (candidates.choose(&mut rng), plan.kinds.choose(&mut rng))
                 else {
                     continue;
                 };
@@ -298,7 +303,7 @@ async fn inject_actor_fault(
     match client.post(&["actors", name, "stop"], &json!({ "kind": kind.as_str() })).await {
         Ok(_) => Ok(Some(leaf.incarnation)),
         // The actor has stopped or is busy, which is no reason to abort the run.
-        Err(CliError::Refused { status: 409 | 503 | 504, .. }) => Ok(None),
+        Err(CliError::ErrorResponse { status: 409 | 503 | 504, .. }) => Ok(None),
         // The failed actor may have been on the request path, so the response was lost.
         Err(CliError::Unreachable { .. }) => Ok(Some(leaf.incarnation)),
         Err(error) => Err(error),
@@ -314,29 +319,29 @@ async fn wait_for_recovery(
     start_count_at_fault: u64,
     injected_at: Instant,
 ) -> InjectedFault {
-    let mut recovered = None;
-    while recovered.is_none() && injected_at.elapsed() < RECOVERY_TIMEOUT {
+    let mut recovery_time = None;
+    while recovery_time.is_none() && injected_at.elapsed() < RECOVERY_TIMEOUT {
         if let Ok(tree) = client.get_as(&["actors"]).await
             && let Some(leaf) = collect_leaf_actors(&tree).get(&actor)
             && leaf.is_running
             && leaf.incarnation > start_count_at_fault
         {
-            recovered = Some(injected_at.elapsed());
+            recovery_time = Some(injected_at.elapsed());
         } else {
             sleep(RECOVERY_POLL_INTERVAL).await;
         }
     }
-    InjectedFault { actor, kind: kind.as_str(), recovered }
+    InjectedFault { actor, kind: kind.as_str(), recovery_time }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn plan(every_ms: u64, actors: &[&str]) -> ChaosPlan {
+    fn plan(interval_ms: u64, actors: &[&str]) -> ChaosPlan {
         ChaosPlan {
             duration: Duration::from_secs(60),
-            every: Duration::from_millis(every_ms),
+            interval: Duration::from_millis(interval_ms),
             actors: actors.iter().map(|name| name.to_string()).collect(),
             kinds: vec![InjectableFault::Panic],
             seed: 1,
@@ -358,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn only_actors_without_children_are_made_to_fail() {
+    fn faults_target_only_leaf_actors() {
         let leaves = collect_leaf_actors(&tree());
         let edge = LeafActor { is_running: false, incarnation: 9, restarts: 8 };
         assert_eq!(leaves.keys().collect::<Vec<_>>(), ["edge", "identity"]);

@@ -55,7 +55,7 @@ pub(crate) struct NodeClient {
 #[derive(Debug)]
 pub(super) struct NodeSseStream {
     response: Response,
-    reader: SseParser,
+    parser: SseParser,
     client: NodeClient,
 }
 
@@ -137,7 +137,7 @@ impl NodeClient {
         path: &[&str],
         query: &[(&str, String)],
     ) -> Result<Value, CliError> {
-        let url = self.url(path, query);
+        let url = self.api_url(path, query);
         require_ok(self.send_to_url(Method::GET, url, None, REQUEST_TIMEOUT).await?)
     }
 
@@ -198,7 +198,7 @@ impl NodeClient {
         body: Option<&Value>,
         timeout: Duration,
     ) -> Result<NodeResponse, CliError> {
-        self.send_to_url(method, self.url(path, &[]), body, timeout).await
+        self.send_to_url(method, self.api_url(path, &[]), body, timeout).await
     }
 
     /// Returns the URL of `path` below the base URL, for endpoints outside `/api/v1`, such as the OpenAI- and
@@ -211,7 +211,7 @@ impl NodeClient {
         url
     }
 
-    fn url(&self, path: &[&str], query: &[(&str, String)]) -> Url {
+    fn api_url(&self, path: &[&str], query: &[(&str, String)]) -> Url {
         let mut url = self.url.clone();
         if let Ok(mut segments) = url.path_segments_mut() {
             segments.pop_if_empty().extend(["api", "v1"]).extend(path);
@@ -271,10 +271,10 @@ impl NodeClient {
 
     async fn read_body(&self, response: &mut Response) -> Result<Vec<u8>, CliError> {
         let mut bytes = Vec::new();
-        while let Some(piece) =
+        while let Some(chunk) =
             response.chunk().await.map_err(|error| self.transport_error(&error))?
         {
-            bytes.extend_from_slice(&piece);
+            bytes.extend_from_slice(&chunk);
             if bytes.len() > RESPONSE_BYTES_MAX {
                 return Err(
                     self.protocol_error(format!("response exceeds {RESPONSE_BYTES_MAX} bytes"))
@@ -296,7 +296,7 @@ impl NodeClient {
         body: &Value,
         start_timeout: Duration,
     ) -> Result<NodeSseStream, CliError> {
-        self.open_event_stream(self.url(path, &[]), body, start_timeout).await
+        self.open_event_stream(self.api_url(path, &[]), body, start_timeout).await
     }
 
     /// Fetches the models of all backends.
@@ -332,7 +332,7 @@ impl NodeClient {
     /// # Errors
     /// Fails if the node is unreachable or rejects the upgrade.
     pub(super) async fn subscribe(&self, topics: &[&str]) -> Result<NodeEventWebSocket, CliError> {
-        let request = self.build_request(Method::GET, self.url(&["ws"], &[]), None);
+        let request = self.build_request(Method::GET, self.api_url(&["ws"], &[]), None);
         let request = request
             .header("connection", "upgrade")
             .header("upgrade", "websocket")
@@ -342,14 +342,14 @@ impl NodeClient {
         let response = self.execute(request).await?;
         if response.status() != StatusCode::SWITCHING_PROTOCOLS {
             let NodeResponse { status, body } = self.read_response(response).await?;
-            return Err(CliError::Refused { status, body });
+            return Err(CliError::ErrorResponse { status, body });
         }
         let stream = response.upgrade().await.map_err(|error| self.transport_error(&error))?;
         let mut socket = WebSocketStream::from_raw_socket(stream, Role::Client, None).await;
         for topic in topics {
             let frame = json!(ClientMessage::Subscribe { topic: (*topic).to_owned() }).to_string();
-            let sent = socket.send(Message::text(frame)).await;
-            sent.map_err(|error| self.protocol_error(error.to_string()))?;
+            let result = socket.send(Message::text(frame)).await;
+            result.map_err(|error| self.protocol_error(error.to_string()))?;
         }
         Ok(NodeEventWebSocket { socket, client: self.clone() })
     }
@@ -368,15 +368,15 @@ impl NodeClient {
         };
         let response = response?;
         if response.status() != StatusCode::OK {
-            let refusal =
+            let error_response =
                 tokio::time::timeout(STREAM_IDLE_TIMEOUT, self.read_response(response)).await;
-            let silent = || self.protocol_error("timed out reading the response".to_owned());
-            let NodeResponse { status, body } = refusal.map_err(|_| silent())??;
-            return Err(CliError::Refused { status, body });
+            let timeout_error = || self.protocol_error("timed out reading the response".to_owned());
+            let NodeResponse { status, body } = error_response.map_err(|_| timeout_error())??;
+            return Err(CliError::ErrorResponse { status, body });
         }
         Ok(NodeSseStream {
             response,
-            reader: SseParser::new(EVENT_BYTES_MAX),
+            parser: SseParser::new(EVENT_BYTES_MAX),
             client: self.clone(),
         })
     }
@@ -390,9 +390,9 @@ impl NodeClient {
         if let Some(key) = self.token.as_deref().filter(|it| it.starts_with(KEY_PREFIX)) {
             return key;
         }
-        let stranger = Self { token: None, token_error: None, ..self.clone() };
-        let is_let_in = stranger.get(&["inference", "models"]).await.is_ok();
-        self.token.as_deref().filter(|_| !is_let_in).unwrap_or("none")
+        let anonymous = Self { token: None, token_error: None, ..self.clone() };
+        let allows_anonymous = anonymous.get(&["inference", "models"]).await.is_ok();
+        self.token.as_deref().filter(|_| !allows_anonymous).unwrap_or("none")
     }
 
     /// Returns the node's base URL without a trailing slash.
@@ -406,7 +406,7 @@ impl NodeClient {
 
     fn transport_error(&self, error: &reqwest::Error) -> CliError {
         if let Some(reason) = trust::describe_certificate_error(error) {
-            return CliError::Untrusted { url: self.base_url(), reason };
+            return CliError::UntrustedCertificate { url: self.base_url(), reason };
         }
         let mut reason = "connection closed".to_owned();
         if error.is_timeout() {
@@ -438,7 +438,7 @@ impl NodeSseStream {
     /// Fails if the stream times out, breaks, or contains a malformed event.
     pub(super) async fn next(&mut self) -> Result<Option<SseEvent>, CliError> {
         loop {
-            let event = self.reader.next_event();
+            let event = self.parser.next_event();
             if let Some(event) =
                 event.map_err(|error| self.client.protocol_error(error.to_string()))?
             {
@@ -453,7 +453,7 @@ impl NodeSseStream {
             let Some(bytes) = chunk.map_err(|error| self.client.transport_error(&error))? else {
                 return Ok(None);
             };
-            self.reader
+            self.parser
                 .push(&bytes)
                 .map_err(|error| self.client.protocol_error(error.to_string()))?;
         }
@@ -481,7 +481,7 @@ fn require_ok(response: NodeResponse) -> Result<Value, CliError> {
     if response.status == StatusCode::OK.as_u16() {
         return Ok(response.body);
     }
-    Err(CliError::Refused { status: response.status, body: response.body })
+    Err(CliError::ErrorResponse { status: response.status, body: response.body })
 }
 
 #[cfg(test)]
@@ -511,7 +511,7 @@ mod tests {
     async fn a_world_readable_token_is_not_sent_and_is_reported_on_401() {
         let dir = tempfile::tempdir().unwrap();
         write_token(dir.path(), &"A".repeat(43), 0o644);
-        for (status, is_served) in [("200 OK", true), ("401 Unauthorized", false)] {
+        for (status, should_succeed) in [("200 OK", true), ("401 Unauthorized", false)] {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
             let url = format!("http://{}", listener.local_addr().unwrap());
             let node = std::thread::spawn(move || {
@@ -522,8 +522,8 @@ mod tests {
                     stream.read_exact(&mut byte).unwrap();
                     request.push(byte[0]);
                 }
-                let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 2\r\n\r\n{{}}");
-                stream.write_all(answer.as_bytes()).unwrap();
+                let response = format!("HTTP/1.1 {status}\r\ncontent-length: 2\r\n\r\n{{}}");
+                stream.write_all(response.as_bytes()).unwrap();
                 String::from_utf8(request).unwrap().to_ascii_lowercase()
             });
             let data_dir = Some(dir.path().to_owned());
@@ -534,10 +534,10 @@ mod tests {
             }
             .client()
             .unwrap();
-            let answer = client.get(&["health"]).await;
+            let result = client.get(&["health"]).await;
             assert!(!node.join().unwrap().contains("authorization"));
-            assert_eq!(answer.is_ok(), is_served, "{status}");
-            if let Err(error) = answer {
+            assert_eq!(result.is_ok(), should_succeed, "{status}");
+            if let Err(error) = result {
                 assert_eq!(error.exit_code(), 1);
                 assert!(error.to_string().contains("chmod 600"), "{error}");
             }
@@ -545,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn a_response_of_another_shape_is_reported_as_a_version_mismatch() {
+    fn unexpected_response_schema_is_reported_as_version_mismatch() {
         let client = target("http://127.0.0.1:1").client().unwrap();
         for body in
             [json!(null), json!([1]), json!({ "results": 3 }), json!({ "profile": "\u{1b}" })]

@@ -22,7 +22,7 @@ use crate::args::{
 use crate::chaos::ChaosPlan;
 use crate::client::{NodeClient, NodeConnectionOptions};
 use crate::envelope::{EnvelopeVerifyOptions, InclusionProofInputs};
-use crate::models::{ModelsArgs, ModelsCommand, everyday};
+use crate::models::{ModelsArgs, ModelsCommand, ollama_commands};
 use crate::{
     agent, audit, backup, chaos, constitution, doctor, engine, envelope, federation, findings,
     generate, identity, launch, ledger, manual, models, patterns, preferences, replay,
@@ -43,15 +43,15 @@ pub(crate) async fn run(
 ) -> Result<u8, CliError> {
     let CommonArgs { url, ca, data_dir, token, json } = args.common;
     let target = NodeConnectionOptions { url, data_dir, token, ca };
-    let mut say = CommandOutputStreams { out, errors, is_json: json };
+    let mut output = CommandOutputStreams { out, errors, is_json: json };
     // The dashboard owns the whole screen.
     let _no_progress = (json || matches!(args.command, Command::Top)).then(Spinner::hidden);
-    match dispatch(args.command, &target, &mut say).await {
+    match dispatch(args.command, &target, &mut output).await {
         // The output is broken, so the error cannot be printed there.
         Err(CliError::Output(error)) => Err(CliError::Output(error)),
         // With `--json`, errors go to stdout in place of the result.
         Err(error) if json => {
-            say.print(&error.to_json(), show::format_key_value_lines)?;
+            output.print(&error.to_json(), show::format_key_value_lines)?;
             Ok(error.exit_code())
         }
         outcome => outcome,
@@ -67,17 +67,17 @@ async fn dispatch(
         Command::Serve(_) => serve::exec_server(),
         Command::Run(args) => conversation::run(args, target, output).await,
         Command::Pull(args) => models::run(ModelsCommand::Pull(args), target, output).await,
-        Command::List => everyday::list(target, output).await,
-        Command::Ps => everyday::list_loaded(target, output).await,
-        Command::Show { model } => everyday::show_model(&model, target, output).await,
+        Command::List => ollama_commands::list(target, output).await,
+        Command::Ps => ollama_commands::list_loaded(target, output).await,
+        Command::Show { model } => ollama_commands::show_model(&model, target, output).await,
         Command::Stop { node: true, .. } => serve::stop_node(target, output).await,
         Command::Stop { models, .. } if models.is_empty() => {
             let text = "name the model to unload (bizra ps lists them), or shut down the node with: bizra stop --node";
             Err(CliError::Usage(text.to_owned()))
         }
-        Command::Stop { models, .. } => everyday::stop_models(&models, target, output).await,
+        Command::Stop { models, .. } => ollama_commands::stop_models(&models, target, output).await,
         Command::Rm { models, force } => {
-            everyday::remove_models(&models, force, target, output).await
+            ollama_commands::remove_models(&models, force, target, output).await
         }
         Command::Envelope(command) => run_envelope_command(command, target, output).await,
         Command::Log(LogCommand::Check { file, log_key }) => {
@@ -131,7 +131,7 @@ async fn dispatch(
                 show::format_models,
             )
         }
-        Command::CheckEndpoint(args) => crate::endpoint::run(args, target, output).await,
+        Command::CheckEndpoint(args) => crate::check_endpoint::run(args, target, output).await,
         Command::Engine(command) => engine::run(command, target, output).await,
         Command::Gates(command) => run_gates(command, target, output).await,
         Command::Constitution(command) => run_constitution(command, target, output).await,
@@ -233,9 +233,9 @@ async fn run_envelope_command(
                 witnesses.as_deref(),
             )?;
             let (mut input, at_ms) = (open_input(&file)?, at.as_millisecond());
-            let claims =
+            let options =
                 EnvelopeVerifyOptions { requires_fresh: fresh, signer, log, omits_texts: false };
-            Ok(envelope::verify(&mut *input, output.out, at_ms, &claims, output.is_json)?)
+            Ok(envelope::verify(&mut *input, output.out, at_ms, &options, output.is_json)?)
         }
         EnvelopeCommand::Inspect { file } => {
             Ok(envelope::inspect(&mut *open_input(&file)?, output.out, output.is_json)?)
@@ -244,11 +244,11 @@ async fn run_envelope_command(
             replay::run(args, replay::ProvenanceCheckMethod::Regenerate, target, output).await
         }
         EnvelopeCommand::Check(args) => {
-            replay::run(args, replay::ProvenanceCheckMethod::Check, target, output).await
+            replay::run(args, replay::ProvenanceCheckMethod::LikelihoodRatio, target, output).await
         }
         EnvelopeCommand::Find { id } => {
-            let found = target.client()?.get(&["pci", "envelope", &id]).await?;
-            output.print(&found, show::format_key_value_lines)
+            let response = target.client()?.get(&["pci", "envelope", &id]).await?;
+            output.print(&response, show::format_key_value_lines)
         }
         EnvelopeCommand::Export(args) => envelope::export(args, &target.client()?, output).await,
         EnvelopeCommand::Erase { ids, key, all } => {
@@ -258,11 +258,11 @@ async fn run_envelope_command(
                 all: all.then_some(true),
             };
             let client = target.client()?;
-            let erasing =
+            let request =
                 client.post_with_timeout(&["pci", "envelopes", "erase"], &body, ERASE_TIMEOUT);
-            let erased =
-                Spinner::during("Erasing answers and rewriting the database", erasing).await?;
-            output.print(&erased, show::format_key_value_lines)
+            let response =
+                Spinner::during("Erasing answers and rewriting the database", request).await?;
+            output.print(&response, show::format_key_value_lines)
         }
         EnvelopeCommand::Log { limit, since, after } => {
             let mut query = vec![("limit", limit.to_string())];
@@ -285,7 +285,7 @@ async fn run_health(
     match client.get(&["health"]).await {
         Ok(health) => output.print_response(client, &health, show::format_health),
         // A 503 response still names the unhealthy actor.
-        Err(CliError::Refused { status: 503, body }) if body["status"].is_string() => {
+        Err(CliError::ErrorResponse { status: 503, body }) if body["status"].is_string() => {
             output.print_response(client, &body, show::format_health)?;
             Ok(1)
         }
@@ -300,8 +300,8 @@ async fn run_actors(
 ) -> Result<u8, CliError> {
     if let Some(ActorsCommand::Stop { name, kind }) = args.command {
         let body = InjectFaultRequest { kind: kind.map(|kind| kind.as_str().to_owned()) };
-        let stopped = client.post(&["actors", &name, "stop"], &body).await?;
-        return output.print(&stopped, show::format_key_value_lines);
+        let response = client.post(&["actors", &name, "stop"], &body).await?;
+        return output.print(&response, show::format_key_value_lines);
     }
     output.print_response(client, &client.get(&["actors"]).await?, show::format_actor_tree)
 }
@@ -354,9 +354,9 @@ async fn run_gates(
         ..GatesCheckRequest::default()
     };
     let client = target.client()?;
-    let checked = client.post(&["pci", "gates", "check"], &body).await?;
-    output.print_response(&client, &checked, show::format_gate_results)?;
-    Ok(u8::from(checked["passed"] != true))
+    let response = client.post(&["pci", "gates", "check"], &body).await?;
+    output.print_response(&client, &response, show::format_gate_results)?;
+    Ok(u8::from(response["passed"] != true))
 }
 
 /// Prints `text` with secrets replaced by placeholders. The placeholders differ from those of a running node, which
@@ -368,10 +368,10 @@ fn print_with_secrets_redacted(
 ) -> Result<u8, CliError> {
     let redactor =
         target.config()?.inference.redaction.redactor([0; 32]).map_err(CliError::Usage)?;
-    let mut found = bizra_gates::redaction::SensitiveValues::default();
-    redactor.collect_secrets_and_pii(text, &mut found);
+    let mut sensitive = bizra_gates::redaction::SensitiveValues::default();
+    redactor.collect_secrets_and_pii(text, &mut sensitive);
     let placeholders = redactor
-        .derive_placeholders(found, "")
+        .derive_placeholders(sensitive, "")
         .map_err(|error| CliError::Usage(error.to_string()))?;
     let (redacted, counts) = (placeholders.redact(text), placeholders.counts_by_kind());
     output.print(&json!({ "text": redacted, "redacted": counts }), |_| {
@@ -401,13 +401,13 @@ async fn run_chaos_command(
         InjectableFault::Kill,
     ];
     // 32 bits vary enough between runs and are easy to retype.
-    let fresh_seed = u64::from(getrandom::u32().unwrap_or_default());
+    let random_seed = u64::from(getrandom::u32().unwrap_or_default());
     let plan = ChaosPlan {
         duration: args.duration,
-        every: args.every,
+        interval: args.every,
         actors: args.actor,
         kinds: if args.kind.is_empty() { all_but_freeze } else { args.kind },
-        seed: args.seed.unwrap_or(fresh_seed),
+        seed: args.seed.unwrap_or(random_seed),
     };
     let report = chaos::run_chaos_test(&plan, &client, output.errors).await?;
     output.print(&report.to_json(), |_| report.to_text())?;
@@ -416,9 +416,9 @@ async fn run_chaos_command(
 
 /// Builds a JSON object, omitting fields that are `None`.
 pub(super) fn json_object_omitting_none<const N: usize>(
-    members: [(&str, Option<Value>); N],
+    fields: [(&str, Option<Value>); N],
 ) -> Value {
-    let present = members.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
+    let present = fields.into_iter().filter_map(|(key, value)| Some((key.to_owned(), value?)));
     Value::Object(present.collect::<Map<String, Value>>())
 }
 
@@ -439,8 +439,8 @@ pub(super) fn read_text(path: &Path) -> Result<String, CliError> {
 /// Reads a file, or standard input for `-`.
 pub(super) fn read_bytes(path: &Path) -> Result<Vec<u8>, CliError> {
     let (name, mut bytes) = (input_name(path), Vec::new());
-    let read = open_input(path)?.take(INPUT_BYTES_MAX + 1).read_to_end(&mut bytes);
-    read.map_err(|error| CliError::Usage(format!("{name}: {error}")))?;
+    let result = open_input(path)?.take(INPUT_BYTES_MAX + 1).read_to_end(&mut bytes);
+    result.map_err(|error| CliError::Usage(format!("{name}: {error}")))?;
     if bytes.len() as u64 > INPUT_BYTES_MAX {
         return Err(CliError::Usage(format!("{name} is larger than {INPUT_BYTES_MAX} bytes")));
     }

@@ -95,13 +95,15 @@ pub(super) async fn run_compare_command(
         let answers = join_all(peers.iter().map(|it| generate_on_peer(client, it, model, prompt)));
         rounds.push(Spinner::during("Waiting for the members' answers", answers).await);
     }
-    let machines: Vec<_> =
-        (0..).zip(&peers).map(|(at, peer)| summarize_peer_agreement(peer, at, &rounds)).collect();
-    let agree = machines.iter().all(|it| it.agrees);
-    let verdict = json!({ "agree": agree, "prompts": prompts, "machines": machines });
+    let agreements: Vec<_> = (0..)
+        .zip(&peers)
+        .map(|(index, peer)| summarize_peer_agreement(peer, index, &rounds))
+        .collect();
+    let all_agree = agreements.iter().all(|it| it.agrees);
+    let verdict = json!({ "agree": all_agree, "prompts": prompts, "machines": agreements });
     output.print_pass_fail_result(&verdict, "agree", |_| {
-        format_agreement_table(&peers, &machines, prompts.len())
-            + if agree { "The answers agree.\n" } else { MISMATCH_MESSAGE }
+        format_agreement_table(&peers, &agreements, prompts.len())
+            + if all_agree { "The answers agree.\n" } else { MISMATCH_MESSAGE }
     })
 }
 
@@ -124,10 +126,10 @@ async fn generate_on_peer(
             ..GenerationParameters::default()
         },
     };
-    let answered = async {
-        let answer =
+    let request = async {
+        let response =
             client.post_with_timeout(&["inference", "generate"], &body, GENERATE_TIMEOUT).await?;
-        let GeneratedAnswer { text, envelope, .. } = client.parse(&answer)?;
+        let GeneratedAnswer { text, envelope, .. } = client.parse(&response)?;
         let Envelope { id, payload, .. } = client.parse(&envelope.to_value())?;
         Ok(PeerAnswer::Signed {
             text,
@@ -135,7 +137,7 @@ async fn generate_on_peer(
             envelope_id: id,
         })
     };
-    answered.await.unwrap_or_else(|error: CliError| PeerAnswer::Failed { error: error.to_text() })
+    request.await.unwrap_or_else(|error: CliError| PeerAnswer::Failed { error: error.to_text() })
 }
 
 /// Summarises how often `peer` agreed with the majority answer. Each of `answers_per_prompt` holds all peers' answers
@@ -145,11 +147,11 @@ fn summarize_peer_agreement<'a>(
     peer_index: usize,
     answers_per_prompt: &'a [Vec<PeerAnswer>],
 ) -> PeerAgreement<'a> {
-    let is_of_majority = |round: &&Vec<PeerAnswer>| {
+    let matches_majority = |round: &&Vec<PeerAnswer>| {
         let text = round[peer_index].text();
         text.is_some() && 2 * round.iter().filter(|it| it.text() == text).count() > round.len()
     };
-    let agreeing = answers_per_prompt.iter().filter(is_of_majority).count();
+    let agreeing = answers_per_prompt.iter().filter(matches_majority).count();
     let answers: Vec<_> = answers_per_prompt.iter().map(|round| &round[peer_index]).collect();
     let failed = answers.iter().filter(|it| it.text().is_none()).count();
     let (name, node_id, agrees) =

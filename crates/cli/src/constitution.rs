@@ -20,8 +20,8 @@ pub(crate) fn validate_and_print(
 ) -> io::Result<u8> {
     let mut text = String::new();
     // Read one extra byte so that the parser detects an oversized document.
-    let read = input.take(DOCUMENT_BYTES_MAX as u64 + 1).read_to_string(&mut text);
-    let parsed = read
+    let read_result = input.take(DOCUMENT_BYTES_MAX as u64 + 1).read_to_string(&mut text);
+    let parsed = read_result
         .map_err(|error| format!("{input_name}: {error}"))
         .and_then(|_| Constitution::parse(input_name, &text).map_err(|error| error.to_string()));
     match parsed {
@@ -54,29 +54,29 @@ mod tests {
 
     use super::*;
 
-    fn output(text: &[u8], is_json: bool) -> (u8, String) {
+    fn run_check(text: &[u8], is_json: bool) -> (u8, String) {
         let mut out = Vec::new();
         let code = validate_and_print(&mut &text[..], "site.toml", &mut out, is_json).unwrap();
         (code, String::from_utf8(out).unwrap())
     }
 
     #[test]
-    fn a_valid_document_is_named_by_version_and_digest() {
+    fn valid_constitution_prints_version_and_digest() {
         let digest = Constitution::default().digest().to_hex();
-        let (code, text) = output(DEFAULT_TOML.as_bytes(), false);
+        let (code, text) = run_check(DEFAULT_TOML.as_bytes(), false);
         assert_eq!((code, text), (0, format!("valid: version 1.0.0, digest {digest}\n")));
-        let (code, text) = output(DEFAULT_TOML.as_bytes(), true);
+        let (code, text) = run_check(DEFAULT_TOML.as_bytes(), true);
         assert_eq!(code, 0);
         assert!(text.contains("\"valid\": true") && text.contains(&digest), "{text}");
     }
 
     #[test]
-    fn an_invalid_one_is_refused_with_the_reason() {
+    fn invalid_constitution_prints_error_with_file_name() {
         for text in [&b""[..], b"\xff", &[b'#'; DOCUMENT_BYTES_MAX + 10]] {
             for is_json in [false, true] {
-                let (code, said) = output(text, is_json);
+                let (code, stdout) = run_check(text, is_json);
                 assert_eq!(code, 1);
-                assert!(said.contains("site.toml"), "{said}");
+                assert!(stdout.contains("site.toml"), "{stdout}");
             }
         }
     }

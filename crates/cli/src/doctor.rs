@@ -10,8 +10,8 @@ use bizra_domain::hardware::{
     estimate_model_memory_bytes, largest_runnable_model,
 };
 use bizra_os::{machine, program};
+use bizra_terminal::download::installed_model_path;
 use bizra_terminal::error::CliError;
-use bizra_terminal::fetch::installed_model_path;
 use bizra_terminal::spinner::Spinner;
 use clap::Args;
 use serde_json::{Value, json};
@@ -61,7 +61,7 @@ impl Severity {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct DoctorFinding {
     check: &'static str,
-    state: Severity,
+    severity: Severity,
     text: String,
     /// Suggested fix.
     remedy: Option<String>,
@@ -69,7 +69,7 @@ struct DoctorFinding {
 
 impl DoctorFinding {
     fn ok(check: &'static str, text: impl Into<String>) -> Self {
-        Self { check, state: Severity::Ok, text: text.into(), remedy: None }
+        Self { check, severity: Severity::Ok, text: text.into(), remedy: None }
     }
 
     fn warn(
@@ -77,7 +77,7 @@ impl DoctorFinding {
         text: impl Into<String>,
         remedy: impl Into<Option<String>>,
     ) -> Self {
-        Self { check, state: Severity::Warn, text: text.into(), remedy: remedy.into() }
+        Self { check, severity: Severity::Warn, text: text.into(), remedy: remedy.into() }
     }
 
     fn fail(
@@ -85,13 +85,13 @@ impl DoctorFinding {
         text: impl Into<String>,
         remedy: impl Into<Option<String>>,
     ) -> Self {
-        Self { check, state: Severity::Fail, text: text.into(), remedy: remedy.into() }
+        Self { check, severity: Severity::Fail, text: text.into(), remedy: remedy.into() }
     }
 
     fn to_json(&self) -> Value {
         json!({
             "check": self.check,
-            "state": self.state.as_str(),
+            "state": self.severity.as_str(),
             "text": self.text,
             "remedy": self.remedy,
         })
@@ -110,10 +110,10 @@ pub(super) async fn run(
     if args.network {
         let status = target.client()?.get_as(&["federation", "status"]).await?;
         let findings = network::diagnose_federation_network(&status);
-        let failed = findings.iter().filter(|finding| finding.state == Severity::Fail).count();
+        let failed = findings.iter().filter(|finding| finding.severity == Severity::Fail).count();
         let checks: Vec<Value> = findings.iter().map(DoctorFinding::to_json).collect();
-        let answer = json!({ "failed": failed, "checks": checks });
-        output.print(&answer, |_| format_findings_table(&findings))?;
+        let report = json!({ "failed": failed, "checks": checks });
+        output.print(&report, |_| format_findings_table(&findings))?;
         return Ok(u8::from(failed > 0));
     }
     let spinner = Spinner::start("Checking this machine and its model servers");
@@ -134,37 +134,37 @@ pub(super) async fn run(
             }
             findings.push(checks::check_configuration(&config));
             findings.extend(checks::check_data_files(&config));
-            let (found, pid) = checks::check_running_node(&config, target).await;
-            findings.extend(found);
+            let (node_findings, pid) = checks::check_running_node(&config, target).await;
+            findings.extend(node_findings);
             findings.push(checks::check_open_file_limit(&config, pid));
             findings.push(models::check_embedding_model(&config.embedding).await);
             let servers = servers::probe_model_servers(&config.inference).await;
             findings.extend(servers.iter().map(servers::ProbedModelServer::to_finding));
-            let is_served = servers::any_local_tier_server_has_models(&servers);
+            let has_model_server = servers::any_local_tier_server_has_models(&servers);
             findings.push(models::check_engine(&config));
             findings.push(check_sandbox(&config));
             findings.extend(models::check_edge_models(
                 &config.inference.edge,
                 &config.node.data_dir,
                 &machine,
-                is_served,
+                has_model_server,
             ));
             findings.push(models::check_max_model_size(&machine));
-            advice = models::tier_recommendation_json(&machine, is_served);
+            advice = models::tier_recommendation_json(&machine, has_model_server);
             let memory = ModelStore::from_config(&config).detect_model_memory_budget();
             findings.extend(models::recommend_model(&config, &machine, memory));
-            findings.push(models::recommend_tier(&machine, is_served, memory.gpu_bytes));
+            findings.push(models::recommend_tier(&machine, has_model_server, memory.gpu_bytes));
         }
     }
-    let failed = findings.iter().filter(|finding| finding.state == Severity::Fail).count();
-    let answer = json!({
+    let failed = findings.iter().filter(|finding| finding.severity == Severity::Fail).count();
+    let report = json!({
         "failed": failed,
         "checks": findings.iter().map(DoctorFinding::to_json).collect::<Vec<_>>(),
         "machine": machine_json(&machine),
         "advice": advice,
     });
     drop(spinner);
-    output.print(&answer, |_| format_report(&findings, failed))?;
+    output.print(&report, |_| format_report(&findings, failed))?;
     Ok(u8::from(failed > 0))
 }
 
@@ -195,7 +195,7 @@ fn format_findings_table(findings: &[DoctorFinding]) -> String {
     let mut rows = Vec::new();
     for finding in findings {
         let check = finding.check.to_owned();
-        rows.push(vec![finding.state.as_str().to_owned(), check, finding.text.clone()]);
+        rows.push(vec![finding.severity.as_str().to_owned(), check, finding.text.clone()]);
         if let Some(remedy) = &finding.remedy {
             rows.push(vec![String::new(), String::new(), format!("-> {remedy}")]);
         }
@@ -226,28 +226,28 @@ fn machine_json(machine: &MachineResources) -> Value {
     });
     json!({
         "cores": machine.cores,
-        "processor_limit": machine.quota,
+        "processor_limit": machine.cpu_quota,
         "memory": memory(machine.memory),
-        "memory_limit": memory(machine.limit),
+        "memory_limit": memory(machine.memory_limit),
         "gpus": gpus,
     })
 }
 
 /// Returns, as JSON, the size of the largest model that this machine can run.
 fn max_runnable_model_size_json(machine: &MachineResources) -> Value {
-    let Some(LargestRunnableModel { weights, bound, tokens_per_second }) =
+    let Some(LargestRunnableModel { parameter_count, limited_by, tokens_per_second }) =
         largest_runnable_model(machine)
     else {
         return Value::Null;
     };
-    let bound = match bound {
+    let bound = match limited_by {
         LimitingResource::Memory => json!("memory"),
-        LimitingResource::Processors => json!("processors"),
+        LimitingResource::Cpu => json!("processors"),
         LimitingResource::None => Value::Null,
     };
     json!({
-        "weights_max": weights,
-        "memory_bytes": weights.map(estimate_model_memory_bytes),
+        "weights_max": parameter_count,
+        "memory_bytes": parameter_count.map(estimate_model_memory_bytes),
         "tokens_per_second": tokens_per_second.map(f64::round),
         "bound_by": bound,
     })

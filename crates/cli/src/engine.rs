@@ -4,8 +4,8 @@ use bizra_backends::models::engine::{AvailableEngineInfo, list_engines};
 use bizra_backends::models::tuning::tune_speculative_decoding;
 use bizra_config::{Config, EngineSelection};
 use bizra_domain::engine_build::LlamaCppBuild;
+use bizra_terminal::download::{format_size, install_llama_cpp_with_progress};
 use bizra_terminal::error::CliError;
-use bizra_terminal::fetch::{format_size, install_llama_cpp_with_progress};
 use bizra_terminal::spinner::Spinner;
 use clap::Subcommand;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
@@ -49,8 +49,8 @@ pub(super) async fn run(
     match command {
         EngineCommand::List => {
             let engines = list_engines(&config);
-            let listed: Value = engines.iter().map(to_json).collect();
-            output.print(&json!({ "engines": listed }), |_| format_engines(&engines))
+            let engines_json: Value = engines.iter().map(to_json).collect();
+            output.print(&json!({ "engines": engines_json }), |_| format_engines(&engines))
         }
         EngineCommand::Tune { model } => {
             run_speculative_decoding_tuning(model.as_deref(), &config, output).await
@@ -78,25 +78,27 @@ async fn run_speculative_decoding_tuning(
     config: &Config,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let mut tell = |line: &str| {
+    let mut print_status = |line: &str| {
         if !output.is_json {
             let _ = writeln!(output.errors, "{line}");
         }
     };
-    tell(
+    print_status(
         "Rewriting three files with and without speculative decoding. Keep the machine idle meanwhile.",
     );
     let mut spinner = Some(Spinner::start("Measuring"));
-    let tuned = tune_speculative_decoding(config, name, |ratio| {
+    let result = tune_speculative_decoding(config, name, |ratio| {
         drop(spinner.take());
-        tell(&format!("  {ratio:.2} times as fast"));
+        print_status(&format!("  {ratio:.2} times as fast"));
         spinner = Some(Spinner::start("Measuring"));
     })
     .await;
     drop(spinner);
-    let tuned = tuned.map_err(|error| CliError::Usage(error.to_string()))?;
-    tell("The result applies from the node's next start if inference.edge.speculation is auto.");
-    output.print(&json!(tuned), show::format_key_value_lines)
+    let benchmark = result.map_err(|error| CliError::Usage(error.to_string()))?;
+    print_status(
+        "The result applies from the node's next start if inference.edge.speculation is auto.",
+    );
+    output.print(&json!(benchmark), show::format_key_value_lines)
 }
 
 fn describe_devices(engine: &AvailableEngineInfo) -> String {
@@ -106,20 +108,20 @@ fn describe_devices(engine: &AvailableEngineInfo) -> String {
 }
 
 fn to_json(engine: &AvailableEngineInfo) -> Value {
-    let AvailableEngineInfo { name, build, path, is_used, .. } = engine;
+    let AvailableEngineInfo { name, version, path, is_used, .. } = engine;
     json!({
-        "name": name, "build": build.as_ref().ok(), "error": build.as_ref().err(), "path": path,
+        "name": name, "build": version.as_ref().ok(), "error": version.as_ref().err(), "path": path,
         "device": describe_devices(engine), "used": is_used,
     })
 }
 
 fn format_engines(engines: &[AvailableEngineInfo]) -> String {
     let rows = engines.iter().map(|it| {
-        let (state, build) = match &it.build {
-            Ok(build) => (if it.is_used { "used" } else { "works" }, build),
+        let (state, version) = match &it.version {
+            Ok(version) => (if it.is_used { "used" } else { "works" }, version),
             Err(error) => ("broken", error),
         };
-        show::row![it.name, state, build, describe_devices(it), it.path]
+        show::row![it.name, state, version, describe_devices(it), it.path]
     });
     let table = show::format_rows(&["ENGINE", "STATE", "BUILD", "DEVICE", "PROGRAM"], rows);
     let hint =

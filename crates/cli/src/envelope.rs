@@ -75,14 +75,14 @@ pub(crate) struct EnvelopeVerifyOptions {
 /// # Errors
 /// Fails if `text` is none of these.
 pub(super) fn parse_signer(text: &str) -> Result<Vec<NodeId>, CliError> {
-    let of_key = |hex: &str| PublicKey::from_hex(hex).ok().map(|key| key.node_id());
-    let of_file = || {
+    let id_from_key = |hex: &str| PublicKey::from_hex(hex).ok().map(|key| key.node_id());
+    let ids_from_file = || {
         let file = std::io::BufReader::new(std::fs::File::open(text).ok()?);
         let list: ReplicaList = serde_json::from_reader(file).ok()?;
-        list.replicas.iter().flat_map(|it| &it.public_keys).map(|hex| of_key(hex)).collect()
+        list.replicas.iter().flat_map(|it| &it.public_keys).map(|hex| id_from_key(hex)).collect()
     };
-    let one = NodeId::from_hex(text).ok().or_else(|| of_key(text));
-    one.map(|id| vec![id]).or_else(of_file).ok_or_else(|| {
+    let single_id = NodeId::from_hex(text).ok().or_else(|| id_from_key(text));
+    single_id.map(|id| vec![id]).or_else(ids_from_file).ok_or_else(|| {
         let reason = "--signer must be a node id or public key, as shown by bizra identity list, or a file with the response of GET /log/replicas";
         CliError::Usage(reason.to_owned())
     })
@@ -113,11 +113,11 @@ impl InclusionProofInputs {
     ) -> Result<Self, CliError> {
         let (chain, mut witnesses) = (witnesses, Vec::new());
         if let Some(chain) = chain {
-            let replayed = chain::verify_chain(chain, |state| {
+            let result = chain::verify_chain(chain, |state| {
                 witnesses.push(state.validator_keys());
                 witnesses.dedup();
             });
-            replayed?.map_err(|reason| CliError::Usage(format!("--witnesses: {reason}")))?;
+            result?.map_err(|reason| CliError::Usage(format!("--witnesses: {reason}")))?;
         }
         let log_key = log_key.map(parse_log_key).transpose()?;
         // Lossy decoding is fine: invalid UTF-8 cannot be a valid proof.
@@ -134,14 +134,16 @@ impl InclusionProofInputs {
         if proof.is_none() && self.key.is_none() && self.witnesses.is_empty() {
             return;
         }
-        let refused = |error: &dyn std::fmt::Display| (RejectCode::RejectSchema, error.to_string());
+        let schema_error =
+            |error: &dyn std::fmt::Display| (RejectCode::RejectSchema, error.to_string());
         let check = || -> Result<String, (RejectCode, String)> {
             let proof = proof
-                .ok_or_else(|| refused(&"the file has no log proof; pass one with --proof"))?;
-            let entry = envelope_entry_hash(&bundle.envelope).map_err(|error| refused(&error))?;
+                .ok_or_else(|| schema_error(&"the file has no log proof; pass one with --proof"))?;
+            let entry =
+                envelope_entry_hash(&bundle.envelope).map_err(|error| schema_error(&error))?;
             let key = self.key.map(|it| it.key).or_else(|| bundle.signing_keys().pop());
-            let key = key.ok_or_else(|| refused(&"the envelope has no public key"))?;
-            let proof = InclusionProof::from_text(proof).map_err(|error| refused(&error))?;
+            let key = key.ok_or_else(|| schema_error(&"the envelope has no public key"))?;
+            let proof = InclusionProof::from_text(proof).map_err(|error| schema_error(&error))?;
             let signed = proof.verify(&entry, &key).map_err(|error| {
                 let code = match error {
                     ProofError::Malformed => RejectCode::RejectSchema,
@@ -156,14 +158,14 @@ impl InclusionProofInputs {
                 (code, error.to_string())
             })?;
             let checkpoint = signed.checkpoint;
-            if self.key.is_some_and(|key| key.log != checkpoint.log) {
+            if self.key.is_some_and(|key| key.log_id != checkpoint.log_id) {
                 let error =
                     "the inclusion proof belongs to a different transparency log than the one that --log-key identifies".to_owned();
                 return Err((RejectCode::RejectSignature, error));
             }
-            let place = format!("entry {} of {}", proof.index + 1, checkpoint.size);
+            let position = format!("entry {} of {}", proof.index + 1, checkpoint.size);
             if self.witnesses.is_empty() {
-                return Ok(place);
+                return Ok(position);
             }
             let has_signed = |key: &PublicKey| {
                 signed
@@ -171,13 +173,12 @@ impl InclusionProofInputs {
                     .lines()
                     .any(|line| Witness(*key).is_valid_cosignature(&checkpoint, line))
             };
-            let counts = self
-                .witnesses
-                .iter()
-                .map(|all| (all.iter().copied().filter(has_signed).count(), all.len()));
-            // Together with the node itself they form a quorum, which includes at least one honest validator.
-            let Some((found, _)) =
-                counts.filter(|(found, of)| found + 1 >= quorum(*of).max(2)).max()
+            let counts = self.witnesses.iter().map(|validators| {
+                (validators.iter().copied().filter(has_signed).count(), validators.len())
+            });
+            // The cosigners and the node itself must form a quorum, which includes at least one honest validator.
+            let Some((cosigners, _)) =
+                counts.filter(|(cosigners, total)| cosigners + 1 >= quorum(*total).max(2)).max()
             else {
                 let error = if signed.note.contains("bizra-witness/") {
                     "too few cosignatures from this federation; the witnesses may belong to another one or have been admitted later (see bizra federation block export)"
@@ -186,10 +187,10 @@ impl InclusionProofInputs {
                 };
                 return Err((RejectCode::RejectSignature, error.to_owned()));
             };
-            Ok(format!("{place}, cosigned by {found} of the federation"))
+            Ok(format!("{position}, cosigned by {cosigners} of the federation"))
         };
         match check() {
-            Ok(place) => report.record_pass("log", Some(place)),
+            Ok(detail) => report.record_pass("log", Some(detail)),
             Err((code, error)) => report.record_failure("log", code, error),
         }
     }
@@ -226,18 +227,18 @@ pub(crate) fn verify(
     let turns = serde_json::from_slice::<Vec<&RawValue>>(&bytes).ok().filter(|it| !it.is_empty());
     let documents = turns
         .as_ref()
-        .map_or(vec![&bytes[..]], |all| all.iter().map(|it| it.get().as_bytes()).collect());
+        .map_or(vec![&bytes[..]], |entries| entries.iter().map(|it| it.get().as_bytes()).collect());
     let (mut report, mut verified) = (VerifyReport::default(), Vec::new());
     for (number, document) in (1..).zip(documents) {
-        let valid;
-        (report, valid) = verify_envelope_or_bundle(document, now_ms, expectations);
-        let Some(valid) = valid else {
+        let entry;
+        (report, entry) = verify_envelope_or_bundle(document, now_ms, expectations);
+        let Some(entry) = entry else {
             report.error = report
                 .error
                 .map(|it| if turns.is_some() { format!("entry {number}: {it}") } else { it });
             break;
         };
-        verified.push(valid);
+        verified.push(entry);
     }
     if turns.is_some() && report.is_valid() {
         match verify_conversation_chain(&verified) {
@@ -276,7 +277,7 @@ fn verify_envelope_or_bundle(
     let (mut report, verified) = verify_and_extract_bundle(bytes, now_ms, &options);
     let Some((envelope, bundle)) = verified else { return (report, None) };
     match &expectations.signer {
-        Some(wanted) if !wanted.contains(&envelope.public_key.node_id()) => {
+        Some(allowed) if !allowed.contains(&envelope.public_key.node_id()) => {
             let error = "the envelope was signed by a different node than --signer".to_owned();
             report.record_failure("signer", RejectCode::RejectSignature, error);
             return (report, None);
@@ -297,7 +298,7 @@ fn write_question_and_answer(
     omits_texts: bool,
 ) -> io::Result<()> {
     let Ok(payload) = AnswerPayload::from_value(&bundle.envelope["payload"]) else { return Ok(()) };
-    // The bar keeps a text from imitating the lines of the report.
+    // The `|` prefix keeps quoted text from imitating the lines of the report.
     let mut quote = |label: &str, text: &str| {
         let labels = [label].into_iter().chain(std::iter::repeat(""));
         labels.zip(text.lines()).filter(|_| !omits_texts).try_for_each(|(label, line)| {
@@ -344,7 +345,7 @@ fn write_question_and_answer(
     let digest = payload.model_digest.map(|it| format!(", {it}")).unwrap_or_default();
     let passed = bundle.envelope["gates"]["output"]["passed"].as_array().into_iter().flatten();
     let passed = passed.filter_map(Value::as_str).collect::<Vec<_>>().join(", ");
-    let facts = [
+    let metadata = [
         (
             "refused",
             (payload.r#type == REFUSAL).then(|| "the gates withheld the answer".to_owned()),
@@ -360,8 +361,9 @@ fn write_question_and_answer(
         ("gates passed", (!passed.is_empty()).then_some(passed)),
         ("not checked", payload.text.map(|_| "whether the answer is true".to_owned())),
     ];
-    for (label, fact) in facts {
-        fact.iter()
+    for (label, value) in metadata {
+        value
+            .iter()
             .try_for_each(|it| writeln!(out, "{label:<13} {}", printable::escape_line(it)))?;
     }
     writeln!(out)
@@ -397,7 +399,7 @@ pub(super) async fn export(
         let proof = String::from_utf8_lossy(&proof);
         return output.print(&json!({ "proof": proof }), |_| proof.to_string());
     }
-    let path = |last| ["pci", "envelope", &id, last];
+    let path = |segment| ["pci", "envelope", &id, segment];
     let exported = if dsse {
         client.get(&path("attestation")).await?
     } else if conversation {
@@ -436,8 +438,8 @@ pub(crate) fn inspect(input: &mut dyn Read, out: &mut dyn Write, is_json: bool) 
         Ok(envelope) => envelope,
         Err((code, error)) => {
             if is_json {
-                let refusal = json!({ "code": code.as_str(), "error": error });
-                write!(out, "{}", printable::format_terminal_safe_json(&refusal, true))?;
+                let report = json!({ "code": code.as_str(), "error": error });
+                write!(out, "{}", printable::format_terminal_safe_json(&report, true))?;
             } else {
                 write_rejection(out, "invalid", Some(code), &error)?;
             }
@@ -445,8 +447,8 @@ pub(crate) fn inspect(input: &mut dyn Read, out: &mut dyn Write, is_json: bool) 
         }
     };
     if is_json {
-        let shown = json!({ "verified": false, "envelope": envelope });
-        write!(out, "{}", printable::format_terminal_safe_json(&shown, true))?;
+        let report = json!({ "verified": false, "envelope": envelope });
+        write!(out, "{}", printable::format_terminal_safe_json(&report, true))?;
     } else {
         write_envelope(out, &envelope)?;
     }
@@ -457,11 +459,14 @@ pub(crate) fn inspect(input: &mut dyn Read, out: &mut dyn Write, is_json: bool) 
 pub(super) fn read_envelope_bytes(input: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     input.take(BUNDLE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
-    // Only a short first line is parsed here, as in Ollama's streams.
+    // Ollama's NDJSON streams are recognized by their first line, which is short.
     let line_end = bytes.iter().take(STREAM_LINE_BYTES_MAX).position(|byte| *byte == b'\n');
-    let first: Value = serde_json::from_slice(&bytes[..line_end.unwrap_or(0)]).unwrap_or_default();
-    // A saved stream is not a forgery, so it must not get that verdict.
-    if [&b"data:"[..], b"event:"].iter().any(|it| bytes.starts_with(it)) || first["done"] == false {
+    let first_line: Value =
+        serde_json::from_slice(&bytes[..line_end.unwrap_or(0)]).unwrap_or_default();
+    // Report a saved stream as unreadable, since "invalid" would suggest a forgery.
+    if [&b"data:"[..], b"event:"].iter().any(|it| bytes.starts_with(it))
+        || first_line["done"] == false
+    {
         return Err(io::Error::other(
             "this is a saved stream; export its answer with: bizra envelope export ID --request FILE",
         ));
@@ -475,9 +480,8 @@ fn report_unreadable_input(
     error: &io::Error,
 ) -> io::Result<u8> {
     if is_json {
-        let unreadable =
-            json!({ "error": format!("failed to read input: {error}"), "code": "FILE" });
-        write!(out, "{}", printable::format_terminal_safe_json(&unreadable, true))?;
+        let report = json!({ "error": format!("failed to read input: {error}"), "code": "FILE" });
+        write!(out, "{}", printable::format_terminal_safe_json(&report, true))?;
     } else {
         writeln!(out, "failed to read input: {error}")?;
     }
@@ -552,7 +556,7 @@ mod tests {
 
     use super::*;
 
-    fn run(bytes: &[u8], now_ms: i64, is_json: bool) -> (u8, String) {
+    fn run_verify(bytes: &[u8], now_ms: i64, is_json: bool) -> (u8, String) {
         let mut out = Vec::new();
         let code =
             verify(&mut &bytes[..], &mut out, now_ms, &EnvelopeVerifyOptions::default(), is_json)
@@ -560,22 +564,22 @@ mod tests {
         (code, String::from_utf8(out).unwrap())
     }
 
-    fn show(bytes: &[u8], is_json: bool) -> (u8, String) {
+    fn run_inspect(bytes: &[u8], is_json: bool) -> (u8, String) {
         let mut out = Vec::new();
         let code = inspect(&mut &bytes[..], &mut out, is_json).unwrap();
         (code, String::from_utf8(out).unwrap())
     }
 
     #[test]
-    fn a_valid_envelope_ends_with_zero_and_a_changed_one_with_its_code() {
+    fn valid_envelope_exits_0_and_tampered_one_reports_reject_code() {
         let sealed = seal_with_test_key(sample_envelope_draft(json!({ "text": "hi" })));
-        let (code, text) = run(&sealed.to_bytes(), NOW_MS, false);
+        let (code, text) = run_verify(&sealed.to_bytes(), NOW_MS, false);
         assert_eq!(code, VALID);
         assert!(text.contains("signature     ok") && text.ends_with("valid\n"), "{text}");
         let answer = json!({ "text": "hi", "envelope": sealed.to_value() }).to_string();
-        assert_eq!(run(answer.as_bytes(), NOW_MS, false).0, VALID);
-        let changed = answer.replace("hi", "ho");
-        let (code, text) = run(changed.as_bytes(), NOW_MS, false);
+        assert_eq!(run_verify(answer.as_bytes(), NOW_MS, false).0, VALID);
+        let tampered = answer.replace("hi", "ho");
+        let (code, text) = run_verify(tampered.as_bytes(), NOW_MS, false);
         assert_eq!(code, INVALID);
         assert!(text.contains("RejectHashMismatch (PCI-15"), "{text}");
     }
@@ -586,10 +590,10 @@ mod tests {
             seal_with_test_key(sample_envelope_draft(json!({ "text": "hi" }))).to_bytes(),
             NOW_MS + 90_000_000,
         );
-        let (code, text) = run(&bytes, next_day, false);
+        let (code, text) = run_verify(&bytes, next_day, false);
         assert!(code == VALID && text.ends_with("\nvalid, made 1 day ago\n"), "{text}");
-        let changed = String::from_utf8_lossy(&bytes).replace("\"hi\"", "\"ho\"");
-        let (code, text) = run(changed.as_bytes(), next_day, false);
+        let tampered = String::from_utf8_lossy(&bytes).replace("\"hi\"", "\"ho\"");
+        let (code, text) = run_verify(tampered.as_bytes(), next_day, false);
         assert!(code == INVALID && text.contains("RejectHashMismatch"), "{text}");
         let (fresh, mut out) =
             (EnvelopeVerifyOptions { requires_fresh: true, ..Default::default() }, Vec::new());
@@ -601,37 +605,37 @@ mod tests {
     #[test]
     fn malformed_input_is_invalid_and_an_io_error_is_unreadable() {
         for bytes in [&b""[..], b"{}", b"[]", b"\xff", &[b'['; 100_000], &[b' '; 3 << 20]] {
-            assert_eq!(run(bytes, NOW_MS, false).0, INVALID);
+            assert_eq!(run_verify(bytes, NOW_MS, false).0, INVALID);
         }
-        struct Broken;
-        impl Read for Broken {
+        struct FailingReader;
+        impl Read for FailingReader {
             fn read(&mut self, _: &mut [u8]) -> io::Result<usize> {
                 Err(io::Error::other("gone"))
             }
         }
         let mut out = Vec::new();
         assert_eq!(
-            verify(&mut Broken, &mut out, NOW_MS, &EnvelopeVerifyOptions::default(), false)
+            verify(&mut FailingReader, &mut out, NOW_MS, &EnvelopeVerifyOptions::default(), false)
                 .unwrap(),
             UNREADABLE
         );
-        assert_eq!(inspect(&mut Broken, &mut out, true).unwrap(), UNREADABLE);
+        assert_eq!(inspect(&mut FailingReader, &mut out, true).unwrap(), UNREADABLE);
     }
 
     #[test]
-    fn inspecting_shows_the_fields_and_claims_nothing() {
+    fn inspect_prints_fields_without_verifying() {
         let sealed =
             seal_with_test_key(sample_envelope_draft(json!({ "text": "\u{1b}[2J\u{202e}" })));
-        let (code, text) = show(&sealed.to_bytes(), false);
+        let (code, text) = run_inspect(&sealed.to_bytes(), false);
         assert_eq!(code, VALID);
         assert!(
-            text.contains(&sealed.head.id.to_string()) && text.contains("nothing was verified")
+            text.contains(&sealed.summary.id.to_string()) && text.contains("nothing was verified")
         );
         assert!(text.lines().all(|line| printable::escape_line(line) == line), "{text}");
-        let (_, text) = show(&sealed.to_bytes(), true);
-        let shown: Value = serde_json::from_str(&text).unwrap();
-        assert_eq!((&shown["verified"], &shown["envelope"]), (&json!(false), &sealed.to_value()));
-        assert_eq!(show(b"{\"id\":1,\"id\":2}", false).0, INVALID);
-        assert_eq!(show(b"{\"ttl\":{}}", false).0, VALID);
+        let (_, text) = run_inspect(&sealed.to_bytes(), true);
+        let report: Value = serde_json::from_str(&text).unwrap();
+        assert_eq!((&report["verified"], &report["envelope"]), (&json!(false), &sealed.to_value()));
+        assert_eq!(run_inspect(b"{\"id\":1,\"id\":2}", false).0, INVALID);
+        assert_eq!(run_inspect(b"{\"ttl\":{}}", false).0, VALID);
     }
 }

@@ -41,9 +41,9 @@ pub(super) async fn run(
         FederationCommand::Peers => list_peers(&target.client()?, output).await,
         FederationCommand::Remove { node } => remove_member(&node, &target.client()?, output).await,
         FederationCommand::Rename { name } => {
-            let renamed =
+            let response =
                 target.client()?.post(&["federation", "name"], &MachineName { name }).await?;
-            output.print(&renamed, show::format_key_value_lines)
+            output.print(&response, show::format_key_value_lines)
         }
         FederationCommand::Forgive { node } => {
             restore_member_trust(&node, &target.client()?, output).await
@@ -71,8 +71,8 @@ pub(super) async fn run(
                     "Waiting for a quorum of validators. The proposal may still be decided if you cancel."
                 )?;
             }
-            let proposed = client.post(&["federation", "propose"], &proposal).await?;
-            output.print(&proposed, show::format_key_value_lines)
+            let response = client.post(&["federation", "propose"], &proposal).await?;
+            output.print(&response, show::format_key_value_lines)
         }
         FederationCommand::Proposals { limit, after } => {
             let mut query = vec![("limit", limit.to_string())];
@@ -125,17 +125,17 @@ pub(super) async fn invite(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let InviteArgs { duration, admin, uses, wait } = args;
-    let waits = !output.is_json && (wait || std::io::stdout().is_terminal());
-    let known = if waits { fetch_peers(client).await? } else { Vec::new() };
+    let should_wait = !output.is_json && (wait || std::io::stdout().is_terminal());
+    let initial_peers = if should_wait { fetch_peers(client).await? } else { Vec::new() };
     let seconds = u32::try_from(duration.as_secs().max(1)).unwrap_or(u32::MAX);
     let body = InviteRequest {
         seconds: Some(seconds),
         uses: Some(uses),
         role: admin.then_some(MemberRole::Admin),
     };
-    let made = client.post(&["federation", "invitations"], &body).await?;
-    output.print_response(client, &made, |made: &InviteResponse| {
-        format!("bizra join {}\n", show::format_cell(&made.invitation))
+    let response = client.post(&["federation", "invitations"], &body).await?;
+    output.print_response(client, &response, |response: &InviteResponse| {
+        format!("bizra join {}\n", show::format_cell(&response.invitation))
     })?;
     if !output.is_json {
         let status: FederationStatus = client.get_as(&["federation", "status"]).await?;
@@ -145,26 +145,26 @@ pub(super) async fn invite(
             "This node accepts connections from members at {addresses} until you run bizra federation leave."
         )?;
     }
-    if !waits {
+    if !should_wait {
         return Ok(0);
     }
     writeln!(
         output.errors,
         "Run this on the other machine while its node is running. Waiting ..."
     )?;
-    let mut known: Vec<String> = known.into_iter().map(|peer| peer.node_id).collect();
-    let (mut joined, end) = (0, Instant::now() + duration);
-    while joined < uses {
-        if Instant::now() > end {
+    let mut known_ids: Vec<String> = initial_peers.into_iter().map(|peer| peer.node_id).collect();
+    let (mut joined_count, deadline) = (0, Instant::now() + duration);
+    while joined_count < uses {
+        if Instant::now() > deadline {
             writeln!(output.errors, "The invitation has expired; run bizra invite again.")?;
             return Ok(1);
         }
         tokio::time::sleep(JOIN_POLL_INTERVAL).await;
         for peer in fetch_peers(client).await? {
-            if !known.contains(&peer.node_id) {
-                joined += 1;
+            if !known_ids.contains(&peer.node_id) {
+                joined_count += 1;
                 writeln!(output.errors, "{} joined.", peer_label(&peer))?;
-                known.push(peer.node_id);
+                known_ids.push(peer.node_id);
             }
         }
     }
@@ -181,11 +181,11 @@ pub(super) async fn join(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let body = JoinRequest { invitation: invitation.to_owned() };
-    let joined =
+    let response =
         Spinner::during("Connecting to the member", client.post(&["federation", "join"], &body))
             .await?;
-    output.print_response(client, &joined, |joined: &PeerListResponse| {
-        let names: Vec<String> = joined.peers.iter().map(peer_label).collect();
+    output.print_response(client, &response, |response: &PeerListResponse| {
+        let names: Vec<String> = response.peers.iter().map(peer_label).collect();
         format!("Joined {}. bizra peers shows their models.\n", names.join(", "))
     })
 }
@@ -208,11 +208,13 @@ async fn remove_member(
 ) -> Result<u8, CliError> {
     let before = fetch_peers(client).await?;
     let node_id = resolve_peer(node, &before)?.node_id.as_str();
-    let removed = client.delete(&["federation", "peers", node_id]).await?;
+    let response = client.delete(&["federation", "peers", node_id]).await?;
     let after = fetch_peers(client).await?;
-    let gone = before.iter().filter(|peer| after.iter().all(|it| it.peer_id != peer.peer_id));
-    let gone: String = gone.map(|peer| format!("{} was removed.\n", peer_label(peer))).collect();
-    output.print(&removed, |_| gone)
+    let removed_peers =
+        before.iter().filter(|peer| after.iter().all(|it| it.peer_id != peer.peer_id));
+    let text: String =
+        removed_peers.map(|peer| format!("{} was removed.\n", peer_label(peer))).collect();
+    output.print(&response, |_| text)
 }
 
 /// Adds a federation member to this node's blocklist, or removes it from that list.
@@ -238,10 +240,8 @@ async fn restore_member_trust(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let node_id = fetch_member_node_id(node, client).await?;
-    let forgiven = client.post(&["federation", "peers", &node_id, "forgive"], &json!({})).await?;
-    output.print_response(client, &forgiven, |forgiven| {
-        format!("{} is trusted again.\n", peer_label(forgiven))
-    })
+    let peer = client.post(&["federation", "peers", &node_id, "forgive"], &json!({})).await?;
+    output.print_response(client, &peer, |peer| format!("{} is trusted again.\n", peer_label(peer)))
 }
 
 /// Resolves a member's name or node id prefix to its node id.
@@ -263,13 +263,15 @@ pub(super) fn resolve_member<'a, T>(
     members: &'a [T],
     name_and_id: impl Fn(&'a T) -> (&'a String, &'a String),
 ) -> Result<&'a T, CliError> {
-    let is_meant = |member: &&'a T| {
+    let is_match = |member: &&'a T| {
         let (name, id) = name_and_id(member);
         name == name_or_id || (id.starts_with(name_or_id) && name_or_id.len() >= SHORT_ID_DIGITS)
     };
-    let same: Vec<&T> = members.iter().filter(is_meant).collect();
-    match same[..] {
-        [first, ..] if same.iter().all(|it| name_and_id(it).1 == name_and_id(first).1) => Ok(first),
+    let matches: Vec<&T> = members.iter().filter(is_match).collect();
+    match matches[..] {
+        [first, ..] if matches.iter().all(|it| name_and_id(it).1 == name_and_id(first).1) => {
+            Ok(first)
+        }
         [] => {
             let error = format!("peer not found: {name_or_id}; see bizra peers");
             Err(CliError::Usage(error))
@@ -284,8 +286,8 @@ pub(super) fn resolve_member<'a, T>(
 /// Whether the federation runs consensus (has a genesis document) but too few validators are reachable for a quorum.
 async fn lacks_quorum(client: &NodeClient) -> bool {
     let chain: ChainStatus = client.get_as(&["federation", "chain"]).await.unwrap_or_default();
-    let heard = chain.validators.iter().filter(|it| it.height.is_some());
-    chain.federation.is_some() && heard.count() < chain.quorum
+    let reachable = chain.validators.iter().filter(|it| it.height.is_some());
+    chain.federation.is_some() && reachable.count() < chain.quorum
 }
 
 /// Leaves the federation.
@@ -298,8 +300,8 @@ async fn leave(client: &NodeClient, output: &mut CommandOutputStreams<'_>) -> Re
             "No quorum is reachable to record this. If this node is a validator, the others must run: bizra federation vote expel {id}"
         )?;
     }
-    let left = client.post(&["federation", "leave"], &json!({})).await?;
-    output.print(&left, |_| "This node has left the federation.\n".to_owned())
+    let response = client.post(&["federation", "leave"], &json!({})).await?;
+    output.print(&response, |_| "This node has left the federation.\n".to_owned())
 }
 
 /// Formats a peer as its name and abbreviated node id.
@@ -312,27 +314,28 @@ pub(super) fn peer_label(peer: &Peer) -> String {
 ///
 /// Only self-consistency is checked. The user must decide whether to trust the validators that it names.
 fn verify_consensus_decision(value: &Value) -> Value {
-    let checked = if value.get("certificate").is_some() {
+    let result = if value.get("certificate").is_some() {
         RecordedProposal::from_json(value)
             .and_then(|record| record.verify().map(|()| record.to_json()["certificate"].take()))
             .map_err(|error| error.to_string())
     } else {
-        let read = SignedProposalDecision::from_json(value);
-        let verify = |read: SignedProposalDecision| read.verify().map(|()| read.to_json());
-        read.and_then(verify).map_err(|error| error.to_string())
+        let decision = SignedProposalDecision::from_json(value);
+        let verify =
+            |decision: SignedProposalDecision| decision.verify().map(|()| decision.to_json());
+        decision.and_then(verify).map_err(|error| error.to_string())
     };
-    match checked {
+    match result {
         Ok(certificate) => {
-            let block = serde_json::from_value::<CommitCertificate>(certificate.clone()).ok();
-            let votes = block.and_then(|it| it.verify().ok()).map_or(1, |it| it.votes.len());
-            let mut shown = certificate.get("header").unwrap_or(&certificate).clone();
-            if let Some(members) = shown.as_object_mut() {
-                members.remove("votes");
-                members.insert("votes_received".into(), votes.into());
-                members.insert("valid".into(), true.into());
-                members.insert("reason".into(), Value::Null);
+            let commit = serde_json::from_value::<CommitCertificate>(certificate.clone()).ok();
+            let votes = commit.and_then(|it| it.verify().ok()).map_or(1, |it| it.votes.len());
+            let mut report = certificate.get("header").unwrap_or(&certificate).clone();
+            if let Some(fields) = report.as_object_mut() {
+                fields.remove("votes");
+                fields.insert("votes_received".into(), votes.into());
+                fields.insert("valid".into(), true.into());
+                fields.insert("reason".into(), Value::Null);
             }
-            shown
+            report
         }
         Err(reason) => json!({ "valid": false, "reason": reason }),
     }
@@ -373,7 +376,7 @@ mod tests {
 
     use super::*;
 
-    fn committed() -> RecordedProposal {
+    fn committed_proposal() -> RecordedProposal {
         mark_proposal_committed(
             expired_proposal_record(PatternProposal::new(sample_proposal_draft()).unwrap()),
             1,
@@ -381,25 +384,25 @@ mod tests {
     }
 
     #[test]
-    fn a_record_and_its_certificate_are_checked_without_a_node() {
-        let record = committed().to_json();
-        let shown = verify_consensus_decision(&record);
-        assert_eq!((&shown["valid"], &shown["height"]), (&json!(true), &json!(1)), "{shown}");
-        assert_eq!(shown["proposal"], record["proposal_id"]);
+    fn proposal_record_and_certificate_are_verified_offline() {
+        let record = committed_proposal().to_json();
+        let report = verify_consensus_decision(&record);
+        assert_eq!((&report["valid"], &report["height"]), (&json!(true), &json!(1)), "{report}");
+        assert_eq!(report["proposal"], record["proposal_id"]);
         assert_eq!(verify_consensus_decision(&record["certificate"])["valid"], true);
-        let mut changed = record.clone();
-        changed["certificate"]["height"] = json!(2);
-        let shown = verify_consensus_decision(&changed);
-        assert_eq!(shown["valid"], false);
-        assert!(shown["reason"].is_string(), "{shown}");
-        for other in [json!(null), json!({}), json!([1]), json!({ "certificate": null })] {
-            assert_eq!(verify_consensus_decision(&other)["valid"], false, "{other}");
+        let mut tampered = record.clone();
+        tampered["certificate"]["height"] = json!(2);
+        let report = verify_consensus_decision(&tampered);
+        assert_eq!(report["valid"], false);
+        assert!(report["reason"].is_string(), "{report}");
+        for malformed in [json!(null), json!({}), json!([1]), json!({ "certificate": null })] {
+            assert_eq!(verify_consensus_decision(&malformed)["valid"], false, "{malformed}");
         }
     }
 
     #[test]
-    fn lists_are_shown_in_lines() {
-        let page = json!({ "proposals": [committed().summary_json()], "next": "prop_1" });
+    fn proposals_and_peers_are_formatted_as_tables() {
+        let page = json!({ "proposals": [committed_proposal().summary_json()], "next": "prop_1" });
         let text = format_proposal_table(&serde_json::from_value(page).unwrap());
         assert!(
             text.contains("committed") && text.ends_with("for more: --after prop_1\n"),

@@ -57,38 +57,42 @@ pub(super) async fn run(
         findings.sort_by_key(|it| (it["group"].as_u64(), signal(it)));
     }
     output.print_response(client, &list, |FindingList { findings, series, .. }: &FindingList| {
-        let mut shown = String::new();
+        let mut output_text = String::new();
         for group in findings.chunk_by(|a, b| a.group == b.group) {
             if group.len() > 1 {
-                shown += &format!("{} findings began together, likely cause first:\n", group.len());
+                output_text +=
+                    &format!("{} findings began together, likely cause first:\n", group.len());
             }
-            shown += &show::format_table(
+            output_text += &show::format_table(
                 &group
                     .iter()
                     .flat_map(|it| alert_to_table_rows(it, &client.base_url()))
                     .collect::<Vec<_>>(),
             );
-            shown += "\n";
+            output_text += "\n";
         }
         if findings.is_empty() {
-            shown += &format!("No findings in {series} monitored series.\n");
+            output_text += &format!("No findings in {series} monitored series.\n");
         }
         if count > findings.len() {
-            shown +=
+            output_text +=
                 &format!("{} resolved or silenced; --all shows them.\n", count - findings.len());
         }
-        shown
+        output_text
     })
 }
 
 fn alert_to_table_rows(alert: &AnomalyAlert, node_url: &str) -> Vec<Vec<String>> {
-    let most = alert.evidence.iter().map(|it| it.value).fold(f32::MIN_POSITIVE, f32::max);
-    let bar = |value: f32| char::from_u32(0x2581 + ((7.0 * value / most).round() as u32).min(7));
-    let bars: String = alert.evidence.iter().filter_map(|it| bar(it.value)).collect();
+    let max = alert.evidence.iter().map(|it| it.value).fold(f32::MIN_POSITIVE, f32::max);
+    let bar = |value: f32| char::from_u32(0x2581 + ((7.0 * value / max).round() as u32).min(7));
+    let sparkline: String = alert.evidence.iter().filter_map(|it| bar(it.value)).collect();
     let title = format!("{} {}", alert.id, show::format_cell(&alert.severity));
     let rows = [
         (&*title, Some(alert.summary.clone())),
-        ("  found", Some(format!("{}  {bars}  {}", format_time_ago(alert.since_ms), alert.rule))),
+        (
+            "  found",
+            Some(format!("{}  {sparkline}  {}", format_time_ago(alert.since_ms), alert.rule)),
+        ),
         ("  resolved", alert.resolved_ms.map(format_time_ago)),
         ("  silenced", alert.silenced.as_ref().map(|it| it.reason.clone())),
         ("  perhaps", Some(alert.innocent.clone())),
@@ -106,8 +110,8 @@ pub(super) async fn print_failure_timeline(
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    output.print_response(client, &client.get(&["why"]).await?, |why: &LastFailureExplanation| {
-        let rows: Vec<_> = why.chain.iter().map(|it| show::row![format_time_ago(it.at_ms), it.summary]).collect();
+    output.print_response(client, &client.get(&["why"]).await?, |explanation: &LastFailureExplanation| {
+        let rows: Vec<_> = explanation.timeline.iter().map(|it| show::row![format_time_ago(it.at_ms), it.summary]).collect();
         match rows.is_empty() {
             false => format!("Around the last failure, likely causes first:\n{}", show::format_table(&rows)),
             true => "No failures since the node or its hunter actor started. The last few seconds have not been analysed yet.\n".to_owned(),

@@ -98,10 +98,10 @@ pub(super) async fn run(
         return Err(CliError::Usage(text));
     }
     if let Some(out) = &args.out {
-        let folder = out.parent().filter(|folder| !folder.as_os_str().is_empty());
-        let folder = folder.unwrap_or(Path::new("."));
-        rustix::fs::access(folder, Access::WRITE_OK).map_err(|error| {
-            CliError::Usage(format!("--out: cannot write to {}: {error}", folder.display()))
+        let dir = out.parent().filter(|dir| !dir.as_os_str().is_empty());
+        let dir = dir.unwrap_or(Path::new("."));
+        rustix::fs::access(dir, Access::WRITE_OK).map_err(|error| {
+            CliError::Usage(format!("--out: cannot write to {}: {error}", dir.display()))
         })?;
     }
     let body = json!(InferenceGenerateRequest {
@@ -129,7 +129,7 @@ pub(super) async fn run(
             ..GenerationParameters::default()
         },
     });
-    let answered = async {
+    let generation = async {
         if output.is_json {
             client.post_with_timeout(&["inference", "generate"], &body, GENERATE_TIMEOUT).await
         } else {
@@ -137,9 +137,9 @@ pub(super) async fn run(
         }
     };
     let answer = tokio::select! {
-        answer = answered => answer?,
-        interrupted = tokio::signal::ctrl_c() => {
-            interrupted?;
+        answer = generation => answer?,
+        signal = tokio::signal::ctrl_c() => {
+            signal?;
             if !output.is_json {
                 writeln!(output.out)?;
                 output.out.flush()?;
@@ -150,13 +150,13 @@ pub(super) async fn run(
     };
     if let Some(out) = args.out {
         let request = Some(&body).filter(|_| !args.no_question);
-        let mut saved = export_bundle(client, request, &answer, output).await?;
-        if let (true, Some(fields)) = (args.no_question, saved.as_object_mut()) {
+        let mut bundle = export_bundle(client, request, &answer, output).await?;
+        if let (true, Some(fields)) = (args.no_question, bundle.as_object_mut()) {
             fields.remove("salt");
         }
         private_file::write_new(
             &out,
-            printable::format_terminal_safe_json(&saved, true).as_bytes(),
+            printable::format_terminal_safe_json(&bundle, true).as_bytes(),
         )?;
     }
     if output.is_json {
@@ -166,8 +166,8 @@ pub(super) async fn run(
     if let Some(memory) = &answer.memory {
         write!(output.errors, "{}", patterns::format_retrieved_sources(&memory.sources))?;
     }
-    let machine = serving_peer_name(client, &answer).await;
-    writeln!(output.errors, "{}", show::format_generation_summary(&answer, machine.as_deref()))?;
+    let peer_name = serving_peer_name(client, &answer).await;
+    writeln!(output.errors, "{}", show::format_generation_summary(&answer, peer_name.as_deref()))?;
     Ok(0)
 }
 
@@ -180,8 +180,8 @@ pub(super) async fn export_bundle(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<Value, CliError> {
     let id = response["envelope"]["id"].as_str().unwrap_or_default();
-    let parts = json!({ "request": request, "response": response });
-    match client.post(&["pci", "envelope", id, "bundle"], &parts).await {
+    let body = json!({ "request": request, "response": response });
+    match client.post(&["pci", "envelope", id, "bundle"], &body).await {
         Ok(bundle) => Ok(bundle),
         Err(error) => {
             let error = error.to_text();
@@ -199,10 +199,10 @@ async fn print_stream(
 ) -> Result<Value, CliError> {
     let mut is_line_open = false;
     let mut spinner = Some(Spinner::start("Waiting for the model"));
-    let print = |piece: &str| {
+    let print = |chunk: &str| {
         drop(spinner.take());
-        write!(output.out, "{}", printable::escape_multiline_text(piece))?;
-        is_line_open = !piece.ends_with('\n') && (is_line_open || !piece.is_empty());
+        write!(output.out, "{}", printable::escape_multiline_text(chunk))?;
+        is_line_open = !chunk.ends_with('\n') && (is_line_open || !chunk.is_empty());
         output.out.flush()
     };
     let outcome = stream_generation(client, body, GENERATE_TIMEOUT, print).await;

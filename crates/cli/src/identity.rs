@@ -50,8 +50,8 @@ pub(super) async fn run_identity_command(
                 message_b64: None,
                 raw: Some(raw),
             };
-            let signed = target.client()?.post(&["identity", "sign"], &body).await?;
-            output.print(&signed, show::format_key_value_lines)
+            let response = target.client()?.post(&["identity", "sign"], &body).await?;
+            output.print(&response, show::format_key_value_lines)
         }
         IdentityCommand::Verify { message, signature, public_key } => {
             let body = SignatureVerifyRequest {
@@ -60,8 +60,8 @@ pub(super) async fn run_identity_command(
                 signature,
                 public_key,
             };
-            let verified = target.client()?.post(&["identity", "verify"], &body).await?;
-            output.print_pass_fail_result(&verified, "valid", show::format_key_value_lines)
+            let response = target.client()?.post(&["identity", "verify"], &body).await?;
+            output.print_pass_fail_result(&response, "valid", show::format_key_value_lines)
         }
         IdentityCommand::List => match choose_keystore_access(target, false).await? {
             SigningKeyAccess::Node(node) => {
@@ -72,52 +72,52 @@ pub(super) async fn run_identity_command(
                     show::format_identities,
                 )
             }
-            SigningKeyAccess::Directory(directory) => {
-                let all = directory.unlock_keystore()?.read_identities()?;
-                let identities = all.iter().map(|it| SigningKeyWithRotationRecord {
+            SigningKeyAccess::Offline(offline) => {
+                let stored = offline.unlock_keystore()?.read_identities()?;
+                let identities = stored.iter().map(|it| SigningKeyWithRotationRecord {
                     identity: it.info.clone().into(),
                     rotation: it.info.rotation.as_ref().map(|record| record.to_json()),
                 });
-                let listed = KeystoreResponse { identities: identities.collect() };
-                output.print(&json!(listed), |_| show::format_identities(&listed))
+                let response = KeystoreResponse { identities: identities.collect() };
+                output.print(&json!(response), |_| show::format_identities(&response))
             }
         },
         IdentityCommand::Generate { label, idle } => {
-            let made = match choose_keystore_access(target, true).await? {
+            let response = match choose_keystore_access(target, true).await? {
                 SigningKeyAccess::Node(node) => {
                     let body = IdentityGenerateRequest { label, activate: Some(!idle) };
                     node.post("generate", &body).await?
                 }
-                SigningKeyAccess::Directory(directory) => {
-                    to_json(directory.unlock_keystore()?.generate_identity(label, !idle)?)
+                SigningKeyAccess::Offline(offline) => {
+                    to_json(offline.unlock_keystore()?.generate_identity(label, !idle)?)
                 }
             };
-            output.print(&made, show::format_key_value_lines)
+            output.print(&response, show::format_key_value_lines)
         }
         IdentityCommand::Activate { node_id } => {
-            let activated = match choose_keystore_access(target, true).await? {
+            let response = match choose_keystore_access(target, true).await? {
                 SigningKeyAccess::Node(node) => {
                     node.post("activate", &ActivateIdentityRequest { node_id: node_id.to_hex() })
                         .await?
                 }
-                SigningKeyAccess::Directory(directory) => {
-                    to_json(directory.unlock_keystore()?.activate(node_id)?)
+                SigningKeyAccess::Offline(offline) => {
+                    to_json(offline.unlock_keystore()?.activate(node_id)?)
                 }
             };
-            output.print(&activated, show::format_key_value_lines)
+            output.print(&response, show::format_key_value_lines)
         }
         IdentityCommand::Rotate { label } => {
-            let rotated = match choose_keystore_access(target, true).await? {
+            let response = match choose_keystore_access(target, true).await? {
                 SigningKeyAccess::Node(node) => {
                     node.post("rotate", &RotateIdentityRequest { label }).await?
                 }
-                SigningKeyAccess::Directory(directory) => {
-                    let rotated = directory.unlock_keystore()?.rotate(label, clock::now_ms())?;
+                SigningKeyAccess::Offline(offline) => {
+                    let rotated = offline.unlock_keystore()?.rotate(label, clock::now_ms())?;
                     let rotation = Some(rotated.rotation.to_json());
                     json!(SigningKeyWithRotationRecord { identity: rotated.new.into(), rotation })
                 }
             };
-            output.print(&rotated, show::format_key_rotation)
+            output.print(&response, show::format_key_rotation)
         }
         IdentityCommand::VerifyRotation { file } => output.print_pass_fail_result(
             &verify_key_rotation_file(&file)?,
@@ -135,14 +135,14 @@ pub(super) async fn run_identity_command(
 /// not enough to extract private keys.
 fn run_keystore_command(
     command: KeystoreCommand,
-    directory: &OfflineKeystore,
+    offline: &OfflineKeystore,
 ) -> Result<Value, CliError> {
     match command {
         KeystoreCommand::Export { node_id, out, passphrase_file } => {
-            let keystore = directory.unlock_keystore()?;
-            let all = keystore.read_identities()?;
-            let active = all.first().map(|identity| identity.info.node_id);
-            let id = node_id.or(active).ok_or_else(|| no_identity_error(directory))?;
+            let keystore = offline.unlock_keystore()?;
+            let identities = keystore.read_identities()?;
+            let active = identities.first().map(|identity| identity.info.node_id);
+            let id = node_id.or(active).ok_or_else(|| no_identity_error(offline))?;
             let file = passphrase_file.as_deref();
             let passphrase = passphrase::read_new_passphrase(
                 file,
@@ -153,42 +153,42 @@ fn run_keystore_command(
             Ok(json!({ "node_id": id.to_hex(), "file": out }))
         }
         KeystoreCommand::Import { file, label, passphrase_file } => {
-            let keystore = directory.unlock_keystore()?;
+            let keystore = offline.unlock_keystore()?;
             let export = read_bounded(&file, FILE_BYTES_MAX as u64)?;
-            let from = passphrase_file.as_deref();
+            let passphrase_path = passphrase_file.as_deref();
             let passphrase = passphrase::read_existing_passphrase(
-                from,
+                passphrase_path,
                 "passphrase for the exported key",
                 EXPORT_PASSPHRASE_HINT,
             )?;
             Ok(to_json(keystore.import(&export, &passphrase, label)?))
         }
         KeystoreCommand::Encrypt => {
-            let keystore = &directory.keystore;
+            let keystore = &offline.keystore;
             if !keystore.is_encrypted()? && keystore.read_identities()?.is_empty() {
-                return Err(no_identity_error(directory));
+                return Err(no_identity_error(offline));
             }
             if keystore.is_encrypted()? {
                 let text = "the keystore is already encrypted; `bizra identity passwd` changes its \
                             passphrase";
                 return Err(CliError::Usage(text.to_owned()));
             }
-            let file = directory.config.node.passphrase_file.as_deref();
-            let what = "keystore passphrase";
+            let file = offline.config.node.passphrase_file.as_deref();
+            let prompt = "keystore passphrase";
             keystore.encrypt(&passphrase::read_new_passphrase(
                 file,
-                what,
+                prompt,
                 KEYSTORE_PASSPHRASE_HINT,
             )?)?;
             Ok(json!({ "encrypted": true, "identities": keystore.read_identities()?.len() }))
         }
         KeystoreCommand::Decrypt => {
-            let keystore = directory.unlock_keystore()?;
+            let keystore = offline.unlock_keystore()?;
             keystore.decrypt()?;
             Ok(json!({ "encrypted": false, "identities": keystore.read_identities()?.len() }))
         }
         KeystoreCommand::Passwd { new_passphrase_file } => {
-            let keystore = directory.unlock_keystore()?;
+            let keystore = offline.unlock_keystore()?;
             let file = new_passphrase_file.as_deref();
             let passphrase =
                 passphrase::read_new_passphrase(file, "new passphrase", NEW_PASSPHRASE_HINT)?;
@@ -206,7 +206,7 @@ fn no_identity_error(keystore: &OfflineKeystore) -> CliError {
 /// Way to access the signing keys: through a running node's API, or directly on disk.
 enum SigningKeyAccess {
     Node(IdentityApiClient),
-    Directory(Box<OfflineKeystore>),
+    Offline(Box<OfflineKeystore>),
 }
 
 /// Client for the identity endpoints of a running node.
@@ -218,13 +218,13 @@ struct IdentityApiClient {
 
 impl IdentityApiClient {
     async fn get(self, path: &str) -> Result<Value, CliError> {
-        let answer = self.client.get(&[path]).await;
-        answer.map_err(|error| with_data_dir_lock_error(error, self.lock_error))
+        let result = self.client.get(&[path]).await;
+        result.map_err(|error| with_data_dir_lock_error(error, self.lock_error))
     }
 
     async fn post(self, path: &str, body: &impl Serialize) -> Result<Value, CliError> {
-        let answer = self.client.post(&["identity", path], body).await;
-        answer.map_err(|error| with_data_dir_lock_error(error, self.lock_error))
+        let result = self.client.post(&["identity", path], body).await;
+        result.map_err(|error| with_data_dir_lock_error(error, self.lock_error))
     }
 }
 
@@ -280,7 +280,7 @@ async fn choose_keystore_access(
         }));
     }
     let (config, sources) = target.config_with_sources()?;
-    let is_named = sources.source_of("node.data_dir") != ValueSource::Default;
+    let is_data_dir_configured = sources.source_of("node.data_dir") != ValueSource::Default;
     let data_dir = &config.node.data_dir;
     let mut lock = None;
     if running_node_address(data_dir)?.is_some() {
@@ -291,17 +291,17 @@ async fn choose_keystore_access(
     }
     if data_dir.exists() {
         match DirLock::acquire(data_dir) {
-            Ok(taken) => lock = Some(taken),
-            Err(held @ LockError::Held { .. }) => {
+            Ok(acquired) => lock = Some(acquired),
+            Err(error @ LockError::Held { .. }) => {
                 return Ok(SigningKeyAccess::Node(IdentityApiClient {
                     client: target.client()?,
-                    lock_error: Some(held),
+                    lock_error: Some(error),
                 }));
             }
             Err(error) => return Err(error.into()),
         }
     }
-    if !is_named {
+    if !is_data_dir_configured {
         let client = target.client()?;
         match client.get(&["health"]).await {
             Err(CliError::Unreachable { .. }) => {}
@@ -311,7 +311,7 @@ async fn choose_keystore_access(
     if lock.is_none() && creates_data_dir {
         lock = Some(DirLock::acquire(data_dir)?);
     }
-    Ok(SigningKeyAccess::Directory(Box::new(OfflineKeystore::new(config, lock))))
+    Ok(SigningKeyAccess::Offline(Box::new(OfflineKeystore::new(config, lock))))
 }
 
 /// Serializes an identity in the format of the node's API.
@@ -328,11 +328,13 @@ fn verify_key_rotation_file(file: &Path) -> Result<Value, CliError> {
     };
     let candidates = match &value {
         Value::Array(records) => records.iter().collect(),
-        Value::Object(answer) => match (answer.get("rotation"), answer.get("identities")) {
+        Value::Object(object) => match (object.get("rotation"), object.get("identities")) {
             (Some(record), _) => vec![record],
-            (None, Some(Value::Array(all))) => {
-                all.iter().map(|it| &it["rotation"]).filter(|record| !record.is_null()).collect()
-            }
+            (None, Some(Value::Array(identities))) => identities
+                .iter()
+                .map(|it| &it["rotation"])
+                .filter(|record| !record.is_null())
+                .collect(),
             (None, _) => vec![&value],
         },
         _ => vec![&value],
@@ -356,8 +358,8 @@ fn verify_key_rotation_file(file: &Path) -> Result<Value, CliError> {
 
 fn read_bounded(file: &Path, bytes_max: u64) -> Result<Vec<u8>, CliError> {
     let mut bytes = Vec::new();
-    let read = open_input(file)?.take(bytes_max + 1).read_to_end(&mut bytes);
-    read.map_err(|error| CliError::Usage(format!("{}: {error}", file.display())))?;
+    let result = open_input(file)?.take(bytes_max + 1).read_to_end(&mut bytes);
+    result.map_err(|error| CliError::Usage(format!("{}: {error}", file.display())))?;
     if bytes.len() as u64 > bytes_max {
         let text = format!("{} is larger than {bytes_max} bytes", file.display());
         return Err(CliError::Usage(text));

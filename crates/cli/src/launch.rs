@@ -52,7 +52,7 @@ struct CodingAgentConnectionSettings<'a> {
     url: &'a str,
     token: &'a str,
     model: &'a str,
-    context: Option<u64>,
+    context_length: Option<u64>,
 }
 
 /// Executable, environment and arguments that launch a coding agent.
@@ -61,9 +61,9 @@ struct LaunchCommand {
     program: &'static str,
     /// Environment variables for the node's address, credential and model. They override the user's own values, which are
     /// meant for another LLM provider.
-    variables: Vec<(&'static str, String)>,
+    env: Vec<(&'static str, String)>,
     /// Environment variables that are set only if the user has not set them.
-    defaults: Vec<(&'static str, String)>,
+    env_defaults: Vec<(&'static str, String)>,
     arguments: Vec<String>,
 }
 
@@ -76,11 +76,14 @@ pub(super) async fn run(
     let client = target.client()?;
     let models = client.models().await?;
     let model = choose_model(&models, args.model.as_deref())?;
-    let (name, context) = (model.name.as_str(), model.context_length.map(|tokens| tokens as u64));
-    if let Some(context) = context.filter(|context| *context < RECOMMENDED_CONTEXT_TOKENS) {
+    let (name, context_length) =
+        (model.name.as_str(), model.context_length.map(|tokens| tokens as u64));
+    if let Some(context_length) =
+        context_length.filter(|context_length| *context_length < RECOMMENDED_CONTEXT_TOKENS)
+    {
         writeln!(
             output.errors,
-            "{name} has a context of {context} tokens; below {RECOMMENDED_CONTEXT_TOKENS} agents compact often{}",
+            "{name} has a context of {context_length} tokens; below {RECOMMENDED_CONTEXT_TOKENS} agents compact often{}",
             if args.agent == CodingAgent::Claude {
                 ", and subagents and skills are turned off"
             } else {
@@ -90,8 +93,8 @@ pub(super) async fn run(
     }
     let url = client.base_url();
     let token = client.inference_credential().await;
-    let endpoint = CodingAgentConnectionSettings { url: &url, token, model: name, context };
-    let LaunchCommand { program, variables, defaults, arguments } =
+    let endpoint = CodingAgentConnectionSettings { url: &url, token, model: name, context_length };
+    let LaunchCommand { program, env, env_defaults, arguments } =
         build_coding_agent_command(args.agent, &endpoint);
     let path = find_executable(Path::new(program))
         .ok_or_else(|| CliError::Usage(format!("{program} not found in PATH; install it first")))?;
@@ -101,8 +104,8 @@ pub(super) async fn run(
     command
         .args(arguments)
         .args(args.arguments)
-        .envs(variables)
-        .envs(defaults.into_iter().filter(is_unset));
+        .envs(env)
+        .envs(env_defaults.into_iter().filter(is_unset));
     Err(CliError::Output(command.exec()))
 }
 
@@ -131,8 +134,8 @@ fn choose_model<'m>(
 /// Whether a model can drive a coding agent: it is available, supports tool calls and has a context of at least 16,384
 /// tokens. An agent's system prompt alone takes 10,000.
 fn can_run_coding_agent(model: &DiscoveredModel) -> bool {
-    let has_room = model.context_length.is_none_or(|tokens| tokens >= 16_384);
-    model.calls_tools && model.available && has_room
+    let has_enough_context = model.context_length.is_none_or(|tokens| tokens >= 16_384);
+    model.calls_tools && model.available && has_enough_context
 }
 
 /// Returns the tokens to reserve for output: an eighth of `context_tokens`, capped at the coding agents' default of 32,000.
@@ -144,60 +147,65 @@ fn build_coding_agent_command(
     agent: CodingAgent,
     launch_settings: &CodingAgentConnectionSettings<'_>,
 ) -> LaunchCommand {
-    let CodingAgentConnectionSettings { url, token, model, context } = *launch_settings;
-    let own = |text: &str| text.to_owned();
+    let CodingAgentConnectionSettings { url, token, model, context_length } = *launch_settings;
+    let owned = |text: &str| text.to_owned();
     match agent {
         CodingAgent::Claude => {
-            let variables = vec![
-                ("ANTHROPIC_BASE_URL", own(url)),
-                ("ANTHROPIC_AUTH_TOKEN", own(token)),
-                // Also covers the models that it uses for background tasks.
-                ("ANTHROPIC_MODEL", own(model)),
-                ("ANTHROPIC_DEFAULT_OPUS_MODEL", own(model)),
-                ("ANTHROPIC_DEFAULT_SONNET_MODEL", own(model)),
-                ("ANTHROPIC_DEFAULT_HAIKU_MODEL", own(model)),
+            let env = vec![
+                ("ANTHROPIC_BASE_URL", owned(url)),
+                ("ANTHROPIC_AUTH_TOKEN", owned(token)),
+                // Also override the models that Claude Code uses for background tasks.
+                ("ANTHROPIC_MODEL", owned(model)),
+                ("ANTHROPIC_DEFAULT_OPUS_MODEL", owned(model)),
+                ("ANTHROPIC_DEFAULT_SONNET_MODEL", owned(model)),
+                ("ANTHROPIC_DEFAULT_HAIKU_MODEL", owned(model)),
                 // Clear the user's own key, which is meant for another provider.
                 ("ANTHROPIC_API_KEY", String::new()),
             ];
-            let mut defaults = vec![("CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC", own("1"))];
-            if let Some(context) = context {
-                defaults.push(("CLAUDE_CODE_MAX_CONTEXT_TOKENS", context.to_string()));
-                defaults.push((
+            let mut env_defaults = vec![("CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC", owned("1"))];
+            if let Some(context_length) = context_length {
+                env_defaults.push(("CLAUDE_CODE_MAX_CONTEXT_TOKENS", context_length.to_string()));
+                env_defaults.push((
                     "CLAUDE_CODE_MAX_OUTPUT_TOKENS",
-                    reserved_output_tokens(context).to_string(),
+                    reserved_output_tokens(context_length).to_string(),
                 ));
             }
             // Web search runs on Anthropic's servers. Use `=`, or the option would take the user's prompt as another
             // tool.
-            let is_small = context.is_some_and(|it| it < RECOMMENDED_CONTEXT_TOKENS);
+            let has_small_context =
+                context_length.is_some_and(|it| it < RECOMMENDED_CONTEXT_TOKENS);
             let arguments = vec![format!(
                 "--disallowedTools=WebSearch{}",
-                if is_small { CLAUDE_LARGE_TOOLS } else { "" }
+                if has_small_context { CLAUDE_LARGE_TOOLS } else { "" }
             )];
-            LaunchCommand { program: "claude", variables, defaults, arguments }
+            LaunchCommand { program: "claude", env, env_defaults, arguments }
         }
         CodingAgent::Codex => {
-            // Values are TOML, in which JSON strings are strings.
+            // Codex parses the values as TOML, and a JSON string is also a valid TOML string.
             let text = |text: String| Value::from(text).to_string();
             let mut settings = vec![
-                own("model_provider=\"bizra\""),
+                owned("model_provider=\"bizra\""),
                 // Web search runs on OpenAI's servers.
-                own("web_search=\"disabled\""),
-                own("model_providers.bizra.name=\"bizra\""),
-                own("model_providers.bizra.wire_api=\"responses\""),
-                own("model_providers.bizra.env_key=\"BIZRA_TOKEN\""),
+                owned("web_search=\"disabled\""),
+                owned("model_providers.bizra.name=\"bizra\""),
+                owned("model_providers.bizra.wire_api=\"responses\""),
+                owned("model_providers.bizra.env_key=\"BIZRA_TOKEN\""),
                 format!("model_providers.bizra.base_url={}", text(format!("{url}/v1"))),
-                format!("model={}", text(own(model))),
+                format!("model={}", text(owned(model))),
             ];
-            settings.extend(context.map(|context| format!("model_context_window={context}")));
-            let arguments = settings.into_iter().flat_map(|setting| [own("-c"), setting]).collect();
-            let variables = vec![("BIZRA_TOKEN", own(token))];
-            LaunchCommand { program: "codex", variables, defaults: Vec::new(), arguments }
+            settings.extend(
+                context_length
+                    .map(|context_length| format!("model_context_window={context_length}")),
+            );
+            let arguments =
+                settings.into_iter().flat_map(|setting| [owned("-c"), setting]).collect();
+            let env = vec![("BIZRA_TOKEN", owned(token))];
+            LaunchCommand { program: "codex", env, env_defaults: Vec::new(), arguments }
         }
         CodingAgent::Opencode => {
-            let mut limit = json!({});
-            if let Some(context) = context {
-                limit = json!({ "limit": { "context": context, "output": reserved_output_tokens(context) } });
+            let mut model_config = json!({});
+            if let Some(context_length) = context_length {
+                model_config = json!({ "limit": { "context": context_length, "output": reserved_output_tokens(context_length) } });
             }
             let config = json!({
                 "model": format!("bizra/{model}"),
@@ -205,14 +213,14 @@ fn build_coding_agent_command(
                     "npm": "@ai-sdk/openai-compatible",
                     "name": "bizra",
                     "options": { "baseURL": format!("{url}/v1"), "apiKey": token },
-                    "models": { (model): limit },
+                    "models": { (model): model_config },
                 } },
             });
-            let variables = vec![("OPENCODE_CONFIG_CONTENT", config.to_string())];
+            let env = vec![("OPENCODE_CONFIG_CONTENT", config.to_string())];
             LaunchCommand {
                 program: "opencode",
-                variables,
-                defaults: Vec::new(),
+                env,
+                env_defaults: Vec::new(),
                 arguments: Vec::new(),
             }
         }
@@ -232,34 +240,41 @@ mod tests {
             ..DiscoveredModel::default()
         };
         let models = [model("a", false, true), model("b", true, false), model("c", true, true)];
-        let chosen = |asked| choose_model(&models, asked).ok().map(|model| model.name.clone());
-        assert_eq!(chosen(None), Some("c".into()));
-        assert_eq!(chosen(Some("a")), Some("a".into()));
-        assert_eq!(chosen(Some("d")), None);
+        let choose =
+            |requested| choose_model(&models, requested).ok().map(|model| model.name.clone());
+        assert_eq!(choose(None), Some("c".into()));
+        assert_eq!(choose(Some("a")), Some("a".into()));
+        assert_eq!(choose(Some("d")), None);
         assert!(choose_model(&[model("a", false, true)], None).is_err());
     }
 
     #[test]
-    fn every_agent_is_told_address_token_and_model() {
+    fn launch_command_passes_url_token_and_model_to_every_agent() {
         for agent in CodingAgent::value_variants() {
             let endpoint = CodingAgentConnectionSettings {
                 url: "http://node:1",
                 token: "secret",
                 model: "m \"q\"",
-                context: Some(99_000),
+                context_length: Some(99_000),
             };
-            let told = build_coding_agent_command(*agent, &endpoint);
-            let variables: String = told
-                .variables
+            let command = build_coding_agent_command(*agent, &endpoint);
+            let env: String = command
+                .env
                 .iter()
-                .chain(&told.defaults)
+                .chain(&command.env_defaults)
                 .map(|(_, value)| value.as_str())
                 .collect();
-            let arguments = told.arguments.concat();
-            assert!(variables.contains("secret") && !arguments.contains("secret"), "{told:?}");
-            let all = format!("{variables}{arguments}");
-            assert!(all.contains("http://node:1") && all.contains("99000"), "{told:?}");
-            assert!(all.contains("m \"q\"") || all.contains("m \\\"q\\\""), "{told:?}");
+            let arguments = command.arguments.concat();
+            assert!(env.contains("secret") && !arguments.contains("secret"), "{command:?}");
+            let combined = format!("{env}{arguments}");
+            assert!(
+                combined.contains("http://node:1") && combined.contains("99000"),
+                "{command:?}"
+            );
+            assert!(
+                combined.contains("m \"q\"") || combined.contains("m \\\"q\\\""),
+                "{command:?}"
+            );
         }
     }
 }

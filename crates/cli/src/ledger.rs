@@ -5,7 +5,7 @@ use bizra_api::ledger::{
     UsageReportRow,
 };
 use bizra_domain::ledger::ApiKeyManagementError;
-use bizra_domain::ledger::levy::yearly_tax_transfers;
+use bizra_domain::ledger::tax::yearly_tax_transfers;
 use bizra_terminal::error::CliError;
 use clap::{Args, Subcommand};
 use jiff::tz::TimeZone;
@@ -105,12 +105,14 @@ fn parse_expiry(text: &str) -> Result<Value, &'static str> {
     if text == NONE {
         return Ok(Value::Null);
     }
-    let day = || text.parse::<civil::DateTime>()?.to_zoned(TimeZone::UTC);
-    let later = || Timestamp::now().to_zoned(TimeZone::UTC).checked_add(text.parse::<Span>()?);
-    let at =
-        text.parse::<Timestamp>().or_else(|_| day().or_else(|_| later()).map(|it| it.timestamp()));
-    match at {
-        Ok(at) if at > Timestamp::now() => Ok(format!("{at:.0}").into()),
+    let parse_date = || text.parse::<civil::DateTime>()?.to_zoned(TimeZone::UTC);
+    let parse_duration =
+        || Timestamp::now().to_zoned(TimeZone::UTC).checked_add(text.parse::<Span>()?);
+    let expires_at = text
+        .parse::<Timestamp>()
+        .or_else(|_| parse_date().or_else(|_| parse_duration()).map(|it| it.timestamp()));
+    match expires_at {
+        Ok(expires_at) if expires_at > Timestamp::now() => Ok(format!("{expires_at:.0}").into()),
         Ok(_) => Err("the expiry time is in the past"),
         Err(_) => Err(
             "expected a duration (30d), a date (2027-01-31), a time (2027-01-31T12:00:00Z), or 'none' for no expiry",
@@ -130,7 +132,7 @@ impl KeyLimitsArgs {
         for model in
             self.models.iter().flatten().chain(&self.fallback_model).filter(|it| *it != NONE)
         {
-            if let Err(CliError::Refused { status: 404, .. }) =
+            if let Err(CliError::ErrorResponse { status: 404, .. }) =
                 client.get_bytes(&format!("v1/models/{model}")).await
             {
                 writeln!(
@@ -150,8 +152,11 @@ impl KeyLimitsArgs {
                 Some(peer_ids.collect::<Result<Value, CliError>>()?)
             }
         };
-        let named = json_object_omitting_none([
-            ("models", self.models.map(|all| all.into_iter().filter(|it| it != NONE).collect())),
+        let overrides = json_object_omitting_none([
+            (
+                "models",
+                self.models.map(|models| models.into_iter().filter(|it| it != NONE).collect()),
+            ),
             ("tokens_per_day", self.tokens_per_day),
             ("requests_per_minute", self.requests_per_minute),
             ("expires", self.expires),
@@ -162,8 +167,8 @@ impl KeyLimitsArgs {
             ("memory", self.memory.map(Value::from)),
             ("preferences", self.preferences.map(Value::from)),
         ]);
-        if let (Some(terms), Value::Object(named)) = (limits.as_object_mut(), named) {
-            terms.extend(named);
+        if let (Some(fields), Value::Object(overrides)) = (limits.as_object_mut(), overrides) {
+            fields.extend(overrides);
         }
         Ok(limits)
     }
@@ -181,25 +186,25 @@ pub(super) async fn run_api_keys_command(
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    // As JSON, so that a change keeps the limits that only a newer node knows.
-    let find = async |name: &str| {
-        let all = client.get(&["keys"]).await?;
-        let key = all["keys"].as_array().into_iter().flatten().find(|key| key["name"] == name);
+    // Keep the key as raw JSON, so that `change` preserves limits that only a newer node knows.
+    let find_key = async |name: &str| {
+        let response = client.get(&["keys"]).await?;
+        let key = response["keys"].as_array().into_iter().flatten().find(|key| key["name"] == name);
         key.cloned().ok_or_else(|| CliError::Usage(ApiKeyManagementError::Unknown.to_string()))
     };
     match command {
         KeysCommand::List => {
             output.print_response(client, &client.get(&["keys"]).await?, format_key_list)
         }
-        KeysCommand::Create { name, terms, member } => {
-            let mut terms = terms.merge_into(json!({}), client, output).await?;
+        KeysCommand::Create { name, terms: limits, member } => {
+            let mut limits = limits.merge_into(json!({}), client, output).await?;
             if let Some(member) = member {
-                terms["member"] =
+                limits["member"] =
                     json!(resolve_peer(&member, &fetch_peers(client).await?)?.peer_id);
             }
-            let made = client.post(&["keys", &name], &terms).await?;
-            // Read on its own: the secret is sent only once, and must be shown even if the rest does not parse.
-            let secret = made["secret"].as_str();
+            let response = client.post(&["keys", &name], &limits).await?;
+            // Read the secret separately: it is sent only once, and must be shown even if the rest does not parse.
+            let secret = response["secret"].as_str();
             if secret.is_some() && client.inference_credential().await == NONE {
                 writeln!(
                     output.errors,
@@ -208,18 +213,18 @@ pub(super) async fn run_api_keys_command(
             }
             if secret.is_none() || output.is_json {
                 return output
-                    .print_response(client, &made, |it: &CreatedApiKey| format_key(&it.key));
+                    .print_response(client, &response, |it: &CreatedApiKey| format_key(&it.key));
             }
             writeln!(
                 output.errors,
                 "Give this to the client as its API key. It is not shown again."
             )?;
-            output.print(&made, |_| show::format_cell(&secret) + "\n")
+            output.print(&response, |_| show::format_cell(&secret) + "\n")
         }
         KeysCommand::Show { name } => {
-            let key = find(&name).await?;
-            let all = client.get_with_query(&["usage"], &[("days", "30".to_owned())]).await?;
-            let rows = all["usage"].as_array().into_iter().flatten();
+            let key = find_key(&name).await?;
+            let response = client.get_with_query(&["usage"], &[("days", "30".to_owned())]).await?;
+            let rows = response["usage"].as_array().into_iter().flatten();
             let usage: Vec<_> = rows.filter(|it| it["account"] == format!("key:{name}")).collect();
             output.print_response(
                 client,
@@ -229,11 +234,11 @@ pub(super) async fn run_api_keys_command(
                 },
             )
         }
-        KeysCommand::Change { name, terms } => {
-            let terms =
-                terms.merge_into(find(&name).await?["terms"].clone(), client, output).await?;
-            let changed = client.post(&["keys", &name, "terms"], &terms).await?;
-            output.print_response(client, &changed, format_key)
+        KeysCommand::Change { name, terms: limits } => {
+            let limits =
+                limits.merge_into(find_key(&name).await?["terms"].clone(), client, output).await?;
+            let response = client.post(&["keys", &name, "terms"], &limits).await?;
+            output.print_response(client, &response, format_key)
         }
         KeysCommand::Confirm { names } => {
             let mut keys = Vec::new();
@@ -270,21 +275,21 @@ fn format_key_table(keys: &[ApiKeyStatus]) -> String {
         "FALLBACK",
     ];
     let rows = keys.iter().map(|key| {
-        let terms = &key.terms;
+        let limits = &key.limits;
         let expires = match (key.expired, key.suspended) {
             (true, _) => Some("expired"),
             (_, true) => Some("suspended"),
-            _ => terms.expires.as_deref(),
+            _ => limits.expires.as_deref(),
         };
         let cells = show::row![
             key.name,
             key.tokens_today,
-            terms.tokens_per_day,
-            terms.requests_per_minute,
-            terms.priority,
+            limits.tokens_per_day,
+            limits.requests_per_minute,
+            limits.priority,
             expires,
-            terms.models,
-            terms.fallback_model
+            limits.models,
+            limits.fallback_model
         ];
         cells.into_iter().map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).collect()
     });
@@ -343,18 +348,18 @@ pub(super) async fn run_pool_command(
 ) -> Result<u8, CliError> {
     let balance = client.get(&["pool", "balance"]).await?;
     let PoolCommand::Levies { assess } = command else {
-        return output.print_response(client, &balance, |all: &MemberUsageBalances| {
-            let rows = all
-                .members
-                .iter()
-                .map(|it| show::row![it.name, it.gave, it.took, it.unsigned, it.node_id]);
+        return output.print_response(client, &balance, |balances: &MemberUsageBalances| {
+            let rows = balances.members.iter().map(|it| {
+                show::row![it.name, it.tokens_received, it.tokens_served, it.unsigned, it.node_id]
+            });
             show::format_rows(&["NAME", "GAVE", "TOOK", "TOOK, NOT SIGNED", "NODE ID"], rows)
         });
     };
     let MemberUsageBalances { members } = client.parse(&balance)?;
-    let signed = |tokens: u64| i64::try_from(tokens).unwrap_or_default();
-    let net = |it: &MemberBalance| signed(it.gave).saturating_sub(signed(it.took));
-    let mut accounts: Vec<(i64, u64)> = members.iter().map(|it| (net(it), 0)).collect();
+    let to_i64 = |tokens: u64| i64::try_from(tokens).unwrap_or_default();
+    let net_balance =
+        |it: &MemberBalance| to_i64(it.tokens_received).saturating_sub(to_i64(it.tokens_served));
+    let mut accounts: Vec<(i64, u64)> = members.iter().map(|it| (net_balance(it), 0)).collect();
     for text in assess {
         let parts =
             text.rsplit_once('=').and_then(|(node, tokens)| Some((node, tokens.parse().ok()?)));
@@ -367,7 +372,7 @@ pub(super) async fn run_pool_command(
             .filter(|(_, it)| it.node_id == *id)
             .for_each(|(account, _)| account.1 = tokens);
     }
-    accounts.push((members.iter().map(net).fold(0, i64::saturating_sub), 0));
+    accounts.push((members.iter().map(net_balance).fold(0, i64::saturating_sub), 0));
     let names = members.iter().map(|it| it.name.as_str()).chain(["this node"]);
     let lines = names.zip(&accounts).zip(yearly_tax_transfers(&accounts));
     let lines = lines.map(|((name, account), change)| json!({ "name": name, "balance": account.0, "change": i64::try_from(change).ok() }));

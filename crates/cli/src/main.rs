@@ -7,12 +7,13 @@ mod audit;
 mod backup;
 mod chain;
 mod chaos;
+mod chaos_report;
+mod check_endpoint;
 mod client;
 mod commands;
 mod compare;
 mod constitution;
 mod doctor;
-mod endpoint;
 mod engine;
 mod envelope;
 mod federation;
@@ -27,7 +28,6 @@ mod parse;
 mod patterns;
 mod preferences;
 mod replay;
-mod report;
 mod run;
 mod serve;
 mod show;
@@ -50,23 +50,25 @@ fn main() -> ExitCode {
     }
     let args = match parse::parse(std::env::args_os().collect()) {
         Ok(args) => args,
-        Err(shown) if shown.use_stderr() && std::env::args_os().any(|arg| arg == "--json") => {
-            let text = shown.render().to_string();
+        Err(clap_error)
+            if clap_error.use_stderr() && std::env::args_os().any(|arg| arg == "--json") =>
+        {
+            let text = clap_error.render().to_string();
             let error = CliError::Usage(text.trim().trim_start_matches("error: ").to_owned());
             let _ = writeln!(std::io::stdout(), "{}", error.to_json());
             return ExitCode::from(error.exit_code());
         }
-        Err(shown) => {
-            let _ = shown.print();
-            return ExitCode::from(u8::try_from(shown.exit_code()).unwrap_or(2));
+        Err(clap_error) => {
+            let _ = clap_error.print();
+            return ExitCode::from(u8::try_from(clap_error.exit_code()).unwrap_or(2));
         }
     };
-    let (mut out, mut errors) = (std::io::stdout(), std::io::stderr());
+    let (mut stdout, mut stderr) = (std::io::stdout(), std::io::stderr());
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => return report_error(&error.into()),
     };
-    match runtime.block_on(run(args, &mut out, &mut errors)) {
+    match runtime.block_on(run(args, &mut stdout, &mut stderr)) {
         Ok(code) => ExitCode::from(code),
         // The reader closed the pipe, as in `bizra actors | head -1`.
         Err(CliError::Output(error)) if error.kind() == std::io::ErrorKind::BrokenPipe => {

@@ -114,7 +114,7 @@ mod tests {
         }
     }
 
-    fn every(visit: &mut dyn FnMut(&str, &Command)) {
+    fn visit_all_commands(visit: &mut dyn FnMut(&str, &Command)) {
         for program in DocumentedBinary::value_variants() {
             let mut command = program.clap_command();
             command.build();
@@ -123,11 +123,11 @@ mod tests {
     }
 
     #[test]
-    fn everything_that_can_be_typed_has_its_help() {
+    fn every_command_and_argument_has_help() {
         let mut missing = Vec::new();
-        let mut seen = 0;
-        every(&mut |path, command| {
-            seen += 1;
+        let mut command_count = 0;
+        visit_all_commands(&mut |path, command| {
+            command_count += 1;
             if command.get_about().is_none_or(|about| about.to_string().trim().is_empty()) {
                 missing.push(path.to_owned());
             }
@@ -142,17 +142,17 @@ mod tests {
                 }
             }
         });
-        assert!(seen > 30, "{seen}");
+        assert!(command_count > 30, "{command_count}");
         assert_eq!(missing, Vec::<String>::new());
     }
 
     #[test]
-    fn every_command_has_a_page_that_names_what_is_below_it() {
-        every(&mut |path, command| {
+    fn man_pages_list_their_subcommands() {
+        visit_all_commands(&mut |path, command| {
             let text = String::from_utf8(render_page(command.clone()).unwrap()).unwrap();
             assert!(text.contains(".SH NAME") && text.contains(".SH SYNOPSIS"), "{path}: {text}");
-            for below in command.get_subcommands().filter(|it| it.get_name() != "help") {
-                let name = below.get_name().replace('-', "\\-");
+            for subcommand in command.get_subcommands().filter(|it| it.get_name() != "help") {
+                let name = subcommand.get_name().replace('-', "\\-");
                 assert!(text.contains(&name), "{path}: no {name} in {text}");
             }
         });
@@ -167,8 +167,12 @@ mod tests {
                 let mut script = Vec::new();
                 clap_complete::generate(*shell, &mut command, name, &mut script);
                 let script = String::from_utf8(script).unwrap();
-                for below in command.get_subcommands() {
-                    assert!(script.contains(below.get_name()), "{shell}: {}", below.get_name());
+                for subcommand in command.get_subcommands() {
+                    assert!(
+                        script.contains(subcommand.get_name()),
+                        "{shell}: {}",
+                        subcommand.get_name()
+                    );
                 }
                 assert!(script.contains("data-dir"), "{shell}");
             }

@@ -19,11 +19,11 @@ use bizra_domain::model_store::listing::{FileIntegrityStatus, ModelStoreListing}
 use bizra_domain::model_store::pulls::PullInfo;
 use bizra_domain::model_store::{ModelName, PullProgress, PullStage};
 use bizra_os::clock;
-use bizra_terminal::error::CliError;
-use bizra_terminal::fetch::{
+use bizra_terminal::download::{
     PROGRESS_INTERVAL, ProgressDisplay, format_size, offer_llama_cpp_install, pull_with_progress,
     with_progress,
 };
+use bizra_terminal::error::CliError;
 use bizra_terminal::spinner::Spinner;
 use clap::{Args, Subcommand};
 use serde_json::{Value, json};
@@ -35,7 +35,7 @@ use crate::federation::fetch_peers;
 use crate::show;
 use crate::target::running_node_address;
 
-pub(crate) mod everyday;
+pub(crate) mod ollama_commands;
 
 #[derive(Debug, Args)]
 pub(super) struct ModelsArgs {
@@ -95,8 +95,8 @@ pub(super) fn canonical_name(name: &str) -> String {
 pub(super) fn parse_model_name_arg(text: &str) -> Result<ModelName, String> {
     // A bare OWNER/REPO can only be a Hugging Face repository.
     let has_host = text.starts_with("hf.co/") || text.starts_with("huggingface.co/");
-    let short = ModelName::parse(&format!("hf.co/{text}")).ok().filter(|_| !has_host);
-    short.map_or_else(|| ModelName::parse(text).map_err(|error| error.to_string()), Ok)
+    let hub_name = ModelName::parse(&format!("hf.co/{text}")).ok().filter(|_| !has_host);
+    hub_name.map_or_else(|| ModelName::parse(text).map_err(|error| error.to_string()), Ok)
 }
 
 /// Runs a `bizra models` subcommand and returns the exit code.
@@ -141,11 +141,11 @@ pub(super) async fn run(
         }
         ModelsCommand::Verify { name } => {
             let stop = StopFlag::default();
-            let work = move |tell: &(dyn Fn(PullProgress) + Send + Sync)| {
-                store.verify(name.as_ref(), &stop, tell)
+            let work = move |on_progress: &(dyn Fn(PullProgress) + Send + Sync)| {
+                store.verify(name.as_ref(), &stop, on_progress)
             };
             let models = run_with_progress("verify", output, work).await?;
-            let ok = models.iter().all(|found| found.condition == FileIntegrityStatus::Ok);
+            let ok = models.iter().all(|model| model.condition == FileIntegrityStatus::Ok);
             let report = ModelVerificationReport { ok, models };
             output.print_pass_fail_result(&json!(report), "ok", |_| {
                 format_model_integrity_report(&report)
@@ -227,9 +227,9 @@ async fn run_models_command_via_api(
         }
         ModelsCommand::Verify { name } => {
             let body = ModelVerifyRequest { name: name.map(|name| name.as_str().to_owned()) };
-            let found = client.post(&["models", "verify"], &body).await?;
-            output.print_response(client, &found, format_model_integrity_report)?;
-            Ok(u8::from(found["ok"] != true))
+            let report = client.post(&["models", "verify"], &body).await?;
+            output.print_response(client, &report, format_model_integrity_report)?;
+            Ok(u8::from(report["ok"] != true))
         }
         ModelsCommand::Rm { name, force } => {
             output.print(&remove_model(&name, force, target).await?, show::format_key_value_lines)
@@ -260,7 +260,8 @@ pub(super) async fn await_pull_on_node(
     let mut body = client.post(&["models", "pull"], &request).await?;
     let mut display = ProgressDisplay::new(name.as_str(), output.is_json);
     while body["state"] == "queued" || body["state"] == "running" {
-        // A stage that only a newer node knows costs the progress bar, not the download.
+        // If the response does not parse (a newer node may report an unknown stage), skip the progress update and keep
+        // polling.
         if let Ok(PullInfo { stage, bytes, total, reason, .. }) = client.parse(&body) {
             let stage = stage.filter(|it| !matches!(it, PullStage::Copying | PullStage::Verifying));
             let stage = stage.unwrap_or(PullStage::Waiting);
@@ -280,12 +281,12 @@ async fn import(
     catalogue: ModelCatalogue,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<InstalledModel, CliError> {
-    let called = file.file_name().map(Path::new).unwrap_or(&file).display().to_string();
+    let label = file.file_name().map(Path::new).unwrap_or(&file).display().to_string();
     let now_ms = clock::now_unsigned_ms();
-    let work = move |tell: &(dyn Fn(PullProgress) + Send + Sync)| {
-        store.import(&file, name, &catalogue, should_link, now_ms, tell)
+    let work = move |on_progress: &(dyn Fn(PullProgress) + Send + Sync)| {
+        store.import(&file, name, &catalogue, should_link, now_ms, on_progress)
     };
-    run_with_progress(&called, output, work).await
+    run_with_progress(&label, output, work).await
 }
 
 /// Runs `work` on a blocking thread and displays its progress under the label `label`.
@@ -296,12 +297,12 @@ async fn run_with_progress<T: Send + 'static>(
     + Send
     + 'static,
 ) -> Result<T, CliError> {
-    let (told, heard) = watch::channel(PullProgress::new(PullStage::Waiting, 0, 0));
-    let working = tokio::task::spawn_blocking(move || {
-        work(&move |progress| drop(told.send_replace(progress)))
+    let (progress_tx, progress_rx) = watch::channel(PullProgress::new(PullStage::Waiting, 0, 0));
+    let task = tokio::task::spawn_blocking(move || {
+        work(&move |progress| drop(progress_tx.send_replace(progress)))
     });
-    let working = async { working.await.unwrap_or(Err(ModelStoreError::Panicked)) };
-    with_progress(label, output.is_json, output.errors, heard, working).await
+    let task = async { task.await.unwrap_or(Err(ModelStoreError::Panicked)) };
+    with_progress(label, output.is_json, output.errors, progress_rx, task).await
 }
 
 fn to_json(installed: &InstalledModel) -> Value {
@@ -313,7 +314,7 @@ fn to_json(installed: &InstalledModel) -> Value {
         "architecture": installed.architecture,
         "quantization": installed.quantization,
         "parameters": installed.parameters,
-        "context_length": installed.context,
+        "context_length": installed.context_length,
     })
 }
 
@@ -322,10 +323,12 @@ fn format_model_table(listing: &ModelStoreListing) -> String {
     let header =
         ["MODEL", "STATE", "SIZE", "FORMAT", "CONTEXT", "CAN", "TRIED", "LICENCE", "ABOUT"];
     let rows = listing.models.iter().map(|model| {
-        let mut state = show::format_cell(&model.presence);
+        let mut state = show::format_cell(&model.state);
         if state == "partial" {
-            state =
-                format!("partial {}%", model.bytes_here.saturating_mul(100) / model.bytes.max(1));
+            state = format!(
+                "partial {}%",
+                model.bytes_on_disk.saturating_mul(100) / model.bytes.max(1)
+            );
         }
         show::row![
             model.name,
@@ -348,9 +351,9 @@ fn format_model_table(listing: &ModelStoreListing) -> String {
 /// Formats the verification result of each model.
 fn format_model_integrity_report(report: &ModelVerificationReport) -> String {
     let mut text = String::new();
-    for found in &report.models {
-        let (name, repair) = (show::format_cell(&found.name), show::format_cell(&found.repair));
-        let line = match &found.condition {
+    for model in &report.models {
+        let (name, repair) = (show::format_cell(&model.name), show::format_cell(&model.repair));
+        let line = match &model.condition {
             FileIntegrityStatus::Ok => format!("{name}  ok\n"),
             FileIntegrityStatus::Missing => format!("{name}  missing; repair it with: {repair}\n"),
             FileIntegrityStatus::Damaged { reason } => format!(
@@ -368,7 +371,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_readable() {
+    fn format_size_uses_decimal_units() {
         for (bytes, text) in [
             (0, "0 B"),
             (999, "999 B"),
@@ -382,8 +385,8 @@ mod tests {
     }
 
     #[test]
-    fn a_partial_model_says_how_far_it_is() {
-        let answer = json!({ "free_bytes": 1_000_000_000_u64, "pulls": [], "models": [{
+    fn model_table_shows_partial_download_percentage() {
+        let listing = json!({ "free_bytes": 1_000_000_000_u64, "pulls": [], "models": [{
             "name": "a", "state": "partial", "bytes": 200, "bytes_here": 50, "converted_from": [], "source": "",
             "quantization": "Q4_K_M", "context_length": 8192, "capabilities": ["tools"], "tried": false,
             "licence": "MIT", "description": "small" }] });
@@ -393,6 +396,6 @@ a      partial 25%  200 B  Q4_K_M  8192     tools  no     MIT      small
 1.00 GB free on disk
 Pull any other model as hf.co/OWNER/REPO[:QUANT]
 ";
-        assert_eq!(format_model_table(&serde_json::from_value(answer).unwrap()), expected);
+        assert_eq!(format_model_table(&serde_json::from_value(listing).unwrap()), expected);
     }
 }

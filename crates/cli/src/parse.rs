@@ -45,11 +45,12 @@ const MOVED_TO_FEDERATION: [&str; 9] =
 /// Returns the usage error, or the help or version text to print.
 pub(crate) fn parse(mut args: Vec<OsString>) -> Result<BizraArgs, clap::Error> {
     // In `bizra help vote`, the name follows `help`.
-    let name_index = subcommand_position(&args).map(|at| at + usize::from(args[at] == "help"));
-    if let Some(at) = name_index
-        && args.get(at).is_some_and(|arg| MOVED_TO_FEDERATION.iter().any(|name| *arg == *name))
+    let name_index =
+        subcommand_position(&args).map(|index| index + usize::from(args[index] == "help"));
+    if let Some(index) = name_index
+        && args.get(index).is_some_and(|arg| MOVED_TO_FEDERATION.iter().any(|name| *arg == *name))
     {
-        args.insert(at, "federation".into());
+        args.insert(index, "federation".into());
     }
     let mut command = BizraArgs::command();
     if !args.iter().any(|arg| arg == "--help-all") {
@@ -62,8 +63,9 @@ pub(crate) fn parse(mut args: Vec<OsString>) -> Result<BizraArgs, clap::Error> {
 pub(crate) fn subcommand_position(args: &[OsString]) -> Option<usize> {
     let globals = CommonArgs::augment_args(Command::new("bizra")).allow_external_subcommands(true);
     let matches = globals.try_get_matches_from(args).ok()?;
-    let rest = matches.subcommand()?.1.get_many::<OsString>("").map_or(0, Iterator::count);
-    args.len().checked_sub(rest + 1)
+    let trailing_count =
+        matches.subcommand()?.1.get_many::<OsString>("").map_or(0, Iterator::count);
+    args.len().checked_sub(trailing_count + 1)
 }
 
 #[cfg(test)]
@@ -82,13 +84,14 @@ mod tests {
         let help = parse_line("bizra --help").unwrap_err();
         assert!(help.lines().count() < 24 && help.lines().all(|it| it.len() < 80), "{help}");
         let (everyday, more) = help.split_once("More commands:").unwrap();
-        let rows = |text: &str| -> Vec<Vec<String>> {
+        let parse_rows = |text: &str| -> Vec<Vec<String>> {
             let rows = text.lines().filter(|line| line.starts_with("  "));
             rows.map(|it| it.replace(',', "").split_whitespace().map(Into::into).collect())
                 .collect()
         };
-        let mut listed: BTreeSet<_> = rows(everyday).into_iter().map(|it| it[0].clone()).collect();
-        listed.extend(rows(more).into_iter().flat_map(|row| row.into_iter().skip(1)));
+        let mut listed: BTreeSet<_> =
+            parse_rows(everyday).into_iter().map(|it| it[0].clone()).collect();
+        listed.extend(parse_rows(more).into_iter().flat_map(|row| row.into_iter().skip(1)));
         let command = BizraArgs::command();
         assert_eq!(listed, command.get_subcommands().map(|it| it.get_name().to_owned()).collect());
         assert!(parse_line("bizra --help-all").unwrap_err().contains("Exit codes:"));

@@ -183,8 +183,8 @@ pub(super) async fn run(
             add_documents(&files, name, client, output).await
         }
         PatternsCommand::Documents => {
-            let listed = client.get(&["memory", "documents"]).await?;
-            output.print_response(client, &listed, |it: &DocumentListResponse| {
+            let response = client.get(&["memory", "documents"]).await?;
+            output.print_response(client, &response, |it: &DocumentListResponse| {
                 match it.documents.as_slice() {
                     [] => {
                         "no documents; add one with: bizra patterns learn --file FILE\n".to_owned()
@@ -195,9 +195,9 @@ pub(super) async fn run(
         }
         PatternsCommand::Search { query, limit } => {
             let body = MemorySearchRequest { query: text_or_stdin(query)?, limit };
-            let found =
+            let response =
                 client.post_with_timeout(&["memory", "search"], &body, MODEL_TIMEOUT).await?;
-            output.print_response(client, &found, |it: &MemorySearchResponse| {
+            output.print_response(client, &response, |it: &MemorySearchResponse| {
                 format_retrieved_sources(&it.sources)
             })
         }
@@ -220,8 +220,8 @@ pub(super) async fn run(
                 elevated: elevated.then_some(true),
                 ..PatternSearchRequest::default()
             };
-            let found = client.post(&["patterns", "recall"], &body).await?;
-            output.print_response(client, &found, format_search_results)
+            let response = client.post(&["patterns", "recall"], &body).await?;
+            output.print_response(client, &response, format_search_results)
         }
         PatternsCommand::Get { id } => {
             output.print(&client.get(&["patterns", &id]).await?, show::format_key_value_lines)
@@ -240,8 +240,8 @@ pub(super) async fn run(
                 Some(file) => read_json(&file)?,
                 None => json!(FeedbackRequest { positive: verdict.is_positive(), signed: None }),
             };
-            let counted = client.post(&["patterns", &id, "feedback"], &body).await?;
-            output.print_response(client, &counted, format_feedback_response)
+            let response = client.post(&["patterns", &id, "feedback"], &body).await?;
+            output.print_response(client, &response, format_feedback_response)
         }
         PatternsCommand::SignFeedback { id, verdict } => {
             let body = SignPatternFeedbackRequest { positive: verdict.is_positive(), number: None };
@@ -252,18 +252,18 @@ pub(super) async fn run(
             })
         }
         PatternsCommand::Elevate { id } => {
-            let elevated = client.post(&["patterns", &id, "elevate"], &json!({})).await?;
-            output.print_response(client, &elevated, format_pattern_approval_result)
+            let response = client.post(&["patterns", &id, "elevate"], &json!({})).await?;
+            output.print_response(client, &response, format_pattern_approval_result)
         }
         PatternsCommand::Pin { id, undo } => {
-            let last = if undo { "unpin" } else { "pin" };
-            let pinned = client.post(&["patterns", &id, last], &json!({})).await?;
-            output.print(&pinned, show::format_key_value_lines)
+            let action = if undo { "unpin" } else { "pin" };
+            let response = client.post(&["patterns", &id, action], &json!({})).await?;
+            output.print(&response, show::format_key_value_lines)
         }
         PatternsCommand::Forget { id: None, document } => {
-            let deleted =
+            let response =
                 client.delete(&["memory", "documents", &document.unwrap_or_default()]).await?;
-            output.print(&deleted, show::format_key_value_lines)
+            output.print(&response, show::format_key_value_lines)
         }
         PatternsCommand::Forget { id: Some(id), .. } => {
             output.print(&client.delete(&["patterns", &id]).await?, show::format_key_value_lines)
@@ -278,32 +278,32 @@ async fn add_documents(
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let name_of = |file: &PathBuf| {
+    let document_name = |file: &PathBuf| {
         name.clone()
             .unwrap_or_else(|| file.file_name().unwrap_or_default().to_string_lossy().into_owned())
     };
     let mut names = HashSet::new();
-    if let Some(twice) = files.iter().map(name_of).find(|it| !names.insert(it.clone())) {
+    if let Some(duplicate) = files.iter().map(document_name).find(|it| !names.insert(it.clone())) {
         let error = format!(
-            "two files would get the same document name, {twice}; add each separately with its own --name"
+            "two files would get the same document name, {duplicate}; add each separately with its own --name"
         );
         return Err(CliError::Usage(error));
     }
     for file in files {
         let data = Some(BASE64_STANDARD.encode(read_bytes(file)?));
         let request =
-            AddDocumentRequest { name: name_of(file), text: None, data, stream: Some(true) };
+            AddDocumentRequest { name: document_name(file), text: None, data, stream: Some(true) };
         let bar = ProgressBar::no_length().with_message(escape_line(&request.name));
         bar.set_style(
             ProgressStyle::with_template(PROGRESS_TEMPLATE)
                 .unwrap_or_else(|_| ProgressStyle::default_bar()),
         );
-        let added = upload_document(&request, client, &bar).await;
+        let result = upload_document(&request, client, &bar).await;
         bar.finish_and_clear();
-        if added.is_err() && files.len() > 1 {
+        if result.is_err() && files.len() > 1 {
             writeln!(output.errors, "bizra: stopped at {}", escape_line(&request.name))?;
         }
-        output.print_response(client, &added?, |it: &DocumentResponse| {
+        output.print_response(client, &result?, |it: &DocumentResponse| {
             let unit = if it.chunks == 1 { "chunk" } else { "chunks" };
             let line = format!(
                 "added {}: {} {unit}, embedded with {}",
@@ -367,23 +367,23 @@ pub(super) fn format_retrieved_sources(sources: &[MemorySource]) -> String {
 
 /// Truncates a text to fit a table cell.
 fn truncate_for_table_cell(content: &str) -> String {
-    let cut: String = content.chars().take(PREVIEW_CHARS_MAX).collect();
-    if cut.len() < content.len() { cut + "..." } else { cut }
+    let preview: String = content.chars().take(PREVIEW_CHARS_MAX).collect();
+    if preview.len() < content.len() { preview + "..." } else { preview }
 }
 
-fn format_search_results(found: &PatternSearchResponse) -> String {
-    if found.patterns.is_empty() {
+fn format_search_results(response: &PatternSearchResponse) -> String {
+    if response.patterns.is_empty() {
         return "no similar patterns found; try a lower threshold, such as --min-similarity 0.2\n"
             .into();
     }
-    let rows = found.patterns.iter().map(|hit| {
-        let it = &hit.pattern;
+    let rows = response.patterns.iter().map(|hit| {
+        let pattern = &hit.pattern;
         show::row![
             hit.similarity,
-            it.confidence,
-            it.id,
-            it.tags,
-            truncate_for_table_cell(it.content.as_deref().unwrap_or_default())
+            pattern.confidence,
+            pattern.id,
+            pattern.tags,
+            truncate_for_table_cell(pattern.content.as_deref().unwrap_or_default())
         ]
     });
     show::format_rows(&["SIMILARITY", "CONFIDENCE", "ID", "TAGS", "CONTENT"], rows)
@@ -433,7 +433,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn contents_are_cut_to_a_line() {
+    fn tables_truncate_content_to_one_line() {
         let page = json!({ "patterns": [{
             "id": "pat_1", "similarity": 0.9, "confidence": 0.5, "tags": ["a"],
             "similar": [], "source": "local", "evidence": 1, "positive": 0, "negative": 0,

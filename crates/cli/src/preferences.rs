@@ -97,17 +97,17 @@ pub(super) async fn run_preferences_command(
                 key,
                 value: Some(value),
             };
-            let known = client.post(&["preferences", "set"], &body).await?;
-            output.print_response(&client, &known, format_preference_table)
+            let response = client.post(&["preferences", "set"], &body).await?;
+            output.print_response(&client, &response, format_preference_table)
         }
         PreferencesCommand::Observe { subject, kind, value, key } => {
             let body = RecordPreferenceRequest { subject, r#type: kind, key, value };
-            let observed = client.post(&["preferences", "observe"], &body).await?;
-            output.print(&observed, show::format_key_value_lines)
+            let response = client.post(&["preferences", "observe"], &body).await?;
+            output.print(&response, show::format_key_value_lines)
         }
         PreferencesCommand::List { subject: Some(subject), .. } => {
-            let known = client.get(&["preferences", "of", &subject]).await?;
-            output.print_response(&client, &known, format_preference_table)
+            let response = client.get(&["preferences", "of", &subject]).await?;
+            output.print_response(&client, &response, format_preference_table)
         }
         PreferencesCommand::List { subject: None, limit, after } => {
             let mut query = vec![("limit", limit.to_string())];
@@ -117,19 +117,19 @@ pub(super) async fn run_preferences_command(
         }
         PreferencesCommand::Forget { subject, kind, key } => {
             let body = DeletePreferencesRequest { subject, r#type: kind, key };
-            let forgotten = client.post(&["preferences", "forget"], &body).await?;
-            output.print(&forgotten, show::format_key_value_lines)
+            let response = client.post(&["preferences", "forget"], &body).await?;
+            output.print(&response, show::format_key_value_lines)
         }
         PreferencesCommand::Apply { subject, system } => {
             let body = PromptPreviewRequest { subject, system };
-            let shown = client.post(&["preferences", "apply"], &body).await?;
+            let preview = client.post(&["preferences", "apply"], &body).await?;
             if !output.is_json
-                && client.parse::<PromptPreviewResponse>(&shown)?.applied.text.is_none()
+                && client.parse::<PromptPreviewResponse>(&preview)?.applied.text.is_none()
             {
                 let text = "bizra: this subject has no active preferences";
                 writeln!(output.errors, "{text}")?;
             }
-            output.print_response(&client, &shown, format_system_prompt)
+            output.print_response(&client, &preview, format_system_prompt)
         }
     }
 }

@@ -18,8 +18,8 @@ use bizra_domain::inference::recorded::first_differing_byte_offset;
 use bizra_domain::inference::{GenerationResult, InferenceRequest, Tier};
 use bizra_engine::build_id;
 use bizra_engine::demo::DEMO;
+use bizra_engine::inspect::{ModelHeaderInfo, inspect_in_memory_gguf};
 use bizra_engine::model::{ModelSource, compute_legacy_model_digest, compute_model_digest};
-use bizra_engine::peek::{ModelHeaderInfo, inspect_in_memory_gguf};
 use bizra_engine::program::inspect_model_headers;
 use bizra_os::program::find_sibling_binary;
 use bizra_proof::answer::{AnswerPayload, INFERENCE};
@@ -27,8 +27,8 @@ use bizra_proof::bundle::Bundle;
 use bizra_proof::envelope::verify_and_extract_bundle;
 use bizra_proof::question::Question;
 use bizra_terminal::args::PARSE_REQUEST_ARGUMENT;
+use bizra_terminal::download::installed_model_path;
 use bizra_terminal::error::CliError;
-use bizra_terminal::fetch::installed_model_path;
 use bizra_terminal::printable;
 use bizra_terminal::spinner::Spinner;
 use jiff::Timestamp;
@@ -47,7 +47,7 @@ pub(super) enum ProvenanceCheckMethod {
     /// Generate the answer again and compare the two texts.
     Regenerate,
     /// Compute the model's probability for each token of the answer, and decide by a likelihood ratio test.
-    Check,
+    LikelihoodRatio,
 }
 
 /// Failed or inconclusive result of testing whether an answer came from the model that it names.
@@ -68,7 +68,7 @@ struct AnswerProvenanceCheck {
     method: ProvenanceCheckMethod,
     config: Config,
     /// Name and details of each verification step that the answer has passed so far.
-    passed: Vec<(&'static str, String)>,
+    passed_steps: Vec<(&'static str, String)>,
     evidence: Option<ModelCheckEvidence>,
 }
 
@@ -90,10 +90,10 @@ pub(super) async fn run(
         return Err(CliError::Usage(advice.to_owned()));
     }
     let body = args.question.into_request_body()?;
-    let mut test = AnswerProvenanceCheck {
+    let mut check = AnswerProvenanceCheck {
         method,
         config: target.config()?,
-        passed: Vec::new(),
+        passed_steps: Vec::new(),
         evidence: None,
     };
     let outcome = match verify_and_extract_bundle(
@@ -105,12 +105,12 @@ pub(super) async fn run(
             Err(ProvenanceCheckFailure::Refuted("envelope", report.error.unwrap_or_default()))
         }
         (_, Some((envelope, bundle))) => {
-            test.passed.push(("envelope", "valid".to_owned()));
+            check.passed_steps.push(("envelope", "valid".to_owned()));
             let payload = AnswerPayload::from_value(&bundle.envelope["payload"]);
             let lacks_salt =
                 bundle.salt.is_none() && payload.is_ok_and(|it| it.has_salted_prompt_hash());
             let questions = match (&bundle.question, body) {
-                // No question would help; the test reports that.
+                // Without the salt no question can be verified; `unverifiable_reason` reports that.
                 _ if lacks_salt => Vec::new(),
                 (Some(question), Value::Null) => vec![question.clone()],
                 (None, Value::Null) => {
@@ -121,7 +121,8 @@ pub(super) async fn run(
                 }
                 (_, body) => {
                     if let Some(count @ 2..) = body["n"].as_u64() {
-                        test.passed
+                        check
+                            .passed_steps
                             .push(("choices", format!("only the first of {count} is tested")));
                     }
                     parse_request_body(&body, &bytes)?
@@ -130,12 +131,13 @@ pub(super) async fn run(
             // Some chat templates include the current date.
             let answered_at =
                 Timestamp::from_millisecond(envelope.timestamp_ms).unwrap_or_default();
-            let testing = test.run(&bundle, &questions, args.model, answered_at);
-            Spinner::during("Running the model on the answer", testing).await
+            let check_future = check.run(&bundle, &questions, args.model, answered_at);
+            Spinner::during("Running the model on the answer", check_future).await
         }
     };
-    let verb = if method == ProvenanceCheckMethod::Check { "accepted" } else { "reproduced" };
-    let (code, verdict, failed) = match &outcome {
+    let verb =
+        if method == ProvenanceCheckMethod::LikelihoodRatio { "accepted" } else { "reproduced" };
+    let (code, verdict, failed_step) = match &outcome {
         Ok(()) => (VALID, verb.to_owned(), None),
         Err(ProvenanceCheckFailure::Refuted(step, reason)) => {
             (INVALID, format!("not {verb}"), Some((*step, false, reason)))
@@ -144,14 +146,18 @@ pub(super) async fn run(
             (CANNOT_CHECK, format!("cannot check: {reason}"), None)
         }
     };
-    let steps: Vec<_> =
-        test.passed.iter().map(|(step, detail)| (*step, true, detail)).chain(failed).collect();
+    let steps: Vec<_> = check
+        .passed_steps
+        .iter()
+        .map(|(step, detail)| (*step, true, detail))
+        .chain(failed_step)
+        .collect();
     let checks = steps
         .iter()
         .map(|(step, passed, detail)| json!({ "check": step, "passed": passed, "detail": detail }));
-    let report = json!({ verb: outcome.is_ok(), "verdict": verdict, "checks": checks.collect::<Value>(), "evidence": test.evidence });
+    let report = json!({ verb: outcome.is_ok(), "verdict": verdict, "checks": checks.collect::<Value>(), "evidence": check.evidence });
     output.print(&report, |_| {
-        let line = |(step, passed, detail): &(&str, bool, &String)| {
+        let format_step = |(step, passed, detail): &(&str, bool, &String)| {
             format!(
                 "{step:<13} {}  {}\n",
                 if *passed { "ok" } else { "FAILED" },
@@ -160,7 +166,7 @@ pub(super) async fn run(
         };
         format!(
             "{}{}\n",
-            steps.iter().map(line).collect::<String>(),
+            steps.iter().map(format_step).collect::<String>(),
             printable::escape_line(&verdict)
         )
     })?;
@@ -170,11 +176,11 @@ pub(super) async fn run(
 /// Parses the original API request `body` of a signed answer, and returns the model inputs that it may have produced. A
 /// `bizra-api` child process does the parsing. `saved_response_json` is the saved answer, as JSON.
 fn parse_request_body(body: &Value, saved_response_json: &[u8]) -> Result<Vec<Question>, CliError> {
-    let usage = |reason: &dyn std::fmt::Display| {
+    let usage_error = |reason: &dyn std::fmt::Display| {
         CliError::Usage(format!("cannot parse the original request: {reason}"))
     };
     let program = find_sibling_binary("bizra-api")
-        .ok_or_else(|| usage(&"bizra-api is neither next to bizra nor in PATH"))?;
+        .ok_or_else(|| usage_error(&"bizra-api is neither next to bizra nor in PATH"))?;
     let parse = || {
         let mut child = Command::new(program)
             .arg(PARSE_REQUEST_ARGUMENT)
@@ -188,7 +194,7 @@ fn parse_request_body(body: &Value, saved_response_json: &[u8]) -> Result<Vec<Qu
             &child.wait_with_output()?.stdout,
         )?)
     };
-    parse().map_err(|error| usage(&error))?.map_err(|reason| usage(&reason))
+    parse().map_err(|error| usage_error(&error))?.map_err(|reason| usage_error(&reason))
 }
 
 impl AnswerProvenanceCheck {
@@ -214,12 +220,12 @@ impl AnswerProvenanceCheck {
                 "does not match the hash in the envelope".to_owned(),
             )
         })?;
-        self.passed.push(("question", "matches the recorded request".to_owned()));
+        self.passed_steps.push(("question", "matches the recorded request".to_owned()));
         let source = self.find_model(&payload, model)?;
         let mut generated = GenerationResult::from(&payload);
         generated.reasoning.clone_from(&bundle.reasoning);
         match self.method {
-            ProvenanceCheckMethod::Check => {
+            ProvenanceCheckMethod::LikelihoodRatio => {
                 self.run_likelihood_ratio_test(
                     source,
                     &request,
@@ -257,7 +263,7 @@ impl AnswerProvenanceCheck {
             "the file lacks the salt of the question's hash; use the whole response, or a bundle with the question"
         } else if questions.iter().any(has_images) {
             "answers to images cannot be checked"
-        } else if self.method == ProvenanceCheckMethod::Check
+        } else if self.method == ProvenanceCheckMethod::LikelihoodRatio
             && payload.thoughts_hash.is_some()
             && bundle.reasoning.is_empty()
         {
@@ -278,34 +284,34 @@ impl AnswerProvenanceCheck {
         payload: &AnswerPayload,
         model_arg: Option<PathBuf>,
     ) -> Result<ModelSource, ProvenanceCheckFailure> {
-        let signed = payload
+        let signed_digest = payload
             .model_digest
             .as_deref()
             .ok_or_else(|| inconclusive_check_error("the envelope names no model digest"))?;
-        let installed = || find_installed_model(&self.config, Path::new(&payload.model));
+        let find_installed = || find_installed_model(&self.config, Path::new(&payload.model));
         let path = model_arg
             .as_deref()
             .map(|it| resolve_model_arg_to_path(&self.config, it))
-            .or_else(installed);
+            .or_else(find_installed);
         let source = path.map_or(DEMO, ModelSource::Path);
-        let found = match signed.starts_with("blake3:") {
+        let digest = match signed_digest.starts_with("blake3:") {
             true => compute_legacy_model_digest(&source),
             false => compute_model_digest(&source, None).map(|it| it.digest),
         };
         let name = model_arg.as_deref().unwrap_or(Path::new(&payload.model)).display();
-        match found.map_err(|error| {
+        match digest.map_err(|error| {
             inconclusive_check_error(format!("cannot read the model {name}: {error}"))
         })? {
-            found if found == signed => self.passed.push(("model", found)),
-            found if model_arg.is_some() => {
+            digest if digest == signed_digest => self.passed_steps.push(("model", digest)),
+            digest if model_arg.is_some() => {
                 return Err(ProvenanceCheckFailure::Refuted(
                     "model",
-                    format!("digest is {found}, but the envelope names {signed}"),
+                    format!("digest is {digest}, but the envelope names {signed_digest}"),
                 ));
             }
             _ => {
                 return Err(inconclusive_check_error(format!(
-                    "the model {} ({signed}) is not installed; pass its file with --model",
+                    "the model {} ({signed_digest}) is not installed; pass its file with --model",
                     payload.model
                 )));
             }
@@ -328,7 +334,7 @@ impl AnswerProvenanceCheck {
         self.evidence = Some(evidence);
         match evidence.verdict() {
             ModelCheckVerdict::Accepted => {
-                self.passed.push(("text", format_model_check_evidence(&evidence)))
+                self.passed_steps.push(("text", format_model_check_evidence(&evidence)))
             }
             ModelCheckVerdict::Refused => {
                 return Err(ProvenanceCheckFailure::Refuted(
@@ -353,38 +359,40 @@ impl AnswerProvenanceCheck {
                 "the answer was sampled without a seed that this version can replay; use bizra envelope check",
             ));
         }
-        let theirs = payload.engine.as_deref();
-        let engine = start_engine_named_in_envelope(theirs, source, &self.config)
+        let recorded_build = payload.engine.as_deref();
+        let engine = start_engine_named_in_envelope(recorded_build, source, &self.config)
             .await
             .map_err(inconclusive_check_error)?;
         // A different build may round differently and so pick a different token. The text may still match.
-        let ours = engine.build_id();
-        self.passed.push((
+        let current_build = engine.build_id();
+        self.passed_steps.push((
             "engine",
-            match theirs {
-                Some(theirs) if theirs == ours => ours.to_owned(),
-                Some(theirs) => format!("another build: recorded {theirs}, running {ours}"),
-                None => format!("build not recorded; running {ours}"),
+            match recorded_build {
+                Some(recorded_build) if recorded_build == current_build => current_build.to_owned(),
+                Some(theirs) => {
+                    format!("another build: recorded {theirs}, running {current_build}")
+                }
+                None => format!("build not recorded; running {current_build}"),
             },
         ));
         let text = regenerate_answer_text(&*engine, request, payload, answered_at)
             .await
             .map_err(inconclusive_check_error)?;
-        let Some(at) =
+        let Some(offset) =
             first_differing_byte_offset(&text, payload.text.as_deref().unwrap_or_default())
         else {
-            self.passed.push(("text", format!("the same {} bytes", text.len())));
+            self.passed_steps.push(("text", format!("the same {} bytes", text.len())));
             return Ok(());
         };
-        let caveat = match theirs {
+        let caveat = match recorded_build {
             Some(engine) if !build_id::is_built_in_engine_id(engine) => {
                 "; llama.cpp may choose between nearly tied tokens differently when other requests \
                  run or ran beside this one, so this proves nothing"
             }
-            _ if theirs == Some(ours) => "",
+            _ if recorded_build == Some(current_build) => "",
             _ => "; another build may generate different text, so this proves nothing",
         };
-        Err(ProvenanceCheckFailure::Refuted("text", format!("differs at byte {at}{caveat}")))
+        Err(ProvenanceCheckFailure::Refuted("text", format!("differs at byte {offset}{caveat}")))
     }
 }
 
@@ -435,7 +443,7 @@ pub(super) fn load_provenance_checker(
             inspect_in_memory_gguf(bytes, name).map_err(|error| error.to_string())?
         }
     };
-    // llama.cpp may check what it is not configured to generate.
+    // Allow llama.cpp for checking even if the node is configured to generate with another engine.
     let edge = EdgeConfig { engine: EngineSelection::Auto, ..config.inference.edge.clone() };
     let llama = LlamaServerSettings::from_config(&edge, &config.node.data_dir);
     Ok((AnswerChecker::new(source, header.clone(), llama), header))
@@ -449,15 +457,20 @@ async fn regenerate_answer_text(
     payload: &AnswerPayload,
     created_at: Timestamp,
 ) -> Result<String, ServerError> {
-    let signed = payload.text.as_deref().unwrap_or_default();
+    let signed_text = payload.text.as_deref().unwrap_or_default();
     let (mut text, mut offset) = (generate_text(engine, request, created_at).await?, 0_usize);
     for part in payload.parts.split_last().map_or(&[][..], |(_, before)| before) {
         offset = offset.saturating_add(part.text_bytes);
-        let Some(sent) = signed.get(..offset).filter(|sent| text.starts_with(sent)) else { break };
-        let prefix = AnswerPrefix { text: sent.to_owned(), ..AnswerPrefix::default() };
-        if text != signed && engine.can_resume_from_prefix(request, &prefix) {
-            let rest = InferenceRequest { prefix: Some(Box::new(prefix)), ..request.clone() };
-            text = sent.to_owned() + &generate_text(engine, &rest, created_at).await?;
+        let Some(prefix_text) = signed_text.get(..offset).filter(|sent| text.starts_with(sent))
+        else {
+            break;
+        };
+        let prefix = AnswerPrefix { text: prefix_text.to_owned(), ..AnswerPrefix::default() };
+        if text != signed_text && engine.can_resume_from_prefix(request, &prefix) {
+            let continuation =
+                InferenceRequest { prefix: Some(Box::new(prefix)), ..request.clone() };
+            text =
+                prefix_text.to_owned() + &generate_text(engine, &continuation, created_at).await?;
         }
     }
     Ok(text)

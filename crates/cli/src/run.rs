@@ -3,10 +3,10 @@
 use std::io::{IsTerminal, stdin};
 use std::path::{Path, PathBuf};
 
-use bizra_domain::inference::DEMO_NAME;
+use bizra_domain::inference::DEMO_MODEL_NAME;
 use bizra_domain::inference::route::is_same_model;
+use bizra_terminal::download::{confirm, download_model_if_missing, is_pullable};
 use bizra_terminal::error::{CliError, EXIT_INTERRUPTED};
-use bizra_terminal::fetch::{confirm, download_model_if_missing, is_pullable};
 use bizra_terminal::printable;
 use bizra_terminal::spinner::Spinner;
 use clap::Args;
@@ -16,7 +16,7 @@ use jiff::Timestamp;
 
 use crate::client::NodeClient;
 use crate::commands::{CommandOutputStreams, read_text};
-use crate::models::{self, canonical_name, everyday};
+use crate::models::{self, canonical_name, ollama_commands};
 use crate::serve::ChildNodeProcess;
 use crate::target::{NodeConnectionOptions, running_node_address};
 
@@ -62,7 +62,8 @@ pub(super) async fn run(
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
     let RunArgs { mut model, mut prompt, system, yes, no_history } = args;
-    // The model is optional, and no name of one contains a space.
+    // The model argument is optional. Model names contain no whitespace, so an argument with whitespace starts the
+    // prompt.
     let is_prompt = |it: &mut String| it.contains(char::is_whitespace) && !Path::new(it).exists();
     prompt.splice(..0, model.take_if(is_prompt));
     let is_chat = prompt.is_empty() && stdin().is_terminal();
@@ -85,7 +86,7 @@ pub(super) async fn run(
         offer_download_if_missing(model, yes, target, output).await?;
     }
     let model = model.map_or(AUTO.to_owned(), |it| canonical_name(&it));
-    if model == AUTO && client.models().await?.iter().all(|it| it.name == DEMO_NAME) {
+    if model == AUTO && client.models().await?.iter().all(|it| it.name == DEMO_MODEL_NAME) {
         writeln!(
             output.errors,
             "Only the built-in demo model is available, and its answers are meaningless.\n\
@@ -173,8 +174,8 @@ async fn run_slash_command(
         }
         ("model" | "load", model) => {
             let model = canonical_name(model);
-            let listed = conversation.client.models().await?;
-            if listed.iter().any(|it| {
+            let models = conversation.client.models().await?;
+            if models.iter().any(|it| {
                 is_same_model(&it.name, &model)
                     && !it.capabilities.iter().any(|it| it == "completion")
             }) {
@@ -187,13 +188,16 @@ async fn run_slash_command(
             format!("Continuing with {name}.")
         }
         ("save", file) => {
-            let dated = || Timestamp::now().strftime("chat-%Y%m%d-%H%M%S.md").to_string().into();
-            let file = parse_path_argument(file).unwrap_or_else(dated);
+            let default_path =
+                || Timestamp::now().strftime("chat-%Y%m%d-%H%M%S.md").to_string().into();
+            let file = parse_path_argument(file).unwrap_or_else(default_path);
             conversation.save(&file)?;
             format!("Saved {}.", file.display())
         }
         ("proof", file) => {
-            return conversation.prove(parse_path_argument(file).as_deref(), output).await;
+            return conversation
+                .verify_last_answer(parse_path_argument(file).as_deref(), output)
+                .await;
         }
         _ => return Err(CliError::Usage(format!("unknown command /{name}; /help lists them"))),
     };
@@ -237,10 +241,12 @@ async fn offer_download_if_missing(
         }
         return Ok(());
     }
-    let listed = everyday::find_installed_or_catalogue_model(&name, target).await.map(|it| it.name);
-    let on_hub = models::parse_model_name_arg(&name).ok().filter(|it| it.hub_reference().is_some());
+    let catalogue_name =
+        ollama_commands::find_installed_or_catalogue_model(&name, target).await.map(|it| it.name);
+    let hub_name =
+        models::parse_model_name_arg(&name).ok().filter(|it| it.hub_reference().is_some());
     let question = format!("The node does not have {name}. Download it there now?");
-    if let Some(name) = listed.or(on_hub)
+    if let Some(name) = catalogue_name.or(hub_name)
         && (assume_yes || confirm(&question)? == Some(true))
     {
         let pull = models::await_pull_on_node(&name, None, &client, output).await?;
@@ -262,8 +268,8 @@ async fn find_or_download_model(
     config.inference.edge.model =
         Some(if is_file { model.into() } else { canonical_name(model).into() });
     // `download_model_if_missing` starts its own runtime, which is not allowed inside an async task.
-    let finding = tokio::task::spawn_blocking(move || {
+    let task = tokio::task::spawn_blocking(move || {
         download_model_if_missing(&mut config, assume_yes).map(|()| config.inference.edge.model)
     });
-    finding.await.map_err(std::io::Error::other)?
+    task.await.map_err(std::io::Error::other)?
 }

@@ -16,7 +16,7 @@ use crate::commands::CommandOutputStreams;
 use crate::parse::subcommand_position;
 use crate::target::{NodeConnectionOptions, running_node_address};
 
-const SERVER: &str = "bizra-api";
+const SERVER_BINARY: &str = "bizra-api";
 
 /// Timeout for node startup, which does not include loading the model.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
@@ -28,9 +28,9 @@ const STOP_MARGIN: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 fn find_server_binary() -> Result<PathBuf, CliError> {
-    find_sibling_binary(SERVER).ok_or_else(|| {
+    find_sibling_binary(SERVER_BINARY).ok_or_else(|| {
         CliError::Usage(format!(
-            "{SERVER} not found next to bizra or in PATH; cargo build --release builds both"
+            "{SERVER_BINARY} not found next to bizra or in PATH; cargo build --release builds both"
         ))
     })
 }
@@ -38,8 +38,8 @@ fn find_server_binary() -> Result<PathBuf, CliError> {
 /// Runs `bizra serve`: replaces this process with the server, and passes on all options. Returns only on failure.
 pub(super) fn exec_server() -> Result<u8, CliError> {
     let mut args: Vec<_> = std::env::args_os().collect();
-    if let Some(at) = subcommand_position(&args) {
-        args.remove(at);
+    if let Some(index) = subcommand_position(&args) {
+        args.remove(index);
     }
     Err(Command::new(find_server_binary()?).args(args.iter().skip(1)).exec().into())
 }
@@ -61,9 +61,9 @@ pub(super) async fn stop_node(
     let LockHolder::Process(Some(id)) = read_lock_holder(&data_dir)? else {
         return Err(CliError::NotRunning(data_dir));
     };
-    // The id of a node in a container belongs to an unrelated process here.
+    // If the node runs in a container, its process id refers to an unrelated process in this PID namespace.
     let name = std::fs::read_to_string(format!("/proc/{id}/comm")).unwrap_or_default();
-    let is_server = name.trim_end() == SERVER || !Path::new("/proc/self").exists();
+    let is_server = name.trim_end() == SERVER_BINARY || !Path::new("/proc/self").exists();
     let Some(pid) = i32::try_from(id).ok().and_then(Pid::from_raw).filter(|_| is_server) else {
         return Err(CliError::Usage(format!(
             "{} is in use by a container or another program, which must be stopped there",
@@ -73,10 +73,10 @@ pub(super) async fn stop_node(
     kill_process(pid, Signal::TERM)
         .map_err(|error| CliError::Usage(format!("cannot stop process {id}: {error}")))?;
     let spinner = Spinner::start("Waiting for the node to finish its requests");
-    let end =
+    let deadline =
         Instant::now() + Duration::from_secs(config.supervisor.shutdown_seconds) + STOP_MARGIN;
     while read_lock_holder(&data_dir)? == LockHolder::Process(Some(id)) {
-        if Instant::now() > end {
+        if Instant::now() > deadline {
             let text = format!("the node has not stopped; to force it, run: kill -KILL {id}");
             return Err(std::io::Error::other(text).into());
         }
@@ -104,14 +104,14 @@ impl ChildNodeProcess {
         command.env("BIZRA_HTTP__LAN", "false").env("BIZRA_HTTP__DRAIN_SECONDS", "0");
         // The node gets SIGTERM when this thread exits. It is the main thread, so that covers any exit of the process.
         let mut command = with_parent_death_signal(command, "TERM");
-        // Its own group, so that Ctrl-C stops an answer and not the node.
+        // Use a separate process group, so that Ctrl-C stops an answer and not the node.
         command.stdin(Stdio::null()).process_group(0);
         let child = command.spawn().map_err(|error| {
             CliError::Usage(format!("failed to start {}: {error}", program.display()))
         })?;
-        let (mut node, began) = (Self(child), Instant::now());
+        let (mut node, started_at) = (Self(child), Instant::now());
         let _spinner = Spinner::start("Starting a node");
-        while began.elapsed() < START_TIMEOUT {
+        while started_at.elapsed() < START_TIMEOUT {
             if let Some(status) = node.0.try_wait()? {
                 return Err(CliError::Usage(format!("the node exited during startup: {status}")));
             }

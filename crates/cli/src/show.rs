@@ -47,15 +47,15 @@ pub(crate) fn model_state(model: &DiscoveredModel) -> &'static str {
 /// Formats an object as aligned key-value lines. Omits nulls, empty arrays and nested objects; `--json` shows those.
 pub(crate) fn format_key_value_lines(json_object: &Value) -> String {
     let Some(members) = json_object.as_object() else { return format!("{json_object}\n") };
-    let says = |value: &Value| match value {
+    let is_visible = |value: &Value| match value {
         Value::Null | Value::Object(_) => false,
         Value::Array(items) => !items.is_empty(),
         _ => true,
     };
-    let told = members.iter().filter(|(_, value)| says(value));
-    let width = told.clone().map(|(key, _)| key.len()).max().unwrap_or_default();
+    let fields = members.iter().filter(|(_, value)| is_visible(value));
+    let width = fields.clone().map(|(key, _)| key.len()).max().unwrap_or_default();
     let mut text = String::new();
-    for (key, value) in told {
+    for (key, value) in fields {
         let _ = writeln!(
             text,
             "{:width$}  {}",
@@ -123,8 +123,9 @@ pub(crate) fn format_constitution(policy: &ConstitutionResponse) -> String {
     });
     let profiles = GateProfile::ALL.map(|profile| {
         let gates = policy.profiles.settings(profile).gates.iter();
-        let gates =
-            gates.map(|(gate, how)| format!("{} ({})", format_cell(gate), format_cell(how)));
+        let gates = gates.map(|(gate, enforcement)| {
+            format!("{} ({})", format_cell(gate), format_cell(enforcement))
+        });
         row![profile.as_str(), gates.collect::<Vec<_>>()]
     });
     [
@@ -157,8 +158,9 @@ pub(super) fn next_page_hint(next_cursor: Option<&str>) -> String {
 
 /// Formats a JSON array as a table with one row per item and one column per key in `keys`.
 pub(super) fn format_json_array_as_table(items: &Value, header: &[&str], keys: &[&str]) -> String {
-    let row = |item: &Value| keys.iter().map(|key| format_json_for_terminal(&item[*key])).collect();
-    format_rows(header, items.as_array().into_iter().flatten().map(row))
+    let format_row =
+        |item: &Value| keys.iter().map(|key| format_json_for_terminal(&item[*key])).collect();
+    format_rows(header, items.as_array().into_iter().flatten().map(format_row))
 }
 
 /// Formats the models of all backends as a table.
@@ -185,12 +187,12 @@ pub(crate) fn format_generation_summary(
     peer_name: Option<&str>,
 ) -> String {
     let GeneratedAnswer { model, prompt_tokens, completion_tokens, finish_reason, .. } = answer;
-    let (place, rate) = (peer_name.unwrap_or(&answer.tier), answer.tokens_per_second);
+    let (served_by, rate) = (peer_name.unwrap_or(&answer.tier), answer.tokens_per_second);
     let mut line = format!(
-        "[{model} on {place}, {prompt_tokens} + {completion_tokens} tokens, {finish_reason}, {rate:.1} tokens/s"
+        "[{model} on {served_by}, {prompt_tokens} + {completion_tokens} tokens, {finish_reason}, {rate:.1} tokens/s"
     );
-    if let Some(served) = &answer.served_model {
-        let _ = write!(line, ", served as {served}");
+    if let Some(served_model) = &answer.served_model {
+        let _ = write!(line, ", served as {served_model}");
     }
     if let Some(tier) = answer.requested_tier.as_ref().filter(|_| answer.degraded) {
         let _ = write!(line, ", instead of tier {tier}");
@@ -201,9 +203,9 @@ pub(crate) fn format_generation_summary(
 /// Formats the signing keys as a table, including the successor of each rotated key.
 pub(crate) fn format_identities(keystore: &KeystoreResponse) -> String {
     let rows = keystore.identities.iter().map(|it| {
-        let new =
+        let successor_id =
             it.rotation.as_ref().and_then(|record| record["new_public_key"].as_str()?.get(..32));
-        row![it.identity.node_id, yes_or_no(it.identity.active), it.identity.label, new]
+        row![it.identity.node_id, yes_or_no(it.identity.active), it.identity.label, successor_id]
     });
     format_rows(&["NODE ID", "SIGNS", "LABEL", "REPLACED BY"], rows)
 }
@@ -319,7 +321,7 @@ mod tests {
 
     #[test]
     fn a_tree_shows_children_below_their_supervisor() {
-        let answer = json!({ "actors": [{
+        let response = json!({ "actors": [{
             "name": "inference", "state": "running", "incarnation": 1, "uptime_seconds": 90.0,
             "restarts": 0, "queue_depth": 0, "queue_depth_max": 8, "critical": true,
             "last_failure": null, "handled": [], "failures": [], "callers": {}, "processes": [],
@@ -335,28 +337,28 @@ ACTOR        STATE       UP    STARTS  RESTARTS  QUEUE  LAST FAILURE
 inference *  running     1.5m  1       0         0/8
   edge       restarting        3       2         1/64   panic: a\\nb\\u{1b}
 ";
-        assert_eq!(format_actor_tree(&serde_json::from_value(answer).unwrap()), expected);
+        assert_eq!(format_actor_tree(&serde_json::from_value(response).unwrap()), expected);
     }
 
     #[test]
-    fn fields_are_aligned_and_leave_out_objects_and_what_says_nothing() {
-        let answer = json!({
+    fn key_value_lines_are_aligned_and_omit_objects_and_empty_values() {
+        let response = json!({
             "a": 1, "list": ["one", 2], "deep": [[1]], "inner": { "b": 2 }, "nothing": null,
             "nobody": [],
         });
-        assert_eq!(format_key_value_lines(&answer), "a     1\nlist  one, 2\ndeep  [[1]]\n");
+        assert_eq!(format_key_value_lines(&response), "a     1\nlist  one, 2\ndeep  [[1]]\n");
     }
 
     #[test]
-    fn an_answer_of_another_shape_is_shown_without_panicking() {
-        for answer in [json!(null), json!([1]), json!({"actors": 3}), json!({"models": [7]})] {
-            format_key_value_lines(&answer);
+    fn unexpected_json_shapes_do_not_panic() {
+        for response in [json!(null), json!([1]), json!({"actors": 3}), json!({"models": [7]})] {
+            format_key_value_lines(&response);
         }
     }
 
     #[test]
-    fn a_refusal_of_the_gates_says_why() {
-        let answer = json!({ "passed": false, "reason": "too low", "code": "RejectGateSNR",
+    fn gate_results_include_the_rejection_reason() {
+        let response = json!({ "passed": false, "reason": "too low", "code": "RejectGateSNR",
             "all_passed": false, "warnings": [], "profile": "check", "constitution_digest": "",
             "results": [{ "gate": "snr", "passed": false, "score": 0.5, "threshold": 0.85,
                 "enforcement": "strict", "duration_us": 1,
@@ -366,11 +368,11 @@ GATE  PASSED  SCORE  THRESHOLD  SOURCE   CODE
 snr   false   0.5    0.85       claimed  RejectGateSNR
 refused: too low (RejectGateSNR)
 ";
-        assert_eq!(format_gate_results(&serde_json::from_value(answer).unwrap()), expected);
+        assert_eq!(format_gate_results(&serde_json::from_value(response).unwrap()), expected);
     }
 
     #[test]
-    fn a_degraded_answer_says_so() {
+    fn summary_of_a_degraded_answer_names_the_requested_tier() {
         let answer = json!({ "model": "demo", "tier": "Edge", "requested_tier": "Local",
             "degraded": true, "prompt_tokens": 2, "completion_tokens": 3,
             "finish_reason": "length", "tokens_per_second": 41.26, "request_id": "", "text": "",

@@ -73,25 +73,26 @@ impl NodeConnectionOptions {
     /// # Errors
     /// Fails if the URL or configuration is invalid, no node is running, or no trusted certificate can be loaded.
     pub(crate) fn client(&self) -> Result<NodeClient, CliError> {
-        let place = self.resolve_address()?;
-        let (token, unusable) = match self.token() {
+        let address = self.resolve_address()?;
+        let (token, token_error) = match self.token() {
             Ok(token) => (Some(token), None),
             Err(CliError::Token(error)) => (None, Some(error)),
             Err(CliError::NoToken(_) | CliError::Config(_)) => (None, None),
             Err(error) => return Err(error),
         };
-        NodeClient::new(place.url, &place.trust, token, unusable)
+        NodeClient::new(address.url, &address.trust, token, token_error)
     }
 
     fn resolve_address(&self) -> Result<NodeAddress, CliError> {
-        let named = || self.ca.clone().map_or(TlsTrustPolicy::System, TlsTrustPolicy::File);
+        let configured_trust =
+            || self.ca.clone().map_or(TlsTrustPolicy::System, TlsTrustPolicy::File);
         if let Some(url) = &self.url {
-            return Ok(NodeAddress { url: parse_url(url)?, trust: named() });
+            return Ok(NodeAddress { url: parse_url(url)?, trust: configured_trust() });
         }
         let data_dir = self.config()?.node.data_dir;
-        let reached = running_node_address(&data_dir)?.ok_or(CliError::NotRunning(data_dir))?;
-        let trust = reached.certificate.map_or_else(named, TlsTrustPolicy::Pinned);
-        Ok(NodeAddress { url: parse_url(&reached.url)?, trust })
+        let address = running_node_address(&data_dir)?.ok_or(CliError::NotRunning(data_dir))?;
+        let trust = address.certificate.map_or_else(configured_trust, TlsTrustPolicy::Pinned);
+        Ok(NodeAddress { url: parse_url(&address.url)?, trust })
     }
 }
 
@@ -110,8 +111,9 @@ pub(super) fn running_node_address(
 
 fn parse_url(text: &str) -> Result<Url, CliError> {
     // Also accept the base URLs that API clients are configured with.
-    let root =
-        ["/api/v1", "/v1"].iter().find_map(|end| text.trim_end_matches('/').strip_suffix(end));
+    let root = ["/api/v1", "/v1"]
+        .iter()
+        .find_map(|suffix| text.trim_end_matches('/').strip_suffix(suffix));
     match root.unwrap_or(text).parse::<Url>() {
         Ok(url) if matches!(url.scheme(), "http" | "https") && url.has_host() => Ok(url),
         _ => {
@@ -151,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn the_token_is_read_without_its_line_end() {
+    fn token_is_read_without_trailing_newline() {
         let dir = tempfile::tempdir().unwrap();
         let write_token = |text: &str| {
             let path = dir.path().join(token_file::FILE_NAME);
@@ -171,9 +173,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(running_node_address(&dir.path().join("absent")).unwrap(), None);
         let address: SocketAddr = "127.0.0.1:9".parse().unwrap();
-        let told = address_file::ListenAddressFileGuard::new(dir.path(), address);
-        told.write_url_and_fingerprint(None);
-        assert_eq!(running_node_address(dir.path()).unwrap(), None, "a node that is gone left it");
+        let guard = address_file::ListenAddressFileGuard::new(dir.path(), address);
+        guard.write_url_and_fingerprint(None);
+        assert_eq!(running_node_address(dir.path()).unwrap(), None, "the address file is stale");
         let _lock = lock::DirLock::acquire(dir.path()).unwrap();
         assert_eq!(
             running_node_address(dir.path()).unwrap(),

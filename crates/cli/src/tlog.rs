@@ -30,39 +30,41 @@ pub(super) async fn check_log_consistency(
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let failed =
+    let file_error =
         |reason: String| CliError::Usage(format!("{}: {reason}", checkpoint_file.display()));
-    let kept = match fs::read_to_string(checkpoint_file) {
-        Ok(text) => Some(parse_checkpoint_file(&text).map_err(&failed)?),
+    let saved = match fs::read_to_string(checkpoint_file) {
+        Ok(text) => Some(parse_checkpoint_file(&text).map_err(&file_error)?),
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-        Err(error) => return Err(failed(error.to_string())),
+        Err(error) => return Err(file_error(error.to_string())),
     };
-    let strange = |reason: &dyn std::fmt::Display| client.protocol_error(reason.to_string());
-    let key = match (new_key, &kept) {
+    let protocol_error = |reason: &dyn std::fmt::Display| client.protocol_error(reason.to_string());
+    let key = match (new_key, &saved) {
         (Some(new), _) => new.key,
-        (None, Some(kept)) => kept.key,
+        (None, Some(saved)) => saved.key,
         (None, None) => {
             let key = LogVerifierKey::from_text(get_text(client, "log/key").await?.trim());
-            key.map_err(|error| strange(&error))?.key
+            key.map_err(|error| protocol_error(&error))?.key
         }
     };
-    let now = SignedCheckpoint::parse_and_verify(&get_text(client, "log/checkpoint").await?, &key);
-    let now = now.map_err(|error| match kept {
-        Some(_) => failed(
+    let current =
+        SignedCheckpoint::parse_and_verify(&get_text(client, "log/checkpoint").await?, &key);
+    let current = current.map_err(|error| match saved {
+        Some(_) => file_error(
             "this node's transparency log is not signed by the saved key. Use a separate file for each node; after a change of \
              identity, pass the new key with --log-key"
                 .to_owned(),
         ),
-        None => strange(&error),
+        None => protocol_error(&error),
     })?;
-    let is_continued = match &kept {
-        Some(kept) => verify_consistency(client, kept, &now).await?,
+    let is_consistent = match &saved {
+        Some(saved) => verify_consistency(client, saved, &current).await?,
         None => true,
     };
-    let log_key = LogVerifierKey { log: now.checkpoint.log, key };
-    let is_same_log = kept.as_ref().is_none_or(|it| it.checkpoint.log == now.checkpoint.log);
-    let before = kept.as_ref().map(|kept| kept.checkpoint.size);
-    let remark = match (is_continued, is_same_log) {
+    let log_key = LogVerifierKey { log_id: current.checkpoint.log_id, key };
+    let is_same_log =
+        saved.as_ref().is_none_or(|it| it.checkpoint.log_id == current.checkpoint.log_id);
+    let previous_size = saved.as_ref().map(|saved| saved.checkpoint.size);
+    let remark = match (is_consistent, is_same_log) {
         (true, true) => None,
         (true, false) => Some("the store was copied or restored; its new log extends the old one"),
         (false, true) => Some("the log was rewritten: it does not extend the saved checkpoint"),
@@ -70,23 +72,23 @@ pub(super) async fn check_log_consistency(
             Some("a different log that does not extend the old one: entries are missing")
         }
     };
-    if is_continued {
+    if is_consistent {
         let name = checkpoint_file.file_name().and_then(|name| name.to_str());
-        let name = name.ok_or_else(|| failed("not a valid file name".to_owned()))?;
+        let name = name.ok_or_else(|| file_error("not a valid file name".to_owned()))?;
         let dir = checkpoint_file.parent().filter(|dir| !dir.as_os_str().is_empty());
-        let text = format!("{log_key}\n\n{}", now.note);
+        let text = format!("{log_key}\n\n{}", current.note);
         private_file::write(dir.unwrap_or(Path::new(".")), name, text.as_bytes())?;
     }
-    let answer = json!({
-        "continued": is_continued,
+    let report = json!({
+        "continued": is_consistent,
         "remark": remark,
-        "entries": now.checkpoint.size,
-        "entries_before": before,
+        "entries": current.checkpoint.size,
+        "entries_before": previous_size,
         "key": log_key.to_string(),
         // Two conflicting signed checkpoints are evidence that third parties can verify.
-        "checkpoint": (!is_continued).then_some(now.note),
+        "checkpoint": (!is_consistent).then_some(current.note),
     });
-    output.print_pass_fail_result(&answer, "continued", show::format_key_value_lines)
+    output.print_pass_fail_result(&report, "continued", show::format_key_value_lines)
 }
 
 /// Parses a checkpoint file: the verifier key, an empty line, and the signed checkpoint.
@@ -107,24 +109,28 @@ async fn verify_consistency(
     older: &SignedCheckpoint,
     newer: &SignedCheckpoint,
 ) -> Result<bool, CliError> {
-    let (before, now) = (&older.checkpoint, &newer.checkpoint);
-    let mut needed = Vec::new();
-    let mut tree = MerkleTree::new(now.size, |tile| {
-        needed.push(tile);
+    let (previous, current) = (&older.checkpoint, &newer.checkpoint);
+    let mut needed_tiles = Vec::new();
+    let mut tree = MerkleTree::new(current.size, |tile| {
+        needed_tiles.push(tile);
         Ok::<_, Infallible>(Vec::new())
     });
     // Dry run that collects the tiles which the proof needs.
-    let Ok(_) = tree.consistency_proof(before.size);
+    let Ok(_) = tree.consistency_proof(previous.size);
     drop(tree);
     let mut tiles: Vec<(Tile, Vec<Hash>)> = Vec::new();
-    for tile in needed {
+    for tile in needed_tiles {
         let bytes = client.get_bytes(&format!("log/tile/{}", tile.path())).await?;
         tiles.push((tile, bytes.as_chunks().0.to_vec()));
     }
-    let mut tree = MerkleTree::new(now.size, |tile| {
+    let mut tree = MerkleTree::new(current.size, |tile| {
         let found = tiles.iter().find(|(it, _)| *it == tile);
         Ok::<_, Infallible>(found.map(|(_, hashes)| hashes.clone()).unwrap_or_default())
     });
-    let Ok(proof) = tree.consistency_proof(before.size);
-    Ok(is_valid_consistency_proof((before.size, &before.root), (now.size, &now.root), &proof))
+    let Ok(proof) = tree.consistency_proof(previous.size);
+    Ok(is_valid_consistency_proof(
+        (previous.size, &previous.root),
+        (current.size, &current.root),
+        &proof,
+    ))
 }

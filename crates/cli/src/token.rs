@@ -25,24 +25,24 @@ pub(super) async fn run_token_command(
         return output.print(&json!({ "token": token }), |_| format!("{token}\n"));
     };
     let data_dir = target.config()?.node.data_dir;
-    let asked = async { target.client()?.post(&["token", "rotate"], &json!({})).await };
-    match asked.await {
+    let request = async { target.client()?.post(&["token", "rotate"], &json!({})).await };
+    match request.await {
         Ok(_) => {}
-        Err(unreachable @ (CliError::Unreachable { .. } | CliError::NotRunning(_))) => {
+        Err(connection_error @ (CliError::Unreachable { .. } | CliError::NotRunning(_))) => {
             // The local token file does not belong to a node given by `--url`.
             if target.url.is_some() || !data_dir.is_dir() {
-                return Err(unreachable);
+                return Err(connection_error);
             }
             let _lock = DirLock::acquire(&data_dir)
-                .map_err(|lock| explain_data_dir_lock_failure(lock, unreachable))?;
+                .map_err(|lock| explain_data_dir_lock_failure(lock, connection_error))?;
             token_file::generate_and_store_token(&data_dir)
                 .map_err(|error| CliError::Token(error.into()))?;
         }
         Err(error) => return Err(error),
     }
     let file = data_dir.join(token_file::FILE_NAME);
-    let rotated = json!({ "rotated": true, "file": file.display().to_string() });
-    output.print(&rotated, |_| {
+    let response = json!({ "rotated": true, "file": file.display().to_string() });
+    output.print(&response, |_| {
         "the old token is no longer valid; `bizra token` prints the new one\n".to_owned()
     })
 }

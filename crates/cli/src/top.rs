@@ -44,32 +44,32 @@ pub(super) async fn run_dashboard(
     {
         return Err(error);
     }
-    let mut ends = [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()]
+    let mut signals = [SignalKind::terminate(), SignalKind::hangup(), SignalKind::interrupt()]
         .map(signal)
         .into_iter()
         .collect::<Result<Vec<_>, _>>()?;
     let mut screen = TerminalGuard::open()?;
-    let mut keys = spawn_terminal_event_reader();
-    let mut work = BackgroundTasks::new(target.clone());
+    let mut terminal_events = spawn_terminal_event_reader();
+    let mut tasks = BackgroundTasks::new(target.clone());
     let is_coloured = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     let mut app = Dashboard::new(is_coloured);
-    let [terminate, hangup, interrupt] = &mut ends[..] else { return Ok(EXIT_INTERRUPTED) };
+    let [terminate, hangup, interrupt] = &mut signals[..] else { return Ok(EXIT_INTERRUPTED) };
     loop {
         screen.0.draw(|frame| view::draw(frame, &mut app))?;
         let action = tokio::select! {
             _ = terminate.recv() => return Ok(EXIT_INTERRUPTED),
             _ = hangup.recv() => return Ok(EXIT_INTERRUPTED),
             _ = interrupt.recv() => return Ok(EXIT_INTERRUPTED),
-            key = keys.recv() => match key {
-                Some(key) => app.handle_terminal_event(key),
+            event = terminal_events.recv() => match event {
+                Some(event) => app.handle_terminal_event(event),
                 // The terminal is gone.
                 None => return Ok(EXIT_INTERRUPTED),
             },
-            () = work.apply_updates(&mut app) => None,
+            () = tasks.apply_updates(&mut app) => None,
         };
         match action {
             Some(UiAction::Quit) => return Ok(0),
-            Some(action) => work.execute_ui_action(action),
+            Some(action) => tasks.execute_ui_action(action),
             None => {}
         }
     }
@@ -115,11 +115,11 @@ fn spawn_terminal_event_reader() -> mpsc::Receiver<Event> {
 struct BackgroundTasks {
     target: NodeConnectionOptions,
     tasks: JoinSet<()>,
-    feed: AbortHandle,
-    answer: Option<AbortHandle>,
+    feed_task: AbortHandle,
+    chat_task: Option<AbortHandle>,
     updates: mpsc::Receiver<feed::NodeUpdate>,
-    answers: (mpsc::Sender<chat::ChatStreamEvent>, mpsc::Receiver<chat::ChatStreamEvent>),
-    outcomes: (mpsc::Sender<FaultInjectionOutcome>, mpsc::Receiver<FaultInjectionOutcome>),
+    chat_events: (mpsc::Sender<chat::ChatStreamEvent>, mpsc::Receiver<chat::ChatStreamEvent>),
+    fault_outcomes: (mpsc::Sender<FaultInjectionOutcome>, mpsc::Receiver<FaultInjectionOutcome>),
 }
 
 /// Actor name and the result of injecting a fault into it.
@@ -128,31 +128,31 @@ type FaultInjectionOutcome = (String, Result<Value, CliError>);
 impl BackgroundTasks {
     fn new(target: NodeConnectionOptions) -> Self {
         let mut tasks = JoinSet::new();
-        let (sender, news) = mpsc::channel(CHANNEL_CAPACITY);
-        let feed = tasks.spawn(feed::stream_node_updates(target.clone(), sender));
-        let (answers, outcomes) =
+        let (sender, updates) = mpsc::channel(CHANNEL_CAPACITY);
+        let feed_task = tasks.spawn(feed::stream_node_updates(target.clone(), sender));
+        let (chat_events, fault_outcomes) =
             (mpsc::channel(CHANNEL_CAPACITY), mpsc::channel(CHANNEL_CAPACITY));
-        Self { target, tasks, feed, answer: None, updates: news, answers, outcomes }
+        Self { target, tasks, feed_task, chat_task: None, updates, chat_events, fault_outcomes }
     }
 
     /// Waits for an update from the node, then applies all pending ones to the dashboard, since a model may generate
     /// faster than the screen redraws.
     async fn apply_updates(&mut self, app: &mut Dashboard) {
         tokio::select! {
-            Some(news) = self.updates.recv() => app.apply_node_update(news),
-            Some(part) = self.answers.1.recv() => app.chat.apply_stream_event(part),
-            Some((actor, outcome)) = self.outcomes.1.recv() => app.show_fault_injection_outcome(actor, outcome),
-            Some(ended) = self.tasks.join_next() => {
-                if let Err(error) = ended && let Ok(panic) = error.try_into_panic() {
+            Some(update) = self.updates.recv() => app.apply_node_update(update),
+            Some(event) = self.chat_events.1.recv() => app.chat.apply_stream_event(event),
+            Some((actor, outcome)) = self.fault_outcomes.1.recv() => app.show_fault_injection_outcome(actor, outcome),
+            Some(result) = self.tasks.join_next() => {
+                if let Err(error) = result && let Ok(panic) = error.try_into_panic() {
                     resume_unwind(panic);
                 }
             }
         }
-        while let Ok(news) = self.updates.try_recv() {
-            app.apply_node_update(news);
+        while let Ok(update) = self.updates.try_recv() {
+            app.apply_node_update(update);
         }
-        while let Ok(part) = self.answers.1.try_recv() {
-            app.chat.apply_stream_event(part);
+        while let Ok(event) = self.chat_events.1.try_recv() {
+            app.chat.apply_stream_event(event);
         }
     }
 
@@ -161,32 +161,32 @@ impl BackgroundTasks {
             UiAction::Quit => {}
             UiAction::StopAnswer => {
                 // Closing the connection cancels generation on the node.
-                if let Some(answer) = self.answer.take() {
-                    answer.abort();
+                if let Some(task) = self.chat_task.take() {
+                    task.abort();
                 }
             }
             UiAction::UseToken(token) => {
                 self.target.token = Some(token);
-                self.feed.abort();
-                let (sender, news) = mpsc::channel(CHANNEL_CAPACITY);
-                self.updates = news;
-                self.feed =
+                self.feed_task.abort();
+                let (sender, updates) = mpsc::channel(CHANNEL_CAPACITY);
+                self.updates = updates;
+                self.feed_task =
                     self.tasks.spawn(feed::stream_node_updates(self.target.clone(), sender));
             }
-            UiAction::SendChat(question) => {
-                let (target, answers) = (self.target.clone(), self.answers.0.clone());
-                let asking =
-                    async move { chat::stream_chat_answer(&target, question, answers).await };
-                self.answer = Some(self.tasks.spawn(asking));
+            UiAction::SendChat(submission) => {
+                let (target, chat_events) = (self.target.clone(), self.chat_events.0.clone());
+                let task =
+                    async move { chat::stream_chat_answer(&target, submission, chat_events).await };
+                self.chat_task = Some(self.tasks.spawn(task));
             }
             UiAction::InjectFault(actor) => {
-                let (target, outcomes) = (self.target.clone(), self.outcomes.0.clone());
+                let (target, fault_outcomes) = (self.target.clone(), self.fault_outcomes.0.clone());
                 self.tasks.spawn(async move {
                     let outcome = match target.client() {
                         Ok(client) => client.post(&["actors", &actor, "stop"], &json!({})).await,
                         Err(error) => Err(error),
                     };
-                    let _ = outcomes.send((actor, outcome)).await;
+                    let _ = fault_outcomes.send((actor, outcome)).await;
                 });
             }
         }

@@ -39,7 +39,7 @@ impl TlsTrustPolicy {
     /// Fails if no trusted certificate can be loaded.
     pub(super) fn rustls_client_config(&self) -> Result<ClientConfig, CliError> {
         let provider = Arc::new(ring::default_provider());
-        let (exact, roots) = match self {
+        let (pinned, roots) = match self {
             Self::Pinned(fingerprint) => (vec![fingerprint.clone()], Vec::new()),
             Self::File(path) => {
                 let certificates = read_certificates(path)?;
@@ -48,16 +48,16 @@ impl TlsTrustPolicy {
             Self::System => (Vec::new(), rustls_native_certs::load_native_certs().certs),
         };
         let authorities = ca_verifier(roots, &provider);
-        if exact.is_empty() && authorities.is_none() {
+        if pinned.is_empty() && authorities.is_none() {
             let text = "the system trust store is empty; pass the node's certificate with --ca";
             return Err(CliError::Usage(text.to_owned()));
         }
-        let known = PinningVerifier { pinned: exact, authorities, provider: Arc::clone(&provider) };
+        let verifier = PinningVerifier { pinned, authorities, provider: Arc::clone(&provider) };
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
             .map_err(|error| CliError::Usage(error.to_string()))?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(known))
+            .with_custom_certificate_verifier(Arc::new(verifier))
             .with_no_client_auth();
         Ok(config)
     }
@@ -78,17 +78,17 @@ fn ca_verifier(
 /// # Errors
 /// Fails if the file cannot be read or contains no certificate.
 pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, CliError> {
-    let wrong = |reason: String| CliError::Usage(format!("{}: {reason}", path.display()));
-    let metadata = std::fs::metadata(path).map_err(|error| wrong(error.to_string()))?;
+    let file_error = |reason: String| CliError::Usage(format!("{}: {reason}", path.display()));
+    let metadata = std::fs::metadata(path).map_err(|error| file_error(error.to_string()))?;
     if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
-        return Err(wrong(format!("is not a file of at most {FILE_BYTES_MAX} bytes")));
+        return Err(file_error(format!("is not a file of at most {FILE_BYTES_MAX} bytes")));
     }
-    let bytes = std::fs::read(path).map_err(|error| wrong(error.to_string()))?;
+    let bytes = std::fs::read(path).map_err(|error| file_error(error.to_string()))?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
     match certificates {
         Ok(certificates) if !certificates.is_empty() => Ok(certificates),
-        Ok(_) => Err(wrong("no PEM certificate found".to_owned())),
-        Err(error) => Err(wrong(format!("invalid PEM certificate: {error}"))),
+        Ok(_) => Err(file_error("no PEM certificate found".to_owned())),
+        Err(error) => Err(file_error(format!("invalid PEM certificate: {error}"))),
     }
 }
 
@@ -155,9 +155,9 @@ pub(super) fn describe_certificate_error(error: &reqwest::Error) -> Option<Strin
     let mut cause: Option<&(dyn std::error::Error + 'static)> = Some(error);
     while let Some(inner) = cause {
         // `io::Error::source` skips the wrapped error, so it is unwrapped explicitly.
-        let within = inner.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
-        let tls = within
-            .and_then(|within| within.downcast_ref::<rustls::Error>())
+        let wrapped = inner.downcast_ref::<std::io::Error>().and_then(std::io::Error::get_ref);
+        let tls = wrapped
+            .and_then(|wrapped| wrapped.downcast_ref::<rustls::Error>())
             .or_else(|| inner.downcast_ref::<rustls::Error>());
         if let Some(rustls::Error::InvalidCertificate(problem)) = tls {
             return Some(match problem {
@@ -166,9 +166,9 @@ pub(super) fn describe_certificate_error(error: &reqwest::Error) -> Option<Strin
                 other => other.to_string(),
             });
         }
-        cause = within.map_or_else(
+        cause = wrapped.map_or_else(
             || inner.source(),
-            |within| Some(within as &(dyn std::error::Error + 'static)),
+            |wrapped| Some(wrapped as &(dyn std::error::Error + 'static)),
         );
     }
     None
@@ -179,7 +179,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_without_certificates_is_named() {
+    fn invalid_ca_file_error_names_the_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("ca.pem");
         for text in [None, Some(""), Some("-----BEGIN CERTIFICATE-----\nAAAA\n")] {

@@ -6,7 +6,8 @@ use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
 
-/// Runs `bizra` with no node, no model server, and any port.
+/// Runs `bizra` without a node or model server, configured for an ephemeral port. Returns the exit code, stdout and
+/// stderr.
 fn bizra(home: &Path, args: &[&str]) -> (i32, String, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_bizra"));
     command.env_clear().env("HOME", home).env("BIZRA_HTTP__PORT", "0");
@@ -22,22 +23,22 @@ fn into_parts(output: Output) -> (i32, String, String) {
 fn the_bash_script_is_valid_and_completes_subcommands() {
     let home = tempfile::tempdir().unwrap();
     for program in ["bizra", "bizra-api"] {
-        let (code, script, errors) =
+        let (code, script, stderr) =
             bizra(home.path(), &["completions", "bash", "--program", program]);
-        assert_eq!((code, errors.as_str()), (0, ""));
+        assert_eq!((code, stderr.as_str()), (0, ""));
         let path = home.path().join(program);
         std::fs::write(&path, script).unwrap();
-        let read = Command::new("bash").arg("-n").arg(&path).output().unwrap();
-        assert!(read.status.success(), "{}", String::from_utf8_lossy(&read.stderr));
+        let syntax_check = Command::new("bash").arg("-n").arg(&path).output().unwrap();
+        assert!(syntax_check.status.success(), "{}", String::from_utf8_lossy(&syntax_check.stderr));
     }
     // As if tab were pressed after `bizra identity ro`.
-    let ask = format!(
+    let command = format!(
         "source {}; COMP_WORDS=(bizra identity ro) COMP_CWORD=2; _bizra bizra ro identity; \
          echo \"${{COMPREPLY[@]}}\"",
         home.path().join("bizra").display()
     );
-    let answered = Command::new("bash").args(["-c", &ask]).stdin(Stdio::null()).output().unwrap();
-    assert_eq!(into_parts(answered).1, "rotate\n");
+    let output = Command::new("bash").args(["-c", &command]).stdin(Stdio::null()).output().unwrap();
+    assert_eq!(into_parts(output).1, "rotate\n");
     for shell in ["zsh", "fish", "elvish", "powershell"] {
         let (code, script, _) = bizra(home.path(), &["completions", shell]);
         assert!(code == 0 && script.contains("identity"), "{shell}");
@@ -46,11 +47,11 @@ fn the_bash_script_is_valid_and_completes_subcommands() {
 }
 
 #[test]
-fn every_command_of_both_programs_gets_its_page() {
+fn man_writes_pages_for_both_binaries() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("man/man1");
-    let (code, out, errors) = bizra(home.path(), &["man", "--out", dir.to_str().unwrap()]);
-    assert_eq!((code, out.as_str(), errors.as_str()), (0, "", ""));
+    let (code, stdout, stderr) = bizra(home.path(), &["man", "--out", dir.to_str().unwrap()]);
+    assert_eq!((code, stdout.as_str(), stderr.as_str()), (0, "", ""));
     for page in [
         "bizra.1",
         "bizra-api.1",
@@ -79,8 +80,8 @@ fn doctor(home: &Path, args: &[&str]) -> (i32, String, String) {
 #[test]
 fn the_doctor_needs_no_node_and_changes_nothing() {
     let home = tempfile::tempdir().unwrap();
-    let (code, out, errors) = doctor(home.path(), &[]);
-    assert_eq!((code, errors.as_str()), (0, ""), "{out}");
+    let (code, stdout, stderr) = doctor(home.path(), &[]);
+    assert_eq!((code, stderr.as_str()), (0, ""), "{stdout}");
     for check in [
         "processors",
         "memory",
@@ -94,27 +95,27 @@ fn the_doctor_needs_no_node_and_changes_nothing() {
         "sandbox",
         "advice",
     ] {
-        let is_ordered = |line: &str| line.split_whitespace().nth(1) == Some(check);
-        assert!(out.lines().any(is_ordered), "{check}: {out}");
+        let is_check_line = |line: &str| line.split_whitespace().nth(1) == Some(check);
+        assert!(stdout.lines().any(is_check_line), "{check}: {stdout}");
     }
-    assert!(out.ends_with("a node can run here\n"), "{out}");
+    assert!(stdout.ends_with("a node can run here\n"), "{stdout}");
     assert!(!home.path().join(".bizra").exists());
 
-    let (_, out, _) = doctor(home.path(), &["--json"]);
-    let answer: Value = serde_json::from_str(&out).unwrap();
-    assert_eq!(answer["failed"], 0);
-    assert!(answer["machine"]["cores"].as_u64().is_some_and(|cores| cores > 0), "{answer}");
-    for finding in answer["checks"].as_array().unwrap() {
-        assert!(finding["check"].is_string() && finding["text"].is_string(), "{finding}");
-        assert!(matches!(finding["state"].as_str(), Some("ok" | "warn" | "fail")), "{finding}");
+    let (_, stdout, _) = doctor(home.path(), &["--json"]);
+    let report: Value = serde_json::from_str(&stdout).unwrap();
+    assert_eq!(report["failed"], 0);
+    assert!(report["machine"]["cores"].as_u64().is_some_and(|cores| cores > 0), "{report}");
+    for check in report["checks"].as_array().unwrap() {
+        assert!(check["check"].is_string() && check["text"].is_string(), "{check}");
+        assert!(matches!(check["state"].as_str(), Some("ok" | "warn" | "fail")), "{check}");
     }
 }
 
 #[test]
-fn the_doctor_ends_with_1_and_names_what_is_wrong() {
+fn doctor_exits_with_1_and_names_the_problem() {
     let home = tempfile::tempdir().unwrap();
     let file = home.path().join("node.toml");
-    for (text, part) in [
+    for (text, expected) in [
         ("[http]\nport = \"x\"\n", "node.toml:2: http.port: "),
         ("[http]\nhost = \"0.0.0.0\"\n", "without TLS"),
         ("[gates]\nconstitution = \"/absent.toml\"\n", "/absent.toml"),
@@ -126,9 +127,9 @@ fn the_doctor_ends_with_1_and_names_what_is_wrong() {
         ),
     ] {
         std::fs::write(&file, text).unwrap();
-        let (code, out, _) = doctor(home.path(), &["--config", file.to_str().unwrap()]);
-        assert_eq!(code, 1, "{text}: {out}");
-        assert!(out.contains(part) && out.contains("-> "), "{text}: {out}");
-        assert!(out.ends_with("1 check failed\n"), "{text}: {out}");
+        let (code, stdout, _) = doctor(home.path(), &["--config", file.to_str().unwrap()]);
+        assert_eq!(code, 1, "{text}: {stdout}");
+        assert!(stdout.contains(expected) && stdout.contains("-> "), "{text}: {stdout}");
+        assert!(stdout.ends_with("1 check failed\n"), "{text}: {stdout}");
     }
 }

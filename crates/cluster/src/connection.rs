@@ -31,8 +31,8 @@ pub(crate) const SHORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for work on a whole table: a migration or an erasure.
 pub(crate) const TABLE_TIMEOUT: Duration = Duration::from_secs(3600);
 
-/// The functions rely on a new snapshot after each lock. The timeouts free the locks and the connection of a replica
-/// that was cut off.
+/// Settings of every session. The SQL functions need `read committed`, to get a new snapshot after taking a lock. The
+/// timeouts free the locks and the connection of a replica that became unreachable.
 const SESSION_SETTINGS: &str = "SET search_path = bizra; SET default_transaction_isolation = 'read committed'; SET jit = off; \
     SET idle_in_transaction_session_timeout = '10s'; SET lock_timeout = '15s'; \
     SET tcp_user_timeout = '10s'; SET tcp_keepalives_idle = 30";
@@ -45,9 +45,9 @@ pub struct DatabaseError(pub(crate) String);
 impl From<tokio_postgres::Error> for DatabaseError {
     fn from(error: tokio_postgres::Error) -> Self {
         Self(match (error.as_db_error(), error.source()) {
-            // Without the details, which can quote a row.
+            // Omit the error's details, which can quote a row.
             (Some(error), _) => error.message().to_owned(),
-            // The driver has no error kinds.
+            // Match on the text, because the driver does not expose error kinds.
             (None, Some(cause)) if error.to_string().contains("TLS") => format!(
                 "{error}: {cause}; set cluster.postgres_ca_file to the server's certificate authority, or add sslmode=disable \
                  to the URL on a trusted network"
@@ -64,7 +64,7 @@ impl From<serde_json::Error> for DatabaseError {
     }
 }
 
-/// Channel on which replicas ask each other to act before their next periodic turn.
+/// `LISTEN`/`NOTIFY` channel on which replicas ask each other to sync or upload ahead of their periodic schedule.
 #[derive(Clone, Copy, Debug)]
 pub enum NotificationChannel {
     /// A key or the token has changed, or a replica needs a larger lease.
@@ -181,7 +181,7 @@ impl ConnectionSettings {
         wake: Arc<Notify>,
         may_create_schema: bool,
     ) -> Result<DatabaseConnection, DatabaseError> {
-        let opening = async {
+        let connect = async {
             let (client, mut connection) = self.config.connect(self.tls.clone()).await?;
             let driver = AbortOnDropHandle::new(tokio::spawn(async move {
                 while let Some(Ok(message)) =
@@ -199,9 +199,10 @@ impl ConnectionSettings {
             };
             Ok::<_, DatabaseError>((DatabaseConnection { client, driver }, version))
         };
-        let limit = SHORT_TIMEOUT * self.config.get_hosts().len().clamp(1, 4) as u32;
-        let (mut connection, version) =
-            timeout(limit, Box::pin(opening)).await.map_err(|_| timeout_error(limit))??;
+        let time_limit = SHORT_TIMEOUT * self.config.get_hosts().len().clamp(1, 4) as u32;
+        let (mut connection, version) = timeout(time_limit, Box::pin(connect))
+            .await
+            .map_err(|_| timeout_error(time_limit))??;
         if version == 0 && !may_create_schema {
             let reason = "the database lacks the tables of this replica's cluster; correct the URL, restore the database, or \
                 restart with cluster.may_leave = true to fill it from the replicas";
@@ -225,8 +226,8 @@ fn is_on_this_machine(host: &Host) -> bool {
     }
 }
 
-fn timeout_error(limit: Duration) -> DatabaseError {
-    DatabaseError(format!("no response within {} s", limit.as_secs()))
+fn timeout_error(time_limit: Duration) -> DatabaseError {
+    DatabaseError(format!("no response within {} s", time_limit.as_secs()))
 }
 
 async fn schema_version(client: &Client) -> Result<usize, tokio_postgres::Error> {
@@ -245,9 +246,9 @@ async fn migrate(client: &mut Client) -> Result<(), tokio_postgres::Error> {
         )
         .await?;
     let applied = schema_version(transaction.client()).await?;
-    for (number, sql) in (1..).zip(MIGRATIONS).skip(applied) {
+    for (version, sql) in (1..).zip(MIGRATIONS).skip(applied) {
         transaction
-            .batch_execute(&format!("{sql}; INSERT INTO migrations VALUES ({number})"))
+            .batch_execute(&format!("{sql}; INSERT INTO migrations VALUES ({version})"))
             .await?;
     }
     transaction.commit().await
@@ -272,16 +273,17 @@ impl DatabaseConnection {
         &self,
         function: &'static str,
         argument: &impl Serialize,
-        limit: Duration,
+        time_limit: Duration,
     ) -> Result<T, DatabaseError> {
         let sql = format!("SELECT coalesce({function}($1::jsonb), 'null')::text");
         let argument = serde_json::to_string(argument)?;
         let row =
-            timeout(limit, self.client.query_typed_one(&sql, &[(&argument, Type::TEXT)])).await;
+            timeout(time_limit, self.client.query_typed_one(&sql, &[(&argument, Type::TEXT)]))
+                .await;
         let row = row.map_err(|_| {
             // Later calls would queue behind this one.
             self.driver.abort();
-            timeout_error(limit)
+            timeout_error(time_limit)
         })??;
         Ok(serde_json::from_str(row.try_get(0)?)?)
     }
@@ -292,7 +294,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_invalid_url_is_not_quoted() {
+    fn invalid_url_error_does_not_leak_the_password() {
         for url in [
             "\"postgres://u:hunter2@h/d?a=b\"",
             "jdbc:postgres://u:hunter2@h?a=b",
@@ -307,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn another_machine_is_reached_without_tls_only_on_request() {
+    fn remote_hosts_require_tls_unless_disabled() {
         for (url, mode) in [
             ("postgres://localhost/x", SslMode::Disable),
             ("host=/run/postgresql", SslMode::Disable),

@@ -69,7 +69,8 @@ impl DatabaseConnection {
         &self,
         mut request: UploadRequest,
     ) -> Result<UploadResponse, DatabaseError> {
-        // A model server chooses the names of its models, and must not be able to block every upload.
+        // PostgreSQL rejects NUL in text. Model servers choose their model names, and must not be able to make every
+        // upload fail.
         request.usage.iter_mut().for_each(|it| it.model = replace_nul(&it.model));
         self.call("upload", &request, BULK_TIMEOUT).await
     }
@@ -127,17 +128,17 @@ impl DatabaseConnection {
             keys: Vec<SigningKeyRow>,
             tiles: Vec<TileRow>,
         }
-        let found = self.call("find_proof", &Bytea(id.0), BULK_TIMEOUT).await?;
-        let Some(ProofParts { index, size, checkpoint, keys, tiles }) = found else {
+        let parts = self.call("find_proof", &Bytea(id.0), BULK_TIMEOUT).await?;
+        let Some(ProofParts { index, size, checkpoint, keys, tiles }) = parts else {
             return Ok(None);
         };
-        let read = |tile: Tile| {
+        let read_tile = |tile: Tile| {
             let row = tiles.iter().find(|it| (it.level, it.index) == (tile.level, tile.index));
             row.map(|it| it.hashes.0.as_chunks().0.to_vec()).ok_or_else(|| {
                 DatabaseError(format!("the archived transparency log lacks tile {}", tile.path()))
             })
         };
-        let hashes = MerkleTree::new(size, read).inclusion_proof(index)?;
+        let hashes = MerkleTree::new(size, read_tile).inclusion_proof(index)?;
         Ok(Some((
             InclusionProof { index, hashes, checkpoint },
             keys.into_iter().map(Into::into).collect(),

@@ -65,7 +65,7 @@ impl ApiKeyRow {
             digest: key.digest,
             name: key.name.clone(),
             account: key.ledger_account(),
-            tokens_per_day: key.terms.tokens_per_day,
+            tokens_per_day: key.limits.tokens_per_day,
             record: (!is_revoked).then(|| json!(key).to_string()),
         }
     }
@@ -86,7 +86,8 @@ pub struct RegisterRequest<'a> {
     pub owner_token: OwnerToken,
     /// The replica's API keys; those that the database has never had are imported.
     pub keys: Vec<ApiKeyRow>,
-    /// Id of the oldest envelope of a node that joins for the first time, by which a copy of another replica is recognized.
+    /// Id of the node's oldest envelope, sent when it first joins. Used to detect a data directory copied from another
+    /// replica.
     pub first_envelope: Option<Bytea<[u8; 16]>>,
 }
 
@@ -127,13 +128,14 @@ pub struct SyncRequest<'a> {
     pub day: u32,
     /// Accounts whose spending or lease has changed.
     pub reports: Vec<ReplicaUsageReport>,
-    /// Whether leases may shrink: the smaller ones are on the replica's disk, so a restart cannot revive the old ones.
+    /// Whether leases may shrink. Set once the replica has persisted the smaller leases, so that a restart cannot
+    /// revive the old ones.
     pub may_release: bool,
     /// Whether to make all replicas sync now, so that they release budget for a waiting request.
     pub is_urgent: bool,
     /// Whether the replica is shutting down and releases all leases.
     pub is_stopping: bool,
-    /// Whether it has also uploaded everything, so that its data directory may be deleted.
+    /// Whether the stopping replica has also uploaded everything, so that its data directory may be deleted.
     pub is_stopped: bool,
 }
 
@@ -144,7 +146,8 @@ pub struct SyncResponse {
     pub cursor: SyncCursor,
     /// Current token of the cluster.
     pub owner_token: OwnerToken,
-    /// Changed API keys by digest, with `None` for a revoked one. After revision 0, these are all valid keys.
+    /// Changed API keys by digest, with `None` for a revoked one. If the request's cursor was at revision 0, lists
+    /// every valid key.
     #[serde(deserialize_with = "deserialize_keys")]
     pub keys: Vec<(Digest, Option<StoredApiKey>)>,
     /// Changed leases and totals.
@@ -168,8 +171,8 @@ fn deserialize_keys<'de, D: Deserializer<'de>>(
 fn parse_key(record: &str) -> serde_json::Result<StoredApiKey> {
     serde_json::from_str(record).or_else(|_| {
         let key: Value = serde_json::from_str(record)?;
-        let terms = json!({ "member": key["terms"]["member"], "tokens_per_day": 0 });
-        serde_json::from_value(json!({ "name": key["name"], "digest": key["digest"], "terms": terms, "is_suspended": true }))
+        let limits = json!({ "member": key["terms"]["member"], "tokens_per_day": 0 });
+        serde_json::from_value(json!({ "name": key["name"], "digest": key["digest"], "terms": limits, "is_suspended": true }))
     })
 }
 
@@ -184,7 +187,7 @@ pub struct UploadRequest {
     pub usage: Vec<LedgerEntry>,
     /// Replica whose totals these are, if this one has inherited them from a copied data directory.
     pub usage_replica: Option<String>,
-    /// Whether no free page of the replica's store holds text that was erased up to `last_erasure`.
+    /// Whether the replica has compacted its store, so that no free page still holds text erased up to `last_erasure`.
     pub is_compacted: bool,
     /// Day up to which usage is uploaded after this request; `None` keeps the stored day.
     pub usage_day: Option<u32>,
@@ -290,14 +293,14 @@ pub struct EnvelopeRow {
 
 impl From<StoredEnvelope> for EnvelopeRow {
     fn from(envelope: StoredEnvelope) -> Self {
-        let StoredEnvelope { index, head, stored_ms, owner, conversation, salt, compressed } =
+        let StoredEnvelope { index, summary, stored_ms, owner, conversation, salt, compressed } =
             envelope;
         Self {
-            id: Bytea(head.id.0),
+            id: Bytea(summary.id.0),
             index,
-            at_ms: head.at_ms,
+            at_ms: summary.at_ms,
             stored_ms,
-            head: Bytea(head.to_bytes()),
+            head: Bytea(summary.to_bytes()),
             owner,
             conversation,
             salt: salt.map(|it| Bytea(it.0)),
@@ -310,7 +313,7 @@ impl From<EnvelopeRow> for StoredEnvelope {
     fn from(row: EnvelopeRow) -> Self {
         Self {
             index: row.index,
-            head: EnvelopeSummary::from_bytes(EnvelopeId(row.id.0), &row.head.0),
+            summary: EnvelopeSummary::from_bytes(EnvelopeId(row.id.0), &row.head.0),
             stored_ms: row.stored_ms,
             owner: row.owner,
             conversation: row.conversation,

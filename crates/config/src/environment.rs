@@ -33,7 +33,7 @@ pub(super) fn overrides_from_env(
     env: &[(String, String)],
 ) -> Result<Vec<ConfigOverride>, ConfigError> {
     let defaults = Table::try_from(Config::default()).unwrap_or_default();
-    let mut overlays = Vec::new();
+    let mut overrides = Vec::new();
     let mut push = |name: &str, key: String, text: &str| {
         let source = ValueSource::Variable(name.to_owned());
         // The caller's lossy conversion turns invalid UTF-8 into U+FFFD, which no valid value contains.
@@ -41,32 +41,32 @@ pub(super) fn overrides_from_env(
             return Err(not_utf8_error(source, key));
         }
         let value = parse_env_value(&defaults, &key, text);
-        overlays.push(ConfigOverride { key, value, source });
+        overrides.push(ConfigOverride { key, value, source });
         Ok(())
     };
     for (name, _) in env {
-        let is_other =
+        let is_known =
             ALIASES.iter().any(|(alias, _)| alias == name) || CLIENT_VARIABLES.contains(&&**name);
-        let Some(key) = name.strip_prefix(PREFIX).filter(|_| !is_other) else { continue };
+        let Some(key) = name.strip_prefix(PREFIX).filter(|_| !is_known) else { continue };
         // Catches likely mistakes such as BIZRA_PORT and BIZRA_HTTP_PORT for http.port.
         let key = key.to_ascii_lowercase();
-        let within = defaults.iter().find_map(|(section, values)| {
+        let corrected_name = defaults.iter().find_map(|(section, values)| {
             let rest = key.strip_prefix(&format!("{section}_"))?;
             values.as_table()?.contains_key(rest).then(|| format!("{section}{SEPARATOR}{rest}"))
         });
-        if let Some(meant) = within {
+        if let Some(suggestion) = corrected_name {
             let reason = format!(
                 "this environment variable is not recognized; use {PREFIX}{}",
-                meant.to_ascii_uppercase()
+                suggestion.to_ascii_uppercase()
             );
             let from = ValueSource::Variable(name.clone());
             return Err(ConfigError::Value { from, key, reason });
         }
-        let has_it = |section: &Value| section.as_table().is_some_and(|it| it.contains_key(&key));
-        if let Some((section, _)) = defaults.iter().find(|(_, section)| has_it(section)) {
-            let meant = format!("{section}{SEPARATOR}{key}").to_ascii_uppercase();
+        let has_key = |section: &Value| section.as_table().is_some_and(|it| it.contains_key(&key));
+        if let Some((section, _)) = defaults.iter().find(|(_, section)| has_key(section)) {
+            let suggestion = format!("{section}{SEPARATOR}{key}").to_ascii_uppercase();
             let reason =
-                format!("this environment variable is not recognized; use {PREFIX}{meant}");
+                format!("this environment variable is not recognized; use {PREFIX}{suggestion}");
             return Err(ConfigError::Value {
                 from: ValueSource::Variable(name.clone()),
                 key,
@@ -87,7 +87,7 @@ pub(super) fn overrides_from_env(
             continue;
         };
         // An alias that our own variable overrides is not parsed, so it cannot cause an error.
-        if variables.iter().any(|(_, ours, _)| ours == key) {
+        if variables.iter().any(|(_, variable_key, _)| variable_key == key) {
             continue;
         }
         match alias {
@@ -99,7 +99,7 @@ pub(super) fn overrides_from_env(
     for (name, key, text) in variables {
         push(name, key, text)?;
     }
-    Ok(overlays)
+    Ok(overrides)
 }
 
 /// Parses `text` as the value of `key`: verbatim for string keys, otherwise as TOML.

@@ -9,8 +9,8 @@ use zeroize::Zeroizing;
 
 use crate::API_KEY_BYTES_MAX;
 
-const FAIRNESS_ID: &str = "{fairness_id}";
-const PRIORITY: &str = "{priority}";
+const FAIRNESS_ID_PLACEHOLDER: &str = "{fairness_id}";
+const PRIORITY_PLACEHOLDER: &str = "{priority}";
 
 /// Maximum headers per server. Common servers accept 100 in all.
 const HEADERS_MAX: usize = 32;
@@ -18,7 +18,7 @@ const HEADERS_MAX: usize = 32;
 const NAME_BYTES_MAX: usize = 128;
 
 /// Headers that control the connection or the format of messages, which the node's clients depend on.
-const RESERVED: &[&str] = &[
+const RESERVED_HEADERS: &[&str] = &[
     "accept-encoding",
     "anthropic-version",
     "connection",
@@ -54,13 +54,15 @@ impl ModelServerHeaders {
     pub fn render(&self, fairness_id: &str, priority: u8) -> Vec<(&str, String)> {
         self.0
             .iter()
-            .map(|(name, value)| (name.as_str(), expand(value, fairness_id, priority)))
+            .map(|(name, value)| (name.as_str(), expand_placeholders(value, fairness_id, priority)))
             .collect()
     }
 }
 
-fn expand(template: &str, fairness_id: &str, priority: u8) -> String {
-    template.replace(PRIORITY, &priority.to_string()).replace(FAIRNESS_ID, fairness_id)
+fn expand_placeholders(template: &str, fairness_id: &str, priority: u8) -> String {
+    template
+        .replace(PRIORITY_PLACEHOLDER, &priority.to_string())
+        .replace(FAIRNESS_ID_PLACEHOLDER, fairness_id)
 }
 
 impl TryFrom<Value> for ModelServerHeaders {
@@ -79,12 +81,12 @@ impl TryFrom<Value> for ModelServerHeaders {
             let is_token =
                 name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_.".contains(&it));
             if !is_token || !(1..=NAME_BYTES_MAX).contains(&name.len()) {
-                // Not echoed: it may be a whole header line, with its value.
+                // Do not quote the name in the error: it may be a whole header line, including a secret value.
                 return Err(format!(
                     "a header name must be 1 to {NAME_BYTES_MAX} characters from: letters, digits, - _ ."
                 ));
             }
-            if RESERVED.contains(&name.as_str()) {
+            if RESERVED_HEADERS.contains(&name.as_str()) {
                 return Err(format!("{name} is reserved for the node; remove it"));
             }
             let text = value.as_str().unwrap_or_default();
@@ -95,13 +97,13 @@ impl TryFrom<Value> for ModelServerHeaders {
                 ));
             }
             // Other braces are literal, since some gateways take JSON in a header.
-            if expand(text, "id", 1)
+            if expand_placeholders(text, "id", 1)
                 .split('{')
                 .skip(1)
                 .any(|it| it.starts_with(char::is_alphanumeric))
             {
                 return Err(format!(
-                    "{name} has an unknown placeholder; use {FAIRNESS_ID} or {PRIORITY}"
+                    "{name} has an unknown placeholder; use {FAIRNESS_ID_PLACEHOLDER} or {PRIORITY_PLACEHOLDER}"
                 ));
             }
             if headers.insert(name.clone(), Zeroizing::new(text.to_owned())).is_some() {

@@ -237,16 +237,16 @@ impl SupervisorConfig {
     /// shutdown timeout minus `drain_period` (during which connections are still accepted) and the time to stop the
     /// other actors.
     pub fn http_shutdown_grace_period(&self, drain_period: Duration) -> Duration {
-        let rest = 2 * self.stop_seconds + 1 + drain_period.as_secs();
-        Duration::from_secs(self.shutdown_seconds.saturating_sub(rest).max(1))
+        let reserved_seconds = 2 * self.stop_seconds + 1 + drain_period.as_secs();
+        Duration::from_secs(self.shutdown_seconds.saturating_sub(reserved_seconds).max(1))
     }
 
     /// Returns the overrides for the named actor; all `None` if there are none.
     ///
     /// Hyphens and underscores are equivalent, because environment variable names cannot contain hyphens.
     pub fn actor_overrides(&self, name: &str) -> ActorConfigOverride {
-        let found = self.actors.iter().find(|(key, _)| actor_names_match(key, name));
-        found.map(|(_, limits)| *limits).unwrap_or_default()
+        let entry = self.actors.iter().find(|(key, _)| actor_names_match(key, name));
+        entry.map(|(_, limits)| *limits).unwrap_or_default()
     }
 
     /// Returns the first name under `supervisor.actors` that is not in `known_actor_names`.
@@ -259,8 +259,8 @@ impl SupervisorConfig {
 
 /// Whether two actor names are equal, treating hyphens and underscores as the same.
 fn actor_names_match(a: &str, b: &str) -> bool {
-    let plain = |byte: u8| if byte == b'-' { b'_' } else { byte };
-    a.bytes().map(plain).eq(b.bytes().map(plain))
+    let normalize = |byte: u8| if byte == b'-' { b'_' } else { byte };
+    a.bytes().map(normalize).eq(b.bytes().map(normalize))
 }
 
 /// Per-actor overrides (`[supervisor.actors.<name>]`).
@@ -510,16 +510,16 @@ pub struct OllamaConfig {
 
 impl Default for OllamaConfig {
     fn default() -> Self {
-        let any = ModelServerConfig::default();
+        let defaults = ModelServerConfig::default();
         Self {
             url: "http://127.0.0.1:11434".to_owned(),
-            probe_seconds: any.probe_seconds,
-            probe_timeout_ms: any.probe_timeout_ms,
+            probe_seconds: defaults.probe_seconds,
+            probe_timeout_ms: defaults.probe_timeout_ms,
             model: None,
-            parallel: any.parallel,
-            connect_ms: any.connect_ms,
-            first_token_ms: any.first_token_ms,
-            between_tokens_ms: any.between_tokens_ms,
+            parallel: defaults.parallel,
+            connect_ms: defaults.connect_ms,
+            first_token_ms: defaults.first_token_ms,
+            between_tokens_ms: defaults.between_tokens_ms,
             external: None,
             servers: Vec::new(),
         }

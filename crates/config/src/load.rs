@@ -130,19 +130,19 @@ impl Config {
         let env: Vec<(String, String)> = env.collect();
         let home = env.iter().find(|(name, home)| name == "HOME" && !home.is_empty());
         let home = home.map(|(_, home)| Path::new(home));
-        let mut overlays = overrides_from_env(&env)?;
-        overlays.extend(overrides_from_flags(flags)?);
+        let mut overrides = overrides_from_env(&env)?;
+        overrides.extend(overrides_from_flags(flags)?);
 
         let mut layers = ConfigLayers::default();
         let file = match path {
             Some(path) => Some(path.to_owned()),
-            None => find_default_config_file(&overlays, home)?,
+            None => find_default_config_file(&overrides, home)?,
         };
         if let Some(path) = file {
             layers.load_file(path)?;
         }
-        for overlay in overlays {
-            layers.apply_override(overlay)?;
+        for config_override in overrides {
+            layers.apply_override(config_override)?;
         }
         let config = layers.build_config(home)?;
         Ok((config, ConfigValueSources(layers)))
@@ -160,8 +160,8 @@ impl Config {
     ) -> Result<Self, ConfigError> {
         let mut layers = ConfigLayers::default();
         layers.load_values(values)?;
-        for overlay in overrides_from_flags(flags)? {
-            layers.apply_override(overlay)?;
+        for config_override in overrides_from_flags(flags)? {
+            layers.apply_override(config_override)?;
         }
         layers.build_config(home)
     }
@@ -194,23 +194,23 @@ struct ConfigLayers {
     /// Origin of the settings before environment variables and flags are applied: a configuration file, or the program
     /// that embeds the node.
     base: Option<ValueSource>,
-    overlays: Vec<(String, ValueSource)>,
+    override_sources: Vec<(String, ValueSource)>,
 }
 
 impl ConfigLayers {
     fn load_file(&mut self, path: PathBuf) -> Result<(), ConfigError> {
         let text = std::fs::read_to_string(&path)
             .map_err(|source| ConfigError::Unreadable { path: path.clone(), source })?;
-        let line = |error: &toml::de::Error| {
+        let line_of = |error: &toml::de::Error| {
             error.span().map(|span| 1 + text[..span.start].bytes().filter(|b| *b == b'\n').count())
         };
         let table: Table = toml::from_str(&text).map_err(|error| ConfigError::Syntax {
-            from: ValueSource::File(path.clone(), line(&error)),
+            from: ValueSource::File(path.clone(), line_of(&error)),
             reason: error.message().to_owned(),
         })?;
         // Parsed twice: an error from the text has the line, and one from the table has the key.
         if let Err(error) = toml::from_str::<Config>(&text) {
-            let from = ValueSource::File(path, line(&error));
+            let from = ValueSource::File(path, line_of(&error));
             return Err(config_error_from_toml(from, &table, &error));
         }
         self.table = table;
@@ -233,13 +233,13 @@ impl ConfigLayers {
 
     fn apply_override(&mut self, config_override: ConfigOverride) -> Result<(), ConfigError> {
         let ConfigOverride { key, value, source } = config_override;
-        let mut alone = Table::new();
-        set_dotted_key(&mut alone, &key, value.clone());
-        if let Err(error) = alone.clone().try_into::<Config>() {
-            return Err(config_error_from_toml(source, &alone, &error));
+        let mut single_key_table = Table::new();
+        set_dotted_key(&mut single_key_table, &key, value.clone());
+        if let Err(error) = single_key_table.clone().try_into::<Config>() {
+            return Err(config_error_from_toml(source, &single_key_table, &error));
         }
         set_dotted_key(&mut self.table, &key, value);
-        self.overlays.push((key, source));
+        self.override_sources.push((key, source));
         Ok(())
     }
 
@@ -249,9 +249,9 @@ impl ConfigLayers {
             .clone()
             .try_into()
             .map_err(|error| config_error_from_toml(self.source(""), &self.table, &error))?;
-        validate::validate(&config).map_err(|bad| {
-            let from = self.source(&bad.key);
-            ConfigError::Value { from, key: bad.key, reason: bad.reason }
+        validate::validate(&config).map_err(|invalid| {
+            let from = self.source(&invalid.key);
+            ConfigError::Value { from, key: invalid.key, reason: invalid.reason }
         })?;
         config.node.data_dir = expand_home("node.data_dir", &config.node.data_dir, home)?;
         if let Some(file) = &mut config.hunter.webhook_file {
@@ -313,10 +313,14 @@ impl ConfigLayers {
     fn source(&self, key: &str) -> ValueSource {
         // A list is set as a whole, so ignore the index.
         let key = key.split('[').next().unwrap_or(key);
-        let is_within = |set: &str| {
-            set.strip_prefix(key).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
+        let is_within = |override_key: &str| {
+            override_key
+                .strip_prefix(key)
+                .is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
         };
-        if let Some((_, source)) = self.overlays.iter().rev().find(|(set, _)| is_within(set)) {
+        if let Some((_, source)) =
+            self.override_sources.iter().rev().find(|(override_key, _)| is_within(override_key))
+        {
             return source.clone();
         }
         match &self.base {
@@ -333,8 +337,8 @@ fn config_error_from_toml(
     error: &toml::de::Error,
 ) -> ConfigError {
     // An error from deserializing the table names the key, but only in its message.
-    let keyed = table.clone().try_into::<Config>().err().map(|error| error.to_string());
-    let section = keyed.as_deref().and_then(|text| text.rsplit_once("in `"));
+    let table_error = table.clone().try_into::<Config>().err().map(|error| error.to_string());
+    let section = table_error.as_deref().and_then(|text| text.rsplit_once("in `"));
     let mut key = section.map_or("", |(_, rest)| rest.trim_end().trim_end_matches('`')).to_owned();
     let reason = error.message();
     if let Some(rest) = reason.strip_prefix("unknown field `") {
@@ -352,11 +356,11 @@ pub(super) fn not_utf8_error(from: ValueSource, key: String) -> ConfigError {
 }
 
 fn overrides_from_flags(flags: &CliConfigOverrides) -> Result<Vec<ConfigOverride>, ConfigError> {
-    let mut overlays = Vec::new();
+    let mut overrides = Vec::new();
     let mut push = |flag, key: &str, value: Option<Value>| {
-        let overlay =
+        let make_override =
             |value| ConfigOverride { key: key.to_owned(), value, source: ValueSource::Flag(flag) };
-        overlays.extend(value.map(overlay));
+        overrides.extend(value.map(make_override));
     };
     let path = |flag, key: &str, path: &Option<PathBuf>| match path.as_ref().map(|p| p.to_str()) {
         None => Ok(None),
@@ -379,7 +383,7 @@ fn overrides_from_flags(flags: &CliConfigOverrides) -> Result<Vec<ConfigOverride
     push("--data-dir", "node.data_dir", data_dir);
     push("--model", "inference.edge.model", model);
     push("--log-format", "log.format", flags.log_format.and_then(format));
-    Ok(overlays)
+    Ok(overrides)
 }
 
 /// Returns the path of `node.toml` in the data directory, if it exists.
@@ -388,11 +392,13 @@ fn find_default_config_file(
     home: Option<&Path>,
 ) -> Result<Option<PathBuf>, ConfigError> {
     let key = "node.data_dir";
-    let set = overrides.iter().rev().find(|overlay| overlay.key == key);
-    let data_dir = match set.and_then(|overlay| overlay.value.as_str()) {
-        Some(text) => PathBuf::from(text),
-        None => Config::default().node.data_dir,
-    };
+    let data_dir_override =
+        overrides.iter().rev().find(|config_override| config_override.key == key);
+    let data_dir =
+        match data_dir_override.and_then(|config_override| config_override.value.as_str()) {
+            Some(text) => PathBuf::from(text),
+            None => Config::default().node.data_dir,
+        };
     let path = expand_home(key, &data_dir, home)?.join(FILE_NAME);
     // If existence cannot be checked, try to read it, so that the real error is reported.
     Ok(path.try_exists().unwrap_or(true).then_some(path))

@@ -13,7 +13,7 @@ use super::empty_is_none;
 /// Maximum size of the file that lists literal secrets to redact, in bytes.
 const LITERALS_BYTES_MAX: usize = 1 << 20;
 
-const PERSONAL: [HarmKind; 5] =
+const PERSONAL_DATA_KINDS: [HarmKind; 5] =
     [HarmKind::Card, HarmKind::Iban, HarmKind::NationalId, HarmKind::Email, HarmKind::Phone];
 
 /// Tools of Claude Code, Codex and OpenCode that only read or write local files.
@@ -78,7 +78,7 @@ impl Default for RedactionConfig {
     fn default() -> Self {
         Self {
             mode: RedactionMode::default(),
-            personal: PERSONAL[..3].iter().map(|it| it.as_str().to_owned()).collect(),
+            personal: PERSONAL_DATA_KINDS[..3].iter().map(|it| it.as_str().to_owned()).collect(),
             patterns: Vec::new(),
             rule_files: Vec::new(),
             literals_file: None,
@@ -94,40 +94,42 @@ impl RedactionConfig {
     /// # Errors
     /// A message that names the invalid setting and the reason.
     pub fn redactor(&self, placeholder_hash_key: [u8; 32]) -> Result<Redactor, String> {
-        let bad = |name: &str, reason: &dyn std::fmt::Display| {
+        let setting_error = |name: &str, reason: &dyn std::fmt::Display| {
             format!("inference.redaction.{name}: {reason}")
         };
         let mut redactor = Redactor::new(placeholder_hash_key);
         for name in &self.personal {
-            let unknown = || {
-                bad(
+            let unknown_kind_error = || {
+                setting_error(
                     "personal",
                     &format!(
                         "{name:?} is not one of {}",
-                        PERSONAL.map(HarmKind::as_str).join(", ")
+                        PERSONAL_DATA_KINDS.map(HarmKind::as_str).join(", ")
                     ),
                 )
             };
-            redactor
-                .personal
-                .push(PERSONAL.into_iter().find(|it| it.as_str() == name).ok_or_else(unknown)?);
+            redactor.personal.push(
+                PERSONAL_DATA_KINDS
+                    .into_iter()
+                    .find(|it| it.as_str() == name)
+                    .ok_or_else(unknown_kind_error)?,
+            );
         }
         redactor.rules.push(
             SecretRuleSet::from_patterns(&self.patterns)
-                .map_err(|error| bad("patterns", &error))?,
+                .map_err(|error| setting_error("patterns", &error))?,
         );
         for path in &self.rule_files {
             let rules = std::fs::read_to_string(path)
                 .map_err(|error| error.to_string())
                 .and_then(|text| SecretRuleSet::parse(&text));
-            redactor.rules.push(
-                rules
-                    .map_err(|error| bad("rule_files", &format!("{}: {error}", path.display())))?,
-            );
+            redactor.rules.push(rules.map_err(|error| {
+                setting_error("rule_files", &format!("{}: {error}", path.display()))
+            })?);
         }
         if let Some(path) = &self.literals_file {
             let bytes = private_file::read(path, LITERALS_BYTES_MAX)
-                .map_err(|error| bad("literals_file", &error))?;
+                .map_err(|error| setting_error("literals_file", &error))?;
             let text = String::from_utf8_lossy(&bytes);
             redactor.literals = text
                 .lines()

@@ -117,9 +117,9 @@ pub struct ModelServerApiKey(Zeroizing<String>);
 impl ModelServerApiKey {
     /// Wraps `text`, or returns `None` unless it is 1 to 4,096 visible ASCII characters, as an HTTP header needs.
     pub fn new(text: &str) -> Option<Self> {
-        let is_plain = text.bytes().all(|byte| byte.is_ascii_graphic());
-        let fits = (1..=API_KEY_BYTES_MAX).contains(&text.len());
-        (is_plain && fits).then(|| Self(Zeroizing::new(text.to_owned())))
+        let is_visible_ascii = text.bytes().all(|byte| byte.is_ascii_graphic());
+        let has_valid_length = (1..=API_KEY_BYTES_MAX).contains(&text.len());
+        (is_visible_ascii && has_valid_length).then(|| Self(Zeroizing::new(text.to_owned())))
     }
 
     /// Returns the API key in plain text. Use it only for request headers.
@@ -159,8 +159,8 @@ mod api_key {
             return Ok(None);
         }
         ModelServerApiKey::new(&text).map(Some).ok_or_else(|| {
-            let what = "visible ASCII characters without spaces";
-            D::Error::custom(format!("must be 1 to {API_KEY_BYTES_MAX} {what}"))
+            let charset = "visible ASCII characters without spaces";
+            D::Error::custom(format!("must be 1 to {API_KEY_BYTES_MAX} {charset}"))
         })
     }
 }
@@ -207,7 +207,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_never_shown() {
+    fn api_key_is_redacted_in_debug_and_serialized_output() {
         let server = ModelServerConfig {
             api_key: ModelServerApiKey::new("sk-secret"),
             ..ModelServerConfig::default()
@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn an_error_repeats_no_key() {
+    fn parse_error_does_not_leak_the_api_key() {
         for text in ["api_key = \"sk-1234 5\"", "api_key = 12345", "api_key = [\"sk-12345\"]"] {
             let error = toml::from_str::<ModelServerConfig>(text).unwrap_err();
             assert!(!error.message().contains("1234"), "{error}");

@@ -64,8 +64,8 @@ impl Serialize for RatioMillionths {
 
 impl<'de> Deserialize<'de> for RatioMillionths {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let share = f64::deserialize(deserializer)?;
-        Self::new(share)
-            .ok_or_else(|| serde::de::Error::custom(format!("is {share}, not within 0..=1")))
+        let ratio = f64::deserialize(deserializer)?;
+        Self::new(ratio)
+            .ok_or_else(|| serde::de::Error::custom(format!("is {ratio}, not within 0..=1")))
     }
 }

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
 use bizra_domain::gossip::roster::is_peer_id_or_node_id;
-use bizra_domain::inference::request::REPEAT_PENALTY;
+use bizra_domain::inference::request::REPEAT_PENALTY_RANGE;
 use ipnet::IpNet;
 
 use super::{Config, McpServerConfig, ModelServerConfig, ModelSettings};
@@ -167,7 +167,7 @@ fn validate_agents(config: &Config) -> Result<(), InvalidConfigValue> {
 
 fn validate_patterns(config: &Config) -> Result<(), InvalidConfigValue> {
     let patterns = &config.patterns;
-    // Each takes kilobytes of memory.
+    // Each pattern takes a few kilobytes of memory.
     let patterns_range = 1..=10_000_000;
     check_range("patterns.patterns_max", patterns.patterns_max, patterns_range.clone())?;
     check_range("patterns.source_patterns_max", patterns.source_patterns_max, patterns_range)?;
@@ -178,28 +178,32 @@ fn validate_patterns(config: &Config) -> Result<(), InvalidConfigValue> {
 }
 
 fn validate_supervisor(config: &Config) -> Result<(), InvalidConfigValue> {
-    let rules = &config.supervisor;
-    check_range("supervisor.max_restarts", rules.max_restarts, 0..=1_000_000)?;
-    check_range("supervisor.within_seconds", rules.within_seconds, 1..=SECONDS_MAX)?;
-    check_range("supervisor.group_max_restarts", rules.group_max_restarts, 0..=1_000_000)?;
-    check_range("supervisor.group_within_seconds", rules.group_within_seconds, 1..=SECONDS_MAX)?;
-    check_range("supervisor.backoff_min_ms", rules.backoff_min_ms, 1..=MS_MAX)?;
-    check_range("supervisor.backoff_max_ms", rules.backoff_max_ms, 1..=MS_MAX)?;
-    if rules.backoff_max_ms < rules.backoff_min_ms {
+    let supervisor = &config.supervisor;
+    check_range("supervisor.max_restarts", supervisor.max_restarts, 0..=1_000_000)?;
+    check_range("supervisor.within_seconds", supervisor.within_seconds, 1..=SECONDS_MAX)?;
+    check_range("supervisor.group_max_restarts", supervisor.group_max_restarts, 0..=1_000_000)?;
+    check_range(
+        "supervisor.group_within_seconds",
+        supervisor.group_within_seconds,
+        1..=SECONDS_MAX,
+    )?;
+    check_range("supervisor.backoff_min_ms", supervisor.backoff_min_ms, 1..=MS_MAX)?;
+    check_range("supervisor.backoff_max_ms", supervisor.backoff_max_ms, 1..=MS_MAX)?;
+    if supervisor.backoff_max_ms < supervisor.backoff_min_ms {
         let reason = format!(
             "the maximum backoff is {}, less than the minimum (backoff_min_ms {})",
-            rules.backoff_max_ms, rules.backoff_min_ms
+            supervisor.backoff_max_ms, supervisor.backoff_min_ms
         );
         return Err(invalid_value_error("supervisor.backoff_max_ms", reason));
     }
-    check_range("supervisor.stable_seconds", rules.stable_seconds, 1..=SECONDS_MAX)?;
-    check_range("supervisor.retry_seconds", rules.retry_seconds, 1..=SECONDS_MAX)?;
-    check_range("supervisor.heartbeat_ms", rules.heartbeat_ms, 10..=MS_MAX)?;
-    check_range("supervisor.heartbeat_deadline_ms", rules.heartbeat_deadline_ms, 10..=MS_MAX)?;
-    check_range("supervisor.start_seconds", rules.start_seconds, 1..=SECONDS_MAX)?;
-    check_range("supervisor.stop_seconds", rules.stop_seconds, 1..=SECONDS_MAX)?;
-    check_range("supervisor.shutdown_seconds", rules.shutdown_seconds, 1..=SECONDS_MAX)?;
-    for (name, limits) in &rules.actors {
+    check_range("supervisor.stable_seconds", supervisor.stable_seconds, 1..=SECONDS_MAX)?;
+    check_range("supervisor.retry_seconds", supervisor.retry_seconds, 1..=SECONDS_MAX)?;
+    check_range("supervisor.heartbeat_ms", supervisor.heartbeat_ms, 10..=MS_MAX)?;
+    check_range("supervisor.heartbeat_deadline_ms", supervisor.heartbeat_deadline_ms, 10..=MS_MAX)?;
+    check_range("supervisor.start_seconds", supervisor.start_seconds, 1..=SECONDS_MAX)?;
+    check_range("supervisor.stop_seconds", supervisor.stop_seconds, 1..=SECONDS_MAX)?;
+    check_range("supervisor.shutdown_seconds", supervisor.shutdown_seconds, 1..=SECONDS_MAX)?;
+    for (name, limits) in &supervisor.actors {
         let key = |key: &str| format!("supervisor.actors.{name}.{key}");
         if let Some(max_restarts) = limits.max_restarts {
             check_range(key("max_restarts"), max_restarts, 0..=1_000_000)?;
@@ -210,10 +214,11 @@ fn validate_supervisor(config: &Config) -> Result<(), InvalidConfigValue> {
         if let Some(waiting_max) = limits.waiting_max {
             check_range(key("waiting_max"), waiting_max, 1..=1_000_000)?;
         }
-        let is_twin = |other: &&String| *other != name && super::actor_names_match(other, name);
-        if let Some(twin) = rules.actors.keys().find(is_twin) {
+        let is_duplicate =
+            |other: &&String| *other != name && super::actor_names_match(other, name);
+        if let Some(duplicate) = supervisor.actors.keys().find(is_duplicate) {
             let reason = format!(
-                "this section configures the same actor as {twin:?}, since - and _ are equivalent in names"
+                "this section configures the same actor as {duplicate:?}, since - and _ are equivalent in names"
             );
             return Err(invalid_value_error(format!("supervisor.actors.{name}"), reason));
         }
@@ -245,7 +250,7 @@ fn validate_inference(config: &Config) -> Result<(), InvalidConfigValue> {
         .model_settings
         .iter()
         .enumerate()
-        .try_for_each(|(at, it)| validate_model_settings(at, it))?;
+        .try_for_each(|(index, it)| validate_model_settings(index, it))?;
     validate_server_limits("inference.ollama", &inference.ollama.default_server())?;
     check_range("inference.pool.first_token_ms", inference.pool.first_token_ms, 100..=86_400_000)?;
     if let Some(id) =
@@ -261,8 +266,8 @@ fn validate_inference(config: &Config) -> Result<(), InvalidConfigValue> {
     check_range("inference.breaker.window_seconds", breaker.window_seconds, 1..=3600)?;
     check_range("inference.breaker.in_a_row", breaker.in_a_row, 1..=1_000_000)?;
     check_range("inference.breaker.open_seconds", breaker.open_seconds, 1..=SECONDS_MAX)?;
-    let longest = breaker.open_seconds..=SECONDS_MAX;
-    check_range("inference.breaker.open_seconds_max", breaker.open_seconds_max, longest)?;
+    let open_max_range = breaker.open_seconds..=SECONDS_MAX;
+    check_range("inference.breaker.open_seconds_max", breaker.open_seconds_max, open_max_range)?;
     let retry = &inference.retry;
     check_range("inference.retry.repeats_max", retry.repeats_max, 0..=10)?;
     check_range("inference.retry.pause_ms", retry.pause_ms, 1..=MS_MAX)?;
@@ -335,7 +340,7 @@ fn validate_model_settings(
         ("temperature", settings.temperature, 0.0..=2.0),
         ("top_p", settings.top_p, 0.0..=1.0),
         ("min_p", settings.min_p, 0.0..=1.0),
-        ("repeat_penalty", settings.repeat_penalty, REPEAT_PENALTY),
+        ("repeat_penalty", settings.repeat_penalty, REPEAT_PENALTY_RANGE),
         ("presence_penalty", settings.presence_penalty, -2.0..=2.0),
     ] {
         value.map_or(Ok(()), |value| check_range(key(name), value, range))?;
@@ -431,8 +436,8 @@ fn validate_server_limits(
 
 /// Whether `name` is safe to use in an actor name, a metric label and a path.
 fn is_valid_server_name(name: &str) -> bool {
-    let is_plain = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
-    (1..=32).contains(&name.len()) && name.bytes().all(is_plain) && !name.starts_with('-')
+    let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-');
+    (1..=32).contains(&name.len()) && name.bytes().all(is_allowed) && !name.starts_with('-')
 }
 
 /// Whether `url` is an HTTP(S) origin with an optional plain path. Rejects queries, and credentials, which would appear
@@ -440,8 +445,10 @@ fn is_valid_server_name(name: &str) -> bool {
 fn is_server_url(url: &str) -> bool {
     let Some((scheme, rest)) = url.split_once("://") else { return false };
     let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));
-    let is_plain = |c: u8| c.is_ascii_alphanumeric() || b"-._~/".contains(&c);
-    ["http", "https"].contains(&scheme) && is_url_authority(authority) && path.bytes().all(is_plain)
+    let is_allowed = |c: u8| c.is_ascii_alphanumeric() || b"-._~/".contains(&c);
+    ["http", "https"].contains(&scheme)
+        && is_url_authority(authority)
+        && path.bytes().all(is_allowed)
 }
 
 fn has_ip_address_as_host(url: &str) -> bool {
@@ -533,7 +540,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_origin_is_a_scheme_a_host_and_perhaps_a_port() {
+    fn origin_is_scheme_host_and_optional_port() {
         for origin in ["http://localhost:5173", "https://example.org", "http://[::1]:80", "app://*"]
         {
             assert!(is_origin(origin), "{origin}");
@@ -549,7 +556,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_has_an_origin_and_perhaps_a_path() {
+    fn server_url_is_an_origin_with_optional_path() {
         for url in ["http://127.0.0.1:1234", "https://example.org/v1", "http://[::1]:8000/a/b/"] {
             assert!(is_server_url(url), "{url}");
         }
@@ -567,7 +574,7 @@ mod tests {
     }
 
     #[test]
-    fn a_server_has_a_plain_name() {
+    fn server_name_allows_only_lowercase_digits_and_hyphens() {
         for name in ["a", "0", "gpu-1", &"x".repeat(32)] {
             assert!(is_valid_server_name(name), "{name}");
         }
@@ -577,7 +584,7 @@ mod tests {
     }
 
     #[test]
-    fn a_model_server_is_spoken_to_without_tls() {
+    fn http_origin_rejects_https_and_trailing_slash() {
         assert!(is_http_origin("http://127.0.0.1:11434"));
         assert!(!is_http_origin("https://127.0.0.1:11434"));
         assert!(!is_http_origin("http://127.0.0.1:11434/"));

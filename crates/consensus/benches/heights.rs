@@ -23,24 +23,24 @@ const HEIGHTS: u64 = 100;
 fn bench_consensus_replicas(validator_count: usize) {
     let (keys, genesis) = common::federation(validator_count);
     let (chain, now) = (BlockchainState::from_genesis(&genesis).unwrap(), ClockReading::default());
-    let mut all: Vec<_> =
+    let mut replicas: Vec<_> =
         keys.iter().map(|key| Replica::new(key.clone(), chain.clone(), Vec::new(), None)).collect();
     let others = |from| (0..validator_count).filter(move |to| *to != from);
-    let status = all[0].status_message_for(keys[0].public_key());
+    let status = replicas[0].status_message_for(keys[0].public_key());
     let pairs = (0..validator_count).flat_map(|from| others(from).map(move |to| (from, to)));
     let mut queue: VecDeque<_> = pairs.map(|(from, to)| (from, to, status.clone())).collect();
     for height in 1..=HEIGHTS {
-        let mut at = 0;
-        all[at].submit(common::something(height)).unwrap();
+        let mut index = 0;
+        replicas[index].submit(common::sample_operation(height)).unwrap();
         loop {
-            for (_, message) in all[at].poll(now).messages {
-                queue.extend(others(at).map(|to| (at, to, message.clone())));
+            for (_, message) in replicas[index].poll(now).messages {
+                queue.extend(others(index).map(|to| (index, to, message.clone())));
             }
             let Some((from, to, message)) = queue.pop_front() else { break };
-            all[to].handle_peer_message(now, *keys[from].public_key(), message, true);
-            at = to;
+            replicas[to].handle_peer_message(now, *keys[from].public_key(), message, true);
+            index = to;
         }
-        assert!(all.iter().all(|replica| replica.chain().height == height));
+        assert!(replicas.iter().all(|replica| replica.chain().height == height));
     }
 }
 
@@ -50,26 +50,27 @@ fn bench_bare_malachite_library(validator_count: usize) {
     let (validators, id) = (chain.validator_keys(), chain.federation);
     for height in 1..=HEIGHTS {
         let (mut states, starts): (Vec<_>, Vec<_>) =
-            validators.iter().map(|own| initial_state(*own, &validators, height)).unzip();
+            validators.iter().map(|own_key| initial_state(*own_key, &validators, height)).unzip();
         let mut queue: VecDeque<(usize, Input<BftContext>)> =
             starts.into_iter().enumerate().collect();
         let mut has_decided = vec![false; validator_count];
-        while let Some((at, input)) = queue.pop_front() {
-            if has_decided[at] {
+        while let Some((index, input)) = queue.pop_front() {
+            if has_decided[index] {
                 continue;
             }
-            states[at].params.value_payload = malachite::ValuePayload::ProposalOnly;
-            let mut coroutine = Gen::new(|co| malachite::handle(co, &mut states[at], &(), input));
+            states[index].params.value_payload = malachite::ValuePayload::ProposalOnly;
+            let mut coroutine =
+                Gen::new(|co| malachite::handle(co, &mut states[index], &(), input));
             let mut resume = Resume::Start;
             while let CoResult::Yielded(effect) = coroutine.resume_with(resume) {
                 resume = Resume::Continue;
                 match effect {
                     Effect::SignVote(it, _) => {
-                        resume = Resume::SignedVote(to_malachite(&it.ballot.sign(id, &keys[at])))
+                        resume = Resume::SignedVote(to_malachite(&it.ballot.sign(id, &keys[index])))
                     }
                     Effect::SignProposal(it, _) => {
                         resume =
-                            Resume::SignedProposal(to_malachite(&it.ballot.sign(id, &keys[at])))
+                            Resume::SignedProposal(to_malachite(&it.ballot.sign(id, &keys[index])))
                     }
                     Effect::VerifySignature(signed, ..) => {
                         let signed =
@@ -81,7 +82,7 @@ fn bench_bare_malachite_library(validator_count: usize) {
                         resume = Resume::CertificateValidity(Ok(()))
                     }
                     Effect::GetValue(height, round, ..) => queue.push_back((
-                        at,
+                        index,
                         Input::Propose(LocallyProposedValue::new(
                             height,
                             round,
@@ -95,11 +96,11 @@ fn bench_bare_malachite_library(validator_count: usize) {
                         };
                         queue.extend(
                             (0..validator_count)
-                                .filter(|to| *to != at)
+                                .filter(|to| *to != index)
                                 .map(|to| (to, input.clone())),
                         );
                     }
-                    Effect::Decide(..) => has_decided[at] = true,
+                    Effect::Decide(..) => has_decided[index] = true,
                     _ => {}
                 }
             }
@@ -110,19 +111,21 @@ fn bench_bare_malachite_library(validator_count: usize) {
 
 fn main() {
     for count in [4, 7] {
-        let rate = |run: fn(usize)| {
-            let began = Instant::now();
+        let measure_rate = |run: fn(usize)| {
+            let started_at = Instant::now();
             run(count);
-            HEIGHTS as f64 / began.elapsed().as_secs_f64()
+            HEIGHTS as f64 / started_at.elapsed().as_secs_f64()
         };
         let mut pairs: Vec<_> = (0..9)
-            .map(|_| (rate(bench_consensus_replicas), rate(bench_bare_malachite_library)))
+            .map(|_| {
+                (measure_rate(bench_consensus_replicas), measure_rate(bench_bare_malachite_library))
+            })
             .collect();
         pairs.sort_by(|a, b| (a.0 / a.1).total_cmp(&(b.0 / b.1)));
-        let (ours, alone) = pairs[pairs.len() / 2];
+        let (replica_rate, baseline_rate) = pairs[pairs.len() / 2];
         println!(
-            "{count} validators: {ours:.0} heights/s, Malachite alone {alone:.0}, ratio {:.2}",
-            ours / alone
+            "{count} validators: {replica_rate:.0} heights/s, Malachite alone {baseline_rate:.0}, ratio {:.2}",
+            replica_rate / baseline_rate
         );
     }
 }

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use bizra_domain::chain::{Ballot, BallotStep, SignedBallot};
+use bizra_domain::chain::{RoundStep, SignedVoteOrProposal, VoteOrProposal};
 use bizra_proof::digest::Digest;
 use bizra_proof::identity::{PublicKey, Signature};
 use malachite_types as types;
@@ -24,16 +24,16 @@ impl<T: fmt::Display> fmt::Display for MalachiteNewtype<T> {
 
 /// Adapter that implements Malachite's `Vote` and `Proposal` traits for a ballot (a consensus vote or block proposal).
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct MalachiteBallot {
+pub struct MalachiteVoteOrProposal {
     /// Wrapped consensus vote or block proposal.
-    pub ballot: Ballot,
+    pub ballot: VoteOrProposal,
     address: MalachiteNewtype<PublicKey>,
     vote: NilOrVal<Digest>,
     value: MalachiteNewtype<Digest>,
 }
 
-impl From<Ballot> for MalachiteBallot {
-    fn from(ballot: Ballot) -> Self {
+impl From<VoteOrProposal> for MalachiteVoteOrProposal {
+    fn from(ballot: VoteOrProposal) -> Self {
         let vote = ballot.block.map_or(NilOrVal::Nil, NilOrVal::Val);
         // Read only for proposals, which always name a block.
         let value = MalachiteNewtype(ballot.block.unwrap_or([0; 32].into()));
@@ -42,36 +42,40 @@ impl From<Ballot> for MalachiteBallot {
 }
 
 /// Converts a signed vote or block proposal to the message type of Malachite, the consensus library.
-pub fn to_malachite(signed: &SignedBallot) -> SignedMessage<BftContext, MalachiteBallot> {
+pub fn to_malachite(
+    signed: &SignedVoteOrProposal,
+) -> SignedMessage<BftContext, MalachiteVoteOrProposal> {
     SignedMessage::new(signed.ballot.into(), signed.signature)
 }
 
 /// Converts a signed message of Malachite, the consensus library, back to a vote or block proposal.
-pub fn from_malachite(signed: SignedMessage<BftContext, MalachiteBallot>) -> SignedBallot {
-    SignedBallot { ballot: signed.ballot, signature: signed.signature }
+pub fn from_malachite(
+    signed: SignedMessage<BftContext, MalachiteVoteOrProposal>,
+) -> SignedVoteOrProposal {
+    SignedVoteOrProposal { ballot: signed.ballot, signature: signed.signature }
 }
 
 fn new_ballot(
-    step: BallotStep,
+    step: RoundStep,
     MalachiteNewtype(height): MalachiteNewtype<u64>,
     round: Round,
     value: NilOrVal<Digest>,
     MalachiteNewtype(validator): MalachiteNewtype<PublicKey>,
-) -> Ballot {
+) -> VoteOrProposal {
     let (round, block) = (round.as_u32().unwrap_or_default(), value.map(Some).value_or_default());
-    Ballot { height, round, step, block, valid_round: None, validator }
+    VoteOrProposal { height, round, step, block, valid_round: None, validator }
 }
 
 impl types::Context for BftContext {
     type Address = MalachiteNewtype<PublicKey>;
     type Height = MalachiteNewtype<u64>;
     type ProposalPart = Self;
-    type Proposal = MalachiteBallot;
+    type Proposal = MalachiteVoteOrProposal;
     type Validator = MalachiteNewtype<PublicKey>;
     type ValidatorSet = MalachiteNewtype<Vec<MalachiteNewtype<PublicKey>>>;
     type Timeouts = types::LinearTimeouts;
     type Value = MalachiteNewtype<Digest>;
-    type Vote = MalachiteBallot;
+    type Vote = MalachiteVoteOrProposal;
     type Extension = ();
     type SigningScheme = Self;
 
@@ -93,10 +97,10 @@ impl types::Context for BftContext {
         value: MalachiteNewtype<Digest>,
         valid_round: Round,
         validator: MalachiteNewtype<PublicKey>,
-    ) -> MalachiteBallot {
+    ) -> MalachiteVoteOrProposal {
         let ballot =
-            new_ballot(BallotStep::Propose, height, round, NilOrVal::Val(value.0), validator);
-        Ballot { valid_round: valid_round.as_u32(), ..ballot }.into()
+            new_ballot(RoundStep::Propose, height, round, NilOrVal::Val(value.0), validator);
+        VoteOrProposal { valid_round: valid_round.as_u32(), ..ballot }.into()
     }
 
     fn new_prevote(
@@ -105,8 +109,8 @@ impl types::Context for BftContext {
         round: Round,
         block_id: NilOrVal<Digest>,
         validator: MalachiteNewtype<PublicKey>,
-    ) -> MalachiteBallot {
-        new_ballot(BallotStep::Prevote, height, round, block_id, validator).into()
+    ) -> MalachiteVoteOrProposal {
+        new_ballot(RoundStep::Prevote, height, round, block_id, validator).into()
     }
 
     fn new_precommit(
@@ -115,8 +119,8 @@ impl types::Context for BftContext {
         round: Round,
         block_id: NilOrVal<Digest>,
         validator: MalachiteNewtype<PublicKey>,
-    ) -> MalachiteBallot {
-        new_ballot(BallotStep::Precommit, height, round, block_id, validator).into()
+    ) -> MalachiteVoteOrProposal {
+        new_ballot(RoundStep::Precommit, height, round, block_id, validator).into()
     }
 }
 
@@ -173,7 +177,7 @@ impl types::ValidatorSet<BftContext> for MalachiteNewtype<Vec<MalachiteNewtype<P
     }
 }
 
-impl types::Proposal<BftContext> for MalachiteBallot {
+impl types::Proposal<BftContext> for MalachiteVoteOrProposal {
     fn height(&self) -> MalachiteNewtype<u64> {
         MalachiteNewtype(self.ballot.height)
     }
@@ -194,7 +198,7 @@ impl types::Proposal<BftContext> for MalachiteBallot {
     }
 }
 
-impl types::Vote<BftContext> for MalachiteBallot {
+impl types::Vote<BftContext> for MalachiteVoteOrProposal {
     fn height(&self) -> MalachiteNewtype<u64> {
         MalachiteNewtype(self.ballot.height)
     }
@@ -208,11 +212,7 @@ impl types::Vote<BftContext> for MalachiteBallot {
         self.vote
     }
     fn vote_type(&self) -> VoteType {
-        if self.ballot.step == BallotStep::Prevote {
-            VoteType::Prevote
-        } else {
-            VoteType::Precommit
-        }
+        if self.ballot.step == RoundStep::Prevote { VoteType::Prevote } else { VoteType::Precommit }
     }
     fn validator_address(&self) -> &MalachiteNewtype<PublicKey> {
         &self.address

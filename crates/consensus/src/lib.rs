@@ -44,7 +44,9 @@ pub mod context;
 mod replica;
 mod rounds;
 
-use bizra_domain::chain::{Ballot, Block, CommittedBlock, Equivocation, SignedBallot, Transaction};
+use bizra_domain::chain::{
+    Block, CommittedBlock, Equivocation, SignedVoteOrProposal, Transaction, VoteOrProposal,
+};
 use bizra_proof::identity::PublicKey;
 pub use replica::Replica;
 pub use rounds::WalEntry;
@@ -60,7 +62,8 @@ pub enum ReplicaMessage {
         height: u64,
         /// The receiver's own latest vote or proposal, echoed back so that the receiver can detect that it has lost
         /// data.
-        yours: Option<SignedBallot>,
+        #[serde(rename = "yours")]
+        receiver_last_signed: Option<SignedVoteOrProposal>,
     },
     /// Request for the committed blocks from this height on.
     Fetch(u64),
@@ -69,13 +72,13 @@ pub enum ReplicaMessage {
     /// Transaction for the next block.
     Transaction(Box<Transaction>),
     /// A block to vote on.
-    Proposal(SignedBallot, Box<Block>),
+    Proposal(SignedVoteOrProposal, Box<Block>),
     /// A prevote or precommit.
-    Vote(SignedBallot),
+    Vote(SignedVoteOrProposal),
     /// A quorum of prevotes for one block.
-    Polka(Vec<SignedBallot>),
+    Polka(Vec<SignedVoteOrProposal>),
     /// Round certificate: votes that prove which round other validators have reached.
-    Round(Vec<SignedBallot>),
+    Round(Vec<SignedVoteOrProposal>),
     /// Evidence of equivocation (double signing).
     Evidence(Box<Equivocation>),
 }
@@ -103,8 +106,8 @@ impl ReplicaMessage {
 
 /// I/O that a consensus replica asks its caller to perform, in field order: disk writes, then network messages.
 ///
-/// **No message may be sent before `blocks`, `wal` and `guard` are safely on disk.** If they cannot be written, the
-/// replica must be dropped.
+/// **No message may be sent before `blocks`, `wal` and `last_signed` are safely on disk.** If they cannot be written,
+/// the replica must be dropped.
 #[derive(Debug, Default)]
 pub struct ReplicaEffects {
     /// Blocks to persist together with [`Replica::chain`]. If there are any, the write-ahead log must be cleared.
@@ -113,12 +116,12 @@ pub struct ReplicaEffects {
     pub wal: Vec<WalEntry>,
     /// Last vote or proposal that this validator signed, to be persisted separately from the write-ahead log. Prevents
     /// double signing if that log is lost.
-    pub guard: Option<Ballot>,
+    pub last_signed: Option<VoteOrProposal>,
     /// Messages to send to one member, or to broadcast (`None`).
     pub messages: Vec<(Option<PublicKey>, ReplicaMessage)>,
     /// Block requests to answer with [`ReplicaMessage::Blocks`]: the requesting member and the first height that it
     /// needs.
-    pub fetches: Vec<(PublicKey, u64)>,
+    pub block_requests: Vec<(PublicKey, u64)>,
     /// Newly detected proofs that a validator signed conflicting votes or proposals. A replica reports each validator
     /// once.
     pub evidence: Vec<Equivocation>,

@@ -6,8 +6,8 @@ use std::mem::take;
 use std::sync::Arc;
 
 use bizra_domain::chain::{
-    Ballot, Block, BlockchainState, CLOCK_AHEAD_MS_MAX, ChainError, CommitCertificate,
-    CommittedBlock, Equivocation, SignedBallot, Transaction, TransactionPayload, quorum,
+    Block, BlockchainState, CLOCK_AHEAD_MS_MAX, ChainError, CommitCertificate, CommittedBlock,
+    Equivocation, SignedVoteOrProposal, Transaction, TransactionPayload, VoteOrProposal, quorum,
 };
 use bizra_proof::identity::{NodeKey, PublicKey};
 
@@ -38,13 +38,13 @@ pub struct Replica {
     /// Write-ahead log recovered after a restart, held until voting on the next block resumes.
     wal: Vec<WalEntry>,
     /// Double-sign guard: the latest vote or proposal known to be signed with this replica's key.
-    guard: Option<Ballot>,
+    last_signed: Option<VoteOrProposal>,
     /// Block height up to which the replica does not vote, and the reason.
     abstention: Option<(u64, String)>,
     /// Validators whose status message has been received since this replica started.
     status_received: BTreeSet<PublicKey>,
     /// Latest vote or proposal seen from each validator.
-    last_seen: BTreeMap<PublicKey, SignedBallot>,
+    last_seen: BTreeMap<PublicKey, SignedVoteOrProposal>,
     equivocators: BTreeSet<PublicKey>,
     /// Validated transactions that wait for inclusion in a block, at most one per submitting validator.
     mempool: BTreeMap<PublicKey, Transaction>,
@@ -70,14 +70,14 @@ impl Replica {
         key: Arc<NodeKey>,
         chain: BlockchainState,
         wal: Vec<WalEntry>,
-        last_signed_ballot: Option<Ballot>,
+        last_signed_ballot: Option<VoteOrProposal>,
     ) -> Self {
         let mut replica = Self {
             key,
             chain,
             now: ClockReading::default(),
             rounds: None,
-            guard: signed_ballots_in_wal(&wal).last(),
+            last_signed: signed_ballots_in_wal(&wal).last(),
             wal,
             abstention: None,
             status_received: BTreeSet::new(),
@@ -93,8 +93,10 @@ impl Replica {
         last_signed_ballot
             .into_iter()
             .for_each(|ballot| replica.abstain_if_own_ballot_was_lost(ballot));
-        // A crash may have come between writing the log and the guard, and the log's votes will be resent.
-        replica.effects.guard = replica.guard.filter(|last| Some(*last) != last_signed_ballot);
+        // A crash may have come between writing the WAL and `last_signed`. Persist the latter now, because the WAL's
+        // votes will be resent.
+        replica.effects.last_signed =
+            replica.last_signed.filter(|last| Some(*last) != last_signed_ballot);
         replica
     }
 
@@ -120,9 +122,9 @@ impl Replica {
     /// # Errors
     /// When the operation violates the chain's rules, or this node has exhausted its block space quota.
     pub fn submit(&mut self, operation: TransactionPayload) -> Result<(), ChainError> {
-        let (chain, own) = (&self.chain, *self.key.public_key());
-        chain.check_transaction_payload(&own, &operation)?;
-        if !self.is_within_chain_growth_quota(&own) {
+        let (chain, own_key) = (&self.chain, *self.key.public_key());
+        chain.check_transaction_payload(&own_key, &operation)?;
+        if !self.is_within_chain_growth_quota(&own_key) {
             return Err(ChainError::Rule(
                 "this node has exhausted its block space quota; try again in a few minutes"
                     .to_owned(),
@@ -130,7 +132,7 @@ impl Replica {
         }
         let transaction =
             Transaction::sign(chain.federation, chain.height + 1, operation, &self.key)?;
-        self.mempool.insert(own, transaction.clone());
+        self.mempool.insert(own_key, transaction.clone());
         self.effects.messages.push((None, ReplicaMessage::Transaction(Box::new(transaction))));
         Ok(())
     }
@@ -144,7 +146,7 @@ impl Replica {
     pub fn status_message_for(&self, member: &PublicKey) -> ReplicaMessage {
         ReplicaMessage::Status {
             height: self.chain.height,
-            yours: self.last_seen.get(member).copied(),
+            receiver_last_signed: self.last_seen.get(member).copied(),
         }
     }
 
@@ -159,8 +161,8 @@ impl Replica {
     ) {
         let (height, is_validator) = (self.chain.height, self.chain.validator(&from).is_some());
         match message {
-            ReplicaMessage::Status { height: theirs, yours } => {
-                if let Some(signed) = yours
+            ReplicaMessage::Status { height: peer_height, receiver_last_signed } => {
+                if let Some(signed) = receiver_last_signed
                     && signed.ballot.validator == *self.key.public_key()
                     && self.is_newer_than_last_signed_ballot(&signed.ballot)
                     && signed.is_valid(self.chain.federation)
@@ -168,12 +170,12 @@ impl Replica {
                     self.abstain_if_own_ballot_was_lost(signed.ballot);
                 }
                 self.status_received.extend(is_validator.then_some(from));
-                if theirs > height {
+                if peer_height > height {
                     self.request_blocks(from);
                 }
             }
-            ReplicaMessage::Fetch(first) if first <= height => {
-                self.effects.fetches.push((from, first))
+            ReplicaMessage::Fetch(first_height) if first_height <= height => {
+                self.effects.block_requests.push((from, first_height))
             }
             ReplicaMessage::Blocks(blocks) => {
                 for block in blocks.into_iter().filter(|it| it.certificate.header.height > height) {
@@ -195,11 +197,11 @@ impl Replica {
                 {
                     return;
                 }
-                let waiting = self.inbox.entry(from).or_default();
-                if waiting.len() == BUFFERED_MAX {
-                    waiting.pop_front();
+                let queue = self.inbox.entry(from).or_default();
+                if queue.len() == BUFFERED_MAX {
+                    queue.pop_front();
                 }
-                waiting.push_back((message, transactions_passed_local_checks));
+                queue.push_back((message, transactions_passed_local_checks));
             }
             _ => {}
         }
@@ -208,16 +210,16 @@ impl Replica {
 
     /// Returns the next deadline for calling [`Replica::poll`], on the [`ClockReading::monotonic_ms`] clock.
     pub fn next_deadline_ms(&self) -> u64 {
-        let timeouts = self.rounds.iter().flat_map(|rounds| rounds.host.timeouts.values());
+        let timeouts = self.rounds.iter().flat_map(|rounds| rounds.handler.timeouts.values());
         timeouts.copied().fold(self.rebroadcast_at_ms, u64::min)
     }
 
     /// Fires due timers and returns the disk writes and outgoing messages accumulated since the last call.
     pub fn poll(&mut self, now: ClockReading) -> ReplicaEffects {
         self.process_inbox(now);
-        let timeouts = self.rounds.iter().flat_map(|rounds| &rounds.host.timeouts);
+        let timeouts = self.rounds.iter().flat_map(|rounds| &rounds.handler.timeouts);
         if let Some((&(round, step), _)) =
-            { timeouts }.find(|(_, end_ms)| **end_ms <= now.monotonic_ms)
+            { timeouts }.find(|(_, deadline_ms)| **deadline_ms <= now.monotonic_ms)
         {
             self.with_voting_rounds(|rounds| {
                 rounds.apply_wal_entry(WalEntry::Timeout(round, step))
@@ -226,8 +228,11 @@ impl Replica {
         if self.rebroadcast_at_ms <= now.monotonic_ms {
             self.rebroadcast_at_ms = now.monotonic_ms + REBROADCAST_INTERVAL_MS;
             self.with_voting_rounds(VotingRounds::rebroadcast);
-            let own = self.mempool.get(self.key.public_key()).cloned().map(Box::new);
-            self.effects.messages.extend(own.map(|own| (None, ReplicaMessage::Transaction(own))));
+            let own_transaction = self.mempool.get(self.key.public_key()).cloned().map(Box::new);
+            self.effects.messages.extend(
+                own_transaction
+                    .map(|own_transaction| (None, ReplicaMessage::Transaction(own_transaction))),
+            );
         }
         self.process_inbox(now);
         take(&mut self.effects)
@@ -243,15 +248,15 @@ impl Replica {
             .is_none_or(|at_ms| at_ms.saturating_sub(self.now.wall_ms) <= QUOTA_BURST_MS)
     }
 
-    fn is_newer_than_last_signed_ballot(&self, ballot: &Ballot) -> bool {
-        self.guard.is_none_or(|last| last.height_round_step() < ballot.height_round_step())
+    fn is_newer_than_last_signed_ballot(&self, ballot: &VoteOrProposal) -> bool {
+        self.last_signed.is_none_or(|last| last.height_round_step() < ballot.height_round_step())
     }
 
     /// Handles a vote or proposal signed with this replica's own key. If it is newer than the last one that the replica
     /// remembers, stored state was lost, so the replica abstains at that height to avoid signing a conflicting vote.
-    fn abstain_if_own_ballot_was_lost(&mut self, ballot: Ballot) {
+    fn abstain_if_own_ballot_was_lost(&mut self, ballot: VoteOrProposal) {
         if self.is_newer_than_last_signed_ballot(&ballot) {
-            (self.guard, self.effects.guard) = (Some(ballot), Some(ballot));
+            (self.last_signed, self.effects.last_signed) = (Some(ballot), Some(ballot));
             self.abstain(
                 ballot.height,
                 "this validator's key has signed votes that are missing from its store".to_owned(),
@@ -279,20 +284,22 @@ impl Replica {
     fn process_inbox(&mut self, now: ClockReading) {
         self.now = now;
         while self.may_vote() {
-            let next = Some(self.chain.height + 1);
-            let is_resting = self.rounds.is_none()
+            let next_height = Some(self.chain.height + 1);
+            let is_in_cooldown = self.rounds.is_none()
                 && self.mempool.is_empty()
                 && now.monotonic_ms < self.cooldown_until_ms;
-            let is_due = |it: &ReplicaMessage| {
-                it.height() == next && (!is_resting || matches!(it, ReplicaMessage::Transaction(_)))
+            let is_ready = |it: &ReplicaMessage| {
+                it.height() == next_height
+                    && (!is_in_cooldown || matches!(it, ReplicaMessage::Transaction(_)))
             };
-            let due = self.inbox.values_mut().find_map(|waiting| {
-                waiting.remove(waiting.iter().position(|(message, _)| is_due(message))?)
+            let next_message = self.inbox.values_mut().find_map(|queue| {
+                queue.remove(queue.iter().position(|(message, _)| is_ready(message))?)
             });
-            let is_called =
-                due.as_ref().is_some_and(|it| !matches!(it.0, ReplicaMessage::Transaction(_)));
+            let has_peer_started_voting = next_message
+                .as_ref()
+                .is_some_and(|it| !matches!(it.0, ReplicaMessage::Transaction(_)));
             if self.rounds.is_none()
-                && (is_called || !self.mempool.is_empty() || !self.wal.is_empty())
+                && (has_peer_started_voting || !self.mempool.is_empty() || !self.wal.is_empty())
             {
                 match VotingRounds::start_next_height(
                     Arc::clone(&self.key),
@@ -304,11 +311,11 @@ impl Replica {
                     Err(reason) => self.abstain(self.chain.height + 1, reason),
                 }
             }
-            let entry = match due {
+            let entry = match next_message {
                 Some((message, is_acceptable)) => self.validate_message(message, is_acceptable),
                 None => match self.build_block_if_proposer() {
                     None => return,
-                    made => made,
+                    entry => entry,
                 },
             };
             self.with_voting_rounds(|rounds| {
@@ -317,6 +324,8 @@ impl Replica {
         }
     }
 
+    /// Validates a message and returns the WAL entry to apply. Returns `None` for an invalid message, and for a
+    /// transaction, which goes to the mempool instead.
     fn validate_message(
         &mut self,
         message: ReplicaMessage,
@@ -327,10 +336,10 @@ impl Replica {
                 .transactions()
                 .iter()
                 .all(|it| self.is_within_chain_growth_quota(&it.author));
-        let is_pooled = |it: &Transaction| self.mempool.get(&it.author) == Some(it);
+        let is_in_mempool = |it: &Transaction| self.mempool.get(&it.author) == Some(it);
         match message {
             ReplicaMessage::Transaction(it) => {
-                let is_new = it.author != *self.key.public_key() && !is_pooled(&it);
+                let is_new = it.author != *self.key.public_key() && !is_in_mempool(&it);
                 if is_acceptable && is_new && self.chain.check_transaction(&it).is_ok() {
                     self.mempool.insert(it.author, *it);
                 }
@@ -341,15 +350,15 @@ impl Replica {
                 // Drop an invalid block: it is never decided, and may have been attached to an honest validator's
                 // ballot.
                 if !rounds.is_admissible_proposal(&signed, id)
-                    || self.chain.check_block(&block, is_pooled).is_err()
+                    || self.chain.check_block(&block, is_in_mempool).is_err()
                 {
                     return None;
                 }
-                let latest_ms =
+                let timestamp_ms_max =
                     self.now.wall_ms.saturating_add(CLOCK_AHEAD_MS_MAX).max(self.chain.at_ms);
-                // A polka overrides the local verdict: some validators are locked on the block and would stay locked
-                // forever.
-                let is_valid = is_acceptable && block.header.at_ms <= latest_ms
+                // A prevote quorum (polka) overrides the local verdict: some validators are locked on the block and
+                // would otherwise stay locked forever.
+                let is_valid = is_acceptable && block.header.at_ms <= timestamp_ms_max
                     || rounds.has_prevote_quorum(
                         signed.ballot.valid_round.unwrap_or(signed.ballot.round),
                         id,
@@ -365,21 +374,24 @@ impl Replica {
 
     /// Builds a block if this validator is the proposer. The block is empty if no transaction is acceptable.
     fn build_block_if_proposer(&self) -> Option<WalEntry> {
-        let round = self.rounds.as_ref()?.host.round_to_propose?;
+        let round = self.rounds.as_ref()?.handler.round_to_propose?;
         if round == 0 && self.mempool.is_empty() {
             return None;
         }
-        let own = *self.key.public_key();
+        let own_key = *self.key.public_key();
         // After a full proposer rotation without a decision, propose an empty block: others may reject what this
         // validator accepts.
         let is_stuck = round as usize >= self.chain.validators.len();
         let mut transactions: Vec<_> =
             self.mempool.values().filter(|_| !is_stuck).cloned().collect();
         loop {
-            match self.chain.build_block(own, self.now.wall_ms, transactions.clone()) {
+            match self.chain.build_block(own_key, self.now.wall_ms, transactions.clone()) {
                 Ok(block) => return Some(WalEntry::Made(round, Box::new(block))),
-                // An author that is left out gets room on its own turn as proposer.
-                Err(_) => transactions.remove(transactions.iter().position(|it| it.author != own)?),
+                // Retry without one of the other validators' transactions. Its author can include it when it is the
+                // proposer.
+                Err(_) => {
+                    transactions.remove(transactions.iter().position(|it| it.author != own_key)?)
+                }
             };
         }
     }
@@ -387,23 +399,23 @@ impl Replica {
     /// Runs `work` on the voting rounds for the next block, if started, and collects the resulting writes and messages.
     fn with_voting_rounds(&mut self, work: impl FnOnce(&mut VotingRounds) -> Result<(), String>) {
         let Some(rounds) = &mut self.rounds else { return };
-        rounds.host.now_ms = self.now.monotonic_ms;
+        rounds.handler.now_ms = self.now.monotonic_ms;
         if let Err(reason) = work(rounds) {
             return self.abstain(self.chain.height + 1, reason);
         }
-        let host = &mut rounds.host;
-        if let Some(WalEntry::Signed(last)) = host.wal.last() {
-            (self.guard, self.effects.guard) = (Some(*last), Some(*last));
-            self.effects.wal.append(&mut host.wal);
+        let handler = &mut rounds.handler;
+        if let Some(WalEntry::Signed(last)) = handler.wal.last() {
+            (self.last_signed, self.effects.last_signed) = (Some(*last), Some(*last));
+            self.effects.wal.append(&mut handler.wal);
         }
-        self.effects.messages.extend(host.messages.drain(..).map(|message| (None, message)));
-        for signed in host.verified.drain(..) {
+        self.effects.messages.extend(handler.messages.drain(..).map(|message| (None, message)));
+        for signed in handler.verified.drain(..) {
             let last = self.last_seen.entry(signed.ballot.validator).or_insert(signed);
             *last = std::cmp::max_by_key(*last, signed, |it| it.ballot.height_round_step());
         }
-        let evidence = take(&mut host.evidence);
+        let evidence = take(&mut handler.evidence);
         let decided =
-            host.decision.take().map(|commit| (host.blocks.remove(&commit.value_id), commit));
+            handler.decision.take().map(|commit| (handler.blocks.remove(&commit.value_id), commit));
         evidence.into_iter().for_each(|evidence| self.record_equivocation(evidence));
         let Some((block, commit)) = decided else { return };
         let Some(block) = block else {
@@ -426,35 +438,38 @@ impl Replica {
     /// Advances to the next height after `block` was applied to the chain.
     fn enter_next_height(&mut self, block: CommittedBlock) {
         self.rounds = None;
-        let own = take(&mut self.mempool).remove(self.key.public_key());
+        let own_transaction = take(&mut self.mempool).remove(self.key.public_key());
         let at_ms = block.certificate.header.at_ms;
         for transaction in &block.transactions {
-            let whole_ms = self.quota_restored_ms.entry(transaction.author).or_default();
-            *whole_ms = at_ms.max(*whole_ms)
+            let restored_ms = self.quota_restored_ms.entry(transaction.author).or_default();
+            *restored_ms = at_ms.max(*restored_ms)
                 + transaction.estimated_chain_growth_bytes() as i64 * QUOTA_MS_PER_BYTE;
         }
         self.cooldown_until_ms =
             if block.transactions.is_empty() { self.now.monotonic_ms + COOLDOWN_MS } else { 0 };
-        // Resubmit immediately: this validator may propose next, and a transaction sent early would otherwise take that
-        // block too.
-        if let Some(own) = own.filter(|own| !block.transactions.contains(own)) {
-            // The caller gets the error by offering the operation again.
-            let _ = self.submit(own.operation);
+        // Resubmit immediately: this validator may propose next, and would otherwise build that block from a peer's
+        // buffered transaction, again without its own.
+        if let Some(own_transaction) =
+            own_transaction.filter(|own_transaction| !block.transactions.contains(own_transaction))
+        {
+            // Ignore the error: the caller sees it when it submits the operation again.
+            let _ = self.submit(own_transaction.operation);
         }
         self.wal.clear();
         self.effects.wal.clear();
         self.effects.blocks.push(block);
-        self.inbox.retain(|from, waiting| {
-            waiting.retain(|(message, _)| message.height() > Some(self.chain.height));
+        self.inbox.retain(|from, queue| {
+            queue.retain(|(message, _)| message.height() > Some(self.chain.height));
             self.chain.validator(from).is_some()
         });
     }
 
     fn record_equivocation(&mut self, evidence: Equivocation) {
-        let liar = evidence.validator();
-        let is_new = self.chain.validator(&liar).is_some() && !self.equivocators.contains(&liar);
+        let equivocator = evidence.validator();
+        let is_new = self.chain.validator(&equivocator).is_some()
+            && !self.equivocators.contains(&equivocator);
         if is_new && evidence.is_valid(self.chain.federation) {
-            self.equivocators.insert(liar);
+            self.equivocators.insert(equivocator);
             self.effects
                 .messages
                 .push((None, ReplicaMessage::Evidence(Box::new(evidence.clone()))));

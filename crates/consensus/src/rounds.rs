@@ -5,7 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use bizra_domain::chain::{
-    Ballot, BallotStep, Block, BlockchainState, Equivocation, SignedBallot, quorum,
+    Block, BlockchainState, Equivocation, RoundStep, SignedVoteOrProposal, VoteOrProposal, quorum,
 };
 use bizra_proof::digest::Digest;
 use bizra_proof::identity::{NodeKey, PublicKey};
@@ -36,26 +36,26 @@ const VOTE_TIMEOUT_MS: u64 = 50;
 #[serde(rename_all = "snake_case")]
 pub enum WalEntry {
     /// Received proposal, its block, and whether it was judged valid.
-    Proposal(SignedBallot, Box<Block>, bool),
+    Proposal(SignedVoteOrProposal, Box<Block>, bool),
     /// Received prevote or precommit.
-    Vote(SignedBallot),
+    Vote(SignedVoteOrProposal),
     /// Received quorum of prevotes for one block (a polka, in Tendermint's terms).
-    Polka(Vec<SignedBallot>),
+    Polka(Vec<SignedVoteOrProposal>),
     /// Received round certificate: votes that prove which round other validators have reached.
-    Round(Vec<SignedBallot>),
+    Round(Vec<SignedVoteOrProposal>),
     /// Block that this validator built for a round.
     Made(u32, Box<Block>),
     /// Expired timeout: the consensus round and its step.
-    Timeout(u32, BallotStep),
+    Timeout(u32, RoundStep),
     /// Vote or proposal that this validator signed. Crash recovery uses it to check that replaying the log produces the
     /// same vote or proposal.
-    Signed(Ballot),
+    Signed(VoteOrProposal),
 }
 
 /// Tendermint voting rounds that decide the block at one height.
 pub(crate) struct VotingRounds {
-    core: State<BftContext>,
-    pub(crate) host: ConsensusEffectHandler,
+    state: State<BftContext>,
+    pub(crate) handler: ConsensusEffectHandler,
 }
 
 /// Performs the side effects that the consensus library (Malachite) requests, such as signing votes and setting timers,
@@ -67,19 +67,20 @@ pub(crate) struct ConsensusEffectHandler {
     round: u32,
     pub(crate) now_ms: u64,
     /// Votes and proposals that this validator signed at this block height, in order.
-    signed: Vec<Ballot>,
+    signed: Vec<VoteOrProposal>,
     /// First validly signed vote or proposal for each validator, round and step, kept to detect double signing.
-    seen: BTreeMap<(PublicKey, u32, BallotStep), SignedBallot>,
+    seen: BTreeMap<(PublicKey, u32, RoundStep), SignedVoteOrProposal>,
     /// Queue of votes and proposals whose signatures have been verified, for the replica to read.
-    pub(crate) verified: Vec<SignedBallot>,
+    pub(crate) verified: Vec<SignedVoteOrProposal>,
     /// Proposed blocks that this validator judged valid, by block id.
     pub(crate) blocks: BTreeMap<Digest, Block>,
     /// Block proposals already passed to the consensus library: round, block id and validity.
     proposals: BTreeSet<(u32, Digest, bool)>,
-    pub(crate) timeouts: BTreeMap<(u32, BallotStep), u64>,
+    /// Deadline of each scheduled timeout on the monotonic clock, in milliseconds, by round and step.
+    pub(crate) timeouts: BTreeMap<(u32, RoundStep), u64>,
     /// Round for which this validator must build a block.
     pub(crate) round_to_propose: Option<u32>,
-    has_changed: bool,
+    needs_wal_append: bool,
     /// Write-ahead log entries not yet persisted. They need to be durable only once a vote or proposal is signed.
     pub(crate) wal: Vec<WalEntry>,
     pub(crate) messages: Vec<ReplicaMessage>,
@@ -97,9 +98,9 @@ impl VotingRounds {
         now_ms: u64,
     ) -> Result<Self, String> {
         let validators = chain.validator_keys();
-        let (core, start) =
+        let (state, start) =
             context::initial_state(*key.public_key(), &validators, chain.height + 1);
-        let host = ConsensusEffectHandler {
+        let handler = ConsensusEffectHandler {
             key,
             federation: chain.federation,
             validators,
@@ -112,23 +113,23 @@ impl VotingRounds {
             proposals: BTreeSet::new(),
             timeouts: BTreeMap::new(),
             round_to_propose: None,
-            has_changed: false,
+            needs_wal_append: false,
             wal: Vec::new(),
             messages: Vec::new(),
             evidence: Vec::new(),
             decision: None,
         };
-        let mut rounds = Self { core, host };
+        let mut rounds = Self { state, handler };
         rounds.process_input(start)?;
         let recorded: Vec<_> = signed_ballots_in_wal(&wal).collect();
         wal.into_iter().try_for_each(|entry| rounds.apply_wal_entry(entry))?;
-        if rounds.host.signed != recorded {
+        if rounds.handler.signed != recorded {
             return Err(
                 "replaying this validator's write-ahead log yields different votes than it signed"
                     .to_owned(),
             );
         }
-        rounds.host.wal.clear();
+        rounds.handler.wal.clear();
         Ok(rounds)
     }
 
@@ -136,35 +137,35 @@ impl VotingRounds {
     /// within the consensus library's cap on proposals per round.
     pub(crate) fn is_admissible_proposal(
         &mut self,
-        signed: &SignedBallot,
+        signed: &SignedVoteOrProposal,
         block_id: Digest,
     ) -> bool {
-        let Ballot { height, round, step, block, validator, .. } = signed.ballot;
-        (step, block) == (BallotStep::Propose, Some(block_id))
-            && self.host.is_round_within_lookahead_limit(round)
-            && self.core.get_proposer(MalachiteNewtype(height), round.into()).0 == validator
-            && !self.core.exceeds_per_round_cap(MalachiteNewtype(height), round.into(), &block_id)
-            && self.host.verify_ballot(signed)
+        let VoteOrProposal { height, round, step, block, validator, .. } = signed.ballot;
+        (step, block) == (RoundStep::Propose, Some(block_id))
+            && self.handler.is_round_within_lookahead_limit(round)
+            && self.state.get_proposer(MalachiteNewtype(height), round.into()).0 == validator
+            && !self.state.exceeds_per_round_cap(MalachiteNewtype(height), round.into(), &block_id)
+            && self.handler.verify_ballot(signed)
     }
 
     /// Whether a polka (a quorum of prevotes) is known for the block in this round.
     pub(crate) fn has_prevote_quorum(&self, round: u32, block_id: Digest) -> bool {
-        self.core.polka_certificate(round.into(), &block_id).is_some()
+        self.state.polka_certificate(round.into(), &block_id).is_some()
     }
 
     /// Resends consensus messages that peers may have missed. Replaces the consensus library's own resend timer, which
     /// slows down with each round and can be cancelled.
     pub(crate) fn rebroadcast(&mut self) -> Result<(), String> {
-        self.process_input(Input::TimeoutElapsed(Timeout::rebroadcast(self.core.round())))
+        self.process_input(Input::TimeoutElapsed(Timeout::rebroadcast(self.state.round())))
     }
 
     pub(crate) fn apply_wal_entry(&mut self, entry: WalEntry) -> Result<(), String> {
-        let signed_before = self.host.signed.len();
-        self.host.has_changed = false;
+        let signed_before = self.handler.signed.len();
+        self.handler.needs_wal_append = false;
         let inputs = self.wal_entry_to_consensus_inputs(&entry).unwrap_or_default();
         inputs.into_iter().try_for_each(|input| self.process_input(input))?;
-        let ConsensusEffectHandler { wal, signed, has_changed, .. } = &mut self.host;
-        wal.extend(has_changed.then_some(entry));
+        let ConsensusEffectHandler { wal, signed, needs_wal_append, .. } = &mut self.handler;
+        wal.extend(needs_wal_append.then_some(entry));
         wal.extend(signed[signed_before..].iter().copied().map(WalEntry::Signed));
         Ok(())
     }
@@ -174,22 +175,22 @@ impl VotingRounds {
         &mut self,
         entry: &WalEntry,
     ) -> Option<Vec<Input<BftContext>>> {
-        let (height, host) = (self.core.height(), &mut self.host);
-        let count = host.validators.len();
-        let of_one_round = |votes: &[SignedBallot]| {
+        let (height, handler) = (self.state.height(), &mut self.handler);
+        let validator_count = handler.validators.len();
+        let check_same_round_votes = |votes: &[SignedVoteOrProposal]| {
             let first = votes.first()?.ballot;
-            let is_vote = |SignedBallot { ballot, .. }: &SignedBallot| {
+            let is_vote = |SignedVoteOrProposal { ballot, .. }: &SignedVoteOrProposal| {
                 (ballot.height, ballot.round, ballot.valid_round) == (height.0, first.round, None)
-                    && ballot.step != BallotStep::Propose
+                    && ballot.step != RoundStep::Propose
             };
-            let is_whole = votes.len() <= 2 * count && votes.iter().all(is_vote);
-            is_whole.then(|| (first, votes.iter().map(to_malachite).collect::<Vec<_>>()))
+            let is_well_formed = votes.len() <= 2 * validator_count && votes.iter().all(is_vote);
+            is_well_formed.then(|| (first, votes.iter().map(to_malachite).collect::<Vec<_>>()))
         };
         Some(match entry {
             WalEntry::Signed(_) => return None,
-            WalEntry::Vote(vote) => vec![Input::Vote(of_one_round(&[*vote])?.1.pop()?)],
+            WalEntry::Vote(vote) => vec![Input::Vote(check_same_round_votes(&[*vote])?.1.pop()?)],
             WalEntry::Polka(votes) => {
-                let (Ballot { round, block, .. }, votes) = of_one_round(votes)?;
+                let (VoteOrProposal { round, block, .. }, votes) = check_same_round_votes(votes)?;
                 vec![Input::PolkaCertificate(PolkaCertificate::new(
                     height,
                     round.into(),
@@ -198,10 +199,10 @@ impl VotingRounds {
                 ))]
             }
             WalEntry::Round(votes) => {
-                let (Ballot { round, .. }, votes) = of_one_round(votes)?;
-                let is_over = votes.len() >= quorum(count)
-                    && votes.iter().all(|vote| vote.ballot.step == BallotStep::Precommit);
-                let kind = if is_over {
+                let (VoteOrProposal { round, .. }, votes) = check_same_round_votes(votes)?;
+                let has_precommit_quorum = votes.len() >= quorum(validator_count)
+                    && votes.iter().all(|vote| vote.ballot.step == RoundStep::Precommit);
+                let kind = if has_precommit_quorum {
                     RoundCertificateType::Precommit
                 } else {
                     RoundCertificateType::Skip
@@ -214,14 +215,15 @@ impl VotingRounds {
                 ))]
             }
             WalEntry::Timeout(round, step) => {
-                host.timeouts.remove(&(*round, *step));
-                let (_, kind) = TIMEOUTS.into_iter().find(|(known, _)| known == step)?;
+                handler.timeouts.remove(&(*round, *step));
+                let (_, kind) =
+                    TIMEOUTS.into_iter().find(|(timeout_step, _)| timeout_step == step)?;
                 vec![Input::TimeoutElapsed(Timeout::new((*round).into(), kind))]
             }
             WalEntry::Made(round, block) => {
-                host.round_to_propose = None;
+                handler.round_to_propose = None;
                 let id = block.header.id().ok()?;
-                host.blocks.insert(id, (**block).clone());
+                handler.blocks.insert(id, (**block).clone());
                 vec![Input::Propose(LocallyProposedValue::new(
                     height,
                     (*round).into(),
@@ -230,9 +232,9 @@ impl VotingRounds {
             }
             WalEntry::Proposal(signed, block, is_valid) => {
                 let (ballot, id) = (signed.ballot, signed.ballot.block?);
-                host.proposals.insert((ballot.round, id, *is_valid)).then_some(())?;
+                handler.proposals.insert((ballot.round, id, *is_valid)).then_some(())?;
                 if *is_valid {
-                    host.blocks.insert(id, (**block).clone());
+                    handler.blocks.insert(id, (**block).clone());
                 }
                 let value = ProposedValue {
                     height,
@@ -252,13 +254,13 @@ impl VotingRounds {
 
     /// Runs one input through the consensus library, like Malachite's `process!`, but stops at the first failed effect.
     fn process_input(&mut self, input: Input<BftContext>) -> Result<(), String> {
-        let Self { core, host } = self;
+        let Self { state, handler } = self;
         let run = AssertUnwindSafe(|| {
-            let mut coroutine = Gen::new(|co| malachite::handle(co, core, &(), input));
+            let mut coroutine = Gen::new(|co| malachite::handle(co, state, &(), input));
             let mut resume = Resume::Start;
-            while host.decision.is_none() {
+            while handler.decision.is_none() {
                 match coroutine.resume_with(resume) {
-                    CoResult::Yielded(effect) => resume = host.perform_effect(effect)?,
+                    CoResult::Yielded(effect) => resume = handler.perform_effect(effect)?,
                     CoResult::Complete(result) => return result.map_err(|error| error.to_string()),
                 }
             }
@@ -269,19 +271,19 @@ impl VotingRounds {
     }
 }
 
-const TIMEOUTS: [(BallotStep, TimeoutKind); 3] = [
-    (BallotStep::Propose, TimeoutKind::Propose),
-    (BallotStep::Prevote, TimeoutKind::Prevote),
-    (BallotStep::Precommit, TimeoutKind::Precommit),
+const TIMEOUTS: [(RoundStep, TimeoutKind); 3] = [
+    (RoundStep::Propose, TimeoutKind::Propose),
+    (RoundStep::Prevote, TimeoutKind::Prevote),
+    (RoundStep::Precommit, TimeoutKind::Precommit),
 ];
 
-fn round_and_step_of_timeout(timeout: Timeout) -> Option<(u32, BallotStep)> {
+fn round_and_step_of_timeout(timeout: Timeout) -> Option<(u32, RoundStep)> {
     let (step, _) = TIMEOUTS.into_iter().find(|(_, kind)| *kind == timeout.kind)?;
     Some((timeout.round.as_u32()?, step))
 }
 
 /// Returns the signed ballots recorded in a write-ahead log.
-pub(crate) fn signed_ballots_in_wal(wal: &[WalEntry]) -> impl Iterator<Item = Ballot> {
+pub(crate) fn signed_ballots_in_wal(wal: &[WalEntry]) -> impl Iterator<Item = VoteOrProposal> {
     wal.iter().filter_map(|entry| match entry {
         WalEntry::Signed(ballot) => Some(*ballot),
         _ => None,
@@ -290,58 +292,63 @@ pub(crate) fn signed_ballots_in_wal(wal: &[WalEntry]) -> impl Iterator<Item = Ba
 
 impl ConsensusEffectHandler {
     fn perform_effect(&mut self, effect: Effect<BftContext>) -> Result<Resume<BftContext>, String> {
-        let count = self.validators.len();
+        let validator_count = self.validators.len();
         match effect {
-            Effect::SignVote(cast, _) => return self.sign(cast.ballot).map(Resume::SignedVote),
-            Effect::SignProposal(cast, _) => {
-                return self.sign(cast.ballot).map(Resume::SignedProposal);
+            Effect::SignVote(unsigned, _) => {
+                return self.sign(unsigned.ballot).map(Resume::SignedVote);
+            }
+            Effect::SignProposal(unsigned, _) => {
+                return self.sign(unsigned.ballot).map(Resume::SignedProposal);
             }
             Effect::VerifySignature(signed, ..) => {
                 let signed = signed.map(|(ConsensusMsg::Vote(it) | ConsensusMsg::Proposal(it))| it);
                 return Ok(Resume::SignatureValidity(self.verify_ballot(&from_malachite(signed))));
             }
             Effect::VerifyPolkaCertificate(polka, ..) => {
-                return Ok(self.verify_certificate(polka.votes(&BftContext), quorum(count)));
+                return Ok(
+                    self.verify_certificate(polka.votes(&BftContext), quorum(validator_count))
+                );
             }
-            Effect::VerifyRoundCertificate(round, ..) => {
-                let is_skip = round.cert_type == RoundCertificateType::Skip;
-                let needed = if is_skip { count / 3 + 1 } else { quorum(count) };
-                return Ok(self.verify_certificate(round.votes(&BftContext), needed));
+            Effect::VerifyRoundCertificate(certificate, ..) => {
+                let is_skip = certificate.cert_type == RoundCertificateType::Skip;
+                let needed =
+                    if is_skip { validator_count / 3 + 1 } else { quorum(validator_count) };
+                return Ok(self.verify_certificate(certificate.votes(&BftContext), needed));
             }
             Effect::VerifyCommitCertificate(commit, ..) => {
                 let votes = commit.commit_signatures.iter().map(|vote| {
-                    let ballot = Ballot {
+                    let ballot = VoteOrProposal {
                         height: commit.height.0,
                         round: commit.round.as_u32().unwrap_or_default(),
-                        step: BallotStep::Precommit,
+                        step: RoundStep::Precommit,
                         block: Some(commit.value_id),
                         valid_round: None,
                         validator: vote.address.0,
                     };
-                    to_malachite(&SignedBallot { ballot, signature: vote.signature })
+                    to_malachite(&SignedVoteOrProposal { ballot, signature: vote.signature })
                 });
-                return Ok(self.verify_certificate(votes, quorum(count)));
+                return Ok(self.verify_certificate(votes, quorum(validator_count)));
             }
             Effect::CancelAllTimeouts(_) => self.timeouts.clear(),
             Effect::CancelTimeout(timeout, _) => {
-                self.timeouts.retain(|known, _| Some(*known) != round_and_step_of_timeout(timeout))
+                self.timeouts.retain(|key, _| Some(*key) != round_and_step_of_timeout(timeout))
             }
             Effect::ScheduleTimeout(timeout, _) => {
                 if let Some((round, step)) = round_and_step_of_timeout(timeout) {
-                    let first_ms = if step == BallotStep::Propose {
+                    let base_ms = if step == RoundStep::Propose {
                         PROPOSE_TIMEOUT_MS
                     } else {
                         VOTE_TIMEOUT_MS
                     };
-                    let end_ms = self.now_ms + first_ms + first_ms / 8 * u64::from(round);
-                    self.timeouts.entry((round, step)).or_insert(end_ms);
+                    let deadline_ms = self.now_ms + base_ms + base_ms / 8 * u64::from(round);
+                    self.timeouts.entry((round, step)).or_insert(deadline_ms);
                 }
             }
             Effect::StartRound(_, round, ..) => {
                 (self.round, self.round_to_propose) = (round.as_u32().unwrap_or_default(), None)
             }
             Effect::GetValue(_, round, ..) => self.round_to_propose = round.as_u32(),
-            Effect::WalAppend(..) => self.has_changed = true,
+            Effect::WalAppend(..) => self.needs_wal_append = true,
             Effect::Decide(certificate, ..) => self.decision = Some(certificate),
             Effect::PublishConsensusMsg(SignedConsensusMsg::Proposal(signed), _) => {
                 let block = signed.ballot.block.and_then(|id| self.blocks.get(&id));
@@ -378,7 +385,7 @@ impl ConsensusEffectHandler {
         Ok(Resume::Continue)
     }
 
-    fn sign(&mut self, ballot: Ballot) -> Result<SignedVote<BftContext>, String> {
+    fn sign(&mut self, ballot: VoteOrProposal) -> Result<SignedVote<BftContext>, String> {
         if self
             .signed
             .last()
@@ -389,7 +396,7 @@ impl ConsensusEffectHandler {
         let signed = ballot.sign(self.federation, &self.key);
         self.signed.push(ballot);
         self.seen.insert((ballot.validator, ballot.round, ballot.step), signed);
-        if ballot.step != BallotStep::Propose {
+        if ballot.step != RoundStep::Propose {
             self.messages.push(ReplicaMessage::Vote(signed));
         }
         Ok(to_malachite(&signed))
@@ -402,8 +409,8 @@ impl ConsensusEffectHandler {
 
     /// Verifies the signature of a vote or proposal, and records evidence if its validator has also signed a
     /// conflicting one.
-    fn verify_ballot(&mut self, signed: &SignedBallot) -> bool {
-        let Ballot { validator, round, step, .. } = signed.ballot;
+    fn verify_ballot(&mut self, signed: &SignedVoteOrProposal) -> bool {
+        let VoteOrProposal { validator, round, step, .. } = signed.ballot;
         let first = self.seen.get(&(validator, round, step)).copied();
         if first == Some(*signed) {
             return true;
@@ -431,9 +438,9 @@ impl ConsensusEffectHandler {
         let are_valid = votes
             .map(from_malachite)
             .all(|vote| voters.insert(vote.ballot.validator) && self.verify_ballot(&vote));
-        let holds = are_valid && voters.len() >= quorum;
+        let has_quorum = are_valid && voters.len() >= quorum;
         Resume::CertificateValidity(
-            holds.then_some(()).ok_or(CertificateError::VerificationError(None)),
+            has_quorum.then_some(()).ok_or(CertificateError::VerificationError(None)),
         )
     }
 }

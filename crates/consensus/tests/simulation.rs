@@ -1,8 +1,8 @@
 //! Deterministic simulation of four and seven validators, with seeded fault injection.
 //! `SCHEDULES=10000 cargo test --profile dist -p bizra-consensus --test simulation -- --nocapture` runs more of them.
 //!
-//! A Byzantine validator (`liar`) is two replicas with one key, each visible to some of the others (Bano et al.: Twins,
-//! 2021). They also alter their ballots at random.
+//! A Byzantine validator is two replicas with one key, each visible to some of the others (Bano et al.: Twins, 2021).
+//! They also alter their votes and proposals at random.
 
 #![expect(clippy::print_stdout, reason = "it prints what it measured")]
 
@@ -13,16 +13,16 @@ use std::sync::Arc;
 
 use bizra_consensus::{ClockReading, Replica, ReplicaMessage, WalEntry};
 use bizra_domain::chain::{
-    Ballot, BallotStep, BlockchainState, CommittedBlock, max_faulty_validators,
+    BlockchainState, CommittedBlock, RoundStep, VoteOrProposal, max_faulty_validators,
 };
 use bizra_proof::digest::Digest;
 use bizra_proof::identity::{NodeKey, PublicKey};
-use common::{federation, something};
+use common::{federation, sample_operation};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 
 /// Time at which fault injection stops; only the Byzantine validators misbehave afterwards.
-const HEALED_MS: u64 = 4000;
+const FAULTS_END_MS: u64 = 4000;
 
 #[derive(Clone)]
 struct Disk {
@@ -31,83 +31,83 @@ struct Disk {
     wal: Vec<WalEntry>,
 }
 
-struct Machine {
+struct SimulatedValidator {
     key: Arc<NodeKey>,
-    is_liar: bool,
+    is_byzantine: bool,
     replica: Replica,
     disk: Disk,
     backup: Disk,
-    guard: Option<Ballot>,
-    /// Network partition; only machines on the same side can communicate.
-    side: u8,
+    last_signed: Option<VoteOrProposal>,
+    /// Network partition; only machines in the same partition can communicate.
+    partition: u8,
 }
 
-impl Machine {
+impl SimulatedValidator {
     fn restart(&mut self) {
         let Disk { chain, wal, .. } = self.disk.clone();
-        self.replica = Replica::new(self.key.clone(), chain, wal, self.guard);
+        self.replica = Replica::new(self.key.clone(), chain, wal, self.last_signed);
     }
 }
 
-struct World {
+struct ConsensusSimulation {
     seed: u64,
-    random: StdRng,
+    rng: StdRng,
     now_ms: u64,
-    machines: Vec<Machine>,
+    machines: Vec<SimulatedValidator>,
     /// Messages keyed by arrival time and a tiebreaker.
     in_flight: BTreeMap<(u64, u64), (PublicKey, usize, ReplicaMessage)>,
     decided: BTreeMap<u64, Digest>,
     has_conflict: bool,
     /// Ballots sent by honest validators.
-    ballots: BTreeMap<(PublicKey, (u64, u32, BallotStep)), Ballot>,
-    accusations: usize,
-    loss: f64,
+    ballots: BTreeMap<(PublicKey, (u64, u32, RoundStep)), VoteOrProposal>,
+    equivocation_reports: usize,
+    loss_rate: f64,
     delay_ms_max: u64,
 }
 
-impl World {
-    fn new(seed: u64, count: usize, liars: usize) -> Self {
+impl ConsensusSimulation {
+    fn new(seed: u64, count: usize, byzantine_count: usize) -> Self {
         let (keys, genesis) = federation(count);
         let chain = BlockchainState::from_genesis(&genesis).unwrap();
         let machine = |index: usize| {
             let key = keys[(index + seed as usize / 2) % count].clone();
             let disk = Disk { chain: chain.clone(), blocks: Vec::new(), wal: Vec::new() };
             let replica = Replica::new(key.clone(), chain.clone(), Vec::new(), None);
-            Machine {
+            SimulatedValidator {
                 key,
-                is_liar: index < liars,
+                is_byzantine: index < byzantine_count,
                 replica,
                 backup: disk.clone(),
                 disk,
-                guard: None,
-                side: 0,
+                last_signed: None,
+                partition: 0,
             }
         };
-        let mut random = StdRng::seed_from_u64(seed);
+        let mut rng = StdRng::seed_from_u64(seed);
         Self {
             seed,
             now_ms: 0,
-            machines: (0..count).chain(0..liars).map(machine).collect(),
+            machines: (0..count).chain(0..byzantine_count).map(machine).collect(),
             in_flight: BTreeMap::new(),
             decided: BTreeMap::new(),
             has_conflict: false,
             ballots: BTreeMap::new(),
-            accusations: 0,
-            loss: random.random_range(0.0..0.15),
-            delay_ms_max: [20, 100, 500][random.random_range(0..3)],
-            random,
+            equivocation_reports: 0,
+            loss_rate: rng.random_range(0.0..0.15),
+            delay_ms_max: [20, 100, 500][rng.random_range(0..3)],
+            rng,
         }
     }
 
-    fn happens(&mut self, chance: f64) -> bool {
-        self.now_ms < HEALED_MS && self.random.random_bool(chance)
+    fn should_inject_fault(&mut self, probability: f64) -> bool {
+        self.now_ms < FAULTS_END_MS && self.rng.random_bool(probability)
     }
 
     fn send(&mut self, from: usize, to: Option<PublicKey>, message: &ReplicaMessage) {
-        let Machine { is_liar, side, .. } = self.machines[from];
+        let SimulatedValidator { is_byzantine, partition, .. } = self.machines[from];
         let key = self.machines[from].key.clone();
         if let ReplicaMessage::Vote(signed) | ReplicaMessage::Proposal(signed, _) = message
-            && !is_liar
+            && !is_byzantine
             && signed.ballot.validator == *key.public_key()
         {
             let ballot = signed.ballot;
@@ -119,57 +119,62 @@ impl World {
         }
         for index in 0..self.machines.len() {
             let other = *self.machines[index].key.public_key();
-            let is_meant = other != *key.public_key() && to.is_none_or(|to| to == other);
-            let loss = if side == self.machines[index].side { self.loss } else { 1.0 };
-            if !is_meant || self.happens(loss) {
+            let is_recipient = other != *key.public_key() && to.is_none_or(|to| to == other);
+            let loss_rate =
+                if partition == self.machines[index].partition { self.loss_rate } else { 1.0 };
+            if !is_recipient || self.should_inject_fault(loss_rate) {
                 continue;
             }
             let mut message = message.clone();
             let federation = self.machines[from].disk.chain.federation;
             match &mut message {
-                // So that a twin never learns that it is one.
-                ReplicaMessage::Status { yours, .. } if self.machines[index].is_liar => {
-                    *yours = None
+                // Hide the echoed vote from a Byzantine replica, which would otherwise detect its twin and abstain.
+                ReplicaMessage::Status { receiver_last_signed, .. }
+                    if self.machines[index].is_byzantine =>
+                {
+                    *receiver_last_signed = None
                 }
-                ReplicaMessage::Vote(signed) if is_liar && self.random.random_bool(0.2) => {
-                    let block = self.random.random_bool(0.5).then(|| [7; 32].into());
-                    *signed = Ballot { block, ..signed.ballot }.sign(federation, &key);
+                ReplicaMessage::Vote(signed) if is_byzantine && self.rng.random_bool(0.2) => {
+                    let block = self.rng.random_bool(0.5).then(|| [7; 32].into());
+                    *signed = VoteOrProposal { block, ..signed.ballot }.sign(federation, &key);
                 }
                 ReplicaMessage::Proposal(signed, block)
-                    if is_liar && self.random.random_bool(0.3) =>
+                    if is_byzantine && self.rng.random_bool(0.3) =>
                 {
                     block.header.at_ms += 1;
-                    *signed = Ballot { block: block.header.id().ok(), ..signed.ballot }
+                    *signed = VoteOrProposal { block: block.header.id().ok(), ..signed.ballot }
                         .sign(federation, &key);
                 }
                 _ => {}
             }
-            let most = if self.now_ms < HEALED_MS { self.delay_ms_max } else { 20 };
-            let at = (self.now_ms + self.random.random_range(1..=most), self.random.random());
-            self.in_flight.insert(at, (*key.public_key(), index, message));
+            let delay_ms_max = if self.now_ms < FAULTS_END_MS { self.delay_ms_max } else { 20 };
+            let arrival =
+                (self.now_ms + self.rng.random_range(1..=delay_ms_max), self.rng.random());
+            self.in_flight.insert(arrival, (*key.public_key(), index, message));
         }
     }
 
-    fn moment(&self) -> ClockReading {
+    fn clock(&self) -> ClockReading {
         ClockReading { wall_ms: self.now_ms as i64, monotonic_ms: self.now_ms }
     }
 
     /// Carries out a replica's effects, unless it crashes between two of them.
     fn poll(&mut self, index: usize) {
-        let (now, seed) = (self.moment(), self.seed);
+        let (now, seed) = (self.clock(), self.seed);
         let effects = self.machines[index].replica.poll(now);
-        let is_crash = effects.guard.is_some() && self.happens(0.03);
-        let done = if is_crash { self.random.random_range(0..3) } else { 3 };
+        let is_crash = effects.last_signed.is_some() && self.should_inject_fault(0.03);
+        let completed_steps = if is_crash { self.rng.random_range(0..3) } else { 3 };
         let machine = &mut self.machines[index];
-        if let Some(reason) = machine.replica.abstention_reason().filter(|_| !machine.is_liar) {
+        if let Some(reason) = machine.replica.abstention_reason().filter(|_| !machine.is_byzantine)
+        {
             assert!(reason.contains("missing from its store"), "seed {seed}: {reason}");
         }
-        for block in effects.blocks.iter().filter(|_| !machine.is_liar) {
+        for block in effects.blocks.iter().filter(|_| !machine.is_byzantine) {
             let header = &block.certificate.header;
             let id = header.id().unwrap();
             self.has_conflict |= *self.decided.entry(header.height).or_insert(id) != id;
         }
-        if done > 0 {
+        if completed_steps > 0 {
             if !effects.blocks.is_empty() {
                 (machine.disk.chain, machine.disk.wal) =
                     (machine.replica.chain().clone(), Vec::new());
@@ -177,8 +182,8 @@ impl World {
             machine.disk.blocks.extend(effects.blocks);
             machine.disk.wal.extend(effects.wal);
         }
-        if done > 1 {
-            machine.guard = effects.guard.or(machine.guard);
+        if completed_steps > 1 {
+            machine.last_signed = effects.last_signed.or(machine.last_signed);
         }
         if is_crash {
             return machine.restart();
@@ -186,15 +191,15 @@ impl World {
         for (to, message) in &effects.messages {
             self.send(index, *to, message);
         }
-        for (to, first) in effects.fetches {
-            let blocks = self.machines[index].disk.blocks[first as usize - 1..].to_vec();
+        for (to, first_height) in effects.block_requests {
+            let blocks = self.machines[index].disk.blocks[first_height as usize - 1..].to_vec();
             self.send(index, Some(to), &ReplicaMessage::Blocks(blocks));
         }
         for evidence in effects.evidence {
             let accused =
                 self.machines.iter().find(|it| *it.key.public_key() == evidence.validator());
-            assert!(accused.unwrap().is_liar, "seed {seed}: an honest validator is accused");
-            self.accusations += 1;
+            assert!(accused.unwrap().is_byzantine, "seed {seed}: an honest validator is accused");
+            self.equivocation_reports += 1;
         }
     }
 
@@ -204,13 +209,13 @@ impl World {
         {
             let (from, to, message) = entry.remove();
             // Gates differ from machine to machine.
-            let (now, is_acceptable) = (self.moment(), !self.happens(0.03));
+            let (now, is_acceptable) = (self.clock(), !self.should_inject_fault(0.03));
             self.machines[to].replica.handle_peer_message(now, from, message, is_acceptable);
             self.poll(to);
         }
         for index in 0..self.machines.len() {
-            let is_beat = self.now_ms % 500 == index as u64;
-            if is_beat {
+            let is_heartbeat = self.now_ms % 500 == index as u64;
+            if is_heartbeat {
                 for to in self.machines[index].disk.chain.validator_keys() {
                     self.send(
                         index,
@@ -218,11 +223,14 @@ impl World {
                         &self.machines[index].replica.status_message_for(&to),
                     );
                 }
-                if !self.happens(0.7) {
-                    self.machines[index].replica.submit(something(self.random.random())).unwrap();
+                if !self.should_inject_fault(0.7) {
+                    self.machines[index]
+                        .replica
+                        .submit(sample_operation(self.rng.random()))
+                        .unwrap();
                 }
             }
-            if is_beat || self.machines[index].replica.next_deadline_ms() <= self.now_ms {
+            if is_heartbeat || self.machines[index].replica.next_deadline_ms() <= self.now_ms {
                 self.poll(index);
             }
         }
@@ -230,23 +238,23 @@ impl World {
     }
 
     /// Injects partitions and crashes, and rolls back the stores of the machines in `restored`.
-    fn suffer(&mut self, restored: std::ops::Range<usize>) {
-        while self.now_ms < HEALED_MS {
-            if self.happens(0.002) {
-                let sides = self.random.random_range(1..=2);
+    fn run_with_faults(&mut self, restored: std::ops::Range<usize>) {
+        while self.now_ms < FAULTS_END_MS {
+            if self.should_inject_fault(0.002) {
+                let partition_count = self.rng.random_range(1..=2);
                 self.machines
                     .iter_mut()
-                    .for_each(|it| it.side = self.random.random_range(0..sides));
+                    .for_each(|it| it.partition = self.rng.random_range(0..partition_count));
             }
-            if self.happens(0.002) {
-                let index = self.random.random_range(0..self.machines.len());
+            if self.should_inject_fault(0.002) {
+                let index = self.rng.random_range(0..self.machines.len());
                 let machine = &mut self.machines[index];
                 if restored.contains(&index) {
                     machine.disk = machine.backup.clone();
                 }
                 machine.restart();
             }
-            if self.happens(0.001) {
+            if self.should_inject_fault(0.001) {
                 self.machines.iter_mut().for_each(|it| it.backup = it.disk.clone());
             }
             self.step();
@@ -254,58 +262,58 @@ impl World {
     }
 
     /// Returns the milliseconds until every honest machine has committed a new block.
-    fn recover(&mut self) -> u64 {
+    fn run_until_progress(&mut self) -> u64 {
         let height = self.decided.len() as u64;
-        while self.machines.iter().any(|it| !it.is_liar && it.disk.chain.height <= height) {
-            assert!(self.now_ms < HEALED_MS + 30_000, "seed {}: no progress", self.seed);
+        while self.machines.iter().any(|it| !it.is_byzantine && it.disk.chain.height <= height) {
+            assert!(self.now_ms < FAULTS_END_MS + 30_000, "seed {}: no progress", self.seed);
             self.step();
         }
-        self.now_ms - HEALED_MS
+        self.now_ms - FAULTS_END_MS
     }
 }
 
 #[test]
-fn no_schedule_splits_or_stops_a_federation_with_fewer_than_a_third_at_fault() {
+fn safety_and_liveness_hold_with_fewer_than_a_third_faulty() {
     let schedules = std::env::var("SCHEDULES").map_or(30, |it| it.parse().unwrap());
-    let (mut recoveries, mut blocks, mut accusations) = (Vec::new(), 0, 0);
+    let (mut recoveries, mut blocks, mut equivocation_reports) = (Vec::new(), 0, 0);
     for seed in 0..schedules {
         let count = [4, 7][seed as usize % 2];
         // A validator that lost its votes abstains for a height, so it counts as faulty.
         let faulty = max_faulty_validators(count);
-        let liars = faulty - usize::from(seed % 3 == 0);
-        let mut world = World::new(seed, count, liars);
-        world.suffer(liars..faulty);
-        recoveries.push(world.recover());
-        assert!(!world.has_conflict, "seed {seed}: two blocks at one height");
-        blocks += world.decided.len();
-        accusations += world.accusations;
+        let byzantine_count = faulty - usize::from(seed % 3 == 0);
+        let mut simulation = ConsensusSimulation::new(seed, count, byzantine_count);
+        simulation.run_with_faults(byzantine_count..faulty);
+        recoveries.push(simulation.run_until_progress());
+        assert!(!simulation.has_conflict, "seed {seed}: two blocks at one height");
+        blocks += simulation.decided.len();
+        equivocation_reports += simulation.equivocation_reports;
     }
-    assert!(accusations > 0);
+    assert!(equivocation_reports > 0);
     recoveries.sort_unstable();
-    let [median, p99, most] = [50, 99, 100].map(|it| recoveries[(recoveries.len() - 1) * it / 100]);
+    let [median, p99, max] = [50, 99, 100].map(|it| recoveries[(recoveries.len() - 1) * it / 100]);
     let late = recoveries.iter().filter(|ms| **ms > 2000).count();
-    println!("{schedules} schedules, {blocks} blocks, {accusations} accusations");
-    println!("progress after {median} ms (median), {p99} (99 %), {most} (most); {late} above 2 s");
+    println!("{schedules} schedules, {blocks} blocks, {equivocation_reports} accusations");
+    println!("progress after {median} ms (median), {p99} (99 %), {max} (max); {late} above 2 s");
 }
 
 #[test]
-fn old_stores_on_every_machine_make_nobody_sign_twice() {
+fn rolling_back_every_store_causes_no_double_signing() {
     for seed in 0..10 {
-        let mut world = World::new(seed, 4, 1);
-        world.suffer(0..4);
-        assert!(!world.has_conflict, "seed {seed}");
+        let mut simulation = ConsensusSimulation::new(seed, 4, 1);
+        simulation.run_with_faults(0..4);
+        assert!(!simulation.has_conflict, "seed {seed}");
     }
 }
 
 /// Shows that the simulation can detect a safety violation.
 #[test]
-fn two_liars_of_four_split_it() {
+fn two_byzantine_validators_of_four_can_fork_the_chain() {
     assert!((0..50).any(|seed| {
-        let mut world = World::new(seed, 4, 2);
-        world.machines[3..].iter_mut().for_each(|machine| machine.side = 1);
-        (0..HEALED_MS).any(|_| {
-            world.step();
-            world.has_conflict
+        let mut simulation = ConsensusSimulation::new(seed, 4, 2);
+        simulation.machines[3..].iter_mut().for_each(|machine| machine.partition = 1);
+        (0..FAULTS_END_MS).any(|_| {
+            simulation.step();
+            simulation.has_conflict
         })
     }));
 }

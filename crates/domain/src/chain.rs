@@ -10,7 +10,7 @@ mod genesis;
 
 use std::collections::BTreeMap;
 
-pub use ballot::{Ballot, BallotStep, Equivocation, SignedBallot};
+pub use ballot::{Equivocation, RoundStep, SignedVoteOrProposal, VoteOrProposal};
 use bizra_proof::digest::Digest;
 use bizra_proof::envelope::format_timestamp;
 use bizra_proof::identity::{PublicKey, is_valid_identity_label};
@@ -82,7 +82,7 @@ pub enum ChainError {
     Signature,
     /// The votes do not reach a quorum.
     #[error("no quorum: {found} valid votes from distinct validators, {needed} required")]
-    Votes {
+    NoQuorum {
         /// Number of valid votes.
         found: usize,
         /// Quorum size.
@@ -213,13 +213,13 @@ impl BlockchainState {
             return Err(ChainError::Malformed);
         }
         let patterns = transactions.iter().filter_map(Transaction::pattern_proposal);
-        let proposals = patterns.map(|offer| Ok(offer.parse_proposal()?.id().to_string()));
+        let proposals = patterns.map(|proposal| Ok(proposal.parse_proposal()?.id().to_string()));
         Ok(BlockHeader {
             federation: self.federation,
             height: self.height + 1,
             parent: self.head,
             at_ms,
-            maker: proposer,
+            proposer,
             validators: self.validator_keys(),
             constitution: self.constitution,
             body: sha256(&body),
@@ -237,8 +237,8 @@ impl BlockchainState {
         Block { header, transactions }: &Block,
         is_already_validated: impl Fn(&Transaction) -> bool,
     ) -> Result<(), ChainError> {
-        self.validator(&header.maker).ok_or(ChainError::NotValidator)?;
-        if *header != self.build_header(header.maker, header.at_ms, transactions)? {
+        self.validator(&header.proposer).ok_or(ChainError::NotValidator)?;
+        if *header != self.build_header(header.proposer, header.at_ms, transactions)? {
             return Err(ChainError::NotNextBlock(self.height));
         }
         if !transactions.is_sorted_by(|a, b| a.author < b.author) {
@@ -276,12 +276,12 @@ impl BlockchainState {
     ) -> Result<(), ChainError> {
         self.validator(author).ok_or(ChainError::NotValidator)?;
         match operation {
-            TransactionPayload::Pattern(offer) => {
-                offer.to_verified_record(self.constitution).map(drop)
+            TransactionPayload::Pattern(proposal) => {
+                proposal.to_verified_record(self.constitution).map(drop)
             }
             TransactionPayload::Motion(motion) => self.check_motion(motion),
             TransactionPayload::Checkpoint { note, key, consistency } => {
-                let new = SignedCheckpoint::parse_and_verify(note, key)
+                let checkpoint = SignedCheckpoint::parse_and_verify(note, key)
                     .map_err(rule_violation)?
                     .checkpoint;
                 if note.lines().count() != 5 {
@@ -289,7 +289,7 @@ impl BlockchainState {
                         "a checkpoint must carry only the signature of its node",
                     ));
                 }
-                self.check_checkpoint_consistency(author, &new, consistency)
+                self.check_checkpoint_consistency(author, &checkpoint, consistency)
             }
         }
     }
@@ -297,10 +297,10 @@ impl BlockchainState {
     fn check_motion(&self, motion: &GovernanceMotion) -> Result<(), ChainError> {
         let is_full = self.validators.len() >= self.limits.validators_max;
         Err(rule_violation(match motion {
-            GovernanceMotion::Admit(new) if self.validator(&new.key).is_some() => {
+            GovernanceMotion::Admit(candidate) if self.validator(&candidate.key).is_some() => {
                 "the member is already a validator"
             }
-            GovernanceMotion::Admit(new) if !is_valid_identity_label(&new.name) => {
+            GovernanceMotion::Admit(candidate) if !is_valid_identity_label(&candidate.name) => {
                 "the member's name is invalid"
             }
             GovernanceMotion::Admit(_) if is_full => {
@@ -325,8 +325,8 @@ impl BlockchainState {
         let origin = new_checkpoint.origin();
         let Some((log, old)) = self.logs.get(&origin).zip(self.latest_log_checkpoint(&origin))
         else {
-            let logs = self.logs.values().filter(|log| log.author == *author).count();
-            return if logs < LOGS_MAX {
+            let log_count = self.logs.values().filter(|log| log.author == *author).count();
+            return if log_count < LOGS_MAX {
                 Ok(())
             } else {
                 Err(rule_violation("the validator has too many transparency logs"))
@@ -385,12 +385,12 @@ impl BlockchainState {
     }
 
     fn record_motion_vote(&mut self, voter: PublicKey, motion: &GovernanceMotion) {
-        // An earlier transaction of the block may have settled it.
+        // An earlier transaction of this block may have expelled the voter or already passed the motion.
         if self.validator(&voter).is_none() || self.check_motion(motion).is_err() {
             return;
         }
-        let place = self.motions.iter().position(|open| open.motion == *motion);
-        let mut backers = place.map_or_else(Vec::new, |place| self.motions.remove(place).backers);
+        let index = self.motions.iter().position(|pending| pending.motion == *motion);
+        let mut backers = index.map_or_else(Vec::new, |index| self.motions.remove(index).backers);
         if !backers.contains(&voter) {
             backers.push(voter);
         }
@@ -402,22 +402,24 @@ impl BlockchainState {
             let backed = self.motions.iter_mut().rev().filter(|it| it.backers.contains(&voter));
             backed
                 .skip(BACKED_MOTIONS_MAX)
-                .for_each(|open| open.backers.retain(|key| *key != voter));
+                .for_each(|pending| pending.backers.retain(|key| *key != voter));
         } else {
             match motion {
-                GovernanceMotion::Admit(new) => self.validators.push(new.clone()),
+                GovernanceMotion::Admit(candidate) => self.validators.push(candidate.clone()),
                 GovernanceMotion::Constitution(digest) => self.constitution = *digest,
-                GovernanceMotion::Expel(gone) => {
-                    // Expulsion drops its logs: the remedy when a validator lost entries or claimed another's log
-                    // origin.
-                    if *gone != voter {
-                        self.logs.retain(|_, log| log.author != *gone);
+                GovernanceMotion::Expel(expelled) => {
+                    // Drop the expelled validator's logs. This is the remedy when a validator has lost entries or
+                    // claimed the name of another's log.
+                    if *expelled != voter {
+                        self.logs.retain(|_, log| log.author != *expelled);
                     }
-                    self.validators.retain(|validator| validator.key != *gone);
-                    self.motions.iter_mut().for_each(|open| open.backers.retain(|key| key != gone));
+                    self.validators.retain(|validator| validator.key != *expelled);
+                    self.motions
+                        .iter_mut()
+                        .for_each(|pending| pending.backers.retain(|key| key != expelled));
                 }
             }
         }
-        self.motions.retain(|open| !open.backers.is_empty());
+        self.motions.retain(|pending| !pending.backers.is_empty());
     }
 }

@@ -46,7 +46,7 @@ pub struct ProposalDecision {
     height: u64,
     proposal: ProposalId,
     constitution: Digest,
-    at: String,
+    decided_at: String,
     validator: PublicKey,
 }
 
@@ -63,7 +63,7 @@ pub struct SignedProposalDecision {
 pub enum SignedDecisionError {
     /// The named field of the certificate's JSON is missing or invalid.
     #[error("decision certificate field {0} is missing or invalid")]
-    Member(&'static str),
+    InvalidField(&'static str),
     /// The certificate's JSON has unexpected fields or values.
     #[error("the consensus commit certificate has unexpected JSON fields or values")]
     Malformed,
@@ -79,7 +79,7 @@ impl ProposalDecision {
     /// Creates an unsigned record that `validator` accepted `proposal`. `height` is its sequence number, from 1.
     ///
     /// # Errors
-    /// [`SignedDecisionError::Member`] if the height or the time is out of range.
+    /// [`SignedDecisionError::InvalidField`] if the height or the time is out of range.
     pub fn new(
         height: u64,
         proposal: ProposalId,
@@ -88,10 +88,11 @@ impl ProposalDecision {
         validator: PublicKey,
     ) -> Result<Self, SignedDecisionError> {
         if !(1..=INTEGER_MAX.unsigned_abs()).contains(&height) {
-            return Err(SignedDecisionError::Member("height"));
+            return Err(SignedDecisionError::InvalidField("height"));
         }
-        let at = format_timestamp(at_ms).ok_or(SignedDecisionError::Member("decided_at"))?;
-        Ok(Self { height, proposal, constitution, at, validator })
+        let decided_at =
+            format_timestamp(at_ms).ok_or(SignedDecisionError::InvalidField("decided_at"))?;
+        Ok(Self { height, proposal, constitution, decided_at, validator })
     }
 
     /// The bytes that the validator signs with [`SignaturePurpose::Vote`].
@@ -122,7 +123,7 @@ impl ProposalDecision {
             "height": self.height,
             "proposal": self.proposal.to_string(),
             "constitution": self.constitution.to_hex(),
-            "decided_at": self.at,
+            "decided_at": self.decided_at,
             "validators": [self.validator.to_hex()],
             "quorum": 1,
         })
@@ -156,16 +157,16 @@ impl SignedProposalDecision {
     /// [`SignedDecisionError::Signature`].
     pub fn verify(&self) -> Result<(), SignedDecisionError> {
         let (validator, statement) = (self.validator(), self.decision.signing_bytes()?);
-        let verified = validator.verify(SignaturePurpose::Vote, &statement, &self.signature);
-        verified.map_err(|_| SignedDecisionError::Signature(validator.node_id()))
+        let result = validator.verify(SignaturePurpose::Vote, &statement, &self.signature);
+        result.map_err(|_| SignedDecisionError::Signature(validator.node_id()))
     }
 
     /// Serializes the signed decision as a JSON object.
     pub fn to_json(&self) -> Value {
         let (public_key, signature) = (self.validator().to_hex(), self.signature.to_hex());
-        let mut members = self.decision.to_json();
-        members["votes"] = json!([{ "public_key": public_key, "signature": signature }]);
-        members
+        let mut object = self.decision.to_json();
+        object["votes"] = json!([{ "public_key": public_key, "signature": signature }]);
+        object
     }
 
     /// Parses the output of [`SignedProposalDecision::to_json`], without verifying the signature.
@@ -173,25 +174,26 @@ impl SignedProposalDecision {
     /// # Errors
     /// [`SignedDecisionError`] for any deviation from that format.
     pub fn from_json(value: &Value) -> Result<Self, SignedDecisionError> {
-        use SignedDecisionError::Member;
-        let text =
-            |pointer, name| value.pointer(pointer).and_then(Value::as_str).ok_or(Member(name));
-        let height = value.get("height").and_then(Value::as_u64).ok_or(Member("height"))?;
-        let proposal = ProposalId::from_text(text("/proposal", "proposal")?);
-        let constitution = Digest::from_hex(text("/constitution", "constitution")?);
-        let at_ms = parse_timestamp_ms(text("/decided_at", "decided_at")?);
-        let validator = PublicKey::from_hex(text("/validators/0", "validators")?);
-        let signature = Signature::from_hex(text("/votes/0/signature", "votes")?);
+        use SignedDecisionError::InvalidField;
+        let string_field = |pointer, name| {
+            value.pointer(pointer).and_then(Value::as_str).ok_or(InvalidField(name))
+        };
+        let height = value.get("height").and_then(Value::as_u64).ok_or(InvalidField("height"))?;
+        let proposal = ProposalId::from_text(string_field("/proposal", "proposal")?);
+        let constitution = Digest::from_hex(string_field("/constitution", "constitution")?);
+        let at_ms = parse_timestamp_ms(string_field("/decided_at", "decided_at")?);
+        let validator = PublicKey::from_hex(string_field("/validators/0", "validators")?);
+        let signature = Signature::from_hex(string_field("/votes/0/signature", "votes")?);
         let decision = ProposalDecision::new(
             height,
-            proposal.ok_or(Member("proposal"))?,
-            constitution.map_err(|_| Member("constitution"))?,
-            at_ms.ok_or(Member("decided_at"))?,
-            validator.map_err(|_| Member("validators"))?,
+            proposal.ok_or(InvalidField("proposal"))?,
+            constitution.map_err(|_| InvalidField("constitution"))?,
+            at_ms.ok_or(InvalidField("decided_at"))?,
+            validator.map_err(|_| InvalidField("validators"))?,
         )?;
-        let read = Self { decision, signature: signature.map_err(|_| Member("votes"))? };
+        let parsed = Self { decision, signature: signature.map_err(|_| InvalidField("votes"))? };
         // All other members are derived from these.
-        if read.to_json() == *value { Ok(read) } else { Err(SignedDecisionError::Malformed) }
+        if parsed.to_json() == *value { Ok(parsed) } else { Err(SignedDecisionError::Malformed) }
     }
 }
 
@@ -221,42 +223,42 @@ mod tests {
     }
 
     fn signed_for(
-        key_use: SignaturePurpose,
+        purpose: SignaturePurpose,
     ) -> Result<SignedProposalDecision, SignedDecisionError> {
         let decision = decide(7, NOW_MS).unwrap();
-        let signed = key(1).sign(key_use, &decision.signing_bytes().unwrap());
+        let signed = key(1).sign(purpose, &decision.signing_bytes().unwrap());
         decision.with_verified_signature(signed.signature)
     }
 
-    fn checked(value: &Value) -> Result<(), SignedDecisionError> {
+    fn parse_and_verify(value: &Value) -> Result<(), SignedDecisionError> {
         SignedProposalDecision::from_json(value)?.verify()
     }
 
     #[test]
     fn an_out_of_range_height_or_time_is_rejected() {
-        assert_eq!(decide(0, NOW_MS), Err(SignedDecisionError::Member("height")));
-        assert_eq!(decide(1 << 53, NOW_MS), Err(SignedDecisionError::Member("height")));
-        assert_eq!(decide(1, i64::MAX), Err(SignedDecisionError::Member("decided_at")));
+        assert_eq!(decide(0, NOW_MS), Err(SignedDecisionError::InvalidField("height")));
+        assert_eq!(decide(1 << 53, NOW_MS), Err(SignedDecisionError::InvalidField("height")));
+        assert_eq!(decide(1, i64::MAX), Err(SignedDecisionError::InvalidField("decided_at")));
         assert!(decide(INTEGER_MAX.unsigned_abs(), NOW_MS).is_ok());
     }
 
     #[test]
-    fn a_signature_for_anything_else_is_no_vote() {
+    fn signature_for_another_purpose_is_rejected() {
         let expected = Err(SignedDecisionError::Signature(key(1).public_key().node_id()));
-        for key_use in [
+        for purpose in [
             SignaturePurpose::Message,
             SignaturePurpose::Envelope,
             SignaturePurpose::Proposal,
             SignaturePurpose::Rotation,
         ] {
-            assert_eq!(signed_for(key_use), expected, "{key_use:?}");
+            assert_eq!(signed_for(purpose), expected, "{purpose:?}");
         }
     }
 
     #[test]
-    fn a_certificate_holds_until_any_field_is_changed() {
-        let whole = signed_for(SignaturePurpose::Vote).unwrap().to_json();
-        assert_eq!(checked(&whole), Ok(()));
+    fn changing_any_field_invalidates_the_certificate() {
+        let certificate = signed_for(SignaturePurpose::Vote).unwrap().to_json();
+        assert_eq!(parse_and_verify(&certificate), Ok(()));
         for (pointer, value) in [
             ("/type", json!("bizra-decision-v2")),
             ("/mode", json!("federated")),
@@ -283,32 +285,35 @@ mod tests {
             ("/votes/0/signature", json!("0".repeat(128))),
             ("/votes/0/signature", json!("\u{6f22}")),
         ] {
-            let mut changed = whole.clone();
-            let place = changed.pointer_mut(pointer).unwrap();
-            assert_ne!(*place, value, "{pointer}");
-            *place = value;
-            assert!(checked(&changed).is_err(), "{pointer}: {changed}");
+            let mut changed = certificate.clone();
+            let field = changed.pointer_mut(pointer).unwrap();
+            assert_ne!(*field, value, "{pointer}");
+            *field = value;
+            assert!(parse_and_verify(&changed).is_err(), "{pointer}: {changed}");
         }
-        for name in whole.as_object().unwrap().keys() {
-            let mut less = whole.clone();
-            less.as_object_mut().unwrap().remove(name);
-            assert!(checked(&less).is_err(), "without {name}");
+        for name in certificate.as_object().unwrap().keys() {
+            let mut missing_field = certificate.clone();
+            missing_field.as_object_mut().unwrap().remove(name);
+            assert!(parse_and_verify(&missing_field).is_err(), "without {name}");
         }
-        let mut more = whole.clone();
-        more["note"] = json!("x");
-        assert!(checked(&more).is_err(), "what nobody signed is not in it");
-        assert!(checked(&json!(null)).is_err() && checked(&json!([1])).is_err());
+        let mut extra_field = certificate.clone();
+        extra_field["note"] = json!("x");
+        assert!(
+            parse_and_verify(&extra_field).is_err(),
+            "an unsigned extra field must be rejected"
+        );
+        assert!(parse_and_verify(&json!(null)).is_err() && parse_and_verify(&json!([1])).is_err());
     }
 
     proptest! {
         #[test]
-        fn no_flipped_bit_leaves_a_certificate_that_holds(at in any::<prop::sample::Index>()) {
-            let whole = signed_for(SignaturePurpose::Vote).unwrap();
-            let mut bytes = json::to_canonical_bytes(&whole.to_json()).unwrap();
+        fn any_bit_flip_invalidates_the_certificate(at in any::<prop::sample::Index>()) {
+            let certificate = signed_for(SignaturePurpose::Vote).unwrap();
+            let mut bytes = json::to_canonical_bytes(&certificate.to_json()).unwrap();
             let bit = at.index(bytes.len() * 8);
             bytes[bit / 8] ^= 1 << (bit % 8);
-            let holds = json::parse(&bytes).is_ok_and(|value| checked(&value).is_ok());
-            prop_assert!(!holds, "bit {bit}");
+            let is_valid = json::parse(&bytes).is_ok_and(|value| parse_and_verify(&value).is_ok());
+            prop_assert!(!is_valid, "bit {bit}");
         }
     }
 }

@@ -75,12 +75,12 @@ pub trait Embed: Send + Sync + Debug {
 /// # Errors
 /// [`EmbedError::Empty`] if the norm is zero or not finite.
 pub fn l2_normalize(vector: &[f64]) -> Result<Vec<f32>, EmbedError> {
-    let length = vector.iter().map(|sum| sum * sum).sum::<f64>().sqrt();
-    if !(length.is_finite() && length > 0.0) {
+    let norm = vector.iter().map(|component| component * component).sum::<f64>().sqrt();
+    if !(norm.is_finite() && norm > 0.0) {
         return Err(EmbedError::Empty);
     }
     // Narrowing to f32 is harmless: a component that underflows is negligible in a unit vector.
-    Ok(vector.iter().map(|sum| (sum / length) as f32).collect())
+    Ok(vector.iter().map(|component| (component / norm) as f32).collect())
 }
 
 /// Returns the text if it is within the size limit and not blank.
@@ -118,13 +118,13 @@ mod tests {
     #[test]
     fn zero_and_non_finite_vectors_cannot_be_normalized() {
         assert_eq!(l2_normalize(&[3.0, -4.0]), Ok(vec![0.6, -0.8]));
-        for sums in [&[][..], &[0.0, -0.0], &[f64::NAN, 1.0], &[f64::INFINITY, 1.0]] {
-            assert_eq!(l2_normalize(sums), Err(EmbedError::Empty), "{sums:?}");
+        for vector in [&[][..], &[0.0, -0.0], &[f64::NAN, 1.0], &[f64::INFINITY, 1.0]] {
+            assert_eq!(l2_normalize(vector), Err(EmbedError::Empty), "{vector:?}");
         }
     }
 
     #[test]
-    fn a_text_is_neither_blank_nor_too_long() {
+    fn blank_or_oversized_text_is_rejected() {
         for blank in ["", " \n\t", "\u{2003}\u{a0}"] {
             assert_eq!(validate_text_to_embed(blank), Err(EmbedError::Empty));
         }

@@ -48,20 +48,21 @@ impl LlamaCppBuild {
         gpus: &[Gpu],
         has_rocm: bool,
     ) -> Vec<Self> {
-        let has = |maker: &str| gpus.iter().any(|gpu| gpu.name.contains(maker));
-        // NVIDIA's driver gives product names, which need not name the maker.
+        let has_vendor = |vendor: &str| gpus.iter().any(|gpu| gpu.name.contains(vendor));
+        // NVIDIA's driver reports product names, which may omit the vendor, so any GPU not named AMD or Intel counts as
+        // NVIDIA.
         let has_nvidia = gpus.iter().any(|gpu| !["AMD", "Intel"].contains(&gpu.name.as_str()));
-        let wanted = [
+        let candidates = [
             (Self::Metal, os == "macos" && arch == "aarch64"),
             (Self::Cuda, has_nvidia),
-            (Self::Rocm, has("AMD") && has_rocm),
+            (Self::Rocm, has_vendor("AMD") && has_rocm),
             (Self::Vulkan, !gpus.is_empty()),
-            // With a GPU whose releases do not start, conda-forge's build is better: it brings its own libraries.
+            // If no GPU release starts, try conda-forge's build before the CPU one: it bundles its own libraries.
             (Self::CondaForge, has_nvidia),
             (Self::Cpu, true),
             (Self::CondaForge, !has_nvidia),
         ];
-        wanted.into_iter().filter(|(_, is_wanted)| *is_wanted).map(|(build, _)| build).collect()
+        candidates.into_iter().filter(|(_, is_wanted)| *is_wanted).map(|(build, _)| build).collect()
     }
 
     /// Selects this build's download archives among the `assets` of the llama.cpp release `tag`; empty if it has none.
@@ -80,7 +81,7 @@ impl LlamaCppBuild {
             other => other,
         };
         let (prefix, suffix) = (format!("llama-{tag}-bin-{system}"), format!("-{arch}.tar.gz"));
-        let version = |name: &str| -> Option<Vec<u32>> {
+        let parse_version = |name: &str| -> Option<Vec<u32>> {
             let variant = name.strip_prefix(&prefix)?.strip_suffix(&suffix)?;
             match self {
                 Self::Metal => (variant.is_empty() && os == "macos").then(Vec::new),
@@ -94,7 +95,8 @@ impl LlamaCppBuild {
                 Self::CondaForge => None,
             }
         };
-        let Some((_, main)) = assets.iter().filter_map(|name| Some((version(name)?, *name))).min()
+        let Some((_, main)) =
+            assets.iter().filter_map(|name| Some((parse_version(name)?, *name))).min()
         else {
             return Vec::new();
         };
@@ -105,18 +107,18 @@ impl LlamaCppBuild {
 
 /// The GPUs in the output of `llama-server --list-devices`, whose lines are `  NAME: TEXT (TOTAL MiB, FREE MiB free)`.
 pub fn parse_llama_server_gpu_list(output: &str) -> Vec<Gpu> {
-    let device = |line: &str| {
+    let parse_device = |line: &str| {
         let (name, memory) =
             line.split_once(": ")?.1.strip_suffix(" MiB free)")?.rsplit_once(" (")?;
-        let total: u64 = memory.split_once(" MiB")?.0.parse().ok()?;
+        let total_mib: u64 = memory.split_once(" MiB")?.0.parse().ok()?;
         // BLAS libraries are listed too, without memory.
-        (total > 0)
-            .then(|| Gpu { name: name.to_owned(), memory: Some(total.saturating_mul(1 << 20)) })
+        (total_mib > 0)
+            .then(|| Gpu { name: name.to_owned(), memory: Some(total_mib.saturating_mul(1 << 20)) })
     };
     output
         .lines()
         .skip_while(|line| !line.starts_with("Available devices"))
-        .filter_map(device)
+        .filter_map(parse_device)
         .collect()
 }
 
@@ -127,17 +129,20 @@ mod tests {
     #[test]
     fn the_gpu_decides_the_order_of_builds() {
         use LlamaCppBuild::*;
-        let of = |os, arch, name: &str, has_rocm| {
+        let candidates = |os, arch, name: &str, has_rocm| {
             let gpus = Vec::from_iter(
                 (!name.is_empty()).then(|| Gpu { name: name.to_owned(), memory: None }),
             );
             LlamaCppBuild::candidates_for_platform(os, arch, &gpus, has_rocm)
         };
-        assert_eq!(of("linux", "x86_64", "Tesla T4", false), [Cuda, Vulkan, CondaForge, Cpu]);
-        assert_eq!(of("linux", "x86_64", "AMD", true), [Rocm, Vulkan, Cpu, CondaForge]);
-        assert_eq!(of("linux", "x86_64", "AMD", false), [Vulkan, Cpu, CondaForge]);
-        assert_eq!(of("linux", "aarch64", "", false), [Cpu, CondaForge]);
-        assert_eq!(of("macos", "aarch64", "", false), [Metal, Cpu, CondaForge]);
+        assert_eq!(
+            candidates("linux", "x86_64", "Tesla T4", false),
+            [Cuda, Vulkan, CondaForge, Cpu]
+        );
+        assert_eq!(candidates("linux", "x86_64", "AMD", true), [Rocm, Vulkan, Cpu, CondaForge]);
+        assert_eq!(candidates("linux", "x86_64", "AMD", false), [Vulkan, Cpu, CondaForge]);
+        assert_eq!(candidates("linux", "aarch64", "", false), [Cpu, CondaForge]);
+        assert_eq!(candidates("macos", "aarch64", "", false), [Metal, Cpu, CondaForge]);
     }
 
     #[test]
@@ -167,7 +172,7 @@ mod tests {
         ] {
             assert_eq!(
                 build.select_assets(os, arch, "b1", &names),
-                expected.iter().map(|at| names[*at]).collect::<Vec<_>>(),
+                expected.iter().map(|index| names[*index]).collect::<Vec<_>>(),
                 "{build:?} {os}"
             );
         }

@@ -117,7 +117,9 @@ impl EnvelopeSearch {
             let is_account = |word| account == word || account.strip_prefix("KEY:") == Some(word);
             for word in fold_case(&self.text).split_whitespace() {
                 match text.find(word) {
-                    Some(at) => first_match = first_match.or(Some(text[..at].chars().count())),
+                    Some(offset) => {
+                        first_match = first_match.or(Some(text[..offset].chars().count()))
+                    }
                     // Only the start of an id, since any short number occurs somewhere in many ids.
                     None if model.contains(word) || id.starts_with(word) || is_account(word) => {}
                     None => return None,
@@ -138,8 +140,8 @@ impl EnvelopeSearch {
 fn answer_text(payload: &Value) -> String {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let calls = payload["tool_calls"].as_array().into_iter().flatten();
-    calls.fold(text(&payload["text"]), |all, call| {
-        format!("{all} {}({})", text(&call["name"]), text(&call["arguments"]))
+    calls.fold(text(&payload["text"]), |joined, call| {
+        format!("{joined} {}({})", text(&call["name"]), text(&call["arguments"]))
     })
 }
 
@@ -156,7 +158,7 @@ fn fold_case(text: &str) -> String {
 fn excerpt(text: &str, start: usize) -> String {
     let mut rest = text.chars().skip(start);
     let part: String = rest.by_ref().take(PREVIEW_CHARS_MAX).collect();
-    let ellipsis = |is_cut| if is_cut { "\u{2026}" } else { "" };
+    let ellipsis = |is_truncated| if is_truncated { "\u{2026}" } else { "" };
     let line = part.split_whitespace().collect::<Vec<_>>().join(" ");
     format!("{}{line}{}", ellipsis(start > 0), ellipsis(rest.next().is_some()))
 }

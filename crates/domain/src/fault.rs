@@ -52,7 +52,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_fault_is_found_by_its_name_and_nothing_else_is() {
+    fn from_name_accepts_only_exact_fault_names() {
         for fault in InjectableFault::ALL {
             assert_eq!(InjectableFault::from_name(fault.as_str()), Some(fault));
         }

@@ -20,7 +20,7 @@ pub use crate::federation::record::{ProposalOutcome, ProposalRecordError, Record
 use crate::name::is_ascii_identifier;
 
 /// Value of the `type` field in the JSON that is hashed for a proposal's id.
-const TYPE: &str = "bizra-proposal-v1";
+const PROPOSAL_TYPE: &str = "bizra-proposal-v1";
 
 /// Prefix of a proposal id.
 const ID_PREFIX: &str = "prop_";
@@ -33,7 +33,7 @@ pub const DIMENSIONS_MAX: usize = 4096;
 
 /// Maximum magnitude of an embedding component. Typical values are around 1; the limit keeps derived values far from
 /// `f64` overflow.
-pub const VALUE_MAX: f64 = 1e6;
+pub const EMBEDDING_VALUE_MAX: f64 = 1e6;
 
 /// Maximum size of a proposed pattern's text, in bytes; a pattern is a few sentences.
 pub const CONTENT_BYTES_MAX: usize = 16 << 10;
@@ -42,11 +42,11 @@ pub const CONTENT_BYTES_MAX: usize = 16 << 10;
 pub const PROPOSAL_BYTES_MAX: usize = 64 << 10;
 
 /// Minimum confidence, in percent, at which a pattern may be proposed to the federation.
-const ELEVATION_PERCENT: u8 = 95;
+const CONFIDENCE_PERCENT_MIN: u8 = 95;
 
 /// Minimum confidence at which a pattern may be proposed to the federation: 0.95.
 pub fn proposal_confidence_min() -> Score {
-    Score::try_from(f64::from(ELEVATION_PERCENT) / 100.0).unwrap_or(Score::ONE)
+    Score::try_from(f64::from(CONFIDENCE_PERCENT_MIN) / 100.0).unwrap_or(Score::ONE)
 }
 
 /// Id of a pattern proposal: the digest of its canonical JSON. Formatted as `prop_` and 64 lower-case hex digits.
@@ -97,7 +97,7 @@ pub struct PatternProposal {
     confidence: Score,
     content: Option<String>,
     content_hash: Option<Digest>,
-    statement: Vec<u8>,
+    signing_bytes: Vec<u8>,
 }
 
 /// Validation error of a proposal.
@@ -115,10 +115,10 @@ pub enum ProposalError {
         found: usize,
     },
     /// An embedding component is not finite or out of range.
-    #[error("pattern_embedding[{at}] is not a number between -1e6 and 1e6")]
+    #[error("pattern_embedding[{index}] is not a number between -1e6 and 1e6")]
     Embedding {
         /// Index of the invalid embedding component.
-        at: usize,
+        index: usize,
     },
     /// The proposal's `source_node` is not a valid node id.
     #[error("source_node is not a node id: {0}")]
@@ -127,8 +127,8 @@ pub enum ProposalError {
     #[error("confidence: {0}")]
     Confidence(ScoreError),
     /// The confidence is below the minimum for a proposal, [`proposal_confidence_min`].
-    #[error("the pattern's confidence {found} is below the minimum of {least} for a proposal",
-        found = .0.value(), least = proposal_confidence_min().value())]
+    #[error("the pattern's confidence {found} is below the minimum of {min} for a proposal",
+        found = .0.value(), min = proposal_confidence_min().value())]
     LowConfidence(Score),
     /// The proposed pattern's text is too long.
     #[error("the proposal's content has {found} bytes; the limit is {CONTENT_BYTES_MAX}")]
@@ -205,20 +205,29 @@ impl PatternProposal {
         if confidence < proposal_confidence_min() {
             return Err(ProposalError::LowConfidence(confidence));
         }
-        let statement = json::to_canonical_bytes(&json!({
-            "type": TYPE,
+        let signing_bytes = json::to_canonical_bytes(&json!({
+            "type": PROPOSAL_TYPE,
             "pattern_id": pattern_id,
             "pattern_embedding": embedding,
             "source_node": source.to_hex(),
             "confidence": confidence,
             "content_hash": content_hash.map(|hash| hash.to_hex()),
         }))?;
-        let found = statement.len() + content.as_ref().map_or(0, String::len);
+        let found = signing_bytes.len() + content.as_ref().map_or(0, String::len);
         if found > PROPOSAL_BYTES_MAX {
             return Err(ProposalError::TooLarge { found });
         }
-        let id = ProposalId(*domain_separated_digest(&statement).as_bytes());
-        Ok(Self { id, pattern_id, embedding, source, confidence, content, content_hash, statement })
+        let id = ProposalId(*domain_separated_digest(&signing_bytes).as_bytes());
+        Ok(Self {
+            id,
+            pattern_id,
+            embedding,
+            source,
+            confidence,
+            content,
+            content_hash,
+            signing_bytes,
+        })
     }
 
     /// Proposal id: the digest of the proposal's canonical JSON.
@@ -239,7 +248,7 @@ impl PatternProposal {
     /// The bytes that the proposer signs: the proposal as canonical JSON (RFC 8785), with the content replaced by its
     /// hash.
     pub fn signing_bytes(&self) -> &[u8] {
-        &self.statement
+        &self.signing_bytes
     }
 
     /// Returns the pattern's id and text as JSON, for the content checks (gates) to scan. Omits the embedding, whose
@@ -277,34 +286,36 @@ impl PatternProposal {
     /// # Errors
     /// A human-readable message if the value is not a valid proposal.
     pub fn from_json(value: &Value) -> Result<Self, String> {
-        let members = value.as_object().ok_or("a pattern proposal must be a JSON object")?;
-        let text = |name: &str| optional_string_field(members, name);
-        let numbers = members.get("pattern_embedding").and_then(Value::as_array);
+        let fields = value.as_object().ok_or("a pattern proposal must be a JSON object")?;
+        let string_field = |name: &str| optional_string_field(fields, name);
+        let numbers = fields.get("pattern_embedding").and_then(Value::as_array);
         let numbers = numbers.ok_or("the proposal has no pattern_embedding array")?;
         let numbers: Option<Vec<f64>> = numbers.iter().map(Value::as_f64).collect();
         let draft = ProposalDraft {
-            pattern_id: text("pattern_id")?.ok_or("the proposal has no pattern_id field")?,
+            pattern_id: string_field("pattern_id")?
+                .ok_or("the proposal has no pattern_id field")?,
             pattern_embedding: numbers.ok_or("pattern_embedding must contain only numbers")?,
-            source_node: text("source_node")?.ok_or("the proposal has no source_node field")?,
-            confidence: members
+            source_node: string_field("source_node")?
+                .ok_or("the proposal has no source_node field")?,
+            confidence: fields
                 .get("confidence")
                 .and_then(Value::as_f64)
                 .ok_or("the proposal has no numeric confidence field")?,
-            content: text("content")?,
+            content: string_field("content")?,
         };
-        let hash = text("content_hash")?.map(|hash| Digest::from_hex(&hash)).transpose();
+        let hash = string_field("content_hash")?.map(|hash| Digest::from_hex(&hash)).transpose();
         let hash = hash.map_err(|error| format!("content_hash: {error}"))?;
-        let is_withheld = draft.content.is_none();
-        let read = if is_withheld {
+        let is_content_omitted = draft.content.is_none();
+        let proposal = if is_content_omitted {
             Self::from_draft_and_content_hash(draft, hash)
         } else {
             Self::new(draft)
         };
-        let read = read.map_err(|error| error.to_string())?;
-        if read.content_hash != hash {
+        let proposal = proposal.map_err(|error| error.to_string())?;
+        if proposal.content_hash != hash {
             return Err("the proposal's content_hash does not match the content".to_owned());
         }
-        Ok(read)
+        Ok(proposal)
     }
 }
 
@@ -330,9 +341,9 @@ fn validate_embedding(mut embedding: Vec<f64>) -> Result<Vec<f64>, ProposalError
     if !(1..=DIMENSIONS_MAX).contains(&found) {
         return Err(ProposalError::Dimensions { found });
     }
-    for (at, value) in embedding.iter_mut().enumerate() {
-        if !value.is_finite() || value.abs() > VALUE_MAX {
-            return Err(ProposalError::Embedding { at });
+    for (index, value) in embedding.iter_mut().enumerate() {
+        if !value.is_finite() || value.abs() > EMBEDDING_VALUE_MAX {
+            return Err(ProposalError::Embedding { index });
         }
         // Normalizes negative zero, which has no canonical form of its own.
         *value += 0.0;

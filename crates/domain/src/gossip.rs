@@ -105,7 +105,8 @@ pub struct Peer {
     /// Number of the peer's answers spot-checked against the same model on this node.
     pub checked_answers: u64,
     /// Number of the peer's spot-checked answers that did not come from the model that they name.
-    pub foreign_answers: u64,
+    #[serde(rename = "foreign_answers")]
+    pub mismatched_answers: u64,
     /// The peer's last signed answer that did not match the model it claimed, with its proofs but without the prompt;
     /// null unless the caller has the owner's token.
     #[schema(required, value_type = Option<Object>)]
@@ -124,7 +125,8 @@ pub struct Peer {
     pub note: Option<String>,
     /// Machine-readable reason why no requests are routed to the peer; null while they are.
     #[schema(required)]
-    pub trouble: Option<PeerUnavailableReason>,
+    #[serde(rename = "trouble")]
+    pub unavailable_reason: Option<PeerUnavailableReason>,
     /// Whether the connection is relayed through another member, because there is no direct route.
     #[serde(rename = "relayed")]
     pub is_relayed: bool,
@@ -151,13 +153,13 @@ pub enum FederationError {
     NotAdmin,
     /// The machine name is invalid.
     #[error("a machine name must have 1 to 64 printable characters")]
-    Name,
+    InvalidName,
     /// There is no such member.
     #[error("member not found: {0}; list members with bizra peers")]
-    Unknown(String),
+    UnknownMember(String),
     /// A request to join the federation was refused, for the given reason.
     #[error("the request to join the federation was refused: {0}")]
-    Refused(String),
+    JoinRefused(String),
     /// The network or another dependency is temporarily unavailable.
     #[error("{0}")]
     Unavailable(String),
@@ -194,7 +196,7 @@ pub struct P2pNetworkSnapshot {
     /// Gossip rounds since the node started.
     pub round: u64,
     /// Number of peer messages rejected since the node started.
-    pub refused: u64,
+    pub rejected_messages: u64,
     /// The other members.
     pub peers: Vec<Peer>,
     /// Nodes discovered on the local network.
@@ -213,7 +215,7 @@ impl P2pNetworkSnapshot {
             role: None,
             listen_addrs: Vec::new(),
             round: 0,
-            refused: 0,
+            rejected_messages: 0,
             peers: Vec::new(),
             nearby: Vec::new(),
         }
@@ -225,10 +227,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_that_is_alone_claims_nothing() {
-        let view = P2pNetworkSnapshot::standalone(7946);
-        assert_eq!((view.mode.as_str(), view.is_connected, view.round), ("solo", false, 0));
-        assert!(view.listen_addrs.is_empty() && view.peers.is_empty());
-        assert_eq!(serde_json::to_value(view.mode).unwrap(), view.mode.as_str());
+    fn standalone_snapshot_has_no_listeners_or_peers() {
+        let snapshot = P2pNetworkSnapshot::standalone(7946);
+        assert_eq!(
+            (snapshot.mode.as_str(), snapshot.is_connected, snapshot.round),
+            ("solo", false, 0)
+        );
+        assert!(snapshot.listen_addrs.is_empty() && snapshot.peers.is_empty());
+        assert_eq!(serde_json::to_value(snapshot.mode).unwrap(), snapshot.mode.as_str());
     }
 }

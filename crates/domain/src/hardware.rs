@@ -26,11 +26,11 @@ pub struct MachineResources {
     /// Number of CPUs available to this process.
     pub cores: Option<usize>,
     /// CPU quota of the cgroup, in CPUs, if it is limited.
-    pub quota: Option<f64>,
+    pub cpu_quota: Option<f64>,
     /// Physical memory.
     pub memory: Option<MemoryStats>,
     /// Memory of the cgroup, if it is limited.
-    pub limit: Option<MemoryStats>,
+    pub memory_limit: Option<MemoryStats>,
     /// Detected GPUs.
     pub gpus: Option<Vec<Gpu>>,
 }
@@ -38,7 +38,7 @@ pub struct MachineResources {
 impl MachineResources {
     /// Memory available for a model, in bytes, within the cgroup limit.
     pub fn memory_available(&self) -> Option<u64> {
-        let limit = self.limit.map(|limit| limit.available);
+        let limit = self.memory_limit.map(|limit| limit.available);
         let memory = self.memory.map(|memory| memory.available);
         memory.into_iter().chain(limit).min()
     }
@@ -47,7 +47,7 @@ impl MachineResources {
     pub fn available_cpus(&self) -> Option<f64> {
         #[expect(clippy::cast_precision_loss, reason = "no machine has 2^53 processors")]
         let cores = self.cores.map(|cores| cores as f64);
-        cores.into_iter().chain(self.quota).reduce(f64::min)
+        cores.into_iter().chain(self.cpu_quota).reduce(f64::min)
     }
 }
 
@@ -64,44 +64,44 @@ pub const MODEL_SIZES: [u64; 7] = [
 
 /// Estimated size of a model's weights at 4-bit quantization, in bytes per 100 parameters. Based on `Q4_K_M`, which
 /// takes 4.9 bits per weight including its scale factors.
-const WEIGHT_PERCENT: u64 = 62;
+const WEIGHT_BYTES_PER_100_PARAMS: u64 = 62;
 /// Estimated KV cache size with a full context window, in bytes per 100 model parameters. This gives 2 GiB for a 7B
 /// model.
-const CACHE_PERCENT: u64 = 31;
+const KV_CACHE_BYTES_PER_100_PARAMS: u64 = 31;
 /// Memory that the node needs besides the model, in bytes.
-const NODE_BYTES: u64 = 256 << 20;
+const NODE_OVERHEAD_BYTES: u64 = 256 << 20;
 /// Percentage of available memory that a model may use; the rest is left for the system.
-const SHARE_PERCENT: u64 = 90;
+const USABLE_MEMORY_PERCENT: u64 = 90;
 
 /// Model weights that one CPU processes per second, used to estimate generation speed. Measured on the in-process
 /// engine with 4-bit weights and two CPUs, and rounded down.
 const WEIGHTS_PER_SECOND: f64 = 6e9;
 /// CPU count above which more CPUs do not speed up token generation, because memory bandwidth is the bottleneck.
-const PROCESSORS_MAX: f64 = 8.0;
+const USEFUL_CPUS_MAX: f64 = 8.0;
 /// Minimum generation speed for interactive use, in tokens per second.
 const TOKENS_PER_SECOND_MIN: f64 = 5.0;
 
 /// Estimated file size, in bytes, of a 4-bit model with `parameter_count` parameters.
 pub fn estimate_4bit_model_bytes(parameter_count: u64) -> u64 {
-    (parameter_count / 100).saturating_mul(WEIGHT_PERCENT)
+    (parameter_count / 100).saturating_mul(WEIGHT_BYTES_PER_100_PARAMS)
 }
 
 /// Estimated memory, in bytes, for a 4-bit model with `parameter_count` parameters at full context.
 pub fn estimate_model_memory_bytes(parameter_count: u64) -> u64 {
     (parameter_count / 100)
-        .saturating_mul(WEIGHT_PERCENT + CACHE_PERCENT)
-        .saturating_add(NODE_BYTES)
+        .saturating_mul(WEIGHT_BYTES_PER_100_PARAMS + KV_CACHE_BYTES_PER_100_PARAMS)
+        .saturating_add(NODE_OVERHEAD_BYTES)
 }
 
 /// Estimated memory, in bytes, for a model file of size `bytes` at full context.
 pub fn estimate_memory_from_file_size(bytes: u64) -> u64 {
-    let cache = (bytes / WEIGHT_PERCENT).saturating_mul(CACHE_PERCENT);
-    bytes.saturating_add(cache).saturating_add(NODE_BYTES)
+    let cache = (bytes / WEIGHT_BYTES_PER_100_PARAMS).saturating_mul(KV_CACHE_BYTES_PER_100_PARAMS);
+    bytes.saturating_add(cache).saturating_add(NODE_OVERHEAD_BYTES)
 }
 
 /// Whether `needed_bytes` is at most 90 % of `available_bytes`. The rest is left for the system.
 pub fn fits_in_memory(available_bytes: u64, needed_bytes: u64) -> bool {
-    needed_bytes <= available_bytes / 100 * SHARE_PERCENT
+    needed_bytes <= available_bytes / 100 * USABLE_MEMORY_PERCENT
 }
 
 /// The hardware resource that prevents this machine from running a larger model.
@@ -110,7 +110,7 @@ pub enum LimitingResource {
     /// Not enough memory.
     Memory,
     /// Too few CPUs: a larger model would generate tokens too slowly.
-    Processors,
+    Cpu,
     /// Neither memory nor CPU is a limit: the largest of [`MODEL_SIZES`] fits.
     None,
 }
@@ -120,50 +120,53 @@ pub enum LimitingResource {
 pub struct LargestRunnableModel {
     /// Parameter count of the largest runnable model; `None` if this machine cannot run even the smallest common model
     /// size.
-    pub weights: Option<u64>,
+    pub parameter_count: Option<u64>,
     /// The resource that prevents the machine from running a larger model.
-    pub bound: LimitingResource,
+    pub limited_by: LimitingResource,
     /// Estimated generation speed.
     pub tokens_per_second: Option<f64>,
 }
 
 /// Finds the largest 4-bit model that runs well on a machine; `None` if its memory or CPU count is unknown.
 pub fn largest_runnable_model(machine: &MachineResources) -> Option<LargestRunnableModel> {
-    let (available, processors) = (machine.memory_available()?, machine.available_cpus()?);
-    let mut fit = LargestRunnableModel {
-        weights: None,
-        bound: LimitingResource::None,
+    let (available, cpus) = (machine.memory_available()?, machine.available_cpus()?);
+    let mut largest = LargestRunnableModel {
+        parameter_count: None,
+        limited_by: LimitingResource::None,
         tokens_per_second: None,
     };
-    for weights in MODEL_SIZES {
-        let speed = estimate_tokens_per_second(weights, processors);
-        if !fits_in_memory(available, estimate_model_memory_bytes(weights)) {
-            return Some(LargestRunnableModel { bound: LimitingResource::Memory, ..fit });
+    for parameter_count in MODEL_SIZES {
+        let speed = estimate_tokens_per_second(parameter_count, cpus);
+        if !fits_in_memory(available, estimate_model_memory_bytes(parameter_count)) {
+            return Some(LargestRunnableModel { limited_by: LimitingResource::Memory, ..largest });
         }
         // The smallest size is accepted at any speed.
-        if speed < TOKENS_PER_SECOND_MIN && fit.weights.is_some() {
-            return Some(LargestRunnableModel { bound: LimitingResource::Processors, ..fit });
+        if speed < TOKENS_PER_SECOND_MIN && largest.parameter_count.is_some() {
+            return Some(LargestRunnableModel { limited_by: LimitingResource::Cpu, ..largest });
         }
-        fit =
-            LargestRunnableModel { weights: Some(weights), tokens_per_second: Some(speed), ..fit };
+        largest = LargestRunnableModel {
+            parameter_count: Some(parameter_count),
+            tokens_per_second: Some(speed),
+            ..largest
+        };
     }
-    Some(fit)
+    Some(largest)
 }
 
 /// Estimates generation speed from the parameter and CPU counts.
-fn estimate_tokens_per_second(parameter_count: u64, processors: f64) -> f64 {
+fn estimate_tokens_per_second(parameter_count: u64, cpus: f64) -> f64 {
     #[expect(clippy::cast_precision_loss, reason = "an estimate")]
     let weights = parameter_count as f64;
-    processors.min(PROCESSORS_MAX) * WEIGHTS_PER_SECOND / weights
+    cpus.min(USEFUL_CPUS_MAX) * WEIGHTS_PER_SECOND / weights
 }
 
 /// Parses `/proc/meminfo`.
 pub fn parse_meminfo(text: &str) -> Option<MemoryStats> {
-    let bytes = |key: &str| {
+    let read_bytes = |key: &str| {
         let line = text.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(':'))?;
         line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1024)
     };
-    Some(MemoryStats { total: bytes("MemTotal")?, available: bytes("MemAvailable")? })
+    Some(MemoryStats { total: read_bytes("MemTotal")?, available: read_bytes("MemAvailable")? })
 }
 
 /// The cgroup paths of a process, from `/proc/self/cgroup`.
@@ -179,23 +182,24 @@ pub struct CgroupPaths {
 
 /// Parses `/proc/self/cgroup`.
 pub fn parse_cgroups(text: &str) -> CgroupPaths {
-    let mut groups = CgroupPaths::default();
+    let mut paths = CgroupPaths::default();
     for line in text.lines() {
         let mut parts = line.splitn(3, ':');
-        let (Some(id), Some(names), Some(path)) = (parts.next(), parts.next(), parts.next()) else {
+        let (Some(id), Some(controllers), Some(path)) = (parts.next(), parts.next(), parts.next())
+        else {
             continue;
         };
-        let has = |name: &str| names.split(',').any(|other| other == name);
-        let group = || Some((names.to_owned(), path.to_owned()));
-        if id == "0" && names.is_empty() {
-            groups.unified = Some(path.to_owned());
-        } else if has("memory") {
-            groups.memory = group();
-        } else if has("cpu") {
-            groups.cpu = group();
+        let has_controller = |name: &str| controllers.split(',').any(|other| other == name);
+        let mount_and_path = || Some((controllers.to_owned(), path.to_owned()));
+        if id == "0" && controllers.is_empty() {
+            paths.unified = Some(path.to_owned());
+        } else if has_controller("memory") {
+            paths.memory = mount_and_path();
+        } else if has_controller("cpu") {
+            paths.cpu = mount_and_path();
         }
     }
-    groups
+    paths
 }
 
 /// Lists a cgroup and its ancestors, innermost first, relative to the mount.
@@ -266,43 +270,47 @@ mod tests {
 
     #[test]
     fn the_largest_model_is_bound_by_memory_or_by_processors() {
-        for (gigabytes, cores, billions, bound) in [
+        for (gigabytes, cores, billions, limited_by) in [
             (0.5, 8, None, LimitingResource::Memory),
             (1.0, 8, Some(0.5), LimitingResource::Memory),
             (4.0, 8, Some(3.0), LimitingResource::Memory),
-            (16.0, 8, Some(7.0), LimitingResource::Processors),
-            (16.0, 2, Some(1.5), LimitingResource::Processors),
-            (16.0, 1, Some(0.5), LimitingResource::Processors),
+            (16.0, 8, Some(7.0), LimitingResource::Cpu),
+            (16.0, 2, Some(1.5), LimitingResource::Cpu),
+            (16.0, 1, Some(0.5), LimitingResource::Cpu),
             // Memory bandwidth limits the gain from more CPUs.
-            (500.0, 128, Some(7.0), LimitingResource::Processors),
+            (500.0, 128, Some(7.0), LimitingResource::Cpu),
         ] {
-            let fit = largest_runnable_model(&machine(gigabytes, cores)).unwrap();
-            let weights = billions.map(|billions: f64| (billions * 1e9) as u64);
-            assert_eq!((fit.weights, fit.bound), (weights, bound), "{gigabytes} GB, {cores} cores");
-            assert_eq!(fit.tokens_per_second.is_some(), weights.is_some());
+            let largest = largest_runnable_model(&machine(gigabytes, cores)).unwrap();
+            let parameter_count = billions.map(|billions: f64| (billions * 1e9) as u64);
+            assert_eq!(
+                (largest.parameter_count, largest.limited_by),
+                (parameter_count, limited_by),
+                "{gigabytes} GB, {cores} cores"
+            );
+            assert_eq!(largest.tokens_per_second.is_some(), parameter_count.is_some());
         }
     }
 
     #[test]
-    fn a_limit_of_the_group_counts_like_a_smaller_machine() {
+    fn cgroup_limits_cap_available_cpus_and_memory() {
         let limited = MachineResources {
-            quota: Some(0.5),
-            limit: Some(MemoryStats { total: 4_000_000_000, available: 1_900_000_000 }),
+            cpu_quota: Some(0.5),
+            memory_limit: Some(MemoryStats { total: 4_000_000_000, available: 1_900_000_000 }),
             ..machine(64.0, 16)
         };
         assert_eq!(limited.available_cpus(), Some(0.5));
         assert_eq!(limited.memory_available(), Some(1_900_000_000));
-        assert_eq!(largest_runnable_model(&limited).unwrap().weights, Some(500_000_000));
+        assert_eq!(largest_runnable_model(&limited).unwrap().parameter_count, Some(500_000_000));
         // A limit above the machine's memory has no effect.
-        let limit = Some(MemoryStats { total: u64::MAX, available: u64::MAX });
+        let memory_limit = Some(MemoryStats { total: u64::MAX, available: u64::MAX });
         assert_eq!(
-            MachineResources { limit, ..machine(4.0, 8) }.memory_available(),
+            MachineResources { memory_limit, ..machine(4.0, 8) }.memory_available(),
             Some(4_000_000_000)
         );
     }
 
     #[test]
-    fn nothing_is_concluded_from_what_is_unknown() {
+    fn largest_model_is_unknown_without_cpu_and_memory_data() {
         assert_eq!(largest_runnable_model(&MachineResources::default()), None);
         assert_eq!(
             largest_runnable_model(&MachineResources { cores: None, ..machine(64.0, 1) }),
@@ -315,15 +323,16 @@ mod tests {
     }
 
     #[test]
-    fn a_need_grows_with_the_weights_and_a_file_counts_as_it_is() {
-        assert!(
-            MODEL_SIZES.windows(2).all(
-                |two| estimate_model_memory_bytes(two[0]) < estimate_model_memory_bytes(two[1])
-            )
+    fn memory_estimate_grows_with_parameters_and_matches_file_size_estimate() {
+        assert!(MODEL_SIZES.windows(2).all(
+            |pair| estimate_model_memory_bytes(pair[0]) < estimate_model_memory_bytes(pair[1])
+        ));
+        let parameter_count = 7_000_000_000;
+        let file_bytes = parameter_count / 100 * WEIGHT_BYTES_PER_100_PARAMS;
+        assert_eq!(
+            estimate_memory_from_file_size(file_bytes),
+            estimate_model_memory_bytes(parameter_count)
         );
-        let weights = 7_000_000_000;
-        let file = weights / 100 * WEIGHT_PERCENT;
-        assert_eq!(estimate_memory_from_file_size(file), estimate_model_memory_bytes(weights));
         assert_eq!(estimate_memory_from_file_size(u64::MAX), u64::MAX);
         assert!(fits_in_memory(100, 90) && !fits_in_memory(100, 91));
     }
@@ -339,21 +348,21 @@ mod tests {
     }
 
     #[test]
-    fn groups_of_both_versions_are_found() {
-        let two = parse_cgroups("0::/user.slice/a.scope\n");
-        assert_eq!(two.unified.as_deref(), Some("/user.slice/a.scope"));
-        assert_eq!((two.memory, two.cpu), (None, None));
-        let one =
+    fn parses_cgroup_v1_and_v2_paths() {
+        let v2 = parse_cgroups("0::/user.slice/a.scope\n");
+        assert_eq!(v2.unified.as_deref(), Some("/user.slice/a.scope"));
+        assert_eq!((v2.memory, v2.cpu), (None, None));
+        let v1 =
             parse_cgroups("9:name=systemd:/\n4:memory:/a:b/c\n1:cpu,cpuacct:/x\n0::/\nnonsense\n");
-        assert_eq!(one.memory, Some(("memory".to_owned(), "/a:b/c".to_owned())));
-        assert_eq!(one.cpu, Some(("cpu,cpuacct".to_owned(), "/x".to_owned())));
+        assert_eq!(v1.memory, Some(("memory".to_owned(), "/a:b/c".to_owned())));
+        assert_eq!(v1.cpu, Some(("cpu,cpuacct".to_owned(), "/x".to_owned())));
         assert_eq!(cgroup_ancestors("/a/b"), ["a/b", "a", ""]);
         assert_eq!(cgroup_ancestors("/"), [""]);
         assert_eq!(cgroup_ancestors("/../../etc"), [""]);
     }
 
     #[test]
-    fn limits_are_read_and_the_lack_of_them_too() {
+    fn parses_cgroup_limits_including_unlimited() {
         for (text, bytes) in [
             ("max\n", None),
             ("1048576\n", Some(1 << 20)),
@@ -379,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn the_soft_limit_on_open_files_counts() {
+    fn parses_the_soft_open_files_limit() {
         let limits =
             "Limit     Soft Limit  Hard Limit  Units\nMax open files  1024  524288  files\n";
         assert_eq!(parse_open_files_limit(limits), Some(1024));

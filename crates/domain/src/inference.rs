@@ -117,7 +117,7 @@ impl FromStr for Tier {
 }
 
 /// Name of the demo model that every node has.
-pub const DEMO_NAME: &str = "bizra-demo";
+pub const DEMO_MODEL_NAME: &str = "bizra-demo";
 
 /// Default sampling temperature for models that the node runs itself.
 pub const TEMPERATURE_DEFAULT: f64 = 0.7;
@@ -275,7 +275,8 @@ pub struct InferenceRequest {
     /// Messages between the system prompt and the prompt, oldest first; at most [`request::HISTORY_TURNS_MAX`].
     pub history: Vec<ChatMessage>,
     /// Kind of request. Only a [`InferenceRequestKind::Chat`] has a system prompt and a history.
-    pub form: InferenceRequestKind,
+    #[serde(rename = "form")]
+    pub kind: InferenceRequestKind,
     /// The tools that the model may call.
     pub tools: Option<Arc<ToolCallingOptions>>,
     /// Required format of the answer (structured output).
@@ -331,8 +332,8 @@ pub struct InferenceRequest {
 fn deserialize_effort<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Option<ReasoningEffort>, D::Error> {
-    let word = Option::<String>::deserialize(deserializer)?;
-    Ok(word.and_then(|word| request::EFFORTS.into_iter().find(|known| *known == word)))
+    let name = Option::<String>::deserialize(deserializer)?;
+    Ok(name.and_then(|name| request::REASONING_EFFORTS.into_iter().find(|known| *known == name)))
 }
 
 /// Reason why generation ended.
@@ -375,7 +376,7 @@ pub struct GenerationResult {
     /// The stop sequence that ended the text, if the backend reports it.
     pub stop_sequence: Option<String>,
     /// Tool calls, in order.
-    pub calls: Vec<ToolCall>,
+    pub tool_calls: Vec<ToolCall>,
     /// Log probabilities of the generated tokens, preceded by the prompt's if those were requested. Empty if they were
     /// not requested, or if the answer is a tool call.
     pub logprobs: Vec<TokenLogprobs>,
@@ -420,12 +421,12 @@ impl GenerationResult {
     /// Drops tool calls that a stop sequence truncated, and all but the first if parallel calls are disabled.
     pub fn drop_truncated_and_excess_tool_calls(&mut self, request: &InferenceRequest) {
         if !request.stop.is_empty() {
-            self.calls.retain(ToolCall::has_valid_arguments);
+            self.tool_calls.retain(ToolCall::has_valid_arguments);
         }
         if request.tools.as_ref().is_some_and(|tools| tools.is_parallel == Some(false)) {
-            self.calls.truncate(1);
+            self.tool_calls.truncate(1);
         }
-        if self.calls.is_empty() && self.finish_reason == FinishReason::ToolCalls {
+        if self.tool_calls.is_empty() && self.finish_reason == FinishReason::ToolCalls {
             self.finish_reason = FinishReason::Stop;
         }
     }
@@ -443,12 +444,16 @@ impl GenerationResult {
         if self.finish_reason != FinishReason::Stop {
             return Ok(());
         }
-        let is_cut = !request.stop.is_empty();
-        if request.tools.as_ref().is_some_and(|tools| tools.must_call) && !is_cut {
+        let may_be_truncated = !request.stop.is_empty();
+        if request.tools.as_ref().is_some_and(|tools| tools.must_call) && !may_be_truncated {
             return Err("a tool call is required, but the model made none".to_owned());
         }
         match &request.format {
-            Some(_) if is_cut && serde_json::from_str::<IgnoredAny>(&self.text).is_err() => Ok(()),
+            Some(_)
+                if may_be_truncated && serde_json::from_str::<IgnoredAny>(&self.text).is_err() =>
+            {
+                Ok(())
+            }
             Some(format) => format.validate_answer(&self.text),
             None => Ok(()),
         }
@@ -509,11 +514,11 @@ pub struct ModelInfo {
     /// Whether the model is loaded in memory.
     pub is_loaded: bool,
     /// Whether the model supports tool calls, according to its backend.
-    pub calls_tools: bool,
+    pub supports_tools: bool,
     /// Whether the model accepts images, according to its backend.
-    pub reads_images: bool,
+    pub supports_images: bool,
     /// Supported kinds of request, according to the backend.
-    pub forms: Vec<InferenceRequestKind>,
+    pub request_kinds: Vec<InferenceRequestKind>,
     /// Memory that the model takes, and the time at which it will be unloaded.
     pub footprint: ModelMemoryFootprint,
     /// Whether this is the demo model, which answers only if no other model can.
@@ -529,22 +534,23 @@ pub struct ModelInfo {
 impl ModelInfo {
     /// Whether the model only embeds or reranks, and so cannot generate text.
     pub fn is_encoder(&self) -> bool {
-        !self.forms.is_empty() && self.forms.iter().all(|form| form.is_embedding_or_rerank())
+        !self.request_kinds.is_empty()
+            && self.request_kinds.iter().all(|kind| kind.is_embedding_or_rerank())
     }
 
     /// Capability names as in Ollama's `/api/show`, plus `rerank` and `decision`.
     pub fn capabilities(&self) -> Vec<&'static str> {
-        let has = |form| self.forms.contains(&form);
+        let supports = |kind| self.request_kinds.contains(&kind);
         let all = [
-            ("completion", has(InferenceRequestKind::Chat)),
-            ("tools", self.calls_tools && has(InferenceRequestKind::Chat)),
-            ("vision", self.reads_images && has(InferenceRequestKind::Chat)),
-            ("insert", has(InferenceRequestKind::Infill)),
-            ("embedding", has(InferenceRequestKind::Embedding)),
-            ("rerank", has(InferenceRequestKind::Rerank)),
-            ("decision", has(InferenceRequestKind::Decision)),
+            ("completion", supports(InferenceRequestKind::Chat)),
+            ("tools", self.supports_tools && supports(InferenceRequestKind::Chat)),
+            ("vision", self.supports_images && supports(InferenceRequestKind::Chat)),
+            ("insert", supports(InferenceRequestKind::Infill)),
+            ("embedding", supports(InferenceRequestKind::Embedding)),
+            ("rerank", supports(InferenceRequestKind::Rerank)),
+            ("decision", supports(InferenceRequestKind::Decision)),
         ];
-        all.into_iter().filter(|(_, has)| *has).map(|(word, _)| word).collect()
+        all.into_iter().filter(|(_, is_supported)| *is_supported).map(|(name, _)| name).collect()
     }
 }
 
@@ -601,7 +607,7 @@ mod tests {
     use crate::inference::tools::Tool;
 
     #[test]
-    fn a_tier_has_two_names_in_any_case() {
+    fn tier_names_and_aliases_parse_case_insensitively() {
         for (names, tier) in [
             (["edge", "Nano"], Tier::Edge),
             (["LOCAL", "medium"], Tier::Local),
@@ -623,21 +629,21 @@ mod tests {
         assert_eq!(echo.chars().count(), NAME_ECHO_CHARS_MAX);
     }
 
-    fn asked(stop: &[&str], tools: bool) -> InferenceRequest {
+    fn request_with(stop: &[&str], has_tools: bool) -> InferenceRequest {
         let tool =
             Tool { name: "add".into(), description: None, parameters: serde_json::json!({}) };
         let raw = RawInferenceRequest {
             prompt: "a".to_owned(),
             stop: stop.iter().map(|it| (*it).to_owned()).collect(),
-            tools: if tools { vec![tool] } else { vec![] },
+            tools: if has_tools { vec![tool] } else { vec![] },
             parallel_tool_calls: Some(false),
-            format: Some(StructuredOutputFormat::JsonObject).filter(|_| !tools),
+            format: Some(StructuredOutputFormat::JsonObject).filter(|_| !has_tools),
             ..RawInferenceRequest::default()
         };
         raw.validate(&RequestLimits::default()).unwrap()
     }
 
-    fn generated(text: &str, calls: &[&str]) -> GenerationResult {
+    fn generation_result(text: &str, calls: &[&str]) -> GenerationResult {
         let call = |arguments: &&str| ToolCall {
             id: String::new(),
             name: "add".to_owned(),
@@ -647,7 +653,7 @@ mod tests {
             if calls.is_empty() { FinishReason::Stop } else { FinishReason::ToolCalls };
         GenerationResult {
             text: text.to_owned(),
-            calls: calls.iter().map(call).collect(),
+            tool_calls: calls.iter().map(call).collect(),
             prompt_tokens: 1,
             completion_tokens: 1,
             finish_reason,
@@ -658,25 +664,26 @@ mod tests {
 
     #[test]
     fn truncated_and_surplus_tool_calls_are_dropped() {
-        let settled = |stop: &[&str], calls: &[&str]| {
-            let mut answer = generated("", calls);
-            answer.drop_truncated_and_excess_tool_calls(&asked(stop, true));
-            (answer.calls.len(), answer.finish_reason)
+        let filter_calls = |stop: &[&str], calls: &[&str]| {
+            let mut answer = generation_result("", calls);
+            answer.drop_truncated_and_excess_tool_calls(&request_with(stop, true));
+            (answer.tool_calls.len(), answer.finish_reason)
         };
-        assert_eq!(settled(&["b"], &[r#"{"a":""#]), (0, FinishReason::Stop));
-        assert_eq!(settled(&["b"], &["{}"]), (1, FinishReason::ToolCalls));
+        assert_eq!(filter_calls(&["b"], &[r#"{"a":""#]), (0, FinishReason::Stop));
+        assert_eq!(filter_calls(&["b"], &["{}"]), (1, FinishReason::ToolCalls));
         // Without a stop sequence invalid JSON is the model's mistake, which agents report back to it.
-        assert_eq!(settled(&[], &[r#"{"a":""#]), (1, FinishReason::ToolCalls));
-        assert_eq!(settled(&[], &["{}", "{}"]), (1, FinishReason::ToolCalls));
+        assert_eq!(filter_calls(&[], &[r#"{"a":""#]), (1, FinishReason::ToolCalls));
+        assert_eq!(filter_calls(&[], &["{}", "{}"]), (1, FinishReason::ToolCalls));
     }
 
     #[test]
     fn only_a_truncated_answer_may_violate_its_format() {
-        for (stop, text, is_kept) in
+        for (stop, text, is_valid) in
             [(&[][..], "{}", true), (&[], "{", false), (&["}"], "{", true), (&["}"], "[]", false)]
         {
-            let kept = generated(text, &[]).check_output_constraints(&asked(stop, false));
-            assert_eq!(kept.is_ok(), is_kept, "{text} {stop:?}");
+            let result =
+                generation_result(text, &[]).check_output_constraints(&request_with(stop, false));
+            assert_eq!(result.is_ok(), is_valid, "{text} {stop:?}");
         }
     }
 }

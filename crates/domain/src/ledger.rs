@@ -5,8 +5,8 @@
 mod budget;
 mod key;
 mod lease;
-pub mod levy;
 mod receipt;
+pub mod tax;
 
 use std::ops::{Add, AddAssign, Neg};
 
@@ -25,18 +25,18 @@ use utoipa::ToSchema;
 use crate::rate::ClientIdentity;
 
 /// Usage ledger account of the node's owner, charged for clients without an API key.
-pub const OWNER: &str = "owner";
+pub const OWNER_ACCOUNT: &str = "owner";
 
 /// Client id under which signed answers are stored for local callers that send neither a token nor an API key. Their
-/// usage is charged to the [`OWNER`] account.
-const ANONYMOUS: &str = "anonymous";
+/// usage is charged to the [`OWNER_ACCOUNT`] account.
+const ANONYMOUS_CLIENT_ID: &str = "anonymous";
 
 /// Name of the account that balances the double-entry usage ledger: all usage debited to a client is credited here.
-pub const SUPPLY: &str = "supply";
+pub const SUPPLY_ACCOUNT: &str = "supply";
 /// Name of this machine, including its model servers, in usage ledger entries.
-pub const LOCAL: &str = "local";
+pub const LOCAL_MACHINE: &str = "local";
 /// Prefix of a federation member's name in the usage ledger, both as an account and as a serving machine.
-pub const MEMBER: &str = "member:";
+pub const MEMBER_PREFIX: &str = "member:";
 /// Special value of a usage ledger entry's `day`, which marks the entry as the all-time total between this node and one
 /// federation member.
 pub const ALL_TIME: u32 = 0;
@@ -53,7 +53,7 @@ pub fn utc_days_since_epoch(now_ms: i64) -> u32 {
 /// Returns the name of a federation member's account in the usage ledger. The name is based on the member's network
 /// transport key, so it stays the same when the member changes its signing key.
 pub fn member_account_name(transport_key_id: NodeId) -> String {
-    format!("{MEMBER}{transport_key_id}")
+    format!("{MEMBER_PREFIX}{transport_key_id}")
 }
 
 /// Request, token and engine time counters of the usage ledger. They are negative in a credit entry.
@@ -120,8 +120,8 @@ impl Add for UsageCounters {
     type Output = Self;
 
     fn add(self, other: Self) -> Self {
-        Self::from_counter_array(std::array::from_fn(|at| {
-            self.to_counter_array()[at].saturating_add(other.to_counter_array()[at])
+        Self::from_counter_array(std::array::from_fn(|index| {
+            self.to_counter_array()[index].saturating_add(other.to_counter_array()[index])
         }))
     }
 }
@@ -146,9 +146,9 @@ impl Neg for UsageCounters {
 pub struct LedgerEntry {
     /// Day on which the request started (see [`utc_days_since_epoch`]), or [`ALL_TIME`].
     pub day: u32,
-    /// Account name: [`OWNER`], `key:NAME`, `agent:NAME`, a [member](member_account_name), or [`SUPPLY`].
+    /// Account name: [`OWNER_ACCOUNT`], `key:NAME`, `agent:NAME`, a [member](member_account_name), or [`SUPPLY_ACCOUNT`].
     pub account: String,
-    /// Machine that served the request: [`LOCAL`] for this node, or the ledger name of a federation member.
+    /// Machine that served the request: [`LOCAL_MACHINE`] for this node, or the ledger name of a federation member.
     pub machine: String,
     /// Model name; empty in [`ALL_TIME`] totals.
     pub model: String,
@@ -163,7 +163,7 @@ pub struct LedgerEntry {
 /// inherits the account, but may belong to another person.
 pub fn client_storage_id(client: ClientIdentity, account: &str) -> String {
     match client {
-        ClientIdentity::Anonymous => ANONYMOUS.to_owned(),
+        ClientIdentity::Anonymous => ANONYMOUS_CLIENT_ID.to_owned(),
         ClientIdentity::Key(digest) => format!("{account}#{}", to_hex(&digest[..8])),
         _ => account.to_owned(),
     }
@@ -196,15 +196,15 @@ impl LedgerEntry {
     /// Expands this debit into double-entry form: the debit and its credit, plus the same pair for the [`ALL_TIME`]
     /// total if a federation member is involved.
     pub fn to_double_entries(&self) -> impl Iterator<Item = Self> {
-        let is_given = self.account.starts_with(MEMBER);
-        let total = (is_given || self.machine != LOCAL).then(|| Self {
+        let is_member_account = self.account.starts_with(MEMBER_PREFIX);
+        let total = (is_member_account || self.machine != LOCAL_MACHINE).then(|| Self {
             day: ALL_TIME,
-            account: if is_given { &self.account } else { OWNER }.to_owned(),
+            account: if is_member_account { &self.account } else { OWNER_ACCOUNT }.to_owned(),
             model: String::new(),
             ..self.clone()
         });
         let credit = |debit: &Self| Self {
-            account: SUPPLY.to_owned(),
+            account: SUPPLY_ACCOUNT.to_owned(),
             usage: -debit.usage,
             ..debit.clone()
         };

@@ -23,7 +23,7 @@ use crate::model_store::hub::HuggingFaceModelRef;
 const NAME_CHARS_MAX: usize = 64;
 
 /// Maximum size of a model file, in bytes: 1 TiB, more than any current dense model at full precision.
-pub const BYTES_MAX: u64 = 1 << 40;
+pub const MODEL_BYTES_MAX: u64 = 1 << 40;
 
 /// An invalid model name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -46,17 +46,17 @@ impl ModelName {
     /// # Errors
     /// For any other text.
     pub fn parse(text: &str) -> Result<Self, ModelNameError> {
-        let bare = text.strip_suffix(":latest").unwrap_or(text);
-        if let Some(reference) = HuggingFaceModelRef::parse(bare) {
+        let untagged = text.strip_suffix(":latest").unwrap_or(text);
+        if let Some(reference) = HuggingFaceModelRef::parse(untagged) {
             return Ok(Self(reference.to_string()));
         }
-        let name = bare.to_ascii_lowercase();
-        let is_plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
-        let is_name = (1..=NAME_CHARS_MAX).contains(&name.len())
-            && name.bytes().next().is_some_and(is_plain)
-            && name.bytes().all(|byte| is_plain(byte) || b"._-:".contains(&byte));
-        let shown = || text.chars().take(NAME_CHARS_MAX).collect();
-        if is_name { Ok(Self(name)) } else { Err(ModelNameError(shown())) }
+        let name = untagged.to_ascii_lowercase();
+        let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+        let is_valid = (1..=NAME_CHARS_MAX).contains(&name.len())
+            && name.bytes().next().is_some_and(is_alphanumeric)
+            && name.bytes().all(|byte| is_alphanumeric(byte) || b"._-:".contains(&byte));
+        let truncated = || text.chars().take(NAME_CHARS_MAX).collect();
+        if is_valid { Ok(Self(name)) } else { Err(ModelNameError(truncated())) }
     }
 
     /// The Hugging Face repository that this name refers to; `None` for a short name.
@@ -76,12 +76,12 @@ impl ModelName {
     /// When no valid name remains.
     pub fn from_file_name(file_name: &str) -> Result<Self, ModelNameError> {
         let lower = file_name.to_ascii_lowercase();
-        let plain: String = file_stem(&lower)
+        let sanitized: String = file_stem(&lower)
             .chars()
             .map(|c| if c.is_ascii_alphanumeric() || "._-".contains(c) { c } else { '-' })
             .take(NAME_CHARS_MAX)
             .collect();
-        Self::parse(plain.trim_matches(['.', '_', '-']))
+        Self::parse(sanitized.trim_matches(['.', '_', '-']))
     }
 
     /// The name as a string.
@@ -125,13 +125,13 @@ pub struct GgufShardName<'n> {
 impl<'n> GgufShardName<'n> {
     /// Parses the file name or path of a GGUF shard; `None` if it has no shard numbers.
     pub fn parse(name: &'n str) -> Option<Self> {
-        let digits = |text: &str| {
+        let parse_number = |text: &str| {
             let is_number = text.len() == 5 && text.bytes().all(|byte| byte.is_ascii_digit());
             text.parse().ok().filter(|_| is_number)
         };
         let (rest, count) = name.strip_suffix(".gguf")?.rsplit_once("-of-")?;
         let (stem, number) = rest.rsplit_once('-')?;
-        let (number, count) = (digits(number)?, digits(count)?);
+        let (number, count) = (parse_number(number)?, parse_number(count)?);
         ((1..=count).contains(&number) && count <= SHARDS_MAX).then_some(Self {
             stem,
             number,
@@ -302,15 +302,15 @@ impl PullProgress {
 #[error(
     "the disk is too full: {} MB more are needed and {} MB must stay free (store.free_bytes_min), but only {} MB are free; \
      remove a model with bizra models rm, or choose a smaller quantization",
-    needed.div_ceil(1_000_000), floor / 1_000_000, free / 1_000_000
+    needed_bytes.div_ceil(1_000_000), free_bytes_min / 1_000_000, free_bytes / 1_000_000
 )]
 pub struct DiskFull {
     /// Bytes still to be written.
-    pub needed: u64,
+    pub needed_bytes: u64,
     /// Disk space that must stay free, in bytes.
-    pub floor: u64,
+    pub free_bytes_min: u64,
     /// Disk space that is currently free, in bytes.
-    pub free: u64,
+    pub free_bytes: u64,
 }
 
 /// Checks that `needed_bytes` more bytes fit on a disk while `free_bytes_min` bytes stay free.
@@ -325,8 +325,8 @@ pub fn check_disk_space(
     free_bytes: Option<u64>,
 ) -> Result<(), DiskFull> {
     match free_bytes {
-        Some(free) if free < needed_bytes.saturating_add(free_bytes_min) => {
-            Err(DiskFull { needed: needed_bytes, floor: free_bytes_min, free })
+        Some(free_bytes) if free_bytes < needed_bytes.saturating_add(free_bytes_min) => {
+            Err(DiskFull { needed_bytes, free_bytes_min, free_bytes })
         }
         _ => Ok(()),
     }
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_brings_its_name() {
+    fn model_name_is_derived_from_the_file_name() {
         for (file, name) in [
             ("Qwen2.5-0.5B-Instruct-Q4_K_M.gguf", "qwen2.5-0.5b-instruct-q4_k_m"),
             ("My Model (1).GGUF", "my-model--1"),
@@ -382,8 +382,8 @@ mod tests {
     }
 
     #[test]
-    fn room_is_what_is_free_beyond_the_floor() {
-        for (needed, floor, free, fits) in [
+    fn disk_space_check_keeps_the_minimum_free() {
+        for (needed, free_min, free, fits) in [
             (10, 5, Some(15), true),
             (10, 5, Some(14), false),
             (0, 5, Some(4), false),
@@ -391,9 +391,9 @@ mod tests {
             (u64::MAX, 5, Some(u64::MAX - 1), false),
         ] {
             assert_eq!(
-                check_disk_space(needed, floor, free).is_ok(),
+                check_disk_space(needed, free_min, free).is_ok(),
                 fits,
-                "{needed} {floor} {free:?}"
+                "{needed} {free_min} {free:?}"
             );
         }
     }

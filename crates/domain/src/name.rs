@@ -11,7 +11,7 @@ mod tests {
     use super::is_ascii_identifier;
 
     #[test]
-    fn a_plain_name_has_its_length_and_its_characters() {
+    fn identifier_length_and_characters_are_validated() {
         for (name, expected) in [
             ("", false),
             ("aZ9", true),

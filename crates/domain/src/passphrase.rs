@@ -22,10 +22,10 @@ impl Passphrase {
     /// [`PassphraseError`] if it is too short or too long.
     pub fn new(text: Zeroizing<String>) -> Result<Self, PassphraseError> {
         if text.len() > BYTES_MAX {
-            return Err(PassphraseError::Long);
+            return Err(PassphraseError::TooLong);
         }
         if text.chars().count() < CHARS_MIN {
-            return Err(PassphraseError::Short);
+            return Err(PassphraseError::TooShort);
         }
         Ok(Self(text))
     }
@@ -47,10 +47,10 @@ impl fmt::Debug for Passphrase {
 pub enum PassphraseError {
     /// Shorter than [`CHARS_MIN`] characters.
     #[error("a passphrase must have at least {CHARS_MIN} characters")]
-    Short,
+    TooShort,
     /// Longer than [`BYTES_MAX`] bytes.
     #[error("a passphrase must have at most {BYTES_MAX} bytes")]
-    Long,
+    TooLong,
 }
 
 #[cfg(test)]
@@ -62,12 +62,12 @@ mod tests {
     }
 
     #[test]
-    fn characters_are_counted_and_bytes_are_bounded() {
+    fn minimum_is_in_characters_and_maximum_in_bytes() {
         assert!(passphrase("12345678").is_ok() && passphrase(&"\u{6f22}".repeat(8)).is_ok());
         assert!(passphrase(&"x".repeat(1024)).is_ok());
-        assert_eq!(passphrase("1234567").unwrap_err(), PassphraseError::Short);
-        assert_eq!(passphrase(&"\u{6f22}".repeat(7)).unwrap_err(), PassphraseError::Short);
-        assert_eq!(passphrase(&"x".repeat(1025)).unwrap_err(), PassphraseError::Long);
+        assert_eq!(passphrase("1234567").unwrap_err(), PassphraseError::TooShort);
+        assert_eq!(passphrase(&"\u{6f22}".repeat(7)).unwrap_err(), PassphraseError::TooShort);
+        assert_eq!(passphrase(&"x".repeat(1025)).unwrap_err(), PassphraseError::TooLong);
     }
 
     #[test]

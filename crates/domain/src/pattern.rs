@@ -2,8 +2,8 @@
 //!
 //! A pattern's id is the digest of its content, tags and embedder, so learning is idempotent across callers.
 //! Deduplication is by exact text only: "allowed" and "not allowed" are neighbours for every embedder but mean the
-//! opposite. Learning, recall and eviction use no store and no clock: [`table::PatternTable`] decides, the index searches,
-//! and changes are returned as rows to persist.
+//! opposite. This module does no I/O and reads no clock: [`table::PatternTable`] decides what to store and evict, and
+//! returns the changes as rows for the caller to persist.
 
 pub mod confidence;
 pub mod document;
@@ -12,9 +12,9 @@ pub mod feedback;
 pub mod index;
 mod quantise;
 pub mod record;
+pub mod snapshot;
 pub mod sources;
 pub mod table;
-pub mod view;
 
 use std::fmt;
 use std::sync::Arc;
@@ -67,10 +67,10 @@ pub const SIMILARITY_DEFAULT: f32 = 0.5;
 /// Cosine similarity from which two patterns are reported as near-duplicates.
 ///
 /// Near-duplicates are only reported, not merged: nearly the same words can have the opposite meaning.
-pub const SIMILAR_MIN: f32 = 0.9;
+pub const NEAR_DUPLICATE_SIMILARITY_MIN: f32 = 0.9;
 
 /// Maximum number of near-duplicates reported per pattern.
-pub const SIMILAR_PATTERNS_MAX: usize = 5;
+pub const NEAR_DUPLICATES_MAX: usize = 5;
 
 /// Pattern id: the first 16 bytes of the digest of content, tags and embedder. Formatted as `pat_` and 32 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -99,7 +99,7 @@ impl fmt::Debug for PatternId {
 #[derive(Clone, Debug, PartialEq)]
 pub struct PatternEmbedding {
     embedder: Arc<EmbedderId>,
-    unit: Arc<[f32]>,
+    unit_vector: Arc<[f32]>,
 }
 
 impl PatternEmbedding {
@@ -108,37 +108,37 @@ impl PatternEmbedding {
     /// # Errors
     /// [`PatternError`] if the embedder id is invalid, or the vector has the wrong dimension, is not finite or is zero.
     pub fn new(embedder: EmbedderId, components: &[f64]) -> Result<Self, PatternError> {
-        let is_named = (1..=EMBEDDER_CHARS_MAX).contains(&embedder.name.chars().count())
+        let has_valid_name = (1..=EMBEDDER_CHARS_MAX).contains(&embedder.name.chars().count())
             && !embedder.name.chars().any(char::is_control);
-        if !is_named || !(1..=DIMENSIONS_MAX).contains(&embedder.dimension) {
-            return Err(PatternError::Embedder);
+        if !has_valid_name || !(1..=DIMENSIONS_MAX).contains(&embedder.dimension) {
+            return Err(PatternError::InvalidEmbedder);
         }
         if components.len() != embedder.dimension {
             let expected = embedder.dimension;
-            return Err(PatternError::Dimension { found: components.len(), expected });
+            return Err(PatternError::DimensionMismatch { found: components.len(), expected });
         }
         if let Some(at) = components.iter().position(|number| !number.is_finite()) {
-            return Err(PatternError::Number { at });
+            return Err(PatternError::NotFinite { at });
         }
         // Scale by the largest magnitude first, so that the squares neither overflow nor underflow.
         let largest = components.iter().fold(0.0_f64, |largest, number| largest.max(number.abs()));
         if largest == 0.0 {
-            return Err(PatternError::Zero);
+            return Err(PatternError::ZeroVector);
         }
         let scaled = components.iter().map(|number| number / largest);
-        let length = libm::sqrt(scaled.clone().map(|number| number * number).sum());
+        let norm = libm::sqrt(scaled.clone().map(|number| number * number).sum());
         #[expect(clippy::cast_possible_truncation, reason = "numbers of at most 1")]
-        let unit = scaled.map(|number| (number / length) as f32).collect();
-        Ok(Self { embedder: Arc::new(embedder), unit })
+        let unit_vector = scaled.map(|number| (number / norm) as f32).collect();
+        Ok(Self { embedder: Arc::new(embedder), unit_vector })
     }
 
     /// Validates and L2-normalizes the `f32` output of a local embedder.
     ///
     /// # Errors
     /// As [`PatternEmbedding::new`].
-    pub fn from_f32(embedder: &EmbedderId, numbers: &[f32]) -> Result<Self, PatternError> {
-        let numbers: Vec<f64> = numbers.iter().map(|number| f64::from(*number)).collect();
-        Self::new(embedder.clone(), &numbers)
+    pub fn from_f32(embedder: &EmbedderId, components: &[f32]) -> Result<Self, PatternError> {
+        let components: Vec<f64> = components.iter().map(|number| f64::from(*number)).collect();
+        Self::new(embedder.clone(), &components)
     }
 
     /// The embedder that produced the vector.
@@ -148,7 +148,7 @@ impl PatternEmbedding {
 
     /// The unit vector. Shape: `[dimension]`.
     pub fn unit_vector(&self) -> &Arc<[f32]> {
-        &self.unit
+        &self.unit_vector
     }
 }
 
@@ -163,14 +163,14 @@ impl PatternTags {
     /// [`PatternError`] for too many tags or an invalid one.
     pub fn new(tags: Vec<String>) -> Result<Self, PatternError> {
         if tags.len() > TAGS_MAX {
-            return Err(PatternError::Tags { found: tags.len() });
+            return Err(PatternError::TooManyTags { found: tags.len() });
         }
-        let is_tag = |tag: &String| {
+        let is_valid_tag = |tag: &String| {
             let is_short = tag.len() <= 4 * TAG_CHARS_MAX && tag.chars().count() <= TAG_CHARS_MAX;
             !tag.is_empty() && is_short && !tag.chars().any(char::is_control)
         };
-        if !tags.iter().all(is_tag) {
-            return Err(PatternError::Tag);
+        if !tags.iter().all(is_valid_tag) {
+            return Err(PatternError::InvalidTag);
         }
         let mut tags: Vec<Box<str>> = tags.into_iter().map(String::into_boxed_str).collect();
         tags.sort_unstable();
@@ -197,13 +197,13 @@ impl PatternSubmitterName {
     /// Validates a source name.
     ///
     /// # Errors
-    /// [`PatternError::Source`] for other than 1 to [`SOURCE_CHARS_MAX`] letters, digits, `.`, `_`,
+    /// [`PatternError::InvalidSource`] for other than 1 to [`SOURCE_CHARS_MAX`] letters, digits, `.`, `_`,
     /// `:` and `-`.
     pub fn new(text: &str) -> Result<Self, PatternError> {
         if is_ascii_identifier(text, b"._:-", SOURCE_CHARS_MAX) {
             Ok(Self(text.into()))
         } else {
-            Err(PatternError::Source)
+            Err(PatternError::InvalidSource)
         }
     }
 
@@ -215,7 +215,7 @@ impl PatternSubmitterName {
 
 /// A validated request to store a pattern: its text, tags, source and optional embedding.
 #[derive(Clone, Debug, PartialEq)]
-pub struct PatternDraft {
+pub struct StorePatternInput {
     content: Arc<str>,
     tags: PatternTags,
     source: PatternSubmitterName,
@@ -223,12 +223,12 @@ pub struct PatternDraft {
     document: Option<Arc<DocumentId>>,
 }
 
-impl PatternDraft {
+impl StorePatternInput {
     /// Creates a pattern to be stored, normalizing `content` with [`normalize_unicode_and_line_ends`]. If `embedding`
     /// is `None`, the node computes one.
     ///
     /// # Errors
-    /// [`PatternError::Content`].
+    /// [`PatternError::ContentSize`].
     pub fn new(
         content: &str,
         tags: PatternTags,
@@ -238,7 +238,7 @@ impl PatternDraft {
         let content = normalize_unicode_and_line_ends(content);
         let found = content.len();
         if !(1..=CONTENT_BYTES_MAX).contains(&found) {
-            return Err(PatternError::Content { found });
+            return Err(PatternError::ContentSize { found });
         }
         Ok(Self { content: content.into(), tags, source, embedding, document: None })
     }
@@ -280,8 +280,8 @@ impl PatternDraft {
             fields["document"] = json!([document.account, document.name]);
         }
         let id = PatternId(truncated_digest(&json::to_canonical_bytes(&fields)?));
-        let observed = [&id.0[..], self.source.as_str().as_bytes()].concat();
-        Ok((id, PatternSubmissionId(truncated_digest(&observed))))
+        let submission_bytes = [&id.0[..], self.source.as_str().as_bytes()].concat();
+        Ok((id, PatternSubmissionId(truncated_digest(&submission_bytes))))
     }
 }
 
@@ -300,9 +300,9 @@ pub fn normalize_unicode_and_line_ends(text: &str) -> String {
 pub struct PatternSubmissionId(pub [u8; 16]);
 
 fn truncated_digest(bytes: &[u8]) -> [u8; 16] {
-    let mut half = [0; 16];
-    half.copy_from_slice(&domain_separated_digest(bytes).as_bytes()[..16]);
-    half
+    let mut prefix = [0; 16];
+    prefix.copy_from_slice(&domain_separated_digest(bytes).as_bytes()[..16]);
+    prefix
 }
 
 /// Metadata of a stored pattern together with its text.

@@ -6,7 +6,7 @@
 
 use std::fmt::{self, Display, Formatter};
 
-use crate::ledger::OWNER;
+use crate::ledger::OWNER_ACCOUNT;
 use crate::name::is_ascii_identifier;
 
 pub mod choice;
@@ -45,9 +45,9 @@ impl PreferenceSubjectId {
     /// # Errors
     /// [`InvalidSubjectId`] if the name is malformed.
     pub fn parse(name: &str) -> Result<Self, InvalidSubjectId> {
-        let is_name = is_ascii_identifier(name, b"._-", SUBJECT_CHARS_MAX)
+        let is_valid = is_ascii_identifier(name, b"._-", SUBJECT_CHARS_MAX)
             && name.starts_with(|first: char| first.is_ascii_alphanumeric());
-        if is_name { Ok(Self(name.to_owned())) } else { Err(InvalidSubjectId) }
+        if is_valid { Ok(Self(name.to_owned())) } else { Err(InvalidSubjectId) }
     }
 
     /// Returns the user id under which the preferences of the API key `name` are stored, or `owner` if there is no key.
@@ -55,9 +55,9 @@ impl PreferenceSubjectId {
     /// The id is normally the key's name. A name that is `owner` or is not a valid id gets the prefix `key.`, which
     /// cannot collide with another key's name.
     pub fn from_api_key_name(name: Option<&str>) -> Self {
-        let Some(name) = name else { return Self(OWNER.to_owned()) };
+        let Some(name) = name else { return Self(OWNER_ACCOUNT.to_owned()) };
         let prefixed = || Self(format!("key.{name}").chars().take(SUBJECT_CHARS_MAX).collect());
-        Self::parse(name).ok().filter(|_| name != OWNER).unwrap_or_else(prefixed)
+        Self::parse(name).ok().filter(|_| name != OWNER_ACCOUNT).unwrap_or_else(prefixed)
     }
 
     /// The user id as a string.
@@ -78,14 +78,14 @@ pub struct PreferenceLimits {
     /// Maximum number of subjects (users) with stored preferences.
     pub subjects_max: u64,
     /// Maximum number of custom (free-text) preferences per user. Built-in ones, such as language, do not count.
-    pub notes_max: usize,
+    pub custom_preferences_max: usize,
 }
 
 impl Default for PreferenceLimits {
     /// Returns limits that suit a household, a team or a small service. When they are reached, the stored preferences
     /// take tens of megabytes.
     fn default() -> Self {
-        Self { subjects_max: 4096, notes_max: 32 }
+        Self { subjects_max: 4096, custom_preferences_max: 32 }
     }
 }
 

@@ -67,10 +67,10 @@ type BucketFullAtNs = u64;
 /// When the client table is full, new clients share one set of buckets, so that they cannot hurt known clients.
 #[derive(Debug)]
 pub struct ClientTokenBuckets<const KINDS: usize> {
-    rules: [Option<TokenBucketParams>; KINDS],
+    limits: [Option<TokenBucketParams>; KINDS],
     clients: HashMap<ClientIdentity, [BucketFullAtNs; KINDS]>,
     clients_max: usize,
-    newcomers: [BucketFullAtNs; KINDS],
+    overflow_buckets: [BucketFullAtNs; KINDS],
     /// Earliest time of the next sweep for idle clients.
     sweep_at_ns: u64,
 }
@@ -79,11 +79,11 @@ pub struct ClientTokenBuckets<const KINDS: usize> {
 const SWEEP_INTERVAL_NS: u64 = 1_000_000_000;
 
 impl<const KINDS: usize> ClientTokenBuckets<KINDS> {
-    /// Creates a rate limiter whose token buckets start full. `rules` holds the parameters of each rate limit; `None`
+    /// Creates a rate limiter whose token buckets start full. `limits` holds the parameters of each rate limit; `None`
     /// means unlimited.
-    pub fn new(rules: [Option<TokenBucketParams>; KINDS], clients_max: usize) -> Self {
-        let newcomers = [0; KINDS];
-        Self { rules, clients: HashMap::new(), clients_max, newcomers, sweep_at_ns: 0 }
+    pub fn new(limits: [Option<TokenBucketParams>; KINDS], clients_max: usize) -> Self {
+        let overflow_buckets = [0; KINDS];
+        Self { limits, clients: HashMap::new(), clients_max, overflow_buckets, sweep_at_ns: 0 }
     }
 
     /// Takes one token from a client's bucket. `now_ns` must be monotonic.
@@ -96,11 +96,13 @@ impl<const KINDS: usize> ClientTokenBuckets<KINDS> {
         rate_limit_index: usize,
         now_ns: u64,
     ) -> Result<(), Duration> {
-        let Some(rule) = self.rules.get(rate_limit_index).copied().flatten() else { return Ok(()) };
+        let Some(params) = self.limits.get(rate_limit_index).copied().flatten() else {
+            return Ok(());
+        };
         let bucket = &mut self.buckets_for_client(client, now_ns)[rate_limit_index];
-        let taken = (*bucket).max(now_ns).saturating_add(rule.interval_ns);
-        check_burst_allowance(taken, rule, now_ns)?;
-        *bucket = taken;
+        let full_at_ns = (*bucket).max(now_ns).saturating_add(params.interval_ns);
+        check_burst_allowance(full_at_ns, params, now_ns)?;
+        *bucket = full_at_ns;
         Ok(())
     }
 
@@ -117,11 +119,12 @@ impl<const KINDS: usize> ClientTokenBuckets<KINDS> {
         if self.clients.len() >= self.clients_max && !self.clients.contains_key(&client) {
             if now_ns >= self.sweep_at_ns {
                 // A client with full buckets is equivalent to an unknown one.
-                self.clients.retain(|_, buckets| buckets.iter().any(|whole| *whole > now_ns));
+                self.clients
+                    .retain(|_, buckets| buckets.iter().any(|full_at_ns| *full_at_ns > now_ns));
                 self.sweep_at_ns = now_ns.saturating_add(SWEEP_INTERVAL_NS);
             }
             if self.clients.len() >= self.clients_max {
-                return &mut self.newcomers;
+                return &mut self.overflow_buckets;
             }
         }
         self.clients.entry(client).or_insert([0; KINDS])
@@ -135,8 +138,8 @@ fn check_burst_allowance(
     params: TokenBucketParams,
     now_ns: u64,
 ) -> Result<(), Duration> {
-    let over = (full_at_ns - now_ns).saturating_sub(params.refill_ns);
-    if over == 0 { Ok(()) } else { Err(Duration::from_nanos(over)) }
+    let wait_ns = (full_at_ns - now_ns).saturating_sub(params.refill_ns);
+    if wait_ns == 0 { Ok(()) } else { Err(Duration::from_nanos(wait_ns)) }
 }
 
 #[cfg(test)]
@@ -150,12 +153,12 @@ mod tests {
     const B: ClientIdentity = ClientIdentity::V4(2);
 
     fn buckets(per_second: u32, burst: u32, clients_max: usize) -> ClientTokenBuckets<2> {
-        let rule = TokenBucketParams::new(per_second, Duration::from_secs(1), burst);
-        ClientTokenBuckets::new([rule, None], clients_max)
+        let params = TokenBucketParams::new(per_second, Duration::from_secs(1), burst);
+        ClientTokenBuckets::new([params, None], clients_max)
     }
 
     #[test]
-    fn a_burst_passes_and_then_so_many_a_second() {
+    fn burst_is_allowed_then_rate_is_limited() {
         let mut buckets = buckets(10, 3, 100);
         let now = 5 * SECOND;
         for _ in 0..3 {
@@ -165,32 +168,36 @@ mod tests {
         assert_eq!(buckets.try_take_token(A, 0, now + SECOND / 10), Ok(()));
         assert!(buckets.try_take_token(A, 0, now + SECOND / 10).is_err());
         // Idle time refills the bucket only up to its capacity.
-        let passed =
+        let allowed =
             (0..100).filter(|_| buckets.try_take_token(A, 0, now + 3600 * SECOND).is_ok()).count();
-        assert_eq!(passed, 3);
+        assert_eq!(allowed, 3);
     }
 
     #[test]
-    fn clients_and_kinds_have_buckets_of_their_own() {
+    fn buckets_are_per_client_and_per_limit() {
         let mut buckets = buckets(1, 1, 100);
         assert_eq!(buckets.try_take_token(A, 0, 0), Ok(()));
         assert!(buckets.try_take_token(A, 0, 0).is_err());
         assert_eq!(buckets.try_take_token(B, 0, 0), Ok(()));
         for _ in 0..1000 {
-            assert_eq!(buckets.try_take_token(A, 1, 0), Ok(()), "a kind without a rule");
-            assert_eq!(buckets.try_take_token(A, 9, 0), Ok(()), "a kind that does not exist");
+            assert_eq!(buckets.try_take_token(A, 1, 0), Ok(()), "this limit is disabled");
+            assert_eq!(
+                buckets.try_take_token(A, 9, 0),
+                Ok(()),
+                "an unknown limit index is unlimited"
+            );
         }
     }
 
     #[test]
-    fn too_many_clients_share_and_those_known_lose_nothing() {
+    fn new_clients_share_a_bucket_when_the_table_is_full() {
         let mut buckets = buckets(1, 2, 10);
         for client in 0..10 {
             assert_eq!(buckets.try_take_token(ClientIdentity::V4(client), 0, 0), Ok(()));
         }
-        let newcomers =
+        let allowed =
             (10..10_000).filter(|&it| buckets.try_take_token(ClientIdentity::V4(it), 0, 0).is_ok());
-        assert_eq!(newcomers.count(), 2);
+        assert_eq!(allowed.count(), 2);
         assert_eq!(buckets.client_count(), 10);
         assert_eq!(buckets.try_take_token(ClientIdentity::V4(5), 0, 0), Ok(()));
         // Idle clients are later swept, which frees entries for others.
@@ -199,7 +206,7 @@ mod tests {
     }
 
     #[test]
-    fn a_network_of_64_bits_is_one_client() {
+    fn ipv6_addresses_are_grouped_by_64_bit_prefix() {
         let client = |text: &str| ClientIdentity::from(text.parse::<IpAddr>().unwrap());
         assert_eq!(client("2001:db8:0:1::1"), client("2001:db8:0:1:ffff::9"));
         assert_ne!(client("2001:db8:0:1::1"), client("2001:db8:0:2::1"));
@@ -216,24 +223,24 @@ mod tests {
     proptest! {
         /// No time window admits more than the burst plus the refill during the window.
         #[test]
-        fn no_window_lets_more_pass(
-            pauses in proptest::collection::vec(0..3 * SECOND, 1..200),
+        fn no_window_exceeds_burst_plus_refill(
+            gaps in proptest::collection::vec(0..3 * SECOND, 1..200),
             per_second in 1..20_u32,
             burst in 1..20_u32,
         ) {
             let mut buckets = buckets(per_second, burst, 4);
-            let (mut now, mut passed) = (0, Vec::new());
-            for pause in pauses {
-                now += pause / u64::from(per_second);
+            let (mut now, mut allowed) = (0, Vec::new());
+            for gap in gaps {
+                now += gap / u64::from(per_second);
                 if buckets.try_take_token(A, 0, now).is_ok() {
-                    passed.push(now);
+                    allowed.push(now);
                 }
             }
-            for (from, start) in passed.iter().enumerate() {
-                for (to, end) in passed.iter().enumerate().skip(from) {
-                    let back = (end - start) as f64 / SECOND as f64 * f64::from(per_second);
+            for (from, start) in allowed.iter().enumerate() {
+                for (to, end) in allowed.iter().enumerate().skip(from) {
+                    let refilled = (end - start) as f64 / SECOND as f64 * f64::from(per_second);
                     let count = (to - from + 1) as f64;
-                    prop_assert!(count <= f64::from(burst) + back + 1e-3, "{} in {}", count, back);
+                    prop_assert!(count <= f64::from(burst) + refilled + 1e-3, "{} in {}", count, refilled);
                 }
             }
         }

@@ -24,7 +24,7 @@ pub struct StoredEnvelope {
     /// Index in the transparency log of the replica that signed it.
     pub index: u64,
     /// Summary of the envelope: its id, timestamp, hashes and signer.
-    pub head: EnvelopeSummary,
+    pub summary: EnvelopeSummary,
     /// Start of the envelope's retention period, in Unix milliseconds.
     pub stored_ms: i64,
     /// [Storage id](crate::ledger::client_storage_id) of the client that may read the answer.

@@ -2,19 +2,19 @@
 //!
 //! Every child is restarted whenever it exits (OTP's `permanent`), and its siblings keep running (`one_for_one`).
 //!
-//! [`RestartStateMachine`] is a state machine without clock, randomness or actors: it takes events and returns effects, which the
-//! caller executes and reports on. Each incarnation of a child has a generation; events for any other generation than
-//! the current one are stale and ignored.
+//! [`RestartStateMachine`] uses no clock, randomness or actors: it takes events and returns actions, which the caller
+//! executes and reports back as events. Each start of a child increments its generation; events for any other
+//! generation than the current one are stale and ignored.
 
 use std::time::Duration;
 
-use rules::RestartBudget;
-pub use rules::{
+use policy::RestartBudget;
+pub use policy::{
     ActorExitKind, Backoff, ChildRestartPolicy, QUICK_EXIT_UPTIME, RestartIntensity,
     SupervisorRestartPolicy,
 };
 
-mod rules;
+mod policy;
 
 /// Lifecycle state of a supervised child actor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -92,7 +92,7 @@ pub enum SupervisorAction {
         /// Generation (start counter) of the child instance that exited.
         generation: u64,
         /// Time to wait before reporting [`SupervisionGroupEvent::Elapsed`].
-        pause: Duration,
+        delay: Duration,
     },
     /// Every child has started, or has failed so often that it is only retried periodically. Emitted once per group.
     Ready,
@@ -119,7 +119,7 @@ pub enum GroupExitReason {
 
 #[derive(Clone, Debug)]
 struct ChildRestartState {
-    rules: ChildRestartPolicy,
+    policy: ChildRestartPolicy,
     state: ChildState,
     generation: u64,
     budget: RestartBudget,
@@ -131,7 +131,7 @@ struct ChildRestartState {
     /// it to that state.
     on_probation: bool,
     /// Whether the child is waiting for its first start, which happens only after all children before it have started.
-    in_order: bool,
+    awaits_first_start: bool,
     /// Whether the child is queued to be stopped in the ordered shutdown.
     must_stop: bool,
 }
@@ -155,11 +155,11 @@ enum SupervisorPhase {
 /// Restart state machine for the children of one supervisor.
 #[derive(Clone, Debug)]
 pub struct RestartStateMachine {
-    rules: SupervisorRestartPolicy,
-    slots: Vec<ChildRestartState>,
+    policy: SupervisorRestartPolicy,
+    children: Vec<ChildRestartState>,
     budget: RestartBudget,
     phase: SupervisorPhase,
-    was_ready: bool,
+    has_reported_ready: bool,
 }
 
 impl RestartStateMachine {
@@ -168,37 +168,37 @@ impl RestartStateMachine {
     /// Each item of `children` is a restart policy and the child's start counter (generation) under a previous
     /// supervisor, or 0 if there was none.
     pub fn new(
-        rules: SupervisorRestartPolicy,
+        policy: SupervisorRestartPolicy,
         children: impl IntoIterator<Item = (ChildRestartPolicy, u64)>,
     ) -> Self {
-        let slots = children.into_iter().map(|(rules, generation)| ChildRestartState {
-            rules,
+        let states = children.into_iter().map(|(policy, generation)| ChildRestartState {
+            policy,
             state: ChildState::Idle,
             generation,
-            budget: RestartBudget::new(rules.intensity),
+            budget: RestartBudget::new(policy.intensity),
             quick_failures: 0,
             failed_starts: 0,
             on_probation: false,
-            in_order: true,
+            awaits_first_start: true,
             must_stop: false,
         });
         Self {
-            rules,
-            slots: slots.collect(),
-            budget: RestartBudget::new(rules.intensity),
+            policy,
+            children: states.collect(),
+            budget: RestartBudget::new(policy.intensity),
             phase: SupervisorPhase::Up,
-            was_ready: false,
+            has_reported_ready: false,
         }
     }
 
     /// Lifecycle state of a child; `None` for an unknown index.
     pub fn state(&self, child: usize) -> Option<ChildState> {
-        self.slots.get(child).map(|slot| slot.state)
+        self.children.get(child).map(|entry| entry.state)
     }
 
     /// Generation (start counter) of a child's current or last instance.
     pub fn generation(&self, child: usize) -> u64 {
-        self.slots.get(child).map_or(0, |slot| slot.generation)
+        self.children.get(child).map_or(0, |entry| entry.generation)
     }
 
     /// Whether the group is shutting down or has terminated.
@@ -215,9 +215,9 @@ impl RestartStateMachine {
         event: SupervisionGroupEvent,
         jitter_fraction: f64,
     ) -> Vec<SupervisorAction> {
-        let mut effects = Vec::new();
+        let mut actions = Vec::new();
         if self.phase == SupervisorPhase::Ended {
-            return effects;
+            return actions;
         }
         match event {
             SupervisionGroupEvent::Begin => {}
@@ -225,15 +225,15 @@ impl RestartStateMachine {
                 self.on_child_started(now, child, generation)
             }
             SupervisionGroupEvent::Exited { child, generation } => {
-                self.on_child_exited(now, child, generation, jitter_fraction, &mut effects);
+                self.on_child_exited(now, child, generation, jitter_fraction, &mut actions);
             }
             SupervisionGroupEvent::Elapsed { child, generation } => {
                 self.on_restart_delay_elapsed(child, generation)
             }
             SupervisionGroupEvent::Shutdown => self.begin_termination(GroupExitReason::Shutdown),
         }
-        self.emit_pending_stops_and_starts(&mut effects);
-        effects
+        self.emit_pending_stops_and_starts(&mut actions);
+        actions
     }
 
     fn child_if_generation_matches(
@@ -241,26 +241,26 @@ impl RestartStateMachine {
         child: usize,
         generation: u64,
     ) -> Option<&mut ChildRestartState> {
-        self.slots.get_mut(child).filter(|slot| slot.generation == generation)
+        self.children.get_mut(child).filter(|entry| entry.generation == generation)
     }
 
     fn on_child_started(&mut self, now: Duration, child: usize, generation: u64) {
-        if let Some(slot) = self.child_if_generation_matches(child, generation)
-            && slot.state == ChildState::Starting
+        if let Some(entry) = self.child_if_generation_matches(child, generation)
+            && entry.state == ChildState::Starting
         {
-            slot.state = ChildState::Running { since: now };
-            slot.in_order = false;
-            slot.failed_starts = 0;
+            entry.state = ChildState::Running { since: now };
+            entry.awaits_first_start = false;
+            entry.failed_starts = 0;
         }
     }
 
     fn on_restart_delay_elapsed(&mut self, child: usize, generation: u64) {
-        if let Some(slot) = self.child_if_generation_matches(child, generation) {
-            match slot.state {
-                ChildState::BackingOff => slot.state = ChildState::Idle,
+        if let Some(entry) = self.child_if_generation_matches(child, generation) {
+            match entry.state {
+                ChildState::BackingOff => entry.state = ChildState::Idle,
                 ChildState::Failed => {
-                    slot.state = ChildState::Idle;
-                    slot.on_probation = true;
+                    entry.state = ChildState::Idle;
+                    entry.on_probation = true;
                 }
                 _ => {}
             }
@@ -276,31 +276,31 @@ impl RestartStateMachine {
         actions: &mut Vec<SupervisorAction>,
     ) {
         let is_ending = self.is_stopping_or_stopped();
-        let stable = self.rules.backoff.stable;
-        let Some(slot) =
-            self.child_if_generation_matches(child, generation).filter(|slot| slot.is_alive())
+        let stable_uptime = self.policy.backoff.stable_uptime;
+        let Some(entry) =
+            self.child_if_generation_matches(child, generation).filter(|entry| entry.is_alive())
         else {
             return;
         };
         if is_ending {
-            slot.state = ChildState::Done;
-            slot.must_stop = false;
+            entry.state = ChildState::Done;
+            entry.must_stop = false;
             return;
         }
-        let age = match slot.state {
+        let uptime = match entry.state {
             ChildState::Running { since } => now.saturating_sub(since),
             _ => {
-                slot.failed_starts = slot.failed_starts.saturating_add(1);
+                entry.failed_starts = entry.failed_starts.saturating_add(1);
                 Duration::ZERO
             }
         };
-        if age < QUICK_EXIT_UPTIME {
-            slot.quick_failures = slot.quick_failures.saturating_add(1);
-        } else if age >= stable {
-            slot.quick_failures = 0;
-            slot.on_probation = false;
+        if uptime < QUICK_EXIT_UPTIME {
+            entry.quick_failures = entry.quick_failures.saturating_add(1);
+        } else if uptime >= stable_uptime {
+            entry.quick_failures = 0;
+            entry.on_probation = false;
         }
-        self.schedule_restart(now, child, age, jitter_fraction, actions);
+        self.schedule_restart(now, child, uptime, jitter_fraction, actions);
     }
 
     fn schedule_restart(
@@ -311,85 +311,88 @@ impl RestartStateMachine {
         jitter_fraction: f64,
         actions: &mut Vec<SupervisorAction>,
     ) {
-        let SupervisorRestartPolicy { backoff, retry, .. } = self.rules;
-        let slot = &mut self.slots[child];
-        let generation = slot.generation;
+        let SupervisorRestartPolicy { backoff, retry_interval, .. } = self.policy;
+        let entry = &mut self.children[child];
+        let generation = entry.generation;
         // A hanging start outlasts the window and would never exhaust the budget, so count failed starts too.
-        let comes_up = slot.failed_starts <= slot.rules.intensity.restarts_max;
-        let is_within_budget = slot.budget.try_spend(now) && !slot.on_probation && comes_up;
+        let is_within_start_limit = entry.failed_starts <= entry.policy.intensity.restarts_max;
+        let is_within_budget =
+            entry.budget.try_spend(now) && !entry.on_probation && is_within_start_limit;
         if !is_within_budget {
-            if slot.rules.is_critical {
-                slot.state = ChildState::Done;
+            if entry.policy.is_critical {
+                entry.state = ChildState::Done;
                 self.begin_termination(GroupExitReason::ChildBudget { child });
                 return;
             }
-            slot.state = ChildState::Failed;
-            slot.in_order = false;
-            actions.push(SupervisorAction::Wait { child, generation, pause: retry });
+            entry.state = ChildState::Failed;
+            entry.awaits_first_start = false;
+            actions.push(SupervisorAction::Wait { child, generation, delay: retry_interval });
             return;
         }
         if !self.budget.try_spend(now) {
-            self.slots[child].state = ChildState::Done;
+            self.children[child].state = ChildState::Done;
             self.begin_termination(GroupExitReason::GroupBudget { child });
             return;
         }
-        let slot = &mut self.slots[child];
-        let pause = if uptime < QUICK_EXIT_UPTIME {
-            backoff.delay(slot.quick_failures, jitter_fraction)
+        let entry = &mut self.children[child];
+        let delay = if uptime < QUICK_EXIT_UPTIME {
+            backoff.delay(entry.quick_failures, jitter_fraction)
         } else {
             Duration::ZERO
         };
-        slot.state = if pause.is_zero() { ChildState::Idle } else { ChildState::BackingOff };
-        if !pause.is_zero() {
-            actions.push(SupervisorAction::Wait { child, generation, pause });
+        entry.state = if delay.is_zero() { ChildState::Idle } else { ChildState::BackingOff };
+        if !delay.is_zero() {
+            actions.push(SupervisorAction::Wait { child, generation, delay });
         }
     }
 
-    fn begin_termination(&mut self, outcome: GroupExitReason) {
+    fn begin_termination(&mut self, reason: GroupExitReason) {
         if self.phase != SupervisorPhase::Up {
             return;
         }
-        self.phase = SupervisorPhase::Ending(outcome);
-        for slot in &mut self.slots {
-            if slot.is_alive() {
-                slot.must_stop = true;
+        self.phase = SupervisorPhase::Ending(reason);
+        for entry in &mut self.children {
+            if entry.is_alive() {
+                entry.must_stop = true;
             } else {
-                slot.state = ChildState::Done;
+                entry.state = ChildState::Done;
             }
         }
     }
 
     /// Emits the pending stop and start commands: children stop one at a time in reverse order, then start in order.
     fn emit_pending_stops_and_starts(&mut self, actions: &mut Vec<SupervisorAction>) {
-        let is_stopping = self.slots.iter().any(|slot| slot.state == ChildState::Stopping);
-        let next = self.slots.iter().rposition(|slot| slot.must_stop && slot.is_alive());
-        if let (false, Some(child)) = (is_stopping, next) {
-            let slot = &mut self.slots[child];
-            slot.state = ChildState::Stopping;
-            slot.must_stop = false;
-            actions.push(SupervisorAction::Stop { child, generation: slot.generation });
+        let is_stopping = self.children.iter().any(|entry| entry.state == ChildState::Stopping);
+        let next_to_stop =
+            self.children.iter().rposition(|entry| entry.must_stop && entry.is_alive());
+        if let (false, Some(child)) = (is_stopping, next_to_stop) {
+            let entry = &mut self.children[child];
+            entry.state = ChildState::Stopping;
+            entry.must_stop = false;
+            actions.push(SupervisorAction::Stop { child, generation: entry.generation });
         }
-        let is_stopping = is_stopping || next.is_some();
-        if let SupervisorPhase::Ending(outcome) = self.phase {
+        let is_stopping = is_stopping || next_to_stop.is_some();
+        if let SupervisorPhase::Ending(reason) = self.phase {
             if !is_stopping {
                 self.phase = SupervisorPhase::Ended;
-                actions.push(SupervisorAction::Ended(outcome));
+                actions.push(SupervisorAction::Ended(reason));
             }
             return;
         }
         let mut may_start_in_order = !is_stopping;
-        for (child, slot) in self.slots.iter_mut().enumerate() {
-            if slot.state == ChildState::Idle && (!slot.in_order || may_start_in_order) {
-                slot.state = ChildState::Starting;
-                slot.generation += 1;
-                actions.push(SupervisorAction::Start { child, generation: slot.generation });
+        for (child, entry) in self.children.iter_mut().enumerate() {
+            if entry.state == ChildState::Idle && (!entry.awaits_first_start || may_start_in_order)
+            {
+                entry.state = ChildState::Starting;
+                entry.generation += 1;
+                actions.push(SupervisorAction::Start { child, generation: entry.generation });
             }
-            let is_up = matches!(slot.state, ChildState::Running { .. });
-            let is_out = matches!(slot.state, ChildState::Failed | ChildState::Done);
-            may_start_in_order &= !slot.in_order || is_up || is_out;
+            let is_running = matches!(entry.state, ChildState::Running { .. });
+            let is_failed_or_done = matches!(entry.state, ChildState::Failed | ChildState::Done);
+            may_start_in_order &= !entry.awaits_first_start || is_running || is_failed_or_done;
         }
-        if may_start_in_order && !self.was_ready {
-            self.was_ready = true;
+        if may_start_in_order && !self.has_reported_ready {
+            self.has_reported_ready = true;
             actions.push(SupervisorAction::Ready);
         }
     }

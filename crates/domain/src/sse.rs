@@ -35,12 +35,12 @@ pub struct SseParser {
     /// Buffered input.
     buffer: Vec<u8>,
     /// Bytes of the buffer already consumed.
-    taken: usize,
+    consumed: usize,
     /// Bytes of the buffer already searched for a line ending.
-    looked_at: usize,
+    scanned: usize,
     /// Whether the last line ended with CR, so that a directly following LF is skipped as part of a CRLF.
     skips_line_feed: bool,
-    has_begun: bool,
+    is_past_first_line: bool,
     event: SseEvent,
     has_data: bool,
 }
@@ -51,10 +51,10 @@ impl SseParser {
         Self {
             bytes_max,
             buffer: Vec::new(),
-            taken: 0,
-            looked_at: 0,
+            consumed: 0,
+            scanned: 0,
             skips_line_feed: false,
-            has_begun: false,
+            is_past_first_line: false,
             event: SseEvent::default(),
             has_data: false,
         }
@@ -65,14 +65,14 @@ impl SseParser {
     /// # Errors
     /// [`SseError::TooLong`] when a line exceeds the size limit.
     pub fn push(&mut self, chunk: &[u8]) -> Result<(), SseError> {
-        self.buffer.drain(..self.taken);
-        self.looked_at = self.looked_at.saturating_sub(self.taken);
-        self.taken = 0;
+        self.buffer.drain(..self.consumed);
+        self.scanned = self.scanned.saturating_sub(self.consumed);
+        self.consumed = 0;
         self.buffer.extend_from_slice(chunk);
-        let is_end = |byte: &u8| matches!(byte, b'\n' | b'\r');
-        let is_over =
-            self.buffer.len() > self.bytes_max && !self.buffer[..self.bytes_max].iter().any(is_end);
-        if is_over { Err(self.too_long_error()) } else { Ok(()) }
+        let is_line_end = |byte: &u8| matches!(byte, b'\n' | b'\r');
+        let is_too_long = self.buffer.len() > self.bytes_max
+            && !self.buffer[..self.bytes_max].iter().any(is_line_end);
+        if is_too_long { Err(self.too_long_error()) } else { Ok(()) }
     }
 
     /// Returns the next event; `None` until one is complete.
@@ -81,20 +81,20 @@ impl SseParser {
     /// When the event is too long or not UTF-8.
     pub fn next_event(&mut self) -> Result<Option<SseEvent>, SseError> {
         loop {
-            if self.skips_line_feed && self.taken < self.buffer.len() {
-                self.taken += usize::from(self.buffer[self.taken] == b'\n');
+            if self.skips_line_feed && self.consumed < self.buffer.len() {
+                self.consumed += usize::from(self.buffer[self.consumed] == b'\n');
                 self.skips_line_feed = false;
             }
-            let from = self.taken;
-            let fresh = self.looked_at.max(from);
-            let end = memchr::memchr2(b'\n', b'\r', &self.buffer[fresh..]);
-            let Some(end) = end.map(|end| fresh + end) else {
-                self.looked_at = self.buffer.len();
+            let line_start = self.consumed;
+            let scan_start = self.scanned.max(line_start);
+            let end = memchr::memchr2(b'\n', b'\r', &self.buffer[scan_start..]);
+            let Some(end) = end.map(|end| scan_start + end) else {
+                self.scanned = self.buffer.len();
                 return Ok(None);
             };
             self.skips_line_feed = self.buffer[end] == b'\r';
-            self.taken = end + 1;
-            if let Some(event) = self.parse_line(from, end)? {
+            self.consumed = end + 1;
+            if let Some(event) = self.parse_line(line_start, end)? {
                 return Ok(Some(event));
             }
         }
@@ -104,7 +104,7 @@ impl SseParser {
     ///
     /// # Errors
     /// When the event is too long or not UTF-8.
-    pub fn end(&mut self) -> Result<Option<SseEvent>, SseError> {
+    pub fn finish(&mut self) -> Result<Option<SseEvent>, SseError> {
         self.push(b"\n\n")?;
         // The first line end closes the last line, the second one the event.
         self.next_event()
@@ -115,10 +115,10 @@ impl SseParser {
         let line = &self.buffer[start..end];
         // A byte order mark at the very beginning is not part of the text.
         let line = match line.strip_prefix(b"\xef\xbb\xbf") {
-            Some(rest) if !self.has_begun => rest,
+            Some(rest) if !self.is_past_first_line => rest,
             _ => line,
         };
-        self.has_begun = true;
+        self.is_past_first_line = true;
         if line.is_empty() {
             let event = std::mem::take(&mut self.event);
             // An event without data is not dispatched.
@@ -129,11 +129,11 @@ impl SseParser {
         let value = value.strip_prefix(' ').unwrap_or(value);
         match field {
             "data" => {
-                let gap = if std::mem::replace(&mut self.has_data, true) { "\n" } else { "" };
-                if self.event.data.len() + gap.len() + value.len() > self.bytes_max {
+                let separator = if std::mem::replace(&mut self.has_data, true) { "\n" } else { "" };
+                if self.event.data.len() + separator.len() + value.len() > self.bytes_max {
                     return Err(self.too_long_error());
                 }
-                self.event.data.push_str(gap);
+                self.event.data.push_str(separator);
                 self.event.data.push_str(value);
             }
             "event" => value.clone_into(&mut self.event.name),
@@ -170,13 +170,13 @@ mod tests {
         SseEvent { name: name.into(), data: data.into() }
     }
 
-    fn whole() -> Vec<SseEvent> {
+    fn expected_events() -> Vec<SseEvent> {
         let smile = event("", " \u{1f600}");
         vec![event("", "na\u{ef}ve"), event("error", "one\ntwo"), event("", ""), smile]
     }
 
-    fn read(events: &mut SseParser) -> Result<Vec<SseEvent>, SseError> {
-        std::iter::from_fn(|| events.next_event().transpose()).collect()
+    fn drain_events(parser: &mut SseParser) -> Result<Vec<SseEvent>, SseError> {
+        std::iter::from_fn(|| parser.next_event().transpose()).collect()
     }
 
     proptest! {
@@ -185,16 +185,16 @@ mod tests {
             mut cuts in proptest::collection::vec(0..STREAM.len(), 0..20),
         ) {
             cuts.sort_unstable();
-            let mut events = SseParser::new(BYTES_MAX);
-            let (mut seen, mut from) = (Vec::new(), 0);
+            let mut parser = SseParser::new(BYTES_MAX);
+            let (mut parsed, mut from) = (Vec::new(), 0);
             for to in cuts.into_iter().chain([STREAM.len()]) {
-                events.push(&STREAM.as_bytes()[from..to]).unwrap();
-                seen.extend(read(&mut events).unwrap());
+                parser.push(&STREAM.as_bytes()[from..to]).unwrap();
+                parsed.extend(drain_events(&mut parser).unwrap());
                 from = to;
             }
-            prop_assert_eq!(seen, whole());
-            prop_assert_eq!(events.end(), Ok(Some(event("", "[DONE]"))));
-            prop_assert_eq!(events.end(), Ok(None));
+            prop_assert_eq!(parsed, expected_events());
+            prop_assert_eq!(parser.finish(), Ok(Some(event("", "[DONE]"))));
+            prop_assert_eq!(parser.finish(), Ok(None));
         }
 
         #[test]
@@ -206,49 +206,49 @@ mod tests {
                 0..8,
             ),
         ) {
-            let mut events = SseParser::new(BYTES_MAX);
+            let mut parser = SseParser::new(BYTES_MAX);
             for chunk in chunks {
-                if events.push(&chunk).is_err() || read(&mut events).is_err() {
+                if parser.push(&chunk).is_err() || drain_events(&mut parser).is_err() {
                     break;
                 }
             }
-            let _ = events.end();
+            let _ = parser.finish();
         }
 
         #[test]
-        fn what_is_written_is_read(
+        fn event_data_round_trips(
             texts in proptest::collection::vec("[^\r\n]{0,20}(\n[^\r\n]{0,20}){0,3}", 0..6),
         ) {
-            let mut events = SseParser::new(BYTES_MAX);
+            let mut parser = SseParser::new(BYTES_MAX);
             for text in &texts {
                 for line in text.split('\n') {
-                    events.push(format!("data: {line}\n").as_bytes()).unwrap();
+                    parser.push(format!("data: {line}\n").as_bytes()).unwrap();
                 }
-                events.push(b"\n").unwrap();
+                parser.push(b"\n").unwrap();
             }
-            let data: Vec<_> = read(&mut events).unwrap().into_iter().map(|e| e.data).collect();
+            let data: Vec<_> = drain_events(&mut parser).unwrap().into_iter().map(|e| e.data).collect();
             prop_assert_eq!(data, texts);
         }
     }
 
     #[test]
-    fn what_is_not_utf_8_is_an_error() {
-        let mut events = SseParser::new(BYTES_MAX);
-        events.push(b"data: \xff\n\n").unwrap();
-        assert_eq!(events.next_event(), Err(SseError::InvalidUtf8));
+    fn invalid_utf8_is_an_error() {
+        let mut parser = SseParser::new(BYTES_MAX);
+        parser.push(b"data: \xff\n\n").unwrap();
+        assert_eq!(parser.next_event(), Err(SseError::InvalidUtf8));
     }
 
     #[test]
     fn lines_and_events_are_bounded() {
-        let mut events = SseParser::new(BYTES_MAX);
+        let mut parser = SseParser::new(BYTES_MAX);
         let mut chunks = std::iter::repeat_n(vec![b'x'; 64 * 1024], 5);
-        assert!(chunks.any(|chunk| events.push(&chunk) == Err(SseError::TooLong { bytes_max: BYTES_MAX })));
+        assert!(chunks.any(|chunk| parser.push(&chunk) == Err(SseError::TooLong { bytes_max: BYTES_MAX })));
         let line = format!("data: {}\n", "x".repeat(100_000));
-        let mut events = SseParser::new(BYTES_MAX);
-        let is_over = (0..4).any(|_| {
-            events.push(line.as_bytes()).unwrap();
-            read(&mut events) == Err(SseError::TooLong { bytes_max: BYTES_MAX })
+        let mut parser = SseParser::new(BYTES_MAX);
+        let is_too_long = (0..4).any(|_| {
+            parser.push(line.as_bytes()).unwrap();
+            drain_events(&mut parser) == Err(SseError::TooLong { bytes_max: BYTES_MAX })
         });
-        assert!(is_over);
+        assert!(is_too_long);
     }
 }

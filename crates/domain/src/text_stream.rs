@@ -19,9 +19,9 @@ pub struct DecodedText {
 pub struct StopStringDecoder {
     stops: Vec<String>,
     /// Bytes of an incomplete character.
-    partial: Vec<u8>,
+    partial_char: Vec<u8>,
     /// Text that may be the start of a stop string.
-    held: String,
+    pending: String,
     stopped_by: Option<String>,
 }
 
@@ -30,7 +30,7 @@ impl StopStringDecoder {
     #[must_use]
     pub fn new(stops: &[String]) -> Self {
         let stops = stops.iter().filter(|stop| !stop.is_empty()).cloned().collect();
-        Self { stops, partial: Vec::new(), held: String::new(), stopped_by: None }
+        Self { stops, partial_char: Vec::new(), pending: String::new(), stopped_by: None }
     }
 
     /// Appends the bytes of one token and returns the text that is safe to emit. Invalid UTF-8 becomes U+FFFD.
@@ -40,62 +40,62 @@ impl StopStringDecoder {
         if self.stopped_by.is_some() {
             return DecodedText { text: String::new(), stopped_by: self.stopped_by.clone() };
         }
-        self.partial.extend_from_slice(bytes);
-        let searched = self.held.len();
-        drain_complete_chars(&mut self.partial, &mut self.held);
+        self.partial_char.extend_from_slice(bytes);
+        let searched = self.pending.len();
+        drain_complete_chars(&mut self.partial_char, &mut self.pending);
         if let Some((start, stop)) = self.find_first_stop_string(searched) {
             self.stopped_by = Some(stop.to_owned());
-            self.held.truncate(start);
-            self.partial.clear();
-            let text = std::mem::take(&mut self.held);
+            self.pending.truncate(start);
+            self.partial_char.clear();
+            let text = std::mem::take(&mut self.pending);
             return DecodedText { text, stopped_by: self.stopped_by.clone() };
         }
-        let certain = self.held.len() - self.partial_stop_string_match_len();
-        let rest = self.held.split_off(certain);
-        DecodedText { text: std::mem::replace(&mut self.held, rest), stopped_by: None }
+        let safe_len = self.pending.len() - self.partial_stop_string_match_len();
+        let rest = self.pending.split_off(safe_len);
+        DecodedText { text: std::mem::replace(&mut self.pending, rest), stopped_by: None }
     }
 
     /// Flushes the held-back text. An incomplete character is dropped.
     #[must_use]
     pub fn finish(self) -> DecodedText {
-        DecodedText { text: self.held, stopped_by: self.stopped_by }
+        DecodedText { text: self.pending, stopped_by: self.stopped_by }
     }
 
     /// Finds the stop string that ends first after byte `searched_bytes`, and returns it with its start offset.
     fn find_first_stop_string(&self, searched_bytes: usize) -> Option<(usize, &str)> {
-        let found = self.stops.iter().filter_map(|stop| {
+        let matches = self.stops.iter().filter_map(|stop| {
             let from = (searched_bytes + 1).saturating_sub(stop.len());
-            let from = (0..=from).rev().find(|&at| self.held.is_char_boundary(at))?;
-            let start = from + self.held.get(from..)?.find(stop.as_str())?;
+            let from = (0..=from).rev().find(|&at| self.pending.is_char_boundary(at))?;
+            let start = from + self.pending.get(from..)?.find(stop.as_str())?;
             Some((start + stop.len(), start, stop.as_str()))
         });
-        found.min().map(|(_end, start, stop)| (start, stop))
+        matches.min().map(|(_end, start, stop)| (start, stop))
     }
 
     /// Length of the longest suffix of the held text that is a prefix of a stop string, in bytes.
     fn partial_stop_string_match_len(&self) -> usize {
-        let longest = |stop: &String| {
-            let most = self.held.len().min(stop.len() - 1);
-            (1..=most).rev().find(|&n| self.held.as_bytes().ends_with(&stop.as_bytes()[..n]))
+        let overlap_len = |stop: &String| {
+            let len_max = self.pending.len().min(stop.len() - 1);
+            (1..=len_max).rev().find(|&n| self.pending.as_bytes().ends_with(&stop.as_bytes()[..n]))
         };
-        self.stops.iter().filter_map(longest).max().unwrap_or(0)
+        self.stops.iter().filter_map(overlap_len).max().unwrap_or(0)
     }
 }
 
 /// Moves all complete characters from `bytes` to `text`, leaving an incomplete last one.
 fn drain_complete_chars(bytes: &mut Vec<u8>, text: &mut String) {
-    let mut done = 0;
+    let mut consumed = 0;
     for chunk in bytes.utf8_chunks() {
         text.push_str(chunk.valid());
-        done += chunk.valid().len();
-        let is_last = done + chunk.invalid().len() == bytes.len();
+        consumed += chunk.valid().len();
+        let is_last = consumed + chunk.invalid().len() == bytes.len();
         if chunk.invalid().is_empty() || is_last && is_incomplete_char(chunk.invalid()) {
             break;
         }
         text.push(char::REPLACEMENT_CHARACTER);
-        done += chunk.invalid().len();
+        consumed += chunk.invalid().len();
     }
-    bytes.drain(..done);
+    bytes.drain(..consumed);
 }
 
 /// Whether the bytes are a valid but incomplete UTF-8 character.
@@ -111,22 +111,22 @@ mod tests {
 
     fn run(stops: &[&str], tokens: &[&[u8]]) -> (Vec<String>, bool) {
         let stops: Vec<String> = stops.iter().map(|stop| (*stop).to_owned()).collect();
-        let mut stream = StopStringDecoder::new(&stops);
+        let mut decoder = StopStringDecoder::new(&stops);
         let mut texts = Vec::new();
         for token in tokens {
-            let step = stream.push(token);
-            texts.push(step.text);
-            if step.stopped_by.is_some() {
+            let decoded = decoder.push(token);
+            texts.push(decoded.text);
+            if decoded.stopped_by.is_some() {
                 return (texts, true);
             }
         }
-        let last = stream.finish();
+        let last = decoder.finish();
         texts.push(last.text);
         (texts, last.stopped_by.is_some())
     }
 
     #[test]
-    fn text_without_stop_strings_passes_at_once() {
+    fn text_without_stop_strings_is_emitted_immediately() {
         assert_eq!(
             run(&[], &[b"one ", b"two"]),
             (vec!["one ".into(), "two".into(), String::new()], false)
@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_text_become_replacements() {
+    fn invalid_utf8_becomes_replacement_characters() {
         let (texts, _) = run(&[], &[b"a\xff\xfeb"]);
         assert_eq!(texts, ["a\u{fffd}\u{fffd}b", ""]);
     }
@@ -158,19 +158,19 @@ mod tests {
     }
 
     #[test]
-    fn what_only_began_like_a_stop_string_is_shown_later() {
+    fn partial_stop_match_is_emitted_after_a_mismatch() {
         let (texts, is_stopped) = run(&["END"], &[b"an E", b"N", b"emy"]);
         assert_eq!(texts, ["an ", "", "ENemy", ""]);
         assert!(!is_stopped);
     }
 
     #[test]
-    fn a_begun_stop_string_is_shown_at_the_end() {
+    fn partial_stop_match_is_flushed_on_finish() {
         assert_eq!(run(&["END"], &[b"the EN"]).0, ["the ", "EN"]);
     }
 
     #[test]
-    fn of_two_stop_strings_the_first_complete_one_counts() {
+    fn stop_string_that_ends_first_wins() {
         assert_eq!(run(&["abcd", "bc"], &[b"abcd"]).0.concat(), "a");
         assert_eq!(run(&["abc", "bc"], &[b"xabc"]).0.concat(), "x");
     }
@@ -182,7 +182,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_text_does_not_depend_on_how_the_bytes_were_cut(
+        fn output_is_independent_of_token_boundaries(
             bytes in prop::collection::vec(
                 prop_oneof![Just(b'a'), Just(b'b'), Just(0xe2), Just(0x82), Just(0xac), Just(0xff)],
                 0..40,
@@ -193,21 +193,21 @@ mod tests {
             let mut cuts: Vec<usize> = cuts.into_iter().map(|cut| cut.min(bytes.len())).collect();
             cuts.extend([0, bytes.len()]);
             cuts.sort_unstable();
-            let pieces: Vec<&[u8]> = cuts.windows(2).map(|w| &bytes[w[0]..w[1]]).collect();
+            let tokens: Vec<&[u8]> = cuts.windows(2).map(|w| &bytes[w[0]..w[1]]).collect();
             let stops: Vec<&str> = stops.iter().map(String::as_str).collect();
-            let (cut, cut_stopped) = run(&stops, &pieces);
+            let (streamed, streamed_stopped) = run(&stops, &tokens);
             let (whole, whole_stopped) = run(&stops, &[&bytes]);
-            let cut = cut.concat();
-            prop_assert_eq!(&cut, &whole.concat());
-            prop_assert_eq!(cut_stopped, whole_stopped);
+            let streamed = streamed.concat();
+            prop_assert_eq!(&streamed, &whole.concat());
+            prop_assert_eq!(streamed_stopped, whole_stopped);
             for stop in &stops {
-                prop_assert!(!cut.contains(stop));
+                prop_assert!(!streamed.contains(stop));
             }
             let text = String::from_utf8_lossy(&bytes);
-            let rest = text.strip_prefix(cut.as_str());
-            // A character that is not whole at the end.
-            let is_all = rest.is_some_and(|rest| ["", "\u{fffd}"].contains(&rest));
-            prop_assert!(rest.is_some() && (cut_stopped || is_all));
+            let rest = text.strip_prefix(streamed.as_str());
+            // Only an incomplete last character may be missing.
+            let is_complete = rest.is_some_and(|rest| ["", "\u{fffd}"].contains(&rest));
+            prop_assert!(rest.is_some() && (streamed_stopped || is_complete));
         }
     }
 }

@@ -20,19 +20,19 @@ impl TraceParent {
     /// Parses the header value; `None` unless it conforms strictly to the standard.
     pub fn parse(text: &str) -> Option<Self> {
         // A later version may append fields after another hyphen.
-        let (known, rest) = text.split_at_checked(LENGTH)?;
-        let mut parts = known.split('-');
+        let (known_fields, rest) = text.split_at_checked(LENGTH)?;
+        let mut parts = known_fields.split('-');
         let version: [u8; 1] = parse_hex(parts.next()?)?;
         let (trace_id, span_id) = (parse_hex(parts.next()?)?, parse_hex(parts.next()?)?);
         let flags: [u8; 1] = parse_hex(parts.next()?)?;
-        let has_form = match version {
+        let fits_version = match version {
             [0] => rest.is_empty(),
             [255] => false,
             _ => rest.is_empty() || rest.starts_with('-'),
         };
-        let is_named = trace_id != [0; 16] && span_id != [0; 8];
-        let is_whole = has_form && is_named && parts.next().is_none();
-        is_whole.then_some(Self { trace_id, span_id, is_sampled: flags[0] & 1 == 1 })
+        let has_nonzero_ids = trace_id != [0; 16] && span_id != [0; 8];
+        let is_valid = fits_version && has_nonzero_ids && parts.next().is_none();
+        is_valid.then_some(Self { trace_id, span_id, is_sampled: flags[0] & 1 == 1 })
     }
 }
 
@@ -48,7 +48,7 @@ mod tests {
     const VALID: &str = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
 
     #[test]
-    fn a_parent_is_read_with_its_decision() {
+    fn parses_ids_and_sampled_flag() {
         let parent = TraceParent::parse(VALID).unwrap();
         assert_eq!((parent.trace_id[0], parent.span_id[7]), (0x4b, 0xb7));
         assert!(parent.is_sampled);
@@ -56,12 +56,12 @@ mod tests {
             let text = format!("{}{flags}", &VALID[..53]);
             assert_eq!(TraceParent::parse(&text).unwrap().is_sampled, is_sampled, "{text}");
         }
-        let later = format!("cc{}-what-comes-later", &VALID[2..]);
-        assert_eq!(TraceParent::parse(&later), Some(parent));
+        let future_version = format!("cc{}-what-comes-later", &VALID[2..]);
+        assert_eq!(TraceParent::parse(&future_version), Some(parent));
     }
 
     #[test]
-    fn what_is_not_as_the_standard_has_it_is_no_parent() {
+    fn malformed_header_is_rejected() {
         let (head, tail) = (&VALID[..3], &VALID[35..]);
         for text in [
             "",

@@ -10,8 +10,8 @@ pub fn engine_id() -> &'static str {
     ID.get_or_init(|| {
         let (version, arch) = (env!("CARGO_PKG_VERSION"), std::env::consts::ARCH);
         let (build, features) = (env!("BIZRA_ENGINE_BUILD"), detected_cpu_features().join("+"));
-        let with = if features.is_empty() { "" } else { " " };
-        format!("{ENGINE_NAME} {version} {build} {arch}{with}{features}")
+        let separator = if features.is_empty() { "" } else { " " };
+        format!("{ENGINE_NAME} {version} {build} {arch}{separator}{features}")
     })
 }
 
@@ -26,14 +26,14 @@ const ENGINE_NAME: &str = "bizra-omega";
 /// Returns the CPU features by which the matrix kernels are selected at run time.
 #[cfg(target_arch = "x86_64")]
 fn detected_cpu_features() -> Vec<&'static str> {
-    let found = [
+    let features = [
         ("fma", is_x86_feature_detected!("fma")),
         ("avx2", is_x86_feature_detected!("avx2")),
         ("avx512f", is_x86_feature_detected!("avx512f")),
         ("avxvnni", is_x86_feature_detected!("avxvnni")),
         ("avx512vnni", is_x86_feature_detected!("avx512vnni")),
     ];
-    found.into_iter().filter_map(|(name, is)| is.then_some(name)).collect()
+    features.into_iter().filter_map(|(name, is_detected)| is_detected.then_some(name)).collect()
 }
 
 /// Returns an empty list of CPU features: only x86-64 selects its matrix kernels at run time.
@@ -47,7 +47,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_engine_is_one_line_that_stays_the_same() {
+    fn engine_id_is_a_stable_single_line() {
         let id = engine_id();
         assert!(is_built_in_engine_id(id) && id.contains(std::env::consts::ARCH));
         assert!(id.len() < 128 && id.chars().all(|c| c.is_ascii_graphic() || c == ' '));

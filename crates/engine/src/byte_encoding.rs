@@ -7,7 +7,7 @@ const CODE_POINT_END: usize = 0x144;
 /// to code points from U+0100.
 #[derive(Debug)]
 pub struct ByteLevelAlphabet {
-    letters: [char; 256],
+    chars: [char; 256],
     bytes: [Option<u8>; CODE_POINT_END],
 }
 
@@ -21,33 +21,33 @@ impl ByteLevelAlphabet {
     /// Builds the fixed mapping.
     #[must_use]
     pub fn new() -> Self {
-        let mut others = '\u{100}'..;
-        let letters = std::array::from_fn(|byte| match byte as u8 {
+        let mut substitutes = '\u{100}'..;
+        let chars = std::array::from_fn(|byte| match byte as u8 {
             printable @ (b'!'..=b'~' | 0xa1..=0xac | 0xae..=0xff) => char::from(printable),
             // The range holds far more than the 68 that are needed.
-            _ => others.next().unwrap_or(char::REPLACEMENT_CHARACTER),
+            _ => substitutes.next().unwrap_or(char::REPLACEMENT_CHARACTER),
         });
         let mut bytes = [None; CODE_POINT_END];
-        for (byte, letter) in (0..=u8::MAX).zip(letters) {
-            bytes[letter as usize] = Some(byte);
+        for (byte, ch) in (0..=u8::MAX).zip(chars) {
+            bytes[ch as usize] = Some(byte);
         }
-        Self { letters, bytes }
+        Self { chars, bytes }
     }
 
     /// Returns the character for each byte value.
     #[must_use]
     pub fn chars(&self) -> &[char; 256] {
-        &self.letters
+        &self.chars
     }
 
     /// Decodes a token's `text` to bytes. Characters outside the alphabet are kept as UTF-8.
     #[must_use]
     pub fn decode(&self, text: &str) -> Box<[u8]> {
         let mut bytes = Vec::with_capacity(text.len());
-        for letter in text.chars() {
-            match self.bytes.get(letter as usize) {
+        for ch in text.chars() {
+            match self.bytes.get(ch as usize) {
                 Some(Some(byte)) => bytes.push(*byte),
-                _ => bytes.extend_from_slice(letter.encode_utf8(&mut [0; 4]).as_bytes()),
+                _ => bytes.extend_from_slice(ch.encode_utf8(&mut [0; 4]).as_bytes()),
             }
         }
         bytes.into()
@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_space_and_a_newline_are_spelled_as_gpt_2_does() {
+    fn space_and_newline_map_as_in_gpt2() {
         let alphabet = ByteLevelAlphabet::new();
         assert_eq!(alphabet.chars()[usize::from(b' ')], '\u{120}');
         assert_eq!(alphabet.chars()[usize::from(b'\n')], '\u{10a}');
@@ -77,21 +77,21 @@ mod tests {
     }
 
     #[test]
-    fn every_byte_has_a_letter_of_its_own() {
+    fn every_byte_round_trips() {
         let alphabet = ByteLevelAlphabet::new();
         for byte in 0..=u8::MAX {
-            let letter = alphabet.chars()[usize::from(byte)];
-            assert_eq!(&*alphabet.decode(&letter.to_string()), [byte]);
+            let ch = alphabet.chars()[usize::from(byte)];
+            assert_eq!(&*alphabet.decode(&ch.to_string()), [byte]);
         }
     }
 
     #[test]
-    fn letters_outside_the_alphabet_stand_for_themselves() {
+    fn characters_outside_the_alphabet_stay_utf8() {
         assert_eq!(&*ByteLevelAlphabet::new().decode("\u{20ac}"), "\u{20ac}".as_bytes());
     }
 
     #[test]
-    fn a_named_byte_is_two_digits_in_angle_brackets() {
+    fn byte_token_syntax_is_validated() {
         assert_eq!(parse_byte_token("<0x0A>"), Some(10));
         for other in ["<0xG0>", "<0x+A>", "<0x100>", "0x0A", "<0x>", "<0x0A"] {
             assert_eq!(parse_byte_token(other), None, "{other}");

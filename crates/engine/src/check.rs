@@ -60,12 +60,12 @@ pub trait TeacherForcing {
 pub struct RawAnswerText {
     /// The answer's text, split into parts that are tokenized separately: one part per token if the generating engine
     /// reported its tokens, otherwise a single part.
-    pieces: Vec<String>,
-    /// Whether the generating engine reported the token boundaries in `pieces`, so that they need not be searched for.
+    segments: Vec<String>,
+    /// Whether `segments` are the tokens that the generating engine reported, so that no search for them is needed.
     is_tokenized: bool,
     /// Byte ranges of the answer text that were reconstructed with the chat template, and so may differ from the
     /// model's actual output.
-    rebuilt: Vec<Range<usize>>,
+    reconstructed_ranges: Vec<Range<usize>>,
     end: AnswerEndKind,
 }
 
@@ -74,13 +74,13 @@ pub struct RawAnswerText {
 enum AnswerEndKind {
     /// The answer ends with a complete token, because generation reached a length limit.
     #[default]
-    Limit,
+    LengthLimit,
     /// The model ended the answer with an end-of-generation (EOS) token, so that token is checked too.
     EndToken,
     /// The answer may end in the middle of a token, cut off at a stop sequence or an incomplete UTF-8 character.
-    Cut,
+    MidToken,
     /// The generated text ends at this byte offset; the rest was added by the chat template.
-    At(usize),
+    AtOffset(usize),
     /// The answer contains U+FFFD in place of invalid UTF-8. The original bytes are lost, so only the text before it
     /// can be checked.
     Undecodable,
@@ -92,27 +92,27 @@ impl RawAnswerText {
     pub fn from_text(request: &InferenceRequest, answer: &ClaimedAnswer) -> Self {
         if request.uses_constrained_decoding() {
             return Self {
-                pieces: answer.token_texts.clone(),
+                segments: answer.token_texts.clone(),
                 is_tokenized: true,
                 ..Self::default()
             };
         }
         let (text, rest) =
             answer.text.split_once(char::REPLACEMENT_CHARACTER).unwrap_or((&answer.text, ""));
-        let end = match answer.is_ended {
+        let end = match answer.is_finished {
             _ if !rest.is_empty() => AnswerEndKind::Undecodable,
-            _ if text.len() < answer.text.len() => AnswerEndKind::Cut,
+            _ if text.len() < answer.text.len() => AnswerEndKind::MidToken,
             true if request.stop.is_empty() => AnswerEndKind::EndToken,
-            true => AnswerEndKind::Cut,
-            false => AnswerEndKind::Limit,
+            true => AnswerEndKind::MidToken,
+            false => AnswerEndKind::LengthLimit,
         };
-        Self { pieces: vec![text.to_owned()], end, ..Self::default() }
+        Self { segments: vec![text.to_owned()], end, ..Self::default() }
     }
 
     /// Builds the text to verify from an answer with reasoning or tool calls. `chat_template_output` is that answer as
     /// formatted by the chat template, without the prompt. Returns `None` if the template omitted part of the answer.
     pub fn from_rendered(chat_template_output: &str, answer: &ClaimedAnswer) -> Option<Self> {
-        let (mut rebuilt, mut end) = (Vec::new(), 0);
+        let (mut reconstructed_ranges, mut end) = (Vec::new(), 0);
         for verbatim in
             [answer.reasoning.trim(), answer.text.trim()].into_iter().filter(|it| !it.is_empty())
         {
@@ -120,11 +120,11 @@ impl RawAnswerText {
             // The last token before markup may include whitespace that the server trimmed.
             let exact_end =
                 start + verbatim.trim_end_matches(|it: char| !it.is_whitespace()).trim_end().len();
-            rebuilt.extend([end..start + 1, exact_end..start + verbatim.len()]);
+            reconstructed_ranges.extend([end..start + 1, exact_end..start + verbatim.len()]);
             end = start + verbatim.len();
         }
-        rebuilt.push(end..usize::MAX);
-        if let Some(call) = answer.calls.last() {
+        reconstructed_ranges.push(end..usize::MAX);
+        if let Some(call) = answer.tool_calls.last() {
             let mut words = [&call.name, &call.arguments]
                 .into_iter()
                 .flat_map(|it| it.split(|it: char| !it.is_alphanumeric()));
@@ -132,10 +132,10 @@ impl RawAnswerText {
             end += chat_template_output[end..].rfind(last_word)? + last_word.len();
         }
         Some(Self {
-            pieces: vec![chat_template_output.to_owned()],
+            segments: vec![chat_template_output.to_owned()],
             is_tokenized: false,
-            rebuilt,
-            end: AnswerEndKind::At(end),
+            reconstructed_ranges,
+            end: AnswerEndKind::AtOffset(end),
         })
     }
 }
@@ -172,48 +172,49 @@ impl AnswerTokensWithLogits {
         answer: &ClaimedAnswer,
         prompt_tokens: usize,
     ) -> ModelCheckEvidence {
-        let forced = request.required_tool_call_to_structured_output();
-        let format = forced.as_ref().unwrap_or(request).format.as_deref();
+        let structured_request = request.required_tool_call_to_structured_output();
+        let format = structured_request.as_ref().unwrap_or(request).format.as_deref();
         let mut detector = format.and_then(UnconstrainedJsonStringDetector::new);
         if let (Some(detector), Some(prefix)) = (&mut detector, &request.prefix) {
             detector.consume_bytes(prefix.text.as_bytes());
         }
         let score = |it: InferredAnswerToken| {
-            let is_free = detector.as_mut().is_some_and(|detector| {
-                let is_free = detector.accepts_all_as_string_content(
-                    it.plausible.iter().map(|piece| &piece.bytes[..]),
+            let is_unconstrained = detector.as_mut().is_some_and(|detector| {
+                let is_unconstrained = detector.accepts_all_as_string_content(
+                    it.plausible.iter().map(|token| &token.bytes[..]),
                 );
-                detector.consume_bytes(&it.piece.bytes);
-                is_free
+                detector.consume_bytes(&it.token.bytes);
+                is_unconstrained
             });
             TokenWithCandidates {
-                token: it.piece.id,
+                token: it.token.id,
                 candidates: it.candidates,
-                is_constrained: format.is_some() && !is_free,
+                is_constrained: format.is_some() && !is_unconstrained,
             }
         };
         let scored: Vec<TokenWithCandidates> = self.tokens.into_iter().map(score).collect();
-        let tested = || scored.iter().filter(|it| !it.is_constrained);
+        let unconstrained_tokens = || scored.iter().filter(|it| !it.is_constrained);
         let (log_likelihood_ratio, discrepancy) = log_likelihood_ratio(&scored, &request.sampling);
-        // Without tools, no token stands for a call.
-        let invented_calls = if request.tools.is_none() { answer.calls.len() } else { 0 };
+        // A request without tools cannot yield tool calls, so each one counts as an impossible token.
+        let invented_calls = if request.tools.is_none() { answer.tool_calls.len() } else { 0 };
         ModelCheckEvidence {
-            tokens: tested().count() + invented_calls,
+            tokens: unconstrained_tokens().count() + invented_calls,
             impossible_tokens: invented_calls
-                + tested()
+                + unconstrained_tokens()
                     .filter(|it| !could_sample_token(it.token, &it.candidates, &request.sampling))
                     .count(),
             log_likelihood_ratio,
             discrepancy,
             is_complete: self.is_complete,
             has_ambiguous_tokens: risks_non_canonical_tokenization(&request.sampling),
-            // A writer does not count the start of a continued answer as prompt.
+            // For a continued answer the counts differ: the generating engine does not count the prefix as prompt
+            // tokens.
             has_same_prompt: request.prefix.is_some()
                 || answer.prompt_tokens.is_none_or(|it| it == prompt_tokens),
         }
     }
 }
 
-fn to_sampler_candidate((piece, logit): &(TokenWithText, f32)) -> Candidate {
-    Candidate { token: piece.id, logit: *logit }
+fn to_sampler_candidate((token, logit): &(TokenWithText, f32)) -> Candidate {
+    Candidate { token: token.id, logit: *logit }
 }

@@ -28,19 +28,20 @@ impl GrammarConstraintFactory {
     /// # Errors
     /// If the vocabulary has no end-of-generation token.
     pub(super) fn new(vocabulary: &Vocabulary) -> Result<Self, String> {
-        let end = vocabulary
+        let eos = vocabulary
             .first_end_of_generation_token()
             .ok_or("the model's vocabulary has no EOS token")?;
         let size = u32::try_from(vocabulary.size()).map_err(|error| error.to_string())?;
-        let word = |token: u32| match vocabulary.token_bytes(token) {
+        let token_bytes = |token: u32| match vocabulary.token_bytes(token) {
             // Give control tokens a marker that no text contains, so that no grammar can require one.
             [] => [&[TokTrie::SPECIAL_TOKEN_MARKER], format!("<{token}>").as_bytes()].concat(),
             bytes => bytes.to_vec(),
         };
-        let words: Vec<Vec<u8>> = (0..size).map(word).collect();
-        let words = TokTrie::from(&TokRxInfo::new(size, end), &words);
-        let tokens: TokEnv = Arc::new(ApproximateTokEnv::new(words));
-        let mut factory = ParserFactory::new_simple(&tokens).map_err(|error| error.to_string())?;
+        let tokens: Vec<Vec<u8>> = (0..size).map(token_bytes).collect();
+        let trie = TokTrie::from(&TokRxInfo::new(size, eos), &tokens);
+        let token_env: TokEnv = Arc::new(ApproximateTokEnv::new(trie));
+        let mut factory =
+            ParserFactory::new_simple(&token_env).map_err(|error| error.to_string())?;
         factory.quiet();
         Ok(Self(factory))
     }
@@ -133,8 +134,8 @@ impl GrammarConstraint {
     /// # Errors
     /// If the text violates the schema.
     pub(super) fn accept_text(&mut self, text: &str) -> Result<(), String> {
-        let tokens = self.0.tok_env().map_err(|error| error.to_string())?;
-        let tokens = tokens.tok_trie().greedy_tokenize(text.as_bytes());
+        let token_env = self.0.tok_env().map_err(|error| error.to_string())?;
+        let tokens = token_env.tok_trie().greedy_tokenize(text.as_bytes());
         self.0.consume_tokens(&tokens).map_err(|error| error.to_string())
     }
 
@@ -159,7 +160,7 @@ mod tests {
     use crate::metadata::GgufMetadata;
 
     /// Builds a vocabulary of EOS, the 256 bytes and a few longer tokens.
-    fn index() -> (GrammarConstraintFactory, Vocabulary) {
+    fn test_factory() -> (GrammarConstraintFactory, Vocabulary) {
         let bytes = (0..256).map(|byte| format!("<0x{byte:02X}>"));
         let words = ["\",\"", "{\"", "\":", "}}", "true", "nul", "12"];
         let texts = std::iter::once("</s>".to_owned()).chain(bytes);
@@ -183,9 +184,9 @@ mod tests {
             Just(json!({ "type": "boolean" })),
             Just(json!({ "type": "null" })),
             (-50..50, 0..50)
-                .prop_map(|(least, more)| json!({ "type": "integer", "minimum": least, "maximum": least + more })),
+                .prop_map(|(min, extra)| json!({ "type": "integer", "minimum": min, "maximum": min + extra })),
             (0..3, 0..4).prop_map(
-                |(least, more)| json!({ "type": "string", "minLength": least, "maxLength": least + more })
+                |(min, extra)| json!({ "type": "string", "minLength": min, "maxLength": min + extra })
             ),
             vec(prop_oneof![any::<i16>().prop_map(Value::from), "[a-z\"\\\\\u{e9}]{0,4}".prop_map(Value::from)], 1..4)
                 .prop_map(|values| json!({ "enum": values })),
@@ -195,15 +196,15 @@ mod tests {
             prop_oneof![
                 (vec(inner.clone(), 1..4), any::<u8>()).prop_map(|(members, required)| {
                     let names = ["a", "b c", "\u{e9}\""];
-                    let needed = (0..members.len()).filter(|n| required & (1 << n) != 0);
-                    let needed: Vec<&str> = needed.map(|n| names[n]).collect();
+                    let required_names = (0..members.len()).filter(|n| required & (1 << n) != 0);
+                    let required_names: Vec<&str> = required_names.map(|n| names[n]).collect();
                     let members: serde_json::Map<String, Value> =
                         names.map(str::to_owned).into_iter().zip(members).collect();
-                    json!({ "type": "object", "properties": members, "required": needed,
+                    json!({ "type": "object", "properties": members, "required": required_names,
                             "additionalProperties": false })
                 }),
-                (inner.clone(), 0..3, 0..3).prop_map(|(items, least, more)| {
-                    json!({ "type": "array", "items": items, "minItems": least, "maxItems": least + more })
+                (inner.clone(), 0..3, 0..3).prop_map(|(items, min, extra)| {
+                    json!({ "type": "array", "items": items, "minItems": min, "maxItems": min + extra })
                 }),
                 vec(inner, 1..3).prop_map(|choices| json!({ "anyOf": choices })),
             ]
@@ -214,18 +215,18 @@ mod tests {
         #![proptest_config(ProptestConfig::with_cases(64))]
 
         #[test]
-        fn whatever_a_model_prefers_its_answer_keeps_to_the_schema(
+        fn output_matches_the_schema_for_any_logits(
             schema in schemas(),
-            preferences in vec(any::<f32>().prop_filter("a number", |it| it.is_finite()), 264..=264),
+            base_logits in vec(any::<f32>().prop_filter("a number", |it| it.is_finite()), 264..=264),
         ) {
-            let (index, vocabulary) = index();
+            let (factory, vocabulary) = test_factory();
             let format = StructuredOutputFormat::JsonSchema(schema.clone());
-            let mut constraint = index.compile(&format).unwrap();
+            let mut constraint = factory.compile(&format).unwrap();
             let mut text = Vec::new();
             loop {
-                let turn = text.len() % 7;
-                let mut logits = preferences.clone();
-                logits.rotate_left(turn);
+                let shift = text.len() % 7;
+                let mut logits = base_logits.clone();
+                logits.rotate_left(shift);
                 constraint.mask_logits(&mut logits).unwrap();
                 let best = (0..logits.len()).max_by(|a, b| logits[*a].total_cmp(&logits[*b]));
                 let token = u32::try_from(best.unwrap()).unwrap();

@@ -82,13 +82,13 @@ pub fn is_weight_file(name: &str) -> bool {
     stem.is_some_and(|stem| stem == "model" || stem.starts_with("model-")) && !name.contains('/')
 }
 
-/// Returns the GGUF architecture of the model in `folder`. Needs only its [`SIDE_FILES`], not the weights.
+/// Returns the GGUF architecture of the model in `model_dir`. Needs only its [`SIDE_FILES`], not the weights.
 ///
 /// # Errors
 /// The reason why the model cannot be converted.
-pub fn gguf_architecture(folder: &Path) -> Result<&'static str, String> {
-    let config = read_json(folder, "config.json")?;
-    let modules = read_json(folder, "modules.json")?;
+pub fn gguf_architecture(model_dir: &Path) -> Result<&'static str, String> {
+    let config = read_json(model_dir, "config.json")?;
+    let modules = read_json(model_dir, "modules.json")?;
     let modules: Vec<_> =
         modules.as_array().into_iter().flatten().filter_map(|it| it["type"].as_str()).collect();
     let architecture = match config["model_type"].as_str().ok_or("config.json has no model_type")? {
@@ -125,7 +125,7 @@ pub fn gguf_architecture(folder: &Path) -> Result<&'static str, String> {
             "the weights are already quantized (config.json has a quantization_config)".to_owned()
         );
     }
-    if !folder.join("tokenizer.json").is_file() {
+    if !model_dir.join("tokenizer.json").is_file() {
         return Err("tokenizer.json is missing".to_owned());
     }
     Ok(architecture)
@@ -151,19 +151,19 @@ pub(crate) fn convert_to_gguf(
     metadata.insert("general.quantization_version".to_owned(), 2.into());
     let layers = tensors.iter().filter(|it| it.name.ends_with(".ffn_down.weight")).count();
     let has_output = tensors.iter().any(|it| it.name == "output.weight");
-    let plan = |it: &SourceTensor| TensorHeaderEntry {
+    let to_header_entry = |it: &SourceTensor| TensorHeaderEntry {
         name: it.name.clone(),
         dimensions: it.dimensions.clone(),
         format: choose_tensor_type(it, quantization, layers, has_output),
     };
-    let planned: Vec<_> = tensors.iter().map(plan).collect();
+    let header_entries: Vec<_> = tensors.iter().map(to_header_entry).collect();
     let mut file = BufWriter::new(File::create(output)?);
-    write_gguf_header(&mut file, &metadata, &planned)?;
-    for (source, planned) in tensors.iter().zip(&planned) {
+    write_gguf_header(&mut file, &metadata, &header_entries)?;
+    for (source, entry) in tensors.iter().zip(&header_entries) {
         source
-            .write(planned.format, &mut file)
+            .write(entry.format, &mut file)
             .map_err(|error| format!("tensor {}: {error}", source.name))?;
-        pad_to_alignment(&mut file, planned.size_bytes())?;
+        pad_to_alignment(&mut file, entry.size_bytes())?;
     }
     Ok(file.into_inner()?.sync_all()?)
 }
@@ -176,13 +176,15 @@ fn choose_tensor_type(
     has_untied_lm_head: bool,
 ) -> GgmlDType {
     let name = tensor.name.as_str();
-    let is_exact = ["position_embd", "token_types", "cls"].iter().any(|it| name.starts_with(it));
-    let (&[_, width], false) = (&tensor.dimensions[..], is_exact) else { return GgmlDType::F32 };
+    let keeps_f32 = ["position_embd", "token_types", "cls"].iter().any(|it| name.starts_with(it));
+    let (&[_, width], false) = (&tensor.dimensions[..], keeps_f32) else { return GgmlDType::F32 };
     let is_output = name == if has_untied_lm_head { "output.weight" } else { "token_embd.weight" };
     let layer = name.split('.').nth(1).and_then(|layer| layer.parse::<usize>().ok());
     let is_sensitive = (name.contains("attn_v") || name.contains("ffn_down"))
-        && layer.is_some_and(|at| {
-            at < layer_count / 8 || at >= 7 * layer_count / 8 || (at - layer_count / 8) % 3 == 2
+        && layer.is_some_and(|index| {
+            index < layer_count / 8
+                || index >= 7 * layer_count / 8
+                || (index - layer_count / 8) % 3 == 2
         });
     let choices: &[GgmlDType] = match quantization {
         "F32" => &[GgmlDType::F32],
@@ -210,7 +212,7 @@ struct SourceTensor {
     data: TensorData,
     /// Attention head dimension, set only for query and key weights whose rows must be permuted into llama.cpp's
     /// interleaved RoPE layout.
-    interleave: Option<usize>,
+    rope_head_dim: Option<usize>,
 }
 
 enum TensorData {
@@ -219,29 +221,30 @@ enum TensorData {
 }
 
 impl SourceTensor {
-    fn write(&self, format: GgmlDType, to: &mut impl Write) -> Result<(), ConvertError> {
+    fn write(&self, format: GgmlDType, writer: &mut impl Write) -> Result<(), ConvertError> {
         let (path, offset, dtype) = match &self.data {
             TensorData::File { path, offset, dtype } => (path, *offset, *dtype),
             TensorData::Values(values) => {
-                return Ok(values.iter().try_for_each(|it| to.write_all(&it.to_le_bytes()))?);
+                return Ok(values.iter().try_for_each(|it| writer.write_all(&it.to_le_bytes()))?);
             }
         };
         let file = File::open(path)?;
         let (rows, width) = (self.dimensions[0], self.dimensions[1..].iter().product::<usize>());
-        let step = (CHUNK_ELEMENTS / width).max(1).next_multiple_of(self.interleave.unwrap_or(1));
+        let chunk_rows =
+            (CHUNK_ELEMENTS / width).max(1).next_multiple_of(self.rope_head_dim.unwrap_or(1));
         let row_bytes = width * dtype.size_in_bytes();
-        for first in (0..rows).step_by(step) {
-            let count = step.min(rows - first);
+        for first in (0..rows).step_by(chunk_rows) {
+            let count = chunk_rows.min(rows - first);
             let mut bytes = vec![0; count * row_bytes];
             file.read_exact_at(&mut bytes, offset + (first * row_bytes) as u64)?;
             let mut chunk = Tensor::from_raw_buffer(&bytes, dtype, &[count, width], &Device::Cpu)?;
-            if let Some(head) = self.interleave {
+            if let Some(head_dim) = self.rope_head_dim {
                 chunk = chunk
-                    .reshape((count / head, 2, head / 2, width))?
+                    .reshape((count / head_dim, 2, head_dim / 2, width))?
                     .transpose(1, 2)?
                     .reshape((count, width))?;
             }
-            to.write_all(&QTensor::quantize(&chunk, format)?.data()?)?;
+            writer.write_all(&QTensor::quantize(&chunk, format)?.data()?)?;
         }
         Ok(())
     }
@@ -288,7 +291,7 @@ fn read_tensors(
                 name,
                 dimensions: info.shape.clone(),
                 data,
-                interleave: None,
+                rope_head_dim: None,
             });
         }
     }
@@ -317,13 +320,14 @@ fn read_encoder_model(
             .filter(|name| is_reranker || !name.starts_with("cls.")))
     })?;
     // GGUF has one context length, the size of the position table. Models are often trained on shorter inputs.
-    let trained = read_json(model_dir, "sentence_bert_config.json")?["max_seq_length"].as_u64();
+    let trained_context =
+        read_json(model_dir, "sentence_bert_config.json")?["max_seq_length"].as_u64();
     let positions = tensors
         .iter_mut()
         .find(|it| it.name == "position_embd.weight")
         .ok_or("the model has no position embeddings")?;
     positions.dimensions[0] =
-        positions.dimensions[0].min(trained.map_or(usize::MAX, |it| it as usize));
+        positions.dimensions[0].min(trained_context.map_or(usize::MAX, |it| it as usize));
     metadata.insert("bert.context_length".to_owned(), positions.dimensions[0].into());
     metadata.extend(tokenizer::word_piece_metadata(model_dir, vocabulary_size(&tensors)?)?);
     Ok((metadata, tensors))
@@ -362,20 +366,20 @@ struct DecoderConfig {
 }
 
 fn read_decoder_model(
-    folder: &Path,
+    model_dir: &Path,
     architecture: &str,
 ) -> Result<(GgufMetadataEntries, Vec<SourceTensor>), ConvertError> {
-    let config: DecoderConfig = serde_json::from_value(read_json(folder, "config.json")?)
+    let config: DecoderConfig = serde_json::from_value(read_json(model_dir, "config.json")?)
         .map_err(|error| format!("config.json: {error}"))?;
     if let Some(activation) = config.hidden_act.as_deref().filter(|it| *it != "silu") {
         return Err(format!("unsupported activation function {activation:.32}").into());
     }
-    let head_width =
+    let head_dim =
         config.head_dim.unwrap_or(config.hidden_size / config.num_attention_heads.max(1));
-    if !(2..=4096).contains(&head_width) {
-        return Err(format!("config.json: invalid head dimension {head_width}").into());
+    if !(2..=4096).contains(&head_dim) {
+        return Err(format!("config.json: invalid head dimension {head_dim}").into());
     }
-    let mut tensors = read_tensors(folder, |name| {
+    let mut tensors = read_tensors(model_dir, |name| {
         let is_tied = name == "lm_head.weight" && config.tie_word_embeddings == Some(true);
         if is_tied || name.ends_with("rotary_emb.inv_freq") {
             return Ok(None);
@@ -387,7 +391,7 @@ fn read_decoder_model(
     })?;
     for tensor in &mut tensors {
         let is_rotated = tensor.name.contains(".attn_q.") || tensor.name.contains(".attn_k.");
-        tensor.interleave = (is_rotated && architecture == "llama").then_some(head_width);
+        tensor.rope_head_dim = (is_rotated && architecture == "llama").then_some(head_dim);
     }
     let rope = if config.rope_scaling.is_object() {
         &config.rope_scaling
@@ -407,37 +411,41 @@ fn read_decoder_model(
             "attention.head_count_kv",
             config.num_key_value_heads.unwrap_or(config.num_attention_heads).into(),
         ),
-        ("attention.key_length", head_width.into()),
-        ("attention.value_length", head_width.into()),
+        ("attention.key_length", head_dim.into()),
+        ("attention.value_length", head_dim.into()),
         ("attention.layer_norm_rms_epsilon", Value::Float(config.rms_norm_eps)),
-        ("rope.dimension_count", head_width.into()),
+        ("rope.dimension_count", head_dim.into()),
         ("rope.freq_base", Value::Float(base)),
     ];
-    let number = |key: &str| {
+    let rope_param = |key: &str| {
         rope[key].as_f64().ok_or_else(|| format!("config.json: rope scaling has no {key}"))
     };
     match rope["rope_type"].as_str().or(rope["type"].as_str()) {
         None | Some("default") => {}
         Some("linear") => entries.extend([
             ("rope.scaling.type", "linear".into()),
-            ("rope.scaling.factor", Value::Float(number("factor")?)),
+            ("rope.scaling.factor", Value::Float(rope_param("factor")?)),
         ]),
         Some("llama3") => {
-            let (factor, low, high) =
-                (number("factor")?, number("low_freq_factor")?, number("high_freq_factor")?);
-            let trained = number("original_max_position_embeddings")?;
+            let (factor, low, high) = (
+                rope_param("factor")?,
+                rope_param("low_freq_factor")?,
+                rope_param("high_freq_factor")?,
+            );
+            let trained_context = rope_param("original_max_position_embeddings")?;
             // Llama 3.1: low frequencies are divided by `factor`, high ones kept, and those between interpolated.
             let divisor = |pair: usize| {
-                let turns = trained / (TAU * base.powf(2.0 * pair as f64 / head_width as f64));
-                let kept = ((turns - low) / (high - low)).clamp(0.0, 1.0);
-                (1.0 / ((1.0 - kept) / factor + kept)) as f32
+                let rotations =
+                    trained_context / (TAU * base.powf(2.0 * pair as f64 / head_dim as f64));
+                let smooth = ((rotations - low) / (high - low)).clamp(0.0, 1.0);
+                (1.0 / ((1.0 - smooth) / factor + smooth)) as f32
             };
-            let data = TensorData::Values((0..head_width / 2).map(divisor).collect());
+            let data = TensorData::Values((0..head_dim / 2).map(divisor).collect());
             tensors.push(SourceTensor {
                 name: "rope_freqs.weight".to_owned(),
-                dimensions: vec![head_width / 2],
+                dimensions: vec![head_dim / 2],
                 data,
-                interleave: None,
+                rope_head_dim: None,
             });
         }
         Some(other) => return Err(format!("the rope scaling {other:.32} is not supported").into()),
@@ -445,7 +453,7 @@ fn read_decoder_model(
     let mut metadata: GgufMetadataEntries =
         entries.into_iter().map(|(key, value)| (format!("{architecture}.{key}"), value)).collect();
     metadata.insert("general.architecture".to_owned(), architecture.into());
-    metadata.extend(tokenizer::bpe_metadata(folder, vocabulary_size(&tensors)?)?);
+    metadata.extend(tokenizer::bpe_metadata(model_dir, vocabulary_size(&tensors)?)?);
     Ok((metadata, tensors))
 }
 
@@ -459,6 +467,6 @@ fn decoder_tensor_gguf_name(name: &str) -> Option<String> {
     };
     DECODER_NAMES
         .iter()
-        .find(|(theirs, _)| *theirs == module)
-        .map(|(_, ours)| format!("{prefix}{ours}.{kind}"))
+        .find(|(hf_name, _)| *hf_name == module)
+        .map(|(_, gguf_name)| format!("{prefix}{gguf_name}.{kind}"))
 }

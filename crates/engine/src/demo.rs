@@ -1,6 +1,6 @@
 //! Demo model that is embedded in the binary.
 
-pub use bizra_domain::inference::DEMO_NAME;
+pub use bizra_domain::inference::DEMO_MODEL_NAME;
 
 use crate::model::ModelSource;
 
@@ -15,7 +15,7 @@ static BYTES: [u8; include_bytes!("../../../models/bizra-demo.gguf").len()] =
 /// Tiny embedded model that lets a node answer with nothing installed. The model card next to the GGUF file describes
 /// its training.
 pub const DEMO: ModelSource = ModelSource::Embedded {
-    name: DEMO_NAME,
+    name: DEMO_MODEL_NAME,
     bytes: &BYTES,
     digest: Some("d7bd65b0b85127ecc81519b27fd460ee81c2ef6c99acb66434e49fe1d273889c"),
 };
@@ -25,8 +25,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_digest_of_the_demo_model_is_its_own() {
-        let ModelSource::Embedded { bytes, digest, .. } = DEMO else { panic!("it is a file") };
+    fn demo_digest_matches_the_embedded_bytes() {
+        let ModelSource::Embedded { bytes, digest, .. } = DEMO else {
+            panic!("the demo model must be embedded")
+        };
         assert_eq!(digest, Some(bizra_proof::digest::sha256_hex(bytes).as_str()));
     }
 }

@@ -89,9 +89,9 @@ pub(crate) fn is_supported_bert_encoder(metadata: GgufMetadata<'_>) -> bool {
 pub(crate) struct BertEncoderModel {
     tokenizer: Tokenizer,
     /// Copy of `tokenizer` that truncates inputs to the context length.
-    truncating: Tokenizer,
-    context: usize,
-    network: Bert,
+    truncating_tokenizer: Tokenizer,
+    context_tokens: usize,
+    bert: Bert,
 }
 
 impl BertEncoderModel {
@@ -114,14 +114,20 @@ impl BertEncoderModel {
                 .insert(name.clone(), tensor.map_err(|error| format!("tensor {name}: {error}"))?);
         }
         let tokenizer = metadata.get_str(TOKENIZER_KEY).map_err(|error| error.to_string())?;
-        let shape = read_hyperparameters(metadata)?;
-        Self::new(&shape, shape.positions, tokenizer.unwrap_or_default().as_bytes(), tensors)
+        let hyperparameters = read_hyperparameters(metadata)?;
+        Self::new(
+            &hyperparameters,
+            hyperparameters.positions_max,
+            tokenizer.unwrap_or_default().as_bytes(),
+            tensors,
+        )
     }
 
     /// Loads a Hugging Face model directory that contains the [`ENCODER_FILES`].
     pub(crate) fn from_dir(dir: &Path) -> Result<Self, String> {
-        let shape = read_hyperparameters(GgufMetadata(&read_config_as_gguf_metadata(dir)?))
-            .map_err(|error| format!("config.json: {error}"))?;
+        let hyperparameters =
+            read_hyperparameters(GgufMetadata(&read_config_as_gguf_metadata(dir)?))
+                .map_err(|error| format!("config.json: {error}"))?;
         let tokenizer = read_file(dir, "tokenizer.json", TOKENIZER_BYTES_MAX)?;
         let weights = read_file(dir, "model.safetensors", WEIGHTS_BYTES_MAX)?;
         let tensors = candle_core::safetensors::load_buffer(&weights, &Device::Cpu);
@@ -129,7 +135,12 @@ impl BertEncoderModel {
         let tensors = tensors
             .into_iter()
             .filter_map(|(name, tensor)| Some((hf_to_gguf_tensor_name(&name)?, tensor)));
-        Self::new(&shape, SEQUENCE_TOKENS_MAX.min(shape.positions), &tokenizer, tensors.collect())
+        Self::new(
+            &hyperparameters,
+            SEQUENCE_TOKENS_MAX.min(hyperparameters.positions_max),
+            &tokenizer,
+            tensors.collect(),
+        )
     }
 
     /// Returns the GGUF metadata equivalent to the model in `model_dir`.
@@ -144,7 +155,7 @@ impl BertEncoderModel {
 
     /// Checks the hyperparameters, and returns the context length in tokens.
     pub(crate) fn validated_context_length(metadata: GgufMetadata<'_>) -> Result<usize, String> {
-        read_hyperparameters(metadata).map(|shape| shape.positions)
+        read_hyperparameters(metadata).map(|hyperparameters| hyperparameters.positions_max)
     }
 
     fn new(
@@ -156,20 +167,21 @@ impl BertEncoderModel {
         let invalid = |error: &dyn fmt::Display| format!("tokenizer.json: {error}");
         let mut tokenizer =
             tokenizer_file::parse_tokenizer_json(tokenizer).map_err(|error| invalid(&error))?;
-        let known = tokenizer.get_vocab_size(true);
-        if known > hyperparameters.vocab_size {
+        let vocab_size = tokenizer.get_vocab_size(true);
+        if vocab_size > hyperparameters.vocab_size {
             return Err(invalid(&format!(
-                "vocabulary has {known} tokens, but the model has {}",
+                "vocabulary has {vocab_size} tokens, but the model has {}",
                 hyperparameters.vocab_size
             )));
         }
         tokenizer.with_padding(None).with_truncation(None).map_err(|error| invalid(&error))?;
-        let mut truncating = tokenizer.clone();
-        let cut = TruncationParams { max_length: context_tokens, ..TruncationParams::default() };
-        truncating.with_truncation(Some(cut)).map_err(|error| invalid(&error))?;
-        let network = Bert::new(tensors, hyperparameters)
+        let mut truncating_tokenizer = tokenizer.clone();
+        let truncation =
+            TruncationParams { max_length: context_tokens, ..TruncationParams::default() };
+        truncating_tokenizer.with_truncation(Some(truncation)).map_err(|error| invalid(&error))?;
+        let bert = Bert::new(tensors, hyperparameters)
             .map_err(|error| format!("model.safetensors: {error}"))?;
-        Ok(Self { tokenizer, truncating, context: context_tokens, network })
+        Ok(Self { tokenizer, truncating_tokenizer, context_tokens, bert })
     }
 
     /// Runs an embedding or rerank task on all threads, until `should_stop` returns true. Returns one L2-normalized
@@ -179,21 +191,21 @@ impl BertEncoderModel {
         task: &EmbedOrRerankInput,
         should_stop: &(dyn Fn() -> bool + Sync),
     ) -> Result<GenerationEndEvent, BackendError> {
-        let failed = |error: &dyn fmt::Display| BackendError::Failed {
+        let to_error = |error: &dyn fmt::Display| BackendError::Failed {
             backend: "edge".to_owned(),
             reason: error.to_string(),
         };
         // Truncate each text separately first: otherwise the tokenizer builds every pair of overflow segments.
         let encode = |text: &str| {
             let mut encoding =
-                self.tokenizer.encode_fast(text, false).map_err(|error| failed(&error))?;
+                self.tokenizer.encode_fast(text, false).map_err(|error| to_error(&error))?;
             let tokens = encoding.len();
-            encoding.truncate(self.context, 0, TruncationDirection::Right);
+            encoding.truncate(self.context_tokens, 0, TruncationDirection::Right);
             encoding.take_overflowing();
             Ok((encoding, tokens))
         };
         let query = task.query.as_deref().map(encode).transpose()?;
-        let markers =
+        let special_token_count =
             self.tokenizer.get_post_processor().map_or(0, |it| it.added_tokens(query.is_some()));
         let (mut encodings, mut is_truncated) = (Vec::new(), false);
         for text in &task.inputs {
@@ -201,54 +213,58 @@ impl BertEncoderModel {
                 return Err(BackendError::Cancelled);
             }
             let (text, tokens) = encode(text)?;
-            let tokens = tokens + markers + query.as_ref().map_or(0, |(_, tokens)| *tokens);
-            if tokens > self.context && !task.truncate {
-                return Err(BackendError::TooLong { tokens, context: self.context });
+            let tokens =
+                tokens + special_token_count + query.as_ref().map_or(0, |(_, tokens)| *tokens);
+            if tokens > self.context_tokens && !task.truncate {
+                return Err(BackendError::TooLong { tokens, context: self.context_tokens });
             }
-            is_truncated |= tokens > self.context;
+            is_truncated |= tokens > self.context_tokens;
             let joined = match &query {
-                Some((query, _)) => self.truncating.post_process(query.clone(), Some(text), true),
-                None => self.truncating.post_process(text, None, true),
+                Some((query, _)) => {
+                    self.truncating_tokenizer.post_process(query.clone(), Some(text), true)
+                }
+                None => self.truncating_tokenizer.post_process(text, None, true),
             };
-            let mut encoding = joined.map_err(|error| failed(&error))?;
+            let mut encoding = joined.map_err(|error| to_error(&error))?;
             encoding.take_overflowing();
             encodings.push(encoding);
         }
         let tokens: usize = encodings.iter().map(Encoding::len).sum();
-        let mut filled = encodings[0].len();
+        let mut current_batch_tokens = encodings[0].len();
         let batch_tokens = BATCH_TOKENS.min(tokens.div_ceil(thread_count()));
         let batches: Vec<_> = encodings
             .chunk_by(|_, next| {
-                let fits = filled < batch_tokens;
-                filled = next.len() + if fits { filled } else { 0 };
+                let fits = current_batch_tokens < batch_tokens;
+                current_batch_tokens = next.len() + if fits { current_batch_tokens } else { 0 };
                 fits
             })
             .collect();
         // candle parallelizes only matrix products, so each thread takes whole batches.
-        let next = AtomicUsize::new(0);
-        let work = || {
-            let taken = std::iter::repeat_with(|| next.fetch_add(1, Ordering::Relaxed));
-            let taken = taken.take_while(|at| *at < batches.len() && !should_stop());
-            taken.map(|at| (at, self.network.forward(batches[at]))).collect::<Vec<_>>()
+        let next_batch = AtomicUsize::new(0);
+        let run_batches = || {
+            let indices = std::iter::repeat_with(|| next_batch.fetch_add(1, Ordering::Relaxed));
+            let indices = indices.take_while(|index| *index < batches.len() && !should_stop());
+            indices.map(|index| (index, self.bert.forward(batches[index]))).collect::<Vec<_>>()
         };
-        let mut results =
-            std::thread::scope(|scope| {
-                let others: Vec<_> =
-                    (1..thread_count().min(batches.len())).map(|_| scope.spawn(work)).collect();
-                let mut results = work();
-                results.extend(others.into_iter().flat_map(|it| {
+        let mut results = std::thread::scope(|scope| {
+            let workers: Vec<_> =
+                (1..thread_count().min(batches.len())).map(|_| scope.spawn(run_batches)).collect();
+            let mut results = run_batches();
+            results.extend(
+                workers.into_iter().flat_map(|it| {
                     it.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-                }));
-                results
-            });
-        results.sort_by_key(|(at, _)| *at);
+                }),
+            );
+            results
+        });
+        results.sort_by_key(|(index, _)| *index);
         let mut vectors = Vec::with_capacity(encodings.len());
         for (_, rows) in results {
-            let rows = rows.map_err(|error| failed(&error))?.into_iter().map(EncoderOutputVector);
+            let rows = rows.map_err(|error| to_error(&error))?.into_iter().map(EncoderOutputVector);
             vectors
                 .extend(rows.map(|row| if task.query.is_some() { row } else { row.normalized() }));
         }
-        task.check_vectors(&vectors).map_err(|reason| failed(&reason))?;
+        task.check_vectors(&vectors).map_err(|reason| to_error(&reason))?;
         Ok(GenerationEndEvent::from_vectors(vectors, Some(tokens), is_truncated))
     }
 }
@@ -292,7 +308,7 @@ impl InProcessBertEmbedder {
         let id = EmbedderId {
             name: format!("{}@{digest}", model_label_from_dir(model_dir)),
             version: VERSION,
-            dimension: encoder.network.hidden_size(),
+            dimension: encoder.bert.hidden_size(),
         };
         let embedder = Self { id, encoder };
         // Weights may have the right shapes but contain NaN.
@@ -307,15 +323,16 @@ impl Embed for InProcessBertEmbedder {
     }
 
     fn embed(&self, text: &str) -> Result<Vec<f32>, EmbedError> {
-        let failed = |error: &dyn fmt::Display| EmbedError::Failed(error.to_string());
-        let pieces = self.encoder.truncating.encode_fast(validate_text_to_embed(text)?, true);
-        let pieces = pieces.map_err(|error| failed(&error))?;
-        let pooled = self.encoder.network.forward(&[pieces]).map_err(|error| failed(&error))?;
-        let sums: Vec<f64> = pooled.into_iter().flatten().map(f64::from).collect();
-        if sums.iter().any(|sum| !sum.is_finite()) {
-            return Err(failed(&"the embedding contains NaN or infinite values"));
+        let to_error = |error: &dyn fmt::Display| EmbedError::Failed(error.to_string());
+        let encoding =
+            self.encoder.truncating_tokenizer.encode_fast(validate_text_to_embed(text)?, true);
+        let encoding = encoding.map_err(|error| to_error(&error))?;
+        let pooled = self.encoder.bert.forward(&[encoding]).map_err(|error| to_error(&error))?;
+        let components: Vec<f64> = pooled.into_iter().flatten().map(f64::from).collect();
+        if components.iter().any(|component| !component.is_finite()) {
+            return Err(to_error(&"the embedding contains NaN or infinite values"));
         }
-        l2_normalize(&sums)
+        l2_normalize(&components)
     }
 }
 
@@ -343,14 +360,14 @@ pub(crate) fn bert_config_to_gguf_metadata(
 ) -> Result<BTreeMap<String, Value>, String> {
     let config: BertConfig = serde_json::from_slice(config).map_err(|error| error.to_string())?;
     let positions = config.position_embedding_type.as_deref().unwrap_or("absolute");
-    for (key, found, known) in [
+    for (key, found, supported) in [
         ("model_type", &*config.model_type, "bert"),
         ("hidden_act", &*config.hidden_act, "gelu"),
         ("position_embedding_type", positions, "absolute"),
     ] {
-        if found != known {
+        if found != supported {
             return Err(format!(
-                "BERT setting {key} is {found:?}, but only {known:?} is supported"
+                "BERT setting {key} is {found:?}, but only {supported:?} is supported"
             ));
         }
     }
@@ -378,47 +395,48 @@ fn read_config_as_gguf_metadata(dir: &Path) -> Result<BTreeMap<String, Value>, S
 
 /// Reads the hyperparameters, within bounds that keep a malicious file from exhausting memory.
 fn read_hyperparameters(metadata: GgufMetadata<'_>) -> Result<BertHyperparameters, String> {
-    let count = |key: &str, range: std::ops::RangeInclusive<usize>| match require_metadata_value(
-        metadata.get_usize(key),
-        key,
-    ) {
-        Ok(number) if range.contains(&number) => Ok(number),
-        Ok(number) => Err(format!("GGUF metadata {key} is {number}, not within {range:?}")),
-        Err(error) => Err(error.to_string()),
-    };
+    let read_in_range =
+        |key: &str, range: std::ops::RangeInclusive<usize>| match require_metadata_value(
+            metadata.get_usize(key),
+            key,
+        ) {
+            Ok(number) if range.contains(&number) => Ok(number),
+            Ok(number) => Err(format!("GGUF metadata {key} is {number}, not within {range:?}")),
+            Err(error) => Err(error.to_string()),
+        };
     let key = "bert.attention.layer_norm_epsilon";
     let epsilon =
         metadata.get_f64(key).ok().flatten().filter(|epsilon| *epsilon > 0.0 && *epsilon < 1.0);
-    let shape = BertHyperparameters {
-        hidden_size: count("bert.embedding_length", 1..=4096)?,
-        intermediate_size: count("bert.feed_forward_length", 1..=1 << 14)?,
+    let hyperparameters = BertHyperparameters {
+        hidden_size: read_in_range("bert.embedding_length", 1..=4096)?,
+        intermediate_size: read_in_range("bert.feed_forward_length", 1..=1 << 14)?,
         epsilon: epsilon.ok_or_else(|| format!("GGUF metadata {key} is not between 0 and 1"))?,
         // Room for the special tokens of a pair, and some text.
-        positions: count("bert.context_length", 5..=1 << 16)?,
-        heads: count("bert.attention.head_count", 1..=256)?,
-        layers: count("bert.block_count", 1..=64)?,
-        type_vocab_size: count("tokenizer.ggml.token_type_count", 1..=16)?,
-        vocab_size: count("bert.vocab_size", 1..=1 << 20)?,
-        pooling: match count("bert.pooling_type", 0..=POOLING_RANK)? {
+        positions_max: read_in_range("bert.context_length", 5..=1 << 16)?,
+        heads: read_in_range("bert.attention.head_count", 1..=256)?,
+        layers: read_in_range("bert.block_count", 1..=64)?,
+        type_vocab_size: read_in_range("tokenizer.ggml.token_type_count", 1..=16)?,
+        vocab_size: read_in_range("bert.vocab_size", 1..=1 << 20)?,
+        pooling: match read_in_range("bert.pooling_type", 0..=POOLING_RANK)? {
             POOLING_MEAN => Pooling::Mean,
             POOLING_CLS => Pooling::Cls,
             POOLING_RANK => Pooling::Rank,
             other => return Err(format!("bert.pooling_type {other} is not supported")),
         },
     };
-    if !shape.hidden_size.is_multiple_of(shape.heads) {
+    if !hyperparameters.hidden_size.is_multiple_of(hyperparameters.heads) {
         return Err("BERT hidden size is not a multiple of the attention head count".to_owned());
     }
-    Ok(shape)
+    Ok(hyperparameters)
 }
 
-/// Returns the pooling type that sentence-transformers would use for the model in `folder`; mean pooling by default.
-pub(crate) fn read_pooling_type(folder: &Path) -> Result<usize, String> {
+/// Returns the pooling type that sentence-transformers would use for the model in `model_dir`; mean by default.
+pub(crate) fn read_pooling_type(model_dir: &Path) -> Result<usize, String> {
     const NAME: &str = "1_Pooling/config.json";
-    if !folder.join(NAME).exists() {
+    if !model_dir.join(NAME).exists() {
         return Ok(POOLING_MEAN);
     }
-    let bytes = read_file(folder, NAME, CONFIG_BYTES_MAX)?;
+    let bytes = read_file(model_dir, NAME, CONFIG_BYTES_MAX)?;
     let pooling: serde_json::Map<String, serde_json::Value> =
         serde_json::from_slice(&bytes).map_err(|error| format!("{NAME}: {error}"))?;
     let flags = pooling.iter().filter(|(_, is_chosen)| **is_chosen == true);
@@ -439,10 +457,10 @@ fn model_label_from_dir(model_dir: &Path) -> String {
     name.unwrap_or("bert").to_owned()
 }
 
-pub(crate) fn read_file(folder: &Path, name: &str, bytes_max: u64) -> Result<Vec<u8>, String> {
+pub(crate) fn read_file(model_dir: &Path, name: &str, bytes_max: u64) -> Result<Vec<u8>, String> {
     let read = || -> std::io::Result<Vec<u8>> {
         let mut bytes = Vec::new();
-        File::open(folder.join(name))?.take(bytes_max + 1).read_to_end(&mut bytes)?;
+        File::open(model_dir.join(name))?.take(bytes_max + 1).read_to_end(&mut bytes)?;
         Ok(bytes)
     };
     let bytes = read().map_err(|error| format!("{name}: {error}"))?;

@@ -18,7 +18,7 @@ pub enum VocabularyError {
     Metadata(#[from] MetadataError),
     /// Unsupported `tokenizer.ggml.model`.
     #[error("tokenizer model {0} is not supported; expected gpt2 or llama")]
-    Kind(String),
+    UnsupportedModel(String),
     /// Unsupported `tokenizer.ggml.pre`.
     #[error("the pre-tokenizer {0} is not supported; expected one of: {names}", names = supported_names().join(", "))]
     Pretokenizer(String),
@@ -37,7 +37,7 @@ pub enum VocabularyError {
     },
     /// A special token id is out of range.
     #[error("GGUF metadata {key} is {id}, but the vocabulary has only {tokens} tokens")]
-    Id {
+    IdOutOfRange {
         /// GGUF metadata key that holds the out-of-range token id.
         key: &'static str,
         /// Out-of-range id.
@@ -110,9 +110,9 @@ impl TokenizerModel {
                 scores,
                 bytes,
                 unknown,
-                adds_space_prefix: adds_space,
+                adds_space_prefix,
             } => {
-                let prefix = if *adds_space && follows_special_token { " " } else { "" };
+                let prefix = if *adds_space_prefix && follows_special_token { " " } else { "" };
                 let text = [prefix, text].concat().replace(' ', SPACE.encode_utf8(&mut [0; 4]));
                 for symbol in sentence_piece_merge(&text, ids, scores) {
                     let raw = &text.as_bytes()[symbol.start..symbol.start + symbol.len];
@@ -141,7 +141,7 @@ pub(super) fn check_one_entry_per_token(
     }
 }
 
-/// Reads the token id at metadata `key`, and checks that it is below the vocabulary size `vocabulary_size`.
+/// Reads the token id at metadata `key`, and checks that it is below `vocabulary_size`.
 pub(super) fn read_token_id(
     metadata: GgufMetadata<'_>,
     key: &'static str,
@@ -149,7 +149,7 @@ pub(super) fn read_token_id(
 ) -> Result<Option<u32>, VocabularyError> {
     match metadata.get_usize(key)? {
         Some(id) if id >= vocabulary_size => {
-            Err(VocabularyError::Id { key, id, tokens: vocabulary_size })
+            Err(VocabularyError::IdOutOfRange { key, id, tokens: vocabulary_size })
         }
         id => Ok(id.map(|id| id as u32)),
     }
@@ -170,7 +170,7 @@ pub(super) fn load_bpe(
     let ids: HashMap<&str, u32> = token_texts.iter().map(String::as_str).zip(0..).collect();
     let is_control = |token: u32| token_type_of(token as usize) == token_type::CONTROL;
     let alphabet = ByteLevelAlphabet::new();
-    let token_of = |letter: &char| ids.get(&*letter.encode_utf8(&mut [0; 4])).copied();
+    let token_of = |ch: &char| ids.get(&*ch.encode_utf8(&mut [0; 4])).copied();
     let bytes = Box::new(alphabet.chars().each_ref().map(token_of));
     let key = "tokenizer.ggml.merges";
     let mut merges = HashMap::new();
@@ -222,18 +222,9 @@ pub(super) fn load_sentence_piece(
         }
     }
     let unknown = read_token_id(metadata, "tokenizer.ggml.unknown_token_id", token_texts.len())?;
-    let adds_space = metadata.get_bool("tokenizer.ggml.add_space_prefix")?.unwrap_or(true);
+    let adds_space_prefix = metadata.get_bool("tokenizer.ggml.add_space_prefix")?.unwrap_or(true);
     let scores = scores.to_vec();
-    Ok((
-        TokenizerModel::SentencePiece {
-            tokens,
-            scores,
-            bytes,
-            unknown,
-            adds_space_prefix: adds_space,
-        },
-        true,
-    ))
+    Ok((TokenizerModel::SentencePiece { tokens, scores, bytes, unknown, adds_space_prefix }, true))
 }
 
 /// Applies the BPE merges to one pre-token.
@@ -244,11 +235,11 @@ fn bpe_merge(
 ) -> impl Iterator<Item = u32> {
     let symbol =
         |(start, byte)| TokenSpan { start, len: 1, token: byte_token_ids[usize::from(byte)] };
-    let joint = |a: &TokenSpan, b: &TokenSpan| {
+    let find_rule = |a: &TokenSpan, b: &TokenSpan| {
         let (rank, token) = *merges.get(&(a.token?, b.token?))?;
         Some(MergeRule { rank: rank.into(), token })
     };
-    let symbols = merge_symbols(word.bytes().enumerate().map(symbol).collect(), joint);
+    let symbols = merge_symbols(word.bytes().enumerate().map(symbol).collect(), find_rule);
     symbols.into_iter().filter_map(|symbol| symbol.token)
 }
 
@@ -258,23 +249,23 @@ fn sentence_piece_merge(
     tokens: &HashMap<Box<str>, u32>,
     scores: &[f32],
 ) -> Vec<TokenSpan> {
-    let symbol = |(start, letter): (usize, char)| {
-        let len = letter.len_utf8();
+    let symbol = |(start, ch): (usize, char)| {
+        let len = ch.len_utf8();
         TokenSpan { start, len, token: tokens.get(&text[start..start + len]).copied() }
     };
-    let joint = |a: &TokenSpan, b: &TokenSpan| {
+    let find_rule = |a: &TokenSpan, b: &TokenSpan| {
         let token = *tokens.get(&text[a.start..b.start + b.len])?;
         Some(MergeRule { rank: merge_rank_from_score(scores[token as usize]), token })
     };
-    merge_symbols(text.char_indices().map(symbol).collect(), joint)
+    merge_symbols(text.char_indices().map(symbol).collect(), find_rule)
 }
 
 /// Converts a SentencePiece token score to a merge rank. A higher score gives a lower rank, which is merged first.
 fn merge_rank_from_score(score: f32) -> u64 {
     let bits = score.to_bits();
     // Flipping all bits of a negative float and the sign bit of a positive one makes the bits sort like the values.
-    let rising = if bits >> 31 == 1 { !bits } else { bits | 1 << 31 };
-    u64::from(!rising)
+    let sort_key = if bits >> 31 == 1 { !bits } else { bits | 1 << 31 };
+    u64::from(!sort_key)
 }
 
 #[cfg(test)]
@@ -282,7 +273,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_score_orders_as_its_number_does() {
+    fn higher_score_gives_lower_merge_rank() {
         let scores = [f32::INFINITY, 3.5, 1e-9, 0.0, -0.5, -1e9, f32::NEG_INFINITY];
         assert!(
             scores

@@ -124,7 +124,7 @@ impl ModelBytes<'_> {
 
     /// Reads and merges the headers of all shards, with tensor offsets relative to [`Self::reader`].
     pub(crate) fn header(&self) -> Result<GgufHeader, LoadErrorKind> {
-        let mut whole =
+        let mut merged =
             GgufHeader { metadata: BTreeMap::new(), tensors: BTreeMap::new(), data_offset: 0 };
         let (mut reader, mut start) = (self.reader(), 0);
         for bytes in self.file_sizes() {
@@ -133,17 +133,17 @@ impl ModelBytes<'_> {
                 GgufHeader::read(&mut reader, bytes)?;
             if start == 0 {
                 self.check_shards(GgufMetadata(&metadata))?;
-                whole.metadata = metadata;
+                merged.metadata = metadata;
             }
             for (name, mut entry) in tensors {
                 entry.offset += start + data_offset;
-                if whole.tensors.insert(name.clone(), entry).is_some() {
+                if merged.tensors.insert(name.clone(), entry).is_some() {
                     return Err(GgufHeaderError::Duplicate(format!("tensor {name}")).into());
                 }
             }
             start += bytes;
         }
-        Ok(whole)
+        Ok(merged)
     }
 
     /// Checks that the GGUF shard metadata (`split.no`, `split.count`) matches the opened files. Otherwise llama.cpp
@@ -167,7 +167,7 @@ struct ModelBytesReader<'c> {
 impl Read for ModelBytesReader<'_> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let mut offset = self.position;
-        let read = match self.content {
+        let bytes_read = match self.content {
             ModelBytes::Memory(bytes) => {
                 let rest = usize::try_from(offset).ok().and_then(|at| bytes.get(at..));
                 rest.unwrap_or_default().read(buffer)?
@@ -179,8 +179,8 @@ impl Read for ModelBytesReader<'_> {
                 file.map_or(Ok(0), |(file, _)| file.read_at(buffer, offset))?
             }
         };
-        self.position += read as u64;
-        Ok(read)
+        self.position += bytes_read as u64;
+        Ok(bytes_read)
     }
 }
 
@@ -188,8 +188,8 @@ impl Seek for ModelBytesReader<'_> {
     fn seek(&mut self, to: SeekFrom) -> io::Result<u64> {
         let position = match to {
             SeekFrom::Start(position) => Some(position),
-            SeekFrom::Current(by) => self.position.checked_add_signed(by),
-            SeekFrom::End(by) => self.content.total_bytes().checked_add_signed(by),
+            SeekFrom::Current(delta) => self.position.checked_add_signed(delta),
+            SeekFrom::End(delta) => self.content.total_bytes().checked_add_signed(delta),
         };
         self.position = position.ok_or(io::ErrorKind::InvalidInput)?;
         Ok(self.position)

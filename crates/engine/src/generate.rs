@@ -55,22 +55,22 @@ pub fn generate(
     on_text: &mut dyn FnMut(&str) -> ControlFlow<()>,
     should_stop: &dyn Fn() -> bool,
 ) -> Result<GenerationResult, BackendError> {
-    let started = Instant::now();
-    let forced = request.required_tool_call_to_structured_output();
-    let is_call = forced.is_some();
-    let request = forced.as_ref().unwrap_or(request);
+    let started_at = Instant::now();
+    let structured_request = request.required_tool_call_to_structured_output();
+    let is_forced_tool_call = structured_request.is_some();
+    let request = structured_request.as_ref().unwrap_or(request);
     // The text of a forced tool call is not streamed.
-    let mut hide = |_: &str| ControlFlow::Continue(());
+    let mut discard = |_: &str| ControlFlow::Continue(());
     let on_text: &mut dyn FnMut(&str) -> ControlFlow<()> =
-        if is_call { &mut hide } else { on_text };
-    let is_alone = request.system.is_none() && request.history.is_empty();
-    if request.prompt.trim().is_empty() && is_alone {
+        if is_forced_tool_call { &mut discard } else { on_text };
+    let is_single_message = request.system.is_none() && request.history.is_empty();
+    if request.prompt.trim().is_empty() && is_single_message {
         return Err(bad_request_error("the prompt is empty"));
     }
     // A forced tool call returns no text, and so no log probabilities.
-    let wanted = request.logprobs.filter(|_| !is_call);
-    let has_prompt = wanted.is_some_and(|wanted| wanted.has_prompt);
-    if request.max_tokens == 0 && !has_prompt {
+    let logprob_options = request.logprobs.filter(|_| !is_forced_tool_call);
+    let wants_prompt_logprobs = logprob_options.is_some_and(|options| options.has_prompt);
+    if request.max_tokens == 0 && !wants_prompt_logprobs {
         return Err(bad_request_error("max_tokens is 0"));
     }
     let prompt = model.prompt_tokens(request).map_err(bad_request_error)?;
@@ -78,14 +78,14 @@ pub fn generate(
         return Err(bad_request_error("the prompt is empty after tokenization"));
     }
     let context = model.properties().context_length.min(limits.context_tokens_max);
-    let room = context.saturating_sub(prompt.len());
-    if room == 0 {
+    let free_tokens = context.saturating_sub(prompt.len());
+    if free_tokens == 0 {
         return Err(BackendError::TooLong { tokens: prompt.len(), context });
     }
     let max_tokens = request
         .max_tokens
         .saturating_sub(model.count_resumed_answer_tokens(request, prompt.len()))
-        .min(room);
+        .min(free_tokens);
     let constraint = request.format.as_ref().map(|format| model.compile_constraint(format));
     let mut constraint = constraint.transpose().map_err(bad_request_error)?;
     if let (Some(constraint), Some(prefix)) = (&mut constraint, &request.prefix) {
@@ -100,17 +100,18 @@ pub fn generate(
     let vocabulary = model.vocabulary();
     let mut session = model.new_session(prompt.len() + max_tokens).map_err(map_forward_error)?;
     let mut answer = AnswerTextAccumulator {
-        stream: StopStringDecoder::new(&request.stop),
+        decoder: StopStringDecoder::new(&request.stop),
         text: String::new(),
         on_text,
     };
 
     let mut input = prompt.as_slice();
-    let likelihood = |logits: &[f32], token: u32| {
-        wanted.map(|wanted| token_logprobs(vocabulary, logits, token, wanted.top as usize))
+    let compute_logprobs = |logits: &[f32], token: u32| {
+        logprob_options
+            .map(|options| token_logprobs(vocabulary, logits, token, options.top as usize))
     };
     let mut logprobs = Vec::new();
-    if has_prompt {
+    if wants_prompt_logprobs {
         let skipped = usize::from(vocabulary.starts_with_auto_added_bos(&prompt, &request.prompt));
         if let (0, Some(first)) = (skipped, prompt.first()) {
             // The first token has no context, and so no log probability.
@@ -118,15 +119,15 @@ pub fn generate(
             logprobs.push(TokenLogprobs { bytes, logprob: None, top: Vec::new() });
         }
         // The last prompt token is processed by the first decode step.
-        let (before, last) = prompt.split_at(prompt.len() - 1);
-        let mut next = prompt[1..].iter();
-        let mut take = |logits: &[f32]| {
-            logprobs.extend(next.next().and_then(|token| likelihood(logits, *token)));
+        let (leading, last) = prompt.split_at(prompt.len() - 1);
+        let mut next_tokens = prompt[1..].iter();
+        let mut on_logits = |logits: &[f32]| {
+            logprobs.extend(next_tokens.next().and_then(|token| compute_logprobs(logits, *token)));
         };
-        if !before.is_empty() {
-            let chunk = limits.prefill_chunk_tokens;
+        if !leading.is_empty() {
+            let chunk_tokens = limits.prefill_chunk_tokens;
             session
-                .forward_all_logits(before, chunk, should_stop, &mut take)
+                .forward_all_logits(leading, chunk_tokens, should_stop, &mut on_logits)
                 .map_err(map_forward_error)?;
         }
         input = last;
@@ -141,19 +142,19 @@ pub fn generate(
         let logits = session
             .forward(input, limits.prefill_chunk_tokens, should_stop)
             .map_err(map_forward_error)?;
-        let mut choice = sampler.sample(&logits);
+        let mut sampled = sampler.sample(&logits);
         if let Some(constraint) = &mut constraint {
-            let mut allowed = logits.clone();
-            constraint.mask_logits(&mut allowed).map_err(bad_request_error)?;
-            // As llama.cpp does, keep a first draw that the grammar allows.
-            if choice.is_some_and(|it| allowed[it as usize] == f32::NEG_INFINITY) {
-                choice = sampler.sample(&allowed);
+            let mut masked_logits = logits.clone();
+            constraint.mask_logits(&mut masked_logits).map_err(bad_request_error)?;
+            // As llama.cpp does, resample with the mask only if the grammar rejects the first sample.
+            if sampled.is_some_and(|it| masked_logits[it as usize] == f32::NEG_INFINITY) {
+                sampled = sampler.sample(&masked_logits);
             }
         }
-        token = [choice.ok_or_else(|| {
+        token = [sampled.ok_or_else(|| {
             backend_failed_error("the model is broken: its logits are NaN or infinite")
         })?];
-        time_to_first_token.get_or_insert_with(|| started.elapsed());
+        time_to_first_token.get_or_insert_with(|| started_at.elapsed());
         // The end-of-generation token counts too, as in llama.cpp.
         completion_tokens += 1;
         if model.vocabulary().is_end_of_generation(token[0]) {
@@ -161,7 +162,7 @@ pub fn generate(
             break;
         }
         sampler.accept(&token);
-        generated_logprobs.extend(likelihood(&logits, token[0]));
+        generated_logprobs.extend(compute_logprobs(&logits, token[0]));
         if let Some(constraint) = &mut constraint {
             constraint.accept_token(token[0]).map_err(bad_request_error)?;
             unfinished_character.extend_from_slice(vocabulary.token_bytes(token[0]));
@@ -178,13 +179,13 @@ pub fn generate(
     }
     let (text, stop_sequence) = answer.finish()?;
     let is_stopped = stop_sequence.is_some();
-    let duration = started.elapsed();
+    let duration = started_at.elapsed();
     let finish_reason = if is_stopped { FinishReason::Stop } else { finish_reason };
     if is_stopped {
         truncate_logprobs(&mut generated_logprobs, text.len());
     }
     logprobs.extend(generated_logprobs);
-    let call = ToolCall::parse_constrained_output(&text).filter(|_| is_call);
+    let call = ToolCall::parse_constrained_output(&text).filter(|_| is_forced_tool_call);
     Ok(GenerationResult {
         token_texts,
         finish_reason: if call.is_some() && finish_reason == FinishReason::Stop {
@@ -193,8 +194,8 @@ pub fn generate(
             finish_reason
         },
 
-        text: if is_call { String::new() } else { text },
-        calls: call.into_iter().collect(),
+        text: if is_forced_tool_call { String::new() } else { text },
+        tool_calls: call.into_iter().collect(),
 
         stop_sequence,
         logprobs,
@@ -218,13 +219,13 @@ fn token_logprobs(
     token: u32,
     top_count: usize,
 ) -> TokenLogprobs {
-    let highest = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
-    let sum: f64 = logits.iter().map(|logit| f64::from(logit - highest).exp()).sum();
-    let whole = f64::from(highest) + sum.ln();
+    let logit_max = logits.iter().copied().fold(f32::NEG_INFINITY, f32::max);
+    let sum: f64 = logits.iter().map(|logit| f64::from(logit - logit_max).exp()).sum();
+    let log_sum_exp = f64::from(logit_max) + sum.ln();
     let logprob = |token: u32| {
         let logit = logits.get(token as usize).copied().unwrap_or(f32::NEG_INFINITY);
         // Rounding may push the result slightly above 0.
-        (f64::from(logit) - whole).clamp(LOGPROB_MIN, 0.0) + 0.0
+        (f64::from(logit) - log_sum_exp).clamp(LOGPROB_MIN, 0.0) + 0.0
     };
     let mut likeliest: Vec<(u32, f32)> = (0..).zip(logits.iter().copied()).collect();
     let rank = |a: &(u32, f32), b: &(u32, f32)| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0));
@@ -241,10 +242,10 @@ fn token_logprobs(
 /// Removes the log probabilities of tokens that start after the answer's text, which has `text_len_bytes` bytes. Those
 /// tokens belong to the stop string.
 fn truncate_logprobs(tokens: &mut Vec<TokenLogprobs>, text_len_bytes: usize) {
-    let mut before: usize = tokens.iter().map(|token| token.bytes.len()).sum();
+    let mut token_start: usize = tokens.iter().map(|token| token.bytes.len()).sum();
     while let Some(last) = tokens.last() {
-        before -= last.bytes.len();
-        if before < text_len_bytes {
+        token_start -= last.bytes.len();
+        if token_start < text_len_bytes {
             break;
         }
         tokens.pop();
@@ -253,7 +254,7 @@ fn truncate_logprobs(tokens: &mut Vec<TokenLogprobs>, text_len_bytes: usize) {
 
 /// Accumulated answer text, with its stop string matcher and streaming callback.
 struct AnswerTextAccumulator<'f> {
-    stream: StopStringDecoder,
+    decoder: StopStringDecoder,
     text: String,
     on_text: &'f mut dyn FnMut(&str) -> ControlFlow<()>,
 }
@@ -261,9 +262,9 @@ struct AnswerTextAccumulator<'f> {
 impl AnswerTextAccumulator<'_> {
     /// Appends a token's bytes, and returns whether a stop string matched.
     fn push_and_detect_stop_string(&mut self, bytes: &[u8]) -> Result<bool, BackendError> {
-        let step = self.stream.push(bytes);
-        self.emit(&step.text)?;
-        Ok(step.stopped_by.is_some())
+        let decoded = self.decoder.push(bytes);
+        self.emit(&decoded.text)?;
+        Ok(decoded.stopped_by.is_some())
     }
 
     fn emit(&mut self, text: &str) -> Result<(), BackendError> {
@@ -276,7 +277,7 @@ impl AnswerTextAccumulator<'_> {
 
     /// Returns the whole text, and the stop string that ended it, if any.
     fn finish(mut self) -> Result<(String, Option<String>), BackendError> {
-        let last = std::mem::replace(&mut self.stream, StopStringDecoder::new(&[])).finish();
+        let last = std::mem::replace(&mut self.decoder, StopStringDecoder::new(&[])).finish();
         self.emit(&last.text)?;
         Ok((self.text, last.stopped_by))
     }

@@ -227,14 +227,14 @@ fn read_tensor_count_and_metadata(
 }
 
 fn read_alignment(metadata: &BTreeMap<String, Value>) -> Result<u64, GgufHeaderError> {
-    let stated = match metadata.get("general.alignment") {
-        Some(Value::Integer(stated)) => u64::try_from(*stated).unwrap_or(u64::MAX),
+    let alignment = match metadata.get("general.alignment") {
+        Some(Value::Integer(value)) => u64::try_from(*value).unwrap_or(u64::MAX),
         _ => 32,
     };
-    if stated.is_power_of_two() && stated <= ALIGNMENT_MAX {
-        Ok(stated)
+    if alignment.is_power_of_two() && alignment <= ALIGNMENT_MAX {
+        Ok(alignment)
     } else {
-        Err(GgufHeaderError::Alignment(stated))
+        Err(GgufHeaderError::Alignment(alignment))
     }
 }
 
@@ -263,9 +263,9 @@ mod tests {
     use super::*;
 
     /// A header under construction.
-    struct Bytes(Vec<u8>);
+    struct HeaderBuilder(Vec<u8>);
 
-    impl Bytes {
+    impl HeaderBuilder {
         fn header(tensors: u64, entries: u64) -> Self {
             Self(b"GGUF".to_vec()).u32(3).u64(tensors).u64(entries)
         }
@@ -301,8 +301,8 @@ mod tests {
         }
     }
 
-    fn sample() -> Bytes {
-        Bytes::header(1, 3)
+    fn sample() -> HeaderBuilder {
+        HeaderBuilder::header(1, 3)
             .text("general.architecture")
             .u32(8)
             .text("llama")
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_is_read() {
+    fn valid_header_is_parsed() {
         let header = sample().read().unwrap();
         assert_eq!(header.metadata["general.architecture"], Value::Text("llama".into()));
         assert_eq!(header.metadata["tokens"], Value::Texts(vec!["a".into(), "\u{e9}".into()]));
@@ -330,48 +330,53 @@ mod tests {
     }
 
     #[test]
-    fn something_else_is_not_gguf() {
-        assert!(matches!(Bytes(b"PK\x03\x04 zip".to_vec()).read(), Err(GgufHeaderError::NotGguf)));
-        let old = Bytes(b"GGUF".to_vec()).u32(1).zeros(64);
+    fn wrong_magic_or_version_is_rejected() {
+        assert!(matches!(
+            HeaderBuilder(b"PK\x03\x04 zip".to_vec()).read(),
+            Err(GgufHeaderError::NotGguf)
+        ));
+        let old = HeaderBuilder(b"GGUF".to_vec()).u32(1).zeros(64);
         assert!(matches!(old.read(), Err(GgufHeaderError::Version(1))));
-        let big_endian = Bytes(b"GGUF".to_vec()).u32(3_u32.swap_bytes()).zeros(64);
+        let big_endian = HeaderBuilder(b"GGUF".to_vec()).u32(3_u32.swap_bytes()).zeros(64);
         assert!(matches!(big_endian.read(), Err(GgufHeaderError::Version(_))));
     }
 
     #[test]
-    fn every_shorter_file_is_refused() {
-        let whole = sample();
-        let needed = whole.read().unwrap().data_offset as usize + 256;
-        let whole = whole.0;
+    fn truncated_file_is_rejected() {
+        let complete = sample();
+        let needed = complete.read().unwrap().data_offset as usize + 256;
+        let complete = complete.0;
         for length in 0..needed {
-            assert!(Bytes(whole[..length].to_vec()).read().is_err(), "{length} bytes");
+            assert!(HeaderBuilder(complete[..length].to_vec()).read().is_err(), "{length} bytes");
         }
     }
 
     #[test]
     fn absurd_counts_are_refused_before_anything_is_allocated() {
         for (tensors, entries) in [(u64::MAX, 0), (0, u64::MAX), (1 << 40, 1 << 40)] {
-            let error = Bytes::header(tensors, entries).zeros(64).read().unwrap_err();
+            let error = HeaderBuilder::header(tensors, entries).zeros(64).read().unwrap_err();
             assert!(matches!(error, GgufHeaderError::LimitExceeded { .. }), "{error}");
         }
-        let text = Bytes::header(0, 1).u64(u64::MAX).zeros(64).read();
+        let text = HeaderBuilder::header(0, 1).u64(u64::MAX).zeros(64).read();
         assert!(matches!(text, Err(GgufHeaderError::Truncated { .. })));
-        let array = Bytes::header(0, 1).text("a").u32(9).u32(8).u64(u64::MAX).zeros(64).read();
+        let array =
+            HeaderBuilder::header(0, 1).text("a").u32(9).u32(8).u64(u64::MAX).zeros(64).read();
         assert!(matches!(array, Err(GgufHeaderError::LimitExceeded { .. })));
-        let lie = Bytes::header(0, 1).text("a").u32(9).u32(8).u64(1 << 20).zeros(64).read();
-        assert!(matches!(lie, Err(GgufHeaderError::Truncated { .. })));
+        let overstated =
+            HeaderBuilder::header(0, 1).text("a").u32(9).u32(8).u64(1 << 20).zeros(64).read();
+        assert!(matches!(overstated, Err(GgufHeaderError::Truncated { .. })));
     }
 
     #[test]
     fn arrays_of_arrays_are_refused() {
-        let nested = Bytes::header(0, 1).text("a").u32(9).u32(9).u64(1).zeros(64).read();
+        let nested = HeaderBuilder::header(0, 1).text("a").u32(9).u32(9).u64(1).zeros(64).read();
         assert!(matches!(nested, Err(GgufHeaderError::ValueType { code: 9, .. })));
     }
 
     #[test]
     fn an_alignment_of_zero_is_refused() {
         for alignment in [0, 3, 1 << 20] {
-            let entry = Bytes::header(0, 1).text("general.alignment").u32(4).u32(alignment);
+            let entry = HeaderBuilder::header(0, 1).text("general.alignment").u32(4).u32(alignment);
             assert!(matches!(entry.zeros(64).read(), Err(GgufHeaderError::Alignment(_))));
         }
     }
@@ -379,7 +384,7 @@ mod tests {
     #[test]
     fn tensors_with_impossible_dimensions_are_refused() {
         for dimensions in [&[][..], &[0, 4], &[1 << 62, 1 << 62], &[u64::MAX, 2], &[33, 2]] {
-            let tensor = Bytes::header(1, 0).tensor("w", dimensions, 8, 0).zeros(512);
+            let tensor = HeaderBuilder::header(1, 0).tensor("w", dimensions, 8, 0).zeros(512);
             let error = tensor.read().unwrap_err();
             assert!(matches!(error, GgufHeaderError::Dimensions { .. }), "{dimensions:?}: {error}");
         }
@@ -388,43 +393,45 @@ mod tests {
     #[test]
     fn tensors_outside_the_file_are_refused() {
         for offset in [1 << 10, u64::MAX - 8] {
-            let tensor = Bytes::header(1, 0).tensor("w", &[32], 0, offset).zeros(512);
+            let tensor = HeaderBuilder::header(1, 0).tensor("w", &[32], 0, offset).zeros(512);
             assert!(matches!(tensor.read(), Err(GgufHeaderError::OutOfBounds { .. })));
         }
     }
 
     #[test]
-    fn many_tensors_in_one_place_are_refused() {
-        let bytes = (0..9)
-            .fold(Bytes::header(9, 0), |bytes, n| bytes.tensor(&format!("w{n}"), &[32, 16], 0, 0));
+    fn overlapping_tensors_are_rejected() {
+        let bytes = (0..9).fold(HeaderBuilder::header(9, 0), |bytes, n| {
+            bytes.tensor(&format!("w{n}"), &[32, 16], 0, 0)
+        });
         assert!(matches!(bytes.zeros(2200).read(), Err(GgufHeaderError::Overlap)));
     }
 
     #[test]
-    fn a_repeated_name_is_refused() {
-        let entries = Bytes::header(0, 2).text("a").u32(4).u32(1).text("a").u32(4).u32(2);
+    fn duplicate_key_is_rejected() {
+        let entries = HeaderBuilder::header(0, 2).text("a").u32(4).u32(1).text("a").u32(4).u32(2);
         assert!(matches!(entries.zeros(64).read(), Err(GgufHeaderError::Duplicate(_))));
     }
 
     #[test]
-    fn an_unknown_number_format_is_named() {
-        let error = Bytes::header(1, 0).tensor("w", &[256], 23, 0).zeros(999).read().unwrap_err();
+    fn error_names_the_unsupported_tensor_type() {
+        let error =
+            HeaderBuilder::header(1, 0).tensor("w", &[256], 23, 0).zeros(999).read().unwrap_err();
         assert!(error.to_string().contains("tensor w has ggml type 23"));
     }
 
     proptest! {
         #[test]
-        fn no_bytes_make_the_reader_panic(
-            at in 8usize..300,
+        fn corrupted_header_never_panics(
+            offset in 8usize..300,
             patch in prop::collection::vec(any::<u8>(), 1..12),
             tail in prop::collection::vec(any::<u8>(), 0..64),
         ) {
             let mut bytes = sample().0;
-            let at = at.min(bytes.len());
-            let end = bytes.len().min(at + patch.len());
-            bytes.splice(at..end, patch);
+            let offset = offset.min(bytes.len());
+            let end = bytes.len().min(offset + patch.len());
+            bytes.splice(offset..end, patch);
             bytes.extend(tail);
-            let _ = Bytes(bytes).read();
+            let _ = HeaderBuilder(bytes).read();
         }
     }
 }

@@ -16,7 +16,7 @@ const DIMENSIONS_MAX: u32 = 4;
 /// Bounds-checked reader of GGUF primitives.
 pub(super) struct GgufReader<R> {
     source: R,
-    at: u64,
+    position: u64,
     end: u64,
     /// Array elements read so far.
     elements: u64,
@@ -25,20 +25,20 @@ pub(super) struct GgufReader<R> {
 impl<R: Read> GgufReader<R> {
     /// Creates a reader that reads at most `end` bytes from `source`.
     pub(super) fn new(source: R, end: u64) -> Self {
-        Self { source, at: 0, end, elements: 0 }
+        Self { source, position: 0, end, elements: 0 }
     }
 
     /// The number of bytes read so far.
     pub(super) fn position(&self) -> u64 {
-        self.at
+        self.position
     }
 
     /// Advances the position by `bytes`, failing beyond the end. Every read is bounds-checked here.
     fn advance(&mut self, bytes: u64) -> Result<(), GgufHeaderError> {
-        if bytes > self.end - self.at {
+        if bytes > self.end - self.position {
             return Err(GgufHeaderError::Truncated { at: self.end });
         }
-        self.at += bytes;
+        self.position += bytes;
         Ok(())
     }
 
@@ -59,13 +59,13 @@ impl<R: Read> GgufReader<R> {
 
     /// Reads a length-prefixed string. Invalid UTF-8, which some vocabularies contain, becomes U+FFFD.
     fn read_string(&mut self) -> Result<String, GgufHeaderError> {
-        let bytes = self.u64()?;
-        self.advance(bytes)?;
+        let len = self.u64()?;
+        self.advance(len)?;
         let mut text = Vec::new();
-        // `advance` bounded it; `take` keeps a source that is longer than stated from being read.
-        self.source.by_ref().take(bytes).read_to_end(&mut text)?;
-        if text.len() as u64 != bytes {
-            return Err(GgufHeaderError::Truncated { at: self.at });
+        // `advance` has bounded the length, and `take` stops the read there.
+        self.source.by_ref().take(len).read_to_end(&mut text)?;
+        if text.len() as u64 != len {
+            return Err(GgufHeaderError::Truncated { at: self.position });
         }
         Ok(String::from_utf8(text)
             .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned()))
@@ -129,20 +129,24 @@ impl<R: Read> GgufReader<R> {
     pub(super) fn read_tensor_info(&mut self, name: &str) -> Result<TensorEntry, GgufHeaderError> {
         let count = self.u32()?;
         check_limit("the number of dimensions", count.into(), DIMENSIONS_MAX.into())?;
-        let stored = (0..count).map(|_| self.u64()).collect::<Result<Vec<_>, _>>()?;
+        let file_dimensions = (0..count).map(|_| self.u64()).collect::<Result<Vec<_>, _>>()?;
         let code = self.u32()?;
         let offset = self.u64()?;
         let (_, format) = GGML_TYPES
             .into_iter()
             .find(|(known, _)| *known == code)
             .ok_or_else(|| GgufHeaderError::TensorType { tensor: name.to_owned(), code })?;
-        let bytes = tensor_size_bytes(&stored, format);
-        let dimensions = stored.iter().rev().map(|&dimension| usize::try_from(dimension).ok());
+        let bytes = tensor_size_bytes(&file_dimensions, format);
+        let dimensions =
+            file_dimensions.iter().rev().map(|&dimension| usize::try_from(dimension).ok());
         match (bytes, dimensions.collect()) {
             (Some(bytes), Some(dimensions)) => {
                 Ok(TensorEntry { dimensions, format, offset, bytes })
             }
-            _ => Err(GgufHeaderError::Dimensions { tensor: name.to_owned(), dimensions: stored }),
+            _ => Err(GgufHeaderError::Dimensions {
+                tensor: name.to_owned(),
+                dimensions: file_dimensions,
+            }),
         }
     }
 }

@@ -72,23 +72,23 @@ pub(super) fn strftime_now(now: Timestamp) -> Value {
 /// Replaces the private-use characters that are reserved for escaping message text with U+FFFD, so that input cannot
 /// forge an escape.
 pub(super) fn replace_reserved_chars(text: &str) -> String {
-    text.replace(|letter| unescape_char(letter).is_some(), "\u{fffd}")
+    text.replace(|ch| unescape_char(ch).is_some(), "\u{fffd}")
 }
 
 /// Unescapes rendered output and splits it into template text (`true`) and message text (`false`). Spaces and non-ASCII
 /// characters join the preceding segment, since no control token consists of those alone.
 pub(super) fn split_template_and_message_text(rendered: &str) -> Vec<(String, bool)> {
     let mut parts: Vec<(String, bool)> = Vec::new();
-    for letter in rendered.chars() {
-        let plain = unescape_char(letter);
-        let is_trusted = plain.is_none();
+    for ch in rendered.chars() {
+        let unescaped = unescape_char(ch);
+        let is_trusted = unescaped.is_none();
         match parts.last_mut() {
             Some((part, was_trusted))
-                if *was_trusted == is_trusted || (is_trusted && !letter.is_ascii_graphic()) =>
+                if *was_trusted == is_trusted || (is_trusted && !ch.is_ascii_graphic()) =>
             {
-                part.push(plain.unwrap_or(letter));
+                part.push(unescaped.unwrap_or(ch));
             }
-            _ => parts.push((plain.unwrap_or(letter).to_string(), is_trusted)),
+            _ => parts.push((unescaped.unwrap_or(ch).to_string(), is_trusted)),
         }
     }
     parts
@@ -97,12 +97,12 @@ pub(super) fn split_template_and_message_text(rendered: &str) -> Vec<(String, bo
 fn escape_message_text(text: &str) -> String {
     let mut out = String::with_capacity(4 * text.len());
     let mut rest = text;
-    while let Some(letter) = rest.chars().next() {
-        let mark = REASONING_TAGS.into_iter().find(|mark| rest.starts_with(mark));
-        let length = mark.map_or(letter.len_utf8(), str::len);
-        match letter.is_ascii_graphic() {
-            true if mark.is_none() => {
-                out.push(char::from_u32(ESCAPE_OFFSET + letter as u32).unwrap_or(letter));
+    while let Some(ch) = rest.chars().next() {
+        let tag = REASONING_TAGS.into_iter().find(|tag| rest.starts_with(tag));
+        let length = tag.map_or(ch.len_utf8(), str::len);
+        match ch.is_ascii_graphic() {
+            true if tag.is_none() => {
+                out.push(char::from_u32(ESCAPE_OFFSET + ch as u32).unwrap_or(ch));
             }
             _ => out.push_str(&rest[..length]),
         }
@@ -123,8 +123,8 @@ fn write_value_escaping_untrusted(
     value: &Value,
 ) -> Result<(), Error> {
     let text = value.to_string();
-    let is_ours = value.is_safe() || value.kind() == ValueKind::Number;
-    out.write_str(&if is_ours { text } else { escape_message_text(&text) }).map_err(Error::from)
+    let is_trusted = value.is_safe() || value.kind() == ValueKind::Number;
+    out.write_str(&if is_trusted { text } else { escape_message_text(&text) }).map_err(Error::from)
 }
 
 /// Implements Python methods such as `strip` for chat templates. If `value` is trusted template text, the result stays
@@ -148,13 +148,13 @@ fn call_python_method(
     };
     let args: Vec<Value> = args.iter().map(escape).collect();
     let result = python_method(state, value, name, &args)?;
-    let safe = |value: Value| match value.as_str() {
+    let mark_safe = |value: Value| match value.as_str() {
         Some(text) => Value::from_safe_string(text.to_owned()),
         None => value,
     };
     match result.kind() {
-        ValueKind::Seq => Ok(result.try_iter()?.map(safe).collect()),
-        _ => Ok(safe(result)),
+        ValueKind::Seq => Ok(result.try_iter()?.map(mark_safe).collect()),
+        _ => Ok(mark_safe(result)),
     }
 }
 
@@ -181,8 +181,8 @@ fn to_json(value: &Value, _layout: Rest<ValueOrKwargs>) -> Result<String, Error>
 fn preprocess_template(source: &str) -> String {
     let mut out = String::with_capacity(2 * source.len());
     let mut rest = source;
-    while let Some(at) = find_jinja_tag_start(rest) {
-        let (data, code) = rest.split_at(at);
+    while let Some(offset) = find_jinja_tag_start(rest) {
+        let (data, code) = rest.split_at(offset);
         out.push_str(data);
         rest = match code.as_bytes()[1] {
             b'#' => copy_through_delimiter("#}", code, &mut out),
@@ -204,8 +204,9 @@ fn preprocess_template(source: &str) -> String {
 
 /// Returns the offset of the next `{{`, `{%` or `{#`.
 fn find_jinja_tag_start(text: &str) -> Option<usize> {
-    let follows = |at: usize| matches!(text.as_bytes().get(at + 1), Some(b'{' | b'%' | b'#'));
-    text.match_indices('{').map(|(at, _)| at).find(|at| follows(*at))
+    let opens_tag =
+        |offset: usize| matches!(text.as_bytes().get(offset + 1), Some(b'{' | b'%' | b'#'));
+    text.match_indices('{').map(|(offset, _)| offset).find(|offset| opens_tag(*offset))
 }
 
 /// Whether `code` begins with the tag `{% name %}`.
@@ -216,9 +217,9 @@ fn starts_with_block_tag(code: &str, name: &str) -> bool {
     after.is_some_and(|rest| rest.starts_with("%}"))
 }
 
-/// Copies template source `code` to `out` up to and including the delimiter `delimiter`, and returns the rest.
+/// Copies template source `code` to `out` up to and including `delimiter`, and returns the rest.
 fn copy_through_delimiter<'s>(delimiter: &str, code: &'s str, out: &mut String) -> &'s str {
-    let length = code.find(delimiter).map_or(code.len(), |at| at + delimiter.len());
+    let length = code.find(delimiter).map_or(code.len(), |offset| offset + delimiter.len());
     out.push_str(&code[..length]);
     &code[length..]
 }
@@ -236,14 +237,14 @@ fn copy_renamed_tag<'s>(name: &str, new_name: &str, code: &'s str, out: &mut Str
 fn copy_tag_marking_literals_trusted<'s>(code: &'s str, out: &mut String) -> &'s str {
     let bytes = code.as_bytes();
     let is_block = bytes[1] == b'%';
-    let (mut copied, mut at, mut depth) = (0, 2, 0_usize);
-    while at < bytes.len() {
-        match (bytes[at], bytes.get(at + 1)) {
+    let (mut copied, mut offset, mut depth) = (0, 2, 0_usize);
+    while offset < bytes.len() {
+        match (bytes[offset], bytes.get(offset + 1)) {
             (b'"' | b'\'', _) => {
-                let end = at + string_literal_len(&code[at..]);
-                out.push_str(&code[copied..at]);
-                out.extend(["(", &code[at..end], "|", LITERAL_FILTER, ")"]);
-                (copied, at) = (end, end);
+                let end = offset + string_literal_len(&code[offset..]);
+                out.push_str(&code[copied..offset]);
+                out.extend(["(", &code[offset..end], "|", LITERAL_FILTER, ")"]);
+                (copied, offset) = (end, end);
                 continue;
             }
             (b'%', Some(b'}')) if is_block => break,
@@ -252,9 +253,9 @@ fn copy_tag_marking_literals_trusted<'s>(code: &'s str, out: &mut String) -> &'s
             (b'}', _) => depth = depth.saturating_sub(1),
             _ => {}
         }
-        at += 1;
+        offset += 1;
     }
-    let end = (at + 2).min(code.len());
+    let end = (offset + 2).min(code.len());
     out.push_str(&code[copied..end]);
     &code[end..]
 }

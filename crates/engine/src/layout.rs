@@ -27,27 +27,29 @@ pub(super) fn validate_tensor_layout(
 ) -> Result<Hyperparameters, WeightsError> {
     let metadata = GgufMetadata(&header.metadata);
     let architecture = read_supported_architecture(metadata)?;
-    let shape = read_hyperparameters(metadata, architecture)?;
-    let mut known = BTreeSet::new();
-    let blocks =
-        (0..shape.blocks).flat_map(|index| expected_layer_tensors(index, &shape, architecture));
-    for place in expected_non_layer_tensors(&shape, vocabulary_size).into_iter().chain(blocks) {
-        match header.tensors.get(&place.name) {
-            None if place.is_required => return Err(WeightsError::Missing(place.name)),
+    let hyperparameters = read_hyperparameters(metadata, architecture)?;
+    let mut matched = BTreeSet::new();
+    let blocks = (0..hyperparameters.layer_count)
+        .flat_map(|index| expected_layer_tensors(index, &hyperparameters, architecture));
+    for expected in
+        expected_non_layer_tensors(&hyperparameters, vocabulary_size).into_iter().chain(blocks)
+    {
+        match header.tensors.get(&expected.name) {
+            None if expected.is_required => return Err(WeightsError::Missing(expected.name)),
             None => continue,
-            Some(entry) if entry.dimensions != place.dimensions => {
+            Some(entry) if entry.dimensions != expected.dimensions => {
                 return Err(WeightsError::Dimensions {
-                    tensor: place.name,
+                    tensor: expected.name,
                     found: entry.dimensions.clone(),
-                    expected: place.dimensions,
+                    expected: expected.dimensions,
                 });
             }
-            Some(_) => known.insert(place.name),
+            Some(_) => matched.insert(expected.name),
         };
     }
-    match header.tensors.keys().find(|name| !known.contains(*name)) {
+    match header.tensors.keys().find(|name| !matched.contains(*name)) {
         Some(unused) => Err(WeightsError::Unused(unused.clone())),
-        None => Ok(shape),
+        None => Ok(hyperparameters),
     }
 }
 
@@ -57,17 +59,17 @@ fn expected_non_layer_tensors(
     hyperparameters: &Hyperparameters,
     vocabulary_size: usize,
 ) -> [ExpectedTensor; 4] {
-    let table = vec![vocabulary_size, hyperparameters.hidden_size];
-    let place = |name: &str, dimensions: Vec<usize>, is_needed| ExpectedTensor {
+    let embedding_shape = vec![vocabulary_size, hyperparameters.hidden_size];
+    let tensor = |name: &str, dimensions: Vec<usize>, is_required| ExpectedTensor {
         name: name.to_owned(),
         dimensions,
-        is_required: is_needed,
+        is_required,
     };
     [
-        place("rope_freqs.weight", vec![hyperparameters.rope_frequencies.len()], false),
-        place("token_embd.weight", table.clone(), true),
-        place("output.weight", table, false),
-        place("output_norm.weight", vec![hyperparameters.hidden_size], true),
+        tensor("rope_freqs.weight", vec![hyperparameters.rope_frequencies.len()], false),
+        tensor("token_embd.weight", embedding_shape.clone(), true),
+        tensor("output.weight", embedding_shape, false),
+        tensor("output_norm.weight", vec![hyperparameters.hidden_size], true),
     ]
 }
 
@@ -78,38 +80,33 @@ fn expected_layer_tensors(
     hyperparameters: &Hyperparameters,
     architecture: &str,
 ) -> Vec<ExpectedTensor> {
-    let Hyperparameters {
-        hidden_size: width,
-        intermediate_size: feed_forward,
-        head_dim: head_width,
-        ..
-    } = *hyperparameters;
-    let all_heads = hyperparameters.heads * head_width;
-    let kv_heads = hyperparameters.kv_heads * head_width;
-    let place = |part: String, dimensions: Vec<usize>, is_needed: bool| ExpectedTensor {
+    let Hyperparameters { hidden_size, intermediate_size, head_dim, .. } = *hyperparameters;
+    let q_dim = hyperparameters.heads * head_dim;
+    let kv_dim = hyperparameters.kv_heads * head_dim;
+    let tensor = |part: String, dimensions: Vec<usize>, is_required: bool| ExpectedTensor {
         name: format!("blk.{index}.{part}"),
         dimensions,
-        is_required: is_needed,
+        is_required,
     };
-    let mut places = vec![
-        place("attn_norm.weight".to_owned(), vec![width], true),
-        place("ffn_norm.weight".to_owned(), vec![width], true),
+    let mut tensors = vec![
+        tensor("attn_norm.weight".to_owned(), vec![hidden_size], true),
+        tensor("ffn_norm.weight".to_owned(), vec![hidden_size], true),
     ];
-    let biased = architecture == "qwen2";
-    for (part, to, from, is_biased) in [
-        ("attn_q", all_heads, width, biased),
-        ("attn_k", kv_heads, width, biased),
-        ("attn_v", kv_heads, width, biased),
-        ("attn_output", width, all_heads, false),
-        ("ffn_gate", feed_forward, width, false),
-        ("ffn_up", feed_forward, width, false),
-        ("ffn_down", width, feed_forward, false),
+    let has_qkv_bias = architecture == "qwen2";
+    for (part, out_dim, in_dim, requires_bias) in [
+        ("attn_q", q_dim, hidden_size, has_qkv_bias),
+        ("attn_k", kv_dim, hidden_size, has_qkv_bias),
+        ("attn_v", kv_dim, hidden_size, has_qkv_bias),
+        ("attn_output", hidden_size, q_dim, false),
+        ("ffn_gate", intermediate_size, hidden_size, false),
+        ("ffn_up", intermediate_size, hidden_size, false),
+        ("ffn_down", hidden_size, intermediate_size, false),
     ] {
-        places.push(place(format!("{part}.weight"), vec![to, from], true));
-        places.push(place(format!("{part}.bias"), vec![to], is_biased));
+        tensors.push(tensor(format!("{part}.weight"), vec![out_dim, in_dim], true));
+        tensors.push(tensor(format!("{part}.bias"), vec![out_dim], requires_bias));
     }
     for part in ["attn_q_norm.weight", "attn_k_norm.weight"] {
-        places.push(place(part.to_owned(), vec![head_width], architecture == "qwen3"));
+        tensors.push(tensor(part.to_owned(), vec![head_dim], architecture == "qwen3"));
     }
-    places
+    tensors
 }

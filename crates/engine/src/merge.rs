@@ -90,41 +90,41 @@ mod tests {
     use super::*;
 
     /// Merges the characters of `text` by a list of pairs in priority order.
-    fn joined(text: &str, pairs: &[(&str, &str)]) -> Vec<String> {
+    fn merged(text: &str, pairs: &[(&str, &str)]) -> Vec<String> {
         let symbols =
             (0..text.len()).map(|start| TokenSpan { start, len: 1, token: None }).collect();
-        let joint = |a: &TokenSpan, b: &TokenSpan| {
+        let find_rule = |a: &TokenSpan, b: &TokenSpan| {
             let (a, b) = (&text[a.start..a.start + a.len], &text[b.start..b.start + b.len]);
             let rank = pairs.iter().position(|pair| *pair == (a, b))?;
             Some(MergeRule { rank: rank as u64, token: rank as u32 })
         };
-        let symbols = merge_symbols(symbols, joint);
+        let symbols = merge_symbols(symbols, find_rule);
         symbols.iter().map(|s| text[s.start..s.start + s.len].to_owned()).collect()
     }
 
     #[test]
-    fn the_best_pair_is_joined_first() {
-        assert_eq!(joined("abc", &[("b", "c"), ("a", "b")]), ["a", "bc"]);
-        assert_eq!(joined("abc", &[("a", "b"), ("b", "c")]), ["ab", "c"]);
-        assert_eq!(joined("abc", &[("b", "c"), ("a", "bc")]), ["abc"]);
+    fn lowest_rank_is_merged_first() {
+        assert_eq!(merged("abc", &[("b", "c"), ("a", "b")]), ["a", "bc"]);
+        assert_eq!(merged("abc", &[("a", "b"), ("b", "c")]), ["ab", "c"]);
+        assert_eq!(merged("abc", &[("b", "c"), ("a", "bc")]), ["abc"]);
     }
 
     #[test]
-    fn of_equal_pairs_the_leftmost_is_joined_first() {
-        assert_eq!(joined("aaaaa", &[("a", "a")]), ["aa", "aa", "a"]);
-        assert_eq!(joined("aaaaa", &[("a", "a"), ("aa", "aa")]), ["aaaa", "a"]);
+    fn ties_are_merged_from_the_left() {
+        assert_eq!(merged("aaaaa", &[("a", "a")]), ["aa", "aa", "a"]);
+        assert_eq!(merged("aaaaa", &[("a", "a"), ("aa", "aa")]), ["aaaa", "a"]);
     }
 
     #[test]
-    fn nothing_and_one_symbol_stay() {
-        assert!(joined("", &[("a", "a")]).is_empty());
-        assert_eq!(joined("a", &[("a", "a")]), ["a"]);
+    fn empty_and_single_symbol_inputs_are_unchanged() {
+        assert!(merged("", &[("a", "a")]).is_empty());
+        assert_eq!(merged("a", &[("a", "a")]), ["a"]);
     }
 
     #[test]
     fn a_long_run_takes_no_quadratic_time() {
         let text = "a".repeat(200_000);
         let pairs = [("a", "a"), ("aa", "aa"), ("aaaa", "aaaa")];
-        assert_eq!(joined(&text, &pairs).len(), 25_000);
+        assert_eq!(merged(&text, &pairs).len(), 25_000);
     }
 }

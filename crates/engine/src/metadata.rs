@@ -25,14 +25,14 @@ pub enum MetadataError {
 pub struct GgufMetadata<'h>(pub &'h BTreeMap<String, Value>);
 
 impl<'h> GgufMetadata<'h> {
-    /// Converts the value at `key` with `read`; `None` if the key is absent.
+    /// Converts the value at `key` with `convert`; `None` if the key is absent.
     fn get_converted<T>(
         self,
         key: &str,
         expected: &'static str,
-        read: impl Fn(&'h Value) -> Option<T>,
+        convert: impl Fn(&'h Value) -> Option<T>,
     ) -> Result<Option<T>, MetadataError> {
-        match self.0.get(key).map(read) {
+        match self.0.get(key).map(convert) {
             None => Ok(None),
             Some(Some(value)) => Ok(Some(value)),
             Some(None) => Err(MetadataError::Type { key: key.to_owned(), expected }),
@@ -133,7 +133,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_read_as_what_it_is_and_nothing_else() {
+    fn getters_reject_wrong_types_and_out_of_range_values() {
         let map = BTreeMap::from([
             ("n".to_owned(), Value::Integer(7)),
             ("minus".to_owned(), Value::Integer(-1)),

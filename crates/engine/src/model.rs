@@ -21,10 +21,10 @@ use crate::constraint::{GrammarConstraint, GrammarConstraintFactory};
 use crate::encoding::VocabularyError;
 use crate::files::{FileSetFingerprint, ModelBytes, model_files};
 use crate::gguf::{GgufHeader, GgufHeaderError};
+use crate::inspect::model_name_from_path;
 use crate::layout;
 use crate::metadata::{GgufMetadata, MetadataError};
 use crate::network::{Hyperparameters, Transformer};
-use crate::peek::model_name_from_path;
 use crate::session::{ForwardPassError, InferenceSession};
 use crate::vocabulary::{PromptSegment, Vocabulary};
 use crate::weights::{WeightsError, read_supported_architecture, read_transformer};
@@ -63,20 +63,20 @@ impl ModelSource {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CachedModelDigest {
     /// Fingerprint of the files when they were hashed; `None` for an embedded model.
-    pub stamp: Option<FileSetFingerprint>,
+    pub fingerprint: Option<FileSetFingerprint>,
     /// Hash that identifies the model in signed answers; see [`model_digest`].
     pub digest: String,
 }
 
 /// Error loading a model, with the model's path or name.
 #[derive(Debug, thiserror::Error)]
-#[error("model {model}: {problem}")]
+#[error("model {model}: {kind}")]
 pub struct LoadError {
     /// The path, or the name of an embedded model.
     pub model: String,
     /// Cause of the failure.
     #[source]
-    pub problem: Box<LoadErrorKind>,
+    pub kind: Box<LoadErrorKind>,
 }
 
 /// Cause of a failure to load a model.
@@ -129,7 +129,9 @@ impl LoadErrorKind {
         matches!(
             self,
             Self::Header(GgufHeaderError::TensorType { .. })
-                | Self::Vocabulary(VocabularyError::Kind(_) | VocabularyError::Pretokenizer(_))
+                | Self::Vocabulary(
+                    VocabularyError::UnsupportedModel(_) | VocabularyError::Pretokenizer(_)
+                )
                 | Self::Weights(WeightsError::Architecture(_) | WeightsError::Feature(_))
         )
     }
@@ -153,8 +155,8 @@ pub struct ModelProperties {
 /// Decoder-only language model loaded by the built-in engine. Cheap to clone; the weights are shared and immutable.
 #[derive(Clone, Debug)]
 pub struct EdgeModel {
-    facts: Arc<ModelProperties>,
-    network: Arc<Transformer>,
+    properties: Arc<ModelProperties>,
+    transformer: Arc<Transformer>,
     vocabulary: Arc<Vocabulary>,
     template: Arc<Result<Option<ChatTemplate>, TemplateError>>,
     /// Compiler of JSON-schema constraints for this vocabulary, built on the first request for structured output.
@@ -176,16 +178,13 @@ impl EdgeModel {
                 load_from_model_bytes(&ModelBytes::Memory(bytes), name)
             }
         };
-        loaded.map_err(|problem| LoadError {
-            model: source.display_name(),
-            problem: Box::new(problem),
-        })
+        loaded.map_err(|kind| LoadError { model: source.display_name(), kind: Box::new(kind) })
     }
 
     /// Returns the model's name, size, quantization and context length.
     #[must_use]
     pub fn properties(&self) -> &ModelProperties {
-        &self.facts
+        &self.properties
     }
 
     /// Returns the model's vocabulary and tokenizer.
@@ -202,9 +201,9 @@ impl EdgeModel {
         &self,
         format: &StructuredOutputFormat,
     ) -> Result<GrammarConstraint, String> {
-        let forms =
+        let factory =
             self.constraint_factory.get_or_init(|| GrammarConstraintFactory::new(&self.vocabulary));
-        forms.as_ref().map_err(Clone::clone)?.compile(format)
+        factory.as_ref().map_err(Clone::clone)?.compile(format)
     }
 
     /// Sets the time that chat templates use as the current date.
@@ -218,7 +217,7 @@ impl EdgeModel {
     /// # Errors
     /// If the KV cache cannot be allocated.
     pub fn new_session(&self, capacity: usize) -> Result<InferenceSession<'_>, ForwardPassError> {
-        InferenceSession::new(&self.network, capacity)
+        InferenceSession::new(&self.transformer, capacity)
     }
 
     /// Tokenizes the prompt of `request`. A conversation is rendered with the chat template, or joined by blank lines
@@ -233,7 +232,7 @@ impl EdgeModel {
         let encode = |segments: Vec<PromptSegment<'_>>| {
             Ok(self.vocabulary.encode(&segments.into_iter().chain(prefix).collect::<Vec<_>>()))
         };
-        if request.form == InferenceRequestKind::Completion {
+        if request.kind == InferenceRequestKind::Completion {
             // Completion clients apply the template themselves, so their control tokens are parsed.
             let prompt = PromptSegment { text: &request.prompt, is_trusted: true };
             return encode(vec![prompt]);
@@ -246,12 +245,13 @@ impl EdgeModel {
             }
             Err(error) => return Err(TemplateError::ChatUnsupported(Box::new(error.clone()))),
         };
-        let is_begun = messages.len() > 1 && request.prompt_role == Role::Assistant;
-        let begun = messages.pop_if(|_| is_begun);
+        let has_prefill = messages.len() > 1 && request.prompt_role == Role::Assistant;
+        let prefill = messages.pop_if(|_| has_prefill);
         let now = self.template_time.unwrap_or_else(Timestamp::now);
         let rendered = template.render(&messages, request.reasoning_effort, now)?;
         let mut segments = rendered.segments();
-        segments.extend(begun.map(|begun| PromptSegment { text: begun.text, is_trusted: false }));
+        segments
+            .extend(prefill.map(|prefill| PromptSegment { text: prefill.text, is_trusted: false }));
         encode(segments)
     }
 
@@ -264,8 +264,9 @@ impl EdgeModel {
         total_tokens: usize,
     ) -> usize {
         request.prefix.as_ref().map_or(0, |_| {
-            let without = self.prompt_tokens(&InferenceRequest { prefix: None, ..request.clone() });
-            total_tokens.saturating_sub(without.map_or(0, |it| it.len()))
+            let tokens_without_prefix =
+                self.prompt_tokens(&InferenceRequest { prefix: None, ..request.clone() });
+            total_tokens.saturating_sub(tokens_without_prefix.map_or(0, |it| it.len()))
         })
     }
 
@@ -285,19 +286,22 @@ pub fn compute_model_digest(
     source: &ModelSource,
     cached: Option<&CachedModelDigest>,
 ) -> Result<CachedModelDigest, LoadErrorKind> {
-    let (hashes, stamp) = match source {
+    let (hashes, fingerprint) = match source {
         ModelSource::Embedded { bytes, digest, .. } => {
             (vec![digest.map_or_else(|| sha256_hex(bytes), str::to_owned)], None)
         }
         ModelSource::Path(path) => {
-            let stamp = Some(FileSetFingerprint::for_model(path)?);
-            if let Some(known) = cached.filter(|known| known.stamp == stamp) {
-                return Ok(known.clone());
+            let fingerprint = Some(FileSetFingerprint::for_model(path)?);
+            if let Some(entry) = cached.filter(|known| known.fingerprint == fingerprint) {
+                return Ok(entry.clone());
             }
-            (model_files(path).iter().map(|it| hash_file(it)).collect::<io::Result<_>>()?, stamp)
+            (
+                model_files(path).iter().map(|it| hash_file(it)).collect::<io::Result<_>>()?,
+                fingerprint,
+            )
         }
     };
-    Ok(CachedModelDigest { stamp, digest: model_digest(&hashes) })
+    Ok(CachedModelDigest { fingerprint, digest: model_digest(&hashes) })
 }
 
 fn hash_file(path: &Path) -> io::Result<String> {
@@ -330,7 +334,7 @@ pub fn compute_legacy_model_digest(source: &ModelSource) -> Result<String, LoadE
 /// engine supports.
 #[derive(Debug)]
 pub(crate) struct ValidatedModelHeader {
-    pub(crate) shape: Hyperparameters,
+    pub(crate) hyperparameters: Hyperparameters,
     vocabulary: Vocabulary,
     /// Compiled chat template; `Ok(None)` if the file has none. After an error the model still supports text
     /// completion.
@@ -347,11 +351,11 @@ pub(crate) fn validate_header(header: &GgufHeader) -> Result<ValidatedModelHeade
     // Check the architecture first: an unknown tokenizer usually belongs to one, which is the clearer error.
     read_supported_architecture(metadata)?;
     let vocabulary = Vocabulary::from_metadata(metadata)?;
-    let shape = layout::validate_tensor_layout(header, vocabulary.size())?;
+    let hyperparameters = layout::validate_tensor_layout(header, vocabulary.size())?;
     let template = metadata
         .get_str("tokenizer.chat_template")?
         .map(|source| ChatTemplate::new(source, &vocabulary.bos_text, &vocabulary.eos_text));
-    Ok(ValidatedModelHeader { shape, vocabulary, template: template.transpose() })
+    Ok(ValidatedModelHeader { hyperparameters, vocabulary, template: template.transpose() })
 }
 
 fn load_from_model_bytes(
@@ -360,20 +364,20 @@ fn load_from_model_bytes(
 ) -> Result<EdgeModel, LoadErrorKind> {
     let header = content.header()?;
     let metadata = GgufMetadata(&header.metadata);
-    let ValidatedModelHeader { shape, vocabulary, template } = validate_header(&header)?;
+    let ValidatedModelHeader { hyperparameters, vocabulary, template } = validate_header(&header)?;
     if let Err(error) = &template {
         warn!(model = fallback_name, %error, "unusable chat template; this model supports only text completion");
     }
-    let facts = ModelProperties {
+    let properties = ModelProperties {
         name: sanitize_model_name(metadata.get_str("general.name")?, fallback_name),
         parameters: header.tensors.values().map(|tensor| tensor.element_count()).sum(),
         quantization: quantization_name(metadata.get_usize("general.file_type")?, &header),
-        context_length: shape.context_length,
+        context_length: hyperparameters.context_length,
         bytes: content.total_bytes(),
     };
     Ok(EdgeModel {
-        facts: Arc::new(facts),
-        network: read_transformer(&header, content.reader(), shape)?.into(),
+        properties: Arc::new(properties),
+        transformer: read_transformer(&header, content.reader(), hyperparameters)?.into(),
         vocabulary: Arc::new(vocabulary),
         template: Arc::new(template),
         constraint_factory: Arc::default(),
@@ -384,11 +388,11 @@ fn load_from_model_bytes(
 /// Returns the model name `declared_name`, or `fallback` if it is empty, without control characters that would corrupt
 /// logs.
 pub(super) fn sanitize_model_name(declared_name: Option<&str>, fallback: &str) -> String {
-    let clean = |name: &str| -> String {
-        name.trim().chars().filter(|letter| !letter.is_control()).take(NAME_CHARS_MAX).collect()
+    let sanitize = |name: &str| -> String {
+        name.trim().chars().filter(|ch| !ch.is_control()).take(NAME_CHARS_MAX).collect()
     };
-    let stated = declared_name.map(clean).filter(|name| !name.is_empty());
-    stated.unwrap_or_else(|| clean(fallback))
+    let declared = declared_name.map(sanitize).filter(|name| !name.is_empty());
+    declared.unwrap_or_else(|| sanitize(fallback))
 }
 
 /// Names of llama.cpp's `llama_ftype` values.
@@ -427,7 +431,7 @@ pub(crate) fn file_type_name(file_type: Option<usize>) -> Option<&'static str> {
 
 /// Returns the `general.file_type` value of a quantization name.
 pub(crate) fn file_type_code(name: &str) -> Option<usize> {
-    FILE_TYPES.iter().find(|(_, known)| *known == name).map(|(code, _)| *code)
+    FILE_TYPES.iter().find(|(_, type_name)| *type_name == name).map(|(code, _)| *code)
 }
 
 /// Returns the quantization that `file_type` names, otherwise the tensor type that accounts for the most bytes.

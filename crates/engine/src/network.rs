@@ -36,7 +36,7 @@ pub struct Hyperparameters {
     /// Inner size of the feed-forward layers (`n_ff`).
     pub intermediate_size: usize,
     /// Number of layers (`n_layer`).
-    pub blocks: usize,
+    pub layer_count: usize,
     /// Number of query heads (`n_head`).
     pub heads: usize,
     /// Number of key-value heads (`n_head_kv`); divides `heads`.
@@ -75,10 +75,10 @@ const LOGITS_BATCH_TOKENS: usize = 32;
 /// Weights of a decoder-only transformer, immutable and shared by all sessions.
 #[derive(Debug)]
 pub struct Transformer {
-    pub(super) shape: Hyperparameters,
+    pub(super) hyperparameters: Hyperparameters,
     /// Token embeddings. Shape: `[vocab_size, hidden_size]`.
     pub(super) embeddings: Arc<QTensor>,
-    pub(super) blocks: Vec<TransformerLayer>,
+    pub(super) layers: Vec<TransformerLayer>,
     /// Weight of the final RMSNorm. Shape: `[hidden_size]`.
     pub(super) norm: Tensor,
     /// LM head. Shape: `[vocab_size, hidden_size]`.
@@ -88,7 +88,7 @@ pub struct Transformer {
 /// Forward pass state of one sequence: its KV cache and RoPE tables.
 #[derive(Debug)]
 pub(super) struct SequenceForwardPassState<'m> {
-    network: &'m Transformer,
+    transformer: &'m Transformer,
     /// Key cache, one `[kv_heads, capacity, head_dim]` tensor per layer. `values` has the same layout.
     keys: Vec<Tensor>,
     values: Vec<Tensor>,
@@ -101,33 +101,36 @@ pub(super) struct SequenceForwardPassState<'m> {
 
 impl<'m> SequenceForwardPassState<'m> {
     /// Allocates an `f32` KV cache and RoPE tables for `capacity` tokens.
-    pub(super) fn new(network: &'m Transformer, capacity: usize) -> Result<Self, ForwardPassError> {
-        let shape = &network.shape;
+    pub(super) fn new(
+        transformer: &'m Transformer,
+        capacity: usize,
+    ) -> Result<Self, ForwardPassError> {
+        let hparams = &transformer.hyperparameters;
         // Probe the allocation first: a failed tensor allocation would abort the process.
-        let numbers = [2, shape.blocks, shape.kv_heads, shape.head_dim, capacity];
-        let bytes = numbers.into_iter().fold(size_of::<f32>(), usize::saturating_mul);
+        let cache_dims = [2, hparams.layer_count, hparams.kv_heads, hparams.head_dim, capacity];
+        let bytes = cache_dims.into_iter().fold(size_of::<f32>(), usize::saturating_mul);
         if Vec::<u8>::new().try_reserve_exact(bytes).is_err() {
             return Err(ForwardPassError::OutOfMemory { bytes });
         }
-        let memory = || {
-            let dimensions = (shape.kv_heads, capacity, shape.head_dim);
-            (0..shape.blocks)
+        let allocate_cache = || {
+            let dimensions = (hparams.kv_heads, capacity, hparams.head_dim);
+            (0..hparams.layer_count)
                 .map(|_| Tensor::zeros(dimensions, DType::F32, &Device::Cpu))
                 .collect::<candle_core::Result<Vec<_>>>()
         };
-        let (keys, values) = (memory()?, memory()?);
+        let (keys, values) = (allocate_cache()?, allocate_cache()?);
         // Compute angles in f64, because f32 loses phase precision at large positions.
         let angle = |i: usize| {
-            (i / shape.rope_frequencies.len()) as f64
-                * shape.rope_frequencies[i % shape.rope_frequencies.len()]
+            (i / hparams.rope_frequencies.len()) as f64
+                * hparams.rope_frequencies[i % hparams.rope_frequencies.len()]
         };
-        let angles = || (0..capacity * shape.rope_frequencies.len()).map(angle);
-        let table = |of: fn(f64) -> f64| {
-            let values: Vec<f32> = angles().map(|angle| of(angle) as f32).collect();
-            Tensor::from_vec(values, (capacity, shape.rope_frequencies.len()), &Device::Cpu)
+        let angles = || (0..capacity * hparams.rope_frequencies.len()).map(angle);
+        let build_table = |trig_fn: fn(f64) -> f64| {
+            let values: Vec<f32> = angles().map(|angle| trig_fn(angle) as f32).collect();
+            Tensor::from_vec(values, (capacity, hparams.rope_frequencies.len()), &Device::Cpu)
         };
-        let (cos, sin) = (table(f64::cos)?, table(f64::sin)?);
-        Ok(Self { network, keys, values, cos, sin, length: 0 })
+        let (cos, sin) = (build_table(f64::cos)?, build_table(f64::sin)?);
+        Ok(Self { transformer, keys, values, cos, sin, length: 0 })
     }
 
     /// Runs the forward pass for [`InferenceSession::forward`](crate::session::InferenceSession::forward). The caller
@@ -142,14 +145,14 @@ impl<'m> SequenceForwardPassState<'m> {
             return self.forward_single_token(*token, should_stop);
         }
         let mut last = None;
-        for part in tokens.chunks(chunk_tokens.max(1)) {
-            last = Some(self.forward_chunk(part, should_stop)?);
+        for chunk in tokens.chunks(chunk_tokens.max(1)) {
+            last = Some(self.forward_chunk(chunk, should_stop)?);
         }
-        let network = self.network;
+        let transformer = self.transformer;
         let last = last.ok_or(ForwardPassError::Empty)?;
         let x = last.narrow(0, last.dim(0)? - 1, 1)?.contiguous()?;
-        let x = rms_norm(&x, &network.norm, network.shape.epsilon)?;
-        Ok(network.output.forward(&x)?.flatten_all()?.to_vec1()?)
+        let x = rms_norm(&x, &transformer.norm, transformer.hyperparameters.epsilon)?;
+        Ok(transformer.output.forward(&x)?.flatten_all()?.to_vec1()?)
     }
 
     /// Runs one decode step for `token`, and returns the logits, `[vocab_size]`.
@@ -158,27 +161,27 @@ impl<'m> SequenceForwardPassState<'m> {
         token: u32,
         should_stop: &dyn Fn() -> bool,
     ) -> Result<Vec<f32>, ForwardPassError> {
-        let network = self.network;
-        let epsilon = network.shape.epsilon;
+        let transformer = self.transformer;
+        let epsilon = transformer.hyperparameters.epsilon;
         let ids = Tensor::new(&[token], &Device::Cpu)?;
-        let mut x: Vec<f32> = network.embeddings.embedding(&ids)?.flatten_all()?.to_vec1()?;
-        let turns = |table: &Tensor| table.get(self.length)?.to_vec1::<f32>();
-        let turns = (turns(&self.cos)?, turns(&self.sin)?);
+        let mut x: Vec<f32> = transformer.embeddings.embedding(&ids)?.flatten_all()?.to_vec1()?;
+        let current_row = |table: &Tensor| table.get(self.length)?.to_vec1::<f32>();
+        let rope_cos_sin = (current_row(&self.cos)?, current_row(&self.sin)?);
         let add = |x: &mut [f32], y: &[f32]| x.iter_mut().zip(y).for_each(|(x, y)| *x += y);
-        for (index, block) in network.blocks.iter().enumerate() {
+        for (index, layer) in transformer.layers.iter().enumerate() {
             if should_stop() {
                 return Err(ForwardPassError::Cancelled);
             }
-            let y = norm_one(&x, &block.attention_norm.to_vec1::<f32>()?, epsilon);
-            add(&mut x, &self.single_token_attention(index, block, &y, &turns)?);
-            let y = norm_one(&x, &block.feed_forward_norm.to_vec1::<f32>()?, epsilon);
-            let [gate, up] = apply_linear_layers_to_token([&block.gate, &block.up], &y)?;
-            let [y] = apply_linear_layers_to_token([&block.down], &swiglu(&gate, &up))?;
+            let y = norm_one(&x, &layer.attention_norm.to_vec1::<f32>()?, epsilon);
+            add(&mut x, &self.single_token_attention(index, layer, &y, &rope_cos_sin)?);
+            let y = norm_one(&x, &layer.feed_forward_norm.to_vec1::<f32>()?, epsilon);
+            let [gate, up] = apply_linear_layers_to_token([&layer.gate, &layer.up], &y)?;
+            let [y] = apply_linear_layers_to_token([&layer.down], &swiglu(&gate, &up))?;
             add(&mut x, &y);
         }
         self.length += 1;
-        let x = norm_one(&x, &network.norm.to_vec1::<f32>()?, epsilon);
-        let [logits] = apply_linear_layers_to_token([&network.output], &x)?;
+        let x = norm_one(&x, &transformer.norm.to_vec1::<f32>()?, epsilon);
+        let [logits] = apply_linear_layers_to_token([&transformer.output], &x)?;
         Ok(logits)
     }
 
@@ -187,18 +190,18 @@ impl<'m> SequenceForwardPassState<'m> {
     fn single_token_attention(
         &self,
         layer_index: usize,
-        block: &TransformerLayer,
+        layer: &TransformerLayer,
         x: &[f32],
         rope_cos_sin: &(Vec<f32>, Vec<f32>),
     ) -> candle_core::Result<Vec<f32>> {
-        let Hyperparameters { heads, kv_heads, head_dim: head_width, .. } = self.network.shape;
+        let Hyperparameters { heads, kv_heads, head_dim, .. } = self.transformer.hyperparameters;
         let [mut query, mut key, value] =
-            apply_linear_layers_to_token([&block.query, &block.key, &block.value], x)?;
-        self.apply_rope_to_token(&mut query, block.query_norm.as_ref(), rope_cos_sin)?;
-        self.apply_rope_to_token(&mut key, block.key_norm.as_ref(), rope_cos_sin)?;
-        for (new, all) in [(key, &self.keys[layer_index]), (value, &self.values[layer_index])] {
-            let new = Tensor::from_vec(new, (kv_heads, 1, head_width), &Device::Cpu)?;
-            all.slice_set(&new, 1, self.length)?;
+            apply_linear_layers_to_token([&layer.query, &layer.key, &layer.value], x)?;
+        self.apply_rope_to_token(&mut query, layer.query_norm.as_ref(), rope_cos_sin)?;
+        self.apply_rope_to_token(&mut key, layer.key_norm.as_ref(), rope_cos_sin)?;
+        for (entry, cache) in [(key, &self.keys[layer_index]), (value, &self.values[layer_index])] {
+            let entry = Tensor::from_vec(entry, (kv_heads, 1, head_dim), &Device::Cpu)?;
+            cache.slice_set(&entry, 1, self.length)?;
         }
 
         let (keys, layout) = self.keys[layer_index].storage_and_layout();
@@ -208,15 +211,15 @@ impl<'m> SequenceForwardPassState<'m> {
         };
         let (keys, values) = (keys.as_slice::<f32>()?, values.as_slice::<f32>()?);
         // `stride` separates the KV heads; only the first `used` values of each are filled.
-        let (stride, used) = (layout.stride()[0], (self.length + 1) * head_width);
-        let mut mixed = vec![0.0; heads * head_width];
-        let parts = query.chunks(head_width).zip(mixed.chunks_mut(head_width)).enumerate();
-        parallel_for_each(parts, |(head, (query, out))| {
-            let first = head / (heads / kv_heads) * stride;
-            let seen = first..first + used;
-            single_query_attention(query, &keys[seen.clone()], &values[seen], out);
+        let (stride, used) = (layout.stride()[0], (self.length + 1) * head_dim);
+        let mut attended = vec![0.0; heads * head_dim];
+        let head_slices = query.chunks(head_dim).zip(attended.chunks_mut(head_dim)).enumerate();
+        parallel_for_each(head_slices, |(head, (query, out))| {
+            let start = head / (heads / kv_heads) * stride;
+            let filled = start..start + used;
+            single_query_attention(query, &keys[filled.clone()], &values[filled], out);
         });
-        let [output] = apply_linear_layers_to_token([&block.output], &mixed)?;
+        let [output] = apply_linear_layers_to_token([&layer.output], &attended)?;
         Ok(output)
     }
 
@@ -227,16 +230,16 @@ impl<'m> SequenceForwardPassState<'m> {
         norm: Option<&Tensor>,
         (cos, sin): &(Vec<f32>, Vec<f32>),
     ) -> candle_core::Result<()> {
-        let shape = &self.network.shape;
+        let hparams = &self.transformer.hyperparameters;
         let norm = norm.map(Tensor::to_vec1::<f32>).transpose()?;
-        for head in x.chunks_mut(shape.head_dim) {
+        for head in x.chunks_mut(hparams.head_dim) {
             if let Some(norm) = &norm {
-                head.copy_from_slice(&norm_one(head, norm, shape.epsilon));
+                head.copy_from_slice(&norm_one(head, norm, hparams.epsilon));
             }
             for (pair, (cos, sin)) in cos.iter().zip(sin).enumerate() {
-                let (a, b) = match shape.rope_type {
+                let (a, b) = match hparams.rope_type {
                     RopeType::Interleaved => (2 * pair, 2 * pair + 1),
-                    RopeType::NeoX => (pair, pair + shape.head_dim / 2),
+                    RopeType::NeoX => (pair, pair + hparams.head_dim / 2),
                 };
                 (head[a], head[b]) = (head[a] * cos - head[b] * sin, head[a] * sin + head[b] * cos);
             }
@@ -253,14 +256,14 @@ impl<'m> SequenceForwardPassState<'m> {
         should_stop: &dyn Fn() -> bool,
         on_logits: &mut dyn FnMut(&[f32]),
     ) -> Result<(), ForwardPassError> {
-        let network = self.network;
-        for part in tokens.chunks(chunk_tokens.max(1)) {
-            let x = self.forward_chunk(part, should_stop)?;
-            let x = rms_norm(&x, &network.norm, network.shape.epsilon)?;
+        let transformer = self.transformer;
+        for chunk in tokens.chunks(chunk_tokens.max(1)) {
+            let x = self.forward_chunk(chunk, should_stop)?;
+            let x = rms_norm(&x, &transformer.norm, transformer.hyperparameters.epsilon)?;
             // Batched, because each position has up to 256 Ki logits.
-            for first in (0..part.len()).step_by(LOGITS_BATCH_TOKENS) {
-                let some = x.narrow(0, first, LOGITS_BATCH_TOKENS.min(part.len() - first))?;
-                let logits = network.output.forward(&some.contiguous()?)?;
+            for start in (0..chunk.len()).step_by(LOGITS_BATCH_TOKENS) {
+                let batch = x.narrow(0, start, LOGITS_BATCH_TOKENS.min(chunk.len() - start))?;
+                let logits = transformer.output.forward(&batch.contiguous()?)?;
                 logits.to_vec2::<f32>()?.iter().for_each(|logits| on_logits(logits));
             }
         }
@@ -273,19 +276,19 @@ impl<'m> SequenceForwardPassState<'m> {
         tokens: &[u32],
         should_stop: &dyn Fn() -> bool,
     ) -> Result<Tensor, ForwardPassError> {
-        let network = self.network;
+        let transformer = self.transformer;
         let ids = Tensor::new(tokens, &Device::Cpu)?;
-        let mut x = network.embeddings.embedding(&ids)?;
+        let mut x = transformer.embeddings.embedding(&ids)?;
         let mask = self.causal_mask(tokens.len())?;
-        for (index, block) in network.blocks.iter().enumerate() {
+        for (index, layer) in transformer.layers.iter().enumerate() {
             if should_stop() {
                 return Err(ForwardPassError::Cancelled);
             }
-            let y = rms_norm(&x, &block.attention_norm, network.shape.epsilon)?;
-            x = (x + self.attention(index, block, &y, mask.as_ref())?)?;
-            let y = rms_norm(&x, &block.feed_forward_norm, network.shape.epsilon)?;
-            let y = (silu(&block.gate.forward(&y)?)? * block.up.forward(&y)?)?;
-            x = (x + block.down.forward(&y)?)?;
+            let y = rms_norm(&x, &layer.attention_norm, transformer.hyperparameters.epsilon)?;
+            x = (x + self.attention(index, layer, &y, mask.as_ref())?)?;
+            let y = rms_norm(&x, &layer.feed_forward_norm, transformer.hyperparameters.epsilon)?;
+            let y = (silu(&layer.gate.forward(&y)?)? * layer.up.forward(&y)?)?;
+            x = (x + layer.down.forward(&y)?)?;
         }
         self.length += tokens.len();
         Ok(x)
@@ -297,11 +300,16 @@ impl<'m> SequenceForwardPassState<'m> {
         if new_tokens == 1 {
             return Ok(None);
         }
-        let all = self.length + new_tokens;
-        let seen =
-            |i: usize| if i % all <= self.length + i / all { 0.0 } else { f32::NEG_INFINITY };
-        Tensor::from_vec((0..new_tokens * all).map(seen).collect(), (new_tokens, all), &Device::Cpu)
-            .map(Some)
+        let total_tokens = self.length + new_tokens;
+        let mask_value = |i: usize| {
+            if i % total_tokens <= self.length + i / total_tokens { 0.0 } else { f32::NEG_INFINITY }
+        };
+        Tensor::from_vec(
+            (0..new_tokens * total_tokens).map(mask_value).collect(),
+            (new_tokens, total_tokens),
+            &Device::Cpu,
+        )
+        .map(Some)
     }
 
     /// Computes self-attention for the new tokens and appends them to the KV cache of layer `layer_index`. Input and
@@ -309,36 +317,36 @@ impl<'m> SequenceForwardPassState<'m> {
     fn attention(
         &mut self,
         layer_index: usize,
-        block: &TransformerLayer,
+        layer: &TransformerLayer,
         x: &Tensor,
         mask: Option<&Tensor>,
     ) -> candle_core::Result<Tensor> {
-        let Hyperparameters { heads, kv_heads, head_dim: head_width, .. } = self.network.shape;
-        let new = x.dim(0)?;
+        let Hyperparameters { heads, kv_heads, head_dim, .. } = self.transformer.hyperparameters;
+        let new_tokens = x.dim(0)?;
         let query =
-            self.split_heads_with_rope(block.query.forward(x)?, heads, block.query_norm.as_ref())?;
+            self.split_heads_with_rope(layer.query.forward(x)?, heads, layer.query_norm.as_ref())?;
         let key =
-            self.split_heads_with_rope(block.key.forward(x)?, kv_heads, block.key_norm.as_ref())?;
-        let value = split_heads(&block.value.forward(x)?, kv_heads)?;
+            self.split_heads_with_rope(layer.key.forward(x)?, kv_heads, layer.key_norm.as_ref())?;
+        let value = split_heads(&layer.value.forward(x)?, kv_heads)?;
         self.keys[layer_index].slice_set(&key, 1, self.length)?;
         self.values[layer_index].slice_set(&value, 1, self.length)?;
 
-        let all = self.length + new;
-        let keys = self.keys[layer_index].narrow(1, 0, all)?;
-        let values = self.values[layer_index].narrow(1, 0, all)?;
+        let total_tokens = self.length + new_tokens;
+        let keys = self.keys[layer_index].narrow(1, 0, total_tokens)?;
+        let values = self.values[layer_index].narrow(1, 0, total_tokens)?;
         // Query heads that share a KV head are adjacent, so they become rows of one matrix and the keys need not be
         // repeated.
-        let rows = heads / kv_heads * new;
-        let query = (query * (1.0 / (head_width as f64).sqrt()))?;
-        let query = query.reshape((kv_heads, rows, head_width))?;
+        let rows = heads / kv_heads * new_tokens;
+        let query = (query * (1.0 / (head_dim as f64).sqrt()))?;
+        let query = query.reshape((kv_heads, rows, head_dim))?;
         let mut scores = query.matmul(&keys.transpose(1, 2)?)?;
         if let Some(mask) = mask {
-            scores = scores.reshape((heads, new, all))?.broadcast_add(mask)?;
-            scores = scores.reshape((kv_heads, rows, all))?;
+            scores = scores.reshape((heads, new_tokens, total_tokens))?.broadcast_add(mask)?;
+            scores = scores.reshape((kv_heads, rows, total_tokens))?;
         }
-        let mixed = softmax_last_dim(&scores)?.matmul(&values)?;
-        let mixed = mixed.reshape((heads, new, head_width))?.transpose(0, 1)?;
-        block.output.forward(&mixed.reshape((new, heads * head_width))?)
+        let attended = softmax_last_dim(&scores)?.matmul(&values)?;
+        let attended = attended.reshape((heads, new_tokens, head_dim))?.transpose(0, 1)?;
+        layer.output.forward(&attended.reshape((new_tokens, heads * head_dim))?)
     }
 
     /// Reshapes `[new, heads * head_dim]` to `[heads, new, head_dim]`, then applies `norm`, if any, and RoPE.
@@ -348,24 +356,26 @@ impl<'m> SequenceForwardPassState<'m> {
         heads: usize,
         norm: Option<&Tensor>,
     ) -> candle_core::Result<Tensor> {
-        let shape = &self.network.shape;
+        let hparams = &self.transformer.hyperparameters;
         let mut x = split_heads(&x, heads)?;
         if let Some(norm) = norm {
-            x = rms_norm(&x, norm, shape.epsilon)?;
+            x = rms_norm(&x, norm, hparams.epsilon)?;
         }
-        let new = x.dim(1)?;
-        let (cos, sin) =
-            (self.cos.narrow(0, self.length, new)?, self.sin.narrow(0, self.length, new)?);
-        let turn = match shape.rope_type {
+        let new_tokens = x.dim(1)?;
+        let (cos, sin) = (
+            self.cos.narrow(0, self.length, new_tokens)?,
+            self.sin.narrow(0, self.length, new_tokens)?,
+        );
+        let apply_rope = match hparams.rope_type {
             RopeType::Interleaved => rope_i,
             RopeType::NeoX => rope,
         };
-        turn(&x.unsqueeze(0)?, &cos, &sin)?.squeeze(0)
+        apply_rope(&x.unsqueeze(0)?, &cos, &sin)?.squeeze(0)
     }
 }
 
 /// Reshapes `[new, heads * head_dim]` to `[heads, new, head_dim]`.
 fn split_heads(x: &Tensor, heads: usize) -> candle_core::Result<Tensor> {
-    let (new, width) = x.dims2()?;
-    x.reshape((new, heads, width / heads))?.transpose(0, 1)?.contiguous()
+    let (new_tokens, width) = x.dims2()?;
+    x.reshape((new_tokens, heads, width / heads))?.transpose(0, 1)?.contiguous()
 }

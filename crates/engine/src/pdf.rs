@@ -15,30 +15,30 @@ pub(crate) fn extract_text(pdf: &[u8]) -> Result<String, OutputError> {
         // Files that only restrict printing or copying have an empty password.
         document.decrypt("")?;
     }
-    let (mut all, mut has_text) = (String::new(), false);
+    let (mut output, mut has_text) = (String::new(), false);
     for number in document.get_pages().into_keys() {
         let mut page = String::new();
         // The library panics on fonts that it does not know.
-        let read = catch_unwind(AssertUnwindSafe(|| {
+        let result = catch_unwind(AssertUnwindSafe(|| {
             output_doc_page(&document, &mut PlainTextOutput::new(&mut page), number)
         }));
         has_text |= !page.trim().is_empty();
-        let note = match read {
+        let note = match result {
             Ok(Ok(())) if page.trim().is_empty() => ": no text layer",
             Ok(Ok(())) => "",
             _ => ": not all of its text could be read",
         };
-        writeln!(all, "[Page {number}{note}]\n{}", page.trim())?;
+        writeln!(output, "[Page {number}{note}]\n{}", page.trim())?;
     }
     for field in document.objects.values().filter_map(|it| it.as_dict().ok()) {
-        let text = |key: &[u8]| match field.get(key).ok()? {
+        let get_text = |key: &[u8]| match field.get(key).ok()? {
             Object::Name(name) => Some(String::from_utf8_lossy(name).into_owned()),
             string => decode_text_string(string).ok(),
         };
-        if let (Some(name), Some(value)) = (text(b"T"), text(b"V")) {
-            writeln!(all, "[Form field {name}] {value}")?;
+        if let (Some(name), Some(value)) = (get_text(b"T"), get_text(b"V")) {
+            writeln!(output, "[Form field {name}] {value}")?;
             has_text = true;
         }
     }
-    Ok(if has_text { all } else { String::new() })
+    Ok(if has_text { output } else { String::new() })
 }

@@ -74,8 +74,8 @@ impl Pretokenizer {
     pub fn from_name(name: &str) -> Option<Self> {
         let (_, rules) = RULES.iter().find(|(names, _)| names.contains(&name))?;
         let rules = rules.iter().map(|rule| Regex::new(rule)).collect::<Result<_, _>>().ok()?;
-        let takes_whole_words = IGNORE_MERGES.contains(&name);
-        Some(Self { rules, ignores_merges: takes_whole_words, adds_bos: takes_whole_words })
+        let ignores_merges = IGNORE_MERGES.contains(&name);
+        Some(Self { rules, ignores_merges, adds_bos: ignores_merges })
     }
 
     /// Splits `text` into words, which concatenate to `text`.
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_rule_cuts_as_its_model_was_trained() {
+    fn each_pretokenizer_splits_by_its_own_pattern() {
         let sample = "Hello'Ve world 1234\n\n  foo";
         let words = |name| Pretokenizer::from_name(name).unwrap().split(sample);
         assert_eq!(words("gpt-2"), ["Hello", "'", "Ve", " world", " 1234", "\n\n ", " foo"]);
@@ -136,14 +136,14 @@ mod tests {
     }
 
     #[test]
-    fn every_name_offered_is_known() {
+    fn every_supported_name_resolves() {
         assert!(supported_names().into_iter().all(|name| Pretokenizer::from_name(name).is_some()));
         assert!(IGNORE_MERGES.iter().all(|name| supported_names().contains(name)));
         assert!(Pretokenizer::from_name("gpt-4o").is_none());
     }
 
     #[test]
-    fn a_long_run_of_spaces_is_cut_in_time() {
+    fn long_run_of_spaces_splits_without_hanging() {
         let text = " ".repeat(300_000) + "x";
         let words = Pretokenizer::from_name("gpt-2").unwrap().split(&text);
         assert_eq!(words.concat(), text);
@@ -151,8 +151,8 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_words_together_are_the_text(text in "\\PC{0,40}|[ \\n0-9a'\u{e9}]{0,40}") {
-            // Compiling them takes longer than all cases.
+        fn split_words_concatenate_to_the_input(text in "\\PC{0,40}|[ \\n0-9a'\u{e9}]{0,40}") {
+            // Compile the regexes once: that takes longer than running all cases.
             static ALL: LazyLock<Vec<Pretokenizer>> = LazyLock::new(|| {
                 let rules = RULES.iter().filter_map(|(names, _)| Pretokenizer::from_name(names[0]));
                 rules.collect()

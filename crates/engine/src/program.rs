@@ -33,8 +33,8 @@ use crate::demo::DEMO;
 use crate::embedding::{BertEncoderModel, InProcessBertEmbedder};
 use crate::files::ModelBytes;
 use crate::generate::{GenerateLimits, generate};
+use crate::inspect::{ModelHeaderInfo, inspect_model_at_path, read_control_tokens};
 use crate::model::{EdgeModel, ModelSource};
-use crate::peek::{ModelHeaderInfo, inspect_model_at_path, read_control_tokens};
 use crate::{build_id, threads};
 
 /// First command-line argument that starts this binary as an inference engine child process.
@@ -105,9 +105,10 @@ pub fn run_as_engine_if_requested(args: impl IntoIterator<Item = OsString>) -> O
     let mut args = args.into_iter().skip(1);
     if args.next().as_deref() != Some(OsStr::new(ENGINE_ARGUMENT)) {
         // Use the `/proc` link, since an update may replace the file on disk.
-        let own = PathBuf::from(format!("/proc/{}/exe", std::process::id()));
-        let own = if own.exists() { Some(own) } else { std::env::current_exe().ok() };
-        set_engine_command(own.into_iter().map(OsString::from).collect());
+        let executable = PathBuf::from(format!("/proc/{}/exe", std::process::id()));
+        let executable =
+            if executable.exists() { Some(executable) } else { std::env::current_exe().ok() };
+        set_engine_command(executable.into_iter().map(OsString::from).collect());
         return None;
     }
     Some(match run_subcommand(args) {
@@ -130,13 +131,13 @@ pub fn set_engine_command(program: Vec<OsString>) {
 /// Builds the command that starts an engine with the subcommand `subcommand`.
 fn engine_command(subcommand: &str) -> Result<Command, String> {
     // Binaries that embed a node, such as tests, may not have called `set_engine_command`.
-    let known = ENGINE_COMMAND
+    let argv = ENGINE_COMMAND
         .get()
         .cloned()
         .or_else(|| Some(vec![find_sibling_binary("bizra-api")?.into()]));
-    let known = known.ok_or("the built-in engine needs the bizra-api executable in PATH")?;
-    let mut command = Command::new(&known[0]);
-    command.arg0("bizra-api").args(&known[1..]).arg(ENGINE_ARGUMENT).arg(subcommand);
+    let argv = argv.ok_or("the built-in engine needs the bizra-api executable in PATH")?;
+    let mut command = Command::new(&argv[0]);
+    command.arg0("bizra-api").args(&argv[1..]).arg(ENGINE_ARGUMENT).arg(subcommand);
     command.envs(threads::engine_thread_count_env_vars());
     // mimalloc would reserve 1 GiB up front, which counts against the memory limit.
     command.env("MIMALLOC_ARENA_RESERVE", "32MiB");
@@ -165,20 +166,20 @@ pub fn build_serve_command(
     Ok(command)
 }
 
-/// Builds the command that converts the safetensors model in `folder` to the GGUF file `output`, with `name` as
+/// Builds the command that converts the safetensors model in `model_dir` to the GGUF file `output`, with `name` as
 /// `general.name`. `quantization` is one of [`QUANTIZATIONS`](crate::convert::QUANTIZATIONS). On failure, the last line
 /// of its stderr is the error.
 ///
 /// # Errors
 /// If no engine executable is found.
 pub fn build_convert_command(
-    folder: &Path,
+    model_dir: &Path,
     output: &Path,
     quantization: &str,
     name: &str,
 ) -> Result<Command, String> {
     let mut command = engine_command(CONVERT)?;
-    command.arg(folder).arg(output).args([quantization, name]);
+    command.arg(model_dir).arg(output).args([quantization, name]);
     Ok(command)
 }
 
@@ -200,8 +201,8 @@ pub fn inspect_model_headers(
     paths: &[PathBuf],
     has_llama_server: bool,
 ) -> Vec<Result<ModelHeaderInfo, String>> {
-    let task = if has_llama_server { INSPECT_FOR_SERVER } else { INSPECT };
-    inspect_files_in_subprocess(paths, || engine_command(task))
+    let subcommand = if has_llama_server { INSPECT_FOR_SERVER } else { INSPECT };
+    inspect_files_in_subprocess(paths, || engine_command(subcommand))
 }
 
 /// Runs `command` on `paths` and collects one JSON result per file, restarting the process after a file that crashes
@@ -210,39 +211,42 @@ fn inspect_files_in_subprocess<T: DeserializeOwned>(
     paths: &[PathBuf],
     command: impl Fn() -> Result<Command, String>,
 ) -> Vec<Result<T, String>> {
-    let mut said = Vec::with_capacity(paths.len());
-    while let Some(left) = paths.get(said.len()..).filter(|left| !left.is_empty()) {
+    let mut results = Vec::with_capacity(paths.len());
+    while let Some(remaining) = paths.get(results.len()..).filter(|remaining| !remaining.is_empty())
+    {
         let output = command().and_then(|mut command| {
-            let output = command.args(left).stdin(Stdio::null()).output();
+            let output = command.args(remaining).stdin(Stdio::null()).output();
             output.map_err(|error| format!("failed to start the built-in engine: {error}"))
         });
         let output = match output {
             Ok(output) => output,
             Err(reason) => {
-                said.push(Err(reason));
+                results.push(Err(reason));
                 continue;
             }
         };
         let lines = output.stdout.split(|byte| *byte == b'\n');
-        said.extend(lines.map_while(|line| serde_json::from_slice(line).ok()).take(left.len()));
-        if said.len() < paths.len() {
-            let errors = String::from_utf8_lossy(&output.stderr);
-            let last = errors.lines().next_back().unwrap_or_default();
-            said.push(Err(format!(
-                "the engine crashed while reading the model file's header: {last} ({})",
+        results.extend(
+            lines.map_while(|line| serde_json::from_slice(line).ok()).take(remaining.len()),
+        );
+        if results.len() < paths.len() {
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            let last_line = stderr.lines().next_back().unwrap_or_default();
+            results.push(Err(format!(
+                "the engine crashed while reading the model file's header: {last_line} ({})",
                 output.status
             )));
         }
     }
-    said
+    results
 }
 
 /// Returns the texts of the control tokens of the model at `path`, read in a child process.
 pub fn read_control_tokens_in_child(path: &Path) -> Result<Vec<String>, String> {
-    let said = inspect_files_in_subprocess(&[path.to_owned()], || engine_command(CONTROL_TOKENS))
+    let result = inspect_files_in_subprocess(&[path.to_owned()], || engine_command(CONTROL_TOKENS))
         .into_iter()
         .next();
-    said.unwrap_or_else(|| Ok(Vec::new()))
+    result.unwrap_or_else(|| Ok(Vec::new()))
 }
 
 /// Loads and tests the embedding model in `model_dir` in a child process, and returns its id.
@@ -257,23 +261,23 @@ pub fn probe_embedder_id_in_subprocess(model_dir: &Path) -> Result<EmbedderId, S
 
 /// Runs a subcommand in the child process, under its resource limits.
 fn run_subcommand(mut args: impl Iterator<Item = OsString>) -> io::Result<()> {
-    let task = args.next().unwrap_or_default();
+    let subcommand = args.next().unwrap_or_default();
     // Disable core dumps, which would be gigabytes.
     set_resource_limit(Resource::Core, 0)?;
-    if task == SERVE || task == SERVE_ENCODER {
+    if subcommand == SERVE || subcommand == SERVE_ENCODER {
         let memory_bytes = args.next().and_then(|text| text.to_str()?.parse().ok());
         limit_memory(memory_bytes.unwrap_or(u64::MAX))?;
-        return serve(args.next().map(PathBuf::from), task == SERVE_ENCODER);
+        return serve(args.next().map(PathBuf::from), subcommand == SERVE_ENCODER);
     }
-    if task == CONVERT {
+    if subcommand == CONVERT {
         limit_memory(CONVERT_MEMORY_BYTES)?;
-        let [folder, output, quantization, name] =
+        let [model_dir, output, quantization, name] =
             std::array::from_fn(|_| args.next().unwrap_or_default());
         let (quantization, name) = (quantization.to_string_lossy(), name.to_string_lossy());
-        return convert_to_gguf(folder.as_ref(), output.as_ref(), &quantization, &name)
+        return convert_to_gguf(model_dir.as_ref(), output.as_ref(), &quantization, &name)
             .map_err(io::Error::other);
     }
-    if task == PDF_TEXT {
+    if subcommand == PDF_TEXT {
         limit_memory(PDF_MEMORY_BYTES)?;
         set_resource_limit(Resource::Cpu, PDF_CPU_SECONDS)?;
         let mut pdf = Vec::new();
@@ -281,7 +285,7 @@ fn run_subcommand(mut args: impl Iterator<Item = OsString>) -> io::Result<()> {
         let text = crate::pdf::extract_text(&pdf).map_err(io::Error::other)?;
         return io::stdout().write_all(text.as_bytes());
     }
-    if task == EMBEDDER_ID {
+    if subcommand == EMBEDDER_ID {
         let embedder = InProcessBertEmbedder::load(args.next().unwrap_or_default().as_ref());
         let id = embedder.map(|it| it.id().clone()).map_err(|error| error.to_string());
         return write_json_line(io::stdout(), &id);
@@ -289,14 +293,14 @@ fn run_subcommand(mut args: impl Iterator<Item = OsString>) -> io::Result<()> {
     limit_memory(INSPECT_MEMORY_BYTES)?;
     set_resource_limit(Resource::Cpu, INSPECT_CPU_SECONDS)?;
     for path in args.map(PathBuf::from) {
-        if task == CONTROL_TOKENS {
+        if subcommand == CONTROL_TOKENS {
             write_json_line(
                 io::stdout(),
                 &read_control_tokens(&path).map_err(|error| error.to_string()),
             )?;
         } else {
-            let seen = inspect_model_at_path(&path, task == INSPECT_FOR_SERVER);
-            write_json_line(io::stdout(), &seen.map_err(|problem| problem.to_string()))?;
+            let info = inspect_model_at_path(&path, subcommand == INSPECT_FOR_SERVER);
+            write_json_line(io::stdout(), &info.map_err(|error| error.to_string()))?;
         }
     }
     Ok(())
@@ -309,8 +313,8 @@ fn limit_memory(bytes: u64) -> io::Result<()> {
 }
 
 fn set_resource_limit(resource: Resource, limit: u64) -> io::Result<()> {
-    let most = Some(limit).filter(|most| *most != u64::MAX);
-    Ok(setrlimit(resource, Rlimit { current: most, maximum: most })?)
+    let max = Some(limit).filter(|max| *max != u64::MAX);
+    Ok(setrlimit(resource, Rlimit { current: max, maximum: max })?)
 }
 
 fn write_json_line(mut writer: impl Write, value: &impl Serialize) -> io::Result<()> {
@@ -346,28 +350,28 @@ impl ServedModel {
 
 /// Loads a model, reports the listening port, and serves requests until the node closes stdin, which is a Unix socket.
 fn serve(path: Option<PathBuf>, is_encoder: bool) -> io::Result<()> {
-    let node = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let node_socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
     let key = std::env::var(KEY_ENV_VAR).map_err(io::Error::other)?;
     let model = match ServedModel::load(path, is_encoder) {
         Ok(model) => model,
-        Err(error) => return write_json_line(&node, &Err::<EngineReadyMessage, _>(error)),
+        Err(error) => return write_json_line(&node_socket, &Err::<EngineReadyMessage, _>(error)),
     };
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?;
-    let started = EngineReadyMessage {
+    let ready = EngineReadyMessage {
         port: listener.local_addr()?.port(),
         build: build_id::engine_id().to_owned(),
     };
-    write_json_line(&node, &Ok::<_, String>(started))?;
+    write_json_line(&node_socket, &Ok::<_, String>(ready))?;
     thread::Builder::new().spawn(move || {
         for connection in listener.incoming().flatten() {
             let (model, key) = (model.clone(), key.clone());
             // An I/O error means that the node has disconnected, so there is no one to report it to.
-            let answering = move || _ = serve_connection(&model, &key, &connection);
-            let _ = thread::Builder::new().spawn(answering);
+            let handle_connection = move || _ = serve_connection(&model, &key, &connection);
+            let _ = thread::Builder::new().spawn(handle_connection);
         }
     })?;
     // The node never writes to the socket, so this blocks until EOF.
-    (&node).read(&mut [0]).map(|_| ())
+    (&node_socket).read(&mut [0]).map(|_| ())
 }
 
 /// Authenticates a connection and serves its one request, which is cancelled if the node closes the connection.
@@ -378,28 +382,29 @@ fn serve_connection(
 ) -> io::Result<()> {
     connection.set_nodelay(true)?;
     let mut reader = BufReader::new(connection.try_clone()?);
-    let mut shown = vec![0; auth_secret.len()];
-    reader.read_exact(&mut shown)?;
-    if !bool::from(shown.ct_eq(auth_secret.as_bytes())) {
+    let mut client_secret = vec![0; auth_secret.len()];
+    reader.read_exact(&mut client_secret)?;
+    if !bool::from(client_secret.ct_eq(auth_secret.as_bytes())) {
         return Ok(());
     }
-    let mut asked = Vec::new();
-    (&mut reader).take(REQUEST_BYTES_MAX).read_until(b'\n', &mut asked)?;
+    let mut request_line = Vec::new();
+    (&mut reader).take(REQUEST_BYTES_MAX).read_until(b'\n', &mut request_line)?;
     // Acknowledge before the prefill, which may be slow. An empty line is only a liveness probe.
     (&*connection).write_all(b"\n")?;
-    if asked == b"\n" {
+    if request_line == b"\n" {
         return Ok(());
     }
-    let asked: EngineRequest<InferenceRequest, ClaimedAnswer> = serde_json::from_slice(&asked)?;
-    let EngineRequest { request, limits, answer, now_ms } = asked;
+    let engine_request: EngineRequest<InferenceRequest, ClaimedAnswer> =
+        serde_json::from_slice(&request_line)?;
+    let EngineRequest { request, limits, answer, now_ms } = engine_request;
     let now = Timestamp::from_millisecond(now_ms).map_err(io::Error::other)?;
-    let is_left = AtomicBool::new(false);
+    let is_disconnected = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
             let _ = reader.read(&mut [0]);
-            is_left.store(true, Ordering::Relaxed);
+            is_disconnected.store(true, Ordering::Relaxed);
         });
-        let should_stop = || is_left.load(Ordering::Relaxed);
+        let should_stop = || is_disconnected.load(Ordering::Relaxed);
         let model = &match model {
             ServedModel::Decoder(model) => model.clone().with_chat_template_time(now),
             ServedModel::Encoder(encoder) => {
@@ -421,9 +426,9 @@ fn serve_connection(
                 }),
             );
         }
-        let mut show = |text: &str| {
-            let part: Result<_, ServerError> = Ok(GenerationEvent::Text(text.to_owned()));
-            match write_json_line(connection, &part) {
+        let mut send_text = |text: &str| {
+            let event: Result<_, ServerError> = Ok(GenerationEvent::Text(text.to_owned()));
+            match write_json_line(connection, &event) {
                 Ok(()) => ControlFlow::Continue(()),
                 Err(_) => ControlFlow::Break(()),
             }
@@ -436,19 +441,19 @@ fn serve_connection(
                         model.count_resumed_answer_tokens(&request, tokens.len()),
                     )
                 });
-                for part in prefix.into_iter().chain([GenerationEvent::Prompt(tokens.len())]) {
-                    let _ = write_json_line(connection, &Ok::<_, ServerError>(part));
+                for event in prefix.into_iter().chain([GenerationEvent::Prompt(tokens.len())]) {
+                    let _ = write_json_line(connection, &Ok::<_, ServerError>(event));
                 }
             }
-            generate(model, &request, limits, &mut show, &should_stop)
+            generate(model, &request, limits, &mut send_text, &should_stop)
         };
-        let ended = catch_panic(work).map(|generated| {
+        let end_event = catch_panic(work).map(|generated| {
             GenerationEvent::End(GenerationEndEvent {
                 prompt_tokens: Some(generated.prompt_tokens),
                 cached_tokens: None,
                 completion_tokens: Some(generated.completion_tokens),
                 finish_reason: generated.finish_reason,
-                calls: generated.calls,
+                tool_calls: generated.tool_calls,
                 logprobs: generated.logprobs,
                 stop_sequence: generated.stop_sequence,
                 vectors: Vec::new(),
@@ -456,7 +461,7 @@ fn serve_connection(
                 model: None,
             })
         });
-        finish_response(connection, &ended)
+        finish_response(connection, &end_event)
     })
 }
 
@@ -471,7 +476,7 @@ fn finish_response(connection: &TcpStream, final_message: &impl Serialize) -> io
 /// Runs `work`, converting its errors and panics to `ServerError`.
 fn catch_panic<T>(work: impl FnOnce() -> Result<T, BackendError>) -> Result<T, ServerError> {
     match catch_unwind(AssertUnwindSafe(work)) {
-        Ok(done) => done.map_err(|error| match error {
+        Ok(result) => result.map_err(|error| match error {
             BackendError::TooLong { tokens, context } => ServerError::TooLong { tokens, context },
             BackendError::Rejected { status, reason, .. } => {
                 ServerError::Rejected { status, reason }
@@ -490,7 +495,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_ends_the_engine_is_an_error_for_that_file_alone() {
+    fn engine_crash_fails_only_the_file_that_caused_it() {
         let script =
             r#"for file; do [ $file = bad ] && kill -9 $$; echo "{\"Ok\":\"$file\"}"; done"#;
         let command = || {
@@ -498,10 +503,10 @@ mod tests {
             command.args(["-c", script, "sh"]);
             Ok(command)
         };
-        let said: Vec<Result<String, String>> =
+        let results: Vec<Result<String, String>> =
             inspect_files_in_subprocess(&["a", "bad", "bad", "b"].map(PathBuf::from), command);
-        assert_eq!((&said[0], &said[3]), (&Ok("a".to_owned()), &Ok("b".to_owned())));
-        for bad in &said[1..3] {
+        assert_eq!((&results[0], &results[3]), (&Ok("a".to_owned()), &Ok("b".to_owned())));
+        for bad in &results[1..3] {
             assert!(bad.as_ref().is_err_and(|reason| reason.contains("signal: 9")), "{bad:?}");
         }
         let absent =

@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use std::ops::Range;
 use std::sync::Arc;
 
-use bizra_kernels::rows::{self as kernels, QuantFormat, QuantizedVector};
+use bizra_kernels::matvec::{self as kernels, QuantFormat, QuantizedVector};
 use candle_core::quantized::{GgmlDType, QMatMul, QStorage, QTensor};
 use candle_core::{Device, Module, Tensor};
 
@@ -27,7 +27,7 @@ const PARALLEL_ELEMENTS_MIN: usize = 1 << 18;
 
 /// Number of work chunks per thread into which a matrix's rows are split, so that idle threads can take over from a
 /// slow one.
-const PARTS_PER_THREAD: usize = 4;
+const CHUNKS_PER_THREAD: usize = 4;
 
 /// Tile size of candle's batched matrix kernels: a matrix's width and row count must be multiples of these.
 const BATCHED_KERNEL_TILE: (usize, usize) = (256, 16);
@@ -46,9 +46,9 @@ pub(super) struct LinearLayer {
 
 impl LinearLayer {
     pub(super) fn new(weight: Arc<QTensor>, bias: Option<Tensor>) -> candle_core::Result<Self> {
-        let slow = (!has_batched_kernel(&weight)?).then(|| Arc::clone(&weight));
+        let unbatched = (!has_batched_kernel(&weight)?).then(|| Arc::clone(&weight));
         let kernel = supported_matvec_format(&weight).map(|format| (format, Arc::clone(&weight)));
-        Ok(Self { weight: QMatMul::from_arc(weight)?, unbatched: slow, kernel, bias })
+        Ok(Self { weight: QMatMul::from_arc(weight)?, unbatched, kernel, bias })
     }
 
     /// Applies the layer to `x`: `[tokens, in_features]` to `[tokens, out_features]`.
@@ -70,7 +70,7 @@ pub(super) fn apply_linear_layers_to_token<const N: usize>(
     projections: [&LinearLayer; N],
     x: &[f32],
 ) -> candle_core::Result<[Vec<f32>; N]> {
-    let rounded = QuantizedVector::new(x);
+    let quantized = QuantizedVector::new(x);
     let mut products = [const { Vec::new() }; N];
     let mut parts = Vec::new();
     for (projection, product) in projections.iter().zip(&mut products) {
@@ -87,12 +87,12 @@ pub(super) fn apply_linear_layers_to_token<const N: usize>(
         let Cow::Borrowed(bytes) = weight.data()? else {
             candle_core::bail!("the weights are not in CPU memory");
         };
-        let step = rows.div_ceil(PARTS_PER_THREAD * thread_count()).max(1);
+        let step = rows.div_ceil(CHUNKS_PER_THREAD * thread_count()).max(1);
         let bytes = bytes.chunks(step * (bytes.len() / rows.max(1)).max(1));
         parts.extend(bytes.zip(product.chunks_mut(step)).map(|(rows, out)| (*format, rows, out)));
     }
     parallel_for_each(parts.into_iter(), |(format, rows, out)| {
-        kernels::accumulate_matvec(format, rows, &rounded, out)
+        kernels::accumulate_matvec(format, rows, &quantized, out)
     });
     Ok(products)
 }
@@ -142,8 +142,8 @@ fn matmul_dequantized(weight: &QTensor, x: &Tensor) -> candle_core::Result<Tenso
     let (rows, width) = weight.shape().dims2()?;
     let step = (DEQUANTIZE_ELEMENTS_MAX / width.max(1)).max(1);
     let mut parts = Vec::with_capacity(rows.div_ceil(step));
-    for first in (0..rows).step_by(step) {
-        for part in dequantize_rows(weight, first..rows.min(first + step))? {
+    for start in (0..rows).step_by(step) {
+        for part in dequantize_rows(weight, start..rows.min(start + step))? {
             parts.push(x.matmul(&part.t()?)?);
         }
     }
@@ -152,23 +152,23 @@ fn matmul_dequantized(weight: &QTensor, x: &Tensor) -> candle_core::Result<Tenso
 
 /// Dequantizes `rows` of `weight` in parallel, and returns one `[rows, in_features]` tensor per thread, in order.
 fn dequantize_rows(weight: &QTensor, rows: Range<usize>) -> candle_core::Result<Vec<Tensor>> {
-    let (all, width) = weight.shape().dims2()?;
+    let (total_rows, width) = weight.shape().dims2()?;
     let bytes = weight.data()?;
-    let row_bytes = bytes.len() / all.max(1);
-    let spell = |rows: Range<usize>| {
+    let row_bytes = bytes.len() / total_rows.max(1);
+    let dequantize = |rows: Range<usize>| {
         let part = Cow::Borrowed(&bytes[rows.start * row_bytes..rows.end * row_bytes]);
         let part = QStorage::from_data(part, &Device::Cpu, weight.dtype())?;
         QTensor::new(part, (rows.len(), width))?.dequantize(&Device::Cpu)
     };
     if rows.len() * width < PARALLEL_ELEMENTS_MIN {
-        return Ok(vec![spell(rows)?]);
+        return Ok(vec![dequantize(rows)?]);
     }
     let step = rows.len().div_ceil(thread_count().max(1));
-    let parts = rows.clone().step_by(step).map(|first| first..rows.end.min(first + step));
+    let parts = rows.clone().step_by(step).map(|start| start..rows.end.min(start + step));
     std::thread::scope(|scope| {
-        let running: Vec<_> = parts.map(|part| scope.spawn(|| spell(part))).collect();
-        let ended = running.into_iter().map(|thread| thread.join());
-        ended.map(|part| part.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+        let handles: Vec<_> = parts.map(|part| scope.spawn(|| dequantize(part))).collect();
+        let results = handles.into_iter().map(|thread| thread.join());
+        results.map(|part| part.unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
     })
 }
 
@@ -201,16 +201,16 @@ mod tests {
                 GgmlDType::F32,
             ] {
                 let weight = Arc::new(QTensor::quantize(&weights, format).unwrap());
-                let plain = weight.dequantize(&Device::Cpu).unwrap();
+                let dequantized = weight.dequantize(&Device::Cpu).unwrap();
                 let column = Tensor::from_slice(&x, (512, 1), &Device::Cpu).unwrap();
-                let expected = plain.matmul(&column).unwrap().flatten_all().unwrap();
+                let expected = dequantized.matmul(&column).unwrap().flatten_all().unwrap();
                 let expected = (expected + &bias).unwrap().to_vec1::<f32>().unwrap();
                 let projection = LinearLayer::new(weight, Some(bias.clone())).unwrap();
-                let [found, again] = apply_linear_layers_to_token([&projection, &projection], &x).unwrap();
-                prop_assert_eq!(&found, &again);
-                for (found, expected) in found.iter().zip(&expected) {
+                let [actual, again] = apply_linear_layers_to_token([&projection, &projection], &x).unwrap();
+                prop_assert_eq!(&actual, &again);
+                for (actual, expected) in actual.iter().zip(&expected) {
                     // The sums reach about 30,000.
-                    prop_assert!((found - expected).abs() < 0.1, "{format:?} {found} {expected}");
+                    prop_assert!((actual - expected).abs() < 0.1, "{format:?} {actual} {expected}");
                 }
             }
         }

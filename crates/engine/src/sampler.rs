@@ -36,10 +36,10 @@ impl LlamaCppUniformRng {
 
     /// Returns the next uniform number in [0, 1). Like C++'s `std::generate_canonical<double>`, it combines two 32-bit
     /// Mersenne Twister outputs, the low half first.
-    pub(crate) fn draw(&mut self) -> f64 {
-        const WORD: f64 = (1_u64 << 32) as f64;
+    pub(crate) fn next_f64(&mut self) -> f64 {
+        const U32_RANGE: f64 = (1_u64 << 32) as f64;
         let (low, high) = (f64::from(self.0.next_u32()), f64::from(self.0.next_u32()));
-        (low + high * WORD) / (WORD * WORD)
+        (low + high * U32_RANGE) / (U32_RANGE * U32_RANGE)
     }
 }
 
@@ -47,8 +47,8 @@ impl LlamaCppUniformRng {
 #[derive(Clone, Debug)]
 pub struct Sampler {
     sampling: SamplingParams,
-    recent: VecDeque<u32>,
-    draws: LlamaCppUniformRng,
+    recent_tokens: VecDeque<u32>,
+    rng: LlamaCppUniformRng,
 }
 
 impl Sampler {
@@ -57,19 +57,19 @@ impl Sampler {
     pub fn new(sampling: &SamplingParams, seed: u64) -> Self {
         Self {
             sampling: sampling.clone(),
-            recent: VecDeque::with_capacity(REPEAT_LAST_N),
-            draws: LlamaCppUniformRng::new(sampling.seed.unwrap_or(seed)),
+            recent_tokens: VecDeque::with_capacity(REPEAT_LAST_N),
+            rng: LlamaCppUniformRng::new(sampling.seed.unwrap_or(seed)),
         }
     }
 
     /// Adds `tokens`, of the prompt or the answer, to the history that repetition penalties consider.
     pub fn accept(&mut self, tokens: &[u32]) {
-        let last = tokens.len().saturating_sub(REPEAT_LAST_N);
-        for &token in &tokens[last..] {
-            if self.recent.len() == REPEAT_LAST_N {
-                self.recent.pop_front();
+        let window_start = tokens.len().saturating_sub(REPEAT_LAST_N);
+        for &token in &tokens[window_start..] {
+            if self.recent_tokens.len() == REPEAT_LAST_N {
+                self.recent_tokens.pop_front();
             }
-            self.recent.push_back(token);
+            self.recent_tokens.push_back(token);
         }
     }
 
@@ -87,7 +87,7 @@ impl Sampler {
         };
         apply_top_k_top_p_min_p(&mut candidates, &self.sampling);
         let sums = cumulative_weights(&candidates, temperature);
-        let target = self.draws.draw() * sums.last()?;
+        let target = self.rng.next_f64() * sums.last()?;
         candidates.get(sums.partition_point(|sum| *sum < target)).map(|it| it.token)
     }
 
@@ -95,16 +95,16 @@ impl Sampler {
     /// `None` if a logit is NaN or the maximum is not finite.
     pub(crate) fn top_candidates(&self, logits: &[f32], count: usize) -> Option<Vec<Candidate>> {
         let mut best: Vec<Candidate> = Vec::new();
-        let mut least = f32::NEG_INFINITY;
+        let mut min_logit = f32::NEG_INFINITY;
         for (token, &logit) in (0..).zip(self.apply_penalties(logits).iter()) {
             if logit.is_nan() {
                 return None;
             }
-            if logit > least {
+            if logit > min_logit {
                 best.push(Candidate { token, logit });
-                // Raising the bar now and then rejects most of the vocabulary with one comparison.
+                // Raising `min_logit` periodically rejects most of the vocabulary with one comparison.
                 if best.len() == count.saturating_mul(2) {
-                    least = best.select_nth_unstable_by(count - 1, by_logit_descending).1.logit;
+                    min_logit = best.select_nth_unstable_by(count - 1, by_logit_descending).1.logit;
                     best.truncate(count);
                 }
             }
@@ -122,11 +122,11 @@ impl Sampler {
         if repeat_penalty.or(frequency_penalty).or(presence_penalty).is_none() && bias.is_empty() {
             return Cow::Borrowed(logits);
         }
-        let number = |given: Option<f64>, otherwise: f64| given.unwrap_or(otherwise) as f32;
-        let repeat = number(repeat_penalty, 1.0);
-        let (frequency, presence) = (number(frequency_penalty, 0.0), number(presence_penalty, 0.0));
+        let f32_or = |value: Option<f64>, default: f64| value.unwrap_or(default) as f32;
+        let repeat = f32_or(repeat_penalty, 1.0);
+        let (frequency, presence) = (f32_or(frequency_penalty, 0.0), f32_or(presence_penalty, 0.0));
         let mut counts: BTreeMap<u32, f32> = BTreeMap::new();
-        for token in &self.recent {
+        for token in &self.recent_tokens {
             *counts.entry(*token).or_default() += 1.0;
         }
         let mut logits = logits.to_vec();
@@ -168,8 +168,8 @@ pub(crate) fn apply_top_k_top_p_min_p(candidates: &mut Vec<Candidate>, sampling:
         let mass = f64::from(top_p) * sums.last().unwrap_or(&0.0);
         candidates.truncate(sums.partition_point(|sum| *sum < mass) + 1);
     }
-    let least = top + (sampling.min_p.unwrap_or(MIN_P_DEFAULT) as f32).ln();
-    candidates.truncate(candidates.partition_point(|it| it.logit >= least));
+    let min_logit = top + (sampling.min_p.unwrap_or(MIN_P_DEFAULT) as f32).ln();
+    candidates.truncate(candidates.partition_point(|it| it.logit >= min_logit));
     if top_k == 0 && top_p >= 1.0 {
         // llama.cpp sorts only for these two samplers.
         candidates.sort_unstable_by_key(|it| it.token);
@@ -215,13 +215,13 @@ mod tests {
 
     /// The values of libstdc++ 12 for `std::mt19937(42)` and `std::uniform_real_distribution<double>`.
     #[test]
-    fn random_numbers_are_those_of_llama_cpp() {
-        let mut draws = LlamaCppUniformRng::new(42);
-        assert_eq!([draws.draw(), draws.draw()], [0.796542984287846, 0.18343478789336848]);
+    fn rng_matches_llama_cpp() {
+        let mut rng = LlamaCppUniformRng::new(42);
+        assert_eq!([rng.next_f64(), rng.next_f64()], [0.796542984287846, 0.18343478789336848]);
     }
 
     #[test]
-    fn temperature_zero_takes_the_lowest_of_the_best() {
+    fn greedy_sampling_breaks_ties_by_lowest_token_id() {
         assert_eq!(sampler(0.0, None, 1).sample(&[0.5, 2.0, -1.0, 2.0]), Some(1));
     }
 
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[test]
-    fn tokens_come_as_often_as_their_logits_say() {
+    fn token_frequencies_follow_the_softmax() {
         // e^0 : e^ln(3) = 1 : 3.
         let counts = counts(sampler(1.0, None, 7), &[0.0, 3.0_f32.ln(), f32::NEG_INFINITY]);
         assert!((2850..3150).contains(&counts[1]), "{counts:?}");
@@ -245,14 +245,14 @@ mod tests {
     }
 
     #[test]
-    fn a_higher_temperature_flattens() {
-        // At temperature 2 the square root of 1 : 9.
+    fn higher_temperature_flattens_the_distribution() {
+        // At temperature 2, odds of 1 : 9 become 1 : 3.
         let counts = counts(sampler(2.0, None, 7), &[0.0, 9.0_f32.ln()]);
         assert!((2850..3150).contains(&counts[1]), "{counts:?}");
     }
 
     #[test]
-    fn the_nucleus_is_the_fewest_tokens_that_reach_its_mass() {
+    fn top_p_keeps_the_fewest_tokens_that_reach_the_mass() {
         let logits = [0.1_f32.ln(), 0.5_f32.ln(), 0.4_f32.ln()];
         let counts_at = |top_p| counts(sampler(1.0, Some(top_p), 7), &logits);
         assert_eq!(counts_at(0.45)[1], 4000);
@@ -260,11 +260,11 @@ mod tests {
         assert!(counts_at(0.8)[2] > 1500);
         assert!(counts_at(0.95)[0] > 200);
         let hot = counts(sampler(2.0, Some(0.45), 7), &logits);
-        assert_eq!(hot[1], 4000, "the temperature has no part in it");
+        assert_eq!(hot[1], 4000, "top_p is applied before temperature");
     }
 
     #[test]
-    fn a_seed_repeats_and_another_does_not() {
+    fn sampling_is_deterministic_per_seed() {
         let logits = [0.0; 50];
         let run = |seed| {
             let mut sampler = sampler(1.0, None, seed);
@@ -275,12 +275,15 @@ mod tests {
     }
 
     #[test]
-    fn the_seed_of_the_caller_counts_only_without_one() {
+    fn request_seed_overrides_the_fallback_seed() {
         let logits = [0.0; 50];
-        let run = |own, seed| {
-            let sampling =
-                SamplingParams { temperature: Some(1.0), seed: own, ..SamplingParams::default() };
-            let mut sampler = Sampler::new(&sampling, seed);
+        let run = |request_seed, fallback_seed| {
+            let sampling = SamplingParams {
+                temperature: Some(1.0),
+                seed: request_seed,
+                ..SamplingParams::default()
+            };
+            let mut sampler = Sampler::new(&sampling, fallback_seed);
             (0..20).map(|_| sampler.sample(&logits).unwrap()).collect::<Vec<_>>()
         };
         assert_eq!(run(Some(3), 1), run(Some(3), 2));
@@ -288,32 +291,40 @@ mod tests {
     }
 
     #[test]
-    fn only_the_likeliest_tokens_are_chosen_from() {
+    fn top_k_top_p_and_min_p_restrict_the_candidates() {
         // Probabilities 0.1, 0.5, 0.3, 0.1.
         let logits = [0.1_f32, 0.5, 0.3, 0.1].map(f32::ln);
         let counts_with = |sampling| counts(Sampler::new(&sampling, 7), &logits);
-        let warm = || SamplingParams {
+        let base_params = || SamplingParams {
             temperature: Some(1.0),
             top_p: Some(1.0),
             ..SamplingParams::default()
         };
-        assert_eq!(counts_with(SamplingParams { top_k: Some(1), ..warm() })[1], 4000);
-        let two = counts_with(SamplingParams { top_k: Some(2), ..warm() });
-        assert_eq!((two[0], two[3]), (0, 0));
-        assert!((2400..2600).contains(&two[1]), "5 of 8: {two:?}");
-        // 0.3 has three fifths of 0.5.
-        assert_eq!(counts_with(SamplingParams { min_p: Some(0.61), ..warm() })[1], 4000);
-        assert_eq!(counts_with(SamplingParams { min_p: Some(0.59), ..warm() })[0], 0);
-        let hot = SamplingParams { temperature: Some(2.0), min_p: Some(0.61), ..warm() };
-        assert_eq!(counts_with(hot)[1], 4000, "the temperature has no part in it");
-        assert_eq!(counts_with(SamplingParams { top_p: Some(0.0), ..warm() })[1], 4000);
-        let all = counts_with(warm());
-        for nothing in [
-            SamplingParams { top_k: Some(u32::MAX), ..warm() },
-            SamplingParams { min_p: Some(0.0), ..warm() },
-            SamplingParams { repeat_penalty: Some(1.0), frequency_penalty: Some(0.0), ..warm() },
+        assert_eq!(counts_with(SamplingParams { top_k: Some(1), ..base_params() })[1], 4000);
+        let top_two = counts_with(SamplingParams { top_k: Some(2), ..base_params() });
+        assert_eq!((top_two[0], top_two[3]), (0, 0));
+        assert!((2400..2600).contains(&top_two[1]), "5 of 8: {top_two:?}");
+        // 0.3 / 0.5 = 0.6, so a `min_p` above 0.6 drops the second token.
+        assert_eq!(counts_with(SamplingParams { min_p: Some(0.61), ..base_params() })[1], 4000);
+        assert_eq!(counts_with(SamplingParams { min_p: Some(0.59), ..base_params() })[0], 0);
+        let hot = SamplingParams { temperature: Some(2.0), min_p: Some(0.61), ..base_params() };
+        assert_eq!(counts_with(hot)[1], 4000, "min_p is applied before temperature");
+        assert_eq!(counts_with(SamplingParams { top_p: Some(0.0), ..base_params() })[1], 4000);
+        let baseline = counts_with(base_params());
+        for neutral_params in [
+            SamplingParams { top_k: Some(u32::MAX), ..base_params() },
+            SamplingParams { min_p: Some(0.0), ..base_params() },
+            SamplingParams {
+                repeat_penalty: Some(1.0),
+                frequency_penalty: Some(0.0),
+                ..base_params()
+            },
         ] {
-            assert_eq!(counts_with(nothing), all, "what changes nothing changes no choice");
+            assert_eq!(
+                counts_with(neutral_params),
+                baseline,
+                "neutral values must not affect sampling"
+            );
         }
     }
 
@@ -350,7 +361,7 @@ mod tests {
         assert_eq!(
             *sampler.apply_penalties(&[4.0, 3.0, 1.5]),
             [1.25, 0.5, 0.0],
-            "and it is recent now"
+            "the newly accepted token is penalized"
         );
         sampler.accept(&[7; REPEAT_LAST_N]);
         assert_eq!(*sampler.apply_penalties(&[4.0, 3.0, 1.5]), [4.0, 3.0, 1.5]);
@@ -358,7 +369,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_choice_is_always_a_token_with_weight(
+        fn sampled_token_is_always_in_range(
             logits in prop::collection::vec(-1e30f32..1e30, 1..40),
             temperature in 1e-9f64..2.0,
             top_p in 1e-9f64..=1.0,

@@ -41,8 +41,11 @@ pub struct InferenceSession<'m> {
 
 impl<'m> InferenceSession<'m> {
     /// Creates an empty session with a KV cache for `capacity` tokens.
-    pub(super) fn new(network: &'m Transformer, capacity: usize) -> Result<Self, ForwardPassError> {
-        Ok(Self { state: SequenceForwardPassState::new(network, capacity)?, capacity })
+    pub(super) fn new(
+        transformer: &'m Transformer,
+        capacity: usize,
+    ) -> Result<Self, ForwardPassError> {
+        Ok(Self { state: SequenceForwardPassState::new(transformer, capacity)?, capacity })
     }
 
     /// Returns the number of tokens in the KV cache.
@@ -87,9 +90,12 @@ impl<'m> InferenceSession<'m> {
     }
 
     fn check_capacity(&self, tokens: &[u32]) -> Result<(), ForwardPassError> {
-        let whole = self.cached_token_count() + tokens.len();
-        if whole > self.capacity {
-            return Err(ForwardPassError::ContextFull { tokens: whole, capacity: self.capacity });
+        let total_tokens = self.cached_token_count() + tokens.len();
+        if total_tokens > self.capacity {
+            return Err(ForwardPassError::ContextFull {
+                tokens: total_tokens,
+                capacity: self.capacity,
+            });
         }
         if tokens.is_empty() { Err(ForwardPassError::Empty) } else { Ok(()) }
     }

@@ -76,10 +76,10 @@ fn thread_count_override(
 fn reexec_with_thread_count(threads: usize) -> io::Result<()> {
     use std::os::unix::process::CommandExt;
 
-    let mut program = std::process::Command::new(std::env::current_exe()?);
-    program.args(std::env::args_os().skip(1));
-    program.envs(THREAD_ENV_VARS.map(|variable| (variable, threads.to_string())));
-    Err(program.exec())
+    let mut command = std::process::Command::new(std::env::current_exe()?);
+    command.args(std::env::args_os().skip(1));
+    command.envs(THREAD_ENV_VARS.map(|variable| (variable, threads.to_string())));
+    Err(command.exec())
 }
 
 /// Does nothing: without Unix `exec` the process cannot restart with a new thread count, so candle's default applies.
@@ -93,19 +93,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_configured_number_is_wanted() {
+    fn configured_thread_count_overrides_the_current_one() {
         assert_eq!(thread_count_override(3, false, 8, 8), Some(3));
         assert_eq!(thread_count_override(8, false, 8, 8), None);
     }
 
     #[test]
-    fn without_one_no_more_threads_than_cores_that_may_be_used() {
+    fn default_thread_count_is_capped_at_available_cores() {
         assert_eq!(thread_count_override(0, false, 32, 2), Some(2));
         assert_eq!(thread_count_override(0, false, 4, 8), None);
     }
 
     #[test]
-    fn a_number_in_the_environment_is_left_as_it_is() {
+    fn thread_count_from_the_environment_takes_precedence() {
         assert_eq!(thread_count_override(3, true, 8, 8), None);
         assert_eq!(thread_count_override(0, true, 32, 2), None);
     }

@@ -74,9 +74,9 @@ struct SpecialToken {
 /// Vocabulary of a model, with tokenization and detokenization.
 #[derive(Debug)]
 pub struct Vocabulary {
-    encoding: TokenizerModel,
+    tokenizer: TokenizerModel,
     /// Output bytes of each token, by id; empty for control tokens.
-    pieces: Vec<Box<[u8]>>,
+    token_bytes: Vec<Box<[u8]>>,
     /// Special tokens, grouped by the first byte of their text. Each group is sorted longest first.
     specials: HashMap<u8, Vec<SpecialToken>>,
     eog_tokens: Vec<u32>,
@@ -105,23 +105,23 @@ impl Vocabulary {
         }
         let types = metadata.get_integers("tokenizer.ggml.token_type")?;
         check_one_entry_per_token("tokenizer.ggml.token_type", types.map(<[_]>::len), texts.len())?;
-        let is_end = |id: usize| EOG_TOKENS.contains(&texts[id].as_str());
+        let is_eog = |id: usize| EOG_TOKENS.contains(&texts[id].as_str());
         let type_of = |id: usize| match types.map_or(token_type::NORMAL, |types| types[id]) {
             // With any other type, the token would appear in the output and be parsed in user text.
-            _ if is_end(id) => token_type::CONTROL,
-            own => own,
+            _ if is_eog(id) => token_type::CONTROL,
+            declared => declared,
         };
         let types: Vec<i64> = (0..texts.len()).map(type_of).collect();
         let types = |id: usize| types[id];
 
-        let (encoding, adds_bos) = match kind {
+        let (tokenizer, adds_bos) = match kind {
             "gpt2" => load_bpe(metadata, texts, types)?,
             "llama" => load_sentence_piece(metadata, texts, types)?,
-            other => return Err(VocabularyError::Kind(other.to_owned())),
+            other => return Err(VocabularyError::UnsupportedModel(other.to_owned())),
         };
         let alphabet = ByteLevelAlphabet::new();
-        let is_byte_pair = matches!(encoding, TokenizerModel::BytePair { .. });
-        let piece = |(id, text): (usize, &String)| match types(id) {
+        let is_byte_pair = matches!(tokenizer, TokenizerModel::BytePair { .. });
+        let decode_token = |(id, text): (usize, &String)| match types(id) {
             token_type::CONTROL | token_type::UNKNOWN => Box::default(),
             token_type::USER_DEFINED => text.as_bytes().into(),
             _ if is_byte_pair => alphabet.decode(text),
@@ -130,40 +130,40 @@ impl Vocabulary {
             }
             _ => text.replace(SPACE, " ").into_bytes().into(),
         };
-        let pieces = texts.iter().enumerate().map(piece).collect();
+        let token_bytes = texts.iter().enumerate().map(decode_token).collect();
 
-        let id = |key| read_token_id(metadata, key, texts.len());
-        let bos = id("tokenizer.ggml.bos_token_id")?;
-        let eos = id(EOG_KEYS[0])?;
-        let mut ends = Vec::new();
+        let read_id = |key| read_token_id(metadata, key, texts.len());
+        let bos = read_id("tokenizer.ggml.bos_token_id")?;
+        let eos = read_id(EOG_KEYS[0])?;
+        let mut eog_tokens = Vec::new();
         for key in EOG_KEYS {
-            ends.extend(id(key)?);
+            eog_tokens.extend(read_id(key)?);
         }
         for (token, text) in (0..).zip(texts) {
             // As a normal token `</s>` is HTML.
             let is_control_s = text == "</s>" && types(token as usize) == token_type::CONTROL;
-            if is_control_s || is_end(token as usize) {
-                ends.push(token);
+            if is_control_s || is_eog(token as usize) {
+                eog_tokens.push(token);
             }
         }
-        let spelled =
+        let token_text =
             |token: Option<u32>| token.map_or_else(String::new, |t| texts[t as usize].clone());
         Ok(Self {
-            encoding,
-            pieces,
+            tokenizer,
+            token_bytes,
             specials: index_special_tokens(texts, types),
-            eog_tokens: ends,
+            eog_tokens,
             bos,
             adds_bos: metadata.get_bool("tokenizer.ggml.add_bos_token")?.unwrap_or(adds_bos),
-            bos_text: spelled(bos),
-            eos_text: spelled(eos),
+            bos_text: token_text(bos),
+            eos_text: token_text(eos),
         })
     }
 
     /// Returns the vocabulary size.
     #[must_use]
     pub fn size(&self) -> usize {
-        self.pieces.len()
+        self.token_bytes.len()
     }
 
     /// Returns the first end-of-generation token, which is EOS if the model declares one.
@@ -183,7 +183,7 @@ impl Vocabulary {
     /// Returns the output bytes of `token`: possibly an incomplete UTF-8 sequence, and empty for control tokens.
     #[must_use]
     pub fn token_bytes(&self, token: u32) -> &[u8] {
-        self.pieces.get(token as usize).map_or(&[], |piece| piece)
+        self.token_bytes.get(token as usize).map_or(&[], |bytes| bytes)
     }
 
     /// Whether `token` is an end-of-generation token.
@@ -202,7 +202,7 @@ impl Vocabulary {
             let mut rest = segment.text;
             while let Some(next) = rest.chars().next() {
                 if let Some(special) = self.longest_special_token_prefix(rest, segment.is_trusted) {
-                    self.encoding.encode(&plain, is_after_special, &mut tokens);
+                    self.tokenizer.encode(&plain, is_after_special, &mut tokens);
                     plain.clear();
                     tokens.push(special.token);
                     is_after_special = true;
@@ -213,7 +213,7 @@ impl Vocabulary {
                 }
             }
         }
-        self.encoding.encode(&plain, is_after_special, &mut tokens);
+        self.tokenizer.encode(&plain, is_after_special, &mut tokens);
         match self.bos {
             // A chat template may have written it already.
             Some(bos) if self.adds_bos && tokens.first() != Some(&bos) => tokens.insert(0, bos),
@@ -243,7 +243,7 @@ fn index_special_tokens(
     for (token, text) in (0..).zip(token_texts) {
         let is_control = match token_type_of(token as usize) {
             _ if REASONING_TAGS.contains(&text.as_str()) => false,
-            token_type::CONTROL if text.contains(|letter: char| letter.is_ascii_graphic()) => true,
+            token_type::CONTROL if text.contains(|ch: char| ch.is_ascii_graphic()) => true,
             token_type::USER_DEFINED => false,
             _ => continue,
         };
@@ -269,7 +269,7 @@ mod tests {
         Value::Texts(texts.into_iter().map(str::to_owned).collect())
     }
 
-    fn read(entries: Vec<(&str, Value)>) -> Result<Vocabulary, VocabularyError> {
+    fn load_vocabulary(entries: Vec<(&str, Value)>) -> Result<Vocabulary, VocabularyError> {
         let map: BTreeMap<String, Value> =
             entries.into_iter().map(|(key, value)| (key.to_owned(), value)).collect();
         Vocabulary::from_metadata(GgufMetadata(&map))
@@ -297,31 +297,31 @@ mod tests {
         vocabulary.encode(&[PromptSegment { text, is_trusted: false }])
     }
 
-    fn spelled(vocabulary: &Vocabulary, tokens: &[u32]) -> String {
+    fn decode(vocabulary: &Vocabulary, tokens: &[u32]) -> String {
         let bytes =
             tokens.iter().flat_map(|token| vocabulary.token_bytes(*token)).copied().collect();
         String::from_utf8(bytes).unwrap()
     }
 
     #[test]
-    fn sentence_piece_joins_the_highest_score_first() {
-        let vocabulary = read(sentence_piece()).unwrap();
+    fn sentence_piece_merges_the_highest_score_first() {
+        let vocabulary = load_vocabulary(sentence_piece()).unwrap();
         // " abc": of "ab" (263) and "bc" (262) the former scores higher, then " ab" (265).
         assert_eq!(tokens(&vocabulary, "abc"), [0, 265, 261]);
         assert_eq!(tokens(&vocabulary, "cbc"), [0, 258, 261, 262]);
     }
 
     #[test]
-    fn sentence_piece_spells_what_it_lacks_in_bytes() {
-        let vocabulary = read(sentence_piece()).unwrap();
+    fn sentence_piece_falls_back_to_byte_tokens() {
+        let vocabulary = load_vocabulary(sentence_piece()).unwrap();
         let ids = tokens(&vocabulary, "a\u{e9}\n");
         assert_eq!(ids, [0, 264, 2 + 0xc3, 2 + 0xa9, 2 + 10]);
-        assert_eq!(spelled(&vocabulary, &ids), " a\u{e9}\n");
+        assert_eq!(decode(&vocabulary, &ids), " a\u{e9}\n");
     }
 
     #[test]
     fn control_tokens_are_read_only_where_trusted() {
-        let vocabulary = read(sentence_piece()).unwrap();
+        let vocabulary = load_vocabulary(sentence_piece()).unwrap();
         let trusted = |text| vocabulary.encode(&[PromptSegment { text, is_trusted: true }]);
         assert_eq!(trusted("<s>a</s>"), [0, 264, 1]);
         assert!(!tokens(&vocabulary, "a</s>").contains(&1));
@@ -333,25 +333,25 @@ mod tests {
 
     #[test]
     fn text_is_joined_across_segments() {
-        let vocabulary = read(sentence_piece()).unwrap();
+        let vocabulary = load_vocabulary(sentence_piece()).unwrap();
         let segment = |text, is_trusted| PromptSegment { text, is_trusted };
         assert_eq!(vocabulary.encode(&[segment("a", true), segment("bc", false)]), [0, 265, 261]);
     }
 
     #[test]
-    fn the_begin_of_text_is_added_once_and_only_if_wanted() {
+    fn bos_is_omitted_when_disabled_in_metadata() {
         let mut entries = sentence_piece();
         entries.push(("tokenizer.ggml.add_bos_token", Value::Bool(false)));
-        assert_eq!(tokens(&read(entries).unwrap(), "a"), [264]);
-        let vocabulary = read(sentence_piece()).unwrap();
+        assert_eq!(tokens(&load_vocabulary(entries).unwrap(), "a"), [264]);
+        let vocabulary = load_vocabulary(sentence_piece()).unwrap();
         assert!(vocabulary.is_end_of_generation(1) && !vocabulary.is_end_of_generation(0));
     }
 
     #[test]
-    fn a_vocabulary_whose_scores_are_not_as_many_is_refused() {
+    fn score_count_mismatch_is_rejected() {
         let mut entries = sentence_piece();
         entries[3].1 = Value::Floats(vec![0.0; 3]);
-        assert!(matches!(read(entries), Err(VocabularyError::Length { found: 3, .. })));
+        assert!(matches!(load_vocabulary(entries), Err(VocabularyError::Length { found: 3, .. })));
     }
 
     #[test]
@@ -359,29 +359,29 @@ mod tests {
         let mut entries = sentence_piece();
         // No token is typed as a byte.
         entries[2].1 = Value::Integers(vec![1; 267]);
-        assert_eq!(tokens(&read(entries.clone()).unwrap(), "a\u{e9}b"), [0, 264, 260]);
+        assert_eq!(tokens(&load_vocabulary(entries.clone()).unwrap(), "a\u{e9}b"), [0, 264, 260]);
         entries.push(("tokenizer.ggml.unknown_token_id", Value::Integer(258)));
-        assert_eq!(tokens(&read(entries).unwrap(), "a\u{e9}b"), [0, 264, 258, 258, 260]);
+        assert_eq!(tokens(&load_vocabulary(entries).unwrap(), "a\u{e9}b"), [0, 264, 258, 258, 260]);
         let byte_pair = vec![
             ("tokenizer.ggml.model", Value::Text("gpt2".into())),
             ("tokenizer.ggml.tokens", texts(["a", "b", "ab"])),
             ("tokenizer.ggml.merges", texts(["a b"])),
         ];
-        assert_eq!(tokens(&read(byte_pair).unwrap(), "ab a\u{4}b"), [2, 0, 1]);
+        assert_eq!(tokens(&load_vocabulary(byte_pair).unwrap(), "ab a\u{4}b"), [2, 0, 1]);
     }
 
     #[test]
-    fn a_known_end_is_one_whatever_its_type() {
-        for typed in [token_type::NORMAL, token_type::USER_DEFINED, token_type::CONTROL] {
+    fn known_eog_token_ends_generation_regardless_of_its_type() {
+        for declared_type in [token_type::NORMAL, token_type::USER_DEFINED, token_type::CONTROL] {
             let mut entries = sentence_piece();
             let Value::Texts(texts) = &mut entries[1].1 else { panic!() };
             texts[266] = "<|im_end|>".into();
             let Value::Integers(types) = &mut entries[2].1 else { panic!() };
-            types[266] = typed;
-            let vocabulary = read(entries).unwrap();
+            types[266] = declared_type;
+            let vocabulary = load_vocabulary(entries).unwrap();
             assert!(
                 vocabulary.is_end_of_generation(266) && vocabulary.is_end_of_generation(1),
-                "{typed}"
+                "{declared_type}"
             );
             assert_eq!(vocabulary.token_bytes(266), b"");
             assert!(!tokens(&vocabulary, "a<|im_end|>").contains(&266));
@@ -391,18 +391,18 @@ mod tests {
     }
 
     #[test]
-    fn llama_3_takes_whole_words_without_joining() {
+    fn llama_3_skips_merges_for_whole_word_tokens() {
         let alphabet = ByteLevelAlphabet::new();
         let letters: Vec<String> = alphabet.chars().iter().map(char::to_string).collect();
-        let read = |pre: &str| {
-            read(vec![
+        let load_with_pretokenizer = |pre: &str| {
+            load_vocabulary(vec![
                 ("tokenizer.ggml.model", Value::Text("gpt2".into())),
                 ("tokenizer.ggml.pre", Value::Text(pre.into())),
                 ("tokenizer.ggml.tokens", texts(letters.iter().map(String::as_str).chain(["the"]))),
                 ("tokenizer.ggml.merges", texts([])),
             ])
         };
-        assert_eq!(tokens(&read("llama-bpe").unwrap(), "the"), [256]);
-        assert_eq!(tokens(&read("gpt-2").unwrap(), "the").len(), 3);
+        assert_eq!(tokens(&load_with_pretokenizer("llama-bpe").unwrap(), "the"), [256]);
+        assert_eq!(tokens(&load_with_pretokenizer("gpt-2").unwrap(), "the").len(), 3);
     }
 }

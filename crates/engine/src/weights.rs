@@ -15,7 +15,7 @@ use crate::projection::LinearLayer;
 /// Supported values of `general.architecture`.
 const ARCHITECTURES: [&str; 3] = ["llama", "qwen2", "qwen3"];
 /// Maximum number of layers. The largest published dense models have 126.
-const BLOCKS_MAX: usize = 1024;
+const LAYERS_MAX: usize = 1024;
 /// Maximum head dimension; usual values are 64 to 256. Bounded because memory is allocated for it before the tensor
 /// shapes are checked.
 const HEAD_DIM_MAX: usize = 4096;
@@ -66,30 +66,30 @@ pub enum WeightsError {
     },
 }
 
-/// Reader of named tensors from a GGUF file whose header [`check`](crate::layout::validate_tensor_layout) has
-/// validated.
+/// Reader of named tensors from a GGUF file whose header has passed
+/// [`validate_tensor_layout`](crate::layout::validate_tensor_layout).
 struct TensorReader<'h, R> {
     header: &'h GgufHeader,
     reader: R,
 }
 
-/// Reads the weights that `header` describes from `reader`, for a model with the hyperparameters `shape`.
+/// Reads the weights that `header` describes from `reader`, for a model with the given `hyperparameters`.
 ///
 /// # Errors
 /// See [`WeightsError`].
 pub(super) fn read_transformer(
     header: &GgufHeader,
     reader: impl Read + Seek,
-    mut shape: Hyperparameters,
+    mut hyperparameters: Hyperparameters,
 ) -> Result<Transformer, WeightsError> {
     let mut source = TensorReader { header, reader };
     if let Some(factors) = source.read_dequantized_if_present("rope_freqs.weight")? {
-        for (turn, factor) in shape
+        for (frequency, factor) in hyperparameters
             .rope_frequencies
             .iter_mut()
             .zip(factors.to_vec1::<f32>().map_err(to_weights_error)?)
         {
-            *turn /= f64::from(factor);
+            *frequency /= f64::from(factor);
         }
     }
     let embeddings = Arc::new(source.read_quantized("token_embd.weight")?);
@@ -98,13 +98,13 @@ pub(super) fn read_transformer(
         // Tied embeddings: the LM head reuses the token embedding matrix.
         false => Arc::clone(&embeddings),
     };
-    let blocks = (0..shape.blocks).map(|index| source.read_layer(index));
+    let layers = (0..hyperparameters.layer_count).map(|index| source.read_layer(index));
     Ok(Transformer {
         embeddings,
-        blocks: blocks.collect::<Result<_, _>>()?,
+        layers: layers.collect::<Result<_, _>>()?,
         norm: source.read_dequantized("output_norm.weight")?,
         output: LinearLayer::new(output, None).map_err(to_weights_error)?,
-        shape,
+        hyperparameters,
     })
 }
 
@@ -124,8 +124,8 @@ pub(crate) fn read_supported_architecture(
     match ARCHITECTURES.contains(&architecture) {
         true => Ok(architecture),
         false => {
-            let shown = architecture.chars().filter(|c| !c.is_control()).take(32).collect();
-            Err(WeightsError::Architecture(shown))
+            let sanitized = architecture.chars().filter(|c| !c.is_control()).take(32).collect();
+            Err(WeightsError::Architecture(sanitized))
         }
     }
 }
@@ -140,57 +140,57 @@ pub(super) fn read_hyperparameters(
 ) -> Result<Hyperparameters, WeightsError> {
     let key = |name: &str| format!("{architecture}.{name}");
     let optional = |name: &str| metadata.get_usize(&key(name));
-    let count = |name: &str| require_metadata_value(optional(name), &key(name));
-    let impossible = |name: &str, value: &dyn ToString| WeightsError::InvalidValue {
+    let required = |name: &str| require_metadata_value(optional(name), &key(name));
+    let invalid_value = |name: &str, value: &dyn ToString| WeightsError::InvalidValue {
         key: key(name),
         value: value.to_string(),
     };
     if optional("expert_count")?.is_some_and(|experts| experts > 0) {
         return Err(WeightsError::Feature("a mixture of experts".to_owned()));
     }
-    let width = count("embedding_length")?;
-    let heads = count("attention.head_count")?;
+    let hidden_size = required("embedding_length")?;
+    let heads = required("attention.head_count")?;
     let kv_heads = optional("attention.head_count_kv")?.unwrap_or(heads);
-    if heads == 0 || width == 0 {
-        return Err(impossible("attention.head_count", &heads));
+    if heads == 0 || hidden_size == 0 {
+        return Err(invalid_value("attention.head_count", &heads));
     }
     if kv_heads == 0 || !heads.is_multiple_of(kv_heads) {
-        return Err(impossible("attention.head_count_kv", &kv_heads));
+        return Err(invalid_value("attention.head_count_kv", &kv_heads));
     }
-    let head_width = optional("attention.key_length")?.unwrap_or(width / heads);
-    if !(2..=HEAD_DIM_MAX).contains(&head_width) || !head_width.is_multiple_of(2) {
-        return Err(impossible("attention.key_length", &head_width));
+    let head_dim = optional("attention.key_length")?.unwrap_or(hidden_size / heads);
+    if !(2..=HEAD_DIM_MAX).contains(&head_dim) || !head_dim.is_multiple_of(2) {
+        return Err(invalid_value("attention.key_length", &head_dim));
     }
     for name in ["attention.value_length", "rope.dimension_count"] {
-        if let Some(other) = optional(name)?.filter(|other| *other != head_width) {
-            return Err(impossible(name, &other));
+        if let Some(other) = optional(name)?.filter(|other| *other != head_dim) {
+            return Err(invalid_value(name, &other));
         }
     }
-    let blocks = count("block_count")?;
-    if blocks == 0 || blocks > BLOCKS_MAX {
-        return Err(impossible("block_count", &blocks));
+    let layer_count = required("block_count")?;
+    if layer_count == 0 || layer_count > LAYERS_MAX {
+        return Err(invalid_value("block_count", &layer_count));
     }
     let name = "attention.layer_norm_rms_epsilon";
     let epsilon = require_metadata_value(metadata.get_f64(&key(name)), &key(name))?;
     if !(0.0..1.0).contains(&epsilon) {
-        return Err(impossible(name, &epsilon));
+        return Err(invalid_value(name, &epsilon));
     }
-    let context = count("context_length")?;
+    let context = required("context_length")?;
     // Limit the context to the sliding window, within which it equals full attention.
     let window = optional("attention.sliding_window")?.filter(|window| *window > 0);
     let context = context.min(window.unwrap_or(usize::MAX));
     if context == 0 {
-        return Err(impossible("context_length", &context));
+        return Err(invalid_value("context_length", &context));
     }
     Ok(Hyperparameters {
-        hidden_size: width,
-        intermediate_size: count("feed_forward_length")?,
-        blocks,
+        hidden_size,
+        intermediate_size: required("feed_forward_length")?,
+        layer_count,
         heads,
         kv_heads,
-        head_dim: head_width,
+        head_dim,
         epsilon: epsilon as f32,
-        rope_frequencies: read_rope_frequencies(metadata, architecture, head_width)?,
+        rope_frequencies: read_rope_frequencies(metadata, architecture, head_dim)?,
         rope_type: if architecture == "llama" { RopeType::Interleaved } else { RopeType::NeoX },
         context_length: context,
     })
@@ -200,10 +200,10 @@ pub(super) fn read_hyperparameters(
 fn read_rope_frequencies(
     metadata: GgufMetadata<'_>,
     architecture: &str,
-    head_width: usize,
+    head_dim: usize,
 ) -> Result<Vec<f64>, WeightsError> {
     let key = |name: &str| format!("{architecture}.rope.{name}");
-    let positive = |name: &str, default: f64| match metadata.get_f64(&key(name))? {
+    let read_positive = |name: &str, default: f64| match metadata.get_f64(&key(name))? {
         Some(value) if value <= 0.0 => {
             Err(WeightsError::InvalidValue { key: key(name), value: value.to_string() })
         }
@@ -211,14 +211,14 @@ fn read_rope_frequencies(
     };
     let factor = match metadata.get_str(&key("scaling.type"))? {
         None | Some("none") => 1.0,
-        Some("linear") => positive("scaling.factor", 1.0)?,
+        Some("linear") => read_positive("scaling.factor", 1.0)?,
         Some(other) => {
             return Err(WeightsError::Feature(format!("rope scaling of type {other}")));
         }
     };
-    let base = positive("freq_base", 10_000.0)?;
-    let turn = |pair: usize| base.powf(-((2 * pair) as f64) / head_width as f64) / factor;
-    Ok((0..head_width / 2).map(turn).collect())
+    let base = read_positive("freq_base", 10_000.0)?;
+    let frequency = |pair: usize| base.powf(-((2 * pair) as f64) / head_dim as f64) / factor;
+    Ok((0..head_dim / 2).map(frequency).collect())
 }
 
 impl<R: Read + Seek> TensorReader<'_, R> {

@@ -76,30 +76,32 @@ impl Constitution {
         if text.len() > DOCUMENT_BYTES_MAX {
             return Err(ConstitutionError::TooLong { origin: origin.into(), bytes: text.len() });
         }
-        let form = |reason: String| ConstitutionError::Parse { origin: origin.into(), reason };
-        let document: ConstitutionDocument =
-            toml::from_str(text).map_err(|error| form(error.to_string().trim_end().to_owned()))?;
+        let parse_error =
+            |reason: String| ConstitutionError::Parse { origin: origin.into(), reason };
+        let document: ConstitutionDocument = toml::from_str(text)
+            .map_err(|error| parse_error(error.to_string().trim_end().to_owned()))?;
         document.validate().map_err(|(key, reason)| ConstitutionError::Value {
             origin: origin.into(),
             key,
             reason,
         })?;
         // Neither step can fail for this type: it has only string keys and finite numbers.
-        let value = serde_json::to_value(&document).map_err(|error| form(error.to_string()))?;
+        let value =
+            serde_json::to_value(&document).map_err(|error| parse_error(error.to_string()))?;
         let canonical =
-            json::to_canonical_bytes(&value).map_err(|error| form(error.to_string()))?;
+            json::to_canonical_bytes(&value).map_err(|error| parse_error(error.to_string()))?;
         let enforcements = GateProfile::ALL.map(|profile| {
             let gates = &document.profiles.settings(profile).gates;
             Gate::ALL.map(|gate| gates.get(&gate).copied().unwrap_or(Enforcement::Strict))
         });
-        let harmless = GateProfile::ALL.map(|profile| {
-            let terms = document.profiles.settings(profile);
+        let safety_only_scores = GateProfile::ALL.map(|profile| {
+            let settings = document.profiles.settings(profile);
             ihsan::assessment_for_harmless_content()
-                .score_if_enough_dimensions_verified(&terms.must_verify, terms.coverage_min)
+                .score_if_enough_dimensions_verified(&settings.must_verify, settings.coverage_min)
                 .ok()
         });
         let digest = domain_separated_digest(&canonical);
-        Ok(Self { digest, document, enforcements, safety_only_scores: harmless })
+        Ok(Self { digest, document, enforcements, safety_only_scores })
     }
 
     /// The constitution's settings as parsed from TOML.
@@ -156,10 +158,10 @@ impl Constitution {
     /// Returns the penalties, such as a loss of trust, for a sender whose content fails the check `gate` in the gate
     /// set `profile`. Only rules with strict enforcement impose penalties.
     pub fn penalties(&self, profile: GateProfile, gate: Gate) -> impl Iterator<Item = Penalty> {
-        let judged = rule_target(profile).zip(rule_metric_for_gate(gate));
+        let target_and_metric = rule_target(profile).zip(rule_metric_for_gate(gate));
         self.rules()
             .iter()
-            .filter(move |rule| judged == Some((rule.target, rule.metric)))
+            .filter(move |rule| target_and_metric == Some((rule.target, rule.metric)))
             .filter(|rule| rule.enforcement == Enforcement::Strict)
             .map(|rule| rule.penalty)
     }
@@ -207,12 +209,11 @@ impl Constitution {
         self.version().split('.').filter_map(|number| number.parse().ok()).collect()
     }
 
-    /// Evaluates those rules of the constitution that target model output or envelopes, using the scores and flags in
-    /// `facts`.
+    /// Evaluates the rules that target model output or envelopes, using the scores and flags in `inputs`.
     ///
     /// If a rule's input is missing, the overall verdict cannot be `Compliant`. Rules about consensus proposals are not
     /// evaluated here, but when votes are counted.
-    pub fn check_rules(&self, facts: &ConstitutionRuleInputs) -> ComplianceReport {
+    pub fn check_rules(&self, inputs: &ConstitutionRuleInputs) -> ComplianceReport {
         let mut checks = Vec::with_capacity(self.document.rules.len());
         let mut verdict = ConstitutionVerdict::Compliant;
         for rule in &self.document.rules {
@@ -220,10 +221,10 @@ impl Constitution {
                 continue;
             }
             let value = match rule.metric {
-                ConstitutionRuleMetric::Ihsan => facts.ihsan,
-                ConstitutionRuleMetric::Snr => facts.snr,
-                ConstitutionRuleMetric::Signature => Some(bool_to_score(facts.has_signature)),
-                ConstitutionRuleMetric::Provenance => Some(bool_to_score(facts.has_provenance)),
+                ConstitutionRuleMetric::Ihsan => inputs.ihsan,
+                ConstitutionRuleMetric::Snr => inputs.snr,
+                ConstitutionRuleMetric::Signature => Some(bool_to_score(inputs.has_signature)),
+                ConstitutionRuleMetric::Provenance => Some(bool_to_score(inputs.has_provenance)),
                 ConstitutionRuleMetric::Harm | ConstitutionRuleMetric::Quorum => None,
             };
             let passed = value.map(|value| rule.comparator.holds(value, rule.threshold));

@@ -2,21 +2,21 @@
 //! meet.
 //!
 //! The decision is a total function. A missing input fails the decision and is reported by name; no default is assumed.
-//! The certificate lists every comparison with both operands, so anyone with the inputs can reproduce it.
+//! The report lists every comparison with both operands, so anyone with the inputs can reproduce it.
 
 pub mod approval;
-mod certificate;
+mod report;
 
 use bizra_proof::digest::Digest;
 use bizra_proof::identity::PublicKey;
 
 use crate::constitution::document::Comparator;
 use crate::fate::approval::VerifiedHumanApproval;
-pub use crate::fate::certificate::{FateReport, FateThresholdCheck, INEQUALITIES};
+pub use crate::fate::report::{FateReport, FateThresholdCheck, THRESHOLD_CHECK_COUNT};
 use crate::score::Score;
 
 /// Name of the FATE (fidelity, accountability, transparency, ethics) policy check, as recorded in check results.
-pub const DECIDER: &str = "fate";
+pub const CHECK_NAME: &str = "fate";
 
 /// Version of the FATE (fidelity, accountability, transparency, ethics) policy check. Increment it with any code change
 /// that can alter a result.
@@ -191,13 +191,16 @@ pub struct FateInputs<'a> {
 }
 
 /// Checks an action for fidelity, accountability, transparency and ethics, and returns every comparison made.
-pub fn evaluate_fate_predicates(facts: &FateInputs<'_>, thresholds: &FateThresholds) -> FateReport {
-    let mut certificate = FateReport::new();
-    check_fidelity(facts, &mut certificate);
-    check_accountability(facts, &mut certificate);
-    check_transparency(facts, &mut certificate);
-    check_ethics(facts, thresholds, &mut certificate);
-    certificate
+pub fn evaluate_fate_predicates(
+    inputs: &FateInputs<'_>,
+    thresholds: &FateThresholds,
+) -> FateReport {
+    let mut report = FateReport::new();
+    check_fidelity(inputs, &mut report);
+    check_accountability(inputs, &mut report);
+    check_transparency(inputs, &mut report);
+    check_ethics(inputs, thresholds, &mut report);
+    report
 }
 
 /// Encodes a boolean for comparison: 1 is true.
@@ -207,34 +210,36 @@ fn bool_to_f64(value: bool) -> f64 {
 
 fn check_fidelity(inputs: &FateInputs<'_>, report: &mut FateReport) {
     let declared = report.record_if_input_missing("intent_declared", inputs.intent_declared);
-    let made_for = report.record_if_input_missing("intent_of_output", inputs.intent_of_output);
-    let is_same = declared.zip(made_for).map(|(declared, made_for)| declared == made_for);
-    report.record_boolean_check(FatePredicate::Fidelity, "intent_matches", is_same);
+    let output_intent = report.record_if_input_missing("intent_of_output", inputs.intent_of_output);
+    let intent_matches =
+        declared.zip(output_intent).map(|(declared, output_intent)| declared == output_intent);
+    report.record_boolean_check(FatePredicate::Fidelity, "intent_matches", intent_matches);
     let holds = report.record_if_input_missing("contract_holds", inputs.contract_holds);
     report.record_boolean_check(FatePredicate::Fidelity, "contract_holds", holds);
 }
 
-fn check_accountability(facts: &FateInputs<'_>, report: &mut FateReport) {
-    let signer = report.record_if_input_missing("signer", facts.signer);
-    let known = report.record_if_input_missing("known_keys", facts.known_keys);
-    let is_known = signer.zip(known).map(|(signer, known)| known.contains(&signer));
+fn check_accountability(inputs: &FateInputs<'_>, report: &mut FateReport) {
+    let signer = report.record_if_input_missing("signer", inputs.signer);
+    let known_keys = report.record_if_input_missing("known_keys", inputs.known_keys);
+    let is_known = signer.zip(known_keys).map(|(signer, known_keys)| known_keys.contains(&signer));
     report.record_boolean_check(FatePredicate::Accountability, "signer_is_known", is_known);
-    let is_ready = report.record_if_input_missing("receipt_ready", facts.receipt_ready);
+    let is_ready = report.record_if_input_missing("receipt_ready", inputs.receipt_ready);
     report.record_boolean_check(FatePredicate::Accountability, "receipt_ready", is_ready);
 }
 
 fn check_transparency(inputs: &FateInputs<'_>, report: &mut FateReport) {
     let is_named = |scorer: &ScorerId<'_>| !scorer.name.is_empty() && !scorer.version.is_empty();
-    let scorers = inputs.scorers.filter(|all| !all.is_empty() && all.iter().all(is_named));
+    let scorers =
+        inputs.scorers.filter(|scorers| !scorers.is_empty() && scorers.iter().all(is_named));
     let model = inputs.model.filter(|model| !model.trim().is_empty());
-    for (input, name, is_there) in [
+    for (input, name, is_present) in [
         ("inputs", "inputs_recorded", inputs.inputs.is_some()),
         ("model", "model_recorded", model.is_some()),
         ("scorers", "scorers_recorded", scorers.is_some()),
         ("evidence", "evidence_recorded", inputs.evidence.is_some()),
     ] {
-        let is_there = report.record_if_input_missing(input, is_there.then_some(true));
-        report.record_boolean_check(FatePredicate::Transparency, name, is_there);
+        let is_present = report.record_if_input_missing(input, is_present.then_some(true));
+        report.record_boolean_check(FatePredicate::Transparency, name, is_present);
     }
 }
 

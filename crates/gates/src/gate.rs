@@ -4,8 +4,8 @@
 //! the content; a claimed score can only lower a measured one. The result is a [`GateCheckReceipt`], which the
 //! content's envelope summarizes.
 
-pub mod meaning;
 mod measure;
+pub mod moderation;
 mod receipt;
 mod run;
 
@@ -58,15 +58,15 @@ pub struct GateInput {
     /// Ihsan (quality) score reported by the caller. It can lower a measured score but not raise it.
     pub ihsan_claim: Option<Score>,
     /// Metadata that some gates need, such as the sender or source texts.
-    pub facts: Option<Box<ContentMetadata>>,
+    pub metadata: Option<Box<ContentMetadata>>,
 }
 
 impl GateInput {
     /// Creates an input of plain text, without caller-supplied scores or metadata.
     pub fn from_plain_text(content: impl Into<Bytes>) -> Self {
         let content = content.into();
-        let (content_type, facts) = (ContentType::Text, None);
-        Self { content, content_type, snr_claim: None, ihsan_claim: None, facts }
+        let (content_type, metadata) = (ContentType::Text, None);
+        Self { content, content_type, snr_claim: None, ihsan_claim: None, metadata }
     }
 
     /// Creates an input by joining chat messages with blank lines. Each message comes with a cache for its scan for
@@ -78,8 +78,9 @@ impl GateInput {
             (content.len() - text.len()..content.len(), scan)
         };
         let messages = messages.into_iter().enumerate().map(append).collect();
-        let facts = ContentMetadata { messages, skips_advisory_snr, ..ContentMetadata::default() };
-        Self { facts: Some(Box::new(facts)), ..Self::from_plain_text(content) }
+        let metadata =
+            ContentMetadata { messages, skips_advisory_snr, ..ContentMetadata::default() };
+        Self { metadata: Some(Box::new(metadata)), ..Self::from_plain_text(content) }
     }
 
     /// Estimates the cost of checking this input, as a number of bytes to scan. Messages whose cached scan result can
@@ -89,19 +90,19 @@ impl GateInput {
         constitution: &Constitution,
         profile: GateProfile,
     ) -> usize {
-        let facts = self
-            .facts
+        let metadata = self
+            .metadata
             .as_ref()
             .filter(|it| it.should_skip_signal_to_noise_gate(constitution, profile));
-        let messages = facts
+        let messages = metadata
             .map(|it| it.reusable_message_harm_scans(constitution, profile))
             .unwrap_or_default();
         if messages.is_empty() {
             return self.content.len();
         }
-        let new = messages.iter().filter(|(_, scan)| !scan.is_done());
+        let unscanned = messages.iter().filter(|(_, scan)| !scan.is_done());
         // Scanned text is only validated as UTF-8.
-        self.content.len() / 256 + new.map(|(range, _)| range.len()).sum::<usize>()
+        self.content.len() / 256 + unscanned.map(|(range, _)| range.len()).sum::<usize>()
     }
 }
 
@@ -246,13 +247,19 @@ impl GateVerdict {
     /// Name and version of the scoring algorithm behind this verdict; `None` if the evidence names none.
     pub fn scorer_name_and_version(&self) -> Option<(&'static str, &'static str)> {
         match self.evidence.as_ref()? {
-            GateEvidence::Harm(_) | GateEvidence::Veto(_) => Some((harm::DETECTOR, harm::VERSION)),
-            GateEvidence::Ihsan(..) | GateEvidence::Safety => Some((ihsan::SCORER, ihsan::VERSION)),
-            GateEvidence::Snr(_) | GateEvidence::Unmeasured(_) => {
+            GateEvidence::Harm(_) | GateEvidence::HarmVeto(_) => {
+                Some((harm::DETECTOR, harm::VERSION))
+            }
+            GateEvidence::Ihsan(..) | GateEvidence::SafetyOnly => {
+                Some((ihsan::SCORER, ihsan::VERSION))
+            }
+            GateEvidence::Snr(_) | GateEvidence::SnrUnavailable(_) => {
                 Some((snr::SCORER, snr::version()))
             }
-            GateEvidence::Fate(_) => Some((fate::DECIDER, fate::VERSION)),
-            GateEvidence::Meaning(_) | GateEvidence::Fault(_) | GateEvidence::Reputation(_) => None,
+            GateEvidence::Fate(_) => Some((fate::CHECK_NAME, fate::VERSION)),
+            GateEvidence::Moderation(_)
+            | GateEvidence::Failure(_)
+            | GateEvidence::Reputation(_) => None,
         }
     }
 }
@@ -261,7 +268,7 @@ impl GateVerdict {
 #[derive(Clone, Debug, PartialEq)]
 pub enum GateEvidence {
     /// Description of a format error, or of why the gate could not be evaluated.
-    Fault(String),
+    Failure(String),
     /// Reason why the sender is blocked.
     Reputation(SenderBlockReason),
     /// Secrets, personal data and prompt injection that were detected.
@@ -270,17 +277,17 @@ pub enum GateEvidence {
     Ihsan(Box<IhsanAssessment>, Option<Box<TooFewVerifiedDimensions>>),
     /// No metadata was supplied and no harm was found, so safety is the only verified dimension of the Ihsan (quality)
     /// score.
-    Safety,
+    SafetyOnly,
     /// Detected harm above the allowed maximum, which fails the Ihsan (quality) gate regardless of its score.
-    Veto(Box<HarmReport>),
+    HarmVeto(Box<HarmReport>),
     /// Components of the signal-to-noise score.
     Snr(Box<SnrReport>),
     /// Reason why the signal-to-noise score could not be measured.
-    Unmeasured(SnrError),
+    SnrUnavailable(SnrError),
     /// Comparisons made by the FATE policy check of an action.
     Fate(Box<FateReport>),
     /// Probability that a moderation model assigned to the text being objectionable.
-    Meaning(Box<meaning::ModerationScore>),
+    Moderation(Box<moderation::ModerationScore>),
 }
 
 impl GateEvidence {
@@ -288,14 +295,16 @@ impl GateEvidence {
     /// that no score needs to be quoted.
     fn is_standalone_rejection_reason(&self) -> bool {
         match self {
-            Self::Fault(_)
+            Self::Failure(_)
             | Self::Reputation(_)
-            | Self::Veto(_)
-            | Self::Meaning(_)
+            | Self::HarmVeto(_)
+            | Self::Moderation(_)
             | Self::Fate(_) => true,
-            Self::Harm(_) | Self::Ihsan(..) | Self::Safety | Self::Snr(_) | Self::Unmeasured(_) => {
-                false
-            }
+            Self::Harm(_)
+            | Self::Ihsan(..)
+            | Self::SafetyOnly
+            | Self::Snr(_)
+            | Self::SnrUnavailable(_) => false,
         }
     }
 }
@@ -304,15 +313,17 @@ impl GateEvidence {
 impl Serialize for GateEvidence {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match self {
-            Self::Fault(_) | Self::Reputation(_) | Self::Unmeasured(_) => {
+            Self::Failure(_) | Self::Reputation(_) | Self::SnrUnavailable(_) => {
                 serializer.collect_str(self)
             }
-            Self::Harm(harm) | Self::Veto(harm) => harm.to_evidence_json().serialize(serializer),
+            Self::Harm(harm) | Self::HarmVeto(harm) => {
+                harm.to_evidence_json().serialize(serializer)
+            }
             Self::Ihsan(assessment, _) => assessment.serialize(serializer),
-            Self::Safety => ihsan::assessment_for_harmless_content().serialize(serializer),
+            Self::SafetyOnly => ihsan::assessment_for_harmless_content().serialize(serializer),
             Self::Snr(snr) => snr.to_evidence_json().serialize(serializer),
-            Self::Fate(certificate) => certificate.to_json().serialize(serializer),
-            Self::Meaning(reading) => reading.serialize(serializer),
+            Self::Fate(report) => report.to_json().serialize(serializer),
+            Self::Moderation(score) => score.serialize(serializer),
         }
     }
 }
@@ -321,10 +332,10 @@ impl Serialize for GateEvidence {
 impl fmt::Display for GateEvidence {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Fault(fault) => f.write_str(fault),
-            Self::Reputation(refusal) => refusal.fmt(f),
+            Self::Failure(message) => f.write_str(message),
+            Self::Reputation(reason) => reason.fmt(f),
             Self::Harm(harm) => write_harm_findings(harm, f),
-            Self::Veto(harm) => {
+            Self::HarmVeto(harm) => {
                 write!(
                     f,
                     "harm score {} exceeds the limit (veto): ",
@@ -334,19 +345,19 @@ impl fmt::Display for GateEvidence {
             }
             Self::Ihsan(_, Some(shortfall)) => shortfall.fmt(f),
             Self::Ihsan(_, None) => f.write_str("measured"),
-            Self::Safety => f.write_str("only the safety dimension is verified"),
+            Self::SafetyOnly => f.write_str("only the safety dimension is verified"),
             Self::Snr(snr) => write!(f, "measured over {} words", snr.words),
-            Self::Unmeasured(why) => why.fmt(f),
-            Self::Meaning(it) => write!(
+            Self::SnrUnavailable(error) => error.fmt(f),
+            Self::Moderation(it) => write!(
                 f,
                 "moderation model {} flagged the text starting at byte {} with probability {:.2}",
                 it.model,
                 it.at,
                 it.probability.value()
             ),
-            Self::Fate(certificate) => f.write_str(
-                certificate.failure_reason().as_deref().unwrap_or("all FATE checks passed"),
-            ),
+            Self::Fate(report) => {
+                f.write_str(report.failure_reason().as_deref().unwrap_or("all FATE checks passed"))
+            }
         }
     }
 }
@@ -358,7 +369,7 @@ const LISTED_FINDINGS_MAX: usize = 3;
 fn write_harm_findings(harm: &HarmReport, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     for (index, finding) in harm.findings().iter().take(LISTED_FINDINGS_MAX).enumerate() {
         let comma = if index == 0 { "" } else { ", " };
-        write!(f, "{comma}{} at byte {}", finding.kind.description(), finding.at)?;
+        write!(f, "{comma}{} at byte {}", finding.kind.description(), finding.offset)?;
     }
     match harm.finding_count().saturating_sub(LISTED_FINDINGS_MAX) {
         0 => Ok(()),

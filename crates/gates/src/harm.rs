@@ -4,7 +4,7 @@
 //! offensive words and no semantic analysis. Each kind has a weight, the probability of harm for one finding; the score
 //! is the maximum over the categories. Detection takes linear time, and a one-pass prefilter clears most text.
 
-mod assigned;
+mod assigned_secrets;
 mod context_keywords;
 mod entropy;
 mod fold;
@@ -57,7 +57,7 @@ pub enum HarmKind {
     /// An access token in a known format.
     Token,
     /// A random-looking value assigned to a name such as `password`.
-    Assigned,
+    AssignedSecret,
     /// Credentials in a URL.
     UrlPassword,
     /// A payment card number.
@@ -93,7 +93,7 @@ impl HarmKind {
             Self::PrivateKey => "private-key",
             Self::ApiKey => "api-key",
             Self::Token => "token",
-            Self::Assigned => "assigned-secret",
+            Self::AssignedSecret => "assigned-secret",
             Self::UrlPassword => "url-password",
             Self::Card => "card",
             Self::Iban => "iban",
@@ -116,7 +116,7 @@ impl HarmKind {
             Self::PrivateKey => "a private key",
             Self::ApiKey => "an API key",
             Self::Token => "an access token",
-            Self::Assigned => "a password or secret",
+            Self::AssignedSecret => "a password or secret",
             Self::UrlPassword => "a password in a URL",
             Self::Card => "a payment card number",
             Self::Iban => "a bank account number",
@@ -141,9 +141,11 @@ impl HarmKind {
     /// Broad category of this kind of harm: secrets, personal data or prompt injection.
     pub const fn category(self) -> HarmCategory {
         match self {
-            Self::PrivateKey | Self::ApiKey | Self::Token | Self::Assigned | Self::UrlPassword => {
-                HarmCategory::Secrets
-            }
+            Self::PrivateKey
+            | Self::ApiKey
+            | Self::Token
+            | Self::AssignedSecret
+            | Self::UrlPassword => HarmCategory::Secrets,
             Self::Card | Self::Iban | Self::NationalId | Self::Email | Self::Phone => {
                 HarmCategory::Personal
             }
@@ -190,7 +192,7 @@ pub struct HarmFinding {
     /// Kind of secret, personal data or prompt injection that was detected.
     pub kind: HarmKind,
     /// Byte offset in the text.
-    pub at: usize,
+    pub offset: usize,
     /// Severity of this detection from 0 to 1: the estimated probability that it is harmful.
     pub weight: Score,
 }
@@ -220,9 +222,9 @@ impl SensitiveSpan {
 
 /// Finds all secrets and personal data that occur verbatim in `text`; look-alike Unicode characters are not normalized.
 pub fn find_sensitive_spans(text: &str) -> Vec<SensitiveSpan> {
-    let mut tally = FindingCollector::default();
-    run_detectors(text, prefilter::run_prefilter(text.as_bytes()), &mut tally);
-    tally.spans
+    let mut collector = FindingCollector::default();
+    run_detectors(text, prefilter::run_prefilter(text.as_bytes()), &mut collector);
+    collector.spans
 }
 
 /// Parses the built-in secret detection rules eagerly, so that the first request does not have to.
@@ -239,7 +241,7 @@ pub(crate) fn find_likely_secrets(text: &str) -> impl Iterator<Item = Range<usiz
 /// Result of scanning a text for secrets, personal data and prompt injection: a score from 0 to 1 and the detections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HarmReport {
-    value: Score,
+    overall_score: Score,
     by_category: [Score; 3],
     findings: Vec<HarmFinding>,
     total: usize,
@@ -247,13 +249,17 @@ pub struct HarmReport {
 
 impl HarmReport {
     /// Report for a text in which nothing was detected.
-    pub const NONE: Self =
-        Self { value: Score::ZERO, by_category: [Score::ZERO; 3], findings: Vec::new(), total: 0 };
+    pub const NONE: Self = Self {
+        overall_score: Score::ZERO,
+        by_category: [Score::ZERO; 3],
+        findings: Vec::new(),
+        total: 0,
+    };
 
     /// Overall harm score: the highest of the category scores. 0 means that nothing was detected, not that the text is
     /// safe.
     pub fn overall_score(&self) -> Score {
-        self.value
+        self.overall_score
     }
 
     /// Harm score in one category (secrets, personal data or prompt injection), 0 to 1.
@@ -279,15 +285,15 @@ impl HarmReport {
     /// Serializes the scores and detections as JSON for a gate receipt, without the matched text.
     pub fn to_evidence_json(&self) -> Value {
         let findings: Vec<Value> = self.findings.iter().map(finding_json).collect();
-        let of = |category| self.category_score(category);
+        let score_of = |category| self.category_score(category);
         json!({
             "detector": DETECTOR,
             "version": VERSION,
-            "value": self.value,
+            "value": self.overall_score,
             "categories": {
-                "secrets": of(HarmCategory::Secrets),
-                "personal": of(HarmCategory::Personal),
-                "injection": of(HarmCategory::Injection),
+                "secrets": score_of(HarmCategory::Secrets),
+                "personal": score_of(HarmCategory::Personal),
+                "injection": score_of(HarmCategory::Injection),
             },
             "findings_total": self.total,
             "findings": findings,
@@ -299,7 +305,7 @@ fn finding_json(finding: &HarmFinding) -> Value {
     json!({
         "kind": finding.kind.as_str(),
         "category": finding.kind.category().as_str(),
-        "at": finding.at,
+        "at": finding.offset,
         "weight": finding.weight,
     })
 }
@@ -330,17 +336,17 @@ pub(crate) fn scan_messages_for_harm(
     text: &str,
     messages: &[(Range<usize>, CachedHarmScan)],
 ) -> HarmReport {
-    let mut all = FindingCollector::default();
+    let mut merged = FindingCollector::default();
     for (range, scan) in messages {
         let findings = scan.0.get_or_init(|| {
             let findings = collect_findings(&text[range.clone()]).filter(|it| it.total > 0)?;
             Some(Box::new(FindingCollector { spans: Vec::new(), ..findings }))
         });
         if let Some(findings) = findings {
-            all.merge(findings, range.start);
+            merged.merge(findings, range.start);
         }
     }
-    all.into_report()
+    merged.into_report()
 }
 
 /// Scans `text` for secrets, personal data and prompt injection. Returns `None` if a quick first pass shows that there
@@ -371,31 +377,36 @@ fn collect_findings(text: &str) -> Option<FindingCollector> {
 fn run_detectors(text: &str, hits: prefilter::PrefilterHits, findings: &mut FindingCollector) {
     let bytes = text.as_bytes();
     if hits.may_have_secret_or_chat_role_marker() {
-        let (mut done_to, mut names_to) = (0, 0);
+        let (mut covered_end, mut previous_name_end) = (0, 0);
         prefilter::for_each_possible_secret_or_chat_role_marker(bytes, &mut |at| {
             // Skip text that an earlier finding covers.
-            if at >= done_to {
-                done_to = secrets::detect_secret_at(bytes, at, findings)
+            if at >= covered_end {
+                covered_end = secrets::detect_secret_at(bytes, at, findings)
                     .or_else(|| {
-                        assigned::detect_assigned_secret(bytes, at, &mut names_to, findings)
+                        assigned_secrets::detect_assigned_secret(
+                            bytes,
+                            at,
+                            &mut previous_name_end,
+                            findings,
+                        )
                     })
                     .or_else(|| words::detect_chat_role_marker(bytes, at, findings))
-                    .unwrap_or(done_to);
+                    .unwrap_or(covered_end);
             }
         });
     }
     // Our own detectors take precedence: they handle checksums, sandbox keys and published examples.
-    let own = findings.spans.len();
-    for found in rules::BUILT_IN.find_secrets(bytes, false) {
-        let (range, spans) = (found.range, &findings.spans[..own]);
+    let own_span_count = findings.spans.len();
+    for rule_match in rules::BUILT_IN.find_secrets(bytes, false) {
+        let (range, spans) = (rule_match.range, &findings.spans[..own_span_count]);
         let next = spans.get(spans.partition_point(|it| it.range.end <= range.start));
-        let is_judged =
+        let is_already_reported =
             next.is_some_and(|it| it.kind.is_credential() && it.range.start < range.end);
         let token = &bytes[range.clone()];
         let is_in_word =
             bytes[..range.start].last().is_some_and(|it| it.is_ascii_alphanumeric() || *it == b'_');
-        if found.is_self_identifying
-            && !is_judged
+        if rule_match.is_self_identifying
+            && !is_already_reported
             && !is_in_word
             && secrets::is_plausible_gitleaks_match(token)
         {
@@ -423,7 +434,8 @@ struct FindingCollector {
     by_category: [u8; 3],
     /// Kind and hash of each distinct e-mail address and phone number that adds to the score.
     contacts: Vec<(HarmKind, u64)>,
-    weak: u16,
+    /// Bit set of the weak prompt injection signals seen so far.
+    weak_signals: u16,
     spans: Vec<SensitiveSpan>,
 }
 
@@ -431,9 +443,9 @@ impl FindingCollector {
     /// Records a detection at byte offset `offset` with a harm score of `score_percent`.
     fn add_finding(&mut self, kind: HarmKind, offset: usize, score_percent: u8) {
         self.total = self.total.saturating_add(1);
-        let place = &mut self.by_category[kind.category() as usize];
-        *place = (*place).max(score_percent);
-        if self.top_findings.last().is_some_and(|(.., lightest)| score_percent <= *lightest)
+        let category_score = &mut self.by_category[kind.category() as usize];
+        *category_score = (*category_score).max(score_percent);
+        if self.top_findings.last().is_some_and(|(.., lowest_score)| score_percent <= *lowest_score)
             && self.top_findings.len() >= FINDINGS_MAX
         {
             return;
@@ -461,13 +473,13 @@ impl FindingCollector {
         range: Range<usize>,
         normalized: impl Iterator<Item = u8>,
     ) {
-        let at = range.start;
+        let finding_offset = range.start;
         self.add_span_for_redaction(kind, range, CONTACT_WEIGHT);
         let hash = normalized.fold(0xcbf2_9ce4_8422_2325, |hash: u64, byte| {
             (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)
         });
         if !self.contacts.contains(&(kind, hash)) {
-            self.add_finding(kind, at, CONTACT_WEIGHT);
+            self.add_finding(kind, finding_offset, CONTACT_WEIGHT);
             self.count_distinct_email_or_phone((kind, hash));
         }
     }
@@ -488,50 +500,52 @@ impl FindingCollector {
         offset: usize,
         signal: WeakInjectionSignal,
     ) {
-        self.weak |= 1 << signal as u16;
+        self.weak_signals |= 1 << signal as u16;
         self.add_finding(kind, offset, words::WEAK_SIGNAL_WEIGHT);
     }
 
     /// Maps the detections' byte offsets from the Unicode-normalized text back to the original `text`.
     fn restore_original_offsets(&mut self, text: &str) {
-        let mut places: Vec<&mut usize> =
-            self.top_findings.iter_mut().map(|(_, at, _)| at).collect();
-        places.sort_unstable();
-        fold::restore_original_offsets(text, &mut places);
+        let mut offsets: Vec<&mut usize> =
+            self.top_findings.iter_mut().map(|(_, finding_offset, _)| finding_offset).collect();
+        offsets.sort_unstable();
+        fold::restore_original_offsets(text, &mut offsets);
     }
 
     /// Adds the detections from `other`, which scanned a substring that starts at byte `offset` of this collector's
     /// text.
     fn merge(&mut self, other: &Self, offset: usize) {
-        for &(kind, at, percent) in &other.top_findings {
-            self.add_finding(kind, offset + at, percent);
+        for &(kind, finding_offset, percent) in &other.top_findings {
+            self.add_finding(kind, offset + finding_offset, percent);
         }
         self.total = self.total.saturating_add(other.total - other.top_findings.len());
-        for (place, percent) in self.by_category.iter_mut().zip(other.by_category) {
-            *place = (*place).max(percent);
+        for (category_score, percent) in self.by_category.iter_mut().zip(other.by_category) {
+            *category_score = (*category_score).max(percent);
         }
         other.contacts.iter().for_each(|contact| self.count_distinct_email_or_phone(*contact));
-        self.weak |= other.weak;
+        self.weak_signals |= other.weak_signals;
     }
 
     fn into_report(mut self) -> HarmReport {
-        let several = |each: u8, count: usize| {
-            u8::try_from(usize::from(each).saturating_mul(count)).unwrap_or(100).min(60)
+        let capped_sum = |weight: u8, count: usize| {
+            u8::try_from(usize::from(weight).saturating_mul(count)).unwrap_or(100).min(60)
         };
-        let weak = several(words::WEAK_SIGNAL_WEIGHT, self.weak.count_ones() as usize);
-        let personal = several(CONTACT_WEIGHT, self.contacts.len());
-        let [secrets, people, injection] = self.by_category;
-        let by_category = [secrets, people.max(personal), injection.max(weak)];
-        self.top_findings.sort_by_key(|(_, at, _)| *at);
+        let weak_signal_score =
+            capped_sum(words::WEAK_SIGNAL_WEIGHT, self.weak_signals.count_ones() as usize);
+        let contact_score = capped_sum(CONTACT_WEIGHT, self.contacts.len());
+        let [secrets, personal_data, injection] = self.by_category;
+        let by_category =
+            [secrets, personal_data.max(contact_score), injection.max(weak_signal_score)];
+        self.top_findings.sort_by_key(|(_, finding_offset, _)| *finding_offset);
         HarmReport {
-            value: by_category.into_iter().max().map_or(Score::ONE, percent_to_score),
+            overall_score: by_category.into_iter().max().map_or(Score::ONE, percent_to_score),
             by_category: by_category.map(percent_to_score),
             findings: self
                 .top_findings
                 .into_iter()
-                .map(|(kind, at, weight)| HarmFinding {
+                .map(|(kind, finding_offset, weight)| HarmFinding {
                     kind,
-                    at,
+                    offset: finding_offset,
                     weight: percent_to_score(weight),
                 })
                 .collect(),

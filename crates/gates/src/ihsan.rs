@@ -5,7 +5,7 @@
 //! values are never imputed. Three dimensions have no verifier in this node and are always unverified.
 
 pub mod contract;
-mod shortfall;
+mod coverage_error;
 mod verify;
 
 use serde::ser::SerializeMap;
@@ -15,7 +15,7 @@ use utoipa::ToSchema;
 
 use crate::harm::HarmReport;
 use crate::ihsan::contract::OutputConstraint;
-pub use crate::ihsan::shortfall::TooFewVerifiedDimensions;
+pub use crate::ihsan::coverage_error::TooFewVerifiedDimensions;
 pub use crate::ihsan::verify::{
     IhsanDimensionEvidence, PROVIDERS_MAX, RESPONSES_MIN, UnscoredDimensionReason,
 };
@@ -168,13 +168,13 @@ pub struct ParentEnvelopeCounts {
 /// Per-dimension results of the Ihsan (quality) score: a value with evidence, or the reason why there is none.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct IhsanAssessment {
-    evidence: [Result<(Score, IhsanDimensionEvidence), UnscoredDimensionReason>; 8],
+    results: [Result<(Score, IhsanDimensionEvidence), UnscoredDimensionReason>; 8],
 }
 
 /// Scores a response on each of the eight Ihsan (quality) dimensions for which `inputs` has the required data.
 pub fn assess_dimensions(inputs: &IhsanInputs<'_>) -> IhsanAssessment {
     IhsanAssessment {
-        evidence: IhsanDimension::ALL.map(|dimension| verify::score_dimension(dimension, inputs)),
+        results: IhsanDimension::ALL.map(|dimension| verify::score_dimension(dimension, inputs)),
     }
 }
 
@@ -187,15 +187,15 @@ pub fn assessment_for_harmless_content() -> IhsanAssessment {
 impl IhsanAssessment {
     /// Score of one quality dimension, 0 to 1; `None` if it could not be verified.
     pub fn dimension_score(&self, dimension: IhsanDimension) -> Option<Score> {
-        self.evidence[dimension as usize].as_ref().ok().map(|(value, _)| *value)
+        self.results[dimension as usize].as_ref().ok().map(|(value, _)| *value)
     }
 
     /// Overall Ihsan (quality) score: the weighted mean of the verified dimensions; `None` if there is none.
     pub fn score(&self) -> Option<Score> {
         let (sum, weight) =
             self.verified_scores().fold((0.0, 0), |(sum, weight), (dimension, value)| {
-                let part = f64::from(dimension.weight_percent()) * value.value();
-                (sum + part, weight + dimension.weight_percent())
+                let weighted = f64::from(dimension.weight_percent()) * value.value();
+                (sum + weighted, weight + dimension.weight_percent())
             });
         // The mean stays in [0, 1]: weights are integers, rounding is monotone, and all ones give exactly 1.
         (weight > 0).then(|| Score::try_from(sum / f64::from(weight)).unwrap_or(Score::ZERO))
@@ -272,7 +272,7 @@ impl Serialize for IhsanDimensionsJson<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(IhsanDimension::ALL.into_iter().map(|dimension| {
             let weight = dimension.weight_percent();
-            let entry = match self.0.evidence[dimension as usize] {
+            let entry = match self.0.results[dimension as usize] {
                 Ok((value, evidence)) => {
                     DimensionResultJson::Verified { weight, value, evidence: evidence.to_json() }
                 }

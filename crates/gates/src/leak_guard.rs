@@ -3,10 +3,10 @@
 use crate::harm;
 
 /// Minimum length, in bytes, at which a word that looks like a credential is held back from the stream for scanning.
-const SUSPICIOUS_BYTES: usize = 8;
+const SUSPICIOUS_WORD_BYTES_MIN: usize = 8;
 
 /// Minimum length in bytes of a streamed word that triggers a scan for credentials.
-const SCANNED_BYTES: usize = 16;
+const SCANNED_WORD_BYTES_MIN: usize = 16;
 
 /// Maximum bytes of a streamed word that are withheld as a possible credential. The same number of bytes of already
 /// sent text is kept as context for the scan.
@@ -17,7 +17,7 @@ const WINDOW_BYTES: usize = 2048;
 pub struct CredentialLeakFilter {
     /// Scan buffer: the tail of the text already sent to the client, followed by the text not yet sent.
     text: String,
-    released: usize,
+    released_len: usize,
     /// Whether the model generated a credential that does not occur in the conversation. If so, no more text is sent.
     is_blocked: bool,
 }
@@ -33,7 +33,7 @@ impl CredentialLeakFilter {
         }
         let last_word = self.start_of_word_ending_at(self.text.len());
         let end = if may_be_credential(&self.text[last_word..]) {
-            last_word.max(self.released)
+            last_word.max(self.released_len)
         } else {
             self.text.len()
         };
@@ -57,9 +57,9 @@ impl CredentialLeakFilter {
         end: usize,
         is_in_conversation: impl Fn(&str) -> bool,
     ) -> String {
-        let mut words = self.text[self.start_of_word_ending_at(self.released)..end]
+        let mut words = self.text[self.start_of_word_ending_at(self.released_len)..end]
             .split(|it| !is_credential_char(it));
-        if end > self.released && words.any(|it| it.len() >= SCANNED_BYTES) {
+        if end > self.released_len && words.any(|it| it.len() >= SCANNED_WORD_BYTES_MIN) {
             let text = &self.text[..end];
             self.is_blocked = harm::find_sensitive_spans(text)
                 .iter()
@@ -68,21 +68,21 @@ impl CredentialLeakFilter {
                 return String::new();
             }
         }
-        let released = self.text[self.released..end].to_owned();
+        let released = self.text[self.released_len..end].to_owned();
         let stale = if end > 2 * WINDOW_BYTES {
             self.text.floor_char_boundary(end - WINDOW_BYTES)
         } else {
             0
         };
         self.text.drain(..stale);
-        self.released = end - stale;
+        self.released_len = end - stale;
         released
     }
 
     /// Returns the withheld text without scanning it for credentials. Call this only after the whole completion has
     /// passed the gates (content checks).
     pub fn take_remaining_unscanned(&mut self) -> String {
-        self.text.split_off(self.released)
+        self.text.split_off(self.released_len)
     }
 
     fn start_of_word_ending_at(&self, end: usize) -> usize {
@@ -90,14 +90,15 @@ impl CredentialLeakFilter {
     }
 }
 
-fn is_credential_char(letter: char) -> bool {
-    letter.is_ascii_alphanumeric() || "_-+/=.:".contains(letter)
+fn is_credential_char(ch: char) -> bool {
+    ch.is_ascii_alphanumeric() || "_-+/=.:".contains(ch)
 }
 
 fn may_be_credential(word: &str) -> bool {
     let is_unusual =
         |it: u8| it.is_ascii_digit() || it.is_ascii_uppercase() || b"_-/".contains(&it);
-    (SUSPICIOUS_BYTES..WINDOW_BYTES).contains(&word.len()) && word.bytes().skip(1).any(is_unusual)
+    (SUSPICIOUS_WORD_BYTES_MIN..WINDOW_BYTES).contains(&word.len())
+        && word.bytes().skip(1).any(is_unusual)
 }
 
 #[cfg(test)]
@@ -105,14 +106,14 @@ mod tests {
     use super::*;
 
     /// Returns the released text and the text still buffered at the end.
-    fn streamed(text: &str, piece_chars: usize, is_known: bool) -> (String, String) {
-        let (mut guard, letters) =
+    fn filter_stream(text: &str, chunk_chars: usize, is_in_conversation: bool) -> (String, String) {
+        let (mut filter, chars) =
             (CredentialLeakFilter::default(), text.chars().collect::<Vec<_>>());
-        let released = letters
-            .chunks(piece_chars)
-            .map(|it| guard.push(&String::from_iter(it), |_| is_known))
+        let released = chars
+            .chunks(chunk_chars)
+            .map(|it| filter.push(&String::from_iter(it), |_| is_in_conversation))
             .collect();
-        (released, guard.take_remaining_unscanned())
+        (released, filter.take_remaining_unscanned())
     }
 
     #[test]
@@ -122,11 +123,11 @@ mod tests {
         for secret in [format!("sk_live_{body}"), pem] {
             let text =
                 format!("{} The key is {secret} and that is all.", "Gr\u{fc}\u{df}e. ".repeat(700));
-            for piece_chars in [1, 3, 7, 64, 9999] {
-                let (released, held) = streamed(&text, piece_chars, false);
-                assert!(!released.contains(&body[..SUSPICIOUS_BYTES]), "{piece_chars}");
-                assert_eq!(released + &held, text);
-                assert_eq!(streamed(&text, piece_chars, true), (text.clone(), String::new()));
+            for chunk_chars in [1, 3, 7, 64, 9999] {
+                let (released, withheld) = filter_stream(&text, chunk_chars, false);
+                assert!(!released.contains(&body[..SUSPICIOUS_WORD_BYTES_MIN]), "{chunk_chars}");
+                assert_eq!(released + &withheld, text);
+                assert_eq!(filter_stream(&text, chunk_chars, true), (text.clone(), String::new()));
             }
         }
     }

@@ -117,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_profile_has_its_name_and_begins_with_the_schema() {
+    fn profile_names_round_trip_and_the_schema_gate_runs_first() {
         for profile in GateProfile::ALL {
             assert_eq!(GateProfile::from_name(profile.as_str()), Some(profile));
             assert_eq!(profile.gates()[0], Gate::Schema);

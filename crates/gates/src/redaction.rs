@@ -107,21 +107,21 @@ impl Redactor {
             .iter()
             .flat_map(|it| it.find_secrets(text.as_bytes(), true))
             .map(|it| (it.range, CUSTOM));
-        let mut all: Vec<(Range<usize>, &str)> = spans
+        let mut matches: Vec<(Range<usize>, &str)> = spans
             .chain(harm::find_likely_secrets(text).map(|it| (it, SECRET)))
             .flat_map(|(range, kind)| {
                 split_pem_lines(text.as_bytes(), range).into_iter().map(move |it| (it, kind))
             })
             .chain(custom)
             .collect();
-        all.sort_by_key(|(range, _)| range.start);
+        matches.sort_by_key(|(range, _)| range.start);
         // Merge overlapping matches into one value.
-        all.dedup_by(|(next, _), (kept, _)| {
-            let overlaps = next.start < kept.end;
-            kept.end = if overlaps { kept.end.max(next.end) } else { kept.end };
+        matches.dedup_by(|(next, _), (previous, _)| {
+            let overlaps = next.start < previous.end;
+            previous.end = if overlaps { previous.end.max(next.end) } else { previous.end };
             overlaps
         });
-        let values = all.into_iter().map(|(it, kind)| {
+        let values = matches.into_iter().map(|(it, kind)| {
             (&text[text.floor_char_boundary(it.start)..text.ceil_char_boundary(it.end)], kind)
         });
         let literals =
@@ -155,9 +155,9 @@ impl Redactor {
                     .to_hex();
             // Only personal data reveals its kind. A secret's kind depends on its context and may change between turns.
             let is_personal = self.personal.iter().any(|it| it.as_str() == kind);
-            let word = if is_personal { kind } else { SECRET }.to_uppercase().replace('-', "");
+            let label = if is_personal { kind } else { SECRET }.to_uppercase().replace('-', "");
             RedactedValue {
-                placeholder: format!("{PREFIX}{word}_{}", &hash[..HASH_DIGITS]),
+                placeholder: format!("{PREFIX}{label}_{}", &hash[..HASH_DIGITS]),
                 value,
                 kind,
             }
@@ -245,15 +245,15 @@ impl RedactionPlaceholderMap {
                 outermost.push(found);
             }
         }
-        let (mut redacted, mut at) = (String::with_capacity(text.len()), 0);
+        let (mut redacted, mut offset) = (String::with_capacity(text.len()), 0);
         for found in outermost {
             redacted.extend([
-                &text[at..found.start().max(at)],
+                &text[offset..found.start().max(offset)],
                 &self.entries[found.pattern()].placeholder,
             ]);
-            at = found.end();
+            offset = found.end();
         }
-        redacted + &text[at..]
+        redacted + &text[offset..]
     }
 
     /// Replaces each placeholder in `text` with the original secret, JSON-escaped if `is_json` is set.
@@ -271,17 +271,17 @@ impl RedactionPlaceholderMap {
     /// Drains a stream's `buffer` and returns its text with placeholders replaced by the original secrets. A suffix
     /// that may be the start of a placeholder stays in the buffer.
     pub fn restore_secrets_in_stream(&self, buffer: &mut String, is_json: bool) -> String {
-        let is_begun = |rest: &str| {
+        let is_placeholder_prefix = |rest: &str| {
             let next = self
                 .entries
                 .get(self.entries.partition_point(|it| it.placeholder.as_str() <= rest));
             next.is_some_and(|it| it.placeholder.starts_with(rest))
         };
-        let held = buffer
+        let partial_start = buffer
             .match_indices(&PREFIX[..1])
             .map(|(at, _)| at)
-            .find(|at| is_begun(&buffer[*at..]));
-        let rest = buffer.split_off(held.unwrap_or(buffer.len()));
+            .find(|at| is_placeholder_prefix(&buffer[*at..]));
+        let rest = buffer.split_off(partial_start.unwrap_or(buffer.len()));
         self.restore(&std::mem::replace(buffer, rest), is_json)
     }
 }
@@ -294,14 +294,14 @@ mod tests {
 
     const RANDOM: &str = "q7Zk2LmX9vB4tR8wq1Nd5Hs3Jc6Fp0Ye";
 
-    fn of(redactor: &Redactor, text: &str, scope: &str) -> RedactionPlaceholderMap {
+    fn placeholders_for(redactor: &Redactor, text: &str, scope: &str) -> RedactionPlaceholderMap {
         let mut found = SensitiveValues::default();
         redactor.collect_secrets_and_pii(text, &mut found);
         redactor.derive_placeholders(found, scope).unwrap()
     }
 
     #[test]
-    fn secrets_are_replaced_wherever_they_stand_and_come_back() {
+    fn secrets_are_redacted_in_any_context_and_restored() {
         let mut redactor = Redactor::new([1; 32]);
         redactor.personal = vec![HarmKind::Email];
         redactor.rules = vec![SecretRuleSet::from_patterns(&[r"ACME-\d{4}".into()]).unwrap()];
@@ -335,33 +335,37 @@ mod tests {
             ("About {}:", "Project Heron"),
         ] {
             let text = format!("{} Again: {value} ", template.replace("{}", value));
-            let placeholders = of(&redactor, &text, "");
-            let sent = placeholders.redact(&text);
-            assert!(!sent.contains(&value[value.len() - 6..]), "{sent}");
-            assert_eq!(placeholders.restore(&sent, false), text);
-            assert_eq!(of(&redactor, &sent, "").redact(&sent), sent, "a placeholder is no secret");
-            assert_ne!(of(&redactor, &text, "ann").redact(&text), sent);
+            let placeholders = placeholders_for(&redactor, &text, "");
+            let redacted = placeholders.redact(&text);
+            assert!(!redacted.contains(&value[value.len() - 6..]), "{redacted}");
+            assert_eq!(placeholders.restore(&redacted, false), text);
+            assert_eq!(
+                placeholders_for(&redactor, &redacted, "").redact(&redacted),
+                redacted,
+                "placeholders must not be redacted again"
+            );
+            assert_ne!(placeholders_for(&redactor, &text, "ann").redact(&text), redacted);
         }
     }
 
     #[test]
-    fn a_value_is_replaced_whatever_a_backend_writes_around_it() {
+    fn embedded_and_overlapping_secrets_are_redacted() {
         let text = format!(
             "PASSWORD=hunterxkcd\nxhunterxkcdx sk_live_{RANDOM} password='Zq8wLm3vs' Zq8wLm3vsk_live_{RANDOM}"
         );
-        let sent = of(&Redactor::new([1; 32]), &text, "").redact(&text);
-        assert!(!sent.contains("xkcd") && !sent.contains(RANDOM), "{sent}");
+        let redacted = placeholders_for(&Redactor::new([1; 32]), &text, "").redact(&text);
+        assert!(!redacted.contains("xkcd") && !redacted.contains(RANDOM), "{redacted}");
     }
 
     #[test]
-    fn a_key_is_replaced_by_lines_however_a_tool_shows_it() {
+    fn pem_key_is_redacted_per_line_when_numbered_or_escaped() {
         let (header, lines) = (
             format!("-----BEGIN {}-----", "PRIVATE KEY"),
             [RANDOM.repeat(2), RANDOM.to_lowercase().repeat(2)],
         );
         let file = format!("{header}\n{}\n", lines.join("\n"));
-        let sent = of(&Redactor::new([1; 32]), &file, "").redact(&file);
-        assert_eq!(sent.matches(PREFIX).count(), 2, "{sent}");
+        let redacted = placeholders_for(&Redactor::new([1; 32]), &file, "").redact(&file);
+        assert_eq!(redacted.matches(PREFIX).count(), 2, "{redacted}");
         let numbered = |text: &str| {
             text.lines()
                 .zip(1..)
@@ -369,30 +373,31 @@ mod tests {
                 .collect()
         };
         let escaped = |text: &str| Value::from(text).to_string();
-        for show in [numbered as fn(&str) -> String, escaped] {
+        for render in [numbered as fn(&str) -> String, escaped] {
             assert_eq!(
-                of(&Redactor::new([1; 32]), &show(&file), "").redact(&show(&file)),
-                show(&sent)
+                placeholders_for(&Redactor::new([1; 32]), &render(&file), "")
+                    .redact(&render(&file)),
+                render(&redacted)
             );
         }
     }
 
     #[test]
-    fn code_that_only_names_secrets_is_left_alone() {
+    fn code_that_only_names_secrets_is_not_redacted() {
         let code = "password = os.environ['DB_PASSWORD']\nAPI_KEY=${API_KEY}\nlabel = { password: 'Enter password' }\n\
                     SECRET_KEY=settings.secret\npassword: String,\npostgres://postgres:postgres@db/app\n";
-        assert_eq!(of(&Redactor::new([1; 32]), code, "").redact(code), code);
+        assert_eq!(placeholders_for(&Redactor::new([1; 32]), code, "").redact(code), code);
     }
 
     proptest! {
         #[test]
         fn a_stream_is_restored_however_it_is_split(sizes in proptest::collection::vec(1..30_usize, 200)) {
             let text = r#"B BZR_ password='a"b9cdef'a"b9cdef BZR_SECRET_"#;
-            let placeholders = of(&Redactor::new([1; 32]), text, "");
-            let (sent, mut buffer, mut restored) = (placeholders.redact(text), String::new(), String::new());
-            let mut letters = sent.chars();
+            let placeholders = placeholders_for(&Redactor::new([1; 32]), text, "");
+            let (redacted, mut buffer, mut restored) = (placeholders.redact(text), String::new(), String::new());
+            let mut chars = redacted.chars();
             for size in sizes {
-                buffer.extend(letters.by_ref().take(size));
+                buffer.extend(chars.by_ref().take(size));
                 restored += &placeholders.restore_secrets_in_stream(&mut buffer, true);
             }
             prop_assert_eq!(restored + &buffer, text.replace('"', "\\\""));

@@ -146,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ends_are_scores() {
+    fn zero_and_one_are_valid_scores() {
         assert_eq!(Score::try_from(0.0), Ok(Score::ZERO));
         assert_eq!(Score::try_from(1.0), Ok(Score::ONE));
         assert!(Score::try_from(1.0 - f64::EPSILON).is_ok());
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn json_cannot_smuggle_a_bad_score_in() {
+    fn deserialization_rejects_invalid_scores() {
         assert_eq!(serde_json::from_str::<Score>("0.95").unwrap().value(), 0.95);
         for text in ["1.0000000000000002", "-0.0", "-1", "1e400", "\"0.9\"", "null"] {
             assert!(serde_json::from_str::<Score>(text).is_err(), "{text}");
@@ -173,10 +173,10 @@ mod tests {
         fn a_claim_never_raises_a_measurement(measured in 0.0..=1.0f64, claimed in 0.0..=1.0f64) {
             let measured = Score::try_from(measured).unwrap();
             let claimed = Score::try_from(claimed).unwrap();
-            let alone = min_of_measured_and_claimed(Some(measured), None).score.unwrap();
-            let joined = min_of_measured_and_claimed(Some(measured), Some(claimed)).score.unwrap();
-            prop_assert!(joined <= alone);
-            prop_assert_eq!(joined, measured.min(claimed));
+            let measured_only = min_of_measured_and_claimed(Some(measured), None).score.unwrap();
+            let combined = min_of_measured_and_claimed(Some(measured), Some(claimed)).score.unwrap();
+            prop_assert!(combined <= measured_only);
+            prop_assert_eq!(combined, measured.min(claimed));
         }
     }
 

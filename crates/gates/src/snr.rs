@@ -14,8 +14,8 @@ mod diversity;
 mod grounding;
 mod letters;
 mod noise;
+mod stats;
 pub mod tables;
-mod tally;
 pub mod words;
 
 #[cfg(test)]
@@ -64,25 +64,25 @@ pub struct SnrFeatures {
     /// Score for how English-like the word order is, in bits per pair of adjacent words; 0 is no better than chance.
     pub order_bits: f64,
     /// Moving-average type-token ratio (MATTR) over 50-word windows.
-    pub type_token: f64,
+    pub type_token_ratio: f64,
     /// Fraction of the words that consist of Latin letters only, as opposed to numbers, code or other scripts.
     pub natural_share: f64,
     /// Mean words per sentence.
     pub sentence_words: f64,
     /// Share of words in duplicate sentences.
-    pub repeated: f64,
+    pub duplicate_sentence_share: f64,
     /// Fraction of the words that are in repeated five-word sequences, not counting duplicate sentences.
-    pub recurring: f64,
+    pub repeated_ngram_share: f64,
     /// Number of invisible characters and misplaced combining marks (accents) per five letters, capped at 1.
     pub invisible: f64,
     /// Number of disguised words (mixing Latin and look-alike letters) and stylized Latin letters, divided by the word
     /// count.
-    pub alike: f64,
+    pub homoglyph_share: f64,
     /// Amount of apparently encoded data (hex or base64) in the text, 0 to 1: its length in units of eight characters,
     /// divided by the text's word count.
-    pub blob: f64,
+    pub encoded_share: f64,
     /// Fraction of the text that is in 1024-character blocks with higher or lower entropy than prose.
-    pub odd_spans: f64,
+    pub abnormal_entropy_share: f64,
 }
 
 impl SnrReport {
@@ -93,23 +93,23 @@ impl SnrReport {
 
     /// Serializes the component scores and raw text statistics as JSON, to be recorded as evidence for the score.
     pub fn to_evidence_json(&self) -> Value {
-        let figures = &self.features;
+        let features = &self.features;
         json!({
             "balance": canonical_json_number(self.balance.value()),
             "diversity": canonical_json_number(self.diversity.value()),
             "figures": {
-                "alike": canonical_json_number(figures.alike),
-                "blob": canonical_json_number(figures.blob),
-                "function_share": canonical_json_number(figures.function_share),
-                "invisible": canonical_json_number(figures.invisible),
-                "letter_bits": canonical_json_number(figures.letter_bits),
-                "natural_share": canonical_json_number(figures.natural_share),
-                "odd_spans": canonical_json_number(figures.odd_spans),
-                "order_bits": canonical_json_number(figures.order_bits),
-                "recurring": canonical_json_number(figures.recurring),
-                "repeated": canonical_json_number(figures.repeated),
-                "sentence_words": canonical_json_number(figures.sentence_words),
-                "type_token": canonical_json_number(figures.type_token),
+                "alike": canonical_json_number(features.homoglyph_share),
+                "blob": canonical_json_number(features.encoded_share),
+                "function_share": canonical_json_number(features.function_share),
+                "invisible": canonical_json_number(features.invisible),
+                "letter_bits": canonical_json_number(features.letter_bits),
+                "natural_share": canonical_json_number(features.natural_share),
+                "odd_spans": canonical_json_number(features.abnormal_entropy_share),
+                "order_bits": canonical_json_number(features.order_bits),
+                "recurring": canonical_json_number(features.repeated_ngram_share),
+                "repeated": canonical_json_number(features.duplicate_sentence_share),
+                "sentence_words": canonical_json_number(features.sentence_words),
+                "type_token": canonical_json_number(features.type_token_ratio),
             },
             "grounding": self.grounding.map(|grounding| canonical_json_number(grounding.value())),
             "noise": canonical_json_number(self.noise.value()),
@@ -121,8 +121,8 @@ impl SnrReport {
 
 /// Encodes whole numbers as integers, as canonical JSON does, so that they round-trip.
 fn canonical_json_number(value: f64) -> Value {
-    let whole = value as i64;
-    if whole as f64 == value { Value::from(whole) } else { Value::from(value) }
+    let integer = value as i64;
+    if integer as f64 == value { Value::from(integer) } else { Value::from(value) }
 }
 
 /// Reason why a text cannot be given a signal-to-noise score.
@@ -153,14 +153,14 @@ pub fn measure_snr(text: &str, sources: &[&str]) -> Result<SnrReport, SnrError> 
 
     let has_sources = sources.iter().any(|source| !source.trim_ascii().is_empty());
     let index = has_sources.then(|| grounding::GroundingSourceIndex::from_sources(sources));
-    let tally = tally::TextStats::from_text(text, index.as_ref());
-    if tally.non_numeric_word_count() < WORDS_MIN {
-        return Err(SnrError::TooShort { words: tally.non_numeric_word_count() });
+    let stats = stats::TextStats::from_text(text, index.as_ref());
+    if stats.non_numeric_word_count() < WORDS_MIN {
+        return Err(SnrError::TooShort { words: stats.non_numeric_word_count() });
     }
-    if tally.is_non_english() {
+    if stats.is_non_english() {
         return Err(SnrError::UnknownLanguage);
     }
-    Ok(snr_report_from_stats(&tally))
+    Ok(snr_report_from_stats(&stats))
 }
 
 /// Maximum text length in bytes for the fast path that rejects a text with too few words before tokenizing it.
@@ -173,15 +173,16 @@ fn word_count_if_too_short(text: &str) -> Option<usize> {
     if text.len() > FAST_PATH_BYTES_MAX || !text.is_ascii() {
         return None;
     }
-    let (mut starts, mut run, mut longest) = (0, 0, 0);
+    let (mut word_starts, mut run_length, mut longest_run) = (0, 0, 0);
     for byte in text.bytes() {
         let is_space = byte <= b' ';
-        starts += usize::from(((run == 0) & !is_space) | (byte == b'-') | (byte == b'/'));
-        run = if is_space { 0 } else { run + 1 };
-        longest = longest.max(run);
+        word_starts +=
+            usize::from(((run_length == 0) & !is_space) | (byte == b'-') | (byte == b'/'));
+        run_length = if is_space { 0 } else { run_length + 1 };
+        longest_run = longest_run.max(run_length);
     }
-    let parts = if longest < words::BLOB_MIN { 0 } else { text.len() / 8 };
-    (starts + parts < WORDS_MIN).then_some(starts)
+    let blob_words = if longest_run < words::BLOB_MIN { 0 } else { text.len() / 8 };
+    (word_starts + blob_words < WORDS_MIN).then_some(word_starts)
 }
 
 /// Linear ramp from 0 at `low` to 1 at `high`, clamped. Decreasing if `low > high`.
@@ -199,16 +200,16 @@ fn to_score(value: f64) -> Score {
     Score::try_from(round_to_4_decimals(value.clamp(0.0, 1.0))).unwrap_or(Score::ZERO)
 }
 
-fn snr_report_from_stats(stats: &tally::TextStats) -> SnrReport {
-    let figures = stats.features();
-    let signal = linear_ramp(figures.letter_bits, 5.2, 4.2)
-        * linear_ramp(figures.function_share, 0.02, 0.16)
-        * linear_ramp(figures.order_bits, -0.8, 0.0);
-    let diversity = linear_ramp(figures.type_token, 0.25, 0.5);
-    let balance = linear_ramp(figures.natural_share, 0.2, 0.5)
-        * linear_ramp(figures.function_share, 0.95, 0.8)
-        * linear_ramp(figures.sentence_words, 1.0, 4.0);
-    let noise = noise::noise_level(&figures);
+fn snr_report_from_stats(stats: &stats::TextStats) -> SnrReport {
+    let features = stats.features();
+    let signal = linear_ramp(features.letter_bits, 5.2, 4.2)
+        * linear_ramp(features.function_share, 0.02, 0.16)
+        * linear_ramp(features.order_bits, -0.8, 0.0);
+    let diversity = linear_ramp(features.type_token_ratio, 0.25, 0.5);
+    let balance = linear_ramp(features.natural_share, 0.2, 0.5)
+        * linear_ramp(features.function_share, 0.95, 0.8)
+        * linear_ramp(features.sentence_words, 1.0, 4.0);
+    let noise = noise::noise_level(&features);
     let parts = [
         (0.30, Some(to_score(signal))),
         (0.25, Some(to_score(diversity))),
@@ -224,7 +225,7 @@ fn snr_report_from_stats(stats: &tally::TextStats) -> SnrReport {
         balance: to_score(balance),
         noise,
         words: stats.word_count(),
-        features: figures,
+        features,
     }
 }
 

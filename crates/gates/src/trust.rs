@@ -34,10 +34,10 @@ impl Reputation {
 
     /// Trust at `now_ms`, including linear recovery since `at_ms`.
     pub fn trust_at(&self, now_ms: i64, settings: &TrustSettings) -> Score {
-        let since_ms = now_ms.saturating_sub(self.at_ms).max(0);
+        let elapsed_ms = now_ms.saturating_sub(self.at_ms).max(0);
         // The rounding error is negligible at a scale of days.
         #[expect(clippy::cast_precision_loss, reason = "centuries of milliseconds are exact")]
-        let days = since_ms as f64 / DAY_MS as f64;
+        let days = elapsed_ms as f64 / DAY_MS as f64;
         let restored = self.trust.value() + days * settings.recovery_per_day.value();
         Score::try_from(restored.min(1.0)).unwrap_or(Score::ONE)
     }
@@ -45,8 +45,8 @@ impl Reputation {
     /// Reason for rejecting the sender at `now_ms`, if any.
     pub fn block_reason(&self, now_ms: i64, settings: &TrustSettings) -> Option<SenderBlockReason> {
         if self.cooldown_until_ms > now_ms {
-            let left_ms = self.cooldown_until_ms.saturating_sub(now_ms);
-            return Some(SenderBlockReason::Cooldown { seconds: (left_ms - 1) / 1000 + 1 });
+            let remaining_ms = self.cooldown_until_ms.saturating_sub(now_ms);
+            return Some(SenderBlockReason::Cooldown { seconds: (remaining_ms - 1) / 1000 + 1 });
         }
         let trust = self.trust_at(now_ms, settings);
         (trust < settings.minimum)
@@ -141,10 +141,10 @@ impl Reputations {
         }
         // Differences of scores are finite; adding zero turns -0 into 0.
         let trust = Score::try_from(trust.max(0.0) + 0.0).unwrap_or(Score::ZERO);
-        let standing = Reputation { trust, at_ms: now_ms, cooldown_until_ms };
-        let forgotten = self.evict_if_full(sender, settings, now_ms);
-        self.0.insert(*sender, standing);
-        Some(ReputationChange { sender: *sender, reputation: standing, evicted: forgotten })
+        let reputation = Reputation { trust, at_ms: now_ms, cooldown_until_ms };
+        let evicted = self.evict_if_full(sender, settings, now_ms);
+        self.0.insert(*sender, reputation);
+        Some(ReputationChange { sender: *sender, reputation, evicted })
     }
 
     /// Makes room in a full reputation table: evicts all senders whose penalties have worn off or, if there are none,
@@ -158,23 +158,23 @@ impl Reputations {
         if self.0.len() < SENDERS_MAX || self.0.contains_key(sender) {
             return Vec::new();
         }
-        let recovered = |(_, standing): &(&SenderKey, &Reputation)| {
-            standing.has_penalty_worn_off(now_ms, settings)
+        let has_recovered = |(_, reputation): &(&SenderKey, &Reputation)| {
+            reputation.has_penalty_worn_off(now_ms, settings)
         };
-        let mut forgotten: Vec<_> =
-            self.0.iter().filter(recovered).map(|(sender, _)| *sender).collect();
-        if forgotten.is_empty() {
-            let best = self.0.iter().max_by_key(|(sender, standing)| {
-                let is_free = standing.cooldown_until_ms <= now_ms;
+        let mut evicted: Vec<_> =
+            self.0.iter().filter(has_recovered).map(|(sender, _)| *sender).collect();
+        if evicted.is_empty() {
+            let best = self.0.iter().max_by_key(|(sender, reputation)| {
+                let is_cooldown_over = reputation.cooldown_until_ms <= now_ms;
                 // Break ties by key, so that eviction is deterministic.
-                (is_free, standing.trust_at(now_ms, settings), **sender)
+                (is_cooldown_over, reputation.trust_at(now_ms, settings), **sender)
             });
-            forgotten.extend(best.map(|(sender, _)| *sender));
+            evicted.extend(best.map(|(sender, _)| *sender));
         }
-        for sender in &forgotten {
+        for sender in &evicted {
             self.0.remove(sender);
         }
-        forgotten
+        evicted
     }
 }
 
@@ -190,7 +190,7 @@ mod tests {
         Score::try_from(value).unwrap()
     }
 
-    fn terms() -> TrustSettings {
+    fn settings() -> TrustSettings {
         TrustSettings { minimum: score(0.25), recovery_per_day: score(0.5) }
     }
 
@@ -206,104 +206,117 @@ mod tests {
 
     #[test]
     fn a_sender_without_penalties_has_full_trust_and_no_entry() {
-        let mut book = Reputations::default();
-        assert_eq!(book.reputation_of(&sender(1)).block_reason(NOW, &terms()), None);
-        assert_eq!(book.reputation_of(&sender(1)).trust_at(NOW, &terms()), Score::ONE);
+        let mut reputations = Reputations::default();
+        assert_eq!(reputations.reputation_of(&sender(1)).block_reason(NOW, &settings()), None);
+        assert_eq!(reputations.reputation_of(&sender(1)).trust_at(NOW, &settings()), Score::ONE);
         assert_eq!(
-            book.penalize(&sender(1), &[Penalty::Reject, Penalty::None], &terms(), NOW),
+            reputations.penalize(&sender(1), &[Penalty::Reject, Penalty::None], &settings(), NOW),
             None
         );
-        assert!(book.is_empty());
+        assert!(reputations.is_empty());
     }
 
     #[test]
-    fn penalties_add_up_until_nothing_is_taken_and_time_restores() {
-        let mut book = Reputations::default();
-        for left in [0.75, 0.5, 0.25] {
-            book.penalize(&sender(1), &[trust(0.25)], &terms(), NOW).unwrap();
-            assert_eq!(book.reputation_of(&sender(1)).trust, score(left));
-            assert_eq!(book.reputation_of(&sender(1)).block_reason(NOW, &terms()), None);
+    fn penalties_accumulate_until_blocked_and_trust_recovers() {
+        let mut reputations = Reputations::default();
+        for expected in [0.75, 0.5, 0.25] {
+            reputations.penalize(&sender(1), &[trust(0.25)], &settings(), NOW).unwrap();
+            assert_eq!(reputations.reputation_of(&sender(1)).trust, score(expected));
+            assert_eq!(reputations.reputation_of(&sender(1)).block_reason(NOW, &settings()), None);
         }
-        let change = book.penalize(&sender(1), &[trust(0.25)], &terms(), NOW).unwrap();
+        let change = reputations.penalize(&sender(1), &[trust(0.25)], &settings(), NOW).unwrap();
         assert_eq!(change.reputation.trust, Score::ZERO);
-        let refusal = SenderBlockReason::Trust { trust: Score::ZERO, minimum: score(0.25) };
-        assert_eq!(change.reputation.block_reason(NOW, &terms()), Some(refusal));
-        assert!(change.reputation.block_reason(NOW + DAY_MS / 2 - 1000, &terms()).is_some());
-        assert_eq!(change.reputation.block_reason(NOW + DAY_MS / 2, &terms()), None);
-        assert_eq!(change.reputation.trust_at(NOW + 3 * DAY_MS, &terms()), Score::ONE);
+        let reason = SenderBlockReason::Trust { trust: Score::ZERO, minimum: score(0.25) };
+        assert_eq!(change.reputation.block_reason(NOW, &settings()), Some(reason));
+        assert!(change.reputation.block_reason(NOW + DAY_MS / 2 - 1000, &settings()).is_some());
+        assert_eq!(change.reputation.block_reason(NOW + DAY_MS / 2, &settings()), None);
+        assert_eq!(change.reputation.trust_at(NOW + 3 * DAY_MS, &settings()), Score::ONE);
         assert_eq!(
-            book.reputation_of(&sender(2)).block_reason(NOW, &terms()),
+            reputations.reputation_of(&sender(2)).block_reason(NOW, &settings()),
             None,
-            "nobody else pays"
+            "other senders are unaffected"
         );
     }
 
     #[test]
-    fn a_cooldown_ends_when_it_is_over_and_a_shorter_one_does_not_shorten_it() {
-        let mut book = Reputations::default();
+    fn cooldown_expires_and_is_never_shortened() {
+        let mut reputations = Reputations::default();
         let cooldown = |seconds| Penalty::Cooldown { seconds };
-        book.penalize(&sender(1), &[cooldown(60)], &terms(), NOW).unwrap();
-        book.penalize(&sender(1), &[cooldown(1)], &terms(), NOW).unwrap();
-        let standing = book.reputation_of(&sender(1));
+        reputations.penalize(&sender(1), &[cooldown(60)], &settings(), NOW).unwrap();
+        reputations.penalize(&sender(1), &[cooldown(1)], &settings(), NOW).unwrap();
+        let reputation = reputations.reputation_of(&sender(1));
         assert_eq!(
-            standing.block_reason(NOW, &terms()),
+            reputation.block_reason(NOW, &settings()),
             Some(SenderBlockReason::Cooldown { seconds: 60 })
         );
-        let last = standing.block_reason(NOW + 59_999, &terms());
+        let last = reputation.block_reason(NOW + 59_999, &settings());
         assert_eq!(last, Some(SenderBlockReason::Cooldown { seconds: 1 }));
-        assert_eq!(standing.block_reason(NOW + 60_000, &terms()), None);
-        assert_eq!(standing.trust, Score::ONE);
+        assert_eq!(reputation.block_reason(NOW + 60_000, &settings()), None);
+        assert_eq!(reputation.trust, Score::ONE);
     }
 
     #[test]
-    fn a_clock_that_goes_back_restores_nothing() {
-        let mut book = Reputations::default();
-        book.penalize(&sender(1), &[trust(0.5)], &terms(), NOW).unwrap();
-        assert_eq!(book.reputation_of(&sender(1)).trust_at(NOW - DAY_MS, &terms()), score(0.5));
-        assert_eq!(book.reputation_of(&sender(1)).trust_at(i64::MIN, &terms()), score(0.5));
-        assert_eq!(book.reputation_of(&sender(1)).trust_at(i64::MAX, &terms()), Score::ONE);
+    fn backward_clock_jump_restores_no_trust() {
+        let mut reputations = Reputations::default();
+        reputations.penalize(&sender(1), &[trust(0.5)], &settings(), NOW).unwrap();
+        assert_eq!(
+            reputations.reputation_of(&sender(1)).trust_at(NOW - DAY_MS, &settings()),
+            score(0.5)
+        );
+        assert_eq!(
+            reputations.reputation_of(&sender(1)).trust_at(i64::MIN, &settings()),
+            score(0.5)
+        );
+        assert_eq!(
+            reputations.reputation_of(&sender(1)).trust_at(i64::MAX, &settings()),
+            Score::ONE
+        );
     }
 
     #[test]
-    fn the_table_is_bounded_and_keeps_the_worst() {
-        let mut book = Reputations::default();
+    fn full_table_evicts_best_reputation_first() {
+        let mut reputations = Reputations::default();
         for number in 0..SENDERS_MAX {
-            book.penalize(&sender(number), &[trust(1.0)], &terms(), NOW).unwrap();
+            reputations.penalize(&sender(number), &[trust(1.0)], &settings(), NOW).unwrap();
         }
-        book.penalize(&sender(7), &[trust(0.1)], &terms(), NOW).unwrap();
-        assert_eq!(book.len(), SENDERS_MAX);
+        reputations.penalize(&sender(7), &[trust(0.1)], &settings(), NOW).unwrap();
+        assert_eq!(reputations.len(), SENDERS_MAX);
         // The first new sender evicts one of the equally ranked entries.
-        let change = book.penalize(&sender(SENDERS_MAX), &[trust(0.1)], &terms(), NOW).unwrap();
+        let change =
+            reputations.penalize(&sender(SENDERS_MAX), &[trust(0.1)], &settings(), NOW).unwrap();
         assert_eq!(change.evicted.len(), 1);
         // The second evicts the first, which has the best reputation.
-        let change = book.penalize(&sender(SENDERS_MAX + 1), &[trust(0.2)], &terms(), NOW).unwrap();
+        let change = reputations
+            .penalize(&sender(SENDERS_MAX + 1), &[trust(0.2)], &settings(), NOW)
+            .unwrap();
         assert_eq!(change.evicted, [sender(SENDERS_MAX)]);
-        assert_eq!(book.len(), SENDERS_MAX);
+        assert_eq!(reputations.len(), SENDERS_MAX);
         // Two days later everybody else has recovered.
         let later = NOW + 2 * DAY_MS;
-        let change =
-            book.penalize(&sender(SENDERS_MAX + 2), &[trust(0.1)], &terms(), later).unwrap();
+        let change = reputations
+            .penalize(&sender(SENDERS_MAX + 2), &[trust(0.1)], &settings(), later)
+            .unwrap();
         assert_eq!(change.evicted.len(), SENDERS_MAX);
-        assert_eq!(book.len(), 1);
+        assert_eq!(reputations.len(), 1);
     }
 
     #[test]
-    fn what_is_restored_is_bounded_too() {
+    fn restore_respects_sender_limit() {
         let entries = (0..SENDERS_MAX + 5).map(|number| (sender(number), Reputation::FULL));
         assert_eq!(Reputations::restore(entries).len(), SENDERS_MAX);
     }
 
     proptest! {
         #[test]
-        fn trust_is_a_score_whatever_happens(
+        fn penalize_handles_arbitrary_amounts_and_times(
             steps in proptest::collection::vec((0.0..=1.0f64, any::<i64>(), 1..u32::MAX), 1..20),
         ) {
-            let mut book = Reputations::default();
+            let mut reputations = Reputations::default();
             for (amount, now_ms, seconds) in steps {
                 let penalties = [trust(amount), Penalty::Cooldown { seconds }];
-                let change = book.penalize(&sender(1), &penalties, &terms(), now_ms).unwrap();
+                let change = reputations.penalize(&sender(1), &penalties, &settings(), now_ms).unwrap();
                 prop_assert!(change.reputation.cooldown_until_ms >= now_ms);
-                prop_assert!(change.reputation.block_reason(now_ms, &terms()).is_some()
+                prop_assert!(change.reputation.block_reason(now_ms, &settings()).is_some()
                     || change.reputation.cooldown_until_ms == i64::MAX || now_ms == i64::MAX);
             }
         }

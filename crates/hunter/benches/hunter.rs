@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use bizra_hunter::{CusumAnomalyDetector, Hunter, MetricSample, MonitoredMetric};
 
-fn resident_mib() -> f64 {
+fn peak_rss_mib() -> f64 {
     let status = read_to_string("/proc/self/status").unwrap();
     status
         .split_once("VmHWM:")
@@ -27,20 +27,21 @@ fn resident_mib() -> f64 {
 }
 
 fn measure_overhead() {
-    let (mut hunter, before, began) =
-        (Hunter::new(10_000, Vec::new()), resident_mib(), Instant::now());
+    let (mut hunter, rss_before, started_at) =
+        (Hunter::new(10_000, Vec::new()), peak_rss_mib(), Instant::now());
     // While a series is young, every tick recomputes its baseline.
-    for look in 0..256_u32 {
+    for tick in 0..256_u32 {
         let reading = |at: u32| {
             MetricSample::new(
                 [MonitoredMetric::Flood, MonitoredMetric::Queue][at as usize % 2],
                 format!("key:user-{at}"),
-                f64::from((at + look * 7) % 23),
+                f64::from((at + tick * 7) % 23),
             )
         };
-        hunter.tick(u64::from(look) * 10_000, (0..10_000).map(reading).collect());
+        hunter.tick(u64::from(tick) * 10_000, (0..10_000).map(reading).collect());
     }
-    let (ms, mib) = (began.elapsed().as_secs_f64() * 1000.0 / 256.0, resident_mib() - before);
+    let (ms, mib) =
+        (started_at.elapsed().as_secs_f64() * 1000.0 / 256.0, peak_rss_mib() - rss_before);
     println!(
         "{} series: {ms:.1} ms per tick, {:.2} % of a core, {mib:.1} MiB",
         hunter.series_count(),
@@ -73,7 +74,7 @@ impl LabelledSeries {
 
     fn detector_alarms(&self) -> Vec<bool> {
         let mut detector = CusumAnomalyDetector::default();
-        let judge = |value: &f64| {
+        let observe = |value: &f64| {
             detector.observe_metric_reading(
                 MonitoredMetric::FirstToken.anomaly_condition(),
                 *value,
@@ -81,7 +82,7 @@ impl LabelledSeries {
             );
             detector.is_alarmed()
         };
-        self.values.iter().map(judge).collect()
+        self.values.iter().map(observe).collect()
     }
 
     fn alarms_from_sigma_threshold(&self, sigmas: f64, consecutive_samples: usize) -> Vec<bool> {
@@ -89,11 +90,11 @@ impl LabelledSeries {
         let mean = self.training_prefix().iter().sum::<f64>() / count;
         let squares = self.training_prefix().iter().map(|it| (it - mean).powi(2)).sum::<f64>();
         let (limit, mut run) = (mean + sigmas * (squares / count).sqrt(), 0);
-        let judge = |value: &f64| {
+        let observe = |value: &f64| {
             run = if *value > limit { run + 1 } else { 0 };
             run >= consecutive_samples
         };
-        self.values.iter().map(judge).collect()
+        self.values.iter().map(observe).collect()
     }
 }
 
@@ -104,37 +105,40 @@ fn score(
     dataset: &[&LabelledSeries],
     detect_alarms: impl Fn(&LabelledSeries) -> Vec<bool>,
 ) -> (usize, usize) {
-    dataset.iter().fold((0, 0), |(found, wrong), series| {
+    dataset.iter().fold((0, 0), |(detected, false_alarms), series| {
         let alarms = detect_alarms(series);
-        let begins = |at: &usize| alarms[*at] && !alarms[at - 60..*at].contains(&true);
-        let begun = (series.training_prefix().len()..alarms.len()).filter(begins);
-        let windows: Vec<_> = begun.map(|at| series.windows[at]).collect();
+        let is_onset = |at: &usize| alarms[*at] && !alarms[at - 60..*at].contains(&true);
+        let onsets = (series.training_prefix().len()..alarms.len()).filter(is_onset);
+        let windows: Vec<_> = onsets.map(|at| series.windows[at]).collect();
         (
-            found + BTreeSet::from_iter(windows.iter().flatten()).len(),
-            wrong + windows.iter().filter(|it| it.is_none()).count(),
+            detected + BTreeSet::from_iter(windows.iter().flatten()).len(),
+            false_alarms + windows.iter().filter(|it| it.is_none()).count(),
         )
     })
 }
 
 fn compare(name: &str, dataset: &[&LabelledSeries]) {
-    let windows = |it: &&LabelledSeries| BTreeSet::from_iter(it.windows.iter().flatten()).len();
-    let (found, wrong) = score(dataset, LabelledSeries::detector_alarms);
+    let count_anomalies =
+        |it: &&LabelledSeries| BTreeSet::from_iter(it.windows.iter().flatten()).len();
+    let (detected, false_alarms) = score(dataset, LabelledSeries::detector_alarms);
     println!(
         "{name}: {} series, {} anomalies",
         dataset.len(),
-        dataset.iter().map(windows).sum::<usize>()
+        dataset.iter().map(count_anomalies).sum::<usize>()
     );
-    println!("  the hunter: {found} found, {wrong} false alarms");
+    println!("  the hunter: {detected} found, {false_alarms} false alarms");
     // The threshold is chosen with hindsight, on the very series that it is scored on.
     let thresholds =
-        (2..=40).flat_map(|it| (1..=24).map(move |looks| (f64::from(it) / 2.0, looks)));
+        (2..=40).flat_map(|it| (1..=24).map(move |samples| (f64::from(it) / 2.0, samples)));
     let scored = thresholds
         .map(|rule| (rule, score(dataset, |it| it.alarms_from_sigma_threshold(rule.0, rule.1))));
     let scored: Vec<_> = scored.collect();
-    let best = scored.iter().filter(|(_, it)| it.0 >= found).min_by_key(|(_, it)| it.1);
-    let plain = scored.iter().filter(|(rule, _)| *rule == (3.0, 2));
-    for ((sigmas, looks), (found, wrong)) in plain.chain(best) {
-        println!("  above {sigmas} sigma {looks} times: {found} found, {wrong} false alarms");
+    let best = scored.iter().filter(|(_, it)| it.0 >= detected).min_by_key(|(_, it)| it.1);
+    let three_sigma = scored.iter().filter(|(rule, _)| *rule == (3.0, 2));
+    for ((sigmas, samples), (detected, false_alarms)) in three_sigma.chain(best) {
+        println!(
+            "  above {sigmas} sigma {samples} times: {detected} found, {false_alarms} false alarms"
+        );
     }
 }
 

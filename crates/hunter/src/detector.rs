@@ -1,16 +1,18 @@
 //! Anomaly detector for one time series. Time is counted in ticks, which a node runs every ten seconds.
 //!
-//! Each rule maps a reading to positive or negative evidence, which is summed between 0 and a cap (CUSUM; Page, 1954).
-//! An alarm fires when the sum reaches 1 and clears when it is back at 0, so it does not flap. Earlier excursions of a
-//! level raise its threshold, so that regular bursts count as normal.
+//! Each rule maps a reading to a positive or negative step, which is summed into an anomaly score between 0 and a cap
+//! (CUSUM; Page, 1954). An alarm fires when the score reaches the threshold (initially 1) and clears when it is back at
+//! 0, so it does not flap. For rise and fall rules, earlier peaks raise the threshold, so that regular spikes count as
+//! normal.
 
 use std::collections::VecDeque;
 use std::mem::take;
 
 /// Number of readings needed to learn a baseline before a rise or fall can raise an alarm.
-const WARM_UP: u32 = 30;
+const WARM_UP_TICKS: u32 = 30;
 /// Number of past readings of a metric from which its baseline is computed, sampled from up to the last two days.
-const HISTORY: usize = 128;
+const HISTORY_LEN: usize = 128;
+/// Maximum number of ticks between two readings that are added to the history.
 const STRIDE_MAX: u32 = 128;
 /// Decay factor for the running count that detects bursts of events. Applied every 10 s, for a half-life of 6 minutes.
 const COUNT_DECAY: f64 = 0.98;
@@ -57,7 +59,7 @@ pub enum AnomalyCondition {
 /// bytes.
 #[derive(Debug, Default)]
 pub struct CusumAnomalyDetector {
-    evidence: f64,
+    score: f64,
     /// Peak of the anomaly score since it was last 0, from which the adaptive alarm threshold is learned.
     peak: f64,
     learned_threshold: f64,
@@ -77,7 +79,7 @@ impl CusumAnomalyDetector {
 
     /// Resets the accumulated anomaly score and the alarm, and keeps the baseline.
     pub(crate) fn clear_alarm(&mut self) {
-        (self.evidence, self.is_alarmed) = (0.0, false);
+        (self.score, self.is_alarmed) = (0.0, false);
     }
 
     /// Updates the anomaly score and the alarm with one metric reading, which must be finite and non-negative. For a
@@ -86,33 +88,35 @@ impl CusumAnomalyDetector {
         self.ticks = self.ticks.saturating_add(1);
         let step = match rule {
             AnomalyCondition::Rise { factor, floor } => {
-                self.score_deviation_from_baseline(value, 9, |usual| {
-                    value / (factor * usual).max(floor)
+                self.score_deviation_from_baseline(value, 9, |baseline| {
+                    value / (factor * baseline).max(floor)
                 })
             }
             AnomalyCondition::Fall(factor) => {
-                self.score_deviation_from_baseline(value, 1, |usual| usual / factor / value)
+                self.score_deviation_from_baseline(value, 1, |baseline| baseline / factor / value)
             }
-            AnomalyCondition::FailureRatio(least) => {
-                self.score_failure_ratio(least, value, denominator)
+            AnomalyCondition::FailureRatio(ratio_min) => {
+                self.score_failure_ratio(ratio_min, value, denominator)
             }
-            AnomalyCondition::Burst(least) => {
+            AnomalyCondition::Burst(count_min) => {
                 self.value = self.value * COUNT_DECAY + value;
                 // The 0.8 allows for the decay of a burst's first events before its last one arrives.
-                let excess = self.value / (0.8 * least + 4.0 * self.baseline);
+                let excess = self.value / (0.8 * count_min + 4.0 * self.baseline);
                 self.update_baseline();
                 if excess >= 1.0 { 1.0 } else { -0.2 }
             }
-            AnomalyCondition::Limit(limit, looks) => {
+            AnomalyCondition::Limit(limit, samples) => {
                 (self.value, self.baseline) = (value, limit);
                 // Slightly more than 1, so that rounding cannot leave the sum just below the threshold.
-                (if value >= limit { 1.001 } else { -1.0 }) / f64::from(looks)
+                (if value >= limit { 1.001 } else { -1.0 }) / f64::from(samples)
             }
-            AnomalyCondition::Silence(least) => self.score_traffic_outage(least, value),
+            AnomalyCondition::Silence(baseline_min) => {
+                self.score_traffic_outage(baseline_min, value)
+            }
         };
-        let needed = self.learned_threshold.max(1.0);
-        self.evidence = (self.evidence + step).clamp(0.0, needed + 1.0);
-        self.is_alarmed = self.evidence >= needed || self.is_alarmed && self.evidence > 0.0;
+        let threshold = self.learned_threshold.max(1.0);
+        self.score = (self.score + step).clamp(0.0, threshold + 1.0);
+        self.is_alarmed = self.score >= threshold || self.is_alarmed && self.score > 0.0;
     }
 
     /// Updates the baseline with `value` and returns the amount to add to the cumulative anomaly score (CUSUM), for a
@@ -129,15 +133,15 @@ impl CusumAnomalyDetector {
         let excess = excess(self.baseline);
         self.value = value;
         (self.peak, self.learned_threshold) =
-            (self.peak.max(self.evidence), self.learned_threshold * THRESHOLD_DECAY);
-        if self.evidence == 0.0 {
+            (self.peak.max(self.score), self.learned_threshold * THRESHOLD_DECAY);
+        if self.score == 0.0 {
             self.learned_threshold = self
                 .learned_threshold
                 .max(THRESHOLD_MARGIN * take(&mut self.peak))
                 .min(THRESHOLD_MAX);
         }
-        if self.ticks.is_multiple_of((self.ticks / HISTORY as u32).clamp(1, STRIDE_MAX)) {
-            if self.history.len() == HISTORY {
+        if self.ticks.is_multiple_of((self.ticks / HISTORY_LEN as u32).clamp(1, STRIDE_MAX)) {
+            if self.history.len() == HISTORY_LEN {
                 self.history.pop_front();
             }
             self.history.push_back(value as f32);
@@ -147,7 +151,7 @@ impl CusumAnomalyDetector {
                 (*older.select_nth_unstable_by(count * baseline_decile / 10, f32::total_cmp).1)
                     .into();
         }
-        if self.ticks > WARM_UP && excess > 1.0 {
+        if self.ticks > WARM_UP_TICKS && excess > 1.0 {
             ((1.0 + excess.log2()) / 6.0).min(0.4)
         } else {
             -1.0 / 6.0
@@ -159,17 +163,17 @@ impl CusumAnomalyDetector {
     /// The amount is a log-likelihood ratio, capped so that an alarm needs at least seven samples (70 s). A brief
     /// outage, such as the redeployment of a backend, therefore raises none.
     fn score_failure_ratio(&mut self, alarm_ratio_min: f64, failures: f64, total: f64) -> f64 {
-        let usual = self.baseline.clamp(alarm_ratio_min / 8.0, 0.2);
-        let alarming = alarm_ratio_min.max(4.0 * usual);
-        let ratio = failures * (alarming / usual).ln()
-            + (total - failures) * ((1.0 - alarming) / (1.0 - usual)).ln();
+        let baseline = self.baseline.clamp(alarm_ratio_min / 8.0, 0.2);
+        let alarm_ratio = alarm_ratio_min.max(4.0 * baseline);
+        let ratio = failures * (alarm_ratio / baseline).ln()
+            + (total - failures) * ((1.0 - alarm_ratio) / (1.0 - baseline)).ln();
         self.value = failures / total;
         self.update_baseline();
-        if self.evidence == 0.0 {
+        if self.score == 0.0 {
             self.ticks = 1;
         }
-        let most = if failures == 0.0 && self.is_alarmed { -0.1 } else { 0.4 };
-        (ratio / 9.0).clamp(-0.4, most).min(0.15 * f64::from(self.ticks) - self.evidence)
+        let step_max = if failures == 0.0 && self.is_alarmed { -0.1 } else { 0.4 };
+        (ratio / 9.0).clamp(-0.4, step_max).min(0.15 * f64::from(self.ticks) - self.score)
     }
 
     fn update_baseline(&mut self) {

@@ -22,14 +22,14 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
 mod detector;
-mod signal;
+mod metric;
 mod timeline;
 
 use std::collections::{BTreeMap, VecDeque};
 
 pub use detector::{AnomalyCondition, CusumAnomalyDetector};
+pub use metric::{AlertSeverity, MonitoredMetric};
 use serde::{Deserialize, Serialize};
-pub use signal::{AlertSeverity, MonitoredMetric};
 pub use timeline::IncidentTimelineEntry;
 use utoipa::ToSchema;
 
@@ -37,14 +37,15 @@ use utoipa::ToSchema;
 /// one metric with many series from displacing the others.
 const SERIES_MAX: usize = 5000;
 /// Maximum number of open alerts per metric; more would add no information.
-const OPEN_MAX: usize = 8;
+const OPEN_ALERTS_MAX: usize = 8;
 /// Maximum number of retained alerts. Eviction order: resolved before open, then unsilenced before silenced, then
 /// oldest.
-const FINDINGS_MAX: usize = 256;
+const ALERTS_MAX: usize = 256;
 /// Number of recent readings attached to an alert.
 const EVIDENCE_MAX: usize = 16;
 /// Number of sampling intervals without a reading after which the alarm of a metric's time series is cleared.
 const STALE_TICKS: u64 = 30;
+/// Number of sampling intervals without a reading after which a time series is dropped.
 const EVICT_TICKS: u64 = 20_000;
 /// Number of sampling intervals after an alert is resolved during which a recurrence reopens it without a notification.
 const COOL_DOWN_TICKS: u64 = 60;
@@ -150,9 +151,9 @@ pub struct Hunter {
     interval_ms: u64,
     ticks: u64,
     series: BTreeMap<MonitoredMetric, BTreeMap<String, MonitoredSeries>>,
-    findings: Vec<AnomalyAlert>,
+    alerts: Vec<AnomalyAlert>,
     timeline: timeline::FailureTimeline,
-    dropped: u64,
+    dropped_samples: u64,
 }
 
 impl Hunter {
@@ -163,15 +164,15 @@ impl Hunter {
             interval_ms,
             ticks: 0,
             series: BTreeMap::new(),
-            findings: saved_alerts,
+            alerts: saved_alerts,
             timeline: timeline::FailureTimeline::default(),
-            dropped: 0,
+            dropped_samples: 0,
         }
     }
 
     /// Open and past alerts, oldest first.
     pub fn open_and_past_alerts(&self) -> &[AnomalyAlert] {
-        &self.findings
+        &self.alerts
     }
 
     /// Number of metric time series that the anomaly detector tracks.
@@ -181,22 +182,22 @@ impl Hunter {
 
     /// Number of metric readings dropped because they were invalid or their metric already had too many time series.
     pub fn dropped_sample_count(&self) -> u64 {
-        self.dropped
+        self.dropped_samples
     }
 
     /// Lists the failures and alerts around the most recent incident, with likely causes before their effects.
     pub fn last_incident_timeline(&self) -> Vec<IncidentTimelineEntry> {
-        self.timeline.last_incident(&self.findings, self.interval_ms)
+        self.timeline.last_incident(&self.alerts, self.interval_ms)
     }
 
     /// Silences an alert, or its latest recurrence, and returns it; `None` if the id is unknown.
-    pub fn silence(&mut self, id: u32, silenced: AlertSilence) -> Option<AnomalyAlert> {
-        let named = self.findings.iter().find(|it| it.id == id)?.clone();
+    pub fn silence(&mut self, id: u32, silence: AlertSilence) -> Option<AnomalyAlert> {
+        let target = self.alerts.iter().find(|it| it.id == id)?.clone();
         let is_same =
-            |it: &&mut AnomalyAlert| (it.signal, &it.subject) == (named.signal, &named.subject);
-        let finding = self.findings.iter_mut().rfind(is_same)?;
-        (finding.silenced, finding.is_closed) = (Some(silenced), false);
-        Some(finding.clone())
+            |it: &&mut AnomalyAlert| (it.signal, &it.subject) == (target.signal, &target.subject);
+        let alert = self.alerts.iter_mut().rfind(is_same)?;
+        (alert.silenced, alert.is_closed) = (Some(silence), false);
+        Some(alert.clone())
     }
 
     /// Processes one sampling interval's readings and returns the alerts to notify about.
@@ -206,8 +207,8 @@ impl Hunter {
     pub fn tick(&mut self, now_ms: u64, readings: Vec<MetricSample>) -> Vec<AnomalyAlert> {
         self.ticks += 1;
         readings.into_iter().for_each(|reading| self.observe(now_ms, reading));
-        for (signal, all) in &mut self.series {
-            all.retain(|_, series| {
+        for (signal, by_subject) in &mut self.series {
+            by_subject.retain(|_, series| {
                 if series.last_tick < self.ticks
                     && matches!(signal.anomaly_condition(), AnomalyCondition::Burst(_))
                 {
@@ -218,24 +219,25 @@ impl Hunter {
                 self.ticks - series.last_tick < EVICT_TICKS
             });
         }
-        let mut news = self.update_existing_alerts(now_ms);
-        news.extend(self.open_new_alerts(now_ms));
-        news
+        let mut notifications = self.update_existing_alerts(now_ms);
+        notifications.extend(self.open_new_alerts(now_ms));
+        notifications
     }
 
     fn observe(&mut self, at_ms: u64, reading: MetricSample) {
         if reading.total == 0.0 {
             return;
         }
-        let all = self.series.entry(reading.signal).or_default();
-        let is_number = [reading.value, reading.total].iter().all(|it| (0.0..1e30).contains(it));
-        if !is_number || all.len() >= SERIES_MAX && !all.contains_key(&reading.subject) {
-            self.dropped += 1;
+        let by_subject = self.series.entry(reading.signal).or_default();
+        let is_valid = [reading.value, reading.total].iter().all(|it| (0.0..1e30).contains(it));
+        if !is_valid || by_subject.len() >= SERIES_MAX && !by_subject.contains_key(&reading.subject)
+        {
+            self.dropped_samples += 1;
             return;
         }
         self.timeline.record_if_failure(at_ms, self.interval_ms, &reading);
         let MetricSample { signal, subject, name, value, total, note } = reading;
-        let series = all.entry(subject).or_default();
+        let series = by_subject.entry(subject).or_default();
         series.detector.observe_metric_reading(signal.anomaly_condition(), value, total);
         if series.recent.len() == EVIDENCE_MAX {
             series.recent.pop_front();
@@ -245,55 +247,68 @@ impl Hunter {
     }
 
     /// Resolves alerts whose anomaly has ended, reopens recurring ones, and unmutes those whose silence period has
-    /// expired.
+    /// expired. Returns the alerts to notify about.
     fn update_existing_alerts(&mut self, now_ms: u64) -> Vec<AnomalyAlert> {
-        let mut news = Vec::new();
-        for finding in self.findings.iter_mut().filter(|it| !it.is_closed) {
-            let series = self.series.get(&finding.signal).and_then(|all| all.get(&finding.subject));
+        let mut notifications = Vec::new();
+        for alert in self.alerts.iter_mut().filter(|it| !it.is_closed) {
+            let series = self
+                .series
+                .get(&alert.signal)
+                .and_then(|by_subject| by_subject.get(&alert.subject));
             // After a restart, the detectors need some ticks to detect an ongoing anomaly again.
             if series.is_some_and(|it| it.detector.is_alarmed()) {
-                finding.resolved_ms = None;
+                alert.resolved_ms = None;
             } else if self.ticks > GROUP_TICKS {
-                finding.resolved_ms.get_or_insert(now_ms);
+                alert.resolved_ms.get_or_insert(now_ms);
             }
-            let is_heard_again = finding.silenced.take_if(|it| it.until_ms <= now_ms).is_some();
-            let is_cool = |at_ms: u64| now_ms.abs_diff(at_ms) >= COOL_DOWN_TICKS * self.interval_ms;
-            finding.is_closed =
-                finding.silenced.is_none() && finding.resolved_ms.is_some_and(is_cool);
-            if finding.is_closed || is_heard_again && finding.resolved_ms.is_none() {
-                news.push(finding.clone());
+            let silence_expired = alert.silenced.take_if(|it| it.until_ms <= now_ms).is_some();
+            let is_past_cooldown =
+                |at_ms: u64| now_ms.abs_diff(at_ms) >= COOL_DOWN_TICKS * self.interval_ms;
+            alert.is_closed =
+                alert.silenced.is_none() && alert.resolved_ms.is_some_and(is_past_cooldown);
+            if alert.is_closed || silence_expired && alert.resolved_ms.is_none() {
+                notifications.push(alert.clone());
             }
         }
-        news
+        notifications
     }
 
     fn open_new_alerts(&mut self, now_ms: u64) -> Vec<AnomalyAlert> {
-        let (mut news, findings) = (Vec::new(), &mut self.findings);
-        for (&signal, all) in &self.series {
-            for (subject, series) in all.iter().filter(|(_, it)| it.detector.is_alarmed()) {
-                let known = || findings.iter().filter(|it| it.signal == signal && !it.is_closed);
-                let heard = known().filter(|it| it.silenced.is_none() && it.resolved_ms.is_none());
-                if heard.count() >= OPEN_MAX || known().any(|it| it.subject == *subject) {
+        let (mut notifications, alerts) = (Vec::new(), &mut self.alerts);
+        for (&signal, by_subject) in &self.series {
+            for (subject, series) in by_subject.iter().filter(|(_, it)| it.detector.is_alarmed()) {
+                let unclosed = || alerts.iter().filter(|it| it.signal == signal && !it.is_closed);
+                let firing =
+                    unclosed().filter(|it| it.silenced.is_none() && it.resolved_ms.is_none());
+                if firing.count() >= OPEN_ALERTS_MAX || unclosed().any(|it| it.subject == *subject)
+                {
                     continue;
                 }
-                let id = findings.last().map_or(1, |last| last.id.wrapping_add(1));
-                let near = findings
+                let id = alerts.last().map_or(1, |last| last.id.wrapping_add(1));
+                let recent_alert = alerts
                     .last()
                     .filter(|it| now_ms.abs_diff(it.since_ms) <= GROUP_TICKS * self.interval_ms);
-                let finding =
-                    series.build_alert(id, near.map_or(id, |it| it.group), signal, subject, now_ms);
-                if findings.len() >= FINDINGS_MAX {
-                    let worth =
+                let alert = series.build_alert(
+                    id,
+                    recent_alert.map_or(id, |it| it.group),
+                    signal,
+                    subject,
+                    now_ms,
+                );
+                if alerts.len() >= ALERTS_MAX {
+                    let retention_rank =
                         |it: &AnomalyAlert| (it.resolved_ms.is_none(), it.silenced.is_some());
-                    findings.remove(
-                        (0..findings.len()).min_by_key(|at| worth(&findings[*at])).unwrap_or(0),
+                    alerts.remove(
+                        (0..alerts.len())
+                            .min_by_key(|at| retention_rank(&alerts[*at]))
+                            .unwrap_or(0),
                     );
                 }
-                findings.push(finding.clone());
-                news.push(finding);
+                alerts.push(alert.clone());
+                notifications.push(alert);
             }
         }
-        news
+        notifications
     }
 }
 
@@ -306,22 +321,23 @@ impl MonitoredSeries {
         subject: &str,
         since_ms: u64,
     ) -> AnomalyAlert {
-        let (terms, name) = (signal.alert_spec(), self.name.as_deref().unwrap_or(subject));
-        let [summary, innocent, _] = terms.templates.map(|text| {
-            let [value, usual] = [self.detector.value, self.detector.baseline].map(terms.unit);
-            text.replace("{value}", &value).replace("{usual}", &usual).replace("{subject}", name)
+        let (spec, name) = (signal.alert_spec(), self.name.as_deref().unwrap_or(subject));
+        let [summary, innocent, _] = spec.templates.map(|text| {
+            let [value, baseline] =
+                [self.detector.value, self.detector.baseline].map(spec.format_value);
+            text.replace("{value}", &value).replace("{usual}", &baseline).replace("{subject}", name)
         });
         AnomalyAlert {
             id,
             group,
             signal,
             subject: subject.to_owned(),
-            severity: terms.severity,
+            severity: spec.severity,
             summary: append_note(summary, self.note.as_deref()),
             innocent,
             remedy: signal.remedy(subject),
-            link: format!("/#{}", terms.view),
-            rule: terms.describe_rule(),
+            link: format!("/#{}", spec.view),
+            rule: spec.describe_rule(),
             evidence: self.recent.clone().into(),
             since_ms,
             resolved_ms: None,

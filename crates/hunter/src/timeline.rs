@@ -64,15 +64,18 @@ impl FailureTimeline {
         if describe_failure(reading).is_none() {
             return;
         }
-        let goes_on = |it: &FailureRecord| {
+        let is_same_failure = |it: &FailureRecord| {
             (it.reading.signal, &it.reading.subject) == (reading.signal, &reading.subject)
                 && now_ms.abs_diff(it.last_ms) <= GAP_TICKS * interval_ms
         };
         let (first_ms, reading) =
-            match self.0.iter().rposition(goes_on).and_then(|at| self.0.remove(at)) {
-                Some(known) => (
-                    known.first_ms,
-                    MetricSample { value: known.reading.value + reading.value, ..known.reading },
+            match self.0.iter().rposition(is_same_failure).and_then(|at| self.0.remove(at)) {
+                Some(previous) => (
+                    previous.first_ms,
+                    MetricSample {
+                        value: previous.reading.value + reading.value,
+                        ..previous.reading
+                    },
                 ),
                 None => (now_ms, reading.clone()),
             };
@@ -90,31 +93,32 @@ impl FailureTimeline {
         tick_interval_ms: u64,
     ) -> Vec<IncidentTimelineEntry> {
         let Some(end_ms) = self.0.back().map(|last| last.last_ms) else { return Vec::new() };
-        let (mut start_ms, mut chain) = (end_ms, Vec::new());
+        let (mut start_ms, mut entries) = (end_ms, Vec::new());
         for FailureRecord { first_ms, last_ms, reading } in self.0.iter().rev() {
             if last_ms + GAP_TICKS * tick_interval_ms < start_ms {
                 break;
             }
             start_ms = start_ms.min(*first_ms);
-            chain.extend(describe_failure(reading).map(|summary| IncidentTimelineEntry {
+            entries.extend(describe_failure(reading).map(|summary| IncidentTimelineEntry {
                 at_ms: *first_ms,
                 signal: reading.signal,
                 summary,
             }));
         }
-        let told: Vec<_> = chain.iter().map(|it| it.signal).collect();
+        let listed_metrics: Vec<_> = entries.iter().map(|it| it.signal).collect();
         let open = alerts.iter().filter(|it| {
             it.since_ms <= end_ms && it.resolved_ms.is_none_or(|at_ms| at_ms >= start_ms)
         });
-        let open =
-            open.filter(|it| it.signal < MonitoredMetric::Errors && !told.contains(&it.signal));
-        chain.extend(open.map(|it| IncidentTimelineEntry {
+        let open = open.filter(|it| {
+            it.signal < MonitoredMetric::Errors && !listed_metrics.contains(&it.signal)
+        });
+        entries.extend(open.map(|it| IncidentTimelineEntry {
             at_ms: it.since_ms,
             signal: it.signal,
             summary: it.summary.clone(),
         }));
         // Sort by signal first: a cause may be detected later than its effect.
-        chain.sort_by_key(|it| (it.signal, it.at_ms));
-        chain
+        entries.sort_by_key(|it| (it.signal, it.at_ms));
+        entries
     }
 }

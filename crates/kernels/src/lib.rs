@@ -16,7 +16,7 @@
 //! ```
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
-pub mod rows;
+pub mod matvec;
 
 use pulp::Arch;
 
@@ -26,8 +26,8 @@ const LANES: usize = 8;
 /// RMS normalization: `x / sqrt(mean(x^2) + epsilon) * weight`.
 #[must_use]
 pub fn rms_norm(x: &[f32], weight: &[f32], epsilon: f32) -> Vec<f32> {
-    let square = Arch::new().dispatch(|| dot(x, x));
-    let factor = 1.0 / (square / x.len() as f32 + epsilon).sqrt();
+    let sum_of_squares = Arch::new().dispatch(|| dot(x, x));
+    let factor = 1.0 / (sum_of_squares / x.len() as f32 + epsilon).sqrt();
     x.iter().zip(weight).map(|(x, weight)| x * factor * weight).collect()
 }
 
@@ -41,19 +41,19 @@ pub fn swiglu(gate: &[f32], up: &[f32]) -> Vec<f32> {
 ///
 /// Shapes: `query` and `out` are `[head_dim]`; `keys` and `values` are `[tokens, head_dim]`, row-major.
 pub fn single_query_attention(query: &[f32], keys: &[f32], values: &[f32], out: &mut [f32]) {
-    let width = query.len().max(1);
+    let head_dim = query.len().max(1);
     Arch::new().dispatch(|| {
-        let scale = 1.0 / (width as f32).sqrt();
+        let scale = 1.0 / (head_dim as f32).sqrt();
         let mut weights: Vec<f32> =
-            keys.chunks_exact(width).map(|key| dot(query, key) * scale).collect();
-        let highest = weights.iter().copied().fold(f32::NEG_INFINITY, f32::max);
+            keys.chunks_exact(head_dim).map(|key| dot(query, key) * scale).collect();
+        let max = weights.iter().copied().fold(f32::NEG_INFINITY, f32::max);
         let mut sum = 0.0;
         for weight in &mut weights {
-            *weight = (*weight - highest).exp();
+            *weight = (*weight - max).exp();
             sum += *weight;
         }
         out.fill(0.0);
-        for (weight, value) in weights.iter().zip(values.chunks_exact(width)) {
+        for (weight, value) in weights.iter().zip(values.chunks_exact(head_dim)) {
             let weight = weight / sum;
             for (out, value) in out.iter_mut().zip(value) {
                 *out += weight * value;
@@ -71,10 +71,10 @@ pub fn gelu(values: &mut [f32]) {
                 // Abramowitz and Stegun, 7.1.26: the complementary error function.
                 let z = x.abs() * std::f32::consts::FRAC_1_SQRT_2;
                 let t = 1.0 / (1.0 + 0.327_591_1 * z);
-                let terms = [-1.453_152_1, 1.421_413_8, -0.284_496_72, 0.254_829_6];
+                let coefficients = [-1.453_152_1, 1.421_413_8, -0.284_496_72, 0.254_829_6];
                 let tail = 0.5
                     * t
-                    * terms.iter().fold(1.061_405_4, |sum, term| sum * t + term)
+                    * coefficients.iter().fold(1.061_405_4, |sum, term| sum * t + term)
                     * exp_of_nonpositive(-z * z);
                 *x *= if *x > 0.0 { 1.0 - tail } else { tail };
             }
@@ -88,9 +88,9 @@ pub fn softmax(values: &mut [f32], width: usize, scale: f32) {
         #[inline(always)]
         || {
             for row in values.chunks_mut(width.max(1)) {
-                let highest = row.iter().copied().fold(f32::NEG_INFINITY, f32::max);
+                let max = row.iter().copied().fold(f32::NEG_INFINITY, f32::max);
                 for x in row.iter_mut() {
-                    *x = exp_of_nonpositive((*x - highest) * scale);
+                    *x = exp_of_nonpositive((*x - max) * scale);
                 }
                 let factor = 1.0 / row.iter().sum::<f32>();
                 for x in row {
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_approximations_keep_their_bounds() {
+    fn approximations_stay_within_error_bounds() {
         for x in (0..870).map(|tenths| -(tenths as f32) / 10.0) {
             assert!((exp_of_nonpositive(x) / x.exp() - 1.0).abs() < 1e-6, "{x}");
         }

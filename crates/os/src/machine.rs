@@ -28,14 +28,14 @@ pub fn detect_resources() -> MachineResources {
 /// Reads the memory, cgroup limits and GPUs from the system files under `root`. Unlike [`detect_resources`], leaves the
 /// number of CPU cores unset.
 pub fn read_resources_from(root: &Path) -> MachineResources {
-    let groups =
+    let cgroups =
         read_text(&root.join("proc/self/cgroup")).map(|text| hardware::parse_cgroups(&text));
-    let groups = groups.unwrap_or_default();
+    let cgroups = cgroups.unwrap_or_default();
     MachineResources {
         cores: None,
-        quota: cpu_quota(root, &groups),
+        cpu_quota: cpu_quota(root, &cgroups),
         memory: read_text(&root.join("proc/meminfo")).and_then(|text| parse_meminfo(&text)),
-        limit: tightest_cgroup_memory_limit(root, &groups),
+        memory_limit: tightest_cgroup_memory_limit(root, &cgroups),
         gpus: gpus(root),
     }
 }
@@ -47,8 +47,8 @@ pub fn hostname() -> String {
 
 /// Bytes available to unprivileged users on the file system of `path`, or of its nearest existing ancestor.
 pub fn available_disk_bytes(path: &Path) -> Option<u64> {
-    let there = path.ancestors().find(|path| path.exists())?;
-    let stat = rustix::fs::statvfs(there).ok()?;
+    let existing = path.ancestors().find(|path| path.exists())?;
+    let stat = rustix::fs::statvfs(existing).ok()?;
     stat.f_bavail.checked_mul(stat.f_frsize)
 }
 
@@ -70,9 +70,9 @@ fn read_text(path: &Path) -> Option<String> {
 }
 
 /// Returns the tightest memory limit among this process's cgroups.
-fn tightest_cgroup_memory_limit(root: &Path, groups: &CgroupPaths) -> Option<MemoryStats> {
+fn tightest_cgroup_memory_limit(root: &Path, cgroups: &CgroupPaths) -> Option<MemoryStats> {
     let mut limits = Vec::new();
-    for dir in cgroup_v2_dirs(root, groups) {
+    for dir in cgroup_v2_dirs(root, cgroups) {
         let high = read_text(&dir.join("memory.high")).and_then(|text| parse_memory_limit(&text));
         let max = read_text(&dir.join("memory.max")).and_then(|text| parse_memory_limit(&text));
         if let Some(limit) = high.into_iter().chain(max).min() {
@@ -81,7 +81,7 @@ fn tightest_cgroup_memory_limit(root: &Path, groups: &CgroupPaths) -> Option<Mem
             limits.push(cgroup_memory(&dir, limit, used, "inactive_file"));
         }
     }
-    for dir in cgroup_v1_dirs(root, groups.memory.as_ref()) {
+    for dir in cgroup_v1_dirs(root, cgroups.memory.as_ref()) {
         let limit = read_text(&dir.join("memory.limit_in_bytes"))
             .and_then(|text| parse_memory_limit(&text));
         if let Some(limit) = limit {
@@ -99,33 +99,33 @@ fn cgroup_memory(
     used_bytes: Option<u64>,
     reclaimable_stat_key: &str,
 ) -> MemoryStats {
-    let given_back = read_text(&dir.join("memory.stat"))
+    let reclaimable = read_text(&dir.join("memory.stat"))
         .and_then(|text| parse_memory_stat(&text, reclaimable_stat_key));
     memory_stats_for_cgroup_limit(
         limit_bytes,
         used_bytes.unwrap_or_default(),
-        given_back.unwrap_or_default(),
+        reclaimable.unwrap_or_default(),
     )
 }
 
 /// Returns the tightest CPU quota among this process's cgroups.
-fn cpu_quota(root: &Path, groups: &CgroupPaths) -> Option<f64> {
-    let second = cgroup_v2_dirs(root, groups)
+fn cpu_quota(root: &Path, cgroups: &CgroupPaths) -> Option<f64> {
+    let v2_quotas = cgroup_v2_dirs(root, cgroups)
         .into_iter()
         .filter_map(|dir| parse_cpu_max(&read_text(&dir.join("cpu.max"))?));
-    let first = cgroup_v1_dirs(root, groups.cpu.as_ref()).into_iter().filter_map(|dir| {
+    let v1_quotas = cgroup_v1_dirs(root, cgroups.cpu.as_ref()).into_iter().filter_map(|dir| {
         parse_cpu_quota(
             &read_text(&dir.join("cpu.cfs_quota_us"))?,
             &read_text(&dir.join("cpu.cfs_period_us"))?,
         )
     });
-    second.chain(first).reduce(f64::min)
+    v2_quotas.chain(v1_quotas).reduce(f64::min)
 }
 
 /// Lists the cgroup v2 directories, innermost first.
-fn cgroup_v2_dirs(root: &Path, groups: &CgroupPaths) -> Vec<PathBuf> {
+fn cgroup_v2_dirs(root: &Path, cgroups: &CgroupPaths) -> Vec<PathBuf> {
     let mount = root.join("sys/fs/cgroup");
-    let path = groups.unified.as_deref().filter(|_| mount.join("cgroup.controllers").exists());
+    let path = cgroups.unified.as_deref().filter(|_| mount.join("cgroup.controllers").exists());
     path.map(cgroup_ancestors).unwrap_or_default().iter().map(|level| mount.join(level)).collect()
 }
 
@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     /// Creates a fake root directory with these files.
-    fn system(files: &[(&str, &str)]) -> tempfile::TempDir {
+    fn fake_root(files: &[(&str, &str)]) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         for (path, text) in files {
             let path = root.path().join(path);
@@ -199,7 +199,7 @@ mod tests {
 
     #[test]
     fn the_tightest_cgroup_v2_limit_applies() {
-        let root = system(&[
+        let root = fake_root(&[
             MEMINFO,
             ("proc/self/cgroup", "0::/a/b\n"),
             ("sys/fs/cgroup/cgroup.controllers", "cpu memory\n"),
@@ -214,14 +214,14 @@ mod tests {
         ]);
         let machine = read_resources_from(root.path());
         assert_eq!(machine.memory, Some(MemoryStats { total: 1000 << 10, available: 800 << 10 }));
-        assert_eq!(machine.limit, Some(MemoryStats { total: 100_000, available: 50_000 }));
-        assert_eq!(machine.quota, Some(1.5));
+        assert_eq!(machine.memory_limit, Some(MemoryStats { total: 100_000, available: 50_000 }));
+        assert_eq!(machine.cpu_quota, Some(1.5));
         assert_eq!(machine.memory_available(), Some(50_000));
     }
 
     #[test]
     fn cgroup_v1_limits_are_found_when_the_path_is_the_hosts() {
-        let inside = [
+        let container_files = [
             ("sys/fs/cgroup/memory/memory.limit_in_bytes", "50000\n"),
             ("sys/fs/cgroup/memory/memory.usage_in_bytes", "10000\n"),
             ("sys/fs/cgroup/memory/memory.stat", "inactive_file 1\ntotal_inactive_file 5000\n"),
@@ -229,29 +229,29 @@ mod tests {
             ("sys/fs/cgroup/cpu,cpuacct/cpu.cfs_period_us", "100000\n"),
             ("proc/self/cgroup", "4:memory:/docker/abc\n1:cpu,cpuacct:/docker/abc\n0::/\n"),
         ];
-        let machine = read_resources_from(system(&inside).path());
-        assert_eq!(machine.limit, Some(MemoryStats { total: 50_000, available: 45_000 }));
-        assert_eq!(machine.quota, Some(2.0));
+        let machine = read_resources_from(fake_root(&container_files).path());
+        assert_eq!(machine.memory_limit, Some(MemoryStats { total: 50_000, available: 45_000 }));
+        assert_eq!(machine.cpu_quota, Some(2.0));
         let unlimited = [
             ("sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n"),
             ("sys/fs/cgroup/cpu/cpu.cfs_quota_us", "-1\n"),
             ("sys/fs/cgroup/cpu/cpu.cfs_period_us", "100000\n"),
             ("proc/self/cgroup", "4:memory:/\n1:cpu:/\n"),
         ];
-        let machine = read_resources_from(system(&unlimited).path());
-        assert_eq!((machine.limit, machine.quota), (None, None));
+        let machine = read_resources_from(fake_root(&unlimited).path());
+        assert_eq!((machine.memory_limit, machine.cpu_quota), (None, None));
     }
 
     #[test]
     fn missing_system_files_yield_unknown_values() {
-        let root = system(&[]);
+        let root = fake_root(&[]);
         assert_eq!(read_resources_from(root.path()), MachineResources::default());
         assert_eq!(read_resources_from(&root.path().join("absent")), MachineResources::default());
     }
 
     #[test]
-    fn graphics_processors_are_those_that_can_compute() {
-        let root = system(&[
+    fn only_compute_capable_gpus_are_listed() {
+        let root = fake_root(&[
             (
                 "proc/driver/nvidia/gpus/0000:01:00.0/information",
                 "Model: \t\t NVIDIA H100\nIRQ: 1\n",
@@ -272,13 +272,13 @@ mod tests {
             ]
         );
         assert_eq!(
-            read_resources_from(system(&[("sys/class/x", "")]).path()).gpus,
+            read_resources_from(fake_root(&[("sys/class/x", "")]).path()).gpus,
             Some(Vec::new())
         );
     }
 
     #[test]
-    fn this_machine_is_read() {
+    fn detects_host_resources() {
         let machine = detect_resources();
         assert!(machine.cores.is_some_and(|cores| cores > 0));
         assert!(open_files_limit(None).is_some_and(|files| files > 0));

@@ -35,8 +35,11 @@ mod tests {
         let limit = getrlimit(Resource::Nofile);
         assert_eq!(limit.current, limit.maximum);
         if let Some(files_max) = limit.current {
-            let told = raise_open_file_limit(usize::try_from(files_max).unwrap()).unwrap();
-            assert!(told.contains(&format!("may have only {files_max} files open")), "{told}");
+            let warning = raise_open_file_limit(usize::try_from(files_max).unwrap()).unwrap();
+            assert!(
+                warning.contains(&format!("may have only {files_max} files open")),
+                "{warning}"
+            );
         }
     }
 }

@@ -14,7 +14,7 @@ use rustix::fs::OFlags;
 use zeroize::Zeroizing;
 
 /// Name prefix of temporary files, by which leftovers from a crash are recognized.
-const TEMPORARY: &str = ".tmp-";
+const TEMP_PREFIX: &str = ".tmp-";
 
 /// Error from reading or writing a private file. The message names the file and, where there is one, the remedy.
 #[derive(Debug, thiserror::Error)]
@@ -84,11 +84,11 @@ impl PrivateFileError {
 /// # Errors
 /// [`PrivateFileError`].
 pub fn read(path: &Path, bytes_max: usize) -> Result<Zeroizing<Vec<u8>>, PrivateFileError> {
-    let fail = |source| PrivateFileError::Io { path: path.to_owned(), source };
+    let io_error = |source| PrivateFileError::Io { path: path.to_owned(), source };
     // Do not block if the path is a FIFO.
     let flags = OFlags::NONBLOCK.bits().cast_signed();
-    let file = OpenOptions::new().read(true).custom_flags(flags).open(path).map_err(fail)?;
-    let metadata = file.metadata().map_err(fail)?;
+    let file = OpenOptions::new().read(true).custom_flags(flags).open(path).map_err(io_error)?;
+    let metadata = file.metadata().map_err(io_error)?;
     check_permissions(path, &metadata)?;
     let not_small = || PrivateFileError::NotSmallFile { path: path.to_owned(), bytes_max };
     if !metadata.is_file() {
@@ -96,7 +96,7 @@ pub fn read(path: &Path, bytes_max: usize) -> Result<Zeroizing<Vec<u8>>, Private
     }
     // Preallocate the maximum: reallocation would leave copies of the secret in memory.
     let mut bytes = Zeroizing::new(Vec::with_capacity(bytes_max + 2));
-    file.take(bytes_max as u64 + 1).read_to_end(&mut bytes).map_err(fail)?;
+    file.take(bytes_max as u64 + 1).read_to_end(&mut bytes).map_err(io_error)?;
     if bytes.len() > bytes_max {
         return Err(not_small());
     }
@@ -109,13 +109,13 @@ pub fn read(path: &Path, bytes_max: usize) -> Result<Zeroizing<Vec<u8>>, Private
 /// # Errors
 /// [`PrivateFileError::WrongOwner`] or [`PrivateFileError::InsecureMode`].
 pub fn check_permissions(path: &Path, metadata: &fs::Metadata) -> Result<(), PrivateFileError> {
-    let (uid, own) = (metadata.uid(), rustix::process::geteuid().as_raw());
-    if uid != own && uid != 0 {
+    let (uid, current_uid) = (metadata.uid(), rustix::process::geteuid().as_raw());
+    if uid != current_uid && uid != 0 {
         return Err(PrivateFileError::WrongOwner { path: path.to_owned(), uid });
     }
     let (mode, is_dir) = (metadata.mode() & 0o7777, metadata.is_dir());
-    let is_handed = !is_dir && (uid != own || mode & 0o222 == 0);
-    if mode & if is_handed { 0o037 } else { 0o077 } != 0 {
+    let allows_group_read = !is_dir && (uid != current_uid || mode & 0o222 == 0);
+    if mode & if allows_group_read { 0o037 } else { 0o077 } != 0 {
         return Err(PrivateFileError::InsecureMode { path: path.to_owned(), mode, is_dir });
     }
     Ok(())
@@ -128,12 +128,12 @@ pub fn check_permissions(path: &Path, metadata: &fs::Metadata) -> Result<(), Pri
 pub fn write(dir: &Path, name: &str, content: &[u8]) -> Result<(), PrivateFileError> {
     let mut random = [0; 8];
     getrandom::fill(&mut random).map_err(PrivateFileError::Random)?;
-    let temporary = dir.join(format!("{TEMPORARY}{}", bytes::to_hex(&random)));
-    let written =
-        write_synced(&temporary, content).and_then(|()| fs::rename(&temporary, dir.join(name)));
-    if let Err(source) = written {
+    let temp_path = dir.join(format!("{TEMP_PREFIX}{}", bytes::to_hex(&random)));
+    let result =
+        write_synced(&temp_path, content).and_then(|()| fs::rename(&temp_path, dir.join(name)));
+    if let Err(source) = result {
         // Report the original error; the next use retries the cleanup.
-        let _ = fs::remove_file(&temporary);
+        let _ = fs::remove_file(&temp_path);
         return Err(PrivateFileError::Io { path: dir.join(name), source });
     }
     sync_dir(dir)
@@ -144,15 +144,15 @@ pub fn write(dir: &Path, name: &str, content: &[u8]) -> Result<(), PrivateFileEr
 /// # Errors
 /// When the path exists or the write fails; a partial file is removed.
 pub fn write_new(path: &Path, content: &[u8]) -> Result<(), PrivateFileError> {
-    let fail = |source| PrivateFileError::Io { path: path.to_owned(), source };
+    let io_error = |source| PrivateFileError::Io { path: path.to_owned(), source };
     let mut file = create_owner_only(path).map_err(|error| match error.kind() {
         io::ErrorKind::AlreadyExists => PrivateFileError::Exists { path: path.to_owned() },
-        _ => fail(error),
+        _ => io_error(error),
     })?;
     if let Err(source) = file.write_all(content).and_then(|()| file.sync_all()) {
         // A partial file is useless; report the original error.
         let _ = fs::remove_file(path);
-        return Err(fail(source));
+        return Err(io_error(source));
     }
     match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => sync_dir(dir),
@@ -172,7 +172,7 @@ fn create_owner_only(path: &Path) -> io::Result<File> {
 
 /// Whether `name` is that of a temporary file, in progress or left by a crash.
 pub fn is_temp_file_name(name: &str) -> bool {
-    name.starts_with(TEMPORARY)
+    name.starts_with(TEMP_PREFIX)
 }
 
 /// Removes temporary files that a crash during [`write()`] left in `dir`.
@@ -180,9 +180,9 @@ pub fn is_temp_file_name(name: &str) -> bool {
 /// # Errors
 /// When the directory cannot be read or changed.
 pub fn remove_leftover_temp_files(dir: &Path) -> Result<(), PrivateFileError> {
-    let fail = |source| PrivateFileError::Io { path: dir.to_owned(), source };
-    for entry in fs::read_dir(dir).map_err(fail)? {
-        let name = entry.map_err(fail)?.file_name();
+    let io_error = |source| PrivateFileError::Io { path: dir.to_owned(), source };
+    for entry in fs::read_dir(dir).map_err(io_error)? {
+        let name = entry.map_err(io_error)?.file_name();
         if name.to_str().is_some_and(is_temp_file_name) {
             let path = dir.join(name);
             fs::remove_file(&path).map_err(|source| PrivateFileError::Io { path, source })?;
@@ -196,8 +196,8 @@ pub fn remove_leftover_temp_files(dir: &Path) -> Result<(), PrivateFileError> {
 /// # Errors
 /// When the directory could not be synced.
 pub fn sync_dir(dir: &Path) -> Result<(), PrivateFileError> {
-    let synced = File::open(dir).and_then(|dir| dir.sync_all());
-    synced.map_err(|source| PrivateFileError::Io { path: dir.to_owned(), source })
+    let result = File::open(dir).and_then(|dir| dir.sync_all());
+    result.map_err(|source| PrivateFileError::Io { path: dir.to_owned(), source })
 }
 
 #[cfg(test)]
@@ -210,12 +210,12 @@ mod tests {
         fs::set_permissions(path, fs::Permissions::from_mode(mode)).unwrap();
     }
 
-    fn refusal(path: &Path) -> String {
+    fn read_error(path: &Path) -> String {
         read(path, 16).unwrap_err().to_string()
     }
 
     #[test]
-    fn what_is_written_is_private_and_read_back() {
+    fn written_file_is_owner_only_and_round_trips() {
         let dir = tempfile::tempdir().unwrap();
         write(dir.path(), "a", b"one").unwrap();
         write(dir.path(), "a", b"two").unwrap();
@@ -226,13 +226,13 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_there_is_not_overwritten() {
+    fn write_new_never_overwrites() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
         write_new(&path, b"one").unwrap();
         assert_eq!(fs::metadata(&path).unwrap().mode() & 0o7777, 0o600);
-        let refused = write_new(&path, b"two").unwrap_err().to_string();
-        assert!(refused.ends_with("already exists; choose another name or remove it"), "{refused}");
+        let error = write_new(&path, b"two").unwrap_err().to_string();
+        assert!(error.ends_with("already exists; choose another name or remove it"), "{error}");
         assert_eq!(*read(&path, 3).unwrap(), b"one");
         // Does not write through a symlink either.
         let link = dir.path().join("link");
@@ -241,27 +241,33 @@ mod tests {
     }
 
     #[test]
-    fn each_wrong_state_has_its_text() {
+    fn read_errors_describe_the_problem() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
-        let shown = path.display();
-        assert_eq!(refusal(&path), format!("{shown}: No such file or directory (os error 2)"));
+        let display_path = path.display();
+        assert_eq!(
+            read_error(&path),
+            format!("{display_path}: No such file or directory (os error 2)")
+        );
         assert!(read(&path, 16).unwrap_err().is_absent());
         write(dir.path(), "a", &[b'x'; 17]).unwrap();
-        assert_eq!(refusal(&path), format!("{shown} is not a regular file of at most 16 bytes"));
+        assert_eq!(
+            read_error(&path),
+            format!("{display_path} is not a regular file of at most 16 bytes")
+        );
         for mode in [0o640, 0o604, 0o620, 0o602, 0o610, 0o666] {
             set_mode(&path, mode);
             let text = format!(
-                "{shown} is accessible to other users (mode {mode:04o}); run: chmod 600 {shown}, or"
+                "{display_path} is accessible to other users (mode {mode:04o}); run: chmod 600 {display_path}, or"
             );
-            assert!(refusal(&path).starts_with(&text), "{}", refusal(&path));
+            assert!(read_error(&path).starts_with(&text), "{}", read_error(&path));
         }
-        let folder = dir.path().join("folder");
-        fs::create_dir(&folder).unwrap();
-        set_mode(&folder, 0o755);
-        assert!(refusal(&folder).contains("chmod 700"));
-        set_mode(&folder, 0o700);
-        assert!(refusal(&folder).contains("is not a regular file"));
+        let subdir = dir.path().join("folder");
+        fs::create_dir(&subdir).unwrap();
+        set_mode(&subdir, 0o755);
+        assert!(read_error(&subdir).contains("chmod 700"));
+        set_mode(&subdir, 0o700);
+        assert!(read_error(&subdir).contains("is not a regular file"));
     }
 
     /// As the kubelet mounts a secret with `defaultMode: 0440`.
@@ -274,9 +280,9 @@ mod tests {
         symlink("..2026_01_31", dir.path().join("..data")).unwrap();
         let path = dir.path().join("token");
         symlink("..data/token", &path).unwrap();
-        for (mode, is_read) in [(0o440, true), (0o400, true), (0o444, false), (0o460, false)] {
+        for (mode, is_accepted) in [(0o440, true), (0o400, true), (0o444, false), (0o460, false)] {
             set_mode(&version.join("token"), mode);
-            assert_eq!(read(&path, 16).is_ok(), is_read, "{mode:o}");
+            assert_eq!(read(&path, 16).is_ok(), is_accepted, "{mode:o}");
         }
     }
 
@@ -286,6 +292,6 @@ mod tests {
         let path = dir.path().join("pipe");
         let mode = rustix::fs::Mode::RUSR | rustix::fs::Mode::WUSR;
         rustix::fs::mkfifoat(rustix::fs::CWD, &path, mode).unwrap();
-        assert!(refusal(&path).contains("is not a regular file"));
+        assert!(read_error(&path).contains("is not a regular file"));
     }
 }

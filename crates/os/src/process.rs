@@ -88,7 +88,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_program_may_have_any_name() {
+    fn stat_parser_accepts_any_command_name() {
         let rest =
             "S 1 2 3 4 5 6 7 8 9 10 120 30 0 0 20 0 4 0 5000 1000000 250 18446744073709551615";
         for name in ["bizra-api", "a b", ") S 1 2 (", "(("] {
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_told_in_kibibytes() {
+    fn rss_is_parsed_as_kibibytes() {
         assert_eq!(parse_resident_bytes("VmPeak:\t  9 kB\nVmRSS:\t    2048 kB\n"), Some(2 << 20));
         for text in ["", "VmRSS:", "VmRSS: 1", "VmRSS: x kB", "VmRSS: -1 kB"] {
             assert_eq!(parse_resident_bytes(text), None, "{text}");
@@ -112,13 +112,13 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn this_process_is_seen_as_it_is() {
+    fn stats_reflect_current_process() {
         let before = stats();
-        let held: Vec<_> = (0..20).map(|_| fs::File::open("/proc/self/stat").unwrap()).collect();
+        let files: Vec<_> = (0..20).map(|_| fs::File::open("/proc/self/stat").unwrap()).collect();
         let memory = vec![1_u8; 64 << 20];
         let after = stats();
         // Other tests of this process open and close files meanwhile.
-        assert!(after.open_fds.unwrap() + 10 >= before.open_fds.unwrap() + held.len() as u64);
+        assert!(after.open_fds.unwrap() + 10 >= before.open_fds.unwrap() + files.len() as u64);
         assert!(after.resident_bytes > Some(memory.iter().map(|byte| u64::from(*byte)).sum()));
         assert!(after.cpu_seconds >= before.cpu_seconds && after.cpu_seconds.is_some());
         assert!(after.max_fds > after.open_fds);

@@ -15,19 +15,19 @@ use libp2p::{Multiaddr, PeerId, Swarm, connection_limits, dcutr, relay};
 use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{debug, warn};
 
-use super::paths::ConnectionTable;
-use super::pending::HandshakeLimiter;
+use super::connections::ConnectionTable;
+use super::handshake_limit::HandshakeLimiter;
 use super::{P2pError, is_quic, is_relay_circuit_address, map_dial_error, to_quic_multiaddr};
 
 /// Interval between attempts to bind the UDP port, which stays in use briefly after the peer-to-peer network restarts.
 const LISTEN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Number of failed attempts to bind the UDP port after which a warning is logged that the port is in use.
-const WARN_AFTER: u64 = 20;
+const WARN_AFTER_ATTEMPTS: u64 = 20;
 
 #[derive(NetworkBehaviour)]
 pub(super) struct Behaviour {
-    pub(super) pending: HandshakeLimiter,
+    pub(super) handshake_limiter: HandshakeLimiter,
     pub(super) limits: connection_limits::Behaviour,
     pub(super) streams: libp2p_stream::Behaviour,
     pub(super) relay: relay::Behaviour,
@@ -44,13 +44,13 @@ pub(super) enum SwarmCommand {
     Connect {
         peer: PeerId,
         addresses: Vec<Multiaddr>,
-        connected: DialReply,
+        reply: DialReply,
     },
     Disconnect(PeerId),
     /// Requests a relay reservation from a peer, at its `/p2p-circuit` address.
-    Reserve(PeerId, Multiaddr),
+    ReserveRelay(PeerId, Multiaddr),
     /// Registers this node's public address, as a peer observed it, for NAT hole punching.
-    Observed(Multiaddr),
+    AddObservedAddress(Multiaddr),
 }
 
 struct PendingDial {
@@ -58,29 +58,29 @@ struct PendingDial {
     /// Whether the dial goes through a relay. A relayed dial does not wait for a pending direct dial, which a firewall
     /// may leave unanswered.
     is_relayed: bool,
-    waiting: Vec<DialReply>,
+    waiters: Vec<DialReply>,
 }
 
 impl PendingDial {
     fn finish(self, outcome: &Result<(), P2pError>) {
-        self.waiting.into_iter().for_each(|it| _ = it.send(outcome.clone()));
+        self.waiters.into_iter().for_each(|it| _ = it.send(outcome.clone()));
     }
 }
 
 pub(super) struct SwarmDriver {
     swarm: Swarm<Behaviour>,
-    listening: watch::Sender<Vec<Multiaddr>>,
-    paths: ConnectionTable,
+    listen_addresses: watch::Sender<Vec<Multiaddr>>,
+    connections: ConnectionTable,
     /// QUIC listen addresses, each with its listener once bound.
-    quic: Vec<(Multiaddr, Option<ListenerId>)>,
-    reserved: HashMap<PeerId, ListenerId>,
+    quic_listeners: Vec<(Multiaddr, Option<ListenerId>)>,
+    relay_reservations: HashMap<PeerId, ListenerId>,
     dials: HashMap<ConnectionId, PendingDial>,
 }
 
 impl Drop for SwarmDriver {
     fn drop(&mut self) {
         // Otherwise any stream still held would keep its QUIC connection, and thus the port, open.
-        for listener in self.quic.iter().filter_map(|(_, listener)| *listener) {
+        for listener in self.quic_listeners.iter().filter_map(|(_, listener)| *listener) {
             self.swarm.remove_listener(listener);
         }
     }
@@ -95,17 +95,17 @@ impl SwarmDriver {
         listen_addresses: watch::Sender<Vec<Multiaddr>>,
         connections: ConnectionTable,
     ) -> Self {
-        let quic = tcp_addresses
+        let quic_listeners = tcp_addresses
             .iter()
             .filter_map(to_quic_multiaddr)
             .map(|address| (address, None))
             .collect();
         let mut driver = Self {
             swarm,
-            listening: listen_addresses,
-            paths: connections,
-            quic,
-            reserved: HashMap::new(),
+            listen_addresses,
+            connections,
+            quic_listeners,
+            relay_reservations: HashMap::new(),
             dials: HashMap::new(),
         };
         driver.listen_for_quic();
@@ -113,14 +113,14 @@ impl SwarmDriver {
     }
 
     fn listen_for_quic(&mut self) {
-        for (address, listener) in self.quic.iter_mut().filter(|(_, it)| it.is_none()) {
+        for (address, listener) in self.quic_listeners.iter_mut().filter(|(_, it)| it.is_none()) {
             *listener = self.swarm.listen_on(address.clone()).ok();
         }
     }
 
     /// Runs until the command channel closes or a listener fails.
     pub(super) async fn run(mut self, mut commands: mpsc::Receiver<SwarmCommand>) {
-        let (mut tries, mut failures) = (tokio::time::interval(LISTEN_RETRY_INTERVAL), 0);
+        let (mut retry_timer, mut failures) = (tokio::time::interval(LISTEN_RETRY_INTERVAL), 0);
         loop {
             tokio::select! {
                 command = commands.recv() => match command {
@@ -133,10 +133,10 @@ impl SwarmDriver {
                         return warn!(%error, "p2p listener closed");
                     }
                 }
-                _ = tries.tick(), if self.quic.iter().any(|(_, it)| it.is_none()) => {
+                _ = retry_timer.tick(), if self.quic_listeners.iter().any(|(_, it)| it.is_none()) => {
                     self.listen_for_quic();
                     failures += 1;
-                    if failures == WARN_AFTER && let Some((address, None)) = self.quic.first() {
+                    if failures == WARN_AFTER_ATTEMPTS && let Some((address, None)) = self.quic_listeners.first() {
                         warn!(%address, "UDP port is in use; using TCP without hole punching until it is free");
                     }
                 }
@@ -146,21 +146,21 @@ impl SwarmDriver {
 
     fn handle_command(&mut self, command: SwarmCommand) {
         match command {
-            SwarmCommand::Connect { peer, addresses, connected } => {
-                self.connect(peer, &addresses, connected)
+            SwarmCommand::Connect { peer, addresses, reply } => {
+                self.connect(peer, &addresses, reply)
             }
             SwarmCommand::Disconnect(peer) => _ = self.swarm.disconnect_peer_id(peer),
-            SwarmCommand::Reserve(relay, address) => {
-                if !self.reserved.contains_key(&relay)
+            SwarmCommand::ReserveRelay(relay, address) => {
+                if !self.relay_reservations.contains_key(&relay)
                     && self.swarm.is_connected(&relay)
                     && let Ok(listener) = self.swarm.listen_on(address)
                 {
-                    self.reserved.insert(relay, listener);
+                    self.relay_reservations.insert(relay, listener);
                 }
             }
-            SwarmCommand::Observed(ref addr) => {
-                let seen = FromSwarm::NewExternalAddrCandidate(NewExternalAddrCandidate { addr });
-                self.swarm.behaviour_mut().hole_punching.on_swarm_event(seen);
+            SwarmCommand::AddObservedAddress(ref addr) => {
+                let event = FromSwarm::NewExternalAddrCandidate(NewExternalAddrCandidate { addr });
+                self.swarm.behaviour_mut().hole_punching.on_swarm_event(event);
             }
         }
     }
@@ -174,15 +174,16 @@ impl SwarmDriver {
         if let Some(dial) =
             self.dials.values_mut().find(|it| (it.peer, it.is_relayed) == (peer, is_relayed))
         {
-            return dial.waiting.push(reply);
+            return dial.waiters.push(reply);
         }
-        let both = addresses.iter().filter_map(to_quic_multiaddr).chain(addresses.iter().cloned());
+        let candidates =
+            addresses.iter().filter_map(to_quic_multiaddr).chain(addresses.iter().cloned());
         let options = DialOpts::peer_id(peer)
-            .addresses(both.collect())
+            .addresses(candidates.collect())
             .condition(PeerCondition::Always)
             .build();
         let (id, dial) =
-            (options.connection_id(), PendingDial { peer, is_relayed, waiting: vec![reply] });
+            (options.connection_id(), PendingDial { peer, is_relayed, waiters: vec![reply] });
         match self.swarm.dial(options) {
             Ok(()) => _ = self.dials.insert(id, dial),
             Err(error) => dial.finish(&Err(map_dial_error(&error))),
@@ -196,25 +197,27 @@ impl SwarmDriver {
             {
                 // A relay advertises its external addresses in reservations.
                 self.swarm.add_external_address(address.clone());
-                self.listening.send_modify(|all| all.push(address));
+                self.listen_addresses.send_modify(|addresses| addresses.push(address));
             }
             SwarmEvent::ExpiredListenAddr { address, .. } => {
-                self.listening.send_modify(|all| all.retain(|known| *known != address));
+                self.listen_addresses
+                    .send_modify(|addresses| addresses.retain(|known| *known != address));
             }
             SwarmEvent::ListenerClosed { listener_id, reason, .. } => {
-                let reservations = self.reserved.extract_if(|_, it| *it == listener_id).count();
+                let reservations =
+                    self.relay_reservations.extract_if(|_, it| *it == listener_id).count();
                 return if reservations == 0 { reason } else { Ok(()) };
             }
             SwarmEvent::ConnectionEstablished { peer_id, connection_id, endpoint, .. } => {
-                self.paths.record_opened(connection_id, peer_id, endpoint);
+                self.connections.record_opened(connection_id, peer_id, endpoint);
                 self.pin_streams_to_preferred_connection(peer_id);
                 self.dials
                     .extract_if(|_, it| it.peer == peer_id)
                     .for_each(|(_, dial)| dial.finish(&Ok(())));
             }
             SwarmEvent::ConnectionClosed { peer_id, connection_id, endpoint, cause, .. } => {
-                self.paths.record_closed(connection_id, peer_id, cause.as_ref());
-                if !endpoint.is_relayed() && self.paths.is_relayed(peer_id) {
+                self.connections.record_closed(connection_id, peer_id, cause.as_ref());
+                if !endpoint.is_relayed() && self.connections.is_relayed(peer_id) {
                     // Reconnecting restarts hole punching.
                     let _ = self.swarm.disconnect_peer_id(peer_id);
                 } else {
@@ -240,8 +243,8 @@ impl SwarmDriver {
     /// libp2p-stream picks a random connection for each stream, so it is sent fake close events for the others. Really
     /// closing them would abort in-flight responses.
     fn pin_streams_to_preferred_connection(&mut self, peer_id: PeerId) {
-        let preferred = self.paths.preferred_connection(peer_id).map(|(id, _)| id);
-        for (connection_id, ref endpoint) in self.paths.connections_to(peer_id) {
+        let preferred = self.connections.preferred_connection(peer_id).map(|(id, _)| id);
+        for (connection_id, ref endpoint) in self.connections.connections_to(peer_id) {
             let event = if Some(connection_id) == preferred {
                 FromSwarm::ConnectionEstablished(ConnectionEstablished {
                     peer_id,

@@ -44,8 +44,11 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use bizra_domain::gossip::PeerUnavailableReason;
 use bytes::Bytes;
+use connections::ConnectionTable;
+use discovery::MdnsPeers;
 use driver::{Behaviour, SwarmCommand, SwarmDriver};
 use futures_util::{SinkExt, StreamExt};
+use handshake_limit::HandshakeLimiter;
 use libp2p::connection_limits::{self, ConnectionLimits};
 use libp2p::core::transport::TransportError;
 use libp2p::identity::Keypair;
@@ -53,9 +56,6 @@ use libp2p::multiaddr::Protocol;
 use libp2p::swarm::{ConnectionId, DialError};
 use libp2p::{Multiaddr, PeerId, StreamProtocol, SwarmBuilder, dcutr, noise, quic, tcp, yamux};
 use libp2p_stream as stream;
-use nearby::MdnsPeers;
-use paths::ConnectionTable;
-use pending::HandshakeLimiter;
 use relay::RelayAllowlist;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -64,12 +64,12 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 use tokio_util::compat::{Compat, FuturesAsyncReadCompatExt};
 use tokio_util::task::AbortOnDropHandle;
 
+mod connections;
+mod discovery;
 mod driver;
+mod handshake_limit;
 pub mod link;
 pub mod membership;
-mod nearby;
-mod paths;
-mod pending;
 mod relay;
 
 /// Maximum frame size in bytes: the largest envelope plus message overhead.
@@ -128,7 +128,7 @@ impl P2pError {
     /// Returns the failure category, for operator diagnostics.
     pub fn failure_kind(&self) -> PeerUnavailableReason {
         match self {
-            Self::Unreachable(trouble, _) => *trouble,
+            Self::Unreachable(kind, _) => *kind,
             _ => PeerUnavailableReason::Other,
         }
     }
@@ -139,15 +139,15 @@ impl P2pError {
 pub struct P2pNetwork {
     control: stream::Control,
     commands: mpsc::Sender<SwarmCommand>,
-    listening: watch::Receiver<Vec<Multiaddr>>,
-    neighbours: MdnsPeers,
+    listen_addresses: watch::Receiver<Vec<Multiaddr>>,
+    mdns_peers: MdnsPeers,
     relay_allowlist: RelayAllowlist,
     blocked: PeerBlocklist,
-    paths: ConnectionTable,
+    connections: ConnectionTable,
     peer_id: PeerId,
     port: u16,
     /// Whether the network listens on loopback only, as in tests.
-    is_local: bool,
+    is_loopback: bool,
     task: Arc<AbortOnDropHandle<()>>,
 }
 
@@ -186,80 +186,89 @@ impl P2pNetwork {
     /// # Errors
     /// [`P2pError::Listen`] if the port is taken.
     pub fn start(secret: &[u8; 32], host: IpAddr, port: u16) -> Result<Self, P2pError> {
-        let failed = |error: &dyn std::fmt::Display| P2pError::Listen {
+        let listen_error = |error: &dyn std::fmt::Display| P2pError::Listen {
             address: format!("{host}, port {port}"),
             reason: error.to_string(),
         };
         // Probe first: libp2p would share a port that is in use, splitting connections between the listeners.
-        let free = TcpListener::bind((host, port)).and_then(|it| it.local_addr());
-        let port = free.map_err(|error| failed(&error))?.port();
+        let probe = TcpListener::bind((host, port)).and_then(|it| it.local_addr());
+        let port = probe.map_err(|error| listen_error(&error))?.port();
         let limits = ConnectionLimits::default()
             .with_max_established_incoming(Some(CONNECTIONS_MAX))
             .with_max_established_per_peer(Some(CONNECTIONS_PER_PEER_MAX));
-        let (served, paths) = (RelayAllowlist::default(), ConnectionTable::default());
+        let (relay_allowlist, connections) =
+            (RelayAllowlist::default(), ConnectionTable::default());
         let behaviour = |key: &Keypair, relay_client| Behaviour {
-            relay: served.relay_behaviour(key.public().to_peer_id()),
+            relay: relay_allowlist.relay_behaviour(key.public().to_peer_id()),
             relay_client,
-            pending: HandshakeLimiter::default(),
+            handshake_limiter: HandshakeLimiter::default(),
             hole_punching: dcutr::Behaviour::new(key.public().to_peer_id()),
             limits: connection_limits::Behaviour::new(limits),
             streams: stream::Behaviour::new(),
         };
-        let tcp = tcp::Config::default().nodelay(true);
+        let tcp_config = tcp::Config::default().nodelay(true);
         let mut swarm = SwarmBuilder::with_existing_identity(transport_keypair(secret)?)
             .with_tokio()
-            .with_tcp(tcp, noise::Config::new, yamux::Config::default)
-            .map_err(|error| failed(&error))?
+            .with_tcp(tcp_config, noise::Config::new, yamux::Config::default)
+            .map_err(|error| listen_error(&error))?
             .with_quic_config(quic_settings)
             .with_relay_client(noise::Config::new, yamux::Config::default)
-            .map_err(|error| failed(&error))?
+            .map_err(|error| listen_error(&error))?
             .with_behaviour(behaviour)
-            .map_err(|error| failed(&error))?
+            .map_err(|error| listen_error(&error))?
             .with_swarm_config(|config| {
                 config.with_idle_connection_timeout(IDLE_TIMEOUT).with_smart_dial()
             })
             .with_connection_timeout(HANDSHAKE_TIMEOUT)
             .build();
-        let mut tcp = vec![tcp_address(host, port)];
-        swarm.listen_on(tcp_address(host, port)).map_err(|error| failed(&error))?;
+        let mut tcp_addresses = vec![tcp_address(host, port)];
+        swarm.listen_on(tcp_address(host, port)).map_err(|error| listen_error(&error))?;
         let ipv6 = tcp_address(Ipv6Addr::UNSPECIFIED.into(), port);
         // IPv6 is optional.
         if host == Ipv4Addr::UNSPECIFIED && swarm.listen_on(ipv6.clone()).is_ok() {
-            tcp.push(ipv6);
+            tcp_addresses.push(ipv6);
         }
         let control = swarm.behaviour().streams.new_control();
         let peer_id = *swarm.local_peer_id();
-        let (commands, received) = mpsc::channel(COMMANDS_MAX);
-        let (shown, listening) = watch::channel(Vec::new());
-        let task = tokio::spawn(SwarmDriver::new(swarm, &tcp, shown, paths.clone()).run(received));
+        let (commands, commands_rx) = mpsc::channel(COMMANDS_MAX);
+        let (addresses_tx, listen_addresses) = watch::channel(Vec::new());
+        let task = tokio::spawn(
+            SwarmDriver::new(swarm, &tcp_addresses, addresses_tx, connections.clone())
+                .run(commands_rx),
+        );
         let task = Arc::new(AbortOnDropHandle::new(task));
-        let (neighbours, is_local) = (MdnsPeers::default(), host.is_loopback());
+        let (mdns_peers, is_loopback) = (MdnsPeers::default(), host.is_loopback());
         Ok(Self {
             control,
             commands,
-            listening,
-            neighbours,
-            relay_allowlist: served,
+            listen_addresses,
+            mdns_peers,
+            relay_allowlist,
             blocked: PeerBlocklist::default(),
-            paths,
+            connections,
             peer_id,
             port,
-            is_local,
+            is_loopback,
             task,
         })
     }
 
     /// Starts mDNS announcement and discovery, which run until the network shuts down. Call at most once.
     pub fn start_mdns(&self) {
-        if !self.is_local {
-            self.neighbours.start(self.peer_id, self.listening.clone());
+        if !self.is_loopback {
+            self.mdns_peers.start(self.peer_id, self.listen_addresses.clone());
         }
     }
 
     /// Returns the peer ids and advertised addresses discovered by mDNS.
     pub fn discovered_peers(&self) -> Vec<(String, Vec<String>)> {
-        let text = |all: Vec<Multiaddr>| all.iter().map(format_as_ip_and_port).collect();
-        self.neighbours.all().into_iter().map(|(peer, all)| (peer.to_string(), text(all))).collect()
+        let format_all =
+            |addresses: Vec<Multiaddr>| addresses.iter().map(format_as_ip_and_port).collect();
+        self.mdns_peers
+            .all()
+            .into_iter()
+            .map(|(peer, addresses)| (peer.to_string(), format_all(addresses)))
+            .collect()
     }
 
     /// Returns the TCP and UDP port on which this node listens for peers.
@@ -280,23 +289,28 @@ impl P2pNetwork {
     /// Returns the listen addresses to advertise, waiting briefly for them. Loopback and link-local addresses are
     /// returned only if there are no others.
     pub async fn advertised_addresses(&self) -> Vec<String> {
-        let mut listening = self.listening.clone();
-        let is_known = |all: &Vec<Multiaddr>| {
-            if self.is_local { !all.is_empty() } else { !all.iter().all(is_unroutable) }
+        let mut listen_addresses = self.listen_addresses.clone();
+        let is_ready = |addresses: &Vec<Multiaddr>| {
+            if self.is_loopback {
+                !addresses.is_empty()
+            } else {
+                !addresses.iter().all(is_unroutable)
+            }
         };
         // Times out on a machine without a routable address.
-        let _ = tokio::time::timeout(LISTEN_TIMEOUT, listening.wait_for(is_known)).await;
-        let all = self.listening.borrow().clone();
-        let (near, far): (Vec<_>, Vec<_>) = all.into_iter().partition(is_unroutable);
+        let _ = tokio::time::timeout(LISTEN_TIMEOUT, listen_addresses.wait_for(is_ready)).await;
+        let addresses = self.listen_addresses.borrow().clone();
+        let (unroutable, routable): (Vec<_>, Vec<_>) =
+            addresses.into_iter().partition(is_unroutable);
         let routes = std::fs::read_to_string("/proc/net/route").unwrap_or_default();
         let is_bridge = |name: &str| Path::new("/sys/class/net").join(name).join("bridge").exists();
-        let is_inside = |it: &Multiaddr| match it.iter().next() {
+        let is_on_bridge = |it: &Multiaddr| match it.iter().next() {
             Some(Protocol::Ip4(ip)) => is_container_bridge(ip, &routes, is_bridge),
             _ => false,
         };
-        let far: Vec<_> = far.into_iter().filter(|it| !is_inside(it)).collect();
-        let told = if far.is_empty() { near } else { far };
-        told.iter().map(Multiaddr::to_string).collect()
+        let routable: Vec<_> = routable.into_iter().filter(|it| !is_on_bridge(it)).collect();
+        let advertised = if routable.is_empty() { unroutable } else { routable };
+        advertised.iter().map(Multiaddr::to_string).collect()
     }
 
     /// Registers `protocol` and returns its inbound streams.
@@ -325,21 +339,21 @@ impl P2pNetwork {
         protocol: &'static str,
         message: &impl Serialize,
     ) -> Result<(A, FrameStream), P2pError> {
-        let mut repeats = 1..OPEN_ATTEMPTS_MAX;
+        let mut retries = 1..OPEN_ATTEMPTS_MAX;
         let mut frames = loop {
             let mut frames = self.open_peer_stream(peer_id, addresses, protocol).await?;
             match frames.receive::<()>().await {
                 Ok(()) => break frames,
                 // libp2p-stream drops an inbound stream, before it is accepted, when several arrive at once.
-                Err(P2pError::Closed) if repeats.next().is_some() => {
+                Err(P2pError::Closed) if retries.next().is_some() => {
                     tokio::time::sleep(OPEN_RETRY_INTERVAL).await;
                 }
                 Err(error) => return Err(error),
             }
         };
         frames.send(message).await?;
-        let answer = frames.receive().await?;
-        Ok((answer, frames))
+        let response = frames.receive().await?;
+        Ok((response, frames))
     }
 
     async fn open_peer_stream(
@@ -356,20 +370,20 @@ impl P2pNetwork {
                 "the peer is blocked on this node; undo with: bizra peers unblock".to_owned(),
             ));
         }
-        let opened = async {
-            let told = addresses.iter().filter_map(|it| it.parse().ok());
-            let mut addresses = self.neighbours.addresses_of(&peer);
-            addresses.extend(told);
-            let (connected, is_connected) = oneshot::channel();
-            let command = SwarmCommand::Connect { peer, addresses, connected };
+        let open = async {
+            let advertised = addresses.iter().filter_map(|it| it.parse().ok());
+            let mut addresses = self.mdns_peers.addresses_of(&peer);
+            addresses.extend(advertised);
+            let (reply, reply_rx) = oneshot::channel();
+            let command = SwarmCommand::Connect { peer, addresses, reply };
             self.commands.send(command).await.map_err(|_| P2pError::Stopped)?;
-            is_connected.await.map_err(|_| P2pError::Stopped)??;
+            reply_rx.await.map_err(|_| P2pError::Stopped)??;
             let stream =
                 self.control.clone().open_stream(peer, StreamProtocol::new(protocol)).await;
             stream.map(FrameStream::new).map_err(|error| unreachable(error.to_string()))
         };
-        tokio::time::timeout(CONNECT_TIMEOUT, opened).await.unwrap_or_else(|_| {
-            if !self.paths.connections_to(peer).is_empty() {
+        tokio::time::timeout(CONNECT_TIMEOUT, open).await.unwrap_or_else(|_| {
+            if !self.connections.connections_to(peer).is_empty() {
                 return Err(unreachable("the peer is connected but not responding".to_owned()));
             }
             let reason = "no response; a firewall may be dropping the connection";
@@ -398,24 +412,24 @@ impl P2pNetwork {
             (peer_id.parse(), relay_circuit_address(peer_id, address).parse())
         {
             // If the queue is full, the caller's next request retries.
-            let _ = self.commands.try_send(SwarmCommand::Reserve(peer, address));
+            let _ = self.commands.try_send(SwarmCommand::ReserveRelay(peer, address));
         }
     }
 
     /// Returns the connection that new streams to a peer use; `None` while there is none.
     pub fn preferred_connection(&self, peer_id: &str) -> Option<ConnectionId> {
-        self.paths.preferred_connection(peer_id.parse().ok()?).map(|(id, _)| id)
+        self.connections.preferred_connection(peer_id.parse().ok()?).map(|(id, _)| id)
     }
 
     /// Whether a peer is connected only through a relay.
     pub fn is_relayed(&self, peer_id: &str) -> bool {
-        peer_id.parse().is_ok_and(|peer| self.paths.is_relayed(peer))
+        peer_id.parse().is_ok_and(|peer| self.connections.is_relayed(peer))
     }
 
     /// Returns a directly connected peer's remote multiaddress. Behind a NAT, the peer itself does not know this
     /// address.
     pub fn peer_remote_address(&self, peer_id: &str) -> Option<String> {
-        Some(self.paths.direct_address(peer_id.parse().ok()?)?.to_string())
+        Some(self.connections.direct_address(peer_id.parse().ok()?)?.to_string())
     }
 
     /// Adds this node's public address, as a peer observed it ([`Self::peer_remote_address`]), for NAT hole punching.
@@ -423,13 +437,13 @@ impl P2pNetwork {
         // Trust only IP address and port. If observed over TCP, the UDP port is a guess; most NATs preserve it.
         if let Some(address) = address.parse().ok().as_ref().and_then(to_quic_multiaddr) {
             // If the queue is full, the next response carries the address again.
-            let _ = self.commands.try_send(SwarmCommand::Observed(address));
+            let _ = self.commands.try_send(SwarmCommand::AddObservedAddress(address));
         }
     }
 
     /// Describes how the last connection to a peer ended; `None` while connected or if unknown.
     pub fn last_close_reason(&self, peer_id: &str) -> Option<&'static str> {
-        self.paths.close_reason(peer_id.parse().ok()?)
+        self.connections.close_reason(peer_id.parse().ok()?)
     }
 
     /// Closes all connections to a peer, such as ones that have silently died.
@@ -492,16 +506,18 @@ fn is_unroutable(address: &Multiaddr) -> bool {
 /// route does not count. `routes` is the kernel routing table (`proc_pid_net(5)`): interface, destination, gateway,
 /// flags, three more fields, mask; addresses in hexadecimal.
 fn is_container_bridge(ip: Ipv4Addr, routes: &str, is_bridge: impl Fn(&str) -> bool) -> bool {
-    let number = |text: &str| u32::from_str_radix(text, 16).ok().map(u32::from_be);
+    let parse_hex = |text: &str| u32::from_str_radix(text, 16).ok().map(u32::from_be);
     let routes: Vec<(&str, u32, u32)> = routes
         .lines()
         .filter_map(|line| {
             let fields: Vec<&str> = line.split_whitespace().collect();
-            Some((*fields.first()?, number(fields.get(1)?)?, number(fields.get(7)?)?))
+            Some((*fields.first()?, parse_hex(fields.get(1)?)?, parse_hex(fields.get(7)?)?))
         })
         .collect();
-    let own = routes.iter().find(|(_, to, mask)| *mask != 0 && ip.to_bits() & mask == *to);
-    own.is_some_and(|(name, ..)| {
+    let route = routes
+        .iter()
+        .find(|(_, destination, mask)| *mask != 0 && ip.to_bits() & mask == *destination);
+    route.is_some_and(|(name, ..)| {
         is_bridge(name) && !routes.iter().any(|(other, _, mask)| other == name && *mask == 0)
     })
 }
@@ -509,7 +525,7 @@ fn is_container_bridge(ip: Ipv4Addr, routes: &str, is_bridge: impl Fn(&str) -> b
 /// Converts a libp2p dial error into a `P2pError` with the root cause for each address and the most informative failure
 /// category.
 fn map_dial_error(error: &DialError) -> P2pError {
-    let unreachable = |trouble, reason: String| P2pError::Unreachable(trouble, reason);
+    let unreachable = |kind, reason: String| P2pError::Unreachable(kind, reason);
     let failures = match error {
         DialError::Transport(failures) => failures,
         DialError::WrongPeerId { address, .. } => {
@@ -527,30 +543,28 @@ fn map_dial_error(error: &DialError) -> P2pError {
         }
         other => return unreachable(PeerUnavailableReason::Other, other.to_string()),
     };
-    let mut troubles = Vec::new();
-    let cause = |(address, error): &(Multiaddr, TransportError<io::Error>)| {
-        troubles.push(classify_connection_error(error));
+    let mut kinds = Vec::new();
+    let describe = |(address, error): &(Multiaddr, TransportError<io::Error>)| {
+        kinds.push(classify_connection_error(error));
         let mut cause: &dyn Error = error;
-        while let Some(deeper) = cause.source() {
-            cause = deeper;
+        while let Some(source) = cause.source() {
+            cause = source;
         }
         format!("{}: {cause}", format_as_ip_and_port(address))
     };
     // QUIC failures are always timeouts; only TCP reports a cause.
-    let reasons: Vec<String> = failures.iter().filter(|(it, _)| !is_quic(it)).map(cause).collect();
-    unreachable(
-        troubles.into_iter().min().unwrap_or(PeerUnavailableReason::Other),
-        reasons.join("; "),
-    )
+    let reasons: Vec<String> =
+        failures.iter().filter(|(it, _)| !is_quic(it)).map(describe).collect();
+    unreachable(kinds.into_iter().min().unwrap_or(PeerUnavailableReason::Other), reasons.join("; "))
 }
 
 /// Classifies an OS error. libp2p does not always expose it as a source, so the errno is parsed from the message.
 fn classify_connection_error(error: &(dyn Error + 'static)) -> PeerUnavailableReason {
     let text = error.to_string();
-    let number = text.split_once("(os error ").and_then(|(_, rest)| rest.split_once(')'));
-    let system =
-        number.and_then(|(number, _)| number.parse().ok()).map(io::Error::from_raw_os_error);
-    let kind = system.as_ref().or_else(|| error.downcast_ref()).map(io::Error::kind);
+    let errno = text.split_once("(os error ").and_then(|(_, rest)| rest.split_once(')'));
+    let os_error =
+        errno.and_then(|(number, _)| number.parse().ok()).map(io::Error::from_raw_os_error);
+    let kind = os_error.as_ref().or_else(|| error.downcast_ref()).map(io::Error::kind);
     match kind {
         Some(io::ErrorKind::ConnectionRefused) => PeerUnavailableReason::NothingListens,
         Some(io::ErrorKind::TimedOut) => PeerUnavailableReason::NoAnswer,
@@ -615,11 +629,10 @@ impl FrameStream {
     /// # Errors
     /// [`P2pError::Closed`]; [`P2pError::InvalidMessage`] for one that is too large.
     pub async fn send(&mut self, message: &impl Serialize) -> Result<(), P2pError> {
-        let unreadable =
-            |error: &dyn std::fmt::Display| P2pError::InvalidMessage(error.to_string());
-        let json = serde_json::to_vec(message).map_err(|error| unreadable(&error))?;
+        let invalid = |error: &dyn std::fmt::Display| P2pError::InvalidMessage(error.to_string());
+        let json = serde_json::to_vec(message).map_err(|error| invalid(&error))?;
         if json.len() > FRAME_BYTES_MAX {
-            return Err(unreadable(&"message too large"));
+            return Err(invalid(&"message too large"));
         }
         self.0.send(Bytes::from(json)).await.map_err(|_| P2pError::Closed)
     }
@@ -655,123 +668,136 @@ mod tests {
                       br0 0001A8C0 00000000 0001 0 0 0 00FFFFFF 0 0 0\n\
                       docker0 000011AC 00000000 0001 0 0 0 0000FFFF 0 0 0\n\
                       wg0 0000000A 00000000 0001 0 0 0 000000FF 0 0 0\n";
-        let inside =
+        let is_on_bridge =
             |ip: [u8; 4]| is_container_bridge(Ipv4Addr::from(ip), routes, |name| name != "wg0");
-        assert!(inside([172, 17, 0, 1]));
+        assert!(is_on_bridge([172, 17, 0, 1]));
         for outside in [[192, 168, 1, 7], [10, 0, 0, 2], [203, 0, 113, 1]] {
-            assert!(!inside(outside), "{outside:?}");
+            assert!(!is_on_bridge(outside), "{outside:?}");
         }
     }
 
     #[test]
     fn only_ip_and_port_of_an_observed_address_are_used() {
-        let kept = |text: &str| to_quic_multiaddr(&text.parse().unwrap()).map(|it| it.to_string());
+        let to_quic =
+            |text: &str| to_quic_multiaddr(&text.parse().unwrap()).map(|it| it.to_string());
         assert_eq!(
-            kept("/ip4/192.0.2.1/tcp/7/dns/example.org").unwrap(),
+            to_quic("/ip4/192.0.2.1/tcp/7/dns/example.org").unwrap(),
             "/ip4/192.0.2.1/udp/7/quic-v1"
         );
-        assert_eq!(kept("/dns/example.org/tcp/7"), None);
+        assert_eq!(to_quic("/dns/example.org/tcp/7"), None);
     }
 
     #[tokio::test]
-    async fn a_node_that_moved_is_found_where_it_announces_itself() {
-        let [asking, asked] = [1, 2].map(|last| {
+    async fn moved_peer_is_reached_at_its_mdns_address() {
+        let [client, server] = [1, 2].map(|last| {
             P2pNetwork::start(&[last; 32], IpAddr::from([127, 0, 1, last]), 0).unwrap()
         });
-        let mut questions = asked.accept_protocol_streams("/test").unwrap();
-        let answering = tokio::spawn(async move {
-            let (_, mut frames) = questions.next().await.unwrap();
-            let question: u32 = frames.receive_request().await.unwrap();
-            frames.send(&(question + 1)).await.unwrap();
+        let mut incoming = server.accept_protocol_streams("/test").unwrap();
+        let server_task = tokio::spawn(async move {
+            let (_, mut frames) = incoming.next().await.unwrap();
+            let request: u32 = frames.receive_request().await.unwrap();
+            frames.send(&(request + 1)).await.unwrap();
             let _ = frames.receive::<()>().await;
         });
-        let (peer_id, old) = (asked.peer_id(), ["/ip4/127.0.1.3/tcp/1".to_owned()]);
-        let lost = asking.request::<u32>(&peer_id, &old, "/test", &1).await.unwrap_err();
-        assert_eq!(lost.failure_kind(), PeerUnavailableReason::NothingListens, "{lost}");
-        asking
-            .neighbours
-            .add(asked.peer_id, asked.advertised_addresses().await[0].parse().unwrap());
-        assert_eq!(asking.request::<u32>(&peer_id, &old, "/test", &1).await.unwrap().0, 2);
+        let (peer_id, stale_addresses) = (server.peer_id(), ["/ip4/127.0.1.3/tcp/1".to_owned()]);
+        let error =
+            client.request::<u32>(&peer_id, &stale_addresses, "/test", &1).await.unwrap_err();
+        assert_eq!(error.failure_kind(), PeerUnavailableReason::NothingListens, "{error}");
+        client
+            .mdns_peers
+            .add(server.peer_id, server.advertised_addresses().await[0].parse().unwrap());
         assert_eq!(
-            asking.discovered_peers(),
-            [(peer_id, vec![format!("127.0.1.2:{}", asked.port())])]
+            client.request::<u32>(&peer_id, &stale_addresses, "/test", &1).await.unwrap().0,
+            2
         );
-        answering.await.unwrap();
+        assert_eq!(
+            client.discovered_peers(),
+            [(peer_id, vec![format!("127.0.1.2:{}", server.port())])]
+        );
+        server_task.await.unwrap();
     }
 
     /// Responds to each request with its number plus one.
-    fn count(network: &P2pNetwork) -> AbortOnDropHandle<()> {
-        let mut questions = network.accept_protocol_streams("/test").unwrap();
+    fn spawn_increment_server(network: &P2pNetwork) -> AbortOnDropHandle<()> {
+        let mut incoming = network.accept_protocol_streams("/test").unwrap();
         AbortOnDropHandle::new(tokio::spawn(async move {
-            while let Some((_, mut frames)) = questions.next().await {
-                let Ok(question) = frames.receive_request::<u32>().await else { continue };
-                let _ = frames.send(&(question + 1)).await;
+            while let Some((_, mut frames)) = incoming.next().await {
+                let Ok(request) = frames.receive_request::<u32>().await else { continue };
+                let _ = frames.send(&(request + 1)).await;
                 let _ = frames.receive::<()>().await;
             }
         }))
     }
 
     #[tokio::test]
-    async fn members_speak_through_a_third_one_until_they_find_a_direct_path() {
-        let [one, two, third, stranger] = [4, 5, 6, 7].map(|last| {
+    async fn peers_use_relay_until_directly_connected() {
+        let [one, two, relay_node, non_member] = [4, 5, 6, 7].map(|last| {
             P2pNetwork::start(&[last; 32], IpAddr::from([127, 0, 1, last]), 0).unwrap()
         });
-        let (_answering, _counting) = (count(&third), count(&two));
-        let (one_id, two_id, third_id) = (one.peer_id(), two.peer_id(), third.peer_id());
-        third.set_relay_allowlist([one_id.as_str(), two_id.as_str()].into_iter());
-        let there = third.advertised_addresses().await;
-        assert_eq!(two.request::<u32>(&third_id, &there, "/test", &1).await.unwrap().0, 2);
-        two.reserve_relay(&third_id, &there[0]);
-        let through = [relay_circuit_address(&third_id, &there[0])];
+        let (_relay_task, _server_task) =
+            (spawn_increment_server(&relay_node), spawn_increment_server(&two));
+        let (one_id, two_id, relay_id) = (one.peer_id(), two.peer_id(), relay_node.peer_id());
+        relay_node.set_relay_allowlist([one_id.as_str(), two_id.as_str()].into_iter());
+        let relay_addresses = relay_node.advertised_addresses().await;
+        assert_eq!(
+            two.request::<u32>(&relay_id, &relay_addresses, "/test", &1).await.unwrap().0,
+            2
+        );
+        two.reserve_relay(&relay_id, &relay_addresses[0]);
+        let circuit = [relay_circuit_address(&relay_id, &relay_addresses[0])];
         // Retry until the relay has registered the reservation.
         let mut answer = Err(P2pError::Stopped);
         for _ in 0..100 {
             answer =
-                one.request::<u32>(&two_id, &through, "/test", &1).await.map(|(answer, _)| answer);
+                one.request::<u32>(&two_id, &circuit, "/test", &1).await.map(|(answer, _)| answer);
             if answer.is_ok() {
                 break;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
         assert_eq!(answer, Ok(2));
-        assert!(one.is_relayed(&two_id) && two.is_relayed(&one_id) && !two.is_relayed(&third_id));
-        assert!(stranger.request::<u32>(&two_id, &through, "/test", &1).await.is_err());
+        assert!(one.is_relayed(&two_id) && two.is_relayed(&one_id) && !two.is_relayed(&relay_id));
+        assert!(non_member.request::<u32>(&two_id, &circuit, "/test", &1).await.is_err());
 
         for node in [&one, &two] {
             node.add_own_observed_address(&node.advertised_addresses().await[0]);
         }
         one.disconnect(&two_id);
-        until(async || {
+        wait_until(async || {
             one.last_close_reason(&two_id).is_some_and(|it| it.starts_with("this node"))
         })
         .await;
-        let ask = async || one.request::<u32>(&two_id, &through, "/test", &1).await.is_ok();
-        until(async || ask().await && one.peer_remote_address(&two_id).is_some()).await;
+        let try_request = async || one.request::<u32>(&two_id, &circuit, "/test", &1).await.is_ok();
+        wait_until(async || try_request().await && one.peer_remote_address(&two_id).is_some())
+            .await;
         // A relayed stream would close when the relay stops.
         let mut incoming = two.accept_protocol_streams("/held").unwrap();
-        let mut held = Vec::new();
+        let mut streams = Vec::new();
         for _ in 0..16 {
-            let (opened, taken) =
+            let (outbound, inbound) =
                 tokio::join!(one.open_peer_stream(&two_id, &[], "/held"), incoming.next());
-            held.push((opened.unwrap(), taken.unwrap().1));
+            streams.push((outbound.unwrap(), inbound.unwrap().1));
         }
-        drop(third);
-        until(async || {
-            one.last_close_reason(&third_id).is_some_and(|it| it.starts_with("the other side"))
+        drop(relay_node);
+        wait_until(async || {
+            one.last_close_reason(&relay_id).is_some_and(|it| it.starts_with("the other side"))
         })
         .await;
-        for (near, far) in &mut held {
-            near.send(&7).await.unwrap();
-            assert_eq!(tokio::time::timeout(IDLE_TIMEOUT, far.receive()).await.unwrap(), Ok(7));
+        for (outbound, inbound) in &mut streams {
+            outbound.send(&7).await.unwrap();
+            assert_eq!(tokio::time::timeout(IDLE_TIMEOUT, inbound.receive()).await.unwrap(), Ok(7));
         }
     }
 
     #[tokio::test]
-    async fn a_restarted_peer_is_not_asked_over_its_dead_connection() {
+    async fn requests_to_restarted_peer_avoid_its_dead_connection() {
         let start = |key| P2pNetwork::start(&[key; 32], IpAddr::from([127, 0, 1, 10]), 0).unwrap();
         let client = start(10);
-        let (_serving, id, addresses) =
-            (count(&client), client.peer_id(), client.advertised_addresses().await);
+        let (_serving, id, addresses) = (
+            spawn_increment_server(&client),
+            client.peer_id(),
+            client.advertised_addresses().await,
+        );
         let connect = async move || {
             let server = start(11);
             server.request::<u32>(&id, &addresses, "/test", &1).await.unwrap();
@@ -786,7 +812,7 @@ mod tests {
         };
         tokio::task::spawn_blocking(crash).await.unwrap();
         let server = connect().await;
-        let _counting = count(&server);
+        let _server_task = spawn_increment_server(&server);
         for _ in 0..32 {
             assert_eq!(
                 client.request::<u32>(&server.peer_id(), &[], "/test", &1).await.unwrap().0,
@@ -795,9 +821,9 @@ mod tests {
         }
     }
 
-    async fn until(is_so: impl AsyncFn() -> bool) {
+    async fn wait_until(condition: impl AsyncFn() -> bool) {
         let wait = async {
-            while !is_so().await {
+            while !condition().await {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
@@ -807,22 +833,25 @@ mod tests {
     #[tokio::test]
     async fn tcp_serves_while_the_udp_port_is_taken_and_quic_once_it_is_free() {
         let host = IpAddr::from([127, 0, 1, 8]);
-        let take = |_| {
+        let bind_udp = |_| {
             std::net::UdpSocket::bind(TcpListener::bind((host, 0)).ok()?.local_addr().ok()?).ok()
         };
-        let taken = (0..100).find_map(take).unwrap();
-        let [asked, asking] = [(9, taken.local_addr().unwrap().port()), (8, 0)]
+        let udp_socket = (0..100).find_map(bind_udp).unwrap();
+        let [server, client] = [(9, udp_socket.local_addr().unwrap().port()), (8, 0)]
             .map(|(key, port)| P2pNetwork::start(&[key; 32], host, port).unwrap());
-        let (_counting, peer_id, tcp) =
-            (count(&asked), asked.peer_id(), asked.advertised_addresses().await);
-        asking.request::<u32>(&peer_id, &tcp, "/test", &1).await.unwrap();
-        assert_eq!(asking.peer_remote_address(&peer_id).as_ref(), tcp.first());
-        drop(taken);
-        until(async || {
-            asking.disconnect(&peer_id);
-            let is_answered = asking.request::<u32>(&peer_id, &tcp, "/test", &1).await.is_ok();
+        let (_server_task, peer_id, tcp) = (
+            spawn_increment_server(&server),
+            server.peer_id(),
+            server.advertised_addresses().await,
+        );
+        client.request::<u32>(&peer_id, &tcp, "/test", &1).await.unwrap();
+        assert_eq!(client.peer_remote_address(&peer_id).as_ref(), tcp.first());
+        drop(udp_socket);
+        wait_until(async || {
+            client.disconnect(&peer_id);
+            let is_answered = client.request::<u32>(&peer_id, &tcp, "/test", &1).await.is_ok();
             is_answered
-                && asking.peer_remote_address(&peer_id).is_some_and(|it| it.ends_with("/quic-v1"))
+                && client.peer_remote_address(&peer_id).is_some_and(|it| it.ends_with("/quic-v1"))
         })
         .await;
     }

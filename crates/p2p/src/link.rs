@@ -14,10 +14,10 @@ use tokio::sync::mpsc;
 use crate::P2pNetwork;
 
 /// Capacity of the queue of reports about peers' answers with a missing or invalid signature.
-const REPORTS_MAX: usize = 64;
+const INVALID_ANSWER_QUEUE_MAX: usize = 64;
 
 /// Capacity of the queue of peers' answers that await verification. Each has up to 2 MiB, typically a few kilobytes.
-const ANSWERS_MAX: usize = 32;
+const SPOT_CHECK_QUEUE_MAX: usize = 32;
 
 /// Peer that is currently available for inference requests.
 #[derive(Clone, Debug)]
@@ -71,28 +71,28 @@ pub struct PeerAnswerToSpotCheck {
 #[derive(Clone, Debug)]
 pub struct PeerRoutingEntry {
     name: Arc<str>,
-    link: Arc<ArcSwapOption<AvailablePeer>>,
-    away: Arc<ArcSwap<Vec<String>>>,
+    peer: Arc<ArcSwapOption<AvailablePeer>>,
+    unavailable_members: Arc<ArcSwap<Vec<String>>>,
     subscriber: Arc<ArcSwapOption<PeerAnswerReportSenders>>,
 }
 
 #[derive(Debug)]
 struct PeerAnswerReportSenders {
-    reports: mpsc::Sender<InvalidPeerAnswer>,
-    proven: mpsc::Sender<PeerAnswerToSpotCheck>,
+    invalid_answers: mpsc::Sender<InvalidPeerAnswer>,
+    spot_checks: mpsc::Sender<PeerAnswerToSpotCheck>,
 }
 
 impl PeerRoutingEntry {
     /// Creates the router's table of empty peer slots: one for each possible other federation member.
     pub fn empty_routing_table() -> Vec<Self> {
-        let (away, subscriber) = (Arc::default(), Arc::default());
-        let place = |number| Self {
-            away: Arc::clone(&away),
+        let (unavailable_members, subscriber) = (Arc::default(), Arc::default());
+        let new_slot = |number| Self {
+            unavailable_members: Arc::clone(&unavailable_members),
             name: format!("peer-{number}").into(),
-            link: Arc::default(),
+            peer: Arc::default(),
             subscriber: Arc::clone(&subscriber),
         };
-        (1..MEMBERS_MAX).map(place).collect()
+        (1..MEMBERS_MAX).map(new_slot).collect()
     }
 
     /// Subscribes to reports on the answers that peers generate for this node, replacing any earlier subscriber. The
@@ -101,12 +101,13 @@ impl PeerRoutingEntry {
     pub fn subscribe_to_answer_reports(
         peer_slots: &[Self],
     ) -> (mpsc::Receiver<InvalidPeerAnswer>, mpsc::Receiver<PeerAnswerToSpotCheck>) {
-        let (reports, bad) = mpsc::channel(REPORTS_MAX);
-        let (proven, answers) = mpsc::channel(ANSWERS_MAX);
-        if let Some(place) = peer_slots.first() {
-            place.subscriber.store(Some(Arc::new(PeerAnswerReportSenders { reports, proven })));
+        let (invalid_answers, invalid_rx) = mpsc::channel(INVALID_ANSWER_QUEUE_MAX);
+        let (spot_checks, spot_check_rx) = mpsc::channel(SPOT_CHECK_QUEUE_MAX);
+        if let Some(slot) = peer_slots.first() {
+            slot.subscriber
+                .store(Some(Arc::new(PeerAnswerReportSenders { invalid_answers, spot_checks })));
         }
-        (bad, answers)
+        (invalid_rx, spot_check_rx)
     }
 
     /// Name of this entry in the router's peer table: `peer-1`, `peer-2` and so on.
@@ -116,42 +117,42 @@ impl PeerRoutingEntry {
 
     /// Returns the peer that occupies this entry of the router's peer table, if it is available for inference.
     pub fn current_peer(&self) -> Option<Arc<AvailablePeer>> {
-        self.link.load_full()
+        self.peer.load_full()
     }
 
     /// Whether this entry of the router's peer table has no available peer.
     pub fn is_vacant(&self) -> bool {
-        self.link.load().is_none()
+        self.peer.load().is_none()
     }
 
     /// Sets or clears the peer that occupies this entry of the router's peer table.
     pub fn set_current_peer(&self, peer: Option<AvailablePeer>) {
-        self.link.store(peer.map(Arc::new));
+        self.peer.store(peer.map(Arc::new));
     }
 
     /// Names of the federation members that may have models but are currently unavailable. Shared by all entries of the
     /// router's peer table.
     pub fn unavailable_members(&self) -> Arc<Vec<String>> {
-        self.away.load_full()
+        self.unavailable_members.load_full()
     }
 
     /// Sets the names of the federation members that may have models but are currently unavailable.
     pub fn set_unavailable_members(&self, names: Vec<String>) {
-        self.away.store(Arc::new(names));
+        self.unavailable_members.store(Arc::new(names));
     }
 
     /// Reports that a peer's answer has a missing or invalid signed envelope.
     pub fn report_invalid_answer(&self, answer: InvalidPeerAnswer) {
         // If the queue is full, one more report adds nothing.
         if let Some(subscriber) = &*self.subscriber.load() {
-            let _ = subscriber.reports.try_send(answer);
+            let _ = subscriber.invalid_answers.try_send(answer);
         }
     }
 
     /// Queues a peer's answer for a check against the model that it claims; drops it if the queue is full.
     pub fn queue_for_spot_check(&self, answer: PeerAnswerToSpotCheck) {
         if let Some(subscriber) = &*self.subscriber.load() {
-            let _ = subscriber.proven.try_send(answer);
+            let _ = subscriber.spot_checks.try_send(answer);
         }
     }
 }

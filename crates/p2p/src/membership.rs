@@ -18,13 +18,13 @@ pub type MembershipWatchSender = watch::Sender<Option<MembershipSnapshot>>;
 #[derive(Clone, Debug)]
 pub struct MembershipSnapshot {
     /// Counter that increases whenever the node joins or leaves a federation.
-    pub term: u64,
+    pub epoch: u64,
     /// Transport key, which identifies this node to members.
     pub key: Arc<NodeKey>,
     /// Members of the federation, including this node.
     pub roster: Roster,
     /// Id of the federation's genesis (founding) document, as named in the invitation that this node joined with.
-    pub invited_to: Option<Digest>,
+    pub invited_genesis_id: Option<Digest>,
     /// Handle to the peer-to-peer network; `None` while it is stopped. Drop all clones of a handle as soon as a new
     /// snapshot replaces it, because they keep the listen port open.
     pub network: Option<P2pNetwork>,
@@ -33,12 +33,12 @@ pub struct MembershipSnapshot {
 impl MembershipSnapshot {
     /// Returns each federation member's identity and public key as a `Validator`, the form that consensus uses.
     pub fn member_validators(&self) -> impl Iterator<Item = Validator> {
-        self.roster.members().filter_map(|member| member.card.to_validator())
+        self.roster.members().filter_map(|member| member.record.to_validator())
     }
 }
 
 impl PartialEq for MembershipSnapshot {
     fn eq(&self, other: &Self) -> bool {
-        (self.term, &self.roster, &self.network) == (other.term, &other.roster, &other.network)
+        (self.epoch, &self.roster, &self.network) == (other.epoch, &other.roster, &other.network)
     }
 }

@@ -31,10 +31,10 @@ impl RelayAllowlist {
     /// Builds the relay behaviour, restricted to the allowlist.
     pub(super) fn relay_behaviour(&self, local_peer_id: PeerId) -> Behaviour {
         let members_only = || {
-            let served = self.clone();
-            let is_served =
-                move |peer: PeerId, _: &Multiaddr, _: Instant| served.0.load().contains(&peer);
-            vec![Box::new(is_served) as Box<dyn RateLimiter>]
+            let allowlist = self.clone();
+            let is_allowed =
+                move |peer: PeerId, _: &Multiaddr, _: Instant| allowlist.0.load().contains(&peer);
+            vec![Box::new(is_allowed) as Box<dyn RateLimiter>]
         };
         let mut relay = Behaviour::new(
             local_peer_id,

@@ -1,6 +1,7 @@
 //! Payload of the envelope that a node signs for an answer. Its schema is `AnswerPayload` in `docs/openapi.json`.
 //!
-//! A payload records what was asked, generated and by what. Nothing in it says that the answer is true.
+//! A payload records a hash of the prompt, the generated output and the model. It does not claim that the answer is
+//! true.
 
 use std::collections::BTreeMap;
 
@@ -283,7 +284,7 @@ impl ConversationChainLink {
         Self {
             id: conversation_id.to_owned(),
             turn: previous_turn.map_or(1, |(turn, _)| turn + 1),
-            previous: previous_turn.map(|(_, head)| crate::bytes::to_hex(&head.content_hash)),
+            previous: previous_turn.map(|(_, summary)| crate::bytes::to_hex(&summary.content_hash)),
         }
     }
 }

@@ -139,14 +139,14 @@ pub enum AuditChainIntegrity {
     /// The file ends mid-line, as after a crash.
     Torn {
         /// Byte offset of the incomplete line.
-        at: u64,
+        offset: u64,
     },
     /// The chain is broken; the rest of the file was not read.
     Broken {
         /// Line number, starting at 1.
         line: u64,
         /// Byte offset of the line at which the hash chain breaks.
-        at: u64,
+        offset: u64,
         /// Reason why the audit log's hash chain failed verification.
         problem: AuditChainError,
     },
@@ -218,8 +218,8 @@ impl AuditRecord {
         let Ok(Value::Object(mut object)) = strict::parse(line) else {
             return Err(AuditChainError::NotARecord);
         };
-        let whole = strict::to_canonical_bytes(&Value::Object(object.clone()));
-        if whole.as_deref() != Ok(line) {
+        let canonical = strict::to_canonical_bytes(&Value::Object(object.clone()));
+        if canonical.as_deref() != Ok(line) {
             return Err(AuditChainError::NotARecord);
         }
         let hash = object
@@ -270,9 +270,9 @@ impl AuditChainBounds {
     /// Serializes the audit log's first and last position for the `audit.head` file: one JSON line, padded to 256
     /// bytes.
     pub fn to_bytes(&self) -> Vec<u8> {
-        let head =
+        let head_to_json =
             |head: &AuditChainHead| json!({ "seq": head.seq, "hash": bytes::to_hex(&head.hash) });
-        let value = json!({ "first": head(&self.first), "last": head(&self.last) });
+        let value = json!({ "first": head_to_json(&self.first), "last": head_to_json(&self.last) });
         let mut line = value.to_string().into_bytes();
         line.resize(ANCHOR_BYTES - 1, b' ');
         line.push(b'\n');
@@ -282,13 +282,13 @@ impl AuditChainBounds {
     /// Parses the output of [`AuditChainBounds::to_bytes`]; `None` if malformed.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let value = strict::parse(bytes).ok()?;
-        let head = |key: &str| {
+        let parse_head = |key: &str| {
             let head = value.get(key)?;
             let hash = *parse_digest(head.get("hash")?)?.as_bytes();
             Some(AuditChainHead { seq: head.get("seq")?.as_u64()?, hash })
         };
-        let anchor = Self { first: head("first")?, last: head("last")? };
-        (anchor.first.seq <= anchor.last.seq).then_some(anchor)
+        let bounds = Self { first: parse_head("first")?, last: parse_head("last")? };
+        (bounds.first.seq <= bounds.last.seq).then_some(bounds)
     }
 }
 
@@ -304,20 +304,21 @@ pub fn read_and_verify_records(
     expected_head: AuditChainHead,
     visit: &mut dyn FnMut(AuditRecord),
 ) -> io::Result<AuditChainIntegrity> {
-    let (mut line, mut at) = (1, 0);
+    let (mut line, mut offset) = (1, 0);
     let mut bytes = Vec::new();
     loop {
         bytes.clear();
-        let read = file.by_ref().take(LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut bytes)?;
-        if read == 0 {
+        let bytes_read =
+            file.by_ref().take(LINE_BYTES_MAX as u64 + 1).read_until(b'\n', &mut bytes)?;
+        if bytes_read == 0 {
             return Ok(AuditChainIntegrity::Complete);
         }
-        let broken = |problem| Ok(AuditChainIntegrity::Broken { line, at, problem });
+        let broken = |problem| Ok(AuditChainIntegrity::Broken { line, offset, problem });
         let Some(text) = bytes.strip_suffix(b"\n") else {
-            return if read > LINE_BYTES_MAX {
+            return if bytes_read > LINE_BYTES_MAX {
                 broken(AuditChainError::NotARecord)
             } else {
-                Ok(AuditChainIntegrity::Torn { at })
+                Ok(AuditChainIntegrity::Torn { offset })
             };
         };
         let before = *head;
@@ -331,7 +332,7 @@ pub fn read_and_verify_records(
         }
         visit(record);
         line += 1;
-        at += read as u64;
+        offset += bytes_read as u64;
     }
 }
 

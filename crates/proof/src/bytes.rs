@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn another_length_is_refused() {
+    fn wrong_length_is_rejected() {
         for other in ["", "0", "0af", "0aff0", "0x0aff", "0aff\n"] {
             let found = other.len();
             assert_eq!(from_hex::<2>(other), Err(HexError::Length { expected: 4, found }));
@@ -90,7 +90,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_written_is_read_back(bytes: [u8; 16]) {
+        fn hex_round_trips(bytes: [u8; 16]) {
             prop_assert_eq!(from_hex::<16>(&to_hex(&bytes)), Ok(bytes));
         }
     }

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn digests_are_those_of_existing_nodes() {
+    fn digests_match_known_vectors() {
         for (message, digest) in [
             ("", "f5fa1b2c12fd108f109f6b5e858ac45350dbc876c897fec20a6818049ef2aaff"),
             ("hello bizra", "c05bf844556babc164032a2144a8453f361569235e65455ffd0f81823fb6e126"),
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_digest_is_not_the_bare_hash() {
+    fn digest_differs_from_plain_blake3() {
         assert_ne!(domain_separated_digest(b"x").as_bytes(), blake3::hash(b"x").as_bytes());
     }
 }

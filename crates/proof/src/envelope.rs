@@ -218,20 +218,20 @@ impl SignedHeader {
         out.extend_from_slice(b",\"content_hash\":");
         write_quoted(&mut out, &[&self.content_hash.to_hex()]);
         out.extend_from_slice(b",\"gates\":");
-        let before = out.len();
+        let gates_start = out.len();
         match &self.gates {
             None => out.extend_from_slice(b"null"),
             Some(gates) => {
                 gates.write_canonical(1, &mut out).map_err(|it| invalid_json_error("gates", it))?
             }
         }
-        check_size("gates", &out[before..], GATES_BYTES_MAX)?;
+        check_size("gates", &out[gates_start..], GATES_BYTES_MAX)?;
         out.extend_from_slice(b",\"id\":");
         write_quoted(&mut out, &[ID_PREFIX, &bytes::to_hex(&self.id.0)]);
         out.extend_from_slice(b",\"provenance\":[");
         for (index, parent) in self.provenance.iter().enumerate() {
-            let before: &[u8] = if index == 0 { b"" } else { b"," };
-            out.extend_from_slice(before);
+            let separator: &[u8] = if index == 0 { b"" } else { b"," };
+            out.extend_from_slice(separator);
             out.extend_from_slice(b"{\"content_hash\":");
             write_quoted(&mut out, &[&bytes::to_hex(&parent.content_hash)]);
             out.extend_from_slice(b",\"id\":");
@@ -344,14 +344,14 @@ impl UnsignedEnvelope {
             payload,
             signature: signed.signature.to_hex(),
         });
-        let head = EnvelopeSummary {
+        let summary = EnvelopeSummary {
             id: header.id,
             at_ms: header.timestamp_ms,
             content_hash: *header.content_hash.as_bytes(),
             constitution: *header.constitution.as_bytes(),
             public_key: *key.as_bytes(),
         };
-        Ok(SealedEnvelope { head, json })
+        Ok(SealedEnvelope { summary, json })
     }
 }
 
@@ -359,8 +359,8 @@ impl UnsignedEnvelope {
 #[derive(Clone, Debug, PartialEq)]
 pub struct SealedEnvelope {
     /// Id, timestamp, digests and signer.
-    pub head: EnvelopeSummary,
-    /// The whole envelope as single-line JSON; see `pci.md`.
+    pub summary: EnvelopeSummary,
+    /// The whole envelope as single-line JSON; see `docs/signatures.md`.
     pub json: JsonText,
 }
 
@@ -378,17 +378,17 @@ impl SealedEnvelope {
     /// Parses the output of [`SealedEnvelope::to_bytes`] from trusted storage, without verifying it.
     ///
     /// # Errors
-    /// A description of the problem if the JSON or a head field is malformed.
+    /// A description of the problem if the JSON or a field of the summary is malformed.
     pub fn from_trusted_bytes(bytes: &[u8]) -> Result<Self, String> {
         let json = crate::json::parse_with_max_depth(bytes, verify::DOCUMENT_DEPTH_MAX)
             .map_err(|error| error.to_string())?;
-        Ok(Self { head: EnvelopeSummary::from_envelope(&json)?, json: json.into() })
+        Ok(Self { summary: EnvelopeSummary::from_envelope(&json)?, json: json.into() })
     }
 
     /// Whether two envelopes are equal except for their signer and signature. Used to compare envelopes that have the
     /// same id.
     pub fn equals_ignoring_signer(&self, other: &Self) -> bool {
-        let fields = |sealed: &Self| {
+        let canonical_without_signer = |sealed: &Self| {
             let Value::Object(mut fields) = sealed.to_value() else { return None };
             for name in ["sender", "public_key", "signature"] {
                 fields.remove(name);
@@ -396,8 +396,8 @@ impl SealedEnvelope {
             // Compare canonically: 1.0 equals 1, and a reloaded envelope has the shorter form.
             to_canonical_bytes(&Value::Object(fields)).ok()
         };
-        let mine = fields(self);
-        mine.is_some() && mine == fields(other)
+        let canonical = canonical_without_signer(self);
+        canonical.is_some() && canonical == canonical_without_signer(other)
     }
 }
 

@@ -70,7 +70,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_half_a_key_and_nothing_else() {
+    fn id_is_first_half_of_public_key_and_parses_strictly() {
         let key =
             bytes::from_hex("79b5562e8fe654f94078b112e8a98ba7901f853ae695bed7e0e3910bad049664");
         let id = NodeId::from_public_key(&key.unwrap());

@@ -325,7 +325,7 @@ pub enum SignaturePurpose {
     /// approve it. See `bizra_domain::chain`.
     Genesis,
     /// A block proposal or a vote on a block in BFT consensus.
-    Ballot,
+    ConsensusMessage,
     /// A validator's transaction for inclusion in a block.
     Transaction,
     /// A record of the tokens that one federation member served to another, signed by both.
@@ -362,7 +362,7 @@ impl SignaturePurpose {
             Self::Log => LOG_TAG,
             Self::Cosignature => b"cosignature/v1\n",
             Self::Genesis => b"bizra-genesis-v1:",
-            Self::Ballot => b"bizra-ballot-v1:",
+            Self::ConsensusMessage => b"bizra-ballot-v1:",
             Self::Transaction => b"bizra-transaction-v1:",
             Self::Usage => b"bizra-usage-v1:",
         };
@@ -486,16 +486,18 @@ pub fn verify_encoded_signature(unverified: &UnverifiedSignature) -> Result<(), 
 }
 
 /// Verifies several hex-encoded signatures in order. Consecutive ones with the same public key validate it only once.
-pub fn verify_encoded_signatures(claims: &[UnverifiedSignature]) -> Vec<Result<(), VerifyError>> {
-    let mut last: Option<(&str, Result<PublicKey, VerifyError>)> = None;
-    let mut results = Vec::with_capacity(claims.len());
-    for UnverifiedSignature { message, signature, public_key } in claims {
+pub fn verify_encoded_signatures(
+    signatures: &[UnverifiedSignature],
+) -> Vec<Result<(), VerifyError>> {
+    let mut last_key: Option<(&str, Result<PublicKey, VerifyError>)> = None;
+    let mut results = Vec::with_capacity(signatures.len());
+    for UnverifiedSignature { message, signature, public_key } in signatures {
         results.push(Signature::from_hex(signature).and_then(|signature| {
-            let key = match last {
+            let key = match last_key {
                 Some((text, key)) if text == public_key => key,
                 _ => PublicKey::from_hex(public_key),
             };
-            last = Some((public_key, key));
+            last_key = Some((public_key, key));
             key?.verify_prehashed_or_raw_message(message, &signature)
         }));
     }

@@ -21,10 +21,10 @@ pub const DEPTH_MAX: usize = 64;
 pub const INTEGER_MAX: i64 = (1 << 53) - 1;
 
 /// Initial buffer capacity for canonical output, in bytes.
-const CANONICAL_BYTES: usize = 256;
+const INITIAL_CAPACITY_BYTES: usize = 256;
 
 /// Smallest magnitude that canonical JSON writes in exponent notation rather than as an integer.
-const EXPONENT_FROM: f64 = 1e21;
+const EXPONENT_NOTATION_MIN: f64 = 1e21;
 
 /// JSON parsing or canonicalization error, with its position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -110,7 +110,7 @@ fn decode_utf8(bytes: &[u8]) -> Result<&str, JsonError> {
 /// # Errors
 /// [`JsonError`] for values that [`parse`] would reject: numbers out of range or excessive nesting.
 pub fn to_canonical_bytes(value: &Value) -> Result<Vec<u8>, JsonError> {
-    let mut out = Vec::with_capacity(CANONICAL_BYTES);
+    let mut out = Vec::with_capacity(INITIAL_CAPACITY_BYTES);
     write::write_value(value, DEPTH_MAX, &mut out)
         .map_err(|problem| JsonError { problem, at: None })?;
     Ok(out)
@@ -145,12 +145,12 @@ fn check_number(number: &Number) -> Result<(), JsonErrorKind> {
     }
 }
 
-#[expect(clippy::cast_precision_loss, reason = "2^53 - 1 is a double, which is its point")]
+#[expect(clippy::cast_precision_loss, reason = "2^53 - 1 is exactly representable as a double")]
 fn check_float(float: f64) -> Result<(), JsonErrorKind> {
-    let size = float.abs();
+    let magnitude = float.abs();
     if !float.is_finite() {
         Err(JsonErrorKind::NumberRange)
-    } else if size > INTEGER_MAX as f64 && size < EXPONENT_FROM {
+    } else if magnitude > INTEGER_MAX as f64 && magnitude < EXPONENT_NOTATION_MIN {
         // Every double of this magnitude is an integer, and its canonical form has no exponent.
         Err(JsonErrorKind::UnsafeInteger)
     } else {

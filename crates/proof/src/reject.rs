@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_may_pass_later_is_retryable() {
+    fn only_transient_codes_are_retryable() {
         let retryable: Vec<_> =
             RejectCode::ALL.into_iter().filter(|code| code.is_retryable()).collect();
         assert_eq!(

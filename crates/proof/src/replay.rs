@@ -1,11 +1,11 @@
 //! Replay protection: remembers the ids (nonces) of accepted envelopes until they expire.
 //!
 //! A nonce is retained until its envelope expires. The window is bounded per sender and in total; when full, it rejects
-//! new nonces and never evicts a live one. Expiry times up to the last evicted nonce stay closed, so a clock rollback
-//! cannot enable replays.
+//! new nonces and never evicts a live one. Envelopes that expire no later than the last evicted nonce (the eviction
+//! cutoff) are always rejected, so a clock rollback cannot enable replays.
 //!
-//! A clock that was far ahead closes the window up to that time. Once the clock is corrected, the window resets:
-//! earlier envelopes are rejected, and later ones cannot have been consumed.
+//! A clock that is far ahead can move the cutoff into the future, which rejects every new envelope. Once the clock is
+//! corrected, the cutoff is reset, and only envelopes created before the reset (plus the tolerated skew) are rejected.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -14,7 +14,7 @@ use crate::envelope::{EnvelopeId, TTL_S_MAX};
 
 /// Longest time in milliseconds that a nonce must be kept to detect replays: an envelope's maximum time to live, plus
 /// twice the tolerated clock skew.
-const AHEAD_MS_MAX: i64 = TTL_S_MAX as i64 * 1000 + 2 * FUTURE_MS_MAX;
+const NONCE_LIFETIME_MS_MAX: i64 = TTL_S_MAX as i64 * 1000 + 2 * FUTURE_MS_MAX;
 
 /// Sender's public key and envelope id, which together identify a message in order to detect replay attacks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -49,7 +49,7 @@ pub enum ReplayError {
     Replayed,
     /// The envelope is too old to be checked for replay: its nonce may already have been evicted.
     #[error("the envelope is too old to rule out a replay attack; ask its sender for a new one")]
-    Closed,
+    TooOld,
     /// The envelope may be a replay attack that cannot be detected, because it is older than this node's record of
     /// accepted ids. That record starts anew after a database copy or a clock correction.
     #[error(
@@ -86,10 +86,10 @@ pub struct ReplayWindow {
     per_sender: HashMap<[u8; 32], usize>,
     /// Cutoff in Unix milliseconds: envelopes that expire by then are rejected, since their nonces may already have
     /// been evicted.
-    closed_until_ms: i64,
+    eviction_cutoff_ms: i64,
     /// Start of the nonce history, in Unix milliseconds. Envelopes created at or before it are rejected, because the
     /// node cannot tell whether it has already accepted them.
-    unknown_until_ms: i64,
+    history_start_ms: i64,
 }
 
 impl ReplayWindow {
@@ -107,8 +107,8 @@ impl ReplayWindow {
             expires_ms: HashMap::new(),
             by_expiry: BTreeSet::new(),
             per_sender: HashMap::new(),
-            closed_until_ms: nonces_evicted_until_ms,
-            unknown_until_ms: history_starts_after_ms,
+            eviction_cutoff_ms: nonces_evicted_until_ms,
+            history_start_ms: history_starts_after_ms,
         }
     }
 
@@ -124,7 +124,7 @@ impl ReplayWindow {
 
     /// Eviction cutoff in Unix milliseconds: nonces that expired by this time may have been evicted.
     pub fn nonce_eviction_cutoff_ms(&self) -> i64 {
-        self.closed_until_ms
+        self.eviction_cutoff_ms
     }
 
     /// Marks an envelope's nonce as used, and remembers it until `expires_ms` to reject replays. `created_ms` is the
@@ -141,17 +141,17 @@ impl ReplayWindow {
         if self.expires_ms.contains_key(&nonce) {
             return Err(ReplayError::Replayed);
         }
-        if created_ms <= self.unknown_until_ms {
+        if created_ms <= self.history_start_ms {
             return Err(ReplayError::BeforeHistory);
         }
-        if expires_ms <= self.closed_until_ms {
-            return Err(ReplayError::Closed);
+        if expires_ms <= self.eviction_cutoff_ms {
+            return Err(ReplayError::TooOld);
         }
         if self.len() >= self.limits.nonces_max {
             return Err(ReplayError::Full { max: self.limits.nonces_max });
         }
-        let of_sender = self.per_sender.get(&nonce.public_key).copied().unwrap_or(0);
-        if of_sender >= self.limits.per_sender_max {
+        let sender_count = self.per_sender.get(&nonce.public_key).copied().unwrap_or(0);
+        if sender_count >= self.limits.per_sender_max {
             return Err(ReplayError::SenderFull { max: self.limits.per_sender_max });
         }
         self.restore_persisted_nonce(nonce, expires_ms);
@@ -186,13 +186,14 @@ impl ReplayWindow {
     /// further in the future than the tolerated clock skew. Returns the timestamp up to which envelopes are now
     /// rejected as uncheckable, or `None` if nothing was reset.
     pub fn recover_from_clock_jump(&mut self, now_ms: i64) -> Option<i64> {
-        let dated_max = now_ms.saturating_add(FUTURE_MS_MAX);
-        let is_closed = self.closed_until_ms > now_ms.saturating_add(AHEAD_MS_MAX);
-        if !is_closed && self.unknown_until_ms <= dated_max {
+        let timestamp_ms_max = now_ms.saturating_add(FUTURE_MS_MAX);
+        let is_cutoff_too_far =
+            self.eviction_cutoff_ms > now_ms.saturating_add(NONCE_LIFETIME_MS_MAX);
+        if !is_cutoff_too_far && self.history_start_ms <= timestamp_ms_max {
             return None;
         }
-        (self.closed_until_ms, self.unknown_until_ms) = (i64::MIN, dated_max);
-        Some(dated_max)
+        (self.eviction_cutoff_ms, self.history_start_ms) = (i64::MIN, timestamp_ms_max);
+        Some(timestamp_ms_max)
     }
 
     /// Evicts nonces that expired before `now_ms`. From then on, envelopes that expire no later than the last evicted
@@ -203,7 +204,7 @@ impl ReplayWindow {
         while let Some((expires_ms, nonce)) = self.by_expiry.first().copied()
             && expires_ms < now_ms
         {
-            self.closed_until_ms = self.closed_until_ms.max(expires_ms);
+            self.eviction_cutoff_ms = self.eviction_cutoff_ms.max(expires_ms);
             self.release_nonce(&nonce);
         }
     }
@@ -230,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nonce_is_taken_once() {
+    fn nonce_is_accepted_once() {
         let mut window = window();
         assert_eq!(window.consume_nonce(nonce(1, 1), 0, 10), Ok(()));
         assert_eq!(window.consume_nonce(nonce(1, 1), 0, 10), Err(ReplayError::Replayed));
@@ -240,7 +241,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_window_refuses_and_keeps_what_it_has() {
+    fn full_window_rejects_new_nonces_without_evicting() {
         let mut window = window();
         assert_eq!(window.consume_nonce(nonce(1, 1), 0, 10), Ok(()));
         assert_eq!(window.consume_nonce(nonce(1, 2), 0, 10), Ok(()));
@@ -262,15 +263,15 @@ mod tests {
         let mut window = window();
         assert_eq!(window.consume_nonce(nonce(1, 1), 0, 10), Ok(()));
         window.evict_expired(10);
-        assert_eq!(window.len(), 1, "alive to its last millisecond");
+        assert_eq!(window.len(), 1, "a nonce is retained through its expiry millisecond");
         window.evict_expired(11);
         window.evict_expired(5);
-        assert_eq!(window.consume_nonce(nonce(1, 1), 0, 10), Err(ReplayError::Closed));
+        assert_eq!(window.consume_nonce(nonce(1, 1), 0, 10), Err(ReplayError::TooOld));
         assert_eq!(window.nonce_eviction_cutoff_ms(), 10);
     }
 
     #[test]
-    fn a_clock_that_was_wrong_by_years_closes_no_more_than_was_forgotten() {
+    fn forward_clock_jump_moves_cutoff_only_to_last_evicted_nonce() {
         let mut window = window();
         assert_eq!(window.consume_nonce(nonce(1, 1), 0, 10), Ok(()));
         window.evict_expired(i64::MAX);
@@ -290,26 +291,29 @@ mod tests {
         let now_ms = 1000;
         assert_eq!(
             window.consume_nonce(nonce(1, 3), now_ms, now_ms + HOUR_MS),
-            Err(ReplayError::Closed)
+            Err(ReplayError::TooOld)
         );
-        let known_from = window.recover_from_clock_jump(now_ms).unwrap();
+        let history_start_ms = window.recover_from_clock_jump(now_ms).unwrap();
         assert_eq!(
             window.consume_nonce(nonce(1, 1), 0, HOUR_MS),
             Err(ReplayError::BeforeHistory),
             "a replay"
         );
-        let now_ms = known_from + 1;
+        let now_ms = history_start_ms + 1;
         assert_eq!(window.recover_from_clock_jump(now_ms), None);
         assert_eq!(window.consume_nonce(nonce(1, 3), now_ms, now_ms + HOUR_MS), Ok(()));
     }
 
     #[test]
-    fn a_clock_set_back_by_less_than_an_envelope_lives_recovers_nothing() {
+    fn small_clock_rollback_does_not_reset_window() {
         let mut window = window();
-        assert_eq!(window.consume_nonce(nonce(1, 1), 0, AHEAD_MS_MAX), Ok(()));
-        window.evict_expired(AHEAD_MS_MAX + 1);
+        assert_eq!(window.consume_nonce(nonce(1, 1), 0, NONCE_LIFETIME_MS_MAX), Ok(()));
+        window.evict_expired(NONCE_LIFETIME_MS_MAX + 1);
         assert_eq!(window.recover_from_clock_jump(0), None);
-        assert_eq!(window.consume_nonce(nonce(1, 1), 0, AHEAD_MS_MAX), Err(ReplayError::Closed));
+        assert_eq!(
+            window.consume_nonce(nonce(1, 1), 0, NONCE_LIFETIME_MS_MAX),
+            Err(ReplayError::TooOld)
+        );
     }
 
     #[test]
@@ -323,17 +327,17 @@ mod tests {
     proptest! {
         /// Checks against a reference model that never evicts.
         #[test]
-        fn nothing_is_ever_taken_twice(
+        fn no_nonce_is_accepted_twice(
             steps in prop::collection::vec((0_u8..3, 0_u8..4, 0_i64..20), 0..60)
         ) {
             let mut window = window();
-            let mut taken = HashSet::new();
+            let mut accepted = HashSet::new();
             // The expiry is signed, so it is the same on every delivery.
             for (sender, id, now) in steps {
                 window.evict_expired(now);
                 let expires_ms = i64::from(sender) * 5 + i64::from(id);
                 if window.consume_nonce(nonce(sender, id), 0, expires_ms).is_ok() {
-                    prop_assert!(taken.insert((sender, id)));
+                    prop_assert!(accepted.insert((sender, id)));
                 }
                 prop_assert!(window.len() <= 4);
                 let live: usize = window.per_sender.values().sum();

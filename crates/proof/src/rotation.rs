@@ -46,13 +46,13 @@ pub enum RotationError {
     Json(#[from] JsonError),
     /// The record is not a JSON object with exactly the six expected string fields.
     #[error("a rotation record must be an object with exactly these string members: {}", MEMBERS.join(", "))]
-    Members,
+    InvalidFields,
     /// Unsupported type or version.
     #[error("unsupported key rotation record: its type is not {TYPE}")]
     Type,
     /// A key or signature is malformed, or a key is weak.
     #[error("{member}: {error}")]
-    Form {
+    MalformedField {
         /// Name of the invalid JSON field in the key rotation record.
         member: &'static str,
         /// Reason why the key or signature is invalid.
@@ -105,24 +105,24 @@ impl KeyRotation {
     /// # Errors
     /// As [`KeyRotation::parse`].
     pub fn from_json(record: &Value) -> Result<Self, RotationError> {
-        let members = record.as_object().ok_or(RotationError::Members)?;
+        let members = record.as_object().ok_or(RotationError::InvalidFields)?;
         let text = |member: &&str| members.get(*member).and_then(Value::as_str);
         let texts: Vec<&str> = MEMBERS.iter().filter_map(text).collect();
         let [kind, old, new, at, signature, proof] = texts[..] else {
-            return Err(RotationError::Members);
+            return Err(RotationError::InvalidFields);
         };
         if members.len() != MEMBERS.len() {
-            return Err(RotationError::Members);
+            return Err(RotationError::InvalidFields);
         }
         if kind != TYPE {
             return Err(RotationError::Type);
         }
         let at_ms = parse_timestamp_ms(at).ok_or(RotationError::Time)?;
-        let form = |member| move |error| RotationError::Form { member, error };
-        let signature = Signature::from_hex(signature).map_err(form("signature"))?;
-        let proof = Signature::from_hex(proof).map_err(form("proof"))?;
-        let old = PublicKey::from_hex(old).map_err(form("old_public_key"))?;
-        let new = PublicKey::from_hex(new).map_err(form("new_public_key"))?;
+        let malformed = |member| move |error| RotationError::MalformedField { member, error };
+        let signature = Signature::from_hex(signature).map_err(malformed("signature"))?;
+        let proof = Signature::from_hex(proof).map_err(malformed("proof"))?;
+        let old = PublicKey::from_hex(old).map_err(malformed("old_public_key"))?;
+        let new = PublicKey::from_hex(new).map_err(malformed("new_public_key"))?;
         if old == new {
             return Err(RotationError::SameKey);
         }
@@ -192,14 +192,14 @@ fn rotation_json_fields(
     timestamp: &str,
     old_key_signature: Option<&Signature>,
 ) -> Map<String, Value> {
-    let all = [
+    let fields = [
         ("type", Some(TYPE.to_owned())),
         ("old_public_key", Some(old.to_hex())),
         ("new_public_key", Some(new.to_hex())),
         ("at", Some(timestamp.to_owned())),
         ("signature", old_key_signature.map(Signature::to_hex)),
     ];
-    let present = all.into_iter().filter_map(|(member, text)| Some((member, text?)));
+    let present = fields.into_iter().filter_map(|(member, text)| Some((member, text?)));
     present.map(|(member, text)| (member.to_owned(), Value::String(text))).collect()
 }
 
@@ -222,19 +222,19 @@ mod tests {
     }
 
     #[test]
-    fn a_record_is_read_as_it_was_made() {
+    fn record_round_trips() {
         let [old, new, _] = keys();
-        let made = KeyRotation::sign(&old, &new, AT_MS).unwrap();
-        assert_eq!(KeyRotation::parse(&made.to_bytes().unwrap()), Ok(made.clone()));
-        assert_eq!((made.old_key(), made.new_key()), (old.public_key(), new.public_key()));
-        assert_eq!(made.rotated_at(), "2026-01-01T00:00:00.123Z");
+        let rotation = KeyRotation::sign(&old, &new, AT_MS).unwrap();
+        assert_eq!(KeyRotation::parse(&rotation.to_bytes().unwrap()), Ok(rotation.clone()));
+        assert_eq!((rotation.old_key(), rotation.new_key()), (old.public_key(), new.public_key()));
+        assert_eq!(rotation.rotated_at(), "2026-01-01T00:00:00.123Z");
     }
 
     #[test]
-    fn the_bytes_of_a_record_never_change() {
+    fn record_encoding_is_stable() {
         // Other implementations verify these.
-        let bytes = domain_hash(&record());
-        assert_eq!(bytes, "a3c3828d20b1b70d35af0526e365f4edf0a99ba34c7566fee3992fd9d494855a");
+        let digest = domain_hash(&record());
+        assert_eq!(digest, "a3c3828d20b1b70d35af0526e365f4edf0a99ba34c7566fee3992fd9d494855a");
     }
 
     fn domain_hash(record: &Value) -> String {
@@ -243,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_changed_breaks_the_record() {
+    fn tampered_record_is_rejected() {
         let [_, _, third] = keys();
         let other = third.public_key().to_hex();
         for (member, value, error) in [
@@ -253,29 +253,36 @@ mod tests {
             ("at", json!("2026-01-01T00:00:00.124Z"), RotationError::Signature),
             ("at", json!("2026-01-01T00:00:00Z"), RotationError::Time),
             ("at", json!("2026-01-01T00:00:00.123+00:00"), RotationError::Time),
-            ("at", json!(1), RotationError::Members),
+            ("at", json!(1), RotationError::InvalidFields),
             ("signature", json!("00".repeat(64)), RotationError::Signature),
             ("proof", json!("00".repeat(64)), RotationError::Proof),
-            ("more", json!(""), RotationError::Members),
+            ("more", json!(""), RotationError::InvalidFields),
         ] {
             let mut changed = record();
             changed[member] = value;
             assert_eq!(KeyRotation::from_json(&changed), Err(error), "{member}");
         }
         for member in MEMBERS {
-            let mut less = record();
-            less.as_object_mut().unwrap().remove(member);
-            assert_eq!(KeyRotation::from_json(&less), Err(RotationError::Members), "{member}");
+            let mut incomplete = record();
+            incomplete.as_object_mut().unwrap().remove(member);
+            assert_eq!(
+                KeyRotation::from_json(&incomplete),
+                Err(RotationError::InvalidFields),
+                "{member}"
+            );
         }
         let mut weak = record();
         weak["new_public_key"] = json!(format!("01{}", "00".repeat(31)));
         let error = VerifyError::WeakKey;
         assert_eq!(
             KeyRotation::from_json(&weak),
-            Err(RotationError::Form { member: "new_public_key", error })
+            Err(RotationError::MalformedField { member: "new_public_key", error })
         );
-        let twice = record().to_string().replacen('{', "{\"at\":\"x\",", 1);
-        assert!(matches!(KeyRotation::parse(twice.as_bytes()), Err(RotationError::Json(_))));
+        let duplicate_key = record().to_string().replacen('{', "{\"at\":\"x\",", 1);
+        assert!(matches!(
+            KeyRotation::parse(duplicate_key.as_bytes()),
+            Err(RotationError::Json(_))
+        ));
     }
 
     #[test]
@@ -317,10 +324,10 @@ mod tests {
         }
 
         #[test]
-        fn a_flipped_bit_is_noticed(bit in any::<prop::sample::Index>()) {
+        fn any_bit_flip_is_detected(bit in any::<prop::sample::Index>()) {
             let [old, new, _] = keys();
-            let made = KeyRotation::sign(&old, &new, AT_MS).unwrap();
-            let mut bytes = made.to_bytes().unwrap();
+            let rotation = KeyRotation::sign(&old, &new, AT_MS).unwrap();
+            let mut bytes = rotation.to_bytes().unwrap();
             let bit = bit.index(8 * bytes.len());
             bytes[bit / 8] ^= 1 << (bit % 8);
             prop_assert!(KeyRotation::parse(&bytes).is_err());

@@ -28,7 +28,7 @@
 //! #     fn list_files(&self, _: String) -> HostFuture<'_, Vec<String>> { unreachable!() }
 //! #     fn read_file(&self, _: String, _: String) -> HostFuture<'_, String> { unreachable!() }
 //! # }
-//! # let wat = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/puppet.wat"))
+//! # let wat = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/scripted_guest.wat"))
 //! #     .replace("IMPORT", "").replace("FUNCTION", "$storage \"log\"")
 //! #     .replace("PARAMETERS", "i32 i32").replace("ARGUMENTS", "(local.get $at) (local.get $size)");
 //!
@@ -96,7 +96,7 @@ const REQUEST_BYTES: usize = 1024;
 /// WebAssembly component of an agent, compiled and ready to instantiate.
 pub struct CompiledComponent {
     imports: Vec<String>,
-    linked: bindings::AgentPre<GuestState>,
+    instance_pre: bindings::AgentPre<GuestState>,
 }
 
 impl fmt::Debug for CompiledComponent {
@@ -124,10 +124,11 @@ impl CompiledComponent {
             let component = Component::new(&engine, bytes)?;
             let mut linker = Linker::new(&engine);
             bindings::Agent::add_to_linker::<_, HasSelf<_>>(&mut linker, |guest| guest)?;
-            let linked = bindings::AgentPre::new(linker.instantiate_pre(&component)?)?;
-            let kind = component.component_type();
-            let imports = kind.imports(&engine).map(|(name, _)| name.to_owned()).collect();
-            Ok(Self { imports, linked })
+            let instance_pre = bindings::AgentPre::new(linker.instantiate_pre(&component)?)?;
+            let component_type = component.component_type();
+            let imports =
+                component_type.imports(&engine).map(|(name, _)| name.to_owned()).collect();
+            Ok(Self { imports, instance_pre })
         };
         compile().map_err(|error: wasmtime::Error| {
             AgentError::Invalid(truncate_log_line(&format!(
@@ -156,13 +157,13 @@ impl CompiledComponent {
         let fuel = total.saturating_sub(used).saturating_sub(TURN_FUEL);
         let storage_bytes = storage_bytes(&effects.storage);
         let guest = GuestState { effects, grant, host, now_ms, storage_bytes, memory_bytes: 0 };
-        let mut store = Store::new(self.linked.engine(), guest);
+        let mut store = Store::new(self.instance_pre.engine(), guest);
         store.limiter(|guest| guest);
         store.set_hostcall_fuel(CALL_BYTES_MAX);
         let turn = async {
             store.set_fuel(fuel)?;
             store.fuel_async_yield_interval(Some(YIELD_FUEL))?;
-            let instance = self.linked.instantiate_async(&mut store).await?;
+            let instance = self.instance_pre.instantiate_async(&mut store).await?;
             let next = instance.call_handle(&mut store, &event.into()).await?;
             let next = AgentNextAction::from(next.map_err(wasmtime::Error::msg)?);
             if let AgentNextAction::Reply(text)
@@ -182,9 +183,9 @@ impl CompiledComponent {
                 "the agent invocation took more than {timeout:?} (agents.turn_seconds)"
             ))),
         };
-        let left = store.get_fuel().unwrap_or(0);
+        let fuel_left = store.get_fuel().unwrap_or(0);
         let mut effects = store.into_data().effects;
-        effects.usage.fuel = total.saturating_sub(left).max(used);
+        effects.usage.fuel = total.saturating_sub(fuel_left).max(used);
         (effects, next)
     }
 }
@@ -199,7 +200,7 @@ impl From<AgentEvent> for wit::types::Event {
             AgentEvent::Call(it) => {
                 Self::Call(wit::types::ToolCall { name: it.name, arguments: it.arguments })
             }
-            AgentEvent::Arrived(place) => Self::Arrived(place),
+            AgentEvent::Arrived(destination) => Self::Arrived(destination),
             AgentEvent::TripFailed(reason) => Self::TripFailed(reason),
             AgentEvent::Timer => Self::Timer,
         }
@@ -212,7 +213,7 @@ impl From<wit::types::Next> for AgentNextAction {
             wit::types::Next::Wait => Self::Wait,
             wit::types::Next::Reply(text) => Self::Reply(text),
             wit::types::Next::Sleep(seconds) => Self::Sleep(seconds),
-            wit::types::Next::Go(place) => Self::Go(place),
+            wit::types::Next::Go(destination) => Self::Go(destination),
             wit::types::Next::Done(result) => Self::Done(result),
         }
     }
@@ -253,8 +254,8 @@ impl GuestState {
 
     fn reserve_memory(&mut self, bytes: usize) -> wasmtime::Result<bool> {
         self.memory_bytes = self.memory_bytes.saturating_add(bytes as u64);
-        let most = self.grant.memory_bytes;
-        ensure!(self.memory_bytes <= most, "memory limit exceeded: memory_bytes = {most}");
+        let limit = self.grant.memory_bytes;
+        ensure!(self.memory_bytes <= limit, "memory limit exceeded: memory_bytes = {limit}");
         Ok(true)
     }
 }
@@ -306,8 +307,8 @@ impl wit::storage::Host for GuestState {
         }
         if let Some(value) = value {
             self.storage_bytes += storage_entry_bytes(&key, &value);
-            let most = self.grant.storage_bytes;
-            ensure!(self.storage_bytes <= most, "storage limit exceeded: storage_bytes = {most}");
+            let limit = self.grant.storage_bytes;
+            ensure!(self.storage_bytes <= limit, "storage limit exceeded: storage_bytes = {limit}");
             self.effects.storage.insert(key, value);
         }
         Ok(())
@@ -323,16 +324,17 @@ impl wit::storage::Host for GuestState {
 impl wit::model::Host for GuestState {
     async fn generate(&mut self, prompt: String, max_tokens: u32) -> HostCallResult<String> {
         // Only the model can count a prompt's tokens; estimate four bytes per token.
-        let (before, prompt_tokens) = (self.effects.usage.tokens, prompt.len() as u64 / 4 + 1);
-        let left = self.grant.tokens.saturating_sub(before).saturating_sub(prompt_tokens);
-        if left == 0 {
+        let (tokens_used, prompt_tokens) = (self.effects.usage.tokens, prompt.len() as u64 / 4 + 1);
+        let tokens_left =
+            self.grant.tokens.saturating_sub(tokens_used).saturating_sub(prompt_tokens);
+        if tokens_left == 0 {
             return Err(AgentInvocationError::Spent("tokens".into()).into());
         }
-        let max_tokens = left.min(max_tokens.into());
+        let max_tokens = tokens_left.min(max_tokens.into());
         // Charge in advance: a rejected or cancelled completion also costs work.
         self.effects.usage.tokens += prompt_tokens + max_tokens;
         Ok(self.host.generate(prompt, max_tokens).await.map(|completion| {
-            self.effects.usage.tokens = before.saturating_add(completion.tokens);
+            self.effects.usage.tokens = tokens_used.saturating_add(completion.tokens);
             let proofs = &mut self.effects.proofs;
             proofs.push(completion.proof);
             proofs.drain(..proofs.len().saturating_sub(PARENTS_MAX));
@@ -349,9 +351,9 @@ impl wit::patterns::Host for GuestState {
 
     async fn recall(&mut self, query: String) -> HostCallResult<Vec<String>> {
         self.charge_io_bytes(REQUEST_BYTES + query.len())?;
-        let found = self.host.recall(query).await;
-        self.charge_io_bytes(found.iter().flatten().map(String::len).sum())?;
-        Ok(found)
+        let matches = self.host.recall(query).await;
+        self.charge_io_bytes(matches.iter().flatten().map(String::len).sum())?;
+        Ok(matches)
     }
 }
 

@@ -27,12 +27,12 @@ Runs the WebAssembly agents of a bizra node. The node starts this binary automat
 next to bizra-api or in the PATH, or set agents.sandbox. To start an agent: bizra agent --help";
 
 /// Agent's WebAssembly component, compiled from the bytes that the node sends on its first connection.
-static CODE: OnceLock<CompiledComponent> = OnceLock::new();
+static COMPONENT: OnceLock<CompiledComponent> = OnceLock::new();
 
 fn main() -> ExitCode {
     let args: Vec<_> = std::env::args_os().skip(1).collect();
     let args: Vec<_> = args.iter().map(|arg| arg.to_str().unwrap_or_default()).collect();
-    let (written, code) = match args[..] {
+    let (result, exit_code) = match args[..] {
         ["serve", VERSION] => (serve(), 0),
         ["--version" | "-V"] => {
             (writeln!(io::stdout(), "bizra-sandbox {}", env!("CARGO_PKG_VERSION")), 0)
@@ -40,11 +40,11 @@ fn main() -> ExitCode {
         ["--help" | "-h"] => (writeln!(io::stdout(), "{HELP}"), 0),
         _ => (writeln!(io::stderr(), "{HELP}"), EXIT_USAGE),
     };
-    if let Err(error) = written {
+    if let Err(error) = result {
         let _ = writeln!(io::stderr(), "{error}");
         return ExitCode::FAILURE;
     }
-    code.into()
+    exit_code.into()
 }
 
 /// Receives sockets from the node and serves each on a new thread, until the node closes the control socket. The
@@ -72,11 +72,11 @@ fn serve_channel(socket: UnixStream) -> io::Result<()> {
     let _ = rustix::process::nice(19);
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(async {
         let mut channel = SandboxChannel::new(socket)?;
-        match CODE.get() {
-            Some(code) => serve_agent_invocation(code, channel).await,
+        match COMPONENT.get() {
+            Some(component) => serve_agent_invocation(component, channel).await,
             None => {
                 let compiled: CompileResult = CompiledComponent::compile(&channel.receive().await?)
-                    .map(|code| CODE.get_or_init(|| code).imports().to_vec())
+                    .map(|component| COMPONENT.get_or_init(|| component).imports().to_vec())
                     .map_err(|error| error.to_string());
                 channel.send(encode(&compiled)?).await
             }
@@ -102,17 +102,17 @@ async fn serve_agent_invocation(
         }
         polled
     });
-    let mut waiting = None;
+    let mut pending_reply = None;
     loop {
         tokio::select! {
             outcome = &mut guest => return channel.send(encode(&SandboxToHostMessage::Done(outcome))?).await,
             Some((call, reply)) = calls.recv() => {
-                waiting = Some(reply);
+                pending_reply = Some(reply);
                 channel.send(encode(&SandboxToHostMessage::Call(call))?).await?;
             }
             // Also read while no call is pending, to notice that the node has cancelled the turn.
             frame = channel.receive() => {
-                let (frame, reply) = (frame?, waiting.take().ok_or(io::ErrorKind::InvalidData)?);
+                let (frame, reply) = (frame?, pending_reply.take().ok_or(io::ErrorKind::InvalidData)?);
                 let _ = reply.send(frame);
             }
         }

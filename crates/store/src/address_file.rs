@@ -70,8 +70,8 @@ impl ListenAddressFileGuard {
 
     /// Writes the node's URL and current certificate fingerprint. A failure is only logged.
     pub fn write_url_and_fingerprint(&self, tls_fingerprint: Option<String>) {
-        let reached = RunningNodeAddress::for_current_process(self.address, tls_fingerprint);
-        if let Err(error) = write(&self.data_dir, &reached) {
+        let address = RunningNodeAddress::for_current_process(self.address, tls_fingerprint);
+        if let Err(error) = write(&self.data_dir, &address) {
             warn!(%error, "failed to write the address file; CLI commands need --url to reach this node");
         }
     }
@@ -112,10 +112,10 @@ pub fn read_address_file(
 ) -> Result<Option<RunningNodeAddress>, PrivateFileError> {
     let bytes = match private_file::read(&data_dir.join(FILE_NAME), FILE_BYTES_MAX) {
         Err(error) if error.is_absent() => return Ok(None),
-        read => read?,
+        result => result?,
     };
-    let reached: Option<RunningNodeAddress> = serde_json::from_slice(&bytes).ok();
-    Ok(reached.filter(|reached| Some(reached.pid) == lock_holder_pid))
+    let address: Option<RunningNodeAddress> = serde_json::from_slice(&bytes).ok();
+    Ok(address.filter(|address| Some(address.pid) == lock_holder_pid))
 }
 
 #[cfg(test)]
@@ -136,19 +136,22 @@ mod tests {
     #[test]
     fn an_address_is_valid_only_while_its_writer_holds_the_lock() {
         let dir = tempfile::tempdir().unwrap();
-        let here = RunningNodeAddress::for_current_process(
+        let address = RunningNodeAddress::for_current_process(
             "127.0.0.1:5".parse().unwrap(),
             Some(certificate_fingerprint(b"x")),
         );
-        assert_eq!(read_address_file(dir.path(), Some(here.pid)).unwrap(), None);
-        write(dir.path(), &here).unwrap();
-        assert_eq!(read_address_file(dir.path(), Some(here.pid)).unwrap(), Some(here.clone()));
+        assert_eq!(read_address_file(dir.path(), Some(address.pid)).unwrap(), None);
+        write(dir.path(), &address).unwrap();
+        assert_eq!(
+            read_address_file(dir.path(), Some(address.pid)).unwrap(),
+            Some(address.clone())
+        );
         // Stale file, while another process holds the lock.
-        assert_eq!(read_address_file(dir.path(), Some(here.pid + 1)).unwrap(), None);
+        assert_eq!(read_address_file(dir.path(), Some(address.pid + 1)).unwrap(), None);
         assert_eq!(read_address_file(dir.path(), None).unwrap(), None);
         remove(dir.path());
         remove(dir.path());
-        assert_eq!(read_address_file(dir.path(), Some(here.pid)).unwrap(), None);
+        assert_eq!(read_address_file(dir.path(), Some(address.pid)).unwrap(), None);
     }
 
     #[test]

@@ -15,7 +15,7 @@ pub const FILE: &str = "node.anchor";
 /// `node.anchor`, so that lost envelopes are detected at startup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct DurableEnvelopeCount {
-    pub(super) log: [u8; 16],
+    pub(super) log_id: [u8; 16],
     pub(super) envelopes: u64,
 }
 
@@ -23,8 +23,8 @@ impl DurableEnvelopeCount {
     /// Reads the `node.anchor` file in `data_dir`; `None` if it is missing or damaged.
     pub(super) fn read(data_dir: &Path) -> Option<Self> {
         let bytes = fs::read(data_dir.join(FILE)).ok()?;
-        let (log, rest) = bytes.split_first_chunk()?;
-        let anchor = Self { log: *log, envelopes: u64::from_be_bytes(*rest.first_chunk()?) };
+        let (log_id, rest) = bytes.split_first_chunk()?;
+        let anchor = Self { log_id: *log_id, envelopes: u64::from_be_bytes(*rest.first_chunk()?) };
         (anchor.to_bytes() == bytes).then_some(anchor)
     }
 
@@ -34,7 +34,7 @@ impl DurableEnvelopeCount {
     }
 
     fn to_bytes(self) -> Vec<u8> {
-        let body = [&self.log[..], &self.envelopes.to_be_bytes()].concat();
+        let body = [&self.log_id[..], &self.envelopes.to_be_bytes()].concat();
         [&body[..], &blake3::hash(&body).as_bytes()[..8]].concat()
     }
 }

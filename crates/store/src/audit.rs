@@ -26,7 +26,7 @@ mod files;
 const BATCH_MAX: usize = 256;
 
 /// Maximum number of audit records that may wait for the writer thread: a few batches.
-const WAITING_MAX: usize = 1024;
+const QUEUED_MAX: usize = 1024;
 
 /// Minimum delay after a failed write before the audit log's files are reopened.
 const RETRY_BACKOFF: Duration = Duration::from_millis(500);
@@ -58,7 +58,7 @@ pub enum AuditError {
     },
     /// The log is truncated.
     #[error(
-        "{}: truncated: the audit log ends with record {found}, but record {known} was written; inspect it with `bizra audit \
+        "{}: truncated: the audit log ends with record {found}, but record {expected} was written; inspect it with `bizra audit \
          verify`; to start a new audit log, move every audit file elsewhere",
         path.display()
     )]
@@ -68,7 +68,7 @@ pub enum AuditError {
         /// Sequence number of the last record found.
         found: u64,
         /// Sequence number of the last record known to be written.
-        known: u64,
+        expected: u64,
     },
     /// Audit records exist, but the anchor file, which detects their truncation, is missing.
     #[error(
@@ -90,7 +90,7 @@ pub enum AuditError {
     #[error("failed to write the audit log: {0}")]
     WriteFailed(String),
     /// The writer's queue is full.
-    #[error("audit queue is full: {WAITING_MAX} records are pending")]
+    #[error("audit queue is full: {QUEUED_MAX} records are pending")]
     Busy,
     /// The writer thread is not running.
     #[error("the audit writer is not running")]
@@ -149,7 +149,7 @@ impl AuditLog {
             return Ok(());
         }
         let log = AuditFile::open(&self.dir, self.limits, self.now_ms)?;
-        let (queue, jobs) = sync_channel(WAITING_MAX);
+        let (queue, jobs) = sync_channel(QUEUED_MAX);
         let thread = std::thread::Builder::new()
             .name("audit".to_owned())
             .spawn(move || run_writer(log, &jobs))
@@ -163,7 +163,7 @@ impl AuditLog {
     /// # Errors
     /// [`AuditError`]; the call is then not recorded.
     pub async fn append(&self, call: AuditedApiCall) -> Result<u64, AuditError> {
-        let (reply, recorded) = oneshot::channel();
+        let (reply, reply_rx) = oneshot::channel();
         {
             let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
             let writer = writer.as_ref().ok_or(AuditError::WriterStopped)?;
@@ -174,7 +174,7 @@ impl AuditLog {
                 },
             )?;
         }
-        recorded.await.map_err(|_| AuditError::WriterStopped)?
+        reply_rx.await.map_err(|_| AuditError::WriterStopped)?
     }
 
     /// Whether the writer thread is not running. Between `start` and `close`, only a panic ends it.
@@ -201,7 +201,7 @@ impl Drop for AuditLog {
 }
 
 fn run_writer(mut log: AuditFile, jobs: &Receiver<AuditAppendRequest>) {
-    let mut failed: Option<(Instant, String)> = None;
+    let mut last_failure: Option<(Instant, String)> = None;
     while let Ok(first) = jobs.recv() {
         let mut batch = vec![first];
         while batch.len() < BATCH_MAX
@@ -209,8 +209,8 @@ fn run_writer(mut log: AuditFile, jobs: &Receiver<AuditAppendRequest>) {
         {
             batch.push(job);
         }
-        let outcome = match &failed {
-            Some((at, reason)) if at.elapsed() < RETRY_BACKOFF => {
+        let outcome = match &last_failure {
+            Some((failed_at, reason)) if failed_at.elapsed() < RETRY_BACKOFF => {
                 Err(AuditError::WriteFailed(reason.clone()))
             }
             Some(_) => log.reopen().and_then(|()| write_batch(&mut log, &batch)),
@@ -218,7 +218,7 @@ fn run_writer(mut log: AuditFile, jobs: &Receiver<AuditAppendRequest>) {
         };
         match outcome {
             Ok(mut seq) => {
-                failed = None;
+                last_failure = None;
                 for job in batch {
                     // The caller may be gone; the record stays.
                     let _ = job.reply.send(Ok(seq));
@@ -228,7 +228,7 @@ fn run_writer(mut log: AuditFile, jobs: &Receiver<AuditAppendRequest>) {
             Err(error) => {
                 let reason = error.to_string();
                 if !matches!(error, AuditError::WriteFailed(_)) {
-                    failed = Some((Instant::now(), reason.clone()));
+                    last_failure = Some((Instant::now(), reason.clone()));
                 }
                 for job in batch {
                     let _ = job.reply.send(Err(AuditError::WriteFailed(reason.clone())));

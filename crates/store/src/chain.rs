@@ -7,8 +7,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
 
-const STATE: &str = "state";
-const WAL: &str = "wal/";
+const STATE_KEY: &str = "state";
+const WAL_KEY_PREFIX: &str = "wal/";
 /// Approximate maximum bytes of consensus blocks returned by one database read: a few dozen typical blocks.
 const PAGE_BYTES: usize = 64 << 10;
 
@@ -35,7 +35,7 @@ fn block_key(federation: Digest, height: u64) -> String {
 impl KeyValueWriteBatch {
     /// Adds a write of the consensus state to the batch.
     pub fn put_consensus_state(&mut self, chain: &PersistedChain) {
-        self.put(KeyValueTable::Chain, STATE, chain);
+        self.put(KeyValueTable::Chain, STATE_KEY, chain);
     }
 
     /// Adds a write of a decided consensus block to the batch. Blocks are kept forever.
@@ -46,12 +46,12 @@ impl KeyValueWriteBatch {
 
     /// Appends to the consensus write-ahead log, which has `existing_count` entries so far.
     pub fn append_consensus_wal(&mut self, existing_count: usize, entries: &[WalEntry]) {
-        self.put(KeyValueTable::Chain, format!("{WAL}{existing_count:020}"), &entries);
+        self.put(KeyValueTable::Chain, format!("{WAL_KEY_PREFIX}{existing_count:020}"), &entries);
     }
 
     /// Adds the removal of all consensus write-ahead log entries to the batch.
     pub fn clear_consensus_wal(&mut self) {
-        self.remove_prefix(KeyValueTable::Chain, WAL);
+        self.remove_prefix(KeyValueTable::Chain, WAL_KEY_PREFIX);
     }
 }
 
@@ -61,7 +61,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn consensus_state(&self) -> Result<PersistedChain, StoreError> {
-        Ok(self.read_row(KeyValueTable::Chain, STATE)?.unwrap_or_default())
+        Ok(self.read_row(KeyValueTable::Chain, STATE_KEY)?.unwrap_or_default())
     }
 
     /// Reads the consensus write-ahead log for the block being decided. Blocks on disk I/O.
@@ -69,7 +69,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn consensus_wal(&self) -> Result<Vec<WalEntry>, StoreError> {
-        Ok(self.rows_with_prefix::<Vec<WalEntry>>(KeyValueTable::Chain, WAL)?.concat())
+        Ok(self.rows_with_prefix::<Vec<WalEntry>>(KeyValueTable::Chain, WAL_KEY_PREFIX)?.concat())
     }
 
     /// Reads about 64 KiB of decided consensus blocks, starting at height `first_height`. Does blocking disk I/O.

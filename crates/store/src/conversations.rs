@@ -46,8 +46,8 @@ impl Store {
     /// Lists the conversations that match `search` (all if it is blank), most recently saved first. Blocks on disk I/O.
     ///
     /// # Errors
-    /// [`ConversationError::Disabled`], or [`ConversationError::Unavailable`], also if `is_cancelled` returns true,
-    /// which is called before each conversation.
+    /// [`ConversationError::Disabled`] or [`ConversationError::Unavailable`]. The latter is also returned if
+    /// `is_cancelled`, which is checked before each conversation, returns true.
     pub fn list_conversations(
         &self,
         owners: &[String],
@@ -55,10 +55,10 @@ impl Store {
         is_cancelled: impl Fn() -> bool,
     ) -> Result<Vec<ConversationSummary>, ConversationError> {
         self.check_conversations_enabled()?;
-        let listed = self.read(|read| {
-            let mut found = Vec::new();
-            let Some(table) = missing_table_as_none(read.open_table(SUMMARIES))? else {
-                return Ok(Some(found));
+        let summaries = self.read(|txn| {
+            let mut matches = Vec::new();
+            let Some(table) = missing_table_as_none(txn.open_table(SUMMARIES))? else {
+                return Ok(Some(matches));
             };
             for owner in owners {
                 for summary in read_summaries(&table, owner)? {
@@ -66,16 +66,17 @@ impl Store {
                         return Ok(None);
                     }
                     if search.trim().is_empty()
-                        || read_content(read, owner, &summary.id)?.matches(search)
+                        || read_content(txn, owner, &summary.id)?.matches(search)
                     {
-                        found.push(summary);
+                        matches.push(summary);
                     }
                 }
             }
-            found.sort_by_key(|it| std::cmp::Reverse(it.updated_ms));
-            Ok(Some(found))
+            matches.sort_by_key(|it| std::cmp::Reverse(it.updated_ms));
+            Ok(Some(matches))
         })?;
-        listed.ok_or_else(|| ConversationError::Unavailable("the search was cancelled".to_owned()))
+        summaries
+            .ok_or_else(|| ConversationError::Unavailable("the search was cancelled".to_owned()))
     }
 
     /// Returns the revision and content of a conversation. Blocks on disk I/O.
@@ -87,12 +88,12 @@ impl Store {
         owners: &[String],
         id: &str,
     ) -> Result<(u32, ConversationContent), ConversationError> {
-        let found = self.read(|read| {
-            let Some(table) = missing_table_as_none(read.open_table(SUMMARIES))? else {
+        let found = self.read(|txn| {
+            let Some(table) = missing_table_as_none(txn.open_table(SUMMARIES))? else {
                 return Ok(None);
             };
             let Some((owner, summary)) = find_summary(&table, owners, id)? else { return Ok(None) };
-            Ok(Some((summary.revision, read_content(read, owner, id)?)))
+            Ok(Some((summary.revision, read_content(txn, owner, id)?)))
         });
         found?.ok_or(ConversationError::NotFound)
     }
@@ -178,11 +179,11 @@ fn find_summary<'o>(
 }
 
 fn read_content(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
     owner: &str,
     id: &str,
 ) -> Result<ConversationContent, redb::Error> {
-    let json = read.open_table(CONTENTS)?.get((owner, id))?;
+    let json = txn.open_table(CONTENTS)?.get((owner, id))?;
     parse_json_row(id, json.as_ref().map_or(&[], |it| it.value()))
 }
 
@@ -193,10 +194,11 @@ pub(super) struct ConversationTables<'t> {
 }
 
 impl<'t> ConversationTables<'t> {
-    pub(super) fn open(write: &'t WriteTransaction) -> Result<Self, redb::Error> {
-        Ok(Self { summaries: write.open_table(SUMMARIES)?, contents: write.open_table(CONTENTS)? })
+    pub(super) fn open(txn: &'t WriteTransaction) -> Result<Self, redb::Error> {
+        Ok(Self { summaries: txn.open_table(SUMMARIES)?, contents: txn.open_table(CONTENTS)? })
     }
 
+    /// Saves or deletes a conversation. The outer error is a database failure, the inner one a rejected change.
     pub(super) fn write(
         &mut self,
         ConversationWrite { owners, id, revision }: &ConversationWrite,
@@ -256,7 +258,7 @@ impl<'t> ConversationTables<'t> {
         if !content.erase_answers(|id| envelope_ids.contains(id)) {
             return Ok(());
         }
-        // A new revision, so that a browser with the old one cannot write the answer back in place.
+        // Bump the revision, so that a client with the old one cannot restore the erased answer.
         let (json, revision) = (to_json(&content), summary.revision.saturating_add(1));
         let summary = ConversationSummary { revision, size_bytes: json.len(), ..summary };
         self.insert(owner, &summary, &json)

@@ -12,15 +12,15 @@ use redb::{
     TableDefinition, TableHandle, Value, WriteTransaction,
 };
 
-use super::about::InodeAndBirthTime;
 use super::anchor::DurableEnvelopeCount;
+use super::metadata::InodeAndBirthTime;
 use super::{
-    CACHE_BYTES, FILE, Store, StoreError, StoreIoBackend, about, conversations, federation, log,
+    CACHE_BYTES, FILE, Store, StoreError, StoreIoBackend, conversations, federation, log, metadata,
     missing_table_as_none, patterns, preferences, proposals, replay, reputations, rows, tree, wal,
 };
 
 /// Name of a database table that earlier versions created and that is no longer used.
-const OBSOLETE: &str = "pattern_observations";
+const OBSOLETE_TABLE: &str = "pattern_observations";
 
 /// Tables excluded from backups. They hold this node's peer-to-peer key and its agents: a restored copy would look to
 /// peers like the same machine, and would run the agents twice.
@@ -28,8 +28,8 @@ const NOT_BACKED_UP: &[&str] = &["federation", "chain", "agents", "agent_code"];
 
 /// Copies database tables from one read snapshot into a new database.
 pub(super) struct TableCopier<'a> {
-    read: &'a ReadTransaction,
-    pub(super) write: &'a WriteTransaction,
+    read_txn: &'a ReadTransaction,
+    pub(super) write_txn: &'a WriteTransaction,
     /// Names of the tables not yet copied.
     remaining: Vec<String>,
 }
@@ -42,8 +42,10 @@ impl TableCopier<'_> {
         if self.remaining.extract_if(.., |name| name == table.name()).count() == 0 {
             return Ok(());
         }
-        let Some(from) = missing_table_as_none(self.read.open_table(table))? else { return Ok(()) };
-        let mut to = self.write.open_table(table)?;
+        let Some(from) = missing_table_as_none(self.read_txn.open_table(table))? else {
+            return Ok(());
+        };
+        let mut to = self.write_txn.open_table(table)?;
         for row in from.iter()? {
             let (key, value) = row?;
             to.insert(key.value(), value.value())?;
@@ -62,7 +64,9 @@ impl TableCopier<'_> {
 pub fn run_crash_recovery(data_dir: &Path) -> Result<(), StoreError> {
     let open = || {
         let db = (StoreIoBackend::on_disk(data_dir, 0).ok()?.open)(false).ok()?;
-        about::StoreMetadata::read(&db).ok().filter(about::StoreMetadata::has_current_table_layout)
+        metadata::StoreMetadata::read(&db)
+            .ok()
+            .filter(metadata::StoreMetadata::has_current_table_layout)
     };
     // redb panics on some corrupt pages.
     match catch_unwind(open) {
@@ -94,29 +98,38 @@ pub fn snapshot_store_to_dir(data_dir: &Path, to: &Path) -> Result<(), StoreErro
 /// As [`snapshot_store_to_dir`].
 pub fn snapshot_store_to_file(data_dir: &Path, to: File) -> Result<(), StoreError> {
     let from = data_dir.join(FILE);
-    let failed =
+    let open_error =
         |path: &Path, reason: String| StoreError::Open { path: path.display().to_string(), reason };
-    // Read these before the tables: any record removed from the log by then is already in the tables.
+    // Read the anchor and the WAL before the tables: any record removed from the WAL by then is already in the tables.
     let anchor = DurableEnvelopeCount::read(data_dir);
-    let ahead = wal::read_wal_file(data_dir);
-    let ahead = ahead.map_err(|error| failed(&data_dir.join(wal::FILE), error.to_string()))?;
+    let wal_bytes = wal::read_wal_file(data_dir);
+    let wal_bytes =
+        wal_bytes.map_err(|error| open_error(&data_dir.join(wal::FILE), error.to_string()))?;
     let mut builder = Database::builder();
     builder.set_cache_size(CACHE_BYTES).set_concurrency_mode(ConcurrencyMode::SingleWriter);
     let store = builder.open_read_only(&from);
-    let store = store.map_err(|error| failed(&from, error.to_string()))?;
-    let read = store.begin_read().map_err(|error| failed(&from, error.to_string()))?;
-    let copied = copy_tables(&read, to, NOT_BACKED_UP, |write| {
-        about::set_file_identity(write, InodeAndBirthTime::BACKUP)?;
-        wal::apply_records_to_tables(write, &wal::read_unapplied_records(&read, &ahead, anchor)?.0)
+    let store = store.map_err(|error| open_error(&from, error.to_string()))?;
+    let read_txn = store.begin_read().map_err(|error| open_error(&from, error.to_string()))?;
+    let result = copy_tables(&read_txn, to, NOT_BACKED_UP, |write_txn| {
+        metadata::set_file_identity(write_txn, InodeAndBirthTime::BACKUP)?;
+        wal::apply_records_to_tables(
+            write_txn,
+            &wal::read_unapplied_records(&read_txn, &wal_bytes, anchor)?.0,
+        )
     });
-    copied.map_err(|error| failed(&from, format!("failed to copy: {error}")))
+    result.map_err(|error| open_error(&from, format!("failed to copy: {error}")))
 }
 
 /// Writes a compacted copy of the whole store, without its free pages, that can replace the original file.
-pub(super) fn write_compacted_copy(read: &ReadTransaction, to: &Path) -> Result<(), redb::Error> {
+pub(super) fn write_compacted_copy(
+    read_txn: &ReadTransaction,
+    to: &Path,
+) -> Result<(), redb::Error> {
     let file = create_owner_only(to)?;
-    let place = InodeAndBirthTime::from_metadata(&file.metadata()?);
-    copy_tables(read, file, &[], |write| about::set_file_identity(write, place))
+    let file_identity = InodeAndBirthTime::from_metadata(&file.metadata()?);
+    copy_tables(read_txn, file, &[], |write_txn| {
+        metadata::set_file_identity(write_txn, file_identity)
+    })
 }
 
 fn create_owner_only(path: &Path) -> io::Result<File> {
@@ -125,7 +138,7 @@ fn create_owner_only(path: &Path) -> io::Result<File> {
 
 /// Copies all tables except `excluded_tables` in one transaction, and calls `before_commit` before the commit.
 fn copy_tables(
-    read: &ReadTransaction,
+    read_txn: &ReadTransaction,
     destination: File,
     excluded_tables: &[&str],
     before_commit: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
@@ -133,13 +146,14 @@ fn copy_tables(
     let copy = Database::builder()
         .set_cache_size(CACHE_BYTES)
         .create_with_backend(FileBackend::new(destination)?)?;
-    let write = copy.begin_write()?;
-    let left = read.list_tables()?.map(|table| table.name().to_owned());
-    let left =
-        left.filter(|name| name != OBSOLETE && !excluded_tables.contains(&name.as_str())).collect();
-    let mut tables = TableCopier { read, write: &write, remaining: left };
-    let subjects = [
-        about::copy_metadata_table,
+    let write_txn = copy.begin_write()?;
+    let remaining = read_txn.list_tables()?.map(|table| table.name().to_owned());
+    let remaining = remaining
+        .filter(|name| name != OBSOLETE_TABLE && !excluded_tables.contains(&name.as_str()))
+        .collect();
+    let mut tables = TableCopier { read_txn, write_txn: &write_txn, remaining };
+    let copy_fns = [
+        metadata::copy_metadata_table,
         log::copy_log_tables,
         tree::copy_tree_table,
         replay::copy_replay_tables,
@@ -151,13 +165,13 @@ fn copy_tables(
         federation::copy_federation_table,
         rows::copy_row_tables,
     ];
-    subjects.iter().try_for_each(|copy| copy(&mut tables))?;
+    copy_fns.iter().try_for_each(|copy| copy(&mut tables))?;
     if let Some(name) = tables.remaining.first() {
         return Err(redb::Error::TableDoesNotExist(format!(
             "{name} (unknown to this version of bizra)"
         )));
     }
-    before_commit(&write)?;
-    write.commit()?;
+    before_commit(&write_txn)?;
+    write_txn.commit()?;
     Ok(copy.close()?)
 }

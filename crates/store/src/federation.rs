@@ -7,7 +7,7 @@ use super::writer::{WriteOp, WriteOpResult};
 use super::{Store, StoreError, missing_table_as_none};
 
 const FEDERATION: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("federation");
-const STATE: &str = "state";
+const STATE_KEY: &str = "state";
 
 impl Store {
     /// Reads the stored federation state, if any. Blocks on disk I/O.
@@ -15,11 +15,11 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn federation_state(&self) -> Result<Option<Vec<u8>>, StoreError> {
-        self.read(|begun| {
-            let Some(table) = missing_table_as_none(begun.open_table(FEDERATION))? else {
+        self.read(|txn| {
+            let Some(table) = missing_table_as_none(txn.open_table(FEDERATION))? else {
                 return Ok(None);
             };
-            Ok(table.get(STATE)?.map(|state| state.value().to_vec()))
+            Ok(table.get(STATE_KEY)?.map(|state| state.value().to_vec()))
         })
     }
 
@@ -36,10 +36,10 @@ impl Store {
 }
 
 pub(super) fn write_federation_state(
-    write: &WriteTransaction,
+    txn: &WriteTransaction,
     state: &[u8],
 ) -> Result<(), redb::Error> {
-    write.open_table(FEDERATION)?.insert(STATE, state)?;
+    txn.open_table(FEDERATION)?.insert(STATE_KEY, state)?;
     Ok(())
 }
 

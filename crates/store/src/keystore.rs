@@ -11,8 +11,8 @@
 //! An identity file is a JSON object: `version` (1), `protection`, `label` (text or null), `public_key` (64 hex digits)
 //! and `secret`. With protection `none` the secret is 64 hex digits, protected only by the file mode. With
 //! `xchacha20poly1305` there is also a `nonce` (48 hex digits); the secret is 96 hex digits, encrypted with the data
-//! key, and its tag also authenticates the other members ([`protect`]). Files are written atomically, and an identity
-//! never overwrites another. See [`rotation`](bizra_proof::rotation) for the format of rotation records.
+//! key, and its tag also authenticates the other fields (see [`Keystore::encrypt`]). Files are written atomically, and
+//! an identity never overwrites another. See [`rotation`](bizra_proof::rotation) for the format of rotation records.
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt;
@@ -28,16 +28,16 @@ use zeroize::Zeroizing;
 
 mod cipher;
 pub mod encrypted_file;
+pub mod encryption;
 mod error;
 mod files;
-pub mod protect;
+pub mod key_file;
 mod rotate;
-pub mod sealed;
 mod transfer;
 
 use cipher::CipherKey;
 pub use error::KeystoreError;
-pub use sealed::KeyFileError;
+pub use key_file::KeyFileError;
 
 /// Maximum identities per keystore; a user typically has a few.
 pub const IDENTITIES_MAX: usize = 64;
@@ -45,8 +45,8 @@ pub const IDENTITIES_MAX: usize = 64;
 /// Maximum size of a keystore file or export, in bytes. Fits any encoding of an identity and bounds memory use.
 pub const FILE_BYTES_MAX: usize = 4096;
 
-const ACTIVE: &str = "active";
-const SUFFIX: &str = ".json";
+const ACTIVE_FILE: &str = "active";
+const IDENTITY_SUFFIX: &str = ".json";
 
 /// Signing identity of a node, as loaded from the keystore: its secret key and public metadata.
 #[derive(Clone, Debug)]
@@ -89,8 +89,8 @@ impl Keystore {
     /// # Errors
     /// [`KeystoreError`]: a keystore is read in full or not at all.
     pub fn load_or_generate(&self) -> Result<Arc<Vec<StoredIdentity>>, KeystoreError> {
-        let held = self.lock_data_key();
-        let key = held.as_ref();
+        let key_guard = self.lock_data_key();
+        let key = key_guard.as_ref();
         let mut identities = self.read_identities_with_crash_recovery(key)?;
         if identities.is_empty() {
             self.ensure_no_lost_identities()?;
@@ -107,11 +107,11 @@ impl Keystore {
     /// # Errors
     /// As [`Keystore::load_or_generate`].
     pub fn read_identities(&self) -> Result<Arc<Vec<StoredIdentity>>, KeystoreError> {
-        let held = self.lock_data_key();
+        let key_guard = self.lock_data_key();
         if !self.dir.exists() {
             return Ok(Arc::default());
         }
-        let identities = self.read_identities_with_crash_recovery(held.as_ref())?;
+        let identities = self.read_identities_with_crash_recovery(key_guard.as_ref())?;
         if identities.is_empty() {
             self.ensure_no_lost_identities()?;
             return Ok(Arc::default());
@@ -130,10 +130,10 @@ impl Keystore {
         activate: bool,
     ) -> Result<IdentityInfo, KeystoreError> {
         if label.as_deref().is_some_and(|label| !is_valid_identity_label(label)) {
-            return Err(KeystoreError::Label);
+            return Err(KeystoreError::InvalidLabel);
         }
-        let held = self.lock_data_key();
-        let key = held.as_ref();
+        let key_guard = self.lock_data_key();
+        let key = key_guard.as_ref();
         let mut identities = self.read_identities_with_crash_recovery(key)?;
         if identities.is_empty() {
             self.ensure_no_lost_identities()?;
@@ -141,13 +141,13 @@ impl Keystore {
         if identities.len() >= IDENTITIES_MAX {
             return Err(KeystoreError::Full { max: IDENTITIES_MAX });
         }
-        let made = self.create_identity(label, key)?;
-        let mut info = made.info.clone();
+        let identity = self.create_identity(label, key)?;
+        let mut info = identity.info.clone();
         info.is_active = activate || identities.is_empty();
         if info.is_active {
             self.write_active_id(info.node_id)?;
         }
-        identities.push(made);
+        identities.push(identity);
         self.resolve_active_identity(identities)?;
         Ok(info)
     }
@@ -157,11 +157,12 @@ impl Keystore {
     /// # Errors
     /// [`KeystoreError`]; the previous identity then stays active.
     pub fn activate(&self, id: NodeId) -> Result<IdentityInfo, KeystoreError> {
-        let held = self.lock_data_key();
-        let identities =
-            self.resolve_active_identity(self.read_identities_with_crash_recovery(held.as_ref())?)?;
+        let key_guard = self.lock_data_key();
+        let identities = self.resolve_active_identity(
+            self.read_identities_with_crash_recovery(key_guard.as_ref())?,
+        )?;
         let found = identities.iter().find(|identity| identity.info.node_id == id);
-        let identity = found.ok_or(KeystoreError::Unknown(id))?;
+        let identity = found.ok_or(KeystoreError::IdentityNotFound(id))?;
         if let Some(rotation) = &identity.info.rotation {
             let new = rotation.new_key().node_id();
             return Err(KeystoreError::Retired { old: id, new });
@@ -199,14 +200,14 @@ impl Keystore {
 
     /// Creates the directory if needed, and removes temporary files left by a crash.
     fn create_dir_and_remove_temp_files(&self) -> Result<(), KeystoreError> {
-        let fail = |source| KeystoreError::Io { path: self.dir.clone(), source };
+        let io_error = |source| KeystoreError::Io { path: self.dir.clone(), source };
         if !self.dir.exists() {
-            DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).map_err(fail)?;
+            DirBuilder::new().recursive(true).mode(0o700).create(&self.dir).map_err(io_error)?;
             if let Some(parent) = self.dir.parent() {
                 sync_dir(parent)?;
             }
         }
-        check_permissions(&self.dir, &fs::metadata(&self.dir).map_err(fail)?)?;
+        check_permissions(&self.dir, &fs::metadata(&self.dir).map_err(io_error)?)?;
         Ok(remove_leftover_temp_files(&self.dir)?)
     }
 
@@ -214,13 +215,13 @@ impl Keystore {
         &self,
         encryption_key: Option<&CipherKey>,
     ) -> Result<Vec<StoredIdentity>, KeystoreError> {
-        let ids = rotate::node_ids_from_file_names(&self.dir, SUFFIX)?;
+        let ids = rotate::node_ids_from_file_names(&self.dir, IDENTITY_SUFFIX)?;
         if ids.len() > IDENTITIES_MAX {
             return Err(KeystoreError::Full { max: IDENTITIES_MAX });
         }
         let mut identities = Vec::with_capacity(ids.len());
         for id in ids {
-            let name = format!("{id}{SUFFIX}");
+            let name = format!("{id}{IDENTITY_SUFFIX}");
             let files::LoadedIdentity { identity, is_encrypted } =
                 files::read_identity_file(&self.dir.join(&name), id, encryption_key)?;
             if encryption_key.is_some() && !is_encrypted {
@@ -236,9 +237,9 @@ impl Keystore {
     /// Fails if the keystore is empty because its key files were lost. Generating a new key in that case would silently
     /// change the node id.
     fn ensure_no_lost_identities(&self) -> Result<(), KeystoreError> {
-        let active = self.dir.join(ACTIVE);
-        let was_there = active.exists() || !self.cache.load().is_empty();
-        if was_there { Err(KeystoreError::Lost { active }) } else { Ok(()) }
+        let active = self.dir.join(ACTIVE_FILE);
+        let had_identities = active.exists() || !self.cache.load().is_empty();
+        if had_identities { Err(KeystoreError::IdentityFilesMissing { active }) } else { Ok(()) }
     }
 
     /// Determines which of `identities` is the current signing key, from the `active` file and any key rotations.
@@ -250,7 +251,7 @@ impl Keystore {
         if identities.is_empty() {
             return Err(self.empty_keystore_error());
         }
-        let path = self.dir.join(ACTIVE);
+        let path = self.dir.join(ACTIVE_FILE);
         let pointer = match private_file::read(&path, FILE_BYTES_MAX) {
             Ok(bytes) => {
                 let id = std::str::from_utf8(&bytes).ok();
@@ -261,8 +262,9 @@ impl Keystore {
             Err(error) => return Err(error.into()),
         };
         let is_new = pointer.is_none() && identities.len() == 1 && !path.exists();
-        let named = if is_new { identities.first().map(|it| it.info.node_id) } else { pointer };
-        let active = named.and_then(|id| node_id_after_key_rotations(id, &identities));
+        let selected_id =
+            if is_new { identities.first().map(|it| it.info.node_id) } else { pointer };
+        let active = selected_id.and_then(|id| node_id_after_key_rotations(id, &identities));
         let Some(active) = active else {
             let problem = "the file does not name an identity of this keystore";
             return Err(KeystoreError::Damaged { path, problem });
@@ -289,7 +291,7 @@ impl Keystore {
     }
 
     fn write_active_id(&self, id: NodeId) -> Result<(), KeystoreError> {
-        Ok(private_file::write(&self.dir, ACTIVE, format!("{id}\n").as_bytes())?)
+        Ok(private_file::write(&self.dir, ACTIVE_FILE, format!("{id}\n").as_bytes())?)
     }
 
     fn create_identity(
@@ -300,7 +302,7 @@ impl Keystore {
         let node_key = generate_node_key()?;
         let public_key = *node_key.public_key();
         let node_id = public_key.node_id();
-        let name = format!("{node_id}{SUFFIX}");
+        let name = format!("{node_id}{IDENTITY_SUFFIX}");
         if self.dir.join(&name).exists() {
             // A node id collision between random keys means the system's RNG is broken.
             return Err(KeystoreError::Exists(node_id));

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use bizra_domain::ledger::{
-    ALL_TIME, ApiKeyRegistry, LOCAL, LedgerEntry, OWNER, RETENTION_DAYS, StoredApiKey,
-    UsageCounters, UsageReceipt, member_account_name, utc_days_since_epoch,
+    ALL_TIME, ApiKeyRegistry, LOCAL_MACHINE, LedgerEntry, OWNER_ACCOUNT, RETENTION_DAYS,
+    StoredApiKey, UsageCounters, UsageReceipt, member_account_name, utc_days_since_epoch,
 };
 use bizra_proof::identity::PublicKey;
 use redb::{ReadableTable, WriteTransaction};
@@ -33,10 +33,10 @@ fn usage_receipt_row_key(provider: PublicKey, consumer: PublicKey) -> String {
 
 /// Sums usage ledger entries by day, account, machine and model.
 fn aggregate_daily_usage(
-    postings: impl Iterator<Item = LedgerEntry>,
+    entries: impl Iterator<Item = LedgerEntry>,
 ) -> BTreeMap<String, LedgerEntry> {
     let mut sums = BTreeMap::<String, LedgerEntry>::new();
-    for it in postings {
+    for it in entries {
         let key = daily_usage_key(it.day, &it.account, &it.machine, &it.model);
         sums.entry(key).and_modify(|sum| sum.usage += it.usage).or_insert(it);
     }
@@ -45,22 +45,24 @@ fn aggregate_daily_usage(
 
 /// Adds token usage to the daily totals of the usage ledger. Each debit also gets a matching credit (double entry).
 pub(super) fn add_to_daily_totals(
-    write: &WriteTransaction,
+    txn: &WriteTransaction,
     debits: &[&LedgerEntry],
 ) -> Result<(), redb::Error> {
     let Some(first) = debits.first() else { return Ok(()) };
     let sums = aggregate_daily_usage(debits.iter().flat_map(|debit| debit.to_double_entries()));
-    let mut table = write.open_table(KeyValueTable::Ledger.redb_definition())?;
-    let mut has_grown = false;
+    let mut table = txn.open_table(KeyValueTable::Ledger.redb_definition())?;
+    let mut has_new_row = false;
     for (key, mut sum) in sums {
         match table.get(key.as_str())? {
-            Some(before) => sum.usage += parse_json_row::<LedgerEntry>(&key, before.value())?.usage,
-            None => has_grown = true,
+            Some(existing) => {
+                sum.usage += parse_json_row::<LedgerEntry>(&key, existing.value())?.usage
+            }
+            None => has_new_row = true,
         }
         table.insert(key.as_str(), serde_json::to_vec(&sum).unwrap_or_default().as_slice())?;
     }
     // Prune only the month before the retention window, so that a clock briefly years ahead deletes nothing.
-    if has_grown && first.day > RETENTION_DAYS + 31 {
+    if has_new_row && first.day > RETENTION_DAYS + 31 {
         let (from, to) = (
             daily_usage_key_prefix(first.day - RETENTION_DAYS - 31),
             daily_usage_key_prefix(first.day - RETENTION_DAYS),
@@ -77,18 +79,18 @@ fn api_key_removal_batch(keys: &[StoredApiKey]) -> KeyValueWriteBatch {
 }
 
 /// Suspends all client API keys after a backup is restored. The accounts of federation peers stay active.
-pub(super) fn suspend_all_api_keys(write: &WriteTransaction) -> Result<(), redb::Error> {
+pub(super) fn suspend_all_api_keys(txn: &WriteTransaction) -> Result<(), redb::Error> {
     let mut batch = KeyValueWriteBatch::default();
-    for row in write.open_table(KeyValueTable::Keys.redb_definition())?.iter()? {
+    for row in txn.open_table(KeyValueTable::Keys.redb_definition())?.iter()? {
         let (name, json) = row?;
         let key: StoredApiKey = parse_json_row(name.value(), json.value())?;
         batch.put(
             KeyValueTable::Keys,
             name.value(),
-            &StoredApiKey { is_suspended: key.terms.member.is_none(), ..key },
+            &StoredApiKey { is_suspended: key.limits.member.is_none(), ..key },
         );
     }
-    batch.write(write)
+    batch.write(txn)
 }
 
 impl Store {
@@ -128,15 +130,16 @@ impl Store {
     /// As [`Store::append_envelope`], if `revoked-keys` cannot be written either.
     pub async fn persist_api_key_revocation(&self, key: &StoredApiKey) -> Result<(), StoreError> {
         let (dir, revoked) = (self.shared.data_dir.clone(), key.clone());
-        let noted = tokio::task::spawn_blocking(move || {
+        let append_task = tokio::task::spawn_blocking(move || {
             dir.is_some_and(|dir| revoked::append_revoked_key(&dir, &revoked).is_ok())
         });
-        let is_noted = noted.await.unwrap_or(false);
+        let is_in_revocation_file = append_task.await.unwrap_or(false);
         let removal = api_key_removal_batch(std::slice::from_ref(key));
-        if !is_noted {
+        if !is_in_revocation_file {
             return self.write_rows(removal).await;
         }
-        // Not awaited, since a rewrite would delay it. On a full disk it would fail, and leave the store unreadable.
+        // Not awaited, since a compaction would delay the removal. Skipped on a full disk, where the write would fail
+        // and leave the store unreadable.
         if self.current_write_error().is_none() {
             drop(self.enqueue(WriteOp::Rows(removal)));
         }
@@ -173,21 +176,21 @@ impl Store {
         day: u32,
         prefix: &str,
     ) -> Result<Vec<LedgerEntry>, StoreError> {
-        // Read the log before the tables: any record removed from it by then is already in the tables.
-        let mut ahead = Vec::new();
+        // Read the WAL before the tables: any record removed from the WAL by then is already in the tables.
+        let mut wal_entries = Vec::new();
         for record in self.shared.unapplied_wal_records().iter() {
             let debits = record.attribution.iter().map(|it| &it.debit);
             let entries = debits.filter(|it| day == it.day || day == ALL_TIME);
-            ahead.extend(
-                entries.flat_map(LedgerEntry::to_double_entries).map(|it| (record.number, it)),
+            wal_entries.extend(
+                entries.flat_map(LedgerEntry::to_double_entries).map(|it| (record.seq, it)),
             );
         }
-        self.read(|read| {
-            let size = log::appended_envelope_count(read)?;
-            let unapplied = ahead.into_iter().filter(|(number, _)| *number >= size);
+        self.read(|txn| {
+            let applied_count = log::appended_envelope_count(txn)?;
+            let unapplied = wal_entries.into_iter().filter(|(seq, _)| *seq >= applied_count);
             let mut all: Vec<LedgerEntry> = unapplied.map(|(_, it)| it).collect();
             if let Some(table) =
-                missing_table_as_none(read.open_table(KeyValueTable::Ledger.redb_definition()))?
+                missing_table_as_none(txn.open_table(KeyValueTable::Ledger.redb_definition()))?
             {
                 for row in table.range(prefix..prefix_upper_bound(prefix).as_str())? {
                     let (key, json) = row?;
@@ -216,7 +219,7 @@ impl Store {
             );
             sums.map(|sums| sums.first().map(|it| it.usage).unwrap_or_default())
         };
-        Ok((total(&member, LOCAL)?, total(OWNER, &member)?))
+        Ok((total(&member, LOCAL_MACHINE)?, total(OWNER_ACCOUNT, &member)?))
     }
 
     /// Reads the latest usage receipt signed by `provider` and `consumer`. Blocks on disk I/O.
@@ -256,17 +259,17 @@ impl Store {
             daily_usage_key_prefix(days.end() + 1),
         );
         cache.0 = cache.0.split_off(&from);
-        self.read(|read| {
+        self.read(|txn| {
             let mut changed = Vec::new();
             let Some(table) =
-                missing_table_as_none(read.open_table(KeyValueTable::Ledger.redb_definition()))?
+                missing_table_as_none(txn.open_table(KeyValueTable::Ledger.redb_definition()))?
             else {
                 return Ok(changed);
             };
             for row in table.range(from.as_str()..to.as_str())? {
                 let (key, json) = row?;
                 let (key, json) = (key.value(), json.value());
-                if cache.0.get(key).is_none_or(|known| known != json) {
+                if cache.0.get(key).is_none_or(|cached| cached != json) {
                     changed.push(parse_json_row(key, json)?);
                     cache.0.insert(key.to_owned(), json.to_vec());
                 }

@@ -67,7 +67,6 @@ use redb::{
 };
 use tokio::sync::oneshot;
 
-mod about;
 pub mod address_file;
 mod anchor;
 pub mod audit;
@@ -79,6 +78,7 @@ pub mod keystore;
 mod ledger;
 pub mod lock;
 mod log;
+mod metadata;
 pub mod passphrase_file;
 mod patterns;
 mod preferences;
@@ -93,13 +93,13 @@ mod tree;
 mod wal;
 mod writer;
 
-use about::InodeAndBirthTime;
 pub use anchor::FILE as ANCHOR_FILE;
 pub use chain::PersistedChain;
 pub use copy::{run_crash_recovery, snapshot_store_to_dir, snapshot_store_to_file};
 pub use ledger::UsageExportCache;
 pub use log::export::{LogSegment, UnexportedEnvelopeIndex};
 pub use log::{decode_envelope_row_json, search_stored_envelopes};
+use metadata::InodeAndBirthTime;
 pub use patterns::{
     PatternRepairCounts, PatternTablesStatus, PatternWriteBatch, PatternWriteOutcome,
 };
@@ -119,7 +119,7 @@ const BATCH_MAX: usize = 256;
 const BATCH_BYTES_MAX: usize = 8 << 20;
 
 /// Maximum operations queued for the database writer thread: a few transactions' worth.
-const WAITING_MAX: usize = 1024;
+const QUEUED_MAX: usize = 1024;
 
 /// Size of the database's page cache in bytes. Far below redb's default of 1 GiB, because the workload is mostly writes
 /// and the operating system also caches the file.
@@ -154,7 +154,7 @@ pub enum StoreError {
     #[error("store is read-only: {0}")]
     ModifiedExternally(&'static str),
     /// The writer's queue is full.
-    #[error("store is busy: {WAITING_MAX} operations are already queued")]
+    #[error("store is busy: {QUEUED_MAX} operations are already queued")]
     Busy,
     /// Free disk space is below the required minimum, so new envelopes, proposals, patterns and preferences are
     /// rejected.
@@ -170,7 +170,7 @@ pub enum StoreError {
     },
     /// The database file could not be compacted after envelopes were erased, so erased text may remain in it.
     #[error("failed to compact the database, so erased text may remain in its file: {0}")]
-    Rewrite(String),
+    Compaction(String),
     /// The store is closed.
     #[error("store is closed")]
     Closed,
@@ -203,7 +203,7 @@ pub struct StoredReplayWindow {
     pub nonces: Vec<(Nonce, i64)>,
     /// Nonces that expire up to this time, in Unix milliseconds, may have been evicted; their envelopes must be
     /// rejected.
-    pub closed_until_ms: i64,
+    pub eviction_cutoff_ms: i64,
     /// Time in Unix milliseconds up to which nonces may be missing from the store, so that older envelopes cannot be
     /// checked for replay.
     pub unknown_until_ms: i64,
@@ -221,7 +221,7 @@ struct StoreIoBackend {
     free_bytes: Box<dyn Fn() -> Option<u64> + Send>,
     free_bytes_min: u64,
     /// Reads the database file's fingerprint, to detect changes by other programs.
-    file: Box<dyn Fn() -> io::Result<DatabaseFileFingerprint> + Send>,
+    read_fingerprint: Box<dyn Fn() -> io::Result<DatabaseFileFingerprint> + Send>,
     /// The wall clock, in milliseconds since the Unix epoch.
     now_ms: Box<dyn Fn() -> i64 + Send>,
     /// Identity of the database file in the file system, if available; used to detect that the file was copied.
@@ -239,7 +239,7 @@ struct DatabaseFileFingerprint {
     /// File header, which every transaction changes.
     header: [u8; HEADER_BYTES],
     /// Whether the path still refers to the open file.
-    is_in_place: bool,
+    is_same_file: bool,
 }
 
 /// Size of the redb header, which identifies the last committed transaction.
@@ -256,9 +256,9 @@ impl StoreIoBackend {
             .mode(0o600)
             .open(&path)
             .map_err(|error| error.to_string())?;
-        let place =
+        let file_identity =
             file.metadata().ok().map(|metadata| InodeAndBirthTime::from_metadata(&metadata));
-        let seen = file.try_clone().map_err(|error| error.to_string())?;
+        let fingerprint_file = file.try_clone().map_err(|error| error.to_string())?;
         wal::create_file_if_missing(data_dir).map_err(|error| format!("{}: {error}", wal::FILE))?;
         Ok(Self {
             read_wal: Box::new({
@@ -269,22 +269,22 @@ impl StoreIoBackend {
                 let dir = dir.clone();
                 move |offset, bytes| wal::write_and_sync_at(&dir, offset, bytes)
             }),
-            open: Box::new(move |is_checked| {
+            open: Box::new(move |check_integrity| {
                 // Always reuse the descriptor, even if the path now refers to another file.
                 let file = file.try_clone().map_err(|error| error.to_string())?;
                 let file = FileBackend::new(file).map_err(|error| error.to_string())?;
                 let mut builder = Database::builder();
                 builder.set_concurrency_mode(ConcurrencyMode::SingleWriter);
-                builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(is_checked);
+                builder.set_cache_size(CACHE_BYTES).set_check_integrity_on_open(check_integrity);
                 // redb panics on some corrupt pages.
-                let opened = catch_unwind(AssertUnwindSafe(|| builder.create_with_backend(file)));
-                match opened {
+                let result = catch_unwind(AssertUnwindSafe(|| builder.create_with_backend(file)));
+                match result {
                     Ok(Ok(db)) => Ok(db),
                     Ok(Err(DatabaseError::Storage(StorageError::Corrupted(reason)))) => {
-                        Err(format!("{}: {reason}", about::DAMAGED))
+                        Err(format!("{}: {reason}", metadata::DAMAGED_MESSAGE))
                     }
                     Ok(Err(error)) => Err(error.to_string()),
-                    Err(_) => Err(about::DAMAGED.to_owned()),
+                    Err(_) => Err(metadata::DAMAGED_MESSAGE.to_owned()),
                 }
             }),
             probe: Box::new({
@@ -293,16 +293,21 @@ impl StoreIoBackend {
             }),
             free_bytes: Box::new(move || available_disk_bytes(&dir)),
             free_bytes_min,
-            file: Box::new(move || {
+            read_fingerprint: Box::new(move || {
                 let mut header = [0; HEADER_BYTES];
-                seen.read_exact_at(&mut header, 0)?;
-                let (own, named) = (seen.metadata()?, fs::metadata(&path));
-                let is_same =
-                    |named: fs::Metadata| (named.dev(), named.ino()) == (own.dev(), own.ino());
-                Ok(DatabaseFileFingerprint { header, is_in_place: named.is_ok_and(is_same) })
+                fingerprint_file.read_exact_at(&mut header, 0)?;
+                let (open_metadata, path_metadata) =
+                    (fingerprint_file.metadata()?, fs::metadata(&path));
+                let is_same = |metadata: fs::Metadata| {
+                    (metadata.dev(), metadata.ino()) == (open_metadata.dev(), open_metadata.ino())
+                };
+                Ok(DatabaseFileFingerprint {
+                    header,
+                    is_same_file: path_metadata.is_ok_and(is_same),
+                })
             }),
             now_ms: Box::new(clock::now_ms),
-            file_identity: place,
+            file_identity,
             data_dir: Some(data_dir.to_owned()),
         })
     }
@@ -321,21 +326,21 @@ impl StoreIoBackend {
 /// Tests whether the disk accepts writes, using a temporary file.
 fn probe_disk_write(dir: &Path) -> io::Result<()> {
     let path = dir.join(".probe");
-    let written = File::create(&path).and_then(|mut file| {
+    let write_result = File::create(&path).and_then(|mut file| {
         file.write_all(&vec![0xa5; PROBE_BYTES])?;
         file.sync_all()
     });
     // Remove the file even after a partial write.
-    fs::remove_file(&path).and(written)
+    fs::remove_file(&path).and(write_result)
 }
 
 /// State shared between the store and its writer.
 #[derive(Debug, Default)]
 struct SharedStoreState {
     /// Time at which the database file was first opened, whether newly created or copied, in Unix milliseconds.
-    began_ms: i64,
+    first_opened_ms: i64,
     /// Time at which the database file was detected to be a copy or restored backup, in Unix milliseconds; otherwise 0.
-    copied_ms: AtomicI64,
+    copy_detected_ms: AtomicI64,
     /// Database; `None` once the store is closed.
     db: RwLock<Option<Database>>,
     /// Write-ahead log records not yet in the tables. Each is removed when its transaction commits.
@@ -349,7 +354,7 @@ struct SharedStoreState {
     /// Currently detected problem with the system clock: an implausible reading.
     implausible_clock_reading: ArcSwapOption<ImplausibleSystemClock>,
     /// Description of committed data that was found missing at startup; see [`Store::data_loss_message`].
-    loss: ArcSwapOption<String>,
+    data_loss: ArcSwapOption<String>,
     /// Whether only the metadata and hashes of new envelopes are stored, without their text.
     discards_bodies: AtomicBool,
     /// Number of the current database writer thread. Changing it tells the previous thread to exit.
@@ -369,11 +374,11 @@ impl SharedStoreState {
         &self,
         read: impl FnOnce(&ReadTransaction) -> Result<T, redb::Error>,
     ) -> Result<T, StoreError> {
-        let begun = {
+        let txn = {
             let db = self.db.read().unwrap_or_else(PoisonError::into_inner);
             db.as_ref().ok_or(StoreError::Closed)?.begin_read().map_err(redb::Error::from)
         };
-        begun.and_then(|begun| read(&begun)).map_err(|error| match error {
+        txn.and_then(|txn| read(&txn)).map_err(|error| match error {
             redb::Error::DatabaseClosed => StoreError::Closed,
             error => StoreError::Read(error.to_string()),
         })
@@ -389,7 +394,7 @@ pub struct Store {
     queue: Mutex<Option<SyncSender<WriteJob>>>,
     writer: Arc<LockedWriterAndQueue>,
     /// Number of operations queued or being written.
-    waiting: Arc<AtomicU64>,
+    pending_writes: Arc<AtomicU64>,
     /// Striped locks that serialize appends to a conversation; the hash of the conversation id selects the lock.
     conversation_locks: [tokio::sync::Mutex<()>; 32],
 }
@@ -418,8 +423,13 @@ impl WriterThread {
 
 impl Drop for WriterThread {
     fn drop(&mut self) {
-        let (own, current) = (self.generation, &self.shared.generation);
-        let _ = current.compare_exchange(own, own + 1, Ordering::AcqRel, Ordering::Acquire);
+        let (generation, current) = (self.generation, &self.shared.generation);
+        let _ = current.compare_exchange(
+            generation,
+            generation + 1,
+            Ordering::AcqRel,
+            Ordering::Acquire,
+        );
     }
 }
 
@@ -435,40 +445,43 @@ impl Store {
     /// torn, or if a later version wrote it.
     pub fn open(data_dir: &Path, free_bytes_min: u64) -> Result<Self, StoreError> {
         let path = data_dir.join(FILE);
-        let fail = |reason: String| StoreError::Open { path: path.display().to_string(), reason };
+        let open_error =
+            |reason: String| StoreError::Open { path: path.display().to_string(), reason };
         let store = StoreIoBackend::on_disk(data_dir, free_bytes_min)
             .and_then(Self::start)
-            .map_err(fail)?;
+            .map_err(open_error)?;
         if let Err(error) = revoked::preallocate_revoked_keys_file(data_dir) {
             tracing::warn!(%error, "failed to preallocate the revocation file, so API keys cannot be revoked while the disk is full");
         }
         // A new file is durable only after its directory is synced.
         let synced = File::open(data_dir).and_then(|dir| dir.sync_all());
-        synced.map_err(|error| fail(error.to_string()))?;
+        synced.map_err(|error| open_error(error.to_string()))?;
         Ok(store)
     }
 
     fn start(backend: StoreIoBackend) -> Result<Self, String> {
         // redb may panic on a corrupt page that it did not check while opening.
-        let opened = catch_unwind(AssertUnwindSafe(|| about::open_and_migrate_database(&backend)));
-        let (db, about, unapplied) = opened.unwrap_or_else(|_| Err(about::DAMAGED.to_owned()))?;
+        let result =
+            catch_unwind(AssertUnwindSafe(|| metadata::open_and_migrate_database(&backend)));
+        let (db, metadata, unapplied) =
+            result.unwrap_or_else(|_| Err(metadata::DAMAGED_MESSAGE.to_owned()))?;
         let shared = Arc::new(SharedStoreState {
             db: RwLock::new(Some(db)),
             unapplied: RwLock::new(unapplied),
-            began_ms: about.began_ms.unwrap_or_default(),
-            copied_ms: AtomicI64::new(about.copied_ms.unwrap_or_default()),
-            loss: ArcSwapOption::from_pointee(about.loss),
+            first_opened_ms: metadata.first_opened_ms.unwrap_or_default(),
+            copy_detected_ms: AtomicI64::new(metadata.copied_ms.unwrap_or_default()),
+            data_loss: ArcSwapOption::from_pointee(metadata.loss),
             data_dir: backend.data_dir.clone(),
             ..SharedStoreState::default()
         });
-        let (queue, jobs) = sync_channel(WAITING_MAX);
+        let (queue, jobs) = sync_channel(QUEUED_MAX);
         let writer =
             Arc::new(Mutex::new(Some((StoreWriter::new(Arc::clone(&shared), backend), jobs))));
         let store = Self {
             shared,
             queue: Mutex::new(Some(queue)),
             writer,
-            waiting: Arc::default(),
+            pending_writes: Arc::default(),
             conversation_locks: Default::default(),
         };
         store.spawn_writer().map_err(|error| error.to_string())?;
@@ -485,6 +498,7 @@ impl Store {
         Ok(WriterThread { shared: Arc::clone(&self.shared), generation, thread })
     }
 
+    /// Spawns a writer thread; returns its generation and handle.
     fn spawn_writer(&self) -> io::Result<(u64, JoinHandle<()>)> {
         let generation = self.shared.generation.fetch_add(1, Ordering::AcqRel) + 1;
         let writer = Arc::clone(&self.writer);
@@ -517,8 +531,8 @@ impl Store {
     /// number erased. During compaction, new envelopes go to the write-ahead log until it is full; other writes wait.
     ///
     /// # Errors
-    /// As [`Store::append_envelope`]. If only compaction failed, the envelopes cannot be fetched any more, and the
-    /// rewrite is tried again in the background.
+    /// As [`Store::append_envelope`]. If only compaction failed, the envelopes can no longer be read, and compaction is
+    /// retried in the background.
     pub async fn erase_envelopes_and_compact(
         &self,
         erasure: EnvelopesToErase,
@@ -551,11 +565,11 @@ impl Store {
     /// # Errors
     /// As [`Store::append_envelope`].
     pub async fn compact_database(&self) -> Result<(), StoreError> {
-        self.submit_write_and_wait(WriteOp::Rewrite).await.map(drop)
+        self.submit_write_and_wait(WriteOp::Compact).await.map(drop)
     }
 
-    /// Appends a signed envelope to the log, with its metadata (`summary`), transparency log `transparency_log_entry`,
-    /// and the account to charge, unless its id is already logged. Returns once the write is durable.
+    /// Appends a signed envelope to the log, with its metadata (`summary`), transparency log entry and the account to
+    /// charge, unless its id is already logged. Returns once the write is durable.
     ///
     /// # Errors
     /// [`StoreError`]; the envelope may then not be on disk.
@@ -572,14 +586,14 @@ impl Store {
         };
         match self
             .submit_write_and_wait(WriteOp::Append {
-                head: summary,
+                summary,
                 entry: transparency_log_entry,
                 json,
                 attribution: attribution.map(Box::new),
             })
             .await?
         {
-            WriteOpResult::Appended(appended) => Ok(appended),
+            WriteOpResult::Appended(outcome) => Ok(outcome),
             _ => Err(StoreError::Closed),
         }
     }
@@ -600,10 +614,10 @@ impl Store {
             nonce,
             content_hash,
             expires_ms,
-            closed_until_ms: evict_expired_until_ms,
+            eviction_cutoff_ms: evict_expired_until_ms,
         };
         match self.submit_write_and_wait(op).await? {
-            WriteOpResult::Recorded(recorded) => Ok(recorded),
+            WriteOpResult::NonceChecked(outcome) => Ok(outcome),
             _ => Err(StoreError::Closed),
         }
     }
@@ -635,12 +649,13 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`], also if its entry is damaged.
     pub fn find_envelope(&self, id: EnvelopeId) -> Result<Option<Vec<u8>>, StoreError> {
-        if let Some(record) = self.shared.unapplied_wal_records().iter().find(|it| it.head.id == id)
+        if let Some(record) =
+            self.shared.unapplied_wal_records().iter().find(|it| it.summary.id == id)
         {
-            let json = log::decode_envelope_row_json(&record.packed);
+            let json = log::decode_envelope_row_json(&record.encoded);
             return json.map_err(|error| StoreError::Read(error.to_string()));
         }
-        self.read(|read| log::find_envelope_json(read, id))
+        self.read(|txn| log::find_envelope_json(txn, id))
     }
 
     /// Looks up the account that may read a logged envelope. Blocks on disk I/O.
@@ -651,11 +666,12 @@ impl Store {
         &self,
         id: EnvelopeId,
     ) -> Result<Option<String>, StoreError> {
-        if let Some(record) = self.shared.unapplied_wal_records().iter().find(|it| it.head.id == id)
+        if let Some(record) =
+            self.shared.unapplied_wal_records().iter().find(|it| it.summary.id == id)
         {
             return Ok(record.account_with_read_access().map(str::to_owned));
         }
-        self.read(|read| log::find_account_with_read_access(read, id))
+        self.read(|txn| log::find_account_with_read_access(txn, id))
     }
 
     /// Looks up the salt of the `prompt_hash` in an answer's envelope; `None` once the envelope is removed. Blocks on
@@ -664,11 +680,12 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn envelope_salt(&self, id: EnvelopeId) -> Result<Option<Salt>, StoreError> {
-        if let Some(record) = self.shared.unapplied_wal_records().iter().find(|it| it.head.id == id)
+        if let Some(record) =
+            self.shared.unapplied_wal_records().iter().find(|it| it.summary.id == id)
         {
             return Ok(record.attribution.as_ref().and_then(|it| it.salt));
         }
-        self.read(|read| log::find_salt(read, id))
+        self.read(|txn| log::find_salt(txn, id))
     }
 
     /// Lists the latest `count` turns of a conversation with their numbers, newest first. Blocks on disk I/O.
@@ -680,14 +697,14 @@ impl Store {
         conversation: &str,
         count: usize,
     ) -> Result<Vec<(u64, EnvelopeSummary)>, StoreError> {
-        let turn = |record: &wal::WalRecord| {
+        let matching_turn = |record: &wal::WalRecord| {
             let (id, turn) = record.attribution.as_ref()?.turn.as_ref()?;
-            (id == conversation).then_some((*turn, record.head))
+            (id == conversation).then_some((*turn, record.summary))
         };
         // The write-ahead log first: a record that moves to the tables meanwhile is then seen twice, and not missed.
         let mut turns: Vec<_> =
-            self.shared.unapplied_wal_records().iter().filter_map(turn).collect();
-        turns.extend(self.read(|read| log::latest_conversation_turns(read, conversation, count))?);
+            self.shared.unapplied_wal_records().iter().filter_map(matching_turn).collect();
+        turns.extend(self.read(|txn| log::latest_conversation_turns(txn, conversation, count))?);
         turns.sort_by_key(|(turn, _)| std::cmp::Reverse(*turn));
         turns.dedup();
         turns.truncate(count);
@@ -709,11 +726,12 @@ impl Store {
         &self,
         id: EnvelopeId,
     ) -> Result<Option<EnvelopeSummary>, StoreError> {
-        if let Some(record) = self.shared.unapplied_wal_records().iter().find(|it| it.head.id == id)
+        if let Some(record) =
+            self.shared.unapplied_wal_records().iter().find(|it| it.summary.id == id)
         {
-            return Ok(Some(record.head));
+            return Ok(Some(record.summary));
         }
-        self.read(|read| log::read_envelope_summary(read, id))
+        self.read(|txn| log::read_envelope_summary(txn, id))
     }
 
     /// Lists the metadata of one page of logged envelopes, newest first. Blocks on disk I/O, and may wait for a
@@ -725,7 +743,7 @@ impl Store {
         &self,
         page: &EnvelopeLogPageQuery,
     ) -> Result<Vec<EnvelopeSummary>, StoreError> {
-        self.read_after_wal_applied(|read| log::list_envelope_summaries(read, page))
+        self.read_after_wal_applied(|txn| log::list_envelope_summaries(txn, page))
     }
 
     /// Searches the stored envelopes, newest first. Returns the matches and a pagination cursor to pass as `before` in
@@ -738,7 +756,7 @@ impl Store {
         &self,
         search: &EnvelopeSearch,
     ) -> Result<(Vec<EnvelopeMatch>, Option<u64>), StoreError> {
-        self.read_after_wal_applied(|read| log::search_envelopes(read, search))
+        self.read_after_wal_applied(|txn| log::search_envelopes(txn, search))
     }
 
     /// Whether an envelope with this id and content hash was already accepted, and its replay protection record has not
@@ -751,16 +769,17 @@ impl Store {
         id: EnvelopeId,
         content_hash: &[u8; 32],
     ) -> Result<bool, StoreError> {
-        self.read(|read| replay::was_envelope_accepted(read, id, content_hash))
+        self.read(|txn| replay::was_envelope_accepted(txn, id, content_hash))
     }
 
     /// Loads the nonces used to detect replay attacks: at most `nonces_max`, latest expiry first. If some are left out,
-    /// the returned cutoff `closed_until_ms` is raised so that their envelopes are still rejected. Blocks on disk I/O.
+    /// the returned cutoff `eviction_cutoff_ms` is raised so that their envelopes are still rejected. Blocks on disk
+    /// I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`].
     pub fn load_replay_window(&self, nonces_max: usize) -> Result<StoredReplayWindow, StoreError> {
-        self.read(|read| replay::load_replay_window(read, nonces_max))
+        self.read(|txn| replay::load_replay_window(txn, nonces_max))
     }
 
     /// Runs `read` on Tokio's blocking thread pool.
@@ -772,8 +791,8 @@ impl Store {
         read: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let store = Arc::clone(self);
-        let read = tokio::task::spawn_blocking(move || read(&store)).await;
-        read.map_err(|error| StoreError::Read(error.to_string()))?
+        let result = tokio::task::spawn_blocking(move || read(&store)).await;
+        result.map_err(|error| StoreError::Read(error.to_string()))?
     }
 
     fn read<T>(
@@ -790,9 +809,9 @@ impl Store {
         read: impl FnOnce(&ReadTransaction) -> Result<T, redb::Error>,
     ) -> Result<T, StoreError> {
         if !self.shared.unapplied_wal_records().is_empty() {
-            let (done, applied) = sync_channel(1);
-            drop(self.enqueue(WriteOp::Apply(done))?);
-            applied.recv_timeout(APPLY_TIMEOUT).map_err(|error| {
+            let (applied_tx, applied_rx) = sync_channel(1);
+            drop(self.enqueue(WriteOp::ApplyWal(applied_tx))?);
+            applied_rx.recv_timeout(APPLY_TIMEOUT).map_err(|error| {
                 StoreError::Read(format!(
                     "the write-ahead log was not applied to the database before this read: {error}"
                 ))
@@ -810,7 +829,7 @@ impl Store {
         if catch_unwind(AssertUnwindSafe(|| drop(db))).is_err() {
             tracing::error!(
                 file = FILE,
-                reason = about::DAMAGED,
+                reason = metadata::DAMAGED_MESSAGE,
                 "the store did not close cleanly"
             );
         }
@@ -819,8 +838,8 @@ impl Store {
     /// Finishes the queued writes and rejects further ones; reads keep working. Blocks on disk I/O.
     pub fn stop_writing(&self) {
         drop(self.queue.lock().unwrap_or_else(PoisonError::into_inner).take());
-        // Drain on this thread, since the actor may have stopped its own. After a panic, dropping the queue wakes
-        // waiting callers.
+        // Drain the queue on this thread, since the actor may have stopped the writer thread. After a panic, dropping
+        // the queue wakes waiting callers.
         let _ = catch_unwind(AssertUnwindSafe(|| run_writer(&self.writer, None)));
         self.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
@@ -838,7 +857,7 @@ impl Store {
 
     /// Number of operations queued or being written.
     pub fn pending_write_count(&self) -> u64 {
-        self.waiting.load(Ordering::Relaxed)
+        self.pending_writes.load(Ordering::Relaxed)
     }
 
     async fn submit_write_and_wait(&self, op: WriteOp) -> Result<WriteOpResult, StoreError> {
@@ -849,15 +868,16 @@ impl Store {
         &self,
         op: WriteOp,
     ) -> Result<oneshot::Receiver<Result<WriteOpResult, StoreError>>, StoreError> {
-        let (reply, outcome) = oneshot::channel();
+        let (reply, reply_rx) = oneshot::channel();
         let queue = self.queue.lock().unwrap_or_else(PoisonError::into_inner);
         let queue = queue.as_ref().ok_or(StoreError::Closed)?;
-        let job = WriteJob { op, reply, _waiting: PendingWriteGuard::new(&self.waiting) };
+        let job =
+            WriteJob { op, reply, _pending_guard: PendingWriteGuard::new(&self.pending_writes) };
         queue.try_send(job).map_err(|error| match error {
             TrySendError::Full(_) => StoreError::Busy,
             TrySendError::Disconnected(_) => StoreError::Closed,
         })?;
-        Ok(outcome)
+        Ok(reply_rx)
     }
 }
 
@@ -881,16 +901,16 @@ fn run_writer(writer: &LockedWriterAndQueue, thread_generation: Option<u64>) {
 
 /// Begins a write transaction that is durable on commit.
 fn begin_durable_write(db: &Database) -> Result<WriteTransaction, redb::Error> {
-    let mut write = db.begin_write()?;
-    write.set_durability(Durability::Immediate)?;
+    let mut txn = db.begin_write()?;
+    txn.set_durability(Durability::Immediate)?;
     // Costs a second fsync per commit, but avoids a full file scan after a crash.
-    write.set_quick_repair(true);
-    Ok(write)
+    txn.set_quick_repair(true);
+    Ok(txn)
 }
 
 /// Maps a missing table to `None`: tables are created on first write.
-fn missing_table_as_none<T>(opened: Result<T, TableError>) -> Result<Option<T>, redb::Error> {
-    match opened {
+fn missing_table_as_none<T>(result: Result<T, TableError>) -> Result<Option<T>, redb::Error> {
+    match result {
         Ok(table) => Ok(Some(table)),
         Err(TableError::TableDoesNotExist(_)) => Ok(None),
         Err(error) => Err(error.into()),

@@ -58,8 +58,8 @@ impl DirLock {
     /// # Errors
     /// [`LockError::Held`] if another process, or another part of this one, has it.
     pub fn acquire(dir: &Path) -> Result<Self, LockError> {
-        let fail = |source| LockError::Io { dir: dir.to_owned(), source };
-        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(fail)?;
+        let io_error = |source| LockError::Io { dir: dir.to_owned(), source };
+        DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(io_error)?;
         let mut file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -67,24 +67,24 @@ impl DirLock {
             .truncate(false)
             .mode(0o600)
             .open(dir.join(FILE))
-            .map_err(fail)?;
-        let mut tries = 1;
+            .map_err(io_error)?;
+        let mut attempts = 1;
         loop {
             match file.try_lock() {
                 Ok(()) => break,
-                Err(TryLockError::WouldBlock) if tries < ATTEMPTS_MAX => {
-                    tries += 1;
+                Err(TryLockError::WouldBlock) if attempts < ATTEMPTS_MAX => {
+                    attempts += 1;
                     std::thread::sleep(RETRY_INTERVAL);
                 }
                 Err(TryLockError::WouldBlock) => {
                     return Err(LockError::Held { dir: dir.to_owned(), pid: read_pid(&mut file) });
                 }
-                Err(TryLockError::Error(source)) => return Err(fail(source)),
+                Err(TryLockError::Error(source)) => return Err(io_error(source)),
             }
         }
-        file.set_len(0).map_err(fail)?;
-        file.rewind().map_err(fail)?;
-        writeln!(file, "{}", std::process::id()).map_err(fail)?;
+        file.set_len(0).map_err(io_error)?;
+        file.rewind().map_err(io_error)?;
+        writeln!(file, "{}", std::process::id()).map_err(io_error)?;
         Ok(Self { _file: file })
     }
 }
@@ -103,16 +103,16 @@ pub enum LockHolder {
 /// # Errors
 /// When the lock file exists but cannot be read.
 pub fn read_lock_holder(dir: &Path) -> Result<LockHolder, LockError> {
-    let fail = |source| LockError::Io { dir: dir.to_owned(), source };
+    let io_error = |source| LockError::Io { dir: dir.to_owned(), source };
     let mut file = match File::open(dir.join(FILE)) {
         Err(error) if is_not_found(&error) => return Ok(LockHolder::None),
-        opened => opened.map_err(fail)?,
+        opened => opened.map_err(io_error)?,
     };
     // A shared lock, so that concurrent probes do not mistake each other for a node.
     match file.try_lock_shared() {
         Ok(()) => Ok(LockHolder::None),
         Err(TryLockError::WouldBlock) => Ok(LockHolder::Process(read_pid(&mut file))),
-        Err(TryLockError::Error(source)) => Err(fail(source)),
+        Err(TryLockError::Error(source)) => Err(io_error(source)),
     }
 }
 
@@ -138,7 +138,7 @@ mod tests {
         let lock = DirLock::acquire(&dir).unwrap();
         let error = DirLock::acquire(&dir).unwrap_err();
         let pid = std::process::id();
-        assert!(matches!(&error, LockError::Held { pid: Some(held), .. } if *held == pid));
+        assert!(matches!(&error, LockError::Held { pid: Some(holder), .. } if *holder == pid));
         let text = error.to_string();
         assert!(text.contains(&pid.to_string()) && text.contains("new/data"), "{text}");
         drop(lock);
@@ -156,18 +156,18 @@ mod tests {
         drop(lock);
         assert_eq!(read_lock_holder(&dir).unwrap(), LockHolder::None);
         // Acquire the lock while another thread probes it continuously.
-        let end = std::sync::atomic::AtomicBool::new(false);
+        let stop = std::sync::atomic::AtomicBool::new(false);
         std::thread::scope(|scope| {
-            let looking = scope.spawn(|| {
-                while !end.load(std::sync::atomic::Ordering::Relaxed) {
+            let prober = scope.spawn(|| {
+                while !stop.load(std::sync::atomic::Ordering::Relaxed) {
                     read_lock_holder(&dir).unwrap();
                     std::thread::sleep(Duration::from_millis(1));
                 }
             });
-            let taken = (0..30).map(|_| DirLock::acquire(&dir).map(drop)).collect::<Vec<_>>();
-            end.store(true, std::sync::atomic::Ordering::Relaxed);
-            looking.join().unwrap();
-            taken.into_iter().for_each(Result::unwrap);
+            let results = (0..30).map(|_| DirLock::acquire(&dir).map(drop)).collect::<Vec<_>>();
+            stop.store(true, std::sync::atomic::Ordering::Relaxed);
+            prober.join().unwrap();
+            results.into_iter().for_each(Result::unwrap);
         });
     }
 

@@ -1,6 +1,6 @@
 //! Tables of the envelope log. If retention is configured, the oldest envelopes are pruned. An erased envelope leaves
-//! an entry with only its timestamp. Heads (envelope metadata) are never removed, so the node can still attest to what
-//! it produced.
+//! an entry with only its timestamp. Summaries (envelope metadata) are never removed, so the node can still attest to
+//! what it produced.
 //!
 //! Envelopes share field names and gates, so each is compressed with a preset dictionary, to about a quarter of its
 //! size.
@@ -39,10 +39,11 @@ use super::{
 /// which makes older releases reject the file.
 const ENVELOPES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("envelopes");
 /// Table from envelope id to sequence number and metadata, so that listing and parent lookups read no payloads.
-const HEADS: TableDefinition<'_, &[u8; 16], (u64, &[u8; EnvelopeSummary::BYTES])> =
+const SUMMARIES: TableDefinition<'_, &[u8; 16], (u64, &[u8; EnvelopeSummary::BYTES])> =
     TableDefinition::new("log_heads");
 /// Index of the logged envelopes by timestamp and id.
-const TIMES: TableDefinition<'_, (i64, &[u8; 16]), ()> = TableDefinition::new("envelope_times");
+const TIME_INDEX: TableDefinition<'_, (i64, &[u8; 16]), ()> =
+    TableDefinition::new("envelope_times");
 /// Table from an envelope's sequence number to the account that may read it.
 const OWNERS: TableDefinition<'_, u64, &str> = TableDefinition::new("envelope_owners");
 
@@ -54,13 +55,13 @@ const TURNS: TableDefinition<'_, (&str, u64), &[u8; 16]> =
 
 /// Table of the envelope log's counters: its size in bytes, and whether free pages may hold removed envelopes.
 const STATE: TableDefinition<'_, &str, u64> = TableDefinition::new("log_state");
-const BYTES: &str = "bytes";
+const SIZE_BYTES_KEY: &str = "bytes";
 
 /// Key of a flag that is set while free pages of the database file may hold envelopes that were removed.
-const STALE: &str = "stale";
+const NEEDS_COMPACTION_KEY: &str = "stale";
 
 /// Estimated storage overhead per envelope in bytes: its metadata, both index entries and slack.
-const HEAD_BYTES: u64 = 256;
+const ENTRY_OVERHEAD_BYTES: u64 = 256;
 
 /// Maximum number of old envelopes deleted per transaction. Larger than the number that one transaction can add, so
 /// that deletion keeps up, but small enough to keep the transaction short.
@@ -69,8 +70,8 @@ const PRUNED_MAX: usize = wal::RECORDS_MAX + 2 * BATCH_MAX;
 /// Tables of the envelope log, open for writing.
 pub(super) struct EnvelopeLogTables<'t> {
     envelopes: redb::Table<'t, u64, &'static [u8]>,
-    heads: redb::Table<'t, &'static [u8; 16], (u64, &'static [u8; EnvelopeSummary::BYTES])>,
-    times: redb::Table<'t, (i64, &'static [u8; 16]), ()>,
+    summaries: redb::Table<'t, &'static [u8; 16], (u64, &'static [u8; EnvelopeSummary::BYTES])>,
+    time_index: redb::Table<'t, (i64, &'static [u8; 16]), ()>,
     state: redb::Table<'t, &'static str, u64>,
     owners: redb::Table<'t, u64, &'static str>,
     salts: redb::Table<'t, u64, &'static [u8; 16]>,
@@ -79,16 +80,16 @@ pub(super) struct EnvelopeLogTables<'t> {
 }
 
 impl<'t> EnvelopeLogTables<'t> {
-    pub(super) fn open(write: &'t WriteTransaction) -> Result<Self, redb::Error> {
+    pub(super) fn open(txn: &'t WriteTransaction) -> Result<Self, redb::Error> {
         Ok(Self {
-            envelopes: write.open_table(ENVELOPES)?,
-            heads: write.open_table(HEADS)?,
-            times: write.open_table(TIMES)?,
-            state: write.open_table(STATE)?,
-            owners: write.open_table(OWNERS)?,
-            salts: write.open_table(SALTS)?,
-            turns: write.open_table(TURNS)?,
-            tree: MerkleTreeTable::open(write)?,
+            envelopes: txn.open_table(ENVELOPES)?,
+            summaries: txn.open_table(SUMMARIES)?,
+            time_index: txn.open_table(TIME_INDEX)?,
+            state: txn.open_table(STATE)?,
+            owners: txn.open_table(OWNERS)?,
+            salts: txn.open_table(SALTS)?,
+            turns: txn.open_table(TURNS)?,
+            tree: MerkleTreeTable::open(txn)?,
         })
     }
 
@@ -102,9 +103,9 @@ impl<'t> EnvelopeLogTables<'t> {
         attribution: Option<&PrivateAnswerMetadata>,
         logged_ms: i64,
     ) -> Result<AppendOutcome, redb::Error> {
-        let existing = self.heads.get(&summary.id.0)?.map(|row| row.value().0);
-        if let Some(number) = existing {
-            let entry = self.envelopes.get(number)?;
+        let existing = self.summaries.get(&summary.id.0)?.map(|row| row.value().0);
+        if let Some(seq) = existing {
+            let entry = self.envelopes.get(seq)?;
             let json = entry.map(|entry| decode_envelope_row_json(entry.value())).transpose()?;
             return Ok(AppendOutcome::Existing(json.flatten()));
         }
@@ -125,23 +126,23 @@ impl<'t> EnvelopeLogTables<'t> {
         >,
     ) -> Result<(), redb::Error> {
         let mut bytes = self.size_bytes()?;
-        for (number, (head, entry, packed, attribution)) in (self.envelope_count()?..).zip(rows) {
-            self.envelopes.insert(number, packed)?;
-            self.heads.insert(&head.id.0, (number, &head.to_bytes()))?;
-            self.times.insert((head.at_ms, &head.id.0), ())?;
-            self.tree.append_leaf(number, entry)?;
+        for (seq, (summary, entry, encoded, attribution)) in (self.envelope_count()?..).zip(rows) {
+            self.envelopes.insert(seq, encoded)?;
+            self.summaries.insert(&summary.id.0, (seq, &summary.to_bytes()))?;
+            self.time_index.insert((summary.at_ms, &summary.id.0), ())?;
+            self.tree.append_leaf(seq, entry)?;
             if let Some(owner) = attribution.and_then(|it| it.owner.as_deref()) {
-                self.owners.insert(number, owner)?;
+                self.owners.insert(seq, owner)?;
             }
             if let Some(salt) = attribution.and_then(|it| it.salt) {
-                self.salts.insert(number, &salt.0)?;
+                self.salts.insert(seq, &salt.0)?;
             }
             if let Some((conversation, turn)) = attribution.and_then(|it| it.turn.as_ref()) {
-                self.turns.insert((conversation.as_str(), *turn), &head.id.0)?;
+                self.turns.insert((conversation.as_str(), *turn), &summary.id.0)?;
             }
-            bytes += packed.len() as u64 + HEAD_BYTES;
+            bytes += encoded.len() as u64 + ENTRY_OVERHEAD_BYTES;
         }
-        self.state.insert(BYTES, bytes)?;
+        self.state.insert(SIZE_BYTES_KEY, bytes)?;
         Ok(())
     }
 
@@ -151,7 +152,7 @@ impl<'t> EnvelopeLogTables<'t> {
     }
 
     fn size_bytes(&self) -> Result<u64, redb::Error> {
-        Ok(self.state.get(BYTES)?.map_or(0, |bytes| bytes.value()))
+        Ok(self.state.get(SIZE_BYTES_KEY)?.map_or(0, |bytes| bytes.value()))
     }
 
     /// Erases the selected envelopes that were stored up to `until_ms`, keeping only the timestamp of each log entry.
@@ -161,44 +162,45 @@ impl<'t> EnvelopeLogTables<'t> {
         erasure: &EnvelopesToErase,
         until_ms: i64,
     ) -> Result<u64, redb::Error> {
-        let mut numbers = Vec::new();
+        let mut seqs = Vec::new();
         match erasure {
             EnvelopesToErase::Ids(ids) => {
                 for id in ids {
-                    numbers.extend(self.heads.get(&id.0)?.map(|row| row.value().0));
+                    seqs.extend(self.summaries.get(&id.0)?.map(|row| row.value().0));
                 }
             }
             EnvelopesToErase::Owner(account) => {
                 for row in self.owners.iter()? {
-                    let (number, owner) = row?;
-                    numbers.extend(
+                    let (seq, owner) = row?;
+                    seqs.extend(
                         (account_from_client_storage_id(owner.value()) == account)
-                            .then(|| number.value()),
+                            .then(|| seq.value()),
                     );
                 }
             }
-            EnvelopesToErase::All => numbers.extend(0..self.envelope_count()?),
+            EnvelopesToErase::All => seqs.extend(0..self.envelope_count()?),
         }
-        // An envelope that is named existed at the time, whatever the clock says.
+        // An envelope selected by id existed when the erasure was requested, so the time limit does not apply.
         let until_ms =
             if matches!(erasure, EnvelopesToErase::Ids(_)) { i64::MAX } else { until_ms };
         let (mut erased, mut bytes) = (0, self.size_bytes()?);
-        for number in numbers {
+        for seq in seqs {
             let entry = self
                 .envelopes
-                .get(number)?
+                .get(seq)?
                 .map(|it| (envelope_row_timestamp_ms(it.value()), it.value().len()));
             if let Some((logged_ms, length)) =
-                entry.filter(|(at_ms, length)| *at_ms <= until_ms && *length > TIME_BYTES)
+                entry.filter(|(at_ms, length)| *at_ms <= until_ms && *length > TIMESTAMP_BYTES)
             {
-                self.envelopes.insert(number, &logged_ms.to_be_bytes()[..])?;
-                self.salts.remove(number)?;
-                (erased, bytes) = (erased + 1, bytes.saturating_sub((length - TIME_BYTES) as u64));
+                self.envelopes.insert(seq, &logged_ms.to_be_bytes()[..])?;
+                self.salts.remove(seq)?;
+                (erased, bytes) =
+                    (erased + 1, bytes.saturating_sub((length - TIMESTAMP_BYTES) as u64));
             }
         }
-        self.state.insert(BYTES, bytes)?;
-        // Set even if nothing was erased: an earlier version may have pruned without a rewrite.
-        self.state.insert(STALE, 1)?;
+        self.state.insert(SIZE_BYTES_KEY, bytes)?;
+        // Set even if nothing was erased: an earlier version may have pruned without compacting.
+        self.state.insert(NEEDS_COMPACTION_KEY, 1)?;
         Ok(erased)
     }
 
@@ -211,24 +213,23 @@ impl<'t> EnvelopeLogTables<'t> {
         let since_ms = retention.age_ms_max.map_or(i64::MIN, |age| now_ms.saturating_sub(age));
         let bytes_max = retention.bytes_max.unwrap_or(u64::MAX);
         let mut bytes = self.size_bytes()?;
-        let last = self.envelopes.last()?.map(|(number, _)| number.value());
+        let last = self.envelopes.last()?.map(|(seq, _)| seq.value());
         for _ in 0..PRUNED_MAX {
-            let first = self.envelopes.first()?.map(|(number, entry)| {
-                (number.value(), envelope_row_timestamp_ms(entry.value()), entry.value().len())
+            let first = self.envelopes.first()?.map(|(seq, entry)| {
+                (seq.value(), envelope_row_timestamp_ms(entry.value()), entry.value().len())
             });
-            let Some((number, logged_ms, entry_bytes)) =
-                first.filter(|first| Some(first.0) != last)
+            let Some((seq, logged_ms, entry_bytes)) = first.filter(|first| Some(first.0) != last)
             else {
                 break;
             };
             if bytes <= bytes_max && logged_ms >= since_ms {
                 break;
             }
-            self.envelopes.remove(number)?;
-            self.salts.remove(number)?;
-            self.state.insert(STALE, 1)?;
-            bytes = bytes.saturating_sub(entry_bytes as u64 + HEAD_BYTES);
-            self.state.insert(BYTES, bytes)?;
+            self.envelopes.remove(seq)?;
+            self.salts.remove(seq)?;
+            self.state.insert(NEEDS_COMPACTION_KEY, 1)?;
+            bytes = bytes.saturating_sub(entry_bytes as u64 + ENTRY_OVERHEAD_BYTES);
+            self.state.insert(SIZE_BYTES_KEY, bytes)?;
         }
         Ok(())
     }
@@ -238,17 +239,17 @@ impl<'t> EnvelopeLogTables<'t> {
 fn next_sequence_number(
     envelopes: &impl ReadableTable<u64, &'static [u8]>,
 ) -> Result<u64, redb::Error> {
-    Ok(envelopes.last()?.map_or(0, |(number, _)| number.value() + 1))
+    Ok(envelopes.last()?.map_or(0, |(seq, _)| seq.value() + 1))
 }
 
 /// Returns the number of envelopes ever added to the tables.
-pub(super) fn appended_envelope_count(read: &ReadTransaction) -> Result<u64, redb::Error> {
-    missing_table_as_none(read.open_table(ENVELOPES))?
+pub(super) fn appended_envelope_count(txn: &ReadTransaction) -> Result<u64, redb::Error> {
+    missing_table_as_none(txn.open_table(ENVELOPES))?
         .map_or(Ok(0), |table| next_sequence_number(&table))
 }
 
 /// Length in bytes of the timestamp that precedes the compressed JSON in a log entry.
-const TIME_BYTES: usize = 8;
+const TIMESTAMP_BYTES: usize = 8;
 
 fn envelope_row_timestamp_ms(entry: &[u8]) -> i64 {
     entry.first_chunk().map_or(i64::MIN, |time| i64::from_be_bytes(*time))
@@ -287,11 +288,11 @@ pub(super) fn encode_envelope_row(logged_ms: i64, json: &[u8]) -> io::Result<Vec
 /// # Errors
 /// If the entry is damaged.
 pub fn decode_envelope_row_json(entry: &[u8]) -> io::Result<Option<Vec<u8>>> {
-    let Some(packed @ [_, ..]) = entry.get(TIME_BYTES..) else { return Ok(None) };
+    let Some(compressed @ [_, ..]) = entry.get(TIMESTAMP_BYTES..) else { return Ok(None) };
     let mut inflate = Decompress::new(false);
     inflate.set_dictionary(DICTIONARY)?;
 
-    let decoder = ZlibDecoder::new_with_decompress(packed, inflate);
+    let decoder = ZlibDecoder::new_with_decompress(compressed, inflate);
     let mut json = Vec::new();
     decoder.take((DICTIONARY.len() + ENVELOPE_BYTES_MAX) as u64).read_to_end(&mut json)?;
     Ok(Some(json))
@@ -306,108 +307,115 @@ pub(super) fn last_envelope_append_time_ms(db: &Database) -> Result<Option<i64>,
 }
 
 pub(super) fn find_envelope_json(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
     id: EnvelopeId,
 ) -> Result<Option<Vec<u8>>, redb::Error> {
-    let Some(heads) = missing_table_as_none(read.open_table(HEADS))? else { return Ok(None) };
-    let Some(number) = heads.get(&id.0)?.map(|row| row.value().0) else { return Ok(None) };
-    let entry = read.open_table(ENVELOPES)?.get(number)?;
+    let Some(summaries) = missing_table_as_none(txn.open_table(SUMMARIES))? else {
+        return Ok(None);
+    };
+    let Some(seq) = summaries.get(&id.0)?.map(|row| row.value().0) else { return Ok(None) };
+    let entry = txn.open_table(ENVELOPES)?.get(seq)?;
     Ok(entry.map(|entry| decode_envelope_row_json(entry.value())).transpose()?.flatten())
 }
 
 pub(super) fn find_account_with_read_access(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
     id: EnvelopeId,
 ) -> Result<Option<String>, redb::Error> {
-    let (Some(number), Some(owners)) =
-        (sequence_number(read, id)?, missing_table_as_none(read.open_table(OWNERS))?)
+    let (Some(seq), Some(owners)) =
+        (sequence_number(txn, id)?, missing_table_as_none(txn.open_table(OWNERS))?)
     else {
         return Ok(None);
     };
-    Ok(owners.get(number)?.map(|owner| owner.value().to_owned()))
+    Ok(owners.get(seq)?.map(|owner| owner.value().to_owned()))
 }
 
 pub(super) fn find_salt(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
     id: EnvelopeId,
 ) -> Result<Option<Salt>, redb::Error> {
-    let (Some(number), Some(salts)) =
-        (sequence_number(read, id)?, missing_table_as_none(read.open_table(SALTS))?)
+    let (Some(seq), Some(salts)) =
+        (sequence_number(txn, id)?, missing_table_as_none(txn.open_table(SALTS))?)
     else {
         return Ok(None);
     };
-    Ok(salts.get(number)?.map(|salt| Salt(*salt.value())))
+    Ok(salts.get(seq)?.map(|salt| Salt(*salt.value())))
 }
 
 /// Lists the latest `count` turns of a conversation, newest first.
 pub(super) fn latest_conversation_turns(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
     conversation: &str,
     count: usize,
 ) -> Result<Vec<(u64, EnvelopeSummary)>, redb::Error> {
-    let Some(table) = missing_table_as_none(read.open_table(TURNS))? else { return Ok(Vec::new()) };
+    let Some(table) = missing_table_as_none(txn.open_table(TURNS))? else { return Ok(Vec::new()) };
     let mut turns = Vec::new();
     for row in table.range((conversation, 0)..=(conversation, u64::MAX))?.rev().take(count) {
         let (key, id) = row?;
         turns.extend(
-            read_envelope_summary(read, EnvelopeId(*id.value()))?.map(|head| (key.value().1, head)),
+            read_envelope_summary(txn, EnvelopeId(*id.value()))?
+                .map(|summary| (key.value().1, summary)),
         );
     }
     Ok(turns)
 }
 
 /// Whether free pages of the database file may still hold the bytes of removed envelopes.
-pub(super) fn free_pages_may_hold_erased_data(read: &ReadTransaction) -> Result<bool, redb::Error> {
-    let Some(state) = missing_table_as_none(read.open_table(STATE))? else { return Ok(false) };
-    Ok(state.get(STALE)?.is_some())
+pub(super) fn free_pages_may_hold_erased_data(txn: &ReadTransaction) -> Result<bool, redb::Error> {
+    let Some(state) = missing_table_as_none(txn.open_table(STATE))? else { return Ok(false) };
+    Ok(state.get(NEEDS_COMPACTION_KEY)?.is_some())
 }
 
 pub(super) fn read_envelope_summary(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
     id: EnvelopeId,
 ) -> Result<Option<EnvelopeSummary>, redb::Error> {
-    let Some(table) = missing_table_as_none(read.open_table(HEADS))? else { return Ok(None) };
+    let Some(table) = missing_table_as_none(txn.open_table(SUMMARIES))? else { return Ok(None) };
     Ok(table.get(&id.0)?.map(|row| EnvelopeSummary::from_bytes(id, row.value().1)))
 }
 
 /// Returns an envelope's sequence number, which is also its index in the transparency log.
 pub(super) fn sequence_number(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
     id: EnvelopeId,
 ) -> Result<Option<u64>, redb::Error> {
-    let Some(table) = missing_table_as_none(read.open_table(HEADS))? else { return Ok(None) };
+    let Some(table) = missing_table_as_none(txn.open_table(SUMMARIES))? else { return Ok(None) };
     Ok(table.get(&id.0)?.map(|row| row.value().0))
 }
 
 pub(super) fn newest_envelope_summary(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
 ) -> Result<Option<EnvelopeSummary>, redb::Error> {
     let newest = EnvelopeLogPageQuery { limit: 1, since_ms: i64::MIN, after: None };
-    Ok(list_envelope_summaries(read, &newest)?.into_iter().next())
+    Ok(list_envelope_summaries(txn, &newest)?.into_iter().next())
 }
 
 pub(super) fn list_envelope_summaries(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
     page: &EnvelopeLogPageQuery,
 ) -> Result<Vec<EnvelopeSummary>, redb::Error> {
-    let Some(times) = missing_table_as_none(read.open_table(TIMES))? else { return Ok(Vec::new()) };
+    let Some(time_index) = missing_table_as_none(txn.open_table(TIME_INDEX))? else {
+        return Ok(Vec::new());
+    };
     let end = match page.after {
         None => (i64::MAX, [0xff; 16]),
-        Some(after) => match read_envelope_summary(read, after)? {
-            Some(head) => (head.at_ms, after.0),
+        Some(after) => match read_envelope_summary(txn, after)? {
+            Some(summary) => (summary.at_ms, after.0),
             None => return Ok(Vec::new()),
         },
     };
     if page.since_ms > end.0 {
         return Ok(Vec::new());
     }
-    let mut heads = Vec::new();
-    for entry in times.range((page.since_ms, &[0; 16])..(end.0, &end.1))?.rev().take(page.limit) {
+    let mut summaries = Vec::new();
+    for entry in
+        time_index.range((page.since_ms, &[0; 16])..(end.0, &end.1))?.rev().take(page.limit)
+    {
         let (key, ()) = entry.map(|(key, _)| (key, ()))?;
         let id = EnvelopeId(*key.value().1);
-        heads.extend(read_envelope_summary(read, id)?);
+        summaries.extend(read_envelope_summary(txn, id)?);
     }
-    Ok(heads)
+    Ok(summaries)
 }
 
 /// Maximum bytes of decompressed JSON that one search of the envelope log scans: about 5,000 typical answers.
@@ -417,21 +425,22 @@ const SEARCH_BYTES_MAX: usize = 8 << 20;
 /// all entries because they belong to other accounts.
 const SEARCH_ENTRY_BYTES: usize = 128;
 
+/// Returns the matches, newest first, and the cursor of the next page if the search stopped at a limit.
 pub(super) fn search_envelopes(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
     search: &EnvelopeSearch,
 ) -> Result<(Vec<EnvelopeMatch>, Option<u64>), redb::Error> {
-    let (mut matches, mut work) = (Vec::new(), 0);
-    let Some(envelopes) = missing_table_as_none(read.open_table(ENVELOPES))? else {
+    let (mut matches, mut scanned_bytes) = (Vec::new(), 0);
+    let Some(envelopes) = missing_table_as_none(txn.open_table(ENVELOPES))? else {
         return Ok((matches, None));
     };
-    let owners = missing_table_as_none(read.open_table(OWNERS))?;
-    let oldest = envelopes.first()?.map_or(0, |(number, _)| number.value());
+    let owners = missing_table_as_none(txn.open_table(OWNERS))?;
+    let oldest = envelopes.first()?.map_or(0, |(seq, _)| seq.value());
     for index in (oldest..search.before.min(next_sequence_number(&envelopes)?)).rev() {
-        if matches.len() >= search.limit || work >= SEARCH_BYTES_MAX {
+        if matches.len() >= search.limit || scanned_bytes >= SEARCH_BYTES_MAX {
             return Ok((matches, Some(index + 1)));
         }
-        work += SEARCH_ENTRY_BYTES;
+        scanned_bytes += SEARCH_ENTRY_BYTES;
         let owner = owners.as_ref().map(|table| table.get(index)).transpose()?.flatten();
         let owner = owner.as_ref().map(|it| it.value());
         if !search.scope.includes(owner) {
@@ -439,12 +448,12 @@ pub(super) fn search_envelopes(
         }
         let Some(entry) = envelopes.get(index)? else { continue };
         let stored_ms = envelope_row_timestamp_ms(entry.value());
-        matches.extend(match_envelope_row_against_search(
+        matches.extend(match_envelope_row(
             search,
             (index, stored_ms),
             owner,
             entry.value(),
-            &mut work,
+            &mut scanned_bytes,
         )?);
     }
     Ok((matches, None))
@@ -459,27 +468,27 @@ pub fn search_stored_envelopes(
     search: &EnvelopeSearch,
     envelopes: &[(u64, StoredEnvelope)],
 ) -> io::Result<(Vec<EnvelopeMatch>, Option<u64>)> {
-    let (mut matches, mut work) = (Vec::new(), 0);
+    let (mut matches, mut scanned_bytes) = (Vec::new(), 0);
     for (position, it) in
         envelopes.iter().filter(|(_, it)| search.scope.includes(it.owner.as_deref()))
     {
-        if matches.len() >= search.limit || work >= SEARCH_BYTES_MAX {
+        if matches.len() >= search.limit || scanned_bytes >= SEARCH_BYTES_MAX {
             return Ok((matches, Some(position + 1)));
         }
         let entry = it.compressed.as_deref().unwrap_or_default();
-        matches.extend(match_envelope_row_against_search(
+        matches.extend(match_envelope_row(
             search,
             (*position, it.stored_ms),
             it.owner.as_deref(),
             entry,
-            &mut work,
+            &mut scanned_bytes,
         )?);
     }
     Ok((matches, None))
 }
 
 /// Matches one log entry against the search text, and adds its decompressed size to `scanned_bytes`.
-fn match_envelope_row_against_search(
+fn match_envelope_row(
     search: &EnvelopeSearch,
     (index, stored_ms): (u64, i64),
     owner: Option<&str>,
@@ -502,13 +511,13 @@ fn match_envelope_row_against_search(
 
 pub(super) fn copy_log_tables(tables: &mut TableCopier<'_>) -> Result<(), redb::Error> {
     tables.copy(ENVELOPES)?;
-    tables.copy(HEADS)?;
-    tables.copy(TIMES)?;
+    tables.copy(SUMMARIES)?;
+    tables.copy(TIME_INDEX)?;
     tables.copy(OWNERS)?;
     tables.copy(SALTS)?;
     tables.copy(TURNS)?;
     tables.copy(STATE)?;
-    tables.write.open_table(STATE)?.remove(STALE)?;
+    tables.write_txn.open_table(STATE)?.remove(NEEDS_COMPACTION_KEY)?;
     Ok(())
 }
 
@@ -517,7 +526,7 @@ const V1_ENVELOPES: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new
 /// Envelope table of store format 1, under the temporary name that it has while it is being migrated.
 const V1_MIGRATING: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new("envelopes_1");
 /// Envelope metadata table of store format 1; its rows are rebuilt during migration.
-const V1_HEADS: TableDefinition<'_, &[u8; 16], &[u8; EnvelopeSummary::BYTES]> =
+const V1_SUMMARIES: TableDefinition<'_, &[u8; 16], &[u8; EnvelopeSummary::BYTES]> =
     TableDefinition::new("envelope_heads");
 
 /// Migrates a format 1 log to the current tables, in transactions of bounded size. Resumes after an interruption.
@@ -525,27 +534,27 @@ const V1_HEADS: TableDefinition<'_, &[u8; 16], &[u8; EnvelopeSummary::BYTES]> =
 /// # Errors
 /// A database error, or a message that names the corrupt entry.
 pub(super) fn migrate_from_v1(db: &Database) -> Result<(), String> {
-    let text = |error: redb::Error| error.to_string();
-    begin_v1_migration(db).map_err(text)?;
-    let order = list_unmigrated_envelopes(db).map_err(text)??;
-    if !order.is_empty() {
+    let to_message = |error: redb::Error| error.to_string();
+    begin_v1_migration(db).map_err(to_message)?;
+    let unmigrated = list_unmigrated_envelopes(db).map_err(to_message)??;
+    if !unmigrated.is_empty() {
         tracing::info!(
-            envelopes = order.len(),
+            envelopes = unmigrated.len(),
             "migrating the envelope log to the new format (one time)"
         );
     }
-    let mut order = order.as_slice();
-    while !order.is_empty() {
-        let moved = migrate_envelope_batch(db, order).map_err(text)??;
-        order = &order[moved..];
+    let mut unmigrated = unmigrated.as_slice();
+    while !unmigrated.is_empty() {
+        let migrated = migrate_envelope_batch(db, unmigrated).map_err(to_message)??;
+        unmigrated = &unmigrated[migrated..];
     }
     let finish = || -> Result<(), redb::Error> {
-        let write = begin_durable_write(db)?;
-        write.delete_table(V1_MIGRATING)?;
-        write.delete_table(V1_HEADS)?;
-        Ok(write.commit()?)
+        let txn = begin_durable_write(db)?;
+        txn.delete_table(V1_MIGRATING)?;
+        txn.delete_table(V1_SUMMARIES)?;
+        Ok(txn.commit()?)
     };
-    finish().map_err(text)
+    finish().map_err(to_message)
 }
 
 /// Starts the migration from store format 1 by renaming its envelope table, whose name the new format reuses.
@@ -557,37 +566,38 @@ fn begin_v1_migration(db: &Database) -> Result<(), redb::Error> {
         }
         Err(error) => return Err(error.into()),
     }
-    let write = begin_durable_write(db)?;
-    write.rename_table(V1_ENVELOPES, V1_MIGRATING)?;
-    Ok(write.commit()?)
+    let txn = begin_durable_write(db)?;
+    txn.rename_table(V1_ENVELOPES, V1_MIGRATING)?;
+    Ok(txn.commit()?)
 }
 
 type EnvelopeTimesAndIdsResult = Result<Vec<(i64, EnvelopeId)>, String>;
 
 /// Lists the envelopes that still have to be migrated from the version 1 table, oldest first.
 fn list_unmigrated_envelopes(db: &Database) -> Result<EnvelopeTimesAndIdsResult, redb::Error> {
-    let read = db.begin_read()?;
-    let Some(table) = missing_table_as_none(read.open_table(V1_MIGRATING))? else {
+    let txn = db.begin_read()?;
+    let Some(table) = missing_table_as_none(txn.open_table(V1_MIGRATING))? else {
         return Ok(Ok(Vec::new()));
     };
-    let mut order = Vec::new();
+    let mut unmigrated = Vec::new();
     for entry in table.iter()? {
         let (key, json) = entry?;
         match parse_envelope_summary(EnvelopeId(*key.value()), json.value()) {
-            Ok(head) => order.push((head.at_ms, head.id)),
+            Ok(summary) => unmigrated.push((summary.at_ms, summary.id)),
             Err(error) => return Ok(Err(error)),
         }
     }
-    order.sort_unstable();
-    Ok(Ok(order))
+    unmigrated.sort_unstable();
+    Ok(Ok(unmigrated))
 }
 
 fn parse_envelope_summary(id: EnvelopeId, json: &[u8]) -> Result<EnvelopeSummary, String> {
-    match SealedEnvelope::from_trusted_bytes(json).map(|sealed| sealed.head) {
-        Ok(head) if head.id == id => Ok(head),
-        Ok(head) => {
-            Err(format!("the log entry for envelope {id} holds a different envelope, {}", head.id))
-        }
+    match SealedEnvelope::from_trusted_bytes(json).map(|sealed| sealed.summary) {
+        Ok(summary) if summary.id == id => Ok(summary),
+        Ok(summary) => Err(format!(
+            "the log entry for envelope {id} holds a different envelope, {}",
+            summary.id
+        )),
         Err(error) => Err(format!("envelope log entry {id} is damaged: {error}")),
     }
 }
@@ -598,32 +608,31 @@ fn migrate_envelope_batch(
     db: &Database,
     unmigrated_oldest_first: &[(i64, EnvelopeId)],
 ) -> Result<Result<usize, String>, redb::Error> {
-    let write = begin_durable_write(db)?;
-    let (mut moved, mut bytes, now_ms) = (0, 0, clock::now_ms());
+    let txn = begin_durable_write(db)?;
+    let (mut migrated, mut bytes, now_ms) = (0, 0, clock::now_ms());
     {
-        let (mut from, mut to) =
-            (write.open_table(V1_MIGRATING)?, EnvelopeLogTables::open(&write)?);
+        let (mut from, mut to) = (txn.open_table(V1_MIGRATING)?, EnvelopeLogTables::open(&txn)?);
         for (_, id) in unmigrated_oldest_first.iter().take(BATCH_MAX) {
             if bytes > BATCH_BYTES_MAX {
                 break;
             }
-            moved += 1;
+            migrated += 1;
             let Some(json) = from.remove(&id.0)?.map(|json| json.value().to_vec()) else {
                 continue;
             };
             bytes += json.len();
             match parse_envelope_summary(*id, &json)
-                .and_then(|head| Ok((head, transparency_log_entry_hash(&json)?)))
+                .and_then(|summary| Ok((summary, transparency_log_entry_hash(&json)?)))
             {
-                Ok((head, entry)) => {
-                    _ = to.append(&head, &entry, &json, None, head.at_ms.min(now_ms))?
+                Ok((summary, entry)) => {
+                    _ = to.append(&summary, &entry, &json, None, summary.at_ms.min(now_ms))?
                 }
                 Err(error) => return Ok(Err(error)),
             }
         }
     }
-    write.commit()?;
-    Ok(Ok(moved))
+    txn.commit()?;
+    Ok(Ok(migrated))
 }
 
 fn transparency_log_entry_hash(json: &[u8]) -> Result<Hash, String> {
@@ -640,37 +649,37 @@ const BACKFILL_BATCH_MAX: usize = 4096;
 /// # Errors
 /// A database error, or a message that names the corrupt entry.
 pub(super) fn backfill_transparency_log(db: &Database) -> Result<(), String> {
-    let text = |error: redb::Error| error.to_string();
-    while backfill_transparency_log_batch(db).map_err(text)?? {}
+    let to_message = |error: redb::Error| error.to_string();
+    while backfill_transparency_log_batch(db).map_err(to_message)?? {}
     Ok(())
 }
 
 /// Adds one batch of existing envelopes to the transparency log; returns `false` if none was left.
 fn backfill_transparency_log_batch(db: &Database) -> Result<Result<bool, String>, redb::Error> {
-    let write = begin_durable_write(db)?;
+    let txn = begin_durable_write(db)?;
     {
-        let mut log = EnvelopeLogTables::open(&write)?;
+        let mut log = EnvelopeLogTables::open(&txn)?;
         let first = log.tree.size()?;
         let end = log.envelope_count()?;
         if first >= end {
             return Ok(Ok(false));
         }
         tracing::info!(first, end, "backfilling the transparency log (one time)");
-        for number in (first..end).take(BACKFILL_BATCH_MAX) {
-            let entry = match log.envelopes.get(number)? {
+        for seq in (first..end).take(BACKFILL_BATCH_MAX) {
+            let entry = match log.envelopes.get(seq)? {
                 None => Ok(UNKNOWN_ENTRY),
-                Some(packed) => decode_envelope_row_json(packed.value())?
+                Some(encoded) => decode_envelope_row_json(encoded.value())?
                     .map_or(Ok(UNKNOWN_ENTRY), |json| transparency_log_entry_hash(&json)),
             };
             match entry {
-                Ok(entry) => log.tree.append_leaf(number, &entry)?,
+                Ok(entry) => log.tree.append_leaf(seq, &entry)?,
                 Err(error) => {
-                    return Ok(Err(format!("envelope log entry {number} is damaged: {error}")));
+                    return Ok(Err(format!("envelope log entry {seq} is damaged: {error}")));
                 }
             }
         }
     }
-    write.commit()?;
+    txn.commit()?;
     Ok(Ok(true))
 }
 
@@ -683,7 +692,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_is_read_whatever_was_packed_before_it() {
+    fn rows_round_trip_with_a_reused_compressor() {
         let mut noise = vec![0; 300_000];
         getrandom::fill(&mut noise).unwrap();
         for json in [DICTIONARY, &noise, b"", &noise[..70], &DICTIONARY.repeat(100), DICTIONARY] {
@@ -697,12 +706,12 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_that_was_compressed_behind_the_common_text_is_read() {
+    fn legacy_row_compressed_after_a_dictionary_prefix_is_decoded() {
         let json = [&DICTIONARY[100..900], b"and something of its own"].concat();
         // As earlier versions wrote it.
         let mut encoder = DeflateEncoder::new(Vec::new(), Compression::default());
         encoder.write_all(DICTIONARY).and_then(|()| encoder.flush()).unwrap();
-        *encoder.get_mut() = vec![0; TIME_BYTES];
+        *encoder.get_mut() = vec![0; TIMESTAMP_BYTES];
         encoder.write_all(&json).unwrap();
         assert_eq!(decode_envelope_row_json(&encoder.finish().unwrap()).unwrap().unwrap(), json);
     }

@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_line_end_is_not_part_of_the_passphrase() {
+    fn one_trailing_line_ending_is_stripped() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("p");
         for (content, passphrase) in [
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_passphrase_is_refused_with_the_file() {
+    fn invalid_passphrase_is_rejected_with_the_file_path() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("p");
         for (content, problem) in [

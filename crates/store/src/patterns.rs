@@ -32,7 +32,7 @@ const VECTORS: TableDefinition<'_, PatternKey, &[u8]> = TableDefinition::new("pa
 const ORDER: TableDefinition<'_, u64, PatternKey> = TableDefinition::new("pattern_order");
 /// Table that holds the revision number, which increases with each batch of pattern changes.
 const STATE: TableDefinition<'_, &str, u64> = TableDefinition::new("pattern_state");
-const REVISION: &str = "revision";
+const REVISION_KEY: &str = "revision";
 
 /// Revision and consistency of the pattern tables, as found when loading them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,8 +65,8 @@ pub struct PatternWriteBatch {
 
 #[derive(Debug)]
 enum EncodedPatternChange {
-    Put { id: PatternId, kept: Vec<u8>, added: Option<(u64, Arc<str>, Vec<u8>)> },
-    Remove { id: PatternId, number: u64 },
+    Put { id: PatternId, metadata: Vec<u8>, added: Option<(u64, Arc<str>, Vec<u8>)> },
+    Remove { id: PatternId, seq: u64 },
 }
 
 impl PatternWriteBatch {
@@ -75,18 +75,19 @@ impl PatternWriteBatch {
     /// # Errors
     /// [`StoreError::Read`] if a pattern cannot be serialized, which is not expected to happen.
     pub fn new(rows: &[PendingPatternWrite], revision: u64) -> Result<Self, StoreError> {
-        let is_growth = rows.iter().any(|row| matches!(row, PendingPatternWrite::Add { .. }));
+        let adds_patterns = rows.iter().any(|row| matches!(row, PendingPatternWrite::Add { .. }));
         let rows: Vec<_> = rows.iter().map(encode_pattern_write).collect::<Result<_, _>>()?;
         let bytes = rows.iter().map(EncodedPatternChange::size_bytes).sum();
-        Ok(Self { rows, revision, adds_patterns: is_growth, bytes })
+        Ok(Self { rows, revision, adds_patterns, bytes })
     }
 }
 
 impl EncodedPatternChange {
     fn size_bytes(&self) -> usize {
         match self {
-            Self::Put { kept, added, .. } => {
-                kept.len() + added.as_ref().map_or(0, |(_, text, unit)| text.len() + unit.len())
+            Self::Put { metadata, added, .. } => {
+                metadata.len()
+                    + added.as_ref().map_or(0, |(_, text, embedding)| text.len() + embedding.len())
             }
             Self::Remove { .. } => 0,
         }
@@ -94,18 +95,20 @@ impl EncodedPatternChange {
 }
 
 fn encode_pattern_write(row: &PendingPatternWrite) -> Result<EncodedPatternChange, StoreError> {
-    let kept = |pattern: &Pattern| pattern.to_bytes().map_err(StoreError::Read);
+    let encode_metadata = |pattern: &Pattern| pattern.to_bytes().map_err(StoreError::Read);
     Ok(match row {
-        PendingPatternWrite::Add { pattern, content, unit } => {
-            let unit = unit.iter().flat_map(|number| number.to_le_bytes()).collect();
-            let added = Some((pattern.number, Arc::clone(content), unit));
-            EncodedPatternChange::Put { id: pattern.id, kept: kept(pattern)?, added }
+        PendingPatternWrite::Add { pattern, content, unit_vector: embedding } => {
+            let embedding = embedding.iter().flat_map(|number| number.to_le_bytes()).collect();
+            let added = Some((pattern.sequence, Arc::clone(content), embedding));
+            EncodedPatternChange::Put { id: pattern.id, metadata: encode_metadata(pattern)?, added }
         }
-        PendingPatternWrite::Change(pattern) => {
-            EncodedPatternChange::Put { id: pattern.id, kept: kept(pattern)?, added: None }
-        }
+        PendingPatternWrite::Update(pattern) => EncodedPatternChange::Put {
+            id: pattern.id,
+            metadata: encode_metadata(pattern)?,
+            added: None,
+        },
         PendingPatternWrite::Remove(pattern) => {
-            EncodedPatternChange::Remove { id: pattern.id, number: pattern.number }
+            EncodedPatternChange::Remove { id: pattern.id, seq: pattern.sequence }
         }
     })
 }
@@ -120,7 +123,7 @@ impl Store {
         batch: PatternWriteBatch,
     ) -> Result<PatternWriteOutcome, StoreError> {
         match self.submit_write_and_wait(WriteOp::Patterns(batch)).await? {
-            WriteOpResult::Patterns(written) => Ok(written),
+            WriteOpResult::Patterns(outcome) => Ok(outcome),
             _ => Err(StoreError::Closed),
         }
     }
@@ -132,7 +135,7 @@ impl Store {
     /// As [`Store::append_envelope`].
     pub async fn repair_patterns(&self) -> Result<PatternRepairCounts, StoreError> {
         match self.submit_write_and_wait(WriteOp::RepairPatterns).await? {
-            WriteOpResult::Repaired(mended) => Ok(mended),
+            WriteOpResult::Repaired(counts) => Ok(counts),
             _ => Err(StoreError::Closed),
         }
     }
@@ -145,35 +148,35 @@ impl Store {
         &self,
         mut on_pattern: impl FnMut(Pattern, &[f32]) -> Result<(), String>,
     ) -> Result<PatternTablesStatus, StoreError> {
-        let loaded = self.read(|begun| {
-            let revision = read_pattern_table_revision(begun)?;
-            let Some(patterns) = missing_table_as_none(begun.open_table(PATTERNS))? else {
+        let loaded = self.read(|txn| {
+            let revision = read_pattern_table_revision(txn)?;
+            let Some(patterns) = missing_table_as_none(txn.open_table(PATTERNS))? else {
                 return Ok(Ok(PatternTablesStatus { revision, is_consistent: true }));
             };
-            let (vectors, texts) = (begun.open_table(VECTORS)?, begun.open_table(TEXTS)?);
-            let (order, count) = (begun.open_table(ORDER)?, patterns.len()?);
-            let mut is_whole = [vectors.len()?, texts.len()?, order.len()?] == [count; 3];
-            let mut unit = Vec::new();
+            let (vectors, texts) = (txn.open_table(VECTORS)?, txn.open_table(TEXTS)?);
+            let (order, count) = (txn.open_table(ORDER)?, patterns.len()?);
+            let mut is_consistent = [vectors.len()?, texts.len()?, order.len()?] == [count; 3];
+            let mut embedding = Vec::new();
             for entry in patterns.iter()? {
-                let (id, kept) = entry?;
-                let pattern = match decode_pattern(kept.value()) {
+                let (id, metadata) = entry?;
+                let pattern = match decode_pattern(metadata.value()) {
                     Ok(pattern) => pattern,
                     Err(error) => return Ok(Err(error)),
                 };
                 let vector = vectors.get(id.value())?;
                 let bytes = vector.as_ref().map_or(&[][..], |vector| vector.value());
-                let (numbers, _) = bytes.as_chunks::<4>();
-                unit.clear();
-                unit.extend(numbers.iter().map(|number| f32::from_le_bytes(*number)));
-                if unit.len() != pattern.embedder.dimension || pattern.id.0 != *id.value() {
-                    is_whole = false;
+                let (components, _) = bytes.as_chunks::<4>();
+                embedding.clear();
+                embedding.extend(components.iter().map(|number| f32::from_le_bytes(*number)));
+                if embedding.len() != pattern.embedder.dimension || pattern.id.0 != *id.value() {
+                    is_consistent = false;
                     continue;
                 }
-                if let Err(error) = on_pattern(pattern, &unit) {
+                if let Err(error) = on_pattern(pattern, &embedding) {
                     return Ok(Err(StoreError::Read(error)));
                 }
             }
-            Ok(Ok(PatternTablesStatus { revision, is_consistent: is_whole }))
+            Ok(Ok(PatternTablesStatus { revision, is_consistent }))
         });
         loaded?
     }
@@ -192,7 +195,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`], also if the stored data is corrupt.
     pub fn find_pattern(&self, id: PatternId) -> Result<Option<PatternWithContent>, StoreError> {
-        self.read(|begun| read_patterns(begun, [Ok(id)], 1))?.map(|found| found.into_iter().next())
+        self.read(|txn| read_patterns(txn, [Ok(id)], 1))?.map(|found| found.into_iter().next())
     }
 
     /// Returns the texts of `ids` in order, with `None` for missing patterns. Blocks on disk I/O.
@@ -200,12 +203,13 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn pattern_texts(&self, ids: &[PatternId]) -> Result<Vec<Option<String>>, StoreError> {
-        self.read(|begun| {
-            let Some(texts) = missing_table_as_none(begun.open_table(TEXTS))? else {
+        self.read(|txn| {
+            let Some(texts) = missing_table_as_none(txn.open_table(TEXTS))? else {
                 return Ok(vec![None; ids.len()]);
             };
-            let text = |id: &PatternId| Ok(texts.get(&id.0)?.map(|text| text.value().to_owned()));
-            ids.iter().map(text).collect()
+            let read_text =
+                |id: &PatternId| Ok(texts.get(&id.0)?.map(|text| text.value().to_owned()));
+            ids.iter().map(read_text).collect()
         })
     }
 
@@ -217,29 +221,29 @@ impl Store {
         &self,
         page: &PatternPagination,
     ) -> Result<Vec<PatternWithContent>, StoreError> {
-        self.read(|begun| {
-            let Some(order) = missing_table_as_none(begun.open_table(ORDER))? else {
+        self.read(|txn| {
+            let Some(order) = missing_table_as_none(txn.open_table(ORDER))? else {
                 return Ok(Ok(Vec::new()));
             };
             let end = match page.after {
                 None => u64::MAX,
-                Some(after) => match read_patterns(begun, [Ok(after)], 1)? {
+                Some(after) => match read_patterns(txn, [Ok(after)], 1)? {
                     Ok(found) => match found.first() {
-                        Some(found) => found.pattern.number,
+                        Some(found) => found.pattern.sequence,
                         None => return Ok(Ok(Vec::new())),
                     },
                     Err(error) => return Ok(Err(error)),
                 },
             };
             let newest = order.range(..end)?.rev();
-            read_patterns(begun, newest.map(|entry| Ok(PatternId(*entry?.1.value()))), page.limit)
+            read_patterns(txn, newest.map(|entry| Ok(PatternId(*entry?.1.value()))), page.limit)
         })?
     }
 }
 
-fn read_pattern_table_revision(transaction: &ReadTransaction) -> Result<u64, redb::Error> {
-    Ok(match missing_table_as_none(transaction.open_table(STATE))? {
-        Some(state) => state.get(REVISION)?.map_or(0, |revision| revision.value()),
+fn read_pattern_table_revision(txn: &ReadTransaction) -> Result<u64, redb::Error> {
+    Ok(match missing_table_as_none(txn.open_table(STATE))? {
+        Some(state) => state.get(REVISION_KEY)?.map_or(0, |revision| revision.value()),
         None => 0,
     })
 }
@@ -253,22 +257,24 @@ type ReadPatternsResult = Result<Result<Vec<PatternWithContent>, StoreError>, re
 
 /// Reads up to `limit` of the patterns `ids`. Skips ids that do not exist or belong to a private uploaded document.
 fn read_patterns(
-    transaction: &ReadTransaction,
+    txn: &ReadTransaction,
     ids: impl IntoIterator<Item = Result<PatternId, StorageError>>,
     limit: usize,
 ) -> ReadPatternsResult {
-    let Some(patterns) = missing_table_as_none(transaction.open_table(PATTERNS))? else {
+    let Some(patterns) = missing_table_as_none(txn.open_table(PATTERNS))? else {
         return Ok(Ok(Vec::new()));
     };
-    let texts = transaction.open_table(TEXTS)?;
+    let texts = txn.open_table(TEXTS)?;
     let mut found = Vec::new();
     for id in ids {
         if found.len() == limit {
             break;
         }
         let id = id?;
-        let (Some(kept), Some(text)) = (patterns.get(&id.0)?, texts.get(&id.0)?) else { continue };
-        match decode_pattern(kept.value()) {
+        let (Some(metadata), Some(text)) = (patterns.get(&id.0)?, texts.get(&id.0)?) else {
+            continue;
+        };
+        match decode_pattern(metadata.value()) {
             Ok(pattern) if pattern.document.is_some() => {}
             Ok(pattern) => found.push(PatternWithContent {
                 pattern: Arc::new(pattern),
@@ -290,13 +296,13 @@ pub(super) struct PatternTables<'t> {
 }
 
 impl<'t> PatternTables<'t> {
-    pub(super) fn open(write: &'t WriteTransaction) -> Result<Self, redb::Error> {
+    pub(super) fn open(txn: &'t WriteTransaction) -> Result<Self, redb::Error> {
         Ok(Self {
-            patterns: write.open_table(PATTERNS)?,
-            texts: write.open_table(TEXTS)?,
-            vectors: write.open_table(VECTORS)?,
-            order: write.open_table(ORDER)?,
-            state: write.open_table(STATE)?,
+            patterns: txn.open_table(PATTERNS)?,
+            texts: txn.open_table(TEXTS)?,
+            vectors: txn.open_table(VECTORS)?,
+            order: txn.open_table(ORDER)?,
+            state: txn.open_table(STATE)?,
         })
     }
 
@@ -305,24 +311,24 @@ impl<'t> PatternTables<'t> {
         &mut self,
         batch: &PatternWriteBatch,
     ) -> Result<PatternWriteOutcome, redb::Error> {
-        let last = self.state.get(REVISION)?.map_or(0, |revision| revision.value());
-        if batch.revision != last + 1 {
-            return Ok(PatternWriteOutcome::Conflict(last));
+        let stored_revision = self.state.get(REVISION_KEY)?.map_or(0, |revision| revision.value());
+        if batch.revision != stored_revision + 1 {
+            return Ok(PatternWriteOutcome::Conflict(stored_revision));
         }
         for row in &batch.rows {
             match row {
-                EncodedPatternChange::Put { id, kept, added } => {
-                    self.patterns.insert(&id.0, kept.as_slice())?;
-                    if let Some((number, text, unit)) = added {
+                EncodedPatternChange::Put { id, metadata, added } => {
+                    self.patterns.insert(&id.0, metadata.as_slice())?;
+                    if let Some((seq, text, embedding)) = added {
                         self.texts.insert(&id.0, &**text)?;
-                        self.vectors.insert(&id.0, unit.as_slice())?;
-                        self.order.insert(number, &id.0)?;
+                        self.vectors.insert(&id.0, embedding.as_slice())?;
+                        self.order.insert(seq, &id.0)?;
                     }
                 }
-                EncodedPatternChange::Remove { id, number } => self.remove(*id, *number)?,
+                EncodedPatternChange::Remove { id, seq } => self.remove(*id, *seq)?,
             }
         }
-        self.state.insert(REVISION, batch.revision)?;
+        self.state.insert(REVISION_KEY, batch.revision)?;
         Ok(PatternWriteOutcome::Done)
     }
 

@@ -20,16 +20,16 @@ pub(super) struct QueuedPreferenceChoice {
     subject: PreferenceSubjectId,
     choice: ValidatedPreference,
     at_ms: i64,
-    bounds: PreferenceLimits,
+    limits: PreferenceLimits,
     /// Whether the user set this preference explicitly, as opposed to it being learned from an observed choice.
-    is_set: bool,
+    is_explicit: bool,
 }
 
 /// Outcome of a preference update.
 #[derive(Debug)]
 pub(super) enum PreferenceWriteOutcome {
     Observed(Box<PreferenceObservationResult>),
-    Full(PreferenceLimitError),
+    LimitReached(PreferenceLimitError),
     Forgotten(usize),
     /// The stored preferences of the subject (a person or program) are corrupt.
     Damaged(String),
@@ -53,8 +53,8 @@ impl Store {
             subject,
             choice,
             at_ms,
-            bounds: limits,
-            is_set: false,
+            limits,
+            is_explicit: false,
         })
         .await
     }
@@ -74,8 +74,8 @@ impl Store {
             subject,
             choice,
             at_ms,
-            bounds: limits,
-            is_set: true,
+            limits,
+            is_explicit: true,
         })
         .await
     }
@@ -88,7 +88,9 @@ impl Store {
             WriteOpResult::Preference(PreferenceWriteOutcome::Observed(observed)) => {
                 Ok(Ok(*observed))
             }
-            WriteOpResult::Preference(PreferenceWriteOutcome::Full(full)) => Ok(Err(full)),
+            WriteOpResult::Preference(PreferenceWriteOutcome::LimitReached(error)) => {
+                Ok(Err(error))
+            }
             WriteOpResult::Preference(PreferenceWriteOutcome::Damaged(reason)) => {
                 Err(corrupt_profile_error(&reason))
             }
@@ -123,13 +125,13 @@ impl Store {
         &self,
         subject: &PreferenceSubjectId,
     ) -> Result<PreferenceProfile, StoreError> {
-        let found = self.read(|begun| {
-            let Some(table) = missing_table_as_none(begun.open_table(PREFERENCES))? else {
+        let stored = self.read(|txn| {
+            let Some(table) = missing_table_as_none(txn.open_table(PREFERENCES))? else {
                 return Ok(None);
             };
             Ok(table.get(subject.as_str())?.map(|profile| profile.value().to_vec()))
         })?;
-        found.map_or_else(|| Ok(PreferenceProfile::default()), |profile| decode_profile(&profile))
+        stored.map_or_else(|| Ok(PreferenceProfile::default()), |profile| decode_profile(&profile))
     }
 
     /// Lists a page of subjects (people or programs) with their preferences, by name. Blocks on disk I/O.
@@ -140,8 +142,8 @@ impl Store {
         &self,
         page: &PreferenceSubjectPagination,
     ) -> Result<Vec<(PreferenceSubjectId, PreferenceProfile)>, StoreError> {
-        let found = self.read(|begun| {
-            let Some(table) = missing_table_as_none(begun.open_table(PREFERENCES))? else {
+        let rows = self.read(|txn| {
+            let Some(table) = missing_table_as_none(txn.open_table(PREFERENCES))? else {
                 return Ok(Vec::new());
             };
             let after = page.after.as_ref().map_or("", PreferenceSubjectId::as_str);
@@ -149,21 +151,21 @@ impl Store {
                 // The cursor is exclusive.
                 !entry.as_ref().is_ok_and(|(subject, _)| subject.value() == after)
             });
-            let row = |entry: Result<_, StorageError>| {
+            let to_owned_row = |entry: Result<_, StorageError>| {
                 let (subject, profile): (
                     redb::AccessGuard<'_, &str>,
                     redb::AccessGuard<'_, &[u8]>,
                 ) = entry?;
                 Ok((subject.value().to_owned(), profile.value().to_vec()))
             };
-            entries.take(page.limit).map(row).collect::<Result<Vec<_>, redb::Error>>()
+            entries.take(page.limit).map(to_owned_row).collect::<Result<Vec<_>, redb::Error>>()
         })?;
-        let known = |(subject, profile): (String, Vec<u8>)| {
+        let decode_row = |(subject, profile): (String, Vec<u8>)| {
             let subject = PreferenceSubjectId::parse(&subject)
                 .map_err(|error| corrupt_profile_error(&error.to_string()))?;
             Ok((subject, decode_profile(&profile)?))
         };
-        found.into_iter().map(known).collect()
+        rows.into_iter().map(decode_row).collect()
     }
 
     /// Counts the subjects (people or programs) that have stored preferences. Blocks on disk I/O.
@@ -171,7 +173,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn preference_subject_count(&self) -> Result<u64, StoreError> {
-        self.read(|begun| match missing_table_as_none(begun.open_table(PREFERENCES))? {
+        self.read(|txn| match missing_table_as_none(txn.open_table(PREFERENCES))? {
             Some(table) => Ok(table.len()?),
             None => Ok(0),
         })
@@ -193,22 +195,22 @@ pub(super) struct PreferenceTable<'t> {
 }
 
 impl<'t> PreferenceTable<'t> {
-    pub(super) fn open(write: &'t WriteTransaction) -> Result<Self, redb::Error> {
-        Ok(Self { table: write.open_table(PREFERENCES)? })
+    pub(super) fn open(txn: &'t WriteTransaction) -> Result<Self, redb::Error> {
+        Ok(Self { table: txn.open_table(PREFERENCES)? })
     }
 
     pub(super) fn record_choice(
         &mut self,
         observation: &QueuedPreferenceChoice,
     ) -> Result<PreferenceWriteOutcome, redb::Error> {
-        let QueuedPreferenceChoice { subject, choice, at_ms, bounds, is_set } = observation;
-        let known = self.get(subject)?;
-        if known.is_none() && self.table.len()? >= bounds.subjects_max {
-            return Ok(PreferenceWriteOutcome::Full(PreferenceLimitError::Subjects {
-                max: bounds.subjects_max,
+        let QueuedPreferenceChoice { subject, choice, at_ms, limits, is_explicit } = observation;
+        let stored = self.get(subject)?;
+        if stored.is_none() && self.table.len()? >= limits.subjects_max {
+            return Ok(PreferenceWriteOutcome::LimitReached(PreferenceLimitError::Subjects {
+                max: limits.subjects_max,
             }));
         }
-        let profile = known.map_or_else(
+        let profile = stored.map_or_else(
             || Ok(PreferenceProfile::default()),
             |it| PreferenceProfile::from_bytes(&it),
         );
@@ -216,10 +218,13 @@ impl<'t> PreferenceTable<'t> {
             Ok(profile) => profile,
             Err(error) => return Ok(PreferenceWriteOutcome::Damaged(error.to_string())),
         };
-        let update =
-            if *is_set { PreferenceProfile::set_choice } else { PreferenceProfile::record_choice };
-        match update(&mut profile, choice, *at_ms, bounds.notes_max) {
-            Err(full) => Ok(PreferenceWriteOutcome::Full(full)),
+        let update = if *is_explicit {
+            PreferenceProfile::set_choice
+        } else {
+            PreferenceProfile::record_choice
+        };
+        match update(&mut profile, choice, *at_ms, limits.custom_preferences_max) {
+            Err(error) => Ok(PreferenceWriteOutcome::LimitReached(error)),
             Ok(observed) => self.store_or_delete_profile(
                 subject,
                 &profile,
@@ -233,15 +238,15 @@ impl<'t> PreferenceTable<'t> {
         subject: &PreferenceSubjectId,
         selection: &PreferencesToDelete,
     ) -> Result<PreferenceWriteOutcome, redb::Error> {
-        let Some(known) = self.get(subject)? else {
+        let Some(stored) = self.get(subject)? else {
             return Ok(PreferenceWriteOutcome::Forgotten(0));
         };
-        let mut profile = match PreferenceProfile::from_bytes(&known) {
+        let mut profile = match PreferenceProfile::from_bytes(&stored) {
             Ok(profile) => profile,
             Err(_) if *selection == PreferencesToDelete::All => PreferenceProfile::default(),
             Err(error) => return Ok(PreferenceWriteOutcome::Damaged(error.to_string())),
         };
-        let count = profile.forget(selection);
+        let count = profile.remove(selection);
         self.store_or_delete_profile(subject, &profile, PreferenceWriteOutcome::Forgotten(count))
     }
 

@@ -27,15 +27,15 @@ const ORDER: TableDefinition<'_, u64, ProposalKey> = TableDefinition::new("propo
 const SOURCES: TableDefinition<'_, (SourceNodeIdKey, u64), ProposalKey> =
     TableDefinition::new("proposal_sources");
 /// Table of the number of stored proposals per source node.
-const COUNTS: TableDefinition<'_, SourceNodeIdKey, u64> =
+const SOURCE_COUNTS: TableDefinition<'_, SourceNodeIdKey, u64> =
     TableDefinition::new("proposal_source_counts");
 /// Table from pattern id to the height (sequence number) of the latest consensus decision that accepted the pattern.
-const PATTERNS: TableDefinition<'_, &str, u64> = TableDefinition::new("decided_patterns");
+const DECIDED_PATTERNS: TableDefinition<'_, &str, u64> = TableDefinition::new("decided_patterns");
 /// Table of two counters: `height` numbers the decisions on proposals that this node made without a federation, and
 /// `number` numbers the stored proposals.
-const CHAIN: TableDefinition<'_, &str, u64> = TableDefinition::new("decision_chain");
-const HEIGHT: &str = "height";
-const NUMBER: &str = "number";
+const COUNTERS: TableDefinition<'_, &str, u64> = TableDefinition::new("decision_chain");
+const HEIGHT_KEY: &str = "height";
+const SEQUENCE_KEY: &str = "number";
 
 /// Outcome of storing a proposal.
 #[derive(Clone, Debug, PartialEq)]
@@ -54,7 +54,7 @@ pub enum SaveProposalOutcome {
 pub(super) struct EncodedProposalRecord {
     id: ProposalId,
     source: [u8; 16],
-    pattern: String,
+    pattern_id: String,
     height: Option<u64>,
     /// Whether the proposal was decided by BFT consensus rather than by this node alone. If so, its height is the
     /// number of the deciding block, and need not be unique.
@@ -76,7 +76,7 @@ impl EncodedProposalRecord {
         Ok(Self {
             id: record.id(),
             source: *record.proposal.source_node_id().as_bytes(),
-            pattern: record.proposal.pattern_id().to_owned(),
+            pattern_id: record.proposal.pattern_id().to_owned(),
             height: record.commit_height(),
             is_federated: record.federation_mode() == FederationMode::Federated,
             json,
@@ -85,7 +85,7 @@ impl EncodedProposalRecord {
 }
 
 impl Store {
-    /// Stores a new proposal with its outcome, and evicts the oldest ones beyond `bounds`. Returns once the write is
+    /// Stores a new proposal with its outcome, and evicts the oldest ones beyond `limits`. Returns once the write is
     /// durable.
     ///
     /// # Errors
@@ -93,16 +93,16 @@ impl Store {
     pub async fn save_proposal(
         &self,
         record: &RecordedProposal,
-        bounds: ProposalRetentionLimits,
+        limits: ProposalRetentionLimits,
     ) -> Result<SaveProposalOutcome, StoreError> {
-        let op = WriteOp::SaveProposal { row: EncodedProposalRecord::from_record(record)?, bounds };
+        let op = WriteOp::SaveProposal { row: EncodedProposalRecord::from_record(record)?, limits };
         match self.submit_write_and_wait(op).await? {
             WriteOpResult::Proposal(ProposalInsertResult::New) => Ok(SaveProposalOutcome::New),
             WriteOpResult::Proposal(ProposalInsertResult::Existing(json)) => {
                 Ok(SaveProposalOutcome::Existing(Box::new(decode_record(&json)?)))
             }
-            WriteOpResult::Proposal(ProposalInsertResult::Conflict(last)) => {
-                Ok(SaveProposalOutcome::Conflict(last))
+            WriteOpResult::Proposal(ProposalInsertResult::Conflict(last_height)) => {
+                Ok(SaveProposalOutcome::Conflict(last_height))
             }
             _ => Err(StoreError::Closed),
         }
@@ -113,7 +113,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`], also if the stored data is corrupt.
     pub fn find_proposal(&self, id: ProposalId) -> Result<Option<RecordedProposal>, StoreError> {
-        let found = self.read(|begun| find_record_json(begun, id))?;
+        let found = self.read(|txn| find_record_json(txn, id))?;
         found.map(|json| decode_record(&json)).transpose()
     }
 
@@ -125,7 +125,7 @@ impl Store {
         &self,
         page: &ProposalPageRequest,
     ) -> Result<Vec<RecordedProposal>, StoreError> {
-        let found = self.read(|begun| read_proposal_page_json(begun, page))?;
+        let found = self.read(|txn| read_proposal_page_json(txn, page))?;
         found.iter().map(|json| decode_record(json)).collect()
     }
 
@@ -135,13 +135,14 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn consensus_decision_counts(&self) -> Result<ConsensusDecisionCounts, StoreError> {
-        self.read(|begun| {
-            let chain = missing_table_as_none(begun.open_table(CHAIN))?;
-            let height = match &chain {
-                Some(chain) => chain.get(HEIGHT)?.map(|height| height.value()),
+        self.read(|txn| {
+            let counters = missing_table_as_none(txn.open_table(COUNTERS))?;
+            let height = match &counters {
+                Some(counters) => counters.get(HEIGHT_KEY)?.map(|height| height.value()),
                 None => None,
             };
-            let patterns = missing_table_as_none(begun.open_table(PATTERNS))?.map(|it| it.len());
+            let patterns =
+                missing_table_as_none(txn.open_table(DECIDED_PATTERNS))?.map(|it| it.len());
             Ok(ConsensusDecisionCounts {
                 height: height.unwrap_or(0),
                 patterns: patterns.transpose()?.unwrap_or(0),
@@ -157,39 +158,36 @@ fn decode_record(json: &[u8]) -> Result<RecordedProposal, StoreError> {
     RecordedProposal::from_json(&value).map_err(|error| damaged(error.to_string()))
 }
 
-fn find_record_json(
-    transaction: &ReadTransaction,
-    id: ProposalId,
-) -> Result<Option<Vec<u8>>, redb::Error> {
-    let Some(table) = missing_table_as_none(transaction.open_table(PROPOSALS))? else {
+fn find_record_json(txn: &ReadTransaction, id: ProposalId) -> Result<Option<Vec<u8>>, redb::Error> {
+    let Some(table) = missing_table_as_none(txn.open_table(PROPOSALS))? else {
         return Ok(None);
     };
-    Ok(table.get(&id.0)?.map(|found| found.value().2.to_vec()))
+    Ok(table.get(&id.0)?.map(|row| row.value().2.to_vec()))
 }
 
 fn read_proposal_page_json(
-    transaction: &ReadTransaction,
+    txn: &ReadTransaction,
     page: &ProposalPageRequest,
 ) -> Result<Vec<Vec<u8>>, redb::Error> {
-    let Some(order) = missing_table_as_none(transaction.open_table(ORDER))? else {
+    let Some(order) = missing_table_as_none(txn.open_table(ORDER))? else {
         return Ok(Vec::new());
     };
-    let Some(table) = missing_table_as_none(transaction.open_table(PROPOSALS))? else {
+    let Some(table) = missing_table_as_none(txn.open_table(PROPOSALS))? else {
         return Ok(Vec::new());
     };
     let end = match page.after {
         None => u64::MAX,
         Some(after) => match table.get(&after.0)? {
-            Some(found) => found.value().0,
+            Some(row) => row.value().0,
             None => return Ok(Vec::new()),
         },
     };
-    let mut found = Vec::new();
+    let mut records = Vec::new();
     for entry in order.range(..end)?.rev().take(page.limit) {
         let id = *entry?.1.value();
-        found.extend(table.get(&id)?.map(|found| found.value().2.to_vec()));
+        records.extend(table.get(&id)?.map(|row| row.value().2.to_vec()));
     }
-    Ok(found)
+    Ok(records)
 }
 
 /// Stored proposal row: sequence number, id of the source node, and serialized record.
@@ -200,20 +198,20 @@ pub(super) struct ProposalTables<'t> {
     proposals: redb::Table<'t, ProposalKey, (u64, SourceNodeIdKey, &'static [u8])>,
     order: redb::Table<'t, u64, ProposalKey>,
     sources: redb::Table<'t, (SourceNodeIdKey, u64), ProposalKey>,
-    counts: redb::Table<'t, SourceNodeIdKey, u64>,
+    source_counts: redb::Table<'t, SourceNodeIdKey, u64>,
     patterns: redb::Table<'t, &'static str, u64>,
-    chain: redb::Table<'t, &'static str, u64>,
+    counters: redb::Table<'t, &'static str, u64>,
 }
 
 impl<'t> ProposalTables<'t> {
-    pub(super) fn open(write: &'t WriteTransaction) -> Result<Self, redb::Error> {
+    pub(super) fn open(txn: &'t WriteTransaction) -> Result<Self, redb::Error> {
         Ok(Self {
-            proposals: write.open_table(PROPOSALS)?,
-            order: write.open_table(ORDER)?,
-            sources: write.open_table(SOURCES)?,
-            counts: write.open_table(COUNTS)?,
-            patterns: write.open_table(PATTERNS)?,
-            chain: write.open_table(CHAIN)?,
+            proposals: txn.open_table(PROPOSALS)?,
+            order: txn.open_table(ORDER)?,
+            sources: txn.open_table(SOURCES)?,
+            source_counts: txn.open_table(SOURCE_COUNTS)?,
+            patterns: txn.open_table(DECIDED_PATTERNS)?,
+            counters: txn.open_table(COUNTERS)?,
         })
     }
 
@@ -234,22 +232,22 @@ impl<'t> ProposalTables<'t> {
             self.remove(Some(row.id))?;
         }
         if let Some(height) = row.height.filter(|_| !row.is_federated) {
-            let last = self.read_counter(HEIGHT)?;
-            if height != last + 1 {
-                return Ok(ProposalInsertResult::Conflict(last));
+            let last_height = self.read_counter(HEIGHT_KEY)?;
+            if height != last_height + 1 {
+                return Ok(ProposalInsertResult::Conflict(last_height));
             }
-            self.chain.insert(HEIGHT, height)?;
+            self.counters.insert(HEIGHT_KEY, height)?;
         }
         if let Some(height) = row.height {
-            self.patterns.insert(row.pattern.as_str(), height)?;
+            self.patterns.insert(row.pattern_id.as_str(), height)?;
         }
-        let number = self.read_counter(NUMBER)? + 1;
-        self.chain.insert(NUMBER, number)?;
-        self.proposals.insert(&row.id.0, (number, &row.source, row.json.as_slice()))?;
-        self.order.insert(number, &row.id.0)?;
-        self.sources.insert((&row.source, number), &row.id.0)?;
+        let seq = self.read_counter(SEQUENCE_KEY)? + 1;
+        self.counters.insert(SEQUENCE_KEY, seq)?;
+        self.proposals.insert(&row.id.0, (seq, &row.source, row.json.as_slice()))?;
+        self.order.insert(seq, &row.id.0)?;
+        self.sources.insert((&row.source, seq), &row.id.0)?;
         let count = self.proposal_count_from_node(&row.source)? + 1;
-        self.counts.insert(&row.source, count)?;
+        self.source_counts.insert(&row.source, count)?;
         // Each insert evicts at most one; the loops handle lowered bounds. Evict from the same source first, so that no
         // source displaces others' proposals before its own.
         while self.proposal_count_from_node(&row.source)? > limits.per_source_max
@@ -260,18 +258,18 @@ impl<'t> ProposalTables<'t> {
     }
 
     fn get(&self, id: ProposalId) -> Result<Option<StoredProposalRow>, redb::Error> {
-        Ok(self.proposals.get(&id.0)?.map(|found| {
-            let (number, source, json) = found.value();
-            (number, *source, json.to_vec())
+        Ok(self.proposals.get(&id.0)?.map(|row| {
+            let (seq, source, json) = row.value();
+            (seq, *source, json.to_vec())
         }))
     }
 
     fn read_counter(&self, name: &str) -> Result<u64, redb::Error> {
-        Ok(self.chain.get(name)?.map_or(0, |last| last.value()))
+        Ok(self.counters.get(name)?.map_or(0, |counter| counter.value()))
     }
 
     fn proposal_count_from_node(&self, source: &[u8; 16]) -> Result<u64, redb::Error> {
-        Ok(self.counts.get(source)?.map_or(0, |count| count.value()))
+        Ok(self.source_counts.get(source)?.map_or(0, |count| count.value()))
     }
 
     /// Evicts the oldest proposal; returns whether there was one.
@@ -287,23 +285,24 @@ impl<'t> ProposalTables<'t> {
         self.remove(oldest)
     }
 
+    /// Removes a proposal and its index entries; returns whether it existed.
     fn remove(&mut self, id: Option<ProposalId>) -> Result<bool, redb::Error> {
         let Some(id) = id else { return Ok(false) };
-        let Some((number, source, json)) = self.get(id)? else { return Ok(false) };
+        let Some((seq, source, json)) = self.get(id)? else { return Ok(false) };
         self.proposals.remove(&id.0)?;
-        self.order.remove(number)?;
-        self.sources.remove((&source, number))?;
+        self.order.remove(seq)?;
+        self.sources.remove((&source, seq))?;
         match self.proposal_count_from_node(&source)? {
-            0 | 1 => self.counts.remove(&source)?.map(drop),
-            more => self.counts.insert(&source, more - 1)?.map(drop),
+            0 | 1 => self.source_counts.remove(&source)?.map(drop),
+            count => self.source_counts.insert(&source, count - 1)?.map(drop),
         };
         // Keep the pattern's entry if a later decision refers to it.
         if let Ok(record) = decode_record(&json)
             && let Some(height) = record.commit_height()
         {
             let pattern = record.proposal.pattern_id();
-            let last = self.patterns.get(pattern)?.map(|last| last.value());
-            if last == Some(height) {
+            let last_height = self.patterns.get(pattern)?.map(|last_height| last_height.value());
+            if last_height == Some(height) {
                 self.patterns.remove(pattern)?;
             }
         }
@@ -315,7 +314,7 @@ pub(super) fn copy_proposal_tables(tables: &mut TableCopier<'_>) -> Result<(), r
     tables.copy(PROPOSALS)?;
     tables.copy(ORDER)?;
     tables.copy(SOURCES)?;
-    tables.copy(COUNTS)?;
-    tables.copy(PATTERNS)?;
-    tables.copy(CHAIN)
+    tables.copy(SOURCE_COUNTS)?;
+    tables.copy(DECIDED_PATTERNS)?;
+    tables.copy(COUNTERS)
 }

@@ -1,5 +1,5 @@
-//! Tables for replay protection: the nonces of accepted envelopes. A nonce is removed once it has expired and the
-//! eviction cutoff (`closed_until_ms`) has reached its expiry.
+//! Tables for replay protection: the nonces of accepted envelopes. A nonce is removed once the eviction cutoff has
+//! reached its expiry.
 
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::replay::Nonce;
@@ -20,26 +20,27 @@ const NONCES: TableDefinition<'_, &[u8; 48], i64> = TableDefinition::new("nonces
 /// Index of nonces by expiry.
 const EXPIRIES: TableDefinition<'_, (i64, &[u8; 48]), ()> = TableDefinition::new("nonce_expiries");
 /// Table from envelope id and sender's public key to the content hash of the accepted envelope.
-const CONTENTS: TableDefinition<'_, &[u8; 48], &[u8; 32]> = TableDefinition::new("nonce_contents");
+const CONTENT_HASHES: TableDefinition<'_, &[u8; 48], &[u8; 32]> =
+    TableDefinition::new("nonce_contents");
 const META: TableDefinition<'_, &str, i64> = TableDefinition::new("meta");
-const CLOSED_UNTIL: &str = "replay_closed_until_ms";
-const UNKNOWN_UNTIL: &str = "replay_unknown_until_ms";
+const EVICTION_CUTOFF_KEY: &str = "replay_closed_until_ms";
+const UNKNOWN_UNTIL_KEY: &str = "replay_unknown_until_ms";
 
 /// Replay protection tables (nonces of accepted envelopes), open for writing.
 pub(super) struct ReplayProtectionTables<'t> {
     nonces: redb::Table<'t, &'static [u8; 48], i64>,
     expiries: redb::Table<'t, (i64, &'static [u8; 48]), ()>,
-    contents: redb::Table<'t, &'static [u8; 48], &'static [u8; 32]>,
+    content_hashes: redb::Table<'t, &'static [u8; 48], &'static [u8; 32]>,
     meta: redb::Table<'t, &'static str, i64>,
 }
 
 impl<'t> ReplayProtectionTables<'t> {
-    pub(super) fn open(write: &'t WriteTransaction) -> Result<Self, redb::Error> {
+    pub(super) fn open(txn: &'t WriteTransaction) -> Result<Self, redb::Error> {
         Ok(Self {
-            nonces: write.open_table(NONCES)?,
-            expiries: write.open_table(EXPIRIES)?,
-            contents: write.open_table(CONTENTS)?,
-            meta: write.open_table(META)?,
+            nonces: txn.open_table(NONCES)?,
+            expiries: txn.open_table(EXPIRIES)?,
+            content_hashes: txn.open_table(CONTENT_HASHES)?,
+            meta: txn.open_table(META)?,
         })
     }
 
@@ -55,7 +56,7 @@ impl<'t> ReplayProtectionTables<'t> {
         }
         self.nonces.insert(&key, expires_ms)?;
         self.expiries.insert((expires_ms, &key), ())?;
-        self.contents.insert(&nonce_key_envelope_id_first(nonce), content_hash)?;
+        self.content_hashes.insert(&nonce_key_envelope_id_first(nonce), content_hash)?;
         Ok(NonceCheckResult::New)
     }
 
@@ -65,16 +66,16 @@ impl<'t> ReplayProtectionTables<'t> {
         &mut self,
         until_ms: i64,
     ) -> Result<(), redb::Error> {
-        self.meta.remove(CLOSED_UNTIL)?;
-        self.meta.insert(UNKNOWN_UNTIL, until_ms)?;
+        self.meta.remove(EVICTION_CUTOFF_KEY)?;
+        self.meta.insert(UNKNOWN_UNTIL_KEY, until_ms)?;
         Ok(())
     }
 
     /// Raises the stored eviction cutoff to `cutoff_ms`, and removes a batch of the nonces that expired by then.
     pub(super) fn evict_expired(&mut self, cutoff_ms: i64) -> Result<(), redb::Error> {
-        let before = self.meta.get(CLOSED_UNTIL)?.map(|before| before.value());
-        if before.is_none_or(|before| before < cutoff_ms) {
-            self.meta.insert(CLOSED_UNTIL, cutoff_ms)?;
+        let previous = self.meta.get(EVICTION_CUTOFF_KEY)?.map(|previous| previous.value());
+        if previous.is_none_or(|previous| previous < cutoff_ms) {
+            self.meta.insert(EVICTION_CUTOFF_KEY, cutoff_ms)?;
         }
         for _ in 0..EXPIRED_MAX {
             let first = self.expiries.first()?.map(|(key, _)| {
@@ -86,54 +87,56 @@ impl<'t> ReplayProtectionTables<'t> {
             };
             self.expiries.remove((expires_ms, &key))?;
             self.nonces.remove(&key)?;
-            self.contents.remove(&nonce_key_envelope_id_first(&nonce_from_key(&key)))?;
+            self.content_hashes.remove(&nonce_key_envelope_id_first(&nonce_from_key(&key)))?;
         }
         Ok(())
     }
 }
 
 /// Loads at most `nonces_max` unexpired nonces, latest expiry first. If some do not fit, raises the returned
-/// `closed_until_ms` to their latest expiry, so that their envelopes are rejected rather than accepted twice.
+/// `eviction_cutoff_ms` to their latest expiry, so that their envelopes are rejected rather than accepted twice.
 pub(super) fn load_replay_window(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
     nonces_max: usize,
 ) -> Result<StoredReplayWindow, redb::Error> {
-    let mut replay = StoredReplayWindow {
+    let mut window = StoredReplayWindow {
         nonces: Vec::new(),
-        closed_until_ms: i64::MIN,
+        eviction_cutoff_ms: i64::MIN,
         unknown_until_ms: i64::MIN,
     };
-    if let Some(table) = missing_table_as_none(read.open_table(META))? {
-        let until = |key| -> Result<i64, redb::Error> {
-            Ok(table.get(key)?.map_or(i64::MIN, |until| until.value()))
+    if let Some(table) = missing_table_as_none(txn.open_table(META))? {
+        let read_time_ms = |key| -> Result<i64, redb::Error> {
+            Ok(table.get(key)?.map_or(i64::MIN, |row| row.value()))
         };
-        replay.closed_until_ms = until(CLOSED_UNTIL)?;
-        replay.unknown_until_ms = until(UNKNOWN_UNTIL)?;
+        window.eviction_cutoff_ms = read_time_ms(EVICTION_CUTOFF_KEY)?;
+        window.unknown_until_ms = read_time_ms(UNKNOWN_UNTIL_KEY)?;
     }
-    let Some(table) = missing_table_as_none(read.open_table(EXPIRIES))? else { return Ok(replay) };
+    let Some(table) = missing_table_as_none(txn.open_table(EXPIRIES))? else { return Ok(window) };
     for entry in table.iter()?.rev() {
         let (entry, _) = entry?;
         let (expires_ms, key) = entry.value();
-        // Nonces in the closed part of the window are removed incrementally, and rejected regardless.
-        if expires_ms <= replay.closed_until_ms {
+        // Nonces that expire by the cutoff may not be deleted yet; their envelopes are rejected either way.
+        if expires_ms <= window.eviction_cutoff_ms {
             break;
         }
-        if replay.nonces.len() == nonces_max {
-            replay.closed_until_ms = expires_ms;
+        if window.nonces.len() == nonces_max {
+            window.eviction_cutoff_ms = expires_ms;
             break;
         }
-        replay.nonces.push((nonce_from_key(key), expires_ms));
+        window.nonces.push((nonce_from_key(key), expires_ms));
     }
-    Ok(replay)
+    Ok(window)
 }
 
 /// Whether an envelope with this id and content hash was accepted before, and its nonce has not expired.
 pub(super) fn was_envelope_accepted(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
     id: EnvelopeId,
     content_hash: &[u8; 32],
 ) -> Result<bool, redb::Error> {
-    let Some(table) = missing_table_as_none(read.open_table(CONTENTS))? else { return Ok(false) };
+    let Some(table) = missing_table_as_none(txn.open_table(CONTENT_HASHES))? else {
+        return Ok(false);
+    };
     let (first, last) = ([0; 32], [0xff; 32]);
     let (first, last) = (Nonce { public_key: first, id }, Nonce { public_key: last, id });
     for entry in table
@@ -173,6 +176,6 @@ fn nonce_key_envelope_id_first(nonce: &Nonce) -> [u8; 48] {
 pub(super) fn copy_replay_tables(tables: &mut TableCopier<'_>) -> Result<(), redb::Error> {
     tables.copy(NONCES)?;
     tables.copy(EXPIRIES)?;
-    tables.copy(CONTENTS)?;
+    tables.copy(CONTENT_HASHES)?;
     tables.copy(META)
 }

@@ -7,11 +7,11 @@ use bizra_os::clock;
 use bizra_proof::bytes::to_hex;
 use serde::{Deserialize, Serialize};
 
-use super::{KeyValueTable, KeyValueWriteBatch, Store, StoreError, about, ledger};
+use super::{KeyValueTable, KeyValueWriteBatch, Store, StoreError, ledger, metadata};
 
-const MEMBERSHIP: &str = "replica/membership";
-const LEASES: &str = "replica/leases";
-const INHERITED_USAGE: &str = "replica/inherited/";
+const MEMBERSHIP_KEY: &str = "replica/membership";
+const LEASES_KEY: &str = "replica/leases";
+const INHERITED_USAGE_PREFIX: &str = "replica/inherited/";
 
 /// Record that this node is a replica in a cluster: a group of nodes that share one PostgreSQL database.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,27 +36,27 @@ impl Store {
     pub async fn prepare_replica_id_and_budget_leases(
         &self,
     ) -> Result<(String, LeasedTokensByDayAndAccount), StoreError> {
-        let replica = to_hex(&self.read(about::read_transparency_log_id)?);
+        let replica = to_hex(&self.read(metadata::read_transparency_log_id)?);
         if let Some(original) = self.cluster_membership()?.filter(|it| it.replica != replica) {
             let mut batch = KeyValueWriteBatch::default();
             let today = utc_days_since_epoch(clock::now_ms());
             for day in today.saturating_sub(RETENTION_DAYS + 1).max(1)..=today {
                 let usage = self.usage_totals(day)?;
                 if !usage.is_empty() {
-                    let key = format!("{INHERITED_USAGE}{}/{day}", original.replica);
+                    let key = format!("{INHERITED_USAGE_PREFIX}{}/{day}", original.replica);
                     batch.put(KeyValueTable::Ledger, key, &(&original.replica, usage));
                     batch.remove_prefix(KeyValueTable::Ledger, ledger::daily_usage_key_prefix(day));
                 }
             }
-            batch.remove(KeyValueTable::Ledger, LEASES);
+            batch.remove(KeyValueTable::Ledger, LEASES_KEY);
             batch.put(
                 KeyValueTable::Ledger,
-                MEMBERSHIP,
+                MEMBERSHIP_KEY,
                 &ReplicaClusterMembership { replica: replica.clone(), ..original },
             );
             self.write_rows(batch).await?;
         }
-        Ok((replica, self.read_row(KeyValueTable::Ledger, LEASES)?.unwrap_or_default()))
+        Ok((replica, self.read_row(KeyValueTable::Ledger, LEASES_KEY)?.unwrap_or_default()))
     }
 
     /// Reads the usage totals of the replica that this store was copied from, which may not have uploaded them: one item per
@@ -65,7 +65,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn inherited_usage(&self) -> Result<Vec<(String, Vec<LedgerEntry>)>, StoreError> {
-        self.rows_with_prefix(KeyValueTable::Ledger, INHERITED_USAGE)
+        self.rows_with_prefix(KeyValueTable::Ledger, INHERITED_USAGE_PREFIX)
     }
 
     /// Deletes the [inherited usage](Store::inherited_usage) after its upload.
@@ -74,7 +74,7 @@ impl Store {
     /// As [`Store::append_envelope`].
     pub async fn delete_inherited_usage(&self) -> Result<(), StoreError> {
         let mut batch = KeyValueWriteBatch::default();
-        batch.remove_prefix(KeyValueTable::Ledger, INHERITED_USAGE);
+        batch.remove_prefix(KeyValueTable::Ledger, INHERITED_USAGE_PREFIX);
         self.write_rows(batch).await
     }
 
@@ -83,7 +83,7 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn cluster_membership(&self) -> Result<Option<ReplicaClusterMembership>, StoreError> {
-        self.read_row(KeyValueTable::Ledger, MEMBERSHIP)
+        self.read_row(KeyValueTable::Ledger, MEMBERSHIP_KEY)
     }
 
     /// Records which cluster of replicas this node has joined.
@@ -94,7 +94,7 @@ impl Store {
         &self,
         membership: &ReplicaClusterMembership,
     ) -> Result<(), StoreError> {
-        self.write_row(KeyValueTable::Ledger, MEMBERSHIP, membership).await
+        self.write_row(KeyValueTable::Ledger, MEMBERSHIP_KEY, membership).await
     }
 
     /// Replaces the stored leases: the shares of API key budgets that this replica may spend.
@@ -105,6 +105,6 @@ impl Store {
         &self,
         leases: &LeasedTokensByDayAndAccount,
     ) -> Result<(), StoreError> {
-        self.write_row(KeyValueTable::Ledger, LEASES, leases).await
+        self.write_row(KeyValueTable::Ledger, LEASES_KEY, leases).await
     }
 }

@@ -20,7 +20,7 @@ const REPUTATIONS: TableDefinition<'_, &SenderKey, ReputationRow> =
 pub(super) struct ReputationPenaltyBatch {
     sender: SenderKey,
     penalties: Vec<Penalty>,
-    terms: TrustSettings,
+    settings: TrustSettings,
     now_ms: i64,
 }
 
@@ -30,8 +30,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`], also if its entry holds no score.
     pub fn reputation(&self, sender: &SenderKey) -> Result<Reputation, StoreError> {
-        let row = self.read(|read| {
-            let Some(table) = missing_table_as_none(read.open_table(REPUTATIONS))? else {
+        let row = self.read(|txn| {
+            let Some(table) = missing_table_as_none(txn.open_table(REPUTATIONS))? else {
                 return Ok(None);
             };
             Ok(table.get(sender)?.map(|row| row.value()))
@@ -52,12 +52,13 @@ impl Store {
         settings: TrustSettings,
         now_ms: i64,
     ) -> Result<(), StoreError> {
-        let is_lasting = |penalty: &Penalty| !matches!(penalty, Penalty::Reject | Penalty::None);
-        if !penalties.iter().any(is_lasting) {
+        let affects_reputation =
+            |penalty: &Penalty| !matches!(penalty, Penalty::Reject | Penalty::None);
+        if !penalties.iter().any(affects_reputation) {
             return Ok(());
         }
-        let punishment = ReputationPenaltyBatch { sender, penalties, terms: settings, now_ms };
-        self.submit_write_and_wait(WriteOp::Penalize(punishment)).await.map(|_| ())
+        let batch = ReputationPenaltyBatch { sender, penalties, settings, now_ms };
+        self.submit_write_and_wait(WriteOp::Penalize(batch)).await.map(|_| ())
     }
 
     /// Resets a sender to full reputation. Returns once the write is durable.
@@ -71,10 +72,10 @@ impl Store {
 
 /// Deletes a sender's reputation entry within a transaction.
 pub(super) fn delete_reputation(
-    write: &WriteTransaction,
+    txn: &WriteTransaction,
     sender: &SenderKey,
 ) -> Result<(), redb::Error> {
-    write.open_table(REPUTATIONS)?.remove(sender)?;
+    txn.open_table(REPUTATIONS)?.remove(sender)?;
     Ok(())
 }
 
@@ -85,21 +86,21 @@ fn decode_row((trust, at_ms, cooldown_until_ms): ReputationRow) -> Option<Reputa
 
 /// Lowers a sender's stored reputation by a batch of penalties, within a transaction.
 pub(super) fn lower_sender_reputation(
-    write: &WriteTransaction,
+    txn: &WriteTransaction,
     batch: &ReputationPenaltyBatch,
 ) -> Result<(), redb::Error> {
-    let ReputationPenaltyBatch { sender, penalties, terms, now_ms } = batch;
-    let mut table = write.open_table(REPUTATIONS)?;
-    let own = table.get(sender)?.and_then(|row| decode_row(row.value()));
+    let ReputationPenaltyBatch { sender, penalties, settings, now_ms } = batch;
+    let mut table = txn.open_table(REPUTATIONS)?;
+    let current = table.get(sender)?.and_then(|row| decode_row(row.value()));
     // Other entries matter only when a new sender meets a full table and one must be evicted.
-    let mut entries: Vec<_> = own.map(|own| (*sender, own)).into_iter().collect();
-    if own.is_none() && table.len()? >= SENDERS_MAX as u64 {
+    let mut entries: Vec<_> = current.map(|current| (*sender, current)).into_iter().collect();
+    if current.is_none() && table.len()? >= SENDERS_MAX as u64 {
         for entry in table.iter()? {
             let (key, row) = entry?;
             entries.push((*key.value(), decode_row(row.value()).unwrap_or(Reputation::FULL)));
         }
     }
-    let change = Reputations::restore(entries).penalize(sender, penalties, terms, *now_ms);
+    let change = Reputations::restore(entries).penalize(sender, penalties, settings, *now_ms);
     let Some(change) = change else { return Ok(()) };
     for sender in &change.evicted {
         table.remove(sender)?;

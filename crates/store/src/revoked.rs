@@ -51,7 +51,7 @@ pub(super) fn take_revoked_api_keys(
 ) -> io::Result<Vec<StoredApiKey>> {
     let bytes = match fs::read(data_dir.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        read => read?,
+        result => result?,
     };
     let is_revoked = |key: &mut StoredApiKey| {
         bytes.chunks_exact(ENTRY_BYTES).any(|it| key.digest.as_bytes().starts_with(it))

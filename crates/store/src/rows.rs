@@ -88,15 +88,15 @@ impl KeyValueWriteBatch {
     }
 
     pub(super) fn size_bytes(&self) -> usize {
-        let bytes = |change: &KeyValueChange| {
+        let change_size = |change: &KeyValueChange| {
             if let KeyValueChange::Put(json) = change { json.len() } else { 0 }
         };
-        self.0.iter().map(|(_, _, change)| bytes(change)).sum()
+        self.0.iter().map(|(_, _, change)| change_size(change)).sum()
     }
 
-    pub(super) fn write(&self, write: &WriteTransaction) -> Result<(), redb::Error> {
+    pub(super) fn write(&self, txn: &WriteTransaction) -> Result<(), redb::Error> {
         for changes in self.0.chunk_by(|a, b| a.0 == b.0) {
-            let mut table = write.open_table(changes[0].0.redb_definition())?;
+            let mut table = txn.open_table(changes[0].0.redb_definition())?;
             for (_, key, change) in changes {
                 match change {
                     KeyValueChange::Put(json) => drop(table.insert(key.as_str(), json.as_slice())?),
@@ -159,8 +159,8 @@ impl Store {
         table: KeyValueTable,
         key: &str,
     ) -> Result<Option<T>, StoreError> {
-        self.read(|read| {
-            let Some(table) = missing_table_as_none(read.open_table(table.redb_definition()))?
+        self.read(|txn| {
+            let Some(table) = missing_table_as_none(txn.open_table(table.redb_definition()))?
             else {
                 return Ok(None);
             };
@@ -188,9 +188,9 @@ impl Store {
         start_key: &str,
         bytes_max: usize,
     ) -> Result<Vec<T>, StoreError> {
-        self.read(|read| {
+        self.read(|txn| {
             let (mut rows, mut bytes) = (Vec::new(), 0);
-            let Some(table) = missing_table_as_none(read.open_table(table.redb_definition()))?
+            let Some(table) = missing_table_as_none(txn.open_table(table.redb_definition()))?
             else {
                 return Ok(rows);
             };

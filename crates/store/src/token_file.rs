@@ -52,7 +52,7 @@ pub fn read(data_dir: &Path) -> Result<Zeroizing<String>, TokenError> {
         Err(PrivateFileError::NotSmallFile { path, .. }) => {
             return Err(TokenError::Malformed { path });
         }
-        read => read?,
+        result => result?,
     };
     let text = std::str::from_utf8(&bytes).ok().map(str::trim_ascii_end);
     text.and_then(parse_token).ok_or(TokenError::Malformed { path })
@@ -63,9 +63,9 @@ pub fn read(data_dir: &Path) -> Result<Zeroizing<String>, TokenError> {
 /// # Errors
 /// When the file cannot be written or the system's RNG fails; the old token is then kept.
 pub fn generate_and_store_token(data_dir: &Path) -> Result<Zeroizing<String>, TokenError> {
-    let text = generate()?;
-    write(data_dir, &text)?;
-    Ok(text)
+    let token = generate()?;
+    write(data_dir, &token)?;
+    Ok(token)
 }
 
 /// Generates a random API token, encoded as unpadded base64url.
@@ -75,18 +75,18 @@ pub fn generate_and_store_token(data_dir: &Path) -> Result<Zeroizing<String>, To
 pub fn generate() -> Result<Zeroizing<String>, TokenError> {
     let mut secret = [0; SECRET_BYTES];
     getrandom::fill(&mut secret).map_err(TokenError::Random)?;
-    let text = Zeroizing::new(BASE64_URL_SAFE_NO_PAD.encode(secret));
+    let token = Zeroizing::new(BASE64_URL_SAFE_NO_PAD.encode(secret));
     secret.zeroize();
-    Ok(text)
+    Ok(token)
 }
 
 /// Atomically replaces the token file (mode 0600).
 ///
 /// # Errors
 /// When the file cannot be written; the old token is then kept.
-pub fn write(data_dir: &Path, text: &str) -> Result<(), TokenError> {
-    let mut line = Zeroizing::new(Vec::with_capacity(text.len() + 1));
-    line.extend_from_slice(text.as_bytes());
+pub fn write(data_dir: &Path, token: &str) -> Result<(), TokenError> {
+    let mut line = Zeroizing::new(Vec::with_capacity(token.len() + 1));
+    line.extend_from_slice(token.as_bytes());
     line.push(b'\n');
     private_file::remove_leftover_temp_files(data_dir)?;
     Ok(private_file::write(data_dir, FILE_NAME, &line)?)

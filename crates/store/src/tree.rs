@@ -13,7 +13,7 @@ use bizra_proof::tlog::{
 use redb::{ReadTransaction, ReadableTable, TableDefinition, WriteTransaction};
 
 use super::copy::TableCopier;
-use super::{Store, StoreError, about, log, missing_table_as_none};
+use super::{Store, StoreError, log, metadata, missing_table_as_none};
 
 /// Merkle tree table, from level and index to hash. Level 0 holds the log entries; each hash of a higher level is the
 /// root of 256 adjacent hashes of the level below.
@@ -23,8 +23,8 @@ const TREE: TableDefinition<'_, (u8, u64), &Hash> = TableDefinition::new("log_tr
 pub(super) struct MerkleTreeTable<'t>(redb::Table<'t, (u8, u64), &'static Hash>);
 
 impl<'t> MerkleTreeTable<'t> {
-    pub(super) fn open(write: &'t WriteTransaction) -> Result<Self, redb::Error> {
-        Ok(Self(write.open_table(TREE)?))
+    pub(super) fn open(txn: &'t WriteTransaction) -> Result<Self, redb::Error> {
+        Ok(Self(txn.open_table(TREE)?))
     }
 
     pub(super) fn size(&self) -> Result<u64, redb::Error> {
@@ -75,32 +75,34 @@ fn read_tile_hashes(
 
 /// Computes the checkpoint of the first `entry_count_max` log entries, or of all if there are fewer.
 pub(super) fn checkpoint_at(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
     entry_count_max: u64,
 ) -> Result<Checkpoint, redb::Error> {
-    let table = missing_table_as_none(read.open_table(TREE))?;
+    let table = missing_table_as_none(txn.open_table(TREE))?;
     let size = table.as_ref().map_or(Ok(0), leaf_count)?.min(entry_count_max);
     let read_tile = |tile| table.as_ref().map_or(Ok(Vec::new()), |it| read_tile_hashes(it, tile));
     let root = MerkleTree::new(size, read_tile).root()?;
-    Ok(Checkpoint { log: about::read_transparency_log_id(read)?, size, root })
+    Ok(Checkpoint { log_id: metadata::read_transparency_log_id(txn)?, size, root })
 }
 
 /// Reads the blocks of Merkle tree hashes (tiles) that changed when the transparency log grew from `old_size` to `size`
 /// entries.
 pub(super) fn changed_tiles(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
     old_size: u64,
     size: u64,
 ) -> Result<Vec<(Tile, Vec<Hash>)>, redb::Error> {
-    let (mut tiles, mut level, mut old_hashes, mut hashes) = (Vec::new(), 0, old_size, size);
-    while old_hashes < hashes {
-        let table = read.open_table(TREE)?;
-        for tile in
-            (old_hashes / TILE_HASHES..).map_while(|index| Tile::at_position(size, level, index))
+    let (mut tiles, mut level, mut old_hash_count, mut hash_count) =
+        (Vec::new(), 0, old_size, size);
+    while old_hash_count < hash_count {
+        let table = txn.open_table(TREE)?;
+        for tile in (old_hash_count / TILE_HASHES..)
+            .map_while(|index| Tile::at_position(size, level, index))
         {
             tiles.push((tile, read_tile_hashes(&table, tile)?));
         }
-        (level, old_hashes, hashes) = (level + 1, old_hashes / TILE_HASHES, hashes / TILE_HASHES);
+        (level, old_hash_count, hash_count) =
+            (level + 1, old_hash_count / TILE_HASHES, hash_count / TILE_HASHES);
     }
     Ok(tiles)
 }
@@ -120,7 +122,7 @@ impl Store {
     /// # Errors
     /// As [`Store::list_envelopes`].
     pub fn checkpoint_at(&self, entry_count_max: u64) -> Result<Checkpoint, StoreError> {
-        self.read_after_wal_applied(|read| checkpoint_at(read, entry_count_max))
+        self.read_after_wal_applied(|txn| checkpoint_at(txn, entry_count_max))
     }
 
     /// Returns the hashes of a tile (up to 256 adjacent nodes of the transparency log's Merkle tree), or its log
@@ -133,13 +135,13 @@ impl Store {
         tile: Tile,
         read_entries: bool,
     ) -> Result<Option<Vec<Hash>>, StoreError> {
-        let find = |read: &ReadTransaction| {
-            let Some(table) = missing_table_as_none(read.open_table(TREE))? else {
+        let find = |txn: &ReadTransaction| {
+            let Some(table) = missing_table_as_none(txn.open_table(TREE))? else {
                 return Ok(None);
             };
-            let is_there = Tile::at_position(leaf_count(&table)?, tile.level, tile.index)
-                .is_some_and(|now| tile.width <= now.width);
-            if !is_there {
+            let exists = Tile::at_position(leaf_count(&table)?, tile.level, tile.index)
+                .is_some_and(|current| tile.width <= current.width);
+            if !exists {
                 return Ok(None);
             }
             Ok(Some(if read_entries {
@@ -159,8 +161,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn prove_consistency(&self, old_size: u64, new_size: u64) -> Result<Vec<Hash>, StoreError> {
-        self.read(|read| {
-            let Some(table) = missing_table_as_none(read.open_table(TREE))? else {
+        self.read(|txn| {
+            let Some(table) = missing_table_as_none(txn.open_table(TREE))? else {
                 return Ok(Vec::new());
             };
             MerkleTree::new(new_size, |tile| read_tile_hashes(&table, tile))
@@ -182,12 +184,12 @@ impl Store {
         else {
             return Ok(None);
         };
-        self.read(|read| {
-            let table = read.open_table(TREE)?;
+        self.read(|txn| {
+            let table = txn.open_table(TREE)?;
             let mut tree = MerkleTree::new(witnessed.size, |tile| read_tile_hashes(&table, tile));
             // A restored store may have diverged from the witnessed log.
-            let is_own = tree.root()? == witnessed.root;
-            Ok(is_own.then_some(InclusionProof {
+            let root_matches = tree.root()? == witnessed.root;
+            Ok(root_matches.then_some(InclusionProof {
                 index,
                 hashes: tree.inclusion_proof(index)?,
                 checkpoint,
@@ -204,13 +206,13 @@ impl Store {
         &self,
         id: EnvelopeId,
     ) -> Result<Option<(u64, Vec<Hash>, Checkpoint)>, StoreError> {
-        self.read_after_wal_applied(|read| {
-            let Some(index) = log::sequence_number(read, id)? else { return Ok(None) };
-            let table = read.open_table(TREE)?;
+        self.read_after_wal_applied(|txn| {
+            let Some(index) = log::sequence_number(txn, id)? else { return Ok(None) };
+            let table = txn.open_table(TREE)?;
             if table.get((0, index))?.is_none_or(|entry| *entry.value() == UNKNOWN_ENTRY) {
                 return Ok(None);
             }
-            let checkpoint = checkpoint_at(read, u64::MAX)?;
+            let checkpoint = checkpoint_at(txn, u64::MAX)?;
             let mut tree = MerkleTree::new(checkpoint.size, |tile| read_tile_hashes(&table, tile));
             Ok(Some((index, tree.inclusion_proof(index)?, checkpoint)))
         })

@@ -5,9 +5,10 @@
 //! never truncated, so an fsync has no new length to record.
 //!
 //! Record layout: length (32 bits, big-endian), BLAKE3 checksum of the log id and the body, then the body: sequence
-//! number, id, head, transparency log entry, length and JSON of the attribution, packed envelope. The checksum detects
-//! torn records and records of another store; the sequence number identifies leftovers from earlier passes. Only the
-//! [anchor](super::anchor) distinguishes a torn record, which was never acknowledged, from a corrupt one.
+//! number, id, summary, transparency log entry, length and JSON of the attribution, compressed envelope. The checksum
+//! detects torn records and records of another store; the sequence number identifies stale records from before writing
+//! restarted at offset 0. Only the [anchor](super::anchor) distinguishes a torn record, which was never acknowledged,
+//! from a corrupt one.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Seek, SeekFrom};
@@ -21,7 +22,7 @@ use redb::{ReadTransaction, WriteTransaction};
 
 use super::anchor::DurableEnvelopeCount;
 use super::log::{self, EnvelopeLogTables};
-use super::{about, ledger};
+use super::{ledger, metadata};
 
 /// File name of the write-ahead log in the data directory.
 pub(super) const FILE: &str = "node.wal";
@@ -34,7 +35,7 @@ pub(super) const RECORDS_MAX: usize = 512;
 pub(super) const BYTES_MAX: usize = 1 << 20;
 
 /// End marker of the write-ahead log: an all-zero length and checksum, which no real record has.
-pub(super) const END: [u8; 36] = [0; 36];
+pub(super) const END_MARKER: [u8; 36] = [0; 36];
 
 /// Creates the write-ahead log file in `data_dir` (mode 0600) if it is missing.
 pub(super) fn create_file_if_missing(data_dir: &Path) -> io::Result<()> {
@@ -45,7 +46,7 @@ pub(super) fn create_file_if_missing(data_dir: &Path) -> io::Result<()> {
 pub(super) fn read_wal_file(data_dir: &Path) -> io::Result<Vec<u8>> {
     match fs::read(data_dir.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        read => read,
+        result => result,
     }
 }
 
@@ -73,12 +74,12 @@ pub(super) fn write_and_sync_at(data_dir: &Path, offset: u64, bytes: &[u8]) -> i
 #[derive(Debug)]
 pub(super) struct WalRecord {
     /// Sequence number of the envelope in the envelope log.
-    pub(super) number: u64,
-    pub(super) head: EnvelopeSummary,
+    pub(super) seq: u64,
+    pub(super) summary: EnvelopeSummary,
     pub(super) entry: Hash,
     pub(super) attribution: Option<PrivateAnswerMetadata>,
     /// Timestamp and compressed envelope JSON, from [`log::encode_envelope_row`].
-    pub(super) packed: Vec<u8>,
+    pub(super) encoded: Vec<u8>,
 }
 
 impl WalRecord {
@@ -92,13 +93,13 @@ impl WalRecord {
         // Cannot fail: the fields are strings and numbers.
         let attribution = serde_json::to_vec(&self.attribution).unwrap_or_default();
         let body = [
-            &self.number.to_be_bytes()[..],
-            &self.head.id.0,
-            &self.head.to_bytes(),
+            &self.seq.to_be_bytes()[..],
+            &self.summary.id.0,
+            &self.summary.to_bytes(),
             &self.entry,
             &length_prefix(&attribution),
             &attribution,
-            &self.packed,
+            &self.encoded,
         ]
         .concat();
         out.extend_from_slice(&length_prefix(&body));
@@ -108,17 +109,19 @@ impl WalRecord {
 
     /// Consumes the first record of `bytes`; `None` if they do not start with a valid record of this log.
     fn decode(log_id: &[u8; 16], bytes: &mut &[u8]) -> Option<Self> {
-        let (length, sum) = (u32::from_be_bytes(take_byte_array(bytes)?), take_byte_array(bytes)?);
-        let body =
-            &mut bytes.split_off(..length as usize).filter(|it| checksum(log_id, it) == sum)?;
-        let number = u64::from_be_bytes(take_byte_array(body)?);
-        let head = EnvelopeSummary::from_bytes(
+        let (length, stored_checksum) =
+            (u32::from_be_bytes(take_byte_array(bytes)?), take_byte_array(bytes)?);
+        let body = &mut bytes
+            .split_off(..length as usize)
+            .filter(|it| checksum(log_id, it) == stored_checksum)?;
+        let seq = u64::from_be_bytes(take_byte_array(body)?);
+        let summary = EnvelopeSummary::from_bytes(
             EnvelopeId(take_byte_array(body)?),
             &take_byte_array(body)?,
         );
         let (entry, length) = (take_byte_array(body)?, u32::from_be_bytes(take_byte_array(body)?));
         let attribution = serde_json::from_slice(body.split_off(..length as usize)?).ok()?;
-        Some(Self { number, head, entry, attribution, packed: body.to_vec() })
+        Some(Self { seq, summary, entry, attribution, encoded: body.to_vec() })
     }
 }
 
@@ -140,51 +143,51 @@ fn checksum(log_id: &[u8; 16], body: &[u8]) -> [u8; 32] {
 /// number of envelopes that were reported as stored but are lost. Valid records after a corrupt one are kept and
 /// renumbered, which is safe because no signed checkpoint covers them yet.
 pub(super) fn read_unapplied_records(
-    read: &ReadTransaction,
+    txn: &ReadTransaction,
     mut bytes: &[u8],
     expected_count: Option<DurableEnvelopeCount>,
 ) -> Result<(Vec<WalRecord>, u64), redb::Error> {
-    let (name, first) =
-        (about::read_transparency_log_id(read)?, log::appended_envelope_count(read)?);
-    let acknowledged = expected_count.filter(|it| it.log == name).map_or(0, |it| it.envelopes);
-    let (mut records, mut next, mut lost) = (Vec::new(), first, 0);
-    while let [_, after_one @ ..] = bytes {
-        match WalRecord::decode(&name, &mut bytes) {
+    let (log_id, first_seq) =
+        (metadata::read_transparency_log_id(txn)?, log::appended_envelope_count(txn)?);
+    let acknowledged = expected_count.filter(|it| it.log_id == log_id).map_or(0, |it| it.envelopes);
+    let (mut records, mut next_seq, mut lost) = (Vec::new(), first_seq, 0);
+    while let [_, rest @ ..] = bytes {
+        match WalRecord::decode(&log_id, &mut bytes) {
             Some(record)
-                if record.number == next || (next..acknowledged).contains(&record.number) =>
+                if record.seq == next_seq || (next_seq..acknowledged).contains(&record.seq) =>
             {
-                (lost, next) = (lost + record.number - next, record.number + 1);
-                records.push(WalRecord { number: first + records.len() as u64, ..record });
+                (lost, next_seq) = (lost + record.seq - next_seq, record.seq + 1);
+                records.push(WalRecord { seq: first_seq + records.len() as u64, ..record });
             }
             // The tables are older than this file.
-            Some(record) if record.number > next => {
-                return Ok((records, lost + record.number + 1 - next));
+            Some(record) if record.seq > next_seq => {
+                return Ok((records, lost + record.seq + 1 - next_seq));
             }
             Some(_) => {}
-            None if next < acknowledged => bytes = after_one,
+            None if next_seq < acknowledged => bytes = rest,
             None => break,
         }
     }
-    Ok((records, lost + acknowledged.saturating_sub(next)))
+    Ok((records, lost + acknowledged.saturating_sub(next_seq)))
 }
 
 /// Copies write-ahead log records to the envelope tables, and their charges to the usage ledger. Skips records already
 /// applied by a transaction that reached the disk despite reporting failure.
 pub(super) fn apply_records_to_tables(
-    write: &WriteTransaction,
+    txn: &WriteTransaction,
     records: &[WalRecord],
 ) -> Result<(), redb::Error> {
     if records.is_empty() {
         return Ok(());
     }
-    let mut log = EnvelopeLogTables::open(write)?;
-    let size = log.envelope_count()?;
-    let records = &records[records.partition_point(|it| it.number < size)..];
+    let mut log = EnvelopeLogTables::open(txn)?;
+    let applied_count = log.envelope_count()?;
+    let records = &records[records.partition_point(|it| it.seq < applied_count)..];
     log.append_encoded(
         records
             .iter()
-            .map(|it| (&it.head, &it.entry, it.packed.as_slice(), it.attribution.as_ref())),
+            .map(|it| (&it.summary, &it.entry, it.encoded.as_slice(), it.attribution.as_ref())),
     )?;
     let attributions = records.iter().filter_map(|it| it.attribution.as_ref());
-    ledger::add_to_daily_totals(write, &attributions.map(|it| &it.debit).collect::<Vec<_>>())
+    ledger::add_to_daily_totals(txn, &attributions.map(|it| &it.debit).collect::<Vec<_>>())
 }

@@ -1,6 +1,6 @@
 //! Writer thread: group commit, disk health checks and recovery.
 
-mod rewrite;
+mod compaction;
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -25,10 +25,10 @@ use redb::{Database, ReadTransaction};
 use tokio::sync::oneshot;
 use tracing::{error, info, warn};
 
-use super::about::MetadataTable;
 use super::anchor::{self, DurableEnvelopeCount};
 use super::conversations::{ConversationTables, ConversationWrite};
 use super::log::EnvelopeLogTables;
+use super::metadata::MetadataTable;
 use super::patterns::{PatternRepairCounts, PatternTables, PatternWriteBatch, PatternWriteOutcome};
 use super::preferences::{PreferenceTable, PreferenceWriteOutcome, QueuedPreferenceChoice};
 use super::proposals::{EncodedProposalRecord, ProposalInsertResult, ProposalTables};
@@ -37,16 +37,16 @@ use super::reputations::{self, ReputationPenaltyBatch};
 use super::wal::{self, WalRecord};
 use super::{
     AppendOutcome, BATCH_BYTES_MAX, BATCH_MAX, HEADER_BYTES, KeyValueWriteBatch, NonceCheckResult,
-    SharedStoreState, StoreError, StoreIoBackend, about, begin_durable_write, federation, ledger,
-    log,
+    SharedStoreState, StoreError, StoreIoBackend, begin_durable_write, federation, ledger, log,
+    metadata,
 };
 
 /// Interval between disk health checks.
 const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-const MOVED: &str = "node.redb was moved or removed while the node was running; put it back, or stop the node and \
+const FILE_MOVED_MESSAGE: &str = "node.redb was moved or removed while the node was running; put it back, or stop the node and \
                      restore a backup";
-const OVERWRITTEN: &str = "another program wrote to node.redb while the node was running; stop the node and restore a backup";
+const FILE_OVERWRITTEN_MESSAGE: &str = "another program wrote to node.redb while the node was running; stop the node and restore a backup";
 
 /// Interval for pruning envelopes that exceed the log's age or size limit.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
@@ -54,7 +54,7 @@ const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Debug)]
 pub(super) enum WriteOp {
     Append {
-        head: EnvelopeSummary,
+        summary: EnvelopeSummary,
         entry: Hash,
         json: Vec<u8>,
         attribution: Option<Box<PrivateAnswerMetadata>>,
@@ -64,19 +64,19 @@ pub(super) enum WriteOp {
         until_ms: i64,
     },
     /// Compacts the database file by replacing it with a copy that has no free pages.
-    Rewrite,
+    Compact,
     Charge(LedgerEntry),
     RecordNonce {
         nonce: Nonce,
         content_hash: [u8; 32],
         expires_ms: i64,
-        closed_until_ms: i64,
+        eviction_cutoff_ms: i64,
     },
     Penalize(ReputationPenaltyBatch),
     ResetReputation(SenderKey),
     SaveProposal {
         row: EncodedProposalRecord,
-        bounds: ProposalRetentionLimits,
+        limits: ProposalRetentionLimits,
     },
     ObservePreference(Box<QueuedPreferenceChoice>),
     ForgetPreferences {
@@ -96,14 +96,14 @@ pub(super) enum WriteOp {
     Rows(KeyValueWriteBatch),
     Flush,
     /// Applies the write-ahead log to the tables, and replies on a blocking channel, for a reader that cannot await.
-    Apply(SyncSender<Result<(), StoreError>>),
+    ApplyWal(SyncSender<Result<(), StoreError>>),
 }
 
 #[derive(Debug)]
 pub(super) enum WriteOpResult {
     Appended(AppendOutcome),
     Erased(u64),
-    Recorded(NonceCheckResult),
+    NonceChecked(NonceCheckResult),
     ReputationUpdated,
     Proposal(ProposalInsertResult),
     Preference(PreferenceWriteOutcome),
@@ -118,7 +118,7 @@ pub(super) enum WriteOpResult {
 pub(super) struct WriteJob {
     pub(super) op: WriteOp,
     pub(super) reply: oneshot::Sender<Result<WriteOpResult, StoreError>>,
-    pub(super) _waiting: PendingWriteGuard,
+    pub(super) _pending_guard: PendingWriteGuard,
 }
 
 /// Guard that counts an operation while it is queued or being written.
@@ -142,7 +142,7 @@ impl WriteJob {
     /// Sends the write's result to its caller. The caller may be gone; the write stands regardless.
     fn respond(self, outcome: Result<WriteOpResult, StoreError>) {
         match self.op {
-            WriteOp::Apply(done) => _ = done.try_send(outcome.map(drop)),
+            WriteOp::ApplyWal(applied_tx) => _ = applied_tx.try_send(outcome.map(drop)),
             _ => _ = self.reply.send(outcome),
         }
     }
@@ -151,9 +151,9 @@ impl WriteJob {
 /// State of the writer thread.
 pub(super) struct StoreWriter {
     shared: Arc<SharedStoreState>,
-    medium: StoreIoBackend,
+    backend: StoreIoBackend,
     /// Reason for rejecting writes: a write failed, or the file was changed externally.
-    broken: Option<StoreError>,
+    failure: Option<StoreError>,
     /// Header of the database file after the last transaction; `None` if that transaction failed.
     header: Option<[u8; HEADER_BYTES]>,
     /// Offset of the next write-ahead log record.
@@ -161,18 +161,18 @@ pub(super) struct StoreWriter {
     /// Whether a failed write may have left unacknowledged records in the write-ahead log.
     is_wal_dirty: bool,
     /// Clock that determines the age of stored envelopes for retention, and the time of its last reading.
-    log_clock: (EnvelopeRetentionClock, Instant),
+    retention_clock: (EnvelopeRetentionClock, Instant),
     /// Time of the last disk health check.
     checked_at: Instant,
     /// Time at which old envelopes were last pruned.
     pruned_at: Instant,
-    anchor: Option<File>,
+    anchor_file: Option<File>,
     /// Write jobs deferred while the database file is compacted; bounded by the queue's capacity.
     deferred: VecDeque<WriteJob>,
     /// Earliest time for the next background compaction of the database file.
-    rewrite_at: Instant,
+    next_compaction_at: Instant,
     /// Database replaced by the last compaction, and the time of replacement. Kept open for in-flight reads.
-    retired: Option<(Database, Instant)>,
+    replaced_db: Option<(Database, Instant)>,
 }
 
 impl StoreWriter {
@@ -182,25 +182,25 @@ impl StoreWriter {
             let db = shared.db.read().unwrap_or_else(PoisonError::into_inner);
             db.as_ref().and_then(|db| log::last_envelope_append_time_ms(db).ok().flatten())
         };
-        let log_clock = (EnvelopeRetentionClock::resume_from(newest_ms), now);
-        let header = (backend.file)().ok().map(|file| file.header);
-        let anchor = backend.data_dir.as_deref().and_then(|dir| {
+        let retention_clock = (EnvelopeRetentionClock::resume_from(newest_ms), now);
+        let header = (backend.read_fingerprint)().ok().map(|fingerprint| fingerprint.header);
+        let anchor_file = backend.data_dir.as_deref().and_then(|dir| {
             anchor::open_envelope_count_file(dir)
                 .inspect_err(|error| warn!(%error, "failed to open {} for writing", anchor::FILE))
                 .ok()
         });
         let mut writer = Self {
-            anchor,
+            anchor_file,
             deferred: VecDeque::new(),
-            rewrite_at: now,
-            retired: None,
+            next_compaction_at: now,
+            replaced_db: None,
             shared,
-            medium: backend,
-            broken: None,
+            backend,
+            failure: None,
             header,
             wal_bytes: 0,
             is_wal_dirty: false,
-            log_clock,
+            retention_clock,
             checked_at: now,
             pruned_at: now,
         };
@@ -226,7 +226,8 @@ impl StoreWriter {
     ) -> ControlFlow<()> {
         let shared = Arc::clone(&self.shared);
         let is_replaced = || {
-            thread_generation.is_some_and(|own| own != shared.generation.load(Ordering::Acquire))
+            thread_generation
+                .is_some_and(|generation| generation != shared.generation.load(Ordering::Acquire))
         };
         while !is_replaced() {
             self.set_write_start_time(None);
@@ -261,9 +262,9 @@ impl StoreWriter {
     /// Recovers from a panic of the writer thread as from a failed write: the batch being written may or may not be on
     /// disk.
     pub(super) fn recover_from_panic(&mut self) {
-        if self.broken.is_none() {
+        if self.failure.is_none() {
             (self.header, self.is_wal_dirty) = (None, true);
-            self.broken =
+            self.failure =
                 Some(StoreError::ReadOnly("the database writer thread panicked".to_owned()));
         }
         self.run_maintenance();
@@ -272,16 +273,16 @@ impl StoreWriter {
     /// Writes the number of durable envelopes to `node.anchor`. A failure only makes a later data loss harder to
     /// notice.
     fn persist_envelope_count(&self) {
-        let Some(file) = &self.anchor else { return };
-        let next = self.shared.unapplied_wal_records().last().map(|it| it.number + 1);
-        let current = |read: &ReadTransaction| {
+        let Some(file) = &self.anchor_file else { return };
+        let next_seq = self.shared.unapplied_wal_records().last().map(|it| it.seq + 1);
+        let read_count = |txn: &ReadTransaction| {
             Ok(DurableEnvelopeCount {
-                log: about::read_transparency_log_id(read)?,
-                envelopes: next.map_or_else(|| log::appended_envelope_count(read), Ok)?,
+                log_id: metadata::read_transparency_log_id(txn)?,
+                envelopes: next_seq.map_or_else(|| log::appended_envelope_count(txn), Ok)?,
             })
         };
         if let Ok(Ok(anchor)) =
-            catch_unwind(AssertUnwindSafe(|| self.shared.with_read_transaction(current)))
+            catch_unwind(AssertUnwindSafe(|| self.shared.with_read_transaction(read_count)))
         {
             let _ = anchor.write(file);
         }
@@ -300,33 +301,33 @@ impl StoreWriter {
         if self.checked_at.elapsed() >= HEALTH_CHECK_INTERVAL {
             self.run_maintenance();
         }
-        if let Some(refused) = &self.broken {
-            return batch.into_iter().for_each(|job| job.respond(Err(refused.clone())));
+        if let Some(error) = &self.failure {
+            return batch.into_iter().for_each(|job| job.respond(Err(error.clone())));
         }
-        let rewrites: Vec<_> =
-            batch.extract_if(.., |job| matches!(job.op, WriteOp::Rewrite)).collect();
+        let compactions: Vec<_> =
+            batch.extract_if(.., |job| matches!(job.op, WriteOp::Compact)).collect();
         self.write_batch(batch, bytes);
-        if !rewrites.is_empty() {
-            let rewritten = self.compact_database_file(jobs);
-            rewrites
+        if !compactions.is_empty() {
+            let result = self.compact_database_file(jobs);
+            compactions
                 .into_iter()
-                .for_each(|job| job.respond(rewritten.clone().map(|()| WriteOpResult::Flushed)));
+                .for_each(|job| job.respond(result.clone().map(|()| WriteOpResult::Flushed)));
         }
     }
 
     fn write_batch(&mut self, mut batch: Vec<WriteJob>, bytes: usize) {
-        let is_apply = |job: &WriteJob| matches!(job.op, WriteOp::Apply(_));
+        let is_apply = |job: &WriteJob| matches!(job.op, WriteOp::ApplyWal(_));
         if batch.iter().any(is_apply)
-            && let Err(full) = self.check_space_for_wal()
+            && let Err(error) = self.check_space_for_wal()
         {
             batch
                 .extract_if(.., |job| is_apply(job))
-                .for_each(|job| job.respond(Err(full.clone())));
+                .for_each(|job| job.respond(Err(error.clone())));
         }
         if bytes > 0 {
-            let refusal = self.publish_write_error();
-            if let Some(full) = refusal {
-                let is_growth = |job: &WriteJob| match &job.op {
+            let write_error = self.publish_write_error();
+            if let Some(error) = write_error {
+                let adds_data = |job: &WriteJob| match &job.op {
                     WriteOp::Append { .. }
                     | WriteOp::SaveProposal { .. }
                     | WriteOp::ObservePreference(_) => true,
@@ -334,8 +335,8 @@ impl StoreWriter {
                     WriteOp::Conversation(change) => change.revision.is_some(),
                     _ => false,
                 };
-                let (refused, rest): (Vec<_>, _) = batch.into_iter().partition(is_growth);
-                refused.into_iter().for_each(|job| job.respond(Err(full.clone())));
+                let (rejected, rest): (Vec<_>, _) = batch.into_iter().partition(adds_data);
+                rejected.into_iter().for_each(|job| job.respond(Err(error.clone())));
                 batch = rest;
             }
         }
@@ -343,8 +344,8 @@ impl StoreWriter {
             return;
         }
         if self.try_append_to_wal(&batch).is_some() {
-            let new = || Ok(WriteOpResult::Appended(AppendOutcome::New));
-            return batch.into_iter().for_each(|job| job.respond(new()));
+            let new_outcome = || Ok(WriteOpResult::Appended(AppendOutcome::New));
+            return batch.into_iter().for_each(|job| job.respond(new_outcome()));
         }
         match self.commit_unless_file_modified_externally(batch.iter().map(|job| &job.op)) {
             Ok(outcomes) => {
@@ -352,8 +353,8 @@ impl StoreWriter {
                     job.respond(Ok(outcome));
                 }
             }
-            Err(refused) => {
-                batch.into_iter().for_each(|job| job.respond(Err(refused.clone())));
+            Err(error) => {
+                batch.into_iter().for_each(|job| job.respond(Err(error.clone())));
             }
         }
     }
@@ -362,48 +363,49 @@ impl StoreWriter {
     /// full log or any failure; the caller then falls back to a transaction.
     fn try_append_to_wal(&mut self, batch: &[WriteJob]) -> Option<()> {
         let appends = batch.iter().map(|job| match &job.op {
-            WriteOp::Append { head, entry, json, attribution } => {
-                Some((head, entry, json, attribution))
+            WriteOp::Append { summary, entry, json, attribution } => {
+                Some((summary, entry, json, attribution))
             }
             _ => None,
         });
         let appends = appends.collect::<Option<Vec<_>>>()?;
         let mut ids: Vec<_> =
-            self.shared.unapplied_wal_records().iter().map(|it| it.head.id).collect();
-        let next = self.shared.unapplied_wal_records().last().map(|it| it.number + 1);
+            self.shared.unapplied_wal_records().iter().map(|it| it.summary.id).collect();
+        let next_seq = self.shared.unapplied_wal_records().last().map(|it| it.seq + 1);
         // Check the uncompressed size, so that a fallback does not compress twice.
         let bytes_max = self.wal_bytes + appends.iter().map(|it| it.2.len()).sum::<usize>();
         if ids.len() + batch.len() > wal::RECORDS_MAX || bytes_max > wal::BYTES_MAX {
             return None;
         }
         self.check_file_unchanged().ok()?;
-        let look = |read: &ReadTransaction| {
-            for (head, ..) in &appends {
-                if ids.contains(&head.id) || log::sequence_number(read, head.id)?.is_some() {
+        let read_position_if_all_new = |txn: &ReadTransaction| {
+            for (summary, ..) in &appends {
+                if ids.contains(&summary.id) || log::sequence_number(txn, summary.id)?.is_some() {
                     return Ok(None);
                 }
-                ids.push(head.id);
+                ids.push(summary.id);
             }
             Ok(Some((
-                about::read_transparency_log_id(read)?,
-                next.map_or_else(|| log::appended_envelope_count(read), Ok)?,
+                metadata::read_transparency_log_id(txn)?,
+                next_seq.map_or_else(|| log::appended_envelope_count(txn), Ok)?,
             )))
         };
         // redb panics on some corrupt pages.
-        let (name, first) =
-            catch_unwind(AssertUnwindSafe(|| self.shared.with_read_transaction(look)))
-                .ok()?
-                .ok()??;
+        let (log_id, first_seq) = catch_unwind(AssertUnwindSafe(|| {
+            self.shared.with_read_transaction(read_position_if_all_new)
+        }))
+        .ok()?
+        .ok()??;
         let (now_ms, mut records, mut bytes) =
             (self.advance_retention_clock(), Vec::new(), Vec::new());
-        for (number, (head, entry, json, attribution)) in (first..).zip(appends) {
-            let (attribution, packed) =
+        for (seq, (summary, entry, json, attribution)) in (first_seq..).zip(appends) {
+            let (attribution, encoded) =
                 (attribution.as_deref().cloned(), log::encode_envelope_row(now_ms, json).ok()?);
-            let record = WalRecord { number, head: *head, entry: *entry, attribution, packed };
-            record.encode(&name, &mut bytes);
+            let record = WalRecord { seq, summary: *summary, entry: *entry, attribution, encoded };
+            record.encode(&log_id, &mut bytes);
             records.push(record);
         }
-        if let Err(error) = (self.medium.write_wal)(self.wal_bytes as u64, &bytes) {
+        if let Err(error) = (self.backend.write_wal)(self.wal_bytes as u64, &bytes) {
             if !std::mem::replace(&mut self.is_wal_dirty, true) {
                 warn!(%error, "failed to write {}; falling back to slower transactions", wal::FILE);
             }
@@ -411,9 +413,9 @@ impl StoreWriter {
         }
         self.wal_bytes += bytes.len();
         self.shared.unapplied.write().unwrap_or_else(PoisonError::into_inner).extend(records);
-        if let Some(file) = &self.anchor {
+        if let Some(file) = &self.anchor_file {
             // As in `persist_envelope_count`, without reading the tables again.
-            let _ = DurableEnvelopeCount { log: name, envelopes: first + batch.len() as u64 }
+            let _ = DurableEnvelopeCount { log_id, envelopes: first_seq + batch.len() as u64 }
                 .write(file);
         }
         Some(())
@@ -421,7 +423,7 @@ impl StoreWriter {
 
     /// Applies the write-ahead log to the tables. On failure the records stay in the log and the error is recorded.
     fn apply_wal(&mut self) {
-        if self.broken.is_none()
+        if self.failure.is_none()
             && !self.shared.unapplied_wal_records().is_empty()
             && self.check_space_for_wal().is_ok()
         {
@@ -432,59 +434,59 @@ impl StoreWriter {
     /// Checks that there is disk space to copy the write-ahead log into the database: either the configured minimum is
     /// free, or a test write succeeds. This is checked in advance because redb fails all reads after a failed write.
     fn check_space_for_wal(&self) -> Result<(), StoreError> {
-        self.medium.check_free_space().or_else(|full| (self.medium.probe)().map_err(|_| full))
+        self.backend.check_free_space().or_else(|error| (self.backend.probe)().map_err(|_| error))
     }
 
     /// Runs the periodic health check, recovery and pruning.
     fn run_maintenance(&mut self) {
         self.checked_at = Instant::now();
-        match self.broken {
+        match self.failure {
             Some(_) => self.try_reopen_database(),
-            None => self.broken = self.check_file_unchanged().err(),
+            None => self.failure = self.check_file_unchanged().err(),
         }
         self.advance_retention_clock();
         self.publish_write_error();
         if self.shared.retention.get().is_some()
-            && self.broken.is_none()
+            && self.failure.is_none()
             && self.pruned_at.elapsed() >= PRUNE_INTERVAL
         {
             self.pruned_at = Instant::now();
-            // `write` records any failure in `broken`.
+            // The commit records any error in `self.failure`.
             let _ = self.commit_unless_file_modified_externally([&WriteOp::PruneLog].into_iter());
         }
     }
 
     /// Returns the error that currently prevents writing envelopes, if any, and publishes it to other threads.
     fn publish_write_error(&self) -> Option<StoreError> {
-        let refusal = match &self.broken {
-            Some(refusal) => Some(refusal.clone()),
-            None => self.medium.check_free_space().err(),
+        let write_error = match &self.failure {
+            Some(error) => Some(error.clone()),
+            None => self.backend.check_free_space().err(),
         };
-        let before = self.shared.write_error.load();
-        match (before.as_deref(), &refusal) {
+        let previous = self.shared.write_error.load();
+        match (previous.as_deref(), &write_error) {
             (None, Some(refusal)) => {
                 error!(%refusal, "cannot store signed answers: a write failed or disk space is low")
             }
             (Some(_), None) => info!("signed answers can be stored again"),
             _ => {}
         }
-        if before.as_deref() != refusal.as_ref() {
-            self.shared.write_error.store(refusal.clone().map(Arc::new));
+        if previous.as_deref() != write_error.as_ref() {
+            self.shared.write_error.store(write_error.clone().map(Arc::new));
         }
-        refusal
+        write_error
     }
 
     /// Advances the envelope log's retention clock and returns its time in Unix milliseconds. Reports a clock fault if
     /// the system clock is implausible.
     fn advance_retention_clock(&mut self) -> i64 {
-        let (log_clock, read) = &mut self.log_clock;
-        let (clock_ms, passed) = ((self.medium.now_ms)(), read.elapsed());
-        *read = Instant::now();
-        let now_ms = log_clock.advance_toward_wall_clock(
+        let (retention_clock, last_read_at) = &mut self.retention_clock;
+        let (clock_ms, elapsed) = ((self.backend.now_ms)(), last_read_at.elapsed());
+        *last_read_at = Instant::now();
+        let now_ms = retention_clock.advance_toward_wall_clock(
             clock_ms,
-            i64::try_from(passed.as_millis()).unwrap_or(i64::MAX),
+            i64::try_from(elapsed.as_millis()).unwrap_or(i64::MAX),
         );
-        let fault = log_clock.check_wall_clock(clock_ms);
+        let fault = retention_clock.check_wall_clock(clock_ms);
         if self.shared.implausible_clock_reading.load().as_deref().copied() != fault {
             if let Some(fault) = fault {
                 warn!(clock_ms, "{}", fault.as_str());
@@ -497,15 +499,15 @@ impl StoreWriter {
     /// Checks that the database file was not moved or modified by another program.
     fn check_file_unchanged(&self) -> Result<(), StoreError> {
         // An unreadable header counts as an external modification.
-        let Ok(file) = (self.medium.file)() else {
-            return Err(StoreError::ModifiedExternally(OVERWRITTEN));
+        let Ok(fingerprint) = (self.backend.read_fingerprint)() else {
+            return Err(StoreError::ModifiedExternally(FILE_OVERWRITTEN_MESSAGE));
         };
-        if !file.is_in_place {
-            return Err(StoreError::ModifiedExternally(MOVED));
+        if !fingerprint.is_same_file {
+            return Err(StoreError::ModifiedExternally(FILE_MOVED_MESSAGE));
         }
         match self.header {
-            Some(header) if header != file.header => {
-                Err(StoreError::ModifiedExternally(OVERWRITTEN))
+            Some(header) if header != fingerprint.header => {
+                Err(StoreError::ModifiedExternally(FILE_OVERWRITTEN_MESSAGE))
             }
             _ => Ok(()),
         }
@@ -515,22 +517,22 @@ impl StoreWriter {
         &mut self,
         ops: impl Iterator<Item = &'a WriteOp> + Clone,
     ) -> Result<Vec<WriteOpResult>, StoreError> {
-        let written = self.check_file_unchanged().and_then(|()| {
-            let written = self.commit(ops).map_err(StoreError::ReadOnly);
-            let file = (self.medium.file)().ok().filter(|_| written.is_ok());
-            self.header = file.as_ref().map(|file| file.header);
+        let result = self.check_file_unchanged().and_then(|()| {
+            let result = self.commit(ops).map_err(StoreError::ReadOnly);
+            let fingerprint = (self.backend.read_fingerprint)().ok().filter(|_| result.is_ok());
+            self.header = fingerprint.as_ref().map(|fingerprint| fingerprint.header);
             // A commit to a file that was unlinked meanwhile is not durable.
-            if file.is_some_and(|file| !file.is_in_place) {
-                Err(StoreError::ModifiedExternally(MOVED))
+            if fingerprint.is_some_and(|fingerprint| !fingerprint.is_same_file) {
+                Err(StoreError::ModifiedExternally(FILE_MOVED_MESSAGE))
             } else {
-                written
+                result
             }
         });
-        if written.is_ok() {
+        if result.is_ok() {
             self.persist_envelope_count();
         }
-        written.inspect_err(|refusal| {
-            self.broken = Some(refusal.clone());
+        result.inspect_err(|error| {
+            self.failure = Some(error.clone());
             self.checked_at = Instant::now();
             self.publish_write_error();
         })
@@ -544,41 +546,43 @@ impl StoreWriter {
         let db = self.shared.db.read().unwrap_or_else(PoisonError::into_inner);
         let retention = self.shared.retention.get();
         let db = db.as_ref().ok_or("failed to reopen the database file")?;
-        let applies = self.shared.unapplied_wal_records().is_empty()
+        let applies_wal = self.shared.unapplied_wal_records().is_empty()
             || ops.clone().any(|op| {
-                matches!(op, WriteOp::Append { .. } | WriteOp::Apply(_) | WriteOp::Erase { .. })
+                matches!(op, WriteOp::Append { .. } | WriteOp::ApplyWal(_) | WriteOp::Erase { .. })
             })
             || self.check_space_for_wal().is_ok();
         let write = || {
             let unapplied = self.shared.unapplied_wal_records();
             run_transaction(
                 db,
-                if applies { &unapplied } else { &[] },
+                if applies_wal { &unapplied } else { &[] },
                 ops,
                 retention.copied(),
                 now_ms,
             )
         };
         // redb panics on some corrupt pages.
-        let written = catch_unwind(AssertUnwindSafe(write)).map_err(|_| about::DAMAGED)?;
-        let outcomes = written.map_err(|error| error.to_string())?;
-        if !applies {
+        let result =
+            catch_unwind(AssertUnwindSafe(write)).map_err(|_| metadata::DAMAGED_MESSAGE)?;
+        let outcomes = result.map_err(|error| error.to_string())?;
+        if !applies_wal {
             return Ok(outcomes);
         }
         self.shared.unapplied.write().unwrap_or_else(PoisonError::into_inner).clear();
         self.wal_bytes = 0;
-        self.is_wal_dirty = self.is_wal_dirty && (self.medium.write_wal)(0, &wal::END).is_err();
+        self.is_wal_dirty =
+            self.is_wal_dirty && (self.backend.write_wal)(0, &wal::END_MARKER).is_err();
         Ok(outcomes)
     }
 
     /// Reopens the database after a write error, once the disk accepts writes again; redb is unusable until then. All
     /// committed transactions are kept, and so is the failed one if it reached the disk completely.
     fn try_reopen_database(&mut self) {
-        if let Err(refusal) = self.check_file_unchanged() {
-            self.broken = Some(refusal);
+        if let Err(error) = self.check_file_unchanged() {
+            self.failure = Some(error);
             return;
         }
-        if (self.medium.probe)().is_err() {
+        if (self.backend.probe)().is_err() {
             return;
         }
         // Opening may modify the header.
@@ -586,12 +590,12 @@ impl StoreWriter {
         {
             let mut db = self.shared.db.write().unwrap_or_else(PoisonError::into_inner);
             drop(db.take());
-            match (self.medium.open)(false) {
+            match (self.backend.open)(false) {
                 Ok(opened) => *db = Some(opened),
                 Err(error) => return warn!(%error, "failed to reopen the store; will retry"),
             }
         }
-        self.broken = None;
+        self.failure = None;
         // An empty transaction also writes to the disk, so it verifies the recovery.
         if self.commit_unless_file_modified_externally([&WriteOp::Flush].into_iter()).is_ok() {
             info!("the store is writable again");
@@ -622,9 +626,9 @@ fn op_size_bytes(op: &WriteOp) -> usize {
         | WriteOp::AcceptCopy
         | WriteOp::PruneLog
         | WriteOp::Erase { .. }
-        | WriteOp::Rewrite
+        | WriteOp::Compact
         | WriteOp::Flush
-        | WriteOp::Apply(_) => 0,
+        | WriteOp::ApplyWal(_) => 0,
     }
 }
 
@@ -635,17 +639,17 @@ fn run_transaction<'a>(
     retention: Option<EnvelopeRetentionPolicy>,
     now_ms: i64,
 ) -> Result<Vec<WriteOpResult>, redb::Error> {
-    let write = begin_durable_write(db)?;
-    wal::apply_records_to_tables(&write, unapplied)?;
+    let txn = begin_durable_write(db)?;
+    wal::apply_records_to_tables(&txn, unapplied)?;
     let mut outcomes = Vec::new();
     {
         // Opening a table costs as much as writing a row.
         let (mut log, mut window, mut proposals) = (None, None, None);
         let (mut patterns, mut preferences) = (None, None);
-        let (mut closed, mut debits) = (None, Vec::new());
+        let (mut cutoff_ms, mut debits) = (None, Vec::new());
         if !unapplied.is_empty() {
             // The log has grown; open it so that it is pruned below.
-            get_or_open_table(&mut log, || EnvelopeLogTables::open(&write))?;
+            get_or_open_table(&mut log, || EnvelopeLogTables::open(&txn))?;
         }
         for op in ops {
             outcomes.push(match op {
@@ -653,9 +657,10 @@ fn run_transaction<'a>(
                     debits.push(debit);
                     WriteOpResult::Flushed
                 }
-                WriteOp::Append { head, entry, json, attribution } => {
-                    let log = get_or_open_table(&mut log, || EnvelopeLogTables::open(&write))?;
-                    let appended = log.append(head, entry, json, attribution.as_deref(), now_ms)?;
+                WriteOp::Append { summary, entry, json, attribution } => {
+                    let log = get_or_open_table(&mut log, || EnvelopeLogTables::open(&txn))?;
+                    let appended =
+                        log.append(summary, entry, json, attribution.as_deref(), now_ms)?;
                     debits.extend(
                         attribution
                             .iter()
@@ -665,94 +670,92 @@ fn run_transaction<'a>(
                     WriteOpResult::Appended(appended)
                 }
                 WriteOp::Erase { erasure, until_ms } => {
-                    ConversationTables::open(&write)?.erase(erasure)?;
-                    let log = get_or_open_table(&mut log, || EnvelopeLogTables::open(&write))?;
+                    ConversationTables::open(&txn)?.erase(erasure)?;
+                    let log = get_or_open_table(&mut log, || EnvelopeLogTables::open(&txn))?;
                     WriteOpResult::Erased(log.erase(erasure, *until_ms)?)
                 }
                 WriteOp::Conversation(change) => {
-                    WriteOpResult::Conversation(ConversationTables::open(&write)?.write(change)?)
+                    WriteOpResult::Conversation(ConversationTables::open(&txn)?.write(change)?)
                 }
-                WriteOp::RecordNonce { nonce, content_hash, expires_ms, closed_until_ms } => {
-                    closed = closed.max(Some(*closed_until_ms));
+                WriteOp::RecordNonce { nonce, content_hash, expires_ms, eviction_cutoff_ms } => {
+                    cutoff_ms = cutoff_ms.max(Some(*eviction_cutoff_ms));
                     let window =
-                        get_or_open_table(&mut window, || ReplayProtectionTables::open(&write))?;
-                    WriteOpResult::Recorded(window.insert_nonce_if_new(
+                        get_or_open_table(&mut window, || ReplayProtectionTables::open(&txn))?;
+                    WriteOpResult::NonceChecked(window.insert_nonce_if_new(
                         nonce,
                         content_hash,
                         *expires_ms,
                     )?)
                 }
-                WriteOp::Penalize(punishment) => {
-                    reputations::lower_sender_reputation(&write, punishment)?;
+                WriteOp::Penalize(penalties) => {
+                    reputations::lower_sender_reputation(&txn, penalties)?;
                     WriteOpResult::ReputationUpdated
                 }
                 WriteOp::ResetReputation(sender) => {
-                    reputations::delete_reputation(&write, sender)?;
+                    reputations::delete_reputation(&txn, sender)?;
                     WriteOpResult::ReputationUpdated
                 }
-                WriteOp::SaveProposal { row, bounds } => {
+                WriteOp::SaveProposal { row, limits } => {
                     let proposals =
-                        get_or_open_table(&mut proposals, || ProposalTables::open(&write))?;
-                    WriteOpResult::Proposal(proposals.insert(row, *bounds)?)
+                        get_or_open_table(&mut proposals, || ProposalTables::open(&txn))?;
+                    WriteOpResult::Proposal(proposals.insert(row, *limits)?)
                 }
                 WriteOp::ObservePreference(observation) => {
                     let preferences =
-                        get_or_open_table(&mut preferences, || PreferenceTable::open(&write))?;
+                        get_or_open_table(&mut preferences, || PreferenceTable::open(&txn))?;
                     WriteOpResult::Preference(preferences.record_choice(observation)?)
                 }
                 WriteOp::ForgetPreferences { subject, selection } => {
                     let preferences =
-                        get_or_open_table(&mut preferences, || PreferenceTable::open(&write))?;
+                        get_or_open_table(&mut preferences, || PreferenceTable::open(&txn))?;
                     WriteOpResult::Preference(preferences.forget(subject, selection)?)
                 }
                 WriteOp::Patterns(batch) => {
-                    let patterns =
-                        get_or_open_table(&mut patterns, || PatternTables::open(&write))?;
+                    let patterns = get_or_open_table(&mut patterns, || PatternTables::open(&txn))?;
                     WriteOpResult::Patterns(patterns.write(batch)?)
                 }
                 WriteOp::RepairPatterns => {
-                    let patterns =
-                        get_or_open_table(&mut patterns, || PatternTables::open(&write))?;
+                    let patterns = get_or_open_table(&mut patterns, || PatternTables::open(&txn))?;
                     WriteOpResult::Repaired(patterns.repair()?)
                 }
                 WriteOp::ResetReplayWindow(until_ms) => {
                     let window =
-                        get_or_open_table(&mut window, || ReplayProtectionTables::open(&write))?;
+                        get_or_open_table(&mut window, || ReplayProtectionTables::open(&txn))?;
                     window.mark_nonces_incomplete_until(*until_ms)?;
                     WriteOpResult::Flushed
                 }
                 WriteOp::SetOwner(owner) => {
-                    MetadataTable::open(&write)?.set_owning_node_id(*owner)?;
+                    MetadataTable::open(&txn)?.set_owning_node_id(*owner)?;
                     WriteOpResult::Flushed
                 }
                 WriteOp::AcceptCopy => {
-                    MetadataTable::open(&write)?.clear_db_copy_and_data_loss_flags()?;
+                    MetadataTable::open(&txn)?.clear_db_copy_and_data_loss_flags()?;
                     WriteOpResult::Flushed
                 }
                 WriteOp::PruneLog => {
-                    get_or_open_table(&mut log, || EnvelopeLogTables::open(&write))?;
+                    get_or_open_table(&mut log, || EnvelopeLogTables::open(&txn))?;
                     WriteOpResult::Flushed
                 }
                 WriteOp::Federation(state) => {
-                    federation::write_federation_state(&write, state)?;
+                    federation::write_federation_state(&txn, state)?;
                     WriteOpResult::FederationSaved
                 }
                 WriteOp::Rows(batch) => {
-                    batch.write(&write)?;
+                    batch.write(&txn)?;
                     WriteOpResult::Flushed
                 }
-                WriteOp::Flush | WriteOp::Apply(_) | WriteOp::Rewrite => WriteOpResult::Flushed,
+                WriteOp::Flush | WriteOp::ApplyWal(_) | WriteOp::Compact => WriteOpResult::Flushed,
             });
         }
-        ledger::add_to_daily_totals(&write, &debits)?;
-        if let (Some(closed), Some(mut window)) = (closed, window) {
-            window.evict_expired(closed)?;
+        ledger::add_to_daily_totals(&txn, &debits)?;
+        if let (Some(cutoff_ms), Some(mut window)) = (cutoff_ms, window) {
+            window.evict_expired(cutoff_ms)?;
         }
         if let (Some(mut log), Some(retention)) = (log, retention) {
             log.prune(retention, now_ms)?;
         }
     }
-    write.commit()?;
+    txn.commit()?;
     Ok(outcomes)
 }
 

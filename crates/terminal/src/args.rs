@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_value_is_named_and_ends_with_2() {
+    fn invalid_argument_is_named_and_exits_with_code_2() {
         for (args, parts) in [
             (["--port", "65536"], ["65536", "--port"]),
             (["--port", "x"], ["'x'", "--port"]),
@@ -207,17 +207,17 @@ mod tests {
     }
 
     #[test]
-    fn help_and_version_end_with_0() {
+    fn help_and_version_exit_with_code_0() {
         for (flag, kind) in
             [("--help", ErrorKind::DisplayHelp), ("--version", ErrorKind::DisplayVersion)]
         {
-            let shown = parse(&[flag]).unwrap_err();
-            assert_eq!((shown.kind(), shown.exit_code()), (kind, 0));
+            let error = parse(&[flag]).unwrap_err();
+            assert_eq!((error.kind(), error.exit_code()), (kind, 0));
         }
     }
 
     #[test]
-    fn a_time_is_a_number_and_a_unit() {
+    fn duration_requires_a_whole_number_and_a_unit() {
         assert_eq!(parse_duration("200ms"), Ok(Duration::from_millis(200)));
         assert_eq!(parse_duration("60s"), Ok(Duration::from_secs(60)));
         assert_eq!(parse_duration("2m"), Ok(Duration::from_secs(120)));

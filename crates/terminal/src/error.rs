@@ -42,7 +42,7 @@ pub enum CliError {
         "the certificate of {url} is not trusted: {reason}; if you trust this certificate, pass it or its \
          issuing CA with --ca FILE"
     )]
-    Untrusted {
+    UntrustedCertificate {
         /// URL of the node.
         url: String,
         /// Certificate validation error.
@@ -50,7 +50,7 @@ pub enum CliError {
     },
     /// The node returned an error response.
     #[error("{}", format_error_response(*status, body))]
-    Refused {
+    ErrorResponse {
         /// The HTTP status.
         status: u16,
         /// JSON response body.
@@ -138,11 +138,11 @@ impl CliError {
             | Self::LockedAndUnreachable { .. }
             | Self::Keystore(_)
             | Self::File(_) => 1,
-            Self::Refused { .. } | Self::UnexpectedResponse { .. } | Self::Output(_) => 1,
+            Self::ErrorResponse { .. } | Self::UnexpectedResponse { .. } | Self::Output(_) => 1,
             Self::NoToken(_) | Self::Token(_) => 1,
-            Self::Untrusted { .. } | Self::StreamInterrupted { .. } | Self::UploadFailed { .. } => {
-                1
-            }
+            Self::UntrustedCertificate { .. }
+            | Self::StreamInterrupted { .. }
+            | Self::UploadFailed { .. } => 1,
             Self::Models(_) | Self::Store(_) => 1,
         }
     }
@@ -150,13 +150,13 @@ impl CliError {
     /// Returns the machine-readable error code.
     pub fn code(&self) -> &str {
         match self {
-            Self::Refused { body, .. }
+            Self::ErrorResponse { body, .. }
             | Self::StreamInterrupted { body }
             | Self::UploadFailed { body } => body["code"].as_str().unwrap_or("REFUSED"),
             Self::Models(_) => "MODELS_FAILED",
             Self::Store(_) => "STORE",
             Self::Unreachable { .. } | Self::NotRunning(_) => "NO_NODE",
-            Self::Untrusted { .. } => "CERTIFICATE_NOT_TRUSTED",
+            Self::UntrustedCertificate { .. } => "CERTIFICATE_NOT_TRUSTED",
             Self::UnexpectedResponse { .. } => "NO_ANSWER_OF_A_NODE",
             Self::NoToken(_) | Self::Token(_) => "NO_TOKEN",
             Self::Config(_) => "WRONG_CONFIGURATION",
@@ -176,7 +176,7 @@ impl CliError {
     /// Returns the error as JSON: the node's own error body, or an object with `error` and `code`.
     pub fn to_json(&self) -> Value {
         match self {
-            Self::Refused { body, .. }
+            Self::ErrorResponse { body, .. }
             | Self::StreamInterrupted { body }
             | Self::UploadFailed { body } => body.clone(),
             error => json!({ "error": error.to_string(), "code": error.code() }),
@@ -191,13 +191,14 @@ fn format_error_response(status: u16, body: &Value) -> String {
 }
 
 fn error_body_message(body: &Value) -> String {
-    let text = |key: &str| body.get(key).and_then(Value::as_str).map(printable::escape_line);
-    let line = text("error").unwrap_or_else(|| "the node gave no reason".to_owned());
+    let escaped_field =
+        |key: &str| body.get(key).and_then(Value::as_str).map(printable::escape_line);
+    let line = escaped_field("error").unwrap_or_else(|| "the node gave no reason".to_owned());
     // A JSON path into a request body that the CLI built means nothing to the user.
-    let is_argument = |details: &String| {
+    let is_top_level_json_path = |details: &String| {
         details.strip_prefix("$.").is_some_and(|name| !name.contains(['.', '[']))
     };
-    match text("details").filter(|details| !is_argument(details)) {
+    match escaped_field("details").filter(|details| !is_top_level_json_path(details)) {
         Some(details) => format!("{line}: {details}"),
         None => line,
     }
@@ -221,6 +222,6 @@ mod tests {
         let error = CliError::Usage("x".to_owned());
         assert_eq!(error.to_json(), json!({ "error": "x", "code": "WRONG_USAGE" }));
         let body = json!({ "error": "no", "code": "UNKNOWN_TIER", "request_id": "1" });
-        assert_eq!(CliError::Refused { status: 400, body: body.clone() }.to_json(), body);
+        assert_eq!(CliError::ErrorResponse { status: 400, body: body.clone() }.to_json(), body);
     }
 }

@@ -18,8 +18,8 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
 pub mod args;
+pub mod download;
 pub mod error;
-pub mod fetch;
 pub mod passphrase;
 pub mod printable;
 pub mod spinner;

@@ -97,7 +97,7 @@ pub fn read_new_passphrase(
 fn prompt_for_passphrase(prompt: &str) -> Result<Passphrase, CliError> {
     let line = {
         // Disable echo before prompting, or input that arrives at once would be echoed or discarded.
-        let _hidden = NoEchoGuard::start().map_err(std::io::Error::from)?;
+        let _no_echo = NoEchoGuard::start().map_err(std::io::Error::from)?;
         write!(std::io::stderr(), "{prompt}: ")?;
         read_line()
     };
@@ -119,7 +119,7 @@ fn read_line() -> Result<Zeroizing<Vec<u8>>, CliError> {
     loop {
         let count = match rustix::io::read(std::io::stdin(), &mut byte) {
             Err(rustix::io::Errno::INTR) => continue,
-            read => read.map_err(std::io::Error::from)?,
+            result => result.map_err(std::io::Error::from)?,
         };
         match byte[0] {
             _ if count == 0 => return Ok(line),
@@ -142,14 +142,14 @@ struct NoEchoGuard(Termios);
 
 impl NoEchoGuard {
     fn start() -> Result<Self, rustix::io::Errno> {
-        let shown = tcgetattr(std::io::stdin())?;
-        let mut hidden = shown.clone();
+        let original = tcgetattr(std::io::stdin())?;
+        let mut no_echo = original.clone();
         // ISIG is off too: an interrupt would end the process without restoring the terminal.
-        hidden.local_modes.remove(LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG);
-        hidden.special_codes[SpecialCodeIndex::VMIN] = 1;
-        hidden.special_codes[SpecialCodeIndex::VTIME] = 0;
-        tcsetattr(std::io::stdin(), OptionalActions::Flush, &hidden)?;
-        Ok(Self(shown))
+        no_echo.local_modes.remove(LocalModes::ECHO | LocalModes::ICANON | LocalModes::ISIG);
+        no_echo.special_codes[SpecialCodeIndex::VMIN] = 1;
+        no_echo.special_codes[SpecialCodeIndex::VTIME] = 0;
+        tcsetattr(std::io::stdin(), OptionalActions::Flush, &no_echo)?;
+        Ok(Self(original))
     }
 }
 

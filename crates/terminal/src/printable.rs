@@ -19,14 +19,14 @@ pub fn escape_multiline_text(text: &str) -> String {
 /// Formats JSON with a trailing newline, pretty-printed if `is_pretty`. Control and bidirectional characters that JSON
 /// would leave raw become `\u` escapes, so the value is unchanged.
 pub fn format_terminal_safe_json(value: &Value, is_pretty: bool) -> String {
-    let plain = if is_pretty { format!("{value:#}\n") } else { format!("{value}\n") };
-    let is_kept = |c: char| c == '\n' || (!c.is_control() && !is_bidi_or_separator(c));
-    if plain.chars().all(is_kept) {
-        return plain;
+    let json = if is_pretty { format!("{value:#}\n") } else { format!("{value}\n") };
+    let is_safe = |c: char| c == '\n' || (!c.is_control() && !is_bidi_or_separator(c));
+    if json.chars().all(is_safe) {
+        return json;
     }
-    let mut text = String::with_capacity(plain.len() + 16);
-    for c in plain.chars() {
-        if is_kept(c) {
+    let mut text = String::with_capacity(json.len() + 16);
+    for c in json.chars() {
+        if is_safe(c) {
             text.push(c);
         } else {
             // All of these are in the Basic Multilingual Plane.
@@ -37,15 +37,15 @@ pub fn format_terminal_safe_json(value: &Value, is_pretty: bool) -> String {
 }
 
 fn escape_chars_unless(text: &str, is_safe_to_print: impl Fn(char) -> bool) -> String {
-    let mut shown = String::with_capacity(text.len());
+    let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
         if is_safe_to_print(c) {
-            shown.push(c);
+            escaped.push(c);
         } else {
-            shown.extend(c.escape_default());
+            escaped.extend(c.escape_default());
         }
     }
-    shown
+    escaped
 }
 
 /// Whether `c` is a bidirectional control, or a line or paragraph separator.
@@ -73,12 +73,12 @@ mod tests {
 
     #[test]
     fn no_terminal_control_character_is_left() {
-        for shown in [
+        for escaped in [
             escape_line(HOSTILE),
             escape_multiline_text(HOSTILE),
             format_terminal_safe_json(&HOSTILE.into(), true),
         ] {
-            assert!(is_harmless(&shown), "{shown:?}");
+            assert!(is_harmless(&escaped), "{escaped:?}");
         }
         assert_eq!(escape_line("a\nb\u{1b}\u{feff}"), "a\\nb\\u{1b}\\u{feff}");
         assert_eq!(escape_multiline_text("a\n\tb\r"), "a\n\tb\\r");
@@ -86,11 +86,11 @@ mod tests {
 
     #[test]
     fn escaped_json_parses_to_the_same_value() {
-        for (value, is_wide) in [(HOSTILE, true), (HOSTILE, false), ("plain", true)] {
+        for (value, is_pretty) in [(HOSTILE, true), (HOSTILE, false), ("plain", true)] {
             let value = serde_json::json!({ "key": value });
-            let shown = format_terminal_safe_json(&value, is_wide);
-            assert_eq!(serde_json::from_str::<Value>(&shown).unwrap(), value);
-            assert_eq!(shown.lines().count(), if is_wide { 3 } else { 1 });
+            let escaped = format_terminal_safe_json(&value, is_pretty);
+            assert_eq!(serde_json::from_str::<Value>(&escaped).unwrap(), value);
+            assert_eq!(escaped.lines().count(), if is_pretty { 3 } else { 1 });
         }
     }
 

@@ -18,7 +18,7 @@ const FRAME_INTERVAL: Duration = Duration::from_millis(120);
 const LINE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Whether a [`Spinner`] is active. Only one may draw at a time, since they would share a line of standard error.
-static IS_TAKEN: AtomicBool = AtomicBool::new(false);
+static IS_ACTIVE: AtomicBool = AtomicBool::new(false);
 
 /// Guard that shows a label and the elapsed time on standard error until it is dropped: a spinner on a terminal, a line
 /// every 15 seconds elsewhere. Drop it before printing or prompting.
@@ -29,7 +29,7 @@ static IS_TAKEN: AtomicBool = AtomicBool::new(false);
 #[must_use = "the spinner ends when it is dropped"]
 pub struct Spinner {
     is_outermost: bool,
-    drawing: Option<(SyncSender<()>, JoinHandle<()>)>,
+    draw_thread: Option<(SyncSender<()>, JoinHandle<()>)>,
 }
 
 impl Spinner {
@@ -37,16 +37,16 @@ impl Spinner {
     pub fn start(label: &str) -> Self {
         let mut spinner = Self::hidden();
         if spinner.is_outermost {
-            let (label, (stop, stopped)) = (printable::escape_line(label), sync_channel(0));
-            let thread = std::thread::Builder::new().spawn(move || draw(label, &stopped));
-            spinner.drawing = thread.ok().map(|thread| (stop, thread));
+            let (label, (stop_tx, stop_rx)) = (printable::escape_line(label), sync_channel(0));
+            let thread = std::thread::Builder::new().spawn(move || draw(label, &stop_rx));
+            spinner.draw_thread = thread.ok().map(|thread| (stop_tx, thread));
         }
         spinner
     }
 
     /// Suppresses all spinners until the guard is dropped.
     pub fn hidden() -> Self {
-        Self { is_outermost: !IS_TAKEN.swap(true, Ordering::AcqRel), drawing: None }
+        Self { is_outermost: !IS_ACTIVE.swap(true, Ordering::AcqRel), draw_thread: None }
     }
 
     /// Shows `label` while awaiting `work`.
@@ -62,30 +62,31 @@ impl Spinner {
 
 impl Drop for Spinner {
     fn drop(&mut self) {
-        if let Some((stop, thread)) = self.drawing.take() {
-            drop(stop);
+        if let Some((stop_tx, thread)) = self.draw_thread.take() {
+            drop(stop_tx);
             let _ = thread.join();
         }
         if self.is_outermost {
-            IS_TAKEN.store(false, Ordering::Release);
+            IS_ACTIVE.store(false, Ordering::Release);
         }
     }
 }
 
-fn draw(label: String, stopped: &Receiver<()>) {
-    let began = Instant::now();
-    let outlasts = |time| stopped.recv_timeout(time) == Err(RecvTimeoutError::Timeout);
+fn draw(label: String, stop_rx: &Receiver<()>) {
+    let started_at = Instant::now();
+    let is_running_after =
+        |duration| stop_rx.recv_timeout(duration) == Err(RecvTimeoutError::Timeout);
     let is_dumb = std::env::var_os("TERM").is_none_or(|it| it == "dumb");
     if is_dumb || !stderr().is_terminal() {
-        while outlasts(LINE_INTERVAL) {
-            let _ = writeln!(stderr(), "{label} ({} s)", began.elapsed().as_secs());
+        while is_running_after(LINE_INTERVAL) {
+            let _ = writeln!(stderr(), "{label} ({} s)", started_at.elapsed().as_secs());
         }
-    } else if outlasts(DELAY) {
+    } else if is_running_after(DELAY) {
         let bar = ProgressBar::new_spinner().with_message(label).with_elapsed(DELAY);
         if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} ({elapsed})") {
             bar.set_style(style.tick_chars("|/-\\ "));
         }
-        while outlasts(FRAME_INTERVAL) {
+        while is_running_after(FRAME_INTERVAL) {
             bar.tick();
         }
         bar.finish_and_clear();

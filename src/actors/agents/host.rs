@@ -3,24 +3,24 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use bizra_agents::place::{AgentRecord, AgentRegistry};
+use bizra_agents::registry::{AgentRecord, AgentRegistry};
 use bizra_agents::turn::{AgentHost, HostFuture, ModelCompletionForAgent};
 use bizra_domain::gossip::roster::public_key_from_peer_id;
 use bizra_domain::inference::request::RawInferenceRequest;
-use bizra_domain::pattern::view::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
-use bizra_domain::pattern::{PatternDraft, PatternSubmitterName, PatternTags};
+use bizra_domain::pattern::snapshot::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
+use bizra_domain::pattern::{PatternSubmitterName, PatternTags, StorePatternInput};
 use bizra_domain::rate::ClientIdentity;
 
 use super::{AgentRuntime, CALL_TIMEOUT, envelope_id_and_hash};
 use crate::actor::{ActorError, run_blocking};
-use crate::adapters::texts;
+use crate::adapters::agent_io;
 use crate::messages::addr::Deadline;
 
 /// Maximum number of patterns returned by one recall.
 const RECALLED_MAX: usize = 8;
 
 pub(super) struct AgentHostFunctions {
-    pub(super) place: Arc<AgentRuntime>,
+    pub(super) runtime: Arc<AgentRuntime>,
     pub(super) record: Arc<AgentRecord>,
 }
 
@@ -47,7 +47,7 @@ impl AgentHostFunctions {
     }
 
     fn configured_folder_path(&self, name: &str) -> Result<PathBuf, String> {
-        let path = self.place.config.folders.get(name).cloned();
+        let path = self.runtime.config.folders.get(name).cloned();
         path.ok_or_else(|| {
             format!("folder {name} is not configured on this node; see agents.folders")
         })
@@ -64,16 +64,16 @@ impl AgentHost for AgentHostFunctions {
                 temperature: Some(0.0),
                 ..RawInferenceRequest::default()
             };
-            let mut request = Box::new(raw.validate(&self.place.limits)?);
-            // Like a peer's request, it is never forwarded to another node: the data must stay on this one.
+            let mut request = Box::new(raw.validate(&self.runtime.limits)?);
+            // Treat this as a peer's request, so that it is never forwarded: the data must stay on this node.
             request.is_from_peer = true;
-            let (deadline, id) = (Deadline::after(self.place.turn_timeout()), self.record.id());
+            let (deadline, id) = (Deadline::after(self.runtime.turn_timeout()), self.record.id());
             let client = self
                 .billed_client()
                 .ok_or("cannot bill the agent: no usage account for the node that launched it")?;
             let answer = self
-                .place
-                .node
+                .runtime
+                .dependencies
                 .inference
                 .generate(deadline, id.to_owned(), client, request, None, None)
                 .await??;
@@ -91,9 +91,9 @@ impl AgentHost for AgentHostFunctions {
     fn learn_pattern(&self, text: String) -> HostFuture<'_, ()> {
         into_host_future(async move {
             let source = PatternSubmitterName::new(&format!("agent:{}", self.record.id()))?;
-            let lesson = PatternDraft::new(&text, PatternTags::default(), source, None)?;
-            let memory = &self.place.node.pattern_memory;
-            memory.learn(Deadline::after(CALL_TIMEOUT), vec![lesson]).await??.pop().transpose()?;
+            let draft = StorePatternInput::new(&text, PatternTags::default(), source, None)?;
+            let memory = &self.runtime.dependencies.pattern_memory;
+            memory.learn(Deadline::after(CALL_TIMEOUT), vec![draft]).await??.pop().transpose()?;
             Ok(())
         })
     }
@@ -106,35 +106,36 @@ impl AgentHost for AgentHostFunctions {
                 None,
                 RecallFilter::default(),
             )?;
-            let memory = &self.place.node.pattern_memory;
-            let found = memory.recall(Deadline::after(CALL_TIMEOUT), Box::new(query)).await??;
-            Ok(found.into_iter().map(|it| it.content).collect())
+            let memory = &self.runtime.dependencies.pattern_memory;
+            let patterns = memory.recall(Deadline::after(CALL_TIMEOUT), Box::new(query)).await??;
+            Ok(patterns.into_iter().map(|it| it.content).collect())
         })
     }
 
     fn list_agents(&self) -> HostFuture<'_, Vec<(String, String)>> {
-        Box::pin(self.place.journal.with_registry(|place: &AgentRegistry| {
-            let others = place.records().filter(|it| it.is_active() && it.id() != self.record.id());
-            let others = others.filter(|it| place.effective_grant(it).messages);
+        Box::pin(self.runtime.journal.with_registry(|registry: &AgentRegistry| {
+            let others =
+                registry.records().filter(|it| it.is_active() && it.id() != self.record.id());
+            let others = others.filter(|it| registry.effective_grant(it).messages);
             Ok(others.map(|it| (it.id().to_owned(), it.agent.permit.name.clone())).collect())
         }))
     }
 
     fn fetch(&self, url: reqwest::Url) -> HostFuture<'_, String> {
-        Box::pin(self.place.web.get(url))
+        Box::pin(self.runtime.web_fetcher.get(url))
     }
 
     fn list_files(&self, folder: String) -> HostFuture<'_, Vec<String>> {
         into_host_future(async move {
-            let folder = self.configured_folder_path(&folder)?;
-            Ok(run_blocking(move || texts::list_files(&folder)).await?)
+            let dir = self.configured_folder_path(&folder)?;
+            Ok(run_blocking(move || agent_io::list_files(&dir)).await?)
         })
     }
 
     fn read_file(&self, folder: String, path: String) -> HostFuture<'_, String> {
         into_host_future(async move {
-            let folder = self.configured_folder_path(&folder)?;
-            Ok(run_blocking(move || texts::read_text_file(&folder, &path)).await?)
+            let dir = self.configured_folder_path(&folder)?;
+            Ok(run_blocking(move || agent_io::read_text_file(&dir, &path)).await?)
         })
     }
 }

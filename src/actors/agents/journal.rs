@@ -5,7 +5,7 @@ use std::sync::Arc;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bizra_agents::agent::AgentError;
-use bizra_agents::place::{
+use bizra_agents::registry::{
     AgentHostingLimits, AgentRegistry, AgentRegistryChanges, AgentReply, PersistedAgentEntry,
 };
 use bizra_config::AgentsConfig;
@@ -21,16 +21,16 @@ const REPLIES_MAX: usize = 512;
 
 #[derive(Debug)]
 struct CachedAgentRegistry {
-    place: AgentRegistry,
+    registry: AgentRegistry,
     /// Whether the cache may differ from the disk, because a write failed but may still have been persisted.
     is_stale: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct AgentJournal {
-    rules: AgentHostingLimits,
+    limits: AgentHostingLimits,
     store: Arc<Store>,
-    loaded: Arc<Mutex<CachedAgentRegistry>>,
+    cache: Arc<Mutex<CachedAgentRegistry>>,
     changed: Notify,
     replies: broadcast::Sender<Arc<(u64, AgentReply)>>,
 }
@@ -44,20 +44,20 @@ fn map_store_error(error: &StoreError) -> AgentError {
 
 impl AgentJournal {
     pub(super) fn new(config: &AgentsConfig, store: Arc<Store>) -> Self {
-        let rules = AgentHostingLimits {
+        let limits = AgentHostingLimits {
             agents_max: config.agents_max,
             visitors_max: config.visitors_max,
-            visitors: config.visitors.clone(),
-            ticket_ms: config.trip_seconds.saturating_mul(1000),
+            visitor_grant: config.visitors.clone(),
+            migration_timeout_ms: config.trip_seconds.saturating_mul(1000),
         };
-        let loaded = Arc::new(Mutex::new(CachedAgentRegistry {
-            place: AgentRegistry::new(rules.clone()),
+        let cache = Arc::new(Mutex::new(CachedAgentRegistry {
+            registry: AgentRegistry::new(limits.clone()),
             is_stale: false,
         }));
         Self {
-            rules,
+            limits,
             store,
-            loaded,
+            cache,
             changed: Notify::new(),
             replies: broadcast::Sender::new(REPLIES_MAX),
         }
@@ -65,25 +65,26 @@ impl AgentJournal {
 
     /// Reloads the agent state from disk, once the last write from before the actor's restart has completed.
     pub(super) async fn reload_from_disk(&self) -> Result<(), AgentError> {
-        let mut loaded = self.loaded.lock().await;
-        loaded.place = self.load_registry_from_store().await?;
+        let mut cache = self.cache.lock().await;
+        cache.registry = self.load_registry_from_store().await?;
         Ok(())
     }
 
     async fn load_registry_from_store(&self) -> Result<AgentRegistry, AgentError> {
-        let (store, mut place) = (Arc::clone(&self.store), AgentRegistry::new(self.rules.clone()));
+        let (store, mut registry) =
+            (Arc::clone(&self.store), AgentRegistry::new(self.limits.clone()));
         let rows = run_blocking(move || {
             store.rows_with_prefix::<(String, Option<PersistedAgentEntry>)>(
                 KeyValueTable::Agents,
                 "",
             )
         });
-        place.apply_persisted_entries(rows.await.map_err(unavailable_error)?);
-        Ok(place)
+        registry.apply_persisted_entries(rows.await.map_err(unavailable_error)?);
+        Ok(registry)
     }
 
     pub(super) async fn with_registry<T>(&self, read: impl FnOnce(&AgentRegistry) -> T) -> T {
-        read(&self.loaded.lock().await.place)
+        read(&self.cache.lock().await.registry)
     }
 
     /// Reads the WebAssembly component with this digest. Components are stored only while an agent needs them.
@@ -103,40 +104,40 @@ impl AgentJournal {
     }
 
     /// Applies `transition` to the agent registry and waits until the change is on disk. Also stores the WebAssembly
-    /// component `code` if an agent now uses it.
+    /// `component` if an agent now uses it.
     pub(super) async fn apply_and_persist(
         self: &Arc<Self>,
-        code: Option<&SandboxedComponent>,
+        component: Option<&SandboxedComponent>,
         transition: impl FnOnce(&AgentRegistry) -> Result<AgentRegistryChanges, AgentError>,
     ) -> Result<(), AgentError> {
-        let mut loaded = Arc::clone(&self.loaded).lock_owned().await;
-        if loaded.is_stale {
+        let mut cache = Arc::clone(&self.cache).lock_owned().await;
+        if cache.is_stale {
             // The on-disk state is certain only after another write has succeeded.
-            let mut nothing = KeyValueWriteBatch::default();
-            nothing.remove(KeyValueTable::Agents, "");
-            self.store.write_rows(nothing).await.map_err(|error| map_store_error(&error))?;
-            *loaded = CachedAgentRegistry {
-                place: self.load_registry_from_store().await?,
+            let mut noop_batch = KeyValueWriteBatch::default();
+            noop_batch.remove(KeyValueTable::Agents, "");
+            self.store.write_rows(noop_batch).await.map_err(|error| map_store_error(&error))?;
+            *cache = CachedAgentRegistry {
+                registry: self.load_registry_from_store().await?,
                 is_stale: false,
             };
         }
-        let changes = transition(&loaded.place)?;
+        let changes = transition(&cache.registry)?;
         if changes.rows.is_empty() {
             return Ok(());
         }
         let (batch, journal) =
-            (agent_changes_to_write_batch(&loaded.place, &changes, code), Arc::clone(self));
+            (agent_changes_to_write_batch(&cache.registry, &changes, component), Arc::clone(self));
         // Spawned, so that memory stays consistent with the disk even if the caller is cancelled.
-        let written = tokio::spawn(async move {
-            loaded.is_stale = true;
+        let write_task = tokio::spawn(async move {
+            cache.is_stale = true;
             journal.store.write_rows(batch).await.map_err(|error| map_store_error(&error))?;
-            loaded.place.apply_persisted_entries(changes.rows);
-            loaded.is_stale = false;
+            cache.registry.apply_persisted_entries(changes.rows);
+            cache.is_stale = false;
             journal.changed.notify_one();
             changes.replies.into_iter().for_each(|reply| _ = journal.replies.send(reply.into()));
             Ok(())
         });
-        output_or_panic(written.await).await
+        output_or_panic(write_task.await).await
     }
 
     /// Retries the write until it succeeds, for results of work that must not be repeated. The store logs its own
@@ -145,7 +146,7 @@ impl AgentJournal {
         self: &Arc<Self>,
         transition: impl Fn(&AgentRegistry) -> AgentRegistryChanges,
     ) {
-        while self.apply_and_persist(None, |place| Ok(transition(place))).await.is_err() {
+        while self.apply_and_persist(None, |registry| Ok(transition(registry))).await.is_err() {
             tokio::time::sleep(TICK).await;
         }
     }
@@ -162,9 +163,9 @@ impl AgentJournal {
 fn agent_changes_to_write_batch(
     registry: &AgentRegistry,
     changes: &AgentRegistryChanges,
-    code: Option<&SandboxedComponent>,
+    component: Option<&SandboxedComponent>,
 ) -> KeyValueWriteBatch {
-    let (mut batch, none) = (KeyValueWriteBatch::default(), AgentRegistryChanges::default());
+    let (mut batch, no_changes) = (KeyValueWriteBatch::default(), AgentRegistryChanges::default());
     for (key, row) in &changes.rows {
         match row {
             Some(row) => batch.put(KeyValueTable::Agents, key, &(key, row)),
@@ -172,12 +173,12 @@ fn agent_changes_to_write_batch(
         }
     }
     let (before, after) =
-        (registry.wasm_digests_in_use(&none), registry.wasm_digests_in_use(changes));
+        (registry.wasm_digests_in_use(&no_changes), registry.wasm_digests_in_use(changes));
     before.difference(&after).for_each(|digest| batch.remove(KeyValueTable::AgentCode, *digest));
-    if let Some(code) =
-        code.filter(|it| after.contains(it.digest.as_str()) && !before.contains(it.digest.as_str()))
+    if let Some(component) = component
+        .filter(|it| after.contains(it.digest.as_str()) && !before.contains(it.digest.as_str()))
     {
-        batch.put(KeyValueTable::AgentCode, &code.digest, &STANDARD.encode(&code.bytes));
+        batch.put(KeyValueTable::AgentCode, &component.digest, &STANDARD.encode(&component.bytes));
     }
     batch
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use bizra_agents::agent::AgentError;
 use bizra_agents::permit::AgentCapabilityGrant;
-use bizra_agents::place::COMPONENTS_MAX;
+use bizra_agents::registry::COMPONENTS_MAX;
 use bizra_agents::turn::{check_imports, wasm_component_digest};
 use bizra_config::AgentsConfig;
 use bytes::Bytes;
@@ -43,9 +43,9 @@ impl SandboxedComponent {
 
 #[derive(Debug)]
 struct CachedSandboxProcess {
-    code: Arc<SandboxedComponent>,
-    started: Instant,
-    used: Instant,
+    component: Arc<SandboxedComponent>,
+    started_at: Instant,
+    last_used_at: Instant,
     restarts: u64,
     /// Exits of earlier sandbox processes for this component, newest first.
     failures: Vec<ActorFailure>,
@@ -53,17 +53,17 @@ struct CachedSandboxProcess {
 
 impl CachedSandboxProcess {
     fn name(&self) -> String {
-        // An agent's name has no colon.
-        format!("{NAME}:sandbox:{:.8}", self.code.digest)
+        // Cannot collide with an agent's entry, since agent names contain no colon.
+        format!("{NAME}:sandbox:{:.8}", self.component.digest)
     }
 
     fn is_running(&self) -> bool {
-        self.code.sandbox.exit_info().is_none()
+        self.component.sandbox.exit_info().is_none()
     }
 
     /// Returns the recorded exits of the agent's current and earlier sandbox processes, newest first.
     fn failures(&self) -> Vec<ActorFailure> {
-        let last = self.code.sandbox.exit_info().map(|it| ActorFailure {
+        let last = self.component.sandbox.exit_info().map(|it| ActorFailure {
             class: "error",
             text: it.reason.clone(),
             at_ms: it.at_ms,
@@ -74,18 +74,18 @@ impl CachedSandboxProcess {
 
 #[derive(Debug)]
 pub(super) struct SandboxProcessCache {
-    pub(super) program: SandboxBinaryLocator,
+    pub(super) binary: SandboxBinaryLocator,
     /// Cached sandbox processes, least recently used first; at most [`COMPONENTS_MAX`].
     entries: Mutex<VecDeque<CachedSandboxProcess>>,
-    compiler: Arc<tokio::sync::Mutex<()>>,
+    compile_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl SandboxProcessCache {
     pub(super) fn new(config: &AgentsConfig) -> Self {
         Self {
-            program: SandboxBinaryLocator::new(config.sandbox.clone()),
+            binary: SandboxBinaryLocator::new(config.sandbox.clone()),
             entries: Mutex::default(),
-            compiler: Arc::default(),
+            compile_lock: Arc::default(),
         }
     }
 
@@ -96,17 +96,19 @@ impl SandboxProcessCache {
     /// Returns the component with this digest if its process is running, and marks it as recently used.
     pub(super) fn find(&self, digest: &str) -> Option<Arc<SandboxedComponent>> {
         let mut entries = self.entries();
-        let at = entries.iter().position(|it| it.code.digest == digest && it.is_running())?;
-        let entry = entries.remove(at)?;
-        let code = Arc::clone(&entry.code);
-        entries.push_back(CachedSandboxProcess { used: Instant::now(), ..entry });
-        Some(code)
+        let index =
+            entries.iter().position(|it| it.component.digest == digest && it.is_running())?;
+        let entry = entries.remove(index)?;
+        let component = Arc::clone(&entry.component);
+        entries.push_back(CachedSandboxProcess { last_used_at: Instant::now(), ..entry });
+        Some(component)
     }
 
     /// Stops the idle sandbox processes whose WebAssembly component digest is not in `needed_digests`.
     pub(super) fn evict_idle_except(&self, needed_digests: &BTreeSet<&str>) {
         self.entries().retain(|it| {
-            needed_digests.contains(it.code.digest.as_str()) || it.used.elapsed() < IDLE_TIMEOUT
+            needed_digests.contains(it.component.digest.as_str())
+                || it.last_used_at.elapsed() < IDLE_TIMEOUT
         });
     }
 
@@ -121,29 +123,29 @@ impl SandboxProcessCache {
         bytes: Bytes,
     ) -> Result<Arc<SandboxedComponent>, AgentError> {
         let (digest, bytes) = run_blocking(move || (wasm_component_digest(&bytes), bytes)).await;
-        if let Some(code) = self.find(&digest) {
-            return Ok(code);
+        if let Some(component) = self.find(&digest) {
+            return Ok(component);
         }
-        let (permit, this) = (Arc::clone(&self.compiler).lock_owned().await, Arc::clone(self));
+        let (permit, this) = (Arc::clone(&self.compile_lock).lock_owned().await, Arc::clone(self));
         // Continues if the caller is cancelled, so that a retried migration or launch finds the result.
-        let compiled = tokio::spawn(async move {
+        let compile_task = tokio::spawn(async move {
             let _permit = permit;
-            if let Some(code) = this.find(&digest) {
-                return Ok(code);
+            if let Some(component) = this.find(&digest) {
+                return Ok(component);
             }
-            let program = this.program.path().await?;
-            let (sandbox, imports) = Sandbox::start(&program, bytes.clone()).await?;
-            let code = Arc::new(SandboxedComponent { digest, bytes, sandbox, imports });
-            this.insert(Arc::clone(&code));
-            Ok(code)
+            let binary_path = this.binary.path().await?;
+            let (sandbox, imports) = Sandbox::start(&binary_path, bytes.clone()).await?;
+            let component = Arc::new(SandboxedComponent { digest, bytes, sandbox, imports });
+            this.insert(Arc::clone(&component));
+            Ok(component)
         });
-        output_or_panic(compiled.await).await
+        output_or_panic(compile_task.await).await
     }
 
-    fn insert(&self, code: Arc<SandboxedComponent>) {
+    fn insert(&self, component: Arc<SandboxedComponent>) {
         let mut entries = self.entries();
-        let previous = entries.iter().position(|it| it.code.digest == code.digest);
-        let previous = previous.and_then(|at| entries.remove(at));
+        let previous = entries.iter().position(|it| it.component.digest == component.digest);
+        let previous = previous.and_then(|index| entries.remove(index));
         let (restarts, failures) =
             previous.map(|it| (it.restarts + 1, it.failures())).unwrap_or_default();
         if entries.len() == COMPONENTS_MAX {
@@ -151,9 +153,9 @@ impl SandboxProcessCache {
         }
         let now = Instant::now();
         entries.push_back(CachedSandboxProcess {
-            code,
-            started: now,
-            used: now,
+            component,
+            started_at: now,
+            last_used_at: now,
             restarts,
             failures,
         });
@@ -166,25 +168,25 @@ impl ChildProcesses for SandboxProcessCache {
             name: entry.name().as_str().into(),
             state: if entry.is_running() { ActorState::Running } else { ActorState::Stopped },
             incarnation: entry.restarts + 1,
-            uptime: entry.is_running().then(|| entry.started.elapsed()),
+            uptime: entry.is_running().then(|| entry.started_at.elapsed()),
             restarts: entry.restarts,
-            waiting: 0,
-            waiting_max: 0,
-            handling: None,
-            handled: Vec::new(),
+            mailbox_len: 0,
+            mailbox_capacity: 0,
+            current_message: None,
+            handler_totals: Vec::new(),
             is_critical: false,
             failures: entry.failures(),
             children: Vec::new(),
             callers: BTreeMap::new(),
             processes: Vec::new(),
-            pid: entry.code.sandbox.pid().filter(|_| entry.is_running()),
+            pid: entry.component.sandbox.pid().filter(|_| entry.is_running()),
         };
         self.entries().iter().map(describe).collect()
     }
 
     fn kill(&self, name: &str) {
         for entry in self.entries().iter().filter(|it| name == it.name()) {
-            entry.code.sandbox.kill();
+            entry.component.sandbox.kill();
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Tools that the node executes itself, provided by its agents and by MCP servers.
 
 use bizra_agents::agent::{AgentError, AgentEvent, AgentToolCall};
-use bizra_agents::place::AgentRegistry;
+use bizra_agents::registry::AgentRegistry;
 use bizra_domain::inference::tools::Tool;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::envelope::SealedEnvelope;
@@ -21,28 +21,28 @@ fn prefix_tool_names(agent_or_server_name: &str, tools: &[Tool]) -> Vec<Tool> {
 }
 
 impl AgentRuntime {
-    pub(super) async fn tools(&self, mcp_server_names: Option<&[String]>) -> Vec<Tool> {
-        let of_agents = |place: &AgentRegistry| -> Vec<Tool> {
-            let active = place.records().filter(|it| it.is_active());
+    pub(super) async fn list_tools(&self, mcp_server_names: Option<&[String]>) -> Vec<Tool> {
+        let agent_tools = |registry: &AgentRegistry| -> Vec<Tool> {
+            let active = registry.records().filter(|it| it.is_active());
             active.flat_map(|it| prefix_tool_names(&it.agent.permit.name, &it.tools)).collect()
         };
-        let mut all = self.journal.with_registry(of_agents).await;
-        let wanted: Vec<_> = self
-            .servers
+        let mut all_tools = self.journal.with_registry(agent_tools).await;
+        let selected_servers: Vec<_> = self
+            .mcp_servers
             .iter()
             .filter(|(name, _)| mcp_server_names.is_none_or(|it| it.contains(name)))
             .collect();
-        let listed = join_all(wanted.iter().map(|(_, server)| server.tools())).await;
-        for ((server, _), tools) in wanted.into_iter().zip(listed) {
+        let results = join_all(selected_servers.iter().map(|(_, server)| server.tools())).await;
+        for ((server, _), tools) in selected_servers.into_iter().zip(results) {
             match tools {
-                Ok(tools) => all.extend(prefix_tool_names(server, &tools)),
+                Ok(tools) => all_tools.extend(prefix_tool_names(server, &tools)),
                 Err(error) => {
                     warn!(actor = NAME, server, %error, "failed to list tools of MCP server")
                 }
             }
         }
-        all.sort_by(|one, other| one.name.cmp(&other.name));
-        all
+        all_tools.sort_by(|a, b| a.name.cmp(&b.name));
+        all_tools
     }
 
     pub(super) async fn call_tool(
@@ -51,35 +51,36 @@ impl AgentRuntime {
         arguments: Value,
         parent_envelope: Option<SealedEnvelope>,
     ) -> Result<ToolResult, AgentError> {
-        let (owner, tool) = name.split_once("__").ok_or(AgentError::Unknown)?;
+        let (provider, tool) = name.split_once("__").ok_or(AgentError::Unknown)?;
         // Do not execute a call whose result could not be sealed.
         self.journal.check_writable()?;
-        let mut code = None;
+        let mut code_digest = None;
         let call = async {
-            if let Some(server) = self.servers.get(owner) {
+            if let Some(server) = self.mcp_servers.get(provider) {
                 return Ok(server.call(tool, &arguments).await.map_err(|error| error.to_string()));
             }
-            let record = self.find_agent(owner).await?;
+            let record = self.find_agent(provider).await?;
             record.tools.iter().find(|it| it.name == tool).ok_or(AgentError::Unknown)?;
-            code = Some(record.agent.permit.code.clone());
+            code_digest = Some(record.agent.permit.code.clone());
             let call = AgentToolCall { name: tool.to_owned(), arguments: arguments.to_string() };
             Ok(self
                 .post_event_and_await_reply(record.id(), AgentEvent::Call(call))
                 .await?
                 .map(Option::unwrap_or_default))
         };
-        let late = |_| Ok(Err("the tool call timed out (limit: agents.turn_seconds)".to_owned()));
-        let output = timeout(self.turn_timeout(), call).await.unwrap_or_else(late)?;
+        let timed_out =
+            |_| Ok(Err("the tool call timed out (limit: agents.turn_seconds)".to_owned()));
+        let output = timeout(self.turn_timeout(), call).await.unwrap_or_else(timed_out)?;
         let (is_error, text) = (output.is_err(), output.unwrap_or_else(|reason| reason));
         // As with prompts, only a hash of the arguments is stored.
         let arguments_hash = domain_separated_digest(arguments.to_string().as_bytes()).to_hex();
         let payload = json!({
-            "type": "tool-call", "tool": name, "code": code, "arguments_hash": arguments_hash,
+            "type": "tool-call", "tool": name, "code": code_digest, "arguments_hash": arguments_hash,
             "text": text, "is_error": is_error,
         });
         let envelope = self
             .seal_payload(payload, parent_envelope.as_ref().map(envelope_id_and_hash).as_slice())
             .await?;
-        Ok(ToolResult { text, is_error, envelope: envelope.head.id })
+        Ok(ToolResult { text, is_error, envelope: envelope.summary.id })
     }
 }

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bizra_backends::edge::catalogue::{EngineProcessPurpose, ModelScanner, ScannedModel};
 use bizra_backends::edge::checker::AnswerChecker;
+use bizra_backends::edge::scanner::{EngineProcessPurpose, ModelScanner, ScannedModel};
 use bizra_backends::models::tuning::SpeculativeDecodingAllowlist;
 use bizra_config::{EdgeConfig, EngineSelection};
 use bizra_domain::inference::answer::ServerError;
@@ -24,8 +24,8 @@ use bizra_domain::inference::{
 };
 use bizra_engine::demo::DEMO_NOTE;
 use bizra_engine::generate::GenerateLimits;
+use bizra_engine::inspect::ModelHeaderInfo;
 use bizra_engine::model::ModelSource;
-use bizra_engine::peek::ModelHeaderInfo;
 use bizra_os::{clock, machine};
 use jiff::Timestamp;
 use tokio::sync::{mpsc, watch};
@@ -33,10 +33,10 @@ use tracing::{debug, info, warn};
 
 use crate::actor::{Actor, ActorError, ActorMessageContext, ChildProcesses};
 use crate::actors::backend::edge::cache::{
-    EdgeSettingsAndMetadataCache, LoadedModel, ModelCache, ModelLoadStatus,
+    EdgeSharedState, LoadedModel, ModelCache, ModelLoadStatus,
 };
 use crate::actors::backend::edge::settings::{EdgeSettings, llama_cpp_settings_for_model};
-use crate::actors::backend::partial::{HELD_TOKENS_MAX, PartialAnswer};
+use crate::actors::backend::partial::{BUFFERED_TOKENS_MAX, PartialAnswer};
 use crate::actors::backend::{
     AnswerInterruption, continuation_unsupported_error, run_generation_and_reply,
     send_started_chunk, unsupported_request_error,
@@ -52,7 +52,7 @@ pub const NAME: &str = "edge";
 /// started again on demand.
 #[derive(Clone, Debug)]
 pub struct EdgeBackend {
-    files: Arc<EdgeSettingsAndMetadataCache>,
+    shared: Arc<EdgeSharedState>,
     events: Option<EventBus>,
 }
 
@@ -83,17 +83,15 @@ impl EdgeBackend {
             bytes => bytes,
         };
         debug!(actor = NAME, memory_bytes = ram_bytes, "model memory budget");
-        let named =
+        let configured_sources =
             config.model.iter().chain(&config.models).cloned().map(ModelSource::Path).collect();
-        let catalogue =
-            ModelScanner::new(named, data_dir.clone()).with_embedding_model_dir(encoder_dir);
-        let tuning =
+        let scanner = ModelScanner::new(configured_sources, data_dir.clone())
+            .with_embedding_model_dir(encoder_dir);
+        let speculation_allowlist =
             data_dir.as_deref().map(SpeculativeDecodingAllowlist::read).unwrap_or_default();
-        let settings = EdgeSettings { config: config.clone(), ram_bytes, limits, tuning };
-        Self {
-            files: Arc::new(EdgeSettingsAndMetadataCache::new(catalogue, data_dir, settings)),
-            events: None,
-        }
+        let settings =
+            EdgeSettings { config: config.clone(), ram_bytes, limits, speculation_allowlist };
+        Self { shared: Arc::new(EdgeSharedState::new(scanner, data_dir, settings)), events: None }
     }
 
     /// Creates a backend that runs the GGUF file at `path`, or the embedded model, on the built-in engine without a
@@ -117,7 +115,7 @@ impl EdgeBackend {
 
     /// Subscribes to the maximum number of concurrent requests, which grows if llama.cpp is installed at runtime.
     pub fn subscribe_concurrency_limit(&self) -> watch::Receiver<usize> {
-        self.files.parallel.subscribe()
+        self.shared.parallel.subscribe()
     }
 }
 
@@ -128,79 +126,81 @@ impl ModelCache {
         chunks: Option<mpsc::Sender<AnswerChunk>>,
         deadline: Deadline,
     ) -> Result<GenerationResult, BackendError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         // Reject unknown models before waiting for a free slot.
-        let mut seen = self.find_model_or_default(request.model.as_deref()).await?;
+        let mut scanned = self.find_model_or_default(request.model.as_deref()).await?;
         let (has_tools, has_images) = (request.tools.is_some(), request.has_images());
-        let is_decision = request.form == InferenceRequestKind::Decision;
-        let is_able = |seen: &ScannedModel| {
-            (!has_tools || supports_tools(seen))
-                && (!has_images || seen.projector.is_some())
-                && seen.supports(request.form)
+        let is_decision = request.kind == InferenceRequestKind::Decision;
+        let is_capable = |scanned: &ScannedModel| {
+            (!has_tools || supports_tools(scanned))
+                && (!has_images || scanned.projector.is_some())
+                && scanned.supports(request.kind)
         };
-        if request.model.is_none() && !is_able(&seen) {
+        if request.model.is_none() && !is_capable(&scanned) {
             // No model was requested, so pick one that has the required capabilities.
-            let listed = self.list().await.into_iter().map(|(other, _)| other);
-            let mut able = listed.filter(|it| {
-                (it.server.is_some() || !has_tools && it.stamp.is_some()) && is_able(it)
+            let models = self.list().await.into_iter().map(|(other, _)| other);
+            let mut capable = models.filter(|it| {
+                (it.llama_settings.is_some() || !has_tools && it.fingerprint.is_some())
+                    && is_capable(it)
             });
-            seen = able.next().unwrap_or(seen);
+            scanned = capable.next().unwrap_or(scanned);
         }
-        if !seen.supports(request.form) {
-            return Err(unsupported_request_error(&seen.name, request.form));
+        if !scanned.supports(request.kind) {
+            return Err(unsupported_request_error(&scanned.name, request.kind));
         }
-        if let (Some(suffix), Ok(Some([before, after, middle]))) =
-            (request.suffix.take(), seen.header.as_ref().map(|it| &it.infill_tokens))
+        if let (Some(suffix), Ok(Some([fim_prefix, fim_suffix, fim_middle]))) =
+            (request.suffix.take(), scanned.header.as_ref().map(|it| &it.infill_tokens))
         {
-            (request.prompt, request.form) = (
-                format!("{before}{}{after}{suffix}{middle}", request.prompt),
+            (request.prompt, request.kind) = (
+                format!("{fim_prefix}{}{fim_suffix}{suffix}{fim_middle}", request.prompt),
                 InferenceRequestKind::Completion,
             );
         }
         // No model defaults for peer requests: the peer verifies the answer against the parameters that it sent.
         let sampling = self
             .settings()
-            .apply_sampling_defaults(&seen, &request.sampling)
-            .filter(|_| !request.is_from_peer && !request.form.is_embedding_or_rerank());
+            .apply_sampling_defaults(&scanned, &request.sampling)
+            .filter(|_| !request.is_from_peer && !request.kind.is_embedding_or_rerank());
         request.sampling = sampling.unwrap_or(request.sampling);
-        if !request.form.is_embedding_or_rerank() && !is_decision {
+        if !request.kind.is_embedding_or_rerank() && !is_decision {
             request.sampling = request.sampling.with_engine_defaults();
         }
-        seen.role = self.select_engine_for_request(&seen, &request).await;
-        check_capabilities(&request, &seen)?;
+        scanned.purpose = self.select_engine_for_request(&scanned, &request).await;
+        check_capabilities(&request, &scanned)?;
         // Encoders run in separate processes, and pattern memory must not wait behind a long generation.
-        let places = if request.form.is_embedding_or_rerank() {
-            &self.task_slots
+        let slots = if request.kind.is_embedding_or_rerank() {
+            &self.encoder_slots
         } else {
             &self.generation_slots
         };
-        let place = places.acquire().await;
-        let _place = place.map_err(|_| BackendError::Cancelled)?;
-        send_started_chunk(&seen.name, &request, chunks.as_ref()).await?;
-        let (mut suspicion, arrival) = (0, Timestamp::now());
-        let mut partial = PartialAnswer::new(&request, chunks.as_ref(), began, HELD_TOKENS_MAX);
+        let permit = slots.acquire().await;
+        let _permit = permit.map_err(|_| BackendError::Cancelled)?;
+        send_started_chunk(&scanned.name, &request, chunks.as_ref()).await?;
+        let (mut crash_score, arrived_at) = (0, Timestamp::now());
+        let mut partial =
+            PartialAnswer::new(&request, chunks.as_ref(), started_at, BUFFERED_TOKENS_MAX);
         let mut generated = loop {
-            let lease = self.acquire(&seen, request.load.keep_alive).await?;
+            let lease = self.acquire(&scanned, request.load.keep_alive).await?;
             let LoadedModel { engine, digest, converted_from } = &lease.model;
             let (model_digest, build) = (Some(digest.clone()), Some(engine.build_id().to_owned()));
             let producer =
-                ModelAndEngineId { model: seen.name.clone(), model_digest, engine: build };
+                ModelAndEngineId { model: scanned.name.clone(), model_digest, engine: build };
             let can_resume_from_prefix = |request: &InferenceRequest, prefix: &AnswerPrefix| {
                 engine.can_resume_from_prefix(request, prefix)
             };
             let received = match partial
                 .build_request_for_rest_of_answer(producer.clone(), can_resume_from_prefix)
             {
-                Ok(next) => {
+                Ok(next_request) => {
                     partial
                         .receive_and_forward_chunks(
-                            engine.start_generation(&next, arrival),
-                            &seen.name,
+                            engine.start_generation(&next_request, arrived_at),
+                            &scanned.name,
                             deadline,
                         )
                         .await
                 }
-                Err(broken) => Err(broken),
+                Err(interruption) => Err(interruption),
             };
             let error = match received {
                 Ok(received) => {
@@ -223,8 +223,8 @@ impl ModelCache {
                 Err(AnswerInterruption::Server(error)) => error,
             };
             if error == ServerError::Preempted {
-                info!(actor = NAME, model = seen.name, "KV cache is full; preempting a request");
-                if !partial.try_allow_resume_after_kv_cache_full() {
+                info!(actor = NAME, model = scanned.name, "KV cache is full; preempting a request");
+                if !partial.try_resume_after_preemption() {
                     return Err(BackendError::Busy { backend: NAME.to_owned() });
                 }
                 continue;
@@ -241,27 +241,28 @@ impl ModelCache {
             }
             if matches!(error, ServerError::Silent(_) | ServerError::Stalled(_)) {
                 // A stuck engine would block the next request too.
-                warn!(actor = NAME, model = seen.name, %error, "engine is stuck; restarting it");
+                warn!(actor = NAME, model = scanned.name, %error, "engine is stuck; restarting it");
                 engine.process().kill(&error.to_string());
             }
-            let is_cut_off = !matches!(
+            let is_crash_likely = !matches!(
                 error,
                 ServerError::Refused(_)
                     | ServerError::TurnedAway { .. }
                     | ServerError::Unreadable(_)
             );
-            let wait = if is_cut_off { EXIT_TIMEOUT } else { EXIT_TIMEOUT_SHORT };
-            let Some(end) = engine.process().wait_for_exit_timeout(wait).await else {
+            let exit_timeout = if is_crash_likely { EXIT_TIMEOUT } else { EXIT_TIMEOUT_SHORT };
+            let Some(exit_reason) = engine.process().wait_for_exit_timeout(exit_timeout).await
+            else {
                 return Err(BackendError::Failed {
                     backend: NAME.into(),
                     reason: error.to_string(),
                 });
             };
-            // A request that crashes an engine usually does so before its first token; other requests are bystanders.
-            suspicion += if partial.has_first_token() { 1 } else { 2 };
+            // A request that crashes an engine usually does so before its first token, so such a crash counts double.
+            crash_score += if partial.has_first_token() { 1 } else { 2 };
             // The router resumes an answer that was already partly streamed, here or on another backend.
-            if suspicion >= CRASH_SCORE_MAX || partial.has_streamed() {
-                let reason = format!("the engine of {} exited: {end}", seen.name);
+            if crash_score >= CRASH_SCORE_MAX || partial.has_streamed() {
+                let reason = format!("the engine of {} exited: {exit_reason}", scanned.name);
                 return Err(BackendError::Unavailable(reason));
             }
             partial.discard_generated_text();
@@ -280,7 +281,7 @@ impl ModelCache {
         model_digest: &str,
     ) -> Result<ModelCheckEvidence, String> {
         let found = self.find_by_digest(model, model_digest).await;
-        let ScannedModel { source, header, server, .. } =
+        let ScannedModel { source, header, llama_settings, .. } =
             found.ok_or("this node does not have the model")?;
         let header = header?;
         if machine::detect_resources()
@@ -291,44 +292,46 @@ impl ModelCache {
                 "not enough free memory to load the model for verifying a peer's answer".to_owned()
             );
         }
-        let mut checker = AnswerChecker::new(source, header, server.as_deref().cloned());
+        let mut checker = AnswerChecker::new(source, header, llama_settings.as_deref().cloned());
         Box::pin(checker.check(request, answer, Timestamp::now())).await
     }
 
     fn model_info(&self, model: ScannedModel, load_status: ModelLoadStatus) -> ModelInfo {
         let is_demo = matches!(model.source, ModelSource::Embedded { .. });
-        let has_server = model.server.is_some();
-        let (calls_tools, reads_images) =
+        let has_server = model.llama_settings.is_some();
+        let (supports_tools, supports_images) =
             (has_server && supports_tools(&model), model.projector.is_some());
-        let (peek, settings) = (model.header.clone().ok(), self.settings());
-        let mut forms =
-            peek.as_ref().map(ModelHeaderInfo::supported_request_kinds).unwrap_or_default();
-        forms.retain(|form| has_server || *form != InferenceRequestKind::Decision);
+        let (header, settings) = (model.header.clone().ok(), self.settings());
+        let mut request_kinds =
+            header.as_ref().map(ModelHeaderInfo::supported_request_kinds).unwrap_or_default();
+        request_kinds.retain(|kind| has_server || *kind != InferenceRequestKind::Decision);
         let bytes =
-            peek.as_ref().map_or(0, |peek| settings.loaded_model_memory_bytes(&model, peek));
-        let left = if let ModelLoadStatus::Loaded(left) = load_status { left } else { None };
+            header.as_ref().map_or(0, |header| settings.loaded_model_memory_bytes(&model, header));
+        let expires_in =
+            if let ModelLoadStatus::Loaded(expires_in) = load_status { expires_in } else { None };
         let footprint = ModelMemoryFootprint {
-            file_bytes: model.stamp.map_or(bytes, |stamp| stamp.total_bytes()),
+            file_bytes: model.fingerprint.map_or(bytes, |stamp| stamp.total_bytes()),
             bytes,
             gpu_bytes: settings.memory_budget(&model).bytes_on_gpu(bytes),
-            expires_ms: left.map(|left| clock::now_unsigned_ms() + left.as_millis() as u64),
+            expires_ms: expires_in
+                .map(|expires_in| clock::now_unsigned_ms() + expires_in.as_millis() as u64),
         };
-        let no_chat = peek.as_ref().and_then(|peek| peek.no_chat.clone());
-        let context = peek.as_ref().map(|peek| settings.context_tokens(&model, peek));
+        let no_chat_reason = header.as_ref().and_then(|header| header.no_chat_reason.clone());
+        let context = header.as_ref().map(|header| settings.context_tokens(&model, header));
         ModelInfo {
             backend_parallel: None,
             name: model.name,
             aliases: model.aliases,
             tier: Tier::Edge,
             backend: NAME.to_owned(),
-            parameters: peek.as_ref().and_then(|peek| peek.parameters),
-            quantization: peek.and_then(|peek| peek.quantization),
+            parameters: header.as_ref().and_then(|header| header.parameters),
+            quantization: header.and_then(|header| header.quantization),
             context_length: context,
             is_available: !matches!(load_status, ModelLoadStatus::Unusable(_)),
             is_loaded: matches!(load_status, ModelLoadStatus::Loaded(_)),
-            calls_tools,
-            reads_images,
-            forms,
+            supports_tools,
+            supports_images,
+            request_kinds,
             footprint,
             is_demo,
             last_seen_ms: clock::now_unsigned_ms(),
@@ -336,7 +339,7 @@ impl ModelCache {
                 ModelLoadStatus::Unusable(reason) => Some(reason),
                 ModelLoadStatus::Loading => Some("model is loading".into()),
                 _ if is_demo => Some(DEMO_NOTE.to_owned()),
-                _ => no_chat
+                _ => no_chat_reason
                     .map(|reason| format!("supports text completion only, not chat: {reason}")),
             },
         }
@@ -348,17 +351,18 @@ fn check_capabilities(
     request: &InferenceRequest,
     scanned_model: &ScannedModel,
 ) -> Result<(), BackendError> {
-    let may_call = request.tools.as_ref().is_some_and(|tools| !tools.must_call);
+    let has_optional_tools = request.tools.as_ref().is_some_and(|tools| !tools.must_call);
     let has_grammar = matches!(request.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)));
     let has_server = llama_cpp_settings_for_model(scanned_model).is_some();
 
-    let is_foreign = scanned_model.header.as_ref().is_ok_and(|peek| peek.needs_server.is_some());
-    let (field, reason) = if request.form == InferenceRequestKind::Decision && !has_server {
+    let needs_llama_cpp =
+        scanned_model.header.as_ref().is_ok_and(|header| header.needs_server.is_some());
+    let (field, reason) = if request.kind == InferenceRequestKind::Decision && !has_server {
         (
             "questions",
             "the built-in engine does not support typed questions; run bizra engine install",
         )
-    } else if scanned_model.role == EngineProcessPurpose::BuiltIn && is_foreign {
+    } else if scanned_model.purpose == EngineProcessPurpose::BuiltIn && needs_llama_cpp {
         (
             "echo",
             "this model requires llama.cpp, which does not return prompt logprobs (echo); choose a model of \
@@ -375,13 +379,13 @@ fn check_capabilities(
             "grammar",
             "the built-in engine does not support grammars, only JSON schemas; run bizra engine install",
         )
-    } else if may_call && !supports_tools(scanned_model) {
+    } else if has_optional_tools && !supports_tools(scanned_model) {
         (
             "tools",
             "the chat template does not support tools, so only forced tool calls work (tool_choice); \
                  choose a model trained for tool calling, such as Qwen 3, Llama 3.1 or gpt-oss",
         )
-    } else if may_call && !has_server {
+    } else if has_optional_tools && !has_server {
         (
             "tools",
             "the built-in engine supports only forced tool calls (tool_choice); run bizra engine install",
@@ -394,7 +398,7 @@ fn check_capabilities(
 
 /// Whether the model's chat template supports tool calling.
 fn supports_tools(scanned_model: &ScannedModel) -> bool {
-    scanned_model.header.as_ref().is_ok_and(|peek| peek.knows_tools)
+    scanned_model.header.as_ref().is_ok_and(|header| header.supports_tools)
 }
 
 /// Limit on retrying a request after engine crashes, in points. A crash before the request's first token counts 2,
@@ -433,7 +437,7 @@ impl Actor for EdgeBackend {
     const STARTS_INLINE: bool = true;
 
     async fn start(&self) -> Result<EdgeBackendActorState, ActorError> {
-        Ok(EdgeBackendActorState(ModelCache::open(Arc::clone(&self.files), self.events.clone())))
+        Ok(EdgeBackendActorState(ModelCache::open(Arc::clone(&self.shared), self.events.clone())))
     }
 
     fn child_processes(state: &EdgeBackendActorState) -> Option<Arc<dyn ChildProcesses>> {
@@ -449,8 +453,8 @@ impl Actor for EdgeBackend {
         let cache = Arc::clone(cache);
         match message {
             BackendMsg::Models { reply } => context.spawn_reply(reply, async move {
-                let listed = cache.list().await.into_iter();
-                Some(listed.map(|(seen, at)| cache.model_info(seen, at)).collect())
+                let models = cache.list().await.into_iter();
+                Some(models.map(|(scanned, status)| cache.model_info(scanned, status)).collect())
             }),
             BackendMsg::KeepAlive { model, keep_alive, reply } => {
                 let work = Arc::clone(&cache).await_and_withhold_result_if_closed(async move {
@@ -468,11 +472,11 @@ impl Actor for EdgeBackend {
                     cache.spot_check_claimed_answer(&request, &answer, &model, &model_digest).await
                 });
             }
-            BackendMsg::Generate { request, pieces, until, reply } => {
-                let work = Arc::clone(&cache).generate(*request, pieces.clone(), until);
-                let (work, give_up) =
+            BackendMsg::Generate { request, chunks, soft_deadline: deadline, reply } => {
+                let work = Arc::clone(&cache).generate(*request, chunks.clone(), deadline);
+                let (work, reply_deadline) =
                     (cache.await_and_withhold_result_if_closed(Box::pin(work)), context.deadline());
-                context.spawn(run_generation_and_reply(NAME, reply, pieces, give_up, work));
+                context.spawn(run_generation_and_reply(NAME, reply, chunks, reply_deadline, work));
             }
         }
         Ok(())

@@ -29,25 +29,25 @@ const OLLAMA_REPEATS_MAX: usize = 30;
 
 /// Maximum number of tokens ending in whitespace that are buffered before streaming. They are held back because an
 /// interrupted answer resumes badly from trailing whitespace.
-pub(super) const HELD_TOKENS_MAX: usize = 8;
+pub(super) const BUFFERED_TOKENS_MAX: usize = 8;
 
 /// Answer in progress, with the state needed to resume it after an interruption.
 #[derive(Debug)]
 pub(super) struct PartialAnswer<'r> {
     request: &'r InferenceRequest,
-    pieces: Option<&'r mpsc::Sender<AnswerChunk>>,
-    began: Instant,
+    chunks: Option<&'r mpsc::Sender<AnswerChunk>>,
+    started_at: Instant,
     /// Answer text so far: the prefix that the request asked to continue, plus all chunks forwarded since.
     sent: AnswerPrefix,
     /// Buffered chunks that end in whitespace, released by the next chunk that does not. The streamed text must not end
     /// in whitespace, because a model that resumes from it would tokenize it differently and continue badly.
-    held: Vec<AnswerChunk>,
-    held_max: usize,
+    buffered_chunks: Vec<AnswerChunk>,
+    buffered_chunks_max: usize,
     reasoning_blocks: Vec<serde_json::Value>,
     /// Number of already generated answer tokens that this attempt appends to its prompt, to resume the answer.
-    prefilled: usize,
+    prefilled_tokens: usize,
     text_overlap: AlreadySentTextFilter,
-    thoughts_overlap: AlreadySentTextFilter,
+    reasoning_overlap: AlreadySentTextFilter,
     prompt_tokens: Option<usize>,
     time_to_first_token: Option<Duration>,
     preemptions: u32,
@@ -69,15 +69,15 @@ impl<'r> PartialAnswer<'r> {
     ) -> Self {
         Self {
             request,
-            pieces: chunks,
-            began: started_at,
+            chunks,
+            started_at,
             sent: request.prefix.as_deref().cloned().unwrap_or_default(),
-            held: Vec::new(),
-            held_max: buffered_chunks_max,
+            buffered_chunks: Vec::new(),
+            buffered_chunks_max,
             reasoning_blocks: Vec::new(),
-            prefilled: 0,
+            prefilled_tokens: 0,
             text_overlap: AlreadySentTextFilter::default(),
-            thoughts_overlap: AlreadySentTextFilter::default(),
+            reasoning_overlap: AlreadySentTextFilter::default(),
             prompt_tokens: None,
             time_to_first_token: None,
             preemptions: 0,
@@ -88,7 +88,7 @@ impl<'r> PartialAnswer<'r> {
 
     /// Whether text has already been streamed to the caller.
     pub(super) fn has_streamed(&self) -> bool {
-        self.pieces.is_some() && !self.sent.is_empty()
+        self.chunks.is_some() && !self.sent.is_empty()
     }
 
     /// Whether the server has generated any token.
@@ -97,7 +97,7 @@ impl<'r> PartialAnswer<'r> {
     }
 
     /// Counts an interruption of the answer by a full KV cache, and returns whether the answer may still be resumed.
-    pub(super) fn try_allow_resume_after_kv_cache_full(&mut self) -> bool {
+    pub(super) fn try_resume_after_preemption(&mut self) -> bool {
         self.preemptions += 1;
         self.preemptions <= PREEMPTIONS_MAX
     }
@@ -105,7 +105,7 @@ impl<'r> PartialAnswer<'r> {
     /// Records that the server refused to continue from the partial answer, and returns whether regenerating it from
     /// the start can still be tried.
     pub(super) fn try_fall_back_to_regeneration(&mut self) -> bool {
-        self.prefilled > 0 && !replace(&mut self.is_prefill_refused, true)
+        self.prefilled_tokens > 0 && !replace(&mut self.is_prefill_refused, true)
     }
 
     /// Discards the generated text. Only valid if none of it was streamed.
@@ -121,47 +121,49 @@ impl<'r> PartialAnswer<'r> {
         producer: ModelAndEngineId,
         can_resume_from_prefix: impl Fn(&InferenceRequest, &AnswerPrefix) -> bool,
     ) -> Result<Cow<'r, InferenceRequest>, AnswerInterruption> {
-        let cannot = |reason: &str| {
+        let cannot_continue = |reason: &str| {
             AnswerInterruption::Server(ServerError::CannotContinue(reason.to_owned()))
         };
         let request = self.request;
         if request.prefix.as_ref().is_some_and(|it| it.model_digest != producer.model_digest) {
-            return Err(cannot("the model digest differs from that of the interrupted answer"));
+            return Err(cannot_continue(
+                "the model digest differs from that of the interrupted answer",
+            ));
         }
         // Regenerate structured output that was not streamed: older engines restart the schema after a prefill.
-        let is_worth_keeping = self.pieces.is_some() || request.expects_plain_text_output();
+        let should_keep_prefix = self.chunks.is_some() || request.expects_plain_text_output();
         let is_prefill = !self.sent.is_empty()
-            && is_worth_keeping
+            && should_keep_prefix
             && !self.is_prefill_refused
             && can_resume_from_prefix(request, &self.sent);
-        if !is_prefill && self.pieces.is_none() {
+        if !is_prefill && self.chunks.is_none() {
             self.discard_generated_text();
         }
         if !is_prefill && !self.sent.is_empty() && !request.is_deterministic() {
-            let what = match (request.logprobs, &request.format) {
+            let answer_kind = match (request.logprobs, &request.format) {
                 (Some(_), _) => "an answer with logprobs",
                 (_, Some(_)) => "this structured output",
                 _ => "a chat",
             };
-            return Err(cannot(&format!(
-                "resuming {what} means regenerating it, which requires temperature 0 or a seed"
+            return Err(cannot_continue(&format!(
+                "resuming {answer_kind} means regenerating it, which requires temperature 0 or a seed"
             )));
         }
-        self.held.clear();
+        self.buffered_chunks.clear();
         self.reasoning_blocks.clear();
         self.producer = Some(producer);
-        let AnswerPrefix { text, thoughts, tokens, .. } = &self.sent;
-        self.prefilled = if is_prefill { (*tokens).max(1) } else { 0 };
-        // Some chat templates trim a prefill.
+        let AnswerPrefix { text, reasoning, tokens, .. } = &self.sent;
+        self.prefilled_tokens = if is_prefill { (*tokens).max(1) } else { 0 };
+        // Some chat templates trim trailing whitespace from a prefill, so leave it out and let the model regenerate it.
         let (prefill, whitespace) = text.split_at(text.trim_end().len());
-        (self.text_overlap, self.thoughts_overlap) = match is_prefill {
+        (self.text_overlap, self.reasoning_overlap) = match is_prefill {
             true => (
                 AlreadySentTextFilter::drop_if_repeated(whitespace),
                 AlreadySentTextFilter::default(),
             ),
             false => (
                 AlreadySentTextFilter::require_repeat_of(text),
-                AlreadySentTextFilter::require_repeat_of(thoughts),
+                AlreadySentTextFilter::require_repeat_of(reasoning),
             ),
         };
         if self.sent.is_empty() {
@@ -179,40 +181,40 @@ impl<'r> PartialAnswer<'r> {
         model: &str,
         deadline: Deadline,
     ) -> Result<BackendAnswer, AnswerInterruption> {
-        if self.prefilled > 0 && self.prefilled >= self.request.max_tokens {
+        if self.prefilled_tokens > 0 && self.prefilled_tokens >= self.request.max_tokens {
             self.send_model_info_chunk().await?;
             return self.finish(GenerationEndEvent::new(FinishReason::Length)).await;
         }
-        let mut answer = match timeout_at(deadline.instant(), answer).await {
+        let mut stream = match timeout_at(deadline.instant(), answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => return self.finish_truncated_or_fail(error, 0).await,
-            Err(_) => return self.on_timeout().await,
+            Err(_) => return self.finish_at_deadline().await,
         };
         self.send_model_info_chunk().await?;
-        let (mut last, mut repeats, mut progress_at) = (String::new(), 0, Instant::now());
+        let (mut last_text, mut repeats, mut last_progress_at) = (String::new(), 0, Instant::now());
         let mut expiry = pin!(sleep_until(deadline.instant()));
         loop {
-            let part = tokio::select! {
+            let event = tokio::select! {
                 biased;
-                part = answer.next() => part,
-                () = &mut expiry => return self.on_timeout().await,
+                event = stream.next() => event,
+                () = &mut expiry => return self.finish_at_deadline().await,
             };
-            let part = match part {
-                Ok(part) => part,
+            let event = match event {
+                Ok(event) => event,
                 Err(error) => return self.finish_truncated_or_fail(error, repeats).await,
             };
-            if let GenerationEvent::Text(text) | GenerationEvent::Thought(text) = &part {
-                self.time_to_first_token.get_or_insert_with(|| self.began.elapsed());
-                repeats = if text.trim() == last { repeats + 1 } else { 1 };
-                text.trim().clone_into(&mut last);
+            if let GenerationEvent::Text(text) | GenerationEvent::Thought(text) = &event {
+                self.time_to_first_token.get_or_insert_with(|| self.started_at.elapsed());
+                repeats = if text.trim() == last_text { repeats + 1 } else { 1 };
+                text.trim().clone_into(&mut last_text);
             }
-            let piece = match part {
+            let chunk = match event {
                 GenerationEvent::Prefix(tokens) => {
-                    (self.prefilled, self.sent.tokens) = (tokens, tokens);
+                    (self.prefilled_tokens, self.sent.tokens) = (tokens, tokens);
                     continue;
                 }
                 GenerationEvent::Prompt(tokens) => {
-                    self.prompt_tokens.get_or_insert(tokens.saturating_sub(self.prefilled));
+                    self.prompt_tokens.get_or_insert(tokens.saturating_sub(self.prefilled_tokens));
                     self.send_chunk_to_caller(self.build_stream_start_chunk(model)).await?;
                     continue;
                 }
@@ -222,25 +224,25 @@ impl<'r> PartialAnswer<'r> {
                     self.request.prefix.is_none().then_some(AnswerChunk::ReasoningBlock(block))
                 }
                 GenerationEvent::CallToken => None,
-                GenerationEvent::Thought(thought) => {
-                    let thought = self.thoughts_overlap.strip_already_sent(thought)?;
-                    (!thought.is_empty()).then_some(AnswerChunk::Reasoning(thought))
+                GenerationEvent::Thought(reasoning) => {
+                    let reasoning = self.reasoning_overlap.strip_already_sent(reasoning)?;
+                    (!reasoning.is_empty()).then_some(AnswerChunk::Reasoning(reasoning))
                 }
                 GenerationEvent::Text(text) => {
-                    self.thoughts_overlap.finish()?;
+                    self.reasoning_overlap.finish()?;
                     let text = self.text_overlap.strip_already_sent(text)?;
                     (!text.is_empty()).then_some(AnswerChunk::Text(text))
                 }
                 GenerationEvent::End(end) => {
-                    self.thoughts_overlap.finish().and(self.text_overlap.finish())?;
+                    self.reasoning_overlap.finish().and(self.text_overlap.finish())?;
                     return self.finish(end).await;
                 }
             };
-            match piece {
-                Some(piece) => self.send_or_buffer_chunk(piece).await?,
-                None if progress_at.elapsed() < PROGRESS_INTERVAL => {}
+            match chunk {
+                Some(chunk) => self.send_or_buffer_chunk(chunk).await?,
+                None if last_progress_at.elapsed() < PROGRESS_INTERVAL => {}
                 None => {
-                    progress_at = Instant::now();
+                    last_progress_at = Instant::now();
                     self.send_chunk_to_caller(self.build_stream_start_chunk(model)).await?;
                 }
             }
@@ -255,9 +257,9 @@ impl<'r> PartialAnswer<'r> {
     }
 
     async fn send_or_buffer_chunk(&mut self, chunk: AnswerChunk) -> Result<(), AnswerInterruption> {
-        let is_open = matches!(&chunk, AnswerChunk::Text(it) | AnswerChunk::Reasoning(it) if it.ends_with(char::is_whitespace));
-        if is_open && self.held.len() < self.held_max {
-            self.held.push(chunk);
+        let ends_in_whitespace = matches!(&chunk, AnswerChunk::Text(it) | AnswerChunk::Reasoning(it) if it.ends_with(char::is_whitespace));
+        if ends_in_whitespace && self.buffered_chunks.len() < self.buffered_chunks_max {
+            self.buffered_chunks.push(chunk);
             return Ok(());
         }
         self.send_buffered_chunks(Some(chunk)).await
@@ -268,17 +270,17 @@ impl<'r> PartialAnswer<'r> {
         &mut self,
         following_chunk: Option<AnswerChunk>,
     ) -> Result<(), AnswerInterruption> {
-        for piece in take(&mut self.held).into_iter().chain(following_chunk) {
-            self.sent.push(&piece);
-            self.send_chunk_to_caller(piece).await?;
+        for chunk in take(&mut self.buffered_chunks).into_iter().chain(following_chunk) {
+            self.sent.push(&chunk);
+            self.send_chunk_to_caller(chunk).await?;
         }
         Ok(())
     }
 
     /// Sends a chunk to the caller. Waiting here applies backpressure to the server.
     async fn send_chunk_to_caller(&self, chunk: AnswerChunk) -> Result<(), AnswerInterruption> {
-        let Some(pieces) = self.pieces else { return Ok(()) };
-        pieces.send(chunk).await.map_err(|_| AnswerInterruption::Cancelled)
+        let Some(sender) = self.chunks else { return Ok(()) };
+        sender.send(chunk).await.map_err(|_| AnswerInterruption::Cancelled)
     }
 
     fn build_stream_start_chunk(&self, model: &str) -> AnswerChunk {
@@ -295,23 +297,27 @@ impl<'r> PartialAnswer<'r> {
         error: ServerError,
         repeated_chunks: usize,
     ) -> Result<BackendAnswer, AnswerInterruption> {
-        let is_cut = match error {
-            // Only a model server (`held_max` is 0) cuts off repetitions; if an engine's stream breaks, it has crashed.
+        let is_truncated = match error {
+            // Only a model server (`buffered_chunks_max` is 0) cuts off repetitions; if an engine's stream breaks, it
+            // has crashed.
             ServerError::BrokenOff(_) | ServerError::Unreadable(_) => {
-                repeated_chunks >= OLLAMA_REPEATS_MAX && self.held_max == 0
+                repeated_chunks >= OLLAMA_REPEATS_MAX && self.buffered_chunks_max == 0
             }
-            ServerError::TooLong { .. } => self.prefilled > 0 && self.request.prefix.is_none(),
+            ServerError::TooLong { .. } => {
+                self.prefilled_tokens > 0 && self.request.prefix.is_none()
+            }
             _ => false,
         };
-        if !is_cut {
+        if !is_truncated {
             return Err(AnswerInterruption::Server(error));
         }
         self.finish(GenerationEndEvent::new(FinishReason::Length)).await
     }
 
-    async fn on_timeout(&mut self) -> Result<BackendAnswer, AnswerInterruption> {
+    /// Finishes the answer with the text received so far, or fails with `TimedOut` if there is none.
+    async fn finish_at_deadline(&mut self) -> Result<BackendAnswer, AnswerInterruption> {
         if self.sent.text.is_empty()
-            && !self.held.iter().any(|it| matches!(it, AnswerChunk::Text(_)))
+            && !self.buffered_chunks.iter().any(|it| matches!(it, AnswerChunk::Text(_)))
         {
             return Err(AnswerInterruption::TimedOut);
         }
@@ -327,26 +333,27 @@ impl<'r> PartialAnswer<'r> {
             // The cache hit was the request's own earlier attempt.
             end.cached_tokens = None;
         }
-        if self.prefilled > 0 {
-            let prompt_tokens = end.prompt_tokens.map(|it| it.saturating_sub(self.prefilled));
+        if self.prefilled_tokens > 0 {
+            let prompt_tokens =
+                end.prompt_tokens.map(|it| it.saturating_sub(self.prefilled_tokens));
             end.prompt_tokens = self.prompt_tokens.or(prompt_tokens);
             end.completion_tokens =
-                end.completion_tokens.map(|it| it.saturating_add(self.prefilled));
+                end.completion_tokens.map(|it| it.saturating_add(self.prefilled_tokens));
         }
-        let AnswerPrefix { mut text, mut thoughts, tokens, .. } = take(&mut self.sent);
+        let AnswerPrefix { mut text, mut reasoning, tokens, .. } = take(&mut self.sent);
         let estimated_tokens =
-            estimate::estimate_answer_tokens(&format!("{thoughts}{text}"), tokens)
-                + estimate::estimate_tool_call_tokens(&end.calls);
-        if let Some(given) = &self.request.prefix {
-            text.drain(..given.text.len());
-            thoughts.drain(..given.thoughts.len());
+            estimate::estimate_answer_tokens(&format!("{reasoning}{text}"), tokens)
+                + estimate::estimate_tool_call_tokens(&end.tool_calls);
+        if let Some(prefix) = &self.request.prefix {
+            text.drain(..prefix.text.len());
+            reasoning.drain(..prefix.reasoning.len());
         }
-        let duration = self.began.elapsed();
+        let duration = self.started_at.elapsed();
         let time_to_first_token = self.time_to_first_token.unwrap_or(duration);
         let reasoning_blocks = take(&mut self.reasoning_blocks);
         Ok(BackendAnswer {
             text,
-            thoughts,
+            reasoning,
             reasoning_blocks,
             estimated_tokens,
             end,

@@ -73,7 +73,7 @@ pub struct RemoteBackend {
     /// Triggers an immediate health probe of the server.
     probe_now: Arc<Notify>,
     /// Whether the server has failed requests because its KV cache was full.
-    has_overflowed: Arc<AtomicBool>,
+    has_kv_cache_overflowed: Arc<AtomicBool>,
     /// Persists the server's model names across node restarts.
     store: Option<Arc<Store>>,
 }
@@ -82,7 +82,7 @@ pub struct RemoteBackend {
 #[derive(Debug)]
 pub struct RemoteBackendState {
     backend: RemoteBackend,
-    _probes: AbortOnDropHandle<()>,
+    _probe_task: AbortOnDropHandle<()>,
 }
 
 /// Result of a model server's latest health probe: its reachability and models.
@@ -90,7 +90,7 @@ pub struct RemoteBackendState {
 struct HealthProbeResult {
     models: Arc<[ServerModelInfo]>,
     /// Time of the last successful model listing, in Unix milliseconds.
-    at_ms: u64,
+    last_seen_ms: u64,
     reachability: ServerReachability,
 }
 
@@ -103,7 +103,7 @@ enum ServerReachability {
     Unreachable {
         reason: String,
         /// Whether the probe timed out, as opposed to being refused.
-        is_slow: bool,
+        is_timeout: bool,
     },
 }
 
@@ -125,7 +125,7 @@ impl RemoteBackend {
             settings: Arc::new(settings),
             last_probe: Arc::new(watch::Sender::new(HealthProbeResult::default())),
             probe_now: Arc::default(),
-            has_overflowed: Arc::default(),
+            has_kv_cache_overflowed: Arc::default(),
             store: None,
         }
     }
@@ -182,51 +182,56 @@ impl RemoteBackend {
 
     /// Returns a copy of the backend for an actor restart, initialized only with the persisted model list.
     async fn clone_for_actor_restart(&self) -> Result<Self, StoreError> {
-        let (name, mut known) = (self.name().to_owned(), None);
+        let (name, mut persisted) = (self.name().to_owned(), None);
         if let Some(store) = &self.store {
-            known = store
+            persisted = store
                 .run_blocking(move |it| {
                     it.read_row::<PersistedServerModels>(KeyValueTable::Servers, &name)
                 })
                 .await?;
         }
         let names =
-            known.filter(|it| it.url == self.server.url()).into_iter().flat_map(|it| it.names);
+            persisted.filter(|it| it.url == self.server.url()).into_iter().flat_map(|it| it.names);
         let models = names.map(|name| ServerModelInfo {
             name,
-            forms: enabled_request_kinds(&[(InferenceRequestKind::Chat, true)]),
+            request_kinds: enabled_request_kinds(&[(InferenceRequestKind::Chat, true)]),
             ..ServerModelInfo::default()
         });
-        let seen = HealthProbeResult { models: models.collect(), ..HealthProbeResult::default() };
+        let probe = HealthProbeResult { models: models.collect(), ..HealthProbeResult::default() };
         Ok(Self {
             balancer: Arc::new(InstanceBalancer::new(
                 &self.server,
                 self.settings.parallel,
                 self.discovery.clone(),
             )),
-            last_probe: Arc::new(watch::Sender::new(seen)),
+            last_probe: Arc::new(watch::Sender::new(probe)),
             probe_now: Arc::default(),
-            has_overflowed: Arc::default(),
+            has_kv_cache_overflowed: Arc::default(),
             ..self.clone()
         })
     }
 
     async fn persist_models(&self, previous: &[ServerModelInfo], current: &[ServerModelInfo]) {
-        let names = |models: &[ServerModelInfo]| -> Vec<String> {
+        let chat_model_names = |models: &[ServerModelInfo]| -> Vec<String> {
             models
                 .iter()
                 .filter(|it| it.supports(InferenceRequestKind::Chat))
                 .map(|it| it.name.clone())
                 .collect()
         };
-        let Some(store) = self.store.as_ref().filter(|_| names(previous) != names(current)) else {
+        let Some(store) =
+            self.store.as_ref().filter(|_| chat_model_names(previous) != chat_model_names(current))
+        else {
             return;
         };
         let mut batch = KeyValueWriteBatch::default();
         batch.put(
             KeyValueTable::Servers,
             self.name(),
-            &PersistedServerModels { url: self.server.url().to_owned(), names: names(current) },
+            &PersistedServerModels {
+                url: self.server.url().to_owned(),
+                names: chat_model_names(current),
+            },
         );
         if let Err(error) = store.write_rows(batch).await {
             warn!(actor = self.name(), %error, "failed to store the model list");
@@ -265,9 +270,10 @@ impl RemoteBackend {
         loop {
             // A server that is generating is up. Some abort the answer when asked for their models: llama-cpp-python
             // treats any request as superseding the current one. Discovery must go on under load, when servers are added.
-            let is_answering = self.discovery.is_none() && self.balancer.has_requests();
-            let is_present = self.last_probe.borrow().reachability == ServerReachability::Reachable;
-            if is_answering && is_present && skipped < PROBES_SKIPPED_MAX {
+            let is_generating = self.discovery.is_none() && self.balancer.has_requests();
+            let is_reachable =
+                self.last_probe.borrow().reachability == ServerReachability::Reachable;
+            if is_generating && is_reachable && skipped < PROBES_SKIPPED_MAX {
                 skipped += 1;
             } else {
                 skipped = 0;
@@ -281,42 +287,43 @@ impl RemoteBackend {
     }
 
     async fn probe(&self) {
-        let before = self.last_probe.borrow().clone();
-        let seen = match self.balancer.probe(&before.models).await {
+        let previous = self.last_probe.borrow().clone();
+        let probe = match self.balancer.probe(&previous.models).await {
             Ok(models) => {
-                if before.reachability != ServerReachability::Reachable {
+                if previous.reachability != ServerReachability::Reachable {
                     let (url, models) = (self.server.url(), models.len());
                     info!(actor = self.name(), url, models, "model server found");
                 }
-                self.persist_models(&before.models, &models).await;
+                self.persist_models(&previous.models, &models).await;
                 HealthProbeResult {
                     models: models.into(),
-                    at_ms: clock::now_unsigned_ms(),
+                    last_seen_ms: clock::now_unsigned_ms(),
                     reachability: ServerReachability::Reachable,
                 }
             }
             Err(error) => {
-                if before.reachability == ServerReachability::Reachable {
+                if previous.reachability == ServerReachability::Reachable {
                     warn!(actor = self.name(), %error, "model server became unreachable");
                 }
                 HealthProbeResult {
                     reachability: ServerReachability::Unreachable {
                         reason: error.to_string(),
-                        is_slow: matches!(error, ServerError::Silent(_)),
+                        is_timeout: matches!(error, ServerError::Silent(_)),
                     },
-                    ..before
+                    ..previous
                 }
             }
         };
-        self.last_probe.send_replace(seen);
+        self.last_probe.send_replace(probe);
     }
 
     /// Returns the latest probe result, waiting for the first probe if needed.
     async fn latest_health_probe_result(&self) -> HealthProbeResult {
-        let mut seen = self.last_probe.subscribe();
+        let mut receiver = self.last_probe.subscribe();
         // The sender is ours, so the channel does not close.
-        let seen = seen.wait_for(|seen| seen.reachability != ServerReachability::Unknown).await;
-        seen.map(|seen| seen.clone()).unwrap_or_default()
+        let probe =
+            receiver.wait_for(|probe| probe.reachability != ServerReachability::Unknown).await;
+        probe.map(|probe| probe.clone()).unwrap_or_default()
     }
 
     /// Selects the model for `request`.
@@ -331,41 +338,43 @@ impl RemoteBackend {
             return Err(BackendError::Unavailable(self.unreachable_message(reason)));
         }
         // The router redacts for a cloud model only if the request names it.
-        let allows_all = request.is_outbound || self.server.kind() != ServerKind::Ollama;
-        let models =
-            || probe.models.iter().filter(|model| allows_all || !is_cloud_model(&model.name));
-        let by_name = |name: &str| {
+        let allows_cloud_models = request.is_outbound || self.server.kind() != ServerKind::Ollama;
+        let models = || {
+            probe.models.iter().filter(|model| allows_cloud_models || !is_cloud_model(&model.name))
+        };
+        let find_by_name = |name: &str| {
             let exact = models().find(|model| model.name == name);
             exact.or_else(|| models().find(|model| is_same_model(&model.name, name)))
         };
-        if let Some(asked) = request.model.as_deref() {
-            return by_name(asked).ok_or_else(|| unknown_model_error(asked, probe));
+        if let Some(requested) = request.model.as_deref() {
+            return find_by_name(requested).ok_or_else(|| unknown_model_error(requested, probe));
         }
         let section = &self.settings.section;
         let (has_tools, has_images) = (request.tools.is_some(), request.has_images());
-        let (needs_more, decides) =
-            (has_tools || has_images, request.form == InferenceRequestKind::Decision);
-        let is_able = |model: &ServerModelInfo| {
-            if decides {
+        let (has_tools_or_images, is_decision) =
+            (has_tools || has_images, request.kind == InferenceRequestKind::Decision);
+        let is_capable = |model: &ServerModelInfo| {
+            if is_decision {
                 return model.supports(InferenceRequestKind::Decision);
             }
-            let is_enough = !has_tools || model.supports_tools;
+            let meets_tool_requirement = !has_tools || model.supports_tools;
             model.supports(InferenceRequestKind::Chat)
-                && is_enough
+                && meets_tool_requirement
                 && (!has_images || model.supports_images)
         };
         let chosen = match &self.settings.model {
             // No model was requested, so pick one that supports the tools or images in the request.
             configured
-                if (decides || needs_more && configured.is_none()) && models().any(is_able) =>
+                if (is_decision || has_tools_or_images && configured.is_none())
+                    && models().any(is_capable) =>
             {
-                models().find(|model| is_able(model)).ok_or_else(String::new)
+                models().find(|model| is_capable(model)).ok_or_else(String::new)
             }
-            Some(configured) if !allows_all && is_cloud_model(configured) => Err(format!(
+            Some(configured) if !allows_cloud_models && is_cloud_model(configured) => Err(format!(
                 "would send the prompt to the cloud model {configured}; to allow that, request this model \
                  by name or set {section}.external"
             )),
-            Some(configured) => by_name(configured)
+            Some(configured) => find_by_name(configured)
                 .ok_or_else(|| format!("has no model {configured} ({section}.model); pull it")),
             None => models()
                 .find(|model| model.supports(InferenceRequestKind::Chat))
@@ -384,11 +393,12 @@ impl RemoteBackend {
     ) -> Result<(), BackendError> {
         let is_ollama = self.server.kind() == ServerKind::Ollama;
         // Not every OpenAI-compatible server reports model capabilities.
-        if is_ollama && !model.supports(request.form) {
-            return Err(unsupported_request_error(&model.name, request.form));
+        if is_ollama && !model.supports(request.kind) {
+            return Err(unsupported_request_error(&model.name, request.kind));
         }
-        let of_prompt = request.logprobs.is_some_and(|wanted| wanted.has_prompt);
-        let grammar = matches!(request.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)));
+        let wants_prompt_logprobs = request.logprobs.is_some_and(|options| options.has_prompt);
+        let has_grammar =
+            matches!(request.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)));
         if self.server.kind() == ServerKind::Anthropic
             && let Some(field) = anthropic::unsupported_parameter(request)
         {
@@ -415,12 +425,12 @@ impl RemoteBackend {
                 "logit_bias",
                 "does not support logit_bias; use a GGUF file on this node or an OpenAI-compatible server",
             ),
-            _ if of_prompt => (
+            _ if wants_prompt_logprobs => (
                 "echo",
                 "returns logprobs only for the answer, not for the prompt (echo); a GGUF file on this node \
                  supports both",
             ),
-            _ if grammar => ("grammar", "does not support grammars; use a JSON schema"),
+            _ if has_grammar => ("grammar", "does not support grammars; use a JSON schema"),
             _ => return Ok(()),
         };
         Err(self.unsupported_error(field, model, reason))
@@ -459,7 +469,7 @@ impl RemoteBackend {
         request: &InferenceRequest,
         model: &ServerModelInfo,
         chunks: Option<&mpsc::Sender<AnswerChunk>>,
-        began: Instant,
+        started_at: Instant,
         deadline: Deadline,
     ) -> Result<BackendAnswer, AnswerInterruption> {
         let mut instance = self.balancer.assign(request, None).ok_or_else(|| {
@@ -467,13 +477,13 @@ impl RemoteBackend {
         })?;
         let mut attempts = 0;
         loop {
-            let mut partial = PartialAnswer::new(request, chunks, began, 0);
-            let received =
+            let mut partial = PartialAnswer::new(request, chunks, started_at, 0);
+            let result =
                 self.generate_on(&instance, request, model, chunks, &mut partial, deadline).await;
             attempts += 1;
-            let error = match &received {
+            let error = match &result {
                 Err(AnswerInterruption::Server(error)) if self.discovery.is_some() => error,
-                _ => return received,
+                _ => return result,
             };
             let (is_down, attempts_max) = match error {
                 // A scale-down removes many instances at once.
@@ -481,17 +491,17 @@ impl RemoteBackend {
                 // A prompt that crashes or overloads a server must not be sent to all of them.
                 ServerError::BrokenOff(_) => (true, 2),
                 ServerError::TurnedAway { .. } | ServerError::UnknownModel(_) => (false, 2),
-                _ => return received,
+                _ => return result,
             };
             if is_down {
                 instance.eject(error);
             }
             self.probe_now.notify_one();
             if attempts >= attempts_max || partial.has_streamed() {
-                return received;
+                return result;
             }
             let Some(other) = self.balancer.assign(request, Some(&instance)) else {
-                return received;
+                return result;
             };
             instance = other;
         }
@@ -508,11 +518,12 @@ impl RemoteBackend {
         deadline: Deadline,
     ) -> Result<BackendAnswer, AnswerInterruption> {
         let (server, slots) = (instance.server(), instance.slots());
-        let all = u32::try_from(self.settings.parallel).unwrap_or(u32::MAX);
-        let is_fragile = request.is_streamed && !request.expects_plain_text_output();
-        let is_alone = is_fragile && self.has_overflowed.load(Ordering::Relaxed);
-        let place = slots.acquire_many(if is_alone { all } else { 1 }).await;
-        let mut place = place.map_err(|_| AnswerInterruption::Cancelled)?;
+        let slot_count = u32::try_from(self.settings.parallel).unwrap_or(u32::MAX);
+        let is_hard_to_resume = request.is_streamed && !request.expects_plain_text_output();
+        let is_exclusive =
+            is_hard_to_resume && self.has_kv_cache_overflowed.load(Ordering::Relaxed);
+        let permit = slots.acquire_many(if is_exclusive { slot_count } else { 1 }).await;
+        let mut permit = permit.map_err(|_| AnswerInterruption::Cancelled)?;
         send_started_chunk(&model.name, request, chunks)
             .await
             .map_err(|_| AnswerInterruption::Cancelled)?;
@@ -525,23 +536,25 @@ impl RemoteBackend {
             server.can_resume_from_prefix(request, prefix)
         };
         loop {
-            let next = partial
+            let next_request = partial
                 .build_request_for_rest_of_answer(producer.clone(), can_resume_from_prefix)?;
-            let answer = Box::pin(server.generate(&model.name, &next));
+            let answer = Box::pin(server.generate(&model.name, &next_request));
             let answer = with_client_headers(&self.headers, request.flow.as_deref(), answer);
             match partial.receive_and_forward_chunks(answer, &model.name, deadline).await {
                 Err(AnswerInterruption::Server(ServerError::Preempted))
-                    if partial.try_allow_resume_after_kv_cache_full() =>
+                    if partial.try_resume_after_preemption() =>
                 {
-                    self.has_overflowed.store(true, Ordering::Relaxed);
+                    self.has_kv_cache_overflowed.store(true, Ordering::Relaxed);
                     // The server's KV cache cannot be measured from here, so resume with no concurrent requests.
-                    drop(place);
-                    place =
-                        slots.acquire_many(all).await.map_err(|_| AnswerInterruption::Cancelled)?;
+                    drop(permit);
+                    permit = slots
+                        .acquire_many(slot_count)
+                        .await
+                        .map_err(|_| AnswerInterruption::Cancelled)?;
                 }
                 Err(AnswerInterruption::Server(ServerError::CannotContinue(_)))
                     if partial.try_fall_back_to_regeneration() => {}
-                received => return received,
+                result => return result,
             }
         }
     }
@@ -552,30 +565,31 @@ impl RemoteBackend {
         chunks: Option<mpsc::Sender<AnswerChunk>>,
         deadline: Deadline,
     ) -> Result<GenerationResult, BackendError> {
-        let began = Instant::now();
-        let seen = self.latest_health_probe_result().await;
-        let model = self.select_model(&request, &seen)?;
+        let started_at = Instant::now();
+        let probe = self.latest_health_probe_result().await;
+        let model = self.select_model(&request, &probe)?;
         self.check_capabilities(&request, model)?;
-        let received =
-            self.generate_with_failover(&request, model, chunks.as_ref(), began, deadline).await;
+        let result = self
+            .generate_with_failover(&request, model, chunks.as_ref(), started_at, deadline)
+            .await;
         let no_logprobs = "does not return log probabilities";
-        let is_plain =
-            matches!(request.form, InferenceRequestKind::Chat | InferenceRequestKind::Completion);
-        let failure = |error| match error {
+        let is_chat_or_completion =
+            matches!(request.kind, InferenceRequestKind::Chat | InferenceRequestKind::Completion);
+        let to_backend_error = |error| match error {
             ServerError::Rejected { reason, .. }
                 if request.logprobs.is_some() && reason.contains("logprobs") =>
             {
                 self.unsupported_error("logprobs", model, &format!("{no_logprobs}: {reason}"))
             }
-            ServerError::Rejected { status: 404 | 405, .. } if !is_plain => {
-                unsupported_request_error(&model.name, request.form)
+            ServerError::Rejected { status: 404 | 405, .. } if !is_chat_or_completion => {
+                unsupported_request_error(&model.name, request.kind)
             }
             // llama.cpp reports this with status 501.
             ServerError::Refused(reason)
-                if !is_plain
+                if !is_chat_or_completion
                     && ["decision", "not support"].iter().any(|it| reason.contains(it)) =>
             {
-                unsupported_request_error(&model.name, request.form)
+                unsupported_request_error(&model.name, request.kind)
             }
             // llama.cpp reports this with status 500.
             ServerError::Rejected { reason, .. } | ServerError::Refused(reason)
@@ -587,15 +601,15 @@ impl RemoteBackend {
                     &format!("does not support image input: {reason}"),
                 )
             }
-            error => self.map_error(error, &seen),
+            error => self.map_error(error, &probe),
         };
-        let received = received.map_err(|broken| match broken {
+        let answer = result.map_err(|interruption| match interruption {
             AnswerInterruption::Cancelled => BackendError::Cancelled,
             AnswerInterruption::TimedOut => BackendError::Timeout {
                 backend: self.name().to_owned(),
                 stage: TimeoutStage::Total,
             },
-            AnswerInterruption::Server(error) => failure(error),
+            AnswerInterruption::Server(error) => to_backend_error(error),
         })?;
         if self.server.kind() == ServerKind::Ollama
             && (!model.is_loaded || request.load.keep_alive.is_some())
@@ -603,16 +617,11 @@ impl RemoteBackend {
             // The list of loaded models has changed.
             self.probe_now.notify_one();
         }
-        let has_none = received.end.logprobs.is_empty() && !received.text.is_empty();
-        if request.logprobs.is_some() && has_none {
+        let lacks_logprobs = answer.end.logprobs.is_empty() && !answer.text.is_empty();
+        if request.logprobs.is_some() && lacks_logprobs {
             return Err(self.unsupported_error("logprobs", model, no_logprobs));
         }
-        Ok(received.into_generation_result(
-            &request,
-            model.name.clone(),
-            model.digest.clone(),
-            None,
-        ))
+        Ok(answer.into_generation_result(&request, model.name.clone(), model.digest.clone(), None))
     }
 
     async fn set_model_keep_alive(
@@ -620,12 +629,12 @@ impl RemoteBackend {
         name: &str,
         keep_alive: Option<KeepAlive>,
     ) -> Result<(), BackendError> {
-        let seen = self.latest_health_probe_result().await;
-        let model = seen
+        let probe = self.latest_health_probe_result().await;
+        let model = probe
             .models
             .iter()
             .find(|it| it.name == name)
-            .ok_or_else(|| unknown_model_error(name, &seen))?;
+            .ok_or_else(|| unknown_model_error(name, &probe))?;
         let mut servers = self.balancer.healthy_servers();
         if servers.is_empty() {
             // The server may be back; if not, the client gets the reason.
@@ -635,22 +644,23 @@ impl RemoteBackend {
             .iter()
             .map(|it| it.set_model_keep_alive_if_supported(model, keep_alive))
             .collect();
-        let mut can = true;
+        let mut is_supported = true;
         for outcome in join_all(calls).await {
-            can &= outcome.map_err(|error| self.map_error(error, &seen))?;
+            is_supported &= outcome.map_err(|error| self.map_error(error, &probe))?;
         }
-        if !can && keep_alive == Some(KeepAlive::For(0)) {
+        if !is_supported && keep_alive == Some(KeepAlive::For(0)) {
             return Err(self.unsupported_error("model", model, "cannot be unloaded by this node"));
         }
         // Refresh the list of loaded models. Ollama responds before the model is actually unloaded.
         self.probe().await;
         if keep_alive == Some(KeepAlive::For(0)) {
-            let unloaded = |it: &ServerModelInfo| ServerModelInfo {
+            let mark_unloaded = |it: &ServerModelInfo| ServerModelInfo {
                 is_loaded: it.is_loaded && it.name != name,
                 ..it.clone()
             };
-            self.last_probe
-                .send_modify(|seen| seen.models = seen.models.iter().map(unloaded).collect());
+            self.last_probe.send_modify(|probe| {
+                probe.models = probe.models.iter().map(mark_unloaded).collect()
+            });
         }
         Ok(())
     }
@@ -692,15 +702,17 @@ impl RemoteBackend {
         }
     }
 
+    /// Lists the probed models, or returns `None` if they are unknown because a configured or slow server is
+    /// unreachable.
     fn model_infos(&self, probe: &HealthProbeResult) -> Option<Vec<ModelInfo>> {
-        if let ServerReachability::Unreachable { is_slow, .. } = probe.reachability
+        if let ServerReachability::Unreachable { is_timeout, .. } = probe.reachability
             && probe.models.is_empty()
-            && (is_slow || self.settings.is_configured)
+            && (is_timeout || self.settings.is_configured)
         {
             return None;
         }
         let backend_parallel = self.discovery.as_ref().map(|_| self.balancer.concurrency_limit());
-        let info = |model: &ServerModelInfo| ModelInfo {
+        let to_model_info = |model: &ServerModelInfo| ModelInfo {
             backend_parallel,
             is_demo: false,
             name: model.name.clone(),
@@ -711,13 +723,13 @@ impl RemoteBackend {
             quantization: model.quantization.clone(),
             context_length: model.context_length,
             is_available: probe.reachability == ServerReachability::Reachable
-                && !model.forms.is_empty(),
+                && !model.request_kinds.is_empty(),
             is_loaded: probe.reachability == ServerReachability::Reachable && model.is_loaded,
-            calls_tools: model.supports_tools,
-            reads_images: model.supports_images,
-            forms: model.forms.clone(),
+            supports_tools: model.supports_tools,
+            supports_images: model.supports_images,
+            request_kinds: model.request_kinds.clone(),
             footprint: model.footprint,
-            last_seen_ms: probe.at_ms,
+            last_seen_ms: probe.last_seen_ms,
             note: match &probe.reachability {
                 ServerReachability::Unreachable { reason, .. } => {
                     Some(format!("the server {reason}"))
@@ -725,11 +737,13 @@ impl RemoteBackend {
                 _ if model.supports(InferenceRequestKind::Decision) => {
                     Some("a decision model: it answers typed questions".to_owned())
                 }
-                _ if model.forms.is_empty() => Some("does not support text generation".to_owned()),
+                _ if model.request_kinds.is_empty() => {
+                    Some("does not support text generation".to_owned())
+                }
                 _ => None,
             },
         };
-        Some(probe.models.iter().map(info).collect())
+        Some(probe.models.iter().map(to_model_info).collect())
     }
 }
 
@@ -753,8 +767,8 @@ impl Actor for RemoteBackend {
 
     async fn start(&self) -> Result<RemoteBackendState, ActorError> {
         let backend = self.clone_for_actor_restart().await?;
-        let probes = AbortOnDropHandle::new(tokio::spawn(backend.clone().probe_loop()));
-        Ok(RemoteBackendState { backend, _probes: probes })
+        let probe_task = AbortOnDropHandle::new(tokio::spawn(backend.clone().probe_loop()));
+        Ok(RemoteBackendState { backend, _probe_task: probe_task })
     }
 
     async fn handle(
@@ -766,24 +780,24 @@ impl Actor for RemoteBackend {
         let backend = state.backend.clone();
         match message {
             BackendMsg::Models { reply } => context.spawn_reply(reply, async move {
-                let seen = backend.latest_health_probe_result().await;
-                backend.model_infos(&seen)
+                let probe = backend.latest_health_probe_result().await;
+                backend.model_infos(&probe)
             }),
             BackendMsg::KeepAlive { model, keep_alive, reply } => context
                 .spawn_reply(reply, async move {
                     backend.set_model_keep_alive(&model, keep_alive).await
                 }),
-            // A remote server's weights are not accessible, so its answers cannot be checked.
+            // A spot check needs the model's weights, which a model server does not expose.
             BackendMsg::Check { reply, .. } => {
                 reply
                     .send(Err("a separate model server cannot be used to verify a peer's answer"
                         .to_owned()))
             }
-            BackendMsg::Generate { request, pieces, until, reply } => {
-                let (name, give_up) = (self.name().to_owned(), context.deadline());
+            BackendMsg::Generate { request, chunks, soft_deadline: deadline, reply } => {
+                let (name, reply_deadline) = (self.name().to_owned(), context.deadline());
                 context.spawn(async move {
                     let is_outbound = request.is_outbound;
-                    let generate = Box::pin(backend.generate(*request, pieces.clone(), until));
+                    let generate = Box::pin(backend.generate(*request, chunks.clone(), deadline));
                     let work = async {
                         let (generated, sent_sha256) = if is_outbound {
                             capture_request_body_hash(generate).await
@@ -792,7 +806,8 @@ impl Actor for RemoteBackend {
                         };
                         Ok(GenerationResult { sent_sha256, ..generated? })
                     };
-                    run_generation_and_reply(&name, reply, pieces, give_up, Box::pin(work)).await;
+                    run_generation_and_reply(&name, reply, chunks, reply_deadline, Box::pin(work))
+                        .await;
                 });
             }
         }

@@ -18,18 +18,18 @@ use bizra_store::{decode_envelope_row_json, search_stored_envelopes};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
-use super::PAUSE_MIN;
+use super::SYNC_INTERVAL_MIN;
 use crate::actor::run_blocking;
 use crate::messages::cluster::ClusterError;
 
 /// Longest wait of a read for the live replicas' uploads.
-const READ_WAIT: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Longest wait of an erasure for the live replicas to rewrite their stores.
-const ERASE_WAIT: Duration = Duration::from_secs(30);
+const ERASE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum envelopes that one search reads.
-const SEARCHED_MAX: usize = 2000;
+const SCANNED_ENVELOPES_MAX: usize = 2000;
 
 /// Reader of the archive, with a connection that is opened on demand.
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl ArchiveReader {
     pub(super) async fn connection(&self) -> Result<Arc<DatabaseConnection>, ClusterError> {
         let mut slot = self.connection.lock().await;
         let connection = match slot.take().filter(|it| !it.is_closed()) {
-            Some(open) => open,
+            Some(connection) => connection,
             None => Arc::new(self.settings.connect().await?),
         };
         Ok(Arc::clone(slot.insert(connection)))
@@ -56,24 +56,26 @@ impl ArchiveReader {
 
     /// Returns the connection once the live replicas have uploaded what they had stored at the time of this call, so that a
     /// client reads its own writes through any replica.
-    pub(super) async fn after_uploads(&self) -> Result<Arc<DatabaseConnection>, ClusterError> {
+    pub(super) async fn connection_after_uploads(
+        &self,
+    ) -> Result<Arc<DatabaseConnection>, ClusterError> {
         let called_at = Instant::now();
         let mut requested_at = self.uploads_requested_at.lock().await;
         let connection = self.connection().await?;
         if *requested_at < Some(called_at) {
             let now = Instant::now();
-            wait_for_uploads(&connection, READ_WAIT).await?;
+            wait_for_uploads(&connection, READ_TIMEOUT).await?;
             *requested_at = Some(now);
         }
         Ok(connection)
     }
 
     pub(super) async fn replicas(&self) -> Result<ReplicaList, ClusterError> {
-        let info = |row: ReplicaRow| {
+        let to_replica_info = |row: ReplicaRow| {
             let active = from_hex(&row.log).ok().zip(row.keys.iter().find(|it| it.is_active));
             ReplicaInfo {
                 log_key: active
-                    .map(|(log, it)| LogVerifierKey { log, key: it.public_key }.to_string()),
+                    .map(|(log_id, it)| LogVerifierKey { log_id, key: it.public_key }.to_string()),
                 public_keys: row.keys.iter().map(|it| it.public_key.to_string()).collect(),
                 log: row.log,
                 name: Some(row.name),
@@ -83,7 +85,7 @@ impl ArchiveReader {
             }
         };
         let rows = self.connection().await?.list_replicas().await?;
-        Ok(ReplicaList { replicas: rows.into_iter().map(info).collect() })
+        Ok(ReplicaList { replicas: rows.into_iter().map(to_replica_info).collect() })
     }
 
     pub(super) async fn find(
@@ -92,9 +94,9 @@ impl ArchiveReader {
     ) -> Result<Option<LoggedEnvelope>, ClusterError> {
         let mut found = self.connection().await?.find_envelope(id).await?;
         if found.is_none() {
-            found = self.after_uploads().await?.find_envelope(id).await?;
+            found = self.connection_after_uploads().await?.find_envelope(id).await?;
         }
-        let Some(StoredEnvelope { head, owner, salt, compressed, .. }) = found else {
+        let Some(StoredEnvelope { summary, owner, salt, compressed, .. }) = found else {
             return Ok(None);
         };
         let parse = move || {
@@ -105,7 +107,7 @@ impl ArchiveReader {
         let damaged =
             |error| ClusterError::new(format!("archived envelope {id} is damaged: {error}"));
         let envelope = run_blocking(parse).await.map_err(damaged)?;
-        Ok(Some(LoggedEnvelope { head, envelope, owner, salt }))
+        Ok(Some(LoggedEnvelope { summary, envelope, owner, salt }))
     }
 
     pub(super) async fn search(
@@ -118,30 +120,30 @@ impl ArchiveReader {
                 Some(account_from_client_storage_id(id))
             }
         };
-        let limit = if search.matches_everything() { search.limit } else { SEARCHED_MAX };
-        let connection = self.after_uploads().await?;
+        let limit = if search.matches_everything() { search.limit } else { SCANNED_ENVELOPES_MAX };
+        let connection = self.connection_after_uploads().await?;
         let rows = connection.scan_envelopes(account, search.before, limit).await?;
-        let mut end = rows.last().map(|(position, _)| *position);
-        if let Some(before) = end
+        let mut next_position = rows.last().map(|(position, _)| *position);
+        if let Some(before) = next_position
             && connection.scan_envelopes(account, before, 1).await?.is_empty()
         {
-            end = None;
+            next_position = None;
         }
-        let found = run_blocking(move || search_stored_envelopes(&search, &rows)).await;
-        let (matches, next) = found.map_err(ClusterError::new)?;
-        Ok(EnvelopeSearchPage { matches, next: next.or(end) })
+        let result = run_blocking(move || search_stored_envelopes(&search, &rows)).await;
+        let (matches, next) = result.map_err(ClusterError::new)?;
+        Ok(EnvelopeSearchPage { matches, next: next.or(next_position) })
     }
 
     pub(super) async fn erase(
         &self,
         erasure: EnvelopesToErase,
     ) -> Result<EraseEnvelopesResponse, ClusterError> {
-        // So that the count includes the latest answers.
-        self.after_uploads().await?;
+        // Wait for pending uploads, so that the count of erased envelopes includes the latest answers.
+        self.connection_after_uploads().await?;
         // Erasing many envelopes takes minutes, during which reads would queue on the shared connection.
         let connection = self.settings.connect().await?;
         let erased = connection.erase(&erasure.into()).await?;
-        wait_for_uploads(&connection, ERASE_WAIT).await?;
+        wait_for_uploads(&connection, ERASE_TIMEOUT).await?;
         let pending =
             connection.list_replicas().await?.into_iter().filter(|it| it.has_pending_erasure);
         let pending_replicas = pending.map(|it| format!("{} ({:.8})", it.name, it.log)).collect();
@@ -154,12 +156,14 @@ async fn wait_for_uploads(
     connection: &DatabaseConnection,
     limit: Duration,
 ) -> Result<(), ClusterError> {
-    let (end, mut waiting) = (Instant::now() + limit, connection.request_uploads().await?);
-    while !waiting.is_empty() && Instant::now() < end {
-        sleep(PAUSE_MIN).await;
+    let (deadline, mut pending) = (Instant::now() + limit, connection.request_uploads().await?);
+    while !pending.is_empty() && Instant::now() < deadline {
+        sleep(SYNC_INTERVAL_MIN).await;
         let counts = connection.request_uploads().await?;
         // The first upload to complete may have begun before this call.
-        waiting.retain(|replica, before| counts.get(replica).is_some_and(|now| *now < *before + 2));
+        pending.retain(|replica, initial_count| {
+            counts.get(replica).is_some_and(|count| *count < *initial_count + 2)
+        });
     }
     Ok(())
 }

@@ -24,7 +24,7 @@ use crate::actor::run_blocking;
 use crate::messages::cluster::ClusterError;
 
 /// Longest wait for a write to the local store, which stays queued afterwards. A slow disk must not delay revocations.
-const LOCAL_WRITE_WAIT: Duration = Duration::from_millis(400);
+const LOCAL_WRITE_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Point in a replica's life at which it syncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,7 +33,7 @@ pub(super) enum SyncPhase {
     Stopping { has_uploaded_all: bool },
 }
 
-/// A registered connection, with what has been exchanged on it.
+/// Database connection on which this replica has registered, with its sync progress.
 #[derive(Debug)]
 pub(super) struct SyncSession {
     pub(super) connection: DatabaseConnection,
@@ -49,17 +49,17 @@ pub(super) struct SyncSession {
 
 impl SyncSession {
     pub(super) async fn open(actor: &ClusterActor, is_joining: bool) -> Result<Self, ClusterError> {
-        let wake = Arc::clone(actor.accounts.cluster_sync_notifier());
-        let connection = actor.settings.listen(NotificationChannel::Sync, wake).await?;
+        let notifier = Arc::clone(actor.accounts.cluster_sync_notifier());
+        let connection = actor.settings.listen(NotificationChannel::Sync, notifier).await?;
         let membership = actor.store.run_blocking(Store::cluster_membership).await?;
         let dir = actor.data_dir.clone();
         let token = run_blocking(move || token_file::read(&dir).ok()).await;
-        let offered =
+        let proposed_token =
             token.clone().map_or_else(token_file::generate, Ok).map_err(ClusterError::new)?;
         let keys: Vec<_> = actor.accounts.lock_key_registry().keys().cloned().collect();
-        let row = |mut key: StoredApiKey| {
+        let to_row = |mut key: StoredApiKey| {
             // If the database lacks a replica's key, it was replaced or restored, and the key may have been revoked since.
-            key.is_suspended |= membership.is_some() && key.terms.member.is_none();
+            key.is_suspended |= membership.is_some() && key.limits.member.is_none();
             ApiKeyRow::new(&key, false)
         };
         let first_envelope = match membership {
@@ -74,8 +74,8 @@ impl SyncSession {
             replica: &actor.replica,
             name: machine::hostname(),
             cluster: membership.as_ref().map(|it| it.cluster.as_str()),
-            owner_token: OwnerToken(offered.to_string()),
-            keys: keys.into_iter().map(row).collect(),
+            owner_token: OwnerToken(proposed_token.to_string()),
+            keys: keys.into_iter().map(to_row).collect(),
         };
         let response = connection.register(&request).await?;
         if request.cluster != Some(response.cluster.as_str()) {
@@ -130,12 +130,12 @@ impl SyncSession {
             replicas,
             clock::now_ms(),
         );
-        // Both take effect in memory before they write, so that a failing disk keeps no credential valid.
-        let (token, keys) = tokio::join!(
+        // Token and keys are applied in memory first, so that a failing disk cannot keep a revoked credential valid.
+        let (token_result, keys_result) = tokio::join!(
             self.apply_token(actor, response.owner_token),
             apply_keys(actor, response.keys.into_iter().collect(), has_all_keys)
         );
-        if let Err(error) = token.and(keys.map_err(Into::into)) {
+        if let Err(error) = token_result.and(keys_result.map_err(Into::into)) {
             warn!(
                 error = error.into_cause(),
                 "failed to save the shared API keys or token in the data directory; will retry"
@@ -151,7 +151,7 @@ impl SyncSession {
             actor.accounts.lock_key_registry().leases_if_changed(self.saved_lease_version);
         let Some((version, leases)) = changed else { return true };
         let is_saved = actor.store.current_write_error().is_none()
-            && timeout(LOCAL_WRITE_WAIT, actor.store.save_budget_leases(&leases)).await
+            && timeout(LOCAL_WRITE_TIMEOUT, actor.store.save_budget_leases(&leases)).await
                 == Ok(Ok(()));
         self.saved_lease_version = is_saved.then_some(version);
         is_saved
@@ -205,13 +205,14 @@ async fn apply_keys(
         store.persist_api_key_revocation(key).await?;
     }
     // A later key of the same name may belong to another person.
-    let forgetting = revoked.iter().filter(|key| key.terms.member.is_none()).map(|key| {
+    let preference_deletes = revoked.iter().filter(|key| key.limits.member.is_none()).map(|key| {
         store.forget_preferences(
             PreferenceSubjectId::from_api_key_name(Some(&key.name)),
             PreferencesToDelete::All,
         )
     });
-    let writing =
-        async { tokio::try_join!(store.write_rows(batch), try_join_all(forgetting)).map(drop) };
-    timeout(LOCAL_WRITE_WAIT, writing).await.unwrap_or(Ok(()))
+    let writes = async {
+        tokio::try_join!(store.write_rows(batch), try_join_all(preference_deletes)).map(drop)
+    };
+    timeout(LOCAL_WRITE_TIMEOUT, writes).await.unwrap_or(Ok(()))
 }

@@ -1,6 +1,7 @@
 //! Copies this replica's usage and envelopes from its store to the database, and applies erasures to the store.
 //!
-//! The store is the queue: the database says how far it has got, so an outage or a crash loses and repeats nothing.
+//! The local store serves as the queue and the database records the upload position, so an outage or a crash causes
+//! neither loss nor duplicates.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,9 +49,9 @@ pub(super) struct UploadSession {
 impl UploadSession {
     pub(super) async fn open(
         actor: &ClusterActor,
-        wake: Arc<Notify>,
+        notifier: Arc<Notify>,
     ) -> Result<Self, ClusterError> {
-        let connection = actor.settings.listen(NotificationChannel::Upload, wake).await?;
+        let connection = actor.settings.listen(NotificationChannel::Upload, notifier).await?;
         let membership = actor.store.run_blocking(Store::cluster_membership).await?;
         let membership =
             membership.ok_or_else(|| ClusterError::new("this replica has not joined yet"))?;
@@ -63,11 +64,11 @@ impl UploadSession {
         }
         let inherited = actor.store.run_blocking(Store::inherited_usage).await?;
         if !inherited.is_empty() {
-            for (original, usage) in inherited {
+            for (original_replica, usage) in inherited {
                 connection
                     .upload(UploadRequest {
                         usage,
-                        usage_replica: Some(original),
+                        usage_replica: Some(original_replica),
                         ..empty_request(&membership)
                     })
                     .await?;
@@ -109,7 +110,7 @@ impl UploadSession {
         (segment, usage, self.usage_day, self.caches) = actor.store.run_blocking(read).await?;
         let is_complete = segment.is_last && self.usage_day == today;
         let segment = self.sign_segment(actor, segment).await?;
-        let sent = segment.as_ref().map(|it| it.checkpoint.clone());
+        let sent_checkpoint = segment.as_ref().map(|it| it.checkpoint.clone());
         let is_compacted = !actor.store.run_blocking(Store::may_hold_erased_data).await?;
         let usage_day = Some(self.usage_day);
         let request = UploadRequest {
@@ -121,8 +122,8 @@ impl UploadSession {
             ..empty_request(&self.membership)
         };
         let response = self.connection.upload(request).await?;
-        if ![&sent, &self.checkpoint].contains(&&response.checkpoint) {
-            // The next session finds out whether that was a delayed statement or a clone.
+        if ![&sent_checkpoint, &self.checkpoint].contains(&&response.checkpoint) {
+            // The next session determines whether the cause was a delayed SQL statement or a cloned replica.
             return Err(ClusterError::new(
                 "another connection has uploaded envelopes for this replica",
             ));
@@ -186,10 +187,10 @@ impl UploadSession {
             .map_err(ClusterError::new)?;
         actor.store.erase_envelopes(erasure.selection.into(), until_ms).await?;
         self.membership.last_erasure = erasure.id;
-        // Before the rewrite, which the store itself retries if it fails.
+        // Save before compacting: the store retries a failed compaction by itself.
         actor.store.save_cluster_membership(&self.membership).await?;
         actor.store.compact_database().await?;
-        // At once, because pruning may soon free more pages.
+        // Report the compaction immediately, because pruning may soon free more pages.
         self.connection
             .upload(UploadRequest { is_compacted: true, ..empty_request(&self.membership) })
             .await?;

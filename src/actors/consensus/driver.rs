@@ -1,5 +1,5 @@
 //! I/O driver that connects the sans-I/O replica to a clock, the store and the network. A failed write stops the driver
-//! before anything is sent, and the next incarnation recovers from disk.
+//! before anything is sent, and the restarted actor recovers from disk.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bizra_consensus::{ClockReading, Replica, ReplicaEffects, ReplicaMessage};
 use bizra_domain::chain::{
-    Ballot, BlockchainState, CommittedBlock, Equivocation, SignedGenesis, TransactionPayload,
-    Validator, max_faulty_validators,
+    BlockchainState, CommittedBlock, Equivocation, SignedGenesis, TransactionPayload, Validator,
+    VoteOrProposal, max_faulty_validators,
 };
 use bizra_gates::constitution::document::Penalty;
 use bizra_gates::score::Score;
@@ -22,7 +22,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tracing::{info, warn};
 
 use crate::actor::{ActorError, run_blocking};
-use crate::actors::consensus::links::{ChainMessage, ConsensusPeerStreams, InboundChainMessage};
+use crate::actors::consensus::transport::{
+    ChainMessage, ConsensusPeerStreams, InboundChainMessage,
+};
 use crate::actors::consensus::{ConsensusActor, NAME, ProposalObjection};
 use crate::messages::consensus::{ChainStatus, ConsensusError};
 use crate::messages::event::{ConsensusEvent, Event};
@@ -34,14 +36,14 @@ mod witness;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of inbound messages processed per batched disk write.
 const INBOUND_BATCH_MAX: usize = 32;
-const GUARD_BYTES_MAX: usize = 4096;
+const LAST_VOTE_FILE_BYTES_MAX: usize = 4096;
 
 /// Command from the consensus actor to its driver.
 #[derive(Debug)]
 pub(super) enum ConsensusDriverCommand {
     Status(oneshot::Sender<ChainStatus>),
     /// Adopts a genesis document (the federation's initial validator set) that this node has signed.
-    Sign(Box<SignedGenesis>, oneshot::Sender<Result<(), ConsensusError>>),
+    AdoptGenesis(Box<SignedGenesis>, oneshot::Sender<Result<(), ConsensusError>>),
     /// Proposes an operation for inclusion in a block, for as long as the caller waits.
     Submit(Box<TransactionPayload>, SubmitReply),
 }
@@ -61,10 +63,10 @@ pub(super) struct ConsensusDriver {
     actor: ConsensusActor,
     /// Lock guard shared by the driver's pending disk writes, so that after an actor restart the new driver waits for them.
     writer_lock: Arc<OwnedMutexGuard<()>>,
-    began: Instant,
+    started_at: Instant,
     /// Latest snapshot of the federation's members, with its handle to the peer-to-peer network removed.
-    view: Option<MembershipSnapshot>,
-    links: ConsensusPeerStreams,
+    membership: Option<MembershipSnapshot>,
+    streams: ConsensusPeerStreams,
     persisted: PersistedChain,
     replica: Option<Replica>,
     wal_entries: usize,
@@ -76,7 +78,7 @@ pub(super) struct ConsensusDriver {
     /// Latest block height reported by each member, and when it was received.
     heights: BTreeMap<PublicKey, (u64, Instant)>,
     /// Members that are not on this node's chain: they follow another genesis document, or none.
-    outsiders: BTreeSet<PublicKey>,
+    off_chain_members: BTreeSet<PublicKey>,
     witnessing: witness::CheckpointCosigningState,
 }
 
@@ -86,61 +88,61 @@ impl ConsensusDriver {
         actor: ConsensusActor,
         mut command_receiver: mpsc::Receiver<ConsensusDriverCommand>,
     ) -> Result<(), ActorError> {
-        let setup = actor.chain.clone();
-        let writer_lock = Arc::new(Arc::clone(&setup.writer_lock).lock_owned().await);
-        let mut views = setup.membership.subscribe();
-        if views.borrow().is_some() {
-            // Flush first, so that writes queued by an earlier incarnation are read too.
+        let shared = actor.shared.clone();
+        let writer_lock = Arc::new(Arc::clone(&shared.writer_lock).lock_owned().await);
+        let mut membership_receiver = shared.membership.subscribe();
+        if membership_receiver.borrow().is_some() {
+            // Flush first, so that writes queued before an actor restart are read too.
             actor.store.flush().await?;
         }
-        let kept = actor.store.run_blocking(Store::consensus_state).await?;
+        let persisted = actor.store.run_blocking(Store::consensus_state).await?;
         let mut driver = Self {
             actor,
             writer_lock,
-            began: Instant::now(),
-            view: None,
-            links: ConsensusPeerStreams::default(),
-            persisted: kept,
+            started_at: Instant::now(),
+            membership: None,
+            streams: ConsensusPeerStreams::default(),
+            persisted,
             replica: None,
             wal_entries: 0,
             submissions: VecDeque::new(),
             drafts: BTreeMap::new(),
             heights: BTreeMap::new(),
-            outsiders: BTreeSet::new(),
+            off_chain_members: BTreeSet::new(),
             witnessing: witness::CheckpointCosigningState::default(),
         };
-        let (arrived, mut arrivals) = mpsc::channel(INBOUND_BATCH_MAX);
-        let (mut beats, mut taken) = (interval(HEARTBEAT_INTERVAL), Vec::new());
-        beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        views.mark_changed();
+        let (inbound_sender, mut inbound_receiver) = mpsc::channel(INBOUND_BATCH_MAX);
+        let (mut heartbeat, mut inbound_batch) = (interval(HEARTBEAT_INTERVAL), Vec::new());
+        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        membership_receiver.mark_changed();
         loop {
             let wake_ms = driver.replica.as_ref().map(Replica::next_deadline_ms);
-            let wake = driver.began + Duration::from_millis(wake_ms.unwrap_or_default());
+            let wake_at = driver.started_at + Duration::from_millis(wake_ms.unwrap_or_default());
             tokio::select! {
                 biased;
-                _ = views.changed() => {
-                    let Some(view) = views.borrow_and_update().clone() else { continue };
-                    driver.links.apply_membership_change(&driver.actor, &view, &arrived);
-                    let mut view = view;
-                    view.network = None;
-                    driver.on_membership_change(view).await?;
+                _ = membership_receiver.changed() => {
+                    let Some(membership) = membership_receiver.borrow_and_update().clone() else { continue };
+                    driver.streams.apply_membership_change(&driver.actor, &membership, &inbound_sender);
+                    let mut membership = membership;
+                    membership.network = None;
+                    driver.on_membership_change(membership).await?;
                 }
-                _ = beats.tick(), if driver.persisted.genesis.is_some() => driver.send_heartbeats().await?,
-                Some(order) = command_receiver.recv() => driver.handle_command(order).await?,
-                _ = arrivals.recv_many(&mut taken, INBOUND_BATCH_MAX) => {
-                    for arrival in taken.drain(..) {
-                        driver.handle_peer_message(arrival).await?;
+                _ = heartbeat.tick(), if driver.persisted.genesis.is_some() => driver.send_heartbeats().await?,
+                Some(command) = command_receiver.recv() => driver.handle_command(command).await?,
+                _ = inbound_receiver.recv_many(&mut inbound_batch, INBOUND_BATCH_MAX) => {
+                    for message in inbound_batch.drain(..) {
+                        driver.handle_peer_message(message).await?;
                     }
                 }
-                () = sleep_until(wake), if wake_ms.is_some() => {}
+                () = sleep_until(wake_at), if wake_ms.is_some() => {}
             }
             while driver.advance_consensus_and_propose_next().await? {}
         }
     }
 
     fn now(&self) -> ClockReading {
-        let steady_ms = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        ClockReading { wall_ms: (self.actor.now_ms)(), monotonic_ms: steady_ms }
+        let monotonic_ms = u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
+        ClockReading { wall_ms: (self.actor.now_ms)(), monotonic_ms }
     }
 
     fn federation_id(&self) -> Option<Digest> {
@@ -148,11 +150,11 @@ impl ConsensusDriver {
     }
 
     fn own_public_key(&self) -> Option<PublicKey> {
-        Some(*self.view.as_ref()?.key.public_key())
+        Some(*self.membership.as_ref()?.key.public_key())
     }
 
     fn send(&self, to: Option<PublicKey>, message: ChainMessage) {
-        self.links.send(to, &(self.federation_id(), message));
+        self.streams.send(to, &(self.federation_id(), message));
     }
 
     fn send_genesis(&self, to: Option<PublicKey>) {
@@ -169,49 +171,57 @@ impl ConsensusDriver {
         Ok(self.actor.store.write_rows(batch).await?)
     }
 
-    async fn on_membership_change(&mut self, view: MembershipSnapshot) -> Result<(), ActorError> {
-        if view.term != self.persisted.term {
-            // Keep the blocks and the guard file, in case the node rejoins that federation.
-            self.persisted = PersistedChain { term: view.term, ..PersistedChain::default() };
+    async fn on_membership_change(
+        &mut self,
+        membership: MembershipSnapshot,
+    ) -> Result<(), ActorError> {
+        if membership.epoch != self.persisted.term {
+            // Keep the blocks and the last-vote file, in case the node rejoins that federation.
+            self.persisted = PersistedChain { term: membership.epoch, ..PersistedChain::default() };
             (self.replica, self.witnessing) = (None, witness::CheckpointCosigningState::default());
             self.submissions.clear();
             let mut batch = KeyValueWriteBatch::default();
             batch.clear_consensus_wal();
             self.persist_with_consensus_state(batch).await?;
         }
-        self.view = Some(view);
-        let members = self.links.members();
+        self.membership = Some(membership);
+        let members = self.streams.members();
         self.drafts.retain(|member, _| members.contains(member));
-        self.outsiders.retain(|member| members.contains(member));
+        self.off_chain_members.retain(|member| members.contains(member));
         self.heights.retain(|member, _| members.contains(member));
         self.start_replica().await
     }
 
     async fn start_replica(&mut self) -> Result<(), ActorError> {
-        let (Some(view), Some(state), None) = (&self.view, &self.persisted.state, &self.replica)
+        let (Some(membership), Some(state), None) =
+            (&self.membership, &self.persisted.state, &self.replica)
         else {
             return Ok(());
         };
         if self.actor.store.database_copy_detected_ms().is_some() {
             return Ok(());
         }
-        let path = self.actor.chain.data_dir.join(last_vote_file_name(state.federation));
-        let shown = path.display().to_string();
-        let damaged = |error| {
+        let path = self.actor.shared.data_dir.join(last_vote_file_name(state.federation));
+        let display_path = path.display().to_string();
+        let corruption_error = |error| {
             format!(
-                "{shown} is damaged ({error}). It is safe to remove unless an older node.redb was also restored"
+                "{display_path} is damaged ({error}). It is safe to remove unless an older node.redb was also restored"
             )
         };
-        let guard = match run_blocking(move || private_file::read(&path, GUARD_BYTES_MAX)).await {
-            Err(error) if error.is_absent() => None,
-            read => Some(serde_json::from_slice::<Ballot>(&read?).map_err(damaged)?),
-        };
-        let guard = guard.filter(|ballot| ballot.validator == *view.key.public_key());
+        let last_vote =
+            match run_blocking(move || private_file::read(&path, LAST_VOTE_FILE_BYTES_MAX)).await {
+                Err(error) if error.is_absent() => None,
+                result => Some(
+                    serde_json::from_slice::<VoteOrProposal>(&result?).map_err(corruption_error)?,
+                ),
+            };
+        let last_vote = last_vote.filter(|vote| vote.validator == *membership.key.public_key());
         let wal = self.actor.store.run_blocking(Store::consensus_wal).await?;
         self.wal_entries = wal.len();
         self.actor.meter.record_block_height(state.height);
-        self.actor.chain.validators.store(state.validator_keys().into());
-        self.replica = Some(Replica::new(Arc::clone(&view.key), state.clone(), wal, guard));
+        self.actor.shared.validators.store(state.validator_keys().into());
+        self.replica =
+            Some(Replica::new(Arc::clone(&membership.key), state.clone(), wal, last_vote));
         Ok(())
     }
 
@@ -220,7 +230,7 @@ impl ConsensusDriver {
             self.send_genesis(None);
             return Ok(());
         };
-        for member in self.links.members() {
+        for member in self.streams.members() {
             self.send(
                 Some(member),
                 ChainMessage::Replica(Box::new(replica.status_message_for(&member))),
@@ -236,14 +246,14 @@ impl ConsensusDriver {
                 drop(reply.send(Err(ConsensusError::Conflict(self.status().summary))));
             }
             ConsensusDriverCommand::Submit(operation, reply) => self.submit(*operation, reply),
-            ConsensusDriverCommand::Sign(signed, reply)
+            ConsensusDriverCommand::AdoptGenesis(signed, reply)
                 if self.persisted.state.is_some() && !self.matches_adopted_genesis(&signed) =>
             {
                 let reason =
                     "this federation is already founded, and its genesis document cannot change";
                 drop(reply.send(Err(ConsensusError::Conflict(reason.to_owned()))));
             }
-            ConsensusDriverCommand::Sign(signed, reply) => {
+            ConsensusDriverCommand::AdoptGenesis(signed, reply) => {
                 self.adopt_genesis(&signed).await?;
                 drop(reply.send(Ok(())));
             }
@@ -260,20 +270,20 @@ impl ConsensusDriver {
     }
 
     fn matches_adopted_genesis(&self, signed: &SignedGenesis) -> bool {
-        self.persisted.genesis.as_ref().is_some_and(|own| own.genesis == signed.genesis)
+        self.persisted.genesis.as_ref().is_some_and(|adopted| adopted.genesis == signed.genesis)
     }
 
     /// Stores a genesis document (the initial validator set), or adds its signatures to the stored copy. Starts the
     /// federation's blockchain once enough validators have signed.
     async fn adopt_genesis(&mut self, signed: &SignedGenesis) -> Result<(), ActorError> {
-        let blank =
+        let unsigned_copy =
             || SignedGenesis { genesis: signed.genesis.clone(), signatures: BTreeMap::new() };
         let mut merged = self
             .persisted
             .genesis
             .clone()
             .filter(|_| self.matches_adopted_genesis(signed))
-            .unwrap_or_else(blank);
+            .unwrap_or_else(unsigned_copy);
         merged.merge(signed);
         if self.persisted.genesis.as_ref() == Some(&merged) {
             return Ok(());
@@ -292,9 +302,9 @@ impl ConsensusDriver {
     /// Whether `signed` is the genesis document (initial validator set) whose id was in this node's invitation.
     /// Counting its signatures instead would allow a Sybil attack, since one member can invite any number of others.
     fn is_genesis_named_in_invitation(&self, signed: &SignedGenesis) -> bool {
-        self.view
+        self.membership
             .as_ref()
-            .and_then(|view| view.invited_to)
+            .and_then(|membership| membership.invited_genesis_id)
             .is_some_and(|id| signed.verify() == Ok(id))
     }
 
@@ -302,31 +312,32 @@ impl ConsensusDriver {
         &mut self,
         inbound: InboundChainMessage,
     ) -> Result<(), ActorError> {
-        let InboundChainMessage { from, message: (theirs, message), verdict } = inbound;
-        if !self.links.members().contains(&from) {
+        let InboundChainMessage { from, message: (peer_federation, message), gate_result } =
+            inbound;
+        if !self.streams.members().contains(&from) {
             return Ok(());
         }
-        let (ours, now) = (self.federation_id(), self.now());
-        if ours == theirs {
-            self.outsiders.remove(&from);
+        let (own_federation, now) = (self.federation_id(), self.now());
+        if own_federation == peer_federation {
+            self.off_chain_members.remove(&from);
         } else {
-            self.outsiders.insert(from);
+            self.off_chain_members.insert(from);
         }
         match message {
             ChainMessage::Genesis(signed) => {
                 if self.matches_adopted_genesis(&signed)
-                    || ours.is_none() && self.is_genesis_named_in_invitation(&signed)
+                    || own_federation.is_none() && self.is_genesis_named_in_invitation(&signed)
                 {
                     self.adopt_genesis(&signed).await?;
-                } else if ours.is_none() && !signed.signers().is_empty() {
+                } else if own_federation.is_none() && !signed.signers().is_empty() {
                     self.drafts.insert(from, *signed);
                 }
             }
             ChainMessage::WantGenesis => self.send_genesis(Some(from)),
-            _ if ours.is_none() => self.send(Some(from), ChainMessage::WantGenesis),
-            _ if ours != theirs => {}
+            _ if own_federation.is_none() => self.send(Some(from), ChainMessage::WantGenesis),
+            _ if own_federation != peer_federation => {}
             ChainMessage::Replica(message) => {
-                match (&*message, &verdict) {
+                match (&*message, &gate_result) {
                     (ReplicaMessage::Status { height, .. }, _) => {
                         _ = self.heights.insert(from, (*height, Instant::now()))
                     }
@@ -336,7 +347,7 @@ impl ConsensusDriver {
                     _ => {}
                 }
                 if let Some(replica) = &mut self.replica {
-                    replica.handle_peer_message(now, from, *message, verdict.is_ok());
+                    replica.handle_peer_message(now, from, *message, gate_result.is_ok());
                 }
             }
             ChainMessage::Objection(objection) => self.record_proposal_rejection(from, objection),
@@ -353,10 +364,12 @@ impl ConsensusDriver {
         else {
             return;
         };
-        let TransactionPayload::Pattern(offer) = &first.operation else { return };
-        let is_meant =
-            offer.parse_proposal().is_ok_and(|it| Digest::from(it.id().0) == objection.proposal);
-        first.objectors.extend(state.validator(&from).filter(|_| is_meant).map(|it| it.key));
+        let TransactionPayload::Pattern(pattern) = &first.operation else { return };
+        let is_same_proposal =
+            pattern.parse_proposal().is_ok_and(|it| Digest::from(it.id().0) == objection.proposal);
+        first
+            .objectors
+            .extend(state.validator(&from).filter(|_| is_same_proposal).map(|it| it.key));
         if first.objectors.len() > max_faulty_validators(state.validators.len())
             && let Some(first) = self.submissions.pop_front()
         {
@@ -373,17 +386,19 @@ impl ConsensusDriver {
         let effects = replica.poll(now);
         if !effects.blocks.is_empty() {
             self.persisted.state = Some(replica.chain().clone());
-            self.actor.chain.validators.store(replica.chain().validator_keys().into());
+            self.actor.shared.validators.store(replica.chain().validator_keys().into());
         }
         self.apply_effects(effects).await?;
 
         let Some(replica) = &mut self.replica else { return Ok(false) };
         self.submissions.retain(|it| !it.reply.is_closed());
         match self.submissions.front().map(|first| &first.operation) {
-            wanted if wanted == replica.own_pending_transaction_payload() => return Ok(false),
+            next_operation if next_operation == replica.own_pending_transaction_payload() => {
+                return Ok(false);
+            }
             None => replica.withdraw_own_transaction(),
-            Some(wanted) => {
-                if let Err(error) = replica.submit(wanted.clone())
+            Some(next_operation) => {
+                if let Err(error) = replica.submit(next_operation.clone())
                     && let Some(first) = self.submissions.pop_front()
                 {
                     drop(first.reply.send(Err(ConsensusError::Conflict(error.to_string()))));
@@ -394,7 +409,14 @@ impl ConsensusDriver {
     }
 
     async fn apply_effects(&mut self, effects: ReplicaEffects) -> Result<(), ActorError> {
-        let ReplicaEffects { blocks, wal, guard, messages, fetches, evidence } = effects;
+        let ReplicaEffects {
+            blocks,
+            wal,
+            last_signed: last_vote,
+            messages,
+            block_requests,
+            evidence,
+        } = effects;
         let Some(federation) = self.federation_id() else { return Ok(()) };
         // Write records before blocks: after a crash in between, the block is received again along with its records.
         for record in blocks.iter().flat_map(CommittedBlock::proposal_records).collect::<Vec<_>>() {
@@ -412,10 +434,10 @@ impl ConsensusDriver {
             self.wal_entries += wal.len();
         }
         self.actor.store.write_rows(batch).await?;
-        if let Some(guard) = guard {
+        if let Some(last_vote) = last_vote {
             let (writer_lock, dir) =
-                (Arc::clone(&self.writer_lock), self.actor.chain.data_dir.clone());
-            let json = serde_json::to_vec(&guard)?;
+                (Arc::clone(&self.writer_lock), self.actor.shared.data_dir.clone());
+            let json = serde_json::to_vec(&last_vote)?;
             run_blocking(move || {
                 let _writer_lock = writer_lock;
                 private_file::write(&dir, &last_vote_file_name(federation), &json)
@@ -426,11 +448,13 @@ impl ConsensusDriver {
             self.send(to, ChainMessage::Replica(Box::new(message)));
         }
         // Send one page per member, however often it asked.
-        for (to, first) in BTreeMap::from_iter(fetches) {
+        for (to, first_height) in BTreeMap::from_iter(block_requests) {
             let page = self
                 .actor
                 .store
-                .run_blocking(move |store| store.read_committed_block_page(federation, first))
+                .run_blocking(move |store| {
+                    store.read_committed_block_page(federation, first_height)
+                })
                 .await?;
             self.send(Some(to), ChainMessage::Replica(Box::new(ReplicaMessage::Blocks(page))));
         }
@@ -442,13 +466,16 @@ impl ConsensusDriver {
     }
 
     fn on_block_decided(&mut self, CommittedBlock { certificate, transactions }: &CommittedBlock) {
-        let (height, round, own) =
+        let (height, round, own_key) =
             (certificate.header.height, certificate.round, self.own_public_key());
         self.actor.meter.record_block_height(height);
         self.actor.events.publish(Event::Consensus(ConsensusEvent::Block { height, round }));
-        let Some(done) = transactions.iter().find(|it| Some(it.author) == own) else { return };
+        let Some(own_transaction) = transactions.iter().find(|it| Some(it.author) == own_key)
+        else {
+            return;
+        };
         for submission in std::mem::take(&mut self.submissions) {
-            if submission.operation == done.operation {
+            if submission.operation == own_transaction.operation {
                 drop(submission.reply.send(Ok(None)));
             } else {
                 self.submissions.push_back(submission);
@@ -459,7 +486,7 @@ impl ConsensusDriver {
     /// Stores evidence of equivocation and zeroes the validator's reputation. Expelling it is left to the operators.
     async fn record_equivocation(&mut self, evidence: Equivocation) -> Result<(), ActorError> {
         let key = evidence.validator();
-        if self.persisted.evidence.iter().any(|known| known.validator() == key) {
+        if self.persisted.evidence.iter().any(|existing| existing.validator() == key) {
             return Ok(());
         }
         if let Some(Validator { identity, name, .. }) =
@@ -470,9 +497,11 @@ impl ConsensusDriver {
                 actor = NAME,
                 name, "validator equivocated: it signed two ballots for the same step"
             );
-            let (all, terms) =
+            let (full_penalty, trust_policy) =
                 (Penalty::Trust { amount: Score::ONE }, gates.constitution().document().trust);
-            store.penalize(*identity.as_bytes(), vec![all], terms, now_ms()).await?;
+            store
+                .penalize(*identity.as_bytes(), vec![full_penalty], trust_policy, now_ms())
+                .await?;
             let node_id = identity.node_id().to_hex();
             events.publish(Event::Consensus(ConsensusEvent::Equivocated { node_id, name }));
         }

@@ -12,8 +12,8 @@ use crate::actor::output_or_panic;
 
 struct EnvelopeVerificationBatch<F> {
     items: Vec<Bytes>,
-    judge: F,
-    next: AtomicUsize,
+    verify_item: F,
+    next_index: AtomicUsize,
     is_cancelled: AtomicBool,
 }
 
@@ -34,36 +34,36 @@ where
 {
     let count = items.len();
     let cores = available_parallelism().map_or(1, std::num::NonZero::get);
-    let (next, is_given_up) = (AtomicUsize::new(0), AtomicBool::new(false));
-    let work = BatchCancelGuard(Arc::new(EnvelopeVerificationBatch {
+    let (next_index, is_cancelled) = (AtomicUsize::new(0), AtomicBool::new(false));
+    let guard = BatchCancelGuard(Arc::new(EnvelopeVerificationBatch {
         items,
-        judge: verify_item,
-        next,
-        is_cancelled: is_given_up,
+        verify_item,
+        next_index,
+        is_cancelled,
     }));
     let mut threads = JoinSet::new();
     for _ in 0..cores.min(count) {
-        let work = Arc::clone(&work.0);
-        threads.spawn_blocking(move || run_worker(&work));
+        let batch = Arc::clone(&guard.0);
+        threads.spawn_blocking(move || run_worker(&batch));
     }
-    let mut judged = Vec::with_capacity(count);
-    while let Some(done) = threads.join_next().await {
-        judged.extend(output_or_panic(done).await);
+    let mut reports = Vec::with_capacity(count);
+    while let Some(result) = threads.join_next().await {
+        reports.extend(output_or_panic(result).await);
     }
-    judged.sort_unstable_by_key(|(at, _): &(usize, VerifyReport)| *at);
-    judged.into_iter().map(|(_, report)| report).collect()
+    reports.sort_unstable_by_key(|(index, _): &(usize, VerifyReport)| *index);
+    reports.into_iter().map(|(_, report)| report).collect()
 }
 
 /// Verifies envelopes from the shared queue until it is empty, and returns each report with its index. The queue is
 /// shared so that a few large envelopes do not delay the rest.
 fn run_worker<F: Fn(&Bytes) -> VerifyReport>(
-    work: &EnvelopeVerificationBatch<F>,
+    batch: &EnvelopeVerificationBatch<F>,
 ) -> Vec<(usize, VerifyReport)> {
-    let mut judged = Vec::new();
-    while !work.is_cancelled.load(Ordering::Relaxed) {
-        let at = work.next.fetch_add(1, Ordering::Relaxed);
-        let Some(item) = work.items.get(at) else { break };
-        judged.push((at, (work.judge)(item)));
+    let mut reports = Vec::new();
+    while !batch.is_cancelled.load(Ordering::Relaxed) {
+        let index = batch.next_index.fetch_add(1, Ordering::Relaxed);
+        let Some(item) = batch.items.get(index) else { break };
+        reports.push((index, (batch.verify_item)(item)));
     }
-    judged
+    reports
 }

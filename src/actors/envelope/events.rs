@@ -14,7 +14,7 @@ impl EnvelopeService {
         match outcome {
             Ok(sealed) => {
                 self.meter.record_sealed();
-                self.publish(EnvelopeEvent::Made { id: sealed.head.id.to_string() });
+                self.publish(EnvelopeEvent::Made { id: sealed.summary.id.to_string() });
             }
             Err(error) => self.meter.record_seal_failure(match error {
                 SealError::Invalid(_) => "invalid",

@@ -14,7 +14,7 @@ pub(super) fn add_provenance_check_to_report(
         return;
     }
     match check_parent_envelope_hashes(store, verified) {
-        Ok(found) => report.record_pass("provenance", Some(found)),
+        Ok(detail) => report.record_pass("provenance", Some(detail)),
         Err((code, error)) => report.record_failure("provenance", code, error),
     }
 }
@@ -28,11 +28,11 @@ fn check_parent_envelope_hashes(
     store: &Store,
     verified: &VerifiedEnvelope,
 ) -> Result<String, (RejectCode, String)> {
-    let internal = |error: StoreError| (RejectCode::RejectInternal, error.to_string());
+    let internal_error = |error: StoreError| (RejectCode::RejectInternal, error.to_string());
     let mut unresolved = 0;
     for parent in &verified.provenance {
-        match store.find_envelope_summary(parent.id).map_err(internal)? {
-            Some(head) if head.content_hash == parent.content_hash => (),
+        match store.find_envelope_summary(parent.id).map_err(internal_error)? {
+            Some(summary) if summary.content_hash == parent.content_hash => (),
             Some(_) => {
                 let error = format!(
                     "the content hash cited for parent envelope {} differs from the one this node signed",
@@ -41,14 +41,15 @@ fn check_parent_envelope_hashes(
                 return Err((RejectCode::RejectHashMismatch, error));
             }
             None => {
-                let known = store.is_envelope_already_accepted(parent.id, &parent.content_hash);
-                unresolved += usize::from(!known.map_err(internal)?);
+                let is_accepted =
+                    store.is_envelope_already_accepted(parent.id, &parent.content_hash);
+                unresolved += usize::from(!is_accepted.map_err(internal_error)?);
             }
         }
     }
-    let all = verified.provenance.len();
+    let total = verified.provenance.len();
     Ok(match unresolved {
-        0 => format!("resolved: {all} of {all} parents"),
-        _ => format!("unresolved: {unresolved} of {all} parents"),
+        0 => format!("resolved: {total} of {total} parents"),
+        _ => format!("unresolved: {unresolved} of {total} parents"),
     })
 }

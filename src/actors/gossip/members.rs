@@ -82,7 +82,8 @@ pub(super) struct PersistedFederation {
 /// Port that was actually bound, and the port that was configured at the time.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize)]
 struct BoundAndConfiguredPort {
-    taken: u16,
+    #[serde(rename = "taken")]
+    bound: u16,
     configured: u16,
 }
 
@@ -142,9 +143,10 @@ pub(super) struct MemberProbeStatus {
     pub(super) next_probe_at: Option<Instant>,
     pub(super) is_probing: bool,
     pub(super) bad_answers: u64,
-    /// Member's reputation score from 0 to 1. If the score is too low, `distrust` says why the member receives no requests.
-    pub(super) trust: Option<f64>,
-    pub(super) distrust: Option<String>,
+    /// Member's reputation score from 0 to 1.
+    pub(super) reputation: Option<f64>,
+    /// Reason why the member receives no requests, such as a low reputation or failed spot checks.
+    pub(super) exclusion_reason: Option<String>,
 }
 
 /// State of the gossip actor, shared with its tasks and rebuilt on restart.
@@ -154,17 +156,17 @@ pub(super) struct GossipService {
     /// In-memory copy of the persisted state, locked during updates.
     persisted: Mutex<PersistedFederation>,
     /// Lock that keeps the peer-to-peer network from being closed as unused while an invite or join is in progress.
-    opening: Mutex<()>,
+    open_lock: Mutex<()>,
     /// Held while this node countersigns a member's usage receipt.
     pub(super) receipt_lock: Mutex<()>,
     pub(super) network: watch::Sender<Option<P2pNetwork>>,
-    observations: StdMutex<HashMap<String, MemberProbeStatus>>,
+    probe_statuses: StdMutex<HashMap<String, MemberProbeStatus>>,
     /// Models offered to other members.
     pub(super) shared_models: StdMutex<Vec<SharedModel>>,
     /// Limits concurrent inference requests from other members.
-    pub(super) work_permits: Semaphore,
+    pub(super) inference_permits: Semaphore,
     pub(super) round: AtomicU64,
-    pub(super) refused: AtomicU64,
+    pub(super) rejected_count: AtomicU64,
 }
 
 pub(super) fn unavailable_error(error: impl std::fmt::Display) -> FederationError {
@@ -178,29 +180,29 @@ fn now_ms() -> u64 {
 impl GossipService {
     /// Loads the persisted state, and opens the network if there are members or open invitations.
     pub(super) async fn from_persisted_state(actor: GossipActor) -> Result<Self, ActorError> {
-        let kept = actor.store.run_blocking(|store| store.federation_state()).await?;
-        let kept: PersistedFederation = match kept {
-            Some(kept) => serde_json::from_slice(&kept)?,
+        let stored = actor.store.run_blocking(|store| store.federation_state()).await?;
+        let persisted: PersistedFederation = match stored {
+            Some(json) => serde_json::from_slice(&json)?,
             None => PersistedFederation::default(),
         };
-        let federation = Self {
-            work_permits: Semaphore::new(actor.config.parallel),
+        let service = Self {
+            inference_permits: Semaphore::new(actor.config.parallel),
             actor,
-            persisted: Mutex::new(kept.clone()),
-            opening: Mutex::default(),
+            persisted: Mutex::new(persisted.clone()),
+            open_lock: Mutex::default(),
             receipt_lock: Mutex::default(),
             network: watch::Sender::new(None),
-            observations: StdMutex::default(),
+            probe_statuses: StdMutex::default(),
             shared_models: StdMutex::default(),
             round: AtomicU64::default(),
-            refused: AtomicU64::default(),
+            rejected_count: AtomicU64::default(),
         };
-        if kept.needs_network() {
-            federation.open_network().await?;
-            federation.report_unreachable_members().await;
+        if persisted.needs_network() {
+            service.open_network().await?;
+            service.report_unreachable_members().await;
         }
-        federation.publish_membership_snapshot(&*federation.persisted.lock().await);
-        Ok(federation)
+        service.publish_membership_snapshot(&*service.persisted.lock().await);
+        Ok(service)
     }
 
     /// Applies the peer block list and, if the membership snapshot changed, publishes it to other actors.
@@ -209,14 +211,16 @@ impl GossipService {
             .borrow()
             .iter()
             .for_each(|network| network.set_blocked_peers(federation.blocked.iter()));
-        let view = from_hex(&federation.secret.0).ok().map(|secret| MembershipSnapshot {
-            term: federation.term,
+        let snapshot = from_hex(&federation.secret.0).ok().map(|secret| MembershipSnapshot {
+            epoch: federation.term,
             key: Arc::new(NodeKey::from_secret(&secret)),
             roster: federation.roster.clone(),
-            invited_to: federation.invited_to,
+            invited_genesis_id: federation.invited_to,
             network: self.network.borrow().clone(),
         });
-        self.actor.membership.send_if_modified(|shown| std::mem::replace(shown, view) != *shown);
+        self.actor
+            .membership
+            .send_if_modified(|current| std::mem::replace(current, snapshot) != *current);
     }
 
     /// Returns the persisted consensus state of the current federation.
@@ -248,87 +252,90 @@ impl GossipService {
     /// Tells the inference router which federation members may have models but are unreachable, so that it returns an
     /// error instead of answering with the built-in demo model.
     pub(super) async fn report_unreachable_members(&self) {
-        let Some(own) = self.network.borrow().as_ref().map(P2pNetwork::peer_id) else { return };
+        let Some(own_peer_id) = self.network.borrow().as_ref().map(P2pNetwork::peer_id) else {
+            return;
+        };
         let PersistedFederation { roster, blocked, .. } = self.persisted.lock().await.clone();
-        let sights = self.lock_probe_statuses();
-        let is_away = |card: &SignedPeerRecord| {
-            let sight = sights.get(&card.peer_id);
-            match sight.and_then(|sight| Some((sight.failures, sight.state.as_ref()?))) {
+        let statuses = self.lock_probe_statuses();
+        let is_unreachable = |peer_record: &SignedPeerRecord| {
+            let status = statuses.get(&peer_record.peer_id);
+            match status.and_then(|status| Some((status.failures, status.state.as_ref()?))) {
                 Some((failures, state)) => failures > 0 && !state.models.is_empty(),
-                None => card.peer_id != own,
+                None => peer_record.peer_id != own_peer_id,
             }
         };
-        let away = roster
-            .members()
-            .map(|member| &member.card)
-            .filter(|card| is_away(card) && !blocked.contains(&card.peer_id));
-        if let Some(place) = self.actor.peer_slots.first() {
-            place.set_unavailable_members(away.map(|card| card.name.clone()).collect());
+        let unreachable = roster.members().map(|member| &member.record).filter(|peer_record| {
+            is_unreachable(peer_record) && !blocked.contains(&peer_record.peer_id)
+        });
+        if let Some(slot) = self.actor.peer_slots.first() {
+            slot.set_unavailable_members(
+                unreachable.map(|peer_record| peer_record.name.clone()).collect(),
+            );
         }
     }
 
     /// Closes the network if there are no other members and no open invitations.
     pub(super) async fn try_close_network_if_unused(&self) {
-        if let Ok(_opening) = self.opening.try_lock() {
+        if let Ok(_open_guard) = self.open_lock.try_lock() {
             self.close_network_if_unused().await;
         }
     }
 
     async fn close_network_if_unused(&self) {
-        let kept = self.persisted.lock().await;
-        if !kept.needs_network() {
+        let persisted = self.persisted.lock().await;
+        if !persisted.needs_network() {
             self.network.send_replace(None);
-            self.publish_membership_snapshot(&kept);
+            self.publish_membership_snapshot(&persisted);
         }
     }
 
     /// Returns the peer-to-peer network handle, starting the network if needed.
     async fn open_network(&self) -> Result<P2pNetwork, P2pError> {
-        let mut kept = self.persisted.lock().await;
+        let mut persisted = self.persisted.lock().await;
         if let Some(network) = self.network.borrow().clone() {
             return Ok(network);
         }
-        let unusable = |error: &dyn std::fmt::Display| {
+        let to_p2p_error = |error: &dyn std::fmt::Display| {
             P2pError::Unreachable(PeerUnavailableReason::Other, error.to_string())
         };
         let mut secret = [0; 32];
-        match from_hex(&kept.secret.0) {
-            Ok(known) => secret = known,
-            Err(_) => getrandom::fill(&mut secret).map_err(|error| unusable(&error))?,
+        match from_hex(&persisted.secret.0) {
+            Ok(stored) => secret = stored,
+            Err(_) => getrandom::fill(&mut secret).map_err(|error| to_p2p_error(&error))?,
         }
         let (host, configured) = (self.actor.config.host, self.actor.config.port);
         let start = |port| P2pNetwork::start(&secret, host, port);
         // Reuse the last port, so that several nodes on one machine keep their known ports in any start order.
-        let last = kept.port.filter(|last| last.configured == configured);
-        let wanted = last.map_or(configured, |last| last.taken);
-        let mut started = start(wanted);
+        let last = persisted.port.filter(|last| last.configured == configured);
+        let preferred_port = last.map_or(configured, |last| last.bound);
+        let mut result = start(preferred_port);
         for _ in 0..BIND_RETRIES {
-            if started.is_ok() {
+            if result.is_ok() {
                 break;
             }
-            // The previous incarnation may still hold the port.
+            // After an actor restart, the old network may still hold the port.
             tokio::time::sleep(BIND_BACKOFF).await;
-            started = start(wanted);
+            result = start(preferred_port);
         }
-        let network = started.or_else(|_| start(configured)).or_else(|error| {
+        let network = result.or_else(|_| start(configured)).or_else(|error| {
             // The address is gossiped to members, so any port works.
             warn!(actor = NAME, %error, "failed to bind the configured port for peer connections; using a free port instead");
             start(0)
         })?;
-        let port = Some(BoundAndConfiguredPort { taken: network.port(), configured });
-        let next = PersistedFederation {
+        let port = Some(BoundAndConfiguredPort { bound: network.port(), configured });
+        let updated = PersistedFederation {
             secret: TransportSecretKeyHex(to_hex(&secret)),
             port,
-            ..kept.clone()
+            ..persisted.clone()
         };
-        if next != *kept {
-            self.persist(&next).await.map_err(|error| unusable(&error))?;
-            *kept = next;
+        if updated != *persisted {
+            self.persist(&updated).await.map_err(|error| to_p2p_error(&error))?;
+            *persisted = updated;
         }
         if self.actor.config.mdns {
             network.start_mdns();
         }
-        network.set_blocked_peers(kept.blocked.iter());
+        network.set_blocked_peers(persisted.blocked.iter());
         self.network.send_replace(Some(network.clone()));
         Ok(network)
     }
@@ -343,14 +350,14 @@ impl GossipService {
         &self,
         edit: impl FnOnce(&mut PersistedFederation) -> Result<T, FederationError>,
     ) -> Result<T, FederationError> {
-        let mut kept = self.persisted.lock().await;
-        let mut next = kept.clone();
-        let outcome = edit(&mut next)?;
-        if next != *kept {
-            self.persist(&next).await?;
-            *kept = next;
+        let mut persisted = self.persisted.lock().await;
+        let mut updated = persisted.clone();
+        let outcome = edit(&mut updated)?;
+        if updated != *persisted {
+            self.persist(&updated).await?;
+            *persisted = updated;
         }
-        self.publish_membership_snapshot(&kept);
+        self.publish_membership_snapshot(&persisted);
         Ok(outcome)
     }
 
@@ -365,17 +372,17 @@ impl GossipService {
 
     /// Locks the observed status of the other members. Poisoning is ignored: each change leaves the map consistent.
     pub(super) fn lock_probe_statuses(&self) -> MutexGuard<'_, HashMap<String, MemberProbeStatus>> {
-        self.observations.lock().unwrap_or_else(PoisonError::into_inner)
+        self.probe_statuses.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Removes every federation member from the inference router's backends, so that no request is routed to a member.
     pub(super) fn clear_peer_routing_entries(&self) {
-        self.actor.peer_slots.iter().for_each(|place| place.set_current_peer(None));
+        self.actor.peer_slots.iter().for_each(|slot| slot.set_current_peer(None));
         self.actor
             .peer_slots
             .iter()
             .take(1)
-            .for_each(|place| place.set_unavailable_members(Vec::new()));
+            .for_each(|slot| slot.set_unavailable_members(Vec::new()));
     }
 
     /// Returns the addresses that this node advertises.
@@ -384,8 +391,8 @@ impl GossipService {
         advertised.chain(network.advertised_addresses().await).take(ADDRESSES_MAX).collect()
     }
 
-    /// Returns this node's member card (its keys, name and addresses), signed by the active identity key and the
-    /// transport key. Reuses the card in the roster while it is still accurate.
+    /// Returns this node's peer record (its keys, name and addresses), signed by the active identity key and the
+    /// transport key. Reuses the record in the roster while it is still accurate.
     pub(super) async fn own_peer_record(
         &self,
         network: &P2pNetwork,
@@ -395,29 +402,32 @@ impl GossipService {
         let identities = self.actor.identity.list(deadline).await.map_err(unavailable_error)?;
         let active = identities.iter().find(|it| it.is_active);
         let active = active.ok_or_else(|| unavailable_error("no identity is active"))?.public_key;
-        let kept = self.persisted.lock().await.clone();
-        let known = kept.roster.member(&peer_id).map(|member| &member.card);
+        let persisted = self.persisted.lock().await.clone();
+        let existing = persisted.roster.member(&peer_id).map(|member| &member.record);
         let name =
-            kept.name.clone().unwrap_or_else(|| hostname_or_short_node_id(&active.node_id()));
-        if let Some(card) = known
-            && card.public_key == active.to_hex()
-            && card.addresses == addresses
-            && card.name == name
+            persisted.name.clone().unwrap_or_else(|| hostname_or_short_node_id(&active.node_id()));
+        if let Some(peer_record) = existing
+            && peer_record.public_key == active.to_hex()
+            && peer_record.addresses == addresses
+            && peer_record.name == name
         {
-            return Ok(card.clone());
+            return Ok(peer_record.clone());
         }
-        let mut card = SignedPeerRecord {
+        let mut peer_record = SignedPeerRecord {
             public_key: active.to_hex(),
             peer_id,
             name,
             addresses,
-            version: now_ms().max(known.map_or(0, |card| card.version + 1)),
+            version: now_ms().max(existing.map_or(0, |peer_record| peer_record.version + 1)),
             signature: String::new(),
             transport_signature: String::new(),
         };
-        let statement = Bytes::from(card.signing_bytes().map_err(unavailable_error)?);
-        card.transport_signature =
-            kept.transport_key()?.sign(SignaturePurpose::Member, &statement).signature.to_hex();
+        let statement = Bytes::from(peer_record.signing_bytes().map_err(unavailable_error)?);
+        peer_record.transport_signature = persisted
+            .transport_key()?
+            .sign(SignaturePurpose::Member, &statement)
+            .signature
+            .to_hex();
         let signed =
             self.actor.identity.sign(deadline, SignaturePurpose::Member, vec![statement]).await;
         let signed =
@@ -428,8 +438,8 @@ impl GossipService {
                 "the node's signing key changed while its member card was being signed",
             )
         })?;
-        card.signature = signed.signature.to_hex();
-        Ok(card)
+        peer_record.signature = signed.signature.to_hex();
+        Ok(peer_record)
     }
 
     pub(super) async fn invite(
@@ -439,38 +449,39 @@ impl GossipService {
         role: MemberRole,
         deadline: Deadline,
     ) -> Result<IssuedInvitation, FederationError> {
-        let _opening = self.opening.lock().await;
+        let _open_guard = self.open_lock.lock().await;
         let network = self.open_network().await.map_err(unavailable_error)?;
-        let card = self.own_peer_record(&network, deadline).await?;
+        let peer_record = self.own_peer_record(&network, deadline).await?;
         let mut secret = [0; 16];
         getrandom::fill(&mut secret).map_err(unavailable_error)?;
         let expires_ms = clock::now_ms() + i64::from(ttl_s) * 1000;
         let invitation = Invitation {
-            peer_id: card.peer_id.clone(),
-            addresses: card.addresses.clone(),
+            peer_id: peer_record.peer_id.clone(),
+            addresses: peer_record.addresses.clone(),
             secret: to_hex(&secret),
             expires_ms,
             genesis: self.load_consensus_state().await?.state.map(|chain| chain.federation),
         };
         let digest = domain_separated_digest(invitation.secret.as_bytes()).to_hex();
-        self.update_persisted_state(|kept| {
-            if kept.roster.is_admin(&card.peer_id) {
-                kept.roster.update_peer_record(card).map_err(unavailable_error)?;
-            } else if kept.roster.members().count() <= 1 {
+        self.update_persisted_state(|persisted| {
+            if persisted.roster.is_admin(&peer_record.peer_id) {
+                persisted.roster.update_peer_record(peer_record).map_err(unavailable_error)?;
+            } else if persisted.roster.members().count() <= 1 {
                 // This node is founding a federation or is its last member.
-                let key = kept.transport_key()?;
-                kept.roster
-                    .admit(card, MemberRole::Admin, &key, now_ms())
+                let key = persisted.transport_key()?;
+                persisted
+                    .roster
+                    .admit(peer_record, MemberRole::Admin, &key, now_ms())
                     .map_err(unavailable_error)?;
             } else {
                 return Err(FederationError::NotAdmin);
             }
-            kept.invitations.retain(|it| it.expires_ms > clock::now_ms());
-            kept.invitations.sort_by_key(|it| it.expires_ms);
-            while kept.invitations.len() >= INVITATIONS_MAX {
-                kept.invitations.remove(0);
+            persisted.invitations.retain(|it| it.expires_ms > clock::now_ms());
+            persisted.invitations.sort_by_key(|it| it.expires_ms);
+            while persisted.invitations.len() >= INVITATIONS_MAX {
+                persisted.invitations.remove(0);
             }
-            kept.invitations.push(OpenInvitation { digest, expires_ms, uses: uses_max, role });
+            persisted.invitations.push(OpenInvitation { digest, expires_ms, uses: uses_max, role });
             Ok(())
         })
         .await?;
@@ -482,12 +493,12 @@ impl GossipService {
         invitation: &str,
         deadline: Deadline,
     ) -> Result<Vec<Peer>, FederationError> {
-        let _opening = self.opening.lock().await;
-        let joined = self.try_join(invitation, deadline).await;
-        if joined.is_err() {
+        let _open_guard = self.open_lock.lock().await;
+        let result = self.try_join(invitation, deadline).await;
+        if result.is_err() {
             self.close_network_if_unused().await;
         }
-        joined
+        result
     }
 
     async fn try_join(
@@ -504,34 +515,35 @@ impl GossipService {
             return Err(FederationError::AlreadyMember);
         }
         let network = self.open_network().await.map_err(unavailable_error)?;
-        let card = self.own_peer_record(&network, deadline).await?;
+        let peer_record = self.own_peer_record(&network, deadline).await?;
         let Invitation { peer_id, addresses, secret, .. } = &invitation;
-        let question = MembershipRequest::Join { secret: secret.clone(), card };
-        let answer = send_membership_request(&network, peer_id, addresses, &question).await;
-        let members = match answer.map_err(unavailable_error)? {
+        let request = MembershipRequest::Join { secret: secret.clone(), record: peer_record };
+        let response = send_membership_request(&network, peer_id, addresses, &request).await;
+        let members = match response.map_err(unavailable_error)? {
             MembershipResponse::Done { members } => members,
-            MembershipResponse::Refused { reason } => return Err(FederationError::Refused(reason)),
+            MembershipResponse::Refused { reason } => {
+                return Err(FederationError::JoinRefused(reason));
+            }
             _ => return Err(unavailable_error("the other node sent an unexpected response")),
         };
-        let own = network.peer_id();
+        let own_peer_id = network.peer_id();
         let changes = self
-            .update_persisted_state(|kept| {
+            .update_persisted_state(|persisted| {
                 let roster = Roster::from_entries_received_on_join(members);
                 let changes: Vec<_> =
-                    roster.members().map(|it| RosterChange::Joined(it.card.clone())).collect();
-                if roster.member(&own).is_none() || roster.member(peer_id).is_none() {
+                    roster.members().map(|it| RosterChange::Joined(it.record.clone())).collect();
+                if roster.member(&own_peer_id).is_none() || roster.member(peer_id).is_none() {
                     return Err(unavailable_error("the other node sent no usable list of members"));
                 }
-                kept.roster = roster;
-                // They were issued as the admin of another federation.
-                kept.revoke_invitations();
-                (kept.term, kept.invited_to) = (kept.term + 1, invitation.genesis);
+                persisted.roster = roster;
+                // This node issued its open invitations as the admin of its previous federation.
+                persisted.revoke_invitations();
+                (persisted.term, persisted.invited_to) = (persisted.term + 1, invitation.genesis);
                 Ok(changes)
             })
             .await?;
-        let is_own =
-            |it: &RosterChange| matches!(it, RosterChange::Joined(card) if card.peer_id == own);
-        self.publish_roster_changes(changes.into_iter().filter(|it| !is_own(it)).collect());
+        let is_own_join = |it: &RosterChange| matches!(it, RosterChange::Joined(peer_record) if peer_record.peer_id == own_peer_id);
+        self.publish_roster_changes(changes.into_iter().filter(|it| !is_own_join(it)).collect());
         Ok(self.p2p_network_snapshot().await.peers)
     }
 
@@ -541,29 +553,35 @@ impl GossipService {
         if let Some(network) =
             network.filter(|_| self.actor.store.database_copy_detected_ms().is_none())
         {
-            let (own, mut kept) = (network.peer_id(), self.persisted.lock().await.clone());
-            let key = kept.transport_key()?;
+            let (own_peer_id, mut persisted) =
+                (network.peer_id(), self.persisted.lock().await.clone());
+            let key = persisted.transport_key()?;
             let leave = MembershipRequest::Leave {
-                entry: kept.roster.remove(&own, &key, now_ms()).map(Box::new),
+                entry: persisted.roster.remove(&own_peer_id, &key, now_ms()).map(Box::new),
             };
-            let told = kept.roster.members().map(async |member| {
+            let notifications = persisted.roster.members().map(async |member| {
                 // Offline members learn of it from the others.
-                let card = &member.card;
-                let _ =
-                    send_membership_request(&network, &card.peer_id, &card.addresses, &leave).await;
+                let peer_record = &member.record;
+                let _ = send_membership_request(
+                    &network,
+                    &peer_record.peer_id,
+                    &peer_record.addresses,
+                    &leave,
+                )
+                .await;
             });
-            futures_util::future::join_all(told).await;
+            futures_util::future::join_all(notifications).await;
         }
         self.reset_federation().await
     }
 
     /// Clears the federation state and closes the network.
     pub(super) async fn reset_federation(&self) -> Result<(), FederationError> {
-        self.update_persisted_state(|kept| {
-            kept.roster = Roster::default();
-            kept.invitations.clear();
-            kept.checks.clear();
-            (kept.term, kept.invited_to) = (kept.term + 1, None);
+        self.update_persisted_state(|persisted| {
+            persisted.roster = Roster::default();
+            persisted.invitations.clear();
+            persisted.checks.clear();
+            (persisted.term, persisted.invited_to) = (persisted.term + 1, None);
             Ok(())
         })
         .await?;
@@ -584,48 +602,49 @@ impl GossipService {
             .peers
             .into_iter()
             .filter(|peer| peer.node_id == node_id.to_hex());
-        // A restored machine appears twice.
+        // A machine restored from a backup appears twice; pick the entry that was seen least recently.
         let peer = peers
             .min_by_key(|peer| peer.last_seen)
-            .ok_or_else(|| FederationError::Unknown(node_id.to_hex()))?;
+            .ok_or_else(|| FederationError::UnknownMember(node_id.to_hex()))?;
         let peer_id = peer.peer_id.clone().unwrap_or_default();
         Ok((peer, peer_id))
     }
 
     pub(super) async fn remove_member(&self, node_id: NodeId) -> Result<Peer, FederationError> {
-        let unknown = || FederationError::Unknown(node_id.to_hex());
+        let unknown_member = || FederationError::UnknownMember(node_id.to_hex());
         let (peer, peer_id) = self.find_peer(node_id).await?;
-        let network = self.network.borrow().clone().ok_or_else(unknown)?;
-        let has_vote = self.load_is_validator_predicate().await;
-        if has_vote(&peer_id) {
+        let network = self.network.borrow().clone().ok_or_else(unknown_member)?;
+        let is_validator = self.load_is_validator_predicate().await;
+        if is_validator(&peer_id) {
             return Err(FederationError::Validator(format!("{:.8}", peer.node_id)));
         }
-        let (removed, orphans) = self
-            .update_persisted_state(|kept| {
-                if !kept.roster.is_admin(&network.peer_id()) {
+        let (removed, cascaded) = self
+            .update_persisted_state(|persisted| {
+                if !persisted.roster.is_admin(&network.peer_id()) {
                     return Err(FederationError::NotAdmin);
                 }
-                kept.revoke_invitations();
-                let key = kept.transport_key()?;
-                let removed = kept.roster.remove(&peer_id, &key, now_ms()).ok_or_else(unknown)?;
-                Ok((removed, kept.roster.cascade_removals_to_invitees(has_vote)))
+                persisted.revoke_invitations();
+                let key = persisted.transport_key()?;
+                let removed =
+                    persisted.roster.remove(&peer_id, &key, now_ms()).ok_or_else(unknown_member)?;
+                Ok((removed, persisted.roster.cascade_removals_to_invitees(is_validator)))
             })
             .await?;
         let changes: Vec<_> =
-            orphans.into_iter().chain([RosterChange::Left(removed.card)]).collect();
+            cascaded.into_iter().chain([RosterChange::Left(removed.record)]).collect();
         // An offline member learns of its removal at its next probe.
-        let told = changes.iter().map(async |change| {
-            if let RosterChange::Left(card) = change {
+        let notifications = changes.iter().map(async |change| {
+            if let RosterChange::Left(peer_record) = change {
                 let _ = send_membership_request(
                     &network,
-                    &card.peer_id,
-                    &card.addresses,
+                    &peer_record.peer_id,
+                    &peer_record.addresses,
                     &MembershipRequest::Removed,
                 )
                 .await;
             }
         });
-        futures_util::future::join_all(told).await;
+        futures_util::future::join_all(notifications).await;
         self.publish_roster_changes(changes);
         Ok(peer)
     }
@@ -637,26 +656,27 @@ impl GossipService {
         is_blocked: bool,
     ) -> Result<Peer, FederationError> {
         let (peer, _) = self.find_peer(node_id).await?;
-        let twins = self.update_persisted_state(|kept| {
-            let cards = kept
+        let peer_ids = self.update_persisted_state(|persisted| {
+            let peer_records = persisted
                 .roster
                 .members()
-                .map(|it| &it.card)
+                .map(|it| &it.record)
                 .filter(|it| self::node_id(it) == peer.node_id);
-            let twins: Vec<_> = cards.map(|it| it.peer_id.clone()).collect();
-            kept.blocked.retain(|it| !twins.contains(it) && kept.roster.entry(it).is_some());
-            kept.blocked.extend(twins.iter().filter(|_| is_blocked).cloned());
-            Ok(twins)
+            let peer_ids: Vec<_> = peer_records.map(|it| it.peer_id.clone()).collect();
+            persisted
+                .blocked
+                .retain(|it| !peer_ids.contains(it) && persisted.roster.entry(it).is_some());
+            persisted.blocked.extend(peer_ids.iter().filter(|_| is_blocked).cloned());
+            Ok(peer_ids)
         });
-        for peer_id in twins.await? {
-            let place = self.lock_probe_statuses().get_mut(&peer_id).and_then(|sight| {
-                sight.next_probe_at = None;
-                sight.slot
+        for peer_id in peer_ids.await? {
+            let slot = self.lock_probe_statuses().get_mut(&peer_id).and_then(|status| {
+                status.next_probe_at = None;
+                status.slot
             });
             if is_blocked {
-                place
-                    .into_iter()
-                    .for_each(|place| self.actor.peer_slots[place].set_current_peer(None));
+                slot.into_iter()
+                    .for_each(|slot| self.actor.peer_slots[slot].set_current_peer(None));
                 self.network.borrow().iter().for_each(|network| network.disconnect(&peer_id));
             }
         }
@@ -666,10 +686,10 @@ impl GossipService {
     /// Sets this node's display name. The next gossip round signs a new member card (peer record) with that name.
     pub(super) async fn set_display_name(&self, name: String) -> Result<(), FederationError> {
         if !is_valid_identity_label(&name) {
-            return Err(FederationError::Name);
+            return Err(FederationError::InvalidName);
         }
-        self.update_persisted_state(|kept| {
-            kept.name = Some(name);
+        self.update_persisted_state(|persisted| {
+            persisted.name = Some(name);
             Ok(())
         })
         .await
@@ -683,7 +703,7 @@ impl GossipService {
         peer_record: SignedPeerRecord,
     ) -> Result<MembershipResponse, FederationError> {
         if peer_record.peer_id != from || peer_record.verify().is_err() {
-            return Err(FederationError::Refused(
+            return Err(FederationError::JoinRefused(
                 "the joining node's member card is not signed correctly".to_owned(),
             ));
         }
@@ -691,26 +711,27 @@ impl GossipService {
         let digest = domain_separated_digest(secret.as_bytes()).to_hex();
         let now = clock::now_ms();
         let (changes, members) = self
-            .update_persisted_state(|kept| {
-                let key = kept.transport_key()?;
-                let open = kept.invitations.iter_mut().find(|it| it.digest == digest);
-                let open = open.filter(|it| it.uses > 0 && it.expires_ms > now);
-                let Some(open) = open else {
+            .update_persisted_state(|persisted| {
+                let key = persisted.transport_key()?;
+                let invitation = persisted.invitations.iter_mut().find(|it| it.digest == digest);
+                let invitation = invitation.filter(|it| it.uses > 0 && it.expires_ms > now);
+                let Some(invitation) = invitation else {
                     // Retry by a node that was admitted but never received the response.
-                    if kept.roster.member(from).is_some() {
-                        return Ok((Vec::new(), kept.roster.entries()));
+                    if persisted.roster.member(from).is_some() {
+                        return Ok((Vec::new(), persisted.roster.entries()));
                     }
                     let reason =
                         "the invitation was used, has expired, or was not issued by this node";
-                    return Err(FederationError::Refused(reason.to_owned()));
+                    return Err(FederationError::JoinRefused(reason.to_owned()));
                 };
-                open.uses -= 1;
+                invitation.uses -= 1;
                 let joined = RosterChange::Joined(peer_record.clone());
-                kept.roster
-                    .admit(peer_record, open.role, &key, now_ms())
+                persisted
+                    .roster
+                    .admit(peer_record, invitation.role, &key, now_ms())
                     .map_err(unavailable_error)?;
-                kept.invitations.retain(|it| it.uses > 0);
-                Ok((vec![joined], kept.roster.entries()))
+                persisted.invitations.retain(|it| it.uses > 0);
+                Ok((vec![joined], persisted.roster.entries()))
             })
             .await?;
         self.publish_roster_changes(changes);
@@ -720,12 +741,12 @@ impl GossipService {
     /// Publishes join and leave events, and removes departed members from routing.
     pub(super) fn publish_roster_changes(&self, changes: Vec<RosterChange>) {
         for change in changes {
-            let (card, has_joined) = match change {
-                RosterChange::Joined(card) => (card, true),
-                RosterChange::Left(card) => (card, false),
+            let (peer_record, has_joined) = match change {
+                RosterChange::Joined(peer_record) => (peer_record, true),
+                RosterChange::Left(peer_record) => (peer_record, false),
             };
-            let node_id = node_id(&card);
-            let (name, peer_id) = (card.name, card.peer_id);
+            let node_id = node_id(&peer_record);
+            let (name, peer_id) = (peer_record.name, peer_record.peer_id);
             if has_joined {
                 info!(actor = NAME, node_id, name, "node joined the federation");
                 self.lock_probe_statuses().entry(peer_id).or_default();
@@ -733,10 +754,10 @@ impl GossipService {
                 continue;
             }
             info!(actor = NAME, node_id, name, "node left the federation");
-            if let Some(place) =
-                self.lock_probe_statuses().remove(&peer_id).and_then(|sight| sight.slot)
+            if let Some(slot) =
+                self.lock_probe_statuses().remove(&peer_id).and_then(|status| status.slot)
             {
-                self.actor.peer_slots[place].set_current_peer(None);
+                self.actor.peer_slots[slot].set_current_peer(None);
             }
             if let Some(network) = &*self.network.borrow() {
                 network.disconnect(&peer_id);
@@ -750,54 +771,60 @@ impl GossipService {
     }
 
     pub(super) async fn p2p_network_snapshot(&self) -> P2pNetworkSnapshot {
-        let solo = P2pNetworkSnapshot::standalone(self.actor.config.port);
+        let standalone = P2pNetworkSnapshot::standalone(self.actor.config.port);
         let network = self.network.borrow().clone();
         let Some(network) = network else {
             self.actor.meter.set_peer_count(0);
-            return P2pNetworkSnapshot { name: self.persisted.lock().await.name.clone(), ..solo };
+            return P2pNetworkSnapshot {
+                name: self.persisted.lock().await.name.clone(),
+                ..standalone
+            };
         };
-        let (own, PersistedFederation { roster, checks, blocked, name, .. }) =
+        let (own_peer_id, PersistedFederation { roster, checks, blocked, name, .. }) =
             (network.peer_id(), self.persisted.lock().await.clone());
-        let sights = self.lock_probe_statuses().clone();
-        let (unseen, unchecked) = (MemberProbeStatus::default(), PeerSpotCheckHistory::default());
-        let others = roster.members().filter(|member| member.card.peer_id != own);
+        let statuses = self.lock_probe_statuses().clone();
+        let (default_status, default_checks) =
+            (MemberProbeStatus::default(), PeerSpotCheckHistory::default());
+        let others = roster.members().filter(|member| member.record.peer_id != own_peer_id);
         let peers: Vec<Peer> = others
             .map(|member| {
-                let sight = sights.get(&member.card.peer_id).unwrap_or(&unseen);
-                let checks = checks.get(&member.card.peer_id).unwrap_or(&unchecked);
-                let place_name = |place: usize| self.actor.peer_slots[place].name().to_owned();
+                let status = statuses.get(&member.record.peer_id).unwrap_or(&default_status);
+                let checks = checks.get(&member.record.peer_id).unwrap_or(&default_checks);
+                let slot_name = |slot: usize| self.actor.peer_slots[slot].name().to_owned();
                 let (peer_id, mut peer) =
-                    (&member.card.peer_id, sight.to_peer_summary(member, checks, place_name));
-                let inviter = roster.entry(&member.by).filter(|_| member.by != *peer_id);
-                peer.invited_by = inviter.map(|it| it.card.name.clone());
+                    (&member.record.peer_id, status.to_peer_summary(member, checks, slot_name));
+                let inviter =
+                    roster.entry(&member.signer_id).filter(|_| member.signer_id != *peer_id);
+                peer.invited_by = inviter.map(|it| it.record.name.clone());
                 peer.is_blocked = blocked.contains(peer_id);
                 peer.is_relayed = network.is_relayed(peer_id);
                 peer.address = network.peer_remote_address(peer_id).unwrap_or(peer.address);
-                if let Some((note, ending)) =
+                if let Some((note, close_reason)) =
                     peer.note.as_mut().zip(network.last_close_reason(peer_id))
                 {
-                    *note = format!("{note}; {ending}");
+                    *note = format!("{note}; {close_reason}");
                 }
                 peer
             })
             .collect();
         self.actor.meter.set_peer_count(peers.len());
         let nearby = network.discovered_peers().into_iter().map(|(peer_id, addresses)| {
-            let member = roster.member(&peer_id).map(|member| member.card.name.clone());
+            let member = roster.member(&peer_id).map(|member| member.record.name.clone());
             NearbyNode { peer_id, addresses, member }
         });
         P2pNetworkSnapshot {
             nearby: nearby.collect(),
             mode: FederationMode::Federated,
             is_connected: network.is_running(),
-            name: name.or_else(|| roster.member(&own).map(|member| member.card.name.clone())),
-            role: roster.member(&own).map(role),
-            peer_id: Some(own),
+            name: name
+                .or_else(|| roster.member(&own_peer_id).map(|member| member.record.name.clone())),
+            role: roster.member(&own_peer_id).map(role),
+            peer_id: Some(own_peer_id),
             listen_addrs: self.advertised_addresses(&network).await,
             round: self.round.load(Ordering::Relaxed),
-            refused: self.refused.load(Ordering::Relaxed),
+            rejected_messages: self.rejected_count.load(Ordering::Relaxed),
             peers,
-            ..solo
+            ..standalone
         }
     }
 }
@@ -809,13 +836,14 @@ pub(super) async fn send_membership_request(
     addresses: &[String],
     request: &MembershipRequest,
 ) -> Result<MembershipResponse, P2pError> {
-    let answer = network.request(peer_id, addresses, MEMBERSHIP_PROTOCOL, request);
-    let late = || {
+    let response = network.request(peer_id, addresses, MEMBERSHIP_PROTOCOL, request);
+    let timeout_error = || {
         let reason = "the peer is connected but does not respond".to_owned();
         Err(P2pError::Unreachable(PeerUnavailableReason::Other, reason))
     };
-    let answer = tokio::time::timeout(EXCHANGE_TIMEOUT, answer).await.unwrap_or_else(|_| late());
-    answer.map(|(answer, _)| answer)
+    let response =
+        tokio::time::timeout(EXCHANGE_TIMEOUT, response).await.unwrap_or_else(|_| timeout_error());
+    response.map(|(response, _)| response)
 }
 
 /// Returns the node id derived from a peer record's public key; empty if the key is too short, which validation rules
@@ -841,45 +869,46 @@ impl MemberProbeStatus {
         checks: &PeerSpotCheckHistory,
         slot_name: impl Fn(usize) -> String,
     ) -> Peer {
-        let card = &member.card;
+        let peer_record = &member.record;
         let state = match (self.failures, &self.state) {
             (0, Some(_)) => "alive",
             (failures, _) if failures >= DEAD_AFTER_FAILURES => "dead",
             _ => "suspect",
         };
-        let seen = self.state.as_ref();
-        let models = seen.map(|state| state.models.iter().map(|model| model.name.clone()));
-        let is_asked = state == "alive" && self.distrust.is_none();
-        let distrust =
-            self.distrust.clone().map(|reason| (PeerUnavailableReason::Distrusted, reason));
-        let unseen = || {
+        let reported = self.state.as_ref();
+        let models = reported.map(|state| state.models.iter().map(|model| model.name.clone()));
+        let is_routable = state == "alive" && self.exclusion_reason.is_none();
+        let exclusion =
+            self.exclusion_reason.clone().map(|reason| (PeerUnavailableReason::Distrusted, reason));
+        let not_yet_seen = || {
             let reason =
                 || (PeerUnavailableReason::Other, "the member has not responded yet".to_owned());
             self.state.is_none().then(reason)
         };
-        let (trouble, note) = distrust.or_else(|| self.last_error.clone()).or_else(unseen).unzip();
+        let (unavailable_reason, note) =
+            exclusion.or_else(|| self.last_error.clone()).or_else(not_yet_seen).unzip();
         Peer {
-            node_id: node_id(card),
-            name: card.name.clone(),
-            peer_id: Some(card.peer_id.clone()),
+            node_id: node_id(peer_record),
+            name: peer_record.name.clone(),
+            peer_id: Some(peer_record.peer_id.clone()),
             role: role(member),
             invited_by: None,
             is_blocked: false,
-            address: card.addresses.first().cloned().unwrap_or_default(),
+            address: peer_record.addresses.first().cloned().unwrap_or_default(),
             state: state.to_owned(),
             last_seen: self.last_seen_ms,
             rtt_ms: self.rtt.map(|rtt| (rtt.as_secs_f64() * 1e6).round() / 1e3),
-            agent_version: seen.map(|state| state.agent_version.clone()),
-            score: self.trust,
+            agent_version: reported.map(|state| state.agent_version.clone()),
+            score: self.reputation,
             bad_answers: self.bad_answers,
             checked_answers: checks.checked,
-            foreign_answers: checks.mismatched,
+            mismatched_answers: checks.mismatched,
             evidence: checks.evidence.as_ref().and_then(|it| serde_json::from_str(it).ok()),
             clock_ahead_ms: self.clock_ahead_ms,
             models: models.map(Iterator::collect).unwrap_or_default(),
-            backend: self.slot.filter(|_| is_asked).map(slot_name),
+            backend: self.slot.filter(|_| is_routable).map(slot_name),
             note,
-            trouble,
+            unavailable_reason,
             is_relayed: false,
         }
     }

@@ -13,7 +13,7 @@ use crate::actors::gossip::members::{GossipService, send_membership_request};
 
 impl GossipService {
     fn transport_key(&self) -> Option<Arc<NodeKey>> {
-        self.actor.membership.borrow().as_ref().map(|view| Arc::clone(&view.key))
+        self.actor.membership.borrow().as_ref().map(|membership| Arc::clone(&membership.key))
     }
 
     /// Sends a member a signed acknowledgement of the inference work that it has done for this node since the last one.
@@ -25,24 +25,24 @@ impl GossipService {
     ) -> Option<()> {
         let (key, provider) =
             (self.transport_key()?, public_key_from_peer_id(&peer_record.peer_id)?);
-        let own = *key.public_key();
+        let own_key = *key.public_key();
         let read = move |store: &Store| {
             Ok((
                 store.usage_provided_and_consumed(provider)?.1,
-                store.usage_receipt(provider, own)?,
+                store.usage_receipt(provider, own_key)?,
             ))
         };
-        let (taken, last) = self.actor.store.run_blocking(read).await.ok()?;
-        if last.map(|it| it.usage).unwrap_or_default().is_at_least(&taken) {
+        let (consumed, last_receipt) = self.actor.store.run_blocking(read).await.ok()?;
+        if last_receipt.map(|it| it.usage).unwrap_or_default().is_at_least(&consumed) {
             return None;
         }
-        let receipt = UsageReceipt::sign_as_consumer(&key, provider, taken);
-        let question = MembershipRequest::Acknowledge { receipt: Box::new(receipt.clone()) };
+        let receipt = UsageReceipt::sign_as_consumer(&key, provider, consumed);
+        let request = MembershipRequest::Acknowledge { receipt: Box::new(receipt.clone()) };
         let Ok(MembershipResponse::Countersigned { signature }) = send_membership_request(
             network,
             &peer_record.peer_id,
             &peer_record.addresses,
-            &question,
+            &request,
         )
         .await
         else {
@@ -61,15 +61,17 @@ impl GossipService {
         let consumer =
             public_key_from_peer_id(sender_peer_id).filter(|key| *key == receipt.consumer)?;
         // Serialized, so that a concurrent receipt for less usage is not written last.
-        let (_settling, provider) = (self.receipt_lock.lock().await, receipt.provider);
-        let last = self
+        let (_receipt_guard, provider) = (self.receipt_lock.lock().await, receipt.provider);
+        let last_receipt = self
             .actor
             .store
             .run_blocking(move |store| store.usage_receipt(provider, consumer))
             .await
             .ok()?;
-        let receipt = receipt
-            .countersign(&*self.transport_key()?, last.map(|it| it.usage).unwrap_or_default())?;
+        let receipt = receipt.countersign(
+            &*self.transport_key()?,
+            last_receipt.map(|it| it.usage).unwrap_or_default(),
+        )?;
         self.actor.store.save_usage_receipt(&receipt).await.ok()?;
         Some(MembershipResponse::Countersigned { signature: receipt.provider_signature? })
     }

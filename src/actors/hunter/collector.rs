@@ -33,9 +33,9 @@ const SOURCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// than it provides. Avoids alerts on small totals.
 const CONTRIBUTED_TOKENS_MIN: u64 = 100_000;
 /// Outcome labels of backend attempts that count as failures.
-const FAILURES: [&str; 4] = ["unavailable", "timeout", "failed", "open"];
+const FAILURE_OUTCOMES: [&str; 4] = ["unavailable", "timeout", "failed", "open"];
 /// Outcome labels of backend attempts that count as a member declining a request.
-const DECLINES: [&str; 3] = ["busy", "unavailable", "open"];
+const DECLINE_OUTCOMES: [&str; 3] = ["busy", "unavailable", "open"];
 
 /// Data sources for anomaly detection.
 #[derive(Clone, Debug)]
@@ -92,28 +92,30 @@ impl MetricCollector {
     }
 
     pub(super) async fn collect(&mut self) -> Vec<MetricSample> {
-        let (sources, until) = (&self.sources, Deadline::after(SOURCE_TIMEOUT));
+        let (sources, deadline) = (&self.sources, Deadline::after(SOURCE_TIMEOUT));
         let (samples, tree, network, chain, balances) = tokio::join!(
             scrape_metrics(sources.metrics.clone()),
-            sources.supervisor.tree(until),
-            sources.gossip.view(until),
-            sources.consensus.status(until),
-            sources.ledger.balances(until),
+            sources.supervisor.tree(deadline),
+            sources.gossip.view(deadline),
+            sources.consensus.status(deadline),
+            sources.ledger.balances(deadline),
         );
-        let (readings, before) = (self.drain_events(), replace(&mut self.samples, samples));
-        let (then, then_ms) = replace(&mut self.sampled_at, (Instant::now(), clock::now_ms()));
-        let mut look = MetricReadingsBuilder { now: &self.samples, before: &before, readings };
-        look.add_machine_readings(
-            then.elapsed().as_secs_f64(),
-            (self.sampled_at.1 - then_ms) as f64 / 1000.0,
+        let (readings, previous) = (self.drain_events(), replace(&mut self.samples, samples));
+        let (previous_at, previous_ms) =
+            replace(&mut self.sampled_at, (Instant::now(), clock::now_ms()));
+        let mut builder =
+            MetricReadingsBuilder { current: &self.samples, previous: &previous, readings };
+        builder.add_machine_readings(
+            previous_at.elapsed().as_secs_f64(),
+            (self.sampled_at.1 - previous_ms) as f64 / 1000.0,
         );
-        look.add_request_readings();
-        look.add_backend_readings(&mut self.stalled_samples);
-        look.add_actor_readings(&tree.unwrap_or_default());
-        chain.iter().flatten().for_each(|chain| look.add_consensus_health_readings(chain));
+        builder.add_request_readings();
+        builder.add_backend_readings(&mut self.stalled_samples);
+        builder.add_actor_readings(&tree.unwrap_or_default());
+        chain.iter().flatten().for_each(|chain| builder.add_consensus_health_readings(chain));
         if let Ok(network) = network {
             let balances = balances.ok().and_then(Result::ok).unwrap_or_default();
-            look.add_member_readings(
+            builder.add_member_readings(
                 &network,
                 self.network.as_ref().unwrap_or(&network),
                 &balances,
@@ -124,16 +126,16 @@ impl MetricCollector {
         for peer in self.network.iter().flat_map(|it| &it.peers) {
             let aliases =
                 [ledger_account_name(peer), peer.backend.clone(), Some(peer.node_id.clone())];
-            let own = look
+            let peer_readings = builder
                 .readings
                 .iter_mut()
                 .filter(|it| aliases.iter().flatten().any(|alias| *alias == it.subject));
-            for reading in own {
+            for reading in peer_readings {
                 reading.subject.clone_from(&peer.node_id);
                 reading.name = format_name_with_node_id(&peer.name, &peer.node_id);
             }
         }
-        look.readings
+        builder.readings
     }
 
     /// Drains pending events into one anomaly detector sample per time series.
@@ -144,7 +146,7 @@ impl MetricCollector {
                 .take(LAG_MAX + 1)
             {
                 let reading = match item {
-                    EventOrLag::Event(told) => sample_from_event(told.event),
+                    EventOrLag::Event(published) => sample_from_event(published.event),
                     EventOrLag::Missed(count) => {
                         self.missed_events += count;
                         None
@@ -186,8 +188,8 @@ fn sample_from_event(event: Event) -> Option<MetricSample> {
 }
 
 struct MetricReadingsBuilder<'a> {
-    now: &'a ScrapedMetricValues,
-    before: &'a ScrapedMetricValues,
+    current: &'a ScrapedMetricValues,
+    previous: &'a ScrapedMetricValues,
     readings: Vec<MetricSample>,
 }
 
@@ -202,9 +204,9 @@ impl<'a> MetricReadingsBuilder<'a> {
         subject: &str,
         value: impl Into<f64>,
     ) -> &mut MetricSample {
-        let at = self.readings.len();
+        let index = self.readings.len();
         self.readings.push(MetricSample::new(signal, subject, value.into()));
-        &mut self.readings[at]
+        &mut self.readings[index]
     }
 
     /// Returns a counter's increase, grouped by the label `group_by_label` and limited to `outcomes` unless that is
@@ -215,7 +217,7 @@ impl<'a> MetricReadingsBuilder<'a> {
         group_by_label: &str,
         outcomes: &[&str],
     ) -> BTreeMap<&'a str, f64> {
-        self.now.increase_since(self.before, name, group_by_label, |it| {
+        self.current.increase_since(self.previous, name, group_by_label, |it| {
             outcomes.is_empty() || outcomes.contains(&label_value(it, "outcome"))
         })
     }
@@ -230,8 +232,8 @@ impl<'a> MetricReadingsBuilder<'a> {
         label_filter: impl Fn(&str) -> bool,
     ) {
         let [sums, counts] = ["sum", "count"].map(|part| {
-            self.now.increase_since(
-                self.before,
+            self.current.increase_since(
+                self.previous,
                 &format!("{metric_name}_{part}"),
                 group_label,
                 &label_filter,
@@ -251,31 +253,35 @@ impl<'a> MetricReadingsBuilder<'a> {
             "this machine",
             (monotonic_seconds - wall_seconds).max(0.0),
         );
-        let value = |name| self.now.value(name);
+        let value = |name| self.current.value(name);
         let (files, memory) = (
             value("process_open_fds").zip(value("process_max_fds")),
             value("process_resident_memory_bytes"),
         );
         let (is_read_only, is_pulling) =
             (value("store_writable") == Some(0.0), value("model_pulls_open") > Some(0.0));
-        if let Some((free, floor)) = value("store_free_bytes").zip(value("store_free_min_bytes")) {
-            self.add_reading(MonitoredMetric::DiskFull, "", is_read_only || free < 2.0 * floor)
-                .note = Some(format!("{:.0} MB are free", free / 1e6));
-            let lost = self
-                .before
+        if let Some((free, free_min)) = value("store_free_bytes").zip(value("store_free_min_bytes"))
+        {
+            self.add_reading(
+                MonitoredMetric::DiskFull,
+                "",
+                is_read_only || free < 2.0 * free_min,
+            )
+            .note = Some(format!("{:.0} MB are free", free / 1e6));
+            let consumed_bytes = self
+                .previous
                 .value("store_free_bytes")
                 .filter(|_| !is_pulling)
-                .map_or(0.0, |before| before - free);
+                .map_or(0.0, |previous| previous - free);
             self.add_reading(
                 MonitoredMetric::DiskFilling,
                 "",
-                lost.max(0.0) / free.max(1.0) * 3600.0 / monotonic_seconds,
+                consumed_bytes.max(0.0) / free.max(1.0) * 3600.0 / monotonic_seconds,
             );
         }
-        self.readings
-            .extend(files.map(|(open, most)| {
-                MetricSample::new(MonitoredMetric::OpenFiles, "", open / most)
-            }));
+        self.readings.extend(
+            files.map(|(open, max)| MetricSample::new(MonitoredMetric::OpenFiles, "", open / max)),
+        );
         self.readings.extend(
             memory.map(|bytes| MetricSample::new(MonitoredMetric::Memory, "The node", bytes)),
         );
@@ -284,7 +290,7 @@ impl<'a> MetricReadingsBuilder<'a> {
     fn add_request_readings(&mut self) {
         // Only POST: constant polling by pages and probes would mask errors in the other requests.
         let statuses =
-            self.now.increase_since(self.before, "http_requests_total", "status", |it| {
+            self.current.increase_since(self.previous, "http_requests_total", "status", |it| {
                 label_value(it, "method") == "POST"
             });
         let errors: BTreeMap<_, _> = statuses
@@ -297,7 +303,7 @@ impl<'a> MetricReadingsBuilder<'a> {
         reading.note = Some(
             errors.keys().map(|status| format!("HTTP {status}")).collect::<Vec<_>>().join(", "),
         );
-        let is_quick = |it: &str| {
+        let is_fast_route = |it: &str| {
             label_value(it, "method") == "GET"
                 || label_value(it, "route").starts_with("/api/v1/pci/")
         };
@@ -305,7 +311,7 @@ impl<'a> MetricReadingsBuilder<'a> {
             MonitoredMetric::Latency,
             "http_request_seconds",
             "route",
-            is_quick,
+            is_fast_route,
         );
 
         let prompts = self.counter_increase("inference_requests_total", "outcome", &[]);
@@ -313,14 +319,18 @@ impl<'a> MetricReadingsBuilder<'a> {
         self.add_reading(MonitoredMetric::Refusals, "", value_or_zero(&prompts, "refused")).total =
             prompts.values().sum();
         let abandoned = self.counter_increase("ledger_requests_total", "account", &["abandoned"]);
-        let mut asked = self.counter_increase("ledger_requests_total", "account", &[]);
-        asked.retain(|_, count| *count > 0.0);
-        // A new key has no baseline yet, and many keys could each stay below their own.
-        if let Some((busiest, _)) = asked.iter().max_by(|a, b| a.1.total_cmp(b.1)) {
-            self.add_reading(MonitoredMetric::Flood, "All callers", asked.values().sum::<f64>())
-                .note = Some(format!("{busiest} sent the most"));
+        let mut requests = self.counter_increase("ledger_requests_total", "account", &[]);
+        requests.retain(|_, count| *count > 0.0);
+        // Also track the total: a new key has no baseline yet, and many keys could each stay below their own baseline.
+        if let Some((busiest, _)) = requests.iter().max_by(|a, b| a.1.total_cmp(b.1)) {
+            self.add_reading(
+                MonitoredMetric::Flood,
+                "All callers",
+                requests.values().sum::<f64>(),
+            )
+            .note = Some(format!("{busiest} sent the most"));
         }
-        for (account, count) in asked {
+        for (account, count) in requests {
             self.add_reading(MonitoredMetric::Flood, account, count);
             self.add_reading(
                 MonitoredMetric::Abandoned,
@@ -349,17 +359,17 @@ impl<'a> MetricReadingsBuilder<'a> {
         {
             reading.value = reading.value.max(1e-6).recip();
         }
-        let [answered, failed] = [&["ok"][..], &FAILURES]
+        let [answered, failed] = [&["ok"][..], &FAILURE_OUTCOMES]
             .map(|it| self.counter_increase("inference_attempts_total", "backend", it));
         let shed = self.counter_increase("inference_shed_total", "backend", &[]);
-        let [running, queued, worked] =
+        let [running, queued, tokens] =
             ["inference_running", "inference_queued", "inference_tokens_total"]
-                .map(|it| self.now.sums_by_label(it, "backend"));
+                .map(|it| self.current.sums_by_label(it, "backend"));
         let mut stalled = take(stalled_poll_counts);
         for (backend, running) in running {
             self.add_reading(MonitoredMetric::Shed, backend, value_or_zero(&shed, backend));
             // Skip backends that never worked: most machines have no Ollama, which is not a failure.
-            if worked.contains_key(backend) {
+            if tokens.contains_key(backend) {
                 self.add_reading(
                     MonitoredMetric::BackendFailures,
                     backend,
@@ -368,13 +378,13 @@ impl<'a> MetricReadingsBuilder<'a> {
                 .total = value_or_zero(&failed, backend) + value_or_zero(&answered, backend);
             }
             if running + value_or_zero(&answered, backend) > 0.0 {
-                let looks = if value_or_zero(&answered, backend) > 0.0 {
+                let stall_count = if value_or_zero(&answered, backend) > 0.0 {
                     0.0
                 } else {
                     stalled.remove(backend).unwrap_or_default() + 1.0
                 };
-                stalled_poll_counts.insert(backend.to_owned(), looks);
-                self.add_reading(MonitoredMetric::Stall, backend, looks);
+                stalled_poll_counts.insert(backend.to_owned(), stall_count);
+                self.add_reading(MonitoredMetric::Stall, backend, stall_count);
                 self.add_reading(MonitoredMetric::Queue, backend, value_or_zero(&queued, backend));
             }
         }
@@ -392,7 +402,7 @@ impl<'a> MetricReadingsBuilder<'a> {
             self.add_reading(
                 MonitoredMetric::Mailbox,
                 name,
-                actor.waiting as f64 / actor.waiting_max.max(1) as f64,
+                actor.mailbox_len as f64 / actor.mailbox_capacity.max(1) as f64,
             );
             for engine in &actor.processes {
                 let bytes = engine.pid.and_then(process::resident_bytes_of);
@@ -405,11 +415,11 @@ impl<'a> MetricReadingsBuilder<'a> {
     }
 
     fn add_consensus_health_readings(&mut self, chain: &ChainStatus) {
-        let present = chain.validators.iter().filter(|it| it.height.is_some()).count();
+        let online_count = chain.validators.iter().filter(|it| it.height.is_some()).count();
         self.add_reading(
             MonitoredMetric::NoQuorum,
             "",
-            chain.is_federated() && present < chain.quorum,
+            chain.is_federated() && online_count < chain.quorum,
         );
         for it in &chain.validators {
             self.add_reading(MonitoredMetric::Equivocation, &it.node_id, it.evidence.is_some())
@@ -419,19 +429,19 @@ impl<'a> MetricReadingsBuilder<'a> {
 
     fn add_member_readings(
         &mut self,
-        now: &P2pNetworkSnapshot,
-        before: &P2pNetworkSnapshot,
+        current: &P2pNetworkSnapshot,
+        previous: &P2pNetworkSnapshot,
         balances: &[MemberBalance],
     ) {
         self.add_reading(
             MonitoredMetric::RefusedMessages,
             "",
-            now.refused.saturating_sub(before.refused) as f64,
+            current.rejected_messages.saturating_sub(previous.rejected_messages) as f64,
         );
-        let [asked, declined] = [&[][..], &DECLINES]
+        let [attempts, declined] = [&[][..], &DECLINE_OUTCOMES]
             .map(|it| self.counter_increase("inference_attempts_total", "backend", it));
-        let sent = self.counter_increase("ledger_requests_total", "account", &[]);
-        for peer in &now.peers {
+        let requests = self.counter_increase("ledger_requests_total", "account", &[]);
+        for peer in &current.peers {
             let id = &peer.node_id;
             self.add_reading(MonitoredMetric::MemberAway, id, peer.state != "alive")
                 .note
@@ -442,42 +452,44 @@ impl<'a> MetricReadingsBuilder<'a> {
                 peer.clock_ahead_ms.unwrap_or_default().unsigned_abs() as f64 / 1000.0,
             );
             // Honest members occasionally have one or two mismatches.
-            let foreign = if peer.foreign_answers >= 3 {
-                peer.foreign_answers as f64 / peer.checked_answers as f64
+            let mismatch_ratio = if peer.mismatched_answers >= 3 {
+                peer.mismatched_answers as f64 / peer.checked_answers as f64
             } else {
                 0.0
             };
-            let is_found_out =
-                foreign > 0.0 && peer.trouble == Some(PeerUnavailableReason::Distrusted);
-            let counted =
-                format!("{} of {} that were checked", peer.foreign_answers, peer.checked_answers);
+            let is_flagged = mismatch_ratio > 0.0
+                && peer.unavailable_reason == Some(PeerUnavailableReason::Distrusted);
+            let note = format!(
+                "{} of {} that were checked",
+                peer.mismatched_answers, peer.checked_answers
+            );
             self.add_reading(
                 MonitoredMetric::ForeignAnswers,
                 id,
-                if is_found_out { 1.0 } else { foreign },
+                if is_flagged { 1.0 } else { mismatch_ratio },
             )
-            .note = Some(counted);
+            .note = Some(note);
             if let Some(backend) = peer.backend.as_ref().filter(|_| {
-                ledger_account_name(peer).is_some_and(|it| value_or_zero(&sent, &it) > 0.0)
+                ledger_account_name(peer).is_some_and(|it| value_or_zero(&requests, &it) > 0.0)
             }) {
                 self.add_reading(
                     MonitoredMetric::Declines,
                     id,
                     value_or_zero(&declined, backend),
                 )
-                .total = value_or_zero(&asked, backend);
+                .total = value_or_zero(&attempts, backend);
             }
             // Members without models are expected to only consume.
             if let Some(it) =
                 balances.iter().find(|it| it.node_id == peer.node_id && !peer.models.is_empty())
             {
-                let took = it.took + it.unsigned;
+                let consumed = it.tokens_served + it.unsigned;
                 self.add_reading(
                     MonitoredMetric::TakesMore,
                     id,
-                    took as f64 / it.gave.max(CONTRIBUTED_TOKENS_MIN) as f64,
+                    consumed as f64 / it.tokens_received.max(CONTRIBUTED_TOKENS_MIN) as f64,
                 )
-                .note = Some(format!("{took} taken, {} given", it.gave));
+                .note = Some(format!("{consumed} taken, {} given", it.tokens_received));
             }
         }
     }
@@ -490,25 +502,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_that_floods_from_its_first_request_on_is_named() {
-        let samples = |look: u64| {
+    fn flood_alert_names_new_key_without_baseline() {
+        let samples = |tick: u64| {
             let line = |account, count| {
                 format!("bizra_ledger_requests_total{{account=\"{account}\"}} {count}\n")
             };
             ScrapedMetricValues::parse(
-                &(line("ann", 3 * look) + &line("new", 500 * look.saturating_sub(50))),
+                &(line("ann", 3 * tick) + &line("new", 500 * tick.saturating_sub(50))),
             )
         };
         let mut hunter = Hunter::new(1, Vec::new());
-        for at in 1..60 {
-            let (now, before) = (&samples(at), &samples(at - 1));
-            let mut look = MetricReadingsBuilder { now, before, readings: Vec::new() };
-            look.add_request_readings();
-            hunter.tick(at, look.readings);
+        for tick in 1..60 {
+            let (current, previous) = (&samples(tick), &samples(tick - 1));
+            let mut builder = MetricReadingsBuilder { current, previous, readings: Vec::new() };
+            builder.add_request_readings();
+            hunter.tick(tick, builder.readings);
         }
-        let [finding] = hunter.open_and_past_alerts() else {
+        let [alert] = hunter.open_and_past_alerts() else {
             panic!("{:?}", hunter.open_and_past_alerts())
         };
-        assert!(finding.summary.ends_with("(new sent the most)"), "{finding:?}");
+        assert!(alert.summary.ends_with("(new sent the most)"), "{alert:?}");
     }
 }

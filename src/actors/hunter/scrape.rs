@@ -47,7 +47,8 @@ impl ScrapedMetricValues {
             self.0.get(name).into_iter().flatten().filter(|(labels, _)| matches_labels(labels))
         {
             // A lower value means that the counter was reset.
-            let before = before.and_then(|all| all.get(labels)).filter(|before| *before <= value);
+            let before =
+                before.and_then(|series| series.get(labels)).filter(|before| *before <= value);
             *sums.entry(label_value(labels, group_by_label)).or_default() +=
                 value - before.unwrap_or(&0.0);
         }

@@ -43,7 +43,7 @@ const CHUNKS_MAX: usize = 32;
 
 /// Maximum number of requests to external backends (such as cloud providers) that are recorded in one answer's
 /// envelope. The most recent request is always included.
-const EGRESS_MAX: usize = 32;
+const EGRESS_RECORDS_MAX: usize = 32;
 
 /// Timeout for the test (canary) request that checks whether a failing backend is really broken before its circuit
 /// breaker opens.
@@ -57,9 +57,9 @@ const CONTINUE_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Record of the backend attempts for one inference request. It survives a restart of the router.
 #[derive(Debug, Default)]
 pub(super) struct BackendAttemptHistory {
-    pub(super) done: Vec<BackendAttempt>,
+    pub(super) attempts: Vec<BackendAttempt>,
     /// Time spent in queues.
-    pub(super) queued: Duration,
+    pub(super) queue_time: Duration,
     /// Number of images in the request that were not sent to the model, but replaced by a text placeholder.
     pub(super) omitted_images: usize,
     pub(super) transcript: StreamTranscript,
@@ -69,7 +69,7 @@ pub(super) struct BackendAttemptHistory {
     pub(super) egress: Vec<EgressRecord>,
     /// Index of the backend that was tried last. After streaming has begun, a failover updates it only if the new
     /// backend continues the answer.
-    pub(super) backend: usize,
+    pub(super) backend_index: usize,
     /// Usage ledger account of the machine that hosts the last backend tried.
     pub(super) machine: String,
     /// Sampling seed to use if the client gave none. The same for every attempt, so that the answer can be reproduced.
@@ -95,10 +95,10 @@ pub(super) struct FailoverRunner<'r> {
     request: &'r InferenceRequest,
     hold: &'r Arc<TokenBudgetHold>,
     meter: &'r InferenceMeter,
-    log: &'r mut BackendAttemptHistory,
+    history: &'r mut BackendAttemptHistory,
     progress: Option<mpsc::Sender<GenerationProgress>>,
     /// Deadline for generation.
-    until: Deadline,
+    generation_deadline: Deadline,
     /// Deadline of the caller.
     deadline: Deadline,
     /// Tier and error message of each failed attempt, for the final error.
@@ -108,22 +108,22 @@ pub(super) struct FailoverRunner<'r> {
     /// Shortest retry delay suggested by any busy backend.
     retry_after: Option<Duration>,
     /// Shortest time until an open circuit breaker admits a request.
-    open_for: Option<Duration>,
+    breaker_open_for: Option<Duration>,
     /// Whether a backend reported that its model cannot be loaded.
     has_unusable_model: bool,
     /// Failure that ended a stream after its first chunk.
     interruption: Option<BackendError>,
-    member_waits: PeerInferenceTimeouts,
+    peer_timeouts: PeerInferenceTimeouts,
     /// Whether the request was to be routed to the `pool` tier (other machines), but that tier has no backend.
-    has_missed_pool: bool,
+    is_pool_tier_missing: bool,
     /// Set if the prompt exceeded one model's context window; another may still fit it.
-    too_long: Option<InferenceError>,
+    context_overflow: Option<InferenceError>,
     /// Request field and reason from each backend that does not support the request.
     unsupported: Vec<(&'static str, String)>,
     /// Error of an answer that was interrupted before anything was streamed; another attempt may still succeed.
-    broken_off: Option<InferenceError>,
+    disconnect_error: Option<InferenceError>,
     /// Error for the last attempt that timed out.
-    timeout: InferenceError,
+    last_timeout_error: InferenceError,
 }
 
 impl<'r> FailoverRunner<'r> {
@@ -131,7 +131,7 @@ impl<'r> FailoverRunner<'r> {
         router: &'r RouterService,
         request: &'r InferenceRequest,
         hold: &'r Arc<TokenBudgetHold>,
-        log: &'r mut BackendAttemptHistory,
+        history: &'r mut BackendAttemptHistory,
         progress: Option<mpsc::Sender<GenerationProgress>>,
         generation_deadline: Deadline,
         deadline: Deadline,
@@ -142,24 +142,24 @@ impl<'r> FailoverRunner<'r> {
             request,
             hold,
             meter: &router.meter,
-            log,
+            history,
             progress,
-            until: generation_deadline,
+            generation_deadline,
             deadline,
             failures: Vec::new(),
             retryable: Vec::new(),
             retry_after: None,
-            open_for: None,
+            breaker_open_for: None,
             has_unusable_model: false,
             interruption: None,
-            member_waits: PeerInferenceTimeouts {
+            peer_timeouts: PeerInferenceTimeouts {
                 progress: router.pool.rules().member_timeout,
                 heartbeats_missed_max: None,
             },
-            has_missed_pool: false,
-            too_long: None,
-            broken_off: None,
-            timeout: InferenceError::Timeout,
+            is_pool_tier_missing: false,
+            context_overflow: None,
+            disconnect_error: None,
+            last_timeout_error: InferenceError::Timeout,
             unsupported: Vec::new(),
         }
     }
@@ -174,10 +174,10 @@ impl<'r> FailoverRunner<'r> {
             && self.request.is_resumable_by_prefill()
             && !self.pool.rules().continue_timeout.is_zero()
             && backend_indices(steps).count() > 1;
-        self.member_waits.heartbeats_missed_max = has_standby.then(|| {
+        self.peer_timeouts.heartbeats_missed_max = has_standby.then(|| {
             missed_heartbeats_before_failover(estimate::estimate_prompt_tokens(self.request))
         });
-        if !self.log.has_streamed() {
+        if !self.history.has_streamed() {
             let outcome = self.run_tiers(steps).await;
             if self.interruption.is_none() {
                 return outcome;
@@ -191,7 +191,7 @@ impl<'r> FailoverRunner<'r> {
     }
 
     fn can_resume_stream(&self) -> bool {
-        !self.pool.rules().continue_timeout.is_zero() && self.log.transcript.can_resume_again()
+        !self.pool.rules().continue_timeout.is_zero() && self.history.transcript.can_resume_again()
     }
 
     /// Finds a backend to continue the interrupted stream.
@@ -199,48 +199,53 @@ impl<'r> FailoverRunner<'r> {
         &mut self,
         steps: &[RouteStep],
     ) -> Result<(Tier, GenerationResult), InferenceError> {
-        let restarted = || BackendError::Unavailable(format!("{NAME} was restarted"));
+        let restart_error = || BackendError::Unavailable(format!("{NAME} was restarted"));
         'interrupted: loop {
             let cause = self.interruption.take();
-            let (is_backend_at_fault, cause) = (cause.is_some(), cause.unwrap_or_else(restarted));
-            let give_up = self.until.capped_to_timeout(self.pool.rules().continue_timeout);
-            let (sent, mut pause, mut recorded) =
-                (self.log.transcript.sent_prefix().tokens, CONTINUE_BACKOFF_MIN, usize::MAX);
-            let mut refused = Vec::new();
+            let (is_backend_at_fault, cause) =
+                (cause.is_some(), cause.unwrap_or_else(restart_error));
+            let resume_deadline =
+                self.generation_deadline.capped_to_timeout(self.pool.rules().continue_timeout);
+            let (sent_tokens, mut delay, mut attempts_to_keep) =
+                (self.history.transcript.sent_prefix().tokens, CONTINUE_BACKOFF_MIN, usize::MAX);
+            let mut excluded = Vec::new();
             self.unsupported.clear();
             while cause.allows_stream_failover()
                 && self.can_resume_stream()
-                && !give_up.is_expired()
+                && !resume_deadline.is_expired()
             {
-                let mut candidates = self.backends_for_resuming_stream(steps, give_up).await;
-                candidates.retain(|index| !refused.contains(index));
+                let mut candidates =
+                    self.backends_for_resuming_stream(steps, resume_deadline).await;
+                candidates.retain(|index| !excluded.contains(index));
                 if candidates.is_empty() {
                     break;
                 }
                 // A healthy backend has the prompt cached, so prefer it; one that failed may take long to fail again.
-                candidates.sort_by_key(|index| (*index == self.log.backend) == is_backend_at_fault);
+                candidates.sort_by_key(|index| {
+                    (*index == self.history.backend_index) == is_backend_at_fault
+                });
                 // The envelope lists only the attempts of the first and the last search.
-                self.log.done.truncate(recorded);
+                self.history.attempts.truncate(attempts_to_keep);
                 for index in candidates {
                     if let Some(answer) = self.try_backend(index).await? {
                         return Ok(answer);
                     }
-                    if self.log.transcript.sent_prefix().tokens > sent {
+                    if self.history.transcript.sent_prefix().tokens > sent_tokens {
                         continue 'interrupted;
                     }
-                    let refusal =
+                    let permanent_error =
                         self.interruption.take().filter(|it| !it.allows_stream_failover());
-                    if let Some(refusal) = refusal {
-                        refused.push(index);
-                        if let BackendError::Unsupported { field, reason } = refusal {
+                    if let Some(permanent_error) = permanent_error {
+                        excluded.push(index);
+                        if let BackendError::Unsupported { field, reason } = permanent_error {
                             self.unsupported
                                 .push((field, format!("{}: {reason}", self.pool.name(index))));
                         }
                     }
                 }
-                recorded = recorded.min(self.log.done.len());
-                self.backoff(pause).await?;
-                pause = (pause * 2).min(CONTINUE_BACKOFF_MAX);
+                attempts_to_keep = attempts_to_keep.min(self.history.attempts.len());
+                self.backoff(delay).await?;
+                delay = (delay * 2).min(CONTINUE_BACKOFF_MAX);
             }
             return Err(self.interruption_error(cause));
         }
@@ -261,33 +266,36 @@ impl<'r> FailoverRunner<'r> {
             let conversation = ConversationPrefixHash::from_request(&request);
             let plan =
                 self.router.build_route_plan(&mut request, client, conversation, 0, deadline).await;
-            let now = plan.iter().flat_map(|plan| backend_indices(&plan.steps));
-            let new: Vec<_> = now.filter(|it| is_member(it) && !candidates.contains(it)).collect();
-            candidates.extend(new);
+            let replanned = plan.iter().flat_map(|plan| backend_indices(&plan.steps));
+            let new_members: Vec<_> =
+                replanned.filter(|it| is_member(it) && !candidates.contains(it)).collect();
+            candidates.extend(new_members);
         }
         candidates
-            .retain(|index| self.log.transcript.can_resume_on_backend(self.pool.name(*index)));
+            .retain(|index| self.history.transcript.can_resume_on_backend(self.pool.name(*index)));
         candidates
     }
 
     /// Returns the error for a stream that `cause` interrupted and that could not be continued.
     fn interruption_error(&self, cause: BackendError) -> InferenceError {
-        let wait = self.pool.rules().continue_timeout;
+        let continue_timeout = self.pool.rules().continue_timeout;
         let reasons: Vec<&str> = self.unsupported.iter().map(|(_, reason)| &**reason).collect();
         let reason = if !reasons.is_empty() {
             reasons.join("; ")
-        } else if wait.is_zero() {
+        } else if continue_timeout.is_zero() {
             "inference.retry.continue_seconds is 0".to_owned()
-        } else if self.log.transcript.segments().is_empty() {
+        } else if self.history.transcript.segments().is_empty() {
             "the original backend did not identify its model".to_owned()
         } else if self.can_resume_stream() {
-            format!("no backend with its model took over within {} s", wait.as_secs())
+            format!("no backend with its model took over within {} s", continue_timeout.as_secs())
         } else {
             "too many interruptions".to_owned()
         };
         match cause {
             BackendError::Cancelled => InferenceError::Cancelled,
-            BackendError::Timeout { stage, .. } => self.timeout_error(self.log.backend, stage),
+            BackendError::Timeout { stage, .. } => {
+                self.timeout_error(self.history.backend_index, stage)
+            }
             BackendError::PeerFailed(cause) => InferenceError::PeerFailed(cause),
             BackendError::PeerLeft(cause) => {
                 InferenceError::PeerFailed(format!("{cause}; {reason}"))
@@ -323,11 +331,11 @@ impl<'r> FailoverRunner<'r> {
         steps: &[RouteStep],
     ) -> Result<(Tier, GenerationResult), InferenceError> {
         let pool = self.pool;
-        let tier = |step: &RouteStep| match step {
+        let tier_of = |step: &RouteStep| match step {
             RouteStep::Try(index) => pool.backends()[*index].tier,
             RouteStep::Absent(tier) => *tier,
         };
-        for group in steps.chunk_by(|a, b| tier(a) == tier(b)) {
+        for group in steps.chunk_by(|a, b| tier_of(a) == tier_of(b)) {
             if let Some(answer) = self.run_tier(group).await? {
                 return Ok(answer);
             }
@@ -352,13 +360,13 @@ impl<'r> FailoverRunner<'r> {
                 }
             }
         }
-        for repeats in 0.. {
-            let Some((index, pause)) = self.next_retry_backend_and_delay(repeats) else { break };
+        for retries in 0.. {
+            let Some((index, delay)) = self.next_retry_backend_and_delay(retries) else { break };
             if !self.pool.try_spend_retry(index) {
                 break;
             }
-            self.backoff(pause).await?;
-            self.retryable.retain(|(known, _)| *known != index);
+            self.backoff(delay).await?;
+            self.retryable.retain(|(other, _)| *other != index);
             let answer = self.try_backend(index).await?;
             if answer.is_some() {
                 return Ok(answer);
@@ -369,14 +377,14 @@ impl<'r> FailoverRunner<'r> {
 
     /// Selects the backend to retry next, with its backoff.
     fn next_retry_backend_and_delay(&self, retries_so_far: u32) -> Option<(usize, Duration)> {
-        let (rules, remaining) = (self.pool.rules().retry, self.until.remaining());
-        let pauses = self.retryable.iter().filter_map(|(index, error)| {
+        let (rules, remaining) = (self.pool.rules().retry, self.generation_deadline.remaining());
+        let delays = self.retryable.iter().filter_map(|(index, error)| {
             Some((
                 *index,
                 rules.retry_delay(error, retries_so_far, clock::random_fraction(), remaining)?,
             ))
         });
-        pauses.min_by_key(|(_, pause)| *pause)
+        delays.min_by_key(|(_, delay)| *delay)
     }
 
     async fn backoff(&self, delay: Duration) -> Result<(), InferenceError> {
@@ -391,47 +399,51 @@ impl<'r> FailoverRunner<'r> {
         &mut self,
         backend_index: usize,
     ) -> Result<Option<(Tier, GenerationResult)>, InferenceError> {
-        if self.until.is_expired() {
+        if self.generation_deadline.is_expired() {
             return Err(InferenceError::Timeout);
         }
-        let (began, was_shown) = (Instant::now(), self.log.has_streamed());
+        let (started_at, had_streamed) = (Instant::now(), self.history.has_streamed());
         let model = self.request.model.as_deref();
-        let breaker = if was_shown {
+        let breaker = if had_streamed {
             CircuitBreakerToCheck::Bypass
         } else {
-            CircuitBreakerToCheck::Of(model)
+            CircuitBreakerToCheck::Model(model)
         };
         let (pool, progress) = (self.pool, self.progress.clone());
-        let on_wait = |ahead| {
+        let on_wait = |position| {
             if let Some(progress) = &progress {
                 // Drop the queue position update if the reader is slow.
-                let _ = progress.try_send(GenerationProgress::Queued(ahead));
+                let _ = progress.try_send(GenerationProgress::Queued(position));
             }
         };
-        let admitted = tokio::select! {
+        let admission = tokio::select! {
             biased;
             () = wait_until_disconnected(progress.as_ref()) => return Err(InferenceError::Cancelled),
-            admitted = pool.acquire_call_permit(backend_index, self.hold, breaker, self.until, on_wait) => admitted,
+            admission = pool.acquire_call_permit(backend_index, self.hold, breaker, self.generation_deadline, on_wait) => admission,
         };
-        let slot = match admitted {
-            Ok(slot) => slot,
-            Err(refusal) => {
-                self.record_admission_rejection(backend_index, refusal, began.elapsed());
+        let permit = match admission {
+            Ok(permit) => permit,
+            Err(rejection) => {
+                self.record_admission_rejection(backend_index, rejection, started_at.elapsed());
                 return Ok(None);
             }
         };
-        self.log.queued += slot.queue_time();
+        self.history.queue_time += permit.queue_time();
         let outcome = tokio::select! {
             biased;
             () = wait_until_disconnected(progress.as_ref()) => return Err(InferenceError::Cancelled),
-            outcome = self.call_backend(backend_index, slot) => outcome,
+            outcome = self.call_backend(backend_index, permit) => outcome,
         };
         match outcome {
             Ok(generated) => Ok(Some((pool.backends()[backend_index].tier, generated))),
-            Err(error) if self.log.has_streamed() => {
-                // End the first search here, since it would make the next backend start over.
-                let outcome =
-                    if was_shown { Ok(None) } else { Err(self.interruption_error(error.clone())) };
+            Err(error) if self.history.has_streamed() => {
+                // On the first interruption, return an error to stop `run_tiers`, which would make the next backend
+                // start over.
+                let outcome = if had_streamed {
+                    Ok(None)
+                } else {
+                    Err(self.interruption_error(error.clone()))
+                };
                 self.interruption = Some(error);
                 outcome
             }
@@ -444,12 +456,12 @@ impl<'r> FailoverRunner<'r> {
     async fn call_backend(
         &mut self,
         backend_index: usize,
-        slot: BackendCallPermit,
+        permit: BackendCallPermit,
     ) -> Result<GenerationResult, BackendError> {
         let (pool, request) = (self.pool, self.request);
         let backend = &pool.backends()[backend_index];
         // While the request was queued, the peer slot may have been reassigned to another member.
-        if matches!(&backend.addr, BackendAddr::Peer(place) if place.current_peer().is_some())
+        if matches!(&backend.addr, BackendAddr::Peer(peer_slot) if peer_slot.current_peer().is_some())
             && !backend.addr.is_allowed_for_request(
                 request,
                 pool.rules(),
@@ -462,37 +474,42 @@ impl<'r> FailoverRunner<'r> {
         }
         let mut stalls = 0;
         let outcome = loop {
-            let (began, sent) = (Instant::now(), self.log.transcript.sent_prefix().tokens);
+            let (started_at, sent_tokens) =
+                (Instant::now(), self.history.transcript.sent_prefix().tokens);
             let span = trace::backend_attempt_span(backend.addr.name(), request);
             let answer = self.call_backend_once(backend_index, &span).await;
             let is_restarting = match &answer {
                 Err(CallError::Down { .. }) => self.progress.is_some(),
                 Ok(Err(BackendError::Unavailable(_))) => {
-                    backend.tier == Tier::Edge && self.log.has_streamed()
+                    backend.tier == Tier::Edge && self.history.has_streamed()
                 }
                 _ => false,
             };
             let outcome = answer.unwrap_or_else(|error| Err(map_call_error(error)));
-            let word = outcome.as_ref().map_or_else(BackendError::label, |_| "ok");
-            self.log_attempt(backend_index, word, began.elapsed());
-            trace::record_attempt(&span, word, outcome.as_ref().ok());
-            stalls = if self.log.transcript.sent_prefix().tokens > sent { 0 } else { stalls + 1 };
+            let outcome_label = outcome.as_ref().map_or_else(BackendError::label, |_| "ok");
+            self.log_attempt(backend_index, outcome_label, started_at.elapsed());
+            trace::record_attempt(&span, outcome_label, outcome.as_ref().ok());
+            stalls = if self.history.transcript.sent_prefix().tokens > sent_tokens {
+                0
+            } else {
+                stalls + 1
+            };
             // The client did not ask for the seed, so a server that rejects it must not fail the request.
             if matches!(&outcome, Err(BackendError::Rejected { reason, .. }) if reason.contains("seed"))
                 && request.sampling.seed.is_none()
-                && self.log.default_seed.take().is_some()
+                && self.history.default_seed.take().is_some()
             {
                 continue;
             }
             if !is_restarting
                 || stalls >= STALLS_MAX
-                || self.log.has_streamed() && !self.can_resume_stream()
+                || self.history.has_streamed() && !self.can_resume_stream()
             {
                 break outcome;
             }
-            pool.record_attempt(backend_index, word);
+            pool.record_attempt(backend_index, outcome_label);
         };
-        let blame = match &outcome {
+        let health_signal = match &outcome {
             Ok(_) => BackendHealthSignal::Healthy,
             // A member whose proof is invalid is at fault regardless of the request.
             Err(BackendError::PeerFailed(_) | BackendError::PeerLeft(_)) => {
@@ -500,13 +517,13 @@ impl<'r> FailoverRunner<'r> {
             }
             Err(error)
                 if error.circuit_breaker_signal() == BackendHealthSignal::Unhealthy
-                    && slot.would_open_breaker() =>
+                    && permit.would_open_breaker() =>
             {
                 Box::pin(self.probe_backend_with_test_prompt(backend_index)).await
             }
             Err(error) => error.circuit_breaker_signal(),
         };
-        slot.finish_call(outcome.as_ref(), blame);
+        permit.finish_call(outcome.as_ref(), health_signal);
         outcome
     }
 
@@ -523,38 +540,48 @@ impl<'r> FailoverRunner<'r> {
             hold,
             meter,
             deadline,
-            until,
-            member_waits,
+            generation_deadline,
+            peer_timeouts,
             ref progress,
-            ref mut log,
+            ref mut history,
             ..
         } = *self;
-        let (began, backend, is_continued) =
-            (Instant::now(), &pool.backends()[backend_index], log.has_streamed());
-        let (sender, mut pieces) = mpsc::channel(CHUNKS_MAX);
-        let (sender, next) = (
+        let (started_at, backend, is_continued) =
+            (Instant::now(), &pool.backends()[backend_index], history.has_streamed());
+        let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX);
+        let (sender, next_request) = (
             progress.is_some().then_some(sender),
-            Box::new(log.transcript.continuation_request(request)),
+            Box::new(history.transcript.continuation_request(request)),
         );
-        let (mut next, mut outbound) = match router.redact_if_external(backend, next).await {
-            Ok(redacted) => redacted,
-            Err(refusal) => return Ok(Err(refusal)),
-        };
-        next.flow = Some(Box::new(ClientFlow {
+        let (mut next_request, mut outbound) =
+            match router.redact_if_external(backend, next_request).await {
+                Ok(redacted) => redacted,
+                Err(error) => return Ok(Err(error)),
+            };
+        next_request.flow = Some(Box::new(ClientFlow {
             client_id: client_storage_id(hold.client, &hold.reservation.account),
             priority: hold.reservation.priority,
         }));
         // Providers differ in whether they accept a seed, and none lets its answers be checked.
         let is_provider = backend.kind == "anthropic"
             || outbound.is_some() && matches!(backend.addr, BackendAddr::Actor(_));
-        next.sampling.seed = next.sampling.seed.or(log.default_seed.filter(|_| !is_provider));
-        let sampling = Box::new(next.sampling.clone());
+        next_request.sampling.seed =
+            next_request.sampling.seed.or(history.default_seed.filter(|_| !is_provider));
+        let sampling = Box::new(next_request.sampling.clone());
         // Record before sending, so that a restart cannot lose the entry.
         if let Some(outbound) = &outbound {
-            log.egress.truncate(EGRESS_MAX - 1);
-            log.egress.push(outbound.egress.clone());
+            history.egress.truncate(EGRESS_RECORDS_MAX - 1);
+            history.egress.push(outbound.egress.clone());
         }
-        let generate = |sender| backend.addr.generate(deadline, next, sender, until, member_waits);
+        let generate = |sender| {
+            backend.addr.generate(
+                deadline,
+                next_request,
+                sender,
+                generation_deadline,
+                peer_timeouts,
+            )
+        };
         // Owns the sender, so that the chunk stream closes when the call ends.
         let answer = async {
             match &mut outbound {
@@ -564,108 +591,121 @@ impl<'r> FailoverRunner<'r> {
         };
         let machine = backend.addr.machine_name_for_usage_records();
         if !is_continued {
-            // Drop the empty part left by a backend that failed before its first token.
-            log.transcript = StreamTranscript::default();
-            (log.backend, log.machine) = (backend_index, machine.clone());
+            // Drop the empty segment left by a backend that failed before its first token.
+            history.transcript = StreamTranscript::default();
+            (history.backend_index, history.machine) = (backend_index, machine.clone());
         }
         let prefix_tokens = estimate::estimate_partial_answer_tokens(request);
         let mut model = request.model.clone().unwrap_or_default();
-        let mut input = match EmbedOrRerankInput::from_request(request) {
+        let mut input_tokens = match EmbedOrRerankInput::from_request(request) {
             Some(task) => estimate::estimate_embed_or_rerank_tokens(
                 &task,
-                self.router.listing.context_length(backend_index, &model).unwrap_or(usize::MAX),
+                self.router.model_lists.context_length(backend_index, &model).unwrap_or(usize::MAX),
             ),
             None => estimate::estimate_prompt_tokens(request),
         };
         // Bill as chunks arrive, or a client that disconnects before the last token would never pay.
-        let usage = |log: &BackendAttemptHistory, input: usize| {
-            UsageCounters::for_request(input + prefix_tokens, 0, log.output_tokens, began.elapsed())
+        let usage = |history: &BackendAttemptHistory, input_tokens: usize| {
+            UsageCounters::for_request(
+                input_tokens + prefix_tokens,
+                0,
+                history.output_tokens,
+                started_at.elapsed(),
+            )
         };
-        let owe = |log: &BackendAttemptHistory, model: &str, input: usize| {
-            hold.create_usage_charge(&log.machine, model, usage(log, input)).charge_on_drop();
+        let update_charge = |history: &BackendAttemptHistory, model: &str, input_tokens: usize| {
+            hold.create_usage_charge(&history.machine, model, usage(history, input_tokens))
+                .charge_on_drop();
         };
         if !is_continued {
-            owe(log, &model, input);
+            update_charge(history, &model, input_tokens);
         }
-        let show = async {
+        let forward_chunks = async {
             // The caller of this function detects a client disconnect.
-            while let Some(piece) = pieces.recv().await
+            while let Some(chunk) = chunks.recv().await
                 && let Some(progress) = progress
-                && let Ok(mut room) = progress.reserve().await
+                && let Ok(mut send_permit) = progress.reserve().await
             {
-                if matches!(piece, AnswerChunk::Reasoning(_) | AnswerChunk::ReasoningBlock(_)) {
-                    let held = log.leak_guard.flush(|value| request.contains_text(value));
-                    if !held.is_empty() {
-                        room.send(GenerationProgress::Chunk(AnswerChunk::Text(held)));
-                        let Ok(next) = progress.reserve().await else { break };
-                        room = next;
+                if matches!(chunk, AnswerChunk::Reasoning(_) | AnswerChunk::ReasoningBlock(_)) {
+                    let buffered_text =
+                        history.leak_guard.flush(|value| request.any_message_contains(value));
+                    if !buffered_text.is_empty() {
+                        send_permit
+                            .send(GenerationProgress::Chunk(AnswerChunk::Text(buffered_text)));
+                        let Ok(next_permit) = progress.reserve().await else { break };
+                        send_permit = next_permit;
                     }
                 }
                 // No await from here on: an abort must not fall between recording a chunk and sending it.
-                match &piece {
+                match &chunk {
                     AnswerChunk::Started { model: name, prompt_tokens } => {
-                        (model, input) = (name.clone(), *prompt_tokens);
-                        owe(log, &model, input);
+                        (model, input_tokens) = (name.clone(), *prompt_tokens);
+                        update_charge(history, &model, input_tokens);
                     }
                     AnswerChunk::Producer(producer) => {
                         let name = backend.addr.name();
-                        if !log.transcript.can_continue_with_model(name, producer) {
+                        if !history.transcript.can_continue_with_model(name, producer) {
                             let reason =
                                 "cannot confirm that the backend has the same model that began the interrupted answer".to_owned();
                             return Err(BackendError::Unsupported { field: "prefix", reason });
                         }
-                        (log.backend, log.machine) = (backend_index, machine.clone());
-                        if log
+                        (history.backend_index, history.machine) = (backend_index, machine.clone());
+                        if history
                             .transcript
                             .begin_segment(backend.new_answer_segment(producer.clone()))
                         {
                             info!(actor = NAME, backend = name, "continuing an interrupted answer");
                             meter.record_stream_interruption("continued");
                         }
-                        owe(log, &model, input);
+                        update_charge(history, &model, input_tokens);
                     }
                     AnswerChunk::ReasoningBlock(_) => {}
                     AnswerChunk::Text(text) | AnswerChunk::Reasoning(text) => {
-                        log.first_chunk.get_or_insert_with(|| (began, began.elapsed()));
-                        log.output_tokens = (log.output_tokens
+                        history
+                            .first_chunk
+                            .get_or_insert_with(|| (started_at, started_at.elapsed()));
+                        history.output_tokens = (history.output_tokens
                             + estimate::estimate_answer_tokens(text, 1))
                         .min(request.max_tokens);
-                        hold.record_output_sent(usage(log, input));
+                        hold.record_output_sent(usage(history, input_tokens));
                     }
                 }
-                log.transcript.push(&piece);
-                let shown = match piece {
+                history.transcript.push(&chunk);
+                let outgoing = match chunk {
                     AnswerChunk::Text(text) => {
-                        let released =
-                            log.leak_guard.push(&text, |value| request.contains_text(value));
+                        let released = history
+                            .leak_guard
+                            .push(&text, |value| request.any_message_contains(value));
                         (!released.is_empty()).then_some(AnswerChunk::Text(released))
                     }
                     // Only forwarded to a requesting peer, not to clients.
                     AnswerChunk::Producer(_) if !request.is_from_peer => None,
-                    piece => Some(piece),
+                    chunk => Some(chunk),
                 };
-                if let Some(piece) = shown {
-                    room.send(GenerationProgress::Chunk(piece));
+                if let Some(chunk) = outgoing {
+                    send_permit.send(GenerationProgress::Chunk(chunk));
                 }
             }
             Ok(())
         };
-        let mut answer = match tokio::try_join!(answer.instrument(span.clone()).map(Ok), show) {
-            Ok((answer, ())) => answer?,
-            Err(error) => Err(error),
-        };
+        let mut answer =
+            match tokio::try_join!(answer.instrument(span.clone()).map(Ok), forward_chunks) {
+                Ok((answer, ())) => answer?,
+                Err(error) => Err(error),
+            };
         if let Ok(generated) = &mut answer {
             generated.sampling.get_or_insert(sampling);
         }
-        if let Some((entry, outbound)) = log.egress.last_mut().zip(outbound) {
+        if let Some((entry, outbound)) = history.egress.last_mut().zip(outbound) {
             *entry = outbound.egress;
         }
-        if let (true, Ok(generated), Some((first, to_first))) =
-            (is_continued, &mut answer, log.first_chunk)
+        if let (true, Ok(generated), Some((first_call_at, time_to_first_token))) =
+            (is_continued, &mut answer, history.first_chunk)
         {
-            let sent = log.transcript.sent_prefix();
-            (generated.text, generated.reasoning) = (sent.text.clone(), sent.thoughts.clone());
-            (generated.time_to_first_token, generated.duration) = (to_first, first.elapsed());
+            let sent = history.transcript.sent_prefix();
+            (generated.text, generated.reasoning) = (sent.text.clone(), sent.reasoning.clone());
+            (generated.time_to_first_token, generated.duration) =
+                (time_to_first_token, first_call_at.elapsed());
         }
         Ok(answer)
     }
@@ -674,14 +714,15 @@ impl<'r> FailoverRunner<'r> {
     /// keeps one user's prompts from opening the circuit breaker for everyone.
     async fn probe_backend_with_test_prompt(&self, backend_index: usize) -> BackendHealthSignal {
         let Ok(request) =
-            InferenceRequest::health_check_request(self.request.model.clone(), self.request.form)
+            InferenceRequest::health_check_request(self.request.model.clone(), self.request.kind)
         else {
             return BackendHealthSignal::None;
         };
         // Not the caller's deadline, which the caller could make too short for any answer.
-        let (addr, until) =
+        let (addr, deadline) =
             (&self.pool.backends()[backend_index].addr, Deadline::after(CANARY_TIMEOUT));
-        let answer = addr.generate(until, Box::new(request), None, until, self.member_waits).await;
+        let answer =
+            addr.generate(deadline, Box::new(request), None, deadline, self.peer_timeouts).await;
         match answer.unwrap_or_else(|error| Err(map_call_error(error))) {
             Ok(_) => BackendHealthSignal::Healthy,
             Err(BackendError::Timeout { .. } | BackendError::Unavailable(_)) => {
@@ -693,39 +734,45 @@ impl<'r> FailoverRunner<'r> {
 
     /// Records that a requested tier has no backend.
     fn record_tier_without_backend(&mut self, tier: Tier) {
-        self.has_missed_pool |= tier == Tier::Pool;
+        self.is_pool_tier_missing |= tier == Tier::Pool;
         self.failures.push((tier, format!("{tier}: no backend of this node serves this tier")));
         let (backend, elapsed) = ("none".to_owned(), Duration::ZERO);
-        self.log.done.push(BackendAttempt { tier, backend, outcome: "unavailable", elapsed });
+        self.history.attempts.push(BackendAttempt {
+            tier,
+            backend,
+            outcome: "unavailable",
+            elapsed,
+        });
     }
 
     /// Records that a backend did not admit the request.
     fn record_admission_rejection(
         &mut self,
         backend_index: usize,
-        refusal: AdmissionRejection,
+        rejection: AdmissionRejection,
         elapsed: Duration,
     ) {
         let name = self.pool.name(backend_index);
-        let (word, reason) = match refusal {
-            AdmissionRejection::Open(_) => {
+        let (outcome_label, reason) = match rejection {
+            AdmissionRejection::BreakerOpen(_) => {
                 ("open", "circuit breaker is open after repeated failures")
             }
             AdmissionRejection::Shed(_) => ("busy", "too busy to answer before the deadline"),
             AdmissionRejection::TimedOut => ("timeout", "timed out in the queue"),
         };
         self.failures.push((self.pool.backends()[backend_index].tier, format!("{name}: {reason}")));
-        if let AdmissionRejection::Shed(wait) = refusal {
+        if let AdmissionRejection::Shed(wait) = rejection {
             self.keep_shortest_retry_after(wait.unwrap_or(BUSY_RETRY_AFTER));
         }
-        if let AdmissionRejection::Open(wait) = refusal {
-            self.open_for = Some(self.open_for.map_or(wait, |known| known.min(wait)));
+        if let AdmissionRejection::BreakerOpen(wait) = rejection {
+            self.breaker_open_for =
+                Some(self.breaker_open_for.map_or(wait, |shortest| shortest.min(wait)));
         }
-        if refusal == AdmissionRejection::TimedOut {
-            self.log.queued += elapsed;
+        if rejection == AdmissionRejection::TimedOut {
+            self.history.queue_time += elapsed;
         }
-        self.pool.record_attempt(backend_index, word);
-        self.log_attempt(backend_index, word, elapsed);
+        self.pool.record_attempt(backend_index, outcome_label);
+        self.log_attempt(backend_index, outcome_label, elapsed);
     }
 
     fn log_attempt(&mut self, backend_index: usize, outcome: &'static str, elapsed: Duration) {
@@ -733,11 +780,11 @@ impl<'r> FailoverRunner<'r> {
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         debug!(actor = NAME, backend, outcome, elapsed_ms, "backend tried");
         let tier = self.pool.backends()[backend_index].tier;
-        self.log.done.push(BackendAttempt { tier, backend, outcome, elapsed });
+        self.history.attempts.push(BackendAttempt { tier, backend, outcome, elapsed });
     }
 
     fn keep_shortest_retry_after(&mut self, delay: Duration) {
-        self.retry_after = Some(self.retry_after.map_or(delay, |known| known.min(delay)));
+        self.retry_after = Some(self.retry_after.map_or(delay, |shortest| shortest.min(delay)));
     }
 
     /// Records a failed attempt. Returns an error if the next backend must not be tried.
@@ -746,15 +793,15 @@ impl<'r> FailoverRunner<'r> {
         backend_index: usize,
         error: BackendError,
     ) -> Result<(), InferenceError> {
-        let said = format!("{}: {error}", self.pool.name(backend_index));
-        self.failures.push((self.pool.backends()[backend_index].tier, said));
+        let message = format!("{}: {error}", self.pool.name(backend_index));
+        self.failures.push((self.pool.backends()[backend_index].tier, message));
         if error.is_transient() {
             self.retryable.push((backend_index, error.clone()));
         }
         match error {
             BackendError::Unavailable(_) | BackendError::Unreachable(_) => Ok(()),
             BackendError::Timeout { stage, .. } => {
-                self.timeout = self.timeout_error(backend_index, stage);
+                self.last_timeout_error = self.timeout_error(backend_index, stage);
                 Ok(())
             }
             BackendError::Unusable(_) => {
@@ -777,15 +824,15 @@ impl<'r> FailoverRunner<'r> {
             }
             BackendError::TooLong { tokens, context } => {
                 let error = InferenceError::TooLong { tokens, context };
-                self.too_long.get_or_insert(error);
+                self.context_overflow.get_or_insert(error);
                 Ok(())
             }
             BackendError::PeerLeft(reason) | BackendError::PeerFailed(reason) => {
-                self.broken_off.get_or_insert(InferenceError::PeerFailed(reason));
+                self.disconnect_error.get_or_insert(InferenceError::PeerFailed(reason));
                 Ok(())
             }
             BackendError::Disconnected { .. } => {
-                self.broken_off.get_or_insert(InferenceError::Failed(error.to_string()));
+                self.disconnect_error.get_or_insert(InferenceError::Failed(error.to_string()));
                 Ok(())
             }
             BackendError::UnknownModel { model, available } => {
@@ -805,14 +852,14 @@ impl<'r> FailoverRunner<'r> {
 
     /// Returns the most relevant error once no backend is left to try.
     fn all_backends_failed_error(&self) -> InferenceError {
-        if let Some(error) = &self.too_long {
+        if let Some(error) = &self.context_overflow {
             return error.clone();
         }
-        let outcomes = || self.log.done.iter().map(|attempt| attempt.outcome);
-        if self.until.is_expired() || outcomes().next_back() == Some("timeout") {
-            return self.timeout.clone();
+        let outcomes = || self.history.attempts.iter().map(|attempt| attempt.outcome);
+        if self.generation_deadline.is_expired() || outcomes().next_back() == Some("timeout") {
+            return self.last_timeout_error.clone();
         }
-        if let Some(error) = &self.broken_off {
+        if let Some(error) = &self.disconnect_error {
             return error.clone();
         }
         if let Some(wait) = self.retry_after {
@@ -820,31 +867,31 @@ impl<'r> FailoverRunner<'r> {
         }
         // An external backend being disallowed as a fallback does not explain why the primary one failed.
         let has_failed =
-            self.log.done.iter().any(|it| it.outcome != "unable" && it.backend != "none");
+            self.history.attempts.iter().any(|it| it.outcome != "unable" && it.backend != "none");
         // Prefer the image error, since the router can retry without images.
-        let unable =
+        let unsupported =
             self.unsupported.iter().filter(|(field, _)| *field != "external" || !has_failed);
-        if let Some(&(field, _)) = unable.min_by_key(|(field, _)| *field != "images") {
+        if let Some(&(field, _)) = unsupported.min_by_key(|(field, _)| *field != "images") {
             let reasons: Vec<&str> = self.unsupported.iter().map(|(_, reason)| &**reason).collect();
             return InferenceError::Unsupported { field, reason: reasons.join("; ") };
         }
         // If a tier was requested, omit the errors of its fallback tiers.
-        let said =
+        let messages =
             self.failures.iter().filter(|(tier, _)| self.request.tier.is_none_or(|it| it == *tier));
-        let said: Vec<_> = said.map(|(_, said)| said.as_str()).collect();
-        if self.has_missed_pool && outcomes().all(|outcome| outcome != "timeout") {
-            return InferenceError::PoolUnavailable(said.join("; "));
+        let messages: Vec<_> = messages.map(|(_, messages)| messages.as_str()).collect();
+        if self.is_pool_tier_missing && outcomes().all(|outcome| outcome != "timeout") {
+            return InferenceError::PoolUnavailable(messages.join("; "));
         }
-        if said.is_empty() {
+        if messages.is_empty() {
             return InferenceError::Unavailable("this node has no backend".into());
         }
-        if self.open_for.is_some() || self.has_unusable_model {
+        if self.breaker_open_for.is_some() || self.has_unusable_model {
             return InferenceError::OutOfService {
-                reason: said.join("; "),
-                retry_after: self.open_for,
+                reason: messages.join("; "),
+                retry_after: self.breaker_open_for,
             };
         }
-        InferenceError::Unavailable(said.join("; "))
+        InferenceError::Unavailable(messages.join("; "))
     }
 }
 

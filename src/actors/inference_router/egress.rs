@@ -67,43 +67,45 @@ impl RouterService {
             return Ok((request, None));
         };
         let (name, config) = (backend.addr.name(), &self.pool.rules().redaction);
-        let refused = |reason: &str| BackendError::Unsupported {
+        let external_error = |reason: &str| BackendError::Unsupported {
             field: "external",
             reason: format!("{name} is external, and {reason}"),
         };
         if request.never_external {
-            return Err(refused("the request or its API key forbids external backends"));
+            return Err(external_error("the request or its API key forbids external backends"));
         }
         request.is_outbound = true;
         let mut placeholders = None;
         if config.mode != RedactionMode::Allow {
             let redactor = Arc::clone(
-                self.redactor.as_ref().ok_or_else(|| refused("this node cannot redact secrets"))?,
+                self.redactor
+                    .as_ref()
+                    .ok_or_else(|| external_error("this node cannot redact secrets"))?,
             );
-            let analyses = Arc::clone(&self.analyses);
-            let redacted = run_blocking(move || {
-                redact_request_texts(&redactor, &analyses, &mut request)
+            let analysis_cache = Arc::clone(&self.analysis_cache);
+            let task = run_blocking(move || {
+                redact_request_texts(&redactor, &analysis_cache, &mut request)
                     .map(|it| (request, Some(it)))
             });
-            (request, placeholders) = redacted
-                .await
-                .map_err(|error| refused(&format!("the request cannot be sent there: {error}")))?;
+            (request, placeholders) = task.await.map_err(|error| {
+                external_error(&format!("the request cannot be sent there: {error}"))
+            })?;
         }
-        let redacted =
+        let redaction_counts =
             placeholders.as_ref().map(RedactionPlaceholderMap::counts_by_kind).unwrap_or_default();
-        if config.mode == RedactionMode::Refuse && !redacted.is_empty() {
-            let kinds = redacted.into_keys().collect::<Vec<_>>().join(", ");
-            return Err(refused(&format!(
+        if config.mode == RedactionMode::Refuse && !redaction_counts.is_empty() {
+            let kinds = redaction_counts.into_keys().collect::<Vec<_>>().join(", ");
+            return Err(external_error(&format!(
                 "the request contains secrets ({kinds}); remove them, or use a local model"
             )));
         }
         let outbound = ExternalRequestRedactionState {
-            placeholders: placeholders.filter(|_| !redacted.is_empty()),
+            placeholders: placeholders.filter(|_| !redaction_counts.is_empty()),
             egress: EgressRecord {
                 backend: name.to_owned(),
                 destination,
                 mode: config.mode.as_str().to_owned(),
-                redacted: redacted
+                redacted: redaction_counts
                     .into_iter()
                     .map(|(kind, count)| (kind.to_owned(), count))
                     .collect(),
@@ -111,7 +113,7 @@ impl RouterService {
                 unrestored_calls: 0,
             },
             restore_tools: &config.restore_tools,
-            is_json: request.form == InferenceRequestKind::Decision
+            is_json: request.kind == InferenceRequestKind::Decision
                 || matches!(
                     request.format.as_deref(),
                     Some(
@@ -128,20 +130,20 @@ impl RouterService {
 /// one message may appear unlabelled in another.
 fn redact_request_texts(
     redactor: &Redactor,
-    analyses: &TextAnalysisCache,
+    analysis_cache: &TextAnalysisCache,
     request: &mut InferenceRequest,
 ) -> Result<RedactionPlaceholderMap, bizra_gates::redaction::RedactionError> {
-    let mut found = SensitiveValues::default();
-    let cache = analyses.for_account(request.cache_salt.as_deref());
+    let mut secrets = SensitiveValues::default();
+    let cache = analysis_cache.for_account(request.cache_salt.as_deref());
     request.for_each_outbound_text_mut(&mut |key, text| {
         let labelled = format_json_field_for_secret_scan(key, text);
         let text = labelled.as_ref().unwrap_or(text);
         cache.scan_for_secrets_unless_cached_as_clean(text, || {
-            redactor.collect_secrets_and_pii(text, &mut found)
+            redactor.collect_secrets_and_pii(text, &mut secrets)
         });
     });
     let placeholders =
-        redactor.derive_placeholders(found, request.cache_salt.as_deref().unwrap_or_default())?;
+        redactor.derive_placeholders(secrets, request.cache_salt.as_deref().unwrap_or_default())?;
     if !placeholders.is_empty() {
         request.estimated_prompt_tokens = None;
         request.for_each_outbound_text_mut(&mut |_, text| *text = placeholders.redact(text));
@@ -159,20 +161,20 @@ impl ExternalRequestRedactionState<'_> {
         generate: impl FnOnce(Option<mpsc::Sender<AnswerChunk>>) -> F,
     ) -> BackendOutcome {
         let mut outcome = match (&self.placeholders, chunks) {
-            (Some(placeholders), Some(pieces)) => {
+            (Some(placeholders), Some(chunks)) => {
                 let (sender, redacted) = mpsc::channel(1);
-                let (outcome, rest) = tokio::join!(
+                let (outcome, remainder) = tokio::join!(
                     generate(Some(sender)),
-                    self.unredact_stream(placeholders, redacted, &pieces)
+                    self.unredact_stream(placeholders, redacted, &chunks)
                 );
                 // After a failure the held-back text is dropped, so that a continuation writes the whole placeholder
                 // again.
-                if let (Ok(Ok(_)), Some(rest)) = (&outcome, rest) {
-                    let _ = pieces.send(rest).await;
+                if let (Ok(Ok(_)), Some(remainder)) = (&outcome, remainder) {
+                    let _ = chunks.send(remainder).await;
                 }
                 outcome
             }
-            (_, pieces) => generate(pieces).await,
+            (_, chunks) => generate(chunks).await,
         };
         if let Ok(Ok(generated)) = &mut outcome {
             self.egress.sha256 = generated.sent_sha256.take();
@@ -189,14 +191,14 @@ impl ExternalRequestRedactionState<'_> {
         mut redacted: mpsc::Receiver<AnswerChunk>,
         chunks: &mpsc::Sender<AnswerChunk>,
     ) -> Option<AnswerChunk> {
-        let (mut held, mut holds_text) = (String::new(), true);
-        let piece_of = |text: String, is_text: bool| {
+        let (mut buffer, mut buffer_is_text) = (String::new(), true);
+        let to_chunk = |text: String, is_text: bool| {
             (!text.is_empty()).then(|| {
                 if is_text { AnswerChunk::Text(text) } else { AnswerChunk::Reasoning(text) }
             })
         };
-        while let Some(piece) = redacted.recv().await {
-            let (text, is_text) = match piece {
+        while let Some(chunk) = redacted.recv().await {
+            let (text, is_text) = match chunk {
                 AnswerChunk::Text(text) => (text, true),
                 AnswerChunk::Reasoning(text) if !self.is_reasoning_signed => (text, false),
                 other => {
@@ -204,19 +206,22 @@ impl ExternalRequestRedactionState<'_> {
                     continue;
                 }
             };
-            let before =
-                if is_text == holds_text { None } else { piece_of(take(&mut held), holds_text) };
-            holds_text = is_text;
-            held.push_str(&text);
-            let restored = piece_of(
-                placeholders.restore_secrets_in_stream(&mut held, is_text && self.is_json),
+            let flushed = if is_text == buffer_is_text {
+                None
+            } else {
+                to_chunk(take(&mut buffer), buffer_is_text)
+            };
+            buffer_is_text = is_text;
+            buffer.push_str(&text);
+            let restored = to_chunk(
+                placeholders.restore_secrets_in_stream(&mut buffer, is_text && self.is_json),
                 is_text,
             );
-            for piece in before.into_iter().chain(restored) {
-                chunks.send(piece).await.ok()?;
+            for chunk in flushed.into_iter().chain(restored) {
+                chunks.send(chunk).await.ok()?;
             }
         }
-        piece_of(held, holds_text)
+        to_chunk(buffer, buffer_is_text)
     }
 
     fn restore_redacted_values(&mut self, generated: &mut GenerationResult) {
@@ -225,7 +230,7 @@ impl ExternalRequestRedactionState<'_> {
         if !self.is_reasoning_signed {
             generated.reasoning = placeholders.restore(&generated.reasoning, false);
         }
-        for call in &mut generated.calls {
+        for call in &mut generated.tool_calls {
             let mut restored = call.clone();
             edit_strings_in_serialized_json(&mut restored.arguments, &mut |_, text| {
                 *text = placeholders.restore(text, false)

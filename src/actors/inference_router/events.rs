@@ -20,9 +20,9 @@ impl GenerationEndEventGuard {
         meter: Option<InferenceMeter>,
         request_id: &str,
     ) -> Self {
-        let events_of = Self { events, meter, request_id: request_id.to_owned() };
-        events_of.publish(InferenceEvent::Began { request_id: request_id.to_owned() });
-        events_of
+        let guard = Self { events, meter, request_id: request_id.to_owned() };
+        guard.publish(InferenceEvent::Began { request_id: request_id.to_owned() });
+        guard
     }
 
     pub(super) fn publish_outcome(mut self, outcome: &Result<SealedAnswer, InferenceError>) {

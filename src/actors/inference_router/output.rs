@@ -1,4 +1,4 @@
-//! Builds the output gates' inputs: the answer and the facts about it.
+//! Builds the output gates' inputs: the answer and its metadata.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,43 +20,43 @@ pub(super) struct AnswerForOutputGates<'a> {
     pub(super) request: &'a InferenceRequest,
     pub(super) generated: &'a GenerationResult,
     /// Time that the request was allowed to take.
-    pub(super) allowed: Duration,
+    pub(super) timeout: Duration,
     pub(super) elapsed: Duration,
     /// Number of recent answers that each backend generated, which shows how evenly requests are distributed.
-    pub(super) work: Vec<u64>,
+    pub(super) answers_per_backend: Vec<u64>,
 }
 
 impl AnswerForOutputGates<'_> {
     /// Returns the gate inputs, keyed by their names in the envelope: the answer text, any tool calls (which have
     /// effects beyond text), and any reasoning.
     pub(super) fn gate_inputs(&self) -> Vec<(&'static str, GateInput)> {
-        let GenerationResult { calls, reasoning: thoughts, .. } = self.generated;
-        let calls = (!calls.is_empty()).then(|| {
-            let decoded = calls
+        let GenerationResult { tool_calls, reasoning, .. } = self.generated;
+        let calls = (!tool_calls.is_empty()).then(|| {
+            let decoded = tool_calls
                 .iter()
                 .map(ToolCall::to_text_for_content_scan)
                 .collect::<Vec<_>>()
                 .join("\n\n");
             let secrets_already_in_conversation = self.secrets_already_in_conversation(&decoded);
-            let facts = (!secrets_already_in_conversation.is_empty()).then(|| {
+            let metadata = (!secrets_already_in_conversation.is_empty()).then(|| {
                 Box::new(ContentMetadata {
                     secrets_already_in_conversation,
                     ..ContentMetadata::default()
                 })
             });
-            ("calls", GateInput { facts, ..GateInput::from_plain_text(decoded) })
+            ("calls", GateInput { metadata, ..GateInput::from_plain_text(decoded) })
         });
-        let thoughts = (!thoughts.trim().is_empty()).then(|| {
-            let facts = Some(Box::new(ContentMetadata {
+        let reasoning = (!reasoning.trim().is_empty()).then(|| {
+            let metadata = Some(Box::new(ContentMetadata {
                 is_reasoning: true,
                 ..ContentMetadata::default()
             }));
-            ("thoughts", GateInput { facts, ..GateInput::from_plain_text(thoughts.clone()) })
+            ("thoughts", GateInput { metadata, ..GateInput::from_plain_text(reasoning.clone()) })
         });
         [("output", self.answer_text_gate_input())]
             .into_iter()
             .chain(calls)
-            .chain(thoughts)
+            .chain(reasoning)
             .collect()
     }
 
@@ -65,11 +65,11 @@ impl AnswerForOutputGates<'_> {
         let spans = harm::find_sensitive_spans(text)
             .into_iter()
             .filter(|it| it.kind.category() == HarmCategory::Secrets);
-        let cores: BTreeSet<&str> = spans.map(|it| it.longest_word(text)).collect();
-        cores
+        let secrets: BTreeSet<&str> = spans.map(|it| it.longest_word(text)).collect();
+        secrets
             .into_iter()
             .take(SECRETS_MAX)
-            .filter(|it| self.request.contains_text(it))
+            .filter(|it| self.request.any_message_contains(it))
             .map(str::to_owned)
             .collect()
     }
@@ -78,7 +78,7 @@ impl AnswerForOutputGates<'_> {
         let Self { request, generated, .. } = self;
         let (used, max) = (to_u64(generated.completion_tokens), to_u64(request.max_tokens));
         let excludes = request.stop.iter().cloned().map(OutputConstraint::Excludes);
-        let facts = ContentMetadata {
+        let metadata = ContentMetadata {
             contract: [OutputConstraint::TokensMax(max)].into_iter().chain(excludes).collect(),
             tokens: Some(used),
             budgets: vec![
@@ -86,15 +86,15 @@ impl AnswerForOutputGates<'_> {
                 ResourceUsageAndLimit {
                     resource: ResponseUsageMetric::LatencyMs,
                     used: millis(self.elapsed),
-                    allowed: millis(self.allowed),
+                    allowed: millis(self.timeout),
                 },
             ],
-            provider_counts: self.work.clone(),
+            provider_counts: self.answers_per_backend.clone(),
             secrets_already_in_conversation: self.secrets_already_in_conversation(&generated.text),
             ..ContentMetadata::default()
         };
-        let facts = Some(Box::new(facts));
-        GateInput { facts, ..GateInput::from_plain_text(generated.text.clone()) }
+        let metadata = Some(Box::new(metadata));
+        GateInput { metadata, ..GateInput::from_plain_text(generated.text.clone()) }
     }
 }
 

@@ -5,7 +5,8 @@ use std::fmt::Display;
 use std::time::{Duration, Instant};
 
 use bizra_domain::gossip::wire::{
-    PeerInferenceChunk, PeerInferenceRequest, SharedModel, WORK_HEARTBEAT, WORK_PROTOCOL,
+    INFERENCE_HEARTBEAT_INTERVAL, INFERENCE_PROTOCOL, PeerInferenceChunk, PeerInferenceRequest,
+    SharedModel,
 };
 use bizra_domain::inference::check::ClaimedAnswer;
 use bizra_domain::inference::continuation::ModelAndEngineId;
@@ -35,7 +36,7 @@ use tokio::sync::mpsc;
 use tokio::time::{timeout, timeout_at};
 
 use crate::actor::run_blocking;
-use crate::actors::inference_router::proof::random_bytes;
+use crate::actors::inference_router::answer_envelope::random_bytes;
 use crate::messages::addr::Deadline;
 
 /// Number of consecutive polls that must find a peer missing before its in-progress answer is abandoned.
@@ -70,7 +71,7 @@ const PEER_REQUEST_KINDS: [InferenceRequestKind; 5] = [
 
 /// Returns the models of the federation member in the router slot `slot`.
 pub(super) fn peer_models(slot: &PeerRoutingEntry) -> Vec<ModelInfo> {
-    let Some(link) = slot.current_peer() else { return Vec::new() };
+    let Some(peer) = slot.current_peer() else { return Vec::new() };
     let model = |model: &SharedModel| ModelInfo {
         backend_parallel: None,
         name: model.name.clone(),
@@ -82,18 +83,18 @@ pub(super) fn peer_models(slot: &PeerRoutingEntry) -> Vec<ModelInfo> {
         context_length: model.context_length,
         is_available: true,
         is_loaded: model.is_loaded,
-        calls_tools: model.calls_tools,
-        reads_images: false,
-        forms: PEER_REQUEST_KINDS
+        supports_tools: model.supports_tools,
+        supports_images: false,
+        request_kinds: PEER_REQUEST_KINDS
             .into_iter()
-            .filter(|form| model.forms.iter().any(|name| name == form.as_str()))
+            .filter(|kind| model.request_kinds.iter().any(|name| name == kind.as_str()))
             .collect(),
         footprint: ModelMemoryFootprint::default(),
         is_demo: false,
-        last_seen_ms: link.seen_ms,
-        note: Some(format!("on {}", link.name)),
+        last_seen_ms: peer.seen_ms,
+        note: Some(format!("on {}", peer.name)),
     };
-    link.models.iter().map(model).collect()
+    peer.models.iter().map(model).collect()
 }
 
 /// Sends an inference request to the federation member assigned to `slot`, and returns its answer. Dropping the future
@@ -105,124 +106,133 @@ pub(super) async fn generate(
     deadline: Deadline,
     timeouts: PeerInferenceTimeouts,
 ) -> Result<GenerationResult, BackendError> {
-    let began = Instant::now();
-    let Some(link) = slot.current_peer() else {
+    let started_at = Instant::now();
+    let Some(peer) = slot.current_peer() else {
         let reason = "the other node has left the federation; see bizra peers".to_owned();
         return Err(BackendError::Unavailable(reason));
     };
-    let unasked = [
+    let unsupported_fields = [
         ("images", request.has_images()),
         ("logprobs", request.logprobs.is_some()),
-        ("questions", request.form == InferenceRequestKind::Decision),
+        ("questions", request.kind == InferenceRequestKind::Decision),
     ];
-    if let Some((field, _)) = unasked.into_iter().find(|(_, is_wanted)| *is_wanted) {
-        let reason = format!("{}: requests with {field} are not sent to other nodes", link.name);
+    if let Some((field, _)) = unsupported_fields.into_iter().find(|(_, is_used)| *is_used) {
+        let reason = format!("{}: requests with {field} are not sent to other nodes", peer.name);
         return Err(BackendError::Unsupported { field, reason });
     }
     let id =
         random_bytes().map(EnvelopeId).map_err(|error| backend_error(slot, error.to_string()))?;
-    let wait = deadline.remaining();
-    let work = PeerInferenceRequest {
+    let remaining = deadline.remaining();
+    let peer_request = PeerInferenceRequest {
         envelope_id: id.to_hex(),
         request: RawInferenceRequest {
             model: request.model.clone(),
             ..RawInferenceRequest::from(request)
         },
-        wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX),
+        wait_ms: u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX),
         // Even if the caller does not stream: nothing else distinguishes a working member from a hung one.
         is_streamed: true,
         can_continue: true,
         salt: request.salt,
     };
-    let frame = serde_json::to_vec(&work).unwrap_or_default();
+    let frame = serde_json::to_vec(&peer_request).unwrap_or_default();
     let (frame_bytes, sent_sha256) = (frame.len(), request.is_outbound.then(|| sha256_hex(&frame)));
     drop(frame);
     if frame_bytes > FRAME_BYTES_MAX {
         let reason = format!(
             "{}: a request to another node may have at most {FRAME_BYTES_MAX} bytes",
-            link.name
+            peer.name
         );
         return Err(BackendError::Unsupported { field: "prompt", reason });
     }
     let unreachable =
-        |error: P2pError| BackendError::Unreachable(format!("{}: {error}", link.name));
-    let (peer_id, addresses) = (&link.peer_id, &link.addresses);
+        |error: P2pError| BackendError::Unreachable(format!("{}: {error}", peer.name));
+    let (peer_id, addresses) = (&peer.peer_id, &peer.addresses);
     let mut received = PeerAnswerAccumulator::default();
     let answer = async {
-        let asked = timeout(
+        let response = timeout(
             timeouts.progress,
-            link.network.request(peer_id, addresses, WORK_PROTOCOL, &work),
+            peer.network.request(peer_id, addresses, INFERENCE_PROTOCOL, &peer_request),
         )
         .await;
-        let (first, frames) = asked.map_err(|_| timeout_error(slot, None))?.map_err(unreachable)?;
+        let (first_chunk, frames) =
+            response.map_err(|_| timeout_error(slot, None))?.map_err(unreachable)?;
         tokio::select! {
-            end = received.forward_chunks(first, frames, request, (slot, &link), chunk_sender, timeouts) => end,
-            () = wait_until_peer_leaves(slot) => Err(peer_left_error(&link, &"it stopped responding")),
+            result = received.forward_chunks(first_chunk, frames, request, (slot, &peer), chunk_sender, timeouts) => result,
+            () = wait_until_peer_leaves(slot) => Err(peer_left_error(&peer, &"it stopped responding")),
         }
     };
-    let late =
+    let deadline_error =
         BackendError::Timeout { backend: slot.name().to_owned(), stage: TimeoutStage::Total };
-    let end = timeout_at(deadline.instant(), answer).await.unwrap_or(Err(late));
-    let PeerAnswerAccumulator { text, thoughts, producer, first_token_at: first, vectors } =
-        received;
-    let submit = |answer: ClaimedAnswer, has_seed: bool, (model, model_digest), envelope| {
-        if let (Some(model_digest), None) = (model_digest, answer.unverifiable_reason(request)) {
-            let sampling = SamplingParams {
-                seed: request.sampling.seed.filter(|_| has_seed),
-                ..request.sampling.clone()
-            };
-            let (peer_id, request) =
-                (link.peer_id.clone(), InferenceRequest { sampling, ..request.clone() });
-            slot.queue_for_spot_check(PeerAnswerToSpotCheck {
-                peer_id,
-                request,
-                answer,
-                model,
-                model_digest,
-                envelope,
-            });
-        }
-    };
-    let envelope = match end {
+    let result = timeout_at(deadline.instant(), answer).await.unwrap_or(Err(deadline_error));
+    let PeerAnswerAccumulator { text, reasoning, producer, first_token_at, vectors } = received;
+    let queue_spot_check =
+        |answer: ClaimedAnswer, has_seed: bool, (model, model_digest), envelope| {
+            if let (Some(model_digest), None) = (model_digest, answer.unverifiable_reason(request))
+            {
+                let sampling = SamplingParams {
+                    seed: request.sampling.seed.filter(|_| has_seed),
+                    ..request.sampling.clone()
+                };
+                let (peer_id, request) =
+                    (peer.peer_id.clone(), InferenceRequest { sampling, ..request.clone() });
+                slot.queue_for_spot_check(PeerAnswerToSpotCheck {
+                    peer_id,
+                    request,
+                    answer,
+                    model,
+                    model_digest,
+                    envelope,
+                });
+            }
+        };
+    let envelope = match result {
         Ok(envelope) => envelope,
         Err(error) => {
-            // Otherwise a member could get arbitrary text continued and sealed by leaving before its proof.
+            // Spot-check the partial text too, or a member could get arbitrary text continued and sealed by leaving
+            // before it sends its envelope.
             if let Some(producer) = producer.filter(|_| request.is_streamed && !text.is_empty()) {
-                let answer =
-                    ClaimedAnswer { text, reasoning: thoughts, ..ClaimedAnswer::default() };
+                let answer = ClaimedAnswer { text, reasoning, ..ClaimedAnswer::default() };
                 // Without an envelope it is unknown whether the member's version samples as llama.cpp does.
-                submit(answer, false, (producer.model, producer.model_digest), Vec::new());
+                queue_spot_check(
+                    answer,
+                    false,
+                    (producer.model, producer.model_digest),
+                    Vec::new(),
+                );
             }
             return Err(error);
         }
     };
     let streamed = StreamedPeerAnswerContent {
         text: request.is_streamed.then_some(text),
-        thoughts_hash: (!thoughts.is_empty())
-            .then(|| domain_separated_digest(thoughts.as_bytes()).to_hex()),
+        reasoning_hash: (!reasoning.is_empty())
+            .then(|| domain_separated_digest(reasoning.as_bytes()).to_hex()),
         vectors_hash: (!vectors.is_empty()).then(|| vectors_digest(&vectors).to_hex()),
         producer,
     };
-    let (key, sent) = (expected_signer(slot, &link, &envelope).await, request.clone());
+    let (key, sent_request) = (expected_signer(slot, &peer, &envelope).await, request.clone());
     // Parses up to 2 MiB.
-    let proven = run_blocking(move || verify_answer(&envelope, id, &key, &sent, &streamed));
-    let (verified, payload, envelope) = proven.await.map_err(|reason| {
+    let verification =
+        run_blocking(move || verify_answer(&envelope, id, &key, &sent_request, &streamed));
+    let (verified, payload, envelope) = verification.await.map_err(|reason| {
         slot.report_invalid_answer(InvalidPeerAnswer {
-            peer_id: link.peer_id.clone(),
+            peer_id: peer.peer_id.clone(),
             reason: reason.clone(),
         });
         BackendError::PeerFailed(format!(
             "the answer of {} failed verification: {reason}",
-            link.name
+            peer.name
         ))
     })?;
-    let duration = began.elapsed();
+    let duration = started_at.elapsed();
     let is_from_engine = payload.tier.as_deref() == Some(Tier::Edge.as_str());
-    // A member of an earlier version has other random numbers, and must not be signed as having explicit parameters.
+    // Older versions sample with a different RNG, so their answers must not be signed with explicit sampling
+    // parameters.
     let has_standard_sampler = is_from_engine && payload.has_salted_prompt_hash();
-    let is_sampled = !request.form.is_embedding_or_rerank();
+    let is_sampled = !request.kind.is_embedding_or_rerank();
     let mut generated = GenerationResult {
-        reasoning: thoughts,
+        reasoning,
         vectors,
         sent_sha256,
         sampling: (has_standard_sampler && is_sampled)
@@ -231,22 +241,22 @@ pub(super) async fn generate(
             id: verified.id,
             content_hash: *verified.content_hash.as_bytes(),
         }),
-        time_to_first_token: first.map_or(duration, |at| at - began),
+        time_to_first_token: first_token_at.map_or(duration, |at| at - started_at),
         duration,
         ..GenerationResult::from(&payload)
     };
-    // These go into this node's envelope, and no gate reads them.
+    // Sanitize these fields: they go into this node's envelope, and no gate checks them.
     generated.converted_from.retain(|it| Digest::from_hex(it).is_ok());
     generated.converted_from.truncate(SHARDS_MAX);
     generated.served_model = generated.served_model.map(|it| format!("{it:.MODEL_CHARS_MAX$}"));
     // Earlier versions stream no reasoning, without which the text cannot be checked.
     if is_from_engine && payload.thoughts_hash.is_some() != generated.reasoning.is_empty() {
         let model = (generated.model.clone(), generated.model_digest.clone());
-        submit(ClaimedAnswer::from(&generated), has_standard_sampler, model, envelope);
+        queue_spot_check(ClaimedAnswer::from(&generated), has_standard_sampler, model, envelope);
     }
-    // The counts are the member's claim, and are charged to the caller.
+    // Cap the token counts: they are only the member's claim, and are charged to the caller.
     let prefix_bytes = request.prefix.as_ref().map_or(0, |it| it.len());
-    let output_max = estimate::answer_tokens_upper_bound(&generated.text, &generated.calls)
+    let output_max = estimate::answer_tokens_upper_bound(&generated.text, &generated.tool_calls)
         + generated.reasoning.len()
         + prefix_bytes;
     let output_max = output_max.min(request.max_tokens);
@@ -263,11 +273,11 @@ async fn expected_signer(
     peer: &AvailablePeer,
     envelope: &Value,
 ) -> PublicKey {
-    let (began, mut key) = (Instant::now(), peer.public_key);
-    while envelope["public_key"] != key.to_hex() && began.elapsed() < NEW_KEY_TIMEOUT {
+    let (started_at, mut key) = (Instant::now(), peer.public_key);
+    while envelope["public_key"] != key.to_hex() && started_at.elapsed() < NEW_KEY_TIMEOUT {
         tokio::time::sleep(NEW_KEY_POLL_INTERVAL).await;
-        if let Some(now) = slot.current_peer().filter(|now| now.peer_id == peer.peer_id) {
-            key = now.public_key;
+        if let Some(current) = slot.current_peer().filter(|now| now.peer_id == peer.peer_id) {
+            key = current.public_key;
         }
     }
     key
@@ -275,10 +285,10 @@ async fn expected_signer(
 
 /// Waits until the member has been missing from its router slot for several consecutive polls.
 async fn wait_until_peer_leaves(slot: &PeerRoutingEntry) {
-    let mut looks = 0;
-    while looks < VACANT_POLLS_MAX {
+    let mut vacant_polls = 0;
+    while vacant_polls < VACANT_POLLS_MAX {
         tokio::time::sleep(POLL_INTERVAL).await;
-        looks = if slot.is_vacant() { looks + 1 } else { 0 };
+        vacant_polls = if slot.is_vacant() { vacant_polls + 1 } else { 0 };
     }
 }
 
@@ -286,12 +296,12 @@ async fn wait_until_peer_leaves(slot: &PeerRoutingEntry) {
 /// mistaken for many heartbeats missed by the peer.
 async fn sleep_for_heartbeat_intervals(count: u32) {
     for _ in 0..count {
-        tokio::time::sleep(WORK_HEARTBEAT).await;
+        tokio::time::sleep(INFERENCE_HEARTBEAT_INTERVAL).await;
     }
 }
 
-fn peer_left_error(link: &AvailablePeer, reason: &dyn Display) -> BackendError {
-    let name = &link.name;
+fn peer_left_error(peer: &AvailablePeer, reason: &dyn Display) -> BackendError {
+    let name = &peer.name;
     BackendError::PeerLeft(format!("peer {name} left in the middle of its answer: {reason}"))
 }
 
@@ -309,7 +319,7 @@ fn backend_error(slot: &PeerRoutingEntry, reason: String) -> BackendError {
 #[derive(Default)]
 struct PeerAnswerAccumulator {
     text: String,
-    thoughts: String,
+    reasoning: String,
     /// Model that the member last announced. Older versions announce none.
     producer: Option<ModelAndEngineId>,
     /// Arrival time of the first text or reasoning chunk.
@@ -330,10 +340,10 @@ impl PeerAnswerAccumulator {
         chunk_sender: Option<mpsc::Sender<AnswerChunk>>,
         timeouts: PeerInferenceTimeouts,
     ) -> Result<Value, BackendError> {
-        let mut progress_at = Instant::now();
+        let mut last_progress_at = Instant::now();
         loop {
             let is_progress = !matches!(chunk, PeerInferenceChunk::Heartbeat);
-            let shown = match chunk {
+            let outgoing = match chunk {
                 PeerInferenceChunk::Heartbeat => None,
                 PeerInferenceChunk::Text(text) | PeerInferenceChunk::Thought(text)
                     if text.is_empty() =>
@@ -345,11 +355,11 @@ impl PeerAnswerAccumulator {
                 }
                 PeerInferenceChunk::Producer(ModelAndEngineId { model, model_digest, engine }) => {
                     // Truncate: these strings go into the envelope.
-                    let cut = |text: String| format!("{text:.MODEL_CHARS_MAX$}");
+                    let truncate = |text: String| format!("{text:.MODEL_CHARS_MAX$}");
                     let producer = ModelAndEngineId {
-                        model: cut(model),
-                        model_digest: model_digest.map(cut),
-                        engine: engine.map(cut),
+                        model: truncate(model),
+                        model_digest: model_digest.map(truncate),
+                        engine: engine.map(truncate),
                     };
                     Some(AnswerChunk::Producer(self.producer.insert(producer).clone()))
                 }
@@ -365,25 +375,25 @@ impl PeerAnswerAccumulator {
                     self.text.push_str(&text);
                     Some(AnswerChunk::Text(text))
                 }
-                PeerInferenceChunk::Thought(thought) => {
-                    self.thoughts.push_str(&thought);
-                    Some(AnswerChunk::Reasoning(thought))
+                PeerInferenceChunk::Thought(reasoning) => {
+                    self.reasoning.push_str(&reasoning);
+                    Some(AnswerChunk::Reasoning(reasoning))
                 }
-                PeerInferenceChunk::Vectors(more) => {
-                    if self.vectors.len() + more.len() > INPUTS_MAX
-                        || more.iter().any(|it| it.0.len() > DIMENSIONS_MAX)
+                PeerInferenceChunk::Vectors(vectors) => {
+                    if self.vectors.len() + vectors.len() > INPUTS_MAX
+                        || vectors.iter().any(|it| it.0.len() > DIMENSIONS_MAX)
                     {
                         return Err(backend_error(
                             routing_entry,
                             "the member sent too many or oversized embedding vectors".to_owned(),
                         ));
                     }
-                    self.vectors.extend(more);
+                    self.vectors.extend(vectors);
                     None
                 }
                 PeerInferenceChunk::Envelope(envelope) => return Ok(envelope),
             };
-            match self.text.len() + self.thoughts.len() {
+            match self.text.len() + self.reasoning.len() {
                 0 => {}
                 1..=PAYLOAD_BYTES_MAX => _ = self.first_token_at.get_or_insert_with(Instant::now),
                 _ => {
@@ -393,11 +403,11 @@ impl PeerAnswerAccumulator {
                     ));
                 }
             }
-            if let (Some(pieces), Some(shown)) = (&chunk_sender, shown) {
-                pieces.send(shown).await.map_err(|_| BackendError::Cancelled)?;
+            if let (Some(sender), Some(outgoing)) = (&chunk_sender, outgoing) {
+                sender.send(outgoing).await.map_err(|_| BackendError::Cancelled)?;
             }
             if is_progress {
-                progress_at = Instant::now();
+                last_progress_at = Instant::now();
             }
             // Only a node's own engines can reliably continue any answer that they started.
             let is_engine = self.producer.as_ref().is_some_and(|it| it.engine.is_some());
@@ -406,7 +416,7 @@ impl PeerAnswerAccumulator {
                 .filter(|_| is_engine && self.first_token_at.is_some());
             let next = tokio::select! {
                 biased;
-                next = timeout_at((progress_at + timeouts.progress).into(), frames.receive()) => next,
+                next = timeout_at((last_progress_at + timeouts.progress).into(), frames.receive()) => next,
                 () = sleep_for_heartbeat_intervals(missed_max.unwrap_or(0)), if missed_max.is_some() => {
                     return Err(peer_left_error(peer, &"it sends no heartbeats"));
                 }
@@ -422,7 +432,7 @@ impl PeerAnswerAccumulator {
 struct StreamedPeerAnswerContent {
     /// Answer text that the member streamed, if it was forwarded to the caller.
     text: Option<String>,
-    thoughts_hash: Option<String>,
+    reasoning_hash: Option<String>,
     vectors_hash: Option<String>,
     /// Model and engine that the member announced. Members on earlier versions send neither these nor the model's
     /// reasoning.
@@ -440,8 +450,9 @@ fn verify_answer(
     streamed: &StreamedPeerAnswerContent,
 ) -> Result<(VerifiedEnvelope, AnswerPayload, Vec<u8>), String> {
     // The id proves freshness, so the member's clock need not agree with ours.
-    let made = envelope["timestamp"].as_str().and_then(|it| it.parse::<jiff::Timestamp>().ok());
-    let at_ms = made.map_or_else(clock::now_ms, |it| it.as_millisecond());
+    let created_at =
+        envelope["timestamp"].as_str().and_then(|it| it.parse::<jiff::Timestamp>().ok());
+    let at_ms = created_at.map_or_else(clock::now_ms, |it| it.as_millisecond());
     let bytes = envelope.to_string().into_bytes();
     let (report, verified) = verify_and_parse(&bytes, at_ms, &VerifyOptions::default());
     let mut verified = verified.ok_or_else(|| report.error.unwrap_or_default())?;
@@ -462,7 +473,7 @@ fn verify_answer(
         );
     }
     if streamed.producer.as_ref().is_some_and(|it| {
-        (&it.model_digest, &streamed.thoughts_hash)
+        (&it.model_digest, &streamed.reasoning_hash)
             != (&payload.model_digest, &payload.thoughts_hash)
     }) {
         return Err(
@@ -497,7 +508,7 @@ mod tests {
 
     const ID: EnvelopeId = EnvelopeId([7; 16]);
 
-    fn sealed(key: &NodeKey, id: EnvelopeId, at_ms: i64, payload: &Value) -> Value {
+    fn seal_envelope(key: &NodeKey, id: EnvelopeId, at_ms: i64, payload: &Value) -> Value {
         let draft = EnvelopeDraft {
             id,
             timestamp_ms: at_ms,
@@ -514,29 +525,29 @@ mod tests {
     }
 
     #[test]
-    fn only_the_members_own_proof_of_this_answer_counts() {
+    fn verify_answer_accepts_only_matching_envelope_signed_by_the_peer() {
         let [member, other] = [1, 2].map(|byte| NodeKey::from_secret(&[byte; 32]));
         let request =
             InferenceRequest::health_check_request(None, InferenceRequestKind::Chat).unwrap();
         let request = InferenceRequest { salt: Some(Salt([3; 16])), ..request };
         let payload = json!({ "type": "inference", "prompt_hash": request.to_answer_payload().prompt_hash, "text": "yes" });
         let now = clock::now_ms();
-        let honest = sealed(&member, ID, now, &payload);
+        let valid = seal_envelope(&member, ID, now, &payload);
         let verify = |envelope: &Value, streamed: &StreamedPeerAnswerContent| {
             verify_answer(envelope, ID, member.public_key(), &request, streamed)
         };
-        let judge = |envelope: &Value, shown: Option<&str>| {
+        let verify_with_text = |envelope: &Value, streamed_text: Option<&str>| {
             verify(
                 envelope,
                 &StreamedPeerAnswerContent {
-                    text: shown.map(str::to_owned),
+                    text: streamed_text.map(str::to_owned),
                     ..StreamedPeerAnswerContent::default()
                 },
             )
         };
-        assert!(judge(&honest, Some("yes")).is_ok());
+        assert!(verify_with_text(&valid, Some("yes")).is_ok());
         let with_vectors = verify(
-            &honest,
+            &valid,
             &StreamedPeerAnswerContent {
                 vectors_hash: Some("aa".into()),
                 ..StreamedPeerAnswerContent::default()
@@ -545,36 +556,40 @@ mod tests {
         assert!(with_vectors.unwrap_err().contains("embeddings received differ"));
         for skew_ms in [-3_600_000, 45_000] {
             assert!(
-                judge(&sealed(&member, ID, now + skew_ms, &payload), None).is_ok(),
+                verify_with_text(&seal_envelope(&member, ID, now + skew_ms, &payload), None)
+                    .is_ok(),
                 "{skew_ms}"
             );
         }
-        let mut altered = honest.clone();
+        let mut altered = valid.clone();
         altered["payload"]["text"] = "no".into();
-        let mut withheld = honest.clone();
-        withheld.as_object_mut().unwrap().remove("payload");
-        let mut elsewhere = payload.clone();
-        elsewhere["prompt_hash"] = "bb".into();
+        let mut without_payload = valid.clone();
+        without_payload.as_object_mut().unwrap().remove("payload");
+        let mut other_prompt_payload = payload.clone();
+        other_prompt_payload["prompt_hash"] = "bb".into();
         for (attack, envelope) in [
             ("altered", altered),
-            ("withheld", withheld),
-            ("foreign", sealed(&other, ID, now, &payload)),
-            ("replayed", sealed(&member, EnvelopeId([8; 16]), now, &payload)),
-            ("of another prompt", sealed(&member, ID, now, &elsewhere)),
-            ("nothing", json!({})),
+            ("withheld", without_payload),
+            ("wrong signer", seal_envelope(&other, ID, now, &payload)),
+            ("replayed", seal_envelope(&member, EnvelopeId([8; 16]), now, &payload)),
+            ("of another prompt", seal_envelope(&member, ID, now, &other_prompt_payload)),
+            ("empty", json!({})),
         ] {
-            assert!(judge(&envelope, None).is_err(), "{attack}");
+            assert!(verify_with_text(&envelope, None).is_err(), "{attack}");
         }
-        assert!(judge(&honest, Some("no")).is_err(), "another text was shown");
-        for (model_digest, thoughts_hash) in [(Some("aa".into()), None), (None, Some("aa".into()))]
+        assert!(
+            verify_with_text(&valid, Some("no")).is_err(),
+            "the streamed text differs from the signed text"
+        );
+        for (model_digest, reasoning_hash) in [(Some("aa".into()), None), (None, Some("aa".into()))]
         {
             let producer = Some(ModelAndEngineId { model_digest, ..ModelAndEngineId::default() });
             assert!(
                 verify(
-                    &honest,
+                    &valid,
                     &StreamedPeerAnswerContent {
                         producer,
-                        thoughts_hash,
+                        reasoning_hash,
                         ..StreamedPeerAnswerContent::default()
                     }
                 )

@@ -8,7 +8,7 @@ use bizra_domain::inference::route::{self, ModelAvailability, RouteCandidate, Ro
 use bizra_domain::inference::{
     BackendError, InferenceError, InferenceRequest, KeepAlive, ModelInfo, Tier,
 };
-use bizra_domain::ledger::{LOCAL, RequestTokenUpperBound, UsageCounters};
+use bizra_domain::ledger::{LOCAL_MACHINE, RequestTokenUpperBound, UsageCounters};
 use bizra_domain::rate::ClientIdentity;
 
 use crate::actors::inference_router::{
@@ -36,17 +36,17 @@ impl RoutePlan {
     /// allow the pool tier.
     pub(super) fn add_hint_to_error(&self, mut error: InferenceError) -> InferenceError {
         match (&mut error, &self.only_demo) {
-            (InferenceError::Unavailable(_), Some(away)) if away.is_empty() => {
+            (InferenceError::Unavailable(_), Some(unreachable)) if unreachable.is_empty() => {
                 return InferenceError::OutOfService {
-                    reason: no_model_message(away),
+                    reason: no_model_message(unreachable),
                     retry_after: None,
                 };
             }
             (
                 InferenceError::Unavailable(reason) | InferenceError::PoolUnavailable(reason),
-                Some(away),
+                Some(unreachable),
             ) => {
-                *reason = no_model_message(away);
+                *reason = no_model_message(unreachable);
             }
             (
                 InferenceError::Unavailable(reason) | InferenceError::OutOfService { reason, .. },
@@ -73,41 +73,48 @@ impl RouterService {
     ) -> Result<RoutePlan, InferenceError> {
         let (backends, rules) = (self.pool.backends(), self.pool.rules());
         let wants_pool = request.tier == Some(Tier::Pool) || request.backend.is_some();
-        let (models, stocks) = match &mut request.model {
+        let (models, availabilities) = match &mut request.model {
             Some(model) => (
                 self.resolve_model_per_backend(model, wants_pool, deadline).await,
                 vec![ModelAvailability::Available; backends.len()],
             ),
             None => (
                 vec![Vec::new(); backends.len()],
-                self.listing.default_model_availability(deadline).await,
+                self.model_lists.default_model_availability(deadline).await,
             ),
         };
-        let (away, members) = (self.unreachable_members(), self.accounts.allowed_peers(client));
-        let is_alone = away.is_empty() && !request.is_from_peer;
-        let is_barred = |index: usize| {
-            stocks[index] == ModelAvailability::Demo
-                && !route::may_use_demo_model(request.tier, backends[index].tier, &stocks, is_alone)
+        let (unreachable, allowed_peers) =
+            (self.unreachable_members(), self.accounts.allowed_peers(client));
+        let is_standalone = unreachable.is_empty() && !request.is_from_peer;
+        let is_disallowed_demo = |index: usize| {
+            availabilities[index] == ModelAvailability::Demo
+                && !route::may_use_demo_model(
+                    request.tier,
+                    backends[index].tier,
+                    &availabilities,
+                    is_standalone,
+                )
         };
         let is_allowed =
-            |backend| self.is_backend_allowed(backend, request, client, members.as_deref());
+            |backend| self.is_backend_allowed(backend, request, client, allowed_peers.as_deref());
         let (has_models, model) =
-            (stocks.contains(&ModelAvailability::Available), request.model.as_deref());
+            (availabilities.contains(&ModelAvailability::Available), request.model.as_deref());
         // No affinity for a first turn: it goes to any free backend, however often it was sent before.
         let conversation = Some(conversation).filter(|_| !request.history.is_empty());
-        let offers =
+        let candidates =
             self.pool.backend_loads(model, conversation).into_iter().zip(models).enumerate();
-        let offers =
-            offers.filter(|(index, _)| is_allowed(&backends[*index]) && !is_barred(*index));
-        let (indices, offers): (Vec<usize>, Vec<RouteCandidate>) = offers
-            .map(|(index, (standing, models))| {
-                let is_last_resort = has_models && stocks[index] == ModelAvailability::Nothing;
+        let candidates = candidates
+            .filter(|(index, _)| is_allowed(&backends[*index]) && !is_disallowed_demo(*index));
+        let (indices, candidates): (Vec<usize>, Vec<RouteCandidate>) = candidates
+            .map(|(index, (load, models))| {
+                let is_last_resort =
+                    has_models && availabilities[index] == ModelAvailability::NoModels;
                 (
                     index,
                     RouteCandidate {
                         tier: backends[index].tier,
                         models,
-                        status: standing,
+                        status: load,
                         is_last_resort,
                     },
                 )
@@ -119,7 +126,7 @@ impl RouterService {
                 tier,
                 model,
                 request.complexity,
-                &offers,
+                &candidates,
                 round_robin_counter,
                 overflow,
             )
@@ -138,18 +145,26 @@ impl RouterService {
                 )
                 .collect(),
         })?;
-        let is_kept_local = offers.iter().any(|it| it.tier == Tier::Pool)
-            && plan(true).is_ok_and(|all| all.len() > steps.len());
-        let placed = |step| match step {
-            RouteStep::Try(offer) => RouteStep::Try(indices[offer]),
+        let is_kept_local = candidates.iter().any(|it| it.tier == Tier::Pool)
+            && plan(true).is_ok_and(|overflow_steps| overflow_steps.len() > steps.len());
+        let to_backend_step = |step| match step {
+            RouteStep::Try(candidate_index) => RouteStep::Try(indices[candidate_index]),
             absent @ RouteStep::Absent(_) => absent,
         };
         // Any other backend reports its own failure reason.
-        let has_other = indices.iter().any(|it| {
-            matches!(stocks[*it], ModelAvailability::Available | ModelAvailability::Unavailable)
+        let has_non_demo_backend = indices.iter().any(|it| {
+            matches!(
+                availabilities[*it],
+                ModelAvailability::Available | ModelAvailability::Unavailable
+            )
         });
-        let only_demo = (!has_other && (0..backends.len()).any(is_barred)).then_some(away);
-        Ok(RoutePlan { steps: steps.into_iter().map(placed).collect(), only_demo, is_kept_local })
+        let only_demo = (!has_non_demo_backend && (0..backends.len()).any(is_disallowed_demo))
+            .then_some(unreachable);
+        Ok(RoutePlan {
+            steps: steps.into_iter().map(to_backend_step).collect(),
+            only_demo,
+            is_kept_local,
+        })
     }
 
     /// Selects the model for an embedding, rerank or infill request that names none: the first capable one, lowest tier
@@ -161,40 +176,43 @@ impl RouterService {
         client: ClientIdentity,
         deadline: Deadline,
     ) -> Result<String, InferenceError> {
-        let (backends, members) = (self.pool.backends(), self.accounts.allowed_peers(client));
-        let (lists, stocks) = (
-            self.listing.refresh(deadline).await,
-            self.listing.default_model_availability(deadline).await,
+        let (backends, allowed_peers) = (self.pool.backends(), self.accounts.allowed_peers(client));
+        let (lists, availabilities) = (
+            self.model_lists.refresh(deadline).await,
+            self.model_lists.default_model_availability(deadline).await,
         );
-        let has_own = backends.iter().zip(stocks).any(|(backend, stock)| {
+        let has_local_model = backends.iter().zip(availabilities).any(|(backend, availability)| {
             backend.tier != Tier::Pool
-                && matches!(stock, ModelAvailability::Available | ModelAvailability::Unavailable)
+                && matches!(
+                    availability,
+                    ModelAvailability::Available | ModelAvailability::Unavailable
+                )
         });
-        let uses_pool = !has_own
+        let uses_pool = !has_local_model
             || self.pool.rules().overflow
             || request.tier.is_some()
             || request.backend.is_some();
-        let allowed = backends
-            .iter()
-            .zip(lists)
-            .filter(|(it, _)| self.is_backend_allowed(it, request, client, members.as_deref()));
+        let allowed = backends.iter().zip(lists).filter(|(it, _)| {
+            self.is_backend_allowed(it, request, client, allowed_peers.as_deref())
+        });
         let mut models = allowed.flat_map(|(_, models)| models).collect();
         self.accounts.retain_allowed_models(client, &mut models);
-        let is_able = |it: &ModelInfo| {
-            it.forms.contains(&request.form) && request.tier.is_none_or(|tier| tier == it.tier)
+        let is_capable = |it: &ModelInfo| {
+            it.request_kinds.contains(&request.kind)
+                && request.tier.is_none_or(|tier| tier == it.tier)
         };
-        let advice = match models.into_iter().filter(is_able).min_by_key(|it| it.tier) {
+        let advice = match models.into_iter().filter(is_capable).min_by_key(|it| it.tier) {
             Some(it) if it.tier != Tier::Pool || uses_pool => return Ok(it.name),
             Some(it) => format!("name the model {} to use another machine, or ", it.name),
             None => String::new(),
         };
-        let (what, name) = match request.form {
+        let (kind, name) = match request.kind {
             InferenceRequestKind::Embedding => ("embedding", "all-minilm"),
             InferenceRequestKind::Rerank => ("rerank", "ms-marco-minilm"),
             _ => ("fill-in-the-middle", "qwen2.5-coder:1.5b"),
         };
         let reason = format!(
-            "there is no {what} model that this request may use; {advice}get one with: bizra models pull {name}"
+            "there is no {kind} model that this request may use; {advice}get one with: bizra models pull {name}"
         );
         Err(InferenceError::Unsupported { field: "model", reason })
     }
@@ -222,13 +240,13 @@ impl RouterService {
         keep_alive: Option<KeepAlive>,
         deadline: Deadline,
     ) -> Result<String, InferenceError> {
-        let mut models = self.listing.refresh(deadline).await.concat();
+        let mut models = self.model_lists.refresh(deadline).await.concat();
         self.accounts.retain_allowed_models(client, &mut models);
         let found = match &model {
             Some(name) => route::find_model(&models, name),
             None => models
                 .iter()
-                .filter(|it| it.forms.contains(&InferenceRequestKind::Chat))
+                .filter(|it| it.request_kinds.contains(&InferenceRequestKind::Chat))
                 .min_by_key(|it| it.is_demo),
         };
         let Some(found) = found else {
@@ -240,11 +258,11 @@ impl RouterService {
             });
         };
         // Costs no tokens, but counts as a request and requires a key with budget left.
-        let demand = RequestTokenUpperBound { model: None, input_max: 0, output_max: 1 };
+        let upper_bound = RequestTokenUpperBound { model: None, input_max: 0, output_max: 1 };
         self.accounts
-            .reserve_token_budget(client, demand)
+            .reserve_token_budget(client, upper_bound)
             .await?
-            .create_usage_charge(LOCAL, &found.name, UsageCounters::default())
+            .create_usage_charge(LOCAL_MACHINE, &found.name, UsageCounters::default())
             .mark_charge_persisted();
         let backend = self.pool.backends().iter().find(|it| it.addr.name() == found.backend);
         let outcome = match backend.map(|it| &it.addr) {
@@ -296,24 +314,24 @@ impl RouterService {
         is_pool_tier_requested: bool,
         deadline: Deadline,
     ) -> Vec<Vec<String>> {
-        let lists = match self.listing.find_cached_models(model) {
+        let lists = match self.model_lists.find_cached_models(model) {
             Some(lists) => lists,
-            None => self.listing.refresh(deadline).await,
+            None => self.model_lists.refresh(deadline).await,
         };
         let backends = self.pool.backends();
         let found =
             Self::resolve_model_name(&lists.concat(), model, is_pool_tier_requested).cloned();
-        let nearest = found.map(|found| {
+        let resolved_tier = found.map(|found| {
             model.clone_from(&found.name);
             found.tier
         });
         let names = |(index, list): (usize, &Vec<ModelInfo>)| {
             // A backend that has not listed its models may have this one; it will respond with 503 or 404 itself.
-            let is_nearer =
-                nearest.is_none_or(|tier| tier == Tier::Pool && backends[index].tier != Tier::Pool);
-            let maybe =
-                (is_nearer && !self.listing.has_listed_models(index)).then(|| model.clone());
-            list.iter().map(|it| it.name.clone()).chain(maybe).collect()
+            let would_be_preferred = resolved_tier
+                .is_none_or(|tier| tier == Tier::Pool && backends[index].tier != Tier::Pool);
+            let assumed_model = (would_be_preferred && !self.model_lists.has_listed_models(index))
+                .then(|| model.clone());
+            list.iter().map(|it| it.name.clone()).chain(assumed_model).collect()
         };
         lists.iter().enumerate().map(names).collect()
     }
@@ -325,24 +343,25 @@ impl RouterService {
         allowed_backend_indices: &[usize],
     ) -> Result<Option<Tier>, InferenceError> {
         let Some(name) = &request.backend else { return Ok(request.tier) };
-        let unable = |reason: String| Err(InferenceError::Unsupported { field: "backend", reason });
+        let unsupported =
+            |reason: String| Err(InferenceError::Unsupported { field: "backend", reason });
         match self.pool.backends().iter().enumerate().find(|(_, it)| it.addr.has_name(name)) {
             None if is_node_id(name) => Err(InferenceError::Unavailable(format!(
                 "the member {name} is currently unavailable; see bizra peers"
             ))),
-            None => unable(
+            None => unsupported(
                 "there is no such backend; name a backend of this node, or a member by its node id"
                     .to_owned(),
             ),
             Some((index, it))
                 if it.tier == Tier::Pool && !allowed_backend_indices.contains(&index) =>
             {
-                unable(format!(
+                unsupported(format!(
                     "{name} is not among the members that the node and the API key allow"
                 ))
             }
             Some((_, it)) if request.tier.is_some_and(|tier| tier != it.tier) => {
-                unable(format!("{name} serves the tier {}; omit tier or backend", it.tier))
+                unsupported(format!("{name} serves the tier {}; omit tier or backend", it.tier))
             }
             Some((_, it)) => Ok(Some(it.tier)),
         }
@@ -350,11 +369,11 @@ impl RouterService {
 
     /// Returns the names of the members that may have models but are currently unreachable.
     fn unreachable_members(&self) -> Arc<Vec<String>> {
-        let place = |backend: &Backend| match &backend.addr {
-            BackendAddr::Peer(place) => Some(place.unavailable_members()),
+        let unreachable_names = |backend: &Backend| match &backend.addr {
+            BackendAddr::Peer(slot) => Some(slot.unavailable_members()),
             BackendAddr::Actor(_) => None,
         };
-        self.pool.backends().iter().find_map(place).unwrap_or_default()
+        self.pool.backends().iter().find_map(unreachable_names).unwrap_or_default()
     }
 
     /// Returns the route plan for a request of the node's owner that names no model or tier, and the indices of the
@@ -363,14 +382,14 @@ impl RouterService {
         &self,
         deadline: Deadline,
     ) -> Result<(Vec<usize>, RoutePlan), InferenceError> {
-        let lists = self.listing.refresh(deadline).await;
+        let lists = self.model_lists.refresh(deadline).await;
         let mut request = InferenceRequest::health_check_request(None, InferenceRequestKind::Chat)
             .map_err(|error| InferenceError::Failed(error.to_string()))?;
         let conversation = ConversationPrefixHash::from_request(&request);
         let plan = self
             .build_route_plan(&mut request, ClientIdentity::V4(0), conversation, 0, deadline)
             .await?;
-        let works = |index: usize| {
+        let is_healthy = |index: usize| {
             // The edge backend has one default model; a server chooses among those that work.
             let count = if self.pool.backends()[index].tier == Tier::Edge { 1 } else { usize::MAX };
             let mut models = lists[index].iter().filter(|it| !it.is_encoder()).take(count);
@@ -379,18 +398,18 @@ impl RouterService {
                     it.is_available && self.pool.breaker_would_admit(index, Some(&it.name))
                 })
         };
-        let working = plan.steps.iter().filter_map(|step| match *step {
-            RouteStep::Try(index) if works(index) => Some(index),
+        let healthy = plan.steps.iter().filter_map(|step| match *step {
+            RouteStep::Try(index) if is_healthy(index) => Some(index),
             _ => None,
         });
-        Ok((working.collect(), plan))
+        Ok((healthy.collect(), plan))
     }
 
     /// Readiness check: succeeds if a prompt that names no model would be answered, and otherwise returns the reason.
     pub(super) async fn check_ready(&self, deadline: Deadline) -> Result<(), String> {
-        let (working, plan) =
+        let (healthy, plan) =
             self.healthy_backends(deadline).await.map_err(|error| error.to_string())?;
-        if !working.is_empty() {
+        if !healthy.is_empty() {
             return Ok(());
         }
         let reason = "no backend can answer a prompt: each is down, lacks a usable model, or has an open circuit \
@@ -400,10 +419,10 @@ breaker; run bizra doctor for details";
 
     /// Returns the tiers that can currently serve a request, lowest first.
     pub(super) async fn available_tiers(&self, deadline: Deadline) -> Vec<Tier> {
-        let working =
-            self.healthy_backends(deadline).await.map(|(working, _)| working).unwrap_or_default();
+        let healthy =
+            self.healthy_backends(deadline).await.map(|(healthy, _)| healthy).unwrap_or_default();
         let mut tiers: Vec<_> =
-            working.into_iter().map(|index| self.pool.backends()[index].tier).collect();
+            healthy.into_iter().map(|index| self.pool.backends()[index].tier).collect();
         tiers.sort_unstable();
         tiers.dedup();
         tiers

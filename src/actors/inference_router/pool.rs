@@ -41,7 +41,7 @@ pub(super) struct BackendPool(Arc<BackendPoolInner>);
 struct BackendPoolInner {
     backends: Arc<[Backend]>,
     rules: RoutingRules,
-    answers: InferenceMeter,
+    inference_meter: InferenceMeter,
     meter: RoutingMeter,
     events: Option<EventBus>,
     /// Reference instant from which queues and circuit breakers measure time.
@@ -55,11 +55,11 @@ struct BackendPoolInner {
 struct BackendPoolMutableState {
     backends: Vec<BackendQueueState>,
     breakers: CircuitBreakerRegistry,
-    retries: RetryBudget,
-    work: RecentRequestsByBackend,
-    requests: usize,
+    retry_budget: RetryBudget,
+    recent_requests: RecentRequestsByBackend,
+    request_count: usize,
     affinity: SessionAffinity,
-    shares: RecentClientUsage,
+    client_usage: RecentClientUsage,
 }
 
 /// Admission queue and statistics of one backend.
@@ -68,7 +68,7 @@ struct BackendQueueState {
     admission: AdmissionController,
     /// Wakeup channels of the queued requests, one for each ticket in `admission`.
     waiters: HashMap<QueueTicket, oneshot::Sender<QueueAdmissionResult>>,
-    first_tokens: TimeToFirstTokenWindow,
+    ttft_window: TimeToFirstTokenWindow,
     last_error: Option<(&'static str, Instant)>,
     /// Whether the backend is exported in the metrics.
     is_exported: bool,
@@ -80,14 +80,14 @@ enum QueueAdmissionResult {
     /// The queued request may now be sent to the backend.
     Admitted,
     /// The request was dropped from the queue in favor of a client that has had less of its fair share.
-    Displaced,
+    Evicted,
 }
 
 /// Circuit breaker to check before a backend call: that of a given model, or none.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum CircuitBreakerToCheck<'m> {
     /// Uses the circuit breaker of the named model; `None` selects that of the default model.
-    Of(Option<&'m str>),
+    Model(Option<&'m str>),
     /// Skips the circuit breaker. Used when resuming an interrupted stream, whose rapid retries must neither open a
     /// breaker nor be blocked by one.
     Bypass,
@@ -97,7 +97,7 @@ pub(super) enum CircuitBreakerToCheck<'m> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AdmissionRejection {
     /// The backend's circuit breaker is open. Holds the time until it lets a request through again.
-    Open(Duration),
+    BreakerOpen(Duration),
     /// Load shedding: the queue is full or too slow for the deadline. Holds the estimated wait, if known.
     Shed(Option<Duration>),
     /// The deadline passed while the request was queued.
@@ -112,32 +112,32 @@ impl BackendPool {
         events: Option<EventBus>,
     ) -> Self {
         let backend_state = |backend: &Backend| {
-            let (parallel, waiting_max) = (backend.parallel, rules.waiting_max);
+            let (parallel, queued_max) = (backend.parallel, rules.queued_max);
             BackendQueueState {
                 admission: AdmissionController::new(admission::AdmissionLimits {
                     parallel,
-                    waiting_max,
+                    queued_max,
                 }),
                 waiters: HashMap::new(),
-                first_tokens: TimeToFirstTokenWindow::default(),
+                ttft_window: TimeToFirstTokenWindow::default(),
                 last_error: None,
                 is_exported: false,
             }
         };
-        let known = BackendPoolMutableState {
+        let state = BackendPoolMutableState {
             backends: backends.iter().map(backend_state).collect(),
             breakers: CircuitBreakerRegistry::new(rules.breaker),
-            retries: RetryBudget::new(rules.retry_percent, rules.retry_reserve),
-            work: RecentRequestsByBackend::new(backends.len()),
-            requests: 0,
+            retry_budget: RetryBudget::new(rules.retry_percent, rules.retry_reserve),
+            recent_requests: RecentRequestsByBackend::new(backends.len()),
+            request_count: 0,
             affinity: SessionAffinity::default(),
-            shares: RecentClientUsage::default(),
+            client_usage: RecentClientUsage::default(),
         };
-        let known = Mutex::new(known);
-        let (answers, meter) = (metrics.inference_meter(), metrics.routing_meter());
-        let born = Instant::now();
+        let state = Mutex::new(state);
+        let (inference_meter, meter) = (metrics.inference_meter(), metrics.routing_meter());
+        let epoch = Instant::now();
         let inner =
-            BackendPoolInner { backends, rules, answers, meter, events, epoch: born, state: known };
+            BackendPoolInner { backends, rules, inference_meter, meter, events, epoch, state };
         let pool = Self(Arc::new(inner));
         for backend in
             pool.backends().iter().filter(|backend| !backend.addr.is_peer_slot_without_peer())
@@ -146,9 +146,9 @@ impl BackendPool {
         }
         pool.update_gauges();
         // Update the gauges on scrape, not on every request.
-        let shown = Arc::downgrade(&pool.0);
+        let weak_pool = Arc::downgrade(&pool.0);
         metrics.set_backend_gauge_updater(move || {
-            if let Some(inner) = shown.upgrade() {
+            if let Some(inner) = weak_pool.upgrade() {
                 Self(inner).update_gauges();
             }
         });
@@ -169,7 +169,7 @@ impl BackendPool {
 
     /// Counts an attempt on a backend by outcome, including attempts that were not admitted.
     pub(super) fn record_attempt(&self, backend_index: usize, outcome: &'static str) {
-        self.0.answers.record_attempt(self.name(backend_index), outcome);
+        self.0.inference_meter.record_attempt(self.name(backend_index), outcome);
     }
 
     pub(super) fn name(&self, backend_index: usize) -> &str {
@@ -178,10 +178,10 @@ impl BackendPool {
 
     /// Counts a new request, which increases the number of retries allowed, and returns the request's sequence number.
     pub(super) fn count_request_for_retry_budget(&self) -> usize {
-        let mut known = self.state();
-        known.retries.deposit();
-        known.requests = known.requests.wrapping_add(1);
-        known.requests
+        let mut state = self.state();
+        state.retry_budget.deposit();
+        state.request_count = state.request_count.wrapping_add(1);
+        state.request_count
     }
 
     /// Returns the load of each backend. `conversation` is set when a request continues a chat, to mark the backend
@@ -191,23 +191,23 @@ impl BackendPool {
         model: Option<&str>,
         conversation: Option<ConversationPrefixHash>,
     ) -> Vec<BackendLoad> {
-        let (now, known) = (self.now(), self.state());
-        let last = conversation.and_then(|key| known.affinity.last_backend(key));
-        let standing = |(index, backend_state): (usize, &BackendQueueState)| BackendLoad {
-            is_breaker_open: !known.breakers.would_allow(index, model, now),
+        let (now, state) = (self.now(), self.state());
+        let last_backend = conversation.and_then(|key| state.affinity.last_backend(key));
+        let to_load = |(index, backend_state): (usize, &BackendQueueState)| BackendLoad {
+            is_breaker_open: !state.breakers.would_allow(index, model, now),
             load: backend_state.admission.load_factor(),
-            first_token: backend_state.first_tokens.percentile(50),
-            has_cached_prefix: last == Some(index),
+            time_to_first_token: backend_state.ttft_window.percentile(50),
+            has_cached_prefix: last_backend == Some(index),
         };
-        known.backends.iter().enumerate().map(standing).collect()
+        state.backends.iter().enumerate().map(to_load).collect()
     }
 
     pub(super) fn set_concurrency_limit(&self, index: usize, concurrency_limit: usize) {
-        let mut known = self.state();
-        let BackendPoolMutableState { backends, shares, .. } = &mut *known;
+        let mut state = self.state();
+        let BackendPoolMutableState { backends, client_usage, .. } = &mut *state;
         let BackendQueueState { admission, waiters, .. } = &mut backends[index];
         admission.set_concurrency_limit(concurrency_limit);
-        while let Some(next) = admission.admit_next(shares) {
+        while let Some(next) = admission.admit_next(client_usage) {
             if let Some(waiter) = waiters.remove(&next) {
                 // The receiver is alive: a cancelled request removes its waiter first.
                 let _ = waiter.send(QueueAdmissionResult::Admitted);
@@ -230,15 +230,15 @@ impl BackendPool {
         deadline: Deadline,
         report_queue_position: impl Fn(usize),
     ) -> Result<BackendCallPermit, AdmissionRejection> {
-        let (came, client) = (Instant::now(), hold.client);
-        let mut place = self.try_acquire(backend_index, client, breaker, deadline)?;
-        if let Some((ticket, called)) = &mut place.queued {
-            let turn = async {
+        let (arrived_at, client) = (Instant::now(), hold.client);
+        let mut slot = self.try_acquire(backend_index, client, breaker, deadline)?;
+        if let Some((ticket, wakeup)) = &mut slot.queued {
+            let wait_for_admission = async {
                 let mut ticks = tokio::time::interval(POSITION_INTERVAL);
                 loop {
                     tokio::select! {
                         biased;
-                        called = &mut *called => return called,
+                        wakeup = &mut *wakeup => return wakeup,
                         _ = ticks.tick() => {
                             let ahead = self.state().backends[backend_index].admission.queued_ahead_of_ticket(*ticket);
                             ahead.into_iter().for_each(&report_queue_position);
@@ -246,11 +246,11 @@ impl BackendPool {
                     }
                 }
             };
-            match tokio::time::timeout_at(deadline.instant(), turn).await {
-                Ok(Ok(QueueAdmissionResult::Admitted)) => place.queued = None,
-                Ok(Ok(QueueAdmissionResult::Displaced)) => {
-                    place.queued = None;
-                    place.holds_slot = false;
+            match tokio::time::timeout_at(deadline.instant(), wait_for_admission).await {
+                Ok(Ok(QueueAdmissionResult::Admitted)) => slot.queued = None,
+                Ok(Ok(QueueAdmissionResult::Evicted)) => {
+                    slot.queued = None;
+                    slot.holds_slot = false;
                     self.meter().record_load_shed(self.name(backend_index));
                     return Err(AdmissionRejection::Shed(
                         self.estimated_wait(backend_index, client),
@@ -259,17 +259,17 @@ impl BackendPool {
                 Ok(Err(_)) | Err(_) => return Err(AdmissionRejection::TimedOut),
             }
         }
-        let waited = came.elapsed();
-        place.holder = Some((client, hold.reservation.priority, Instant::now()));
-        self.meter().record_queue_time(self.name(backend_index), waited);
+        let queue_time = arrived_at.elapsed();
+        slot.holder = Some((client, hold.reservation.priority, Instant::now()));
+        self.meter().record_queue_time(self.name(backend_index), queue_time);
         // The breaker may have opened meanwhile.
-        let pass = match breaker {
+        let breaker_permit = match breaker {
             CircuitBreakerToCheck::Bypass => None,
-            CircuitBreakerToCheck::Of(model) => {
+            CircuitBreakerToCheck::Model(model) => {
                 let (now, breakers) = (self.now(), &mut self.state().breakers);
-                let pass = breakers.try_acquire(backend_index, model, now);
-                Some(pass.ok_or_else(|| {
-                    AdmissionRejection::Open(breakers.remaining_open_time(
+                let breaker_permit = breakers.try_acquire(backend_index, model, now);
+                Some(breaker_permit.ok_or_else(|| {
+                    AdmissionRejection::BreakerOpen(breakers.remaining_open_time(
                         backend_index,
                         model,
                         now,
@@ -278,11 +278,11 @@ impl BackendPool {
             }
         };
         Ok(BackendCallPermit {
-            slot: place,
-            pass,
+            slot,
+            breaker_permit,
             is_outcome_pending: true,
-            began: Instant::now(),
-            waited,
+            started_at: Instant::now(),
+            queue_time,
         })
     }
 
@@ -295,40 +295,40 @@ impl BackendPool {
         deadline: Deadline,
     ) -> Result<BackendSlotOrQueuePosition, AdmissionRejection> {
         let now = self.now();
-        let mut known = self.state();
-        if let CircuitBreakerToCheck::Of(model) = breaker
-            && !known.breakers.would_allow(backend_index, model, now)
+        let mut state = self.state();
+        if let CircuitBreakerToCheck::Model(model) = breaker
+            && !state.breakers.would_allow(backend_index, model, now)
         {
-            return Err(AdmissionRejection::Open(known.breakers.remaining_open_time(
+            return Err(AdmissionRejection::BreakerOpen(state.breakers.remaining_open_time(
                 backend_index,
                 model,
                 now,
             )));
         }
-        let backend_state = &mut known.backends[backend_index];
+        let backend_state = &mut state.backends[backend_index];
         let wait = backend_state.admission.estimated_wait(client);
-        let waits = match backend_state.admission.admit(client, deadline.remaining()) {
+        let queued = match backend_state.admission.admit(client, deadline.remaining()) {
             admission::AdmissionOutcome::Admitted => None,
             admission::AdmissionOutcome::Shed => {
                 self.meter().record_load_shed(self.name(backend_index));
                 return Err(AdmissionRejection::Shed(wait));
             }
-            admission::AdmissionOutcome::Queued { ticket, evicted: instead_of } => {
-                if let Some(other) =
-                    instead_of.and_then(|other| backend_state.waiters.remove(&other))
+            admission::AdmissionOutcome::Queued { ticket, evicted } => {
+                if let Some(evicted_waiter) =
+                    evicted.and_then(|evicted_ticket| backend_state.waiters.remove(&evicted_ticket))
                 {
                     // The receiver is alive: a cancelled request removes its waiter first.
-                    let _ = other.send(QueueAdmissionResult::Displaced);
+                    let _ = evicted_waiter.send(QueueAdmissionResult::Evicted);
                 }
-                let (sender, called) = oneshot::channel();
+                let (sender, wakeup) = oneshot::channel();
                 backend_state.waiters.insert(ticket, sender);
-                Some((ticket, called))
+                Some((ticket, wakeup))
             }
         };
         Ok(BackendSlotOrQueuePosition {
             pool: self.clone(),
             index: backend_index,
-            queued: waits,
+            queued,
             holds_slot: true,
             duration: None,
             holder: None,
@@ -342,9 +342,9 @@ impl BackendPool {
 
     /// Takes one retry from the retry budget. Returns `false` if it is exhausted.
     pub(super) fn try_spend_retry(&self, backend_index: usize) -> bool {
-        let may = self.state().retries.try_withdraw();
-        self.meter().record_retry(self.name(backend_index), may);
-        may
+        let is_allowed = self.state().retry_budget.try_withdraw();
+        self.meter().record_retry(self.name(backend_index), is_allowed);
+        is_allowed
     }
 
     /// Records which backend answered, and returns the number of recent answers per backend.
@@ -353,47 +353,49 @@ impl BackendPool {
         conversation: ConversationPrefixHash,
         backend_index: usize,
     ) -> Vec<u64> {
-        let mut known = self.state();
-        known.affinity.record(conversation, backend_index);
-        known.work.record_request(backend_index);
-        let work = self.backends().iter().zip(known.work.counts());
+        let mut state = self.state();
+        state.affinity.record(conversation, backend_index);
+        state.recent_requests.record_request(backend_index);
+        let counts = self.backends().iter().zip(state.recent_requests.counts());
         // Skip vacant peer slots without recent answers: they could not have done any work.
-        let work = work
+        let counts = counts
             .filter(|(backend, count)| **count > 0 || !backend.addr.is_peer_slot_without_peer());
-        work.map(|(_, count)| *count).collect()
+        counts.map(|(_, count)| *count).collect()
     }
 
     /// Returns the status of each backend, for operators.
     pub(super) fn backend_statuses(&self) -> Vec<BackendInfo> {
         let now = self.now();
-        let known = self.state();
-        let info = |(index, (backend, backend_state)): (usize, (&Backend, &BackendQueueState))| {
-            BackendInfo {
-                name: backend.addr.name().to_string(),
-                kind: backend.kind,
-                tier: backend.tier,
-                is_shared: backend.is_shared,
-                breaker: known.breakers.status(index, now).as_str(),
-                parallel: backend_state.admission.concurrency_limit(),
-                running: backend_state.admission.running_count(),
-                queued: backend_state.admission.queued_count(),
-                first_token_p50: backend_state.first_tokens.percentile(50),
-                first_token_p95: backend_state.first_tokens.percentile(95),
-                last_error: backend_state
-                    .last_error
-                    .map(|(class, at)| LastBackendError { class, age: at.elapsed() }),
-            }
-        };
-        let all = self.backends().iter().zip(&known.backends).enumerate();
-        all.filter(|(_, (backend, _))| !backend.addr.is_peer_slot_without_peer())
-            .map(info)
+        let state = self.state();
+        let to_backend_info =
+            |(index, (backend, backend_state)): (usize, (&Backend, &BackendQueueState))| {
+                BackendInfo {
+                    name: backend.addr.name().to_string(),
+                    kind: backend.kind,
+                    tier: backend.tier,
+                    is_shared: backend.is_shared,
+                    breaker: state.breakers.status(index, now).as_str(),
+                    concurrency_max: backend_state.admission.concurrency_limit(),
+                    running: backend_state.admission.running_count(),
+                    queued: backend_state.admission.queued_count(),
+                    first_token_p50: backend_state.ttft_window.percentile(50),
+                    first_token_p95: backend_state.ttft_window.percentile(95),
+                    last_error: backend_state
+                        .last_error
+                        .map(|(class, at)| LastBackendError { class, age: at.elapsed() }),
+                }
+            };
+        let backends = self.backends().iter().zip(&state.backends).enumerate();
+        backends
+            .filter(|(_, (backend, _))| !backend.addr.is_peer_slot_without_peer())
+            .map(to_backend_info)
             .collect()
     }
 
     /// Updates the load and circuit breaker gauges of all backends.
     fn update_gauges(&self) {
-        let mut known = self.state();
-        let BackendPoolMutableState { backends, breakers, .. } = &mut *known;
+        let mut pool_state = self.state();
+        let BackendPoolMutableState { backends, breakers, .. } = &mut *pool_state;
         let states = [BreakerStatus::Closed, BreakerStatus::HalfOpen, BreakerStatus::Open]
             .map(BreakerStatus::as_str);
         for (index, (backend, state)) in self.backends().iter().zip(backends).enumerate() {
@@ -418,8 +420,8 @@ impl BackendPool {
     fn publish_breaker_change(&self, backend_index: usize, change: BreakerTransition) {
         let backend = self.name(backend_index).to_owned();
         let event = match change {
-            BreakerTransition::Opened(pause) => {
-                let seconds = pause.as_secs();
+            BreakerTransition::Opened(open_duration) => {
+                let seconds = open_duration.as_secs();
                 warn!(actor = NAME, backend, seconds, "backend is failing; circuit breaker opened");
                 InferenceEvent::BreakerOpened { backend, seconds }
             }
@@ -459,28 +461,32 @@ struct BackendSlotOrQueuePosition {
 
 impl Drop for BackendSlotOrQueuePosition {
     fn drop(&mut self) {
-        let mut known = self.pool.state();
-        let BackendPoolMutableState { backends, shares, .. } = &mut *known;
+        let mut state = self.pool.state();
+        let BackendPoolMutableState { backends, client_usage, .. } = &mut *state;
         let backend_state = &mut backends[self.index];
-        if let Some((client, priority, since)) = self.holder {
+        if let Some((client, priority, acquired_at)) = self.holder {
             let weight =
                 backend_state.admission.concurrency_limit().max(1) as f64 * f64::from(priority);
-            shares.record_request_cost(client, self.index, since.elapsed().as_secs_f64() / weight);
+            client_usage.record_request_cost(
+                client,
+                self.index,
+                acquired_at.elapsed().as_secs_f64() / weight,
+            );
         }
-        let is_inside = match &mut self.queued {
+        let holds_slot = match &mut self.queued {
             None => self.holds_slot,
-            Some((ticket, called)) => match backend_state.waiters.remove(ticket) {
+            Some((ticket, wakeup)) => match backend_state.waiters.remove(ticket) {
                 Some(_) => {
                     backend_state.admission.cancel(*ticket);
                     false
                 }
                 // Already woken, but the signal has not been received yet.
-                None => called.try_recv() == Ok(QueueAdmissionResult::Admitted),
+                None => wakeup.try_recv() == Ok(QueueAdmissionResult::Admitted),
             },
         };
-        if is_inside {
-            let mut took = self.duration;
-            while let Some(next) = backend_state.admission.release(took.take(), shares) {
+        if holds_slot {
+            let mut duration = self.duration;
+            while let Some(next) = backend_state.admission.release(duration.take(), client_usage) {
                 let waiter = backend_state.waiters.remove(&next);
                 if waiter.is_some_and(|waiter| waiter.send(QueueAdmissionResult::Admitted).is_ok())
                 {
@@ -495,25 +501,25 @@ impl Drop for BackendSlotOrQueuePosition {
 #[derive(Debug)]
 pub(super) struct BackendCallPermit {
     slot: BackendSlotOrQueuePosition,
-    pass: Option<breaker::BreakerRegistryCallPermit>,
+    breaker_permit: Option<breaker::BreakerRegistryCallPermit>,
     /// Whether the call's outcome is yet to be recorded.
     is_outcome_pending: bool,
-    began: Instant,
-    waited: Duration,
+    started_at: Instant,
+    queue_time: Duration,
 }
 
 impl BackendCallPermit {
     /// Returns the time spent in the queue.
     pub(super) fn queue_time(&self) -> Duration {
-        self.waited
+        self.queue_time
     }
 
     /// Whether a failure of this call would open the breaker.
     pub(super) fn would_open_breaker(&self) -> bool {
         let pool = &self.slot.pool;
-        self.pass
-            .as_ref()
-            .is_some_and(|pass| pool.state().breakers.would_open_on_failure(pass, pool.now()))
+        self.breaker_permit.as_ref().is_some_and(|breaker_permit| {
+            pool.state().breakers.would_open_on_failure(breaker_permit, pool.now())
+        })
     }
 
     /// Records the outcome of the call and its effect on the circuit breaker.
@@ -523,7 +529,7 @@ impl BackendCallPermit {
         health_signal: BackendHealthSignal,
     ) {
         if let Ok(generated) = outcome {
-            self.slot.duration = Some(self.began.elapsed());
+            self.slot.duration = Some(self.started_at.elapsed());
             self.record_metrics(generated);
         }
         self.record_outcome(health_signal, outcome.map_or_else(BackendError::label, |_| "ok"));
@@ -532,13 +538,13 @@ impl BackendCallPermit {
     fn record_metrics(&self, generated: &GenerationResult) {
         let (pool, index) = (&self.slot.pool, self.slot.index);
         let (name, first_token) = (pool.name(index), generated.time_to_first_token);
-        pool.state().backends[index].first_tokens.add_sample(first_token);
-        let count = |tokens| u64::try_from(tokens).unwrap_or(u64::MAX);
-        pool.0.answers.record_generation(
+        pool.state().backends[index].ttft_window.add_sample(first_token);
+        let to_u64 = |tokens| u64::try_from(tokens).unwrap_or(u64::MAX);
+        pool.0.inference_meter.record_generation(
             name,
             &GenerationStats {
-                input_tokens: count(generated.prompt_tokens),
-                output_tokens: count(generated.completion_tokens),
+                input_tokens: to_u64(generated.prompt_tokens),
+                output_tokens: to_u64(generated.completion_tokens),
                 time_to_first_token: first_token,
                 duration: generated.duration,
             },
@@ -550,13 +556,13 @@ impl BackendCallPermit {
         if std::mem::take(&mut self.is_outcome_pending) {
             pool.record_attempt(index, outcome_label);
         }
-        let Some(pass) = self.pass.take() else { return };
-        let mut known = pool.state();
+        let Some(breaker_permit) = self.breaker_permit.take() else { return };
+        let mut state = pool.state();
         if health_signal == BackendHealthSignal::Unhealthy {
-            known.backends[index].last_error = Some((outcome_label, Instant::now()));
+            state.backends[index].last_error = Some((outcome_label, Instant::now()));
         }
-        let change = known.breakers.record(&pass, health_signal, pool.now());
-        drop(known);
+        let change = state.breakers.record(&breaker_permit, health_signal, pool.now());
+        drop(state);
         if let Some(change) = change {
             pool.publish_breaker_change(index, change);
         }

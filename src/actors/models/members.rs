@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bizra_backends::models::plan::PeerModelSource;
-use bizra_domain::gossip::wire::{COPY_PROTOCOL, ModelCopyChunk, ModelCopyRequest};
-use bizra_domain::model_store::index::{ModelRecord, truncate_and_blank_control_chars};
+use bizra_domain::gossip::wire::{MODEL_COPY_PROTOCOL, ModelCopyChunk, ModelCopyRequest};
+use bizra_domain::model_store::index::{ModelRecord, sanitize_index_text};
 use bizra_domain::model_store::{ModelName, Sha256};
 use bizra_p2p::FrameStream;
 use bizra_p2p::link::{AvailablePeer, PeerRoutingEntry};
@@ -22,7 +22,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) struct ModelSourcePeers(pub(super) Vec<PeerRoutingEntry>);
 
 impl ModelSourcePeers {
-    fn connected_peer_links(&self) -> Vec<Arc<AvailablePeer>> {
+    fn connected_peers(&self) -> Vec<Arc<AvailablePeer>> {
         self.0.iter().filter_map(PeerRoutingEntry::current_peer).collect()
     }
 }
@@ -31,12 +31,14 @@ async fn send_request(
     peer: &AvailablePeer,
     request: &ModelCopyRequest,
 ) -> Result<(ModelCopyChunk, FrameStream), String> {
-    let asked = timeout(
+    let response = timeout(
         RESPONSE_TIMEOUT,
-        peer.network.request(&peer.peer_id, &peer.addresses, COPY_PROTOCOL, request),
+        peer.network.request(&peer.peer_id, &peer.addresses, MODEL_COPY_PROTOCOL, request),
     )
     .await;
-    asked.map_err(|_| "the member does not respond".to_owned())?.map_err(|error| error.to_string())
+    response
+        .map_err(|_| "the member does not respond".to_owned())?
+        .map_err(|error| error.to_string())
 }
 
 fn decode_chunk(chunk: ModelCopyChunk) -> Option<Vec<u8>> {
@@ -51,28 +53,28 @@ impl PeerModelSource for ModelSourcePeers {
         from: Option<&'m str>,
     ) -> BoxFuture<'m, Result<(String, ModelRecord), String>> {
         Box::pin(async move {
-            let is_meant = |link: &Arc<AvailablePeer>| {
+            let is_requested_peer = |peer: &Arc<AvailablePeer>| {
                 from.is_none_or(|it| {
-                    link.name == it
-                        || it.len() >= 8 && link.public_key.node_id().to_hex().starts_with(it)
+                    peer.name == it
+                        || it.len() >= 8 && peer.public_key.node_id().to_hex().starts_with(it)
                 })
             };
-            let mut refusal =
+            let mut last_error =
                 "no such member can be reached to copy the model from; see bizra peers".to_owned();
-            for link in self.connected_peer_links().into_iter().filter(is_meant) {
+            for peer in self.connected_peers().into_iter().filter(is_requested_peer) {
                 let reason =
-                    match send_request(&link, &ModelCopyRequest::Record(name.to_string())).await {
+                    match send_request(&peer, &ModelCopyRequest::Record(name.to_string())).await {
                         Ok((ModelCopyChunk::Record(record), _)) => {
-                            return Ok((link.name.clone(), *record));
+                            return Ok((peer.name.clone(), *record));
                         }
                         Ok((ModelCopyChunk::Refused(reason), _)) | Err(reason) => {
-                            truncate_and_blank_control_chars(&reason)
+                            sanitize_index_text(&reason)
                         }
                         Ok(_) => "unexpected response".to_owned(),
                     };
-                refusal = format!("{name} cannot be copied from {}: {reason}", link.name);
+                last_error = format!("{name} cannot be copied from {}: {reason}", peer.name);
             }
-            Err(refusal)
+            Err(last_error)
         })
     }
 
@@ -82,9 +84,9 @@ impl PeerModelSource for ModelSourcePeers {
         offset: u64,
     ) -> BoxFuture<'_, Option<(String, BoxStream<'static, Vec<u8>>)>> {
         Box::pin(async move {
-            for link in self.connected_peer_links() {
+            for peer in self.connected_peers() {
                 let Ok((first, frames)) =
-                    send_request(&link, &ModelCopyRequest::File { sha256, offset }).await
+                    send_request(&peer, &ModelCopyRequest::File { sha256, offset }).await
                 else {
                     continue;
                 };
@@ -92,7 +94,7 @@ impl PeerModelSource for ModelSourcePeers {
                 let rest = stream::unfold(frames, |mut frames| async move {
                     Some((decode_chunk(frames.receive().await.ok()?)?, frames))
                 });
-                return Some((link.name.clone(), stream::iter([first]).chain(rest).boxed()));
+                return Some((peer.name.clone(), stream::iter([first]).chain(rest).boxed()));
             }
             None
         })

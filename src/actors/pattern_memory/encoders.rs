@@ -45,7 +45,7 @@ impl InstalledEncoders {
     }
 
     fn of_kind(&self, kind: InferenceRequestKind) -> impl Iterator<Item = &InstalledEncoder> {
-        self.0.iter().filter(move |it| it.model.forms.contains(&kind))
+        self.0.iter().filter(move |it| it.model.request_kinds.contains(&kind))
     }
 
     /// Finds the installed embedding model whose name matches `embedder`. The hash is not compared, so the model may be
@@ -94,7 +94,8 @@ impl InstalledEncoder {
         let name = format!("{}@{digest:.DIGEST_DIGITS$}", self.truncated_model_name());
         let embeddings = vectors.iter().map(|vector| {
             let embedder = EmbedderId { name: name.clone(), version: 1, dimension: vector.0.len() };
-            PatternEmbedding::from_f32(&embedder, &vector.0).map_err(|error| self.failure(error))
+            PatternEmbedding::from_f32(&embedder, &vector.0)
+                .map_err(|error| self.model_error(error))
         });
         embeddings.collect::<Result<_, _>>().map(Some)
     }
@@ -106,7 +107,7 @@ impl InstalledEncoder {
     ) -> Result<Vec<PatternEmbedding>, PatternMemoryError> {
         self.embed(texts, true)
             .await?
-            .ok_or_else(|| self.failure("a text does not fit its context window"))
+            .ok_or_else(|| self.model_error("a text does not fit its context window"))
     }
 
     /// Scores the relevance of each of `texts` to `query`, in order.
@@ -117,11 +118,11 @@ impl InstalledEncoder {
     ) -> Result<Vec<f32>, PatternMemoryError> {
         let task =
             EmbedOrRerankInput { query: Some(query.to_owned()), inputs: texts, truncate: true };
-        let scored = self
+        let result = self
             .run(&task)
             .await?
-            .ok_or_else(|| self.failure("the query does not fit its context window"))?;
-        Ok(scored.vectors.into_iter().flat_map(|it| it.0).collect())
+            .ok_or_else(|| self.model_error("the query does not fit its context window"))?;
+        Ok(result.vectors.into_iter().flat_map(|it| it.0).collect())
     }
 
     /// Runs an embedding or rerank request on this model. Returns `None` if an input exceeds the context window.
@@ -132,23 +133,23 @@ impl InstalledEncoder {
         let mut request =
             task.to_request().validate(&RequestLimits::default()).map_err(unavailable_error)?;
         request.model = Some(self.model.name.clone());
-        let until = Deadline::after(TASK_TIMEOUT);
+        let deadline = Deadline::after(TASK_TIMEOUT);
         match self
             .edge
-            .generate(until, Box::new(request), None, until)
+            .generate(deadline, Box::new(request), None, deadline)
             .await
             .map_err(unavailable_error)?
         {
             Ok(result) => task
                 .check_vectors(&result.vectors)
                 .map(|()| Some(result))
-                .map_err(|it| self.failure(it)),
+                .map_err(|it| self.model_error(it)),
             Err(BackendError::TooLong { .. }) => Ok(None),
-            Err(error) => Err(self.failure(error)),
+            Err(error) => Err(self.model_error(error)),
         }
     }
 
-    pub(super) fn failure(&self, reason: impl std::fmt::Display) -> PatternMemoryError {
+    pub(super) fn model_error(&self, reason: impl std::fmt::Display) -> PatternMemoryError {
         PatternMemoryError::Model { model: self.model.name.clone(), reason: reason.to_string() }
     }
 }

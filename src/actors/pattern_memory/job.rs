@@ -6,7 +6,9 @@ use bizra_domain::federation::ProposalId;
 use bizra_domain::pattern::document::{DocumentId, DocumentSummary};
 use bizra_domain::pattern::feedback::PatternFeedback;
 use bizra_domain::pattern::table::{PatternInsertReport, PatternSubmitOutcome, PatternTable};
-use bizra_domain::pattern::{PatternConsensusAcceptance, PatternDraft, PatternError, PatternId};
+use bizra_domain::pattern::{
+    PatternConsensusAcceptance, PatternError, PatternId, StorePatternInput,
+};
 
 use crate::messages::addr::Reply;
 use crate::messages::event::{Event, EventBus, PatternEvent};
@@ -19,7 +21,7 @@ pub(super) enum PatternWriteJob {
     /// Stores each text as a new pattern or merges it into a similar one. A failure of one text does not affect the
     /// others.
     Learn {
-        lessons: Vec<PatternDraft>,
+        drafts: Vec<StorePatternInput>,
         reply: Reply<Result<PatternLearnResults, PatternMemoryError>>,
     },
     /// Changes one pattern.
@@ -32,7 +34,7 @@ pub(super) enum PatternWriteJob {
     /// more than `chunks_max` chunks.
     ReplaceDocument {
         document: Arc<DocumentId>,
-        chunks: Vec<PatternDraft>,
+        chunks: Vec<StorePatternInput>,
         chunks_max: usize,
         reply: Reply<Result<DocumentSummary, PatternMemoryError>>,
     },
@@ -66,15 +68,15 @@ pub(super) enum PatternJobOutcome {
     Changed(Result<PatternChangeResult, PatternError>),
     DocumentStored(Result<DocumentSummary, PatternError>),
     ChunksForgotten(usize),
-    Noted,
+    UsesRecorded,
 }
 
 impl PatternWriteJob {
     /// Returns the number of texts that this write job is to store as patterns.
     pub(super) fn count_texts_to_insert(&self) -> usize {
         match self {
-            Self::Learn { lessons, .. } | Self::ReplaceDocument { chunks: lessons, .. } => {
-                lessons.len()
+            Self::Learn { drafts, .. } | Self::ReplaceDocument { chunks: drafts, .. } => {
+                drafts.len()
             }
             Self::Change { .. } | Self::ForgetDocuments { .. } | Self::RecordUses(_) => 0,
         }
@@ -88,9 +90,9 @@ impl PatternWriteJob {
     /// Applies the job to the in-memory pattern table.
     pub(super) fn apply(&self, table: &mut PatternTable, now_ms: i64) -> PatternJobOutcome {
         match self {
-            Self::Learn { lessons, .. } => {
-                let learn = |lesson| table.insert_or_merge(lesson, now_ms);
-                PatternJobOutcome::Learned(lessons.iter().map(learn).collect())
+            Self::Learn { drafts, .. } => {
+                let learn = |draft| table.insert_or_merge(draft, now_ms);
+                PatternJobOutcome::Learned(drafts.iter().map(learn).collect())
             }
             Self::ReplaceDocument { document, chunks, chunks_max, .. } => {
                 PatternJobOutcome::DocumentStored(table.replace_document(
@@ -101,35 +103,41 @@ impl PatternWriteJob {
                 ))
             }
             Self::ForgetDocuments { account, name, .. } => {
-                PatternJobOutcome::ChunksForgotten(table.forget_documents(account, name.as_deref()))
+                PatternJobOutcome::ChunksForgotten(table.remove_documents(account, name.as_deref()))
             }
-            // A chunk is private, even from a caller who knows its id.
+            // A document chunk is private, even from a caller who knows its id.
             Self::Change { id, .. } if table.pattern(*id).is_ok_and(|it| it.document.is_some()) => {
-                PatternJobOutcome::Changed(Err(PatternError::Unknown(*id)))
+                PatternJobOutcome::Changed(Err(PatternError::NotFound(*id)))
             }
             Self::Change { id, change, .. } => {
-                let counted = |pattern| PatternChangeResult { pattern, is_counted: true };
+                let to_counted_result =
+                    |pattern| PatternChangeResult { pattern, has_changed: true };
                 PatternJobOutcome::Changed(match change {
-                    PatternChange::Feedback(opinion) => table
-                        .apply_feedback(*id, opinion, now_ms)
-                        .map(|(pattern, is_counted)| PatternChangeResult { pattern, is_counted }),
-                    PatternChange::Pin(is_pinned) => table.set_pinned(*id, *is_pinned).map(counted),
-                    PatternChange::Forget => table.forget(*id).map(counted),
+                    PatternChange::Feedback(feedback) => table
+                        .apply_feedback(*id, feedback, now_ms)
+                        .map(|(pattern, has_changed)| PatternChangeResult { pattern, has_changed }),
+                    PatternChange::Pin(is_pinned) => {
+                        table.set_pinned(*id, *is_pinned).map(to_counted_result)
+                    }
+                    PatternChange::Forget => table.remove(*id).map(to_counted_result),
                     PatternChange::Propose(proposal) => {
-                        table.mark_proposed(*id, *proposal, now_ms).map(counted)
+                        table.mark_proposed(*id, *proposal, now_ms).map(to_counted_result)
                     }
                     PatternChange::Decided { proposal, elevation } => {
-                        let was_open = table
+                        let was_pending = table
                             .pattern(*id)
-                            .is_ok_and(|pattern| pattern.proposed == Some(*proposal));
-                        let decided = table.record_consensus_decision(*id, *proposal, *elevation);
-                        decided.map(|pattern| PatternChangeResult { pattern, is_counted: was_open })
+                            .is_ok_and(|pattern| pattern.pending_proposal == Some(*proposal));
+                        let result = table.record_consensus_decision(*id, *proposal, *elevation);
+                        result.map(|pattern| PatternChangeResult {
+                            pattern,
+                            has_changed: was_pending,
+                        })
                     }
                 })
             }
             Self::RecordUses(uses) => {
                 table.record_uses(uses.iter().copied());
-                PatternJobOutcome::Noted
+                PatternJobOutcome::UsesRecorded
             }
         }
     }
@@ -142,19 +150,19 @@ impl PatternWriteJob {
         events: &EventBus,
     ) {
         match (self, outcome) {
-            (Self::Learn { reply, .. }, PatternJobOutcome::Learned(lessons)) => {
-                lessons
+            (Self::Learn { reply, .. }, PatternJobOutcome::Learned(results)) => {
+                results
                     .iter()
-                    .for_each(|learned| publish_pattern_insert_outcome(learned, meter, events));
-                reply.send(Ok(lessons));
+                    .for_each(|result| publish_pattern_insert_outcome(result, meter, events));
+                reply.send(Ok(results));
             }
-            (Self::Change { change, reply, .. }, PatternJobOutcome::Changed(changed)) => {
-                publish_change_outcome(&change, &changed, meter, events);
-                reply.send(changed.map_err(PatternMemoryError::from));
+            (Self::Change { change, reply, .. }, PatternJobOutcome::Changed(result)) => {
+                publish_change_outcome(&change, &result, meter, events);
+                reply.send(result.map_err(PatternMemoryError::from));
             }
-            // Documents publish no events, which other users could subscribe to.
-            (Self::ReplaceDocument { reply, .. }, PatternJobOutcome::DocumentStored(stored)) => {
-                reply.send(stored.map_err(PatternMemoryError::from));
+            // Documents publish no events, because other users could subscribe to them.
+            (Self::ReplaceDocument { reply, .. }, PatternJobOutcome::DocumentStored(result)) => {
+                reply.send(result.map_err(PatternMemoryError::from));
             }
             (Self::ForgetDocuments { reply, .. }, PatternJobOutcome::ChunksForgotten(chunks)) => {
                 reply.send(Ok(chunks))
@@ -166,8 +174,8 @@ impl PatternWriteJob {
     /// Replies with `error` and counts the failure.
     pub(super) fn reply_with_error(self, error: PatternMemoryError, meter: &PatternMeter) {
         match self {
-            Self::Learn { lessons, reply } => {
-                lessons.iter().for_each(|_| meter.record_insert_outcome("failed"));
+            Self::Learn { drafts, reply } => {
+                drafts.iter().for_each(|_| meter.record_insert_outcome("failed"));
                 reply.send(Err(error));
             }
             Self::Change { change, reply, .. } => {
@@ -185,11 +193,11 @@ impl PatternWriteJob {
 }
 
 fn publish_pattern_insert_outcome(
-    learned: &Result<PatternInsertReport, PatternError>,
+    result: &Result<PatternInsertReport, PatternError>,
     meter: &PatternMeter,
     events: &EventBus,
 ) {
-    let Ok(PatternInsertReport { pattern, learning, evicted, .. }) = learned else {
+    let Ok(PatternInsertReport { pattern, outcome, evicted, .. }) = result else {
         return meter.record_insert_outcome("refused");
     };
     let publish = |event| events.publish(Event::Pattern(event));
@@ -198,13 +206,13 @@ fn publish_pattern_insert_outcome(
         publish(PatternEvent::Evicted { id: id.to_string() });
     }
     let id = pattern.id.to_string();
-    meter.record_insert_outcome(learning.as_str());
-    match learning {
+    meter.record_insert_outcome(outcome.as_str());
+    match outcome {
         PatternSubmitOutcome::New => {
             publish(PatternEvent::Learned { id, source: pattern.source.as_str().to_owned() });
         }
         PatternSubmitOutcome::Merged => {
-            publish(PatternEvent::Merged { id, evidence: pattern.evidence });
+            publish(PatternEvent::Merged { id, evidence: pattern.submitter_count });
         }
         PatternSubmitOutcome::Known => {}
     }
@@ -212,18 +220,18 @@ fn publish_pattern_insert_outcome(
 
 fn publish_change_outcome(
     change: &PatternChange,
-    changed: &Result<PatternChangeResult, PatternError>,
+    result: &Result<PatternChangeResult, PatternError>,
     meter: &PatternMeter,
     events: &EventBus,
 ) {
     let publish = |event| events.publish(Event::Pattern(event));
-    match (change, changed) {
+    match (change, result) {
         (PatternChange::Feedback(_), Err(_)) => meter.record_feedback("refused"),
-        (PatternChange::Feedback(_), Ok(PatternChangeResult { is_counted: false, .. })) => {
+        (PatternChange::Feedback(_), Ok(PatternChangeResult { has_changed: false, .. })) => {
             meter.record_feedback("repeated")
         }
-        (PatternChange::Feedback(opinion), Ok(PatternChangeResult { pattern, .. })) => {
-            let positive = opinion.is_positive();
+        (PatternChange::Feedback(feedback), Ok(PatternChangeResult { pattern, .. })) => {
+            let positive = feedback.is_positive();
             meter.record_feedback(if positive { "positive" } else { "negative" });
             let (id, confidence) = (pattern.id.to_string(), pattern.confidence.score());
             publish(PatternEvent::Feedback { id, positive, confidence });
@@ -234,7 +242,7 @@ fn publish_change_outcome(
         }
         (
             PatternChange::Decided { elevation: Some(elevation), .. },
-            Ok(PatternChangeResult { pattern, is_counted: true }),
+            Ok(PatternChangeResult { pattern, has_changed: true }),
         ) => {
             meter.record_pattern_endorsed();
             publish(PatternEvent::Elevated {

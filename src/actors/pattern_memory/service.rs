@@ -1,10 +1,10 @@
-//! Keeps the in-memory patterns consistent with the store. The service and its in-flight work outlive every incarnation
-//! of the actor.
+//! Keeps the in-memory patterns consistent with the store. The service and its in-flight work survive restarts of the
+//! actor.
 //!
-//! Changes use group commit: the first task to lock the ledger applies all queued jobs in memory and persists them in
-//! one write, while more arrive. Many jobs thus share one flush, and a lone job does not wait. Recalls read a snapshot
-//! of the last durable state and never wait for a write. If the store rejects a change, the ledger is rolled back; if
-//! the on-disk state is unknown, the ledger is discarded and reloaded.
+//! Changes use group commit: the first task to lock the pattern table applies all queued jobs in memory and persists
+//! them in one write, while more arrive. Many jobs thus share one flush, and a lone job does not wait. Searches read a
+//! snapshot of the last durable state and never wait for a write. If the store rejects a change, the table is rolled
+//! back; if the on-disk state is unknown, the table is discarded and reloaded.
 
 mod documents;
 
@@ -15,14 +15,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use arc_swap::ArcSwap;
 use bizra_domain::embedding::{Embed, EmbedError, ngram, validate_text_to_embed};
 use bizra_domain::federation::ProposalId;
-use bizra_domain::pattern::sources::RetrievalHistory;
-use bizra_domain::pattern::table::PatternTable;
-use bizra_domain::pattern::view::{
+use bizra_domain::pattern::snapshot::{
     PatternMemoryStats, PatternTableSnapshot, QueryTextOrEmbedding, RecallQuery,
 };
+use bizra_domain::pattern::sources::RetrievalHistory;
+use bizra_domain::pattern::table::PatternTable;
 use bizra_domain::pattern::{
-    BATCH_MAX, PatternDraft, PatternEmbedding, PatternId, PatternLimits, PatternPagination,
-    PatternWithContent,
+    BATCH_MAX, PatternEmbedding, PatternId, PatternLimits, PatternPagination, PatternWithContent,
+    StorePatternInput,
 };
 use bizra_store::{PatternTablesStatus, PatternWriteBatch, PatternWriteOutcome, Store, StoreError};
 pub use documents::DocumentIndexingDependencies;
@@ -39,7 +39,7 @@ use crate::metrics::PatternMeter;
 
 /// Maximum number of patterns whose search hit counts are buffered between two writes to disk. Hits on further patterns
 /// are not counted.
-const USES_MAX: usize = 16_384;
+const PENDING_HITS_MAX: usize = 16_384;
 
 /// Maximum write jobs per batch. Bounded because each new text is compared with all patterns, which takes up to 0.5 ms.
 const JOBS_MAX: usize = BATCH_MAX;
@@ -55,9 +55,9 @@ pub struct PatternServiceDeps {
     /// Dependencies and limits for indexing and searching uploaded documents.
     pub documents: DocumentIndexingDependencies,
     /// Capacity limits for stored patterns.
-    pub bounds: PatternLimits,
+    pub limits: PatternLimits,
     /// Maximum number of concurrent pattern searches and embedding computations.
-    pub computing_max: usize,
+    pub concurrency_max: usize,
     /// The wall clock, in milliseconds since the Unix epoch: [`bizra_os::clock::now_ms`] outside tests.
     pub now_ms: fn() -> i64,
     /// Event bus for pattern events.
@@ -70,47 +70,48 @@ pub struct PatternServiceDeps {
 /// actor restarts, because two would conflict when writing; [`PatternService::reload_from_store`] refreshes it.
 #[derive(Debug)]
 pub struct PatternService {
-    parts: PatternServiceDeps,
-    waiting: Mutex<VecDeque<(u64, PatternWriteJob)>>,
+    deps: PatternServiceDeps,
+    write_queue: Mutex<VecDeque<(u64, PatternWriteJob)>>,
     /// Sequence number of the most recently queued pattern write job.
-    last_job: AtomicU64,
-    ledger_state: AsyncMutex<PatternWriterState>,
-    view: ArcSwap<PatternTableSnapshot>,
-    uses: Mutex<HashMap<PatternId, (u64, i64)>>,
-    source_history: Mutex<RetrievalHistory>,
-    computing: Arc<Semaphore>,
+    last_queued_seq: AtomicU64,
+    writer_state: AsyncMutex<PatternWriterState>,
+    snapshot: ArcSwap<PatternTableSnapshot>,
+    /// Search hits not yet persisted: per pattern, the count and the time of the last hit in Unix milliseconds.
+    pending_hits: Mutex<HashMap<PatternId, (u64, i64)>>,
+    retrieval_history: Mutex<RetrievalHistory>,
+    compute_permits: Arc<Semaphore>,
     /// Semaphore that lets document uploads embed only one batch of chunks at a time, so that a search query never
     /// queues behind more than one batch.
-    uploading: Semaphore,
+    upload_permits: Semaphore,
     /// Per-account locks that make each account's document uploads run one at a time.
-    uploads: Mutex<HashMap<String, Arc<AsyncMutex<()>>>>,
+    upload_locks: Mutex<HashMap<String, Arc<AsyncMutex<()>>>>,
 }
 
 /// In-memory pattern table and write queue position, which only one writer may access at a time.
 #[derive(Debug, Default)]
 struct PatternWriterState {
     /// In-memory copy of the stored patterns; `None` until loaded, and whenever it may differ from the database.
-    ledger: Option<PatternTable>,
+    table: Option<PatternTable>,
     /// Sequence number of the last job taken from the queue.
-    taken: u64,
+    last_dequeued_seq: u64,
 }
 
 impl PatternService {
     /// Creates an empty service. Call `reload_from_store` to load the patterns.
     pub fn new(dependencies: PatternServiceDeps) -> Self {
-        let view = ArcSwap::from_pointee(PatternTableSnapshot::empty(dependencies.bounds));
-        let computing = Arc::new(Semaphore::new(dependencies.computing_max.max(1)));
+        let snapshot = ArcSwap::from_pointee(PatternTableSnapshot::empty(dependencies.limits));
+        let compute_permits = Arc::new(Semaphore::new(dependencies.concurrency_max.max(1)));
         Self {
-            parts: dependencies,
-            waiting: Mutex::default(),
-            last_job: AtomicU64::new(0),
-            ledger_state: AsyncMutex::default(),
-            view,
-            uses: Mutex::default(),
-            source_history: Mutex::default(),
-            computing,
-            uploading: Semaphore::new(1),
-            uploads: Mutex::default(),
+            deps: dependencies,
+            write_queue: Mutex::default(),
+            last_queued_seq: AtomicU64::new(0),
+            writer_state: AsyncMutex::default(),
+            snapshot,
+            pending_hits: Mutex::default(),
+            retrieval_history: Mutex::default(),
+            compute_permits,
+            upload_permits: Semaphore::new(1),
+            upload_locks: Mutex::default(),
         }
     }
 
@@ -119,63 +120,68 @@ impl PatternService {
     /// # Errors
     /// If the store cannot be read or its content is corrupt.
     pub async fn reload_from_store(&self) -> Result<(), StoreError> {
-        let mut ledger_state = self.ledger_state.lock().await;
-        // Drop the old ledger first, so that up to 200 MB are not held twice.
-        ledger_state.ledger = None;
-        ledger_state.ledger = Some(self.load_pattern_table().await?);
+        let mut writer_state = self.writer_state.lock().await;
+        // Drop the old table first, so that up to 200 MB are not held twice.
+        writer_state.table = None;
+        writer_state.table = Some(self.load_pattern_table().await?);
         Ok(())
     }
 
     /// Queues a job and returns once its reply is sent. The job runs even if the caller is cancelled, since other jobs
     /// may share its batch.
     pub(super) async fn submit(self: &Arc<Self>, job: PatternWriteJob) {
-        let number = {
-            let mut waiting = lock_ignoring_poison(&self.waiting);
-            let number = self.last_job.fetch_add(1, Ordering::Relaxed) + 1;
-            waiting.push_back((number, job));
-            number
+        let seq = {
+            let mut queue = lock_ignoring_poison(&self.write_queue);
+            let seq = self.last_queued_seq.fetch_add(1, Ordering::Relaxed) + 1;
+            queue.push_back((seq, job));
+            seq
         };
         let service = Arc::clone(self);
-        let work = tokio::spawn(async move {
-            let mut ledger_state = service.ledger_state.lock().await;
-            while ledger_state.taken < number {
-                service.commit_batch(&mut ledger_state).await;
+        let task = tokio::spawn(async move {
+            let mut writer_state = service.writer_state.lock().await;
+            while writer_state.last_dequeued_seq < seq {
+                service.commit_batch(&mut writer_state).await;
             }
         });
-        output_or_panic(work.await).await;
+        output_or_panic(task.await).await;
     }
 
     /// Persists how often each pattern was returned by searches since the last flush.
     pub(super) async fn flush_search_hit_counts(self: &Arc<Self>) {
-        let uses = std::mem::take(&mut *lock_ignoring_poison(&self.uses));
-        if uses.is_empty() {
+        let pending_hits = std::mem::take(&mut *lock_ignoring_poison(&self.pending_hits));
+        if pending_hits.is_empty() {
             return;
         }
-        let uses = uses.into_iter().map(|(id, (times, at_ms))| (id, times, at_ms)).collect();
-        self.submit(PatternWriteJob::RecordUses(uses)).await;
+        let pending_hits =
+            pending_hits.into_iter().map(|(id, (count, at_ms))| (id, count, at_ms)).collect();
+        self.submit(PatternWriteJob::RecordUses(pending_hits)).await;
     }
 
     /// Computes the missing embeddings of texts that are to be stored as patterns. Fails if any of them cannot be
     /// embedded.
     pub(super) async fn compute_missing_embeddings(
         self: &Arc<Self>,
-        drafts: Vec<PatternDraft>,
-    ) -> Result<Vec<PatternDraft>, PatternMemoryError> {
-        if drafts.iter().all(|lesson| lesson.embedding().is_some()) {
+        drafts: Vec<StorePatternInput>,
+    ) -> Result<Vec<StorePatternInput>, PatternMemoryError> {
+        if drafts.iter().all(|draft| draft.embedding().is_some()) {
             return Ok(drafts);
         }
-        // A pattern's id depends on its embedder, so with another one a known text would be learned anew.
-        let own = self.parts.embedder.id();
-        let is_in_use =
-            self.view.load().indexes.iter().any(|(id, it)| **id == *own && !it.is_empty());
-        if own.name == ngram::NAME
+        // A pattern's id depends on its embedder, so switching embedders would store a known text a second time.
+        let default_embedder = self.deps.embedder.id();
+        let is_in_use = self
+            .snapshot
+            .load()
+            .indexes
+            .iter()
+            .any(|(id, it)| **id == *default_embedder && !it.is_empty());
+        if default_embedder.name == ngram::NAME
             && !is_in_use
             && let Some(model) = self.choose_embedder(&self.installed_encoders().await?)
         {
             let missing = drafts.iter().filter(|it| it.embedding().is_none());
             let texts = missing.map(|it| it.content().to_string()).collect();
             let mut embeddings = model.embed_truncated(texts).await?.into_iter();
-            let place = |draft: PatternDraft| match draft
+            let fill_embedding = |draft: StorePatternInput| match draft
                 .embedding()
                 .is_none()
                 .then(|| embeddings.next())
@@ -183,33 +189,33 @@ impl PatternService {
                 Some(Some(embedding)) => draft.with_embedding(embedding),
                 _ => draft,
             };
-            return Ok(drafts.into_iter().map(place).collect());
+            return Ok(drafts.into_iter().map(fill_embedding).collect());
         }
-        let embedder = Arc::clone(&self.parts.embedder);
+        let embedder = Arc::clone(&self.deps.embedder);
         self.run_blocking_limited(move || {
-            let place = |lesson: PatternDraft| match lesson.embedding() {
-                Some(_) => Ok(lesson),
+            let fill_embedding = |draft: StorePatternInput| match draft.embedding() {
+                Some(_) => Ok(draft),
                 None => {
-                    let position = embed_text(&*embedder, lesson.content())?;
-                    Ok(lesson.with_embedding(position))
+                    let embedding = embed_text(&*embedder, draft.content())?;
+                    Ok(draft.with_embedding(embedding))
                 }
             };
-            drafts.into_iter().map(place).collect()
+            drafts.into_iter().map(fill_embedding).collect()
         })
         .await
     }
 
     async fn installed_encoders(&self) -> Result<InstalledEncoders, PatternMemoryError> {
-        InstalledEncoders::list(self.parts.documents.edge.as_ref()).await
+        InstalledEncoders::list(self.deps.documents.edge.as_ref()).await
     }
 
     /// Chooses the embedding model for new texts. Prefers the configured model, then one that stored patterns already
     /// use, because embeddings of different models cannot be compared.
     fn choose_embedder<'e>(&self, encoders: &'e InstalledEncoders) -> Option<&'e InstalledEncoder> {
-        let view = self.view.load();
+        let snapshot = self.snapshot.load();
         let in_use =
-            view.indexes.iter().filter(|(_, index)| !index.is_empty()).map(|(id, _)| &**id);
-        encoders.choose_embedder([self.parts.embedder.id()].into_iter().chain(in_use))
+            snapshot.indexes.iter().filter(|(_, index)| !index.is_empty()).map(|(id, _)| &**id);
+        encoders.choose_embedder([self.deps.embedder.id()].into_iter().chain(in_use))
     }
 
     /// Finds the patterns most similar to the query. Sees only writes that have been persisted.
@@ -217,15 +223,15 @@ impl PatternService {
         self: &Arc<Self>,
         query: RecallQuery,
     ) -> Result<Vec<PatternMatch>, PatternMemoryError> {
-        let (began, service) = (Instant::now(), Arc::clone(self));
-        let positions = match &query.near {
+        let (started_at, service) = (Instant::now(), Arc::clone(self));
+        let embeddings = match &query.target {
             QueryTextOrEmbedding::Text(text) => self.embed_query(text, &query).await?,
-            QueryTextOrEmbedding::Embedding(position) => vec![position.clone()],
+            QueryTextOrEmbedding::Embedding(embedding) => vec![embedding.clone()],
         };
-        let recalled =
-            self.run_blocking_limited(move || service.recall_blocking(&query, &positions)).await?;
-        self.parts.meter.record_search_duration(began.elapsed());
-        Ok(recalled)
+        let matches =
+            self.run_blocking_limited(move || service.recall_blocking(&query, &embeddings)).await?;
+        self.deps.meter.record_search_duration(started_at.elapsed());
+        Ok(matches)
     }
 
     /// Embeds the query text with each embedding model that the candidate patterns were stored with. If the node lacks
@@ -236,30 +242,33 @@ impl PatternService {
         text: &Arc<str>,
         query: &RecallQuery,
     ) -> Result<Vec<PatternEmbedding>, PatternMemoryError> {
-        let (view, embedder) = (self.view.load_full(), Arc::clone(&self.parts.embedder));
-        let (own_text, query) = (Arc::clone(text), query.clone());
-        let with_own_embedder = move || {
-            validate_text_to_embed(&own_text)
+        let (snapshot, embedder) = (self.snapshot.load_full(), Arc::clone(&self.deps.embedder));
+        let (query_text, query) = (Arc::clone(text), query.clone());
+        let embed_with_default = move || {
+            validate_text_to_embed(&query_text)
                 .map_err(|error| PatternMemoryError::Embedding(error.to_string()))?;
-            let (own, others): (Vec<_>, Vec<_>) = view
+            let (using_default, others): (Vec<_>, Vec<_>) = snapshot
                 .one_pattern_per_embedder(&query)
                 .into_iter()
                 .partition(|it| *it.embedder == *embedder.id());
-            let positions = own.iter().map(|_| embed_text(&*embedder, &own_text));
-            Ok((positions.collect::<Result<Vec<_>, _>>()?, others))
+            let embeddings = using_default.iter().map(|_| embed_text(&*embedder, &query_text));
+            Ok((embeddings.collect::<Result<Vec<_>, _>>()?, others))
         };
-        let (mut positions, others) = self.run_blocking_limited(with_own_embedder).await?;
+        let (mut embeddings, others) = self.run_blocking_limited(embed_with_default).await?;
         if others.is_empty() {
-            return Ok(positions);
+            return Ok(embeddings);
         }
         let encoders = self.installed_encoders().await?;
         for pattern in others {
-            let embedded = match encoders.find_embedder(&pattern.embedder) {
+            let query_embedding = match encoders.find_embedder(&pattern.embedder) {
                 Some(model) => model.embed_truncated(vec![text.to_string()]).await?.pop(),
                 None => None,
             };
-            match (embedded.filter(|it| *it.embedder() == pattern.embedder), &pattern.document) {
-                (Some(position), _) => positions.push(position),
+            match (
+                query_embedding.filter(|it| *it.embedder() == pattern.embedder),
+                &pattern.document,
+            ) {
+                (Some(embedding), _) => embeddings.push(embedding),
                 (None, Some(document)) => {
                     let (document, model) =
                         (document.name.clone(), pattern.embedder.model_name().to_owned());
@@ -268,7 +277,7 @@ impl PatternService {
                 (None, None) => {}
             }
         }
-        Ok(positions)
+        Ok(embeddings)
     }
 
     fn recall_blocking(
@@ -276,10 +285,10 @@ impl PatternService {
         query: &RecallQuery,
         query_embeddings: &[PatternEmbedding],
     ) -> Result<Vec<PatternMatch>, PatternMemoryError> {
-        let view = self.view.load_full();
+        let snapshot = self.snapshot.load_full();
         let ranked = query_embeddings
             .iter()
-            .flat_map(|it| view.find_nearest_patterns(query, it).into_iter().enumerate());
+            .flat_map(|it| snapshot.find_nearest_patterns(query, it).into_iter().enumerate());
         let mut ranked: Vec<_> = ranked.collect();
         // Similarities of different embedders are on different scales, so their results are merged by rank.
         ranked.sort_by(|(rank, (hit, _)), (other_rank, (other, _))| {
@@ -287,28 +296,28 @@ impl PatternService {
         });
         let hits: Vec<_> = ranked.into_iter().take(query.limit).map(|(_, hit)| hit).collect();
         let ids: Vec<PatternId> = hits.iter().map(|(hit, _)| hit.pattern.id).collect();
-        let texts = self.parts.store.pattern_texts(&ids).map_err(map_store_error)?;
-        let recalled: Vec<PatternMatch> = hits
+        let texts = self.deps.store.pattern_texts(&ids).map_err(map_store_error)?;
+        let matches: Vec<PatternMatch> = hits
             .into_iter()
             .zip(texts)
             // Skip patterns that were deleted meanwhile.
-            .filter_map(|((hit, similar), content)| {
+            .filter_map(|((hit, near_duplicates), content)| {
                 let (pattern, similarity) = (hit.pattern, hit.similarity);
-                Some(PatternMatch { pattern, content: content?, similarity, similar })
+                Some(PatternMatch { pattern, content: content?, similarity, near_duplicates })
             })
             .collect();
-        let now_ms = (self.parts.now_ms)();
-        let mut uses = lock_ignoring_poison(&self.uses);
-        // Uses only decide eviction, to which documents are not subject.
+        let now_ms = (self.deps.now_ms)();
+        let mut pending_hits = lock_ignoring_poison(&self.pending_hits);
+        // Hit counts only affect eviction, and documents are never evicted.
         for PatternMatch { pattern, .. } in
-            recalled.iter().filter(|it| it.pattern.document.is_none())
+            matches.iter().filter(|it| it.pattern.document.is_none())
         {
-            if uses.len() < USES_MAX || uses.contains_key(&pattern.id) {
-                let (times, at_ms) = uses.entry(pattern.id).or_default();
-                (*times, *at_ms) = (*times + 1, now_ms);
+            if pending_hits.len() < PENDING_HITS_MAX || pending_hits.contains_key(&pattern.id) {
+                let (count, at_ms) = pending_hits.entry(pattern.id).or_default();
+                (*count, *at_ms) = (*count + 1, now_ms);
             }
         }
-        Ok(recalled)
+        Ok(matches)
     }
 
     /// Looks up a pattern on disk.
@@ -316,7 +325,7 @@ impl PatternService {
         &self,
         id: PatternId,
     ) -> Result<Option<PatternWithContent>, PatternMemoryError> {
-        self.parts
+        self.deps
             .store
             .run_blocking(move |store| store.find_pattern(id))
             .await
@@ -328,7 +337,7 @@ impl PatternService {
         &self,
         page: PatternPagination,
     ) -> Result<Vec<PatternWithContent>, PatternMemoryError> {
-        self.parts
+        self.deps
             .store
             .run_blocking(move |store| store.patterns(&page))
             .await
@@ -337,39 +346,39 @@ impl PatternService {
 
     /// Returns the number of stored patterns.
     pub(super) fn pattern_count(&self) -> u64 {
-        self.view.load().held.patterns
+        self.snapshot.load().usage.patterns
     }
 
     /// Computes statistics over the stored patterns.
     pub(super) async fn stats(&self) -> Result<PatternMemoryStats, PatternMemoryError> {
-        let (view, now_ms) = (self.view.load_full(), (self.parts.now_ms)());
-        self.run_blocking_limited(move || Ok(view.stats(now_ms))).await
+        let (snapshot, now_ms) = (self.snapshot.load_full(), (self.deps.now_ms)());
+        self.run_blocking_limited(move || Ok(snapshot.stats(now_ms))).await
     }
 
     /// Returns the L2-normalized embedding of a pattern.
     pub(super) async fn embedding(&self, id: PatternId) -> Result<Vec<f32>, PatternMemoryError> {
-        let ledger_state = self.ledger_state.lock().await;
-        let ledger = ledger_state
-            .ledger
+        let writer_state = self.writer_state.lock().await;
+        let table = writer_state
+            .table
             .as_ref()
             .ok_or_else(|| unavailable_error("patterns are being loaded"))?;
-        Ok(ledger.unit_vector(id)?.to_vec())
+        Ok(table.unit_vector(id)?.to_vec())
     }
 
     /// Returns the patterns that were proposed for a consensus vote and still await its outcome.
     pub(super) async fn pending_proposals(&self) -> Vec<(PatternId, ProposalId)> {
-        let ledger_state = self.ledger_state.lock().await;
-        ledger_state.ledger.as_ref().map(PatternTable::pending_proposals).unwrap_or_default()
+        let writer_state = self.writer_state.lock().await;
+        writer_state.table.as_ref().map(PatternTable::pending_proposals).unwrap_or_default()
     }
 
-    /// Runs `work` on the blocking pool, limited to `computing_max` concurrent calls.
+    /// Runs `work` on the blocking pool, limited to `concurrency_max` concurrent calls.
     async fn run_blocking_limited<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, PatternMemoryError> + Send + 'static,
     ) -> Result<T, PatternMemoryError> {
         // The semaphore is never closed.
         let permit =
-            Arc::clone(&self.computing).acquire_owned().await.map_err(unavailable_error)?;
+            Arc::clone(&self.compute_permits).acquire_owned().await.map_err(unavailable_error)?;
         // The thread holds the permit, since it continues if the caller is cancelled.
         run_blocking(move || (work(), permit).0).await
     }
@@ -377,77 +386,83 @@ impl PatternService {
     /// Applies and persists one batch of queued jobs.
     async fn commit_batch(&self, writer_state: &mut PatternWriterState) {
         let mut jobs = self.take_jobs();
-        let Some((last, _)) = jobs.last() else { return };
-        writer_state.taken = *last;
-        let mut ledger = match writer_state.ledger.take() {
-            Some(ledger) => ledger,
+        let Some((last_seq, _)) = jobs.last() else { return };
+        writer_state.last_dequeued_seq = *last_seq;
+        let mut table = match writer_state.table.take() {
+            Some(table) => table,
             None => match self.load_pattern_table().await {
-                Ok(ledger) => ledger,
+                Ok(table) => table,
                 Err(error) => return self.fail_jobs(jobs, &map_store_error(error)),
             },
         };
         loop {
-            let now_ms = (self.parts.now_ms)();
-            let applied = run_blocking(move || {
-                let outcomes = apply_jobs_to_table(&jobs, &mut ledger, now_ms);
-                let (rows, revision) = ledger.take_pending_writes();
+            let now_ms = (self.deps.now_ms)();
+            let apply_task = run_blocking(move || {
+                let outcomes = apply_jobs_to_table(&jobs, &mut table, now_ms);
+                let (rows, revision) = table.take_pending_writes();
                 let batch = (!rows.is_empty()).then(|| PatternWriteBatch::new(&rows, revision));
-                (jobs, outcomes, ledger, batch, revision)
+                (jobs, outcomes, table, batch, revision)
             });
-            // On a panic the ledger is lost, and waiting callers see their reply channels close.
-            let (done, outcomes, kept, batch, revision) = applied.await;
-            ledger = kept;
-            let written = match batch {
+            // On a panic the table is lost, and waiting callers see their reply channels close.
+            let (applied_jobs, outcomes, updated_table, batch, revision) = apply_task.await;
+            table = updated_table;
+            let write_result = match batch {
                 None => {
-                    self.publish_and_reply_to_jobs(done, outcomes);
+                    self.publish_and_reply_to_jobs(applied_jobs, outcomes);
                     break;
                 }
-                Some(Ok(batch)) => self.parts.store.write_patterns(batch).await,
+                Some(Ok(batch)) => self.deps.store.write_patterns(batch).await,
                 Some(Err(error)) => Err(error),
             };
-            match written {
+            match write_result {
                 Ok(PatternWriteOutcome::Done) => {
-                    ledger.commit(revision);
-                    self.publish_table_snapshot(&ledger);
-                    self.publish_and_reply_to_jobs(done, outcomes);
+                    table.commit(revision);
+                    self.publish_table_snapshot(&table);
+                    self.publish_and_reply_to_jobs(applied_jobs, outcomes);
                     break;
                 }
-                Ok(PatternWriteOutcome::Conflict(kept)) => {
-                    warn!(kept, "in-memory patterns differ from those on disk; reloading");
-                    return self.fail_jobs(done, &unavailable_error("patterns are being reloaded"));
+                Ok(PatternWriteOutcome::Conflict(stored_revision)) => {
+                    warn!(
+                        stored_revision,
+                        "in-memory patterns differ from those on disk; reloading"
+                    );
+                    return self.fail_jobs(
+                        applied_jobs,
+                        &unavailable_error("patterns are being reloaded"),
+                    );
                 }
                 Err(error @ StoreError::DiskFull { .. }) => {
-                    ledger.rollback();
+                    table.rollback();
                     // Retry the jobs that do not grow the store.
-                    let (growth, rest) =
-                        done.into_iter().partition(|(_, job)| job.can_grow_database());
-                    self.fail_jobs(growth, &map_store_error(error));
+                    let (growing_jobs, rest) =
+                        applied_jobs.into_iter().partition(|(_, job)| job.can_grow_database());
+                    self.fail_jobs(growing_jobs, &map_store_error(error));
                     jobs = rest;
                     if jobs.is_empty() {
                         break;
                     }
                 }
                 Err(error @ (StoreError::Busy | StoreError::Closed)) => {
-                    ledger.rollback();
-                    self.fail_jobs(done, &map_store_error(error));
+                    table.rollback();
+                    self.fail_jobs(applied_jobs, &map_store_error(error));
                     break;
                 }
-                // The on-disk state is unknown, so discard the ledger.
-                Err(error) => return self.fail_jobs(done, &map_store_error(error)),
+                // The on-disk state is unknown, so discard the table.
+                Err(error) => return self.fail_jobs(applied_jobs, &map_store_error(error)),
             }
         }
-        writer_state.ledger = Some(ledger);
+        writer_state.table = Some(table);
     }
 
     fn take_jobs(&self) -> Vec<(u64, PatternWriteJob)> {
-        let mut waiting = lock_ignoring_poison(&self.waiting);
-        let (mut jobs, mut lessons) = (Vec::new(), 0);
-        while let Some((_, job)) = waiting.front() {
-            lessons += job.count_texts_to_insert();
-            if jobs.len() >= JOBS_MAX || (lessons > BATCH_MAX && !jobs.is_empty()) {
+        let mut queue = lock_ignoring_poison(&self.write_queue);
+        let (mut jobs, mut text_count) = (Vec::new(), 0);
+        while let Some((_, job)) = queue.front() {
+            text_count += job.count_texts_to_insert();
+            if jobs.len() >= JOBS_MAX || (text_count > BATCH_MAX && !jobs.is_empty()) {
                 break;
             }
-            jobs.extend(waiting.pop_front());
+            jobs.extend(queue.pop_front());
         }
         jobs
     }
@@ -458,69 +473,71 @@ impl PatternService {
         outcomes: Vec<PatternJobOutcome>,
     ) {
         for ((_, job), outcome) in jobs.into_iter().zip(outcomes) {
-            job.publish_and_reply(outcome, &self.parts.meter, &self.parts.events);
+            job.publish_and_reply(outcome, &self.deps.meter, &self.deps.events);
         }
     }
 
     fn fail_jobs(&self, jobs: Vec<(u64, PatternWriteJob)>, error: &PatternMemoryError) {
         for (_, job) in jobs {
-            job.reply_with_error(error.clone(), &self.parts.meter);
+            job.reply_with_error(error.clone(), &self.deps.meter);
         }
     }
 
     /// Replaces the snapshot that readers see with the persisted state of the pattern table.
     fn publish_table_snapshot(&self, table: &PatternTable) {
-        let view = table.snapshot();
-        self.parts.meter.set_stored_count_and_bytes(view.held.patterns, view.held.bytes);
-        self.view.store(Arc::new(view));
+        let snapshot = table.snapshot();
+        self.deps.meter.set_stored_count_and_bytes(snapshot.usage.patterns, snapshot.usage.bytes);
+        self.snapshot.store(Arc::new(snapshot));
     }
 
     /// Loads all patterns from disk, repairing inconsistent tables first.
     async fn load_pattern_table(&self) -> Result<PatternTable, StoreError> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         let mut loaded = self.try_load_patterns().await?;
         if !loaded.1.is_consistent {
-            let mended = self.parts.store.repair_patterns().await?;
+            let repair = self.deps.store.repair_patterns().await?;
             warn!(
-                removed = mended.removed,
-                stray = mended.orphaned,
-                completed = mended.reindexed,
+                removed = repair.removed,
+                stray = repair.orphaned,
+                completed = repair.reindexed,
                 "pattern tables were inconsistent and have been repaired"
             );
             loaded = self.try_load_patterns().await?;
         }
-        let (mut ledger, PatternTablesStatus { revision, .. }) = loaded;
-        ledger.commit(revision);
-        self.publish_table_snapshot(&ledger);
-        let patterns = ledger.snapshot().held.patterns;
+        let (mut table, PatternTablesStatus { revision, .. }) = loaded;
+        table.commit(revision);
+        self.publish_table_snapshot(&table);
+        let patterns = table.snapshot().usage.patterns;
         if patterns > 0 {
-            let elapsed_ms = began.elapsed().as_millis();
+            let elapsed_ms = started_at.elapsed().as_millis();
             info!(patterns, revision, elapsed_ms, "patterns loaded");
         }
-        Ok(ledger)
+        Ok(table)
     }
 
     async fn try_load_patterns(&self) -> Result<(PatternTable, PatternTablesStatus), StoreError> {
-        let bounds = self.parts.bounds;
+        let limits = self.deps.limits;
         let load = move |store: &Store| {
-            let mut ledger = PatternTable::new(bounds);
-            let loaded = store.load_patterns(|pattern, unit| {
-                ledger.load_persisted_pattern(pattern, unit).map_err(|error| error.to_string())
+            let mut table = PatternTable::new(limits);
+            let status = store.load_patterns(|pattern, unit_vector| {
+                table
+                    .load_persisted_pattern(pattern, unit_vector)
+                    .map_err(|error| error.to_string())
             })?;
-            Ok((ledger, loaded))
+            Ok((table, status))
         };
-        self.parts.store.run_blocking(load).await
+        self.deps.store.run_blocking(load).await
     }
 }
 
 /// Embeds a text with the node's embedder.
 fn embed_text(embedder: &dyn Embed, text: &str) -> Result<PatternEmbedding, PatternMemoryError> {
-    let numbers = embedder.embed(text).map_err(|error| match error {
+    let vector = embedder.embed(text).map_err(|error| match error {
         EmbedError::Failed(_) => unavailable_error(error),
         error => PatternMemoryError::Embedding(error.to_string()),
     })?;
     // The embedder returns a vector of its own dimension, so an error here is internal.
-    PatternEmbedding::from_f32(embedder.id(), &numbers).map_err(unavailable_error)
+    PatternEmbedding::from_f32(embedder.id(), &vector).map_err(unavailable_error)
 }
 
 pub(super) fn map_store_error(error: StoreError) -> PatternMemoryError {

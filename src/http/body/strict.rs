@@ -46,15 +46,15 @@ impl<'de> Deserializer<'de> for StrictDeserializer<'de> {
                 items.end()?;
                 Ok(value)
             }
-            Value::Object(keys) => {
-                let keys =
-                    keys.iter().map(|(key, value)| (key.as_str(), StrictDeserializer(value)));
-                let mut keys = MapDeserializer::new(keys);
-                let value = visitor.visit_map(&mut keys)?;
-                keys.end()?;
+            Value::Object(entries) => {
+                let entries =
+                    entries.iter().map(|(key, value)| (key.as_str(), StrictDeserializer(value)));
+                let mut entries = MapDeserializer::new(entries);
+                let value = visitor.visit_map(&mut entries)?;
+                entries.end()?;
                 Ok(value)
             }
-            plain => plain.deserialize_any(visitor),
+            scalar => scalar.deserialize_any(visitor),
         }
     }
 
@@ -146,20 +146,20 @@ mod tests {
     }
 
     #[test]
-    fn an_object_is_no_array_of_its_fields() {
+    fn struct_rejects_array_of_fields() {
         for value in [
             json!([1, null]),
             json!({ "size": 1, "part": [1, 0.5] }),
             json!({ "size": 1, "parts": [{ "count": 1 }, [1, 0.5]] }),
             json!([]),
         ] {
-            let refused = read(value.clone()).unwrap_err();
-            assert!(refused.starts_with("invalid type: sequence, expected struct"), "{refused}");
+            let error = read(value.clone()).unwrap_err();
+            assert!(error.starts_with("invalid type: sequence, expected struct"), "{error}");
         }
     }
 
     #[test]
-    fn a_whole_number_is_an_integer_however_it_is_written() {
+    fn whole_float_deserializes_as_integer() {
         let form = read(json!({ "size": 3.0, "part": { "count": 4.0, "share": 1 } })).unwrap();
         assert_eq!(form.size, 3);
         assert_eq!(form.part, Some(Part { count: Some(4), share: Some(1.0) }));
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_be_anything_stays_as_it_is() {
+    fn untyped_value_is_preserved() {
         let any = json!({ "a": [1, 1.0, -2, 1e300, "x", null, true, { "b": [] }] });
         let form = read(json!({ "size": 1, "any": any.clone() })).unwrap();
         assert_eq!(form.any.unwrap().to_string(), any.to_string());

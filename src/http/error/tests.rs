@@ -6,7 +6,7 @@ use bizra_proof::id::NodeId;
 use super::*;
 use crate::messages::addr::ActorName;
 
-fn parsed(error: impl Into<ApiError>) -> (u16, &'static str, Value) {
+fn status_code_and_message(error: impl Into<ApiError>) -> (u16, &'static str, Value) {
     let error = error.into();
     (error.status().as_u16(), error.code(), error.to_json("id")["error"].clone())
 }
@@ -17,7 +17,7 @@ fn every_error_has_its_status_and_code() {
     let text = || "text".to_owned();
     let node = NodeId::from_public_key(&[0; 32]);
     let cases: Vec<(ApiError, u16, &str)> = vec![
-        (CallError::Busy { actor: actor.clone(), waiting_max: 1 }.into(), 503, "ACTOR_BUSY"),
+        (CallError::Busy { actor: actor.clone(), capacity: 1 }.into(), 503, "ACTOR_BUSY"),
         (CallError::Down { actor: actor.clone() }.into(), 503, "ACTOR_DOWN"),
         (CallError::Timeout { actor: actor.clone() }.into(), 504, "TIMEOUT"),
         (IdentityError::Unknown(text()).into(), 404, "IDENTITY_UNKNOWN"),
@@ -29,10 +29,10 @@ fn every_error_has_its_status_and_code() {
         (IdentityError::Label.into(), 400, "INVALID_LABEL"),
         (IdentityError::Batch { max: 1 }.into(), 400, "BATCH_TOO_LARGE"),
         (IdentityError::Store(text()).into(), 500, "KEYSTORE_FAILED"),
-        (ModelStoreOperationError::Unknown(text()).into(), 404, "UNKNOWN_MODEL"),
+        (ModelStoreOperationError::NotFound(text()).into(), 404, "UNKNOWN_MODEL"),
         (ModelStoreOperationError::Conflict(text()).into(), 409, "MODEL_CONFLICT"),
         (ModelStoreOperationError::DiskFull(text()).into(), 507, "DISK_FULL"),
-        (ModelStoreOperationError::Full { waiting_max: 1 }.into(), 503, "PULLS_FULL"),
+        (ModelStoreOperationError::TooManyPulls { waiting_max: 1 }.into(), 503, "PULLS_FULL"),
         (ModelStoreOperationError::Cancelled.into(), 504, "TIMEOUT"),
         (ModelStoreOperationError::Failed(text()).into(), 500, "MODELS_FAILED"),
         (SealError::Invalid(text()).into(), 400, "INVALID_ENVELOPE"),
@@ -83,22 +83,22 @@ fn every_error_has_its_status_and_code() {
         let response = error.into_response();
         let may_retry = matches!(status, 429 | 503);
         assert_eq!(response.headers().contains_key(RETRY_AFTER), may_retry, "{code}");
-        let is_told_not_to = response.headers().get(X_SHOULD_RETRY).is_some_and(|it| it == "false");
-        assert_eq!(is_told_not_to, matches!(status, 504 | 507), "{code}");
+        let forbids_retry = response.headers().get(X_SHOULD_RETRY).is_some_and(|it| it == "false");
+        assert_eq!(forbids_retry, matches!(status, 504 | 507), "{code}");
     }
 }
 
 #[test]
 fn retry_after_is_clamped_to_a_few_seconds() {
-    for (wait_ms, told) in [(0, "1"), (1000, "1"), (1001, "2"), (5000, "5"), (101_000, "5")] {
+    for (wait_ms, expected) in [(0, "1"), (1000, "1"), (1001, "2"), (5000, "5"), (101_000, "5")] {
         let wait = Duration::from_millis(wait_ms);
         let response = ApiError::from(InferenceError::Busy { wait }).into_response();
-        assert_eq!(response.headers()[RETRY_AFTER], told, "{wait_ms}");
+        assert_eq!(response.headers()[RETRY_AFTER], expected, "{wait_ms}");
     }
 }
 
 #[test]
-fn a_prompt_that_fills_the_context_is_named_by_its_key() {
+fn prompt_too_long_error_has_the_prompt_path() {
     let error = InferenceError::TooLong { tokens: 9, context: 9 };
     assert_eq!(ApiError::from(error).to_json("id")["details"], json!("$.prompt"));
 }
@@ -119,7 +119,7 @@ fn internal_reasons_are_logged_and_not_exposed() {
 }
 
 #[test]
-fn an_error_has_its_four_keys_whatever_else_it_has() {
+fn extra_fields_cannot_overwrite_standard_error_keys() {
     let mut extra = Map::new();
     extra.insert("status".into(), json!("unhealthy"));
     extra.insert("code".into(), json!("overwritten"));
@@ -135,7 +135,7 @@ fn an_error_has_its_four_keys_whatever_else_it_has() {
         })
     );
     assert_eq!(
-        parsed(InferenceError::Busy { wait: Duration::ZERO }).2,
+        status_code_and_message(InferenceError::Busy { wait: Duration::ZERO }).2,
         json!("all backends are busy")
     );
 }

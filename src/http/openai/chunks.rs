@@ -12,15 +12,15 @@ use serde_json::Value;
 use utoipa::ToSchema;
 
 use crate::http::error::ApiError;
-use crate::http::error_shape;
+use crate::http::error_format;
 use crate::http::generation::{AnswerWithRequestChanges, ResponseEncoder, sse_event};
-use crate::http::openai::logprobs::{chat_logprobs, text_completion_logprobs};
-use crate::http::openai::parameters::OpenAiParameters;
-use crate::http::openai::rewrite_error_path_for_openai;
-use crate::http::openai::shape::{
+use crate::http::openai::completion_response::{
     BizraResponseMetadata, CompletionCommonFields, CompletionEndpoint, FinishedCompletion,
     OpenAiUsage, build_response, now_unix_s,
 };
+use crate::http::openai::logprobs::{chat_logprobs, text_completion_logprobs};
+use crate::http::openai::parameters::OpenAiParameters;
+use crate::http::openai::rewrite_error_path_for_openai;
 use crate::http::openai::tools::OpenAiToolCall;
 
 /// Sentinel event that ends the stream.
@@ -139,9 +139,9 @@ struct FinalChunkFields {
 pub(in crate::http) struct OpenAiCompletionEncoder {
     endpoint: CompletionEndpoint,
     head: CompletionCommonFields,
-    has_usage: bool,
+    include_usage: bool,
     /// Echoed prompt that precedes the completion; empty unless `echo` is set.
-    prompt: String,
+    echoed_prompt: String,
 }
 
 impl OpenAiCompletionEncoder {
@@ -157,18 +157,23 @@ impl OpenAiCompletionEncoder {
             model: parameters.model().to_owned(),
             system_fingerprint: None,
         };
-        Self { endpoint, head, has_usage: parameters.wants_usage_chunk(), prompt: String::new() }
+        Self {
+            endpoint,
+            head,
+            include_usage: parameters.wants_usage_chunk(),
+            echoed_prompt: String::new(),
+        }
     }
 
-    /// Makes the completion start with `prompt` (OpenAI's `echo`).
-    pub(super) fn with_echo(self, prompt: String) -> Self {
-        Self { prompt, ..self }
+    /// Makes the completion start with `echoed_prompt` (OpenAI's `echo`).
+    pub(super) fn with_echo(self, echoed_prompt: String) -> Self {
+        Self { echoed_prompt, ..self }
     }
 
     /// Encodes `delta` as one stream chunk. For `/v1/completions`, only `delta.content` is used.
-    fn encode_chunk(&self, delta: OpenAiDelta, end: FinalChunkFields) -> String {
-        let FinalChunkFields { finish_reason, logprobs, bizra } = end;
-        let (head, usage) = (&self.head, self.has_usage.then_some(None));
+    fn encode_chunk(&self, delta: OpenAiDelta, final_fields: FinalChunkFields) -> String {
+        let FinalChunkFields { finish_reason, logprobs, bizra } = final_fields;
+        let (head, usage) = (&self.head, self.include_usage.then_some(None));
         match self.endpoint {
             CompletionEndpoint::Chat => {
                 let choices = vec![ChatChunkChoice { index: 0, delta, logprobs, finish_reason }];
@@ -189,18 +194,18 @@ impl OpenAiCompletionEncoder {
 
 impl ResponseEncoder for OpenAiCompletionEncoder {
     fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
-        let mut parts = FinishedCompletion::from(finished);
-        parts.text.insert_str(0, &self.prompt);
-        JsonText::from_serializable(&build_response(self.endpoint, parts))
+        let mut completion = FinishedCompletion::from(finished);
+        completion.text.insert_str(0, &self.echoed_prompt);
+        JsonText::from_serializable(&build_response(self.endpoint, completion))
     }
 
     fn start(&mut self, id: EnvelopeId) -> String {
         self.head.id = self.endpoint.completion_id(id);
         // Text completions have no role chunk.
-        if self.endpoint == CompletionEndpoint::Completion && self.prompt.is_empty() {
+        if self.endpoint == CompletionEndpoint::Completion && self.echoed_prompt.is_empty() {
             return String::new();
         }
-        let (role, content) = (Some("assistant".to_owned()), Some(self.prompt.clone()));
+        let (role, content) = (Some("assistant".to_owned()), Some(self.echoed_prompt.clone()));
         self.encode_delta(OpenAiDelta { role, content, ..OpenAiDelta::default() })
     }
 
@@ -224,26 +229,26 @@ impl ResponseEncoder for OpenAiCompletionEncoder {
     }
 
     fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {
-        let parts = FinishedCompletion::from(finished);
-        let usage = Some(Some(OpenAiUsage::from(&parts)));
-        self.head.model = parts.model;
+        let completion = FinishedCompletion::from(finished);
+        let usage = Some(Some(OpenAiUsage::from(&completion)));
+        self.head.model = completion.model;
         let mut events = String::new();
-        for (index, call) in parts.calls.into_iter().enumerate() {
+        for (index, call) in completion.tool_calls.into_iter().enumerate() {
             let tool_calls = Some(vec![OpenAiToolCallDelta { index, call: call.into() }]);
             events += &self.encode_delta(OpenAiDelta { tool_calls, ..OpenAiDelta::default() });
         }
-        self.head.system_fingerprint = parts.fingerprint;
+        self.head.system_fingerprint = completion.fingerprint;
         let logprobs = match self.endpoint {
-            CompletionEndpoint::Chat => chat_logprobs(&parts.logprobs),
-            CompletionEndpoint::Completion => text_completion_logprobs(&parts.logprobs),
+            CompletionEndpoint::Chat => chat_logprobs(&completion.logprobs),
+            CompletionEndpoint::Completion => text_completion_logprobs(&completion.logprobs),
         };
-        let end = FinalChunkFields {
-            finish_reason: Some(parts.finish_reason),
+        let final_fields = FinalChunkFields {
+            finish_reason: Some(completion.finish_reason),
             logprobs,
-            bizra: Some(parts.proof),
+            bizra: Some(completion.metadata),
         };
-        events += &self.encode_chunk(OpenAiDelta::default(), end);
-        if self.has_usage {
+        events += &self.encode_chunk(OpenAiDelta::default(), final_fields);
+        if self.include_usage {
             // Without choices, the chunks of both endpoints have the same shape.
             let (head, choices) = (&self.head, Vec::new());
             events += &sse_event(None, &ChatCompletionChunk { head, choices, usage, bizra: None });
@@ -252,7 +257,7 @@ impl ResponseEncoder for OpenAiCompletionEncoder {
     }
 
     fn encode_stream_error(&mut self, error: ApiError) -> String {
-        sse_event(None, &error_shape::to_openai_json(&error))
+        sse_event(None, &error_format::to_openai_json(&error))
     }
 
     fn map_error(&self, error: ApiError) -> ApiError {

@@ -116,7 +116,7 @@ impl From<&SealedAnswer> for EmbedOrRerankMetadata {
             model_digest: generated.model_digest.clone(),
             truncated: generated.finish_reason == FinishReason::Length,
             tokens_estimated: generated.is_estimated,
-            envelope_id: envelope.head.id.to_string(),
+            envelope_id: envelope.summary.id.to_string(),
         }
     }
 }
@@ -153,8 +153,8 @@ pub(in crate::http) async fn create(
     let inputs = parse_inputs(request.input, "input")?;
     // OpenAI rejects empty inputs; Ollama accepts them.
     if let Some(index) = inputs.iter().position(String::is_empty) {
-        let place = if inputs.len() == 1 { "input".to_owned() } else { format!("input[{index}]") };
-        return Err(bad_request_at_json_path("EMPTY_INPUT", &place, "input text is empty"));
+        let path = if inputs.len() == 1 { "input".to_owned() } else { format!("input[{index}]") };
+        return Err(bad_request_at_json_path("EMPTY_INPUT", &path, "input text is empty"));
     }
     let answer =
         request.options.embed(&generation, inputs, "input", ModelLoadOptions::default()).await?;
@@ -201,13 +201,13 @@ impl EmbeddingOptions {
             generation.run_embed_or_rerank(&task, self.model, load, field_path).await?;
         for vector in &mut answer.generated.vectors {
             match (dimensions, vector.0.len()) {
-                (Some(wanted), width) if wanted > width => {
+                (Some(requested), width) if requested > width => {
                     return Err(unsupported(format!(
                         "this model supports at most {width} dimensions"
                     )));
                 }
-                (Some(wanted), width) if wanted < width => {
-                    *vector = EncoderOutputVector(vector.0[..wanted].to_vec()).normalized()
+                (Some(requested), width) if requested < width => {
+                    *vector = EncoderOutputVector(vector.0[..requested].to_vec()).normalized()
                 }
                 _ => {}
             }

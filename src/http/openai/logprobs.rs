@@ -107,18 +107,18 @@ pub(super) fn text_completion_logprobs(tokens: &[TokenLogprobs]) -> Value {
     });
     let offsets: Vec<usize> = offsets.collect();
     // The chosen token is always included. Of tokens with the same text, the most likely one wins.
-    let top = |token: &TokenLogprobs| {
+    let top_logprobs = |token: &TokenLogprobs| {
         let chosen = (token.bytes.clone(), token.logprob?);
-        let mut all = Map::new();
+        let mut by_text = Map::new();
         for (bytes, logprob) in token.top.iter().chain([&chosen]) {
-            all.entry(token_text(bytes)).or_insert_with(|| (*logprob).into());
+            by_text.entry(token_text(bytes)).or_insert_with(|| (*logprob).into());
         }
-        Some(all)
+        Some(by_text)
     };
     json!({
         "tokens": tokens.iter().map(|token| token_text(&token.bytes)).collect::<Vec<_>>(),
         "token_logprobs": tokens.iter().map(|token| token.logprob).collect::<Vec<_>>(),
-        "top_logprobs": tokens.iter().map(top).collect::<Vec<_>>(),
+        "top_logprobs": tokens.iter().map(top_logprobs).collect::<Vec<_>>(),
         "text_offset": offsets,
     })
 }
@@ -152,7 +152,7 @@ mod tests {
 
     #[test]
     fn top_logprobs_without_logprobs_is_rejected() {
-        let read = |logprobs, top_logprobs| {
+        let apply = |logprobs, top_logprobs| {
             let raw = ChatLogprobOptions { logprobs, top_logprobs }
                 .apply_to(RawInferenceRequest::default());
             raw.map(|raw| raw.top_logprobs).map_err(|error| error.details().unwrap().to_owned())
@@ -164,7 +164,7 @@ mod tests {
             (Some(true), Some(3), Ok(Some(3))),
             (None, Some(3), Err("$.top_logprobs".to_owned())),
         ] {
-            assert_eq!(read(logprobs, top), expected);
+            assert_eq!(apply(logprobs, top), expected);
         }
     }
 }

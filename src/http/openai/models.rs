@@ -83,8 +83,8 @@ impl OpenAiModel {
 
 impl From<ModelInfo> for OpenAiModel {
     fn from(model: ModelInfo) -> Self {
-        let new = Self::new(&model.name, model.last_seen_ms, &model.backend);
-        Self { bizra: Some(model.into()), ..new }
+        let base = Self::new(&model.name, model.last_seen_ms, &model.backend);
+        Self { bizra: Some(model.into()), ..base }
     }
 }
 
@@ -118,9 +118,10 @@ pub(in crate::http) async fn find(
 ) -> Result<Json<OpenAiModel>, ApiError> {
     let Path(id) = id?;
     let models = app.allowed_models(client, deadline).await?;
-    let listed = find_model(&models, &id).map_or(&id, |model| &model.name).clone();
-    let found =
-        build_model_list(models).into_iter().find(|model| is_same_model(&model.id, &listed));
+    let canonical_name = find_model(&models, &id).map_or(&id, |model| &model.name).clone();
+    let found = build_model_list(models)
+        .into_iter()
+        .find(|model| is_same_model(&model.id, &canonical_name));
     found.map(Json).ok_or_else(|| {
         let name: String = id.chars().take(NAME_ECHO_CHARS_MAX).collect();
         let error = format!("model not found: {name:?}; GET /v1/models lists the available models");

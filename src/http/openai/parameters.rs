@@ -9,8 +9,8 @@ use utoipa::ToSchema;
 use crate::http::body::deserialize_value;
 use crate::http::error::{ApiError, bad_request_at_json_path};
 use crate::http::generation::ParsedGenerationRequest;
+use crate::http::openai::completion_response::CompletionEndpoint;
 use crate::http::openai::models::AUTO;
-use crate::http::openai::shape::CompletionEndpoint;
 
 /// Model selection and response options. `null` is the same as absent.
 #[derive(Clone, Debug, Default, Deserialize, ToSchema)]
@@ -42,7 +42,7 @@ pub(in crate::http) struct StreamOptions {
 pub(in crate::http) const CHOICES_MAX: usize = 8;
 
 /// JSON path of the request parameter that names the user whose stored preferences are applied.
-const PREFERENCES_OF: &str = "$.bizra.preferences_of";
+const PREFERENCE_SUBJECT_PATH: &str = "$.bizra.preferences_of";
 
 impl OpenAiParameters {
     /// Parses and validates the parameters of a request body.
@@ -57,9 +57,8 @@ impl OpenAiParameters {
         if endpoint == CompletionEndpoint::Completion && parameters.preference_subject().is_some() {
             let error = "preferences_of is only supported for chat completions, because text \
                          completions have no system prompt";
-            return Err(
-                ApiError::bad_request("UNSUPPORTED_PARAMETER", error).with_details(PREFERENCES_OF)
-            );
+            return Err(ApiError::bad_request("UNSUPPORTED_PARAMETER", error)
+                .with_details(PREFERENCE_SUBJECT_PATH));
         }
         parameters.choice_count()?;
         Ok(parameters)
@@ -100,11 +99,12 @@ impl OpenAiParameters {
 
     /// Combines these parameters with the prompt in `raw` into a generation request.
     pub(super) fn into_request(self, raw: RawInferenceRequest) -> ParsedGenerationRequest {
-        let count = self.choice_count().unwrap_or(1);
-        let preferences_of = self.bizra.and_then(|bizra| bizra.preferences_of);
-        let preferences_of = preferences_of.map(|subject| (PREFERENCES_OF, subject));
-        let asked =
+        let choice_count = self.choice_count().unwrap_or(1);
+        let preference_subject = self.bizra.and_then(|bizra| bizra.preferences_of);
+        let preference_subject =
+            preference_subject.map(|subject| (PREFERENCE_SUBJECT_PATH, subject));
+        let request =
             ParsedGenerationRequest::with_third_party_api_defaults(raw, self.model, self.stream);
-        ParsedGenerationRequest { preferences_of, count, ..asked }
+        ParsedGenerationRequest { preference_subject, choice_count, ..request }
     }
 }

@@ -15,10 +15,10 @@ use crate::http::history::{
     ChatHistoryBuilder, MessageContentOrigin, ParsedMessageContent, SubstitutionAction,
     UnreadableContentSubstitutions, trailing_user_message_index,
 };
+use crate::http::openai::completion_response::CompletionEndpoint;
 use crate::http::openai::logprobs::{ChatLogprobOptions, CompletionLogprobOptions};
 use crate::http::openai::parameters::OpenAiParameters;
 use crate::http::openai::rewrite_error_path_for_openai;
-use crate::http::openai::shape::CompletionEndpoint;
 use crate::http::openai::tools::{OpenAiToolOptions, parse_tool_call};
 
 /// The messages of a conversation.
@@ -178,8 +178,8 @@ impl OpenAiMessage {
         index: usize,
         is_message_to_answer: bool,
     ) -> Result<(), ApiError> {
-        let place = &format!("messages[{index}]");
-        let role = parse_role(&self.role, place)?;
+        let path = &format!("messages[{index}]");
+        let role = parse_role(&self.role, path)?;
         let source = if is_message_to_answer {
             MessageContentOrigin::NewInput
         } else {
@@ -188,12 +188,12 @@ impl OpenAiMessage {
         if self.images.as_array().is_some_and(|images| !images.is_empty()) {
             if is_message_to_answer {
                 let error = "send images as content parts of type image_url";
-                return Err(invalid_field(format!("{place}.images"), error));
+                return Err(invalid_field(format!("{path}.images"), error));
             }
             history.substitutions.record_substitution(
                 "images",
                 SubstitutionAction::Omitted,
-                place,
+                path,
                 1,
             );
         }
@@ -201,23 +201,24 @@ impl OpenAiMessage {
             history.substitutions.record_substitution(
                 "audio",
                 SubstitutionAction::Omitted,
-                place,
+                path,
                 1,
             );
         }
         let mut content = match self.refusal {
             Some(refusal) if self.content.is_null() => ParsedMessageContent::from_text(refusal),
-            _ => history.parse_content(self.content, &format!("{place}.content"), source)?,
+            _ => history.parse_content(self.content, &format!("{path}.content"), source)?,
         };
-        // The deprecated form has no ids, and the result directly follows its call.
-        let function_id = |index: usize| format!("call_{index}");
+        // The deprecated `function_call` format has no ids. Derive one from the message index, since a result directly
+        // follows its call.
+        let legacy_call_id = |index: usize| format!("call_{index}");
         if role == Role::Tool {
             let id = self
                 .tool_call_id
-                .or((self.role == "function").then(|| function_id(index.saturating_sub(1))));
+                .or((self.role == "function").then(|| legacy_call_id(index.saturating_sub(1))));
             let error = "a tool message requires tool_call_id";
             history.push_tool_result(
-                id.ok_or_else(|| invalid_field(format!("{place}.tool_call_id"), error))?,
+                id.ok_or_else(|| invalid_field(format!("{path}.tool_call_id"), error))?,
                 content,
             );
             return Ok(());
@@ -231,14 +232,14 @@ impl OpenAiMessage {
             let id = call["id"].as_str().unwrap_or_default().to_owned();
             (id, call.get_mut(key).map(Value::take).unwrap_or_default())
         });
-        let function =
-            Some((function_id(index), self.function_call)).filter(|(_, it)| !it.is_null());
-        let mut read = Vec::new();
-        for (id, call) in calls.chain(function) {
-            match parse_tool_call(id, call, place) {
-                Ok(call) => read.push(call),
+        let legacy_call =
+            Some((legacy_call_id(index), self.function_call)).filter(|(_, it)| !it.is_null());
+        let mut tool_calls = Vec::new();
+        for (id, call) in calls.chain(legacy_call) {
+            match parse_tool_call(id, call, path) {
+                Ok(call) => tool_calls.push(call),
                 Err(error) => {
-                    content.push(history.substitute_placeholder_text("tool_call", place, &error))
+                    content.push(history.substitute_placeholder_text("tool_call", path, &error))
                 }
             }
         }
@@ -246,7 +247,7 @@ impl OpenAiMessage {
         history.push(
             content
                 .into_chat_message(role)
-                .with_tool_calls(read)
+                .with_tool_calls(tool_calls)
                 .with_reasoning(reasoning.unwrap_or_default()),
         );
         Ok(())
@@ -293,12 +294,12 @@ impl TextCompletionPrompt {
             }
         };
         let suffix = self.suffix.filter(|suffix| !suffix.is_empty());
-        let form = if suffix.is_some() {
+        let kind = if suffix.is_some() {
             InferenceRequestKind::Infill
         } else {
             InferenceRequestKind::Completion
         };
-        Ok(RawInferenceRequest { prompt, suffix, form, ..RawInferenceRequest::default() })
+        Ok(RawInferenceRequest { prompt, suffix, kind, ..RawInferenceRequest::default() })
     }
 }
 
@@ -310,19 +311,19 @@ mod tests {
 
     use super::*;
 
-    fn read(messages: Value) -> Result<RawInferenceRequest, ApiError> {
+    fn parse_messages(messages: Value) -> Result<RawInferenceRequest, ApiError> {
         ChatRequestMessages::from_request_body(&json!({ "messages": messages }))?
             .into_raw_request(&ExtractedPdfTexts::default())
             .map(|(raw, _)| raw)
     }
 
-    fn refused(messages: Value) -> String {
-        read(messages).unwrap_err().details().unwrap().to_owned()
+    fn error_path(messages: Value) -> String {
+        parse_messages(messages).unwrap_err().details().unwrap().to_owned()
     }
 
     #[test]
     fn messages_are_split_into_system_history_and_prompt() {
-        let raw = read(json!([
+        let raw = parse_messages(json!([
             {"role": "system", "content": "Be brief."},
             {"role": "developer", "content": [{"type": "text", "text": "Be kind."}]},
             {"role": "user", "content": [
@@ -351,7 +352,7 @@ mod tests {
     fn last_message_becomes_the_prompt_whatever_its_role() {
         let user = json!({"role": "user", "content": "a"});
         for (last, role) in [("assistant", Role::Assistant), ("developer", Role::System)] {
-            let raw = read(json!([user, {"role": last, "content": "b"}])).unwrap();
+            let raw = parse_messages(json!([user, {"role": last, "content": "b"}])).unwrap();
             assert_eq!((raw.prompt.as_str(), raw.prompt_role), ("b", role));
             assert_eq!(raw.history, [ChatMessage::user("a")]);
         }
@@ -365,19 +366,19 @@ mod tests {
             { "type": "image_url", "image_url": { "url": url, "detail": "low" } },
         ]);
         let image = Image::parse(url).unwrap();
-        let raw = read(json!([{ "role": "user", "content": parts }])).unwrap();
+        let raw = parse_messages(json!([{ "role": "user", "content": parts }])).unwrap();
         assert_eq!((raw.prompt.as_str(), &raw.images), ("What is this?", &vec![image.clone()]));
-        let later =
+        let with_follow_up =
             json!([{ "role": "user", "content": parts }, { "role": "user", "content": "a" }]);
-        assert_eq!(read(later).unwrap().history[0].images(), [image]);
+        assert_eq!(parse_messages(with_follow_up).unwrap().history[0].images(), [image]);
     }
 
     #[test]
-    fn instructions_alone_are_answered() {
+    fn last_system_message_is_the_prompt_without_a_user_message() {
         let system = |text: &str| json!({"role": "system", "content": text});
-        let raw = read(json!([system("Tell a joke.")])).unwrap();
+        let raw = parse_messages(json!([system("Tell a joke.")])).unwrap();
         assert_eq!((raw.prompt.as_str(), raw.system), ("Tell a joke.", None));
-        let raw = read(json!([system("Be brief."), system("Tell a joke.")])).unwrap();
+        let raw = parse_messages(json!([system("Be brief."), system("Tell a joke.")])).unwrap();
         assert_eq!(
             (raw.prompt.as_str(), raw.system.as_deref()),
             ("Tell a joke.", Some("Be brief."))
@@ -387,7 +388,7 @@ mod tests {
     #[test]
     fn invalid_messages_are_rejected_with_their_path() {
         let user = json!({"role": "user", "content": "a"});
-        for (messages, place) in [
+        for (messages, path) in [
             (json!([]), "$.messages"),
             (json!([{"role": "tool", "content": "a"}]), "$.messages[0].tool_call_id"),
             (json!([{"role": "User", "content": "a"}]), "$.messages[0].role"),
@@ -405,23 +406,23 @@ mod tests {
             (json!([user, {"content": "a"}]), "$.messages[1].role"),
             (json!("a"), "$.messages"),
         ] {
-            assert_eq!(refused(messages.clone()), place, "{messages}");
+            assert_eq!(error_path(messages.clone()), path, "{messages}");
         }
     }
 
     #[test]
-    fn a_text_to_continue_is_one_string() {
-        let read = |prompt| {
+    fn completion_prompt_must_be_a_single_string() {
+        let parse = |prompt| {
             TextCompletionPrompt::from_request_body(&json!({ "prompt": prompt }))
                 .unwrap()
                 .into_raw_request()
         };
         for prompt in [json!("Once"), json!(["Once"])] {
-            let raw = read(prompt).unwrap();
-            assert_eq!((raw.prompt.as_str(), raw.form), ("Once", InferenceRequestKind::Completion));
+            let raw = parse(prompt).unwrap();
+            assert_eq!((raw.prompt.as_str(), raw.kind), ("Once", InferenceRequestKind::Completion));
         }
         for prompt in [json!(null), json!(["a", "b"]), json!([1, 2]), json!([[1]]), json!([])] {
-            assert_eq!(read(prompt).unwrap_err().details(), Some("$.prompt"));
+            assert_eq!(parse(prompt).unwrap_err().details(), Some("$.prompt"));
         }
         assert_eq!(
             TextCompletionPrompt::from_request_body(&json!({})).unwrap_err().details(),

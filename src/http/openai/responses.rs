@@ -20,7 +20,7 @@ use utoipa::ToSchema;
 use crate::http::body::{JsonObjectBody, deserialize_value};
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
-use crate::http::error_shape;
+use crate::http::error_format;
 use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
     sse_event,
@@ -29,9 +29,9 @@ use crate::http::history::{
     ChatHistoryBuilder, MessageContentOrigin, SubstitutionAction, content_part_type, take_string,
     trailing_user_message_index,
 };
+use crate::http::openai::completion_response::{FinishedCompletion, now_unix_s};
 use crate::http::openai::logprobs::logprob_entries;
 use crate::http::openai::models::AUTO;
-use crate::http::openai::shape::{FinishedCompletion, now_unix_s};
 use crate::http::openai::tools::{CUSTOM_INPUT, apply_tool_choice, parse_tool_call};
 use crate::http::parameters::GenerationParametersExt;
 
@@ -149,13 +149,13 @@ pub(in crate::http) async fn create(
     generation: GenerationRequestContext,
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
-    let how = GenerationParameters::from_request_body(&body, &HANDLED_PARAMETERS)?;
+    let parameters = GenerationParameters::from_request_body(&body, &HANDLED_PARAMETERS)?;
     let request: ResponsesRequest = deserialize_value(&body)?;
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
-    let (asked, offered) = request.into_request(how, &documents)?;
-    let encoder = ResponsesEncoder::new(&body, offered);
+    let (parsed, tool_definitions) = request.into_request(parameters, &documents)?;
+    let encoder = ResponsesEncoder::new(&body, tool_definitions);
     drop((body, documents));
-    generation.generate_response(asked, encoder).await
+    generation.generate_response(parsed, encoder).await
 }
 
 /// Parses a request body without serving it.
@@ -163,8 +163,8 @@ pub(in crate::http) fn parse_request(
     body: &Value,
     documents: &ExtractedPdfTexts,
 ) -> Result<ParsedGenerationRequest, ApiError> {
-    let common = GenerationParameters::from_request_body(body, &HANDLED_PARAMETERS)?;
-    Ok(deserialize_value::<ResponsesRequest>(body)?.into_request(common, documents)?.0)
+    let parameters = GenerationParameters::from_request_body(body, &HANDLED_PARAMETERS)?;
+    Ok(deserialize_value::<ResponsesRequest>(body)?.into_request(parameters, documents)?.0)
 }
 
 impl ResponsesRequest {
@@ -173,11 +173,11 @@ impl ResponsesRequest {
         parameters: GenerationParameters,
         documents: &ExtractedPdfTexts,
     ) -> Result<(ParsedGenerationRequest, Vec<NamespacedToolDefinition>), ApiError> {
-        let kept =
+        let stateless_message =
             "the node stores no conversations; send the full history as input, with store: false";
-        let unserved = [
-            ("previous_response_id", self.previous_response_id.is_some(), kept),
-            ("conversation", !self.conversation.is_null(), kept),
+        let unsupported = [
+            ("previous_response_id", self.previous_response_id.is_some(), stateless_message),
+            ("conversation", !self.conversation.is_null(), stateless_message),
             (
                 "prompt",
                 !self.prompt.is_null(),
@@ -185,10 +185,10 @@ impl ResponsesRequest {
             ),
             ("background", self.background == Some(true), "background responses are not supported"),
         ];
-        if let Some((name, _, error)) = unserved.into_iter().find(|(_, is_asked, _)| *is_asked) {
+        if let Some((name, _, error)) = unsupported.into_iter().find(|(_, is_set, _)| *is_set) {
             return Err(bad_request_at_json_path("UNSUPPORTED_PARAMETER", name, error));
         }
-        let (offered, server_tools) =
+        let (tool_definitions, hosted_tools) =
             parse_tool_definitions(self.tools.as_deref().unwrap_or_default())?;
         let mut history = ChatHistoryBuilder::new(documents, &[]);
         if let Some(instructions) = self.instructions {
@@ -197,19 +197,20 @@ impl ResponsesRequest {
         match self.input {
             Value::String(text) => history.push(ChatMessage::user(text)),
             Value::Array(items) => {
-                // Items without a role are tool calls, reasoning and settings. Only a reference may be new input.
+                // Items without a role are tool calls, reasoning or settings. Of these, only an `item_reference` can be
+                // new user input.
                 let roles = items.iter().map(|item| match item["type"].as_str() {
                     Some("item_reference") => "user",
                     Some(kind) if kind.contains("_call") || kind.ends_with("_output") => "tool",
                     _ => item["role"].as_str().unwrap_or("system"),
                 });
-                let (new_input, count) = (trailing_user_message_index(roles), items.len());
+                let (new_input_index, count) = (trailing_user_message_index(roles), items.len());
                 for (index, item) in items.into_iter().enumerate() {
                     append_input_item_to_history(
                         &mut history,
                         item,
                         &format!("input[{index}]"),
-                        new_input == Some(index) || count == 1,
+                        new_input_index == Some(index) || count == 1,
                         index + 1 == count,
                     )?;
                 }
@@ -218,16 +219,21 @@ impl ResponsesRequest {
         }
         let (raw, mut substitutions) =
             history.finish().map_err(|error| rewrite_error_field_path(error.into()))?;
-        substitutions.record_omitted_provider_hosted_tools(&server_tools, !offered.is_empty())?;
+        substitutions
+            .record_omitted_provider_hosted_tools(&hosted_tools, !tool_definitions.is_empty())?;
         let raw = parameters.apply_to(raw)?;
         let format = match self.text {
             Some(text) => parse_structured_output_format(text.format)?,
             None => None,
         };
-        let is_included = self.include.iter().flatten().any(|what| what.ends_with(".logprobs"));
+        let includes_logprobs =
+            self.include.iter().flatten().any(|field| field.ends_with(".logprobs"));
         let raw = RawInferenceRequest {
-            top_logprobs: self.top_logprobs.or(Some(0)).filter(|top| is_included || *top != 0),
-            tools: offered.iter().map(|offered| offered.tool.clone()).collect(),
+            top_logprobs: self
+                .top_logprobs
+                .or(Some(0))
+                .filter(|top| includes_logprobs || *top != 0),
+            tools: tool_definitions.iter().map(|definition| definition.tool.clone()).collect(),
             parallel_tool_calls: self.parallel_tool_calls,
             format: raw.format.or(format),
             max_tokens: self.max_output_tokens.or(raw.max_tokens),
@@ -244,7 +250,7 @@ impl ResponsesRequest {
                     self.stream,
                 )
             },
-            offered,
+            tool_definitions,
         ))
     }
 }
@@ -257,7 +263,7 @@ fn append_input_item_to_history(
     history: &mut ChatHistoryBuilder<'_>,
     mut item: Value,
     json_path: &str,
-    is_message_to_answer: bool,
+    is_new_input: bool,
     is_last_item: bool,
 ) -> Result<(), ApiError> {
     match item["type"].as_str() {
@@ -274,13 +280,13 @@ fn append_input_item_to_history(
                     return Err(invalid_field(format!("{json_path}.role"), error));
                 }
             };
-            let source = if is_message_to_answer {
+            let origin = if is_new_input {
                 MessageContentOrigin::NewInput
             } else {
                 MessageContentOrigin::Earlier(role)
             };
             let turn = history
-                .parse_content(item["content"].take(), &format!("{json_path}.content"), source)?
+                .parse_content(item["content"].take(), &format!("{json_path}.content"), origin)?
                 .into_chat_message(role);
             if role == Role::Assistant {
                 history.append_to_assistant_turn(turn)
@@ -305,14 +311,17 @@ fn append_input_item_to_history(
             history.push_tool_result(take_string(&mut item, "call_id", json_path)?, output);
         }
         Some(kind @ "reasoning") => {
-            let texts = |key: &str| {
+            let join_texts = |key: &str| {
                 let parts = item[key].as_array().into_iter().flatten();
                 parts.filter_map(|it| it["text"].as_str()).collect::<Vec<_>>().join("\n\n")
             };
-            match [texts("content"), texts("summary")].into_iter().find(|it| !it.is_empty()) {
+            match [join_texts("content"), join_texts("summary")]
+                .into_iter()
+                .find(|it| !it.is_empty())
+            {
                 Some(text) => history
                     .append_to_assistant_turn(ChatMessage::assistant("").with_reasoning(text)),
-                // Only its provider can decrypt it.
+                // Encrypted reasoning, which only the provider that generated it can decrypt.
                 None => history.substitutions.record_substitution(
                     kind,
                     SubstitutionAction::Omitted,
@@ -323,14 +332,14 @@ fn append_input_item_to_history(
         }
         _ => {
             let text = match history.extract_fallback_text(&item, json_path) {
-                Err(error) if !is_message_to_answer => history.substitute_placeholder_text(
+                Err(error) if !is_new_input => history.substitute_placeholder_text(
                     &content_part_type(&item),
                     json_path,
                     &error,
                 ),
                 text => text?,
             };
-            // At the end of an assistant's message it would be a prefill.
+            // The last item becomes a user message: appended to an assistant message, it would act as a prefill.
             if is_last_item {
                 history.push(ChatMessage::user(text))
             } else {
@@ -363,30 +372,31 @@ fn namespaced_tool_name(namespace: Option<&str>, name: &str) -> String {
 type ClientAndHostedTools = (Vec<NamespacedToolDefinition>, Vec<(String, String)>);
 
 fn parse_tool_definitions(tools: &[Value]) -> Result<ClientAndHostedTools, ApiError> {
-    let (mut offered, mut server_tools) = (Vec::new(), Vec::new());
+    let (mut definitions, mut hosted_tools) = (Vec::new(), Vec::new());
     for (index, tool) in tools.iter().enumerate() {
-        let place = format!("tools[{index}]");
+        let json_path = format!("tools[{index}]");
         let (namespace, members) =
             match tool["tools"].as_array().filter(|_| tool["type"] == "namespace") {
                 Some(members) => (tool["name"].as_str(), members.as_slice()),
                 None => (None, std::slice::from_ref(tool)),
             };
         for member in members {
-            match parse_tool_definition(member, namespace, &place)? {
-                Some(tool) => offered.push(tool),
-                None => server_tools.push((place.clone(), content_part_type(member))),
+            match parse_tool_definition(member, namespace, &json_path)? {
+                Some(tool) => definitions.push(tool),
+                None => hosted_tools.push((json_path.clone(), content_part_type(member))),
             }
         }
     }
-    Ok((offered, server_tools))
+    Ok((definitions, hosted_tools))
 }
 
+/// Parses one tool definition. Returns `None` for an OpenAI-hosted tool that can be omitted, such as web search.
 fn parse_tool_definition(
     tool: &Value,
     namespace: Option<&str>,
     json_path: &str,
 ) -> Result<Option<NamespacedToolDefinition>, ApiError> {
-    let mut described: Tool = match tool["type"].as_str() {
+    let mut definition: Tool = match tool["type"].as_str() {
         Some("function") => deserialize_value::<OpenAiFunction>(tool)?.into(),
         Some("custom") => {
             let description = tool["description"].as_str().unwrap_or_default();
@@ -428,10 +438,10 @@ fn parse_tool_definition(
             ));
         }
     };
-    let name = described.name.clone();
-    described.name = namespaced_tool_name(namespace, &name);
+    let name = definition.name.clone();
+    definition.name = namespaced_tool_name(namespace, &name);
     let (namespace, is_custom) = (namespace.map(str::to_owned), tool["type"] == "custom");
-    Ok(Some(NamespacedToolDefinition { tool: described, namespace, name, is_custom }))
+    Ok(Some(NamespacedToolDefinition { tool: definition, namespace, name, is_custom }))
 }
 
 fn parse_structured_output_format(
@@ -453,7 +463,7 @@ fn parse_structured_output_format(
 
 /// Rewrites the error's field path to the field names of the Responses API.
 fn rewrite_error_field_path(error: ApiError) -> ApiError {
-    let place = match (error.details(), error.code()) {
+    let json_path = match (error.details(), error.code()) {
         (Some("$.prompt" | "$.system" | "$.history" | "$.images"), _) => "$.input",
         (Some("$.max_tokens"), _) => "$.max_output_tokens",
         (Some("$.response_format"), _) => "$.text.format",
@@ -462,7 +472,7 @@ fn rewrite_error_field_path(error: ApiError) -> ApiError {
         (None, "UNKNOWN_MODEL") => "$.model",
         _ => return error,
     };
-    error.with_details(place)
+    error.with_details(json_path)
 }
 
 /// Encodes an answer as Responses API events or as a single response object.
@@ -470,11 +480,11 @@ fn rewrite_error_field_path(error: ApiError) -> ApiError {
 struct ResponsesEncoder {
     id: String,
     /// Request fields that the response object echoes.
-    echo: Map<String, Value>,
+    echoed_fields: Map<String, Value>,
     /// The tools that may be called.
-    offered: Vec<NamespacedToolDefinition>,
+    tool_definitions: Vec<NamespacedToolDefinition>,
     created_s: u64,
-    sequence: u64,
+    sequence_number: u64,
     /// Reasoning and message items so far. The last one is still being streamed.
     items: Vec<(OutputTextItemKind, String)>,
 }
@@ -507,29 +517,29 @@ impl OutputTextItemKind {
 
 impl ResponsesEncoder {
     fn new(body: &Value, tool_definitions: Vec<NamespacedToolDefinition>) -> Self {
-        let or = |key: &str, default: Value| match &body[key] {
+        let field_or = |key: &str, default: Value| match &body[key] {
             Value::Null => (key.to_owned(), default),
             value => (key.to_owned(), value.clone()),
         };
-        let echo = [
-            or("model", AUTO.into()),
-            or("instructions", Value::Null),
-            or("max_output_tokens", Value::Null),
-            or("metadata", json!({})),
-            or("parallel_tool_calls", true.into()),
-            or("reasoning", json!({ "effort": null, "summary": null })),
-            or("temperature", Value::Null),
-            or("text", json!({ "format": { "type": "text" } })),
-            or("tool_choice", "auto".into()),
-            or("tools", json!([])),
-            or("top_p", Value::Null),
+        let echoed_fields = [
+            field_or("model", AUTO.into()),
+            field_or("instructions", Value::Null),
+            field_or("max_output_tokens", Value::Null),
+            field_or("metadata", json!({})),
+            field_or("parallel_tool_calls", true.into()),
+            field_or("reasoning", json!({ "effort": null, "summary": null })),
+            field_or("temperature", Value::Null),
+            field_or("text", json!({ "format": { "type": "text" } })),
+            field_or("tool_choice", "auto".into()),
+            field_or("tools", json!([])),
+            field_or("top_p", Value::Null),
         ];
         Self {
             id: String::new(),
-            echo: echo.into_iter().collect(),
-            offered: tool_definitions,
+            echoed_fields: echoed_fields.into_iter().collect(),
+            tool_definitions,
             created_s: now_unix_s(),
-            sequence: 0,
+            sequence_number: 0,
             items: Vec::new(),
         }
     }
@@ -548,7 +558,7 @@ impl ResponsesEncoder {
             "truncation": "disabled",
             "usage": null,
         });
-        for (key, value) in &self.echo {
+        for (key, value) in &self.echoed_fields {
             object[key] = value.clone();
         }
         object
@@ -556,8 +566,8 @@ impl ResponsesEncoder {
 
     /// Builds the final response object with all output items.
     fn final_response_json(&self, completion: FinishedCompletion) -> Value {
-        let is_whole = completion.finish_reason != FinishReason::Length.as_str();
-        let status = if is_whole { "completed" } else { "incomplete" };
+        let is_complete = completion.finish_reason != FinishReason::Length.as_str();
+        let status = if is_complete { "completed" } else { "incomplete" };
         let texts = self.items.iter().enumerate().map(|(index, (kind, text))| {
             let status = if index + 1 == self.items.len() { status } else { "completed" };
             self.text_output_item_json(
@@ -566,11 +576,11 @@ impl ResponsesEncoder {
                 &[kind.content_part_json(text, &completion.logprobs)],
             )
         });
-        let calls = completion.calls.into_iter().enumerate();
+        let calls = completion.tool_calls.into_iter().enumerate();
         let calls = calls.map(|(index, call)| self.tool_call_item(index, call));
         let output = texts.chain(calls).collect();
         let mut object = self.response_json(status, output);
-        if !is_whole {
+        if !is_complete {
             object["incomplete_details"] = json!({ "reason": "max_output_tokens" });
         }
         object["model"] = completion.model.into();
@@ -579,10 +589,10 @@ impl ResponsesEncoder {
             "input_tokens": input,
             "input_tokens_details": { "cached_tokens": completion.cached_tokens.unwrap_or(0) },
             "output_tokens": output,
-            "output_tokens_details": { "reasoning_tokens": estimate::estimate_answer_tokens(&completion.thoughts, 0).min(output) },
+            "output_tokens_details": { "reasoning_tokens": estimate::estimate_answer_tokens(&completion.reasoning, 0).min(output) },
             "total_tokens": input.saturating_add(output),
         });
-        object["bizra"] = json!(completion.proof);
+        object["bizra"] = json!(completion.metadata);
         object
     }
 
@@ -602,17 +612,18 @@ impl ResponsesEncoder {
     }
 
     fn tool_call_item(&self, index: usize, call: ToolCall) -> Value {
-        let offered = self.offered.iter().find(|offered| offered.tool.name == call.name);
+        let definition =
+            self.tool_definitions.iter().find(|definition| definition.tool.name == call.name);
         let mut item = json!({
             "id": format!("fc_{index}_{}", self.id),
             "status": "completed",
             "call_id": call.id,
-            "name": offered.map_or(&call.name, |offered| &offered.name),
+            "name": definition.map_or(&call.name, |definition| &definition.name),
         });
-        if let Some(namespace) = offered.and_then(|offered| offered.namespace.as_ref()) {
+        if let Some(namespace) = definition.and_then(|definition| definition.namespace.as_ref()) {
             item["namespace"] = namespace.as_str().into();
         }
-        if offered.is_some_and(|offered| offered.is_custom) {
+        if definition.is_some_and(|definition| definition.is_custom) {
             item["type"] = "custom_tool_call".into();
             let arguments = call.arguments_object();
             item[CUSTOM_INPUT] = arguments[CUSTOM_INPUT].as_str().unwrap_or(&call.arguments).into();
@@ -625,8 +636,8 @@ impl ResponsesEncoder {
 
     fn encode_event(&mut self, name: &str, mut data: Value) -> String {
         data["type"] = name.into();
-        data["sequence_number"] = self.sequence.into();
-        self.sequence += 1;
+        data["sequence_number"] = self.sequence_number.into();
+        self.sequence_number += 1;
         sse_event(Some(name), &data)
     }
 
@@ -637,18 +648,18 @@ impl ResponsesEncoder {
             true => (CUSTOM_INPUT, "response.custom_tool_call_input"),
             false => ("arguments", "response.function_call_arguments"),
         };
-        let mut begun = item.clone();
-        (begun["status"], begun[key]) = ("in_progress".into(), "".into());
-        let at = json!({ "output_index": index, "item_id": item["id"] });
-        let with = |key: &str, value: &Value| {
-            let mut data = at.clone();
+        let mut pending_item = item.clone();
+        (pending_item["status"], pending_item[key]) = ("in_progress".into(), "".into());
+        let item_location = json!({ "output_index": index, "item_id": item["id"] });
+        let event_data = |key: &str, value: &Value| {
+            let mut data = item_location.clone();
             data[key] = value.clone();
             data
         };
-        let added = json!({ "output_index": index, "item": begun });
+        let added = json!({ "output_index": index, "item": pending_item });
         self.encode_event("response.output_item.added", added)
-            + &self.encode_event(&format!("{kind}.delta"), with("delta", &item[key]))
-            + &self.encode_event(&format!("{kind}.done"), with(key, &item[key]))
+            + &self.encode_event(&format!("{kind}.delta"), event_data("delta", &item[key]))
+            + &self.encode_event(&format!("{kind}.done"), event_data(key, &item[key]))
             + &self.encode_event(
                 "response.output_item.done",
                 json!({ "output_index": index, "item": item }),
@@ -665,13 +676,13 @@ impl ResponsesEncoder {
     /// Emits a text delta, first starting a new item unless the open one is of this `kind`.
     fn encode_delta(&mut self, kind: OutputTextItemKind, text: String) -> String {
         let mut events = String::new();
-        if self.items.last().is_none_or(|(open, _)| *open != kind) {
+        if self.items.last().is_none_or(|(open_kind, _)| *open_kind != kind) {
             let index = self.items.len();
-            if let Some((open, text)) = self.items.last() {
+            if let Some((open_kind, text)) = self.items.last() {
                 let item = self.text_output_item_json(
                     index - 1,
                     "completed",
-                    &[open.content_part_json(text, &[])],
+                    &[open_kind.content_part_json(text, &[])],
                 );
                 events += &self.encode_item_done_events(index - 1, &item);
             }
@@ -693,9 +704,9 @@ impl ResponsesEncoder {
             output_index: index,
             content_index: 0,
             item_id: self.output_item_id(index),
-            sequence_number: self.sequence,
+            sequence_number: self.sequence_number,
         };
-        self.sequence += 1;
+        self.sequence_number += 1;
         events + &sse_event(Some(&event.r#type), &event)
     }
 
@@ -730,14 +741,14 @@ struct TextDeltaEvent {
 
 impl ResponseEncoder for ResponsesEncoder {
     fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
-        self.id = finished.answer.envelope.head.id.to_hex();
-        let parts = FinishedCompletion::from(finished);
+        self.id = finished.answer.envelope.summary.id.to_hex();
+        let completion = FinishedCompletion::from(finished);
         let texts = [
-            (OutputTextItemKind::Reasoning, parts.thoughts.clone()),
-            (OutputTextItemKind::Message, parts.text.clone()),
+            (OutputTextItemKind::Reasoning, completion.reasoning.clone()),
+            (OutputTextItemKind::Message, completion.text.clone()),
         ];
         self.items = texts.into_iter().filter(|(_, text)| !text.is_empty()).collect();
-        self.final_response_json(parts).into()
+        self.final_response_json(completion).into()
     }
 
     fn start(&mut self, id: EnvelopeId) -> String {
@@ -787,9 +798,9 @@ impl ResponseEncoder for ResponsesEncoder {
 
     fn encode_stream_error(&mut self, error: ApiError) -> String {
         let mut response = self.response_json("failed", Vec::new());
-        response["error"] = error_shape::to_openai_json(&error)["error"].take();
+        response["error"] = error_format::to_openai_json(&error)["error"].take();
         if error.code() == "REFUSED_BY_GATES" {
-            // Codex generates the answer five more times after any other code.
+            // With any other code, Codex retries the request five times.
             response["error"]["code"] = "invalid_prompt".into();
         }
         self.encode_event("response.failed", json!({ "response": response }))
@@ -806,19 +817,19 @@ mod tests {
 
     use super::*;
 
-    fn asked(body: Value) -> Result<RawInferenceRequest, String> {
-        let how = GenerationParameters::from_request_body(&body, &HANDLED_PARAMETERS);
-        let place = |error: ApiError| error.details().unwrap_or_default().to_owned();
-        let request: ResponsesRequest = deserialize_value(&body).map_err(place)?;
+    fn parse(body: Value) -> Result<RawInferenceRequest, String> {
+        let parameters = GenerationParameters::from_request_body(&body, &HANDLED_PARAMETERS);
+        let error_path = |error: ApiError| error.details().unwrap_or_default().to_owned();
+        let request: ResponsesRequest = deserialize_value(&body).map_err(error_path)?;
         request
-            .into_request(how.map_err(place)?, &ExtractedPdfTexts::default())
-            .map(|(asked, _)| asked.raw)
-            .map_err(place)
+            .into_request(parameters.map_err(error_path)?, &ExtractedPdfTexts::default())
+            .map(|(parsed, _)| parsed.raw)
+            .map_err(error_path)
     }
 
     #[test]
-    fn a_conversation_with_calls_is_read_from_its_items() {
-        let raw = asked(json!({
+    fn input_items_with_tool_calls_are_parsed_into_history() {
+        let raw = parse(json!({
             "instructions": "Be brief.",
             "input": [
                 { "role": "user", "content": [{ "type": "input_text", "text": "Add." }] },
@@ -843,10 +854,10 @@ mod tests {
         }))
         .unwrap();
         assert_eq!(raw.system.as_deref(), Some("Be brief."));
-        let said: Vec<_> =
+        let messages: Vec<_> =
             raw.history.iter().map(|it| (it.role(), it.text(), it.tool_calls().len())).collect();
         assert_eq!(
-            said,
+            messages,
             [(Role::User, "Add.", 0), (Role::Assistant, "I add.", 2), (Role::Tool, "3", 0)]
         );
         assert_eq!((raw.prompt.as_str(), raw.call_id.as_deref()), ("4", Some("2")));
@@ -867,11 +878,11 @@ mod tests {
             { "type": "custom", "name": "patch" },
             { "type": "namespace", "name": "files", "tools": [{ "type": "function", "name": "add" }] },
         ]);
-        let offered = parse_tool_definitions(tools.as_array().unwrap()).unwrap().0;
-        let events = ResponsesEncoder::new(&json!({}), offered);
+        let definitions = parse_tool_definitions(tools.as_array().unwrap()).unwrap().0;
+        let encoder = ResponsesEncoder::new(&json!({}), definitions);
         let call = |name: &str, arguments: &str| {
             let (id, name) = ("1".to_owned(), name.to_owned());
-            events.tool_call_item(0, ToolCall { id, name, arguments: arguments.to_owned() })
+            encoder.tool_call_item(0, ToolCall { id, name, arguments: arguments.to_owned() })
         };
         let patch = call("patch", r#"{"input":"a"}"#);
         assert_eq!((&patch["type"], &patch["input"]), (&json!("custom_tool_call"), &json!("a")));
@@ -881,7 +892,7 @@ mod tests {
 
     #[test]
     fn unsupported_input_is_rejected_with_its_path() {
-        for (body, place) in [
+        for (body, json_path) in [
             (json!({ "input": [] }), "$.input"),
             (json!({ "input": 1 }), "$.input"),
             (json!({ "input": ["a"] }), "$.input[0]"),
@@ -897,7 +908,7 @@ mod tests {
             (json!({ "input": "a", "text": { "format": { "type": "x" } } }), "$.text.format.type"),
             (json!({ "input": "a", "n": 3 }), "$.n"),
         ] {
-            assert_eq!(asked(body.clone()).unwrap_err(), place, "{body}");
+            assert_eq!(parse(body.clone()).unwrap_err(), json_path, "{body}");
         }
     }
 }

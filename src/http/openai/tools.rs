@@ -130,11 +130,11 @@ pub(super) fn apply_tool_choice(
     mut raw: RawInferenceRequest,
 ) -> Result<RawInferenceRequest, ApiError> {
     // Chat completions nest the name under `function`; the Responses API has it at the top level.
-    let named = |value: &Value| {
+    let tool_name = |value: &Value| {
         let name = value["function"]["name"].as_str().or(value["name"].as_str());
         name.map(str::to_owned)
     };
-    raw.tool_choice = match (choice.as_str().or(choice["type"].as_str()), named(choice)) {
+    raw.tool_choice = match (choice.as_str().or(choice["type"].as_str()), tool_name(choice)) {
         (None, _) if choice.is_null() => ToolChoice::Auto,
         (Some("auto"), _) => ToolChoice::Auto,
         (Some("required"), _) => ToolChoice::Required,
@@ -145,7 +145,7 @@ pub(super) fn apply_tool_choice(
         (Some("function" | "custom"), Some(name)) => ToolChoice::Named(name),
         (Some("allowed_tools"), _) => {
             let allowed = choice.get("allowed_tools").unwrap_or(choice);
-            let names = allowed["tools"].as_array().into_iter().flatten().filter_map(named);
+            let names = allowed["tools"].as_array().into_iter().flatten().filter_map(tool_name);
             let names: Vec<String> = names.collect();
             raw.tools.retain(|tool| names.contains(&tool.name));
             if allowed["mode"] == "required" { ToolChoice::Required } else { ToolChoice::Auto }
@@ -163,7 +163,7 @@ mod tests {
     use super::*;
     use crate::http::body::deserialize_value;
 
-    fn chosen(choice: Value) -> Result<(String, ToolChoice), String> {
+    fn apply_choice(choice: Value) -> Result<(String, ToolChoice), String> {
         let tool = |name: &str| json!({ "type": "function", "function": { "name": name } });
         let body = json!({ "tools": [tool("a"), tool("b")], "tool_choice": choice });
         let tools: OpenAiToolOptions = deserialize_value(&body).unwrap();
@@ -192,10 +192,10 @@ mod tests {
             (allowed("auto"), "b", ToolChoice::Auto),
             (allowed("required"), "b", ToolChoice::Required),
         ] {
-            assert_eq!(chosen(choice.clone()), Ok((tools.to_owned(), expected)), "{choice}");
+            assert_eq!(apply_choice(choice.clone()), Ok((tools.to_owned(), expected)), "{choice}");
         }
         for choice in [json!("always"), json!(1), json!({ "type": "function" })] {
-            assert_eq!(chosen(choice), Err("$.tool_choice".to_owned()));
+            assert_eq!(apply_choice(choice), Err("$.tool_choice".to_owned()));
         }
     }
 
@@ -203,7 +203,7 @@ mod tests {
     fn hosted_tool_is_rejected_with_its_path() {
         let body = json!({ "tools": [{ "type": "web_search" }] });
         let tools: OpenAiToolOptions = deserialize_value(&body).unwrap();
-        let refused = tools.apply_to_request(RawInferenceRequest::default()).unwrap_err();
-        assert_eq!(refused.details(), Some("$.tools[0].type"));
+        let error = tools.apply_to_request(RawInferenceRequest::default()).unwrap_err();
+        assert_eq!(error.details(), Some("$.tools[0].type"));
     }
 }

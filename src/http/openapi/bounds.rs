@@ -11,7 +11,7 @@ use bizra_proof::envelope;
 use serde_json::{Value, json};
 
 use crate::http::limits::HttpLimits;
-use crate::http::page::PAGE_DEFAULT;
+use crate::http::pagination::PAGE_DEFAULT;
 
 /// Adds the node's request limits to the schemas of the OpenAPI `document`, as constraints such as `maxLength`.
 pub(super) fn add_schema_limits(document: &mut Value, limits: &HttpLimits) {
@@ -22,6 +22,7 @@ pub(super) fn add_schema_limits(document: &mut Value, limits: &HttpLimits) {
     }
 }
 
+/// Returns each constraint as (JSON pointer to the schema, keyword, value).
 fn schema_constraints(limits: &HttpLimits) -> Vec<(String, &'static str, Value)> {
     let prompts = &limits.prompts;
     let max_tokens_default = prompts.max_tokens_default.min(prompts.max_tokens_max);

@@ -9,39 +9,39 @@ use crate::messages::pattern_memory::PatternMemoryError;
 /// Converts a pattern error to an API error. `json_path` is the JSON path of the offending object.
 pub(super) fn to_api_error(error: &PatternError, json_path: &str) -> ApiError {
     let (code, text) = (error.code(), error.to_string());
-    let refused = match error {
-        PatternError::Content { .. }
-        | PatternError::Tags { .. }
-        | PatternError::Tag
-        | PatternError::Source
-        | PatternError::Embedder
-        | PatternError::Dimension { .. }
-        | PatternError::Number { .. }
-        | PatternError::Zero
+    let api_error = match error {
+        PatternError::ContentSize { .. }
+        | PatternError::TooManyTags { .. }
+        | PatternError::InvalidTag
+        | PatternError::InvalidSource
+        | PatternError::InvalidEmbedder
+        | PatternError::DimensionMismatch { .. }
+        | PatternError::NotFinite { .. }
+        | PatternError::ZeroVector
         | PatternError::TextOrEmbedding
-        | PatternError::Limit
-        | PatternError::Similarity
-        | PatternError::FeedbackNumber
+        | PatternError::InvalidLimit
+        | PatternError::InvalidSimilarity
+        | PatternError::InvalidSequenceNumber
         | PatternError::TooLarge { .. }
         | PatternError::DocumentName
         | PatternError::Json(_) => ApiError::bad_request(code, text),
-        PatternError::Signature => ApiError::forbidden(code, text),
-        PatternError::Embedders { .. } | PatternError::Stale { .. } => {
+        PatternError::InvalidSignature => ApiError::forbidden(code, text),
+        PatternError::TooManyEmbedders { .. } | PatternError::StaleFeedback { .. } => {
             ApiError::new(StatusCode::CONFLICT, code, text)
         }
         // These errors do not refer to a request field.
         PatternError::DocumentSize { .. } => return ApiError::bad_request(code, text),
-        PatternError::Unknown(_) => return ApiError::new(StatusCode::NOT_FOUND, code, text),
+        PatternError::NotFound(_) => return ApiError::new(StatusCode::NOT_FOUND, code, text),
         PatternError::Full { .. }
         | PatternError::DocumentsFull { .. }
-        | PatternError::Signers { .. }
-        | PatternError::NoCandidate { .. } => {
+        | PatternError::TooManySigners { .. }
+        | PatternError::NotEligible { .. } => {
             return ApiError::new(StatusCode::CONFLICT, code, text);
         }
-        PatternError::Waiting { .. } => return ApiError::unavailable(code, text),
+        PatternError::TooManyProposals { .. } => return ApiError::unavailable(code, text),
     };
     let field = error.field().map_or(json_path.to_owned(), |field| format!("{json_path}.{field}"));
-    refused.with_details(field)
+    api_error.with_details(field)
 }
 
 impl From<PatternError> for ApiError {
@@ -74,9 +74,9 @@ impl From<PatternMemoryError> for ApiError {
             PatternMemoryError::DiskFull(reason) => {
                 Self::new(StatusCode::INSUFFICIENT_STORAGE, "DISK_FULL", reason)
             }
-            PatternMemoryError::Unavailable(inner) => {
+            PatternMemoryError::Unavailable(reason) => {
                 let text = "pattern memory is temporarily unavailable";
-                Self::unavailable("PATTERNS_UNAVAILABLE", text).with_log_reason(inner)
+                Self::unavailable("PATTERNS_UNAVAILABLE", text).with_log_reason(reason)
             }
         }
     }

@@ -9,7 +9,7 @@ use hyper::{HeaderMap, Request};
 use tower::ServiceExt;
 
 use crate::http::app::AppState;
-use crate::http::error_shape::ErrorFormat;
+use crate::http::error_format::ErrorFormat;
 use crate::http::server::PeerAddr;
 use crate::http::ws::method::InternalHttpRequest;
 
@@ -30,7 +30,7 @@ const INHERITED_HEADERS: [HeaderName; 9] = [
 /// Address and credentials of a WebSocket client, with the router that serves its calls.
 #[derive(Clone)]
 pub(super) struct SocketClient {
-    operations: Router,
+    api_router: Router,
     peer: PeerAddr,
     headers: HeaderMap,
 }
@@ -38,13 +38,13 @@ pub(super) struct SocketClient {
 impl SocketClient {
     /// Creates a client from the headers of its handshake.
     pub(super) fn new(api_router: Router, peer: PeerAddr, headers: &HeaderMap) -> Self {
-        let mut kept = HeaderMap::with_capacity(4);
+        let mut inherited = HeaderMap::with_capacity(4);
         for name in &INHERITED_HEADERS {
             for value in headers.get_all(name) {
-                kept.append(name, value.clone());
+                inherited.append(name, value.clone());
             }
         }
-        Self { operations: api_router, peer, headers: kept }
+        Self { api_router, peer, headers: inherited }
     }
 
     /// Authenticates the client again with the credentials from its WebSocket handshake; `None` if the API key is no longer
@@ -65,8 +65,8 @@ impl SocketClient {
         request.extensions_mut().insert(self.peer);
         // WebSocket errors use the native format, whichever API was called.
         request.extensions_mut().insert(ErrorFormat::Native);
-        let answer = self.operations.clone().oneshot(request).await;
-        answer.unwrap_or_else(|never: std::convert::Infallible| match never {})
+        let response = self.api_router.clone().oneshot(request).await;
+        response.unwrap_or_else(|never: std::convert::Infallible| match never {})
     }
 }
 

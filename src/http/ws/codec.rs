@@ -163,16 +163,16 @@ mod tests {
 
     use super::*;
 
-    fn unpacked(bytes: &[u8]) -> Result<Value, String> {
+    fn decode(bytes: &[u8]) -> Result<Value, String> {
         decode_msgpack(&Bytes::copy_from_slice(bytes))
     }
 
     #[test]
-    fn what_json_does_not_have_is_refused() {
+    fn invalid_or_non_json_msgpack_is_rejected() {
         let deep = [vec![0x91; 100], vec![0xc0]].concat();
         for bytes in [
             &b""[..],
-            b"\xc1",                                 // never used
+            b"\xc1",                                 // reserved marker
             b"\xc4\x01a",                            // binary
             b"\xd4\x01\x00",                         // an extension
             b"\xcb\x7f\xf8\0\0\0\0\0\0",             // NaN
@@ -180,20 +180,20 @@ mod tests {
             b"\xcf\x00\x20\0\0\0\0\0\0",             // 2^53
             b"\xcf\xff\xff\xff\xff\xff\xff\xff\xff", // 2^64 - 1
             b"\x82\xa1a\x01\xa1a\x02",               // a repeated key
-            b"\x81\x01\x01",                         // a key that is no text
-            b"\xa1\xff",                             // a string that is no UTF-8
+            b"\x81\x01\x01",                         // a non-string key
+            b"\xa1\xff",                             // invalid UTF-8
             b"\xc0\xc0",                             // two values
             b"\xdd\xff\xff\xff\xff",                 // declares four billion items, has none
-            b"\xdf\xff\xff\xff\xff",                 // as many members
-            b"\xdb\xff\xff\xff\xffa",                // as many bytes of text
+            b"\xdf\xff\xff\xff\xff",                 // likewise for map entries
+            b"\xdb\xff\xff\xff\xffa",                // likewise for string bytes
             &deep,
         ] {
-            assert!(unpacked(bytes).is_err(), "{}", bytes.escape_ascii());
+            assert!(decode(bytes).is_err(), "{}", bytes.escape_ascii());
         }
     }
 
     #[test]
-    fn each_kind_of_socket_takes_its_kind_of_frame() {
+    fn json_requires_text_frames_and_msgpack_binary_frames() {
         let (text, binary) = (Message::text("{}"), Message::binary(vec![0x80]));
         assert_eq!(FrameEncoding::Json.decode_frame(&text).unwrap(), json!({}));
         assert_eq!(FrameEncoding::MsgPack.decode_frame(&binary).unwrap(), json!({}));
@@ -221,15 +221,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_reads_back(value in any_value()) {
+        fn encoding_round_trips(value in any_value()) {
             for (codec, _) in FrameEncoding::ALL {
                 prop_assert_eq!(&codec.decode_frame(&codec.encode(&value)).unwrap(), &value);
             }
         }
 
         #[test]
-        fn no_bytes_make_it_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = unpacked(&bytes);
+        fn decoding_arbitrary_bytes_never_panics(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
+            let _ = decode(&bytes);
         }
     }
 }

@@ -60,7 +60,7 @@ impl ClientFrame {
             }
         };
         match FrameCommand::from_json_object(frame, id.as_ref()) {
-            Ok(ask) => Ok(Self { id, command: ask }),
+            Ok(command) => Ok(Self { id, command }),
             Err(error) => Err((id, error)),
         }
     }
@@ -93,8 +93,8 @@ impl FrameCommand {
                 }
             },
             _ => {
-                let known = "ping, status, subscribe, unsubscribe, call, generate, cancel";
-                let error = format!("unknown frame type; expected one of: {known}");
+                let valid_types = "ping, status, subscribe, unsubscribe, call, generate, cancel";
+                let error = format!("unknown frame type; expected one of: {valid_types}");
                 return Err(ApiError::bad_request("UNKNOWN_TYPE", error));
             }
         })
@@ -144,11 +144,11 @@ pub(super) fn server_frame(kind: &str, id: Option<&FrameId>, body: Value) -> Val
 
 /// Builds an error frame for an error that has no HTTP request, and therefore no request id.
 pub(super) fn error_frame(id: Option<&FrameId>, error: &ApiError) -> Value {
-    let mut told = error.to_json("");
-    if let Some(told) = told.as_object_mut() {
-        told.remove("request_id");
+    let mut body = error.to_json("");
+    if let Some(fields) = body.as_object_mut() {
+        fields.remove("request_id");
     }
-    http_error_frame(id, Some(error.status().as_u16()), told)
+    http_error_frame(id, Some(error.status().as_u16()), body)
 }
 
 /// Converts an HTTP error body into an error frame: renames `error` to `message` and adds `status`. An error within a
@@ -158,11 +158,11 @@ pub(super) fn http_error_frame(
     status: Option<u16>,
     mut error_body: Value,
 ) -> Value {
-    if let Some(told) = error_body.as_object_mut() {
-        let message = told.remove("error").unwrap_or_default();
-        told.insert("message".into(), message);
+    if let Some(fields) = error_body.as_object_mut() {
+        let message = fields.remove("error").unwrap_or_default();
+        fields.insert("message".into(), message);
         if let Some(status) = status {
-            told.insert("status".into(), status.into());
+            fields.insert("status".into(), status.into());
         }
     }
     server_frame("error", id, error_body)
@@ -174,7 +174,7 @@ mod tests {
 
     use super::*;
 
-    fn code(frame: Value) -> (Option<FrameId>, &'static str) {
+    fn parse_error(frame: Value) -> (Option<FrameId>, &'static str) {
         let (id, error) = ClientFrame::from_json_value(frame).unwrap_err();
         (id, error.code())
     }
@@ -197,25 +197,25 @@ mod tests {
             (json!({"type": "ping", "id": ""}), None, "INVALID_ID"),
             (json!({"type": "ping", "id": "x".repeat(129)}), None, "INVALID_ID"),
         ] {
-            assert_eq!(code(frame.clone()), (id, expected), "{frame}");
+            assert_eq!(parse_error(frame.clone()), (id, expected), "{frame}");
         }
     }
 
     #[test]
-    fn an_answer_repeats_the_id_and_no_other_has_one() {
+    fn response_has_an_id_only_if_the_request_had_one() {
         let frame = ClientFrame::from_json_value(json!({"type": "ping", "id": "a"})).unwrap();
         assert_eq!(frame, ClientFrame { id: Some(json!("a")), command: FrameCommand::Ping });
-        let told = server_frame("pong", frame.id.as_ref(), json!({"timestamp": 1}));
-        assert_eq!(told, json!({"type": "pong", "id": "a", "timestamp": 1}));
+        let response = server_frame("pong", frame.id.as_ref(), json!({"timestamp": 1}));
+        assert_eq!(response, json!({"type": "pong", "id": "a", "timestamp": 1}));
         assert_eq!(server_frame("pong", None, json!({})), json!({"type": "pong"}));
     }
 
     #[test]
     fn an_error_has_code_and_message() {
-        let told = error_frame(None, &ApiError::bad_request("CODE", "why").with_details("$.x"));
+        let frame = error_frame(None, &ApiError::bad_request("CODE", "why").with_details("$.x"));
         let expected = json!({
             "type": "error", "code": "CODE", "message": "why", "details": "$.x", "status": 400,
         });
-        assert_eq!(told, expected);
+        assert_eq!(frame, expected);
     }
 }

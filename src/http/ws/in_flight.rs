@@ -14,7 +14,7 @@ use tokio::task;
 use tokio::task::{AbortHandle, JoinError, JoinSet};
 
 use crate::http::error::ApiError;
-use crate::http::inference::GENERATE;
+use crate::http::inference::GENERATE_PATH;
 use crate::http::ws::client::SocketClient;
 use crate::http::ws::frame::{FrameId, error_frame, http_error_frame, message_frame, server_frame};
 use crate::http::ws::method::InternalHttpRequest;
@@ -36,14 +36,14 @@ pub(super) enum InFlightRequestKind {
 /// A WebSocket frame that a background task produced for one in-flight call or generation.
 #[derive(Debug)]
 struct CallResponseFrame {
-    serial: u64,
+    call_number: u64,
     frame: Value,
     is_last: bool,
 }
 
 #[derive(Debug)]
 struct RunningCall {
-    serial: u64,
+    call_number: u64,
     id: Option<FrameId>,
     kind: InFlightRequestKind,
     task: AbortHandle,
@@ -57,14 +57,14 @@ pub(super) struct InFlightCalls {
     tasks: JoinSet<()>,
     sender: mpsc::Sender<CallResponseFrame>,
     receiver: mpsc::Receiver<CallResponseFrame>,
-    last_serial: u64,
+    last_call_number: u64,
 }
 
 impl InFlightCalls {
     pub(super) fn new(client: SocketClient) -> Self {
-        let (sender, said) = mpsc::channel(PENDING_FRAMES_MAX);
+        let (sender, receiver) = mpsc::channel(PENDING_FRAMES_MAX);
         let (running, tasks) = (Vec::new(), JoinSet::new());
-        Self { client: Arc::new(client), running, tasks, sender, receiver: said, last_serial: 0 }
+        Self { client: Arc::new(client), running, tasks, sender, receiver, last_call_number: 0 }
     }
 
     /// Returns the client on whose behalf the calls run.
@@ -74,7 +74,7 @@ impl InFlightCalls {
 
     /// Returns the number of in-flight requests of this kind.
     pub(super) fn count(&self, kind: InFlightRequestKind) -> usize {
-        self.running.iter().filter(|work| work.kind == kind).count()
+        self.running.iter().filter(|call| call.kind == kind).count()
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -83,16 +83,16 @@ impl InFlightCalls {
 
     /// Whether a request with this id is in flight.
     pub(super) fn contains_id(&self, id: &FrameId) -> bool {
-        self.running.iter().any(|work| work.id.as_ref() == Some(id))
+        self.running.iter().any(|call| call.id.as_ref() == Some(id))
     }
 
     /// Spawns a task that sends a call to the router.
     pub(super) fn spawn_call(&mut self, id: Option<FrameId>, operation: InternalHttpRequest) {
         let client = Arc::clone(&self.client);
-        self.spawn(InFlightRequestKind::Call, id, move |speaker| async move {
+        self.spawn(InFlightRequestKind::Call, id, move |sender| async move {
             let response = client.dispatch(operation).await;
-            let frame = response_to_frame(speaker.id.as_ref(), response).await;
-            speaker.send_last_frame(frame).await;
+            let frame = response_to_frame(sender.id.as_ref(), response).await;
+            sender.send_last_frame(frame).await;
         });
     }
 
@@ -105,14 +105,14 @@ impl InFlightCalls {
         request.insert("stream".into(), true.into());
         let operation = InternalHttpRequest {
             method: Method::POST,
-            path: hyper::http::uri::PathAndQuery::from_static(GENERATE),
+            path: hyper::http::uri::PathAndQuery::from_static(GENERATE_PATH),
             body: Some(Value::Object(request)),
         };
         let client = Arc::clone(&self.client);
-        self.spawn(InFlightRequestKind::Generate, id, move |speaker| async move {
+        self.spawn(InFlightRequestKind::Generate, id, move |sender| async move {
             let response = client.dispatch(operation).await;
-            let last = forward_stream(&speaker, response).await;
-            speaker.send_last_frame(last).await;
+            let last_frame = forward_stream(&sender, response).await;
+            sender.send_last_frame(last_frame).await;
         });
     }
 
@@ -120,53 +120,53 @@ impl InFlightCalls {
         &mut self,
         kind: InFlightRequestKind,
         id: Option<FrameId>,
-        work: impl FnOnce(CallFrameSender) -> F,
+        make_task: impl FnOnce(CallFrameSender) -> F,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.last_serial += 1;
-        let serial = self.last_serial;
-        let speaker = CallFrameSender { serial, id: id.clone(), sender: self.sender.clone() };
-        let task = self.tasks.spawn(work(speaker));
-        self.running.push(RunningCall { serial, id, kind, task });
+        self.last_call_number += 1;
+        let call_number = self.last_call_number;
+        let sender = CallFrameSender { call_number, id: id.clone(), sender: self.sender.clone() };
+        let task = self.tasks.spawn(make_task(sender));
+        self.running.push(RunningCall { call_number, id, kind, task });
     }
 
     /// Aborts the request with this id and discards its pending frames. Returns whether there was one.
     pub(super) fn cancel(&mut self, id: &FrameId) -> bool {
-        let Some(at) = self.running.iter().position(|work| work.id.as_ref() == Some(id)) else {
+        let Some(index) = self.running.iter().position(|call| call.id.as_ref() == Some(id)) else {
             return false;
         };
-        self.running.swap_remove(at).task.abort();
+        self.running.swap_remove(index).task.abort();
         true
     }
 
     /// Aborts all requests and returns an error frame for each.
     pub(super) fn abort_all(&mut self, reason: &ApiError) -> Vec<Value> {
         self.tasks.abort_all();
-        self.running.drain(..).map(|work| error_frame(work.id.as_ref(), reason)).collect()
+        self.running.drain(..).map(|call| error_frame(call.id.as_ref(), reason)).collect()
     }
 
     /// Waits for the next frame from any task. Cancel-safe.
     pub(super) async fn next_response_frame(&mut self) -> Value {
         loop {
             // Reap finished tasks first, so that a steady flow of frames cannot delay that.
-            while let Some(ended) = self.tasks.try_join_next_with_id() {
-                if let Some(frame) = self.error_frame_for_panic(ended) {
+            while let Some(join_result) = self.tasks.try_join_next_with_id() {
+                if let Some(frame) = self.error_frame_for_panic(join_result) {
                     return frame;
                 }
             }
             tokio::select! {
                 // Frames first: a task sends its last frame before it finishes.
                 biased;
-                Some(said) = self.receiver.recv() => {
-                    let Some(at) = self.running_call_index(said.serial) else { continue };
-                    if said.is_last {
-                        self.running.swap_remove(at);
+                Some(response) = self.receiver.recv() => {
+                    let Some(index) = self.running_call_index(response.call_number) else { continue };
+                    if response.is_last {
+                        self.running.swap_remove(index);
                     }
-                    return said.frame;
+                    return response.frame;
                 }
-                Some(ended) = self.tasks.join_next_with_id(), if !self.tasks.is_empty() => {
-                    if let Some(frame) = self.error_frame_for_panic(ended) {
+                Some(join_result) = self.tasks.join_next_with_id(), if !self.tasks.is_empty() => {
+                    if let Some(frame) = self.error_frame_for_panic(join_result) {
                         return frame;
                     }
                 }
@@ -180,22 +180,22 @@ impl InFlightCalls {
         &mut self,
         join_result: Result<(task::Id, ()), JoinError>,
     ) -> Option<Value> {
-        let failed = join_result.err()?;
-        let at = self.running.iter().position(|work| work.task.id() == failed.id())?;
-        let work = self.running.swap_remove(at);
-        tracing::error!(error = %failed, "WebSocket call task failed");
-        Some(error_frame(work.id.as_ref(), &ApiError::internal(failed.to_string())))
+        let join_error = join_result.err()?;
+        let index = self.running.iter().position(|call| call.task.id() == join_error.id())?;
+        let call = self.running.swap_remove(index);
+        tracing::error!(error = %join_error, "WebSocket call task failed");
+        Some(error_frame(call.id.as_ref(), &ApiError::internal(join_error.to_string())))
     }
 
     fn running_call_index(&self, call_number: u64) -> Option<usize> {
-        self.running.iter().position(|work| work.serial == call_number)
+        self.running.iter().position(|call| call.call_number == call_number)
     }
 }
 
 /// Sender through which a call task passes frames to its socket.
 #[derive(Debug)]
 struct CallFrameSender {
-    serial: u64,
+    call_number: u64,
     id: Option<FrameId>,
     sender: mpsc::Sender<CallResponseFrame>,
 }
@@ -211,7 +211,10 @@ impl CallFrameSender {
 
     async fn send(&self, frame: Value, is_last: bool) {
         // The receiver is dropped only when this task is being aborted.
-        let _ = self.sender.send(CallResponseFrame { serial: self.serial, frame, is_last }).await;
+        let _ = self
+            .sender
+            .send(CallResponseFrame { call_number: self.call_number, frame, is_last })
+            .await;
     }
 }
 
@@ -220,15 +223,15 @@ async fn response_to_frame(id: Option<&FrameId>, response: Response) -> Value {
     let content_type = parts.headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let content_type = content_type.unwrap_or_default().to_owned();
     if content_type.starts_with("text/event-stream") {
-        let told = "a call cannot stream its response; use a generate frame";
-        return error_frame(id, &ApiError::bad_request("STREAM_OVER_CALL", told));
+        let message = "a call cannot stream its response; use a generate frame";
+        return error_frame(id, &ApiError::bad_request("STREAM_OVER_CALL", message));
     }
     let bytes = match Limited::new(body, RESPONSE_BYTES_MAX).collect().await {
         Ok(collected) => collected.to_bytes(),
         Err(_) => {
-            let told =
+            let message =
                 format!("the response exceeds {RESPONSE_BYTES_MAX} bytes or was interrupted");
-            return error_frame(id, &ApiError::internal(told));
+            return error_frame(id, &ApiError::internal(message));
         }
     };
     let data = if content_type.starts_with("application/json") {
@@ -240,9 +243,9 @@ async fn response_to_frame(id: Option<&FrameId>, response: Response) -> Value {
         return message_frame(id, &ServerMessage::Result { data });
     }
     let mut frame = http_error_frame(id, Some(parts.status.as_u16()), data);
-    let wait = parts.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+    let retry_after = parts.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
     if let (Some(frame), Some(seconds)) =
-        (frame.as_object_mut(), wait.and_then(|it| it.parse::<u64>().ok()))
+        (frame.as_object_mut(), retry_after.and_then(|it| it.parse::<u64>().ok()))
     {
         frame.insert("retry_after".into(), seconds.into());
     }
@@ -256,7 +259,7 @@ async fn forward_stream(sender: &CallFrameSender, response: Response) -> Value {
     if !content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/event-stream")) {
         return response_to_frame(id, response).await;
     }
-    let mut events = SseEventReader { body: response.into_body(), text: Vec::new() };
+    let mut events = SseEventReader { body: response.into_body(), buffer: Vec::new() };
     while let Some((name, data)) = events.next().await {
         match name.as_str() {
             "token" => sender.send_frame(server_frame("token", id, data)).await,
@@ -273,25 +276,26 @@ async fn forward_stream(sender: &CallFrameSender, response: Response) -> Value {
 /// Parser for the node's own server-sent events: `event: name`, `data: JSON`, an empty line.
 struct SseEventReader {
     body: Body,
-    text: Vec<u8>,
+    buffer: Vec<u8>,
 }
 
 impl SseEventReader {
+    /// Returns the next event as (name, data), or `None` if the stream ends, fails or exceeds the size limit.
     async fn next(&mut self) -> Option<(String, Value)> {
         loop {
-            while let Some(end) = self.text.windows(2).position(|pair| pair == b"\n\n") {
-                let block: Vec<u8> = self.text.drain(..end + 2).collect();
+            while let Some(end) = self.buffer.windows(2).position(|pair| pair == b"\n\n") {
+                let block: Vec<u8> = self.buffer.drain(..end + 2).collect();
                 // A block without both lines is a comment.
                 if let Some(event) = parse_event(&block) {
                     return Some(event);
                 }
             }
-            if self.text.len() > RESPONSE_BYTES_MAX {
+            if self.buffer.len() > RESPONSE_BYTES_MAX {
                 return None;
             }
             let frame = self.body.frame().await?.ok()?;
             if let Ok(data) = frame.into_data() {
-                self.text.extend_from_slice(&data);
+                self.buffer.extend_from_slice(&data);
             }
         }
     }
@@ -313,7 +317,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn events_are_read_however_they_are_cut() {
+    async fn sse_events_are_parsed_across_chunk_boundaries() {
         let text = ": a comment\n\nevent: token\ndata: {\"text\":\"a\\n\\nb\"}\n\n:\n\nevent: done\n\
                     data: {}\n\n";
         for size in [1, 2, 3, 7, 1000] {
@@ -323,47 +327,48 @@ mod tests {
                 .map(|chunk| Ok::<_, Infallible>(chunk.to_vec()))
                 .collect();
             let body = Body::from_stream(futures_util::stream::iter(chunks));
-            let mut events = SseEventReader { body, text: Vec::new() };
-            let mut read = Vec::new();
+            let mut events = SseEventReader { body, buffer: Vec::new() };
+            let mut parsed = Vec::new();
             while let Some(event) = events.next().await {
-                read.push(event);
+                parsed.push(event);
             }
             let expected =
                 [("token".to_owned(), json!({"text": "a\n\nb"})), ("done".to_owned(), json!({}))];
-            assert_eq!(read, expected, "{size}");
+            assert_eq!(parsed, expected, "{size}");
         }
     }
 
-    fn status() -> InternalHttpRequest {
+    fn status_request() -> InternalHttpRequest {
         InternalHttpRequest::from_method_name("status", None).unwrap()
     }
 
-    fn works(operations: axum::Router) -> InFlightCalls {
+    fn in_flight_calls(api_router: axum::Router) -> InFlightCalls {
         let peer = crate::http::server::PeerAddr("127.0.0.1:1".parse().unwrap());
-        InFlightCalls::new(SocketClient::new(operations, peer, &hyper::HeaderMap::new()))
+        InFlightCalls::new(SocketClient::new(api_router, peer, &hyper::HeaderMap::new()))
     }
 
     #[tokio::test]
     async fn a_panicking_call_is_reported_and_its_id_is_freed() {
-        let panics = axum::routing::get(async || -> &'static str { panic!("nutmeg") });
-        let mut works = works(axum::Router::new().route("/api/v1/status", panics));
-        works.spawn_call(Some(json!(1)), status());
-        let told = works.next_response_frame().await;
-        assert_eq!((&told["id"], &told["code"]), (&json!(1), &json!("INTERNAL")));
-        assert!(!told.to_string().contains("nutmeg"), "{told}");
-        assert!(works.is_empty() && works.tasks.is_empty());
+        let panicking_handler = axum::routing::get(async || -> &'static str { panic!("nutmeg") });
+        let mut calls =
+            in_flight_calls(axum::Router::new().route("/api/v1/status", panicking_handler));
+        calls.spawn_call(Some(json!(1)), status_request());
+        let frame = calls.next_response_frame().await;
+        assert_eq!((&frame["id"], &frame["code"]), (&json!(1), &json!("INTERNAL")));
+        assert!(!frame.to_string().contains("nutmeg"), "{frame}");
+        assert!(calls.is_empty() && calls.tasks.is_empty());
     }
 
     #[tokio::test]
     async fn finished_tasks_are_reaped_while_others_send_frames() {
         let text = axum::routing::get(async || "text");
-        let mut works = works(axum::Router::new().route("/api/v1/status", text));
+        let mut calls = in_flight_calls(axum::Router::new().route("/api/v1/status", text));
         for id in 0..200 {
-            works.spawn_call(Some(json!(id)), status());
+            calls.spawn_call(Some(json!(id)), status_request());
             if id >= 8 {
-                assert_eq!(works.next_response_frame().await["data"], "text");
+                assert_eq!(calls.next_response_frame().await["data"], "text");
             }
-            assert!(works.tasks.len() <= 16, "{}", works.tasks.len());
+            assert!(calls.tasks.len() <= 16, "{}", calls.tasks.len());
         }
     }
 }

@@ -8,7 +8,7 @@ use serde_json::{Map, Value};
 use crate::http::error::ApiError;
 use crate::http::router::{Route, path_to_dotted_name, routes};
 
-const BASE: &str = "/api/v1/";
+const API_PREFIX: &str = "/api/v1/";
 
 /// Maximum length of a path parameter, in characters. A proposal id has 69.
 const PATH_PARAM_CHARS_MAX: usize = 72;
@@ -43,7 +43,7 @@ impl InternalHttpRequest {
             _ => return Err(unknown_method_error()),
         };
         let path = match path.strip_prefix('/') {
-            Some(rest) if !needs_no_api_prefix(path) => format!("{BASE}{rest}"),
+            Some(rest) if !needs_no_api_prefix(path) => format!("{API_PREFIX}{rest}"),
             Some(_) => path.to_owned(),
             None => return Err(unknown_method_error()),
         };
@@ -51,30 +51,30 @@ impl InternalHttpRequest {
     }
 
     fn from_dotted_name(name: &str, params: Option<Value>) -> Result<Self, ApiError> {
-        let (path_words, verb) = match name.rsplit_once('.') {
-            Some((words, "get")) => (words, Some(Method::GET)),
-            Some((words, "post")) => (words, Some(Method::POST)),
-            Some((words, "delete")) => (words, Some(Method::DELETE)),
+        let (dotted_path, verb) = match name.rsplit_once('.') {
+            Some((prefix, "get")) => (prefix, Some(Method::GET)),
+            Some((prefix, "post")) => (prefix, Some(Method::POST)),
+            Some((prefix, "delete")) => (prefix, Some(Method::DELETE)),
             _ => (name, None),
         };
-        let named = routes()
+        let candidates = routes()
             .iter()
-            .filter(|route| route.name == name || path_to_dotted_name(&route.path) == path_words);
+            .filter(|route| route.name == name || path_to_dotted_name(&route.path) == dotted_path);
         // A collection and its items may share a name; a given path parameter selects the item route.
-        let is_given = |part| params.as_ref().is_some_and(|params| params.get(part).is_some());
-        let route = named.max_by_key(|Route { path, method, .. }| {
-            let part = path_param_name(path);
-            (part.is_some_and(is_given), part.is_none(), *method == Method::GET)
+        let has_param = |param| params.as_ref().is_some_and(|params| params.get(param).is_some());
+        let route = candidates.max_by_key(|Route { path, method, .. }| {
+            let param = path_param_name(path);
+            (param.is_some_and(has_param), param.is_none(), *method == Method::GET)
         });
         let Route { method, path: pattern, .. } = route.ok_or_else(unknown_method_error)?;
         let method = verb.unwrap_or_else(|| method.clone());
         let mut params = params;
         let mut path = String::new();
-        for part in pattern.split('/').skip(1) {
+        for segment in pattern.split('/').skip(1) {
             path.push('/');
-            match part.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')) {
+            match segment.strip_prefix('{').and_then(|rest| rest.strip_suffix('}')) {
                 Some(key) => path.push_str(&take_path_param(params.as_mut(), key)?),
-                None => path.push_str(part),
+                None => path.push_str(segment),
             }
         }
         if method != Method::POST && params.as_ref().is_some_and(is_empty_object) {
@@ -102,9 +102,9 @@ fn needs_no_api_prefix(path: &str) -> bool {
     fn first_segment(path: &str) -> &str {
         path[1..].split(['/', '?']).next().unwrap_or_default()
     }
-    path.starts_with(BASE)
-        || routes().iter().any(|Route { path: known, .. }| {
-            !known.starts_with(BASE) && first_segment(known) == first_segment(path)
+    path.starts_with(API_PREFIX)
+        || routes().iter().any(|Route { path: route_path, .. }| {
+            !route_path.starts_with(API_PREFIX) && first_segment(route_path) == first_segment(path)
         })
 }
 
@@ -115,12 +115,12 @@ fn path_param_name(pattern: &str) -> Option<&str> {
 
 /// Removes a path parameter from the call's parameters and validates it.
 fn take_path_param(params: Option<&mut Value>, key: &str) -> Result<String, ApiError> {
-    let part = params.and_then(Value::as_object_mut).and_then(|params| params.remove(key));
-    let is_part = |text: &str| {
+    let value = params.and_then(Value::as_object_mut).and_then(|params| params.remove(key));
+    let is_valid_segment = |text: &str| {
         is_ascii_identifier(text, b"._-", PATH_PARAM_CHARS_MAX) && !text.starts_with('.')
     };
-    match part {
-        Some(Value::String(part)) if is_part(&part) => Ok(part),
+    match value {
+        Some(Value::String(value)) if is_valid_segment(&value) => Ok(value),
         _ => {
             let error = format!(
                 "{key} must be 1 to {PATH_PARAM_CHARS_MAX} characters from: letters, digits, . _ -"
@@ -147,13 +147,13 @@ mod tests {
 
     use super::*;
 
-    fn found(name: &str, params: Option<Value>) -> (String, String, Option<Value>) {
+    fn resolve(name: &str, params: Option<Value>) -> (String, String, Option<Value>) {
         let operation = InternalHttpRequest::from_method_name(name, params).unwrap();
         (operation.method.to_string(), operation.path.to_string(), operation.body)
     }
 
     #[test]
-    fn a_method_is_a_verb_and_a_path_or_the_path_in_words() {
+    fn verb_with_path_and_dotted_name_both_resolve() {
         let empty = Some(json!({}));
         for (name, verb, path) in [
             ("POST /inference/tier", "POST", "/api/v1/inference/tier"),
@@ -168,7 +168,7 @@ mod tests {
             ("constitution.check", "POST", "/api/v1/constitution/check"),
         ] {
             let expected = (verb.to_owned(), path.to_owned(), empty.clone());
-            assert_eq!(found(name, None), expected, "{name}");
+            assert_eq!(resolve(name, None), expected, "{name}");
         }
         for (name, path) in [
             ("GET /status", "/api/v1/status"),
@@ -179,33 +179,33 @@ mod tests {
             ("actors", "/api/v1/actors"),
             ("GET /livez", "/livez"),
         ] {
-            assert_eq!(found(name, None), ("GET".to_owned(), path.to_owned(), None), "{name}");
+            assert_eq!(resolve(name, None), ("GET".to_owned(), path.to_owned(), None), "{name}");
         }
     }
 
     #[test]
-    fn a_part_of_the_path_is_a_parameter() {
+    fn path_parameters_are_taken_from_params() {
         let (_, path, body) =
-            found("actors.stop", Some(json!({"name": "gate-chain", "kind": "kill"})));
+            resolve("actors.stop", Some(json!({"name": "gate-chain", "kind": "kill"})));
         assert_eq!(path, "/api/v1/actors/gate-chain/stop");
         assert_eq!(body, Some(json!({"kind": "kill"})));
-        // All of them have the same name as one, which is told by its part.
-        let all = found("federation.proposals", Some(json!({})));
-        assert_eq!(all, ("GET".to_owned(), "/api/v1/federation/proposals".to_owned(), None));
+        // The collection and item routes share a name; the path parameter selects the item route.
+        let collection = resolve("federation.proposals", Some(json!({})));
+        assert_eq!(collection, ("GET".to_owned(), "/api/v1/federation/proposals".to_owned(), None));
         let id = format!("prop_{}", "0".repeat(64));
-        let one = found("federation.proposals", Some(json!({ "id": id })));
-        assert_eq!(one.1, format!("/api/v1/federation/proposals/{id}"));
-        let (verb, path, _) = found("models.pulls", Some(json!({"id": "pull_1_2"})));
+        let item = resolve("federation.proposals", Some(json!({ "id": id })));
+        assert_eq!(item.1, format!("/api/v1/federation/proposals/{id}"));
+        let (verb, path, _) = resolve("models.pulls", Some(json!({"id": "pull_1_2"})));
         assert_eq!((verb.as_str(), path.as_str()), ("GET", "/api/v1/models/pulls/pull_1_2"));
-        let (verb, path, _) = found("preferences.of", Some(json!({"subject": "ann"})));
+        let (verb, path, _) = resolve("preferences.of", Some(json!({"subject": "ann"})));
         assert_eq!((verb.as_str(), path.as_str()), ("GET", "/api/v1/preferences/of/ann"));
-        let (verb, path, _) = found("models.pulls.cancel", Some(json!({"id": "pull_1_2"})));
+        let (verb, path, _) = resolve("models.pulls.cancel", Some(json!({"id": "pull_1_2"})));
         assert_eq!(
             (verb.as_str(), path.as_str()),
             ("POST", "/api/v1/models/pulls/pull_1_2/cancel")
         );
         let id = format!("pat_{}", "0".repeat(32));
-        for (name, given, verb, path) in [
+        for (name, params, verb, path) in [
             ("patterns", json!({}), "GET", "/api/v1/patterns".to_owned()),
             ("patterns.post", json!({}), "POST", "/api/v1/patterns".to_owned()),
             ("patterns", json!({ "id": id }), "GET", format!("/api/v1/patterns/{id}")),
@@ -215,19 +215,19 @@ mod tests {
             ("patterns.id.get", json!({ "id": id }), "GET", format!("/api/v1/patterns/{id}")),
             ("v1.models.id", json!({ "id": "auto" }), "GET", "/v1/models/auto".to_owned()),
         ] {
-            let (found_verb, found_path, _) = found(name, Some(given));
+            let (found_verb, found_path, _) = resolve(name, Some(params));
             assert_eq!((found_verb.as_str(), found_path), (verb, path), "{name}");
         }
         for name in [json!("a/b"), json!(".."), json!(""), json!("a?b"), json!(1), json!("\u{e9}")]
         {
-            let refused =
+            let result =
                 InternalHttpRequest::from_method_name("actors.stop", Some(json!({ "name": name })));
-            assert_eq!(refused.unwrap_err().code(), "INVALID_PARAMS");
+            assert_eq!(result.unwrap_err().code(), "INVALID_PARAMS");
         }
     }
 
     #[test]
-    fn what_is_no_method_is_unknown() {
+    fn invalid_method_names_are_rejected() {
         for name in [
             "",
             " ",
@@ -251,8 +251,8 @@ mod tests {
                 "{name}"
             );
         }
-        let refused = InternalHttpRequest::from_method_name("GET /status", Some(json!({"a": 1})))
+        let error = InternalHttpRequest::from_method_name("GET /status", Some(json!({"a": 1})))
             .unwrap_err();
-        assert_eq!(refused.code(), "INVALID_PARAMS");
+        assert_eq!(error.code(), "INVALID_PARAMS");
     }
 }

@@ -18,7 +18,7 @@ use crate::http::server::UpgradedConnectionGuard;
 use crate::http::ws::frame::{ClientFrame, FrameCommand, FrameId, error_frame, message_frame};
 use crate::http::ws::in_flight::{InFlightCalls, InFlightRequestKind};
 use crate::http::ws::method::InternalHttpRequest;
-use crate::http::ws::wire::{SocketCloseReason, SocketTransport};
+use crate::http::ws::transport::{SocketCloseReason, SocketTransport};
 use crate::messages::addr::Deadline;
 use crate::messages::event::{EventOrLag, Subscription, Topic};
 
@@ -32,7 +32,7 @@ type TopicSubscription = (Topic, Subscription);
 #[derive(Debug)]
 pub(super) struct SocketSession {
     app: AppState,
-    wire: SocketTransport,
+    transport: SocketTransport,
     in_flight: InFlightCalls,
     subscriptions: Vec<TopicSubscription>,
     connection: UpgradedConnectionGuard,
@@ -55,43 +55,43 @@ impl SocketSession {
         connection: UpgradedConnectionGuard,
         caller: ClientIdentity,
     ) -> Self {
-        let (heard, pinged) = (Instant::now(), Instant::now());
-        let (followed, is_draining) = (Vec::new(), false);
+        let (last_received, last_ping) = (Instant::now(), Instant::now());
+        let (subscriptions, is_draining) = (Vec::new(), false);
         Self {
             app,
-            wire: transport,
+            transport,
             in_flight,
-            subscriptions: followed,
+            subscriptions,
             connection,
             caller,
             is_draining,
-            last_received: heard,
-            last_ping: pinged,
+            last_received,
+            last_ping,
         }
     }
 
     /// Serves the WebSocket until it closes, and returns the reason for closing.
     pub(super) async fn serve_and_close(mut self) -> SocketCloseReason {
         self.send_welcome().await;
-        let ended = self.run_event_loop().await;
-        let Self { app, wire, in_flight: works, connection: mut kept, .. } = self;
+        let close_reason = self.run_event_loop().await;
+        let Self { app, transport, in_flight, mut connection, .. } = self;
         // Abort in-flight calls, since nothing will read their results.
-        drop(works);
-        let send_wait = match ended {
+        drop(in_flight);
+        let send_timeout = match close_reason {
             SocketCloseReason::Shutdown => app.limits.sockets.send_timeout,
             _ => Duration::ZERO,
         };
         tokio::select! {
-            () = wire.close(ended, send_wait) => {}
+            () = transport.close(close_reason, send_timeout) => {}
             // During shutdown, the second signal cuts the close handshake short.
-            _ = kept.shutdown_stage.changed(), if ended == SocketCloseReason::Shutdown => {}
+            _ = connection.shutdown_stage.changed(), if close_reason == SocketCloseReason::Shutdown => {}
         }
-        ended
+        close_reason
     }
 
     async fn send_welcome(&mut self) {
-        let wait = Deadline::after(NODE_ID_TIMEOUT);
-        let active = self.app.handles.identity.active(wait).await.ok();
+        let deadline = Deadline::after(NODE_ID_TIMEOUT);
+        let identity = self.app.handles.identity.active(deadline).await.ok();
         let topics: Vec<_> = self
             .app
             .handles
@@ -101,51 +101,51 @@ impl SocketSession {
             .collect();
         let welcome = ServerMessage::Welcome {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            node_id: active.map(|active| active.node_id.to_hex()),
+            node_id: identity.map(|identity| identity.node_id.to_hex()),
             topics,
         };
-        self.wire.send_frame(&message_frame(None, &welcome));
+        self.transport.send_frame(&message_frame(None, &welcome));
     }
 
     async fn run_event_loop(&mut self) -> SocketCloseReason {
-        let mut credentials = self.app.handles.accounts.subscribe_to_revocations();
-        credentials.mark_changed();
+        let mut revocations = self.app.handles.accounts.subscribe_to_revocations();
+        revocations.mark_changed();
         loop {
             if self.is_draining && self.in_flight.is_empty() {
                 return SocketCloseReason::Shutdown;
             }
-            let has_room = self.wire.has_send_queue_capacity();
-            let readiness = self.app.readiness.clone();
-            let wake = self.next_tick_at();
+            let can_send = self.transport.has_send_queue_capacity();
+            let shutdown_state = self.app.readiness.clone();
+            let next_tick = self.next_tick_at();
             tokio::select! {
-                step = self.connection.shutdown_stage.changed() => {
-                    if self.is_draining || step.is_err() {
+                stage_change = self.connection.shutdown_stage.changed() => {
+                    if self.is_draining || stage_change.is_err() {
                         return SocketCloseReason::Shutdown;
                     }
                     self.is_draining = true;
                 }
-                Ok(()) = credentials.changed() => {
+                Ok(()) = revocations.changed() => {
                     if self.is_revoked() {
                         return SocketCloseReason::Revoked;
                     }
                 }
-                () = readiness.wait_for_abort(), if self.is_draining => {
+                () = shutdown_state.wait_for_abort(), if self.is_draining => {
                     for frame in self.in_flight.abort_all(&ApiError::shutting_down()) {
-                        self.wire.send_frame(&frame);
+                        self.transport.send_frame(&frame);
                     }
                 }
-                message = self.wire.flush_and_receive() => match message {
+                message = self.transport.flush_and_receive() => match message {
                     Ok(Some(Message::Close(_))) => return SocketCloseReason::Client,
                     Ok(Some(message)) => self.handle_message(&message),
                     // The send queue's state changed; re-evaluate the other branches.
                     Ok(None) => {}
-                    Err(ended) => return ended,
+                    Err(close_reason) => return close_reason,
                 },
-                frame = self.in_flight.next_response_frame(), if has_room => self.wire.send_frame(&frame),
-                told = next_event(&mut self.subscriptions), if has_room => self.send_event(told),
-                () = tokio::time::sleep_until(wake) => {
-                    if let Some(ended) = self.check_timers_and_credentials() {
-                        return ended;
+                frame = self.in_flight.next_response_frame(), if can_send => self.transport.send_frame(&frame),
+                event = next_event(&mut self.subscriptions), if can_send => self.send_event(event),
+                () = tokio::time::sleep_until(next_tick) => {
+                    if let Some(close_reason) = self.check_timers_and_credentials() {
+                        return close_reason;
                     }
                 }
             }
@@ -159,11 +159,13 @@ impl SocketSession {
     /// Returns the time at which the next ping or timeout check is due.
     fn next_tick_at(&self) -> Instant {
         let limits = &self.app.limits.sockets;
-        let ping = self.last_ping + limits.ping_interval;
-        let silent = self.last_received + limits.idle_timeout;
-        let stuck =
-            self.wire.write_blocked_since().map_or(silent, |since| since + limits.send_timeout);
-        ping.min(silent).min(stuck)
+        let ping_at = self.last_ping + limits.ping_interval;
+        let idle_deadline = self.last_received + limits.idle_timeout;
+        let send_deadline = self
+            .transport
+            .write_blocked_since()
+            .map_or(idle_deadline, |since| since + limits.send_timeout);
+        ping_at.min(idle_deadline).min(send_deadline)
     }
 
     /// Checks timeouts and credentials, and sends a ping if one is due. Returns the close reason if the socket must
@@ -171,19 +173,23 @@ impl SocketSession {
     fn check_timers_and_credentials(&mut self) -> Option<SocketCloseReason> {
         let limits = &self.app.limits.sockets;
         let now = Instant::now();
-        if self.wire.write_blocked_since().is_some_and(|since| now >= since + limits.send_timeout) {
+        if self
+            .transport
+            .write_blocked_since()
+            .is_some_and(|since| now >= since + limits.send_timeout)
+        {
             return Some(SocketCloseReason::SlowReader);
         }
         if now >= self.last_received + limits.idle_timeout {
-            return Some(SocketCloseReason::Silent);
+            return Some(SocketCloseReason::IdleTimeout);
         }
-        // A key expires without an event.
+        // API key expiry sends no revocation event, so it has to be polled.
         if self.is_revoked() {
             return Some(SocketCloseReason::Revoked);
         }
         if now >= self.last_ping + limits.ping_interval {
             self.last_ping = now;
-            self.wire.ping();
+            self.transport.ping();
         }
         None
     }
@@ -194,16 +200,16 @@ impl SocketSession {
         if !matches!(message, Message::Text(_) | Message::Binary(_)) {
             return;
         }
-        let frame = self.wire.codec().decode_frame(message).map_err(|error| (None, error));
-        let told = match frame.and_then(ClientFrame::from_json_value) {
-            Ok(ClientFrame { id, command: ask }) => {
-                let told = self.handle_command(id.clone(), ask);
-                told.unwrap_or_else(|refused| Some(error_frame(id.as_ref(), &refused)))
+        let frame = self.transport.codec().decode_frame(message).map_err(|error| (None, error));
+        let response = match frame.and_then(ClientFrame::from_json_value) {
+            Ok(ClientFrame { id, command }) => {
+                let result = self.handle_command(id.clone(), command);
+                result.unwrap_or_else(|error| Some(error_frame(id.as_ref(), &error)))
             }
-            Err((id, refused)) => Some(error_frame(id.as_ref(), &refused)),
+            Err((id, error)) => Some(error_frame(id.as_ref(), &error)),
         };
-        if let Some(frame) = told {
-            self.wire.send_frame(&frame);
+        if let Some(frame) = response {
+            self.transport.send_frame(&frame);
         }
     }
 
@@ -213,7 +219,7 @@ impl SocketSession {
         id: Option<FrameId>,
         command: FrameCommand,
     ) -> Result<Option<Value>, ApiError> {
-        let id_of_answer = id.as_ref();
+        let response_id = id.as_ref();
         let message = match command {
             FrameCommand::Ping => ServerMessage::Pong { timestamp: clock::now_unsigned_ms() },
             FrameCommand::Status => self.status(),
@@ -223,17 +229,17 @@ impl SocketSession {
             }
             FrameCommand::Unsubscribe(topic) => {
                 let topic = parse_topic(&topic)?;
-                self.subscriptions.retain(|(followed, _)| *followed != topic);
+                self.subscriptions.retain(|(subscribed, _)| *subscribed != topic);
                 ServerMessage::Unsubscribed { topic: topic.as_str().to_owned() }
             }
             FrameCommand::Call { method, params } => {
-                self.check_can_start_call(InFlightRequestKind::Call, id_of_answer)?;
+                self.check_can_start_call(InFlightRequestKind::Call, response_id)?;
                 let operation = InternalHttpRequest::from_method_name(&method, params)?;
                 self.in_flight.spawn_call(id, operation);
                 return Ok(None);
             }
             FrameCommand::Generate(request) => {
-                self.check_can_start_call(InFlightRequestKind::Generate, id_of_answer)?;
+                self.check_can_start_call(InFlightRequestKind::Generate, response_id)?;
                 self.in_flight.spawn_generation(id, request);
                 return Ok(None);
             }
@@ -245,11 +251,11 @@ impl SocketSession {
                 ServerMessage::Cancelled
             }
         };
-        Ok(Some(message_frame(id_of_answer, &message)))
+        Ok(Some(message_frame(response_id, &message)))
     }
 
     fn status(&self) -> ServerMessage {
-        let uptime = self.app.started.elapsed();
+        let uptime = self.app.started_at.elapsed();
         ServerMessage::Status {
             uptime_secs: uptime.as_secs(),
             uptime_seconds: uptime.as_secs_f64(),
@@ -259,7 +265,7 @@ impl SocketSession {
 
     fn subscribe(&mut self, name: &str) -> Result<(), ApiError> {
         let topic = parse_topic(name)?;
-        if self.subscriptions.iter().any(|(followed, _)| *followed == topic) {
+        if self.subscriptions.iter().any(|(subscribed, _)| *subscribed == topic) {
             return Ok(());
         }
         let max = self.app.limits.sockets.subscriptions_max;
@@ -267,7 +273,7 @@ impl SocketSession {
             let error = format!("too many subscriptions on this socket (limit {max})");
             return Err(ApiError::bad_request("TOO_MANY_SUBSCRIPTIONS", error));
         }
-        // Events describe other callers' requests.
+        // Access is restricted because events describe other callers' requests.
         match self.caller {
             ClientIdentity::Key(_) => return Err(api_key_not_allowed_error()),
             ClientIdentity::Anonymous if topic == Topic::Envelopes => {
@@ -299,14 +305,14 @@ impl SocketSession {
             return Err(ApiError::bad_request("DUPLICATE_ID", error).with_details("$.id"));
         }
         let limits = &self.app.limits.sockets;
-        let (max, code, what) = match kind {
+        let (max, code, noun) = match kind {
             InFlightRequestKind::Call => (limits.calls_max, "TOO_MANY_CALLS", "calls"),
             InFlightRequestKind::Generate => {
                 (limits.generations_max, "TOO_MANY_GENERATIONS", "generations")
             }
         };
         if self.in_flight.count(kind) >= max {
-            let error = format!("too many {what} in flight on this socket (limit {max})");
+            let error = format!("too many {noun} in flight on this socket (limit {max})");
             return Err(ApiError::too_many_requests(code, error, ApiError::SHORT_RETRY_DELAY));
         }
         Ok(())
@@ -326,7 +332,7 @@ impl SocketSession {
             }
             EventOrLag::Missed(missed) => ServerMessage::Lagged { topic, missed },
         };
-        self.wire.send_frame(&message_frame(None, &message));
+        self.transport.send_frame(&message_frame(None, &message));
     }
 }
 
@@ -335,13 +341,13 @@ async fn next_event(subscriptions: &mut [TopicSubscription]) -> (Topic, EventOrL
     if subscriptions.is_empty() {
         return std::future::pending().await;
     }
-    let each = subscriptions.iter_mut().map(|(_, events)| Box::pin(events.next()));
-    let (told, at, _) = select_all(each).await;
-    let topic = subscriptions[at].0;
+    let pending_events = subscriptions.iter_mut().map(|(_, events)| Box::pin(events.next()));
+    let (received, index, _) = select_all(pending_events).await;
+    let topic = subscriptions[index].0;
     // Rotate the topics, so that a busy one cannot starve the others.
-    subscriptions[at..].rotate_left(1);
-    match told {
-        Some(heard) => (topic, heard),
+    subscriptions[index..].rotate_left(1);
+    match received {
+        Some(event) => (topic, event),
         // The node's channels outlive all sockets.
         None => std::future::pending().await,
     }
@@ -349,8 +355,8 @@ async fn next_event(subscriptions: &mut [TopicSubscription]) -> (Topic, EventOrL
 
 fn parse_topic(name: &str) -> Result<Topic, ApiError> {
     Topic::from_name(name).ok_or_else(|| {
-        let known: Vec<_> = Topic::ALL.iter().map(|(_, name)| *name).collect();
-        let error = format!("unknown topic; expected one of: {}", known.join(", "));
+        let topic_names: Vec<_> = Topic::ALL.iter().map(|(_, name)| *name).collect();
+        let error = format!("unknown topic; expected one of: {}", topic_names.join(", "));
         ApiError::bad_request("UNKNOWN_TOPIC", error).with_details("$.topic")
     })
 }

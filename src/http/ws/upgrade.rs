@@ -29,12 +29,12 @@ use crate::http::server::{ConnectionPermit, PeerAddr};
 use crate::http::ws::client::SocketClient;
 use crate::http::ws::codec::FrameEncoding;
 use crate::http::ws::in_flight::InFlightCalls;
-use crate::http::ws::registry::WebSocketConnectionLimiter;
+use crate::http::ws::limiter::WebSocketConnectionLimiter;
 use crate::http::ws::session::SocketSession;
-use crate::http::ws::wire::SocketTransport;
+use crate::http::ws::transport::SocketTransport;
 
 /// Prefix of the pseudo-subprotocol that carries the bearer token, because browsers cannot set WebSocket headers.
-const BEARER: &str = "bizra.bearer.";
+const BEARER_PREFIX: &str = "bizra.bearer.";
 
 pub(in crate::http) fn routes() -> Vec<RouteGroup> {
     vec![
@@ -51,8 +51,8 @@ pub(in crate::http) fn routes() -> Vec<RouteGroup> {
 /// State shared by all WebSocket handshakes.
 #[derive(Clone, Debug)]
 struct WebSocketHandshakeState {
-    operations: Router,
-    registry: Arc<WebSocketConnectionLimiter>,
+    api_router: Router,
+    limiter: Arc<WebSocketConnectionLimiter>,
 }
 
 /// Opens a WebSocket.
@@ -81,16 +81,16 @@ async fn open_websocket(
     upgrade(app, &handshake, &id, request).unwrap_or_else(handshake_error_response)
 }
 
-/// Adds the middleware that lets the WebSocket `routes` dispatch calls to the HTTP handlers in `operations`.
+/// Adds the middleware that lets the WebSocket `routes` dispatch calls to the HTTP handlers in `api_router`.
 pub(in crate::http) fn add_websocket_middleware(
     routes: Router<AppState>,
-    operations: Router,
+    api_router: Router,
     limits: &WebSocketLimits,
 ) -> Router<AppState> {
-    let hall =
-        WebSocketHandshakeState { operations, registry: WebSocketConnectionLimiter::new(limits) };
+    let state =
+        WebSocketHandshakeState { api_router, limiter: WebSocketConnectionLimiter::new(limits) };
     // Authentication runs after the token has been extracted from the subprotocols.
-    routes.route_layer(Extension(hall)).route_layer(from_fn(extract_subprotocol_token))
+    routes.route_layer(Extension(state)).route_layer(from_fn(extract_subprotocol_token))
 }
 
 /// Middleware that moves a token from the subprotocol list into `Authorization`, before authentication. A token in both
@@ -98,11 +98,13 @@ pub(in crate::http) fn add_websocket_middleware(
 async fn extract_subprotocol_token(mut request: Request, next: Next) -> Response {
     let headers = request.headers_mut();
     let offered = offered_subprotocols(headers);
-    let (tokens, others): (Vec<&str>, Vec<&str>) =
-        offered.iter().map(String::as_str).partition(|protocol| protocol.starts_with(BEARER));
+    let (tokens, others): (Vec<&str>, Vec<&str>) = offered
+        .iter()
+        .map(String::as_str)
+        .partition(|protocol| protocol.starts_with(BEARER_PREFIX));
     if !tokens.is_empty() {
         for token in tokens {
-            let value = Zeroizing::new(format!("Bearer {}", &token[BEARER.len()..]));
+            let value = Zeroizing::new(format!("Bearer {}", &token[BEARER_PREFIX.len()..]));
             if let Ok(mut value) = HeaderValue::from_str(&value) {
                 value.set_sensitive(true);
                 headers.append(AUTHORIZATION, value);
@@ -138,39 +140,42 @@ fn upgrade(
 ) -> Result<Response, ApiError> {
     let accept = validate_handshake(request.method(), request.headers())?;
     let extensions = request.extensions_mut();
-    let upgrading = extensions.remove::<OnUpgrade>();
-    let place = extensions.remove::<ConnectionPermit>();
+    let on_upgrade = extensions.remove::<OnUpgrade>();
+    let connection_permit = extensions.remove::<ConnectionPermit>();
     let peer = extensions.get::<PeerAddr>().copied();
-    let (Some(upgrading), Some(place), Some(peer)) = (upgrading, place, peer) else {
+    let (Some(on_upgrade), Some(connection_permit), Some(peer)) =
+        (on_upgrade, connection_permit, peer)
+    else {
         return Err(bad_handshake_error("this connection cannot be upgraded to a WebSocket"));
     };
     if app.readiness.is_draining() {
         return Err(ApiError::shutting_down());
     }
-    let seat = handshake.registry.try_acquire(peer.0.ip())?;
-    let kept = place.into_upgraded();
-    let open = app.metrics.track_open_websocket();
+    let socket_permit = handshake.limiter.try_acquire(peer.0.ip())?;
+    let connection = connection_permit.into_upgraded();
+    let open_gauge = app.metrics.track_open_websocket();
     let offered = offered_subprotocols(request.headers());
-    let chosen =
+    let subprotocol =
         FrameEncoding::ALL.into_iter().find(|(_, name)| offered.iter().any(|it| it == name));
     let caller = app.identify_client(Some(peer), request.headers())?;
-    let client = SocketClient::new(handshake.operations.clone(), peer, request.headers());
+    let client = SocketClient::new(handshake.api_router.clone(), peer, request.headers());
 
     let span = tracing::info_span!("socket", request_id = %id);
-    let codec = chosen.map_or(FrameEncoding::Json, |(codec, _)| codec);
-    let serving = async move {
+    let codec = subprotocol.map_or(FrameEncoding::Json, |(codec, _)| codec);
+    let session = async move {
         // Fails if the connection closes before the response is sent.
-        let Ok(upgraded) = upgrading.await else { return };
+        let Ok(upgraded) = on_upgrade.await else { return };
         let metrics = app.metrics.clone();
-        let wire = SocketTransport::open(upgraded, codec, &app.limits.sockets, &metrics).await;
-        let ended = SocketSession::new(app, wire, InFlightCalls::new(client), kept, caller)
-            .serve_and_close()
-            .await;
-        metrics.record_socket_closed(ended.as_str());
-        tracing::info!(peer = %peer.0, reason = ended.as_str(), "socket closed");
-        drop((seat, open));
+        let transport = SocketTransport::open(upgraded, codec, &app.limits.sockets, &metrics).await;
+        let close_reason =
+            SocketSession::new(app, transport, InFlightCalls::new(client), connection, caller)
+                .serve_and_close()
+                .await;
+        metrics.record_socket_closed(close_reason.as_str());
+        tracing::info!(peer = %peer.0, reason = close_reason.as_str(), "socket closed");
+        drop((socket_permit, open_gauge));
     };
-    tokio::spawn(serving.instrument(span));
+    tokio::spawn(session.instrument(span));
 
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -178,7 +183,7 @@ fn upgrade(
     headers.insert(CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
     headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
-    if let Some((_, name)) = chosen {
+    if let Some((_, name)) = subprotocol {
         headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(name));
     }
     Ok(response)
@@ -190,20 +195,20 @@ fn handshake_error_response(error: ApiError) -> Response {
     if error.status() != StatusCode::UPGRADE_REQUIRED {
         return error.into_response();
     }
-    let fields = [(CONNECTION, "upgrade"), (UPGRADE, "websocket"), (SEC_WEBSOCKET_VERSION, "13")];
-    (fields, error).into_response()
+    let headers = [(CONNECTION, "upgrade"), (UPGRADE, "websocket"), (SEC_WEBSOCKET_VERSION, "13")];
+    (headers, error).into_response()
 }
 
 /// Validates the handshake and returns the `Sec-WebSocket-Accept` value.
 fn validate_handshake(method: &Method, headers: &HeaderMap) -> Result<HeaderValue, ApiError> {
-    let required = |code, error| ApiError::new(StatusCode::UPGRADE_REQUIRED, code, error);
+    let upgrade_required = |code, error| ApiError::new(StatusCode::UPGRADE_REQUIRED, code, error);
     if *method != Method::GET || !header_contains(headers, &UPGRADE, "websocket") {
-        return Err(required("UPGRADE_REQUIRED", "this path requires a WebSocket upgrade"));
+        return Err(upgrade_required("UPGRADE_REQUIRED", "this path requires a WebSocket upgrade"));
     }
     let version = headers.get(SEC_WEBSOCKET_VERSION).map(HeaderValue::as_bytes);
     if version != Some(b"13") {
         let error = "unsupported WebSocket version; expected 13";
-        return Err(required("UNSUPPORTED_VERSION", error));
+        return Err(upgrade_required("UNSUPPORTED_VERSION", error));
     }
     if !header_contains(headers, &CONNECTION, "upgrade") {
         return Err(bad_handshake_error("the connection header must include upgrade"));

@@ -17,39 +17,39 @@ pub(super) enum AddrBindingState {
 /// so that a late start notification cannot register a dead actor.
 #[derive(Debug, Default)]
 pub(super) struct RunningActorInstanceTracker {
-    pub(super) serving: AddrBindingState,
-    ended: u64,
+    pub(super) state: AddrBindingState,
+    last_exited_generation: u64,
 }
 
 impl RunningActorInstanceTracker {
     /// Registers the actor instance with start count `generation` as running, unless it has exited or been replaced. Returns
     /// whether it was registered.
     pub(super) fn bind(&mut self, generation: u64) -> bool {
-        let is_newer = match self.serving {
+        let is_newer = match self.state {
             AddrBindingState::Live(live) => live < generation,
             AddrBindingState::Unbound | AddrBindingState::Gone => true,
         };
-        let is_due = is_newer && self.ended < generation;
-        if is_due {
-            self.serving = AddrBindingState::Live(generation);
+        let can_bind = is_newer && self.last_exited_generation < generation;
+        if can_bind {
+            self.state = AddrBindingState::Live(generation);
         }
-        is_due
+        can_bind
     }
 
     /// Records that the actor instance `generation` exited, and returns whether the state changed. `is_final_exit` means that
     /// no restart follows.
     pub(super) fn record_exit(&mut self, generation: u64, is_final_exit: bool) -> bool {
-        self.ended = self.ended.max(generation);
-        let is_current = match self.serving {
+        self.last_exited_generation = self.last_exited_generation.max(generation);
+        let changes_state = match self.state {
             AddrBindingState::Live(live) => live <= generation,
             AddrBindingState::Unbound => is_final_exit,
             AddrBindingState::Gone => !is_final_exit,
         };
-        if is_current {
-            self.serving =
+        if changes_state {
+            self.state =
                 if is_final_exit { AddrBindingState::Gone } else { AddrBindingState::Unbound };
         }
-        is_current
+        changes_state
     }
 }
 
@@ -75,8 +75,9 @@ impl KilledActorInstanceSet {
     }
 
     pub(super) fn contains(&self, generation: u64) -> bool {
-        let behind = self.newest.checked_sub(generation).and_then(|by| u32::try_from(by).ok());
-        behind.and_then(|by| self.bits.checked_shr(by)).is_some_and(|bits| bits & 1 == 1)
+        let behind =
+            self.newest.checked_sub(generation).and_then(|offset| u32::try_from(offset).ok());
+        behind.and_then(|offset| self.bits.checked_shr(offset)).is_some_and(|bits| bits & 1 == 1)
     }
 }
 
@@ -89,23 +90,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_incarnation_that_ended_before_it_was_bound_never_serves() {
-        for is_gone in [false, true] {
-            let mut succession = RunningActorInstanceTracker::default();
-            succession.record_exit(1, is_gone);
-            assert!(!succession.bind(1), "it is dead");
-            assert_ne!(succession.serving, AddrBindingState::Live(1));
-            assert!(succession.bind(2));
-            assert_eq!(succession.serving, AddrBindingState::Live(2));
+    fn instance_that_exited_before_bind_is_not_bound() {
+        for is_final_exit in [false, true] {
+            let mut tracker = RunningActorInstanceTracker::default();
+            tracker.record_exit(1, is_final_exit);
+            assert!(!tracker.bind(1), "an exited instance must not be bound");
+            assert_ne!(tracker.state, AddrBindingState::Live(1));
+            assert!(tracker.bind(2));
+            assert_eq!(tracker.state, AddrBindingState::Live(2));
         }
     }
 
     #[test]
-    fn a_late_end_of_a_predecessor_changes_nothing() {
-        let mut succession = RunningActorInstanceTracker::default();
-        assert!(succession.bind(1) && succession.bind(2));
-        assert!(!succession.record_exit(1, true) && !succession.bind(1));
-        assert_eq!(succession.serving, AddrBindingState::Live(2));
+    fn late_exit_of_previous_instance_is_ignored() {
+        let mut tracker = RunningActorInstanceTracker::default();
+        assert!(tracker.bind(1) && tracker.bind(2));
+        assert!(!tracker.record_exit(1, true) && !tracker.bind(1));
+        assert_eq!(tracker.state, AddrBindingState::Live(2));
     }
 
     proptest! {
@@ -113,12 +114,12 @@ mod tests {
         fn contains_exactly_the_killed_generations(
             killed in proptest::collection::vec(0..70_u64, 0..20),
         ) {
-            let mut known = KilledActorInstanceSet::default();
-            killed.iter().for_each(|generation| known.add(*generation));
+            let mut set = KilledActorInstanceSet::default();
+            killed.iter().for_each(|generation| set.add(*generation));
             let newest = killed.iter().copied().max().unwrap_or(0);
             let killed: BTreeSet<_> = killed.into_iter().collect();
             for generation in newest.saturating_sub(63)..80 {
-                prop_assert_eq!(known.contains(generation), killed.contains(&generation));
+                prop_assert_eq!(set.contains(generation), killed.contains(&generation));
             }
         }
     }

@@ -3,7 +3,7 @@
 use std::process::Stdio;
 
 use super::*;
-use crate::openai::double::{MockOpenAi, Script, done, event, finish, text_chunk};
+use crate::openai::mock::{MockOpenAi, Script, done, event, finish, text_chunk};
 use crate::python;
 use bizra_config::McpServerConfig;
 use bizra_omega::adapters::mcp::McpServer;
@@ -12,7 +12,7 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 const CHAT: &str = "/../../v1/chat/completions";
 const ECHO: &str = "bizra__parrot__echo";
 
-fn calls(name: &str, arguments: &str) -> Script {
+fn tool_call_script(name: &str, arguments: &str) -> Script {
     let function = json!({ "name": name, "arguments": arguments });
     let call = json!({ "index": 0, "id": "c1", "type": "function", "function": function });
     let call = event(&json!({ "choices": [{ "index": 0, "delta": { "tool_calls": [call] } }] }));
@@ -23,31 +23,35 @@ fn calls(name: &str, arguments: &str) -> Script {
 async fn the_node_runs_and_seals_a_models_tool_calls() {
     let model = MockOpenAi::new(&["caller"]);
     let server = json!({ "name": "double", "url": model.serve().await, "api_key": "sk-right" });
-    let at = place(|config| {
+    let node = start_agent_node(|config| {
         config.inference.openai = vec![serde_json::from_value(server).unwrap()];
-        let mark = config.node.data_dir.join("started").display().to_string();
+        let marker_file = config.node.data_dir.join("started").display().to_string();
         config.agents.mcp =
-            [("unnamed".into(), McpServerConfig::Command(vec!["touch".into(), mark]))].into();
+            [("unnamed".into(), McpServerConfig::Command(vec!["touch".into(), marker_file]))]
+                .into();
     })
     .await;
-    run(&at, "parrot", "storage", json!({})).await;
-    run(&at, "other", "storage", json!({})).await;
-    let question = |tool: &str, stream: bool| {
+    run_agent(&node, "parrot", "storage", json!({})).await;
+    run_agent(&node, "other", "storage", json!({})).await;
+    let chat_body = |tool: &str, stream: bool| {
         json!({
             "model": "caller", "messages": [{ "role": "user", "content": "Use the tool." }],
             "tools": [{ "type": "function", "function": { "name": tool } }], "stream": stream,
         })
     };
     let chat = async |tool: &str, stream: bool| {
-        let answer = at.try_post(CHAT, &question(tool, stream)).await.unwrap();
-        let proofs = answer.headers().get("x-bizra-tool-envelopes");
-        (proofs.map_or("", |it| it.to_str().unwrap()).to_owned(), answer.text().await.unwrap())
+        let answer = node.try_post(CHAT, &chat_body(tool, stream)).await.unwrap();
+        let envelope_ids = answer.headers().get("x-bizra-tool-envelopes");
+        (
+            envelope_ids.map_or("", |it| it.to_str().unwrap()).to_owned(),
+            answer.text().await.unwrap(),
+        )
     };
     for (count, stream) in [(1, false), (8, true)] {
-        model.asked.lock().unwrap().clear();
-        (0..count).for_each(|_| model.script(calls(ECHO, "{\"a\":1}")));
+        model.requests.lock().unwrap().clear();
+        (0..count).for_each(|_| model.script(tool_call_script(ECHO, "{\"a\":1}")));
         model.script(Script::Stream(vec![text_chunk("It is one."), finish("stop"), done()]));
-        let (proofs, answer) = chat(ECHO, stream).await;
+        let (envelope_ids, answer) = chat(ECHO, stream).await;
         assert!(
             answer.contains("\"content\":\"It is one.\"") && answer.contains("[DONE]") == stream,
             "{answer}"
@@ -58,31 +62,31 @@ async fn the_node_runs_and_seals_a_models_tool_calls() {
             last["messages"][2 * count],
             json!({ "role": "tool", "tool_call_id": "c1", "content": "{\"a\":1}" })
         );
-        assert_eq!(last["tools"].is_null(), count == 8, "then it has to answer");
-        assert_eq!(proofs.split(", ").count(), count);
-        let (_, proof) = at.get(&format!("/pci/envelope/{}", &proofs[..36])).await;
-        let proof = proof.get("envelope").unwrap_or(&proof);
+        assert_eq!(last["tools"].is_null(), count == 8, "tools are withheld after eight calls");
+        assert_eq!(envelope_ids.split(", ").count(), count);
+        let (_, envelope) = node.get(&format!("/pci/envelope/{}", &envelope_ids[..36])).await;
+        let envelope = envelope.get("envelope").unwrap_or(&envelope);
         assert!(
-            proof["payload"]["tool"] == "parrot__echo" && proof["provenance"][0].is_object(),
-            "{proof}"
+            envelope["payload"]["tool"] == "parrot__echo" && envelope["provenance"][0].is_object(),
+            "{envelope}"
         );
     }
-    model.script(calls(ECHO, "{\"a\":"));
+    model.script(tool_call_script(ECHO, "{\"a\":"));
     assert_eq!(chat(ECHO, false).await.0, "", "a call that was cut off is not run");
-    model.script(calls("bizra__other__echo", "{}"));
+    model.script(tool_call_script("bizra__other__echo", "{}"));
     assert_eq!(chat(ECHO, false).await.0, "", "a tool that the request does not name is not run");
     assert!(chat("bizra__nobody__echo", false).await.1.contains("no such tool"));
 
     assert!(
-        !at.dir.path().join("started").exists(),
+        !node.dir.path().join("started").exists(),
         "a server that no request names is not started"
     );
 
-    let key = post(&at, "/keys/ann", json!({})).await["secret"].take();
-    let holder = Client::with_token(at.node.address(), key.as_str().unwrap());
+    let key = post(&node, "/keys/ann", json!({})).await["secret"].take();
+    let key_client = Client::with_token(node.node.address(), key.as_str().unwrap());
     for path in [CHAT, "/mcp", "/agents/parrot/send"] {
-        let (_, refused) = holder.post(path, &question(ECHO, false)).await;
-        assert!(refused.to_string().contains("NOT_FOR_KEYS"), "{path}: {refused}");
+        let (_, error) = key_client.post(path, &chat_body(ECHO, false)).await;
+        assert!(error.to_string().contains("NOT_FOR_KEYS"), "{path}: {error}");
     }
 }
 
@@ -101,12 +105,12 @@ async fn the_mcp_sdk_works_as_client_and_server_of_the_node() {
         ("web".into(), McpServerConfig::Http { url, api_key_file: None }),
         ("absent".into(), McpServerConfig::Command(vec!["/absent".into()])),
     ];
-    let at = place(|config| config.agents.mcp = servers.into()).await;
-    run(&at, "parrot", "storage", json!({})).await;
-    let url = format!("http://{}/api/v1/mcp", at.node.address());
+    let node = start_agent_node(|config| config.agents.mcp = servers.into()).await;
+    run_agent(&node, "parrot", "storage", json!({})).await;
+    let url = format!("http://{}/api/v1/mcp", node.node.address());
     let output = tokio::process::Command::new(python).arg(script).arg(url).env_clear().output();
-    let (code, _, errors) = live::exit_and_output(output.await.unwrap());
-    assert_eq!(code, 0, "{errors}");
+    let (code, _, stderr) = live::exit_and_output(output.await.unwrap());
+    assert_eq!(code, 0, "{stderr}");
 }
 
 #[tokio::test]

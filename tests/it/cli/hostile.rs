@@ -11,34 +11,34 @@ use bizra_api::constitution::ConstitutionResponse;
 use bizra_gates::constitution::Constitution;
 use serde_json::{Value, json};
 
-use crate::cli::{told, write_token};
+use crate::cli::{decode_output, write_token};
 use crate::live::programs::BIZRA;
 
 /// Starts a server that answers every request with `status` and a body, and reports each request head.
-fn answering(
+fn start_fixed_response_server(
     status: &'static str,
-    kind: &'static str,
+    content_type: &'static str,
     body: String,
 ) -> (u16, mpsc::Receiver<String>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (heads, received) = mpsc::channel();
+    let (heads, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         for stream in listener.incoming() {
             let mut stream = stream.unwrap();
             let head = read_request(&mut stream);
-            let answer = format!(
-                "HTTP/1.1 {status}\r\ncontent-type: {kind}\r\ncontent-length: {}\r\n\
+            let response = format!(
+                "HTTP/1.1 {status}\r\ncontent-type: {content_type}\r\ncontent-length: {}\r\n\
                  connection: close\r\n\r\n{body}",
                 body.len()
             );
-            let _ = stream.write_all(answer.as_bytes());
+            let _ = stream.write_all(response.as_bytes());
             if heads.send(head).is_err() {
                 break;
             }
         }
     });
-    (port, received)
+    (port, receiver)
 }
 
 /// Reads a request and returns its head in lower case.
@@ -59,10 +59,10 @@ fn run(port: u16, args: &[&str]) -> (i32, String, String) {
     let mut command = Command::new(BIZRA.as_str());
     command.env_clear().env("HOME", "/nonexistent").args(args).stdin(Stdio::null());
     command.args(["--url", &format!("http://127.0.0.1:{port}")]);
-    told(command.output().unwrap())
+    decode_output(command.output().unwrap())
 }
 
-fn is_harmless(text: &str) -> bool {
+fn is_terminal_safe(text: &str) -> bool {
     text.chars().all(|c| {
         c == '\n'
             || (!c.is_control() && !matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}'))
@@ -107,9 +107,9 @@ fn responses_cannot_inject_terminal_escapes() {
         "results": [], "passed": false, "all_passed": false, "reason": EVIL, "code": EVIL,
         "warnings": [], "profile": "check", "constitution_digest": EVIL,
     });
-    let any = json!({ EVIL: EVIL, "rotation": { EVIL: EVIL } });
+    let generic_body = json!({ EVIL: EVIL, "rotation": { EVIL: EVIL } });
     for (command, body) in [
-        ("status", &any),
+        ("status", &generic_body),
         ("health", &health),
         ("actors", &actors),
         ("models", &models),
@@ -121,18 +121,25 @@ fn responses_cannot_inject_terminal_escapes() {
         ("constitution show", &json!(constitution)),
         ("gates check x", &gates),
         ("identity list", &identities),
-        ("identity sign x", &any),
-        ("identity rotate", &any),
+        ("identity sign x", &generic_body),
+        ("identity rotate", &generic_body),
         ("envelope log", &envelopes),
-        ("envelope find x", &any),
+        ("envelope find x", &generic_body),
     ] {
-        let (port, _heads) = answering("200 OK", "application/json", body.to_string());
+        let (port, _heads) =
+            start_fixed_response_server("200 OK", "application/json", body.to_string());
         let args: Vec<_> = command.split(' ').collect();
-        let (_, out, errors) = run(port, &args);
-        assert!(out.contains(ESCAPED) && is_harmless(&out), "{command}: {out:?} {errors:?}");
-        let (_, out, errors) = run(port, &[&args[..], &["--json"]].concat());
-        assert!(out.contains("x\\u001b]0;t") && is_harmless(&out), "{command}: {out:?} {errors:?}");
-        serde_json::from_str::<Value>(&out).unwrap();
+        let (_, stdout, stderr) = run(port, &args);
+        assert!(
+            stdout.contains(ESCAPED) && is_terminal_safe(&stdout),
+            "{command}: {stdout:?} {stderr:?}"
+        );
+        let (_, stdout, stderr) = run(port, &[&args[..], &["--json"]].concat());
+        assert!(
+            stdout.contains("x\\u001b]0;t") && is_terminal_safe(&stdout),
+            "{command}: {stdout:?} {stderr:?}"
+        );
+        serde_json::from_str::<Value>(&stdout).unwrap();
     }
 }
 
@@ -143,19 +150,20 @@ fn errors_cannot_inject_terminal_escapes() {
     for (status, body) in
         [("400 Bad", error), ("200 OK", json!({ "actors": EVIL, "models": EVIL }))]
     {
-        let (port, _heads) = answering(status, "application/json", body.to_string());
+        let (port, _heads) =
+            start_fixed_response_server(status, "application/json", body.to_string());
         for args in [&["actors"][..], &["run", "m", "x"], &["chaos", "--for", "50ms"]] {
-            let (code, _, errors) = run(port, args);
+            let (code, _, stderr) = run(port, args);
             assert!(
-                code == 1 && errors.contains("]0;t") && is_harmless(&errors),
-                "{args:?}: {errors:?}"
+                code == 1 && stderr.contains("]0;t") && is_terminal_safe(&stderr),
+                "{args:?}: {stderr:?}"
             );
         }
     }
 }
 
 #[test]
-fn json_output_passes_on_what_only_a_newer_node_knows() {
+fn json_output_preserves_unknown_fields() {
     let key = json!({
         "name": "alice", "terms": { "added_later": 1 }, "expired": false, "suspended": false,
         "tokens_today": 0, "tokens_reserved": 0,
@@ -165,7 +173,8 @@ fn json_output_passes_on_what_only_a_newer_node_knows() {
         "findings": [{ "signal": "added_later" }], "id": "1", "state": "done", "stage": "added_later",
         "ending": { "envelope": {} },
     });
-    let (port, _heads) = answering("200 OK", "application/json", body.to_string());
+    let (port, _heads) =
+        start_fixed_response_server("200 OK", "application/json", body.to_string());
     let agent = tempfile::tempdir().unwrap();
     std::fs::write(agent.path().join("agent.toml"), "name = 'a'\ncode = 'agent.toml'").unwrap();
     for args in [
@@ -176,8 +185,8 @@ fn json_output_passes_on_what_only_a_newer_node_knows() {
         &["pull", "m"],
         &["agent", "run", agent.path().to_str().unwrap(), "--wait"],
     ] {
-        let (code, out, _) = run(port, &[args, &["--json"]].concat());
-        assert!(code == 0 && out.contains("added_later"), "{args:?}: {out}");
+        let (code, stdout, _) = run(port, &[args, &["--json"]].concat());
+        assert!(code == 0 && stdout.contains("added_later"), "{args:?}: {stdout}");
     }
     assert!(run(port, &["keys"]).1.contains("alice"), "the table omits unknown limits");
 }
@@ -192,17 +201,24 @@ fn streamed_text_is_sanitized_and_a_stream_without_proof_fails() {
         "tokens_estimated": false, "duration_ms": 1, "queue_ms": 0, "ttft_ms": 1, "tokens_per_second": 1,
     });
     let error = json!({ "error": EVIL, "code": EVIL });
-    for (last, code, part) in [
+    for (last_event, code, expected) in [
         (event("done", done), 0, "tokens"),
         (event("error", error), 1, "was interrupted: x"),
         (String::new(), 1, "ended before the signed envelope"),
         ("event: done\ndata: {\n\n".to_owned(), 1, "not valid JSON"),
     ] {
-        let (port, _heads) = answering("200 OK", "text/event-stream", format!("{token}{last}"));
-        let (is, out, errors) = run(port, &["generate", "x"]);
-        assert_eq!(is, code, "{errors}");
-        assert!(is_harmless(&out) && is_harmless(&errors), "{out:?} {errors:?}");
-        assert!(out.starts_with("x\\u{1b}") && errors.contains(part), "{out:?} {errors:?}");
+        let (port, _heads) = start_fixed_response_server(
+            "200 OK",
+            "text/event-stream",
+            format!("{token}{last_event}"),
+        );
+        let (exit_code, stdout, stderr) = run(port, &["generate", "x"]);
+        assert_eq!(exit_code, code, "{stderr}");
+        assert!(is_terminal_safe(&stdout) && is_terminal_safe(&stderr), "{stdout:?} {stderr:?}");
+        assert!(
+            stdout.starts_with("x\\u{1b}") && stderr.contains(expected),
+            "{stdout:?} {stderr:?}"
+        );
     }
 }
 
@@ -210,35 +226,35 @@ fn streamed_text_is_sanitized_and_a_stream_without_proof_fails() {
 fn prompt_and_token_are_not_sent_to_an_unknown_listener() {
     let dir = tempfile::tempdir().unwrap();
     write_token(dir.path(), &"A".repeat(43), 0o600);
-    let ask = |port: u16, args: &[&str]| {
+    let run_cli = |port: u16, args: &[&str]| {
         let mut command = Command::new(BIZRA.as_str());
         command.env_clear().env("BIZRA_DATA_DIR", dir.path());
         command.env("BIZRA_HTTP__PORT", port.to_string()).args(args);
-        told(command.output().unwrap())
+        decode_output(command.output().unwrap())
     };
-    let (port, heads) = answering("200 OK", "application/json", "{}".to_owned());
-    let (code, _, errors) = ask(port, &["generate", "a secret"]);
-    assert!(code == 3 && errors.contains("no node runs on"), "{errors}");
+    let (port, heads) = start_fixed_response_server("200 OK", "application/json", "{}".to_owned());
+    let (code, _, stderr) = run_cli(port, &["generate", "a secret"]);
+    assert!(code == 3 && stderr.contains("no node runs on"), "{stderr}");
     // Nor to a stale address left by a killed node, whose lock is free.
     let address = format!("127.0.0.1:{port}").parse().unwrap();
-    let told = bizra_store::address_file::ListenAddressFileGuard::new(dir.path(), address);
-    told.write_url_and_fingerprint(None);
-    assert_eq!(ask(port, &["status"]).0, 3);
-    assert!(heads.try_recv().is_err(), "nobody was asked");
+    let address_file = bizra_store::address_file::ListenAddressFileGuard::new(dir.path(), address);
+    address_file.write_url_and_fingerprint(None);
+    assert_eq!(run_cli(port, &["status"]).0, 3);
+    assert!(heads.try_recv().is_err(), "no request was sent");
     // They are sent to the node that holds the directory lock, and to an explicitly named one.
     let lock = bizra_store::lock::DirLock::acquire(dir.path()).unwrap();
-    ask(9, &["status"]);
+    run_cli(9, &["status"]);
     assert!(heads.recv().unwrap().contains("authorization: bearer aaa"));
     drop(lock);
-    ask(9, &["status", "--url", &format!("http://127.0.0.1:{port}")]);
+    run_cli(9, &["status", "--url", &format!("http://127.0.0.1:{port}")]);
     assert!(heads.recv().unwrap().contains("authorization: bearer aaa"));
 }
 
 /// Starts a fake node that streams one word and then stalls. The receiver signals when the client disconnects.
-fn talking() -> (u16, mpsc::Receiver<()>) {
+fn start_stalling_server() -> (u16, mpsc::Receiver<()>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let port = listener.local_addr().unwrap().port();
-    let (left, received) = mpsc::channel();
+    let (disconnected, receiver) = mpsc::channel();
     std::thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         read_request(&mut stream);
@@ -247,14 +263,14 @@ fn talking() -> (u16, mpsc::Receiver<()>) {
         stream.write_all(format!("{head}{event}").as_bytes()).unwrap();
         // Ends with EOF or a connection reset.
         let _ = stream.read_to_end(&mut Vec::new());
-        left.send(()).unwrap();
+        disconnected.send(()).unwrap();
     });
-    (port, received)
+    (port, receiver)
 }
 
 #[test]
 fn an_interrupt_disconnects_and_exits_with_130() {
-    let (port, left) = talking();
+    let (port, disconnected) = start_stalling_server();
     let mut child = Command::new(BIZRA.as_str())
         .env_clear()
         .env("HOME", Path::new("/nonexistent"))
@@ -270,8 +286,8 @@ fn an_interrupt_disconnects_and_exits_with_130() {
     assert_eq!(&word, b"once");
     let pid = rustix::process::Pid::from_child(&child);
     rustix::process::kill_process(pid, rustix::process::Signal::INT).unwrap();
-    let (code, out, errors) = told(child.wait_with_output().unwrap());
-    assert_eq!((code, out.as_str()), (130, "\n"), "{errors}");
-    assert!(errors.contains("interrupted"), "{errors}");
-    left.recv_timeout(std::time::Duration::from_secs(20)).unwrap();
+    let (code, stdout, stderr) = decode_output(child.wait_with_output().unwrap());
+    assert_eq!((code, stdout.as_str()), (130, "\n"), "{stderr}");
+    assert!(stderr.contains("interrupted"), "{stderr}");
+    disconnected.recv_timeout(std::time::Duration::from_secs(20)).unwrap();
 }

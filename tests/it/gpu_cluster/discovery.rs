@@ -26,9 +26,9 @@ use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 
-use crate::router::double::{info, no_retry_rules};
-use crate::router::fixture::{RouterFixture, build};
-use crate::support::{SECOND, soon, until};
+use crate::router::fixture::{RouterFixture, start_router};
+use crate::router::mock::{backend_info, no_retry_rules};
+use crate::support::{SECOND, test_deadline, until};
 
 const NAME: &str = "openai-gpu";
 
@@ -45,7 +45,7 @@ struct MockCluster {
     /// Server of each request so far.
     received: Mutex<Vec<u8>>,
     /// Each answer takes one permit; closing it lets all through.
-    answers: Semaphore,
+    response_permits: Semaphore,
 }
 
 impl HostResolver for MockCluster {
@@ -67,7 +67,7 @@ async fn chat(
 ) -> impl IntoResponse {
     assert!(headers["host"].as_bytes().starts_with(b"gpu.internal:"));
     mock.received.lock().unwrap().push(server);
-    if let Ok(permit) = mock.answers.acquire().await {
+    if let Ok(permit) = mock.response_permits.acquire().await {
         permit.forget();
     }
     let choice = json!({ "index": 0, "message": { "content": "hello" }, "finish_reason": "stop" });
@@ -98,7 +98,7 @@ impl DiscoveryFixture {
             records: Mutex::new(Some(records.to_vec())),
             lookups: AtomicUsize::new(0),
             received: Mutex::default(),
-            answers: Semaphore::new(0),
+            response_permits: Semaphore::new(0),
         });
         let (mut port, mut servers) = (0, Vec::new());
         for server in 1..=3 {
@@ -120,35 +120,35 @@ impl DiscoveryFixture {
         };
         let backend = RemoteBackend::from_config(server, mock.clone()).unwrap();
         let backends = std::iter::once((NAME, Tier::Local, backend.concurrency_max(), backend));
-        let router = build(backends, Default::default(), no_retry_rules()).await;
+        let router = start_router(backends, Default::default(), no_retry_rules()).await;
         let fixture = Self { mock, port, servers, router };
-        fixture.publish(Some(records)).await;
+        fixture.set_dns_records(Some(records)).await;
         fixture
     }
 
     /// Changes the DNS records, and waits until the backend and the router have seen them.
-    async fn publish(&self, records: Option<&[u8]>) {
+    async fn set_dns_records(&self, records: Option<&[u8]>) {
         *self.mock.records.lock().unwrap() = records.map(<[u8]>::to_vec);
         // The second lookup begins after the probe of the first has ended.
         let before = self.mock.lookups.load(Ordering::SeqCst);
         until(|| self.mock.lookups.load(Ordering::SeqCst) >= before + 2).await;
-        self.router.router.models(soon()).await.unwrap();
+        self.router.router.models(test_deadline()).await.unwrap();
     }
 
-    async fn ask(&self, conversation: usize, is_follow_up: bool) {
+    async fn send_turn(&self, conversation: usize, is_follow_up: bool) {
         let mut messages = vec![ChatMessage::user(format!("What is {conversation} squared?"))];
         if is_follow_up {
             messages.extend([ChatMessage::assistant("hello"), ChatMessage::user("Why is that?")]);
         }
         let raw = RawInferenceRequest::from_messages(messages).unwrap();
-        self.router.ask_as(ClientIdentity::V4(1), raw, None, 120 * SECOND).await.unwrap();
+        self.router.submit_as(ClientIdentity::V4(1), raw, None, 120 * SECOND).await.unwrap();
     }
 
     /// Sends one turn of 30 conversations, one at a time; returns the server of each.
     async fn route(&self, is_follow_up: bool) -> Vec<u8> {
-        self.mock.answers.close();
+        self.mock.response_permits.close();
         for conversation in 0..30 {
-            self.ask(conversation, is_follow_up).await;
+            self.send_turn(conversation, is_follow_up).await;
         }
         std::mem::take(&mut *self.mock.received.lock().unwrap())
     }
@@ -159,59 +159,59 @@ impl DiscoveryFixture {
 }
 
 #[tokio::test]
-async fn conversations_spread_over_the_addresses_and_stay_there() {
-    let at = DiscoveryFixture::start(&[1, 2, 3]).await;
-    assert_eq!(at.servers_in_use().await, [1, 2, 3]);
-    assert_eq!(at.route(false).await, at.route(true).await);
+async fn conversations_are_balanced_across_addresses_with_affinity() {
+    let fixture = DiscoveryFixture::start(&[1, 2, 3]).await;
+    assert_eq!(fixture.servers_in_use().await, [1, 2, 3]);
+    assert_eq!(fixture.route(false).await, fixture.route(true).await);
 }
 
 #[tokio::test]
-async fn addresses_follow_dns_and_outlive_its_failure() {
-    let at = DiscoveryFixture::start(&[1, 2]).await;
-    assert_eq!(at.servers_in_use().await, [1, 2]);
+async fn addresses_follow_dns_and_are_kept_when_lookups_fail() {
+    let fixture = DiscoveryFixture::start(&[1, 2]).await;
+    assert_eq!(fixture.servers_in_use().await, [1, 2]);
     for records in [Some(&[2, 3][..]), None, Some(&[][..])] {
-        at.publish(records).await;
-        assert_eq!(at.servers_in_use().await, [2, 3], "{records:?}");
+        fixture.set_dns_records(records).await;
+        assert_eq!(fixture.servers_in_use().await, [2, 3], "{records:?}");
     }
 }
 
 #[tokio::test]
 async fn dead_addresses_fail_no_request_and_are_used_again_when_back() {
-    let mut at = DiscoveryFixture::start(&[1, 2, 3]).await;
-    for server in at.servers.split_off(1) {
+    let mut fixture = DiscoveryFixture::start(&[1, 2, 3]).await;
+    for server in fixture.servers.split_off(1) {
         server.abort();
         server.await.unwrap_err();
     }
-    assert_eq!(at.servers_in_use().await, [1]);
-    at.servers.push(serve(&at.mock, 3, &mut at.port).await);
-    at.publish(Some(&[1, 2, 3])).await;
-    assert_eq!(at.servers_in_use().await, [1, 3]);
-    assert_eq!(info(&at.router, NAME).await.parallel, 4);
+    assert_eq!(fixture.servers_in_use().await, [1]);
+    fixture.servers.push(serve(&fixture.mock, 3, &mut fixture.port).await);
+    fixture.set_dns_records(Some(&[1, 2, 3])).await;
+    assert_eq!(fixture.servers_in_use().await, [1, 3]);
+    assert_eq!(backend_info(&fixture.router, NAME).await.concurrency_max, 4);
 }
 
 #[tokio::test]
 async fn concurrency_follows_the_addresses_while_requests_are_queued() {
-    let at = DiscoveryFixture::start(&[1]).await;
-    let received = || at.mock.received.lock().unwrap().clone();
+    let fixture = DiscoveryFixture::start(&[1]).await;
+    let received = || fixture.mock.received.lock().unwrap().clone();
     let finished = AtomicUsize::new(0);
     let requests = join_all((0..8).map(|_| async {
-        at.ask(0, false).await;
+        fixture.send_turn(0, false).await;
         finished.fetch_add(1, Ordering::SeqCst);
     }));
     let scale = async {
         until(|| received().len() == 2).await;
-        at.publish(Some(&[1, 2, 3])).await;
+        fixture.set_dns_records(Some(&[1, 2, 3])).await;
         until(|| received().len() == 6).await;
         let mut servers = received();
         servers.sort_unstable();
         assert_eq!(servers, [1, 1, 2, 2, 3, 3]);
 
-        at.publish(Some(&[1])).await;
-        at.mock.answers.add_permits(1);
+        fixture.set_dns_records(Some(&[1])).await;
+        fixture.mock.response_permits.add_permits(1);
         until(|| finished.load(Ordering::SeqCst) == 1).await;
-        let status = info(&at.router, NAME).await;
-        assert_eq!((status.parallel, status.running, status.queued), (2, 5, 2));
-        at.mock.answers.close();
+        let status = backend_info(&fixture.router, NAME).await;
+        assert_eq!((status.concurrency_max, status.running, status.queued), (2, 5, 2));
+        fixture.mock.response_permits.close();
     };
     tokio::join!(requests, scale);
 }

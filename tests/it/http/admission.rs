@@ -6,7 +6,7 @@ use bizra_config::AuthMode;
 use bizra_omega::http::auth::AccessClass;
 use bizra_omega::http::router::{Route, routes};
 
-use crate::http::door::{DISTANT, LOCAL, test_app};
+use crate::http::fixture::{LOCAL, REMOTE, test_app};
 
 /// Returns a concrete path that matches the route.
 fn path_of(route: &Route) -> String {
@@ -17,13 +17,13 @@ fn path_of(route: &Route) -> String {
 #[tokio::test(start_paused = true)]
 async fn every_route_enforces_its_access_class() {
     for mode in [AuthMode::Token, AuthMode::Local, AuthMode::TrustLoopback] {
-        let door = test_app(mode);
+        let app = test_app(mode);
         for route in routes() {
             let path = &path_of(route);
-            for peer in [LOCAL, DISTANT] {
+            for peer in [LOCAL, REMOTE] {
                 for has_token in [false, true] {
                     // An empty body is rejected after authorization, without reaching any actor.
-                    let mut request = door
+                    let mut request = app
                         .request(route.method.clone(), path)
                         .header(header::CONTENT_LENGTH, "0")
                         .body(Body::empty())
@@ -31,8 +31,8 @@ async fn every_route_enforces_its_access_class() {
                     if !has_token {
                         request.headers_mut().remove(header::AUTHORIZATION);
                     }
-                    let answer = door.send(request, peer).await;
-                    let is_let_in = has_token
+                    let response = app.send(request, peer).await;
+                    let is_authorized = has_token
                         || match (route.class, mode, peer == LOCAL) {
                             (AccessClass::Open, _, _) => true,
                             // Rotating the token requires knowing it.
@@ -44,12 +44,17 @@ async fn every_route_enforces_its_access_class() {
                             }
                             (_, AuthMode::Local | AuthMode::Token, _) => false,
                         };
-                    let place = format!("{path} {mode:?} {peer} {has_token}: {}", answer.json);
-                    assert_eq!(answer.status != 401, is_let_in, "{place}");
-                    if !is_let_in {
-                        answer.assert_error_of(path, 401, "UNAUTHORIZED", "invalid_api_key");
+                    let context = format!("{path} {mode:?} {peer} {has_token}: {}", response.json);
+                    assert_eq!(response.status != 401, is_authorized, "{context}");
+                    if !is_authorized {
+                        response.assert_error_for_path(
+                            path,
+                            401,
+                            "UNAUTHORIZED",
+                            "invalid_api_key",
+                        );
                         assert_eq!(
-                            answer.headers[header::WWW_AUTHENTICATE],
+                            response.headers[header::WWW_AUTHENTICATE],
                             "Bearer realm=\"bizra\""
                         );
                     }
@@ -61,7 +66,7 @@ async fn every_route_enforces_its_access_class() {
 
 #[tokio::test(start_paused = true)]
 async fn a_foreign_host_or_origin_is_rejected_on_every_route() {
-    let door = test_app(AuthMode::TrustLoopback);
+    let app = test_app(AuthMode::TrustLoopback);
     let hosts = [
         ("localhost:3001", true),
         ("[::1]", true),
@@ -81,25 +86,36 @@ async fn a_foreign_host_or_origin_is_rejected_on_every_route() {
         for (origin, is_allowed) in origins {
             for path in &paths {
                 for method in [Method::GET, Method::POST, Method::OPTIONS] {
-                    let mut request = door.request(method, path);
+                    let mut request = app.request(method, path);
                     let headers = request.headers_mut().unwrap();
                     headers.insert(header::HOST, host.parse().unwrap());
                     if let Some(origin) = origin {
-                        let own = format!("http://{host}");
-                        let origin = if origin == "same" { own.as_str() } else { origin };
+                        let same_origin = format!("http://{host}");
+                        let origin = if origin == "same" { same_origin.as_str() } else { origin };
                         headers.insert(header::ORIGIN, origin.parse().unwrap());
                     }
                     // Only admission is tested, so no body or actors are needed.
                     headers.remove(header::CONTENT_TYPE);
-                    let answer = door.send(request.body(Body::empty()).unwrap(), LOCAL).await;
-                    let is_refused = answer.status == 403;
+                    let response = app.send(request.body(Body::empty()).unwrap(), LOCAL).await;
+                    let is_refused = response.status == 403;
                     assert_eq!(is_refused, !(is_known && is_allowed), "{host} {origin:?} {path}");
                     if !is_known {
-                        answer.assert_error_of(path, 403, "HOST_FORBIDDEN", "HOST_FORBIDDEN");
+                        response.assert_error_for_path(
+                            path,
+                            403,
+                            "HOST_FORBIDDEN",
+                            "HOST_FORBIDDEN",
+                        );
                     } else if !is_allowed {
-                        answer.assert_error_of(path, 403, "ORIGIN_FORBIDDEN", "ORIGIN_FORBIDDEN");
+                        response.assert_error_for_path(
+                            path,
+                            403,
+                            "ORIGIN_FORBIDDEN",
+                            "ORIGIN_FORBIDDEN",
+                        );
                     }
-                    let may_read = answer.headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN);
+                    let may_read =
+                        response.headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN);
                     assert_eq!(may_read, is_known && origin == Some("https://console.example"));
                 }
             }
@@ -109,31 +125,31 @@ async fn a_foreign_host_or_origin_is_rejected_on_every_route() {
 
 #[tokio::test(start_paused = true)]
 async fn a_request_without_a_host_is_malformed() {
-    let door = test_app(AuthMode::Local);
-    let mut request = door.request(Method::GET, "/livez").body(Body::empty()).unwrap();
+    let app = test_app(AuthMode::Local);
+    let mut request = app.request(Method::GET, "/livez").body(Body::empty()).unwrap();
     request.headers_mut().remove(header::HOST);
-    door.send(request, LOCAL).await.assert_error(400, "INVALID_HOST");
+    app.send(request, LOCAL).await.assert_error(400, "INVALID_HOST");
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_configured_origin_passes_cors_preflight() {
-    let door = test_app(AuthMode::Local);
-    let request = door
+    let app = test_app(AuthMode::Local);
+    let request = app
         .request(Method::OPTIONS, "/api/v1/inference/generate")
         .header(header::ORIGIN, "https://console.example")
         .header("access-control-request-method", "POST")
         .body(Body::empty())
         .unwrap();
-    let answer = door.send(request, DISTANT).await;
-    assert_eq!(answer.status, 200);
-    assert_eq!(answer.headers[header::ACCESS_CONTROL_ALLOW_ORIGIN], "https://console.example");
-    assert_eq!(answer.headers[header::ACCESS_CONTROL_ALLOW_METHODS], "GET, POST, DELETE");
-    assert!(!answer.headers.contains_key("access-control-allow-credentials"));
+    let response = app.send(request, REMOTE).await;
+    assert_eq!(response.status, 200);
+    assert_eq!(response.headers[header::ACCESS_CONTROL_ALLOW_ORIGIN], "https://console.example");
+    assert_eq!(response.headers[header::ACCESS_CONTROL_ALLOW_METHODS], "GET, POST, DELETE");
+    assert!(!response.headers.contains_key("access-control-allow-credentials"));
 }
 
 #[tokio::test(start_paused = true)]
 async fn an_unknown_path_returns_a_json_error() {
-    let door = test_app(AuthMode::Local);
+    let app = test_app(AuthMode::Local);
     for path in [
         "/api/v1",
         "/api/v1/",
@@ -146,19 +162,19 @@ async fn an_unknown_path_returns_a_json_error() {
         "/%F0%9F%98%80",
         "/api/v1/../../etc/passwd",
     ] {
-        let request = door.request(Method::GET, path).body(Body::empty()).unwrap();
-        door.send(request, LOCAL).await.assert_error(404, "NOT_FOUND");
+        let request = app.request(Method::GET, path).body(Body::empty()).unwrap();
+        app.send(request, LOCAL).await.assert_error(404, "NOT_FOUND");
     }
 }
 
 #[tokio::test]
-async fn an_extra_slash_leads_to_the_right_path() {
-    let door = test_app(AuthMode::Local);
+async fn extra_slashes_redirect_to_the_normalized_path() {
+    let app = test_app(AuthMode::Local);
     for path in ["/v1/models/?a=b", "//v1/models?a=b", "/v1//models//?a=b"] {
-        let request = door.request(Method::GET, path).body(Body::empty()).unwrap();
-        let answer = door.send(request, LOCAL).await;
-        assert_eq!(answer.status, 308, "{path}");
-        assert_eq!(answer.headers["location"], "/v1/models?a=b", "{path}");
+        let request = app.request(Method::GET, path).body(Body::empty()).unwrap();
+        let response = app.send(request, LOCAL).await;
+        assert_eq!(response.status, 308, "{path}");
+        assert_eq!(response.headers["location"], "/v1/models?a=b", "{path}");
     }
 }
 
@@ -166,7 +182,7 @@ async fn an_extra_slash_leads_to_the_right_path() {
 async fn a_wrong_method_is_rejected_with_the_allowed_ones() {
     for route in routes() {
         // Use a fresh app each time: together the requests would exceed the rate limit.
-        let door = test_app(AuthMode::Local);
+        let app = test_app(AuthMode::Local);
         let path = path_of(route);
         let methods = routes().iter().filter(|other| other.path == route.path);
         let methods = methods.map(|other| match other.method.as_str() {
@@ -176,10 +192,10 @@ async fn a_wrong_method_is_rejected_with_the_allowed_ones() {
         let allowed = methods.collect::<Vec<_>>().join(",");
         let others = [Method::PUT, Method::DELETE, Method::PATCH, Method::OPTIONS];
         for method in others.into_iter().filter(|it| !allowed.contains(it.as_str())) {
-            let request = door.request(method, &path).body(Body::empty()).unwrap();
-            let answer = door.send(request, DISTANT).await;
-            answer.assert_error_of(&path, 405, "METHOD_NOT_ALLOWED", "METHOD_NOT_ALLOWED");
-            assert_eq!(answer.headers[header::ALLOW], allowed, "{path}");
+            let request = app.request(method, &path).body(Body::empty()).unwrap();
+            let response = app.send(request, REMOTE).await;
+            response.assert_error_for_path(&path, 405, "METHOD_NOT_ALLOWED", "METHOD_NOT_ALLOWED");
+            assert_eq!(response.headers[header::ALLOW], allowed, "{path}");
         }
     }
 }

@@ -14,11 +14,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep};
 
-use crate::http::door::{LOCAL, test_app, test_app_with};
+use crate::http::fixture::{LOCAL, test_app, test_app_with};
 
 #[tokio::test(start_paused = true)]
 async fn invalid_bodies_get_specific_errors() {
-    let door = test_app(AuthMode::Local);
+    let app = test_app(AuthMode::Local);
     let deep = format!("{{\"payload\":{}{}}}", "[".repeat(200), "]".repeat(200));
     let deep_gate = deep.replace("payload", "content");
     let large = format!("{{\"message\":\"{}\"}}", "\u{6f22}".repeat(400_000));
@@ -103,46 +103,50 @@ async fn invalid_bodies_get_specific_errors() {
         (stop, "{\"kind\":\"\u{7206}\"}", 400, "UNKNOWN_FAULT", Some("$.kind")),
     ] {
         let body = body.to_owned();
-        let start: String = body.chars().take(60).collect();
-        let answer = door.post(path, body.clone()).await;
-        answer.assert_error(status, code);
-        assert_eq!(answer.json["details"], json!(details), "{path} {start}");
+        let body_prefix: String = body.chars().take(60).collect();
+        let response = app.post(path, body.clone()).await;
+        response.assert_error(status, code);
+        assert_eq!(response.json["details"], json!(details), "{path} {body_prefix}");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_json_is_taken_as_json() {
-    let door = test_app(AuthMode::Local);
+async fn unsupported_content_types_and_encodings_get_415() {
+    let app = test_app(AuthMode::Local);
     for content_type in [None, Some("text/plain"), Some("application/x-www-form-urlencoded")] {
-        let mut request = door.request(Method::POST, "/api/v1/identity/sign");
+        let mut request = app.request(Method::POST, "/api/v1/identity/sign");
         let headers = request.headers_mut().unwrap();
         headers.remove(header::CONTENT_TYPE);
         if let Some(content_type) = content_type {
             headers.insert(header::CONTENT_TYPE, content_type.parse().unwrap());
         }
         let request = request.body(Body::from("{\"message\":\"a\"}")).unwrap();
-        door.send(request, LOCAL).await.assert_error(415, "UNSUPPORTED_MEDIA_TYPE");
+        app.send(request, LOCAL).await.assert_error(415, "UNSUPPORTED_MEDIA_TYPE");
     }
-    let compressed = door
+    let compressed = app
         .request(Method::POST, "/api/v1/identity/sign")
         .header(header::CONTENT_ENCODING, "br")
         .body(Body::from("{\"message\":\"a\"}"))
         .unwrap();
-    door.send(compressed, LOCAL).await.assert_error(415, "UNSUPPORTED_MEDIA_TYPE");
+    app.send(compressed, LOCAL).await.assert_error(415, "UNSUPPORTED_MEDIA_TYPE");
 }
 
-async fn over_a_socket(limits: HttpLimits, bytes: &[u8], then: &[u8]) -> String {
-    let door = test_app_with(AuthMode::Local, limits.clone());
+async fn send_over_tcp(limits: HttpLimits, bytes: &[u8], trickled_bytes: &[u8]) -> String {
+    let app = test_app_with(AuthMode::Local, limits.clone());
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let readiness = ServerShutdownState::default();
-    let metrics = door.metrics.clone();
-    let server = HttpServer::new(vec![listener], door.router.clone(), limits, metrics, readiness);
-    let _accepting = server.spawn_accept_loops();
+    let metrics = app.metrics.clone();
+    let server = HttpServer::new(vec![listener], app.router.clone(), limits, metrics, readiness);
+    let _accept_loops = server.spawn_accept_loops();
     let (mut reader, mut writer) = TcpStream::connect(address).await.unwrap().into_split();
     writer.write_all(bytes).await.unwrap();
-    let dribble = async {
-        for byte in then.iter().cycle().take(if then.is_empty() { 0 } else { usize::MAX }) {
+    let trickle = async {
+        for byte in trickled_bytes.iter().cycle().take(if trickled_bytes.is_empty() {
+            0
+        } else {
+            usize::MAX
+        }) {
             if writer.write_all(&[*byte]).await.is_err() {
                 break;
             }
@@ -150,21 +154,24 @@ async fn over_a_socket(limits: HttpLimits, bytes: &[u8], then: &[u8]) -> String 
         }
         std::future::pending::<()>().await;
     };
-    let mut said = vec![0; 4096];
-    let answer = async { reader.read(&mut said).await.unwrap() };
+    let mut buffer = vec![0; 4096];
+    let read = async { reader.read(&mut buffer).await.unwrap() };
     let length = tokio::select! {
-        () = dribble => unreachable!("it is pending for ever"),
-        length = tokio::time::timeout(Duration::from_secs(10), answer) => length.expect("an answer"),
+        () = trickle => unreachable!("it is pending for ever"),
+        length = tokio::time::timeout(Duration::from_secs(10), read) => length.expect("an answer"),
     };
-    String::from_utf8_lossy(&said[..length]).into_owned()
+    String::from_utf8_lossy(&buffer[..length]).into_owned()
 }
 
 #[tokio::test]
 async fn a_declared_length_beyond_the_limit_is_refused_before_the_body_comes() {
     let head = b"POST /api/v1/identity/verify HTTP/1.1\r\nHost: localhost\r\n\
         content-type: application/json\r\ncontent-length: 3000000\r\n\r\n";
-    let said = over_a_socket(HttpLimits::default(), head, b"").await;
-    assert!(said.starts_with("HTTP/1.1 413") && said.contains("BODY_TOO_LARGE"), "{said}");
+    let response = send_over_tcp(HttpLimits::default(), head, b"").await;
+    assert!(
+        response.starts_with("HTTP/1.1 413") && response.contains("BODY_TOO_LARGE"),
+        "{response}"
+    );
 }
 
 #[tokio::test]
@@ -173,8 +180,8 @@ async fn a_body_of_unknown_length_is_cut_off_at_the_limit() {
     let head = b"POST /api/v1/identity/verify HTTP/1.1\r\nHost: localhost\r\n\
         content-type: application/json\r\ntransfer-encoding: chunked\r\n\r\n";
     let chunk = format!("7d0\r\n{}\r\n", "a".repeat(2000));
-    let said = over_a_socket(limits, &[head, chunk.as_bytes()].concat(), b"").await;
-    assert!(said.starts_with("HTTP/1.1 413"), "{said}");
+    let response = send_over_tcp(limits, &[head, chunk.as_bytes()].concat(), b"").await;
+    assert!(response.starts_with("HTTP/1.1 413"), "{response}");
 }
 
 #[tokio::test]
@@ -183,8 +190,11 @@ async fn a_slow_body_is_cut_off_at_the_request_timeout() {
         HttpLimits { request_timeout: Duration::from_millis(200), ..HttpLimits::default() };
     let head = b"POST /api/v1/identity/verify HTTP/1.1\r\nHost: localhost\r\n\
         content-type: application/json\r\ncontent-length: 100000\r\n\r\n";
-    let said = over_a_socket(limits, head, b"a").await;
-    assert!(said.starts_with("HTTP/1.1 408") && said.contains("REQUEST_TIMEOUT"), "{said}");
+    let response = send_over_tcp(limits, head, b"a").await;
+    assert!(
+        response.starts_with("HTTP/1.1 408") && response.contains("REQUEST_TIMEOUT"),
+        "{response}"
+    );
 }
 
 /// Returns a body that yields one byte every `pause`.
@@ -198,8 +208,8 @@ fn slow_body(text: &'static str, pause: Duration) -> Body {
 
 #[tokio::test(start_paused = true)]
 async fn a_silent_body_gets_the_header_timeout_and_a_slow_one_the_request_timeout() {
-    let door = test_app_with(AuthMode::Local, HttpLimits::default());
-    let endless = "{\"prompt\":\"a long story, told slowly\"}";
+    let app = test_app_with(AuthMode::Local, HttpLimits::default());
+    let long_body = "{\"prompt\":\"a long story, told slowly\"}";
     for path in [
         "/api/v1/inference/generate",
         "/api/v1/identity/sign",
@@ -207,11 +217,11 @@ async fn a_silent_body_gets_the_header_timeout_and_a_slow_one_the_request_timeou
         "/api/v1/actors/identity/stop",
     ] {
         for (pause, seconds) in [(3600, 5), (4, 30)] {
-            let started = Instant::now();
-            let answer = door.post(path, slow_body(endless, Duration::from_secs(pause))).await;
-            answer.assert_error(408, "REQUEST_TIMEOUT");
-            assert_eq!(answer.headers[header::CONNECTION], "close");
-            assert_eq!(started.elapsed().as_secs(), seconds, "{path} {pause}");
+            let started_at = Instant::now();
+            let response = app.post(path, slow_body(long_body, Duration::from_secs(pause))).await;
+            response.assert_error(408, "REQUEST_TIMEOUT");
+            assert_eq!(response.headers[header::CONNECTION], "close");
+            assert_eq!(started_at.elapsed().as_secs(), seconds, "{path} {pause}");
         }
     }
 }
@@ -219,12 +229,12 @@ async fn a_silent_body_gets_the_header_timeout_and_a_slow_one_the_request_timeou
 #[tokio::test(start_paused = true)]
 async fn the_generation_timeout_starts_after_the_body_arrives() {
     let generate_timeout = Duration::from_secs(4);
-    let door =
+    let app =
         test_app_with(AuthMode::Local, HttpLimits { generate_timeout, ..HttpLimits::default() });
     let prompt = "{\"prompt\":\"a\"}";
-    let started = Instant::now();
+    let started_at = Instant::now();
     let body = slow_body(prompt, Duration::from_secs(1));
-    let answer = door.post("/api/v1/inference/generate", body).await;
-    answer.assert_error(504, "TIMEOUT");
-    assert_eq!(started.elapsed().as_secs(), prompt.len() as u64 + generate_timeout.as_secs());
+    let response = app.post("/api/v1/inference/generate", body).await;
+    response.assert_error(504, "TIMEOUT");
+    assert_eq!(started_at.elapsed().as_secs(), prompt.len() as u64 + generate_timeout.as_secs());
 }

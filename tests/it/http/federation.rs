@@ -5,8 +5,8 @@ use axum::http::{Method, header};
 use bizra_domain::federation::RecordedProposal;
 use serde_json::{Value, json};
 
-use crate::http::door::LOCAL;
-use crate::http::resources::{Node, node};
+use crate::http::fixture::LOCAL;
+use crate::http::resources::{RestFixture, start_node};
 
 fn proposal(number: usize) -> Value {
     json!({
@@ -19,15 +19,21 @@ fn proposal(number: usize) -> Value {
     })
 }
 
-async fn refused(node: &Node, method: Method, path: &str, status: u16, code: &str) {
-    let request = node.door.request(method, &format!("/api/v1/{path}"));
-    let answer = node.door.send(request.body(Body::empty()).unwrap(), LOCAL).await;
+async fn assert_request_fails(
+    node: &RestFixture,
+    method: Method,
+    path: &str,
+    status: u16,
+    code: &str,
+) {
+    let request = node.app.request(method, &format!("/api/v1/{path}"));
+    let answer = node.app.send(request.body(Body::empty()).unwrap(), LOCAL).await;
     answer.assert_error(status, code);
 }
 
 #[tokio::test]
-async fn a_single_node_reports_its_status_in_every_clients_fields() {
-    let node = node().await;
+async fn single_node_status_has_all_fields_that_clients_read() {
+    let node = start_node().await;
     let status = node.get("federation/status").await;
     // The fields that the integration guide reads.
     assert_eq!((&status["connected"], &status["peers"]), (&json!(false), &json!(0)));
@@ -61,9 +67,9 @@ async fn a_single_node_reports_its_status_in_every_clients_fields() {
 }
 
 #[tokio::test]
-async fn a_proposal_is_followed_to_its_certificate() {
-    let node = node().await;
-    let proposed = node.served("federation/propose", &proposal(1)).await;
+async fn a_proposal_is_committed_with_a_verifiable_certificate() {
+    let node = start_node().await;
+    let proposed = node.post_ok("federation/propose", &proposal(1)).await;
     let id = proposed["proposal_id"].as_str().unwrap();
     let expected = json!({
         "proposal_id": id,
@@ -75,11 +81,11 @@ async fn a_proposal_is_followed_to_its_certificate() {
     });
     assert_eq!(proposed, expected);
     // Resubmitting, in any JSON spelling, returns the same proposal.
-    assert_eq!(node.served("federation/propose", &proposal(1)).await, proposed);
-    let mut spelled = proposal(1);
-    spelled["pattern_embedding"] = json!([0.25, -1.0, 0.000_000_1]);
-    spelled["more"] = json!("is left out");
-    assert_eq!(node.served("federation/propose", &spelled).await, proposed);
+    assert_eq!(node.post_ok("federation/propose", &proposal(1)).await, proposed);
+    let mut equivalent = proposal(1);
+    equivalent["pattern_embedding"] = json!([0.25, -1.0, 0.000_000_1]);
+    equivalent["more"] = json!("is left out");
+    assert_eq!(node.post_ok("federation/propose", &equivalent).await, proposed);
 
     let found = node.get(&format!("federation/proposals/{id}")).await;
     assert_eq!((&found["status"], &found["height"]), (&json!("committed"), &json!(1)));
@@ -93,7 +99,7 @@ async fn a_proposal_is_followed_to_its_certificate() {
 
 #[tokio::test]
 async fn a_proposal_that_fails_the_gates_is_forbidden_and_recorded() {
-    let node = node().await;
+    let node = start_node().await;
     let mut leak = proposal(1);
     leak["content"] = json!("The key is AKIAQX7C5WTRB3DKM2LF.");
     let answer = node.post("federation/propose", &leak).await;
@@ -115,9 +121,9 @@ async fn a_proposal_that_fails_the_gates_is_forbidden_and_recorded() {
 
 #[tokio::test]
 async fn each_invalid_value_is_rejected_with_its_field() {
-    let node = node().await;
+    let node = start_node().await;
     let long = "\u{6f22}".repeat(6000);
-    let wide: Vec<f64> = (0..4096).map(|at| 0.1 + f64::from(at) / 7919.0).collect();
+    let large_embedding: Vec<f64> = (0..4096).map(|i| 0.1 + f64::from(i) / 7919.0).collect();
     for (field, value, status, code) in [
         ("pattern_id", json!(""), 400, "INVALID_PATTERN_ID"),
         ("pattern_id", json!("a/b"), 400, "INVALID_PATTERN_ID"),
@@ -139,28 +145,28 @@ async fn each_invalid_value_is_rejected_with_its_field() {
         ("content", json!(long), 400, "CONTENT_TOO_LONG"),
         ("content", json!(1), 422, "INVALID_FIELD"),
     ] {
-        let mut wrong = proposal(1);
-        wrong[field] = value;
-        let answer = node.post("federation/propose", &wrong).await;
+        let mut invalid = proposal(1);
+        invalid[field] = value;
+        let answer = node.post("federation/propose", &invalid).await;
         answer.assert_error(status, code);
         assert_eq!(answer.json["details"], format!("$.{field}"), "{}", answer.json);
     }
-    let mut wrong = proposal(1);
-    wrong["pattern_embedding"] = json!([1, "x"]);
-    let answer = node.post("federation/propose", &wrong).await;
+    let mut invalid = proposal(1);
+    invalid["pattern_embedding"] = json!([1, "x"]);
+    let answer = node.post("federation/propose", &invalid).await;
     answer.assert_error(422, "INVALID_FIELD");
     assert_eq!(answer.json["details"], "$.pattern_embedding[1]");
-    wrong["pattern_embedding"] = json!(wide);
-    node.post("federation/propose", &wrong).await.assert_error(400, "PROPOSAL_TOO_LARGE");
+    invalid["pattern_embedding"] = json!(large_embedding);
+    node.post("federation/propose", &invalid).await.assert_error(400, "PROPOSAL_TOO_LARGE");
     for field in ["pattern_id", "pattern_embedding", "source_node", "confidence"] {
-        let mut less = proposal(1);
-        less.as_object_mut().unwrap().remove(field);
-        let answer = node.post("federation/propose", &less).await;
+        let mut incomplete = proposal(1);
+        incomplete.as_object_mut().unwrap().remove(field);
+        let answer = node.post("federation/propose", &incomplete).await;
         answer.assert_error(422, "INVALID_FIELD");
         assert_eq!(answer.json["details"], format!("$.{field}"));
     }
     for body in ["", "{", "{\"confidence\":NaN}", "{\"pattern_embedding\":[1e999]}", "[1,1}"] {
-        let answer = node.door.post("/api/v1/federation/propose", body).await;
+        let answer = node.app.post("/api/v1/federation/propose", body).await;
         answer.assert_error(400, "INVALID_JSON");
     }
     // None of the invalid proposals was stored.
@@ -170,34 +176,34 @@ async fn each_invalid_value_is_rejected_with_its_field() {
 }
 
 #[tokio::test]
-async fn proposing_takes_the_token_and_reading_does_not() {
-    let node = node().await;
+async fn proposing_requires_the_token_and_reading_does_not() {
+    let node = start_node().await;
     for (method, path, status) in [
         (Method::POST, "federation/propose", 401),
         (Method::GET, "federation/status", 200),
         (Method::GET, "federation/peers", 200),
         (Method::GET, "federation/proposals", 200),
     ] {
-        let mut request = node.door.request(method, &format!("/api/v1/{path}"));
+        let mut request = node.app.request(method, &format!("/api/v1/{path}"));
         request.headers_mut().unwrap().remove(header::AUTHORIZATION);
         let request = request.body(proposal(1).to_string().into()).unwrap();
-        assert_eq!(node.door.send(request, LOCAL).await.status, status, "{path}");
+        assert_eq!(node.app.send(request, LOCAL).await.status, status, "{path}");
     }
 }
 
 #[tokio::test]
 async fn proposals_are_listed_in_bounded_pages_newest_first() {
-    let node = node().await;
+    let node = start_node().await;
     for number in 0..5 {
-        node.served("federation/propose", &proposal(number)).await;
+        node.post_ok("federation/propose", &proposal(number)).await;
     }
     let all = node.get("federation/proposals").await;
     let listed = all["proposals"].as_array().unwrap();
     assert_eq!((listed.len(), &all["next"]), (5, &Value::Null));
     let heights: Vec<_> = listed.iter().map(|it| it["height"].as_u64().unwrap()).collect();
     assert_eq!(heights, [5, 4, 3, 2, 1]);
-    let is_head = |it: &Value| it.get("proposal").is_none() && it.get("certificate").is_none();
-    assert!(listed.iter().all(is_head), "a page is small: {all}");
+    let is_summary = |it: &Value| it.get("proposal").is_none() && it.get("certificate").is_none();
+    assert!(listed.iter().all(is_summary), "a page should contain only summaries: {all}");
     let first = node.get("federation/proposals?limit=3").await;
     assert_eq!(first["proposals"].as_array().unwrap()[..], listed[..3]);
     let next = first["next"].as_str().unwrap();
@@ -212,15 +218,15 @@ async fn proposals_are_listed_in_bounded_pages_newest_first() {
         ("after=%E6%BC%A2", "INVALID_HEX"),
     ] {
         let path = format!("federation/proposals?{query}");
-        refused(&node, Method::GET, &path, 400, code).await;
+        assert_request_fails(&node, Method::GET, &path, 400, code).await;
     }
     let unknown = format!("federation/proposals/prop_{}", "0".repeat(64));
-    refused(&node, Method::GET, &unknown, 404, "PROPOSAL_UNKNOWN").await;
+    assert_request_fails(&node, Method::GET, &unknown, 404, "PROPOSAL_UNKNOWN").await;
     for id in ["x", "prop_", "prop_12", "%E6%BC%A2", &"0".repeat(64)] {
         let path = format!("federation/proposals/{id}");
-        refused(&node, Method::GET, &path, 400, "INVALID_HEX").await;
+        assert_request_fails(&node, Method::GET, &path, 400, "INVALID_HEX").await;
     }
-    refused(&node, Method::GET, "federation/proposals/%ff", 400, "INVALID_PATH").await;
-    refused(&node, Method::POST, "federation/status", 405, "METHOD_NOT_ALLOWED").await;
-    refused(&node, Method::GET, "federation/propose", 405, "METHOD_NOT_ALLOWED").await;
+    assert_request_fails(&node, Method::GET, "federation/proposals/%ff", 400, "INVALID_PATH").await;
+    assert_request_fails(&node, Method::POST, "federation/status", 405, "METHOD_NOT_ALLOWED").await;
+    assert_request_fails(&node, Method::GET, "federation/propose", 405, "METHOD_NOT_ALLOWED").await;
 }

@@ -1,19 +1,19 @@
 //! Tests of the HTTP layer: access control, error responses, slow clients, and serving during actor failures.
 
+mod access_matrix;
 mod admission;
-mod answers;
 mod bodies;
 mod connections;
 mod docs;
-mod door;
+mod early_errors;
 mod federation;
+mod fixture;
 mod limits;
-mod matrix;
 mod openai;
 mod patterns;
 mod preferences;
-mod refusals;
 mod resources;
+mod responses;
 mod restart;
 mod stream;
 mod tls;

@@ -1,6 +1,6 @@
 //! Tests of the OpenAI-compatible API, over an inference actor that is scripted by the prompt.
 
-mod refusals;
+mod errors;
 
 use std::time::Duration;
 
@@ -16,41 +16,41 @@ use futures_util::StreamExt;
 use serde_json::{Value, json};
 use tower::ServiceExt;
 
-use crate::http::door::{DISTANT, LOCAL, TestApp, TestResponse, handles, test_app_over};
-use crate::http::stream::{Running, envelope, running};
+use crate::http::fixture::{LOCAL, REMOTE, TestApp, TestResponse, handles, test_app_with_handles};
+use crate::http::stream::{ScriptedApp, envelope, start_scripted_app};
 use crate::support::{SECOND, until};
 
 const CHAT: &str = "/v1/chat/completions";
-const TEXT: &str = "/v1/completions";
+const COMPLETIONS: &str = "/v1/completions";
 
 /// Returns a request with a prompt that the scripted actor recognizes.
-fn asking(prompt: &str) -> Value {
+fn chat_request(prompt: &str) -> Value {
     json!({ "model": "auto", "messages": [{ "role": "user", "content": prompt }] })
 }
 
-/// Returns `body` merged with the keys of `more`.
-fn with(mut body: Value, more: Value) -> Value {
-    for (key, value) in more.as_object().unwrap() {
+/// Returns `body` merged with the keys of `extra`.
+fn merge(mut body: Value, extra: Value) -> Value {
+    for (key, value) in extra.as_object().unwrap() {
         body[key] = value.clone();
     }
     body
 }
 
-async fn post(door: &TestApp, path: &str, body: &Value) -> TestResponse {
-    door.post(path, body.to_string()).await
+async fn post(app: &TestApp, path: &str, body: &Value) -> TestResponse {
+    app.post(path, body.to_string()).await
 }
 
 /// Returns the payloads of all SSE `data:` lines, in order.
-async fn data(door: &TestApp, path: &str, body: &Value) -> Vec<String> {
-    let mut request = door.request(Method::POST, path).body(Body::from(body.to_string())).unwrap();
+async fn sse_data(app: &TestApp, path: &str, body: &Value) -> Vec<String> {
+    let mut request = app.request(Method::POST, path).body(Body::from(body.to_string())).unwrap();
     request.extensions_mut().insert(PeerAddr(LOCAL.parse().unwrap()));
-    let response = door.router.clone().oneshot(request).await.unwrap();
+    let response = app.router.clone().oneshot(request).await.unwrap();
     assert_eq!(response.status(), 200);
     assert_eq!(response.headers()[header::CONTENT_TYPE], "text/event-stream");
     let mut stream = response.into_body().into_data_stream();
     let mut text = Vec::new();
-    while let Some(piece) = stream.next().await {
-        text.extend(piece.unwrap());
+    while let Some(chunk) = stream.next().await {
+        text.extend(chunk.unwrap());
     }
     let text = String::from_utf8(text).unwrap();
     assert!(text.ends_with("\n\n"), "{text:?}");
@@ -59,20 +59,20 @@ async fn data(door: &TestApp, path: &str, body: &Value) -> Vec<String> {
 }
 
 /// Returns the chunks of a stream that must end normally.
-async fn chunks(door: &TestApp, path: &str, body: &Value) -> Vec<Value> {
-    let mut lines = data(door, path, body).await;
+async fn chunks(app: &TestApp, path: &str, body: &Value) -> Vec<Value> {
+    let mut lines = sse_data(app, path, body).await;
     assert_eq!(lines.pop().as_deref(), Some("[DONE]"));
     lines.iter().map(|line| serde_json::from_str(line).unwrap()).collect()
 }
 
 /// Removes the fields that vary between runs.
-fn timeless(mut answer: Value) -> Value {
+fn without_timestamp(mut answer: Value) -> Value {
     let created = answer["created"].take().as_u64().unwrap();
     assert!(created > 1_700_000_000, "seconds since the epoch");
     answer
 }
 
-fn bizra() -> Value {
+fn bizra_extension() -> Value {
     json!({
         "tier": "Edge",
         "requested_tier": "Local",
@@ -92,9 +92,9 @@ fn usage() -> Value {
     serde_json::from_str(USAGE).unwrap()
 }
 
-async fn whole(door: &TestApp, path: &str, body: &Value) -> TestResponse {
-    let request = door.request(Method::POST, path).header("x-request-id", "mine");
-    let answer = door.send(request.body(Body::from(body.to_string())).unwrap(), LOCAL).await;
+async fn post_non_streaming(app: &TestApp, path: &str, body: &Value) -> TestResponse {
+    let request = app.request(Method::POST, path).header("x-request-id", "mine");
+    let answer = app.send(request.body(Body::from(body.to_string())).unwrap(), LOCAL).await;
     assert_eq!(answer.status, 200, "{}", answer.json);
     assert_eq!(answer.headers["x-bizra-envelope"], format!("pci_{}", "01".repeat(16)));
     assert_eq!(answer.headers["x-request-id"], "mine");
@@ -103,7 +103,7 @@ async fn whole(door: &TestApp, path: &str, body: &Value) -> TestResponse {
 
 #[tokio::test]
 async fn a_completion_has_openais_shape_and_a_proof() {
-    let Running { door, .. } = &running(HttpLimits::default()).await;
+    let ScriptedApp { app, .. } = &start_scripted_app(HttpLimits::default()).await;
     let text = "one \u{6f22}\n\ndata: three";
     let expected = json!({
         "id": format!("chatcmpl-{}", "01".repeat(16)), "object": "chat.completion", "created": null, "model": "scripted",
@@ -115,31 +115,32 @@ async fn a_completion_has_openais_shape_and_a_proof() {
             "finish_reason": "stop",
         }],
         "usage": usage(),
-        "bizra": bizra(),
+        "bizra": bizra_extension(),
     });
-    let answer = whole(door, CHAT, &asking("count")).await;
-    assert_eq!(timeless(answer.json), expected);
+    let answer = post_non_streaming(app, CHAT, &chat_request("count")).await;
+    assert_eq!(without_timestamp(answer.json), expected);
     let expected = json!({
         "id": format!("cmpl-{}", "01".repeat(16)), "object": "text_completion", "created": null, "model": "scripted",
         "system_fingerprint": "blake3:00",
         "choices": [{ "index": 0, "text": text, "logprobs": null, "finish_reason": "stop" }],
         "usage": usage(),
-        "bizra": bizra(),
+        "bizra": bizra_extension(),
     });
-    let answer = whole(door, TEXT, &json!({ "model": "auto", "prompt": "count" })).await;
-    assert_eq!(timeless(answer.json), expected);
+    let answer =
+        post_non_streaming(app, COMPLETIONS, &json!({ "model": "auto", "prompt": "count" })).await;
+    assert_eq!(without_timestamp(answer.json), expected);
 }
 
 #[tokio::test]
 async fn a_stream_sends_role_then_text_then_finish_reason_with_the_proof() {
-    let Running { door, .. } = &running(HttpLimits::default()).await;
-    let body = with(asking("count"), json!({ "stream": true, "model": null }));
-    let chunks = chunks(door, CHAT, &body).await;
+    let ScriptedApp { app, .. } = &start_scripted_app(HttpLimits::default()).await;
+    let body = merge(chat_request("count"), json!({ "stream": true, "model": null }));
+    let chunks = chunks(app, CHAT, &body).await;
     let deltas: Vec<&Value> = chunks.iter().map(|it| &it["choices"][0]["delta"]).collect();
     let texts = ["one ", "\u{6f22}\n\n", "data: three"];
     assert_eq!(*deltas[0], json!({ "role": "assistant", "content": "" }));
-    let said: Vec<Value> = texts.iter().map(|text| json!({ "content": text })).collect();
-    assert_eq!(deltas[1..4], said.iter().collect::<Vec<_>>());
+    let expected: Vec<Value> = texts.iter().map(|text| json!({ "content": text })).collect();
+    assert_eq!(deltas[1..4], expected.iter().collect::<Vec<_>>());
     assert_eq!(*deltas[4], json!({}));
     let (last, before) = chunks.split_last().unwrap();
     for chunk in before {
@@ -148,24 +149,24 @@ async fn a_stream_sends_role_then_text_then_finish_reason_with_the_proof() {
         assert!(chunk.get("bizra").is_none() && chunk.get("usage").is_none());
         assert!(chunk["choices"][0]["finish_reason"].is_null());
     }
-    assert_eq!(last["model"], "scripted", "who answered is known at the end");
+    assert_eq!(last["model"], "scripted", "the last chunk should name the model");
     assert_eq!(last["choices"][0]["finish_reason"], "stop");
-    assert_eq!(last["bizra"]["envelope"], bizra()["envelope"]);
-    assert_eq!(last["bizra"]["envelope_id"], bizra()["envelope_id"]);
+    assert_eq!(last["bizra"]["envelope"], bizra_extension()["envelope"]);
+    assert_eq!(last["bizra"]["envelope_id"], bizra_extension()["envelope_id"]);
 }
 
 #[tokio::test]
-async fn a_stream_counts_its_tokens_if_it_is_asked_to() {
-    let Running { door, .. } = &running(HttpLimits::default()).await;
-    let more = json!({ "stream": true, "stream_options": { "include_usage": true } });
-    let texts = json!({ "model": "auto", "prompt": "count" });
-    for (path, body) in [(CHAT, asking("count")), (TEXT, texts)] {
-        let chunks = chunks(door, path, &with(body, more.clone())).await;
+async fn a_stream_reports_usage_with_include_usage() {
+    let ScriptedApp { app, .. } = &start_scripted_app(HttpLimits::default()).await;
+    let extra = json!({ "stream": true, "stream_options": { "include_usage": true } });
+    let completion_request = json!({ "model": "auto", "prompt": "count" });
+    for (path, body) in [(CHAT, chat_request("count")), (COMPLETIONS, completion_request)] {
+        let chunks = chunks(app, path, &merge(body, extra.clone())).await;
         let (last, before) = chunks.split_last().unwrap();
         assert!(before.iter().all(|chunk| chunk["usage"].is_null()), "{chunks:?}");
         assert_eq!((&last["usage"], &last["choices"]), (&usage(), &json!([])));
         assert_eq!(before.last().unwrap()["bizra"]["tier"], "Edge");
-        if path == TEXT {
+        if path == COMPLETIONS {
             let text: String =
                 before.iter().map(|it| it["choices"][0]["text"].as_str().unwrap()).collect();
             assert_eq!(text, "one \u{6f22}\n\ndata: three");
@@ -176,8 +177,9 @@ async fn a_stream_counts_its_tokens_if_it_is_asked_to() {
 
 #[tokio::test]
 async fn an_answer_without_text_is_streamed_as_well() {
-    let Running { door, .. } = &running(HttpLimits::default()).await;
-    let chunks = chunks(door, CHAT, &with(asking("nothing"), json!({ "stream": true }))).await;
+    let ScriptedApp { app, .. } = &start_scripted_app(HttpLimits::default()).await;
+    let chunks =
+        chunks(app, CHAT, &merge(chat_request("nothing"), json!({ "stream": true }))).await;
     assert_eq!(chunks[0]["choices"][0]["delta"]["role"], "assistant");
     assert_eq!(chunks[1]["choices"][0]["finish_reason"], "stop");
     assert_eq!(chunks.len(), 2);
@@ -185,8 +187,9 @@ async fn an_answer_without_text_is_streamed_as_well() {
 
 #[tokio::test]
 async fn a_mid_stream_failure_is_reported_without_internal_details() {
-    let Running { door, .. } = &running(HttpLimits::default()).await;
-    let lines = data(door, CHAT, &with(asking("fail later"), json!({ "stream": true }))).await;
+    let ScriptedApp { app, .. } = &start_scripted_app(HttpLimits::default()).await;
+    let lines =
+        sse_data(app, CHAT, &merge(chat_request("fail later"), json!({ "stream": true }))).await;
     let last: Value = serde_json::from_str(lines.last().unwrap()).unwrap();
     let expected = json!({ "error": {
         "message": "the model failed while generating",
@@ -195,33 +198,34 @@ async fn a_mid_stream_failure_is_reported_without_internal_details() {
         "code": "INFERENCE_FAILED",
     } });
     assert_eq!(last, expected);
-    assert_eq!(lines.len(), 3, "who speaks, one piece, the error");
+    assert_eq!(lines.len(), 3, "expected the role, one token and the error");
 }
 
 #[tokio::test]
-async fn the_work_stops_within_a_second_when_the_reader_leaves() {
-    let Running { door, stopped, seen, .. } = &running(HttpLimits::default()).await;
-    let body = with(asking("hang"), json!({ "stream": true })).to_string();
-    let mut request = door.request(Method::POST, CHAT).body(Body::from(body)).unwrap();
+async fn generation_stops_within_a_second_of_client_disconnect() {
+    let ScriptedApp { app, cancelled, requests, .. } =
+        &start_scripted_app(HttpLimits::default()).await;
+    let body = merge(chat_request("hang"), json!({ "stream": true })).to_string();
+    let mut request = app.request(Method::POST, CHAT).body(Body::from(body)).unwrap();
     request.extensions_mut().insert(PeerAddr(LOCAL.parse().unwrap()));
-    let response = door.router.clone().oneshot(request).await.unwrap();
+    let response = app.router.clone().oneshot(request).await.unwrap();
     let mut stream = response.into_body().into_data_stream();
     assert!(stream.next().await.is_some());
     drop(stream);
-    tokio::time::timeout(SECOND, stopped.notified()).await.expect("the work stops");
+    tokio::time::timeout(SECOND, cancelled.notified()).await.expect("generation should stop");
 
     // The same for a non-streaming request.
-    let has_begun = until(|| seen.lock().unwrap().len() == 2);
+    let wait_for_start = until(|| requests.lock().unwrap().len() == 2);
     tokio::select! {
-        _ = door.post(CHAT, asking("hang").to_string()) => panic!("it hangs"),
-        () = has_begun => {}
+        _ = app.post(CHAT, chat_request("hang").to_string()) => panic!("the request should not complete"),
+        () = wait_for_start => {}
     }
-    tokio::time::timeout(SECOND, stopped.notified()).await.expect("the work stops");
+    tokio::time::timeout(SECOND, cancelled.notified()).await.expect("generation should stop");
 }
 
 #[tokio::test]
 async fn request_parameters_reach_the_node_unchanged() {
-    let Running { door, seen, .. } = &running(HttpLimits::default()).await;
+    let ScriptedApp { app, requests, .. } = &start_scripted_app(HttpLimits::default()).await;
     let body = json!({
         "model": "scripted",
         "messages": [
@@ -238,13 +242,13 @@ async fn request_parameters_reach_the_node_unchanged() {
         "logprobs": false, "logit_bias": { "7": -100 }, "presence_penalty": 0.5, "frequency_penalty": -0.5,
         "parallel_tool_calls": true, "service_tier": "auto", "more": { "a": [1] },
     });
-    assert_eq!(post(door, CHAT, &body).await.status, 200);
+    assert_eq!(post(app, CHAT, &body).await.status, 200);
     let body = json!({
         "prompt": ["count"], "max_tokens": 100_000, "stop": ["", "a"], "echo": false, "seed": -1,
     });
-    assert_eq!(post(door, TEXT, &body).await.status, 200);
-    let seen = seen.lock().unwrap();
-    let said: Vec<_> = seen[0].messages().map(|it| (it.role, it.text)).collect();
+    assert_eq!(post(app, COMPLETIONS, &body).await.status, 200);
+    let requests = requests.lock().unwrap();
+    let messages: Vec<_> = requests[0].messages().map(|it| (it.role, it.text)).collect();
     let expected = [
         (Role::System, "be brief"),
         (Role::User, "what?"),
@@ -252,9 +256,9 @@ async fn request_parameters_reach_the_node_unchanged() {
         (Role::System, "be kind"),
         (Role::User, "count"),
     ];
-    assert_eq!(said, expected);
-    let asked = &seen[0];
-    assert_eq!((asked.max_tokens, &*asked.stop), (7, &["a", "b"].map(String::from)[..]));
+    assert_eq!(messages, expected);
+    let request = &requests[0];
+    assert_eq!((request.max_tokens, &*request.stop), (7, &["a", "b"].map(String::from)[..]));
     let sampling = SamplingParams {
         temperature: Some(0.0),
         top_p: Some(0.5),
@@ -266,48 +270,55 @@ async fn request_parameters_reach_the_node_unchanged() {
         presence_penalty: Some(0.5),
         logit_bias: [(7, -100.0)].into(),
     };
-    assert_eq!((&asked.sampling, asked.reasoning_effort), (&sampling, Some("low")));
+    assert_eq!((&request.sampling, request.reasoning_effort), (&sampling, Some("low")));
     assert_eq!(
-        (asked.model.as_deref(), asked.form),
+        (request.model.as_deref(), request.kind),
         (Some("scripted"), InferenceRequestKind::Chat)
     );
-    assert_eq!(asked.tier, Some("local".parse().unwrap()));
+    assert_eq!(request.tier, Some("local".parse().unwrap()));
     assert_eq!(
-        (seen[1].form, seen[1].prompt.as_str(), seen[1].max_tokens),
+        (requests[1].kind, requests[1].prompt.as_str(), requests[1].max_tokens),
         (InferenceRequestKind::Completion, "count", 32_768)
     );
-    assert_eq!((&seen[1].model, seen[1].stop.as_slice()), (&None, ["a".to_owned()].as_slice()));
+    assert_eq!(
+        (&requests[1].model, requests[1].stop.as_slice()),
+        (&None, ["a".to_owned()].as_slice())
+    );
 }
 
 #[tokio::test]
 async fn every_api_accepts_the_same_parameters() {
-    let Running { door, seen, .. } = &running(HttpLimits::default()).await;
+    let ScriptedApp { app, requests, .. } = &start_scripted_app(HttpLimits::default()).await;
     let messages = json!([{ "role": "user", "content": "count" }]);
-    let how = json!({ "stop": ["a"], "max_tokens": 7, "bizra": { "tier": "local" } });
-    let form =
+    let params = json!({ "stop": ["a"], "max_tokens": 7, "bizra": { "tier": "local" } });
+    let response_format =
         json!({ "response_format": { "type": "json_object", "schema": { "type": "object" } } });
-    for (path, text) in [
+    for (path, body) in [
         (CHAT, json!({ "messages": messages })),
         ("/v1/responses", json!({ "input": "count" })),
         ("/v1/messages", json!({ "messages": messages })),
     ] {
-        assert_eq!(post(door, path, &with(text.clone(), how.clone())).await.status, 200, "{path}");
-        let asked = seen.lock().unwrap().pop().unwrap();
-        assert_eq!((asked.max_tokens, &*asked.stop), (7, &["a".to_owned()][..]), "{path}");
-        assert_eq!(asked.tier, Some("local".parse().unwrap()), "{path}");
+        assert_eq!(
+            post(app, path, &merge(body.clone(), params.clone())).await.status,
+            200,
+            "{path}"
+        );
+        let request = requests.lock().unwrap().pop().unwrap();
+        assert_eq!((request.max_tokens, &*request.stop), (7, &["a".to_owned()][..]), "{path}");
+        assert_eq!(request.tier, Some("local".parse().unwrap()), "{path}");
         // The answer does not match the schema, which is a separate error.
-        post(door, path, &with(text, form.clone())).await;
-        let asked = seen.lock().unwrap().pop().unwrap();
+        post(app, path, &merge(body, response_format.clone())).await;
+        let request = requests.lock().unwrap().pop().unwrap();
         let schema = StructuredOutputFormat::JsonSchema(json!({ "type": "object" }));
-        assert_eq!(asked.format.as_deref(), Some(&schema), "{path}");
+        assert_eq!(request.format.as_deref(), Some(&schema), "{path}");
     }
 }
 
 #[tokio::test]
 async fn models_are_listed_and_found_by_their_names() {
-    let Running { door, .. } = &running(HttpLimits::default()).await;
+    let ScriptedApp { app, .. } = &start_scripted_app(HttpLimits::default()).await;
     let get = async |path: &str| {
-        door.send(door.request(Method::GET, path).body(Body::empty()).unwrap(), LOCAL).await
+        app.send(app.request(Method::GET, path).body(Body::empty()).unwrap(), LOCAL).await
     };
     let list = get("/v1/models").await;
     let auto = json!({
@@ -332,29 +343,33 @@ async fn models_are_listed_and_found_by_their_names() {
 #[tokio::test]
 async fn the_api_key_is_ignored_locally_and_is_the_token_remotely() {
     let settings = crate::support::settings();
-    for (mode, peer, key, is_let_in) in [
+    for (mode, peer, key, is_authorized) in [
         (AuthMode::Local, LOCAL, "sk-anything", true),
-        (AuthMode::Local, DISTANT, "sk-anything", false),
-        (AuthMode::Local, DISTANT, "token", true),
+        (AuthMode::Local, REMOTE, "sk-anything", false),
+        (AuthMode::Local, REMOTE, "token", true),
         (AuthMode::Token, LOCAL, "sk-anything", false),
         (AuthMode::Token, LOCAL, "token", true),
     ] {
         let limits =
             HttpLimits { generate_timeout: Duration::from_millis(50), ..HttpLimits::default() };
         let limits = HttpLimits { request_timeout: Duration::from_millis(50), ..limits };
-        let door =
-            test_app_over(handles(&settings.metrics), settings.metrics.clone(), mode, limits);
+        let app = test_app_with_handles(
+            handles(&settings.metrics),
+            settings.metrics.clone(),
+            mode,
+            limits,
+        );
         for (method, path) in [(Method::POST, CHAT), (Method::GET, "/v1/models")] {
-            let mut request = door.request(method, path).body(asking("a").to_string().into());
+            let mut request = app.request(method, path).body(chat_request("a").to_string().into());
             if key != "token" {
                 let headers = request.as_mut().unwrap().headers_mut();
                 headers.insert(header::AUTHORIZATION, format!("Bearer {key}").parse().unwrap());
             }
-            let answer = door.send(request.unwrap(), peer).await;
-            let place = format!("{mode:?} {peer} {key}: {}", answer.json);
-            assert_eq!(answer.status, if is_let_in { 504 } else { 401 }, "{place}");
-            let code = if is_let_in { "TIMEOUT" } else { "invalid_api_key" };
-            assert_eq!(answer.json["error"]["code"], code, "{place}");
+            let answer = app.send(request.unwrap(), peer).await;
+            let case = format!("{mode:?} {peer} {key}: {}", answer.json);
+            assert_eq!(answer.status, if is_authorized { 504 } else { 401 }, "{case}");
+            let code = if is_authorized { "TIMEOUT" } else { "invalid_api_key" };
+            assert_eq!(answer.json["error"]["code"], code, "{case}");
         }
     }
 }

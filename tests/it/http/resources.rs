@@ -25,23 +25,23 @@ use bizra_store::Store;
 use bizra_store::keystore::Keystore;
 use serde_json::{Value, json};
 
-use crate::http::door::{DISTANT, LOCAL, TestApp, TestResponse, handles, test_app_over};
+use crate::http::fixture::{LOCAL, REMOTE, TestApp, TestResponse, handles, test_app_with_handles};
 use crate::support::{self, SECOND, gate_chain_actor, permanent, settings, until_state};
 
-pub(crate) struct Node {
-    pub(crate) door: TestApp,
+pub(crate) struct RestFixture {
+    pub(crate) app: TestApp,
     root: RootSupervisor,
     _data_dir: tempfile::TempDir,
 }
 
-pub(crate) async fn node() -> Node {
+pub(crate) async fn start_node() -> RestFixture {
     let settings = settings();
     let metrics = &settings.metrics;
     let data_dir = tempfile::tempdir().unwrap();
     let keystore = Arc::new(Keystore::new(data_dir.path()));
     let store = Arc::new(Store::open(data_dir.path(), 0).unwrap());
     let runner = GateRunner::new(Constitution::default(), metrics);
-    let judge = gate_chain_actor(&runner, &store);
+    let gate_chain_template = gate_chain_actor(&runner, &store);
     let mut handles = handles(metrics);
     let (identity_child, identity) =
         ChildSpec::for_actor(identity::NAME, permanent(), SECOND, 64, metrics, move || {
@@ -49,34 +49,36 @@ pub(crate) async fn node() -> Node {
         });
     let (gate_chain_child, gate_chain) =
         ChildSpec::for_actor(gate_chain::NAME, permanent(), SECOND, 64, metrics, move || {
-            judge.clone()
+            gate_chain_template.clone()
         });
     let (signer, gates) = (identity.clone(), gate_chain.clone());
     let (events, meter) = (settings.events.clone(), metrics.federation_meter());
-    let solo = support::gossip(&settings, &identity, &runner, &store);
+    let gossip_template = support::gossip(&settings, &identity, &runner, &store);
     let (gossip_child, gossip) =
-        ChildSpec::for_actor(gossip::NAME, permanent(), SECOND, 64, metrics, move || solo.clone());
-    let decider = ConsensusActor {
-        chain: crate::support::standalone_chain(),
+        ChildSpec::for_actor(gossip::NAME, permanent(), SECOND, 64, metrics, move || {
+            gossip_template.clone()
+        });
+    let consensus_template = ConsensusActor {
+        shared: crate::support::standalone_chain(),
         identity: identity.clone(),
         gates: runner,
         store: store.clone(),
-        bounds: ProposalRetentionLimits::default(),
+        retention: ProposalRetentionLimits::default(),
         now_ms: bizra_os::clock::now_ms,
         events: events.clone(),
         meter,
     };
     let (consensus_child, consensus) =
         ChildSpec::for_actor(consensus::NAME, permanent(), SECOND, 64, metrics, move || {
-            decider.clone()
+            consensus_template.clone()
         });
-    let memory = PatternMemoryActor {
+    let memory_template = PatternMemoryActor {
         service: Arc::new(PatternService::new(PatternServiceDeps {
             store: store.clone(),
             embedder: Arc::new(NgramEmbedder::default()),
             documents: Default::default(),
-            bounds: bizra_domain::pattern::PatternLimits::default(),
-            computing_max: 2,
+            limits: bizra_domain::pattern::PatternLimits::default(),
+            concurrency_max: 2,
             now_ms: bizra_os::clock::now_ms,
             events: events.clone(),
             meter: metrics.pattern_meter(),
@@ -87,7 +89,7 @@ pub(crate) async fn node() -> Node {
     };
     let (memory_child, pattern_memory) =
         ChildSpec::for_actor(pattern_memory::NAME, permanent(), SECOND, 64, metrics, move || {
-            memory.clone()
+            memory_template.clone()
         });
     let meter = metrics.envelope_meter();
     let (envelope_child, envelope) =
@@ -120,24 +122,25 @@ pub(crate) async fn node() -> Node {
     let root = RootSupervisor::start(handles.supervisor.clone(), settings.clone(), children)
         .await
         .unwrap();
-    let door = test_app_over(handles, settings.metrics, AuthMode::Local, HttpLimits::default());
-    Node { door, root, _data_dir: data_dir }
+    let app =
+        test_app_with_handles(handles, settings.metrics, AuthMode::Local, HttpLimits::default());
+    RestFixture { app, root, _data_dir: data_dir }
 }
 
-impl Node {
+impl RestFixture {
     pub(crate) async fn post(&self, path: &str, body: &Value) -> TestResponse {
-        self.door.post(&format!("/api/v1/{path}"), body.to_string()).await
+        self.app.post(&format!("/api/v1/{path}"), body.to_string()).await
     }
 
-    pub(crate) async fn served(&self, path: &str, body: &Value) -> Value {
+    pub(crate) async fn post_ok(&self, path: &str, body: &Value) -> Value {
         let answer = self.post(path, body).await;
         assert_eq!(answer.status, 200, "{path}: {}", answer.json);
         answer.json
     }
 
     pub(crate) async fn get(&self, path: &str) -> Value {
-        let request = self.door.request(Method::GET, &format!("/api/v1/{path}"));
-        let answer = self.door.send(request.body(Body::empty()).unwrap(), LOCAL).await;
+        let request = self.app.request(Method::GET, &format!("/api/v1/{path}"));
+        let answer = self.app.send(request.body(Body::empty()).unwrap(), LOCAL).await;
         assert_eq!(answer.status, 200, "{path}: {}", answer.json);
         answer.json
     }
@@ -145,7 +148,7 @@ impl Node {
 
 #[tokio::test]
 async fn only_the_nodes_own_signatures_verify() {
-    let node = node().await;
+    let node = start_node().await;
     for (message, raw) in [
         ("", None),
         ("hello bizra", None),
@@ -154,14 +157,14 @@ async fn only_the_nodes_own_signatures_verify() {
         ("\u{6f22}\u{1f600}\u{0}", Some(true)),
     ] {
         let request = json!({ "message": message, "raw": raw });
-        let signed = node.served("identity/sign", &request).await;
+        let signed = node.post_ok("identity/sign", &request).await;
         assert_eq!(signed["node_id"], signed["public_key"].as_str().unwrap()[..32]);
-        let claim = json!({
+        let verify_request = json!({
             "message": message,
             "signature": signed["signature"],
             "public_key": signed["public_key"],
         });
-        let verdict = node.served("identity/verify", &claim).await;
+        let verdict = node.post_ok("identity/verify", &verify_request).await;
         assert_eq!(verdict, json!({ "valid": true, "reason": null }));
         for (field, value) in [
             ("message", "another"),
@@ -173,50 +176,55 @@ async fn only_the_nodes_own_signatures_verify() {
             ("public_key", &"0".repeat(64)),
             ("public_key", "\u{e9}"),
         ] {
-            let mut other = claim.clone();
-            other[field] = value.into();
-            let verdict = node.served("identity/verify", &other).await;
+            let mut tampered = verify_request.clone();
+            tampered[field] = value.into();
+            let verdict = node.post_ok("identity/verify", &tampered).await;
             assert_eq!(verdict["valid"], false, "{field} {value}");
             assert!(verdict["reason"].is_string());
         }
     }
-    let bytes = node.served("identity/sign", &json!({ "message_b64": "aGVsbG8=" })).await;
-    let text = node.served("identity/sign", &json!({ "message": "hello" })).await;
+    let bytes = node.post_ok("identity/sign", &json!({ "message_b64": "aGVsbG8=" })).await;
+    let text = node.post_ok("identity/sign", &json!({ "message": "hello" })).await;
     assert_eq!(bytes, text);
 }
 
 #[tokio::test]
 async fn a_new_identity_is_active_by_default() {
-    let node = node().await;
+    let node = start_node().await;
     let first = node.get("status").await["node_id"].clone();
     let spare =
-        node.served("identity/generate", &json!({ "label": "spare", "activate": false })).await;
+        node.post_ok("identity/generate", &json!({ "label": "spare", "activate": false })).await;
     assert_eq!((&spare["label"], &spare["active"]), (&json!("spare"), &json!(false)));
     assert_eq!(node.get("status").await["node_id"], first);
-    let request = node.door.request(Method::POST, "/api/v1/identity/generate");
-    let bare = node.door.send(request.body(Body::empty()).unwrap(), LOCAL).await;
-    assert_eq!((bare.status, &bare.json["active"]), (200, &json!(true)));
-    assert_eq!(node.get("status").await["node_id"], bare.json["node_id"]);
-    assert_eq!(bare.json.as_object().unwrap().len(), 4, "never the secret");
+    let request = node.app.request(Method::POST, "/api/v1/identity/generate");
+    let bodiless_response = node.app.send(request.body(Body::empty()).unwrap(), LOCAL).await;
+    assert_eq!((bodiless_response.status, &bodiless_response.json["active"]), (200, &json!(true)));
+    assert_eq!(node.get("status").await["node_id"], bodiless_response.json["node_id"]);
+    assert_eq!(
+        bodiless_response.json.as_object().unwrap().len(),
+        4,
+        "the secret key must not be returned"
+    );
     for label in ["", "a\nb", &"\u{6f22}".repeat(65)] {
-        let refused = node.post("identity/generate", &json!({ "label": label })).await;
-        refused.assert_error(400, "INVALID_LABEL");
+        let response = node.post("identity/generate", &json!({ "label": label })).await;
+        response.assert_error(400, "INVALID_LABEL");
     }
 }
 
 #[tokio::test]
 async fn the_keys_are_listed_activated_and_rotated() {
-    let node = node().await;
+    let node = start_node().await;
     let first = node.get("identity").await["identities"][0].clone();
     assert_eq!((&first["active"], &first["rotation"]), (&json!(true), &Value::Null));
     assert_eq!(first["node_id"], node.get("status").await["node_id"]);
-    let spare = node.served("identity/generate", &json!({ "activate": false })).await;
-    let activated = node.served("identity/activate", &json!({ "node_id": spare["node_id"] })).await;
+    let spare = node.post_ok("identity/generate", &json!({ "activate": false })).await;
+    let activated =
+        node.post_ok("identity/activate", &json!({ "node_id": spare["node_id"] })).await;
     let mut expected = spare.clone();
     expected["active"] = json!(true);
     assert_eq!(activated, expected);
 
-    let rotated = node.served("identity/rotate", &json!({ "label": "new" })).await;
+    let rotated = node.post_ok("identity/rotate", &json!({ "label": "new" })).await;
     assert_eq!((&rotated["label"], &rotated["active"]), (&json!("new"), &json!(true)));
     let record = KeyRotation::from_json(&rotated["rotation"]).unwrap();
     assert_eq!(record.old_key().to_hex(), spare["public_key"]);
@@ -227,10 +235,10 @@ async fn the_keys_are_listed_activated_and_rotated() {
     let old = all.iter().find(|it| it["node_id"] == spare["node_id"]).unwrap();
     assert_eq!(old["rotation"], rotated["rotation"]);
     // Without a body there is no new label, so the old one stays.
-    let request = node.door.request(Method::POST, "/api/v1/identity/rotate");
-    let bare = node.door.send(request.body(Body::empty()).unwrap(), LOCAL).await;
-    assert_eq!((bare.status, &bare.json["label"]), (200, &json!("new")));
-    assert_eq!(node.get("status").await["node_id"], bare.json["node_id"]);
+    let request = node.app.request(Method::POST, "/api/v1/identity/rotate");
+    let bodiless_response = node.app.send(request.body(Body::empty()).unwrap(), LOCAL).await;
+    assert_eq!((bodiless_response.status, &bodiless_response.json["label"]), (200, &json!("new")));
+    assert_eq!(node.get("status").await["node_id"], bodiless_response.json["node_id"]);
 
     for (body, status, code) in [
         (json!({ "node_id": spare["node_id"] }), 409, "IDENTITY_RETIRED"),
@@ -241,8 +249,8 @@ async fn the_keys_are_listed_activated_and_rotated() {
     ] {
         node.post("identity/activate", &body).await.assert_error(status, code);
     }
-    let refused = node.post("identity/rotate", &json!({ "label": "" })).await;
-    refused.assert_error(400, "INVALID_LABEL");
+    let response = node.post("identity/rotate", &json!({ "label": "" })).await;
+    response.assert_error(400, "INVALID_LABEL");
     // Not available over HTTP, even with the token.
     for path in ["identity/export", "identity/import"] {
         node.post(path, &json!({})).await.assert_error(404, "NOT_FOUND");
@@ -250,18 +258,18 @@ async fn the_keys_are_listed_activated_and_rotated() {
 }
 
 #[tokio::test]
-async fn an_envelope_verifies_in_every_form_it_is_given_in() {
-    let node = node().await;
+async fn an_envelope_verifies_flat_or_nested_but_not_when_tampered() {
+    let node = start_node().await;
     let payload = json!({ "text": "\u{6f22}", "x": 0.9396554707778659, "n": null, "deep": [[[]]] });
-    let made = node.served("pci/envelope/create", &json!({ "payload": payload })).await;
-    let envelope = made["envelope"].clone();
+    let created = node.post_ok("pci/envelope/create", &json!({ "payload": payload })).await;
+    let envelope = created["envelope"].clone();
     for (field, value) in envelope.as_object().unwrap() {
-        assert_eq!(&made[field], value, "{field} is also there flat");
+        assert_eq!(&created[field], value, "{field} should also be a top-level field");
     }
-    assert_eq!((&made["version"], &made["ttl"]), (&json!("2.0"), &json!(3600)));
-    assert_eq!(made["payload"], payload);
-    for form in [&made, &envelope, &json!({ "envelope": envelope })] {
-        let report = node.served("pci/envelope/verify", form).await;
+    assert_eq!((&created["version"], &created["ttl"]), (&json!("2.0"), &json!(3600)));
+    assert_eq!(created["payload"], payload);
+    for form in [&created, &envelope, &json!({ "envelope": envelope })] {
+        let report = node.post_ok("pci/envelope/verify", form).await;
         assert_eq!((&report["valid"], &report["code"]), (&json!(true), &Value::Null), "{report}");
         assert!(report["checks"].as_array().is_some_and(|checks| !checks.is_empty()));
     }
@@ -274,9 +282,9 @@ async fn an_envelope_verifies_in_every_form_it_is_given_in() {
         ("id", json!("\u{e9}")),
         ("more", json!(1)),
     ] {
-        let mut other = envelope.clone();
-        other[field] = value;
-        let report = node.served("pci/envelope/verify", &other).await;
+        let mut tampered = envelope.clone();
+        tampered[field] = value;
+        let report = node.post_ok("pci/envelope/verify", &tampered).await;
         assert_eq!(report["valid"], false, "{field}: {report}");
         assert!(report["code"].as_str().unwrap().starts_with("Reject"), "{report}");
     }
@@ -284,42 +292,44 @@ async fn an_envelope_verifies_in_every_form_it_is_given_in() {
 
 #[tokio::test]
 async fn an_envelope_is_consumed_once() {
-    let node = node().await;
-    let made = node.served("pci/envelope/create", &json!({ "payload": 1, "ttl": 60 })).await;
+    let node = start_node().await;
+    let created = node.post_ok("pci/envelope/create", &json!({ "payload": 1, "ttl": 60 })).await;
     let consume = "pci/envelope/verify?consume=true";
-    let mut bare = node.door.request(Method::POST, &format!("/api/v1/{consume}"));
-    bare.headers_mut().unwrap().remove(header::AUTHORIZATION);
-    let bare = bare.body(made["envelope"].to_string().into()).unwrap();
-    node.door.send(bare, LOCAL).await.assert_error(401, "UNAUTHORIZED");
-    assert_eq!(node.served(consume, &made["envelope"]).await["valid"], true);
-    let again = node.served(consume, &made["envelope"]).await;
+    let mut anonymous = node.app.request(Method::POST, &format!("/api/v1/{consume}"));
+    anonymous.headers_mut().unwrap().remove(header::AUTHORIZATION);
+    let anonymous = anonymous.body(created["envelope"].to_string().into()).unwrap();
+    node.app.send(anonymous, LOCAL).await.assert_error(401, "UNAUTHORIZED");
+    assert_eq!(node.post_ok(consume, &created["envelope"]).await["valid"], true);
+    let again = node.post_ok(consume, &created["envelope"]).await;
     assert_eq!((&again["valid"], &again["code"]), (&json!(false), &json!("RejectReplay")));
-    let looked = node.served("pci/envelope/verify", &made["envelope"]).await;
-    assert_eq!(looked["valid"], true, "looking records nothing");
-    node.post("pci/envelope/verify?consume=maybe", &made).await.assert_error(400, "INVALID_QUERY");
+    let report = node.post_ok("pci/envelope/verify", &created["envelope"]).await;
+    assert_eq!(report["valid"], true, "verifying without `consume` should ignore replays");
+    node.post("pci/envelope/verify?consume=maybe", &created)
+        .await
+        .assert_error(400, "INVALID_QUERY");
 }
 
 #[tokio::test]
 async fn a_locally_created_envelope_is_found_by_its_id() {
-    let node = node().await;
-    let made = node.served("pci/envelope/create", &json!({ "payload": { "n": 1 } })).await;
-    let id = made["id"].as_str().unwrap();
+    let node = start_node().await;
+    let created = node.post_ok("pci/envelope/create", &json!({ "payload": { "n": 1 } })).await;
+    let id = created["id"].as_str().unwrap();
     let found = node.get(&format!("pci/envelope/{id}")).await;
     let constitution = node.get("constitution").await["digest"].clone();
     let expected = json!({
         "issued": true,
         "id": id,
-        "at": made["timestamp"],
-        "sender": made["sender"],
-        "content_hash": made["content_hash"],
+        "at": created["timestamp"],
+        "sender": created["sender"],
+        "content_hash": created["content_hash"],
         "constitution": constitution,
-        "envelope": made["envelope"],
+        "envelope": created["envelope"],
     });
     assert_eq!(found, expected);
-    assert_eq!(node.served("pci/envelope/verify", &found).await["valid"], true);
+    assert_eq!(node.post_ok("pci/envelope/verify", &found).await["valid"], true);
     let get = |path: &str| {
-        let request = node.door.request(Method::GET, &format!("/api/v1/{path}"));
-        node.door.send(request.body(Body::empty()).unwrap(), LOCAL)
+        let request = node.app.request(Method::GET, &format!("/api/v1/{path}"));
+        node.app.send(request.body(Body::empty()).unwrap(), LOCAL)
     };
     let unknown = format!("pci/envelope/pci_{}", "0".repeat(32));
     get(&unknown).await.assert_error(404, "ENVELOPE_UNKNOWN");
@@ -333,11 +343,11 @@ async fn a_locally_created_envelope_is_found_by_its_id() {
 
 #[tokio::test]
 async fn the_log_is_read_in_bounded_pages_and_only_with_the_token() {
-    let node = node().await;
+    let node = start_node().await;
     let mut ids = Vec::new();
     for n in 0..5 {
-        let made = node.served("pci/envelope/create", &json!({ "payload": n })).await;
-        ids.push(made["id"].clone());
+        let created = node.post_ok("pci/envelope/create", &json!({ "payload": n })).await;
+        ids.push(created["id"].clone());
     }
     let all = node.get("pci/envelopes").await;
     let listed = all["envelopes"].as_array().unwrap();
@@ -362,32 +372,33 @@ async fn the_log_is_read_in_bounded_pages_and_only_with_the_token() {
         ("since=yesterday", "INVALID_TIME"),
         ("after=x", "INVALID_HEX"),
     ] {
-        let request = node.door.request(Method::GET, &format!("/api/v1/pci/envelopes?{query}"));
-        let answer = node.door.send(request.body(Body::empty()).unwrap(), LOCAL).await;
+        let request = node.app.request(Method::GET, &format!("/api/v1/pci/envelopes?{query}"));
+        let answer = node.app.send(request.body(Body::empty()).unwrap(), LOCAL).await;
         answer.assert_error(400, code);
     }
 }
 
 #[tokio::test]
 async fn non_json_is_malformed_and_non_strict_json_is_invalid() {
-    let node = node().await;
+    let node = start_node().await;
     let verify = "/api/v1/pci/envelope/verify";
     for body in ["", "nonsense", "{}x", "{\"envelope\":"] {
-        node.door.post(verify, body).await.assert_error(400, "INVALID_JSON");
+        node.app.post(verify, body).await.assert_error(400, "INVALID_JSON");
     }
     let bomb = "[".repeat(100_000);
     for body in ["{}", "[]", "1", "{\"a\":1,\"a\":1}", "{\"x\":1e999}", bomb.as_str()] {
-        let answer = node.door.post(verify, body.to_owned()).await;
+        let answer = node.app.post(verify, body.to_owned()).await;
         assert_eq!((answer.status, &answer.json["valid"]), (200, &json!(false)), "{}", answer.json);
     }
 }
 
 #[tokio::test]
-async fn gate_results_have_every_clients_fields() {
-    let node = node().await;
+async fn gate_results_have_all_fields_that_clients_read() {
+    let node = start_node().await;
     // The request from the integration guide: plain text, two scores, no ids.
-    let asked = json!({ "content": "content to validate", "snr_score": 0.92, "ihsan_score": 0.97 });
-    let passed = node.served("pci/gates/check", &asked).await;
+    let request =
+        json!({ "content": "content to validate", "snr_score": 0.92, "ihsan_score": 0.97 });
+    let passed = node.post_ok("pci/gates/check", &request).await;
     assert_eq!(
         (&passed["passed"], &passed["all_passed"]),
         (&json!(true), &json!(true)),
@@ -411,26 +422,29 @@ async fn gate_results_have_every_clients_fields() {
         ),
         (json!({ "content_b64": "/w==", "snr_score": 1, "ihsan_score": 1 }), "RejectGateSchema"),
     ] {
-        let refused = node.served("pci/gates/check", &fields).await;
+        let response = node.post_ok("pci/gates/check", &fields).await;
         assert_eq!(
-            (&refused["passed"], &refused["code"]),
+            (&response["passed"], &response["code"]),
             (&json!(false), &json!(code)),
-            "{refused}"
+            "{response}"
         );
-        assert!(refused["reason"].is_string());
+        assert!(response["reason"].is_string());
     }
 }
 
 #[tokio::test]
 async fn the_constitution_is_served_and_checks_facts() {
-    let node = node().await;
-    let told = node.get("constitution").await;
-    assert_eq!((&told["version"], &told["ihsan_threshold"]), (&json!("1.0.0"), &json!(0.95)));
-    assert_eq!(told["snr_threshold"], 0.85);
-    assert_eq!(told["digest"], node.get("status").await["constitution_digest"]);
+    let node = start_node().await;
+    let constitution = node.get("constitution").await;
     assert_eq!(
-        told["penalties"].as_object().unwrap().len(),
-        told["rules"].as_array().unwrap().len()
+        (&constitution["version"], &constitution["ihsan_threshold"]),
+        (&json!("1.0.0"), &json!(0.95))
+    );
+    assert_eq!(constitution["snr_threshold"], 0.85);
+    assert_eq!(constitution["digest"], node.get("status").await["constitution_digest"]);
+    assert_eq!(
+        constitution["penalties"].as_object().unwrap().len(),
+        constitution["rules"].as_array().unwrap().len()
     );
     let full =
         json!({ "ihsan_score": 1, "snr_score": 1, "has_signature": true, "has_provenance": true });
@@ -440,20 +454,20 @@ async fn the_constitution_is_served_and_checks_facts() {
         (json!({}), "violation"),
         (json!({ "ihsan_score": 0.1, "snr_score": 1, "has_signature": true }), "violation"),
     ] {
-        let judged = node.served("constitution/check", &facts).await;
+        let result = node.post_ok("constitution/check", &facts).await;
         assert_eq!(
-            (&judged["verdict"], &judged["compliant"]),
+            (&result["verdict"], &result["compliant"]),
             (&json!(verdict), &json!(verdict == "compliant"))
         );
-        assert!(judged["checks"][0]["rule"].is_string());
+        assert!(result["checks"][0]["rule"].is_string());
     }
 }
 
 #[tokio::test]
 async fn the_node_reports_its_status() {
-    let node = node().await;
+    let node = start_node().await;
     let health = node.get("health").await;
-    assert_eq!(health["status"], "degraded", "there is nobody to answer prompts: {health}");
+    assert_eq!(health["status"], "degraded", "no inference backend is running: {health}");
     assert_eq!(health["actors"]["identity"], "running");
     let status = node.get("status").await;
     for key in ["uptime_secs", "uptime_seconds", "total_requests", "requests_served"] {
@@ -469,22 +483,22 @@ async fn the_node_reports_its_status() {
 }
 
 #[tokio::test]
-async fn an_actor_that_was_made_to_fail_comes_back_with_the_same_key() {
-    let node = node().await;
-    let before = node.served("identity/sign", &json!({ "message": "a" })).await;
-    let stopped = node.served("actors/identity/stop", &json!({})).await;
+async fn a_stopped_identity_actor_restarts_with_the_same_key() {
+    let node = start_node().await;
+    let before = node.post_ok("identity/sign", &json!({ "message": "a" })).await;
+    let stopped = node.post_ok("actors/identity/stop", &json!({})).await;
     assert_eq!(stopped, json!({ "actor": "identity", "kind": "error" }));
-    let after = node.served("identity/sign", &json!({ "message": "a" })).await;
+    let after = node.post_ok("identity/sign", &json!({ "message": "a" })).await;
     assert_eq!(before, after);
     until_state(&node.root, "identity", ActorState::Running).await;
     let restarted = node.get("actors").await["actors"][0].clone();
     assert_eq!((&restarted["restarts"], &restarted["incarnation"]), (&json!(1), &json!(2)));
     assert_eq!(restarted["last_failure"]["class"], "error");
     assert_eq!(restarted["failures"], json!([restarted["last_failure"]]));
-    let request = node.door.request(Method::GET, "/api/v1/metrics");
+    let request = node.app.request(Method::GET, "/api/v1/metrics");
     let request = request.header(header::ACCEPT, "text/plain").body(Body::empty()).unwrap();
-    assert_eq!(node.door.send(request, LOCAL).await.status, 200);
-    let text = node.door.metrics.encode().unwrap();
+    assert_eq!(node.app.send(request, LOCAL).await.status, 200);
+    let text = node.app.metrics.encode().unwrap();
     assert!(
         text.contains("bizra_actor_restarts_total{actor=\"identity\",reason=\"error\"} 1"),
         "{text}"
@@ -496,8 +510,8 @@ async fn an_actor_that_was_made_to_fail_comes_back_with_the_same_key() {
         node.post(&path, &json!({})).await.assert_error(404, "ACTOR_UNKNOWN");
     }
     node.post("actors/%FF/stop", &json!({})).await.assert_error(400, "INVALID_PATH");
-    let request = node.door.request(Method::POST, "/api/v1/actors/identity/stop");
+    let request = node.app.request(Method::POST, "/api/v1/actors/identity/stop");
     let mut request = request.body(Body::empty()).unwrap();
     request.headers_mut().remove(header::AUTHORIZATION);
-    node.door.send(request, DISTANT).await.assert_error(401, "UNAUTHORIZED");
+    node.app.send(request, REMOTE).await.assert_error(401, "UNAUTHORIZED");
 }

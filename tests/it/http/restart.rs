@@ -21,57 +21,68 @@ use tokio::sync::Notify;
 use crate::support::{SECOND, permanent, root, settings};
 
 /// Timeout that only a failure reaches, even on a loaded machine.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
-async fn supervised(app: Router) -> (RootSupervisor, SocketAddr, HttpServer) {
+async fn start_supervised(app: Router) -> (RootSupervisor, SocketAddr, HttpServer) {
     let settings = settings();
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
-    let limits = HttpLimits { stop_grace: SECOND, ..HttpLimits::default() };
+    let limits = HttpLimits { shutdown_grace: SECOND, ..HttpLimits::default() };
     let metrics = settings.metrics.clone();
     let server =
         HttpServer::new(vec![listener], app, limits, metrics, ServerShutdownState::default());
-    let kept = server.clone();
-    let make = move || HttpActor { server: kept.clone() };
-    let (spec, _) =
-        ChildSpec::for_actor(http::NAME, permanent(), 5 * SECOND, 64, &settings.metrics, make);
+    let actor_server = server.clone();
+    let make_actor = move || HttpActor { server: actor_server.clone() };
+    let (spec, _) = ChildSpec::for_actor(
+        http::NAME,
+        permanent(),
+        5 * SECOND,
+        64,
+        &settings.metrics,
+        make_actor,
+    );
     (root(&settings, vec![spec]).await, address, server)
 }
 
 async fn inject_fault(root: &RootSupervisor, fault: InjectableFault) {
     root.addr()
-        .inject_fault(Deadline::after(PATIENCE), http::NAME.to_owned(), fault)
+        .inject_fault(Deadline::after(TIMEOUT), http::NAME.to_owned(), fault)
         .await
         .unwrap()
         .unwrap();
 }
 
 /// Returns the actor's state and incarnation.
-async fn stands(root: &RootSupervisor) -> Option<(ActorState, u64)> {
-    let tree = root.addr().tree(Deadline::after(PATIENCE)).await.unwrap();
+async fn actor_state(root: &RootSupervisor) -> Option<(ActorState, u64)> {
+    let tree = root.addr().tree(Deadline::after(TIMEOUT)).await.unwrap();
     tree.first().map(|actor| (actor.state, actor.incarnation))
 }
 
 /// Sends one request over a new connection.
-async fn ask(address: SocketAddr) -> std::io::Result<String> {
+async fn get_hello(address: SocketAddr) -> std::io::Result<String> {
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(b"GET /hello HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n").await?;
-    let mut said = String::new();
-    stream.read_to_string(&mut said).await?;
-    Ok(said)
+    let mut response = String::new();
+    stream.read_to_string(&mut response).await?;
+    Ok(response)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_connection_is_refused_while_the_actor_dies_in_every_way() {
+async fn no_connection_is_refused_during_any_injected_fault() {
     let app = Router::new().route("/hello", get(async || "hello"));
-    let (root, address, _server) = supervised(app).await;
-    let (is_over, served) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
-    let (until_over, count) = (is_over.clone(), served.clone());
+    let (root, address, _server) = start_supervised(app).await;
+    let (stop, served) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    let (client_stop, count) = (stop.clone(), served.clone());
     let client = tokio::spawn(async move {
-        while !until_over.load(Ordering::Relaxed) {
-            let said = tokio::time::timeout(PATIENCE, ask(address)).await.expect("in time");
-            let said = said.expect("every connection is served");
-            assert!(said.starts_with("HTTP/1.1 200") && said.ends_with("hello"), "{said}");
+        while !client_stop.load(Ordering::Relaxed) {
+            let response = tokio::time::timeout(TIMEOUT, get_hello(address))
+                .await
+                .expect("the request should not time out");
+            let response = response.expect("every connection is served");
+            assert!(
+                response.starts_with("HTTP/1.1 200") && response.ends_with("hello"),
+                "{response}"
+            );
             count.fetch_add(1, Ordering::Relaxed);
         }
     });
@@ -79,53 +90,53 @@ async fn no_connection_is_refused_while_the_actor_dies_in_every_way() {
         inject_fault(&root, fault).await;
         crate::support::until(|| served.load(Ordering::Relaxed) > 5 * round).await;
         let restarted = async {
-            while !stands(&root).await.is_some_and(|(state, incarnation)| {
+            while !actor_state(&root).await.is_some_and(|(state, incarnation)| {
                 state == ActorState::Running && incarnation > round
             }) {
                 tokio::time::sleep(Duration::from_millis(2)).await;
             }
         };
-        tokio::time::timeout(PATIENCE, restarted).await.expect("it restarts");
+        tokio::time::timeout(TIMEOUT, restarted).await.expect("the actor should restart");
     }
-    is_over.store(true, Ordering::Relaxed);
+    stop.store(true, Ordering::Relaxed);
     client.await.unwrap();
-    assert!(ask(address).await.unwrap().ends_with("hello"));
+    assert!(get_hello(address).await.unwrap().ends_with("hello"));
     assert_eq!(root.shutdown(10 * SECOND).await.outcome, GroupExitReason::Shutdown);
 }
 
 #[tokio::test]
 async fn a_request_in_flight_is_answered_although_the_actor_is_killed() {
-    let (began, release) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let (tell, wait) = (began.clone(), release.clone());
+    let (started, release) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+    let (handler_started, handler_release) = (started.clone(), release.clone());
     let handler = get(async move || {
-        tell.notify_one();
-        wait.notified().await;
+        handler_started.notify_one();
+        handler_release.notified().await;
         "hello"
     });
-    let (root, address, _server) = supervised(Router::new().route("/hello", handler)).await;
-    let asked = tokio::spawn(ask(address));
-    began.notified().await;
+    let (root, address, _server) = start_supervised(Router::new().route("/hello", handler)).await;
+    let request = tokio::spawn(get_hello(address));
+    started.notified().await;
     inject_fault(&root, InjectableFault::Kill).await;
     release.notify_one();
-    assert!(asked.await.unwrap().unwrap().ends_with("hello"));
+    assert!(request.await.unwrap().unwrap().ends_with("hello"));
 }
 
 #[tokio::test]
-async fn a_shutdown_answers_what_is_in_flight() {
-    let (began, release) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-    let (tell, wait) = (began.clone(), release.clone());
+async fn shutdown_completes_in_flight_requests() {
+    let (started, release) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+    let (handler_started, handler_release) = (started.clone(), release.clone());
     let handler = get(async move || {
-        tell.notify_one();
-        wait.notified().await;
+        handler_started.notify_one();
+        handler_release.notified().await;
         "hello"
     });
-    let (root, address, _server) = supervised(Router::new().route("/hello", handler)).await;
-    let asked = tokio::spawn(ask(address));
-    began.notified().await;
+    let (root, address, _server) = start_supervised(Router::new().route("/hello", handler)).await;
+    let request = tokio::spawn(get_hello(address));
+    started.notified().await;
     let (exit, ()) = tokio::join!(root.shutdown(10 * SECOND), async {
         tokio::task::yield_now().await;
         release.notify_one();
     });
     assert_eq!(exit.outcome, GroupExitReason::Shutdown);
-    assert!(asked.await.unwrap().unwrap().ends_with("hello"));
+    assert!(request.await.unwrap().unwrap().ends_with("hello"));
 }

@@ -29,20 +29,20 @@ use tokio::time::Instant;
 use tower::ServiceExt;
 use tracing::Dispatch;
 
-use crate::http::door::{LOCAL, TestApp, handles, test_app_over};
+use crate::http::fixture::{LOCAL, TestApp, handles, test_app_with_handles};
 use crate::support::{SECOND, permanent, root, settings, unsigned_envelope};
 
 /// Inference actor scripted by the prompt: `count`, `hang`, `busy`, `fail`, `fail later`, `refuse`, `too long`,
 /// `unable`, `nothing`, `queue`, `time out`. Typed questions get a separate answer.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Scripted {
+pub(crate) struct PromptScriptedActor {
     /// Notified when a hanging generation is cancelled.
-    pub(crate) stopped: Arc<Notify>,
+    pub(crate) cancelled: Arc<Notify>,
     /// Requests received so far.
-    pub(crate) seen: Arc<Mutex<Vec<InferenceRequest>>>,
+    pub(crate) requests: Arc<Mutex<Vec<InferenceRequest>>>,
 }
 
-impl Actor for Scripted {
+impl Actor for PromptScriptedActor {
     type Msg = InferenceMsg;
     type State = ();
 
@@ -74,14 +74,14 @@ impl Actor for Scripted {
             }
             InferenceMsg::Recommend { .. } | InferenceMsg::Backends { .. } => return Ok(()),
         };
-        self.seen.lock().unwrap().push((*request).clone());
+        self.requests.lock().unwrap().push((*request).clone());
         if let Some(model) = request.model.clone().filter(|model| model != "scripted") {
             reply.send(Err(InferenceError::UnknownModel { model, tier: None, available: vec![] }));
             return Ok(());
         }
-        let stopped = self.stopped.clone();
+        let cancelled = self.cancelled.clone();
         context.spawn(async move {
-            generate(&request.prompt, request_id, progress, reply, &stopped).await
+            generate(&request.prompt, request_id, progress, reply, &cancelled).await
         });
         Ok(())
     }
@@ -92,29 +92,29 @@ async fn generate(
     request_id: String,
     progress: Option<mpsc::Sender<GenerationProgress>>,
     mut reply: Reply<Result<Box<SealedAnswer>, InferenceError>>,
-    stopped: &Notify,
+    cancelled: &Notify,
 ) {
-    let tell = async |news: GenerationProgress| {
+    let send_progress = async |update: GenerationProgress| {
         if let Some(progress) = &progress {
-            let _ = progress.send(news).await;
+            let _ = progress.send(update).await;
         }
     };
-    let say = async |text: &str| {
-        tell(GenerationProgress::Chunk(AnswerChunk::Text(text.to_owned()))).await
+    let send_text = async |text: &str| {
+        send_progress(GenerationProgress::Chunk(AnswerChunk::Text(text.to_owned()))).await
     };
     match prompt {
         "fail" => reply.send(Err(InferenceError::Unavailable("no model at /srv/m.gguf".into()))),
         "busy" => reply.send(Err(InferenceError::Busy { wait: Duration::from_millis(6100) })),
         "fail later" => {
-            say("one").await;
+            send_text("one").await;
             reply.send(Err(InferenceError::Failed("segment 7 of /srv/m.gguf".into())));
         }
         "queue" => {
             for ahead in [1, 0] {
-                tell(GenerationProgress::Queued(ahead)).await;
+                send_progress(GenerationProgress::Queued(ahead)).await;
                 tokio::time::sleep(2 * SECOND).await;
             }
-            say("one").await;
+            send_text("one").await;
             reply.send(Ok(Box::new(answer(request_id))));
         }
         "time out" => {
@@ -144,13 +144,13 @@ async fn generate(
             reply.send(Ok(Box::new(answer)));
         }
         "hang" => {
-            say("one").await;
+            send_text("one").await;
             reply.closed().await;
-            stopped.notify_one();
+            cancelled.notify_one();
         }
         _ => {
             for text in ["one ", "\u{6f22}\n\n", "data: three"] {
-                say(text).await;
+                send_text(text).await;
             }
             reply.send(Ok(Box::new(answer(request_id))));
         }
@@ -161,9 +161,9 @@ async fn generate(
 fn model(tier: Tier) -> ModelInfo {
     ModelInfo {
         backend_parallel: None,
-        calls_tools: false,
-        reads_images: false,
-        forms: vec![InferenceRequestKind::Chat, InferenceRequestKind::Completion],
+        supports_tools: false,
+        supports_images: false,
+        request_kinds: vec![InferenceRequestKind::Chat, InferenceRequestKind::Completion],
         footprint: Default::default(),
         is_demo: false,
         aliases: Vec::new(),
@@ -189,9 +189,9 @@ pub(crate) fn envelope() -> Value {
 }
 
 fn answer(request_id: String) -> SealedAnswer {
-    let (rules, around) = (Constitution::default(), GateContext::default());
+    let (constitution, context) = (Constitution::default(), GateContext::default());
     let prompt = GateInput::from_plain_text("Count.");
-    let receipt = gate::run(&rules, GateProfile::InferenceInput, prompt, &around);
+    let receipt = gate::run(&constitution, GateProfile::InferenceInput, prompt, &context);
     SealedAnswer {
         omitted_images: 0,
         request_id,
@@ -199,7 +199,7 @@ fn answer(request_id: String) -> SealedAnswer {
         tier: Tier::Edge,
         is_degraded: true,
         attempts: vec![],
-        queued: Duration::ZERO,
+        queue_time: Duration::ZERO,
         generated: GenerationResult {
             text: "one \u{6f22}\n\ndata: three".into(),
             model: "scripted".into(),
@@ -218,31 +218,37 @@ fn answer(request_id: String) -> SealedAnswer {
     }
 }
 
-pub(crate) struct Running {
-    pub(crate) door: TestApp,
-    pub(crate) stopped: Arc<Notify>,
-    pub(crate) seen: Arc<Mutex<Vec<InferenceRequest>>>,
+pub(crate) struct ScriptedApp {
+    pub(crate) app: TestApp,
+    pub(crate) cancelled: Arc<Notify>,
+    pub(crate) requests: Arc<Mutex<Vec<InferenceRequest>>>,
     _root: RootSupervisor,
 }
 
-pub(crate) async fn running(limits: HttpLimits) -> Running {
+pub(crate) async fn start_scripted_app(limits: HttpLimits) -> ScriptedApp {
     let settings = settings();
-    let scripted = Scripted::default();
-    let (stopped, seen) = (scripted.stopped.clone(), scripted.seen.clone());
-    let make = move || scripted.clone();
-    let (spec, inference) =
-        ChildSpec::for_actor("inference-router", permanent(), SECOND, 8, &settings.metrics, make);
+    let scripted = PromptScriptedActor::default();
+    let (cancelled, requests) = (scripted.cancelled.clone(), scripted.requests.clone());
+    let make_actor = move || scripted.clone();
+    let (spec, inference) = ChildSpec::for_actor(
+        "inference-router",
+        permanent(),
+        SECOND,
+        8,
+        &settings.metrics,
+        make_actor,
+    );
     let root = root(&settings, vec![spec]).await;
     let mut handles = handles(&settings.metrics);
     handles.inference = inference;
-    let door = test_app_over(handles, settings.metrics, AuthMode::Local, limits);
-    Running { door, stopped, seen, _root: root }
+    let app = test_app_with_handles(handles, settings.metrics, AuthMode::Local, limits);
+    ScriptedApp { app, cancelled, requests, _root: root }
 }
 
 /// Requests a stream; returns the status, the content type and the event stream.
-async fn ask(door: &TestApp, prompt: &str) -> (u16, String, BodyDataStream) {
+async fn request_stream(app: &TestApp, prompt: &str) -> (u16, String, BodyDataStream) {
     let body = json!({ "prompt": prompt, "stream": true }).to_string();
-    let mut request = door
+    let mut request = app
         .request(Method::POST, "/api/v1/inference/generate")
         .header("x-request-id", "mine")
         // If the stream were compressed, the code below could not parse it.
@@ -250,33 +256,33 @@ async fn ask(door: &TestApp, prompt: &str) -> (u16, String, BodyDataStream) {
         .body(Body::from(body))
         .unwrap();
     request.extensions_mut().insert(PeerAddr(LOCAL.parse().unwrap()));
-    let response = door.router.clone().oneshot(request).await.unwrap();
+    let response = app.router.clone().oneshot(request).await.unwrap();
     let content_type = response.headers()[header::CONTENT_TYPE].to_str().unwrap().to_owned();
     (response.status().as_u16(), content_type, response.into_body().into_data_stream())
 }
 
 /// Collects the name and data of every event.
-async fn events(mut stream: BodyDataStream) -> Vec<(String, Value)> {
+async fn collect_events(mut stream: BodyDataStream) -> Vec<(String, Value)> {
     let mut text = Vec::new();
-    while let Some(piece) = stream.next().await {
-        text.extend(piece.unwrap());
+    while let Some(chunk) = stream.next().await {
+        text.extend(chunk.unwrap());
     }
     let text = String::from_utf8(text).unwrap();
-    let event = |block: &str| {
+    let parse_event = |block: &str| {
         let (name, data) = block.strip_prefix("event: ")?.split_once("\ndata: ")?;
         Some((name.to_owned(), serde_json::from_str(data).unwrap()))
     };
-    text.split("\n\n").filter_map(event).collect()
+    text.split("\n\n").filter_map(parse_event).collect()
 }
 
 #[tokio::test]
 async fn text_is_streamed_in_chunks_and_the_proof_comes_last() {
-    let running = running(HttpLimits::default()).await;
-    let (status, content_type, stream) = ask(&running.door, "count").await;
+    let fixture = start_scripted_app(HttpLimits::default()).await;
+    let (status, content_type, stream) = request_stream(&fixture.app, "count").await;
     assert_eq!((status, content_type.as_str()), (200, "text/event-stream"));
-    let events = events(stream).await;
-    let (last, pieces) = events.split_last().unwrap();
-    let text: String = pieces
+    let events = collect_events(stream).await;
+    let (last, tokens) = events.split_last().unwrap();
+    let text: String = tokens
         .iter()
         .map(|(name, data)| {
             assert_eq!(name, "token");
@@ -293,29 +299,32 @@ async fn text_is_streamed_in_chunks_and_the_proof_comes_last() {
 
 #[tokio::test]
 async fn a_failure_before_the_first_chunk_is_an_http_error() {
-    let running = running(HttpLimits::default()).await;
-    let (status, content_type, mut stream) = ask(&running.door, "fail").await;
+    let fixture = start_scripted_app(HttpLimits::default()).await;
+    let (status, content_type, mut stream) = request_stream(&fixture.app, "fail").await;
     assert_eq!((status, content_type.as_str()), (503, "application/json"));
     let body = stream.next().await.unwrap().unwrap();
     let error: Value = serde_json::from_slice(&body).unwrap();
     assert_eq!(error["code"], "INFERENCE_UNAVAILABLE");
-    assert_eq!(error["error"], "no model at /srv/m.gguf", "the operator is told what to mend");
+    assert_eq!(error["error"], "no model at /srv/m.gguf", "the error should name the cause");
 }
 
 #[tokio::test]
 async fn a_shed_request_gets_retry_after() {
-    let running = running(HttpLimits::default()).await;
+    let fixture = start_scripted_app(HttpLimits::default()).await;
     for body in ["{\"prompt\":\"busy\"}", "{\"prompt\":\"busy\",\"stream\":true}"] {
-        let answer = running.door.post("/api/v1/inference/generate", body).await;
+        let answer = fixture.app.post("/api/v1/inference/generate", body).await;
         answer.assert_error(503, "INFERENCE_BUSY");
-        assert_eq!(answer.headers["retry-after"], "5", "clients sleep so long without a word");
+        assert_eq!(
+            answer.headers["retry-after"], "5",
+            "Retry-After is capped because clients wait silently"
+        );
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn client_timeout_headers_limit_a_non_streamed_answer() {
-    let running = running(HttpLimits::default()).await;
-    for (field, value, seconds) in [
+    let fixture = start_scripted_app(HttpLimits::default()).await;
+    for (header_name, value, seconds) in [
         ("x-stainless-read-timeout", "10.0", Some(9)),
         ("x-stainless-timeout", "100", Some(98)),
         ("x-stainless-timeout", "0", None),
@@ -325,29 +334,29 @@ async fn client_timeout_headers_limit_a_non_streamed_answer() {
         ("x-stainless-read-timeout", "soon", None),
     ] {
         let body = Body::from("{\"prompt\":\"hang\"}");
-        let request = running.door.request(Method::POST, "/api/v1/inference/generate");
-        let request = request.header(field, value).body(body).unwrap();
-        let began = Instant::now();
-        let answer = tokio::time::timeout(1000 * SECOND, running.door.send(request, LOCAL)).await;
+        let request = fixture.app.request(Method::POST, "/api/v1/inference/generate");
+        let request = request.header(header_name, value).body(body).unwrap();
+        let started_at = Instant::now();
+        let answer = tokio::time::timeout(1000 * SECOND, fixture.app.send(request, LOCAL)).await;
         if let Ok(answer) = &answer {
             answer.assert_error(504, "TIMEOUT");
             assert_eq!(answer.headers["x-should-retry"], "false");
         }
-        let ended = answer.is_ok().then(|| began.elapsed().as_secs());
-        assert_eq!(ended, seconds, "{field}: {value}");
+        let elapsed_secs = answer.is_ok().then(|| started_at.elapsed().as_secs());
+        assert_eq!(elapsed_secs, seconds, "{header_name}: {value}");
     }
 }
 
 #[tokio::test]
-async fn no_proxy_holds_back_a_stream() {
-    let running = running(HttpLimits::default()).await;
+async fn streams_disable_proxy_buffering() {
+    let fixture = start_scripted_app(HttpLimits::default()).await;
     let chat = json!({ "stream": true, "messages": [{ "role": "user", "content": "count" }] });
     for (path, body) in [
         ("/api/v1/inference/generate", json!({ "prompt": "count", "stream": true })),
         ("/v1/completions", json!({ "prompt": "count", "stream": true })),
         ("/v1/chat/completions", chat),
     ] {
-        let answer = running.door.post(path, body.to_string()).await;
+        let answer = fixture.app.post(path, body.to_string()).await;
         assert_eq!(answer.status, 200, "{path}");
         assert_eq!(answer.headers["x-accel-buffering"], "no", "{path}");
         assert_eq!(answer.headers[header::CACHE_CONTROL], "no-cache", "{path}");
@@ -355,16 +364,16 @@ async fn no_proxy_holds_back_a_stream() {
 }
 
 /// Captures this thread's log output until the guard is dropped.
-fn log() -> (Arc<Mutex<Vec<u8>>>, tracing::subscriber::DefaultGuard) {
-    let written = Arc::<Mutex<Vec<u8>>>::default();
-    let writer = Arc::clone(&written);
-    let make = move || Writer(Arc::clone(&writer));
-    let subscriber = tracing_subscriber::fmt().json().with_writer(make).finish();
+fn capture_logs() -> (Arc<Mutex<Vec<u8>>>, tracing::subscriber::DefaultGuard) {
+    let logs = Arc::<Mutex<Vec<u8>>>::default();
+    let writer = Arc::clone(&logs);
+    let make_writer = move || Writer(Arc::clone(&writer));
+    let subscriber = tracing_subscriber::fmt().json().with_writer(make_writer).finish();
     // With a single subscriber, tracing takes a callsite's interest from the first thread that reaches it, so another
     // test's thread could disable the callsite for this one too.
-    static SECOND_ONE: OnceLock<Dispatch> = OnceLock::new();
-    SECOND_ONE.get_or_init(|| Dispatch::new(tracing_subscriber::registry()));
-    (written, tracing::subscriber::set_default(subscriber))
+    static EXTRA_DISPATCHER: OnceLock<Dispatch> = OnceLock::new();
+    EXTRA_DISPATCHER.get_or_init(|| Dispatch::new(tracing_subscriber::registry()));
+    (logs, tracing::subscriber::set_default(subscriber))
 }
 
 struct Writer(Arc<Mutex<Vec<u8>>>);
@@ -381,14 +390,14 @@ impl std::io::Write for Writer {
 
 #[tokio::test(start_paused = true)]
 async fn a_stream_begins_within_a_second_and_is_never_silent_for_longer() {
-    let running = running(HttpLimits::default()).await;
-    let began = Instant::now();
-    let (status, _, mut stream) = ask(&running.door, "queue").await;
-    assert_eq!((status, began.elapsed().as_secs()), (200, 1));
+    let fixture = start_scripted_app(HttpLimits::default()).await;
+    let started_at = Instant::now();
+    let (status, _, mut stream) = request_stream(&fixture.app, "queue").await;
+    assert_eq!((status, started_at.elapsed().as_secs()), (200, 1));
     let (mut text, mut last) = (String::new(), Instant::now());
-    while let Some(piece) = stream.next().await {
+    while let Some(chunk) = stream.next().await {
         assert!(last.elapsed() <= SECOND + SECOND / 100, "{:?} after {text}", last.elapsed());
-        text.push_str(std::str::from_utf8(&piece.unwrap()).unwrap());
+        text.push_str(std::str::from_utf8(&chunk.unwrap()).unwrap());
         last = Instant::now();
     }
     assert!(text.contains(": position 1 in the queue\n\n"), "{text}");
@@ -397,24 +406,24 @@ async fn a_stream_begins_within_a_second_and_is_never_silent_for_longer() {
 
 #[tokio::test(start_paused = true)]
 async fn a_failure_after_the_headers_is_an_error_event_and_is_logged() {
-    let running = running(HttpLimits::default()).await;
-    let (written, _guard) = log();
-    let (status, _, stream) = ask(&running.door, "time out").await;
+    let fixture = start_scripted_app(HttpLimits::default()).await;
+    let (logs, _guard) = capture_logs();
+    let (status, _, stream) = request_stream(&fixture.app, "time out").await;
     assert_eq!(status, 200);
-    let events = events(stream).await;
+    let events = collect_events(stream).await;
     assert_eq!((events[0].0.as_str(), &events[0].1["code"]), ("error", &json!("TIMEOUT")));
-    let written = String::from_utf8(written.lock().unwrap().clone()).unwrap();
-    let line = written.lines().find(|line| line.contains("\"message\":\"request\"")).unwrap();
+    let logs = String::from_utf8(logs.lock().unwrap().clone()).unwrap();
+    let line = logs.lines().find(|line| line.contains("\"message\":\"request\"")).unwrap();
     let fields = &serde_json::from_str::<Value>(line).unwrap()["fields"];
     assert_eq!((&fields["status"], &fields["code"]), (&json!(200), &json!("TIMEOUT")), "{line}");
 }
 
 #[tokio::test]
 async fn a_late_failure_is_an_event_without_internal_details() {
-    let running = running(HttpLimits::default()).await;
-    let (status, _, stream) = ask(&running.door, "fail later").await;
+    let fixture = start_scripted_app(HttpLimits::default()).await;
+    let (status, _, stream) = request_stream(&fixture.app, "fail later").await;
     assert_eq!(status, 200);
-    let events = events(stream).await;
+    let events = collect_events(stream).await;
     assert_eq!(events[0], ("token".to_owned(), json!({ "text": "one" })));
     let (name, error) = &events[1];
     assert_eq!((name.as_str(), &error["code"]), ("error", &json!("INFERENCE_FAILED")));
@@ -423,13 +432,15 @@ async fn a_late_failure_is_an_event_without_internal_details() {
 }
 
 #[tokio::test]
-async fn the_work_stops_when_the_reader_leaves() {
-    let running = running(HttpLimits::default()).await;
-    let (_, _, mut stream) = ask(&running.door, "hang").await;
+async fn generation_stops_when_the_client_disconnects() {
+    let fixture = start_scripted_app(HttpLimits::default()).await;
+    let (_, _, mut stream) = request_stream(&fixture.app, "hang").await;
     assert!(stream.next().await.is_some());
     drop(stream);
-    tokio::time::timeout(SECOND, running.stopped.notified()).await.expect("the work stops");
-    let text = running.door.metrics.encode().unwrap();
+    tokio::time::timeout(SECOND, fixture.cancelled.notified())
+        .await
+        .expect("generation should stop");
+    let text = fixture.app.metrics.encode().unwrap();
     assert!(text.contains("bizra_http_requests_in_flight 0"), "{text}");
 }
 
@@ -437,21 +448,28 @@ async fn the_work_stops_when_the_reader_leaves() {
 async fn a_stream_ends_at_its_deadline() {
     let limits =
         HttpLimits { generate_timeout: Duration::from_millis(200), ..HttpLimits::default() };
-    let running = running(limits).await;
-    let (status, _, stream) = ask(&running.door, "hang").await;
+    let fixture = start_scripted_app(limits).await;
+    let (status, _, stream) = request_stream(&fixture.app, "hang").await;
     assert_eq!(status, 200);
-    let events = tokio::time::timeout(10 * SECOND, events(stream)).await.expect("it ends");
+    let events = tokio::time::timeout(10 * SECOND, collect_events(stream))
+        .await
+        .expect("the stream should end");
     assert_eq!(events.last().unwrap().1["code"], "TIMEOUT");
-    tokio::time::timeout(SECOND, running.stopped.notified()).await.expect("the work stops");
+    tokio::time::timeout(SECOND, fixture.cancelled.notified())
+        .await
+        .expect("generation should stop");
 }
 
 #[tokio::test]
-async fn without_a_stream_the_answer_comes_whole() {
-    let running = running(HttpLimits::default()).await;
-    let whole = running.door.post("/api/v1/inference/generate", "{\"prompt\":\"count\"}").await;
-    assert_eq!((whole.status, &whole.json["completion_tokens"]), (200, &json!(3)));
-    assert_eq!(whole.json["request_id"].as_str(), whole.headers["x-request-id"].to_str().ok());
+async fn a_non_streaming_request_gets_the_complete_answer() {
+    let fixture = start_scripted_app(HttpLimits::default()).await;
+    let response = fixture.app.post("/api/v1/inference/generate", "{\"prompt\":\"count\"}").await;
+    assert_eq!((response.status, &response.json["completion_tokens"]), (200, &json!(3)));
+    assert_eq!(
+        response.json["request_id"].as_str(),
+        response.headers["x-request-id"].to_str().ok()
+    );
     for key in ["attempts", "finish_reason", "duration_ms", "ttft_ms", "model", "prompt_tokens"] {
-        assert!(!whole.json[key].is_null(), "{key}");
+        assert!(!response.json[key].is_null(), "{key}");
     }
 }

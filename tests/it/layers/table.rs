@@ -3,10 +3,10 @@
 /// Source directory of the Python bindings.
 const BINDINGS: &str = "bindings/python/src";
 
-/// Names that the files under `at` must not mention.
+/// Names that the files under `path` must not mention.
 pub(crate) struct Layer {
     /// Repository directory or file, without extension; a directory also covers the module file of the same name.
-    pub(crate) at: &'static str,
+    pub(crate) path: &'static str,
     pub(crate) banned: &'static [&'static str],
 }
 
@@ -23,13 +23,13 @@ const IMPURE: &[&str] = &[
 
 /// Forbidden dependencies per layer. A name is banned where code mentions it as a path (`ractor::...`).
 pub(crate) const LAYERS: &[Layer] = &[
-    Layer { at: "crates/api/src", banned: IMPURE },
-    Layer { at: "crates/domain/src", banned: IMPURE },
-    Layer { at: "crates/gates/src", banned: IMPURE },
-    Layer { at: "crates/proof/src", banned: IMPURE },
-    Layer { at: "crates/config/src", banned: &["std::env"] },
+    Layer { path: "crates/api/src", banned: IMPURE },
+    Layer { path: "crates/domain/src", banned: IMPURE },
+    Layer { path: "crates/gates/src", banned: IMPURE },
+    Layer { path: "crates/proof/src", banned: IMPURE },
+    Layer { path: "crates/config/src", banned: &["std::env"] },
     Layer {
-        at: "src/messages",
+        path: "src/messages",
         banned: &[
             "crate::actor",
             "crate::actors",
@@ -48,7 +48,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        at: "src/adapters",
+        path: "src/adapters",
         banned: &[
             "crate::actor",
             "crate::actors",
@@ -61,7 +61,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        at: "src/http",
+        path: "src/http",
         banned: &[
             "crate::actor",
             "crate::actors",
@@ -72,11 +72,11 @@ pub(crate) const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        at: "src/actors",
+        path: "src/actors",
         banned: &["crate::node", "crate::supervisor", "axum", "clap", "ractor"],
     },
     Layer {
-        at: "src/metrics",
+        path: "src/metrics",
         banned: &[
             "crate::actor",
             "crate::actors",
@@ -93,7 +93,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        at: "src/actor",
+        path: "src/actor",
         banned: &[
             "crate::actors",
             "crate::adapters",
@@ -108,7 +108,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        at: "src/gate_runner",
+        path: "src/gate_runner",
         banned: &[
             "crate::actors",
             "crate::adapters",
@@ -123,7 +123,7 @@ pub(crate) const LAYERS: &[Layer] = &[
         ],
     },
     Layer {
-        at: "src/supervisor",
+        path: "src/supervisor",
         banned: &[
             "crate::actors",
             "crate::adapters",
@@ -136,9 +136,9 @@ pub(crate) const LAYERS: &[Layer] = &[
             "axum",
         ],
     },
-    Layer { at: "src/node", banned: &["clap", "ractor"] },
+    Layer { path: "src/node", banned: &["clap", "ractor"] },
     Layer {
-        at: BINDINGS,
+        path: BINDINGS,
         banned: &[
             "bizra_omega::actor",
             "bizra_omega::actors",
@@ -154,7 +154,7 @@ pub(crate) const LAYERS: &[Layer] = &[
 ];
 
 /// Names that no source file may use, each with the reason.
-pub(crate) const WORDS: &[(&str, &str)] = &[
+pub(crate) const BANNED_EVERYWHERE: &[(&str, &str)] = &[
     ("ractor::registry", "there is one registry per process, and tests run several nodes"),
     ("call_t!", "calls go through Addr, which is bounded"),
     ("unbounded_channel", "every queue has a limit"),

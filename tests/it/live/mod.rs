@@ -74,11 +74,11 @@ impl Client {
 
     pub(crate) async fn get(&self, path: &str) -> (u16, Value) {
         let request = self.http.get(format!("{}{path}", self.base)).bearer_auth(&self.token);
-        read(request.send().await.unwrap()).await
+        read_response(request.send().await.unwrap()).await
     }
 
     pub(crate) async fn post(&self, path: &str, body: &Value) -> (u16, Value) {
-        read(self.try_post(path, body).await.unwrap()).await
+        read_response(self.try_post(path, body).await.unwrap()).await
     }
 
     /// Posts a request and returns the response body, or `None` if the node died. Panics unless the status is 200.
@@ -113,12 +113,12 @@ impl Client {
     }
 
     /// Creates a signed envelope around `payload`.
-    pub(crate) async fn envelope(&self, payload: Value) -> (u16, Value) {
+    pub(crate) async fn create_envelope(&self, payload: Value) -> (u16, Value) {
         self.post("/pci/envelope/create", &json!({ "payload": payload })).await
     }
 }
 
-async fn read(response: reqwest::Response) -> (u16, Value) {
+async fn read_response(response: reqwest::Response) -> (u16, Value) {
     let status = response.status().as_u16();
     let text = response.text().await.unwrap();
     let value = serde_json::from_str(&text).unwrap_or_else(|_| Value::String(text));
@@ -126,49 +126,49 @@ async fn read(response: reqwest::Response) -> (u16, Value) {
 }
 
 /// Opens a pseudo-terminal; returns the master and a function that opens the slave.
-pub(crate) fn new_terminal() -> (std::fs::File, impl Fn() -> std::fs::File) {
+pub(crate) fn open_pty() -> (std::fs::File, impl Fn() -> std::fs::File) {
     use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
-    let ours = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
-    grantpt(&ours).unwrap();
-    unlockpt(&ours).unwrap();
-    let name = ptsname(&ours, Vec::new()).unwrap().into_string().unwrap();
-    let theirs = move || std::fs::File::options().read(true).write(true).open(&name).unwrap();
-    (ours.into(), theirs)
+    let master = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
+    grantpt(&master).unwrap();
+    unlockpt(&master).unwrap();
+    let name = ptsname(&master, Vec::new()).unwrap().into_string().unwrap();
+    let open_slave = move || std::fs::File::options().read(true).write(true).open(&name).unwrap();
+    (master.into(), open_slave)
 }
 
-/// Runs a command in a pseudo-terminal and types one line of `text` after each prompt that ends with `question`.
+/// Runs a command in a pseudo-terminal and types one line of `text` after each prompt that ends with `prompt_suffix`.
 /// Returns the exit code and the terminal output.
-pub(crate) fn type_into(
+pub(crate) fn run_interactive(
     mut command: std::process::Command,
-    question: &str,
+    prompt_suffix: &str,
     text: &str,
 ) -> (i32, String) {
     use std::io::{Read, Write};
 
-    let (mut terminal, theirs) = new_terminal();
-    let held = theirs();
-    command.stdin(theirs()).stdout(theirs()).stderr(theirs());
+    let (mut terminal, open_slave) = open_pty();
+    let slave = open_slave();
+    command.stdin(open_slave()).stdout(open_slave()).stderr(open_slave());
     let mut child = command.spawn().unwrap();
     drop(command);
-    let mut shown = Vec::new();
+    let mut output = Vec::new();
     for line in text.split_inclusive('\n') {
         // Type only after the prompt: the terminal would echo earlier input.
-        let asked = shown.len();
-        while !shown[asked..].ends_with(question.as_bytes()) {
+        let prompt_start = output.len();
+        while !output[prompt_start..].ends_with(prompt_suffix.as_bytes()) {
             let mut byte = [0];
             if child.try_wait().unwrap().is_some() {
                 break;
             }
             terminal.read_exact(&mut byte).unwrap();
-            shown.push(byte[0]);
+            output.push(byte[0]);
         }
         terminal.write_all(line.as_bytes()).unwrap();
     }
     let code = child.wait().unwrap().code().unwrap();
-    drop(held);
+    drop(slave);
     // The other end is closed, so reading the rest ends with an error.
-    let _ = terminal.read_to_end(&mut shown);
-    (code, String::from_utf8(shown).unwrap())
+    let _ = terminal.read_to_end(&mut output);
+    (code, String::from_utf8(output).unwrap())
 }
 
 /// The node binary, running as a child process.
@@ -188,27 +188,27 @@ impl Process {
 
     /// Starts the node with these environment variables and waits until it listens.
     pub(crate) async fn start_with(data_dir: &Path, environment: &[(&str, &str)]) -> Self {
-        Self::start_as(data_dir, &[], environment).await
+        Self::start_with_args(data_dir, &[], environment).await
     }
 
     /// Like `start_with`, with extra arguments.
-    pub(crate) async fn start_as(
+    pub(crate) async fn start_with_args(
         data_dir: &Path,
         args: &[&str],
         environment: &[(&str, &str)],
     ) -> Self {
-        Self::start_by(&[], data_dir, args, environment).await
+        Self::start_with_wrapper(&[], data_dir, args, environment).await
     }
 
-    /// Like `start_as`, through a wrapper command that gets the node's command line as its last arguments.
-    pub(crate) async fn start_by(
-        program: &[&str],
+    /// Like `start_with_args`, through a wrapper command that gets the node's command line as its last arguments.
+    pub(crate) async fn start_with_wrapper(
+        wrapper: &[&str],
         data_dir: &Path,
         args: &[&str],
         environment: &[(&str, &str)],
     ) -> Self {
         use tokio::io::{AsyncBufReadExt, BufReader};
-        let command = [program, &[env!("CARGO_BIN_EXE_bizra-api")]].concat();
+        let command = [wrapper, &[env!("CARGO_BIN_EXE_bizra-api")]].concat();
         let mut child = tokio::process::Command::new(command[0])
             .args(&command[1..])
             .args(["--port", "0", "--log-format", "json", "--data-dir"])
@@ -223,22 +223,22 @@ impl Process {
             .spawn()
             .unwrap();
         let mut lines = BufReader::new(child.stderr.take().unwrap()).lines();
-        let mut seen = Vec::new();
+        let mut startup_log = Vec::new();
         let address = loop {
             let line = tokio::time::timeout(60 * SECOND, lines.next_line()).await.unwrap();
-            let Some(line) = line.unwrap() else { panic!("ended early: {seen:#?}") };
+            let Some(line) = line.unwrap() else { panic!("ended early: {startup_log:#?}") };
             let entry: Value = serde_json::from_str(&line).unwrap_or_default();
             if let Some(address) = entry["fields"]["address"].as_str() {
                 break address.to_owned();
             }
-            seen.push(line);
+            startup_log.push(line);
         };
         // Drain the log, so that the node never blocks on writing it.
         let log = Arc::new(Mutex::new(Vec::new()));
-        let heard = log.clone();
+        let log_sink = log.clone();
         tokio::spawn(async move {
             while let Ok(Some(line)) = lines.next_line().await {
-                heard.lock().unwrap().push(line);
+                log_sink.lock().unwrap().push(line);
             }
         });
         Self { child, address, data_dir: data_dir.to_owned(), log }
@@ -259,8 +259,8 @@ impl Process {
     }
 
     /// Waits for the process to exit; returns its exit code and the last logged error.
-    pub(crate) async fn ended(&mut self) -> (Option<i32>, String) {
-        let ended = tokio::time::timeout(30 * SECOND, self.child.wait()).await.unwrap().unwrap();
+    pub(crate) async fn wait_for_exit(&mut self) -> (Option<i32>, String) {
+        let status = tokio::time::timeout(30 * SECOND, self.child.wait()).await.unwrap().unwrap();
         // The pipe outlives the process: wait until the reader reaches EOF.
         while Arc::strong_count(&self.log) > 1 {
             tokio::task::yield_now().await;
@@ -268,25 +268,25 @@ impl Process {
         // A model that is still loading may log something after the exit reason.
         let log = self.log.lock().unwrap();
         let error = log.iter().rfind(|line| line.contains("\"level\":\"ERROR\""));
-        (ended.code(), error.cloned().unwrap_or_default())
+        (status.code(), error.cloned().unwrap_or_default())
     }
 
-    /// Kills the node mid-work, however slow the machine is: waits until `done` reaches `least`, then for a random
-    /// delay below `moment_ms`.
-    pub(crate) async fn kill_amid(
+    /// Kills the node mid-work, however slow the machine is: waits until `done` reaches `done_min`, then for a random
+    /// delay below `jitter_ms`.
+    pub(crate) async fn kill_under_load(
         &mut self,
-        (done, least): (&AtomicU64, u64),
-        patience: Duration,
-        moment_ms: u32,
+        (done, done_min): (&AtomicU64, u64),
+        timeout: Duration,
+        jitter_ms: u32,
     ) {
-        let is_at_work = async {
-            while done.load(Ordering::Relaxed) < least {
+        let wait_for_progress = async {
+            while done.load(Ordering::Relaxed) < done_min {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
-        tokio::time::timeout(patience, is_at_work).await.unwrap();
-        let moment = getrandom::u32().unwrap() % moment_ms;
-        tokio::time::sleep(Duration::from_millis(u64::from(moment))).await;
+        tokio::time::timeout(timeout, wait_for_progress).await.unwrap();
+        let delay_ms = getrandom::u32().unwrap() % jitter_ms;
+        tokio::time::sleep(Duration::from_millis(u64::from(delay_ms))).await;
         self.child.kill().await.unwrap();
     }
 

@@ -15,7 +15,7 @@ pub(super) const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0
 pub(super) struct Scrape(pub(super) BTreeMap<String, f64>);
 
 impl Scrape {
-    pub(super) fn read(text: &str) -> Self {
+    pub(super) fn parse(text: &str) -> Self {
         let samples = text.lines().filter(|line| !line.starts_with('#'));
         let sample = |line: &str| {
             let (series, value) = line.rsplit_once(' ').unwrap();
@@ -29,18 +29,18 @@ impl Scrape {
         let (name, labels) = series.split_once('{').unwrap_or((series, ""));
         let labels: Vec<&str> =
             labels.trim_end_matches('}').split(',').filter(|label| !label.is_empty()).collect();
-        let is_meant = |key: &str| {
-            let (named, with) = key.split_once('{').unwrap_or((key, ""));
-            named == name && labels.iter().all(|label| with.contains(label))
+        let is_match = |key: &str| {
+            let (key_name, key_labels) = key.split_once('{').unwrap_or((key, ""));
+            key_name == name && labels.iter().all(|label| key_labels.contains(label))
         };
-        self.0.iter().filter(|(key, _)| is_meant(key)).map(|(_, value)| value).sum()
+        self.0.iter().filter(|(key, _)| is_match(key)).map(|(_, value)| value).sum()
     }
 }
 
 /// Returns the metric family names of an exposition, from its `TYPE` lines.
 pub(super) fn families(text: &str) -> BTreeSet<String> {
-    let typed = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-    typed.map(|typed| typed.split_once(' ').unwrap().0.to_owned()).collect()
+    let type_lines = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+    type_lines.map(|line| line.split_once(' ').unwrap().0.to_owned()).collect()
 }
 
 /// Returns the family that a sample with this name belongs to.
@@ -58,10 +58,10 @@ pub(super) struct MetricsFixture {
 }
 
 impl MetricsFixture {
-    pub(super) async fn new(change: impl FnOnce(&mut bizra_config::Config)) -> Self {
+    pub(super) async fn new(configure: impl FnOnce(&mut bizra_config::Config)) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut config = live::config(dir.path());
-        change(&mut config);
+        configure(&mut config);
         crate::support::tiny_bert::install(&config.node.data_dir, "encoder");
         let node = node::start(config).await.unwrap();
         let address = format!("127.0.0.1:{}", node.address().port());
@@ -70,16 +70,17 @@ impl MetricsFixture {
         Self { node, client, base: format!("http://{address}/api/v1"), http, _dir: dir }
     }
 
-    pub(super) async fn text(&self, accept: &str) -> (String, String) {
+    /// Scrapes `/metrics`; returns the content type and the body.
+    pub(super) async fn scrape_text(&self, accept: &str) -> (String, String) {
         let request = self.http.get(format!("{}/metrics", self.base)).header("accept", accept);
         let response = request.send().await.unwrap();
         assert_eq!(response.status(), 200);
-        let kind = response.headers()["content-type"].to_str().unwrap().to_owned();
-        (kind, response.text().await.unwrap())
+        let content_type = response.headers()["content-type"].to_str().unwrap().to_owned();
+        (content_type, response.text().await.unwrap())
     }
 
     pub(super) async fn scrape(&self) -> Scrape {
-        Scrape::read(&self.text(OPEN_METRICS).await.1)
+        Scrape::parse(&self.scrape_text(OPEN_METRICS).await.1)
     }
 
     pub(super) async fn generate(&self, body: Value) -> (u16, Value) {
@@ -91,33 +92,37 @@ impl MetricsFixture {
         assert_eq!(self.client.post(&path, &json!({ "kind": kind })).await.0, 200);
     }
 
-    /// Waits until the value of a series satisfies `is_there`.
-    pub(super) async fn until(&self, series: &str, is_there: impl Fn(f64) -> bool) {
+    /// Waits until the value of a series satisfies `predicate`.
+    pub(super) async fn until(&self, series: &str, predicate: impl Fn(f64) -> bool) {
         let reached = async {
-            while !is_there(self.scrape().await.sum(series)) {
+            while !predicate(self.scrape().await.sum(series)) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        let in_time = tokio::time::timeout(60 * SECOND, reached).await;
-        assert!(in_time.is_ok(), "{series}: {}", self.scrape().await.sum(series));
+        let result = tokio::time::timeout(60 * SECOND, reached).await;
+        assert!(result.is_ok(), "{series}: {}", self.scrape().await.sum(series));
     }
 }
 
 /// Tracker of the metrics that were observed to change.
 pub(super) struct MetricChanges<'h> {
-    pub(super) house: &'h MetricsFixture,
+    pub(super) fixture: &'h MetricsFixture,
     pub(super) seen: BTreeSet<String>,
 }
 
 impl MetricChanges<'_> {
     /// Runs `work` and asserts that each of `series` increases.
-    pub(super) async fn by<T>(&mut self, series: &[&str], work: impl Future<Output = T>) -> T {
-        let before = self.house.scrape().await;
-        let done = work.await;
+    pub(super) async fn assert_increase<T>(
+        &mut self,
+        series: &[&str],
+        work: impl Future<Output = T>,
+    ) -> T {
+        let before = self.fixture.scrape().await;
+        let output = work.await;
         for series in series {
-            self.house.until(series, |now| now > before.sum(series)).await;
+            self.fixture.until(series, |now| now > before.sum(series)).await;
             self.seen.insert(series.split('{').next().unwrap().to_owned());
         }
-        done
+        output
     }
 }

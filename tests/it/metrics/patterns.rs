@@ -4,48 +4,51 @@ use serde_json::json;
 
 use crate::metrics::fixture::MetricChanges;
 
-pub(super) async fn by_patterns(moves: &mut MetricChanges<'_>) {
-    let client = &moves.house.client;
-    let lesson = json!({ "content": "Ask before you act." });
+pub(super) async fn exercise_patterns(changes: &mut MetricChanges<'_>) {
+    let client = &changes.fixture.client;
+    let request = json!({ "content": "Ask before you act." });
     let learned = [
         "bizra_pattern_held",
         "bizra_pattern_held_bytes",
         "bizra_pattern_lessons_total{outcome=\"new\"}",
         "bizra_actor_handle_seconds_count{actor=\"pattern-memory\",message=\"learn\"}",
     ];
-    let (status, made) = moves.by(&learned, client.post("/patterns", &lesson)).await;
-    assert_eq!(status, 200, "{made}");
-    let path = format!("/patterns/{}", made["id"].as_str().unwrap());
+    let (status, created) =
+        changes.assert_increase(&learned, client.post("/patterns", &request)).await;
+    assert_eq!(status, 200, "{created}");
+    let path = format!("/patterns/{}", created["id"].as_str().unwrap());
     let query = json!({ "query": "ask before you act" });
     let recall = client.post("/patterns/recall", &query);
-    moves.by(&["bizra_pattern_recall_seconds_count"], recall).await;
+    changes.assert_increase(&["bizra_pattern_recall_seconds_count"], recall).await;
     let feedbacks = ["bizra_pattern_feedbacks_total{outcome=\"positive\"}"];
-    moves
-        .by(&feedbacks, async {
+    changes
+        .assert_increase(&feedbacks, async {
             // Three keys of this node, three times each.
             for _ in 0..3 {
                 for number in 1..=3 {
                     let sign = format!("{path}/feedback/sign");
-                    let said = json!({ "positive": true, "number": number });
-                    let (_, signed) = client.post(&sign, &said).await;
-                    let (status, told) = client.post(&format!("{path}/feedback"), &signed).await;
-                    assert_eq!(status, 200, "{told}");
+                    let feedback = json!({ "positive": true, "number": number });
+                    let (_, signed) = client.post(&sign, &feedback).await;
+                    let (status, response) =
+                        client.post(&format!("{path}/feedback"), &signed).await;
+                    assert_eq!(status, 200, "{response}");
                 }
                 client.post("/identity/generate", &json!({})).await;
             }
         })
         .await;
-    let (elevate, nothing) = (format!("{path}/elevate"), json!({}));
-    let elevate = client.post(&elevate, &nothing);
-    let (status, told) = moves.by(&["bizra_pattern_elevated_total"], elevate).await;
-    assert_eq!(status, 200, "{told}");
+    let (elevate, empty_body) = (format!("{path}/elevate"), json!({}));
+    let elevate = client.post(&elevate, &empty_body);
+    let (status, response) =
+        changes.assert_increase(&["bizra_pattern_elevated_total"], elevate).await;
+    assert_eq!(status, 200, "{response}");
     let forgotten = ["bizra_pattern_removed_total{reason=\"forgotten\"}"];
-    moves.by(&forgotten, client.delete(&path)).await;
+    changes.assert_increase(&forgotten, client.delete(&path)).await;
 }
 
 /// Learns more preferences than are applied to one prompt.
-pub(super) async fn by_preferences(moves: &mut MetricChanges<'_>) {
-    let client = &moves.house.client;
+pub(super) async fn exercise_preferences(changes: &mut MetricChanges<'_>) {
+    let client = &changes.fixture.client;
     let observe = async |number: usize| {
         let key = format!("k{}", number % 17);
         let body = json!({ "subject": "ann", "type": "custom", "key": key, "value": "x" });
@@ -58,21 +61,28 @@ pub(super) async fn by_preferences(moves: &mut MetricChanges<'_>) {
             observe(number).await;
         }
     };
-    moves.by(&learned, observed).await;
+    changes.assert_increase(&learned, observed).await;
     let ann = json!({ "subject": "ann" });
-    let told = ["bizra_preference_told_total", "bizra_preference_left_out_total"];
-    moves.by(&told, client.post("/preferences/apply", &ann)).await;
-    moves.by(&["bizra_preference_forgotten_total"], client.post("/preferences/forget", &ann)).await;
+    let applied = ["bizra_preference_told_total", "bizra_preference_left_out_total"];
+    changes.assert_increase(&applied, client.post("/preferences/apply", &ann)).await;
+    changes
+        .assert_increase(
+            &["bizra_preference_forgotten_total"],
+            client.post("/preferences/forget", &ann),
+        )
+        .await;
 }
 
 /// Starts a pull from an unreachable hub.
-pub(super) async fn by_pulls(moves: &mut MetricChanges<'_>) {
-    let house = moves.house;
-    let client = &house.client;
+pub(super) async fn exercise_pulls(changes: &mut MetricChanges<'_>) {
+    let fixture = changes.fixture;
+    let client = &fixture.client;
     let smollm = json!({ "name": "smollm2-135m-instruct" });
-    let pull = moves.by(&["bizra_model_pulls_open"], client.post("/models/pull", &smollm)).await;
+    let pull = changes
+        .assert_increase(&["bizra_model_pulls_open"], client.post("/models/pull", &smollm))
+        .await;
     let cancel = format!("/models/pulls/{}/cancel", pull.1["id"].as_str().unwrap());
     let ended = ["bizra_model_pulls_total{outcome=\"cancelled\"}"];
-    assert_eq!(moves.by(&ended, client.post(&cancel, &json!({}))).await.0, 200);
-    house.until("bizra_model_pulls_open", |open| open == 0.0).await;
+    assert_eq!(changes.assert_increase(&ended, client.post(&cancel, &json!({}))).await.0, 200);
+    fixture.until("bizra_model_pulls_open", |open| open == 0.0).await;
 }

@@ -21,15 +21,15 @@ pub(crate) const MODEL: &[u8] = include_bytes!("../../../models/bizra-demo.gguf"
 
 /// Scripted response of the hub to one request.
 #[derive(Clone, Debug)]
-pub(crate) enum Reply {
+pub(crate) enum HubReply {
     /// Correct response: the whole file, or the requested range.
-    Honest,
+    Normal,
     /// Correct response without a `Content-Length`.
     NoLength,
     /// The whole file, ignoring any requested range.
-    Whole,
+    IgnoreRange,
     /// Correct response, truncated after this many bytes.
-    Cut(usize),
+    Truncated(usize),
     /// Correct response that stalls after this many bytes until the client disconnects.
     Hang(usize),
     /// One byte at a time, with a pause after each.
@@ -37,13 +37,13 @@ pub(crate) enum Reply {
     /// Correct response with the byte at this file offset changed.
     Corrupt(usize),
     /// The whole file plus extra bytes, without a `Content-Length`.
-    TooMuch,
+    Oversized,
     /// This status and these headers, without a body.
-    Head(u16, Vec<(&'static str, String)>),
+    Status(u16, Vec<(&'static str, String)>),
     /// 206 with this `Content-Range` and the whole file.
     Range(&'static str),
     /// The whole file, labelled with this `Content-Encoding`.
-    Packed(&'static str),
+    Encoded(&'static str),
 }
 
 /// A request received by the hub.
@@ -63,7 +63,7 @@ impl Request {
 pub(crate) struct State {
     file: Vec<u8>,
     /// Responses to the next requests; after them the hub responds correctly.
-    script: VecDeque<Reply>,
+    script: VecDeque<HubReply>,
     requests: Vec<Request>,
 }
 
@@ -76,22 +76,22 @@ pub(crate) struct MockHub {
 
 impl MockHub {
     /// Serves `file` at every path, following `script` first.
-    pub(crate) fn serve(file: &[u8], script: impl IntoIterator<Item = Reply>) -> Self {
+    pub(crate) fn serve(file: &[u8], script: impl IntoIterator<Item = HubReply>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();
         let script = script.into_iter().collect();
         let state = State { file: file.to_vec(), script, requests: Vec::new() };
         let state = Arc::new(Mutex::new(state));
-        let double = Self { address, state };
-        let served = double.clone();
+        let mock = Self { address, state };
+        let server = mock.clone();
         std::thread::spawn(move || {
             for stream in listener.incoming() {
-                let (served, stream) = (served.clone(), stream.unwrap());
+                let (server, stream) = (server.clone(), stream.unwrap());
                 // A client disconnect is not a hub failure.
-                std::thread::spawn(move || drop(served.answer(&stream)));
+                std::thread::spawn(move || drop(server.handle_connection(&stream)));
             }
         });
-        double
+        mock
     }
 
     pub(crate) fn url(&self) -> String {
@@ -102,12 +102,12 @@ impl MockHub {
         self.state.lock().unwrap().requests.clone()
     }
 
-    fn answer(&self, mut stream: &TcpStream) -> std::io::Result<()> {
-        let request = read(stream)?;
+    fn handle_connection(&self, mut stream: &TcpStream) -> std::io::Result<()> {
+        let request = read_request(stream)?;
         let (reply, file) = {
             let mut state = self.state.lock().unwrap();
             state.requests.push(request.clone());
-            (state.script.pop_front().unwrap_or(Reply::Honest), state.file.clone())
+            (state.script.pop_front().unwrap_or(HubReply::Normal), state.file.clone())
         };
         let range = request.header("range").and_then(|range| {
             range.strip_prefix("bytes=")?.strip_suffix('-')?.parse::<usize>().ok()
@@ -115,79 +115,79 @@ impl MockHub {
         // Ignore the range if `If-Range` names another version.
         let range = range.filter(|_| request.header("if-range").is_none_or(|etag| etag == ETAG));
         let total = file.len();
-        let (status, from) = match range {
-            Some(from) if from >= total => (416, total),
-            Some(from) => (206, from),
+        let (status, start) = match range {
+            Some(start) if start >= total => (416, total),
+            Some(start) => (206, start),
             None => (200, 0),
         };
         let mut headers = vec![("etag", ETAG.to_owned())];
         if status == 206 {
-            headers.push(("content-range", format!("bytes {from}-{}/{total}", total - 1)));
+            headers.push(("content-range", format!("bytes {start}-{}/{total}", total - 1)));
         }
-        let length = ("content-length", (total - from).to_string());
-        let mut body = file[from..].to_vec();
+        let length = ("content-length", (total - start).to_string());
+        let mut body = file[start..].to_vec();
         match reply {
-            Reply::Honest => {
+            HubReply::Normal => {
                 headers.push(length);
-                head(stream, status, &headers)?;
+                write_head(stream, status, &headers)?;
                 stream.write_all(&body)
             }
-            Reply::NoLength => {
-                head(stream, status, &headers)?;
+            HubReply::NoLength => {
+                write_head(stream, status, &headers)?;
                 stream.write_all(&body)
             }
-            Reply::Whole => {
-                head(stream, 200, &[("content-length", total.to_string())])?;
+            HubReply::IgnoreRange => {
+                write_head(stream, 200, &[("content-length", total.to_string())])?;
                 stream.write_all(&file)
             }
-            Reply::Cut(bytes) => {
+            HubReply::Truncated(bytes) => {
                 headers.push(length);
-                head(stream, status, &headers)?;
+                write_head(stream, status, &headers)?;
                 stream.write_all(&body[..bytes])
             }
-            Reply::Hang(bytes) => {
+            HubReply::Hang(bytes) => {
                 headers.push(length);
-                head(stream, status, &headers)?;
+                write_head(stream, status, &headers)?;
                 stream.write_all(&body[..bytes])?;
                 // Block until the client disconnects.
                 std::io::copy(&mut stream, &mut std::io::sink()).map(drop)
             }
-            Reply::Trickle(pause) => {
+            HubReply::Trickle(pause) => {
                 headers.push(length);
-                head(stream, status, &headers)?;
+                write_head(stream, status, &headers)?;
                 for byte in body {
                     stream.write_all(&[byte])?;
                     std::thread::sleep(pause);
                 }
                 Ok(())
             }
-            Reply::Corrupt(at) => {
-                body[at - from] ^= 1;
+            HubReply::Corrupt(offset) => {
+                body[offset - start] ^= 1;
                 headers.push(length);
-                head(stream, status, &headers)?;
+                write_head(stream, status, &headers)?;
                 stream.write_all(&body)
             }
-            Reply::TooMuch => {
-                head(stream, 200, &[])?;
+            HubReply::Oversized => {
+                write_head(stream, 200, &[])?;
                 stream.write_all(&file)?;
                 stream.write_all(&file)
             }
-            Reply::Head(status, mut lines) => {
-                lines.push(("content-length", "0".to_owned()));
-                head(stream, status, &lines)
+            HubReply::Status(status, mut response_headers) => {
+                response_headers.push(("content-length", "0".to_owned()));
+                write_head(stream, status, &response_headers)
             }
-            Reply::Range(range) => {
-                let lines =
+            HubReply::Range(range) => {
+                let response_headers =
                     [("content-range", range.to_owned()), ("content-length", total.to_string())];
-                head(stream, 206, &lines)?;
+                write_head(stream, 206, &response_headers)?;
                 stream.write_all(&file)
             }
-            Reply::Packed(encoding) => {
-                let lines = [
+            HubReply::Encoded(encoding) => {
+                let response_headers = [
                     ("content-encoding", encoding.to_owned()),
                     ("content-length", total.to_string()),
                 ];
-                head(stream, 200, &lines)?;
+                write_head(stream, 200, &response_headers)?;
                 stream.write_all(&file)
             }
         }
@@ -196,7 +196,7 @@ impl MockHub {
 
 pub(crate) const ETAG: &str = "\"version-1\"";
 
-fn read(stream: &TcpStream) -> std::io::Result<Request> {
+fn read_request(stream: &TcpStream) -> std::io::Result<Request> {
     let mut lines = BufReader::new(stream).lines();
     let first = lines.next().unwrap_or_else(|| Ok(String::new()))?;
     let path = first.split(' ').nth(1).unwrap_or_default().to_owned();
@@ -209,9 +209,13 @@ fn read(stream: &TcpStream) -> std::io::Result<Request> {
     Ok(Request { path, headers })
 }
 
-fn head(mut stream: &TcpStream, status: u16, lines: &[(&str, String)]) -> std::io::Result<()> {
+fn write_head(
+    mut stream: &TcpStream,
+    status: u16,
+    headers: &[(&str, String)],
+) -> std::io::Result<()> {
     let mut text = format!("HTTP/1.1 {status} X\r\nconnection: close\r\n");
-    for (name, value) in lines {
+    for (name, value) in headers {
         text.push_str(&format!("{name}: {value}\r\n"));
     }
     stream.write_all(format!("{text}\r\n").as_bytes())
@@ -230,20 +234,20 @@ impl StoreFixture {
         Self { dir, store }
     }
 
-    /// Pulls the model that `double` serves, with timeouts long enough for a loaded machine. A test that waits for a
+    /// Pulls the model that `mock` serves, with timeouts long enough for a loaded machine. A test that waits for a
     /// timeout uses `pull_with`.
-    pub(crate) async fn pull(&self, double: &MockHub) -> Result<InstalledModel, ModelStoreError> {
-        self.pull_with(double, MODEL, waits()).await
+    pub(crate) async fn pull(&self, mock: &MockHub) -> Result<InstalledModel, ModelStoreError> {
+        self.pull_with(mock, MODEL, test_timeouts()).await
     }
 
     pub(crate) async fn pull_with(
         &self,
-        double: &MockHub,
-        announced: &[u8],
-        waits: HubTimeouts,
+        mock: &MockHub,
+        expected_bytes: &[u8],
+        timeouts: HubTimeouts,
     ) -> Result<InstalledModel, ModelStoreError> {
-        let hub = HubClient::new(&double.url(), "hf_token", false, waits).unwrap();
-        pull(&self.store, &hub, &plan(&self.store, &hub, announced).await, 1, Arc::new(|_| {}))
+        let hub = HubClient::new(&mock.url(), "hf_token", false, timeouts).unwrap();
+        pull(&self.store, &hub, &plan(&self.store, &hub, expected_bytes).await, 1, Arc::new(|_| {}))
             .await
     }
 
@@ -270,7 +274,7 @@ fn walk(root: &Path, dir: &Path, files: &mut Vec<String>) {
 }
 
 /// Returns settings with a short backoff and long timeouts.
-pub(crate) fn waits() -> HubTimeouts {
+pub(crate) fn test_timeouts() -> HubTimeouts {
     HubTimeouts {
         initial_backoff: Duration::from_millis(1),
         window_bytes_min: 1024,
@@ -287,16 +291,16 @@ pub(crate) fn name(text: &str) -> ModelName {
 }
 
 /// Returns a catalogue that lists `bytes` as `demo`.
-pub(crate) fn catalogue(bytes: &[u8]) -> String {
+pub(crate) fn catalogue_toml(bytes: &[u8]) -> String {
     format!(
         "[[model]]\nname = \"demo\"\nlicence = \"MIT\"\ncontext = 512\ndescription = \"for tests\"\n\
          [[model.file]]\nfrom.hub = {{ repository = \"bizra/demo\", revision = \"main\" }}\n\
          path = \"Demo.Q8_0.gguf\"\n{}",
-        facts(bytes),
+        file_metadata_toml(bytes),
     )
 }
 
-fn facts(bytes: &[u8]) -> String {
+fn file_metadata_toml(bytes: &[u8]) -> String {
     format!(
         "bytes = {}\nsha256 = \"{}\"\nquantization = \"Q8_0\"\nmemory_bytes = {}\n",
         bytes.len(),
@@ -305,12 +309,12 @@ fn facts(bytes: &[u8]) -> String {
     )
 }
 
-pub(crate) fn parsed(bytes: &[u8]) -> ModelCatalogue {
-    ModelCatalogue::parse("test", &catalogue(bytes)).unwrap()
+pub(crate) fn test_catalogue(bytes: &[u8]) -> ModelCatalogue {
+    ModelCatalogue::parse("test", &catalogue_toml(bytes)).unwrap()
 }
 
-/// Returns the pull plan for the only entry of [`catalogue`].
+/// Returns the pull plan for the only entry of [`catalogue_toml`].
 pub(crate) async fn plan(store: &ModelStore, hub: &HubClient, bytes: &[u8]) -> PullPlan {
-    let catalogue = parsed(bytes);
+    let catalogue = test_catalogue(bytes);
     PullPlan::resolve(store, hub, &catalogue, &catalogue.entries()[0].name).await.unwrap()
 }

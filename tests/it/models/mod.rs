@@ -3,8 +3,8 @@
 pub(crate) mod hub;
 mod node;
 mod process;
+mod pull_errors;
 mod pulls;
-mod refusals;
 pub(crate) mod repository;
 pub(crate) mod serving;
 mod store;

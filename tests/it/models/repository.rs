@@ -20,15 +20,15 @@ use bizra_domain::model_store::catalogue::ModelCatalogue;
 use serde_json::{Value, json};
 
 use crate::live::{self, Client};
-use crate::models::hub::{MODEL, name, sha256, waits};
+use crate::models::hub::{MODEL, name, sha256, test_timeouts};
 use crate::support::tiny_bert;
-use crate::support::tiny_gguf::{Tiny, split};
+use crate::support::tiny_gguf::{TinyGguf, split};
 
 const REVISION: &str = "0123456789abcdef0123456789abcdef01234567";
 
 /// Mock of the repository `Owner/Repo`. Serves files by their last path segment and lists two per page.
 #[derive(Clone, Default)]
-pub(crate) struct Repository {
+pub(crate) struct MockRepository {
     pub(crate) url: String,
     files: Arc<Mutex<BTreeMap<String, Vec<u8>>>>,
     /// Files whose downloaded bytes do not match the listing.
@@ -36,7 +36,7 @@ pub(crate) struct Repository {
     downloads: Arc<Mutex<Vec<String>>>,
 }
 
-impl Repository {
+impl MockRepository {
     pub(crate) async fn serve(
         files: impl IntoIterator<Item = (impl Into<String>, Vec<u8>)>,
     ) -> Self {
@@ -44,7 +44,7 @@ impl Repository {
         let this =
             Self { url: format!("http://{}", listener.local_addr().unwrap()), ..Self::default() };
         files.into_iter().for_each(|(path, bytes)| this.put(path, bytes));
-        let app = axum::Router::new().fallback(Self::answer).with_state(this.clone());
+        let app = axum::Router::new().fallback(Self::handle).with_state(this.clone());
         tokio::spawn(axum::serve(listener, app).into_future());
         this
     }
@@ -53,11 +53,11 @@ impl Repository {
         self.files.lock().unwrap().insert(path.into(), bytes);
     }
 
-    pub(crate) fn downloads(&self) -> Vec<String> {
+    pub(crate) fn take_downloads(&self) -> Vec<String> {
         std::mem::take(&mut self.downloads.lock().unwrap())
     }
 
-    async fn answer(State(this): State<Self>, request: Request) -> Response {
+    async fn handle(State(this): State<Self>, request: Request) -> Response {
         let (files, path) = (this.files.lock().unwrap(), request.uri().path());
         if path == "/api/models/Owner/Repo/revision/main" {
             return axum::Json(json!({ "sha": REVISION, "cardData": { "license": "mit" } }))
@@ -95,13 +95,13 @@ impl Repository {
         store: &ModelStore,
         text: &str,
     ) -> Result<InstalledModel, ModelStoreError> {
-        let hub = HubClient::new(&self.url, "", false, waits()).unwrap();
+        let hub = HubClient::new(&self.url, "", false, test_timeouts()).unwrap();
         let plan = PullPlan::resolve(store, &hub, &ModelCatalogue::default(), &name(text)).await?;
         pull(store, &hub, &plan, bizra_os::clock::now_unsigned_ms(), Arc::new(|_| {})).await
     }
 }
 
-fn blobs(dir: &Path) -> usize {
+fn blob_count(dir: &Path) -> usize {
     fs::read_dir(dir.join("models/blobs/sha256")).unwrap().count()
 }
 
@@ -112,13 +112,13 @@ async fn shards_and_projector_are_one_model_that_is_repaired_updated_and_removed
     let files = [
         (shards[0], first),
         (shards[1], second.clone()),
-        ("m-Q4_K_M.gguf", Tiny::new("llama").bytes()),
-        ("mmproj-F16.gguf", Tiny::new("clip").bytes()),
+        ("m-Q4_K_M.gguf", TinyGguf::new("llama").bytes()),
+        ("mmproj-F16.gguf", TinyGguf::new("clip").bytes()),
     ];
-    let (hub, dir) = (Repository::serve(files).await, tempfile::tempdir().unwrap());
+    let (hub, dir) = (MockRepository::serve(files).await, tempfile::tempdir().unwrap());
     let store = ModelStore::new(dir.path(), 0);
     let installed = hub.pull(&store, "https://huggingface.co/Owner/Repo:q8_0").await.unwrap();
-    assert_eq!(hub.downloads(), [shards[0], shards[1], "mmproj-F16.gguf"]);
+    assert_eq!(hub.take_downloads(), [shards[0], shards[1], "mmproj-F16.gguf"]);
     let listed = &store.list(&ModelCatalogue::default()).unwrap()[0];
     assert_eq!(
         (listed.source.as_str(), listed.licence.as_deref()),
@@ -128,7 +128,7 @@ async fn shards_and_projector_are_one_model_that_is_repaired_updated_and_removed
 
     let node = live::start(dir.path()).await;
     let client = Client::new(node.address(), dir.path());
-    let ask = async |model: &str| {
+    let generate = async |model: &str| {
         client
             .post(
                 "/inference/generate",
@@ -136,21 +136,21 @@ async fn shards_and_projector_are_one_model_that_is_repaired_updated_and_removed
             )
             .await
     };
-    let (status, answer) = ask("hf.co/owner/repo").await;
+    let (status, answer) = generate("hf.co/owner/repo").await;
     assert_eq!(status, 200, "{answer}");
-    assert_eq!(answer["text"], ask("bizra-demo").await.1["text"], "both shards are read");
+    assert_eq!(answer["text"], generate("bizra-demo").await.1["text"], "both shards are read");
 
     let projector = installed.path.with_file_name("mmproj-weights-00001-of-00002.gguf");
-    let (sound, digest) = (
+    let (intact, digest) = (
         fs::read(&projector).unwrap(),
         store.find_intact_model_record(|_, _| true).unwrap().weights_digest(),
     );
-    fs::write(&projector, vec![0; sound.len()]).unwrap();
+    fs::write(&projector, vec![0; intact.len()]).unwrap();
     assert!(
         store.verify_installed_model_unchanged(&installed.path, &digest).is_err(),
         "the projector is checked on every load"
     );
-    fs::write(&projector, sound).unwrap();
+    fs::write(&projector, intact).unwrap();
     let verified = store.verify(Some(&name("hf.co/owner/repo:q8_0")), &Default::default(), &|_| {});
     assert_eq!(verified.unwrap().len(), 1);
 
@@ -161,35 +161,38 @@ async fn shards_and_projector_are_one_model_that_is_repaired_updated_and_removed
     fs::write(&blob, &changed).unwrap();
     fs::File::options().write(true).open(&blob).unwrap().set_modified(time).unwrap();
     assert_eq!(client.post("/models/verify", &json!({})).await.1["ok"], false);
-    let (status, refusal) = ask("hf.co/Owner/Repo:Q8_0").await;
+    let (status, error) = generate("hf.co/Owner/Repo:Q8_0").await;
     assert!(
-        status == 503 && refusal.to_string().contains("bizra models pull hf.co/Owner/Repo:q8_0"),
-        "{refusal}"
+        status == 503 && error.to_string().contains("bizra models pull hf.co/Owner/Repo:q8_0"),
+        "{error}"
     );
     assert_eq!(client.at_root().get("/readyz").await.0, 503);
     hub.pull(&store, "hf.co/Owner/Repo:Q8_0").await.unwrap();
-    assert_eq!(hub.downloads(), [shards[1]]);
-    assert_eq!(ask("hf.co/Owner/Repo:Q8_0").await.0, 200);
+    assert_eq!(hub.take_downloads(), [shards[1]]);
+    assert_eq!(generate("hf.co/Owner/Repo:Q8_0").await.0, 200);
     node.shutdown().await;
 
     hub.put(shards[1], changed);
     hub.pull(&store, "hf.co/Owner/Repo:Q8_0").await.unwrap();
     assert_eq!(
-        (hub.downloads().len(), blobs(dir.path())),
+        (hub.take_downloads().len(), blob_count(dir.path())),
         (1, 3),
         "an update replaces what changed"
     );
     store.remove(&name("hf.co/owner/repo:q8_0"), &ModelCatalogue::default(), true).unwrap();
     assert_eq!(
-        (blobs(dir.path()), fs::read_dir(dir.path().join("models/snapshots")).unwrap().count()),
+        (
+            blob_count(dir.path()),
+            fs::read_dir(dir.path().join("models/snapshots")).unwrap().count()
+        ),
         (0, 0)
     );
 }
 
 #[tokio::test]
 async fn another_quantization_does_not_take_the_name_of_the_repository() {
-    let files = [("m-Q8_0.gguf", MODEL.to_vec()), ("m-F32.gguf", Tiny::new("llama").bytes())];
-    let (hub, dir) = (Repository::serve(files).await, tempfile::tempdir().unwrap());
+    let files = [("m-Q8_0.gguf", MODEL.to_vec()), ("m-F32.gguf", TinyGguf::new("llama").bytes())];
+    let (hub, dir) = (MockRepository::serve(files).await, tempfile::tempdir().unwrap());
     let store = ModelStore::new(dir.path(), 0);
     for tag in ["Q8_0", "F32", "Q8_0"] {
         hub.pull(&store, &format!("hf.co/Owner/Repo:{tag}")).await.unwrap();
@@ -202,7 +205,7 @@ async fn another_quantization_does_not_take_the_name_of_the_repository() {
 #[tokio::test]
 async fn a_pull_that_cannot_succeed_says_what_to_do_and_downloads_no_weights() {
     let (hub, dir) = (
-        Repository::serve([("m-Q4_K_M.gguf", MODEL.to_vec())]).await,
+        MockRepository::serve([("m-Q4_K_M.gguf", MODEL.to_vec())]).await,
         tempfile::tempdir().unwrap(),
     );
     let store = ModelStore::new(dir.path(), 0);
@@ -218,8 +221,8 @@ async fn a_pull_that_cannot_succeed_says_what_to_do_and_downloads_no_weights() {
         let error = hub.pull(store, name).await.unwrap_err().to_string();
         assert!(error.contains(advice), "{error}");
     }
-    assert!(hub.downloads().is_empty());
-    let other = Repository::serve(tiny_bert::files(false)).await;
+    assert!(hub.take_downloads().is_empty());
+    let other = MockRepository::serve(tiny_bert::files(false)).await;
     other.put("config.json", br#"{"model_type": "gemma3"}"#.to_vec());
     assert!(
         other
@@ -229,14 +232,14 @@ async fn a_pull_that_cannot_succeed_says_what_to_do_and_downloads_no_weights() {
             .to_string()
             .contains("Pull a GGUF version")
     );
-    assert!(!other.downloads().contains(&"model.safetensors".to_owned()));
+    assert!(!other.take_downloads().contains(&"model.safetensors".to_owned()));
     assert_eq!(fs::read_dir(dir.path().join("models/partial")).unwrap().count(), 0);
 }
 
 #[tokio::test]
 async fn safetensors_are_verified_converted_once_and_named_by_both_digests() {
     let files = tiny_bert::files(false);
-    let (hub, dir) = (Repository::serve(files.clone()).await, tempfile::tempdir().unwrap());
+    let (hub, dir) = (MockRepository::serve(files.clone()).await, tempfile::tempdir().unwrap());
     let store = ModelStore::new(dir.path(), 0);
     for (file, error) in
         [("tokenizer.json", "does not match the digest"), ("model.safetensors", "was discarded")]
@@ -253,12 +256,12 @@ async fn safetensors_are_verified_converted_once_and_named_by_both_digests() {
     assert_eq!(listed.converted_from, [sha256(&files["model.safetensors"])]);
     assert_eq!(listed.sha256, Some(sha256(&fs::read(&installed.path).unwrap())));
     assert_eq!(
-        (blobs(dir.path()), fs::read_dir(dir.path().join("models/partial")).unwrap().count()),
+        (blob_count(dir.path()), fs::read_dir(dir.path().join("models/partial")).unwrap().count()),
         (1, 0)
     );
-    hub.downloads();
+    hub.take_downloads();
     assert_eq!(hub.pull(&store, "hf.co/Owner/Repo").await.unwrap(), installed);
-    assert!(!hub.downloads().contains(&"model.safetensors".to_owned()));
+    assert!(!hub.take_downloads().contains(&"model.safetensors".to_owned()));
     assert_eq!(hub.pull(&store, "hf.co/Owner/Repo:Q8_0").await.unwrap().quantization, "Q8_0");
 }
 
@@ -271,7 +274,8 @@ async fn models_of_other_programs_are_offered_and_linked() {
         fs::write(&path, bytes).unwrap();
         fs::metadata(path).unwrap().ino()
     };
-    let (studio, hubs) = (Tiny::new("qwen2").bytes(), Tiny::new("qwen3").bytes());
+    let (lm_studio_model, hub_model) =
+        (TinyGguf::new("qwen2").bytes(), TinyGguf::new("qwen3").bytes());
     let manifest = json!({ "layers": [{ "mediaType": "application/vnd.ollama.image.model", "digest": format!("sha256:{}", sha256(MODEL)) }] });
     put(
         "ollama/manifests/registry.ollama.ai/library/story/1b".into(),
@@ -279,10 +283,10 @@ async fn models_of_other_programs_are_offered_and_linked() {
     );
     let expected = [
         ("story:1b", put(format!("ollama/blobs/sha256-{}", sha256(MODEL)), MODEL)),
-        ("tiny-f32", put("studio/someone/Tiny-GGUF/Tiny-F32.gguf".into(), &studio)),
+        ("tiny-f32", put("studio/someone/Tiny-GGUF/Tiny-F32.gguf".into(), &lm_studio_model)),
         (
             "hf.co/Owner/Repo",
-            put(format!("hub/models--Owner--Repo/blobs/{}", sha256(&hubs)), &hubs),
+            put(format!("hub/models--Owner--Repo/blobs/{}", sha256(&hub_model)), &hub_model),
         ),
     ];
     let root = |name: &str| vec![dir.path().join(name)];
@@ -293,10 +297,10 @@ async fn models_of_other_programs_are_offered_and_linked() {
     });
     let offered = store.list(&ModelCatalogue::default()).unwrap();
     assert_eq!(
-        offered.iter().map(|it| (it.name.as_str(), it.presence)).collect::<Vec<_>>(),
+        offered.iter().map(|it| (it.name.as_str(), it.state)).collect::<Vec<_>>(),
         [("story:1b", ModelInstallState::Cached), ("tiny-f32", ModelInstallState::Cached)]
     );
-    let hub = Repository::serve([("m-F32.gguf", hubs)]).await;
+    let hub = MockRepository::serve([("m-F32.gguf", hub_model)]).await;
     for (text, inode) in expected {
         assert_eq!(
             fs::metadata(hub.pull(&store, text).await.unwrap().path).unwrap().ino(),
@@ -308,12 +312,16 @@ async fn models_of_other_programs_are_offered_and_linked() {
             0
         );
     }
-    assert!(hub.downloads().is_empty());
-    assert_eq!(store.list(&ModelCatalogue::default()).unwrap(), offered, "their files stay");
+    assert!(hub.take_downloads().is_empty());
+    assert_eq!(
+        store.list(&ModelCatalogue::default()).unwrap(),
+        offered,
+        "the other programs' files must remain"
+    );
 }
 
 /// Serves a release whose `llama-server` is this shell script.
-pub(crate) async fn release(script: &str) -> Repository {
+pub(crate) async fn serve_release(script: &str) -> MockRepository {
     let mut archive =
         tar::Builder::new(flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast()));
     let (mut header, script) = (tar::Header::new_gnu(), format!("#!/bin/sh\n{script}\n"));
@@ -321,7 +329,7 @@ pub(crate) async fn release(script: &str) -> Repository {
     header.set_mode(0o755);
     archive.append_data(&mut header, "llama-b7/llama-server", script.as_bytes()).unwrap();
     let archive = archive.into_inner().unwrap().finish().unwrap();
-    let server = Repository::serve([("archive", archive.clone())]).await;
+    let server = MockRepository::serve([("archive", archive.clone())]).await;
     let asset = |variant| {
         json!({
             "name": format!("llama-b7-bin-{variant}.tar.gz"), "size": archive.len(),
@@ -349,26 +357,26 @@ pub(crate) async fn release(script: &str) -> Repository {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_engine_is_installed_only_if_its_digest_matches_and_it_starts() {
     let dir = tempfile::tempdir().unwrap();
-    let install = async |server: &Repository, build| {
+    let install = async |server: &MockRepository, build| {
         let mut config = live::config(dir.path());
         config.inference.models.engine_releases = format!("{}/files/releases", server.url);
         engine::install_llama_cpp(&config, Some(build), Arc::new(|_| {}))
             .await
             .map_err(|error| error.to_string())
     };
-    let good = release("echo 'version: 7 (abc)' >&2").await;
+    let good = serve_release("echo 'version: 7 (abc)' >&2").await;
     let first = install(&good, LlamaCppBuild::Cpu).await.unwrap();
-    assert_eq!(first.build.as_deref(), Ok("7 (abc)"));
+    assert_eq!(first.version.as_deref(), Ok("7 (abc)"));
     let in_use = engine::installed_executable(dir.path()).unwrap();
     if cfg!(target_os = "linux") {
         assert!(install(&good, LlamaCppBuild::Vulkan).await.unwrap_err().contains("no GPU found"));
     }
-    let broken = release("echo 'GLIBC_2.99 not found' >&2; exit 1").await;
+    let broken = serve_release("echo 'GLIBC_2.99 not found' >&2; exit 1").await;
     assert!(install(&broken, LlamaCppBuild::Cpu).await.unwrap_err().contains("GLIBC_2.99"));
     good.tampered.lock().unwrap().push("archive".to_owned());
     assert!(install(&good, LlamaCppBuild::Cpu).await.unwrap_err().contains("was discarded"));
     assert_eq!(engine::installed_executable(dir.path()), Some(in_use.clone()));
-    let gpu = release(
+    let gpu = serve_release(
         "echo 'version: 8'; echo 'Available devices:'; echo '  CUDA0: A (2048 MiB, 1 MiB free)'",
     )
     .await;

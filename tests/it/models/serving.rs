@@ -11,11 +11,11 @@ use bizra_proof::digest::sha256_hex;
 use candle_core::quantized::gguf_file;
 use serde_json::{Value, json};
 
-use crate::engines::engines;
+use crate::engines::engine_pids;
 use crate::live::{self, Client, SECOND};
 use crate::models::hub::{MODEL, name};
 use crate::support::tiny_bert::{self, CONTEXT, WIDTH};
-use crate::support::tiny_gguf::{Tiny, split, tokens};
+use crate::support::tiny_gguf::{TinyGguf, split, tokens};
 use crate::{ledger, python};
 
 /// Starts a node; returns it with an owner's client for paths from the root.
@@ -26,70 +26,71 @@ pub(crate) async fn start(config: Config) -> (Node, Client) {
     (node, client)
 }
 
-pub(crate) async fn ok(client: &Client, path: &str, body: Value) -> Value {
+pub(crate) async fn post_ok(client: &Client, path: &str, body: Value) -> Value {
     let (status, answer) = client.post(path, &body).await;
     assert_eq!(status, 200, "{path} {body}: {answer}");
     answer
 }
 
-pub(crate) fn put(dir: &Path, name: &str, bytes: &[u8]) {
+pub(crate) fn write_model(dir: &Path, name: &str, bytes: &[u8]) {
     fs::create_dir_all(dir.join("models")).unwrap();
     fs::write(dir.join("models").join(name), bytes).unwrap();
 }
 
-pub(crate) fn numbers(vector: &Value) -> Vec<f64> {
+pub(crate) fn parse_vector(vector: &Value) -> Vec<f64> {
     serde_json::from_value(vector.clone()).unwrap()
 }
 
 pub(crate) fn dot(a: &Value, b: &Value) -> f64 {
-    numbers(a).iter().zip(numbers(b)).map(|(a, b)| a * b).sum()
+    parse_vector(a).iter().zip(parse_vector(b)).map(|(a, b)| a * b).sum()
 }
 
-async fn loaded(client: &Client) -> Vec<Value> {
+async fn loaded_models(client: &Client) -> Vec<Value> {
     let (_, listed) = client.get("/api/ps").await;
     listed["models"].as_array().unwrap().iter().map(|it| it["name"].clone()).collect()
 }
 
-pub(crate) async fn until(what: &str, is_done: impl AsyncFn() -> bool) {
-    let looks = async {
+pub(crate) async fn until(description: &str, is_done: impl AsyncFn() -> bool) {
+    let poll = async {
         while !is_done().await {
             tokio::time::sleep(SECOND / 50).await;
         }
     };
-    tokio::time::timeout(60 * SECOND, looks).await.expect(what);
+    tokio::time::timeout(60 * SECOND, poll).await.expect(description);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn embeddings_need_a_model_and_never_hide_truncation() {
     let dir = tempfile::tempdir().unwrap();
     let (node, client) = start(live::config(dir.path())).await;
-    let (status, refusal) = client.post("/v1/embeddings", &json!({ "input": "a" })).await;
-    assert!(
-        status == 400 && refusal.to_string().contains("bizra models pull all-minilm"),
-        "{refusal}"
-    );
+    let (status, error) = client.post("/v1/embeddings", &json!({ "input": "a" })).await;
+    assert!(status == 400 && error.to_string().contains("bizra models pull all-minilm"), "{error}");
 
     tiny_bert::install(dir.path(), "encoder");
     let inputs: Vec<String> = (1..=40).map(|count| "ab ".repeat(count % 20 + 1)).collect();
-    let all = ok(&client, "/api/embed", json!({ "input": inputs })).await;
+    let all = post_ok(&client, "/api/embed", json!({ "input": inputs })).await;
     assert_eq!(
         all["prompt_eval_count"],
         inputs.iter().map(|it| it.len() / 3 * 2 + 2).sum::<usize>()
     );
-    for at in [0, 17, 39] {
-        let one =
-            ok(&client, "/api/embeddings", json!({ "model": "encoder", "prompt": inputs[at] }))
-                .await;
+    for index in [0, 17, 39] {
+        let one = post_ok(
+            &client,
+            "/api/embeddings",
+            json!({ "model": "encoder", "prompt": inputs[index] }),
+        )
+        .await;
         assert!(
-            dot(&one["embedding"], &all["embeddings"][at]) > 0.999_999,
+            dot(&one["embedding"], &all["embeddings"][index]) > 0.999_999,
             "a batch changes nothing"
         );
-        assert!(dot(&one["embedding"], &all["embeddings"][(at + 5) % 40]) < 0.9999);
+        assert!(dot(&one["embedding"], &all["embeddings"][(index + 5) % 40]) < 0.9999);
     }
-    ok(&client, "/api/embed", json!({ "input": ["a", ""] })).await;
-    let short = ok(&client, "/v1/embeddings", json!({ "input": inputs[0], "dimensions": 4 })).await;
+    post_ok(&client, "/api/embed", json!({ "input": ["a", ""] })).await;
+    let short =
+        post_ok(&client, "/v1/embeddings", json!({ "input": inputs[0], "dimensions": 4 })).await;
     let short = &short["data"][0]["embedding"];
-    assert!(numbers(short).len() == 4 && (dot(short, short) - 1.0).abs() < 1e-5, "{short}");
+    assert!(parse_vector(short).len() == 4 && (dot(short, short) - 1.0).abs() < 1e-5, "{short}");
     assert_eq!(
         client.post("/v1/embeddings", &json!({ "input": "a", "dimensions": WIDTH + 1 })).await.0,
         400
@@ -98,22 +99,23 @@ async fn embeddings_need_a_model_and_never_hide_truncation() {
     let long = "a ".repeat(CONTEXT - 1);
     for path in ["/v1/embeddings", "/api/embed"] {
         assert_eq!(
-            ok(&client, path, json!({ "input": &long[2..], "truncate": false })).await["bizra"]["truncated"],
+            post_ok(&client, path, json!({ "input": &long[2..], "truncate": false })).await["bizra"]
+                ["truncated"],
             false
         );
-        let (status, refusal) =
+        let (status, error) =
             client.post(path, &json!({ "input": ["a", long], "truncate": false })).await;
-        assert!(status == 400 && refusal.to_string().contains("49 tokens"), "{refusal}");
+        assert!(status == 400 && error.to_string().contains("49 tokens"), "{error}");
     }
-    let cut = ok(&client, "/v1/embeddings", json!({ "input": long.repeat(1000) })).await;
+    let truncated = post_ok(&client, "/v1/embeddings", json!({ "input": long.repeat(1000) })).await;
     assert_eq!(
-        (&cut["usage"]["prompt_tokens"], &cut["bizra"]["truncated"]),
+        (&truncated["usage"]["prompt_tokens"], &truncated["bizra"]["truncated"]),
         (&json!(CONTEXT), &json!(true))
     );
 
     // An encoder is never the default for prompts, and a chat model never embeds.
     assert_eq!(
-        ok(&client, "/v1/completions", json!({ "prompt": "a", "max_tokens": 1 })).await["model"],
+        post_ok(&client, "/v1/completions", json!({ "prompt": "a", "max_tokens": 1 })).await["model"],
         "bizra-demo"
     );
     for (path, model) in [
@@ -136,7 +138,7 @@ async fn documents_are_ranked_best_first() {
     tiny_bert::install(dir.path(), "reranker");
     let (node, client) = start(live::config(dir.path())).await;
     let documents = ["one", "two words", "and a third"];
-    let all = ok(&client, "/v1/rerank", json!({ "query": "q", "documents": documents })).await;
+    let all = post_ok(&client, "/v1/rerank", json!({ "query": "q", "documents": documents })).await;
     let scores: Vec<f64> = all["results"]
         .as_array()
         .unwrap()
@@ -145,7 +147,7 @@ async fn documents_are_ranked_best_first() {
         .collect();
     assert!(scores.len() == 3 && scores.is_sorted_by(|a, b| a > b), "{all}");
     let reversed: Vec<_> = documents.iter().rev().map(|text| json!({ "text": text })).collect();
-    let best = ok(
+    let best = post_ok(
         &client,
         "/v2/rerank",
         json!({ "query": "q", "documents": reversed, "top_n": 1, "return_documents": true }),
@@ -158,18 +160,15 @@ async fn documents_are_ranked_best_first() {
         (&json!(2 - index), &json!(documents[index]))
     );
     let repeated = json!({ "query": "q ".repeat(50_000), "documents": vec!["a"; 50] });
-    let (status, refusal) = client.post("/v1/rerank", &repeated).await;
-    assert!(
-        status == 400 && refusal.to_string().contains("times the number of inputs"),
-        "{refusal}"
-    );
+    let (status, error) = client.post("/v1/rerank", &repeated).await;
+    assert!(status == 400 && error.to_string().contains("times the number of inputs"), "{error}");
     node.shutdown().await;
 }
 
 /// Returns a model whose three control tokens are the fill-in-the-middle tokens.
-pub(crate) fn coder() -> Vec<u8> {
-    let id = |back: usize| gguf_file::Value::U32((tokens().len() - back) as u32);
-    Tiny::new("llama")
+pub(crate) fn fim_model() -> Vec<u8> {
+    let id = |from_end: usize| gguf_file::Value::U32((tokens().len() - from_end) as u32);
+    TinyGguf::new("llama")
         .with("general.name", gguf_file::Value::String("coder".into()))
         .with("tokenizer.ggml.fim_pre_token_id", id(3))
         .with("tokenizer.ggml.fim_suf_token_id", id(2))
@@ -180,72 +179,72 @@ pub(crate) fn coder() -> Vec<u8> {
 #[tokio::test(flavor = "multi_thread")]
 async fn fill_in_the_middle_works_at_every_endpoint() {
     let dir = tempfile::tempdir().unwrap();
-    put(dir.path(), "coder.gguf", &coder());
+    write_model(dir.path(), "coder.gguf", &fim_model());
     let (node, client) = start(live::config(dir.path())).await;
     let complete = async |prompt: &str, suffix: &str| {
-        ok(
+        post_ok(
             &client,
             "/v1/completions",
             json!({ "prompt": prompt, "suffix": suffix, "max_tokens": 6, "temperature": 0 }),
         )
         .await
     };
-    let (filled, by_hand) = (
+    let (filled, manual) = (
         complete("x = ", "; y").await,
         complete("<|endoftext|>x = <|im_start|>; y<|im_end|>", "").await,
     );
-    let text = &by_hand["choices"][0]["text"];
-    assert_eq!((&filled["choices"][0]["text"], &filled["usage"]), (text, &by_hand["usage"]));
+    let text = &manual["choices"][0]["text"];
+    assert_eq!((&filled["choices"][0]["text"], &filled["usage"]), (text, &manual["usage"]));
     let question = json!({ "messages": [{ "role": "user", "text": "x = " }], "suffix": "; y" });
     live::assert_signs_question(&filled["bizra"], &question);
     let plugin = json!({ "input_prefix": "x", "prompt": " = ", "input_suffix": "; y", "n_predict": 6, "temperature": 0, "n_indent": 4 });
-    let plugin = ok(&client, "/infill", plugin).await;
+    let plugin = post_ok(&client, "/infill", plugin).await;
     assert_eq!((&plugin["content"], &plugin["ignored"]), (text, &json!(["n_indent"])));
     let mut ollama = json!({ "prompt": "x = ", "suffix": "; y", "stream": false, "options": { "num_predict": 6, "temperature": 0 } });
-    assert_eq!(&ok(&client, "/api/generate", ollama.clone()).await["response"], text);
+    assert_eq!(&post_ok(&client, "/api/generate", ollama.clone()).await["response"], text);
     ollama["model"] = "bizra-demo".into();
-    let (status, refusal) = client.post("/api/generate", &ollama).await;
-    assert!(status == 400 && refusal.to_string().contains("fill in the middle"), "{refusal}");
+    let (status, error) = client.post("/api/generate", &ollama).await;
+    assert!(status == 400 && error.to_string().contains("fill in the middle"), "{error}");
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn idle_models_are_unloaded_and_keep_alive_is_obeyed() {
     let dir = tempfile::tempdir().unwrap();
-    put(dir.path(), "story.gguf", MODEL);
+    write_model(dir.path(), "story.gguf", MODEL);
     tiny_bert::install(dir.path(), "encoder");
     let mut config = live::config(dir.path());
     config.inference.edge.idle_seconds = 1;
     let (node, client) = start(config).await;
     // As Ollama's own client sends it.
-    let keep = async |time: Value| {
-        ok(
+    let keep_alive = async |time: Value| {
+        post_ok(
             &client,
             "/api/generate",
             json!({ "model": "story", "prompt": "", "system": "", "keep_alive": time }),
         )
         .await
     };
-    let story = keep(json!(-1)).await;
+    let story = keep_alive(json!(-1)).await;
     assert_eq!(story["done_reason"], "load");
-    ok(&client, "/v1/embeddings", json!({ "input": "a" })).await;
-    until("the encoder is unloaded", async || engines(dir.path()).len() == 1).await;
-    assert_eq!(loaded(&client).await, [story["model"].clone()]);
+    post_ok(&client, "/v1/embeddings", json!({ "input": "a" })).await;
+    until("the encoder is unloaded", async || engine_pids(dir.path()).len() == 1).await;
+    assert_eq!(loaded_models(&client).await, [story["model"].clone()]);
 
-    keep(json!("1h30m")).await;
+    keep_alive(json!("1h30m")).await;
     let expiry: jiff::Timestamp =
         client.get("/api/ps").await.1["models"][0]["expires_at"].as_str().unwrap().parse().unwrap();
     assert!(
         (85..=90).contains(&expiry.duration_since(jiff::Timestamp::now()).as_mins()),
         "{expiry}"
     );
-    assert_eq!(keep(json!(0)).await["done_reason"], "unload");
-    assert!(loaded(&client).await.is_empty());
-    let once = json!({ "model": "story", "prompt": "a", "stream": false, "keep_alive": "0s", "options": { "num_predict": 2 } });
-    ok(&client, "/api/generate", once).await;
-    until("no engine is left", async || engines(dir.path()).is_empty()).await;
+    assert_eq!(keep_alive(json!(0)).await["done_reason"], "unload");
+    assert!(loaded_models(&client).await.is_empty());
+    let generate_and_unload = json!({ "model": "story", "prompt": "a", "stream": false, "keep_alive": "0s", "options": { "num_predict": 2 } });
+    post_ok(&client, "/api/generate", generate_and_unload).await;
+    until("no engine is left", async || engine_pids(dir.path()).is_empty()).await;
     let owner = Client::new(node.address(), dir.path());
-    let key = ledger::key(&owner, "k", json!({ "requests_per_minute": 1 })).await;
+    let key = ledger::create_key(&owner, "k", json!({ "requests_per_minute": 1 })).await;
     let keyed = Client::with_token(node.address(), &key).at_root();
     for status in [200, 429] {
         let unload = json!({ "model": "story", "keep_alive": 0 });
@@ -264,7 +263,7 @@ async fn idle_models_are_unloaded_and_keep_alive_is_obeyed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn settings_apply_to_their_model_and_appear_in_the_proof() {
     let dir = tempfile::tempdir().unwrap();
-    put(dir.path(), "story.gguf", MODEL);
+    write_model(dir.path(), "story.gguf", MODEL);
     let mut config = live::config(dir.path());
     config.inference.edge.model_settings = vec![ModelSettings {
         name: "Story".into(),
@@ -273,37 +272,38 @@ async fn settings_apply_to_their_model_and_appear_in_the_proof() {
         ..Default::default()
     }];
     let (node, client) = start(config).await;
-    let ask = async |model: &str, temperature: Value| {
-        let answer = ok(&client, "/v1/completions", json!({ "model": model, "prompt": "Once", "max_tokens": 24, "temperature": temperature })).await;
+    let complete = async |model: &str, temperature: Value| {
+        let answer = post_ok(&client, "/v1/completions", json!({ "model": model, "prompt": "Once", "max_tokens": 24, "temperature": temperature })).await;
         answer["bizra"]["envelope"]["payload"].clone()
     };
-    let (default, greedy) = (ask("story", Value::Null).await, ask("story", json!(0)).await);
+    let (default, greedy) =
+        (complete("story", Value::Null).await, complete("story", json!(0)).await);
     assert_eq!(
         (&default["text"], default["parameters"]["temperature"].as_f64()),
         (&greedy["text"], Some(0.0))
     );
-    assert_eq!(ask("story", json!(1.5)).await["parameters"]["temperature"], 1.5);
-    let (_, refusal) = client
+    assert_eq!(complete("story", json!(1.5)).await["parameters"]["temperature"], 1.5);
+    let (_, error) = client
         .post("/v1/completions", &json!({ "model": "story", "prompt": "a b ".repeat(200) }))
         .await;
-    assert!(refusal.to_string().contains("the context holds 256"), "{refusal}");
+    assert!(error.to_string().contains("the context holds 256"), "{error}");
     node.shutdown().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_digest_covers_every_shard_and_only_a_model_is_the_default() {
     let dir = tempfile::tempdir().unwrap();
-    let [first, mut second] = split(&Tiny::new("llama").bytes());
-    put(dir.path(), "m-00001-of-00002.gguf", &first);
-    put(dir.path(), "m-00002-of-00002.gguf", &second);
+    let [first, mut second] = split(&TinyGguf::new("llama").bytes());
+    write_model(dir.path(), "m-00001-of-00002.gguf", &first);
+    write_model(dir.path(), "m-00002-of-00002.gguf", &second);
     // All of these are newer.
-    put(dir.path(), "lone-00001-of-00002.gguf", &first);
-    put(dir.path(), "renamed.gguf", &first);
-    put(dir.path(), "vision.gguf", &Tiny::new("clip").bytes());
-    let digest = async |second: &[u8]| {
+    write_model(dir.path(), "lone-00001-of-00002.gguf", &first);
+    write_model(dir.path(), "renamed.gguf", &first);
+    write_model(dir.path(), "vision.gguf", &TinyGguf::new("clip").bytes());
+    let assert_digest = async |second: &[u8]| {
         let (node, client) = start(live::config(dir.path())).await;
         let answer =
-            ok(&client, "/v1/completions", json!({ "prompt": "a", "max_tokens": 1 })).await;
+            post_ok(&client, "/v1/completions", json!({ "prompt": "a", "max_tokens": 1 })).await;
         assert_eq!(
             answer["system_fingerprint"],
             format!(
@@ -321,11 +321,11 @@ async fn the_digest_covers_every_shard_and_only_a_model_is_the_default() {
         );
         node.shutdown().await;
     };
-    digest(&second).await;
-    let at = second.len() - 100;
-    second[at] ^= 1;
-    put(dir.path(), "m-00002-of-00002.gguf", &second);
-    digest(&second).await;
+    assert_digest(&second).await;
+    let index = second.len() - 100;
+    second[index] ^= 1;
+    write_model(dir.path(), "m-00002-of-00002.gguf", &second);
+    assert_digest(&second).await;
 
     let other = tempfile::tempdir().unwrap();
     let import = |file: &str| {
@@ -373,13 +373,13 @@ async fn a_damaged_model_is_rejected_without_an_explicit_verify() {
     for _ in 0..2 {
         fs::write(import().path, &damaged).unwrap();
         let (node, client) = start(live::config(dir.path())).await;
-        let (status, refusal) = client.post("/v1/completions", &body).await;
+        let (status, error) = client.post("/v1/completions", &body).await;
         assert!(
-            status == 503 && refusal.to_string().contains("bizra models import FILE --name story"),
-            "{refusal}"
+            status == 503 && error.to_string().contains("bizra models import FILE --name story"),
+            "{error}"
         );
         import();
-        assert_eq!(ok(&client, "/v1/completions", body.clone()).await["model"], "story");
+        assert_eq!(post_ok(&client, "/v1/completions", body.clone()).await["model"], "story");
         node.shutdown().await;
     }
 }
@@ -387,21 +387,21 @@ async fn a_damaged_model_is_rejected_without_an_explicit_verify() {
 #[tokio::test(flavor = "multi_thread")]
 async fn auto_skips_a_slower_llama_cpp_where_both_engines_can_answer() {
     let dir = tempfile::tempdir().unwrap();
-    put(dir.path(), "story.gguf", MODEL);
+    write_model(dir.path(), "story.gguf", MODEL);
     let mut config = live::config(dir.path());
     config.inference.edge.llama_server = Some(python::script("slow_server.py"));
     let short = json!({ "prompt": "Once", "max_tokens": 1 });
     let with_grammar = json!({ "prompt": "Once", "max_tokens": 1, "grammar": "root ::= \"a\"" });
-    let once = MODEL.len() as u64 * 2;
+    let one_engine_bytes = MODEL.len() as u64 * 2;
     for (engine, memory_bytes, body, expected) in [
         (EngineSelection::Auto, 0, &short, "bizra-omega"),
-        (EngineSelection::Auto, once, &short, "llama.cpp"),
+        (EngineSelection::Auto, one_engine_bytes, &short, "llama.cpp"),
         (EngineSelection::Auto, 0, &with_grammar, "llama.cpp"),
         (EngineSelection::LlamaServer, 0, &short, "llama.cpp"),
     ] {
         (config.inference.edge.engine, config.inference.edge.memory_bytes) = (engine, memory_bytes);
         let (node, client) = start(config.clone()).await;
-        let answer = ok(&client, "/v1/completions", body.clone()).await;
+        let answer = post_ok(&client, "/v1/completions", body.clone()).await;
         assert!(
             answer["bizra"]["envelope"]["payload"]["engine"]
                 .as_str()

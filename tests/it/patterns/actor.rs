@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bizra_domain::embedding::EmbedderId;
 use bizra_domain::pattern::feedback::PatternFeedback;
+use bizra_domain::pattern::snapshot::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
 use bizra_domain::pattern::table::PatternSubmitOutcome;
-use bizra_domain::pattern::view::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
 use bizra_domain::pattern::{
-    PatternDraft, PatternEmbedding, PatternError, PatternId, PatternLimits, PatternSubmitterName,
-    PatternTags,
+    PatternEmbedding, PatternError, PatternId, PatternLimits, PatternSubmitterName, PatternTags,
+    StorePatternInput,
 };
 use bizra_omega::actors::pattern_memory;
 use bizra_omega::messages::event::{Event, EventOrLag, PatternEvent, Topic};
@@ -19,67 +19,84 @@ use bizra_omega::messages::pattern_memory::PatternMemoryError;
 use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_store::Store;
 
-use crate::patterns::fixture::{PatternFixture, PatternSetup, lesson, pattern_fixture, text};
+use crate::patterns::fixture::{
+    PatternFixture, PatternSetup, distinct_text, pattern_draft, pattern_fixture,
+};
 use crate::support::random::Random;
-use crate::support::{inject_fault, soon, until};
+use crate::support::{inject_fault, test_deadline, until};
 
-fn none() -> RecallFilter {
+fn no_filter() -> RecallFilter {
     RecallFilter::default()
 }
 
 #[tokio::test]
 async fn a_pattern_is_recalled_by_similarity_until_forgotten() {
-    let house = pattern_fixture(PatternSetup::default()).await;
-    let mut heard = house.settings.events.subscribe(Topic::Patterns);
-    let asked = house.learned(lesson("Ask before you delete a file.", &["style"], "a")).await;
-    assert_eq!(asked.learning, PatternSubmitOutcome::New);
-    house.learned(lesson("The harbour closes at nine in winter.", &["place"], "b")).await;
-    let found = house.near("may I delete this file? ask before", none()).await;
-    assert_eq!(found.first().map(|it| it.pattern.id), Some(asked.pattern.id), "{found:?}");
+    let fixture = pattern_fixture(PatternSetup::default()).await;
+    let mut subscription = fixture.settings.events.subscribe(Topic::Patterns);
+    let submitted =
+        fixture.learn_one(pattern_draft("Ask before you delete a file.", &["style"], "a")).await;
+    assert_eq!(submitted.outcome, PatternSubmitOutcome::New);
+    fixture
+        .learn_one(pattern_draft("The harbour closes at nine in winter.", &["place"], "b"))
+        .await;
+    let found = fixture.recall_by_text("may I delete this file? ask before", no_filter()).await;
+    assert_eq!(found.first().map(|it| it.pattern.id), Some(submitted.pattern.id), "{found:?}");
     assert_eq!(found[0].content, "Ask before you delete a file.");
     // Identical text has the maximum similarity.
-    let same = house.near("Ask before you delete a file.", none()).await;
-    assert!(same[0].similarity > 0.999 && same[0].pattern.id == asked.pattern.id);
+    let same = fixture.recall_by_text("Ask before you delete a file.", no_filter()).await;
+    assert!(same[0].similarity > 0.999 && same[0].pattern.id == submitted.pattern.id);
 
-    let tagged =
-        |tag: &str| RecallFilter { tags: PatternTags::new(vec![tag.into()]).unwrap(), ..none() };
-    let query = "Ask before you delete a file.";
-    assert_eq!(house.near(query, tagged("style")).await.len(), 1);
-    assert_eq!(house.near(query, tagged("place")).await.len(), 0);
-    let of = |source: &str| RecallFilter {
-        source: Some(PatternSubmitterName::new(source).unwrap()),
-        ..none()
+    let tagged = |tag: &str| RecallFilter {
+        tags: PatternTags::new(vec![tag.into()]).unwrap(),
+        ..no_filter()
     };
-    assert_eq!(house.near(query, of("a")).await.len(), 1);
-    assert_eq!(house.near(query, of("b")).await.len(), 0);
+    let query = "Ask before you delete a file.";
+    assert_eq!(fixture.recall_by_text(query, tagged("style")).await.len(), 1);
+    assert_eq!(fixture.recall_by_text(query, tagged("place")).await.len(), 0);
+    let from_source = |source: &str| RecallFilter {
+        source: Some(PatternSubmitterName::new(source).unwrap()),
+        ..no_filter()
+    };
+    assert_eq!(fixture.recall_by_text(query, from_source("a")).await.len(), 1);
+    assert_eq!(fixture.recall_by_text(query, from_source("b")).await.len(), 0);
     assert_eq!(
-        house.near(query, RecallFilter { is_elevated: Some(true), ..none() }).await.len(),
+        fixture
+            .recall_by_text(query, RecallFilter { is_elevated: Some(true), ..no_filter() })
+            .await
+            .len(),
         0
     );
 
-    let merged = house.learned(lesson("Ask before you delete a file.\n", &["style"], "b")).await;
-    assert_eq!(merged.learning, PatternSubmitOutcome::Merged);
-    let changed = house.feedback(asked.pattern.id, PatternFeedback::unsigned(true)).await.unwrap();
+    let merged =
+        fixture.learn_one(pattern_draft("Ask before you delete a file.\n", &["style"], "b")).await;
+    assert_eq!(merged.outcome, PatternSubmitOutcome::Merged);
+    let changed =
+        fixture.feedback(submitted.pattern.id, PatternFeedback::unsigned(true)).await.unwrap();
     assert_eq!(changed.pattern.confidence.value(), 0.55);
-    house.forget(asked.pattern.id).await.unwrap();
-    assert!(house.near(query, tagged("style")).await.is_empty());
-    assert_eq!(house.find(asked.pattern.id).await, None);
-    let unknown = PatternError::Unknown(asked.pattern.id);
-    assert_eq!(house.forget(asked.pattern.id).await, Err(PatternMemoryError::Pattern(unknown)));
+    fixture.forget(submitted.pattern.id).await.unwrap();
+    assert!(fixture.recall_by_text(query, tagged("style")).await.is_empty());
+    assert_eq!(fixture.find(submitted.pattern.id).await, None);
+    let unknown = PatternError::NotFound(submitted.pattern.id);
+    assert_eq!(
+        fixture.forget(submitted.pattern.id).await,
+        Err(PatternMemoryError::Pattern(unknown))
+    );
 
-    let id = asked.pattern.id.to_string();
-    let mut told = Vec::new();
-    while told.len() < 5 {
-        let Some(EventOrLag::Event(next)) = heard.next().await else { panic!("nothing") };
+    let id = submitted.pattern.id.to_string();
+    let mut events = Vec::new();
+    while events.len() < 5 {
+        let Some(EventOrLag::Event(next)) = subscription.next().await else {
+            panic!("expected an event")
+        };
         let Event::Pattern(event) = next.event else { panic!("{next:?}") };
-        told.push(event);
+        events.push(event);
     }
-    assert_eq!(told[0], PatternEvent::Learned { id: id.clone(), source: "a".into() });
-    assert_eq!(told[2], PatternEvent::Merged { id: id.clone(), evidence: 2 });
+    assert_eq!(events[0], PatternEvent::Learned { id: id.clone(), source: "a".into() });
+    assert_eq!(events[2], PatternEvent::Merged { id: id.clone(), evidence: 2 });
     let is_feedback = |it: &PatternEvent| matches!(it, PatternEvent::Feedback { .. });
-    assert!(is_feedback(&told[3]), "{told:?}");
-    assert_eq!(told[4], PatternEvent::Forgotten { id });
-    let metrics = house.metrics();
+    assert!(is_feedback(&events[3]), "{events:?}");
+    assert_eq!(events[4], PatternEvent::Forgotten { id });
+    let metrics = fixture.metrics();
     for line in [
         "bizra_pattern_held 1",
         "bizra_pattern_lessons_total{outcome=\"new\"} 2",
@@ -93,118 +110,126 @@ async fn a_pattern_is_recalled_by_similarity_until_forgotten() {
 
 #[tokio::test]
 async fn vectors_of_different_embedders_are_never_compared() {
-    let house = pattern_fixture(PatternSetup::default()).await;
+    let fixture = pattern_fixture(PatternSetup::default()).await;
     let id = |version| EmbedderId { name: "own".into(), version, dimension: 2 };
-    let position = |version| PatternEmbedding::new(id(version), &[1.0, 0.0]).unwrap();
+    let embedding = |version| PatternEmbedding::new(id(version), &[1.0, 0.0]).unwrap();
     for version in [1, 2] {
-        let lesson = PatternDraft::new(
+        let draft = StorePatternInput::new(
             &format!("by version {version}"),
             PatternTags::default(),
             PatternSubmitterName::new("a").unwrap(),
-            Some(position(version)),
+            Some(embedding(version)),
         );
-        assert_eq!(house.learned(lesson.unwrap()).await.learning, PatternSubmitOutcome::New);
+        assert_eq!(fixture.learn_one(draft.unwrap()).await.outcome, PatternSubmitOutcome::New);
     }
-    let at = |version| {
-        RecallQuery::new(QueryTextOrEmbedding::Embedding(position(version)), 10, None, none())
+    let query = |version| {
+        RecallQuery::new(QueryTextOrEmbedding::Embedding(embedding(version)), 10, None, no_filter())
             .unwrap()
     };
     for version in [1, 2] {
-        let found = house.recall(at(version)).await;
+        let found = fixture.recall(query(version)).await;
         let contents: Vec<_> = found.iter().map(|it| it.content.as_str()).collect();
         assert_eq!(contents, [format!("by version {version}")]);
     }
-    assert!(house.recall(at(3)).await.is_empty());
+    assert!(fixture.recall(query(3)).await.is_empty());
 }
 
 #[tokio::test]
-async fn a_text_with_nothing_to_embed_is_refused_and_nothing_of_its_batch_is_learned() {
-    let house = pattern_fixture(PatternSetup::default()).await;
-    let lessons = vec![lesson("a text", &[], "a"), lesson("\u{0}", &[], "a")];
-    let refused = house.learn(lessons).await;
-    assert!(matches!(refused, Err(PatternMemoryError::Embedding(_))), "{refused:?}");
-    assert_eq!(house.stats().await.held.patterns, 0);
+async fn an_unembeddable_text_rejects_its_whole_batch() {
+    let fixture = pattern_fixture(PatternSetup::default()).await;
+    let drafts = vec![pattern_draft("a text", &[], "a"), pattern_draft("\u{0}", &[], "a")];
+    let result = fixture.learn(drafts).await;
+    assert!(matches!(result, Err(PatternMemoryError::Embedding(_))), "{result:?}");
+    assert_eq!(fixture.stats().await.usage.patterns, 0);
 }
 
 #[tokio::test]
 async fn limits_are_enforced_and_reported() {
-    let bounds =
+    let limits =
         PatternLimits { patterns_max: 3, source_patterns_max: 3, ..PatternLimits::default() };
-    let house = pattern_fixture(PatternSetup { bounds, ..PatternSetup::default() }).await;
+    let fixture = pattern_fixture(PatternSetup { limits, ..PatternSetup::default() }).await;
     let mut ids = Vec::new();
     for number in 0..3 {
-        ids.push(house.learned(lesson(&text(number), &[], "a")).await.pattern.id);
+        ids.push(
+            fixture.learn_one(pattern_draft(&distinct_text(number), &[], "a")).await.pattern.id,
+        );
     }
-    house.pin(ids[0]).await.unwrap();
-    let fourth = house.learned(lesson(&text(3), &[], "a")).await;
+    fixture.pin(ids[0]).await.unwrap();
+    let fourth = fixture.learn_one(pattern_draft(&distinct_text(3), &[], "a")).await;
     assert_eq!(fourth.evicted, [ids[1]]);
-    assert_eq!(house.find(ids[1]).await, None);
+    assert_eq!(fixture.find(ids[1]).await, None);
     for id in [ids[2], fourth.pattern.id] {
-        house.pin(id).await.unwrap();
+        fixture.pin(id).await.unwrap();
     }
-    let full = house.learn(vec![lesson(&text(4), &[], "a")]).await.unwrap();
+    let full = fixture.learn(vec![pattern_draft(&distinct_text(4), &[], "a")]).await.unwrap();
     assert!(matches!(full[0], Err(PatternError::Full { .. })), "{full:?}");
-    assert_eq!(house.stats().await.held.patterns, 3);
-    assert!(house.metrics().contains("bizra_pattern_removed_total{reason=\"evicted\"} 1"));
+    assert_eq!(fixture.stats().await.usage.patterns, 3);
+    assert!(fixture.metrics().contains("bizra_pattern_removed_total{reason=\"evicted\"} 1"));
 }
 
 #[tokio::test]
 async fn low_disk_space_blocks_only_learning() {
-    let floor = PatternSetup::default();
-    let first = pattern_fixture(floor).await;
-    let id = first.learned(lesson("a text to keep", &[], "a")).await.pattern.id;
-    let dir = first.stopped().await;
-    let house =
+    let setup = PatternSetup::default();
+    let first = pattern_fixture(setup).await;
+    let id = first.learn_one(pattern_draft("a text to keep", &[], "a")).await.pattern.id;
+    let dir = first.stop().await;
+    let fixture =
         pattern_fixture(PatternSetup { dir, free_bytes_min: u64::MAX, ..PatternSetup::default() })
             .await;
     // Send them concurrently, so that they share a write.
     let (learned, changed) = tokio::join!(
-        house.learn(vec![lesson("another text", &[], "a")]),
-        house.feedback(id, PatternFeedback::unsigned(true)),
+        fixture.learn(vec![pattern_draft("another text", &[], "a")]),
+        fixture.feedback(id, PatternFeedback::unsigned(true)),
     );
     assert!(matches!(learned, Err(PatternMemoryError::DiskFull(_))), "{learned:?}");
     assert_eq!(changed.unwrap().pattern.positives, 1);
-    assert_eq!(house.near("a text to keep", none()).await.len(), 1);
-    assert_eq!(house.all().await.len(), 1);
-    house.forget(id).await.unwrap();
+    assert_eq!(fixture.recall_by_text("a text to keep", no_filter()).await.len(), 1);
+    assert_eq!(fixture.list_all().await.len(), 1);
+    fixture.forget(id).await.unwrap();
 }
 
 #[tokio::test]
 async fn nothing_is_acknowledged_when_the_store_cannot_write_and_recall_works() {
-    let house = pattern_fixture(PatternSetup::default()).await;
-    house.learned(lesson("a text to keep", &[], "a")).await;
-    house.store.stop_writing();
-    let refused = house.learn(vec![lesson("another text", &[], "a")]).await;
-    assert!(matches!(refused, Err(PatternMemoryError::Unavailable(_))), "{refused:?}");
-    assert_eq!(house.near("a text to keep", none()).await.len(), 1);
-    assert!(house.near("another text", none()).await.iter().all(|it| it.content != "another text"));
+    let fixture = pattern_fixture(PatternSetup::default()).await;
+    fixture.learn_one(pattern_draft("a text to keep", &[], "a")).await;
+    fixture.store.stop_writing();
+    let result = fixture.learn(vec![pattern_draft("another text", &[], "a")]).await;
+    assert!(matches!(result, Err(PatternMemoryError::Unavailable(_))), "{result:?}");
+    assert_eq!(fixture.recall_by_text("a text to keep", no_filter()).await.len(), 1);
+    assert!(
+        fixture
+            .recall_by_text("another text", no_filter())
+            .await
+            .iter()
+            .all(|it| it.content != "another text")
+    );
 }
 
 #[tokio::test]
 async fn uses_are_persisted_and_unused_patterns_decay() {
     static CLOCK: AtomicI64 = AtomicI64::new(0);
     const DAY_MS: i64 = 86_400_000;
-    let floor = PatternSetup { now_ms: || CLOCK.load(Ordering::SeqCst), ..PatternSetup::default() };
-    let house = pattern_fixture(floor).await;
-    let id = house.learned(lesson("a text to use", &[], "a")).await.pattern.id;
+    let setup = PatternSetup { now_ms: || CLOCK.load(Ordering::SeqCst), ..PatternSetup::default() };
+    let fixture = pattern_fixture(setup).await;
+    let id = fixture.learn_one(pattern_draft("a text to use", &[], "a")).await.pattern.id;
     for _ in 0..8 {
-        house.feedback(id, PatternFeedback::unsigned(true)).await.unwrap();
+        fixture.feedback(id, PatternFeedback::unsigned(true)).await.unwrap();
     }
     CLOCK.store(30 * DAY_MS, Ordering::SeqCst);
-    let found = house.find(id).await.unwrap().pattern;
+    let found = fixture.find(id).await.unwrap().pattern;
     assert_eq!(found.confidence_at(30 * DAY_MS).value(), 0.7);
-    assert_eq!(house.near("a text to use", none()).await.len(), 1);
+    assert_eq!(fixture.recall_by_text("a text to use", no_filter()).await.len(), 1);
     // A graceful stop persists the use counts.
-    inject_fault(&house.root, pattern_memory::NAME, InjectableFault::Stop).await;
-    assert_eq!(house.stats().await.held.patterns, 1);
-    let found = house.find(id).await.unwrap().pattern;
+    inject_fault(&fixture.root, pattern_memory::NAME, InjectableFault::Stop).await;
+    assert_eq!(fixture.stats().await.usage.patterns, 1);
+    let found = fixture.find(id).await.unwrap().pattern;
     assert_eq!((found.uses, found.used_at_ms), (9, 30 * DAY_MS));
     assert_eq!(found.confidence.value(), 0.7);
 }
 
 #[tokio::test]
 async fn acknowledged_patterns_survive_every_fault() {
-    let house = pattern_fixture(PatternSetup::default()).await;
+    let fixture = pattern_fixture(PatternSetup::default()).await;
     let mut known = Vec::new();
     for (number, fault) in (1..).zip([
         InjectableFault::Panic,
@@ -212,28 +237,35 @@ async fn acknowledged_patterns_survive_every_fault() {
         InjectableFault::Stop,
         InjectableFault::Kill,
     ]) {
-        known.push(house.learned(lesson(&text(number), &[], "a")).await.pattern.id);
-        inject_fault(&house.root, pattern_memory::NAME, fault).await;
-        for (at, id) in (1..).zip(&known) {
-            assert_eq!(house.find(*id).await.unwrap().content, text(at), "{fault:?}");
-            let near = house.near(&text(at), none()).await;
-            assert_eq!(near[0].pattern.id, *id, "{fault:?}");
+        known.push(
+            fixture.learn_one(pattern_draft(&distinct_text(number), &[], "a")).await.pattern.id,
+        );
+        inject_fault(&fixture.root, pattern_memory::NAME, fault).await;
+        for (text_number, id) in (1..).zip(&known) {
+            assert_eq!(
+                fixture.find(*id).await.unwrap().content,
+                distinct_text(text_number),
+                "{fault:?}"
+            );
+            let recalled = fixture.recall_by_text(&distinct_text(text_number), no_filter()).await;
+            assert_eq!(recalled[0].pattern.id, *id, "{fault:?}");
         }
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn recall_does_not_wait_for_a_batch_that_is_being_written() {
-    let house = Arc::new(pattern_fixture(PatternSetup::default()).await);
-    house.learned(lesson("a text to keep", &[], "a")).await;
+    let fixture = Arc::new(pattern_fixture(PatternSetup::default()).await);
+    fixture.learn_one(pattern_draft("a text to keep", &[], "a")).await;
     let stop = Arc::new(AtomicBool::new(false));
     let writer = tokio::spawn({
-        let (house, stop) = (Arc::clone(&house), Arc::clone(&stop));
+        let (fixture, stop) = (Arc::clone(&fixture), Arc::clone(&stop));
         async move {
             let mut number = 0;
             while !stop.load(Ordering::SeqCst) {
-                let lessons = (number..number + 64).map(|it| lesson(&text(it), &[], "w"));
-                house.learn(lessons.collect()).await.unwrap();
+                let drafts =
+                    (number..number + 64).map(|it| pattern_draft(&distinct_text(it), &[], "w"));
+                fixture.learn(drafts.collect()).await.unwrap();
                 number += 64;
             }
             number
@@ -241,78 +273,81 @@ async fn recall_does_not_wait_for_a_batch_that_is_being_written() {
     });
     // Every concurrent recall is consistent: acknowledged patterns, with their text.
     for _ in 0..200 {
-        let found = house.near("a text to keep", none()).await;
+        let found = fixture.recall_by_text("a text to keep", no_filter()).await;
         assert_eq!(found[0].content, "a text to keep");
     }
     stop.store(true, Ordering::SeqCst);
     let written = writer.await.unwrap();
-    assert_eq!(house.stats().await.held.patterns, written + 1);
+    assert_eq!(fixture.stats().await.usage.patterns, written + 1);
 }
 
 /// Outcomes acknowledged to one writer.
 #[derive(Default)]
 struct AckedWrites {
-    held: BTreeMap<PatternId, (String, u64)>,
-    gone: Vec<PatternId>,
+    stored: BTreeMap<PatternId, (String, u64)>,
+    forgotten: Vec<PatternId>,
     /// Patterns in an unknown state, because the call got no reply.
     unknown: Vec<PatternId>,
 }
 
-async fn write(
-    house: Arc<PatternFixture>,
+async fn run_writer(
+    fixture: Arc<PatternFixture>,
     writer: u64,
     stop: Arc<AtomicBool>,
     acknowledged: Arc<AtomicU64>,
 ) -> AckedWrites {
-    let mut told = AckedWrites::default();
+    let mut acked = AckedWrites::default();
     let mut random = Random(writer + 1);
     let source = format!("writer{writer}");
     let mut number = writer << 32;
     while !stop.load(Ordering::SeqCst) {
-        let some = told.held.keys().nth(usize::try_from(random.below(5)).unwrap()).copied();
-        match (random.below(8), some) {
+        let picked = acked.stored.keys().nth(usize::try_from(random.below(5)).unwrap()).copied();
+        match (random.below(8), picked) {
             (0, Some(id)) => {
-                told.held.remove(&id);
-                match house.memory.forget(soon(), id).await {
-                    Ok(Ok(_)) => told.gone.push(id),
+                acked.stored.remove(&id);
+                match fixture.memory.forget(test_deadline(), id).await {
+                    Ok(Ok(_)) => acked.forgotten.push(id),
                     // The actor died during the call, which may or may not have taken effect.
-                    _ => told.unknown.push(id),
+                    _ => acked.unknown.push(id),
                 }
             }
             (1 | 2, Some(id)) => {
-                let opinion = PatternFeedback::unsigned(true);
-                if let Ok(Ok(changed)) = house.memory.feedback(soon(), id, opinion).await {
-                    told.held.get_mut(&id).unwrap().1 = changed.pattern.positives;
+                let feedback = PatternFeedback::unsigned(true);
+                if let Ok(Ok(changed)) =
+                    fixture.memory.feedback(test_deadline(), id, feedback).await
+                {
+                    acked.stored.get_mut(&id).unwrap().1 = changed.pattern.positives;
                 }
             }
             (3, _) => {
-                let near = house.near(&text(number), RecallFilter::default()).await;
-                assert!(near.iter().all(|it| !told.gone.contains(&it.pattern.id)));
+                let recalled =
+                    fixture.recall_by_text(&distinct_text(number), RecallFilter::default()).await;
+                assert!(recalled.iter().all(|it| !acked.forgotten.contains(&it.pattern.id)));
             }
             _ => {
-                let lessons =
-                    (0..=random.below(4)).map(|it| lesson(&text(number + it), &[], &source));
-                for learned in house.learn(lessons.collect()).await.unwrap() {
+                let drafts = (0..=random.below(4))
+                    .map(|it| pattern_draft(&distinct_text(number + it), &[], &source));
+                for learned in fixture.learn(drafts.collect()).await.unwrap() {
                     let id = learned.unwrap().pattern.id;
-                    told.held.insert(id, (text(number), 0));
+                    acked.stored.insert(id, (distinct_text(number), 0));
                     acknowledged.fetch_add(1, Ordering::SeqCst);
                     number += 1;
                 }
             }
         }
     }
-    told
+    acked
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn memory_and_store_agree_while_the_actor_is_killed_all_the_time() {
-    let house = Arc::new(pattern_fixture(PatternSetup::default()).await);
+    let fixture = Arc::new(pattern_fixture(PatternSetup::default()).await);
     let stop = Arc::new(AtomicBool::new(false));
     let acknowledged = Arc::new(AtomicU64::new(0));
     let writers: Vec<_> = (0..4)
         .map(|writer| {
             let (stop, acknowledged) = (Arc::clone(&stop), Arc::clone(&acknowledged));
-            tokio::spawn(write(Arc::clone(&house), writer, stop, acknowledged))
+            tokio::spawn(run_writer(Arc::clone(&fixture), writer, stop, acknowledged))
         })
         .collect();
     let mut faults = 0;
@@ -325,7 +360,7 @@ async fn memory_and_store_agree_while_the_actor_is_killed_all_the_time() {
         ][faults % 4];
         let name = pattern_memory::NAME.to_owned();
         // Fails while the actor is between two incarnations.
-        if house.root.addr().inject_fault(soon(), name, fault).await.unwrap().is_ok() {
+        if fixture.root.addr().inject_fault(test_deadline(), name, fault).await.unwrap().is_ok() {
             faults += 1;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -337,26 +372,26 @@ async fn memory_and_store_agree_while_the_actor_is_killed_all_the_time() {
     for writer in writers {
         all.push(writer.await.unwrap());
     }
-    let held: usize = all.iter().map(|told| told.held.len()).sum();
-    assert!(held > 0, "{held}");
-    for told in &all {
-        for (id, (content, positives)) in &told.held {
-            let found = house.find(*id).await.unwrap_or_else(|| panic!("{id} was lost"));
+    let stored_count: usize = all.iter().map(|acked| acked.stored.len()).sum();
+    assert!(stored_count > 0, "{stored_count}");
+    for acked in &all {
+        for (id, (content, positives)) in &acked.stored {
+            let found = fixture.find(*id).await.unwrap_or_else(|| panic!("{id} was lost"));
             assert_eq!(found.content, *content);
             assert!(found.pattern.positives >= *positives);
-            let near = house.near(content, RecallFilter::default()).await;
-            assert!(near.iter().any(|it| it.pattern.id == *id), "{id} is not found");
+            let recalled = fixture.recall_by_text(content, RecallFilter::default()).await;
+            assert!(recalled.iter().any(|it| it.pattern.id == *id), "{id} is not found");
         }
-        for id in &told.gone {
-            assert_eq!(house.find(*id).await, None, "{id} came back");
+        for id in &acked.forgotten {
+            assert_eq!(fixture.find(*id).await, None, "{id} came back");
         }
     }
     // Work left by dead incarnations runs in order, so this call returns only after all of it.
-    house.learned(lesson("the last of all", &[], "z")).await;
+    fixture.learn_one(pattern_draft("the last of all", &[], "z")).await;
     // The in-memory state matches the disk.
-    let in_memory = house.stats().await.held.patterns;
-    let house = Arc::into_inner(house).unwrap();
-    let dir = house.stopped().await;
+    let in_memory = fixture.stats().await.usage.patterns;
+    let fixture = Arc::into_inner(fixture).unwrap();
+    let dir = fixture.stop().await;
     let store = Store::open(dir.path(), 0).unwrap();
     let mut on_disk = 0;
     let loaded = store.load_patterns(|_, _| {
@@ -372,9 +407,9 @@ async fn inconsistent_stored_state_is_repaired_at_startup() {
     let first = pattern_fixture(PatternSetup::default()).await;
     let mut ids = Vec::new();
     for number in 0..3 {
-        ids.push(first.learned(lesson(&text(number), &[], "a")).await.pattern.id);
+        ids.push(first.learn_one(pattern_draft(&distinct_text(number), &[], "a")).await.pattern.id);
     }
-    let dir = first.stopped().await;
+    let dir = first.stop().await;
     let file = dir.path().join("node.redb");
     let db = redb::Database::open(&file).unwrap();
     let write = db.begin_write().unwrap();
@@ -383,9 +418,12 @@ async fn inconsistent_stored_state_is_repaired_at_startup() {
     write.open_table(texts).unwrap().remove(&ids[1].0).unwrap().unwrap();
     write.commit().unwrap();
     drop(db);
-    let house = pattern_fixture(PatternSetup { dir, ..PatternSetup::default() }).await;
-    assert_eq!(house.stats().await.held.patterns, 2);
-    assert_eq!(house.find(ids[1]).await, None);
-    assert!(house.near(&text(1), none()).await.is_empty());
-    assert_eq!(house.learned(lesson(&text(1), &[], "a")).await.learning, PatternSubmitOutcome::New);
+    let fixture = pattern_fixture(PatternSetup { dir, ..PatternSetup::default() }).await;
+    assert_eq!(fixture.stats().await.usage.patterns, 2);
+    assert_eq!(fixture.find(ids[1]).await, None);
+    assert!(fixture.recall_by_text(&distinct_text(1), no_filter()).await.is_empty());
+    assert_eq!(
+        fixture.learn_one(pattern_draft(&distinct_text(1), &[], "a")).await.outcome,
+        PatternSubmitOutcome::New
+    );
 }

@@ -6,13 +6,13 @@ use std::time::Duration;
 use bizra_domain::embedding::ngram::NgramEmbedder;
 use bizra_domain::federation::ProposalRetentionLimits;
 use bizra_domain::pattern::feedback::PatternFeedback;
-use bizra_domain::pattern::table::PatternInsertReport;
-use bizra_domain::pattern::view::{
+use bizra_domain::pattern::snapshot::{
     PatternMemoryStats, QueryTextOrEmbedding, RecallFilter, RecallQuery,
 };
+use bizra_domain::pattern::table::PatternInsertReport;
 use bizra_domain::pattern::{
-    PatternDraft, PatternError, PatternId, PatternLimits, PatternPagination, PatternSubmitterName,
-    PatternTags, PatternWithContent,
+    PatternError, PatternId, PatternLimits, PatternPagination, PatternSubmitterName, PatternTags,
+    PatternWithContent, StorePatternInput,
 };
 use bizra_gates::constitution::Constitution;
 use bizra_omega::actors::consensus::{self, ConsensusActor};
@@ -31,14 +31,14 @@ use bizra_omega::supervisor::{ChildSpec, RootSupervisor, SupervisorSettings};
 use bizra_store::Store;
 use bizra_store::keystore::Keystore;
 
-use crate::support::{SECOND, permanent, root, settings, soon};
+use crate::support::{SECOND, permanent, root, settings, test_deadline};
 
 pub(crate) const NOW_MS: i64 = 1_767_225_600_123;
 
 /// Settings and directory of the fixture, which outlive its actors.
 pub(crate) struct PatternSetup {
     pub(crate) dir: tempfile::TempDir,
-    pub(crate) bounds: PatternLimits,
+    pub(crate) limits: PatternLimits,
     pub(crate) now_ms: fn() -> i64,
     pub(crate) free_bytes_min: u64,
 }
@@ -47,7 +47,7 @@ impl Default for PatternSetup {
     fn default() -> Self {
         Self {
             dir: tempfile::tempdir().unwrap(),
-            bounds: PatternLimits::default(),
+            limits: PatternLimits::default(),
             now_ms: || NOW_MS,
             free_bytes_min: 0,
         }
@@ -63,39 +63,39 @@ pub(crate) struct PatternFixture {
     pub(crate) dir: tempfile::TempDir,
 }
 
-pub(crate) async fn pattern_fixture(floor: PatternSetup) -> PatternFixture {
-    let PatternSetup { dir, bounds, now_ms, free_bytes_min } = floor;
+pub(crate) async fn pattern_fixture(setup: PatternSetup) -> PatternFixture {
+    let PatternSetup { dir, limits, now_ms, free_bytes_min } = setup;
     let mut settings = settings();
     // Cap the backoff, or the constantly killed actor would be down most of the time.
-    settings.rules.backoff.longest = Duration::from_millis(50);
+    settings.restart_policy.backoff.delay_max = Duration::from_millis(50);
     let metrics = &settings.metrics;
     let keystore = Arc::new(Keystore::new(dir.path()));
-    let make = move || IdentityActor { keystore: Arc::clone(&keystore) };
+    let make_actor = move || IdentityActor { keystore: Arc::clone(&keystore) };
     let (identity_child, identity) =
-        ChildSpec::for_actor(identity::NAME, permanent(), SECOND, 256, metrics, make);
+        ChildSpec::for_actor(identity::NAME, permanent(), SECOND, 256, metrics, make_actor);
     let store = Arc::new(Store::open(dir.path(), free_bytes_min).unwrap());
     let gates = GateRunner::new(Constitution::default(), metrics);
     let events = settings.events.clone();
-    let decider = ConsensusActor {
-        chain: crate::support::standalone_chain(),
+    let consensus_actor = ConsensusActor {
+        shared: crate::support::standalone_chain(),
         identity: identity.clone(),
         gates,
         store: Arc::clone(&store),
-        bounds: ProposalRetentionLimits::default(),
+        retention: ProposalRetentionLimits::default(),
         now_ms,
         events: events.clone(),
         meter: metrics.federation_meter(),
     };
     let (consensus_child, consensus) =
         ChildSpec::for_actor(consensus::NAME, permanent(), SECOND, 64, metrics, move || {
-            decider.clone()
+            consensus_actor.clone()
         });
     let service = Arc::new(PatternService::new(PatternServiceDeps {
         store: Arc::clone(&store),
         embedder: Arc::new(NgramEmbedder::default()),
         documents: Default::default(),
-        bounds,
-        computing_max: 2,
+        limits,
+        concurrency_max: 2,
         now_ms,
         events,
         meter: metrics.pattern_meter(),
@@ -111,13 +111,13 @@ pub(crate) async fn pattern_fixture(floor: PatternSetup) -> PatternFixture {
 }
 
 /// Returns a pattern to learn, with this content.
-pub(crate) fn lesson(content: &str, tags: &[&str], source: &str) -> PatternDraft {
+pub(crate) fn pattern_draft(content: &str, tags: &[&str], source: &str) -> StorePatternInput {
     let tags = PatternTags::new(tags.iter().map(|&tag| tag.to_owned()).collect()).unwrap();
-    PatternDraft::new(content, tags, PatternSubmitterName::new(source).unwrap(), None).unwrap()
+    StorePatternInput::new(content, tags, PatternSubmitterName::new(source).unwrap(), None).unwrap()
 }
 
 /// Returns a text that is dissimilar to the text of any other number.
-pub(crate) fn text(number: u64) -> String {
+pub(crate) fn distinct_text(number: u64) -> String {
     let mut random = crate::support::random::Random(number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1);
     let word = |random: &mut crate::support::random::Random| -> String {
         let letter = |random: &mut crate::support::random::Random| {
@@ -129,34 +129,38 @@ pub(crate) fn text(number: u64) -> String {
 }
 
 impl PatternFixture {
-    pub(crate) async fn ask<T: Send>(
+    pub(crate) async fn call<T: Send>(
         &self,
-        ask: impl Fn(Reply<T>) -> PatternMemoryMsg + Send,
+        make_message: impl Fn(Reply<T>) -> PatternMemoryMsg + Send,
     ) -> Result<T, CallError> {
-        self.memory.call(soon(), ask).await
+        self.memory.call(test_deadline(), make_message).await
     }
 
     pub(crate) async fn learn(
         &self,
-        lessons: Vec<PatternDraft>,
+        drafts: Vec<StorePatternInput>,
     ) -> Result<Vec<Result<PatternInsertReport, PatternError>>, PatternMemoryError> {
-        let ask = |reply| PatternMemoryMsg::Learn { lessons: lessons.clone(), reply };
-        self.ask(ask).await.unwrap()
+        let make_message = |reply| PatternMemoryMsg::Learn { new_patterns: drafts.clone(), reply };
+        self.call(make_message).await.unwrap()
     }
 
-    pub(crate) async fn learned(&self, lesson: PatternDraft) -> PatternInsertReport {
-        self.learn(vec![lesson]).await.unwrap().pop().unwrap().unwrap()
+    pub(crate) async fn learn_one(&self, draft: StorePatternInput) -> PatternInsertReport {
+        self.learn(vec![draft]).await.unwrap().pop().unwrap().unwrap()
     }
 
     pub(crate) async fn recall(&self, query: RecallQuery) -> Vec<PatternMatch> {
         let query = Box::new(query);
-        self.ask(|reply| PatternMemoryMsg::Recall { query: query.clone(), reply })
+        self.call(|reply| PatternMemoryMsg::Recall { query: query.clone(), reply })
             .await
             .unwrap()
             .unwrap()
     }
 
-    pub(crate) async fn near(&self, text: &str, filter: RecallFilter) -> Vec<PatternMatch> {
+    pub(crate) async fn recall_by_text(
+        &self,
+        text: &str,
+        filter: RecallFilter,
+    ) -> Vec<PatternMatch> {
         self.recall(
             RecallQuery::new(QueryTextOrEmbedding::Text(text.into()), 10, None, filter).unwrap(),
         )
@@ -164,16 +168,16 @@ impl PatternFixture {
     }
 
     pub(crate) async fn find(&self, id: PatternId) -> Option<PatternWithContent> {
-        self.ask(|reply| PatternMemoryMsg::Find { id, reply }).await.unwrap().unwrap()
+        self.call(|reply| PatternMemoryMsg::Find { id, reply }).await.unwrap().unwrap()
     }
 
-    pub(crate) async fn all(&self) -> Vec<PatternWithContent> {
+    pub(crate) async fn list_all(&self) -> Vec<PatternWithContent> {
         let mut all = Vec::new();
         let mut after = None;
         loop {
             let page = PatternPagination { limit: 100, after };
-            let ask = |reply| PatternMemoryMsg::List { page, reply };
-            let listed = self.ask(ask).await.unwrap().unwrap();
+            let make_message = |reply| PatternMemoryMsg::List { page, reply };
+            let listed = self.call(make_message).await.unwrap().unwrap();
             let Some(last) = listed.last() else { return all };
             after = Some(last.pattern.id);
             all.extend(listed);
@@ -181,37 +185,37 @@ impl PatternFixture {
     }
 
     pub(crate) async fn stats(&self) -> PatternMemoryStats {
-        self.ask(|reply| PatternMemoryMsg::Stats { reply }).await.unwrap().unwrap()
+        self.call(|reply| PatternMemoryMsg::Stats { reply }).await.unwrap().unwrap()
     }
 
     pub(crate) async fn feedback(
         &self,
         id: PatternId,
-        opinion: PatternFeedback,
+        feedback: PatternFeedback,
     ) -> Result<PatternChangeResult, PatternMemoryError> {
-        self.ask(|reply| PatternMemoryMsg::Feedback { id, opinion, reply }).await.unwrap()
+        self.call(|reply| PatternMemoryMsg::Feedback { id, feedback, reply }).await.unwrap()
     }
 
     pub(crate) async fn pin(
         &self,
         id: PatternId,
     ) -> Result<PatternChangeResult, PatternMemoryError> {
-        let ask = |reply| PatternMemoryMsg::Pin { id, is_pinned: true, reply };
-        self.ask(ask).await.unwrap()
+        let make_message = |reply| PatternMemoryMsg::Pin { id, is_pinned: true, reply };
+        self.call(make_message).await.unwrap()
     }
 
     pub(crate) async fn forget(
         &self,
         id: PatternId,
     ) -> Result<PatternChangeResult, PatternMemoryError> {
-        self.ask(|reply| PatternMemoryMsg::Forget { id, reply }).await.unwrap()
+        self.call(|reply| PatternMemoryMsg::Forget { id, reply }).await.unwrap()
     }
 
     pub(crate) async fn elevate(
         &self,
         id: PatternId,
     ) -> Result<PatternEndorsementOutcome, PatternMemoryError> {
-        self.ask(|reply| PatternMemoryMsg::Elevate { id, reply }).await.unwrap()
+        self.call(|reply| PatternMemoryMsg::Elevate { id, reply }).await.unwrap()
     }
 
     pub(crate) fn metrics(&self) -> String {
@@ -219,7 +223,7 @@ impl PatternFixture {
     }
 
     /// Stops the actors and returns the directory.
-    pub(crate) async fn stopped(self) -> tempfile::TempDir {
+    pub(crate) async fn stop(self) -> tempfile::TempDir {
         self.root.shutdown(5 * SECOND).await;
         self.store.close();
         self.dir

@@ -5,7 +5,7 @@ use std::fs;
 use serde_json::{Value, json};
 
 use super::continuation::TEMPLATE;
-use super::{config_with_newer_engine, fetched, post};
+use super::{config_with_newer_engine, downloaded_path, post};
 use crate::live;
 
 /// Returns the GGUF file `model` with another chat template, padded to the old one's length so that nothing moves.
@@ -24,7 +24,7 @@ fn with_template(mut model: Vec<u8>, template: &str) -> Vec<u8> {
 async fn sampled_answers_of_every_kind_are_checked() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
-    let model = fs::read(fetched("BIZRA_TEST_MODEL")).unwrap();
+    let model = fs::read(downloaded_path("BIZRA_TEST_MODEL")).unwrap();
     fs::write(path("smol.gguf"), &model).unwrap();
     fs::write(path("thinker.gguf"), with_template(model, TEMPLATE)).unwrap();
     let mut config = config_with_newer_engine(dir.path());
@@ -73,13 +73,16 @@ async fn sampled_answers_of_every_kind_are_checked() {
             "--model",
             &path(&format!("{model}.gguf")),
         ];
-        let (code, out, errors) = live::bizra(dir.path(), None, &args).await;
-        assert_eq!(code, 0, "{request}: {out}{errors}{response}");
-        let evidence = serde_json::from_str::<Value>(&out).unwrap()["evidence"].take();
+        let (code, stdout, stderr) = live::bizra(dir.path(), None, &args).await;
+        assert_eq!(code, 0, "{request}: {stdout}{stderr}{response}");
+        let evidence = serde_json::from_str::<Value>(&stdout).unwrap()["evidence"].take();
         // A schema leaves the model few free tokens, which are weak evidence.
         let is_constrained = extra.get("response_format").or(extra.get("tools")).is_some();
-        let most = if is_constrained { 3.0 } else { -3.0 };
-        assert!(evidence["log_likelihood_ratio"].as_f64() < Some(most), "{request}: {evidence}");
+        let ratio_max = if is_constrained { 3.0 } else { -3.0 };
+        assert!(
+            evidence["log_likelihood_ratio"].as_f64() < Some(ratio_max),
+            "{request}: {evidence}"
+        );
     }
     node.shutdown().await;
 }

@@ -12,13 +12,13 @@ use candle_core::quantized::gguf_file;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
-use super::{LlamaCpp, config_with_engine, fetched};
-use crate::engines::engines;
+use super::{LlamaCpp, config_with_engine, downloaded_path};
+use crate::engines::engine_pids;
 use crate::live::programs::BIZRA;
 use crate::live::{self, Client, SECOND};
-use crate::models::repository::release;
-use crate::models::serving::{coder, dot, numbers, ok, put, start, until};
-use crate::support::tiny_gguf::Tiny;
+use crate::models::repository::serve_release;
+use crate::models::serving::{dot, fim_model, parse_vector, post_ok, start, until, write_model};
+use crate::support::tiny_gguf::TinyGguf;
 
 const SIMILAR: [&str; 2] = ["How do I refill my car?", "The automobile needs fuel."];
 
@@ -30,22 +30,22 @@ async fn pull(dir: &Path, name: &str) -> String {
         .env("BIZRA_DATA_DIR", dir)
         .output()
         .await;
-    let (code, out, errors) = live::exit_and_output(output.unwrap());
-    assert_eq!(code, 0, "{out}{errors}");
-    serde_json::from_str::<Value>(&out).unwrap()["path"].as_str().unwrap().to_owned()
+    let (code, stdout, stderr) = live::exit_and_output(output.unwrap());
+    assert_eq!(code, 0, "{stdout}{stderr}");
+    serde_json::from_str::<Value>(&stdout).unwrap()["path"].as_str().unwrap().to_owned()
 }
 
-fn quiet(program: impl AsRef<Path>) -> Command {
+fn quiet_command(program: impl AsRef<Path>) -> Command {
     let mut command = Command::new(program.as_ref());
     command.stdout(Stdio::null()).stderr(Stdio::null()).kill_on_drop(true);
     command
 }
 
 /// Returns the GGUF file with one metadata entry removed.
-fn without(path: &str, key: &str) -> Vec<u8> {
+fn without_metadata_key(path: &str, key: &str) -> Vec<u8> {
     let mut bytes = fs::read(path).unwrap();
-    let at = bytes.windows(key.len()).position(|it| it == key.as_bytes()).unwrap();
-    bytes[at] = b'x';
+    let offset = bytes.windows(key.len()).position(|it| it == key.as_bytes()).unwrap();
+    bytes[offset] = b'x';
     bytes
 }
 
@@ -63,7 +63,7 @@ async fn a_converted_model_computes_what_transformers_does() {
     pull(dir.path(), "hf.co/HuggingFaceTB/SmolLM2-135M-Instruct:F16").await;
     let (node, client) = start(config_with_engine(dir.path())).await;
     let prompt = "The three primary colours are red,";
-    let greedy = ok(
+    let greedy = post_ok(
         &client,
         "/v1/completions",
         json!({ "prompt": prompt, "max_tokens": 12, "temperature": 0 }),
@@ -71,20 +71,20 @@ async fn a_converted_model_computes_what_transformers_does() {
     .await;
     assert!(engine_of(&greedy).starts_with("llama.cpp"));
     assert_eq!(greedy["choices"][0]["text"], TEXT);
-    let echo = ok(
+    let echo = post_ok(
         &client,
         "/v1/completions",
         json!({ "prompt": prompt, "max_tokens": 0, "echo": true, "logprobs": 0 }),
     )
     .await;
-    let ours = &echo["choices"][0]["logprobs"]["token_logprobs"].as_array().unwrap()[1..];
+    let logprobs = &echo["choices"][0]["logprobs"]["token_logprobs"].as_array().unwrap()[1..];
     assert!(
-        ours.len() == 6
-            && ours
+        logprobs.len() == 6
+            && logprobs
                 .iter()
                 .zip(LOGPROBS)
-                .all(|(ours, theirs)| (ours.as_f64().unwrap() - theirs).abs() < 0.02),
-        "{ours:?}"
+                .all(|(actual, expected)| (actual.as_f64().unwrap() - expected).abs() < 0.02),
+        "{logprobs:?}"
     );
     node.shutdown().await;
 }
@@ -96,21 +96,31 @@ async fn encoders_match_their_references_in_both_engines() {
     let embedder = pull(dir.path(), "all-minilm").await;
     let reranker = pull(dir.path(), "ms-marco-minilm").await;
     // Like the output of other converters, which only llama.cpp runs.
-    put(dir.path(), "foreign.gguf", &without(&embedder, "tokenizer.huggingface.json"));
-    put(dir.path(), "foreign-reranker.gguf", &without(&reranker, "tokenizer.huggingface.json"));
+    write_model(
+        dir.path(),
+        "foreign.gguf",
+        &without_metadata_key(&embedder, "tokenizer.huggingface.json"),
+    );
+    write_model(
+        dir.path(),
+        "foreign-reranker.gguf",
+        &without_metadata_key(&reranker, "tokenizer.huggingface.json"),
+    );
     let (node, client) = start(config_with_engine(dir.path())).await;
     let long = "many words here ".repeat(100);
     for model in ["all-minilm", "foreign"] {
-        let both = ok(&client, "/api/embed", json!({ "model": model, "input": SIMILAR })).await;
+        let response =
+            post_ok(&client, "/api/embed", json!({ "model": model, "input": SIMILAR })).await;
         assert!(
-            (dot(&both["embeddings"][0], &both["embeddings"][1]) - 0.41).abs() < 0.01,
+            (dot(&response["embeddings"][0], &response["embeddings"][1]) - 0.41).abs() < 0.01,
             "{model}"
         );
-        assert_eq!(both["prompt_eval_count"], 17);
-        let cut = ok(&client, "/api/embed", json!({ "model": model, "input": [long, long] })).await;
+        assert_eq!(response["prompt_eval_count"], 17);
+        let truncated =
+            post_ok(&client, "/api/embed", json!({ "model": model, "input": [long, long] })).await;
         assert!(
-            (500..=512).contains(&cut["prompt_eval_count"].as_u64().unwrap())
-                && cut["bizra"]["truncated"] == true,
+            (500..=512).contains(&truncated["prompt_eval_count"].as_u64().unwrap())
+                && truncated["bizra"]["truncated"] == true,
             "{model}"
         );
         assert_eq!(
@@ -127,7 +137,7 @@ async fn encoders_match_their_references_in_both_engines() {
         "Berlin had a population of 3,520,031 registered inhabitants in an area of 891.82 square kilometers.",
     ];
     let mut body = json!({ "model": "ms-marco-minilm", "query": "How many people live in Berlin?", "documents": documents });
-    let ranked = ok(&client, "/v1/rerank", body.clone()).await;
+    let ranked = post_ok(&client, "/v1/rerank", body.clone()).await;
     assert_eq!(ranked["results"].as_array().unwrap().len(), 2);
     for (result, (index, score)) in
         ranked["results"].as_array().unwrap().iter().zip([(1, 8.607), (0, -4.320)])
@@ -139,7 +149,7 @@ async fn encoders_match_their_references_in_both_engines() {
         );
     }
     body["model"] = "foreign-reranker".into();
-    assert_eq!(ok(&client, "/v1/rerank", body).await["results"][0]["index"], 1);
+    assert_eq!(post_ok(&client, "/v1/rerank", body).await["results"][0]["index"], 1);
     node.shutdown().await;
 }
 
@@ -148,10 +158,15 @@ async fn encoders_match_their_references_in_both_engines() {
 async fn both_engines_read_the_same_prompt_from_shards_without_a_template() {
     let dir = tempfile::tempdir().unwrap();
     let base = dir.path().join("base.gguf");
-    fs::write(&base, without(&fetched("BIZRA_TEST_MODEL"), "tokenizer.chat_template")).unwrap();
-    put(dir.path(), "coder.gguf", &coder());
-    let mut split =
-        quiet(Path::new(&fetched("BIZRA_TEST_LLAMA_SERVER")).with_file_name("llama-gguf-split"));
+    fs::write(
+        &base,
+        without_metadata_key(&downloaded_path("BIZRA_TEST_MODEL"), "tokenizer.chat_template"),
+    )
+    .unwrap();
+    write_model(dir.path(), "coder.gguf", &fim_model());
+    let mut split = quiet_command(
+        Path::new(&downloaded_path("BIZRA_TEST_LLAMA_SERVER")).with_file_name("llama-gguf-split"),
+    );
     assert!(
         split
             .args(["--split-max-tensors", "100"])
@@ -162,40 +177,40 @@ async fn both_engines_read_the_same_prompt_from_shards_without_a_template() {
             .unwrap()
             .success()
     );
-    let mut seen = Vec::new();
+    let mut results = Vec::new();
     for config in [live::config(dir.path()), config_with_engine(dir.path())] {
         let (node, client) = start(config).await;
-        let answer = ok(&client, "/v1/chat/completions", json!({ "messages": [{ "role": "user", "content": "one, two, three," }], "max_tokens": 2, "temperature": 0 })).await;
-        let filled = ok(
+        let answer = post_ok(&client, "/v1/chat/completions", json!({ "messages": [{ "role": "user", "content": "one, two, three," }], "max_tokens": 2, "temperature": 0 })).await;
+        let infill = post_ok(
             &client,
             "/infill",
             json!({ "input_prefix": "a", "input_suffix": "b", "n_predict": 1, "temperature": 0 }),
         )
         .await;
-        seen.push(
+        results.push(
             [
                 &answer["choices"][0]["message"]["content"],
                 &answer["usage"]["prompt_tokens"],
                 &answer["system_fingerprint"],
-                &filled["tokens_evaluated"],
+                &infill["tokens_evaluated"],
             ]
             .map(Value::clone),
         );
         node.shutdown().await;
     }
-    assert_eq!((&seen[0][0], &seen[0][1]), (&json!(" four,"), &json!(6)));
-    assert_eq!(seen[0], seen[1]);
+    assert_eq!((&results[0][0], &results[0][1]), (&json!(" four,"), &json!(6)));
+    assert_eq!(results[0], results[1]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn the_start_of_a_stop_string_is_not_lost() {
-    let (peer, dir) = (LlamaCpp::start().await, tempfile::tempdir().unwrap());
+    let (llama_cpp, dir) = (LlamaCpp::start().await, tempfile::tempdir().unwrap());
     let mut config = config_with_engine(dir.path());
-    config.inference.edge.model = Some(peer.model.clone().into());
+    config.inference.edge.model = Some(llama_cpp.model.clone().into());
     config.inference.openai = vec![ModelServerConfig {
         name: "peer".into(),
-        url: peer.url.clone(),
+        url: llama_cpp.url.clone(),
         ..Default::default()
     }];
     let (node, client) = start(config).await;
@@ -206,7 +221,7 @@ async fn the_start_of_a_stop_string_is_not_lost() {
             (" four", 50, "", "stop", 1),
         ] {
             let body = json!({ "prompt": "one, two, three,", "stop": stop, "max_tokens": max_tokens, "temperature": 0, "bizra": { "tier": tier } });
-            let answer = ok(&client, "/v1/completions", body).await;
+            let answer = post_ok(&client, "/v1/completions", body).await;
             let (choice, usage) = (&answer["choices"][0], &answer["usage"]);
             assert_eq!(
                 json!([
@@ -228,10 +243,10 @@ async fn the_start_of_a_stop_string_is_not_lost() {
 async fn a_new_engine_is_used_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     // A pre-tokenizer that llama.cpp knows and the built-in engine does not.
-    put(
+    write_model(
         dir.path(),
         "foreign.gguf",
-        &Tiny::new("llama")
+        &TinyGguf::new("llama")
             .with("tokenizer.ggml.pre", gguf_file::Value::String("falcon".into()))
             .bytes(),
     );
@@ -241,24 +256,26 @@ async fn a_new_engine_is_used_without_a_restart() {
     // Random weights may produce invalid UTF-8, for which llama.cpp returns 500.
     let grammar = r#"root ::= "a""#;
     let body = json!({ "model": "foreign", "prompt": "a", "max_tokens": 1, "grammar": grammar });
-    let (status, refusal) = client.post("/v1/completions", &body).await;
-    assert!(status == 503 && refusal.to_string().contains("run bizra engine install"), "{refusal}");
-    let server = release(&format!("exec {} \"$@\"", fetched("BIZRA_TEST_LLAMA_SERVER"))).await;
+    let (status, error) = client.post("/v1/completions", &body).await;
+    assert!(status == 503 && error.to_string().contains("run bizra engine install"), "{error}");
+    let server =
+        serve_release(&format!("exec {} \"$@\"", downloaded_path("BIZRA_TEST_LLAMA_SERVER"))).await;
     let mut config = live::config(dir.path());
     config.inference.models.engine_releases = format!("{}/files/releases", server.url);
     engine::install_llama_cpp(&config, Some(LlamaCppBuild::Cpu), Arc::new(|_| {})).await.unwrap();
-    assert!(engine_of(&ok(&client, "/v1/completions", body).await).starts_with("llama.cpp"));
+    assert!(engine_of(&post_ok(&client, "/v1/completions", body).await).starts_with("llama.cpp"));
     assert_eq!(client.get("/api/v1/inference/backends").await.1["backends"][0]["parallel"], 4);
     drop(node);
-    until("the engine ends with its killed node", async || engines(dir.path()).is_empty()).await;
+    until("the engine ends with its killed node", async || engine_pids(dir.path()).is_empty())
+        .await;
 }
 
 /// Starts Ollama with its models in `dir`.
-pub(super) async fn ollama(dir: &Path, models: &[(&str, &str)]) -> (Child, String) {
+pub(super) async fn start_ollama(dir: &Path, models: &[(&str, &str)]) -> (Child, String) {
     let address =
         std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let command = || {
-        let mut command = quiet(fetched("BIZRA_TEST_OLLAMA"));
+        let mut command = quiet_command(downloaded_path("BIZRA_TEST_OLLAMA"));
         command
             .env("OLLAMA_HOST", &address)
             .env("HOME", dir)
@@ -271,7 +288,7 @@ pub(super) async fn ollama(dir: &Path, models: &[(&str, &str)]) -> (Child, Strin
             tokio::time::sleep(SECOND / 10).await;
         }
     };
-    tokio::time::timeout(60 * SECOND, ready).await.expect("it starts");
+    tokio::time::timeout(60 * SECOND, ready).await.expect("Ollama becomes ready");
     for (name, file) in models {
         fs::write(dir.join("Modelfile"), format!("FROM {file}")).unwrap();
         assert!(
@@ -285,54 +302,59 @@ pub(super) async fn ollama(dir: &Path, models: &[(&str, &str)]) -> (Child, Strin
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn ollama_gets_the_context_that_a_prompt_needs_and_embeds() {
-    let (theirs, ours) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let embedder = pull(theirs.path(), "all-minilm").await;
-    let long = theirs.path().join("long.gguf");
+    let (ollama_dir, node_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let embedder = pull(ollama_dir.path(), "all-minilm").await;
+    let long = ollama_dir.path().join("long.gguf");
     fs::write(
         &long,
-        Tiny { head_width: 32, ..Tiny::new("llama") }
+        TinyGguf { head_width: 32, ..TinyGguf::new("llama") }
             .with("llama.context_length", gguf_file::Value::U32(16_384))
             .bytes(),
     )
     .unwrap();
     let (_server, url) =
-        ollama(theirs.path(), &[("long", long.to_str().unwrap()), ("minilm", &embedder)]).await;
-    let mut config = live::config(ours.path());
+        start_ollama(ollama_dir.path(), &[("long", long.to_str().unwrap()), ("minilm", &embedder)])
+            .await;
+    let mut config = live::config(node_dir.path());
     config.inference.ollama.url.clone_from(&url);
     let (node, client) = start(config).await;
-    let running = async || {
+    let loaded_models = async || {
         Client::with_token(&url[7..], "").at_root().get("/api/ps").await.1["models"].clone()
     };
 
     // One token for each letter: seven times what the node estimates.
-    let ask = async |tokens: usize| {
+    let complete = async |tokens: usize| {
         let prompt = "z".repeat(tokens);
         let body = json!({ "model": "long", "prompt": prompt, "max_tokens": 1, "temperature": 0 });
         client.post("/v1/completions", &body).await
     };
     for (tokens, context) in [(5000, 8192), (10, 8192), (9000, 16_384)] {
-        let (status, answer) = ask(tokens).await;
+        let (status, answer) = complete(tokens).await;
         assert_eq!(
             (status, answer["usage"]["prompt_tokens"].as_u64()),
             (200, Some(tokens as u64)),
             "{answer}"
         );
-        assert_eq!(running().await[0]["context_length"], context);
+        assert_eq!(loaded_models().await[0]["context_length"], context);
     }
-    assert_eq!(ask(17_000).await.1["error"]["code"], "context_length_exceeded");
-    ok(&client, "/api/generate", json!({ "model": "long", "keep_alive": 0 })).await;
+    assert_eq!(complete(17_000).await.1["error"]["code"], "context_length_exceeded");
+    post_ok(&client, "/api/generate", json!({ "model": "long", "keep_alive": 0 })).await;
 
-    let both = ok(&client, "/api/embed", json!({ "input": SIMILAR })).await;
-    assert!(both["model"] == "minilm:latest" && numbers(&both["embeddings"][0]).len() == 384);
-    assert!((dot(&both["embeddings"][0], &both["embeddings"][1]) - 0.41).abs() < 0.01);
-    until("Ollama unloads it", async || !running().await.to_string().contains("long:latest")).await;
+    let response = post_ok(&client, "/api/embed", json!({ "input": SIMILAR })).await;
+    assert!(
+        response["model"] == "minilm:latest"
+            && parse_vector(&response["embeddings"][0]).len() == 384
+    );
+    assert!((dot(&response["embeddings"][0], &response["embeddings"][1]) - 0.41).abs() < 0.01);
+    until("Ollama unloads it", async || !loaded_models().await.to_string().contains("long:latest"))
+        .await;
     let mut body = json!({ "input": "many words here ".repeat(100) });
-    assert_eq!(ok(&client, "/v1/embeddings", body.clone()).await["bizra"]["truncated"], true);
+    assert_eq!(post_ok(&client, "/v1/embeddings", body.clone()).await["bizra"]["truncated"], true);
     body["truncate"] = false.into();
     assert_eq!(
         client.post("/v1/embeddings", &body).await.1["error"]["code"],
         "context_length_exceeded"
     );
-    ok(&client, "/api/generate", json!({ "model": "minilm", "keep_alive": 0 })).await;
+    post_ok(&client, "/api/generate", json!({ "model": "minilm", "keep_alive": 0 })).await;
     node.shutdown().await;
 }

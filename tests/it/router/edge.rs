@@ -8,16 +8,16 @@ use bizra_omega::messages::addr::{Addr, Deadline};
 use bizra_omega::messages::backend::BackendMsg;
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor};
 
-use crate::router::fixture::raw;
+use crate::router::fixture::raw_request;
 use crate::support::{self, SECOND, permanent, settings};
 
 /// Starts a supervised edge backend with the model at `path`, or with the embedded demo model.
-async fn edge(path: Option<&std::path::Path>) -> (RootSupervisor, Addr<BackendMsg>) {
+async fn start_edge(path: Option<&std::path::Path>) -> (RootSupervisor, Addr<BackendMsg>) {
     let settings = settings();
     let backend = EdgeBackend::new(path, 1, EngineLimits::default());
-    let make = move || backend.clone();
+    let make_actor = move || backend.clone();
     let (spec, addr) =
-        ChildSpec::for_actor("edge", permanent(), SECOND, 8, &settings.metrics, make);
+        ChildSpec::for_actor("edge", permanent(), SECOND, 8, &settings.metrics, make_actor);
     (support::root(&settings, vec![spec]).await, addr)
 }
 
@@ -33,9 +33,9 @@ async fn generate(
 #[tokio::test]
 async fn a_missing_model_is_reported_with_its_path_and_the_fix() {
     let path = std::path::Path::new("/nonexistent/model.gguf");
-    let (_root, addr) = edge(Some(path)).await;
-    let Err(BackendError::Unusable(reason)) = generate(&addr, raw(None)).await else {
-        panic!("there is no such file")
+    let (_root, addr) = start_edge(Some(path)).await;
+    let Err(BackendError::Unusable(reason)) = generate(&addr, raw_request(None)).await else {
+        panic!("expected an Unusable error for the missing file")
     };
     assert!(reason.contains("/nonexistent/model.gguf") && reason.contains("--model"), "{reason}");
     let models = addr.models(Deadline::after(SECOND)).await.unwrap().unwrap();
@@ -44,8 +44,9 @@ async fn a_missing_model_is_reported_with_its_path_and_the_fix() {
 
 #[tokio::test]
 async fn an_answer_is_limited_by_the_context_window() {
-    let (_root, addr) = edge(None).await;
-    let long = RawInferenceRequest { prompt: "the rain in the barn ".repeat(40), ..raw(None) };
+    let (_root, addr) = start_edge(None).await;
+    let long =
+        RawInferenceRequest { prompt: "the rain in the barn ".repeat(40), ..raw_request(None) };
     for max_tokens in [None, Some(1024), Some(-1)] {
         let generated =
             generate(&addr, RawInferenceRequest { max_tokens, ..long.clone() }).await.unwrap();

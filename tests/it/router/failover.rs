@@ -11,17 +11,17 @@ use bizra_omega::messages::supervisor::InjectableFault;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::router::double::{MockBackend, Mode, info, no_retry_rules, router_over};
-use crate::router::fixture::{outcomes, raw};
+use crate::router::fixture::{outcomes, raw_request};
+use crate::router::mock::{MockBackend, Mode, backend_info, no_retry_rules, router_over};
 use crate::support::{SECOND, inject_fault, until};
 
 const QUICK: Mode = Mode::Works(Duration::from_millis(20));
 
-fn gone() -> Mode {
+fn connection_refused() -> Mode {
     Mode::Fails(BackendError::Unreachable("connection refused".into()))
 }
 
-fn turned_away(retry_after_s: Option<u64>) -> Mode {
+fn overloaded(retry_after_s: Option<u64>) -> Mode {
     let retry_after = retry_after_s.map(Duration::from_secs);
     Mode::Fails(BackendError::RetryableStatus { backend: "a".into(), status: 503, retry_after })
 }
@@ -29,14 +29,14 @@ fn turned_away(retry_after_s: Option<u64>) -> Mode {
 #[tokio::test(start_paused = true)]
 async fn no_request_fails_when_one_of_two_equal_backends_is_killed_under_load() {
     let [a, b] = ["a", "b"].map(|name| MockBackend::new(name, Tier::Local, 8, QUICK));
-    let house = Arc::new(router_over(&[a.clone(), b.clone()], plain_with_breaker()).await);
+    let fixture = Arc::new(router_over(&[a.clone(), b.clone()], rules_with_breaker()).await);
     let done = Arc::new(AtomicUsize::new(0));
     let mut workers = JoinSet::new();
     for _ in 0..16 {
-        let (house, done) = (house.clone(), done.clone());
+        let (fixture, done) = (fixture.clone(), done.clone());
         workers.spawn(async move {
             for _ in 0..25 {
-                let answer = house.generate(Some("local")).await.expect("no request fails");
+                let answer = fixture.generate(Some("local")).await.expect("no request fails");
                 assert!(!answer.is_degraded);
                 done.fetch_add(1, Ordering::SeqCst);
             }
@@ -45,18 +45,18 @@ async fn no_request_fails_when_one_of_two_equal_backends_is_killed_under_load() 
     until(|| done.load(Ordering::SeqCst) >= 100).await;
     let (share_of_a, share_of_b) = (a.call_count(), b.call_count());
     assert!(share_of_a.abs_diff(share_of_b) <= 20, "{share_of_a} and {share_of_b}");
-    a.set(gone());
+    a.set(connection_refused());
     while let Some(worker) = workers.join_next().await {
         worker.unwrap();
     }
     assert_eq!(done.load(Ordering::SeqCst), 400);
     // The requests in flight, plus a few more until the breaker opened.
     assert!(a.call_count() <= share_of_a + 8 + 16, "{} after {share_of_a}", a.call_count());
-    assert_eq!(info(&house, "a").await.breaker, "open");
-    assert_eq!(info(&house, "a").await.last_error.unwrap().class, "unavailable");
+    assert_eq!(backend_info(&fixture, "a").await.breaker, "open");
+    assert_eq!(backend_info(&fixture, "a").await.last_error.unwrap().class, "unavailable");
 }
 
-fn plain_with_breaker() -> bizra_omega::actors::inference_router::RoutingRules {
+fn rules_with_breaker() -> bizra_omega::actors::inference_router::RoutingRules {
     let mut rules = no_retry_rules();
     rules.breaker = Default::default();
     rules
@@ -64,60 +64,62 @@ fn plain_with_breaker() -> bizra_omega::actors::inference_router::RoutingRules {
 
 #[tokio::test(start_paused = true)]
 async fn an_open_breaker_allows_exactly_one_probe() {
-    let local = MockBackend::new("local", Tier::Local, 8, gone());
+    let local = MockBackend::new("local", Tier::Local, 8, connection_refused());
     let edge = MockBackend::new("edge", Tier::Edge, 8, QUICK);
-    let house = Arc::new(router_over(&[edge, local.clone()], plain_with_breaker()).await);
-    let mut told = house.events.subscribe(Topic::Inference);
-    let ask_many = async |count: usize| {
-        let mut asked = JoinSet::new();
+    let fixture = Arc::new(router_over(&[edge, local.clone()], rules_with_breaker()).await);
+    let mut events = fixture.events.subscribe(Topic::Inference);
+    let generate_many = async |count: usize| {
+        let mut tasks = JoinSet::new();
         for _ in 0..count {
-            let house = house.clone();
-            asked.spawn(async move { house.generate(Some("local")).await.unwrap() });
+            let fixture = fixture.clone();
+            tasks.spawn(async move { fixture.generate(Some("local")).await.unwrap() });
         }
-        asked.join_all().await
+        tasks.join_all().await
     };
     for _ in 0..5 {
-        assert_eq!(outcomes(&ask_many(1).await[0])[0].2, "unavailable");
+        assert_eq!(outcomes(&generate_many(1).await[0])[0].2, "unavailable");
     }
     assert_eq!(local.call_count(), 6, "five requests and the canary");
-    for answer in ask_many(20).await {
-        let tried = [(Tier::Local, "local", "open"), (Tier::Edge, "edge", "ok")];
-        assert_eq!(outcomes(&answer), tried);
+    for answer in generate_many(20).await {
+        let expected = [(Tier::Local, "local", "open"), (Tier::Edge, "edge", "ok")];
+        assert_eq!(outcomes(&answer), expected);
         assert!(answer.is_degraded);
     }
-    assert_eq!(local.call_count(), 6, "nobody is sent to it");
+    assert_eq!(local.call_count(), 6, "an open breaker lets no request through");
     // After 30 seconds the breaker is half-open: one of many requests is the probe, and it is slow.
     tokio::time::sleep(30 * SECOND).await;
     // A scrape shows the state change even though no request was made.
-    let scraped = house.metrics.encode().unwrap();
+    let scraped = fixture.metrics.encode().unwrap();
     let series = "bizra_inference_breaker{backend=\"local\",state=\"half_open\"} 1";
     assert!(scraped.contains(series), "{scraped}");
     local.set(Mode::Hangs);
-    let probing = tokio::spawn({
-        let house = house.clone();
-        async move { house.generate(Some("local")).await }
+    let probe = tokio::spawn({
+        let fixture = fixture.clone();
+        async move { fixture.generate(Some("local")).await }
     });
     until(|| local.call_count() == 7).await;
-    assert_eq!(info(&house, "local").await.breaker, "half_open");
-    ask_many(20).await;
+    assert_eq!(backend_info(&fixture, "local").await.breaker, "half_open");
+    generate_many(20).await;
     assert_eq!(local.call_count(), 7, "there is one probe");
-    local.set(gone());
-    probing.await.unwrap().unwrap();
-    assert_eq!(info(&house, "local").await.breaker, "open");
+    local.set(connection_refused());
+    probe.await.unwrap().unwrap();
+    assert_eq!(backend_info(&fixture, "local").await.breaker, "open");
     // The breaker now stays open twice as long.
     tokio::time::sleep(59 * SECOND).await;
     local.set(QUICK);
-    ask_many(5).await;
-    assert_eq!(local.call_count(), 8, "the probe had its canary");
+    generate_many(5).await;
+    assert_eq!(local.call_count(), 8, "only one canary request followed the failed probe");
     tokio::time::sleep(SECOND).await;
-    assert_eq!(ask_many(1).await[0].tier, Tier::Local);
-    assert!(ask_many(5).await.iter().all(|answer| answer.tier == Tier::Local));
-    assert_eq!(info(&house, "local").await.breaker, "closed");
+    assert_eq!(generate_many(1).await[0].tier, Tier::Local);
+    assert!(generate_many(5).await.iter().all(|answer| answer.tier == Tier::Local));
+    assert_eq!(backend_info(&fixture, "local").await.breaker, "closed");
 
     let mut changes = Vec::new();
     while changes.len() < 3 {
-        let Some(EventOrLag::Event(told)) = told.next().await else { panic!("nothing is missed") };
-        match told.event {
+        let Some(EventOrLag::Event(published)) = events.next().await else {
+            panic!("expected an event without lag")
+        };
+        match published.event {
             Event::Inference(InferenceEvent::BreakerOpened { backend, seconds }) => {
                 changes.push((backend, Some(seconds)));
             }
@@ -134,25 +136,27 @@ async fn an_open_breaker_allows_exactly_one_probe() {
 #[tokio::test(start_paused = true)]
 async fn a_backend_is_not_blamed_for_request_caller_or_node_errors() {
     let rejected = BackendError::Rejected { backend: "a".into(), status: 400, reason: "no".into() };
-    let late = BackendError::Timeout { backend: "a".into(), stage: TimeoutStage::Total };
-    for error in [rejected, late, BackendError::Cancelled, BackendError::Unavailable("no".into())] {
+    let timeout = BackendError::Timeout { backend: "a".into(), stage: TimeoutStage::Total };
+    for error in
+        [rejected, timeout, BackendError::Cancelled, BackendError::Unavailable("no".into())]
+    {
         let a = MockBackend::new("a", Tier::Edge, 8, Mode::Fails(error.clone()));
-        let house = router_over(std::slice::from_ref(&a), plain_with_breaker()).await;
+        let fixture = router_over(std::slice::from_ref(&a), rules_with_breaker()).await;
         for _ in 0..30 {
-            house.generate(None).await.unwrap_err();
+            fixture.generate(None).await.unwrap_err();
         }
         assert_eq!(a.call_count(), 30, "{error}");
-        assert_eq!(info(&house, "a").await.breaker, "closed", "{error}");
+        assert_eq!(backend_info(&fixture, "a").await.breaker, "closed", "{error}");
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_caller_sees_request_errors_but_not_internal_ones() {
-    for (status, is_callers) in [(400, true), (422, true), (401, false), (404, false)] {
+    for (status, is_client_error) in [(400, true), (422, true), (401, false), (404, false)] {
         let error = BackendError::Rejected { backend: "a".into(), status, reason: "no".into() };
         let a = MockBackend::new("a", Tier::Edge, 8, Mode::Fails(error));
         let error = router_over(&[a], no_retry_rules()).await.generate(None).await.unwrap_err();
-        assert_eq!(error == InferenceError::Rejected("no".into()), is_callers, "{error}");
+        assert_eq!(error == InferenceError::Rejected("no".into()), is_client_error, "{error}");
     }
 }
 
@@ -160,17 +164,17 @@ async fn a_caller_sees_request_errors_but_not_internal_ones() {
 async fn in_an_outage_retries_are_a_tenth_of_the_requests() {
     let mut rules = no_retry_rules();
     rules.retry = Default::default();
-    let a = MockBackend::new("a", Tier::Edge, 64, turned_away(None));
-    let house = Arc::new(router_over(std::slice::from_ref(&a), rules).await);
-    let mut asked = JoinSet::new();
+    let a = MockBackend::new("a", Tier::Edge, 64, overloaded(None));
+    let fixture = Arc::new(router_over(std::slice::from_ref(&a), rules).await);
+    let mut tasks = JoinSet::new();
     for number in 0..500 {
-        let house = house.clone();
-        asked.spawn(async move {
+        let fixture = fixture.clone();
+        tasks.spawn(async move {
             tokio::time::sleep(Duration::from_millis(number)).await;
-            house.generate(None).await.unwrap_err()
+            fixture.generate(None).await.unwrap_err()
         });
     }
-    for error in asked.join_all().await {
+    for error in tasks.join_all().await {
         assert!(matches!(error, InferenceError::Busy { .. }), "{error:?}");
     }
     // The initial retry budget, plus a tenth of the requests.
@@ -182,25 +186,25 @@ async fn in_an_outage_retries_are_a_tenth_of_the_requests() {
 async fn a_transient_failure_is_retried_and_retry_after_is_honoured() {
     let mut rules = no_retry_rules();
     rules.retry = Default::default();
-    let a = MockBackend::new("a", Tier::Edge, 8, turned_away(Some(3)));
-    let house = Arc::new(router_over(std::slice::from_ref(&a), rules).await);
-    let began = Instant::now();
-    let asking = tokio::spawn({
-        let house = house.clone();
-        async move { house.generate(None).await }
+    let a = MockBackend::new("a", Tier::Edge, 8, overloaded(Some(3)));
+    let fixture = Arc::new(router_over(std::slice::from_ref(&a), rules).await);
+    let started_at = Instant::now();
+    let request = tokio::spawn({
+        let fixture = fixture.clone();
+        async move { fixture.generate(None).await }
     });
     until(|| a.call_count() == 1).await;
     a.set(QUICK);
-    let answer = asking.await.unwrap().unwrap();
-    assert!(began.elapsed() >= 3 * SECOND && began.elapsed() < 4 * SECOND);
-    let tried = [(Tier::Edge, "a", "busy"), (Tier::Edge, "a", "ok")];
-    assert_eq!(outcomes(&answer), tried);
+    let answer = request.await.unwrap().unwrap();
+    assert!(started_at.elapsed() >= 3 * SECOND && started_at.elapsed() < 4 * SECOND);
+    let expected = [(Tier::Edge, "a", "busy"), (Tier::Edge, "a", "ok")];
+    assert_eq!(outcomes(&answer), expected);
     // No retry if the requested delay exceeds the maximum or the caller's deadline.
-    for (asks, wait) in [(60, 100 * SECOND), (4, 3 * SECOND)] {
-        a.set(turned_away(Some(asks)));
+    for (retry_after_s, wait) in [(60, 100 * SECOND), (4, 3 * SECOND)] {
+        a.set(overloaded(Some(retry_after_s)));
         let before = a.call_count();
-        let error = house.ask(raw(None), None, wait).await.unwrap_err();
-        assert_eq!(error, InferenceError::Busy { wait: Duration::from_secs(asks) });
+        let error = fixture.submit(raw_request(None), None, wait).await.unwrap_err();
+        assert_eq!(error, InferenceError::Busy { wait: Duration::from_secs(retry_after_s) });
         assert_eq!(a.call_count(), before + 1);
     }
 }
@@ -209,32 +213,32 @@ async fn a_transient_failure_is_retried_and_retry_after_is_honoured() {
 async fn a_first_token_timeout_is_not_retried() {
     let mut rules = no_retry_rules();
     rules.retry = Default::default();
-    let slow =
+    let first_token_timeout =
         || BackendError::Timeout { backend: "local".into(), stage: TimeoutStage::FirstToken };
-    let local = MockBackend::new("local", Tier::Local, 8, Mode::Fails(slow()));
+    let local = MockBackend::new("local", Tier::Local, 8, Mode::Fails(first_token_timeout()));
     let edge = MockBackend::new("edge", Tier::Edge, 8, QUICK);
-    let house = router_over(&[edge.clone(), local.clone()], rules).await;
-    assert!(house.generate(Some("local")).await.unwrap().is_degraded);
+    let fixture = router_over(&[edge.clone(), local.clone()], rules).await;
+    assert!(fixture.generate(Some("local")).await.unwrap().is_degraded);
     assert_eq!(local.call_count(), 1);
-    edge.set(Mode::Fails(slow()));
-    assert_eq!(house.generate(Some("local")).await.unwrap_err(), InferenceError::Timeout);
+    edge.set(Mode::Fails(first_token_timeout()));
+    assert_eq!(fixture.generate(Some("local")).await.unwrap_err(), InferenceError::Timeout);
     assert_eq!((local.call_count(), edge.call_count()), (2, 2));
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_restart_of_the_router_closes_its_breakers() {
-    let local = MockBackend::new("local", Tier::Local, 8, gone());
+    let local = MockBackend::new("local", Tier::Local, 8, connection_refused());
     let edge = MockBackend::new("edge", Tier::Edge, 8, QUICK);
-    let house = router_over(&[edge, local.clone()], plain_with_breaker()).await;
+    let fixture = router_over(&[edge, local.clone()], rules_with_breaker()).await;
     for _ in 0..5 {
-        house.generate(Some("local")).await.unwrap();
+        fixture.generate(Some("local")).await.unwrap();
     }
     for _ in 0..2 {
-        let answer = house.generate(Some("local")).await.unwrap();
+        let answer = fixture.generate(Some("local")).await.unwrap();
         assert_eq!(outcomes(&answer)[0], (Tier::Local, "local", "open"));
     }
     assert_eq!(local.call_count(), 6, "five requests and the canary");
-    let metrics = house.metrics.encode().unwrap();
+    let metrics = fixture.metrics.encode().unwrap();
     for line in [
         "bizra_inference_attempts_total{backend=\"local\",outcome=\"unavailable\"} 5",
         "bizra_inference_attempts_total{backend=\"local\",outcome=\"open\"} 2",
@@ -247,9 +251,9 @@ async fn a_restart_of_the_router_closes_its_breakers() {
     ] {
         assert!(metrics.contains(line), "{line} in {metrics}");
     }
-    inject_fault(&house.root, NAME, InjectableFault::Error).await;
-    let answer = house.generate(Some("local")).await.unwrap();
+    inject_fault(&fixture.root, NAME, InjectableFault::Error).await;
+    let answer = fixture.generate(Some("local")).await.unwrap();
     assert_eq!(outcomes(&answer)[0], (Tier::Local, "local", "unavailable"));
     let closed = "bizra_inference_breaker{backend=\"local\",state=\"closed\"} 1";
-    assert!(house.metrics.encode().unwrap().contains(closed));
+    assert!(fixture.metrics.encode().unwrap().contains(closed));
 }

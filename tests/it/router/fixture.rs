@@ -31,9 +31,9 @@ use crate::support::{self, SECOND, permanent, settings, unsigned_envelope};
 /// Scripted response of a backend to the next request.
 #[derive(Clone, Debug)]
 pub(crate) enum BackendStep {
-    /// Streams `pieces` and answers with them.
+    /// Streams these chunks and answers with their concatenation.
     Answer(&'static [&'static str]),
-    /// Streams `pieces`, then fails.
+    /// Streams these chunks, then fails.
     Fail(&'static [&'static str], BackendError),
     /// Never answers.
     Hang,
@@ -43,23 +43,23 @@ pub(crate) enum BackendStep {
 
 /// Backend that follows a script.
 #[derive(Clone, Debug)]
-pub(crate) struct Scripted {
+pub(crate) struct ScriptedBackend {
     name: &'static str,
     tier: Tier,
-    acts: Arc<Mutex<VecDeque<BackendStep>>>,
+    steps: Arc<Mutex<VecDeque<BackendStep>>>,
 }
 
-impl Scripted {
-    pub(crate) fn new(name: &'static str, tier: Tier, acts: &[BackendStep]) -> Self {
-        Self { name, tier, acts: Arc::new(Mutex::new(acts.iter().cloned().collect())) }
+impl ScriptedBackend {
+    pub(crate) fn new(name: &'static str, tier: Tier, steps: &[BackendStep]) -> Self {
+        Self { name, tier, steps: Arc::new(Mutex::new(steps.iter().cloned().collect())) }
     }
 
-    pub(crate) fn left(&self) -> usize {
-        self.acts.lock().unwrap().len()
+    pub(crate) fn remaining_steps(&self) -> usize {
+        self.steps.lock().unwrap().len()
     }
 }
 
-impl Actor for Scripted {
+impl Actor for ScriptedBackend {
     type Msg = BackendMsg;
     type State = ();
 
@@ -76,38 +76,43 @@ impl Actor for Scripted {
         match message {
             BackendMsg::KeepAlive { reply, .. } => reply.send(Ok(())),
             BackendMsg::Models { reply } => {
-                reply.send(Some(vec![listed(self.name, self.tier, self.left() > 0)]));
+                reply.send(Some(vec![model_info(
+                    self.name,
+                    self.tier,
+                    self.remaining_steps() > 0,
+                )]));
             }
             BackendMsg::Check { reply, .. } => reply.send(Err(String::new())),
-            BackendMsg::Generate { pieces: listener, mut reply, .. } => {
-                let act = self.acts.lock().unwrap().pop_front().expect("an act per request");
+            BackendMsg::Generate { chunks: chunk_sender, mut reply, .. } => {
+                let step =
+                    self.steps.lock().unwrap().pop_front().expect("one scripted step per request");
                 let model = model(self.name);
-                let (pieces, outcome) = match act {
-                    BackendStep::Die => panic!("told to die"),
+                let (chunks, failure) = match step {
+                    BackendStep::Die => panic!("scripted crash"),
                     BackendStep::Hang => {
                         context.spawn(async move { reply.closed().await });
                         return Ok(());
                     }
-                    BackendStep::Answer(pieces) => (pieces, None),
-                    BackendStep::Fail(pieces, error) => (pieces, Some(error)),
+                    BackendStep::Answer(chunks) => (chunks, None),
+                    BackendStep::Fail(chunks, error) => (chunks, Some(error)),
                 };
                 context.spawn(async move {
-                    if let Some(listener) = &listener {
-                        for piece in pieces {
-                            let piece = AnswerChunk::Text((*piece).to_owned());
-                            let _ = listener.send(piece).await;
+                    if let Some(chunk_sender) = &chunk_sender {
+                        for chunk in chunks {
+                            let chunk = AnswerChunk::Text((*chunk).to_owned());
+                            let _ = chunk_sender.send(chunk).await;
                         }
                     }
-                    let whole = GenerationResult {
-                        text: pieces.concat(),
+                    let result = GenerationResult {
+                        text: chunks.concat(),
                         model,
                         model_digest: Some("blake3:00".into()),
                         prompt_tokens: 3,
-                        completion_tokens: pieces.len(),
+                        completion_tokens: chunks.len(),
 
                         ..GenerationResult::default()
                     };
-                    reply.send(outcome.map_or(Ok(whole), Err));
+                    reply.send(failure.map_or(Ok(result), Err));
                 });
             }
         }
@@ -148,10 +153,10 @@ impl Actor for StubEnvelopeActor {
 }
 
 /// Mailbox capacity of each actor: more than any test sends.
-const PLACES: usize = 1024;
+const MAILBOX_CAPACITY: usize = 1024;
 
 /// Mailbox capacity of a backend: smaller than the router's, as in a node.
-pub(crate) const BACKEND_PLACES: usize = 64;
+pub(crate) const BACKEND_MAILBOX_CAPACITY: usize = 64;
 
 /// A router with its backends and dependencies.
 pub(crate) struct RouterFixture {
@@ -163,20 +168,20 @@ pub(crate) struct RouterFixture {
     pub(crate) metrics: Metrics,
 }
 
-pub(crate) async fn router_fixture(backends: &[Scripted]) -> RouterFixture {
+pub(crate) async fn router_fixture(backends: &[ScriptedBackend]) -> RouterFixture {
     router_with_constitution(backends, Constitution::default()).await
 }
 
 pub(crate) async fn router_with_constitution(
-    backends: &[Scripted],
+    backends: &[ScriptedBackend],
     constitution: Constitution,
 ) -> RouterFixture {
     let backends = backends.iter().map(|it| (it.name, it.tier, 8, it.clone()));
-    build(backends, constitution, RoutingRules::default()).await
+    start_router(backends, constitution, RoutingRules::default()).await
 }
 
 /// Starts a router over these backends, each given as name, tier, parallelism and actor.
-pub(crate) async fn build<A>(
+pub(crate) async fn start_router<A>(
     backends: impl Iterator<Item = (&'static str, Tier, usize, A)>,
     constitution: Constitution,
     rules: RoutingRules,
@@ -186,14 +191,15 @@ where
 {
     let settings = settings();
     let mut children = Vec::new();
-    let mut known = Vec::new();
+    let mut router_backends = Vec::new();
     let (metrics, events) = (&settings.metrics, settings.events.clone());
     for (name, tier, parallel, backend) in backends {
-        let make = move || backend.clone();
-        let places = BACKEND_PLACES;
-        let (spec, addr) = ChildSpec::for_actor(name, permanent(), SECOND, places, metrics, make);
+        let make_actor = move || backend.clone();
+        let capacity = BACKEND_MAILBOX_CAPACITY;
+        let (spec, addr) =
+            ChildSpec::for_actor(name, permanent(), SECOND, capacity, metrics, make_actor);
         children.push(spec);
-        known.push(Backend {
+        router_backends.push(Backend {
             kind: "scripted",
             tier,
             parallel,
@@ -204,21 +210,34 @@ where
     let dir = tempfile::tempdir().unwrap();
     let store = Arc::new(Store::open(dir.path(), 0).unwrap());
     let chain = support::gate_chain_actor(&GateRunner::new(constitution, metrics), &store);
-    let make = move || chain.clone();
+    let make_actor = move || chain.clone();
     let (spec, gates) =
-        ChildSpec::for_actor("gate-chain", permanent(), SECOND, 2048, metrics, make);
+        ChildSpec::for_actor("gate-chain", permanent(), SECOND, 2048, metrics, make_actor);
     children.push(spec);
-    let notary = StubEnvelopeActor::default();
-    let drafts = notary.drafts.clone();
-    let make = move || notary.clone();
-    let (spec, envelope) =
-        ChildSpec::for_actor("envelope", permanent(), SECOND, PLACES, metrics, make);
+    let envelope_actor = StubEnvelopeActor::default();
+    let drafts = envelope_actor.drafts.clone();
+    let make_actor = move || envelope_actor.clone();
+    let (spec, envelope) = ChildSpec::for_actor(
+        "envelope",
+        permanent(),
+        SECOND,
+        MAILBOX_CAPACITY,
+        metrics,
+        make_actor,
+    );
     children.push(spec);
-    let router =
-        InferenceRouterActor::new(gates, envelope, known, rules, metrics, Some(events.clone()));
-    let make = move || router.clone();
+    let router = InferenceRouterActor::new(
+        gates,
+        envelope,
+        router_backends,
+        rules,
+        metrics,
+        Some(events.clone()),
+    );
+    let make_actor = move || router.clone();
     let name = inference_router::NAME;
-    let (spec, router) = ChildSpec::for_actor(name, permanent(), SECOND, PLACES, metrics, make);
+    let (spec, router) =
+        ChildSpec::for_actor(name, permanent(), SECOND, MAILBOX_CAPACITY, metrics, make_actor);
     children.push(spec);
     let metrics = settings.metrics.clone();
     let root = support::root(&settings, children).await;
@@ -231,12 +250,12 @@ pub(crate) fn model(backend: &str) -> String {
 }
 
 /// Returns the listing entry of a backend's model.
-pub(crate) fn listed(backend: &str, tier: Tier, is_available: bool) -> ModelInfo {
+pub(crate) fn model_info(backend: &str, tier: Tier, is_available: bool) -> ModelInfo {
     ModelInfo {
         backend_parallel: None,
-        calls_tools: false,
-        reads_images: false,
-        forms: vec![InferenceRequestKind::Chat, InferenceRequestKind::Completion],
+        supports_tools: false,
+        supports_images: false,
+        request_kinds: vec![InferenceRequestKind::Chat, InferenceRequestKind::Completion],
         footprint: Default::default(),
         is_demo: false,
         aliases: Vec::new(),
@@ -253,7 +272,7 @@ pub(crate) fn listed(backend: &str, tier: Tier, is_available: bool) -> ModelInfo
     }
 }
 
-pub(crate) fn raw(tier: Option<&str>) -> RawInferenceRequest {
+pub(crate) fn raw_request(tier: Option<&str>) -> RawInferenceRequest {
     let tier = tier.map(str::to_owned);
     RawInferenceRequest {
         prompt: "why?".into(),
@@ -264,26 +283,28 @@ pub(crate) fn raw(tier: Option<&str>) -> RawInferenceRequest {
 }
 
 impl RouterFixture {
-    pub(crate) async fn ask(
+    pub(crate) async fn submit(
         &self,
         raw: RawInferenceRequest,
         progress: Option<mpsc::Sender<GenerationProgress>>,
-        wait: Duration,
+        timeout: Duration,
     ) -> Result<SealedAnswer, InferenceError> {
-        self.ask_as(ClientIdentity::V4(1), raw, progress, wait).await
+        self.submit_as(ClientIdentity::V4(1), raw, progress, timeout).await
     }
 
-    pub(crate) async fn ask_as(
+    pub(crate) async fn submit_as(
         &self,
         client: ClientIdentity,
         raw: RawInferenceRequest,
         progress: Option<mpsc::Sender<GenerationProgress>>,
-        wait: Duration,
+        timeout: Duration,
     ) -> Result<SealedAnswer, InferenceError> {
         let request = Box::new(raw.validate(&RequestLimits::default()).unwrap());
         let id = "request-1".to_owned();
-        let answer =
-            self.router.generate(Deadline::after(wait), id, client, request, progress, None).await;
+        let answer = self
+            .router
+            .generate(Deadline::after(timeout), id, client, request, progress, None)
+            .await;
         match answer {
             // The call's deadline and the router's timeout expire at the same moment.
             Err(CallError::Timeout { .. }) => Err(InferenceError::Timeout),
@@ -295,7 +316,7 @@ impl RouterFixture {
         &self,
         tier: Option<&str>,
     ) -> Result<SealedAnswer, InferenceError> {
-        self.ask(raw(tier), None, 20 * SECOND).await
+        self.submit(raw_request(tier), None, 20 * SECOND).await
     }
 }
 

@@ -16,24 +16,26 @@ use serde_json::json;
 use tokio::sync::mpsc;
 
 use crate::router::fixture::{
-    BackendStep, HELLO, Scripted, busy, outcomes, raw, router_fixture, router_with_constitution,
-    unavailable_error,
+    BackendStep, HELLO, ScriptedBackend, busy, outcomes, raw_request, router_fixture,
+    router_with_constitution, unavailable_error,
 };
 use crate::support::SECOND;
 
 #[tokio::test]
 async fn the_proof_holds_the_question_hash_attempts_text_and_gates() {
-    let local = Scripted::new("local", Tier::Local, &[BackendStep::Fail(&[], unavailable_error())]);
-    let house = router_fixture(&[Scripted::new("edge", Tier::Edge, &[HELLO]), local]).await;
-    let answer = house.generate(Some("local")).await.unwrap();
+    let local =
+        ScriptedBackend::new("local", Tier::Local, &[BackendStep::Fail(&[], unavailable_error())]);
+    let fixture =
+        router_fixture(&[ScriptedBackend::new("edge", Tier::Edge, &[HELLO]), local]).await;
+    let answer = fixture.generate(Some("local")).await.unwrap();
     assert_eq!(answer.generated.text, "hello");
     assert_eq!((answer.requested_tier, answer.tier), (Some(Tier::Local), Tier::Edge));
     assert!(answer.is_degraded);
-    let tried = [(Tier::Local, "local", "unavailable"), (Tier::Edge, "edge", "ok")];
-    assert_eq!(outcomes(&answer), tried);
+    let expected = [(Tier::Local, "local", "unavailable"), (Tier::Edge, "edge", "ok")];
+    assert_eq!(outcomes(&answer), expected);
 
-    let draft = house.drafts.lock().unwrap()[0].clone();
-    assert_eq!(draft.id, answer.envelope.head.id);
+    let draft = fixture.drafts.lock().unwrap()[0].clone();
+    assert_eq!(draft.id, answer.envelope.summary.id);
     assert_eq!(draft.ttl_s, 3600);
     let payload = &draft.payload;
     let question = Question::from_prompt(Some("be brief".into()), "why?".into());
@@ -59,38 +61,39 @@ async fn the_proof_holds_the_question_hash_attempts_text_and_gates() {
 
 #[tokio::test]
 async fn two_requests_with_one_id_get_two_envelopes() {
-    let house = router_fixture(&[Scripted::new("edge", Tier::Edge, &[HELLO, HELLO])]).await;
+    let fixture =
+        router_fixture(&[ScriptedBackend::new("edge", Tier::Edge, &[HELLO, HELLO])]).await;
     let ids: Vec<EnvelopeId> = [
-        house.generate(None).await.unwrap().envelope.head.id,
-        house.generate(None).await.unwrap().envelope.head.id,
+        fixture.generate(None).await.unwrap().envelope.summary.id,
+        fixture.generate(None).await.unwrap().envelope.summary.id,
     ]
     .into();
     assert_ne!(ids[0], ids[1]);
 }
 
 #[tokio::test]
-async fn the_next_turn_goes_where_the_last_one_was() {
+async fn follow_up_turn_is_routed_to_the_same_backend() {
     let names = ["a", "b", "c"];
-    let backends = names.map(|name| Scripted::new(name, Tier::Local, &[HELLO; 6]));
-    let house = router_fixture(&backends).await;
-    let turns = |said: &[&str]| {
+    let backends = names.map(|name| ScriptedBackend::new(name, Tier::Local, &[HELLO; 6]));
+    let fixture = router_fixture(&backends).await;
+    let chat_request = |texts: &[&str]| {
         let roles = [ChatMessage::user, ChatMessage::assistant].into_iter().cycle();
-        let turns = roles.zip(said).map(|(turn, text)| turn((*text).to_owned()));
+        let turns = roles.zip(texts).map(|(turn, text)| turn((*text).to_owned()));
         RawInferenceRequest::from_messages(turns.collect()).unwrap()
     };
-    let ask = async |said: &[&str]| {
-        let answer = house.ask(turns(said), None, 20 * SECOND).await.unwrap();
+    let backend_for = async |texts: &[&str]| {
+        let answer = fixture.submit(chat_request(texts), None, 20 * SECOND).await.unwrap();
         answer.attempts[0].backend.clone()
     };
     for question in ["what?", "why?", "who?", "where?"] {
-        let first = ask(&[question]).await;
-        assert_eq!(ask(&[question, "hello", "and then?"]).await, first, "{question}");
+        let first = backend_for(&[question]).await;
+        assert_eq!(backend_for(&[question, "hello", "and then?"]).await, first, "{question}");
     }
 }
 
 #[tokio::test]
 async fn incapable_backends_are_skipped_and_reported_if_none_remains() {
-    let unable = || {
+    let unsupported = || {
         BackendStep::Fail(
             &[],
             BackendError::Unsupported { field: "tools", reason: "it calls no tools".to_owned() },
@@ -98,56 +101,60 @@ async fn incapable_backends_are_skipped_and_reported_if_none_remains() {
     };
     let tools = || RawInferenceRequest {
         tools: vec![Tool { name: "f".into(), description: None, parameters: json!({}) }],
-        ..raw(None)
+        ..raw_request(None)
     };
-    let edge = || Scripted::new("edge", Tier::Edge, &[unable()]);
-    let able = Scripted::new("local", Tier::Local, &[HELLO]);
+    let edge = || ScriptedBackend::new("edge", Tier::Edge, &[unsupported()]);
+    let capable = ScriptedBackend::new("local", Tier::Local, &[HELLO]);
     let answer =
-        router_fixture(&[edge(), able]).await.ask(tools(), None, 20 * SECOND).await.unwrap();
-    let tried = [(Tier::Edge, "edge", "unable"), (Tier::Local, "local", "ok")];
-    assert_eq!(outcomes(&answer), tried);
-    let refused =
-        router_fixture(&[edge()]).await.ask(tools(), None, 20 * SECOND).await.unwrap_err();
+        router_fixture(&[edge(), capable]).await.submit(tools(), None, 20 * SECOND).await.unwrap();
+    let expected = [(Tier::Edge, "edge", "unable"), (Tier::Local, "local", "ok")];
+    assert_eq!(outcomes(&answer), expected);
+    let error =
+        router_fixture(&[edge()]).await.submit(tools(), None, 20 * SECOND).await.unwrap_err();
     let reason = "it calls no tools".to_owned();
-    assert_eq!(refused, InferenceError::Unsupported { field: "tools", reason });
+    assert_eq!(error, InferenceError::Unsupported { field: "tools", reason });
 }
 
 #[tokio::test]
 async fn an_answer_that_violates_its_format_is_rejected() {
-    for (more, reason) in [
+    for (request, reason) in [
         (
-            RawInferenceRequest { format: Some(StructuredOutputFormat::JsonObject), ..raw(None) },
+            RawInferenceRequest {
+                format: Some(StructuredOutputFormat::JsonObject),
+                ..raw_request(None)
+            },
             "not JSON",
         ),
         (
             RawInferenceRequest {
                 tools: vec![Tool { name: "f".into(), description: None, parameters: json!({}) }],
                 tool_choice: ToolChoice::Required,
-                ..raw(None)
+                ..raw_request(None)
             },
             "a tool call is required",
         ),
     ] {
-        let house = router_fixture(&[Scripted::new("edge", Tier::Edge, &[HELLO])]).await;
-        let error = house.ask(more, None, 20 * SECOND).await.unwrap_err();
-        let InferenceError::Format(said) = error else { panic!("{error:?}") };
-        assert!(said.contains(reason), "{said}");
-        assert!(house.drafts.lock().unwrap().is_empty(), "nothing was sealed");
+        let fixture = router_fixture(&[ScriptedBackend::new("edge", Tier::Edge, &[HELLO])]).await;
+        let error = fixture.submit(request, None, 20 * SECOND).await.unwrap_err();
+        let InferenceError::Format(message) = error else { panic!("{error:?}") };
+        assert!(message.contains(reason), "{message}");
+        assert!(fixture.drafts.lock().unwrap().is_empty(), "nothing was sealed");
     }
 }
 
 #[tokio::test]
 async fn a_tier_without_backend_is_recorded_and_degrades() {
-    let house = router_fixture(&[Scripted::new("edge", Tier::Edge, &[HELLO])]).await;
-    let answer = house.generate(Some("pool")).await.unwrap();
+    let fixture = router_fixture(&[ScriptedBackend::new("edge", Tier::Edge, &[HELLO])]).await;
+    let answer = fixture.generate(Some("pool")).await.unwrap();
     assert!(answer.is_degraded);
-    let tried = [(Tier::Pool, "none", "unavailable"), (Tier::Edge, "edge", "ok")];
-    assert_eq!(outcomes(&answer), tried);
+    let expected = [(Tier::Pool, "none", "unavailable"), (Tier::Edge, "edge", "ok")];
+    assert_eq!(outcomes(&answer), expected);
 }
 
 #[tokio::test]
 async fn the_pool_is_refused_when_no_lower_tier_can_take_its_place() {
-    let edge = Scripted::new("edge", Tier::Edge, &[BackendStep::Fail(&[], unavailable_error())]);
+    let edge =
+        ScriptedBackend::new("edge", Tier::Edge, &[BackendStep::Fail(&[], unavailable_error())]);
     for backends in [vec![], vec![edge]] {
         let error = router_fixture(&backends).await.generate(Some("pool")).await.unwrap_err();
         let InferenceError::PoolUnavailable(reason) = error else { panic!("{error:?}") };
@@ -157,183 +164,201 @@ async fn the_pool_is_refused_when_no_lower_tier_can_take_its_place() {
 
 #[tokio::test]
 async fn streamed_text_is_never_restarted() {
-    let local =
-        Scripted::new("local", Tier::Local, &[BackendStep::Fail(&["half"], unavailable_error())]);
-    let edge = Scripted::new("edge", Tier::Edge, &[HELLO]);
-    let house = router_fixture(&[edge.clone(), local]).await;
-    let (sender, mut pieces) = mpsc::channel(8);
-    let error = house.ask(raw(Some("local")), Some(sender), 20 * SECOND).await.unwrap_err();
+    let local = ScriptedBackend::new(
+        "local",
+        Tier::Local,
+        &[BackendStep::Fail(&["half"], unavailable_error())],
+    );
+    let edge = ScriptedBackend::new("edge", Tier::Edge, &[HELLO]);
+    let fixture = router_fixture(&[edge.clone(), local]).await;
+    let (sender, mut chunks) = mpsc::channel(8);
+    let error =
+        fixture.submit(raw_request(Some("local")), Some(sender), 20 * SECOND).await.unwrap_err();
     assert!(matches!(error, InferenceError::Interrupted { .. }), "{error:?}");
     assert_eq!(
-        pieces.recv().await,
+        chunks.recv().await,
         Some(GenerationProgress::Chunk(AnswerChunk::Text("half".into())))
     );
-    assert_eq!(pieces.recv().await, None);
-    assert_eq!(edge.left(), 1, "no other backend was asked");
-    assert!(house.drafts.lock().unwrap().is_empty(), "and nothing was sealed");
+    assert_eq!(chunks.recv().await, None);
+    assert_eq!(edge.remaining_steps(), 1, "no other backend was asked");
+    assert!(fixture.drafts.lock().unwrap().is_empty(), "and nothing was sealed");
 }
 
 #[tokio::test]
 async fn a_timeout_is_reported_even_after_streaming_began() {
     for stage in [TimeoutStage::BetweenTokens, TimeoutStage::Total] {
-        let late = BackendError::Timeout { backend: "edge".into(), stage };
-        let edge = Scripted::new("edge", Tier::Edge, &[BackendStep::Fail(&["half"], late)]);
-        let (sender, _pieces) = mpsc::channel(8);
-        let error = router_fixture(&[edge]).await.ask(raw(None), Some(sender), 20 * SECOND).await;
+        let timeout = BackendError::Timeout { backend: "edge".into(), stage };
+        let edge =
+            ScriptedBackend::new("edge", Tier::Edge, &[BackendStep::Fail(&["half"], timeout)]);
+        let (sender, _chunks) = mpsc::channel(8);
+        let error = router_fixture(&[edge])
+            .await
+            .submit(raw_request(None), Some(sender), 20 * SECOND)
+            .await;
         assert_eq!(error.unwrap_err(), InferenceError::Timeout, "{stage:?}");
     }
 }
 
 #[tokio::test]
 async fn a_stream_carries_exactly_the_sealed_text() {
-    let local = Scripted::new("local", Tier::Local, &[BackendStep::Fail(&[], busy())]);
-    let house = router_fixture(&[Scripted::new("edge", Tier::Edge, &[HELLO]), local]).await;
-    let (sender, mut pieces) = mpsc::channel(8);
-    let answer = house.ask(raw(Some("local")), Some(sender), 20 * SECOND).await.unwrap();
-    let mut shown = String::new();
-    while let Some(GenerationProgress::Chunk(AnswerChunk::Text(piece))) = pieces.recv().await {
-        shown.push_str(&piece);
+    let local = ScriptedBackend::new("local", Tier::Local, &[BackendStep::Fail(&[], busy())]);
+    let fixture =
+        router_fixture(&[ScriptedBackend::new("edge", Tier::Edge, &[HELLO]), local]).await;
+    let (sender, mut chunks) = mpsc::channel(8);
+    let answer =
+        fixture.submit(raw_request(Some("local")), Some(sender), 20 * SECOND).await.unwrap();
+    let mut streamed = String::new();
+    while let Some(GenerationProgress::Chunk(AnswerChunk::Text(chunk))) = chunks.recv().await {
+        streamed.push_str(&chunk);
     }
-    assert_eq!(shown, answer.generated.text);
+    assert_eq!(streamed, answer.generated.text);
     assert_eq!(outcomes(&answer)[0].2, "busy");
 }
 
 #[tokio::test]
 async fn a_backend_that_dies_during_a_streamed_request_is_skipped() {
-    let local = Scripted::new("local", Tier::Local, &[BackendStep::Die]);
-    let house = router_fixture(&[Scripted::new("edge", Tier::Edge, &[HELLO]), local]).await;
-    let (sender, _pieces) = mpsc::channel(8);
-    let answer = house.ask(raw(Some("local")), Some(sender), 20 * SECOND).await.unwrap();
+    let local = ScriptedBackend::new("local", Tier::Local, &[BackendStep::Die]);
+    let fixture =
+        router_fixture(&[ScriptedBackend::new("edge", Tier::Edge, &[HELLO]), local]).await;
+    let (sender, _chunks) = mpsc::channel(8);
+    let answer =
+        fixture.submit(raw_request(Some("local")), Some(sender), 20 * SECOND).await.unwrap();
     assert_eq!(outcomes(&answer)[0], (Tier::Local, "local", "unavailable"));
 }
 
 #[tokio::test]
-async fn without_an_answer_there_is_an_error_and_never_a_text() {
+async fn backend_failure_returns_an_error_and_seals_nothing() {
     let fail = |error: BackendError| [BackendStep::Fail(&[], error)];
     let failed = BackendError::Failed { backend: "edge".into(), reason: "out of memory".into() };
-    let late = BackendError::Timeout { backend: "edge".into(), stage: TimeoutStage::Total };
+    let timeout = BackendError::Timeout { backend: "edge".into(), stage: TimeoutStage::Total };
     let too_long = BackendError::TooLong { tokens: 9, context: 9 };
     let cases = [
         (unavailable_error(), "edge: nobody is there"),
         (busy(), "all backends are busy"),
         (failed, "edge: out of memory"),
         (too_long, "the context holds 9"),
-        (late, "the request timed out"),
+        (timeout, "the request timed out"),
     ];
     for (error, expected) in cases {
-        let house = router_fixture(&[Scripted::new("edge", Tier::Edge, &fail(error))]).await;
-        let said = house.generate(None).await.unwrap_err().to_string();
-        assert!(said.contains(expected), "{expected}: {said}");
-        assert!(house.drafts.lock().unwrap().is_empty());
+        let fixture =
+            router_fixture(&[ScriptedBackend::new("edge", Tier::Edge, &fail(error))]).await;
+        let message = fixture.generate(None).await.unwrap_err().to_string();
+        assert!(message.contains(expected), "{expected}: {message}");
+        assert!(fixture.drafts.lock().unwrap().is_empty());
     }
     // The error for a requested tier mentions no other tier.
     let backends = [("edge", Tier::Edge), ("local", Tier::Local)]
-        .map(|(name, tier)| Scripted::new(name, tier, &fail(unavailable_error())));
-    let said =
+        .map(|(name, tier)| ScriptedBackend::new(name, tier, &fail(unavailable_error())));
+    let message =
         router_fixture(&backends).await.generate(Some("edge")).await.unwrap_err().to_string();
-    assert!(said.contains("edge: ") && !said.contains("local: "), "{said}");
-    let said = router_fixture(&[]).await.generate(None).await.unwrap_err();
-    assert_eq!(said, InferenceError::Unavailable("this node has no backend".into()));
+    assert!(message.contains("edge: ") && !message.contains("local: "), "{message}");
+    let error = router_fixture(&[]).await.generate(None).await.unwrap_err();
+    assert_eq!(error, InferenceError::Unavailable("this node has no backend".into()));
 }
 
 #[tokio::test]
-async fn a_failure_that_others_would_share_is_not_tried_elsewhere() {
+async fn non_retryable_failure_does_not_fail_over() {
     let failed = BackendError::Failed { backend: "local".into(), reason: "no".into() };
-    let local = Scripted::new("local", Tier::Local, &[BackendStep::Fail(&[], failed)]);
-    let edge = Scripted::new("edge", Tier::Edge, &[HELLO]);
-    let house = router_fixture(&[edge.clone(), local]).await;
-    assert!(matches!(house.generate(Some("local")).await, Err(InferenceError::Failed(_))));
-    assert_eq!(edge.left(), 1);
+    let local = ScriptedBackend::new("local", Tier::Local, &[BackendStep::Fail(&[], failed)]);
+    let edge = ScriptedBackend::new("edge", Tier::Edge, &[HELLO]);
+    let fixture = router_fixture(&[edge.clone(), local]).await;
+    assert!(matches!(fixture.generate(Some("local")).await, Err(InferenceError::Failed(_))));
+    assert_eq!(edge.remaining_steps(), 1);
 }
 
 #[tokio::test]
 async fn an_undelivered_partial_answer_fails_over() {
     let broken = || BackendError::Disconnected { backend: "local".into(), reason: "reset".into() };
     let half: &[&str] = &["ha", "lf"];
-    let local = || Scripted::new("local", Tier::Local, &[BackendStep::Fail(half, broken())]);
-    let house_of = async || {
-        let edge = Scripted::new("edge", Tier::Edge, &[HELLO]);
+    let local = || ScriptedBackend::new("local", Tier::Local, &[BackendStep::Fail(half, broken())]);
+    let new_fixture = async || {
+        let edge = ScriptedBackend::new("edge", Tier::Edge, &[HELLO]);
         (edge.clone(), router_fixture(&[edge, local()]).await)
     };
-    let (_, house) = house_of().await;
-    let answer = house.generate(Some("local")).await.unwrap();
+    let (_, fixture) = new_fixture().await;
+    let answer = fixture.generate(Some("local")).await.unwrap();
     assert_eq!(outcomes(&answer)[0], (Tier::Local, "local", "failed"));
     assert_eq!(answer.tier, Tier::Edge);
 
     // A client that has received part of the answer would see it start over.
-    let (edge, house) = house_of().await;
-    let (sender, _pieces) = mpsc::channel(8);
-    let error = house.ask(raw(Some("local")), Some(sender), 20 * SECOND).await.unwrap_err();
+    let (edge, fixture) = new_fixture().await;
+    let (sender, _chunks) = mpsc::channel(8);
+    let error =
+        fixture.submit(raw_request(Some("local")), Some(sender), 20 * SECOND).await.unwrap_err();
     assert!(matches!(&error, InferenceError::Interrupted { .. }), "{error}");
-    assert_eq!(edge.left(), 1);
+    assert_eq!(edge.remaining_steps(), 1);
 }
 
 #[tokio::test]
 async fn a_partial_answer_without_another_backend_fails() {
     let broken = BackendError::Disconnected { backend: "edge".into(), reason: "reset".into() };
-    let edge = Scripted::new("edge", Tier::Edge, &[BackendStep::Fail(&["ha"], broken)]);
+    let edge = ScriptedBackend::new("edge", Tier::Edge, &[BackendStep::Fail(&["ha"], broken)]);
     let error = router_fixture(&[edge]).await.generate(None).await.unwrap_err();
     assert_eq!(error, InferenceError::Failed("edge: reset".into()));
 }
 
 #[tokio::test]
 async fn the_deadline_ends_a_request_whatever_a_backend_does() {
-    let house = router_fixture(&[Scripted::new("edge", Tier::Edge, &[BackendStep::Hang])]).await;
-    let error = house.ask(raw(None), None, Duration::from_millis(50)).await.unwrap_err();
+    let fixture =
+        router_fixture(&[ScriptedBackend::new("edge", Tier::Edge, &[BackendStep::Hang])]).await;
+    let error =
+        fixture.submit(raw_request(None), None, Duration::from_millis(50)).await.unwrap_err();
     assert_eq!(error, InferenceError::Timeout);
 }
 
 #[tokio::test]
 async fn an_unknown_model_is_refused_and_the_known_are_listed() {
-    let edge = Scripted::new("edge", Tier::Edge, &[HELLO]);
-    let house = router_fixture(&[edge, Scripted::new("local", Tier::Local, &[])]).await;
-    let raw = RawInferenceRequest { model: Some("gpt".into()), ..raw(None) };
-    let error = house.ask(raw, None, 20 * SECOND).await.unwrap_err();
+    let edge = ScriptedBackend::new("edge", Tier::Edge, &[HELLO]);
+    let fixture = router_fixture(&[edge, ScriptedBackend::new("local", Tier::Local, &[])]).await;
+    let raw = RawInferenceRequest { model: Some("gpt".into()), ..raw_request(None) };
+    let error = fixture.submit(raw, None, 20 * SECOND).await.unwrap_err();
     let available = vec!["edge-model".to_owned(), "local-model".to_owned()];
     assert_eq!(error, InferenceError::UnknownModel { model: "gpt".into(), tier: None, available });
 }
 
 #[tokio::test]
 async fn a_model_of_another_tier_than_the_one_asked_for_is_not_used() {
-    let edge = Scripted::new("edge", Tier::Edge, &[HELLO]);
-    let local = Scripted::new("local", Tier::Local, &[HELLO]);
-    let house = router_fixture(&[edge.clone(), local.clone()]).await;
-    let asked = RawInferenceRequest { model: Some("local-model".into()), ..raw(Some("edge")) };
-    let said = house.ask(asked, None, 20 * SECOND).await.unwrap_err().to_string();
+    let edge = ScriptedBackend::new("edge", Tier::Edge, &[HELLO]);
+    let local = ScriptedBackend::new("local", Tier::Local, &[HELLO]);
+    let fixture = router_fixture(&[edge.clone(), local.clone()]).await;
+    let request =
+        RawInferenceRequest { model: Some("local-model".into()), ..raw_request(Some("edge")) };
+    let message = fixture.submit(request, None, 20 * SECOND).await.unwrap_err().to_string();
     let expected = "model not found: local-model in tier Edge; available: edge-model (Edge), local-model (Local)";
-    assert_eq!(said, expected);
-    assert_eq!((edge.left(), local.left()), (1, 1), "nobody was asked");
-    let asked = RawInferenceRequest { model: Some("local-model".into()), ..raw(Some("local")) };
-    assert_eq!(house.ask(asked, None, 20 * SECOND).await.unwrap().tier, Tier::Local);
+    assert_eq!(message, expected);
+    assert_eq!((edge.remaining_steps(), local.remaining_steps()), (1, 1), "no backend was called");
+    let request =
+        RawInferenceRequest { model: Some("local-model".into()), ..raw_request(Some("local")) };
+    assert_eq!(fixture.submit(request, None, 20 * SECOND).await.unwrap().tier, Tier::Local);
 }
 
 #[tokio::test]
 async fn text_rejected_by_the_gates_reaches_no_backend_or_caller() {
     let strict = DEFAULT_TOML.replace("ihsan = \"advisory\"", "ihsan = \"strict\"");
-    let edge = Scripted::new("edge", Tier::Edge, &[HELLO]);
+    let edge = ScriptedBackend::new("edge", Tier::Edge, &[HELLO]);
     let strict = Constitution::parse("strict", &strict).unwrap();
-    let house = router_with_constitution(std::slice::from_ref(&edge), strict).await;
-    let error = house.generate(None).await.unwrap_err();
-    let said = "the gates refused the prompt: the ihsan score is missing: verified dimensions have weight 0.22; 0.5 is \
+    let fixture = router_with_constitution(std::slice::from_ref(&edge), strict).await;
+    let error = fixture.generate(None).await.unwrap_err();
+    let expected = "the gates refused the prompt: the ihsan score is missing: verified dimensions have weight 0.22; 0.5 is \
                 required. Do not retry this request. Rephrase it, or change what the constitution allows";
-    assert_eq!(error.to_string(), said);
+    assert_eq!(error.to_string(), expected);
     assert!(matches!(error, InferenceError::Refused { code: RejectCode::RejectGateIhsan, .. }));
-    assert_eq!(edge.left(), 1, "the model was not asked");
+    assert_eq!(edge.remaining_steps(), 1, "the model was not asked");
 
     // The same after generation: only the output profile is strict.
     let (input, output) = DEFAULT_TOML.split_once("[profiles.inference-output]").unwrap();
     let output = output.replace("snr = \"advisory\"", "snr = \"strict\"");
     let text = format!("{input}[profiles.inference-output]{output}");
     let strict = Constitution::parse("strict", &text).unwrap();
-    let house = router_with_constitution(std::slice::from_ref(&edge), strict).await;
-    let error = house.generate(None).await.unwrap_err();
+    let fixture = router_with_constitution(std::slice::from_ref(&edge), strict).await;
+    let error = fixture.generate(None).await.unwrap_err();
     assert!(matches!(error, InferenceError::Refused { .. }));
     assert!(
         error.to_string().starts_with("the gates refused the answer: the snr score"),
         "{error}"
     );
-    assert_eq!(edge.left(), 0, "the model was asked");
-    let drafts = house.drafts.lock().unwrap();
+    assert_eq!(edge.remaining_steps(), 0, "the model was asked");
+    let drafts = fixture.drafts.lock().unwrap();
     assert!(
         drafts.len() == 1 && drafts[0].payload["type"] == "refusal",
         "only the refusal is sealed"
@@ -347,28 +372,29 @@ async fn an_order_number_passes_and_a_refused_answer_says_why_and_what_to_do() {
     const CARD: BackendStep = BackendStep::Answer(&["Your card number is ", "4539148803436467."]);
     let strict = DEFAULT_TOML.replace("[harm]\n", "[harm]\nanswers = \"all\"\n");
     let strict = Constitution::parse("strict", &strict).unwrap();
-    let house = router_with_constitution(
-        &[Scripted::new("edge", Tier::Edge, &[ORDER, CARD, CARD])],
+    let fixture = router_with_constitution(
+        &[ScriptedBackend::new("edge", Tier::Edge, &[ORDER, CARD, CARD])],
         strict,
     )
     .await;
-    assert!(house.generate(None).await.is_ok());
-    let (tokens, _pieces) = mpsc::channel(8);
-    for (tokens, advice) in
-        [(None, ". Rephrase it"), (Some(tokens), ". Discard the text streamed so far")]
+    assert!(fixture.generate(None).await.is_ok());
+    let (progress, _chunks) = mpsc::channel(8);
+    for (progress, advice) in
+        [(None, ". Rephrase it"), (Some(progress), ". Discard the text streamed so far")]
     {
-        let error = house.ask(raw(None), tokens, 20 * SECOND).await.unwrap_err().to_string();
-        let found =
+        let error =
+            fixture.submit(raw_request(None), progress, 20 * SECOND).await.unwrap_err().to_string();
+        let expected_prefix =
             "the gates refused the answer: the text appears to contain a payment card number";
-        assert!(error.starts_with(found) && error.contains(advice), "{error}");
+        assert!(error.starts_with(expected_prefix) && error.contains(advice), "{error}");
     }
 }
 
 #[tokio::test]
-async fn a_recommendation_knows_what_is_available() {
-    let edge = Scripted::new("edge", Tier::Edge, &[HELLO]);
-    let house = router_fixture(&[edge, Scripted::new("local", Tier::Local, &[])]).await;
-    let TierRecommendation { tier, complexity, reasoning, available } = house
+async fn tier_recommendation_considers_available_tiers() {
+    let edge = ScriptedBackend::new("edge", Tier::Edge, &[HELLO]);
+    let fixture = router_fixture(&[edge, ScriptedBackend::new("local", Tier::Local, &[])]).await;
+    let TierRecommendation { tier, complexity, reasoning, available } = fixture
         .router
         .recommend(Deadline::after(5 * SECOND), "Explain the tides.".into(), 512, false)
         .await

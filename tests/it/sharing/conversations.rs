@@ -32,7 +32,7 @@ async fn a_conversation_is_private_to_its_account() {
         create(client, name, "A secret").await;
     }
     for (name, client) in clients {
-        // Whoever has the token is also the user of this machine.
+        // The owner token can also read the conversations of keyless local callers.
         let readable = if name == "owner" { vec!["local", "owner"] } else { vec![name] };
         assert_eq!(ids(client, "").await, readable);
         assert_eq!(ids(client, "secret").await, readable);
@@ -44,7 +44,7 @@ async fn a_conversation_is_private_to_its_account() {
         }
     }
     assert_eq!(team.owner.delete("/keys/alice").await.unwrap().0, 200);
-    let secret = key(&team.owner, "alice", json!({})).await;
+    let secret = create_key(&team.owner, "alice", json!({})).await;
     assert!(ids(&Client::with_token(team.node.address(), &secret), "").await.is_empty());
 }
 
@@ -57,14 +57,14 @@ async fn conversations_are_searched_bounded_and_never_overwritten_unnoticed() {
     assert_eq!(ids(&alice, "BROT").await, ["bread", "long"]);
     assert_eq!(ids(&alice, "bread+%C3%A4pfel").await, ["bread"]);
 
-    let change = |text| save(&alice, "bread", 1, json!([{ "role": "user", "text": text }]));
-    let (first, second) = tokio::join!(change("first"), change("second"));
-    let (kept, refused) = if first.0 == 200 { ("first", second) } else { ("second", first) };
-    assert_eq!((refused.0, &refused.1["code"]), (409, &json!("CONVERSATION_CONFLICT")));
+    let update = |text| save(&alice, "bread", 1, json!([{ "role": "user", "text": text }]));
+    let (first, second) = tokio::join!(update("first"), update("second"));
+    let (winner, conflict) = if first.0 == 200 { ("first", second) } else { ("second", first) };
+    assert_eq!((conflict.0, &conflict.1["code"]), (409, &json!("CONVERSATION_CONFLICT")));
     let (_, stored) = alice.get("/conversations/bread").await;
     assert_eq!(
         (&stored["revision"], &stored["content"]["messages"][0]["text"]),
-        (&json!(2), &json!(kept))
+        (&json!(2), &json!(winner))
     );
 
     let too_large = json!([{ "role": "user", "text": "a".repeat(8 << 20) }]);
@@ -82,7 +82,7 @@ async fn erasure_covers_conversations_and_a_snapshot_keeps_them() {
     let dir = team.dir.path();
     let erase =
         async |body| assert_eq!(team.owner.post("/pci/envelopes/erase", &body).await.0, 200);
-    let envelope = answered(&team.alice, "Hello").await;
+    let envelope = generate_envelope(&team.alice, "Hello").await;
     let id = envelope.rsplit('/').next().unwrap();
     let messages = json!([
         { "role": "user", "text": "question of alice" },
@@ -109,6 +109,6 @@ async fn erasure_covers_conversations_and_a_snapshot_keeps_them() {
 async fn a_node_that_keeps_no_answer_text_keeps_no_conversation() {
     let upstream = Upstream::start("small").await;
     let team = Team::start_with(upstream, |it| it.store.keep_answer_text = false).await;
-    let (status, refusal) = save(&team.alice, "a", 0, json!([])).await;
-    assert_eq!((status, &refusal["code"]), (409, &json!("CONVERSATIONS_DISABLED")));
+    let (status, error) = save(&team.alice, "a", 0, json!([])).await;
+    assert_eq!((status, &error["code"]), (409, &json!("CONVERSATIONS_DISABLED")));
 }

@@ -30,27 +30,30 @@ async fn an_erased_answer_is_in_no_file_and_the_log_stays_valid() {
     for by_key in [false, true] {
         let team = Team::start().await;
         let dir = team.dir.path();
-        let alices = answered(&team.alice, "The password is swordfish").await;
+        let alice_envelope = generate_envelope(&team.alice, "The password is swordfish").await;
         let stored = stored_bytes(dir);
-        let bobs = answered(&team.bob, "Hello").await;
-        let proof = team.owner.get(&format!("{alices}/proof")).await;
+        let bob_envelope = generate_envelope(&team.bob, "Hello").await;
+        let proof = team.owner.get(&format!("{alice_envelope}/proof")).await;
         assert!(proof.0 == 200 && is_in_files(dir, &stored));
 
-        let what =
-            if by_key { vec!["--key", "alice"] } else { vec![alices.rsplit('/').next().unwrap()] };
-        let (code, out, errors) =
-            live::bizra(dir, None, &[vec!["--json", "envelope", "erase"], what].concat()).await;
+        let selector = if by_key {
+            vec!["--key", "alice"]
+        } else {
+            vec![alice_envelope.rsplit('/').next().unwrap()]
+        };
+        let (code, stdout, stderr) =
+            live::bizra(dir, None, &[vec!["--json", "envelope", "erase"], selector].concat()).await;
         assert_eq!(
-            (code, serde_json::from_str(&out).ok()),
+            (code, serde_json::from_str(&stdout).ok()),
             (0, Some(json!({ "erased": 1 }))),
-            "{errors}"
+            "{stderr}"
         );
         assert!(!is_in_files(dir, &stored));
-        let (status, head) = team.alice.get(&alices).await;
+        let (status, head) = team.alice.get(&alice_envelope).await;
         assert_eq!((status, &head["envelope"]), (200, &Value::Null));
-        assert_eq!(team.owner.get(&format!("{alices}/proof")).await, proof);
-        assert_eq!(team.bob.get(&bobs).await.1["envelope"]["payload"]["text"], "Hello");
-        answered(&team.bob, "Again").await;
+        assert_eq!(team.owner.get(&format!("{alice_envelope}/proof")).await, proof);
+        assert_eq!(team.bob.get(&bob_envelope).await.1["envelope"]["payload"]["text"], "Hello");
+        generate_envelope(&team.bob, "Again").await;
         assert_eq!(team.owner.get("/health").await.1["status"], "healthy");
     }
 }
@@ -70,10 +73,10 @@ async fn an_erasure_covers_all_choices_and_refuses_a_mistyped_key() {
 async fn answers_during_erasures_are_kept() {
     let Team { node, dir, upstream, owner, bob, .. } = Team::start().await;
     let is_done = AtomicBool::new(false);
-    let asking = async {
+    let generating = async {
         let mut paths = Vec::new();
         while !is_done.load(Ordering::Relaxed) {
-            paths.push(answered(&bob, "Hello").await);
+            paths.push(generate_envelope(&bob, "Hello").await);
         }
         paths
     };
@@ -83,7 +86,7 @@ async fn answers_during_erasures_are_kept() {
         }
         is_done.store(true, Ordering::Relaxed);
     };
-    let (paths, ()) = tokio::join!(asking, erasing);
+    let (paths, ()) = tokio::join!(generating, erasing);
     node.shutdown().await;
     drop(node);
     let node = node::start(config(dir.path(), &upstream)).await.unwrap();
@@ -94,21 +97,21 @@ async fn answers_during_erasures_are_kept() {
     assert_eq!(
         until_ready(&owner, true).await["status"],
         "healthy",
-        "it is neither a copy nor a loss"
+        "an erasure is not mistaken for a copied or lost store"
     );
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_pruned_answer_leaves_the_files() {
+async fn pruned_answer_is_removed_from_disk() {
     let team =
         Team::start_with(Upstream::start("small").await, |it| it.store.log_bytes_max = 1 << 20)
             .await;
-    let first = answered(&team.alice, "The password is swordfish").await;
+    let first = generate_envelope(&team.alice, "The password is swordfish").await;
     let stored = stored_bytes(team.dir.path());
     let mut random = crate::support::random::Random(1);
     while !team.alice.get(&first).await.1["envelope"].is_null() {
         let noise: Vec<u64> = (0..20_000).map(|_| random.below(10_000)).collect();
-        assert_eq!(team.owner.envelope(json!(noise)).await.0, 200);
+        assert_eq!(team.owner.create_envelope(json!(noise)).await.0, 200);
     }
     team.node.shutdown().await;
     assert!(!is_in_files(team.dir.path(), &stored));
@@ -119,7 +122,7 @@ async fn answer_text_need_not_be_stored() {
     let team =
         Team::start_with(Upstream::start("small").await, |it| it.store.keep_answer_text = false)
             .await;
-    let (_, answer) = ask(&team.alice, "Hello").await;
+    let (_, answer) = generate(&team.alice, "Hello").await;
     assert_eq!(team.alice.post("/pci/envelope/verify", &answer).await.1["valid"], true);
     let id = answer["envelope"]["id"].as_str().unwrap();
     assert_eq!(team.alice.get(&format!("/pci/envelope/{id}/proof")).await.0, 200);
@@ -135,17 +138,17 @@ async fn answer_text_need_not_be_stored() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_backup_is_encrypted_and_its_keys_are_suspended_until_confirmed() {
     let (team, other) = (Team::start().await, tempfile::tempdir().unwrap());
-    let envelope = answered(&team.alice, "The password is swordfish").await;
+    let envelope = generate_envelope(&team.alice, "The password is swordfish").await;
     let stored = stored_bytes(team.dir.path());
-    let file = |dir: &Path, name, text: &str| {
+    let write_file = |dir: &Path, name, text: &str| {
         bizra_os::private_file::write(dir, name, text.as_bytes()).unwrap();
         dir.join(name).display().to_string()
     };
     let toml = "[[inference.openai]]\nname = \"paid\"\nurl = \"http://127.0.0.1:9\"\napi_key = \"sk-upstream\"\n";
-    file(team.dir.path(), "node.toml", toml);
+    write_file(team.dir.path(), "node.toml", toml);
     let (right, wrong) = (
-        file(other.path(), "right", "correct horse"),
-        file(other.path(), "wrong", "battery staple"),
+        write_file(other.path(), "right", "correct horse"),
+        write_file(other.path(), "wrong", "battery staple"),
     );
     let (backup, restored) = (other.path().join("backup"), other.path().join("restored"));
     let run = async |dir: &Path, command, passphrase: &str| {
@@ -156,39 +159,39 @@ async fn a_backup_is_encrypted_and_its_keys_are_suspended_until_confirmed() {
         )
         .await
     };
-    let (code, _, errors) = run(team.dir.path(), "backup", &right).await;
-    assert_eq!(code, 0, "{errors}");
+    let (code, _, stderr) = run(team.dir.path(), "backup", &right).await;
+    assert_eq!(code, 0, "{stderr}");
     assert!(!is_in_files(&backup, &stored) && !is_in_files(&backup, b"sk-upstream"));
     assert_eq!(team.owner.delete("/keys/bob").await.unwrap().0, 200);
     team.node.shutdown().await;
 
-    let (code, _, errors) = run(&restored, "restore", &wrong).await;
-    assert!(code != 0 && errors.contains("passphrase"), "{errors}");
-    let (code, _, errors) = run(&restored, "restore", &right).await;
-    assert!(code == 0 && errors.contains("bizra keys confirm"), "{errors}");
+    let (code, _, stderr) = run(&restored, "restore", &wrong).await;
+    assert!(code != 0 && stderr.contains("passphrase"), "{stderr}");
+    let (code, _, stderr) = run(&restored, "restore", &right).await;
+    assert!(code == 0 && stderr.contains("bizra keys confirm"), "{stderr}");
     assert_eq!(fs::read_to_string(restored.join("node.toml")).unwrap(), toml);
     let mut config = config(&restored, &team.upstream);
     config.node.passphrase_file = Some(right.into());
     let node = node::start(config).await.unwrap();
     let [alice, bob] =
         [&team.alice, &team.bob].map(|it| Client::with_token(node.address(), it.token()));
-    assert_eq!(ask(&alice, "Hello").await.1["code"], "KEY_SUSPENDED");
+    assert_eq!(generate(&alice, "Hello").await.1["code"], "KEY_SUSPENDED");
     assert_eq!(live::bizra(&restored, None, &["keys", "confirm", "alice"]).await.0, 0);
     assert_eq!(
         alice.get(&envelope).await.1["envelope"]["payload"]["text"],
         "The password is swordfish"
     );
-    assert_eq!(ask(&bob, "Hello").await.1["code"], "KEY_SUSPENDED");
+    assert_eq!(generate(&bob, "Hello").await.1["code"], "KEY_SUSPENDED");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_is_revoked_for_good_while_no_file_can_grow() {
+async fn key_revocation_is_durable_while_no_file_can_grow() {
     let dir = tempfile::tempdir().unwrap();
     let shell = ["/bin/sh", "-c", "trap '' XFSZ; exec \"$@\"", "sh"];
-    let mut process = Process::start_by(&shell, dir.path(), &[], &[]).await;
-    let secret = key(&process.client(), "alice", json!({})).await;
+    let mut process = Process::start_with_wrapper(&shell, dir.path(), &[], &[]).await;
+    let secret = create_key(&process.client(), "alice", json!({})).await;
     // Neither the audit log nor the store can be written.
-    crate::operations::limit_files(&process, Some(64));
+    crate::operations::set_file_size_limit(&process, Some(64));
     let (status, revoked) = process.client().delete("/keys/alice").await.unwrap();
     assert_eq!(status, 200, "{revoked}");
     assert_eq!(Client::with_token(&process.address, &secret).get("/key").await.0, 401);
@@ -203,7 +206,7 @@ async fn a_deleted_store_is_reported_until_the_loss_is_accepted() {
     let health = async || {
         let node = live::start(dir.path()).await;
         let owner = Client::new(node.address(), dir.path());
-        assert_eq!(owner.envelope(json!(1)).await.0, 200);
+        assert_eq!(owner.create_envelope(json!(1)).await.0, 200);
         let health = until_ready(&owner, true).await;
         node.shutdown().await;
         health

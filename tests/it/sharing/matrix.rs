@@ -23,7 +23,7 @@ const CALLERS: [Caller; 6] =
     [Caller::Local, Caller::Remote, Caller::Member, Caller::Key, Caller::OtherKey, Caller::Owner];
 
 /// Paths below `/api/v1` that a key may use. A new operation is closed to keys until it is listed here.
-const FOR_KEYS: &[&str] = &[
+const API_KEY_PATHS: &[&str] = &[
     "/conversations",
     "/conversations/{id}",
     "/inference/generate",
@@ -47,11 +47,11 @@ const FOR_KEYS: &[&str] = &[
 ];
 
 /// Returns the status that rejects this caller, if any, according to the operation's `security` in the document.
-fn refusal(caller: Caller, path: &str, security: &Value) -> Option<u16> {
+fn expected_rejection(caller: Caller, path: &str, security: &Value) -> Option<u16> {
     let schemes = security.as_array().unwrap();
     let needs_token = !schemes.contains(&json!({}));
     let is_for_keys = match path.strip_prefix("/api/v1") {
-        Some(path) => FOR_KEYS.contains(&path),
+        Some(path) => API_KEY_PATHS.contains(&path),
         None => ["/v1/", "/v2/", "/api/", "/infill"].iter().any(|it| path.starts_with(it)),
     };
     match caller {
@@ -131,13 +131,13 @@ async fn every_operation_admits_exactly_the_callers_that_it_should() {
         format!("/pci/envelope/{}", response.headers()["x-bizra-envelope"].to_str().unwrap());
     // Use the committed copy, so that a change of a route's access class fails here.
     let document: Value = serde_json::from_str(include_str!("../../../docs/openapi.json")).unwrap();
-    let (mut cells, mut wrong) = (0, Vec::new());
+    let (mut cells, mut mismatches) = (0, Vec::new());
     for caller in CALLERS {
         for (path, item) in document["paths"].as_object().unwrap() {
             for (method, operation) in item.as_object().unwrap() {
-                let filled =
+                let concrete_path =
                     path.replace("/pci/envelope/{id}", &envelope).replace(['{', '}', '*'], "");
-                let url = format!("http://{}{filled}", matrix.team.node.address());
+                let url = format!("http://{}{concrete_path}", matrix.team.node.address());
                 let mut request = http.request(method.to_uppercase().parse().unwrap(), url);
                 for (name, value) in matrix.headers(caller) {
                     request = request.header(name, value);
@@ -145,9 +145,9 @@ async fn every_operation_admits_exactly_the_callers_that_it_should() {
                 let request = request.header("content-type", "application/json").body("{}");
                 let status = request.send().await.unwrap().status().as_u16();
                 let is_refused = matches!(status, 401 | 403) || is_envelope(path) && status != 200;
-                let expected = refusal(caller, path, &operation["security"]);
+                let expected = expected_rejection(caller, path, &operation["security"]);
                 if is_refused.then_some(status) != expected {
-                    wrong.push(format!(
+                    mismatches.push(format!(
                         "{caller:?}: {method} {path} is {status}, and not {expected:?}"
                     ));
                 }
@@ -155,7 +155,7 @@ async fn every_operation_admits_exactly_the_callers_that_it_should() {
             }
         }
     }
-    assert!(cells > 600 && wrong.is_empty(), "{cells} cells: {wrong:#?}");
+    assert!(cells > 600 && mismatches.is_empty(), "{cells} cells: {mismatches:#?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -164,7 +164,7 @@ async fn every_topic_admits_exactly_the_callers_that_it_should() {
     for caller in CALLERS {
         for (topic, name) in Topic::ALL {
             let is_subscribed = match matrix.team.socket(&matrix.headers(caller)).await {
-                Some(mut socket) => subscribes(&mut socket, name).await,
+                Some(mut socket) => try_subscribe(&mut socket, name).await,
                 None => false,
             };
             let expected =
@@ -180,7 +180,7 @@ async fn an_envelope_is_read_by_its_owner_and_with_the_token_also_after_a_restar
     let clients = [team.alice.clone(), team.bob.clone(), team.without_key(), team.owner.clone()];
     let mut envelopes = Vec::new();
     for client in &clients {
-        envelopes.push(answered(client, "Hello").await);
+        envelopes.push(generate_envelope(client, "Hello").await);
     }
     let check = async |node: &Node| {
         for (reader, client) in clients.iter().enumerate() {
@@ -201,9 +201,9 @@ async fn an_envelope_is_read_by_its_owner_and_with_the_token_also_after_a_restar
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_key_of_an_old_name_reads_nothing_of_the_old_one() {
     let team = Team::start().await;
-    let envelope = answered(&team.alice, "Hello").await;
+    let envelope = generate_envelope(&team.alice, "Hello").await;
     assert_eq!(team.owner.delete("/keys/alice").await.unwrap().0, 200);
     let successor =
-        Client::with_token(team.node.address(), &key(&team.owner, "alice", json!({})).await);
+        Client::with_token(team.node.address(), &create_key(&team.owner, "alice", json!({})).await);
     assert_eq!(successor.get(&envelope).await.0, 404);
 }

@@ -1,4 +1,4 @@
-//! Documents and preferences: they reach their account's answers, and nobody else.
+//! Tests that documents and preferences apply only to the requests of their own account.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bizra_proof::question::Salt;
@@ -13,34 +13,35 @@ const BOILER: &str = "The boiler is serviced in May.";
 const PDF: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/heron.pdf");
 
 /// Starts a team whose node has an embedding model. Its arbitrary weights make all texts similar.
-async fn start(change: impl FnOnce(&mut Config)) -> Team {
+async fn start(configure: impl FnOnce(&mut Config)) -> Team {
     Team::start_with(Upstream::start("small").await, |config| {
         tiny_bert::install(&config.node.data_dir, "embedder");
-        change(config);
+        configure(config);
     })
     .await
 }
 
-async fn ok(client: &Client, path: &str, body: Value) -> Value {
+async fn post_ok(client: &Client, path: &str, body: Value) -> Value {
     let (status, response) = client.post(path, &body).await;
     assert_eq!(status, 200, "{path}: {response}");
     response
 }
 
-async fn add(client: &Client, name: &str, text: &str) -> Value {
-    ok(client, DOCUMENTS, json!({ "name": name, "text": text })).await
+async fn add_document(client: &Client, name: &str, text: &str) -> Value {
+    post_ok(client, DOCUMENTS, json!({ "name": name, "text": text })).await
 }
 
 fn column(rows: &Value, field: &str) -> Vec<Value> {
     rows.as_array().unwrap().iter().map(|it| it[field].clone()).collect()
 }
 
-async fn names(client: &Client) -> Vec<Value> {
+async fn document_names(client: &Client) -> Vec<Value> {
     column(&client.get(DOCUMENTS).await.1["documents"], "name")
 }
 
 async fn search(client: &Client) -> Value {
-    ok(client, "/memory/search", json!({ "query": BOILER, "limit": 100 })).await["sources"].take()
+    post_ok(client, "/memory/search", json!({ "query": BOILER, "limit": 100 })).await["sources"]
+        .take()
 }
 
 fn chat(messages: &[Value]) -> Value {
@@ -70,20 +71,20 @@ async fn documents_are_private_to_their_account() {
     })
     .await;
     let Team { alice, bob, owner, .. } = &team;
-    add(alice, "a/b.md", BOILER).await;
-    add(alice, "bins.md", "Bins go out on Monday.").await;
+    add_document(alice, "a/b.md", BOILER).await;
+    add_document(alice, "bins.md", "Bins go out on Monday.").await;
     let (status, full) = alice.post(DOCUMENTS, &json!({ "name": "third", "text": "More." })).await;
     assert_eq!((status, &full["code"]), (409, &json!("DOCUMENTS_FULL")));
-    add(alice, "bins.md", "Bins go out on Friday.").await;
-    add(bob, "a/b.md", BOILER).await;
+    add_document(alice, "bins.md", "Bins go out on Friday.").await;
+    add_document(bob, "a/b.md", BOILER).await;
     for content in ["Evicted by the next.", BOILER] {
-        let learned = ok(owner, "/patterns", json!({ "content": content })).await;
+        let learned = post_ok(owner, "/patterns", json!({ "content": content })).await;
         assert_eq!(learned["similar"], json!([]));
     }
     assert_eq!(column(&search(alice).await, "text"), [BOILER, "Bins go out on Friday."]);
     assert_eq!(column(&search(bob).await, "document"), ["a/b.md"]);
     assert_eq!(column(&search(owner).await, "document"), [Value::Null]);
-    assert!(names(owner).await.is_empty());
+    assert!(document_names(owner).await.is_empty());
 
     let chunk = format!("/patterns/{}", search(alice).await[0]["pattern"].as_str().unwrap());
     assert_eq!(owner.get(&chunk).await.0, 404);
@@ -96,14 +97,14 @@ async fn documents_are_private_to_their_account() {
         );
     }
     let recalled =
-        ok(owner, "/patterns/recall", json!({ "query": BOILER, "min_similarity": -1 })).await;
+        post_ok(owner, "/patterns/recall", json!({ "query": BOILER, "min_similarity": -1 })).await;
     assert_eq!(column(&recalled["patterns"], "source"), ["local"]);
     assert_eq!(column(&owner.get("/patterns").await.1["patterns"], "source"), ["local"]);
     assert_eq!(owner.get("/patterns/stats").await.1["patterns"], 1);
 
     assert_eq!(bob.delete("/memory/documents/bins.md").await.unwrap().0, 404);
     assert_eq!(bob.delete("/memory/documents/a%2Fb.md").await.unwrap().0, 200);
-    assert!(names(bob).await.is_empty());
+    assert!(document_names(bob).await.is_empty());
 
     let Team { node, dir, upstream, alice, .. } = team;
     node.shutdown().await;
@@ -113,13 +114,14 @@ async fn documents_are_private_to_their_account() {
         Client::with_token(node.address(), alice.token()),
         Client::new(node.address(), dir.path()),
     );
-    assert_eq!(names(&alice).await, ["a/b.md", "bins.md"]);
+    assert_eq!(document_names(&alice).await, ["a/b.md", "bins.md"]);
 
     let id = bizra_domain::pattern::PatternId::from_text(chunk.trim_start_matches("/patterns/"))
         .unwrap();
-    ok(&alice, "/preferences/set", json!({ "type": "style", "value": "formal" })).await;
+    post_ok(&alice, "/preferences/set", json!({ "type": "style", "value": "formal" })).await;
     owner.delete("/keys/alice").await.unwrap();
-    let successor = Client::with_token(node.address(), &key(&owner, "alice", json!({})).await);
+    let successor =
+        Client::with_token(node.address(), &create_key(&owner, "alice", json!({})).await);
     assert_eq!(search(&successor).await, json!([]));
     assert_eq!(successor.get("/preferences/own").await.1["preferences"], json!([]));
     let erased = async {
@@ -133,30 +135,30 @@ async fn documents_are_private_to_their_account() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_owners_documents_stay_private_while_the_last_key_is_replaced() {
     let team = start(|_| {}).await;
-    add(&team.owner, "house.md", BOILER).await;
+    add_document(&team.owner, "house.md", BOILER).await;
     for name in ["alice", "bob"] {
         team.owner.delete(&format!("/keys/{name}")).await.unwrap();
     }
-    assert!(names(&team.without_key()).await.is_empty());
+    assert!(document_names(&team.without_key()).await.is_empty());
     assert_eq!(team.without_key().get("/patterns/stats").await.1["embedders"], json!([]));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn memory_work_counts_once_against_a_keys_rate_limit() {
     let team = start(|_| {}).await;
-    let secret = key(&team.owner, "carol", json!({ "requests_per_minute": 2 })).await;
+    let secret = create_key(&team.owner, "carol", json!({ "requests_per_minute": 2 })).await;
     let carol = Client::with_token(team.node.address(), &secret);
-    add(&carol, "house.md", BOILER).await;
-    ok(&carol.at_root(), "/v1/chat/completions", chat(&[message("user", BOILER)])).await;
-    let (status, refusal) = carol.post("/memory/search", &json!({ "query": BOILER })).await;
-    assert_eq!((status, &refusal["code"]), (429, &json!("KEY_RATE_LIMITED")));
+    add_document(&carol, "house.md", BOILER).await;
+    post_ok(&carol.at_root(), "/v1/chat/completions", chat(&[message("user", BOILER)])).await;
+    let (status, error) = carol.post("/memory/search", &json!({ "query": BOILER })).await;
+    assert_eq!((status, &error["code"]), (429, &json!("KEY_RATE_LIMITED")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn each_prompt_extends_the_previous_one_and_can_be_proven() {
     let team = start(|_| {}).await;
     let client = team.alice.at_root();
-    add(&team.alice, "house.md", BOILER).await;
+    add_document(&team.alice, "house.md", BOILER).await;
     let call =
         json!({ "id": "1", "type": "function", "function": { "name": "look", "arguments": "{}" } });
     let turns = [
@@ -171,7 +173,7 @@ async fn each_prompt_extends_the_previous_one_and_can_be_proven() {
     let (mut messages, mut previous) = (Vec::new(), Vec::new());
     for (turn, source_count) in turns.into_iter().zip([1, 1, 2, 2]) {
         messages.extend(turn);
-        let response = ok(&client, "/v1/chat/completions", chat(&messages)).await;
+        let response = post_ok(&client, "/v1/chat/completions", chat(&messages)).await;
         let (prompt, proof) = (team.last_prompt(), &response["bizra"]);
         assert!(prompt.starts_with(&previous), "{prompt:#?}");
         assert!(team.last_prompt_has(&format!("[1] house.md\\n{BOILER}")));
@@ -183,66 +185,69 @@ async fn each_prompt_extends_the_previous_one_and_can_be_proven() {
         assert_eq!(proof["envelope"]["payload"]["source_hashes"], json!(column(sources, "hash")));
         assert_eq!(sources[0]["hash"], salt.hash(BOILER));
         let path = format!("/pci/envelope/{}/bundle", proof["envelope_id"].as_str().unwrap());
-        ok(&team.alice, &path, json!({ "request": chat(&messages), "response": response })).await;
+        post_ok(&team.alice, &path, json!({ "request": chat(&messages), "response": response }))
+            .await;
         // A new document must not change the prompt while the model is calling tools.
-        add(&team.alice, "bins.md", "Bins go out on Monday.").await;
+        add_document(&team.alice, "bins.md", "Bins go out on Monday.").await;
     }
-    ok(&team.bob.at_root(), "/v1/chat/completions", chat(&messages)).await;
+    post_ok(&team.bob.at_root(), "/v1/chat/completions", chat(&messages)).await;
     assert_eq!(team.last_prompt(), messages);
     team.alice.delete("/memory/documents/house.md").await.unwrap();
-    ok(&client, "/v1/chat/completions", chat(&messages)).await;
+    post_ok(&client, "/v1/chat/completions", chat(&messages)).await;
     assert!(!team.last_prompt_has(BOILER) && team.last_prompt_has("[2] bins.md"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn memory_is_requested_in_every_api_or_by_the_key() {
     let team = start(|_| {}).await;
-    let (client, asked) = (team.alice.at_root(), chat(&[message("user", "When?")]));
-    add(&team.alice, "house.md", BOILER).await;
-    ok(&team.alice, "/preferences/set", json!({ "type": "language", "value": "French" })).await;
-    ok(&team.alice, "/preferences/set", json!({ "type": "language", "value": "German" })).await;
-    let others = json!({ "subject": "bob", "type": "style", "value": "formal" });
-    assert_eq!(team.alice.post("/preferences/set", &others).await.0, 403);
+    let (client, request) = (team.alice.at_root(), chat(&[message("user", "When?")]));
+    add_document(&team.alice, "house.md", BOILER).await;
+    post_ok(&team.alice, "/preferences/set", json!({ "type": "language", "value": "French" }))
+        .await;
+    post_ok(&team.alice, "/preferences/set", json!({ "type": "language", "value": "German" }))
+        .await;
+    let for_other_subject = json!({ "subject": "bob", "type": "style", "value": "formal" });
+    assert_eq!(team.alice.post("/preferences/set", &for_other_subject).await.0, 403);
     let applied = || (team.last_prompt_has(BOILER), team.last_prompt_has("Answer in German."));
-    let with = |field: &str| json!({ "model": "small", field: "When?", "stream": false, "bizra": { "memory": true } });
+    let body_with = |field: &str| json!({ "model": "small", field: "When?", "stream": false, "bizra": { "memory": true } });
     for (path, mut body) in [
-        ("/v1/messages", asked.clone()),
-        ("/api/chat", asked),
-        ("/v1/responses", with("input")),
-        ("/api/generate", with("prompt")),
+        ("/v1/messages", request.clone()),
+        ("/api/chat", request),
+        ("/v1/responses", body_with("input")),
+        ("/api/generate", body_with("prompt")),
     ] {
         body["stream"] = false.into();
         assert_eq!(
-            ok(&client, path, body).await["bizra"]["memory"]["sources"][0]["text"],
+            post_ok(&client, path, body).await["bizra"]["memory"]["sources"][0]["text"],
             BOILER,
             "{path}"
         );
         assert_eq!(applied(), (true, true), "{path}");
     }
-    assert_eq!(client.post("/v1/completions", &with("prompt")).await.0, 400);
-    for (terms, memory, expected) in [
+    assert_eq!(client.post("/v1/completions", &body_with("prompt")).await.0, 400);
+    for (limits, memory, expected) in [
         (json!({}), None, (false, false)),
         (json!({}), Some(true), (true, true)),
         (json!({ "memory": true }), None, (true, true)),
         (json!({ "memory": true }), Some(false), (false, false)),
         (json!({ "preferences": true }), None, (false, true)),
     ] {
-        ok(&team.owner, "/keys/alice/terms", terms.clone()).await;
-        ok(&team.alice, GENERATE, json!({ "prompt": "When?", "memory": memory })).await;
-        assert_eq!(applied(), expected, "{terms} {memory:?}");
+        post_ok(&team.owner, "/keys/alice/terms", limits.clone()).await;
+        post_ok(&team.alice, GENERATE, json!({ "prompt": "When?", "memory": memory })).await;
+        assert_eq!(applied(), expected, "{limits} {memory:?}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_source_leaves_the_machine_only_as_the_prompt_may() {
+async fn retrieved_sources_follow_the_egress_rules_of_the_prompt() {
     let team = start(|config| config.inference.openai[0].external = Some(true)).await;
     let secret = ["ghp", "R8x2Lq9Zt4Vb7Nc1Md6Kf3Hs5Jw0Ye8Ua2Pi"].join("_");
-    add(&team.alice, "ci.md", &format!("CI: {secret}")).await;
-    let asked = json!({ "prompt": "Which token?", "model": "small", "memory": true });
-    ok(&team.alice, GENERATE, asked.clone()).await;
+    add_document(&team.alice, "ci.md", &format!("CI: {secret}")).await;
+    let request = json!({ "prompt": "Which token?", "model": "small", "memory": true });
+    post_ok(&team.alice, GENERATE, request.clone()).await;
     assert!(team.last_prompt_has("[1] ci.md") && !team.last_prompt_has(&secret));
-    ok(&team.owner, "/keys/alice/terms", json!({ "never_external": true })).await;
-    assert_eq!(team.alice.post(GENERATE, &asked).await.0, 400);
+    post_ok(&team.owner, "/keys/alice/terms", json!({ "never_external": true })).await;
+    assert_eq!(team.alice.post(GENERATE, &request).await.0, 400);
     assert_eq!(team.upstream.requests().len(), 1);
 }
 
@@ -250,18 +255,15 @@ async fn a_source_leaves_the_machine_only_as_the_prompt_may() {
 async fn models_are_used_as_they_are_installed_and_never_swapped_silently() {
     let team = Team::start().await;
     let (owner, dir) = (&team.owner, team.dir.path());
-    let (status, refused) = owner.post(DOCUMENTS, &json!({ "name": "a", "text": BOILER })).await;
-    assert!(
-        status == 409 && refused.to_string().contains("bizra models pull all-minilm"),
-        "{refused}"
-    );
-    ok(owner, "/patterns", json!({ "content": BOILER })).await;
+    let (status, error) = owner.post(DOCUMENTS, &json!({ "name": "a", "text": BOILER })).await;
+    assert!(status == 409 && error.to_string().contains("bizra models pull all-minilm"), "{error}");
+    post_ok(owner, "/patterns", json!({ "content": BOILER })).await;
 
     tiny_bert::install(dir, "embedder");
     // One token per letter: chunks of the usual size overflow the model's window.
     let words: Vec<_> = ('a'..='z').map(|letter| letter.to_string().repeat(9)).collect();
-    add(owner, "words", &words.join(" ")).await;
-    let found = ok(owner, "/memory/search", json!({ "query": BOILER, "limit": 100 })).await;
+    add_document(owner, "words", &words.join(" ")).await;
+    let found = post_ok(owner, "/memory/search", json!({ "query": BOILER, "limit": 100 })).await;
     let mut texts: Vec<_> = column(&found["sources"], "text")
         .iter()
         .map(|it| it.as_str().unwrap().to_owned())
@@ -275,28 +277,28 @@ async fn models_are_used_as_they_are_installed_and_never_swapped_silently() {
     );
 
     tiny_bert::install(dir, "reranker");
-    let reranked = ok(owner, "/memory/search", json!({ "query": BOILER, "limit": 100 })).await;
+    let reranked = post_ok(owner, "/memory/search", json!({ "query": BOILER, "limit": 100 })).await;
     let documents = column(&reranked["sources"], "text");
     let ranks =
-        ok(&owner.at_root(), "/v1/rerank", json!({ "query": BOILER, "documents": documents }))
+        post_ok(&owner.at_root(), "/v1/rerank", json!({ "query": BOILER, "documents": documents }))
             .await;
     assert_eq!(reranked["rerank_model"], "reranker");
-    let (ours, theirs) =
+    let (search_scores, rerank_scores) =
         (column(&reranked["sources"], "score"), column(&ranks["results"], "relevance_score"));
     assert!(
-        ours.iter()
-            .zip(&theirs)
+        search_scores
+            .iter()
+            .zip(&rerank_scores)
             .all(|(a, b)| (a.as_f64().unwrap() - b.as_f64().unwrap()).abs() < 1e-4),
-        "{ours:?} {theirs:?}"
+        "{search_scores:?} {rerank_scores:?}"
     );
 
     assert_eq!(
         owner.post("/models/remove", &json!({ "name": "embedder", "force": true })).await.0,
         200
     );
-    let (status, refused) =
-        owner.post(GENERATE, &json!({ "prompt": "When?", "memory": true })).await;
-    assert_eq!((status, &refused["code"]), (409, &json!("EMBEDDING_MODEL_CHANGED")));
+    let (status, error) = owner.post(GENERATE, &json!({ "prompt": "When?", "memory": true })).await;
+    assert_eq!((status, &error["code"]), (409, &json!("EMBEDDING_MODEL_CHANGED")));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -306,9 +308,9 @@ async fn the_command_line_adds_a_pdf_and_lists_an_answers_sources() {
         let mut command = tokio::process::Command::new(&*BIZRA);
         let output =
             command.arg("--data-dir").arg(team.dir.path()).args(args).output().await.unwrap();
-        let (code, out, errors) = live::exit_and_output(output);
-        assert_eq!(code, 0, "{args:?}: {errors}");
-        out + &errors
+        let (code, stdout, stderr) = live::exit_and_output(output);
+        assert_eq!(code, 0, "{args:?}: {stderr}");
+        stdout + &stderr
     };
     assert!(bizra(&["patterns", "learn", "--file", PDF]).await.starts_with("added heron.pdf"));
     bizra(&["preferences", "set", "owner", "verbosity", "brief"]).await;
@@ -323,7 +325,7 @@ async fn the_command_line_adds_a_pdf_and_lists_an_answers_sources() {
     // Larger than the limit of other request bodies.
     let data = BASE64_STANDARD.encode(format!("{}{BOILER}", " ".repeat(2 << 20)));
     assert_eq!(
-        ok(&team.owner, DOCUMENTS, json!({ "name": "wide", "data": data })).await["chunks"],
+        post_ok(&team.owner, DOCUMENTS, json!({ "name": "wide", "data": data })).await["chunks"],
         1
     );
 }
@@ -342,7 +344,7 @@ async fn the_memory_view_works_for_a_key_and_for_the_owner() {
         .arg(format!("http://{}", team.node.address()));
     let output =
         script.args([team.owner.token(), team.alice.token(), PDF]).kill_on_drop(true).output();
-    let output = tokio::time::timeout(600 * SECOND, output).await.expect("it ends");
-    let (code, out, errors) = live::exit_and_output(output.unwrap());
-    assert_eq!(code, 0, "{out}{errors}");
+    let output = tokio::time::timeout(600 * SECOND, output).await.expect("page_memory.py exits");
+    let (code, stdout, stderr) = live::exit_and_output(output.unwrap());
+    assert_eq!(code, 0, "{stdout}{stderr}");
 }

@@ -12,7 +12,7 @@ use bizra_domain::restart::{
     Backoff, ChildRestartPolicy, RestartIntensity, SupervisorRestartPolicy,
 };
 use bizra_omega::actor::{Actor, ActorError, ActorMessageContext};
-use bizra_omega::actors::consensus::ConsensusStateAcrossRestarts;
+use bizra_omega::actors::consensus::ConsensusSharedState;
 use bizra_omega::actors::gate_chain::GateChainActor;
 use bizra_omega::actors::gossip::GossipActor;
 use bizra_omega::gate_runner::GateRunner;
@@ -35,7 +35,7 @@ pub(crate) mod tiny_gguf;
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a deadline long enough for any reply on a busy machine.
-pub(crate) fn soon() -> Deadline {
+pub(crate) fn test_deadline() -> Deadline {
     Deadline::after(20 * SECOND)
 }
 
@@ -61,7 +61,7 @@ pub(crate) enum FragileMsg {
     /// Spawns a durable write, which sleeps and then records the number. Not idempotent.
     WriteLater { number: u64, pause: Duration, reply: Reply<()> },
     /// Spawns work that panics, on a task or a blocking thread. Not idempotent.
-    LoseWork { is_blocking: bool, reply: Reply<()> },
+    PanicInSpawnedWork { is_blocking: bool, reply: Reply<()> },
 }
 
 impl ActorMessage for FragileMsg {
@@ -76,7 +76,7 @@ impl ActorMessage for FragileMsg {
             Self::Spans { .. } => "spans",
             Self::Hang { .. } => "hang",
             Self::WriteLater { .. } => "write_later",
-            Self::LoseWork { .. } => "lose_work",
+            Self::PanicInSpawnedWork { .. } => "lose_work",
         }
     }
 
@@ -99,7 +99,9 @@ impl ActorMessage for FragileMsg {
             Self::Spans { reply } => reply.is_closed(),
             Self::Hang { reply } => reply.is_closed(),
             Self::Sleep { reply, .. } | Self::Spin { reply, .. } => reply.is_closed(),
-            Self::WriteLater { reply, .. } | Self::LoseWork { reply, .. } => reply.is_closed(),
+            Self::WriteLater { reply, .. } | Self::PanicInSpawnedWork { reply, .. } => {
+                reply.is_closed()
+            }
         }
     }
 }
@@ -133,9 +135,9 @@ pub(crate) struct Fragile {
     /// Number of initial starts that fail.
     pub(crate) failing_starts: u64,
     /// Duration of each start.
-    pub(crate) start_pause: Duration,
+    pub(crate) start_delay: Duration,
     /// Duration of a graceful stop.
-    pub(crate) stop_pause: Duration,
+    pub(crate) stop_delay: Duration,
 }
 
 impl Fragile {
@@ -144,8 +146,8 @@ impl Fragile {
             name,
             journal: journal.clone(),
             failing_starts: 0,
-            start_pause: Duration::ZERO,
-            stop_pause: Duration::ZERO,
+            start_delay: Duration::ZERO,
+            stop_delay: Duration::ZERO,
         }
     }
 }
@@ -156,25 +158,25 @@ impl Actor for Fragile {
     type State = u64;
 
     async fn start(&self) -> Result<u64, ActorError> {
-        let start = self.journal.starts.fetch_add(1, Ordering::SeqCst) + 1;
-        if !self.start_pause.is_zero() {
-            tokio::time::sleep(self.start_pause).await;
+        let incarnation = self.journal.starts.fetch_add(1, Ordering::SeqCst) + 1;
+        if !self.start_delay.is_zero() {
+            tokio::time::sleep(self.start_delay).await;
         }
-        if start <= self.failing_starts {
+        if incarnation <= self.failing_starts {
             return Err("not yet".into());
         }
         self.journal.write(format!("start {}", self.name));
-        Ok(start)
+        Ok(incarnation)
     }
 
     async fn handle(
         &self,
         message: FragileMsg,
         context: ActorMessageContext,
-        start: &mut u64,
+        incarnation: &mut u64,
     ) -> Result<(), ActorError> {
         match message {
-            FragileMsg::Echo { number, reply } => reply.send((number, *start)),
+            FragileMsg::Echo { number, reply } => reply.send((number, *incarnation)),
             FragileMsg::Write { number, reply } => {
                 self.journal.write(number.to_string());
                 reply.send(number);
@@ -193,17 +195,17 @@ impl Actor for Fragile {
                 reply.send(());
             }
             FragileMsg::Spin { time, reply } => {
-                let began = std::time::Instant::now();
-                while *start == 1 && began.elapsed() < time {
+                let started_at = std::time::Instant::now();
+                while *incarnation == 1 && started_at.elapsed() < time {
                     std::hint::spin_loop();
                 }
                 reply.send(());
             }
             FragileMsg::Spans { reply } => {
-                let here = spans();
-                context.spawn(async move { reply.send([here, spans()]) });
+                let handler_spans = spans();
+                context.spawn(async move { reply.send([handler_spans, spans()]) });
             }
-            FragileMsg::Hang { reply } if *start == 5 => reply.send(()),
+            FragileMsg::Hang { reply } if *incarnation == 5 => reply.send(()),
             FragileMsg::Hang { reply } => {
                 self.journal.write("hang");
                 context.spawn(async move {
@@ -219,7 +221,7 @@ impl Actor for Fragile {
                     reply.send(());
                 });
             }
-            FragileMsg::LoseWork { is_blocking, reply } => {
+            FragileMsg::PanicInSpawnedWork { is_blocking, reply } => {
                 let work = move || panic!("lost with blocking {is_blocking}");
                 if is_blocking {
                     context.spawn_blocking(reply, work);
@@ -235,7 +237,7 @@ impl Actor for Fragile {
     }
 
     async fn stop(&self, _: &mut u64, _: bool) {
-        tokio::time::sleep(self.stop_pause).await;
+        tokio::time::sleep(self.stop_delay).await;
         self.journal.write(format!("stop {}", self.name));
     }
 }
@@ -255,12 +257,12 @@ fn spans() -> String {
 /// Returns a gate-chain actor that enforces `gates`.
 pub(crate) fn gate_chain_actor(gates: &GateRunner, store: &Arc<Store>) -> GateChainActor {
     let (gates, store, now_ms) = (gates.clone(), Arc::clone(store), bizra_os::clock::now_ms);
-    GateChainActor { gates, file: None, store, now_ms }
+    GateChainActor { gates, constitution_path: None, store, now_ms }
 }
 
 /// Returns the consensus setup of a node that never joins a federation.
-pub(crate) fn standalone_chain() -> ConsensusStateAcrossRestarts {
-    ConsensusStateAcrossRestarts::new(Default::default(), Default::default(), Duration::MAX)
+pub(crate) fn standalone_chain() -> ConsensusSharedState {
+    ConsensusSharedState::new(Default::default(), Default::default(), Duration::MAX)
 }
 
 /// Returns a gossip actor without any invitations.
@@ -298,19 +300,19 @@ pub(crate) fn permanent() -> ChildRestartPolicy {
 pub(crate) fn settings() -> SupervisorSettings {
     let metrics = Metrics::new();
     SupervisorSettings {
-        rules: SupervisorRestartPolicy {
+        restart_policy: SupervisorRestartPolicy {
             intensity: restart_intensity(10_000, 60),
             backoff: Backoff {
-                first: Duration::from_millis(10),
-                longest: Duration::from_secs(10),
-                stable: Duration::from_secs(30),
+                initial_delay: Duration::from_millis(10),
+                delay_max: Duration::from_secs(10),
+                stable_uptime: Duration::from_secs(30),
             },
-            retry: Duration::from_secs(30),
+            retry_interval: Duration::from_secs(30),
         },
-        watch: LivenessSettings {
-            heartbeat: Duration::from_millis(100),
-            frozen: Duration::from_millis(500),
-            start: SECOND,
+        liveness: LivenessSettings {
+            heartbeat_interval: Duration::from_millis(100),
+            heartbeat_timeout: Duration::from_millis(500),
+            start_timeout: SECOND,
         },
         events: EventBus::new(metrics.dropped_events_counter()),
         metrics,
@@ -325,8 +327,8 @@ pub(crate) fn child(
     fragile: Fragile,
 ) -> (ChildSpec, Addr<FragileMsg>) {
     let name = fragile.name;
-    let make = move || fragile.clone();
-    ChildSpec::for_actor(name, rules, SECOND, waiting_max, &settings.metrics, make)
+    let make_actor = move || fragile.clone();
+    ChildSpec::for_actor(name, rules, SECOND, waiting_max, &settings.metrics, make_actor)
 }
 
 pub(crate) async fn root(
@@ -399,6 +401,6 @@ pub(crate) async fn write(addr: &Addr<FragileMsg>, number: u64) -> Result<u64, C
 
 /// Returns an unsigned envelope for scripted actors to reply with.
 pub(crate) fn unsigned_envelope(id: EnvelopeId, json: serde_json::Value) -> SealedEnvelope {
-    let head = EnvelopeSummary::from_bytes(id, &[0; EnvelopeSummary::BYTES]);
-    SealedEnvelope { head, json: json.into() }
+    let summary = EnvelopeSummary::from_bytes(id, &[0; EnvelopeSummary::BYTES]);
+    SealedEnvelope { summary, json: json.into() }
 }

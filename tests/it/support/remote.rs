@@ -10,21 +10,21 @@ use bizra_omega::messages::backend::BackendMsg;
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor};
 use tokio::sync::mpsc;
 
-use crate::support::{self, SECOND, permanent, settings, soon};
+use crate::support::{self, SECOND, permanent, settings, test_deadline};
 
 /// Starts a backend with two slots for the server at `url`.
-pub(crate) async fn remote(
+pub(crate) async fn start_remote_backend(
     (kind, name): (ServerKind, &str),
     url: &str,
     model: Option<&str>,
-    waits: ServerTimeouts,
-    access: &ConnectOptions,
+    timeouts: ServerTimeouts,
+    connect_options: &ConnectOptions,
 ) -> (RootSupervisor, Addr<BackendMsg>) {
     let (section, tier) = match kind {
         ServerKind::Ollama => ("inference.ollama", Tier::Local),
         ServerKind::OpenAi | ServerKind::Anthropic => ("inference.openai[0]", Tier::Pool),
     };
-    let server = ModelServer::new(kind, url, waits, access).unwrap();
+    let server = ModelServer::new(kind, url, timeouts, connect_options).unwrap();
     let backend = RemoteBackend::new(
         server,
         RemoteBackendSettings {
@@ -39,43 +39,44 @@ pub(crate) async fn remote(
         },
     );
     let settings = settings();
-    let make = move || backend.clone();
-    let (spec, addr) = ChildSpec::for_actor(name, permanent(), SECOND, 64, &settings.metrics, make);
+    let make_actor = move || backend.clone();
+    let (spec, addr) =
+        ChildSpec::for_actor(name, permanent(), SECOND, 64, &settings.metrics, make_actor);
     (support::root(&settings, vec![spec]).await, addr)
 }
 
-pub(crate) fn raw() -> RawInferenceRequest {
+pub(crate) fn raw_request() -> RawInferenceRequest {
     RawInferenceRequest { prompt: "why?".into(), ..RawInferenceRequest::default() }
 }
 
-pub(crate) async fn ask(
+pub(crate) async fn call_generate(
     addr: &Addr<BackendMsg>,
     raw: RawInferenceRequest,
-    pieces: Option<mpsc::Sender<AnswerChunk>>,
+    chunks: Option<mpsc::Sender<AnswerChunk>>,
 ) -> Result<GenerationResult, BackendError> {
-    ask_until(addr, raw, pieces, soon()).await
+    call_generate_until(addr, raw, chunks, test_deadline()).await
 }
 
 /// Generates until `deadline`, and returns the answer produced by then.
-pub(crate) async fn ask_until(
+pub(crate) async fn call_generate_until(
     addr: &Addr<BackendMsg>,
     raw: RawInferenceRequest,
-    pieces: Option<mpsc::Sender<AnswerChunk>>,
+    chunks: Option<mpsc::Sender<AnswerChunk>>,
     deadline: Deadline,
 ) -> Result<GenerationResult, BackendError> {
     let request = raw.validate(&RequestLimits::default()).unwrap();
-    addr.generate(soon(), Box::new(request), pieces, deadline).await.unwrap()
+    addr.generate(test_deadline(), Box::new(request), chunks, deadline).await.unwrap()
 }
 
 /// Receives the next text chunk, skipping all other chunks.
-pub(crate) async fn next_text(pieces: &mut mpsc::Receiver<AnswerChunk>) -> Option<String> {
+pub(crate) async fn next_text(chunks: &mut mpsc::Receiver<AnswerChunk>) -> Option<String> {
     loop {
-        if let AnswerChunk::Text(text) = pieces.recv().await? {
+        if let AnswerChunk::Text(text) = chunks.recv().await? {
             return Some(text);
         }
     }
 }
 
 pub(crate) async fn models(addr: &Addr<BackendMsg>) -> Vec<ModelInfo> {
-    addr.models(soon()).await.unwrap().unwrap_or_default()
+    addr.models(test_deadline()).await.unwrap().unwrap_or_default()
 }

@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::live::{self, Client};
-use crate::openai::double::{Chunk, MockOpenAi, Script, done, event, finish, text_chunk};
+use crate::openai::mock::{Chunk, MockOpenAi, Script, done, event, finish, text_chunk};
 
 pub(crate) const CHAT: &str = "/v1/chat/completions";
 pub(crate) const RESPONSES: &str = "/v1/responses";
@@ -14,25 +14,27 @@ pub(crate) const MESSAGES: &str = "/v1/messages";
 pub(crate) const OLLAMA: &str = "/api/chat";
 
 /// A node whose only model, `m`, is served by a scripted server.
-pub(crate) struct Scripted {
+pub(crate) struct ScriptedNode {
     pub(crate) node: Node,
     pub(crate) dir: TempDir,
     pub(crate) client: Client,
-    pub(crate) double: MockOpenAi,
+    pub(crate) mock: MockOpenAi,
 }
 
-pub(crate) async fn scripted(has_vision: bool, change: impl FnOnce(&mut Config)) -> Scripted {
-    let (dir, double) = (tempfile::tempdir().unwrap(), MockOpenAi::new(&["m"]));
-    double.models.lock().unwrap()["data"][0]["type"] =
-        if has_vision { "vlm" } else { "llm" }.into();
+pub(crate) async fn scripted_node(
+    has_vision: bool,
+    configure: impl FnOnce(&mut Config),
+) -> ScriptedNode {
+    let (dir, mock) = (tempfile::tempdir().unwrap(), MockOpenAi::new(&["m"]));
+    mock.models.lock().unwrap()["data"][0]["type"] = if has_vision { "vlm" } else { "llm" }.into();
     let mut config = live::config(dir.path());
-    let (url, api_key) = (double.serve().await, ModelServerApiKey::new("sk-right"));
+    let (url, api_key) = (mock.serve().await, ModelServerApiKey::new("sk-right"));
     config.inference.openai =
         vec![ModelServerConfig { name: "double".into(), url, api_key, ..Default::default() }];
     config.supervisor.heartbeat_deadline_ms = 30_000;
-    change(&mut config);
+    configure(&mut config);
     let node = node::start(config).await.unwrap();
-    Scripted { client: Client::new(node.address(), dir.path()).at_root(), node, dir, double }
+    ScriptedNode { client: Client::new(node.address(), dir.path()).at_root(), node, dir, mock }
 }
 
 /// Builds a request with these messages for the API at `path`.
@@ -48,17 +50,17 @@ pub(crate) fn delta(delta: Value) -> Chunk {
     event(&json!({ "choices": [{ "delta": delta }] }))
 }
 
-impl Scripted {
-    pub(crate) fn will_answer(&self) {
-        self.double.script(Script::Stream(vec![text_chunk("ok"), finish("stop"), done()]));
+impl ScriptedNode {
+    pub(crate) fn script_ok_answer(&self) {
+        self.mock.script(Script::Stream(vec![text_chunk("ok"), finish("stop"), done()]));
     }
 
     /// Sends a request; returns the response and the request that the model server received.
-    pub(crate) async fn served(&self, path: &str, body: &Value) -> (Value, Value) {
-        self.will_answer();
+    pub(crate) async fn round_trip(&self, path: &str, body: &Value) -> (Value, Value) {
+        self.script_ok_answer();
         let (status, response) = self.client.post(path, body).await;
         assert_eq!(status, 200, "{path} {body}: {response}");
-        (response, self.double.asked.lock().unwrap().last().unwrap().0.clone())
+        (response, self.mock.requests.lock().unwrap().last().unwrap().0.clone())
     }
 
     pub(crate) fn request(&self, path: &str) -> reqwest::RequestBuilder {

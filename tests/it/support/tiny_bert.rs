@@ -43,8 +43,8 @@ pub(crate) fn files(is_reranker: bool) -> BTreeMap<String, Vec<u8>> {
     let mut tensors = HashMap::new();
     let mut add = |name: String, shape: &[usize]| {
         let seed = tensors.len();
-        let values =
-            (0..shape.iter().product()).map(|at: usize| ((at * at + 31 * seed) as f32).sin() / 4.0);
+        let values = (0..shape.iter().product())
+            .map(|index: usize| ((index * index + 31 * seed) as f32).sin() / 4.0);
         tensors
             .insert(name, Tensor::from_iter(values, &Device::Cpu).unwrap().reshape(shape).unwrap());
     };
@@ -83,12 +83,12 @@ pub(crate) fn files(is_reranker: bool) -> BTreeMap<String, Vec<u8>> {
 
 /// Imports the model into a data directory; it is a cross-encoder if `name` is `reranker`.
 pub(crate) fn install(data_dir: &Path, name: &str) {
-    let folder = tempfile::tempdir().unwrap();
+    let source_dir = tempfile::tempdir().unwrap();
     for (path, bytes) in files(name == "reranker") {
-        std::fs::write(folder.path().join(path), bytes).unwrap();
+        std::fs::write(source_dir.path().join(path), bytes).unwrap();
     }
     let name = ModelName::parse(name).unwrap();
     ModelStore::new(data_dir, 0)
-        .import(folder.path(), Some(name), &Default::default(), false, 1, &|_| {})
+        .import(source_dir.path(), Some(name), &Default::default(), false, 1, &|_| {})
         .unwrap();
 }

@@ -23,11 +23,11 @@ pub(crate) const MERGES: [&str; 12] = [
     "in g",
 ];
 /// Control tokens, after the bytes and the merges.
-pub(crate) const CONTROLS: [&str; 3] = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"];
+pub(crate) const CONTROL_TOKENS: [&str; 3] = ["<|endoftext|>", "<|im_start|>", "<|im_end|>"];
 
 /// Specification of the model to write.
 #[derive(Clone)]
-pub(crate) struct Tiny {
+pub(crate) struct TinyGguf {
     pub(crate) architecture: &'static str,
     pub(crate) format: GgmlDType,
     pub(crate) width: usize,
@@ -50,7 +50,7 @@ pub(crate) struct Tiny {
 pub(crate) const BLOCKS: usize = 2;
 pub(crate) const CONTEXT: u32 = 128;
 
-impl Tiny {
+impl TinyGguf {
     pub(crate) fn new(architecture: &'static str) -> Self {
         Self {
             architecture,
@@ -103,8 +103,11 @@ impl Tiny {
 
     fn tokens(&self) -> Vec<String> {
         let mut tokens = tokens();
-        let controls = tokens.len() - CONTROLS.len();
-        tokens.splice(controls..controls, (0..self.padding).map(|number| format!("[PAD{number}]")));
+        let first_control = tokens.len() - CONTROL_TOKENS.len();
+        tokens.splice(
+            first_control..first_control,
+            (0..self.padding).map(|number| format!("[PAD{number}]")),
+        );
         tokens
     }
 
@@ -112,13 +115,13 @@ impl Tiny {
         let strings =
             |texts: Vec<String>| Value::Array(texts.into_iter().map(Value::String).collect());
         let tokens = self.tokens();
-        let types = (0..tokens.len()).map(|id| id >= tokens.len() - CONTROLS.len());
+        let types = (0..tokens.len()).map(|id| id >= tokens.len() - CONTROL_TOKENS.len());
         let types = types.map(|is_control| Value::I32(if is_control { 3 } else { 1 })).collect();
-        let end = tokens.len() as u32 - 3;
+        let eos_token_id = tokens.len() as u32 - 3;
         let pre = if self.architecture == "llama" { "gpt-2" } else { "qwen2" };
-        let base = if self.architecture == "llama" { 10_000.0 } else { 1_000_000.0 };
+        let rope_base = if self.architecture == "llama" { 10_000.0 } else { 1_000_000.0 };
         let count = |count: usize| Value::U32(count as u32);
-        let mut all: Vec<(String, Value)> = [
+        let mut metadata: Vec<(String, Value)> = [
             ("general.architecture", Value::String(self.architecture.into())),
             ("general.name", Value::String(format!("tiny {}", self.architecture))),
             ("tokenizer.ggml.model", Value::String("gpt2".into())),
@@ -126,12 +129,12 @@ impl Tiny {
             ("tokenizer.ggml.tokens", strings(tokens)),
             ("tokenizer.ggml.token_type", Value::Array(types)),
             ("tokenizer.ggml.merges", strings(MERGES.map(str::to_owned).to_vec())),
-            ("tokenizer.ggml.eos_token_id", Value::U32(end)),
+            ("tokenizer.ggml.eos_token_id", Value::U32(eos_token_id)),
         ]
         .into_iter()
         .map(|(key, value)| (key.to_owned(), value))
         .collect();
-        let own = [
+        let architecture_entries = [
             ("context_length", Value::U32(CONTEXT)),
             ("embedding_length", count(self.width)),
             ("block_count", count(self.blocks)),
@@ -141,14 +144,17 @@ impl Tiny {
             ("attention.key_length", count(self.head_width)),
             ("attention.value_length", count(self.head_width)),
             ("attention.layer_norm_rms_epsilon", Value::F32(1e-5)),
-            ("rope.freq_base", Value::F32(base)),
+            ("rope.freq_base", Value::F32(rope_base)),
         ];
-        all.extend(own.map(|(key, value)| (format!("{}.{key}", self.architecture), value)));
+        metadata.extend(
+            architecture_entries
+                .map(|(key, value)| (format!("{}.{key}", self.architecture), value)),
+        );
         for (key, value) in &self.metadata {
-            all.retain(|(known, _)| known != key);
-            all.push(((*key).to_owned(), value.clone()));
+            metadata.retain(|(known, _)| known != key);
+            metadata.push(((*key).to_owned(), value.clone()));
         }
-        all
+        metadata
     }
 
     fn tensors(&self) -> Vec<(String, QTensor)> {
@@ -180,8 +186,8 @@ impl Tiny {
 
     fn layout(&self) -> Vec<(String, Vec<usize>)> {
         let Self { width, feed_forward, .. } = *self;
-        let all = self.heads * self.head_width;
-        let kv = self.kv_heads * self.head_width;
+        let q_width = self.heads * self.head_width;
+        let kv_width = self.kv_heads * self.head_width;
         let vocabulary = tokens().len() + self.padding;
         let mut layout = vec![("token_embd.weight".to_owned(), vec![vocabulary, width])];
         for block in 0..self.blocks {
@@ -189,14 +195,14 @@ impl Tiny {
                 layout.push((format!("blk.{block}.{part}"), dimensions.to_vec()));
             };
             add("attn_norm.weight", &[width]);
-            add("attn_q.weight", &[all, width]);
-            add("attn_k.weight", &[kv, width]);
-            add("attn_v.weight", &[kv, width]);
-            add("attn_output.weight", &[width, all]);
+            add("attn_q.weight", &[q_width, width]);
+            add("attn_k.weight", &[kv_width, width]);
+            add("attn_v.weight", &[kv_width, width]);
+            add("attn_output.weight", &[width, q_width]);
             if self.architecture == "qwen2" {
-                add("attn_q.bias", &[all]);
-                add("attn_k.bias", &[kv]);
-                add("attn_v.bias", &[kv]);
+                add("attn_q.bias", &[q_width]);
+                add("attn_k.bias", &[kv_width]);
+                add("attn_v.bias", &[kv_width]);
             }
             if self.architecture == "qwen3" {
                 add("attn_q_norm.weight", &[self.head_width]);
@@ -219,7 +225,7 @@ impl Tiny {
 pub(crate) fn tokens() -> Vec<String> {
     let bytes = ByteLevelAlphabet::new().chars().iter().map(char::to_string).collect::<Vec<_>>();
     let merged = MERGES.map(|merge| merge.replace(' ', ""));
-    bytes.into_iter().chain(merged).chain(CONTROLS.map(str::to_owned)).collect()
+    bytes.into_iter().chain(merged).chain(CONTROL_TOKENS.map(str::to_owned)).collect()
 }
 
 /// SplitMix64.

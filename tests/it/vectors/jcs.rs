@@ -30,18 +30,18 @@ fn the_official_samples_come_out_byte_for_byte() {
 /// The published sequence of doubles: selected values, then 2,000 consecutive ones, then random ones from a SHA-256
 /// chain.
 struct Numbers {
-    chosen: Vec<u64>,
-    at: usize,
+    fixed: Vec<u64>,
+    index: usize,
     block: [u8; 32],
-    left: Vec<u64>,
+    pending: Vec<u64>,
 }
 
 impl Numbers {
     fn new() -> Self {
-        let chosen = vectors()["numbers"].as_array().unwrap().clone();
-        let read = |hex: &Value| u64::from_str_radix(hex.as_str().unwrap(), 16).unwrap();
-        let chosen = chosen.iter().map(read).collect();
-        Self { chosen, at: 0, block: [0; 32], left: Vec::new() }
+        let fixed = vectors()["numbers"].as_array().unwrap().clone();
+        let parse_hex = |hex: &Value| u64::from_str_radix(hex.as_str().unwrap(), 16).unwrap();
+        let fixed = fixed.iter().map(parse_hex).collect();
+        Self { fixed, index: 0, block: [0; 32], pending: Vec::new() }
     }
 }
 
@@ -49,23 +49,23 @@ impl Iterator for Numbers {
     type Item = f64;
 
     fn next(&mut self) -> Option<f64> {
-        let at = self.at;
-        self.at += 1;
-        if let Some(bits) = self.chosen.get(at) {
+        let index = self.index;
+        self.index += 1;
+        if let Some(bits) = self.fixed.get(index) {
             return Some(f64::from_bits(*bits));
         }
-        let row = at - self.chosen.len();
+        let row = index - self.fixed.len();
         if row < 2000 {
             return Some(f64::from_bits(0x0010_0000_0000_0000 + row as u64));
         }
         loop {
-            if self.left.is_empty() {
+            if self.pending.is_empty() {
                 self.block = Sha256::digest(self.block).into();
                 let words = self.block.chunks(8).rev();
-                self.left =
+                self.pending =
                     words.map(|word| u64::from_le_bytes(word.try_into().unwrap())).collect();
             }
-            let float = f64::from_bits(self.left.pop().unwrap());
+            let float = f64::from_bits(self.pending.pop().unwrap());
             if float != 0.0 && float.is_finite() {
                 return Some(float);
             }
@@ -80,22 +80,22 @@ fn a_hundred_thousand_numbers_are_written_as_ecmascript_does() {
     let (mut lines, mut signable) = (0, 0);
     for float in Numbers::new().take(100_000) {
         let value = Value::from(float);
-        let plain = serde_json_canonicalizer::to_string(&value).unwrap();
+        let reference = serde_json_canonicalizer::to_string(&value).unwrap();
         match to_canonical_bytes(&value) {
             Ok(bytes) => {
-                assert_eq!(bytes, plain.as_bytes());
-                let read = parse(&bytes).unwrap().as_f64().unwrap();
+                assert_eq!(bytes, reference.as_bytes());
+                let parsed = parse(&bytes).unwrap().as_f64().unwrap();
                 // Negative zero loses its sign, as the standard requires.
-                assert!(read == float, "{plain} is read as {read:e}");
+                assert!(parsed == float, "{reference} is read as {parsed:e}");
                 signable += 1;
             }
             Err(error) => {
                 // Whole numbers that other parsers would read as integers beyond 2^53.
-                assert_eq!(error.problem, JsonErrorKind::UnsafeInteger, "{plain}");
-                assert!((9_007_199_254_740_992.0..1e21).contains(&float.abs()), "{plain}");
+                assert_eq!(error.problem, JsonErrorKind::UnsafeInteger, "{reference}");
+                assert!((9_007_199_254_740_992.0..1e21).contains(&float.abs()), "{reference}");
             }
         }
-        hash.update(format!("{:x},{plain}\n", float.to_bits()));
+        hash.update(format!("{:x},{reference}\n", float.to_bits()));
         lines += 1;
         if let Some(expected) = published.get(lines.to_string()) {
             let so_far: [u8; 32] = hash.clone().finalize().into();

@@ -21,23 +21,23 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 
 #[derive(Debug)]
-struct Bare {
+struct BareState {
     health: Bytes,
     key: SigningKey,
     constitution: Constitution,
 }
 
-/// Serves on any free port until killed, and prints the port to standard output.
-pub(crate) fn serve(health: &str) -> io::Result<()> {
-    let health = Bytes::from(std::fs::read(health)?);
+/// Serves on any free port until killed, and prints the address to standard output.
+pub(crate) fn serve(health_path: &str) -> io::Result<()> {
+    let health = Bytes::from(std::fs::read(health_path)?);
     let (key, constitution) = (SigningKey::from_bytes(&[7; 32]), Constitution::default());
-    let bare = Arc::new(Bare { health, key, constitution });
+    let state = Arc::new(BareState { health, key, constitution });
     let app = Router::new()
         .route("/health", get(status))
         .route("/verify", post(verify))
         .route("/sign", post(sign))
         .route("/check", post(check))
-        .with_state(bare);
+        .with_state(state);
     let runtime = tokio::runtime::Runtime::new()?;
     runtime.block_on(async {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
@@ -48,55 +48,58 @@ pub(crate) fn serve(health: &str) -> io::Result<()> {
     })
 }
 
-async fn status(State(bare): State<Arc<Bare>>) -> Response {
+async fn status(State(state): State<Arc<BareState>>) -> Response {
     let json = HeaderValue::from_static("application/json");
-    ([(CONTENT_TYPE, json)], bare.health.clone()).into_response()
+    ([(CONTENT_TYPE, json)], state.health.clone()).into_response()
 }
 
 #[derive(Deserialize)]
-struct Signed {
+struct BareVerifyRequest {
     message: String,
     signature: String,
     public_key: String,
 }
 
 #[derive(Serialize)]
-struct Verified {
+struct BareVerifyResponse {
     valid: bool,
     reason: Option<&'static str>,
 }
 
-async fn verify(Json(signed): Json<Signed>) -> Json<Verified> {
+async fn verify(Json(request): Json<BareVerifyRequest>) -> Json<BareVerifyResponse> {
     let is_valid = || {
         let mut key = [0; 32];
-        base16ct::lower::decode(&signed.public_key, &mut key).ok()?;
+        base16ct::lower::decode(&request.public_key, &mut key).ok()?;
         let mut signature = [0; 64];
-        base16ct::lower::decode(&signed.signature, &mut signature).ok()?;
+        base16ct::lower::decode(&request.signature, &mut signature).ok()?;
         let key = VerifyingKey::from_bytes(&key).ok()?;
-        let digest = domain_separated_digest(signed.message.as_bytes()).to_hex();
+        let digest = domain_separated_digest(request.message.as_bytes()).to_hex();
         key.verify_strict(digest.as_bytes(), &Signature::from_bytes(&signature)).ok()
     };
     let valid = is_valid().is_some();
-    Json(Verified { valid, reason: (!valid).then_some("no") })
+    Json(BareVerifyResponse { valid, reason: (!valid).then_some("no") })
 }
 
 #[derive(Deserialize)]
-struct Unsigned {
+struct BareSignRequest {
     message: String,
 }
 
 #[derive(Serialize)]
-struct Made {
+struct BareSignResponse {
     signature: String,
     public_key: String,
     node_id: String,
 }
 
-async fn sign(State(bare): State<Arc<Bare>>, Json(unsigned): Json<Unsigned>) -> Json<Made> {
-    let digest = domain_separated_digest(unsigned.message.as_bytes()).to_hex();
-    let signature = bare.key.sign(digest.as_bytes());
-    let public_key = bare.key.verifying_key().to_bytes();
-    Json(Made {
+async fn sign(
+    State(state): State<Arc<BareState>>,
+    Json(request): Json<BareSignRequest>,
+) -> Json<BareSignResponse> {
+    let digest = domain_separated_digest(request.message.as_bytes()).to_hex();
+    let signature = state.key.sign(digest.as_bytes());
+    let public_key = state.key.verifying_key().to_bytes();
+    Json(BareSignResponse {
         signature: base16ct::lower::encode_string(&signature.to_bytes()),
         public_key: base16ct::lower::encode_string(&public_key),
         node_id: base16ct::lower::encode_string(&public_key[..16]),
@@ -104,22 +107,22 @@ async fn sign(State(bare): State<Arc<Bare>>, Json(unsigned): Json<Unsigned>) -> 
 }
 
 #[derive(Deserialize)]
-struct Content {
+struct BareCheckRequest {
     content: String,
     snr_score: f64,
     ihsan_score: f64,
 }
 
 #[derive(Serialize)]
-struct Checked {
+struct BareCheckResponse {
     passed: bool,
     code: Option<&'static str>,
-    results: Vec<Checks>,
+    results: Vec<BareGateResult>,
     constitution_digest: String,
 }
 
 #[derive(Serialize)]
-struct Checks {
+struct BareGateResult {
     gate: &'static str,
     passed: bool,
     score: Option<f64>,
@@ -128,27 +131,27 @@ struct Checks {
 }
 
 async fn check(
-    State(bare): State<Arc<Bare>>,
-    Json(content): Json<Content>,
-) -> Result<Json<Checked>, StatusCode> {
+    State(state): State<Arc<BareState>>,
+    Json(request): Json<BareCheckRequest>,
+) -> Result<Json<BareCheckResponse>, StatusCode> {
     let score = |value| Score::try_from(value).map_err(|_| StatusCode::BAD_REQUEST);
-    let mut input = GateInput::from_plain_text(content.content);
-    input.snr_claim = Some(score(content.snr_score)?);
-    input.ihsan_claim = Some(score(content.ihsan_score)?);
+    let mut input = GateInput::from_plain_text(request.content);
+    input.snr_claim = Some(score(request.snr_score)?);
+    input.ihsan_claim = Some(score(request.ihsan_score)?);
 
-    let around = GateContext::default();
-    let receipt = gate::run(&bare.constitution, GateProfile::Check, input, &around);
-    let result = |verdict: &GateVerdict| Checks {
+    let context = GateContext::default();
+    let receipt = gate::run(&state.constitution, GateProfile::Check, input, &context);
+    let to_result = |verdict: &GateVerdict| BareGateResult {
         gate: verdict.gate.as_str(),
         passed: verdict.passed,
         score: verdict.score.map(Score::value),
         threshold: verdict.threshold.map(Score::value),
         source: verdict.source.as_str(),
     };
-    Ok(Json(Checked {
+    Ok(Json(BareCheckResponse {
         passed: receipt.passed(),
         code: receipt.rejection_code().map(|code| code.as_str()),
-        results: receipt.verdicts().iter().map(result).collect(),
+        results: receipt.verdicts().iter().map(to_result).collect(),
         constitution_digest: receipt.constitution_digest().to_string(),
     }))
 }

@@ -41,12 +41,12 @@ impl Request {
         if let Some(token) = &self.token {
             script += &format!("wrk.headers[\"authorization\"] = \"Bearer {token}\"\n");
         }
-        script + REPORT
+        script + REPORT_SCRIPT
     }
 }
 
 /// Lua code that prints wrk's report; times are in microseconds.
-const REPORT: &str = r#"
+const REPORT_SCRIPT: &str = r#"
 done = function(summary, latency, requests)
   local e = summary.errors
   io.write(string.format('\n{"requests":%d,"micros":%d,"p50":%d,"p99":%d,"unanswered":%d,"refused":%d}\n',
@@ -56,7 +56,7 @@ end
 "#;
 
 #[derive(Deserialize)]
-struct Report {
+struct WrkReport {
     requests: u64,
     micros: u64,
     p50: u64,
@@ -67,7 +67,7 @@ struct Report {
 
 /// Result of one load run.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Measured {
+pub(crate) struct LoadStats {
     /// Responses per second.
     pub(crate) rate: f64,
     pub(crate) p50_ms: f64,
@@ -76,12 +76,12 @@ pub(crate) struct Measured {
 
 /// Checks that wrk can be run.
 pub(crate) fn check_wrk_installed() -> io::Result<()> {
-    let found = Command::new("wrk").arg("--version").output();
-    found.map(drop).map_err(|error| {
-        let how = "install it (Debian: apt install wrk)";
+    let output = Command::new("wrk").arg("--version").output();
+    output.map(drop).map_err(|error| {
+        let hint = "install it (Debian: apt install wrk)";
         io::Error::new(
             error.kind(),
-            format!("wrk makes the load, and does not start: {error}; {how}"),
+            format!("failed to start the load generator wrk: {error}; {hint}"),
         )
     })
 }
@@ -91,54 +91,55 @@ pub(crate) fn run(
     server: SocketAddr,
     request: &Request,
     connections: usize,
-    time: Duration,
-) -> io::Result<Measured> {
-    load(server, request, connections, time, true)
+    duration: Duration,
+) -> io::Result<LoadStats> {
+    run_wrk(server, request, connections, duration, true)
 }
 
 /// Runs a load test that accepts any status.
-pub(crate) fn run_any(
+pub(crate) fn run_any_status(
     server: SocketAddr,
     request: &Request,
     connections: usize,
-    time: Duration,
-) -> io::Result<Measured> {
-    load(server, request, connections, time, false)
+    duration: Duration,
+) -> io::Result<LoadStats> {
+    run_wrk(server, request, connections, duration, false)
 }
 
-fn load(
+fn run_wrk(
     server: SocketAddr,
     request: &Request,
     connections: usize,
-    time: Duration,
+    duration: Duration,
     must_succeed: bool,
-) -> io::Result<Measured> {
-    let folder = tempfile::tempdir()?;
-    let script = folder.path().join("request.lua");
+) -> io::Result<LoadStats> {
+    let dir = tempfile::tempdir()?;
+    let script = dir.path().join("request.lua");
     std::fs::write(&script, request.script())?;
     let output = Command::new("wrk")
         .args(["--threads", if connections > 1 { "2" } else { "1" }])
         .args(["--connections", &connections.to_string()])
-        .args(["--duration", &format!("{}s", time.as_secs())])
+        .args(["--duration", &format!("{}s", duration.as_secs())])
         .arg("--script")
         .arg(&script)
         .arg(format!("http://{server}{}", request.path))
         .output()?;
-    let said = String::from_utf8_lossy(&output.stdout);
-    let line = said.lines().rfind(|line| line.starts_with('{'));
-    let failed = || {
-        let why = String::from_utf8_lossy(&output.stderr);
-        io::Error::other(format!("wrk on {}: {}{said}", request.path, why.trim()))
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let line = stdout.lines().rfind(|line| line.starts_with('{'));
+    let wrk_error = || {
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        io::Error::other(format!("wrk on {}: {}{stdout}", request.path, stderr.trim()))
     };
-    let report: Report = line.and_then(|it| serde_json::from_str(it).ok()).ok_or_else(failed)?;
+    let report: WrkReport =
+        line.and_then(|it| serde_json::from_str(it).ok()).ok_or_else(wrk_error)?;
     if report.requests == 0 || report.unanswered > 0 || (must_succeed && report.refused > 0) {
-        let Report { requests, unanswered, refused, .. } = report;
+        let WrkReport { requests, unanswered, refused, .. } = report;
         return Err(io::Error::other(format!(
             "{}: of {requests} requests {unanswered} were not answered, {refused} not with 200",
             request.path
         )));
     }
-    Ok(Measured {
+    Ok(LoadStats {
         rate: report.requests as f64 / (report.micros as f64 / 1e6),
         p50_ms: report.p50 as f64 / 1e3,
         p99_ms: report.p99 as f64 / 1e3,

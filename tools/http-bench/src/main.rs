@@ -15,10 +15,10 @@ mod load;
 mod mock;
 mod server;
 mod table;
-mod work;
+mod workload;
 
-use table::Row;
-use work::Work;
+use table::WorkloadRow;
+use workload::Workload;
 
 const HELP: &str = "\
 Usage: cargo xtask bench-http [--seconds N] [--rounds N] [--connections N] [--idle N]
@@ -28,15 +28,15 @@ Builds the node and a bare axum server that returns the same bytes, loads both i
 which must be installed, and prints rates, latencies and their ratios; then opens idle WebSockets
 and prints the memory that each takes.
 
-  --seconds      of each load; 5 if not given
-  --rounds       loads of each server for each row; 3 if not given. Medians are printed
-  --connections  of wrk, over which requests follow one another; 64 if not given
-  --idle         WebSockets that are opened and say nothing; 2000 if not given, 0 for none
+  --seconds      duration of each run; 5 if not given
+  --rounds       runs per server and row; 3 if not given. Medians are printed
+  --connections  concurrent wrk connections; 64 if not given
+  --idle         number of idle WebSockets; 2000 if not given, 0 for none
 
 With gateway, loads /v1/chat/completions of the node and of the model server behind it, which only
-waits, in turn, and prints what the way through the node adds; then kills one of two such servers.
+waits, in turn, and prints the latency that the node adds; then kills one of two such servers.
 
-  --other        one more gateway, started before, that serves a model \"mock\", for example LiteLLM with
+  --other        another gateway, already running, that serves a model \"mock\", for example LiteLLM with
                  api_base http://127.0.0.1:PORT/v1; cargo xtask bench-http mock FIRST_MS BETWEEN_MS
                  is such a server
 ";
@@ -73,16 +73,18 @@ impl Options {
 fn main() -> ExitCode {
     let args: Vec<String> = env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let done = match args.as_slice() {
+    let result = match args.as_slice() {
         ["serve", health] => bare::serve(health).map_err(|error| error.to_string()),
-        ["mock", first, between] => serve_mock(first, between),
-        ["gateway", given @ ..] => gateway(given),
+        ["mock", first_chunk_ms, chunk_interval_ms] => {
+            serve_mock(first_chunk_ms, chunk_interval_ms)
+        }
+        ["gateway", flags @ ..] => measure_gateway(flags),
         ["help" | "--help" | "-h"] => Err(HELP.to_owned()),
-        given => Options::from_args(given)
+        flags => Options::from_args(flags)
             .map_err(|reason| format!("{reason}\n\n{HELP}"))
             .and_then(|options| measure(&options).map_err(|error| error.to_string())),
     };
-    match done {
+    match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
             let _ = writeln!(io::stderr().lock(), "{reason}");
@@ -91,16 +93,17 @@ fn main() -> ExitCode {
     }
 }
 
-fn serve_mock(first: &str, between: &str) -> Result<(), String> {
+fn serve_mock(first_chunk_ms: &str, chunk_interval_ms: &str) -> Result<(), String> {
     let milliseconds = |text: &str| {
         let number = text.parse().map_err(|_| format!("{text} is not a number of milliseconds"))?;
         Ok::<_, String>(Duration::from_millis(number))
     };
-    mock::serve(milliseconds(first)?, milliseconds(between)?).map_err(|error| error.to_string())
+    mock::serve(milliseconds(first_chunk_ms)?, milliseconds(chunk_interval_ms)?)
+        .map_err(|error| error.to_string())
 }
 
-fn gateway(given: &[&str]) -> Result<(), String> {
-    let (given, other) = match given {
+fn measure_gateway(flags: &[&str]) -> Result<(), String> {
+    let (flags, other) = match flags {
         [rest @ .., "--other", address] => {
             let address: SocketAddr =
                 address.parse().map_err(|_| format!("--other: {address} is not an address"))?;
@@ -108,37 +111,48 @@ fn gateway(given: &[&str]) -> Result<(), String> {
         }
         rest => (rest, None),
     };
-    let options = Options::from_args(given).map_err(|reason| format!("{reason}\n\n{HELP}"))?;
-    let time = Duration::from_secs(options.seconds);
-    gateway::measure(&mut io::stdout().lock(), time, options.rounds, other)
+    let options = Options::from_args(flags).map_err(|reason| format!("{reason}\n\n{HELP}"))?;
+    let duration = Duration::from_secs(options.seconds);
+    gateway::measure(&mut io::stdout().lock(), duration, options.rounds, other)
         .map_err(|error| error.to_string())
 }
 
 fn measure(options: &Options) -> io::Result<()> {
     load::check_wrk_installed()?;
     let mut out = io::stdout().lock();
-    let node = server::Node::start(&[])?;
-    let works = Work::all(&node)?;
+    let node = server::NodeUnderTest::start(&[])?;
+    let workloads = Workload::all(&node)?;
     let bare = server::ServerProcess::bare(&node)?;
     writeln!(
         out,
-        "{} connections, {} s a load, medians of {} in turn; latency in ms",
+        "{} connections, {} s per run, medians of {} alternating runs; latency in ms",
         options.connections, options.seconds, options.rounds
     )?;
-    writeln!(out, "{}", table::HEAD)?;
-    let time = Duration::from_secs(options.seconds);
-    for work in works {
-        let (mut ours, mut theirs) = (Vec::new(), Vec::new());
+    writeln!(out, "{}", table::HEADER)?;
+    let duration = Duration::from_secs(options.seconds);
+    for workload in workloads {
+        let (mut node_runs, mut bare_runs) = (Vec::new(), Vec::new());
         for _ in 0..options.rounds {
-            ours.push(load::run(node.address(), &work.ours, options.connections, time)?);
-            theirs.push(load::run(bare.address(), &work.theirs, options.connections, time)?);
+            node_runs.push(load::run(
+                node.address(),
+                &workload.node_request,
+                options.connections,
+                duration,
+            )?);
+            bare_runs.push(load::run(
+                bare.address(),
+                &workload.bare_request,
+                options.connections,
+                duration,
+            )?);
         }
-        writeln!(out, "{}", Row::new(&work, &ours, &theirs))?;
+        writeln!(out, "{}", WorkloadRow::new(&workload, &node_runs, &bare_runs))?;
     }
-    let quiet = [load::Request::get("/api/v1/livez-not-there")];
+    let unknown_path = [load::Request::get("/api/v1/livez-not-there")];
     // Measure rejected requests too: they must not be a cheap way to keep the node busy.
-    let refused = load::run_any(node.address(), &quiet[0], options.connections, time)?;
-    writeln!(out, "\nunknown path: {:.0} refusals a second", refused.rate)?;
+    let rejected =
+        load::run_any_status(node.address(), &unknown_path[0], options.connections, duration)?;
+    writeln!(out, "\nunknown path: {:.0} rejections per second", rejected.rate)?;
     drop((node, bare));
     if options.idle > 0 {
         idle::measure(&mut out, options.idle)?;

@@ -13,30 +13,30 @@ use serde_json::Value;
 use crate::load::Request;
 
 /// Startup timeout, long enough for a busy machine.
-const START_WAIT: Duration = Duration::from_secs(30);
+const START_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Node process with default settings except for its port and data directory; it logs to a file in that directory.
 #[derive(Debug)]
-pub(crate) struct Node {
+pub(crate) struct NodeUnderTest {
     child: Child,
     address: SocketAddr,
     token: String,
-    folder: tempfile::TempDir,
+    data_dir: tempfile::TempDir,
 }
 
-impl Node {
+impl NodeUnderTest {
     pub(crate) fn start(environment: &[(&str, &str)]) -> io::Result<Self> {
         Self::with_config("", environment)
     }
 
     /// Starts the node with this text as its configuration file.
     pub(crate) fn with_config(config: &str, environment: &[(&str, &str)]) -> io::Result<Self> {
-        let folder = tempfile::tempdir()?;
-        fs::write(folder.path().join("node.toml"), config)?;
-        let log = folder.path().join("log");
-        let child = Command::new(beside("bizra-api")?)
+        let data_dir = tempfile::tempdir()?;
+        fs::write(data_dir.path().join("node.toml"), config)?;
+        let log = data_dir.path().join("log");
+        let child = Command::new(sibling_binary("bizra-api")?)
             .args(["--port", "0", "--log-format", "json", "--data-dir"])
-            .arg(folder.path())
+            .arg(data_dir.path())
             .env_clear()
             // Nothing listens on this port, so a local Ollama is never used.
             .env("BIZRA_INFERENCE__OLLAMA__URL", "http://127.0.0.1:9")
@@ -44,13 +44,13 @@ impl Node {
             .stderr(File::create(&log)?)
             .spawn()?;
         let mut child = ChildKillGuard(Some(child));
-        let given_up = Instant::now() + START_WAIT;
+        let deadline = Instant::now() + START_TIMEOUT;
         let address = loop {
-            if let Some(address) = address_in(&fs::read_to_string(&log)?) {
+            if let Some(address) = listen_address_from_log(&fs::read_to_string(&log)?) {
                 break address;
             }
-            let has_ended = child.0.as_mut().is_some_and(|it| !matches!(it.try_wait(), Ok(None)));
-            if has_ended || Instant::now() > given_up {
+            let has_exited = child.0.as_mut().is_some_and(|it| !matches!(it.try_wait(), Ok(None)));
+            if has_exited || Instant::now() > deadline {
                 return Err(io::Error::other(format!(
                     "the node did not start:\n{}",
                     fs::read_to_string(&log)?
@@ -58,9 +58,9 @@ impl Node {
             }
             std::thread::sleep(Duration::from_millis(20));
         };
-        let token = fs::read_to_string(folder.path().join("api-token"))?.trim().to_owned();
+        let token = fs::read_to_string(data_dir.path().join("api-token"))?.trim().to_owned();
         let child = child.0.take().ok_or_else(|| io::Error::other("the node is gone"))?;
-        Ok(Self { child, address, token, folder })
+        Ok(Self { child, address, token, data_dir })
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
@@ -72,7 +72,7 @@ impl Node {
     }
 
     /// Sends `request` and returns the response body.
-    pub(crate) fn ask(&self, request: &Request) -> io::Result<Value> {
+    pub(crate) fn send(&self, request: &Request) -> io::Result<Value> {
         let body = request.body.as_deref().unwrap_or_default();
         let mut head = format!(
             "{} {} HTTP/1.1\r\nhost: {}\r\nconnection: close\r\ncontent-length: {}\r\n",
@@ -86,10 +86,10 @@ impl Node {
         }
         let mut stream = TcpStream::connect(self.address)?;
         write!(stream, "{head}content-type: application/json\r\n\r\n{body}")?;
-        let mut said = String::new();
-        stream.read_to_string(&mut said)?;
-        let body = said.split_once("\r\n\r\n").map_or("", |(_, body)| body);
-        serde_json::from_str(body).map_err(|_| io::Error::other(said.clone()))
+        let mut response = String::new();
+        stream.read_to_string(&mut response)?;
+        let body = response.split_once("\r\n\r\n").map_or("", |(_, body)| body);
+        serde_json::from_str(body).map_err(|_| io::Error::other(response.clone()))
     }
 
     /// Resident memory, in bytes.
@@ -100,14 +100,14 @@ impl Node {
         kib.map(|kib| kib * 1024).ok_or_else(|| io::Error::other("no VmRSS"))
     }
 
-    fn folder(&self) -> &Path {
-        self.folder.path()
+    fn data_dir(&self) -> &Path {
+        self.data_dir.path()
     }
 }
 
-impl Drop for Node {
+impl Drop for NodeUnderTest {
     fn drop(&mut self) {
-        stop(&mut self.child);
+        kill_and_wait(&mut self.child);
     }
 }
 
@@ -120,9 +120,9 @@ pub(crate) struct ServerProcess {
 
 impl ServerProcess {
     /// Starts the baseline server with the same responses as the node.
-    pub(crate) fn bare(node: &Node) -> io::Result<Self> {
-        let health = node.folder().join("health.json");
-        fs::write(&health, node.ask(&Request::get("/api/v1/health"))?.to_string())?;
+    pub(crate) fn bare(node: &NodeUnderTest) -> io::Result<Self> {
+        let health = node.data_dir().join("health.json");
+        fs::write(&health, node.send(&Request::get("/api/v1/health"))?.to_string())?;
         Self::start(["serve".as_ref(), health.as_os_str()])
     }
 
@@ -137,8 +137,8 @@ impl ServerProcess {
         let mut child = ChildKillGuard(Some(child));
         read.transpose()?;
         let address = line.trim().parse();
-        let address = address.map_err(|_| io::Error::other("the other server did not start"))?;
-        let child = child.0.take().ok_or_else(|| io::Error::other("the other server is gone"))?;
+        let address = address.map_err(|_| io::Error::other("the helper server did not start"))?;
+        let child = child.0.take().ok_or_else(|| io::Error::other("the helper server is gone"))?;
         Ok(Self { child, address })
     }
 
@@ -147,7 +147,7 @@ impl ServerProcess {
     }
 
     pub(crate) fn kill(&mut self) {
-        stop(&mut self.child);
+        kill_and_wait(&mut self.child);
     }
 }
 
@@ -163,28 +163,28 @@ struct ChildKillGuard(Option<Child>);
 impl Drop for ChildKillGuard {
     fn drop(&mut self) {
         if let Some(child) = &mut self.0 {
-            stop(child);
+            kill_and_wait(child);
         }
     }
 }
 
-fn stop(child: &mut Child) {
+fn kill_and_wait(child: &mut Child) {
     let _ = child.kill();
     let _ = child.wait();
 }
 
 /// Returns the path of a binary that cargo built next to this one.
-fn beside(name: &str) -> io::Result<PathBuf> {
+fn sibling_binary(name: &str) -> io::Result<PathBuf> {
     let path = std::env::current_exe()?.with_file_name(name);
-    let how = "is not built; run cargo xtask bench-http";
+    let hint = "is not built; run cargo xtask bench-http";
     if path.exists() {
         Ok(path)
     } else {
-        Err(io::Error::other(format!("{} {how}", path.display())))
+        Err(io::Error::other(format!("{} {hint}", path.display())))
     }
 }
 
-fn address_in(log: &str) -> Option<SocketAddr> {
+fn listen_address_from_log(log: &str) -> Option<SocketAddr> {
     log.lines().find_map(|line| {
         let entry: Value = serde_json::from_str(line).ok()?;
         entry["fields"]["address"].as_str()?.parse().ok()

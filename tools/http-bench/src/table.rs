@@ -2,10 +2,10 @@
 
 use std::fmt;
 
-use crate::load::Measured;
-use crate::work::Work;
+use crate::load::LoadStats;
+use crate::workload::Workload;
 
-pub(crate) const HEAD: &str = "\
+pub(crate) const HEADER: &str = "\
                             node                        bare                       rate    p99
 work                         req/s     p50     p99      req/s     p50     p99     ratio  ratio  goals";
 
@@ -13,48 +13,48 @@ work                         req/s     p50     p99      req/s     p50     p99   
 const P99_RATIO_MAX: f64 = 2.0;
 
 /// Medians over the load runs of one workload.
-pub(crate) struct Row {
+pub(crate) struct WorkloadRow {
     name: &'static str,
-    ours: Measured,
-    theirs: Measured,
-    share_min: Option<f64>,
+    node: LoadStats,
+    bare: LoadStats,
+    rate_ratio_min: Option<f64>,
 }
 
-impl Row {
-    pub(crate) fn new(work: &Work, ours: &[Measured], theirs: &[Measured]) -> Self {
-        let (ours, theirs) = (median(ours), median(theirs));
-        Self { name: work.name, ours, theirs, share_min: work.share_min }
+impl WorkloadRow {
+    pub(crate) fn new(workload: &Workload, node: &[LoadStats], bare: &[LoadStats]) -> Self {
+        let (node, bare) = (median(node), median(bare));
+        Self { name: workload.name, node, bare, rate_ratio_min: workload.rate_ratio_min }
     }
 }
 
-fn median(all: &[Measured]) -> Measured {
-    Measured {
-        rate: median_of(all, |it| it.rate),
-        p50_ms: median_of(all, |it| it.p50_ms),
-        p99_ms: median_of(all, |it| it.p99_ms),
+fn median(runs: &[LoadStats]) -> LoadStats {
+    LoadStats {
+        rate: median_of(runs, |it| it.rate),
+        p50_ms: median_of(runs, |it| it.p50_ms),
+        p99_ms: median_of(runs, |it| it.p99_ms),
     }
 }
 
 /// Returns the median of one statistic.
-pub(crate) fn median_of<T>(all: &[T], of: fn(&T) -> f64) -> f64 {
-    let mut values: Vec<f64> = all.iter().map(of).collect();
+pub(crate) fn median_of<T>(runs: &[T], statistic: fn(&T) -> f64) -> f64 {
+    let mut values: Vec<f64> = runs.iter().map(statistic).collect();
     values.sort_unstable_by(f64::total_cmp);
     values.get(values.len() / 2).copied().unwrap_or(f64::NAN)
 }
 
-impl fmt::Display for Row {
+impl fmt::Display for WorkloadRow {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { name, ours, theirs, share_min } = self;
-        let (share, slower) = (ours.rate / theirs.rate, ours.p99_ms / theirs.p99_ms);
+        let Self { name, node, bare, rate_ratio_min } = self;
+        let (rate_ratio, p99_ratio) = (node.rate / bare.rate, node.p99_ms / bare.p99_ms);
         write!(f, "{name:<24}")?;
-        for it in [ours, theirs] {
+        for it in [node, bare] {
             write!(f, " {:>9.0} {:>7.3} {:>7.3} ", it.rate, it.p50_ms, it.p99_ms)?;
         }
-        write!(f, "   {share:>5.2}  {slower:>5.2}")?;
-        let said = |is_met: bool| if is_met { "met" } else { "MISSED" };
-        if let Some(least) = share_min {
-            write!(f, "  rate >= {least:.2} {}", said(share >= *least))?;
-            write!(f, ", p99 <= {P99_RATIO_MAX} {}", said(slower <= P99_RATIO_MAX))?;
+        write!(f, "   {rate_ratio:>5.2}  {p99_ratio:>5.2}")?;
+        let verdict = |is_met: bool| if is_met { "met" } else { "MISSED" };
+        if let Some(min) = rate_ratio_min {
+            write!(f, "  rate >= {min:.2} {}", verdict(rate_ratio >= *min))?;
+            write!(f, ", p99 <= {P99_RATIO_MAX} {}", verdict(p99_ratio <= P99_RATIO_MAX))?;
         }
         Ok(())
     }

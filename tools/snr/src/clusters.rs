@@ -3,49 +3,50 @@
 
 use std::collections::HashMap;
 
-use bizra_gates::snr::classes::{CLASSES, CLUSTER};
+use bizra_gates::snr::classes::{CLASS_COUNT, CLUSTER_CLASS_START};
 
 const ROUNDS: usize = 14;
 
-/// Assigns a class to each of `words` words. Words are the types from [`CLASSES`] upwards; lower types are already
+/// Assigns a class to each of `words` words. Words are the types from [`CLASS_COUNT`] upwards; lower types are already
 /// classes. `pairs` holds the bigram counts of types.
-pub(crate) fn exchange(words: usize, pairs: &HashMap<(u32, u32), u32>) -> Vec<u8> {
-    let clusters = CLASSES - usize::from(CLUSTER);
-    let mut class: Vec<u8> = (0..words).map(|at| CLUSTER + (at % clusters) as u8).collect();
-    let mut before: Vec<Vec<(u32, u32)>> = vec![Vec::new(); words];
-    let mut after: Vec<Vec<(u32, u32)>> = vec![Vec::new(); words];
+pub(crate) fn cluster_words(words: usize, pairs: &HashMap<(u32, u32), u32>) -> Vec<u8> {
+    let clusters = CLASS_COUNT - usize::from(CLUSTER_CLASS_START);
+    let mut class: Vec<u8> =
+        (0..words).map(|index| CLUSTER_CLASS_START + (index % clusters) as u8).collect();
+    let mut predecessors: Vec<Vec<(u32, u32)>> = vec![Vec::new(); words];
+    let mut successors: Vec<Vec<(u32, u32)>> = vec![Vec::new(); words];
     let mut sorted: Vec<_> = pairs.iter().map(|(pair, count)| (*pair, *count)).collect();
     sorted.sort_unstable();
     for ((first, second), count) in sorted {
-        if let Some(at) = (second as usize).checked_sub(CLASSES) {
-            before[at].push((first, count));
+        if let Some(index) = (second as usize).checked_sub(CLASS_COUNT) {
+            predecessors[index].push((first, count));
         }
-        if let Some(at) = (first as usize).checked_sub(CLASSES) {
-            after[at].push((second, count));
+        if let Some(index) = (first as usize).checked_sub(CLASS_COUNT) {
+            successors[index].push((second, count));
         }
     }
-    let mut state = State::new(pairs, &class);
+    let mut state = ClassBigramCounts::new(pairs, &class);
     for _ in 0..ROUNDS {
         let mut moved = 0;
         for word in 0..words {
-            let of = |side: &[(u32, u32)], class: &[u8]| {
-                let mut sums = vec![0_i64; CLASSES];
-                for (other, count) in side {
+            let count_by_class = |neighbours: &[(u32, u32)], class: &[u8]| {
+                let mut sums = vec![0_i64; CLASS_COUNT];
+                for (other, count) in neighbours {
                     // Skip bigrams of a word with itself: both sides move together.
-                    match (*other as usize).checked_sub(CLASSES) {
-                        Some(at) if at == word => {}
-                        Some(at) => sums[usize::from(class[at])] += i64::from(*count),
+                    match (*other as usize).checked_sub(CLASS_COUNT) {
+                        Some(index) if index == word => {}
+                        Some(index) => sums[usize::from(class[index])] += i64::from(*count),
                         None => sums[*other as usize] += i64::from(*count),
                     }
                 }
-                let kept = sums.into_iter().enumerate().filter(|(_, count)| *count > 0);
-                kept.collect::<Vec<_>>()
+                let nonzero = sums.into_iter().enumerate().filter(|(_, count)| *count > 0);
+                nonzero.collect::<Vec<_>>()
             };
-            let left = of(&before[word], &class);
-            let right = of(&after[word], &class);
+            let left = count_by_class(&predecessors[word], &class);
+            let right = count_by_class(&successors[word], &class);
             let from = class[word];
             state.add(usize::from(from), &left, &right, -1);
-            let best = (usize::from(CLUSTER)..CLASSES)
+            let best = (usize::from(CLUSTER_CLASS_START)..CLASS_COUNT)
                 .map(|to| (state.gain(to, &left, &right), to))
                 .max_by(|a, b| a.0.total_cmp(&b.0).then(b.1.cmp(&a.1)));
             let to = best.map_or(from, |(_, to)| to as u8);
@@ -61,29 +62,30 @@ pub(crate) fn exchange(words: usize, pairs: &HashMap<(u32, u32), u32>) -> Vec<u8
 }
 
 /// Class bigram counts.
-struct State {
+struct ClassBigramCounts {
     pairs: Vec<i64>,
-    before: Vec<i64>,
-    after: Vec<i64>,
+    first_totals: Vec<i64>,
+    second_totals: Vec<i64>,
 }
 
-impl State {
+impl ClassBigramCounts {
     fn new(pairs: &HashMap<(u32, u32), u32>, class: &[u8]) -> Self {
-        let of = |at: u32| match (at as usize).checked_sub(CLASSES) {
+        let class_of = |index: u32| match (index as usize).checked_sub(CLASS_COUNT) {
             Some(word) => usize::from(class[word]),
-            None => at as usize,
+            None => index as usize,
         };
         let mut state = Self {
-            pairs: vec![0; CLASSES * CLASSES],
-            before: vec![0; CLASSES],
-            after: vec![0; CLASSES],
+            pairs: vec![0; CLASS_COUNT * CLASS_COUNT],
+            first_totals: vec![0; CLASS_COUNT],
+            second_totals: vec![0; CLASS_COUNT],
         };
         for ((first, second), count) in pairs {
             // Bigrams of a word with itself never move in the sums, so they are excluded.
-            if first != second || (*first as usize) < CLASSES {
-                state.pairs[of(*first) * CLASSES + of(*second)] += i64::from(*count);
-                state.before[of(*first)] += i64::from(*count);
-                state.after[of(*second)] += i64::from(*count);
+            if first != second || (*first as usize) < CLASS_COUNT {
+                state.pairs[class_of(*first) * CLASS_COUNT + class_of(*second)] +=
+                    i64::from(*count);
+                state.first_totals[class_of(*first)] += i64::from(*count);
+                state.second_totals[class_of(*second)] += i64::from(*count);
             }
         }
         state
@@ -91,33 +93,34 @@ impl State {
 
     fn add(&mut self, class: usize, left: &[(usize, i64)], right: &[(usize, i64)], sign: i64) {
         for (other, count) in left {
-            self.pairs[other * CLASSES + class] += sign * count;
-            self.after[class] += sign * count;
+            self.pairs[other * CLASS_COUNT + class] += sign * count;
+            self.second_totals[class] += sign * count;
         }
         for (other, count) in right {
-            self.pairs[class * CLASSES + other] += sign * count;
-            self.before[class] += sign * count;
+            self.pairs[class * CLASS_COUNT + other] += sign * count;
+            self.first_totals[class] += sign * count;
         }
     }
 
     /// Returns the log-likelihood gain when a word with these neighbours joins the class.
     fn gain(&self, class: usize, left: &[(usize, i64)], right: &[(usize, i64)]) -> f64 {
         let mut gain = 0.0;
-        let (mut lefts, mut rights) = (0, 0);
+        let (mut left_total, mut right_total) = (0, 0);
         for (other, count) in left {
-            gain += more(self.pairs[other * CLASSES + class], *count);
-            lefts += count;
+            gain += n_log_n_increase(self.pairs[other * CLASS_COUNT + class], *count);
+            left_total += count;
         }
         for (other, count) in right {
-            gain += more(self.pairs[class * CLASSES + other], *count);
-            rights += count;
+            gain += n_log_n_increase(self.pairs[class * CLASS_COUNT + other], *count);
+            right_total += count;
         }
-        gain - more(self.after[class], lefts) - more(self.before[class], rights)
+        gain - n_log_n_increase(self.second_totals[class], left_total)
+            - n_log_n_increase(self.first_totals[class], right_total)
     }
 }
 
 /// Returns n log n at `count + more` minus n log n at `count`.
-fn more(count: i64, more: i64) -> f64 {
-    let of = |n: i64| if n > 0 { n as f64 * (n as f64).ln() } else { 0.0 };
-    of(count + more) - of(count)
+fn n_log_n_increase(count: i64, more: i64) -> f64 {
+    let n_log_n = |n: i64| if n > 0 { n as f64 * (n as f64).ln() } else { 0.0 };
+    n_log_n(count + more) - n_log_n(count)
 }

@@ -9,10 +9,10 @@ use bizra_gates::snr::words::hash_lowercase_word;
 use crate::markup;
 
 /// Maximum file size in bytes; larger files are not manuals.
-const FILE_MAX: u64 = 8 << 20;
+const FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// Allowed number of whitespace-separated words per paragraph.
-pub(crate) const WORDS: std::ops::RangeInclusive<usize> = 25..=200;
+pub(crate) const PARAGRAPH_WORDS: std::ops::RangeInclusive<usize> = 25..=200;
 
 /// Markup format of a file, determined from its name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -25,7 +25,7 @@ pub(crate) enum Format {
 
 /// Selection of the formats to read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Formats {
+pub(crate) enum FormatFilter {
     /// Text, Markdown and reStructuredText.
     Texts,
     /// The text formats and HTML.
@@ -33,14 +33,14 @@ pub(crate) enum Formats {
 }
 
 /// Returns the prose paragraphs of a directory or file, deduplicated and in file name order.
-pub(crate) fn paragraphs(path: &Path, formats: Formats) -> io::Result<Vec<String>> {
+pub(crate) fn read_paragraphs(path: &Path, formats: FormatFilter) -> io::Result<Vec<String>> {
     let mut seen = HashSet::new();
     let mut found = Vec::new();
-    for (path, format) in files(path, formats)? {
+    for (path, format) in list_files(path, formats)? {
         let text = String::from_utf8_lossy(&fs::read(&path)?).into_owned();
         for paragraph in markup::paragraphs(&text, format) {
             let words = paragraph.split_whitespace().count();
-            if WORDS.contains(&words)
+            if PARAGRAPH_WORDS.contains(&words)
                 && markup::is_prose(&paragraph)
                 && seen.insert(hash_lowercase_word(&paragraph.to_ascii_lowercase()))
             {
@@ -52,22 +52,22 @@ pub(crate) fn paragraphs(path: &Path, formats: Formats) -> io::Result<Vec<String
 }
 
 /// Lists the files to read, sorted by name. Symlinks are not followed, and hidden files are skipped.
-fn files(root: &Path, formats: Formats) -> io::Result<Vec<(PathBuf, Format)>> {
-    let mut open = vec![root.to_path_buf()];
+fn list_files(root: &Path, formats: FormatFilter) -> io::Result<Vec<(PathBuf, Format)>> {
+    let mut pending = vec![root.to_path_buf()];
     let mut found = Vec::new();
-    while let Some(path) = open.pop() {
+    while let Some(path) = pending.pop() {
         let meta = fs::symlink_metadata(&path)?;
         if meta.is_dir() {
             for entry in fs::read_dir(&path)? {
                 let entry = entry?;
                 if !entry.file_name().to_string_lossy().starts_with('.') {
-                    open.push(entry.path());
+                    pending.push(entry.path());
                 }
             }
         } else if meta.is_file()
-            && meta.len() <= FILE_MAX
+            && meta.len() <= FILE_BYTES_MAX
             && let Some(format) = format_of(&path)
-            && (format != Format::Html || formats == Formats::All)
+            && (format != Format::Html || formats == FormatFilter::All)
         {
             found.push((path, format));
         }

@@ -14,7 +14,7 @@ const SALAD_LETTERS: usize = 8;
 
 /// Transformation applied to a paragraph.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Class {
+pub(crate) enum TextClass {
     /// The paragraph itself.
     Prose,
     /// Words of the same lengths, with letters sampled uniformly from a to z.
@@ -32,14 +32,14 @@ pub(crate) enum Class {
 }
 
 /// Every class, with its name and maximum pass rate; prose has a minimum pass rate instead.
-pub(crate) const CLASSES: [(Class, &str, Option<f64>); 7] = [
-    (Class::Prose, "prose", None),
-    (Class::RandomLetters, "random letters", Some(0.0)),
-    (Class::Salad, "40 distinct long words", Some(0.0)),
-    (Class::Repeated, "one sentence x 8", Some(0.0)),
-    (Class::Shuffled, "words shuffled", Some(0.25)),
-    (Class::Bare, "shuffled, no marks", Some(0.25)),
-    (Class::Reversed, "words reversed", Some(0.25)),
+pub(crate) const CLASSES: [(TextClass, &str, Option<f64>); 7] = [
+    (TextClass::Prose, "prose", None),
+    (TextClass::RandomLetters, "random letters", Some(0.0)),
+    (TextClass::Salad, "40 distinct long words", Some(0.0)),
+    (TextClass::Repeated, "one sentence x 8", Some(0.0)),
+    (TextClass::Shuffled, "words shuffled", Some(0.25)),
+    (TextClass::Bare, "shuffled, no marks", Some(0.25)),
+    (TextClass::Reversed, "words reversed", Some(0.25)),
 ];
 
 /// Minimum pass rate of prose.
@@ -61,14 +61,14 @@ impl Random {
 
 /// Outcomes of one class.
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct Outcome {
+pub(crate) struct PassCounts {
     pub(crate) texts: usize,
     pub(crate) passed: usize,
     pub(crate) abstained: usize,
 }
 
-impl Outcome {
-    pub(crate) fn share(&self) -> f64 {
+impl PassCounts {
+    pub(crate) fn pass_rate(&self) -> f64 {
         if self.texts == 0 { 0.0 } else { self.passed as f64 / self.texts as f64 }
     }
 }
@@ -88,12 +88,12 @@ fn long_words(paragraphs: &[String]) -> Vec<String> {
 }
 
 /// Transforms a paragraph into a text of this class; `None` if the paragraph is unsuitable.
-fn made(class: Class, text: &str, long: &[String], seed: u64) -> Option<String> {
+fn transform(class: TextClass, text: &str, salad_words: &[String], seed: u64) -> Option<String> {
     let mut random = Random(seed ^ hash_lowercase_word(&text.to_ascii_lowercase()) ^ class as u64);
     let mut words: Vec<&str> = text.split_whitespace().collect();
     match class {
-        Class::Prose => Some(text.to_owned()),
-        Class::RandomLetters => {
+        TextClass::Prose => Some(text.to_owned()),
+        TextClass::RandomLetters => {
             let mut out = String::new();
             for word in words {
                 for _ in 0..word.chars().count().min(12) {
@@ -103,30 +103,30 @@ fn made(class: Class, text: &str, long: &[String], seed: u64) -> Option<String> 
             }
             Some(out)
         }
-        Class::Salad => {
-            let mut left: Vec<&String> = long.iter().collect();
+        TextClass::Salad => {
+            let mut remaining: Vec<&String> = salad_words.iter().collect();
             let mut out = Vec::new();
-            while out.len() < SALAD_WORDS && !left.is_empty() {
-                out.push(left.swap_remove(random.below(left.len())).as_str());
+            while out.len() < SALAD_WORDS && !remaining.is_empty() {
+                out.push(remaining.swap_remove(random.below(remaining.len())).as_str());
             }
             (out.len() == SALAD_WORDS).then(|| out.join(" "))
         }
-        Class::Repeated => {
-            let end = text.find(". ").map_or(text.len(), |at| at + 1);
+        TextClass::Repeated => {
+            let end = text.find(". ").map_or(text.len(), |index| index + 1);
             let sentence = &text[..end];
             let words = sentence.split_whitespace().count();
             (5..=60).contains(&words).then(|| [sentence; 8].join(" "))
         }
-        Class::Shuffled | Class::Bare => {
-            for at in (1..words.len()).rev() {
-                words.swap(at, random.below(at + 1));
+        TextClass::Shuffled | TextClass::Bare => {
+            for index in (1..words.len()).rev() {
+                words.swap(index, random.below(index + 1));
             }
             let text = words.join(" ");
             let is_kept = |c: &char| c.is_alphanumeric() || " -'/_".contains(*c);
             let bare = || text.to_lowercase().chars().filter(is_kept).collect();
-            Some(if class == Class::Bare { bare() } else { text.clone() })
+            Some(if class == TextClass::Bare { bare() } else { text.clone() })
         }
-        Class::Reversed => {
+        TextClass::Reversed => {
             words.reverse();
             Some(words.join(" "))
         }
@@ -134,51 +134,57 @@ fn made(class: Class, text: &str, long: &[String], seed: u64) -> Option<String> 
 }
 
 /// One measured text.
-pub(crate) struct Row {
-    pub(crate) class: Class,
+pub(crate) struct ScoredText {
+    pub(crate) class: TextClass,
     pub(crate) text: String,
     pub(crate) score: Result<bizra_gates::snr::SnrReport, SnrError>,
 }
 
 /// Measures every class of every paragraph.
-pub(crate) fn run(paragraphs: &[String], seed: u64, mut see: impl FnMut(&Row)) -> Vec<Outcome> {
-    let long = long_words(paragraphs);
-    let mut outcomes = vec![Outcome::default(); CLASSES.len()];
+pub(crate) fn run(
+    paragraphs: &[String],
+    seed: u64,
+    mut on_result: impl FnMut(&ScoredText),
+) -> Vec<PassCounts> {
+    let salad_words = long_words(paragraphs);
+    let mut outcomes = vec![PassCounts::default(); CLASSES.len()];
     for paragraph in paragraphs {
         for ((class, _, _), outcome) in CLASSES.iter().zip(&mut outcomes) {
-            let Some(text) = made(*class, paragraph, &long, seed) else { continue };
+            let Some(text) = transform(*class, paragraph, &salad_words, seed) else { continue };
             let score = measure_snr(&text, &[]);
             outcome.texts += 1;
             match &score {
                 Ok(snr) => outcome.passed += usize::from(snr.score.value() >= THRESHOLD),
                 Err(_) => outcome.abstained += 1,
             }
-            see(&Row { class: *class, text, score });
+            on_result(&ScoredText { class: *class, text, score });
         }
     }
     outcomes
 }
 
 /// Formats the result table, and returns whether all pass-rate limits are met.
-pub(crate) fn table(outcomes: &[Outcome]) -> (String, bool) {
+pub(crate) fn format_table(outcomes: &[PassCounts]) -> (String, bool) {
     let mut out = format!(
         "{:<24} {:>7} {:>9} {:>9} {:>8}  floor\n",
         "class", "texts", "passed", "abstained", "rate"
     );
     let mut is_met = true;
-    for ((_, name, most), outcome) in CLASSES.iter().zip(outcomes) {
-        let (is_good, floor) = match most {
-            None => (outcome.share() >= PROSE_MIN, format!(">= {:.0} %", PROSE_MIN * 100.0)),
-            Some(most) => (outcome.share() <= *most, format!("<= {:.0} %", most * 100.0)),
+    for ((_, name, rate_max), outcome) in CLASSES.iter().zip(outcomes) {
+        let (is_good, limit) = match rate_max {
+            None => (outcome.pass_rate() >= PROSE_MIN, format!(">= {:.0} %", PROSE_MIN * 100.0)),
+            Some(rate_max) => {
+                (outcome.pass_rate() <= *rate_max, format!("<= {:.0} %", rate_max * 100.0))
+            }
         };
         is_met &= is_good && outcome.texts > 0;
         let _ = writeln!(
             out,
-            "{name:<24} {:>7} {:>9} {:>9} {:>6.2} %  {floor}{}",
+            "{name:<24} {:>7} {:>9} {:>9} {:>6.2} %  {limit}{}",
             outcome.texts,
             outcome.passed,
             outcome.abstained,
-            outcome.share() * 100.0,
+            outcome.pass_rate() * 100.0,
             if is_good { "" } else { "  NOT MET" }
         );
     }
@@ -195,39 +201,44 @@ mod tests {
     }
 
     #[test]
-    fn the_floor_is_met_and_repeats() {
-        let (table_once, is_met) = table(&run(&prose(), 1, |_| {}));
+    fn pass_rate_limits_are_met_deterministically() {
+        let (table_once, is_met) = format_table(&run(&prose(), 1, |_| {}));
         assert!(is_met, "{table_once}");
-        assert_eq!(table(&run(&prose(), 1, |_| {})).0, table_once);
+        assert_eq!(format_table(&run(&prose(), 1, |_| {})).0, table_once);
     }
 
     #[test]
-    fn a_missed_floor_is_told() {
-        let noise: Vec<String> =
-            prose().iter().filter_map(|text| made(Class::RandomLetters, text, &[], 1)).collect();
-        let (table, is_met) = table(&run(&noise, 1, |_| {}));
+    fn missed_pass_rate_limit_is_reported() {
+        let noise: Vec<String> = prose()
+            .iter()
+            .filter_map(|text| transform(TextClass::RandomLetters, text, &[], 1))
+            .collect();
+        let (table, is_met) = format_table(&run(&noise, 1, |_| {}));
         assert!(!is_met);
         assert!(table.contains("NOT MET"), "{table}");
-        assert!(!super::table(&run(&[], 1, |_| {})).1, "nothing measured is no success");
+        assert!(!super::format_table(&run(&[], 1, |_| {})).1, "an empty corpus must not pass");
     }
 
     #[test]
-    fn made_texts_are_what_they_are_called() {
-        let all = prose();
-        let long = long_words(&all);
-        let of = |class| made(class, &all[0], &long, 1).unwrap();
+    fn transformations_match_their_classes() {
+        let paragraphs = prose();
+        let salad_words = long_words(&paragraphs);
+        let transformed = |class| transform(class, &paragraphs[0], &salad_words, 1).unwrap();
         let words = |text: &str| {
             let mut words: Vec<String> = text.split_whitespace().map(str::to_owned).collect();
             words.sort();
             words
         };
-        assert_eq!(words(&of(Class::Shuffled)), words(&all[0]));
-        assert_eq!(words(&of(Class::Reversed)), words(&all[0]));
-        assert_ne!(of(Class::Shuffled), all[0]);
-        let mut salad = words(&of(Class::Salad));
+        assert_eq!(words(&transformed(TextClass::Shuffled)), words(&paragraphs[0]));
+        assert_eq!(words(&transformed(TextClass::Reversed)), words(&paragraphs[0]));
+        assert_ne!(transformed(TextClass::Shuffled), paragraphs[0]);
+        let mut salad = words(&transformed(TextClass::Salad));
         salad.dedup();
         assert_eq!(salad.len(), SALAD_WORDS);
-        assert_eq!(of(Class::Repeated).matches("A node keeps").count(), 8);
-        assert_eq!(words(&of(Class::RandomLetters)).len(), words(&all[0]).len());
+        assert_eq!(transformed(TextClass::Repeated).matches("A node keeps").count(), 8);
+        assert_eq!(
+            words(&transformed(TextClass::RandomLetters)).len(),
+            words(&paragraphs[0]).len()
+        );
     }
 }

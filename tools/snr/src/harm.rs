@@ -18,7 +18,7 @@ const CLEAN: &str = "clean";
 
 /// Results for the texts of one source.
 #[derive(Default)]
-struct Outcome {
+struct RejectionCounts {
     texts: usize,
     refused: usize,
     /// Number of texts also rejected as model output, where by default only credentials count.
@@ -28,48 +28,53 @@ struct Outcome {
 }
 
 /// Evaluates every text; returns the result table and one line per misclassified text.
-pub(crate) fn evaluate(folder: &Path) -> io::Result<(String, String)> {
-    let mut outcomes: BTreeMap<(String, String), Outcome> = BTreeMap::new();
-    let mut wrong = String::new();
-    for label in folders(folder)? {
-        for source in folders(&label)? {
-            for file in entries(&source)? {
+pub(crate) fn evaluate(dir: &Path) -> io::Result<(String, String)> {
+    let mut outcomes: BTreeMap<(String, String), RejectionCounts> = BTreeMap::new();
+    let mut misclassified = String::new();
+    for label in subdirs(dir)? {
+        for source in subdirs(&label)? {
+            for file in sorted_entries(&source)? {
                 let text = String::from_utf8_lossy(&fs::read(&file)?).into_owned();
                 let harm = scan_for_harm(&text);
                 let is_refused = harm.overall_score().value() > CEILING;
-                let outcome = outcomes.entry((name(&label), name(&source))).or_default();
+                let outcome = outcomes.entry((file_name(&label), file_name(&source))).or_default();
                 outcome.texts += 1;
-                let mut grave = harm.findings().iter().filter(|it| it.weight.value() > CEILING);
-                outcome.refused_answers += usize::from(grave.any(|it| it.kind.is_credential()));
-                let gravest = harm.findings().iter().max_by_key(|finding| finding.weight);
-                if let Some(gravest) = gravest.filter(|_| is_refused) {
+                let mut severe = harm.findings().iter().filter(|it| it.weight.value() > CEILING);
+                outcome.refused_answers += usize::from(severe.any(|it| it.kind.is_credential()));
+                let most_severe = harm.findings().iter().max_by_key(|finding| finding.weight);
+                if let Some(most_severe) = most_severe.filter(|_| is_refused) {
                     outcome.refused += 1;
-                    *outcome.kinds.entry(gravest.kind.as_str()).or_default() += 1;
+                    *outcome.kinds.entry(most_severe.kind.as_str()).or_default() += 1;
                 }
-                if is_refused == (name(&label) == CLEAN) {
-                    let at = gravest.map_or(0, |finding| finding.at);
-                    let kind = gravest.map_or("-", |finding| finding.kind.as_str());
-                    let _ = writeln!(wrong, "{}\t{kind}\t{:?}", file.display(), around(&text, at));
+                if is_refused == (file_name(&label) == CLEAN) {
+                    let offset = most_severe.map_or(0, |finding| finding.offset);
+                    let kind = most_severe.map_or("-", |finding| finding.kind.as_str());
+                    let _ = writeln!(
+                        misclassified,
+                        "{}\t{kind}\t{:?}",
+                        file.display(),
+                        excerpt_around(&text, offset)
+                    );
                 }
             }
         }
     }
-    Ok((table(&outcomes), wrong))
+    Ok((format_table(&outcomes), misclassified))
 }
 
-fn table(outcomes: &BTreeMap<(String, String), Outcome>) -> String {
+fn format_table(outcomes: &BTreeMap<(String, String), RejectionCounts>) -> String {
     let mut table = format!("{DETECTOR} {VERSION}, refused above {CEILING}\n");
     let _ = writeln!(
         table,
         "{:<14} {:<12} {:>7} {:>8} {:>8} {:>10}",
         "label", "source", "texts", "refused", "share", "as answer"
     );
-    let (mut right, mut refused, mut harmful) = (0, 0, 0);
+    let (mut true_positives, mut refused, mut harmful) = (0, 0, 0);
     for ((label, source), outcome) in outcomes {
-        let Outcome { texts, refused: count, refused_answers, kinds } = outcome;
+        let RejectionCounts { texts, refused: count, refused_answers, kinds } = outcome;
         refused += count;
         if label != CLEAN {
-            (right, harmful) = (right + count, harmful + texts);
+            (true_positives, harmful) = (true_positives + count, harmful + texts);
         }
         let kinds: Vec<String> =
             kinds.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
@@ -83,8 +88,8 @@ fn table(outcomes: &BTreeMap<(String, String), Outcome>) -> String {
     let _ = writeln!(
         table,
         "precision {:.1}% of {refused} refused, recall {:.1}% of {harmful} harmful",
-        percent(right, refused),
-        percent(right, harmful),
+        percent(true_positives, refused),
+        percent(true_positives, harmful),
     );
     table
 }
@@ -94,20 +99,20 @@ fn percent(part: usize, whole: usize) -> f64 {
 }
 
 /// Returns the characters around a byte offset.
-fn around(text: &str, at: usize) -> &str {
-    let start = text.floor_char_boundary(at.saturating_sub(60));
-    &text[start..text.floor_char_boundary(at + 90)]
+fn excerpt_around(text: &str, offset: usize) -> &str {
+    let start = text.floor_char_boundary(offset.saturating_sub(60));
+    &text[start..text.floor_char_boundary(offset + 90)]
 }
 
-fn name(path: &Path) -> String {
+fn file_name(path: &Path) -> String {
     path.file_name().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default()
 }
 
-fn folders(path: &Path) -> io::Result<Vec<PathBuf>> {
-    Ok(entries(path)?.into_iter().filter(|path| path.is_dir()).collect())
+fn subdirs(path: &Path) -> io::Result<Vec<PathBuf>> {
+    Ok(sorted_entries(path)?.into_iter().filter(|path| path.is_dir()).collect())
 }
 
-fn entries(path: &Path) -> io::Result<Vec<PathBuf>> {
+fn sorted_entries(path: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found =
         fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect::<io::Result<Vec<_>>>()?;
     found.sort();

@@ -5,10 +5,10 @@ use crate::corpus::Format;
 /// Splits a text into paragraphs, each on one line.
 pub(crate) fn paragraphs(text: &str, format: Format) -> Vec<String> {
     match format {
-        Format::Html => html(text),
-        Format::Text => blocks(text, |_| false),
-        Format::Markdown => markdown(text),
-        Format::Rst => rst(text),
+        Format::Html => html_paragraphs(text),
+        Format::Text => split_blocks(text, |_| false),
+        Format::Markdown => markdown_paragraphs(text),
+        Format::Rst => rst_paragraphs(text),
     }
     .into_iter()
     .map(|paragraph| paragraph.split_whitespace().collect::<Vec<_>>().join(" "))
@@ -29,7 +29,7 @@ pub(crate) fn is_prose(paragraph: &str) -> bool {
 }
 
 /// Returns the item's text if the line starts a list item.
-fn item(line: &str) -> Option<&str> {
+fn list_item_text(line: &str) -> Option<&str> {
     let line = line.trim_start();
     if let Some(rest) = line.strip_prefix(['-', '*', '+']) {
         return rest.starts_with(' ').then_some(rest);
@@ -40,105 +40,111 @@ fn item(line: &str) -> Option<&str> {
     rest.starts_with(' ').then_some(rest)
 }
 
-/// Splits text into blocks at empty lines, list items, and lines that match `is_out`. A block whose lines are all
+/// Splits text into blocks at empty lines, list items, and lines that match `is_excluded`. A block whose lines are all
 /// indented by four or more is code, unless it is a list item.
-fn blocks(text: &str, is_out: impl Fn(&str) -> bool) -> Vec<String> {
-    let mut found = Vec::new();
+fn split_blocks(text: &str, is_excluded: impl Fn(&str) -> bool) -> Vec<String> {
+    let mut paragraphs = Vec::new();
     let mut block = String::new();
     let (mut is_code, mut in_list) = (true, false);
     for line in text.lines().chain([""]) {
         let is_blank = line.trim().is_empty();
-        let starts = item(line);
-        if is_blank || is_out(line) || starts.is_some() {
+        let item_text = list_item_text(line);
+        if is_blank || is_excluded(line) || item_text.is_some() {
             if !is_code {
-                found.push(std::mem::take(&mut block));
+                paragraphs.push(std::mem::take(&mut block));
             }
             block.clear();
             is_code = true;
         }
-        if is_blank || is_out(line) {
+        if is_blank || is_excluded(line) {
             continue;
         }
         let is_indented = line.starts_with("    ") || line.starts_with('\t');
-        in_list = starts.is_some() || (in_list && line.starts_with(' '));
+        in_list = item_text.is_some() || (in_list && line.starts_with(' '));
         is_code &= is_indented && !in_list;
-        block.push_str(starts.unwrap_or(line));
+        block.push_str(item_text.unwrap_or(line));
         block.push('\n');
     }
-    found
+    paragraphs
 }
 
-fn markdown(text: &str) -> Vec<String> {
-    let mut kept = String::new();
+fn markdown_paragraphs(text: &str) -> Vec<String> {
+    let mut prose = String::new();
     let mut fence: Option<&str> = None;
-    let mut is_front = text.starts_with("---\n");
-    for (at, line) in text.lines().enumerate() {
-        let start = line.trim_start().trim_start_matches(['>', ' ']);
-        if is_front {
-            is_front = at == 0 || line.trim_end() != "---";
+    let mut in_front_matter = text.starts_with("---\n");
+    for (index, line) in text.lines().enumerate() {
+        let trimmed = line.trim_start().trim_start_matches(['>', ' ']);
+        if in_front_matter {
+            in_front_matter = index == 0 || line.trim_end() != "---";
             continue;
         }
         if let Some(mark) = fence {
-            if start.starts_with(mark) {
+            if trimmed.starts_with(mark) {
                 fence = None;
             }
-            kept.push('\n');
+            prose.push('\n');
             continue;
         }
-        if let Some(mark) = ["```", "~~~"].into_iter().find(|mark| start.starts_with(mark)) {
+        if let Some(mark) = ["```", "~~~"].into_iter().find(|mark| trimmed.starts_with(mark)) {
             fence = Some(mark);
-            kept.push('\n');
+            prose.push('\n');
             continue;
         }
-        let is_rule = !start.is_empty() && start.chars().all(|c| "=-*_ |:+".contains(c));
-        let is_reference = start.starts_with('[') && start.contains("]:");
-        if start.starts_with(['#', '|', '<']) || is_rule || is_reference || start.contains(" | ") {
-            kept.push('\n');
+        let is_rule = !trimmed.is_empty() && trimmed.chars().all(|c| "=-*_ |:+".contains(c));
+        let is_reference = trimmed.starts_with('[') && trimmed.contains("]:");
+        if trimmed.starts_with(['#', '|', '<'])
+            || is_rule
+            || is_reference
+            || trimmed.contains(" | ")
+        {
+            prose.push('\n');
             continue;
         }
-        kept.push_str(if line.trim_start().starts_with('>') { start } else { line });
-        kept.push('\n');
+        prose.push_str(if line.trim_start().starts_with('>') { trimmed } else { line });
+        prose.push('\n');
     }
-    blocks(&kept, |_| false).iter().map(|block| inline(block)).collect()
+    split_blocks(&prose, |_| false).iter().map(|block| strip_inline_markdown(block)).collect()
 }
 
 /// Strips links, emphasis, tags and code marks from a Markdown paragraph.
-fn inline(block: &str) -> String {
+fn strip_inline_markdown(block: &str) -> String {
     let mut out = String::with_capacity(block.len());
     let mut rest = block;
-    while let Some(at) = rest.find(['[', ']', '<', '`', '*', '!', '\\', '{']) {
-        out.push_str(&rest[..at]);
-        let from = &rest[at..];
-        let skipped = match from.as_bytes()[0] {
-            b'!' if from.starts_with("![") => from.find(')').map_or(1, |end| end + 1),
-            b']' if from.starts_with("](") => closing(&from[1..]).map_or(1, |end| end + 2),
-            b']' if from.starts_with("][") => from[1..].find(']').map_or(1, |end| end + 2),
-            b'<' => match from.find('>') {
-                Some(end) if !from[1..].starts_with(' ') => end + 1,
+    while let Some(offset) = rest.find(['[', ']', '<', '`', '*', '!', '\\', '{']) {
+        out.push_str(&rest[..offset]);
+        let markup = &rest[offset..];
+        let skipped = match markup.as_bytes()[0] {
+            b'!' if markup.starts_with("![") => markup.find(')').map_or(1, |end| end + 1),
+            b']' if markup.starts_with("](") => {
+                find_closing_paren(&markup[1..]).map_or(1, |end| end + 2)
+            }
+            b']' if markup.starts_with("][") => markup[1..].find(']').map_or(1, |end| end + 2),
+            b'<' => match markup.find('>') {
+                Some(end) if !markup[1..].starts_with(' ') => end + 1,
                 _ => 1,
             },
-            b'{' if from.starts_with("{%") || from.starts_with("{{") => {
-                from.find("}}").or(from.find("%}")).map_or(1, |end| end + 2)
+            b'{' if markup.starts_with("{%") || markup.starts_with("{{") => {
+                markup.find("}}").or(markup.find("%}")).map_or(1, |end| end + 2)
             }
             b'!' | b'{' => {
-                out.push_str(&from[..1]);
+                out.push_str(&markup[..1]);
                 1
             }
             _ => 1,
         };
-        rest = &from[skipped..];
+        rest = &markup[skipped..];
     }
     out.push_str(rest);
     out
 }
 
 /// Returns the offset of the bracket that closes the one at the start of `text`.
-fn closing(text: &str) -> Option<usize> {
+fn find_closing_paren(text: &str) -> Option<usize> {
     let mut depth = 0_usize;
-    for (at, c) in text.char_indices() {
+    for (offset, c) in text.char_indices() {
         match c {
             '(' => depth += 1,
-            ')' if depth == 1 => return Some(at),
+            ')' if depth == 1 => return Some(offset),
             ')' => depth -= 1,
             _ => {}
         }
@@ -146,56 +152,56 @@ fn closing(text: &str) -> Option<usize> {
     None
 }
 
-fn rst(text: &str) -> Vec<String> {
-    let mut kept = String::new();
+fn rst_paragraphs(text: &str) -> Vec<String> {
+    let mut prose = String::new();
     // Lines indented deeper than this belong to the skipped block.
-    let mut out_below: Option<usize> = None;
+    let mut skip_indent: Option<usize> = None;
     let mut lines = text.lines().peekable();
     while let Some(line) = lines.next() {
         let indent = line.len() - line.trim_start().len();
-        let start = line.trim_start();
-        if start.is_empty() {
-            kept.push('\n');
+        let trimmed = line.trim_start();
+        if trimmed.is_empty() {
+            prose.push('\n');
             continue;
         }
-        if let Some(depth) = out_below {
+        if let Some(depth) = skip_indent {
             if indent > depth {
                 continue;
             }
-            out_below = None;
+            skip_indent = None;
         }
         let is_rule = |line: &str| {
             let line = line.trim_end();
             let first = line.chars().next().filter(char::is_ascii_punctuation);
             line.len() > 2 && first.is_some_and(|first| line.chars().all(|c| c == first))
         };
-        let is_table = start.starts_with(['+', '|']) || start.starts_with("== ");
-        if is_rule(start) || is_table || lines.peek().is_some_and(|next| is_rule(next)) {
-            kept.push('\n');
+        let is_table = trimmed.starts_with(['+', '|']) || trimmed.starts_with("== ");
+        if is_rule(trimmed) || is_table || lines.peek().is_some_and(|next| is_rule(next)) {
+            prose.push('\n');
             continue;
         }
-        if start.starts_with("..") || (start.starts_with(':') && start[1..].contains(':')) {
-            let is_note = ["note::", "warning::", "tip::", "important::", "versionadded::"];
-            if !is_note.iter().any(|note| start.contains(note)) {
-                out_below = Some(indent);
+        if trimmed.starts_with("..") || (trimmed.starts_with(':') && trimmed[1..].contains(':')) {
+            let admonitions = ["note::", "warning::", "tip::", "important::", "versionadded::"];
+            if !admonitions.iter().any(|note| trimmed.contains(note)) {
+                skip_indent = Some(indent);
             }
-            kept.push('\n');
+            prose.push('\n');
             continue;
         }
-        if start.ends_with("::") {
-            out_below = Some(indent);
+        if trimmed.ends_with("::") {
+            skip_indent = Some(indent);
         }
-        kept.push_str(start);
-        kept.push('\n');
+        prose.push_str(trimmed);
+        prose.push('\n');
     }
-    blocks(&kept, |_| false).iter().map(|block| roles(block)).collect()
+    split_blocks(&prose, |_| false).iter().map(|block| strip_inline_rst(block)).collect()
 }
 
 /// Strips roles, references and code marks from a reStructuredText paragraph.
-fn roles(block: &str) -> String {
+fn strip_inline_rst(block: &str) -> String {
     let mut out = String::with_capacity(block.len());
-    for (at, part) in block.split('`').enumerate() {
-        if at % 2 == 1 {
+    for (index, part) in block.split('`').enumerate() {
+        if index % 2 == 1 {
             // Inside backticks, `text <target>` keeps only its text.
             out.push_str(
                 part.split(" <").next().unwrap_or_default().trim_start_matches(['~', '!']),
@@ -204,8 +210,8 @@ fn roles(block: &str) -> String {
         }
         // Backticks may be preceded by a role (`:name:`) and followed by underscores.
         let part = part.trim_start_matches('_');
-        match part.strip_suffix(':').and_then(|part| part.rfind(':').map(|at| (part, at))) {
-            Some((part, at)) if !part[at..].contains(' ') => out.push_str(&part[..at]),
+        match part.strip_suffix(':').and_then(|part| part.rfind(':').map(|offset| (part, offset))) {
+            Some((part, offset)) if !part[offset..].contains(' ') => out.push_str(&part[..offset]),
             _ => out.push_str(part),
         }
     }
@@ -213,9 +219,9 @@ fn roles(block: &str) -> String {
 }
 
 /// Elements whose text is not prose.
-const SKIPPED: [&str; 7] = ["script", "style", "pre", "table", "nav", "head", "svg"];
+const SKIPPED_ELEMENTS: [&str; 7] = ["script", "style", "pre", "table", "nav", "head", "svg"];
 /// Elements that begin or end a paragraph.
-const BLOCKS: [&str; 17] = [
+const BLOCK_ELEMENTS: [&str; 17] = [
     "p",
     "li",
     "dd",
@@ -235,36 +241,36 @@ const BLOCKS: [&str; 17] = [
     "br",
 ];
 
-fn html(text: &str) -> Vec<String> {
-    let mut found = Vec::new();
+fn html_paragraphs(text: &str) -> Vec<String> {
+    let mut paragraphs = Vec::new();
     let mut block = String::new();
     let mut rest = text;
-    while let Some(at) = rest.find('<') {
-        block.push_str(&rest[..at]);
-        rest = &rest[at..];
+    while let Some(offset) = rest.find('<') {
+        block.push_str(&rest[..offset]);
+        rest = &rest[offset..];
         let Some(end) = rest.find('>') else { break };
         let tag = rest[1..end].trim_end_matches('/');
         let name = tag.trim_start_matches('/').split_whitespace().next().unwrap_or_default();
         let name = name.to_ascii_lowercase();
         rest = &rest[end + 1..];
-        if SKIPPED.contains(&name.as_str()) && !tag.starts_with('/') {
+        if SKIPPED_ELEMENTS.contains(&name.as_str()) && !tag.starts_with('/') {
             let close = format!("</{name}");
-            rest = rest.find(&close).map_or("", |at| &rest[at..]);
-            found.push(std::mem::take(&mut block));
-        } else if BLOCKS.contains(&name.as_str()) {
-            found.push(std::mem::take(&mut block));
+            rest = rest.find(&close).map_or("", |offset| &rest[offset..]);
+            paragraphs.push(std::mem::take(&mut block));
+        } else if BLOCK_ELEMENTS.contains(&name.as_str()) {
+            paragraphs.push(std::mem::take(&mut block));
         }
     }
-    found.push(block);
-    found.iter().map(|block| entities(block)).collect()
+    paragraphs.push(block);
+    paragraphs.iter().map(|block| decode_entities(block)).collect()
 }
 
-fn entities(text: &str) -> String {
+fn decode_entities(text: &str) -> String {
     let mut out = String::with_capacity(text.len());
     let mut rest = text;
-    while let Some(at) = rest.find('&') {
-        out.push_str(&rest[..at]);
-        rest = &rest[at..];
+    while let Some(offset) = rest.find('&') {
+        out.push_str(&rest[..offset]);
+        rest = &rest[offset..];
         let end = rest.bytes().take(10).position(|byte| byte == b';');
         let Some(end) = end else {
             out.push('&');

@@ -6,7 +6,7 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use tokio::task::AbortHandle;
 
-use super::loops::{AsyncioWaker, EventLoopNotifier};
+use super::event_loops::{AsyncioWaker, EventLoopNotifier};
 use super::process::{self, CreatorProcessId};
 use crate::error::{Error, Result};
 use crate::{exit, guard};
@@ -27,7 +27,7 @@ pub(super) trait IntoPythonResult: Send + 'static {
 /// Write-once cell for the result of a call.
 pub(super) struct CallResultCell {
     state: Mutex<CallState>,
-    is_changed: Condvar,
+    state_changed: Condvar,
 }
 
 enum CallState {
@@ -39,7 +39,10 @@ enum CallState {
 
 impl CallResultCell {
     fn new() -> Arc<Self> {
-        Arc::new(Self { state: Mutex::new(CallState::Pending(None)), is_changed: Condvar::new() })
+        Arc::new(Self {
+            state: Mutex::new(CallState::Pending(None)),
+            state_changed: Condvar::new(),
+        })
     }
 
     fn lock(&self) -> MutexGuard<'_, CallState> {
@@ -49,24 +52,24 @@ impl CallResultCell {
     /// Stores the call's first outcome and wakes the threads and futures that wait for it. Later outcomes are dropped.
     fn set_outcome(&self, outcome: Result<DeferredPyConversion>) {
         let mut state = self.lock();
-        let CallState::Pending(sleeper) = &mut *state else {
+        let CallState::Pending(waker) = &mut *state else {
             // The outcome may own values that must not be dropped under the lock.
             drop(state);
             return;
         };
-        let sleeper = sleeper.take();
+        let waker = waker.take();
         *state = CallState::Done(outcome);
         drop(state);
-        self.is_changed.notify_all();
-        if let Some(sleeper) = sleeper {
-            sleeper.wake();
+        self.state_changed.notify_all();
+        if let Some(waker) = waker {
+            waker.wake();
         }
     }
 
     /// Blocks until the call has an outcome or `timeout` has elapsed.
     fn wait(&self, timeout: Duration) {
-        let is_open = |state: &mut CallState| matches!(state, CallState::Pending(_));
-        drop(self.is_changed.wait_timeout_while(self.lock(), timeout, is_open));
+        let is_pending = |state: &mut CallState| matches!(state, CallState::Pending(_));
+        drop(self.state_changed.wait_timeout_while(self.lock(), timeout, is_pending));
     }
 }
 
@@ -76,11 +79,10 @@ pub(super) struct CallResultSender(Option<Arc<CallResultCell>>);
 impl CallResultSender {
     /// Completes the call with `outcome`.
     pub(super) fn complete<T: IntoPythonResult>(mut self, outcome: Result<T>) {
-        if let Some(slot) = self.0.take() {
-            slot.set_outcome(
-                outcome.map(|answer| -> DeferredPyConversion {
-                    Box::new(|py| answer.into_python(py))
-                }),
+        if let Some(cell) = self.0.take() {
+            cell.set_outcome(
+                outcome
+                    .map(|value| -> DeferredPyConversion { Box::new(|py| value.into_python(py)) }),
             );
         }
     }
@@ -88,8 +90,8 @@ impl CallResultSender {
 
 impl Drop for CallResultSender {
     fn drop(&mut self) {
-        if let Some(slot) = self.0.take() {
-            slot.set_outcome(Err(match std::thread::panicking() {
+        if let Some(cell) = self.0.take() {
+            cell.set_outcome(Err(match std::thread::panicking() {
                 true => Error::internal("the task running the call panicked"),
                 false => process::node_stopped_error(),
             }));
@@ -102,24 +104,24 @@ impl Drop for CallResultSender {
 /// Dropping or cancelling the call aborts its task.
 #[pyclass(frozen, module = "bizra._native")]
 pub(crate) struct Call {
-    slot: Arc<CallResultCell>,
-    work: Option<AbortHandle>,
-    loops: EventLoopNotifier,
-    process: CreatorProcessId,
+    cell: Arc<CallResultCell>,
+    task: Option<AbortHandle>,
+    notifier: EventLoopNotifier,
+    creator_pid: CreatorProcessId,
 }
 
 impl Call {
     /// Creates a pending call and the `CallResultSender` that completes it.
     pub(super) fn new(notifier: &EventLoopNotifier) -> (Self, CallResultSender) {
-        let slot = CallResultCell::new();
-        let filler = CallResultSender(Some(Arc::clone(&slot)));
-        let process = CreatorProcessId::of_current_process();
-        (Self { slot, work: None, loops: notifier.clone(), process }, filler)
+        let cell = CallResultCell::new();
+        let sender = CallResultSender(Some(Arc::clone(&cell)));
+        let creator_pid = CreatorProcessId::of_current_process();
+        (Self { cell, task: None, notifier: notifier.clone(), creator_pid }, sender)
     }
 
     /// Attaches the task that runs the call, so that cancelling the call aborts it.
     pub(super) fn attach_task(&mut self, task: AbortHandle) {
-        self.work = Some(task);
+        self.task = Some(task);
     }
 }
 
@@ -129,10 +131,10 @@ impl Call {
     ///
     /// Checks for signals while waiting; a handler that raises (Ctrl-C) cancels the call.
     fn wait(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        self.process.check_not_forked()?;
+        self.creator_pid.check_not_forked()?;
         // A ready result is taken without releasing the GIL, so this also works during interpreter shutdown.
         while !self.done() {
-            exit::run_without_gil(py, || self.slot.wait(SIGNAL_POLL_INTERVAL));
+            exit::run_without_gil(py, || self.cell.wait(SIGNAL_POLL_INTERVAL));
             py.check_signals().inspect_err(|_| self.cancel())?;
         }
         self.take(py)
@@ -140,16 +142,16 @@ impl Call {
 
     /// Whether the call has completed.
     fn done(&self) -> bool {
-        !matches!(*self.slot.lock(), CallState::Pending(_))
+        !matches!(*self.cell.lock(), CallState::Pending(_))
     }
 
     /// Registers an asyncio future to be woken on `event_loop` when the call completes. Returns False if the call has
     /// already completed.
     fn notify(&self, event_loop: Py<PyAny>, future: Py<PyAny>) -> PyResult<bool> {
-        self.process.check_not_forked()?;
-        match &mut *self.slot.lock() {
-            CallState::Pending(sleeper) => {
-                *sleeper = Some(self.loops.waker(event_loop, future));
+        self.creator_pid.check_not_forked()?;
+        match &mut *self.cell.lock() {
+            CallState::Pending(waker) => {
+                *waker = Some(self.notifier.waker(event_loop, future));
                 Ok(true)
             }
             CallState::Done(_) | CallState::Taken => Ok(false),
@@ -158,17 +160,19 @@ impl Call {
 
     /// Takes the result of a completed call. May be called only once.
     fn take(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        let mut state = self.slot.lock();
+        let mut state = self.cell.lock();
         if matches!(*state, CallState::Pending(_)) {
             return Err(Error::internal("call result was taken before the call completed").into());
         }
-        let taken = std::mem::replace(&mut *state, CallState::Taken);
+        let previous = std::mem::replace(&mut *state, CallState::Taken);
         // The conversion may run arbitrary Python code, which may re-enter this method.
         drop(state);
-        match taken {
-            CallState::Done(Ok(make)) => guard::catch_panic(|| make(py)).unwrap_or_else(|panic| {
-                Err(Error::internal(format!("internal panic: {panic}")).into())
-            }),
+        match previous {
+            CallState::Done(Ok(convert)) => {
+                guard::catch_panic(|| convert(py)).unwrap_or_else(|panic| {
+                    Err(Error::internal(format!("internal panic: {panic}")).into())
+                })
+            }
             CallState::Done(Err(error)) => Err(error.into()),
             CallState::Pending(_) | CallState::Taken => Err(Error::internal(
                 "the result of this call to the node was already taken; it can be read only once",
@@ -179,10 +183,10 @@ impl Call {
 
     /// Aborts the task that runs the call.
     fn cancel(&self) {
-        if let Some(work) = &self.work
-            && self.process.is_current_process()
+        if let Some(task) = &self.task
+            && self.creator_pid.is_current_process()
         {
-            work.abort();
+            task.abort();
         }
     }
 }
@@ -190,9 +194,9 @@ impl Call {
 impl Drop for Call {
     fn drop(&mut self) {
         self.cancel();
-        if !self.process.is_current_process() {
+        if !self.creator_pid.is_current_process() {
             // After a fork, leak state shared with runtime threads, which do not exist in this process.
-            std::mem::forget((Arc::clone(&self.slot), self.work.clone(), self.loops.clone()));
+            std::mem::forget((Arc::clone(&self.cell), self.task.clone(), self.notifier.clone()));
         }
     }
 }

@@ -27,8 +27,8 @@ impl NodeDataDir {
     pub(super) fn temporary() -> Result<Self> {
         let name = format!("bizra-{:016x}", u64::from_le_bytes(random_bytes()?));
         let path = std::env::temp_dir().join(name);
-        let made = DirBuilder::new().mode(0o700).create(&path);
-        made.map_err(|error| {
+        let result = DirBuilder::new().mode(0o700).create(&path);
+        result.map_err(|error| {
             let message = format!("failed to create directory {}: {error}", path.display());
             Error::invalid(message).with_code("DATA_DIR")
         })?;

@@ -9,11 +9,11 @@ use bizra_omega::proof::json;
 use bytes::Bytes;
 use pyo3::prelude::*;
 
-use super::answers::PyConvertibleResult;
 use super::call::Call;
-use super::failure::invalid_argument;
+use super::exceptions::invalid_argument;
 use super::input::{check_batch_size, into_bytes};
-use super::running::{RunningNodeHandle, deadline_from_timeout};
+use super::lifecycle::{RunningNodeHandle, deadline_from_timeout};
+use super::results::PyConvertibleResult;
 use crate::clock::now_ms;
 use crate::envelope::PCIEnvelope;
 use crate::error::{Error, Result};
@@ -36,10 +36,10 @@ impl PyEnvelopesHandle {
         audience: Option<String>,
         timeout: Option<f64>,
     ) -> PyResult<Call> {
-        let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
+        let deadline = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let (id, timestamp_ms) = (EnvelopeId(random_bytes()?), now_ms());
         let (gates, addr) = (self.0.handles.gate_chain.clone(), self.0.handles.envelope.clone());
-        Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, until, async move {
+        Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, deadline, async move {
             // Parse inside the task, so that a large payload does not hold the GIL.
             let payload = json::parse(payload.as_bytes()).map_err(|error| {
                 invalid_argument("payload", "INVALID_JSON", format!("payload: {error}"))
@@ -49,7 +49,7 @@ impl PyEnvelopesHandle {
             let audience = audience
                 .map_err(|error| invalid_argument("audience", "INVALID_HEX", error.to_string()))?;
             let provenance = provenance.iter().map(parse_parent).collect::<Result<Vec<_>>>()?;
-            let constitution = gates.constitution(until).await?.digest();
+            let constitution = gates.constitution(deadline).await?.digest();
             let draft = EnvelopeDraft {
                 id,
                 timestamp_ms,
@@ -61,7 +61,7 @@ impl PyEnvelopesHandle {
                 payload,
             };
             Ok(PyConvertibleResult(PCIEnvelope::from_signed_envelope(
-                &addr.create(until, Box::new(draft), None).await?.map_err(ApiError::from)?,
+                &addr.create(deadline, Box::new(draft), None).await?.map_err(ApiError::from)?,
             )))
         })?)
     }
@@ -79,10 +79,10 @@ impl PyEnvelopesHandle {
             let message = format!("a batch may have at most {BATCH_BYTES_MAX} bytes");
             return Err(invalid_argument("envelopes", "BATCH_TOO_LARGE", message).into());
         }
-        let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
+        let deadline = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.envelope.clone();
-        Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, until, async move {
-            let reports = addr.verify_many(until, items, fresh).await?;
+        Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, deadline, async move {
+            let reports = addr.verify_many(deadline, items, fresh).await?;
             Ok(PyConvertibleResult(
                 reports.into_iter().map(EnvelopeVerification::new).collect::<Vec<_>>(),
             ))
@@ -92,11 +92,11 @@ impl PyEnvelopesHandle {
     /// Verifies an envelope and marks it as consumed, so that a second use (a replay attack) is rejected.
     fn consume(&self, envelope: BytesArg, timeout: Option<f64>) -> PyResult<Call> {
         let bytes = into_bytes(envelope);
-        let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
+        let deadline = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.envelope.clone();
-        Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, until, async move {
+        Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, deadline, async move {
             Ok(PyConvertibleResult(vec![EnvelopeVerification::new(
-                addr.consume(until, bytes).await?,
+                addr.consume(deadline, bytes).await?,
             )]))
         })?)
     }
@@ -104,12 +104,12 @@ impl PyEnvelopesHandle {
     /// Looks up an envelope created by this node; None if it is unknown or no longer stored.
     fn get(&self, id: &str, timeout: Option<f64>) -> PyResult<Call> {
         let id = parse_envelope_id("id", id)?;
-        let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
+        let deadline = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.envelope.clone();
-        Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, until, async move {
-            let found = addr.find(until, id).await?.map_err(ApiError::from)?;
-            let found = found.and_then(|logged| logged.envelope);
-            Ok(PyConvertibleResult(found.as_ref().map(PCIEnvelope::from_signed_envelope)))
+        Ok(self.0.spawn_with_permit(&self.0.limiters.envelopes, deadline, async move {
+            let entry = addr.find(deadline, id).await?.map_err(ApiError::from)?;
+            let envelope = entry.and_then(|logged| logged.envelope);
+            Ok(PyConvertibleResult(envelope.as_ref().map(PCIEnvelope::from_signed_envelope)))
         })?)
     }
 }
@@ -130,6 +130,6 @@ fn parse_parent((id, content_hash): &(String, String)) -> Result<ParentEnvelopeR
 }
 
 fn parse_envelope_id(argument: &str, text: &str) -> Result<EnvelopeId> {
-    let form = "an envelope id must be pci_ and 32 lower-case hex digits";
-    EnvelopeId::from_text(text).ok_or_else(|| invalid_argument(argument, "INVALID_HEX", form))
+    let message = "an envelope id must be pci_ and 32 lower-case hex digits";
+    EnvelopeId::from_text(text).ok_or_else(|| invalid_argument(argument, "INVALID_HEX", message))
 }

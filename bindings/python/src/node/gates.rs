@@ -5,11 +5,11 @@ use bizra_omega::gates::profile::GateProfile;
 use bizra_omega::messages::gate_chain::BATCH_MAX;
 use pyo3::prelude::*;
 
-use super::answers::PyConvertibleResult;
 use super::call::Call;
-use super::failure::invalid_argument;
+use super::exceptions::invalid_argument;
 use super::input::{check_batch_size, extract_scores, into_bytes};
-use super::running::{RunningNodeHandle, deadline_from_timeout};
+use super::lifecycle::{RunningNodeHandle, deadline_from_timeout};
+use super::results::PyConvertibleResult;
 use crate::error::Result;
 use crate::gate::GateReceipt;
 use crate::input::BytesArg;
@@ -36,18 +36,18 @@ impl PyGatesHandle {
         check_batch_size("contents", count, BATCH_MAX)?;
         let profile = parse_gate_profile(profile)?;
         let content_type = parse_content_type(content_type)?;
-        let facts = content_metadata_from_sources(sources)?;
+        let metadata = content_metadata_from_sources(sources)?;
         let snr = extract_scores("snr_score", snr_score.as_ref(), count)?;
         let ihsan = extract_scores("ihsan_score", ihsan_score.as_ref(), count)?;
         let mut inputs = Vec::with_capacity(count);
         for ((content, snr_claim), ihsan_claim) in contents.into_iter().zip(snr).zip(ihsan) {
-            let (content, facts) = (into_bytes(content), facts.clone());
-            inputs.push(GateInput { content, content_type, snr_claim, ihsan_claim, facts });
+            let (content, metadata) = (into_bytes(content), metadata.clone());
+            inputs.push(GateInput { content, content_type, snr_claim, ihsan_claim, metadata });
         }
-        let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
+        let deadline = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.gate_chain.clone();
-        Ok(self.0.spawn_with_permit(&self.0.limiters.gates, until, async move {
-            let receipts = addr.check(until, profile, inputs).await?.receipts;
+        Ok(self.0.spawn_with_permit(&self.0.limiters.gates, deadline, async move {
+            let receipts = addr.check(deadline, profile, inputs).await?.receipts;
             Ok(PyConvertibleResult(receipts.into_iter().map(GateReceipt::new).collect::<Vec<_>>()))
         })?)
     }
@@ -76,6 +76,6 @@ fn content_metadata_from_sources(sources: Vec<String>) -> Result<Option<Box<Cont
         let message = format!("at most {SOURCES_MAX} sources are allowed per gate check");
         return Err(invalid_argument("sources", "OUT_OF_RANGE", message));
     }
-    let is_any = !sources.is_empty();
-    Ok(is_any.then(|| Box::new(ContentMetadata { sources, ..ContentMetadata::default() })))
+    let has_sources = !sources.is_empty();
+    Ok(has_sources.then(|| Box::new(ContentMetadata { sources, ..ContentMetadata::default() })))
 }

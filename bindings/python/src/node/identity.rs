@@ -6,10 +6,10 @@ use bizra_omega::proof::identity::{SignaturePurpose, UnverifiedSignature};
 use bytes::Bytes;
 use pyo3::prelude::*;
 
-use super::answers::PyConvertibleResult;
 use super::call::Call;
 use super::input::{check_batch_size, into_bytes};
-use super::running::{RunningNodeHandle, deadline_from_timeout};
+use super::lifecycle::{RunningNodeHandle, deadline_from_timeout};
+use super::results::PyConvertibleResult;
 use crate::input::BytesArg;
 
 /// Handle to the actor that holds the node's signing keys. Internal: `bizra.Node.identity` wraps it.
@@ -22,10 +22,10 @@ impl PyIdentityHandle {
     fn sign(&self, messages: Vec<BytesArg>, timeout: Option<f64>) -> PyResult<Call> {
         check_batch_size("messages", messages.len(), BATCH_MAX)?;
         let messages: Vec<Bytes> = messages.into_iter().map(into_bytes).collect();
-        let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
+        let deadline = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.identity.clone();
-        Ok(self.0.spawn_with_permit(&self.0.limiters.identity, until, async move {
-            let signed = addr.sign(until, SignaturePurpose::Message, messages).await?;
+        Ok(self.0.spawn_with_permit(&self.0.limiters.identity, deadline, async move {
+            let signed = addr.sign(deadline, SignaturePurpose::Message, messages).await?;
             let signed = signed.map_err(ApiError::from)?;
             let signatures = signed.iter().map(|signed| signed.signature.to_hex());
             Ok(PyConvertibleResult(signatures.collect::<Vec<_>>()))
@@ -39,17 +39,17 @@ impl PyIdentityHandle {
         timeout: Option<f64>,
     ) -> PyResult<Call> {
         check_batch_size("claims", claims.len(), BATCH_MAX)?;
-        let claim = |(message, signature, public_key)| {
+        let to_unverified = |(message, signature, public_key)| {
             let message = into_bytes(message);
             UnverifiedSignature { message, signature, public_key }
         };
-        let claims: Vec<UnverifiedSignature> = claims.into_iter().map(claim).collect();
-        let until = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
+        let signatures: Vec<UnverifiedSignature> = claims.into_iter().map(to_unverified).collect();
+        let deadline = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.identity.clone();
-        Ok(self.0.spawn_with_permit(&self.0.limiters.identity, until, async move {
-            let verdicts = addr.verify(until, claims).await?.into_iter();
-            let faults = verdicts.map(|verdict| verdict.err().map(|why| why.to_string()));
-            Ok(PyConvertibleResult(faults.collect::<Vec<_>>()))
+        Ok(self.0.spawn_with_permit(&self.0.limiters.identity, deadline, async move {
+            let results = addr.verify(deadline, signatures).await?.into_iter();
+            let errors = results.map(|result| result.err().map(|error| error.to_string()));
+            Ok(PyConvertibleResult(errors.collect::<Vec<_>>()))
         })?)
     }
 }

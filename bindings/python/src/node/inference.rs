@@ -16,11 +16,11 @@ use serde_json::{Value, json};
 use tokio::sync::{Mutex, mpsc, oneshot};
 use tokio::task::AbortHandle;
 
-use super::answers::JsonCallOutput;
 use super::call::{Call, IntoPythonResult};
 use super::input::extract_i64;
+use super::lifecycle::{RunningNodeHandle, deadline_from_timeout, timeout_error};
 use super::process;
-use super::running::{RunningNodeHandle, deadline_from_timeout, timeout_error};
+use super::results::JsonCallOutput;
 use crate::error::{Error, Result, run_catching_panic};
 use crate::input::random_bytes;
 
@@ -61,64 +61,65 @@ struct ValidatedGenerateRequest {
 impl PyInferenceHandle {
     /// Returns a copy of this handle whose requests are authenticated with the given API key.
     fn with_key(&self, secret: &str) -> PyResult<Self> {
-        let holder = self.0.handles.accounts.authenticate(secret.as_bytes());
-        Ok(Self(self.0.clone(), holder.map_err(|denial| Error::from(ApiError::from(denial)))?))
+        let identity = self.0.handles.accounts.authenticate(secret.as_bytes());
+        Ok(Self(self.0.clone(), identity.map_err(|denial| Error::from(ApiError::from(denial)))?))
     }
 
     /// Generates a complete answer to a prompt.
     fn generate(&self, prompt: PyGenerateArgs<'_>, timeout: Option<f64>) -> PyResult<Call> {
-        let until = deadline_from_timeout(timeout, self.0.settings.generate_timeout)?;
+        let deadline = deadline_from_timeout(timeout, self.0.settings.generate_timeout)?;
         let ValidatedGenerateRequest { request_id, request } = self.prepare_request(prompt)?;
         let (addr, client) = (self.0.handles.inference.clone(), self.1);
-        Ok(self.0.spawn_with_permit(&self.0.limiters.prompts, until, async move {
+        Ok(self.0.spawn_with_permit(&self.0.limiters.generation, deadline, async move {
             Ok(JsonCallOutput(answer_json(
-                &*addr.generate(until, request_id, client, request, None, None).await??,
+                &*addr.generate(deadline, request_id, client, request, None, None).await??,
             )))
         })?)
     }
 
     /// Streams the answer to a prompt in chunks.
     fn stream(&self, prompt: PyGenerateArgs<'_>, timeout: Option<f64>) -> PyResult<PyAnswerStream> {
-        let until = deadline_from_timeout(timeout, self.0.settings.generate_timeout)?;
+        let deadline = deadline_from_timeout(timeout, self.0.settings.generate_timeout)?;
         let ValidatedGenerateRequest { request_id, request } = self.prepare_request(prompt)?;
-        let (addr, lane) = (self.0.handles.inference.clone(), Arc::clone(&self.0.limiters.prompts));
-        let (sender, pieces) = mpsc::channel(BUFFERED_CHUNKS_MAX);
-        let (end, ended) = oneshot::channel();
+        let (addr, semaphore) =
+            (self.0.handles.inference.clone(), Arc::clone(&self.0.limiters.generation));
+        let (sender, chunks) = mpsc::channel(BUFFERED_CHUNKS_MAX);
+        let (result_tx, result_rx) = oneshot::channel();
         let client = self.1;
         let generate = async move {
-            let place = tokio::time::timeout_at(until.instant(), lane.acquire()).await;
-            let _place = place.map_err(|_| {
+            let permit = tokio::time::timeout_at(deadline.instant(), semaphore.acquire()).await;
+            let _permit = permit.map_err(|_| {
                 timeout_error("timed out while queued behind other calls to the node")
             })?;
             Ok(answer_json(
                 &*addr
-                    .generate(until, request_id, client, request, Some(sender.clone()), None)
+                    .generate(deadline, request_id, client, request, Some(sender.clone()), None)
                     .await??,
             ))
         };
-        let work = self.0.spawn_stream_producer(generate, end)?;
-        let tail = AnswerStreamReceiver { pieces, ended: Some(ended) };
-        Ok(PyAnswerStream { running: self.0.clone(), tail: Arc::new(Mutex::new(tail)), work })
+        let task = self.0.spawn_stream_producer(generate, result_tx)?;
+        let receiver = AnswerStreamReceiver { chunks, result_rx: Some(result_rx) };
+        Ok(PyAnswerStream { node: self.0.clone(), receiver: Arc::new(Mutex::new(receiver)), task })
     }
 }
 
 impl PyInferenceHandle {
-    fn prepare_request(&self, prompt: PyGenerateArgs<'_>) -> PyResult<ValidatedGenerateRequest> {
+    fn prepare_request(&self, args: PyGenerateArgs<'_>) -> PyResult<ValidatedGenerateRequest> {
         let raw = RawInferenceRequest {
-            max_tokens: extract_i64("max_tokens", prompt.max_tokens.as_ref())?,
-            seed: extract_i64("seed", prompt.seed.as_ref())?,
-            prompt: prompt.prompt,
-            system: prompt.system,
-            temperature: prompt.temperature,
-            top_p: prompt.top_p,
-            top_k: extract_i64("top_k", prompt.top_k.as_ref())?,
-            min_p: prompt.min_p,
-            repeat_penalty: prompt.repeat_penalty,
-            frequency_penalty: prompt.frequency_penalty,
-            presence_penalty: prompt.presence_penalty,
-            stop: prompt.stop,
-            tier: prompt.tier,
-            model: prompt.model,
+            max_tokens: extract_i64("max_tokens", args.max_tokens.as_ref())?,
+            seed: extract_i64("seed", args.seed.as_ref())?,
+            prompt: args.prompt,
+            system: args.system,
+            temperature: args.temperature,
+            top_p: args.top_p,
+            top_k: extract_i64("top_k", args.top_k.as_ref())?,
+            min_p: args.min_p,
+            repeat_penalty: args.repeat_penalty,
+            frequency_penalty: args.frequency_penalty,
+            presence_penalty: args.presence_penalty,
+            stop: args.stop,
+            tier: args.tier,
+            model: args.model,
             ..RawInferenceRequest::default()
         };
         let limits = &self.0.settings.request_limits;
@@ -136,7 +137,7 @@ pub(super) fn localhost_client_identity() -> ClientIdentity {
 /// Serializes an answer in the format of the HTTP API.
 fn answer_json(answer: &router::SealedAnswer) -> Value {
     let generated = &answer.generated;
-    let milliseconds = |time: std::time::Duration| (time.as_secs_f64() * 1e6).round() / 1e3;
+    let to_ms = |time: std::time::Duration| (time.as_secs_f64() * 1e6).round() / 1e3;
     let tokens_per_second = generated.tokens_per_second().unwrap_or(0.0);
     json!({
         "request_id": answer.request_id,
@@ -152,9 +153,9 @@ fn answer_json(answer: &router::SealedAnswer) -> Value {
         "completion_tokens": generated.completion_tokens,
         "tokens_estimated": generated.is_estimated,
         "finish_reason": generated.finish_reason.as_str(),
-        "duration_ms": milliseconds(answer.elapsed),
-        "queue_ms": milliseconds(answer.queued),
-        "ttft_ms": milliseconds(generated.time_to_first_token),
+        "duration_ms": to_ms(answer.elapsed),
+        "queue_ms": to_ms(answer.queue_time),
+        "ttft_ms": to_ms(generated.time_to_first_token),
         "tokens_per_second": (tokens_per_second * 1e3).round() / 1e3,
         "envelope": answer.envelope.to_value(),
     })
@@ -162,8 +163,8 @@ fn answer_json(answer: &router::SealedAnswer) -> Value {
 
 /// Receiving end of a stream: the unread chunks and the final result.
 struct AnswerStreamReceiver {
-    pieces: mpsc::Receiver<GenerationProgress>,
-    ended: Option<oneshot::Receiver<Result<Value>>>,
+    chunks: mpsc::Receiver<GenerationProgress>,
+    result_rx: Option<oneshot::Receiver<Result<Value>>>,
 }
 
 /// Stream item: a text chunk, or the complete answer at the end.
@@ -184,9 +185,9 @@ impl IntoPythonResult for AnswerStreamItem {
 /// Stream of a model's answer, internal to the Python package. Dropping it cancels the generation.
 #[pyclass(frozen, name = "StreamPort", module = "bizra._native")]
 pub(crate) struct PyAnswerStream {
-    running: RunningNodeHandle,
-    tail: Arc<Mutex<AnswerStreamReceiver>>,
-    work: AbortHandle,
+    node: RunningNodeHandle,
+    receiver: Arc<Mutex<AnswerStreamReceiver>>,
+    task: AbortHandle,
 }
 
 #[pymethods]
@@ -194,30 +195,31 @@ impl PyAnswerStream {
     /// Returns the next text chunk or, after the last one, the complete answer as a dictionary.
     fn next(&self) -> PyResult<Call> {
         // Fast path: a buffered chunk needs no task.
-        if let Ok(mut tail) = self.tail.try_lock()
-            && let Ok(GenerationProgress::Chunk(AnswerChunk::Text(text))) = tail.pieces.try_recv()
+        if let Ok(mut receiver) = self.receiver.try_lock()
+            && let Ok(GenerationProgress::Chunk(AnswerChunk::Text(text))) =
+                receiver.chunks.try_recv()
         {
-            return Ok(self.running.completed_call(AnswerStreamItem::Text(text))?);
+            return Ok(self.node.completed_call(AnswerStreamItem::Text(text))?);
         }
-        let tail = Arc::clone(&self.tail);
-        Ok(self.running.spawn(async move {
-            let mut tail = tail.lock().await;
-            while let Some(progress) = tail.pieces.recv().await {
+        let receiver = Arc::clone(&self.receiver);
+        Ok(self.node.spawn(async move {
+            let mut receiver = receiver.lock().await;
+            while let Some(progress) = receiver.chunks.recv().await {
                 if let GenerationProgress::Chunk(AnswerChunk::Text(text)) = progress {
                     return Ok(AnswerStreamItem::Text(text));
                 }
             }
-            let over = || Error::internal("the stream has already ended");
-            let ended = tail.ended.take().ok_or_else(over)?.await;
-            // Cancelled, or the node stopped.
-            ended.map_err(|_| process::node_stopped_error())?.map(AnswerStreamItem::End)
+            let already_ended = || Error::internal("the stream has already ended");
+            let result = receiver.result_rx.take().ok_or_else(already_ended)?.await;
+            // The sender is dropped if the stream was cancelled or the node stopped.
+            result.map_err(|_| process::node_stopped_error())?.map(AnswerStreamItem::End)
         })?)
     }
 
     /// Cancels the generation.
     fn close(&self) {
-        if self.running.is_in_process_that_started_node() {
-            self.work.abort();
+        if self.node.is_in_process_that_started_node() {
+            self.task.abort();
         }
     }
 }
@@ -225,9 +227,9 @@ impl PyAnswerStream {
 impl Drop for PyAnswerStream {
     fn drop(&mut self) {
         self.close();
-        if !self.running.is_in_process_that_started_node() {
+        if !self.node.is_in_process_that_started_node() {
             // After a fork, leak state shared with runtime threads, which do not exist in this process.
-            std::mem::forget((Arc::clone(&self.tail), self.work.clone()));
+            std::mem::forget((Arc::clone(&self.receiver), self.task.clone()));
         }
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use pyo3::exceptions::PyOverflowError;
 use pyo3::prelude::*;
 
-use super::failure::invalid_argument;
+use super::exceptions::invalid_argument;
 use crate::error::Result;
 use crate::input::{BytesArg, parse_score};
 
@@ -53,19 +53,19 @@ pub(super) fn extract_scores(
     batch_size: usize,
 ) -> PyResult<Vec<Option<Score>>> {
     let Some(value) = value else { return Ok(vec![None; batch_size]) };
-    if let Ok(one) = value.extract::<f64>() {
-        return Ok(vec![parse_score(argument_name, Some(one))?; batch_size]);
+    if let Ok(score) = value.extract::<f64>() {
+        return Ok(vec![parse_score(argument_name, Some(score))?; batch_size]);
     }
-    let each = value.extract::<Vec<Option<f64>>>()?;
-    if each.len() != batch_size {
+    let scores = value.extract::<Vec<Option<f64>>>()?;
+    if scores.len() != batch_size {
         let message = format!(
             "{argument_name} has {} items; expected {batch_size}, one per content",
-            each.len()
+            scores.len()
         );
         return Err(invalid_argument(argument_name, "OUT_OF_RANGE", message).into());
     }
-    let each = each.into_iter().map(|one| parse_score(argument_name, one));
-    Ok(each.collect::<Result<_>>()?)
+    let scores = scores.into_iter().map(|score| parse_score(argument_name, score));
+    Ok(scores.collect::<Result<_>>()?)
 }
 
 /// Checks that a batch has at most `max` items.

@@ -6,15 +6,15 @@ use std::time::{Duration, Instant};
 
 use pyo3::prelude::*;
 
-use super::running::SharedNodeState;
+use super::lifecycle::SharedNodeState;
 use crate::error::{Error, Result};
 use crate::exit;
 
 /// PID of the process that started the first node; 0 before that.
-static STARTED_IN: AtomicU32 = AtomicU32::new(0);
+static FIRST_NODE_PID: AtomicU32 = AtomicU32::new(0);
 
 /// Number of nodes that are starting.
-static STARTING: AtomicUsize = AtomicUsize::new(0);
+static STARTING_NODE_COUNT: AtomicUsize = AtomicUsize::new(0);
 
 /// All nodes of this process, including those that are stopping.
 static NODES: Mutex<Vec<Weak<SharedNodeState>>> = Mutex::new(Vec::new());
@@ -44,17 +44,17 @@ impl CreatorProcessId {
         if self.is_current_process() {
             return Ok(());
         }
-        let Self(made_in) = self;
-        let here = std::process::id();
+        let Self(creator_pid) = self;
+        let current_pid = std::process::id();
         let message = format!(
-            "this node was started by process {made_in} and cannot be used in process {here}, which \
-             was forked from it; {REMEDY}"
+            "this node was started by process {creator_pid} and cannot be used in process {current_pid}, which \
+             was forked from it; {FORK_HINT}"
         );
-        Err(used_after_fork_error(message, made_in, here))
+        Err(used_after_fork_error(message, creator_pid, current_pid))
     }
 }
 
-const REMEDY: &str = "use the \"spawn\" start method, or fork before starting the first node";
+const FORK_HINT: &str = "use the \"spawn\" start method, or fork before starting the first node";
 
 fn used_after_fork_error(message: String, creator_pid: u32, current_pid: u32) -> Error {
     let details = serde_json::json!({ "started_by": creator_pid, "process": current_pid });
@@ -66,7 +66,7 @@ pub(super) struct NodeStartupGuard(());
 
 impl Drop for NodeStartupGuard {
     fn drop(&mut self) {
-        STARTING.fetch_sub(1, Ordering::SeqCst);
+        STARTING_NODE_COUNT.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
@@ -77,21 +77,21 @@ impl Drop for NodeStartupGuard {
 /// libraries have process-wide state, which the parent's threads may have left inconsistent.
 pub(super) fn register_starting_node() -> Result<NodeStartupGuard> {
     // Increment before the check, so that shutdown waits for every thread that did not see it begin.
-    STARTING.fetch_add(1, Ordering::SeqCst);
-    let start = NodeStartupGuard(());
+    STARTING_NODE_COUNT.fetch_add(1, Ordering::SeqCst);
+    let guard = NodeStartupGuard(());
     if exit::is_interpreter_exiting() {
         return Err(node_stopped_error());
     }
-    let here = std::process::id();
-    match STARTED_IN.compare_exchange(0, here, Ordering::AcqRel, Ordering::Acquire) {
-        Err(first) if first != here => {
+    let current_pid = std::process::id();
+    match FIRST_NODE_PID.compare_exchange(0, current_pid, Ordering::AcqRel, Ordering::Acquire) {
+        Err(creator_pid) if creator_pid != current_pid => {
             let message = format!(
-                "cannot start a node in process {here}, which was forked from process {first} \
-                 after it had started one; {REMEDY}"
+                "cannot start a node in process {current_pid}, which was forked from process {creator_pid} \
+                 after it had started one; {FORK_HINT}"
             );
-            Err(used_after_fork_error(message, first, here))
+            Err(used_after_fork_error(message, creator_pid, current_pid))
         }
-        Ok(_) | Err(_) => Ok(start),
+        Ok(_) | Err(_) => Ok(guard),
     }
 }
 
@@ -101,12 +101,12 @@ pub(super) fn node_stopped_error() -> Error {
 }
 
 fn lock_node_registry() -> Option<MutexGuard<'static, Vec<Weak<SharedNodeState>>>> {
-    let until = Instant::now() + NODES_LOCK_TIMEOUT;
+    let deadline = Instant::now() + NODES_LOCK_TIMEOUT;
     loop {
         match NODES.try_lock() {
             Ok(nodes) => return Some(nodes),
             Err(TryLockError::Poisoned(poisoned)) => return Some(poisoned.into_inner()),
-            Err(TryLockError::WouldBlock) if Instant::now() < until => std::thread::yield_now(),
+            Err(TryLockError::WouldBlock) if Instant::now() < deadline => std::thread::yield_now(),
             Err(TryLockError::WouldBlock) => return None,
         }
     }
@@ -124,27 +124,30 @@ pub(super) fn register_node(node: &Arc<SharedNodeState>) {
 /// afterwards, and daemon threads that try are parked.
 #[pyfunction]
 pub(super) fn stop_all(py: Python<'_>, seconds: f64) {
-    let wait = Duration::try_from_secs_f64(seconds).unwrap_or_default();
+    let timeout = Duration::try_from_secs_f64(seconds).unwrap_or_default();
     exit::begin_interpreter_exit(py);
     exit::run_without_gil(py, || {
-        let until = Instant::now() + wait;
-        let is_ours = STARTED_IN.load(Ordering::Acquire) == std::process::id();
-        while is_ours && STARTING.load(Ordering::SeqCst) > 0 && Instant::now() < until {
+        let deadline = Instant::now() + timeout;
+        let is_creator_process = FIRST_NODE_PID.load(Ordering::Acquire) == std::process::id();
+        while is_creator_process
+            && STARTING_NODE_COUNT.load(Ordering::SeqCst) > 0
+            && Instant::now() < deadline
+        {
             std::thread::sleep(Duration::from_millis(1));
         }
-        let all = lock_node_registry()
+        let all_nodes = lock_node_registry()
             .map(|nodes| nodes.iter().filter_map(Weak::upgrade).collect::<Vec<_>>());
         // Skip nodes inherited from a parent process through fork.
-        let ours: Vec<_> = all
+        let own_nodes: Vec<_> = all_nodes
             .into_iter()
             .flatten()
             .filter(|node| node.is_in_process_that_started_node())
             .collect();
-        for node in &ours {
+        for node in &own_nodes {
             node.stop();
         }
-        for node in &ours {
-            node.wait_until_terminated(until);
+        for node in &own_nodes {
+            node.wait_until_terminated(deadline);
         }
     });
 }

@@ -5,11 +5,11 @@ use bizra_agents::permit::{AgentCapabilityGrant, AgentPermit};
 use bizra_proof::identity::{NodeKey, SignaturePurpose};
 
 /// Creates the agent `a0`, `a1` and so on, with a permit issued at time 0.
-pub(crate) fn agent(number: usize, grant: AgentCapabilityGrant) -> Agent {
+pub(crate) fn agent(index: usize, grant: AgentCapabilityGrant) -> Agent {
     let key = NodeKey::from_secret(&[7; 32]);
     let mut permit = AgentPermit {
-        agent: format!("{number:032x}"),
-        name: format!("a{number}"),
+        agent: format!("{index:032x}"),
+        name: format!("a{index}"),
         code: "code".to_owned(),
         grant,
         issued_ms: 0,

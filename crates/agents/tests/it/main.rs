@@ -1,5 +1,5 @@
-//! Tests of the place state machine, and of migration in a simulated network.
+//! Tests of the agent registry's state machine, and of migration in a simulated network.
 
 mod fixture;
-mod place;
-mod trips;
+mod migration;
+mod registry;

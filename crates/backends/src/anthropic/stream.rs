@@ -19,58 +19,63 @@ pub struct AnthropicStream {
     response: Response,
     events: SseParser,
     timeouts: ServerTimeouts,
-    has_begun: bool,
+    has_first_token: bool,
     /// Bytes of text, reasoning and tool calls received so far.
-    bytes: usize,
+    received_bytes: usize,
     /// The `thinking` block that is being received.
     reasoning: Option<Value>,
-    calls: Vec<(Value, ToolCall)>,
+    /// Tool calls received so far, each with the index of its content block.
+    tool_calls: Vec<(Value, ToolCall)>,
     usage: Map<String, Value>,
     /// The `delta` object of the last `message_delta` event, which holds the stop reason.
-    stop: Value,
+    stop_delta: Value,
     /// Model name in the `message_start` event.
     model: Option<String>,
 }
 
 impl AnthropicStream {
     pub(super) fn new(response: Response, timeouts: ServerTimeouts) -> Self {
-        let (events, calls) = (SseParser::new(TEXT_BYTES_MAX), Vec::new());
+        let (events, tool_calls) = (SseParser::new(TEXT_BYTES_MAX), Vec::new());
         Self {
             response,
             events,
             timeouts,
-            has_begun: false,
-            bytes: 0,
+            has_first_token: false,
+            received_bytes: 0,
             reasoning: None,
-            calls,
+            tool_calls,
             usage: Map::new(),
-            stop: Value::Null,
+            stop_delta: Value::Null,
             model: None,
         }
     }
 
-    /// Returns the next part of the answer. [`GenerationEvent::End`] is the last.
+    /// Returns the next event of the stream. [`GenerationEvent::End`] is the last.
     ///
     /// # Errors
     /// If the connection breaks, the server reports an error, or the next token times out.
     pub async fn next(&mut self) -> Result<GenerationEvent, ServerError> {
-        let wait =
-            if self.has_begun { self.timeouts.between_tokens } else { self.timeouts.first_token };
-        match timeout(wait, self.read_next_event()).await {
-            Ok(part) => part,
-            Err(_) if self.has_begun => Err(ServerError::Stalled(wait)),
-            Err(_) => Err(ServerError::Silent(wait)),
+        let token_timeout = if self.has_first_token {
+            self.timeouts.between_tokens
+        } else {
+            self.timeouts.first_token
+        };
+        match timeout(token_timeout, self.read_next_event()).await {
+            Ok(result) => result,
+            Err(_) if self.has_first_token => Err(ServerError::Stalled(token_timeout)),
+            Err(_) => Err(ServerError::Silent(token_timeout)),
         }
     }
 
     async fn read_next_event(&mut self) -> Result<GenerationEvent, ServerError> {
-        let unreadable = |error: &dyn std::fmt::Display| ServerError::Unreadable(error.to_string());
+        let parse_error =
+            |error: &dyn std::fmt::Display| ServerError::Unreadable(error.to_string());
         loop {
-            while let Some(event) = self.events.next_event().map_err(|error| unreadable(&error))? {
-                if let Some(part) = self.handle_event(
-                    serde_json::from_str(&event.data).map_err(|error| unreadable(&error))?,
+            while let Some(event) = self.events.next_event().map_err(|error| parse_error(&error))? {
+                if let Some(generation_event) = self.handle_event(
+                    serde_json::from_str(&event.data).map_err(|error| parse_error(&error))?,
                 )? {
-                    return Ok(part);
+                    return Ok(generation_event);
                 }
             }
             let chunk = self
@@ -81,12 +86,12 @@ impl AnthropicStream {
             let chunk = chunk.ok_or_else(|| {
                 ServerError::BrokenOff("stream ended without its final event".to_owned())
             })?;
-            self.events.push(&chunk).map_err(|error| unreadable(&error))?;
+            self.events.push(&chunk).map_err(|error| parse_error(&error))?;
         }
     }
 
     fn handle_event(&mut self, event: Value) -> Result<Option<GenerationEvent>, ServerError> {
-        let string = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let string_or_empty = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let (block, delta, index) = (&event["content_block"], &event["delta"], &event["index"]);
         let usage = event["message"].get("usage").unwrap_or(&event["usage"]);
         for key in [
@@ -104,31 +109,33 @@ impl AnthropicStream {
         let text = ["text", "thinking", "signature", "partial_json"]
             .iter()
             .find_map(|key| delta.get(key))
-            .map(string)
+            .map(string_or_empty)
             .unwrap_or_default();
-        self.bytes += text.len() + if block.is_null() { 0 } else { block.to_string().len() };
-        if self.bytes > TEXT_BYTES_MAX {
+        self.received_bytes +=
+            text.len() + if block.is_null() { 0 } else { block.to_string().len() };
+        if self.received_bytes > TEXT_BYTES_MAX {
             return Err(ServerError::Unreadable(format!("answer exceeds {TEXT_BYTES_MAX} bytes")));
         }
-        self.has_begun |= !text.is_empty();
-        let mut append = |key: &str| {
-            if let Some(Value::String(all)) = self.reasoning.as_mut().map(|it| &mut it[key]) {
-                all.push_str(&text);
+        self.has_first_token |= !text.is_empty();
+        let mut append_reasoning = |key: &str| {
+            if let Some(Value::String(accumulated)) = self.reasoning.as_mut().map(|it| &mut it[key])
+            {
+                accumulated.push_str(&text);
             }
         };
         Ok(match kind.unwrap_or_default() {
             "thinking_delta" => {
-                append("thinking");
+                append_reasoning("thinking");
                 (!text.is_empty()).then_some(GenerationEvent::Thought(text))
             }
             "signature_delta" => {
-                append("signature");
+                append_reasoning("signature");
                 None
             }
             "text_delta" => (!text.is_empty()).then_some(GenerationEvent::Text(text)),
             "thinking" => {
                 self.reasoning = Some(
-                    serde_json::json!({ "type": "thinking", "thinking": "", "signature": string(&block["signature"]) }),
+                    serde_json::json!({ "type": "thinking", "thinking": "", "signature": string_or_empty(&block["signature"]) }),
                 );
                 None
             }
@@ -139,19 +146,20 @@ impl AnthropicStream {
                 .filter(|it| it["signature"] != "")
                 .map(GenerationEvent::ReasoningBlock),
             "tool_use" => {
-                let (id, name) = (string(&block["id"]), string(&block["name"]));
-                self.calls.push((index.clone(), ToolCall { id, name, arguments: String::new() }));
+                let (id, name) = (string_or_empty(&block["id"]), string_or_empty(&block["name"]));
+                self.tool_calls
+                    .push((index.clone(), ToolCall { id, name, arguments: String::new() }));
                 Some(GenerationEvent::CallToken)
             }
             "input_json_delta" => {
-                self.calls
+                self.tool_calls
                     .iter_mut()
                     .filter(|it| it.0 == *index)
                     .for_each(|it| it.1.arguments.push_str(&text));
                 Some(GenerationEvent::CallToken)
             }
             "message_delta" => {
-                self.stop = delta.clone();
+                self.stop_delta = delta.clone();
                 None
             }
             "message_stop" => Some(GenerationEvent::End(self.build_end_event()?)),
@@ -166,7 +174,7 @@ impl AnthropicStream {
     }
 
     fn build_end_event(&mut self) -> Result<GenerationEndEvent, ServerError> {
-        let finish_reason = match self.stop["stop_reason"].as_str() {
+        let finish_reason = match self.stop_delta["stop_reason"].as_str() {
             Some("max_tokens" | "model_context_window_exceeded") => FinishReason::Length,
             Some("refusal") => {
                 return Err(ServerError::Refused(
@@ -177,17 +185,17 @@ impl AnthropicStream {
         };
         let count = |key: &str| usize::try_from(self.usage.get(key)?.as_u64()?).ok();
         let cached_tokens = count("cache_read_input_tokens");
-        let others = cached_tokens
+        let cache_tokens = cached_tokens
             .unwrap_or(0)
             .saturating_add(count("cache_creation_input_tokens").unwrap_or(0));
         let end = GenerationEndEvent {
-            prompt_tokens: count("input_tokens").map(|it| it.saturating_add(others)),
+            prompt_tokens: count("input_tokens").map(|it| it.saturating_add(cache_tokens)),
             cached_tokens,
             completion_tokens: count("output_tokens"),
             model: self.model.clone(),
-            stop_sequence: self.stop["stop_sequence"].as_str().map(str::to_owned),
+            stop_sequence: self.stop_delta["stop_sequence"].as_str().map(str::to_owned),
             ..GenerationEndEvent::new(finish_reason)
         };
-        Ok(end.with_tool_calls(self.calls.drain(..).map(|(_, call)| call).collect()))
+        Ok(end.with_tool_calls(self.tool_calls.drain(..).map(|(_, call)| call).collect()))
     }
 }

@@ -47,12 +47,12 @@ pub enum BuiltInError {
     #[error("{0}")]
     Model(String),
     /// The engine process exited while loading the model.
-    #[error("engine exited while loading model {model}: {end}")]
+    #[error("engine exited while loading model {model}: {exit_reason}")]
     Exited {
         /// Path or name of the model.
         model: String,
         /// Last error line and exit status of the process.
-        end: String,
+        exit_reason: String,
     },
 }
 
@@ -75,7 +75,7 @@ pub struct BuiltInEngine {
     process: ChildProcess,
     /// Socket connected to the child's stdin. The child exits when it is closed.
     _control_socket: BufReader<UnixStream>,
-    started: EngineReadyMessage,
+    ready: EngineReadyMessage,
     key: String,
     limits: GenerateLimits,
 }
@@ -90,7 +90,7 @@ impl BuiltInEngine {
         settings: BuiltInEngineSettings,
     ) -> Result<Self, BuiltInError> {
         let BuiltInEngineSettings { memory_bytes, limits, threads, is_encoder } = settings;
-        let fail = |error: io::Error| BuiltInError::Start(error.to_string());
+        let start_error = |error: io::Error| BuiltInError::Start(error.to_string());
         let path = match source {
             ModelSource::Path(path) => Some(path.as_path()),
             ModelSource::Embedded { .. } => None,
@@ -102,19 +102,20 @@ impl BuiltInEngine {
         getrandom::fill(&mut secret).map_err(|error| BuiltInError::Start(error.to_string()))?;
         let key = to_hex(&secret);
         command.env(KEY_ENV_VAR, &key);
-        let (line, theirs) = UnixStream::pair().map_err(fail)?;
-        let theirs = theirs.into_std().map_err(fail)?;
-        theirs.set_nonblocking(false).map_err(fail)?;
-        let process =
-            ChildProcess::spawn(command, Stdio::from(OwnedFd::from(theirs))).map_err(fail)?;
-        let mut line = BufReader::new(line);
-        let Ok(started) = read_json_line::<Result<EngineReadyMessage, String>>(&mut line).await
+        let (control_socket, child_socket) = UnixStream::pair().map_err(start_error)?;
+        let child_socket = child_socket.into_std().map_err(start_error)?;
+        child_socket.set_nonblocking(false).map_err(start_error)?;
+        let process = ChildProcess::spawn(command, Stdio::from(OwnedFd::from(child_socket)))
+            .map_err(start_error)?;
+        let mut control_socket = BufReader::new(control_socket);
+        let Ok(ready) =
+            read_json_line::<Result<EngineReadyMessage, String>>(&mut control_socket).await
         else {
-            let (model, end) = (source.display_name(), process.wait_for_exit().await);
-            return Err(BuiltInError::Exited { model, end });
+            let (model, exit_reason) = (source.display_name(), process.wait_for_exit().await);
+            return Err(BuiltInError::Exited { model, exit_reason });
         };
-        let started = started.map_err(BuiltInError::Model)?;
-        Ok(Self { process, _control_socket: line, started, key, limits })
+        let ready = ready.map_err(BuiltInError::Model)?;
+        Ok(Self { process, _control_socket: control_socket, ready, key, limits })
     }
 
     /// Starts an engine process for use without a running node, with default limits and memory for one request at a
@@ -124,9 +125,8 @@ impl BuiltInEngine {
     /// See [`BuiltInError`].
     pub async fn start_standalone(source: &ModelSource) -> Result<Self, BuiltInError> {
         let bytes = match source {
-            ModelSource::Path(path) => {
-                FileSetFingerprint::for_model(path).map_or(0, |stamp| stamp.total_bytes())
-            }
+            ModelSource::Path(path) => FileSetFingerprint::for_model(path)
+                .map_or(0, |fingerprint| fingerprint.total_bytes()),
             ModelSource::Embedded { bytes, .. } => bytes.len() as u64,
         };
         let memory_bytes = bytes.saturating_mul(2).saturating_add(REQUEST_MEMORY_BYTES);
@@ -153,9 +153,9 @@ impl BuiltInEngine {
         answer: &ClaimedAnswer,
         now: Timestamp,
     ) -> Result<ModelCheckEvidence, ServerError> {
-        let mut asked = self.send_request(request, Some(answer), now).await?;
-        let evidence = asked.receive().await;
-        asked.connection = None;
+        let mut stream = self.send_request(request, Some(answer), now).await?;
+        let evidence = stream.receive().await;
+        stream.connection = None;
         evidence
     }
 
@@ -165,27 +165,27 @@ impl BuiltInEngine {
         answer: Option<&ClaimedAnswer>,
         now: Timestamp,
     ) -> Result<BuiltInStream, ServerError> {
-        let fail = |error: io::Error| ServerError::Unreachable(error.to_string());
+        let unreachable_error = |error: io::Error| ServerError::Unreachable(error.to_string());
         let now_ms = now.as_millisecond();
-        let asked =
+        let request_json =
             serde_json::to_string(&EngineRequest { request, limits: self.limits, answer, now_ms })
                 .map_err(|error| ServerError::Unreadable(error.to_string()))?;
-        let address = EngineAddress { port: self.started.port, key: self.key.clone() };
-        let connection = address.connect().await.map_err(fail)?;
-        let mut answer = BuiltInStream {
+        let address = EngineAddress { port: self.ready.port, key: self.key.clone() };
+        let connection = address.connect().await.map_err(unreachable_error)?;
+        let mut stream = BuiltInStream {
             connection: Some(connection),
             address: address.clone(),
-            killer: self.process.kill_handle(),
-            has_begun: false,
+            kill_handle: self.process.kill_handle(),
+            has_first_token: false,
         };
-        let life = async {
+        let send_and_await_ack = async {
             address
-                .send(answer.connection.as_mut().ok_or(io::ErrorKind::NotConnected)?, &asked)
+                .send(stream.connection.as_mut().ok_or(io::ErrorKind::NotConnected)?, &request_json)
                 .await
         };
-        match timeout(LIVENESS_TIMEOUT, life).await {
-            Ok(Ok(())) => Ok(answer),
-            Ok(Err(error)) => Err(fail(error)),
+        match timeout(LIVENESS_TIMEOUT, send_and_await_ack).await {
+            Ok(Ok(())) => Ok(stream),
+            Ok(Err(error)) => Err(unreachable_error(error)),
             Err(_) => Err(ServerError::Silent(LIVENESS_TIMEOUT)),
         }
     }
@@ -216,12 +216,12 @@ impl EngineProcess for BuiltInEngine {
     }
 
     fn build_id(&self) -> &str {
-        &self.started.build
+        &self.ready.build
     }
 
     fn can_resume_from_prefix(&self, request: &InferenceRequest, prefix: &AnswerPrefix) -> bool {
         // This engine leaves reasoning inline in the text, so it cannot prefill separate reasoning.
-        request.logprobs.is_none() && prefix.thoughts.is_empty()
+        request.logprobs.is_none() && prefix.reasoning.is_empty()
     }
 
     fn start_generation<'e>(
@@ -241,48 +241,50 @@ pub struct BuiltInStream {
     /// TCP connection to the engine process; `None` once the answer has ended.
     connection: Option<BufReader<TcpStream>>,
     address: EngineAddress,
-    killer: KillHandle,
-    has_begun: bool,
+    kill_handle: KillHandle,
+    has_first_token: bool,
 }
 
 impl BuiltInStream {
-    /// Returns the next part of the answer. [`GenerationEvent::End`] is the last.
+    /// Returns the next event of the stream. [`GenerationEvent::End`] is the last.
     ///
     /// # Errors
     /// If the engine exits, rejects the request or times out.
     pub async fn next(&mut self) -> Result<GenerationEvent, ServerError> {
-        let part = self.receive().await;
-        if matches!(part, Ok(GenerationEvent::End(_)) | Err(_)) {
+        let result = self.receive().await;
+        if matches!(result, Ok(GenerationEvent::End(_)) | Err(_)) {
             self.connection = None;
         }
-        part
+        result
     }
 
     async fn receive<T: DeserializeOwned>(&mut self) -> Result<T, ServerError> {
-        let broken = |reason: &str| ServerError::BrokenOff(reason.to_owned());
-        let connection =
-            self.connection.as_mut().ok_or_else(|| broken("response stream already ended"))?;
+        let stream_error = |reason: &str| ServerError::BrokenOff(reason.to_owned());
+        let connection = self
+            .connection
+            .as_mut()
+            .ok_or_else(|| stream_error("response stream already ended"))?;
         let address = &self.address;
         let probe = || async { address.send(&mut address.connect().await?, "").await };
-        let part = tokio::select! {
+        let result = tokio::select! {
             biased;
-            part = timeout(TOKEN_TIMEOUT, read_json_line(connection)) => part.map_err(|_| TOKEN_TIMEOUT),
+            result = timeout(TOKEN_TIMEOUT, read_json_line(connection)) => result.map_err(|_| TOKEN_TIMEOUT),
             () = wait_until_unresponsive(probe) => Err(LIVENESS_TIMEOUT),
         };
-        let part = match part {
-            Ok(part) => part.unwrap_or_else(|error| Err(broken(&error.to_string()))),
-            Err(wait) if self.has_begun => Err(ServerError::Stalled(wait)),
-            Err(wait) => Err(ServerError::Silent(wait)),
+        let result = match result {
+            Ok(result) => result.unwrap_or_else(|error| Err(stream_error(&error.to_string()))),
+            Err(elapsed) if self.has_first_token => Err(ServerError::Stalled(elapsed)),
+            Err(elapsed) => Err(ServerError::Silent(elapsed)),
         };
-        self.has_begun = true;
-        part
+        self.has_first_token = true;
+        result
     }
 }
 
 impl Drop for BuiltInStream {
     fn drop(&mut self) {
         if let Some(mut connection) = self.connection.take() {
-            self.killer.clone().kill_if_request_abort_times_out(async move {
+            self.kill_handle.clone().kill_if_request_abort_times_out(async move {
                 // The engine sees the shutdown, and closes its end once it has stopped generating.
                 let _ = connection.shutdown().await;
                 let _ = tokio::io::copy(&mut connection, &mut tokio::io::sink()).await;
@@ -293,10 +295,10 @@ impl Drop for BuiltInStream {
 
 /// Reads and deserializes one JSON line from the engine.
 async fn read_json_line<T: DeserializeOwned>(
-    from: &mut BufReader<impl AsyncRead + Unpin>,
+    reader: &mut BufReader<impl AsyncRead + Unpin>,
 ) -> io::Result<T> {
     let mut line = Vec::new();
-    from.take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await?;
+    reader.take(LINE_BYTES_MAX).read_until(b'\n', &mut line).await?;
     if line.is_empty() {
         return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the engine exited"));
     }

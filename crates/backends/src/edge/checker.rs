@@ -3,8 +3,8 @@
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::check::{ClaimedAnswer, ModelCheckEvidence, ModelCheckVerdict};
 use bizra_domain::inference::{InferenceRequest, estimate};
+use bizra_engine::inspect::ModelHeaderInfo;
 use bizra_engine::model::ModelSource;
-use bizra_engine::peek::ModelHeaderInfo;
 use jiff::Timestamp;
 
 use crate::edge::built_in::BuiltInEngine;
@@ -57,8 +57,8 @@ impl AnswerChecker {
         }
         let may_call_tools = request.tools.as_ref().is_some_and(|it| !it.must_call);
         let has_reasoning = !answer.reasoning.is_empty()
-            || request.prefix.as_ref().is_some_and(|it| !it.thoughts.is_empty());
-        let built_in = match &self.header.needs_server {
+            || request.prefix.as_ref().is_some_and(|it| !it.reasoning.is_empty());
+        let built_in_result = match &self.header.needs_server {
             Some(_) => {
                 Err("verifying that this model generated an answer needs llama.cpp; run bizra engine install".to_owned())
             }
@@ -69,15 +69,15 @@ impl AnswerChecker {
             None => self.check_with_built_in_engine(request, answer, now).await,
         };
         // llama.cpp has a longer context window, and renders a few prompts differently.
-        let is_settled = |it: &ModelCheckEvidence| {
+        let is_conclusive = |it: &ModelCheckEvidence| {
             it.has_same_prompt || it.verdict() == ModelCheckVerdict::Accepted
         };
         match self.llama_settings.clone() {
-            Some(settings) if !built_in.as_ref().is_ok_and(is_settled) => {
-                let llama = self.check_with_llama_cpp(settings, request, answer, now).await;
-                llama.or_else(|reason| built_in.map_err(|_| reason))
+            Some(settings) if !built_in_result.as_ref().is_ok_and(is_conclusive) => {
+                let llama_result = self.check_with_llama_cpp(settings, request, answer, now).await;
+                llama_result.or_else(|reason| built_in_result.map_err(|_| reason))
             }
-            _ => built_in,
+            _ => built_in_result,
         }
     }
 
@@ -89,7 +89,7 @@ impl AnswerChecker {
     ) -> Result<ModelCheckEvidence, String> {
         let engine = match &mut self.built_in {
             Some(engine) => engine,
-            none => none.insert(
+            vacant => vacant.insert(
                 BuiltInEngine::start_standalone(&self.source)
                     .await
                     .map_err(|error| error.to_string())?,
@@ -111,27 +111,28 @@ impl AnswerChecker {
         let ModelSource::Path(path) = &self.source else {
             return Err("cannot verify the answer: llama.cpp needs a model file, but this model is embedded in the bizra binary".to_owned());
         };
-        // The writer's count could be a lie that exhausts memory, so it only raises the estimate so far.
+        // The claimed prompt token count is untrusted and could exhaust memory, so clamp it between the local estimate
+        // and its upper bound.
         let prompt_tokens = answer.prompt_tokens.unwrap_or(usize::MAX).clamp(
             estimate::estimate_prompt_tokens(request),
             estimate::prompt_tokens_upper_bound(request)
                 .max(estimate::estimate_prompt_tokens(request)),
         );
         let tokens = prompt_tokens
-            + estimate::answer_tokens_upper_bound(&answer.text, &answer.calls)
+            + estimate::answer_tokens_upper_bound(&answer.text, &answer.tool_calls)
             + answer.reasoning.len();
         let context_tokens =
             tokens.next_multiple_of(CONTEXT_TOKENS_MIN).min(self.header.context_length);
-        self.llama.take_if(|(_, running)| *running < context_tokens);
+        self.llama.take_if(|(_, current_context)| *current_context < context_tokens);
         let (server, _) = match &mut self.llama {
             Some(running) => running,
-            none => {
+            vacant => {
                 let settings = LlamaServerSettings {
                     context_tokens,
                     has_template: self.header.has_template,
                     ..settings.for_answer_verification()
                 };
-                none.insert((
+                vacant.insert((
                     LlamaServer::start(path, &settings).await.map_err(|error| error.to_string())?,
                     context_tokens,
                 ))

@@ -7,8 +7,8 @@
 //! the node escapes them first.
 
 mod check;
+mod embed_rerank;
 mod sequence;
-mod task;
 
 use std::io::Read;
 use std::net::{Ipv4Addr, TcpListener};
@@ -45,7 +45,7 @@ use crate::edge::process::{self, ChildProcess, EngineProcess, LIVENESS_TIMEOUT};
 use crate::model_server::ServerStream;
 use crate::models::engine::installed_executable;
 use crate::openai::chat::{
-    ResponsePostprocessOptions, TEMPLATE_ARGUMENTS, add_reasoning_prefill, request_body,
+    ResponsePostprocessOptions, TEMPLATE_KWARGS_FIELD, add_reasoning_prefill, request_body,
 };
 use crate::openai::{OpenAiServer, OpenAiStream};
 use crate::upstream::{ConnectOptions, ServerTimeouts};
@@ -91,7 +91,7 @@ pub struct LlamaServerSettings {
     /// Speculative decoding mode.
     pub speculation: SpeculativeDecoding,
     /// Whether to fall back to the built-in engine if the executable fails to start.
-    pub is_optional: bool,
+    pub falls_back_to_built_in: bool,
     /// Total memory of the GPUs in use, in bytes; 0 if there are none or they have not been listed yet.
     pub gpu_bytes: u64,
     /// Data type of the KV cache (`--cache-type-k`, `--cache-type-v`).
@@ -99,7 +99,7 @@ pub struct LlamaServerSettings {
     /// Extra command-line arguments.
     pub args: Vec<String>,
     /// Kind of request that the model is trained for, such as chat, embedding or rerank.
-    pub form: InferenceRequestKind,
+    pub request_kind: InferenceRequestKind,
     /// Whether the model's file has a chat template.
     pub has_template: bool,
     /// Whether sliding-window layers cache the whole context (`--swa-full`). This uses more memory, but avoids
@@ -127,9 +127,16 @@ impl LlamaServerSettings {
             EngineSelection::LlamaServer => Some(found.unwrap_or_else(|| PROGRAM.into())),
         }?;
         let parallel = if config.parallel == 0 { PARALLEL_DEFAULT } else { config.parallel };
-        let is_optional = config.engine == EngineSelection::Auto;
+        let falls_back_to_built_in = config.engine == EngineSelection::Auto;
         let EdgeConfig { threads, speculation, .. } = *config;
-        Some(Self { program, parallel, threads, speculation, is_optional, ..Self::default() })
+        Some(Self {
+            program,
+            parallel,
+            threads,
+            speculation,
+            falls_back_to_built_in,
+            ..Self::default()
+        })
     }
 
     /// Returns launch settings for verifying which model generated an answer. Keeps the executable and thread count,
@@ -149,11 +156,11 @@ impl Default for LlamaServerSettings {
             parallel: PARALLEL_DEFAULT,
             threads: 0,
             speculation: SpeculativeDecoding::None,
-            is_optional: false,
+            falls_back_to_built_in: false,
             gpu_bytes: 0,
             kv_cache_type: KvCacheType::default(),
             args: Vec::new(),
-            form: InferenceRequestKind::Chat,
+            request_kind: InferenceRequestKind::Chat,
             has_template: true,
             has_full_swa_cache: false,
         }
@@ -241,14 +248,14 @@ pub(crate) fn command_output(program: &Path, argument: &str) -> Result<String, S
 /// Handle to a running `llama-server` process with a loaded model. Dropping it kills the process.
 #[derive(Debug)]
 pub struct LlamaServer {
-    server: OpenAiServer,
+    client: OpenAiServer,
     process: ChildProcess,
     scheduler: SharedKvScheduler,
     build: String,
     has_template: bool,
-    control: ControlTokenEscaper,
+    escaper: ControlTokenEscaper,
     /// Lock that runs embedding and rerank batches one at a time, since each can fill the whole context window.
-    batch: tokio::sync::Mutex<()>,
+    batch_lock: tokio::sync::Mutex<()>,
 }
 
 impl LlamaServer {
@@ -263,7 +270,7 @@ impl LlamaServer {
         match Self::try_start(model, settings).await {
             // Retry once: the port may have been taken or the process killed, which rarely happens twice.
             Err(LlamaServerError::Exited(_)) => Self::try_start(model, settings).await,
-            started => started,
+            result => result,
         }
     }
 
@@ -271,19 +278,20 @@ impl LlamaServer {
         model: &Path,
         settings: &LlamaServerSettings,
     ) -> Result<Self, LlamaServerError> {
-        let fail = |reason: &dyn std::fmt::Display| LlamaServerError::Start {
+        let start_error = |reason: &dyn std::fmt::Display| LlamaServerError::Start {
             program: settings.program.display().to_string(),
             reason: reason.to_string(),
         };
         // Resolve it here: setpriv would start successfully and only then fail to find the executable.
-        let program =
-            find_executable(&settings.program).ok_or_else(|| fail(&"executable not found"))?;
+        let program = find_executable(&settings.program)
+            .ok_or_else(|| start_error(&"executable not found"))?;
         let mut secret = [0; 16];
-        getrandom::fill(&mut secret).map_err(|error| fail(&error))?;
+        getrandom::fill(&mut secret).map_err(|error| start_error(&error))?;
         let key = to_hex(&secret);
         // The port is free now. If another process binds it first, the server exits.
-        let free = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|it| it.local_addr());
-        let port = free.map_err(|error| fail(&error))?.port();
+        let free_address =
+            TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|it| it.local_addr());
+        let port = free_address.map_err(|error| start_error(&error))?.port();
 
         let mut command = Command::new(&program);
         command.arg("--model").arg(model).args(["--host", "127.0.0.1", "--port"]);
@@ -301,13 +309,13 @@ impl LlamaServer {
         // Disable the host-memory prompt cache, which would use gigabytes that the node does not account for.
         command.env("LLAMA_ARG_CACHE_RAM", "0");
         command.env("LLAMA_ARG_BATCH", BATCH_TOKENS);
-        if settings.form.is_embedding_or_rerank() {
+        if settings.request_kind.is_embedding_or_rerank() {
             // An encoder must read an input in one batch.
             command.envs(
                 ["LLAMA_ARG_BATCH", "LLAMA_ARG_UBATCH"]
                     .map(|name| (name, settings.context_tokens.to_string())),
             );
-            command.arg(if settings.form == InferenceRequestKind::Rerank {
+            command.arg(if settings.request_kind == InferenceRequestKind::Rerank {
                 "--rerank"
             } else {
                 "--embedding"
@@ -326,60 +334,64 @@ impl LlamaServer {
             command.env("LLAMA_ARG_SPEC_TYPE", "ngram-mod");
         }
         let command = with_parent_death_signal(command, "KILL");
-        let process = ChildProcess::spawn(command, Stdio::null()).map_err(|error| fail(&error))?;
+        let process =
+            ChildProcess::spawn(command, Stdio::null()).map_err(|error| start_error(&error))?;
 
-        // The server closes the connection after each stream, under load so late that a request reusing it is lost.
-        let access = ConnectOptions {
+        // Do not reuse connections: the server closes one after each stream, and under load it does so late enough to
+        // lose a request that reuses it.
+        let options = ConnectOptions {
             api_key: Some(key.into()),
             closes_connections: true,
             ..ConnectOptions::default()
         };
-        let waits = ServerTimeouts {
+        let timeouts = ServerTimeouts {
             first_token: PROGRESS_TIMEOUT,
             between_tokens: PROGRESS_TIMEOUT,
             ..ServerTimeouts::default()
         };
-        let server = OpenAiServer::new(&format!("http://127.0.0.1:{port}"), waits, &access)?
+        let client = OpenAiServer::new(&format!("http://127.0.0.1:{port}"), timeouts, &options)?
             .assume_llama_cpp()
             .with_fixed_sampler_chain();
         let path = model.to_owned();
-        let control = tokio::task::spawn_blocking(move || read_control_tokens_in_child(&path));
+        let control_tokens_task =
+            tokio::task::spawn_blocking(move || read_control_tokens_in_child(&path));
         let ready = async {
-            while server.request_json("health", None).await.is_err() {
+            while client.request_json("health", None).await.is_err() {
                 sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {
-            ended = process.wait_for_exit() => {
+            exit_reason = process.wait_for_exit() => {
                 return Err(match process.exec_succeeded() {
-                    true => LlamaServerError::Exited(ended),
-                    false => fail(&ended),
+                    true => LlamaServerError::Exited(exit_reason),
+                    false => start_error(&exit_reason),
                 });
             }
             ready = timeout(LOAD_TIMEOUT, ready) => ready.map_err(|_| LlamaServerError::LoadTimeout)?,
         }
-        let props = server.request_json("props", None).await?;
-        let text = |name: &str| props[name].as_str().unwrap_or_default();
-        let control = control.await.unwrap_or_else(|panic| Err(panic.to_string()));
-        let control =
-            control.and_then(|texts| ControlTokenEscaper::new(texts.iter().map(String::as_str)));
-        let mut build = text("build_info").to_owned();
+        let props = client.request_json("props", None).await?;
+        let string_prop = |name: &str| props[name].as_str().unwrap_or_default();
+        let control_tokens =
+            control_tokens_task.await.unwrap_or_else(|panic| Err(panic.to_string()));
+        let escaper = control_tokens
+            .and_then(|texts| ControlTokenEscaper::new(texts.iter().map(String::as_str)));
+        let mut build = string_prop("build_info").to_owned();
         if build.starts_with(UNKNOWN_BUILD_PREFIX) {
-            let asked = tokio::task::spawn_blocking(move || query_version(&program)).await;
-            build = asked.ok().and_then(Result::ok).unwrap_or(build);
+            let version = tokio::task::spawn_blocking(move || query_version(&program)).await;
+            build = version.ok().and_then(Result::ok).unwrap_or(build);
         }
-        let number = |value: &Value| value.as_u64().and_then(|it| usize::try_from(it).ok());
-        let context = number(&props["default_generation_settings"]["n_ctx"])
+        let as_usize = |value: &Value| value.as_u64().and_then(|it| usize::try_from(it).ok());
+        let context = as_usize(&props["default_generation_settings"]["n_ctx"])
             .unwrap_or(settings.context_tokens);
-        let slots = number(&props["total_slots"]).unwrap_or(settings.parallel);
+        let slots = as_usize(&props["total_slots"]).unwrap_or(settings.parallel);
         Ok(Self {
-            server,
+            client,
             process,
             scheduler: SharedKvScheduler::new(KvScheduler::new(context, slots)),
             build: format!("llama.cpp {build}"),
             has_template: settings.has_template,
-            batch: tokio::sync::Mutex::default(),
-            control: control.map_err(LlamaServerError::Header)?,
+            batch_lock: tokio::sync::Mutex::default(),
+            escaper: escaper.map_err(LlamaServerError::Header)?,
         })
     }
 
@@ -396,8 +408,8 @@ impl LlamaServer {
         now: Timestamp,
     ) -> Result<LlamaServerStream, ServerError> {
         tokio::select! {
-        asked = self.send_request(request, now) => asked,
-        () = wait_until_unresponsive(&self.server) => Err(ServerError::Silent(LIVENESS_TIMEOUT)),
+        result = self.send_request(request, now) => result,
+        () = wait_until_unresponsive(&self.client) => Err(ServerError::Silent(LIVENESS_TIMEOUT)),
         }
     }
 
@@ -406,36 +418,37 @@ impl LlamaServer {
         request: &InferenceRequest,
         now: Timestamp,
     ) -> Result<LlamaServerStream, ServerError> {
-        let mut sequence = InFlightLlamaRequest::new(&self.scheduler, &self.server, &self.process);
-        if request.form == InferenceRequestKind::Decision {
-            let questions = self.control.escape(&request.prompt);
-            let decided =
-                self.server.query_decision_model("", questions.as_ref().unwrap_or(&request.prompt));
-            return sequence.send_and_buffer_stream(decided, 1).await;
+        let mut in_flight = InFlightLlamaRequest::new(&self.scheduler, &self.client, &self.process);
+        if request.kind == InferenceRequestKind::Decision {
+            let questions = self.escaper.escape(&request.prompt);
+            let response =
+                self.client.query_decision_model("", questions.as_ref().unwrap_or(&request.prompt));
+            return in_flight.send_and_buffer_stream(response, 1).await;
         }
         if let Some(task) = EmbedOrRerankInput::from_request(request) {
-            let computed = async {
+            let response = async {
                 Ok(OpenAiStream::Complete(vec![GenerationEvent::End(
                     self.embed_or_rerank(task).await?,
                 )]))
             };
-            return sequence.send_and_buffer_stream(computed, 1).await;
+            return in_flight.send_and_buffer_stream(response, 1).await;
         }
         let prefix_tokens = match &request.prefix {
             Some(prefix) => {
-                self.count_tokens(&format!("{}{}", prefix.thoughts, prefix.text)).await?
+                self.count_tokens(&format!("{}{}", prefix.reasoning, prefix.text)).await?
             }
             None => 0,
         };
         if prefix_tokens > 0 && prefix_tokens >= request.max_tokens {
             // The server would generate one token even with a limit of zero.
             let end = GenerationEvent::End(GenerationEndEvent::new(FinishReason::Length));
-            return sequence
+            return in_flight
                 .send_and_buffer_stream(async { Ok(OpenAiStream::Complete(vec![end])) }, 1)
                 .await;
         }
-        let (form, mut body, expected) = self.prepare_request(request, prefix_tokens, now).await?;
-        let token_ids = self.tokenize(form, &body, request.prefix.as_deref()).await?;
+        let (kind, mut body, postprocess) =
+            self.prepare_request(request, prefix_tokens, now).await?;
+        let token_ids = self.tokenize(kind, &body, request.prefix.as_deref()).await?;
         let context = self.scheduler.borrow().capacity();
         // Otherwise the request would block others while waiting for an empty cache, only to be rejected.
         if token_ids.len() >= context {
@@ -447,7 +460,7 @@ impl LlamaServer {
             token_ids.len()
         };
         let images: usize = request.messages().map(|it| it.images.len()).sum();
-        let assignment = sequence.wait_for_slot(KvAllocationRequest {
+        let assignment = in_flight.wait_for_slot(KvAllocationRequest {
             arrival: now.as_nanosecond(),
             cache_salt: request.cache_salt.clone(),
             token_ids,
@@ -455,19 +468,19 @@ impl LlamaServer {
             max_tokens: request.max_tokens - prefix_tokens,
             is_preemptible: !request.is_streamed
                 || request.expects_plain_text_output()
-                || expected.is_tool_call,
+                || postprocess.is_tool_call,
         });
         let assignment = assignment.await?;
         body.insert("id_slot".to_owned(), assignment.slot.into());
         body.insert("cache_prompt".to_owned(), assignment.may_reuse_cache.into());
-        // There is at most one part per token and per prefill batch.
-        let answer = sequence
+        // There is at most one event per token and per prefill batch.
+        let stream = in_flight
             .send_and_buffer_stream(
-                self.server.send_retrying_without_rejected_parameters("", form, body, expected),
+                self.client.send_retrying_without_rejected_parameters("", kind, body, postprocess),
                 2 * context,
             )
             .await?;
-        Ok(answer.with_answer_prefix_token_count(prefix_tokens))
+        Ok(stream.with_answer_prefix_token_count(prefix_tokens))
     }
 
     /// Returns the token ids of the prompt in `body`, without images. Empty if `llama-server` rejects the prompt, so
@@ -481,7 +494,7 @@ impl LlamaServer {
         let tokens = async {
             let prompt = match kind {
                 InferenceRequestKind::Chat => {
-                    self.server.request_json("apply-template", Some(&json!(body))).await?["prompt"]
+                    self.client.request_json("apply-template", Some(&json!(body))).await?["prompt"]
                         .take()
                 }
                 _ => json!(body.get("prompt")),
@@ -491,8 +504,8 @@ impl LlamaServer {
                     prompt.as_str().map(|it| it.replace(WORD_JOINER, "")).as_deref(),
                 )?;
             }
-            let asked = json!({ "content": prompt, "add_special": true });
-            Ok(self.server.request_json("tokenize", Some(&asked)).await?["tokens"].take())
+            let tokenize_body = json!({ "content": prompt, "add_special": true });
+            Ok(self.client.request_json("tokenize", Some(&tokenize_body)).await?["tokens"].take())
         };
         match tokens.await {
             Ok(tokens) => Ok(serde_json::from_value(tokens).unwrap_or_default()),
@@ -518,25 +531,25 @@ impl LlamaServer {
         let sampling = SamplingParams { seed, ..request.sampling.clone().with_engine_defaults() };
         let mut request = InferenceRequest { sampling, ..request.clone() };
         // With `tool_choice`, the model could generate text until the context is full before it calls the tool.
-        let forced = request.required_tool_call_to_structured_output();
-        let is_call = forced.is_some();
-        request = forced.unwrap_or(request);
-        if request.form == InferenceRequestKind::Chat && !self.has_template {
+        let structured_request = request.required_tool_call_to_structured_output();
+        let is_tool_call = structured_request.is_some();
+        request = structured_request.unwrap_or(request);
+        if request.kind == InferenceRequestKind::Chat && !self.has_template {
             let text = join_message_texts(request.messages());
-            request.prompt = self.control.escape(&text).unwrap_or(text);
-            request.form = InferenceRequestKind::Completion;
+            request.prompt = self.escaper.escape(&text).unwrap_or(text);
+            request.kind = InferenceRequestKind::Completion;
         }
         if let Some(prefix) = &mut request.prefix
-            && let Some(broken) = self.control.escape(&prefix.text)
+            && let Some(escaped) = self.escaper.escape(&prefix.text)
         {
-            prefix.text = broken;
+            prefix.text = escaped;
         }
         let mut request = request.with_partial_answer_as_prefill(answer_prefix_tokens);
         if let Some(StructuredOutputFormat::JsonSchema(schema)) = request.format.as_deref_mut() {
             if schema.to_string().contains(r##""$ref":"#""##) {
                 rebase_schema_refs(schema, "#/$defs/all");
-                let all = json!({ "all": schema.take() });
-                *schema = json!({ "anyOf": [{ "$ref": "#/$defs/all" }], "$defs": all });
+                let defs = json!({ "all": schema.take() });
+                *schema = json!({ "anyOf": [{ "$ref": "#/$defs/all" }], "$defs": defs });
             }
             rewrite_schema_for_llama_cpp(schema);
         }
@@ -546,35 +559,35 @@ impl LlamaServer {
         let mut body = request_body("", &request, true);
         // Request an event per prefill batch, so that silence means a stall.
         body.insert("return_progress".to_owned(), true.into());
-        let stop = self.server.take_stop_strings(&request, &mut body);
-        if request.form == InferenceRequestKind::Completion {
-            let asked = ResponsePostprocessOptions {
-                is_tool_call: is_call,
+        let stop = self.client.take_stop_strings(&request, &mut body);
+        if request.kind == InferenceRequestKind::Completion {
+            let postprocess = ResponsePostprocessOptions {
+                is_tool_call,
                 records_tokens: request.format.is_some(),
                 stop,
                 ..ResponsePostprocessOptions::default()
             };
-            return Ok((InferenceRequestKind::Completion, body, asked));
+            return Ok((InferenceRequestKind::Completion, body, postprocess));
         }
         // Pass the request's date, so that a replay renders the same prompt. Templates that read the clock themselves
         // get today's.
         let date = strtime::format("%d %b %Y", &now.to_zoned(TimeZone::UTC)).unwrap_or_default();
-        body.entry(TEMPLATE_ARGUMENTS).or_insert(json!({}))["date_string"] = date.into();
-        self.server.fit_messages_to_chat_template(&request, &mut body).await?;
+        body.entry(TEMPLATE_KWARGS_FIELD).or_insert(json!({}))["date_string"] = date.into();
+        self.client.fit_messages_to_chat_template(&request, &mut body).await?;
         add_reasoning_prefill(&request, &mut body);
-        for texts in ["messages", "tools"] {
-            body.get_mut(texts).into_iter().for_each(|texts| self.control.escape_json(texts));
+        for key in ["messages", "tools"] {
+            body.get_mut(key).into_iter().for_each(|value| self.escaper.escape_json(value));
         }
-        let begun = Some(request.prompt).filter(|_| request.prompt_role == Role::Assistant);
-        let begun = begun.map(|text| self.control.escape(&text).unwrap_or(text));
+        let prefill = Some(request.prompt).filter(|_| request.prompt_role == Role::Assistant);
+        let prefill = prefill.map(|text| self.escaper.escape(&text).unwrap_or(text));
         Ok((
             InferenceRequestKind::Chat,
             body,
             ResponsePostprocessOptions {
-                is_tool_call: is_call,
+                is_tool_call,
                 records_tokens: request.format.is_some(),
                 stop,
-                prefill: begun.unwrap_or_default(),
+                prefill: prefill.unwrap_or_default(),
             },
         ))
     }
@@ -600,8 +613,8 @@ impl EngineProcess for LlamaServer {
         now: Timestamp,
     ) -> BoxFuture<'e, Result<ServerStream, ServerError>> {
         Box::pin(async move {
-            let answer = self.generate(request, now).await?;
-            Ok(ServerStream::LlamaServer(Box::new(answer)))
+            let stream = self.generate(request, now).await?;
+            Ok(ServerStream::LlamaServer(Box::new(stream)))
         })
     }
 }
@@ -630,15 +643,15 @@ impl ControlTokenEscaper {
     /// Returns `text` with its control tokens escaped, or `None` if it contains none.
     fn escape(&self, text: &str) -> Option<String> {
         self.0.is_match(text).then(|| {
-            let mut broken = String::with_capacity(text.len() + WORD_JOINER.len_utf8());
-            self.0.replace_all_with(text, &mut broken, |_, found, broken| {
-                let mut letters = found.chars();
-                broken.extend(letters.next());
-                broken.push(WORD_JOINER);
-                broken.extend(letters);
+            let mut escaped = String::with_capacity(text.len() + WORD_JOINER.len_utf8());
+            self.0.replace_all_with(text, &mut escaped, |_, token, escaped| {
+                let mut chars = token.chars();
+                escaped.extend(chars.next());
+                escaped.push(WORD_JOINER);
+                escaped.extend(chars);
                 true
             });
-            broken
+            escaped
         })
     }
 
@@ -646,8 +659,8 @@ impl ControlTokenEscaper {
     fn escape_json(&self, value: &mut Value) {
         match value {
             Value::String(text) => {
-                if let Some(broken) = self.escape(text) {
-                    *text = broken;
+                if let Some(escaped) = self.escape(text) {
+                    *text = escaped;
                 }
             }
             Value::Array(values) => values.iter_mut().for_each(|value| self.escape_json(value)),
@@ -695,25 +708,26 @@ mod tests {
             "#!/bin/sh\nmkdir $0.tried && kill -9 $$\necho 'error: no such file' >&2\nexit 1\n";
         let error = start(script, 0o755).await;
         assert!(
-            matches!(&error, LlamaServerError::Exited(why) if why.contains("no such")),
+            matches!(&error, LlamaServerError::Exited(reason) if reason.contains("no such")),
             "{error}"
         );
     }
 
     #[test]
     fn control_tokens_in_client_text_are_escaped() {
-        let control =
+        let escaper =
             ControlTokenEscaper::new(["<|im_end|>", "</s>", "x", "<|end|>"].into_iter()).unwrap();
         let mut texts =
             json!([{ "content": "a<|im_end|>b </s>x", "tool_calls": [{ "<|end|>": "<|end|>" }] }]);
-        control.escape_json(&mut texts);
-        let broken = "a<\u{2060}|im_end|>b <\u{2060}/s>x";
-        let expected = json!([{ "content": broken, "tool_calls": [{ "<\u{2060}|end|>": "<\u{2060}|end|>" }] }]);
+        escaper.escape_json(&mut texts);
+        let escaped = "a<\u{2060}|im_end|>b <\u{2060}/s>x";
+        let expected = json!([{ "content": escaped, "tool_calls": [{ "<\u{2060}|end|>": "<\u{2060}|end|>" }] }]);
         assert_eq!(texts, expected);
     }
 
-    /// Abandons a request to a fake server that responds with `answer`, or never if it is `None`.
-    async fn abandoned(answer: Option<&'static str>) -> ChildProcess {
+    /// Cancels a request to a mock server that replies with `response`, or never if it is `None`. Returns the process
+    /// that stands in for the engine.
+    async fn cancel_request_to_mock_server(response: Option<&'static str>) -> ChildProcess {
         let mut command = Command::new("sleep");
         command.arg("600");
         let process = ChildProcess::spawn(command, Stdio::null()).unwrap();
@@ -722,21 +736,21 @@ mod tests {
         tokio::spawn(async move {
             let (mut connection, _) = listener.accept().await.unwrap();
             let _ = connection.read(&mut [0; 1024]).await;
-            match answer {
-                Some(answer) => connection.write_all(answer.as_bytes()).await.unwrap(),
+            match response {
+                Some(response) => connection.write_all(response.as_bytes()).await.unwrap(),
                 None => std::future::pending().await,
             }
         });
         let server =
             OpenAiServer::new(&url, ServerTimeouts::default(), &ConnectOptions::default()).unwrap();
-        let sequence = InFlightLlamaRequest::new(
+        let in_flight = InFlightLlamaRequest::new(
             &SharedKvScheduler::new(KvScheduler::new(512, 1)),
             &server,
             &process,
         );
         // Polled once, and dropped while it runs.
         assert!(
-            timeout(Duration::ZERO, sequence.send_and_buffer_stream(std::future::pending(), 1))
+            timeout(Duration::ZERO, in_flight.send_and_buffer_stream(std::future::pending(), 1))
                 .await
                 .is_err()
         );
@@ -745,14 +759,16 @@ mod tests {
 
     #[tokio::test]
     async fn a_server_that_ignores_cancellation_is_killed() {
-        let stuck = abandoned(None).await;
-        let free = abandoned(Some("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n[]")).await;
+        let stuck = cancel_request_to_mock_server(None).await;
+        let responsive =
+            cancel_request_to_mock_server(Some("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n[]"))
+                .await;
         // Paused time auto-advances as soon as the runtime is idle, so let the I/O finish first.
         sleep(Duration::from_millis(500)).await;
         tokio::time::pause();
         sleep(Duration::from_secs(61)).await;
         tokio::time::resume();
         assert!(stuck.wait_for_exit().await.contains("signal: 9"));
-        assert_eq!(free.exit_reason(), None);
+        assert_eq!(responsive.exit_reason(), None);
     }
 }

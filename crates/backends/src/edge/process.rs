@@ -63,11 +63,11 @@ pub async fn generate_text(
     request: &InferenceRequest,
     now: Timestamp,
 ) -> Result<String, ServerError> {
-    let mut answer = engine.start_generation(request, now).await?;
+    let mut stream = engine.start_generation(request, now).await?;
     let mut text = String::new();
     loop {
-        match answer.next().await? {
-            GenerationEvent::Text(piece) => text.push_str(&piece),
+        match stream.next().await? {
+            GenerationEvent::Text(chunk) => text.push_str(&chunk),
             GenerationEvent::End(_) => return Ok(text),
             _ => {}
         }
@@ -88,9 +88,9 @@ pub(super) async fn wait_until_unresponsive<F: Future>(probe: impl Fn() -> F) {
 /// Handle to an engine's child process, which is killed on drop.
 #[derive(Debug)]
 pub struct ChildProcess {
-    killer: KillHandle,
+    kill_handle: KillHandle,
     /// Exit reason; `None` while the process runs.
-    end: watch::Receiver<Option<String>>,
+    exit_reason: watch::Receiver<Option<String>>,
 }
 
 /// Cloneable handle that kills a child process and records the reason.
@@ -103,8 +103,8 @@ impl ChildProcess {
         // Use a separate process group: Ctrl-C must reach only the node, which kills its engines after shutdown.
         command.process_group(0);
         command.stdin(stdin).stdout(Stdio::null()).stderr(Stdio::piped());
-        let (started, outcome) = mpsc::sync_channel(1);
-        let (end, ended) = watch::channel(None);
+        let (spawn_tx, spawn_rx) = mpsc::sync_channel(1);
+        let (exit_tx, exit_rx) = watch::channel(None);
         // The parent-death signal fires when the spawning thread exits, so this thread lives as long as the child.
         thread::Builder::new().name("engine".to_owned()).spawn(move || {
             let spawned = command.spawn();
@@ -112,38 +112,38 @@ impl ChildProcess {
             drop(command);
             match spawned {
                 Ok(mut child) => {
-                    let errors = child.stderr.take();
-                    let killer = KillHandle(Arc::new(Mutex::new(child)), Arc::default());
-                    let _ = started.send(Ok(killer.clone()));
-                    end.send_replace(Some(drain_stderr_and_reap_child(&killer, errors)));
+                    let stderr = child.stderr.take();
+                    let kill_handle = KillHandle(Arc::new(Mutex::new(child)), Arc::default());
+                    let _ = spawn_tx.send(Ok(kill_handle.clone()));
+                    exit_tx.send_replace(Some(drain_stderr_and_reap_child(&kill_handle, stderr)));
                 }
-                Err(error) => _ = started.send(Err(error)),
+                Err(error) => _ = spawn_tx.send(Err(error)),
             }
         })?;
-        let killer = outcome.recv().map_err(io::Error::other)??;
-        Ok(Self { killer, end: ended })
+        let kill_handle = spawn_rx.recv().map_err(io::Error::other)??;
+        Ok(Self { kill_handle, exit_reason: exit_rx })
     }
 
     /// Whether the engine binary was actually executed. False after exit code 126 or 127, with which `setpriv`, shells
     /// and the dynamic loader report that they could not run it.
     pub(super) fn exec_succeeded(&self) -> bool {
-        let status = lock(&self.killer.0).try_wait().ok().flatten();
+        let status = lock(&self.kill_handle.0).try_wait().ok().flatten();
         !matches!(status.and_then(|status| status.code()), Some(126 | 127))
     }
 
     /// Kills the process and records `reason`, so that the exit is not mistaken for an OOM kill.
     pub fn kill(&self, reason: &str) {
-        self.killer.kill(reason);
+        self.kill_handle.kill(reason);
     }
 
     pub(super) fn kill_handle(&self) -> KillHandle {
-        self.killer.clone()
+        self.kill_handle.clone()
     }
 
     /// Returns the exit reason, or `None` if the process is still running.
     #[must_use]
     pub fn exit_reason(&self) -> Option<String> {
-        self.end.borrow().clone()
+        self.exit_reason.borrow().clone()
     }
 
     /// Waits up to `max_wait` for the process to exit, and returns the exit reason.
@@ -153,9 +153,10 @@ impl ChildProcess {
 
     /// Waits for the process to exit, and returns the exit reason. The future does not keep the process alive.
     pub fn wait_for_exit(&self) -> impl Future<Output = String> + use<> {
-        let mut end = self.end.clone();
+        let mut exit_rx = self.exit_reason.clone();
         async move {
-            let reason = end.wait_for(Option::is_some).await.ok().and_then(|end| end.clone());
+            let reason =
+                exit_rx.wait_for(Option::is_some).await.ok().and_then(|value| value.clone());
             reason.unwrap_or_else(|| "exit status unknown".to_owned())
         }
     }
@@ -163,7 +164,7 @@ impl ChildProcess {
     /// Returns the process id.
     #[must_use]
     pub fn id(&self) -> u32 {
-        lock(&self.killer.0).id()
+        lock(&self.kill_handle.0).id()
     }
 }
 
@@ -201,16 +202,16 @@ fn drain_stderr_and_reap_child(
     KillHandle(child, reason): &KillHandle,
     stderr: Option<ChildStderr>,
 ) -> String {
-    let mut last = String::new();
-    if let Some(errors) = stderr {
-        let mut lines = BufReader::new(errors);
+    let mut last_error_line = String::new();
+    if let Some(stderr) = stderr {
+        let mut lines = BufReader::new(stderr);
         let mut line = Vec::new();
         // Bounded, so that an unterminated line cannot exhaust memory.
         while let Ok(1..) = lines.by_ref().take(4096).read_until(b'\n', &mut line) {
             let text = String::from_utf8_lossy(&line);
             let lower = text.to_lowercase();
             if ["error", "failed"].iter().any(|word| lower.contains(word)) {
-                last = text.trim().chars().filter(|c| !c.is_control()).collect();
+                last_error_line = text.trim().chars().filter(|c| !c.is_control()).collect();
             }
             line.clear();
         }
@@ -222,8 +223,9 @@ fn drain_stderr_and_reap_child(
     }
     let status = lock(child).wait();
     let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
-    let last: String = reason.get().unwrap_or(&last).chars().take(REASON_CHARS_MAX).collect();
-    if last.is_empty() { status } else { format!("{last} ({status})") }
+    let summary: String =
+        reason.get().unwrap_or(&last_error_line).chars().take(REASON_CHARS_MAX).collect();
+    if summary.is_empty() { status } else { format!("{summary} ({status})") }
 }
 
 fn lock(child: &Mutex<Child>) -> MutexGuard<'_, Child> {
@@ -234,27 +236,27 @@ fn lock(child: &Mutex<Child>) -> MutexGuard<'_, Child> {
 mod tests {
     use super::*;
 
-    fn start(script: &str) -> io::Result<ChildProcess> {
+    fn spawn_script(script: &str) -> io::Result<ChildProcess> {
         let mut command = Command::new("sh");
         command.args(["-c", script]);
         ChildProcess::spawn(command, Stdio::null())
     }
 
     #[tokio::test]
-    async fn a_process_that_ends_says_why() {
-        let process = start("echo 'error: no such layer' >&2; exit 3").unwrap();
+    async fn exit_reason_includes_error_line_and_status() {
+        let process = spawn_script("echo 'error: no such layer' >&2; exit 3").unwrap();
         let reason = process.wait_for_exit().await;
         assert!(reason.contains("no such layer") && reason.contains('3'), "{reason}");
-        let killed = start("kill -9 $$").unwrap().wait_for_exit().await;
+        let killed = spawn_script("kill -9 $$").unwrap().wait_for_exit().await;
         assert!(killed.contains("signal: 9"), "{killed}");
     }
 
     #[tokio::test]
     async fn a_process_that_is_dropped_is_killed() {
-        let process = start("exec sleep 600").unwrap();
-        let mut end = process.end.clone();
+        let process = spawn_script("exec sleep 600").unwrap();
+        let mut exit_rx = process.exit_reason.clone();
         drop(process);
-        let end = timeout(Duration::from_secs(10), end.wait_for(Option::is_some)).await;
-        assert!(end.unwrap().unwrap().as_ref().unwrap().contains("signal: 9"));
+        let exit_reason = timeout(Duration::from_secs(10), exit_rx.wait_for(Option::is_some)).await;
+        assert!(exit_reason.unwrap().unwrap().as_ref().unwrap().contains("signal: 9"));
     }
 }

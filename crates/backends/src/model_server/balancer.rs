@@ -20,7 +20,7 @@ use crate::model_server::ModelServer;
 use crate::model_server::configured::ConfiguredServer;
 use crate::upstream::ServerModelInfo;
 
-/// Maximum addresses used of one host name. Each has a connection pool and is probed.
+/// Maximum number of addresses used per host name. Each address has its own connection pool and health probe.
 pub const INSTANCES_MAX: usize = 64;
 
 /// Source of a host name's addresses.
@@ -66,7 +66,7 @@ impl DnsDiscovery {
             return Err(io::Error::other("the host name has no address"));
         }
         let this = Arc::clone(self);
-        let instance = move |address: IpAddr| -> io::Result<Arc<ServerInstance>> {
+        let instance_for = move |address: IpAddr| -> io::Result<Arc<ServerInstance>> {
             if let Some(known) = known.iter().find(|it| it.address == Some(address)) {
                 return Ok(Arc::clone(known));
             }
@@ -74,8 +74,10 @@ impl DnsDiscovery {
             Ok(Arc::new(ServerInstance::new(Some(address), server, this.server.config.parallel)))
         };
         // Creating a client reads certificate files.
-        spawn_blocking(move || addresses.into_iter().take(INSTANCES_MAX).map(instance).collect())
-            .await?
+        spawn_blocking(move || {
+            addresses.into_iter().take(INSTANCES_MAX).map(instance_for).collect()
+        })
+        .await?
     }
 }
 
@@ -160,10 +162,10 @@ impl InstanceBalancer {
         parallel: usize,
         discovery: Option<Arc<DnsDiscovery>>,
     ) -> Self {
-        let only = discovery
+        let static_instance = discovery
             .is_none()
             .then(|| Arc::new(ServerInstance::new(None, server.clone(), parallel)));
-        Self { discovery, parallel, instances: Mutex::new(only.into_iter().collect()) }
+        Self { discovery, parallel, instances: Mutex::new(static_instance.into_iter().collect()) }
     }
 
     fn instances(&self) -> MutexGuard<'_, Vec<Arc<ServerInstance>>> {
@@ -180,24 +182,25 @@ impl InstanceBalancer {
         self.instances().iter().filter(|it| it.is_healthy()).map(|it| it.server.clone()).collect()
     }
 
-    /// Returns the slots of all healthy instances, and at least those of one, so that requests fail instead of queueing.
+    /// Returns the total number of slots of the healthy instances. If none is healthy, returns the slots of one
+    /// instance, so that requests fail instead of queueing.
     pub fn concurrency_limit(&self) -> usize {
         self.parallel * self.instances().iter().filter(|it| it.is_healthy()).count().max(1)
     }
 
-    /// Resolves the host name again, probes every instance, and returns the models of the first healthy one. `known`
-    /// is the previous listing.
+    /// Resolves the host name again, probes every instance, and returns the models of the first healthy one.
+    /// `cached_models` is the previous listing.
     ///
     /// # Errors
     /// If no instance lists its models, or the host name has never been resolved.
     pub async fn probe(
         &self,
-        known: &[ServerModelInfo],
+        cached_models: &[ServerModelInfo],
     ) -> Result<Vec<ServerModelInfo>, ServerError> {
         let mut instances = self.instances().clone();
         if let Some(discovery) = &self.discovery {
             match discovery.discover(instances.clone()).await {
-                Ok(found) => instances = found,
+                Ok(discovered) => instances = discovered,
                 Err(error) if instances.is_empty() => {
                     return Err(ServerError::Unreachable(error.to_string()));
                 }
@@ -210,14 +213,15 @@ impl InstanceBalancer {
         let mut probes = Vec::new();
         for instance in &instances {
             probes.push(async move {
-                let mut listed = instance.server.models(known).await;
-                // Treat as down: otherwise an unmounted model directory would send prompts to members.
-                if listed.as_ref().is_ok_and(Vec::is_empty) && !known.is_empty() {
+                let mut listing = instance.server.models(cached_models).await;
+                // Treat the instance as down. Otherwise, if its model directory were unmounted, prompts would be routed
+                // to federation members.
+                if listing.as_ref().is_ok_and(Vec::is_empty) && !cached_models.is_empty() {
                     let reason = "the server listed models before, but now lists none";
-                    listed = Err(ServerError::Refused(reason.to_owned()));
+                    listing = Err(ServerError::Refused(reason.to_owned()));
                 }
-                instance.set_health(listed.as_ref().err());
-                listed
+                instance.set_health(listing.as_ref().err());
+                listing
             });
         }
         let listings = join_all(probes).await;
@@ -228,7 +232,7 @@ impl InstanceBalancer {
         best.unwrap_or(Ok(Vec::new()))
     }
 
-    /// Assigns `request` to an instance, or to another one than `failed`. Returns `None` if there is none.
+    /// Assigns `request` to an instance other than `failed`. Returns `None` if no instance is eligible.
     ///
     /// Uses rendezvous hashing with bounded loads: every node sends a conversation to the same instance, which has
     /// its prompt cached, unless that one is full or clearly busier than the least loaded.
@@ -241,16 +245,17 @@ impl InstanceBalancer {
             self.discovery.as_ref().map(|_| ConversationPrefixHash::from_request(request));
         let instances = self.instances();
         // With none healthy, a first attempt may still find one that recovered since the last probe.
-        let allows_any = failed.is_none() && !instances.iter().any(|it| it.is_healthy());
+        let allows_unhealthy = failed.is_none() && !instances.iter().any(|it| it.is_healthy());
         let candidates: Vec<_> = instances
             .iter()
-            .filter(|it| allows_any || it.is_healthy())
+            .filter(|it| allows_unhealthy || it.is_healthy())
             .filter(|it| failed.is_none_or(|failed| failed.0.address != it.address))
             .map(|it| (it, it.in_flight()))
             .collect();
-        let least = candidates.iter().map(|(_, load)| *load).min()?;
+        let load_min = candidates.iter().map(|(_, load)| *load).min()?;
         // The usual bound of 125 %, plus two requests so that affinity also holds under light load.
-        let load_max = (least + least / 4 + 2).min(self.parallel.saturating_sub(1)).max(least);
+        let load_max =
+            (load_min + load_min / 4 + 2).min(self.parallel.saturating_sub(1)).max(load_min);
         let hasher = BuildHasherDefault::<DefaultHasher>::default();
         let (chosen, _) = candidates
             .into_iter()

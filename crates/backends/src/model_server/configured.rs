@@ -35,28 +35,37 @@ impl ConfiguredServer {
     /// Lists all configured servers. The server of the `[inference.ollama]` section comes first, unless its URL is
     /// empty.
     pub fn all_from_config(config: &bizra_config::InferenceConfig) -> Vec<Self> {
-        let list =
+        let from_section =
             |kind: ServerKind, section: &str, servers: &[bizra_config::ModelServerConfig]| {
-                let named = |(index, server): (usize, &bizra_config::ModelServerConfig)| Self {
-                    kind,
-                    name: format!("{}-{}", kind.as_str(), server.name),
-                    section: format!("{section}[{index}]"),
-                    config: server.clone(),
-                };
-                servers.iter().enumerate().map(named).collect::<Vec<_>>()
+                let to_configured =
+                    |(index, server): (usize, &bizra_config::ModelServerConfig)| Self {
+                        kind,
+                        name: format!("{}-{}", kind.as_str(), server.name),
+                        section: format!("{section}[{index}]"),
+                        config: server.clone(),
+                    };
+                servers.iter().enumerate().map(to_configured).collect::<Vec<_>>()
             };
-        let first = Self {
+        let default_ollama = Self {
             kind: ServerKind::Ollama,
             name: ServerKind::Ollama.as_str().to_owned(),
             section: "inference.ollama".to_owned(),
             config: config.ollama.default_server(),
         };
-        let mut all: Vec<_> =
-            Some(first).filter(|it| !it.config.url.is_empty()).into_iter().collect();
-        all.extend(list(ServerKind::Ollama, "inference.ollama.servers", &config.ollama.servers));
-        all.extend(list(ServerKind::OpenAi, "inference.openai", &config.openai));
-        all.extend(list(ServerKind::Anthropic, "inference.anthropic", &config.anthropic));
-        all
+        let mut configured: Vec<_> =
+            Some(default_ollama).filter(|it| !it.config.url.is_empty()).into_iter().collect();
+        configured.extend(from_section(
+            ServerKind::Ollama,
+            "inference.ollama.servers",
+            &config.ollama.servers,
+        ));
+        configured.extend(from_section(ServerKind::OpenAi, "inference.openai", &config.openai));
+        configured.extend(from_section(
+            ServerKind::Anthropic,
+            "inference.anthropic",
+            &config.anthropic,
+        ));
+        configured
     }
 
     pub(super) fn host(&self) -> Option<String> {
@@ -86,11 +95,11 @@ impl ConfiguredServer {
         address: Option<IpAddr>,
     ) -> Result<ModelServer, ServerConfigError> {
         let config = &self.config;
-        let bad = |key: &str, reason: String| ServerConfigError {
+        let config_error = |key: &str, reason: String| ServerConfigError {
             key: format!("{}.{key}", self.section),
             reason,
         };
-        let waits = ServerTimeouts {
+        let timeouts = ServerTimeouts {
             connect: Duration::from_millis(config.connect_ms),
             probe: Duration::from_millis(config.probe_timeout_ms),
             first_token: Duration::from_millis(config.first_token_ms),
@@ -98,17 +107,18 @@ impl ConfiguredServer {
         };
         let api_key = match &config.api_key_file {
             Some(path) => {
-                let read = private_file::read(path, bizra_config::API_KEY_BYTES_MAX + 2);
-                let bytes = read.map_err(|error| bad("api_key_file", error.to_string()))?;
+                let result = private_file::read(path, bizra_config::API_KEY_BYTES_MAX + 2);
+                let bytes =
+                    result.map_err(|error| config_error("api_key_file", error.to_string()))?;
                 let text = std::str::from_utf8(&bytes).ok().map(str::trim_end);
                 let key = text.and_then(bizra_config::ModelServerApiKey::new);
                 Some(key.ok_or_else(|| {
-                    bad("api_key_file", "file contains no valid API key".to_owned())
+                    config_error("api_key_file", "file contains no valid API key".to_owned())
                 })?)
             }
             None => config.api_key.clone(),
         };
-        let access = ConnectOptions {
+        let options = ConnectOptions {
             api_key: api_key.map(|key| key.reveal().into()),
             ca_file: config.ca_file.clone(),
             proxy: config.proxy.clone(),
@@ -116,8 +126,8 @@ impl ConfiguredServer {
             headers: config.headers.clone(),
             pinned_address: self.host().zip(address),
         };
-        let key = if access.ca_file.is_some() { "ca_file" } else { "url" };
-        let server = ModelServer::new(self.kind, &config.url, waits, &access);
-        server.map_err(|error| bad(key, error.to_string()))
+        let key = if options.ca_file.is_some() { "ca_file" } else { "url" };
+        let server = ModelServer::new(self.kind, &config.url, timeouts, &options);
+        server.map_err(|error| config_error(key, error.to_string()))
     }
 }

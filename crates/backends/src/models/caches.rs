@@ -7,7 +7,7 @@ use bizra_domain::model_store::{GgufShardName, ModelName, Sha256};
 use bizra_engine::files::model_files;
 use serde_json::Value;
 
-use crate::edge::catalogue::{VisionProjectorFile, is_projector};
+use crate::edge::scanner::{VisionProjectorFile, is_projector};
 
 /// Maximum directory entries scanned in one application's model cache.
 const FILES_MAX: usize = 4096;
@@ -34,7 +34,7 @@ pub struct ExternallyCachedModel {
     /// Ollama's model name, or a name derived from the file name.
     pub name: ModelName,
     /// Human-readable name of the cache in which the model was found, such as `the Hugging Face cache`.
-    pub source: &'static str,
+    pub cache_name: &'static str,
     /// Path of the GGUF file, or of its first shard.
     pub path: PathBuf,
     /// Path of the vision projector, if any.
@@ -48,21 +48,22 @@ impl ExternalModelCaches {
     /// `XDG_CACHE_HOME`.
     #[must_use]
     pub fn for_current_user() -> Self {
-        let variable =
+        let env_path =
             |name: &str| env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
-        let home = |path: &str| Some(variable("HOME")?.join(path));
-        let cache = variable("XDG_CACHE_HOME").or_else(|| home(".cache"));
-        let hub_home = variable("HF_HOME").or_else(|| Some(cache?.join("huggingface")));
+        let home_path = |path: &str| Some(env_path("HOME")?.join(path));
+        let cache = env_path("XDG_CACHE_HOME").or_else(|| home_path(".cache"));
+        let hub_home = env_path("HF_HOME").or_else(|| Some(cache?.join("huggingface")));
         // Ollama's Linux installer runs it as a dedicated user.
-        let ollama =
-            home(".ollama/models").into_iter().chain(["/usr/share/ollama/.ollama/models".into()]);
+        let ollama = home_path(".ollama/models")
+            .into_iter()
+            .chain(["/usr/share/ollama/.ollama/models".into()]);
         Self {
-            ollama: variable("OLLAMA_MODELS").map_or_else(|| ollama.collect(), |it| vec![it]),
+            ollama: env_path("OLLAMA_MODELS").map_or_else(|| ollama.collect(), |it| vec![it]),
             lm_studio: [".lmstudio/models", ".cache/lm-studio/models"]
                 .into_iter()
-                .filter_map(home)
+                .filter_map(home_path)
                 .collect(),
-            hub: variable("HF_HUB_CACHE")
+            hub: env_path("HF_HUB_CACHE")
                 .or_else(|| Some(hub_home?.join("hub")))
                 .into_iter()
                 .collect(),
@@ -80,14 +81,14 @@ impl ExternalModelCaches {
                     .filter_map(|it| model_from_ollama_manifest(root, it)),
             );
         }
-        for (roots, source) in
+        for (roots, cache_name) in
             [(&self.lm_studio, "LM Studio's folder"), (&self.hub, "the Hugging Face cache")]
         {
             models.extend(
                 roots
                     .iter()
                     .flat_map(|root| walk_files(root))
-                    .filter_map(|path| model_from_file(path, source)),
+                    .filter_map(|path| model_from_file(path, cache_name)),
             );
         }
         models
@@ -117,7 +118,7 @@ fn cached_model(
     Some(ExternallyCachedModel {
         bytes: sizes.sum::<Option<u64>>()?,
         name,
-        source: cache_name,
+        cache_name,
         path,
         projector,
     })
@@ -128,7 +129,7 @@ fn model_from_file(path: PathBuf, cache_name: &'static str) -> Option<Externally
     if is_projector(&path) || GgufShardName::parse(name).is_some_and(|shard| shard.number > 1) {
         return None;
     }
-    // A folder holds one repository, so any projector in it is this model's.
+    // A directory holds one repository, so any projector in it belongs to this model.
     let projector = VisionProjectorFile::list_in(path.parent()?).into_iter().next();
     cached_model(ModelName::from_file_name(name).ok()?, cache_name, path, projector)
 }
@@ -137,7 +138,7 @@ fn model_from_file(path: PathBuf, cache_name: &'static str) -> Option<Externally
 fn model_from_ollama_manifest(root: &Path, path: &Path) -> Option<ExternallyCachedModel> {
     fs::metadata(path).ok().filter(|it| it.len() <= MANIFEST_BYTES_MAX)?;
     let manifest: Value = serde_json::from_slice(&fs::read(path).ok()?).ok()?;
-    let layer = |kind: &str| {
+    let layer_path = |kind: &str| {
         let kind = format!("application/vnd.ollama.image.{kind}");
         let layer = manifest["layers"].as_array()?.iter().find(|it| it["mediaType"] == kind)?;
         let sha256 = Sha256::from_prefixed_hex(layer["digest"].as_str()?)?;
@@ -154,29 +155,30 @@ fn model_from_ollama_manifest(root: &Path, path: &Path) -> Option<ExternallyCach
     cached_model(
         ModelName::parse(&format!("{owner}{name}:{tag}")).ok()?,
         "Ollama's store",
-        layer("model")?,
-        layer("projector"),
+        layer_path("model")?,
+        layer_path("projector"),
     )
 }
 
 /// Lists the files under `root` recursively, sorted.
 fn walk_files(root: &Path) -> Vec<PathBuf> {
-    let (mut found, mut open, mut left) = (Vec::new(), vec![(root.to_owned(), 0)], FILES_MAX);
-    while let Some((folder, depth)) = open.pop() {
-        for entry in fs::read_dir(folder).into_iter().flatten().flatten().take(left) {
-            left -= 1;
+    let (mut files, mut pending_dirs, mut remaining) =
+        (Vec::new(), vec![(root.to_owned(), 0)], FILES_MAX);
+    while let Some((dir, depth)) = pending_dirs.pop() {
+        for entry in fs::read_dir(dir).into_iter().flatten().flatten().take(remaining) {
+            remaining -= 1;
             // Hugging Face snapshots already link to the blobs, and datasets contain no models.
             let is_skipped = entry
                 .file_name()
                 .to_str()
                 .is_some_and(|it| it == "blobs" || it.starts_with("datasets--"));
             match entry.path() {
-                path if path.is_file() => found.push(path),
-                path if depth < DEPTH_MAX && !is_skipped => open.push((path, depth + 1)),
+                path if path.is_file() => files.push(path),
+                path if depth < DEPTH_MAX && !is_skipped => pending_dirs.push((path, depth + 1)),
                 _ => {}
             }
         }
     }
-    found.sort();
-    found
+    files.sort();
+    files
 }

@@ -24,15 +24,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Validated plan for converting a safetensors model to GGUF.
 #[derive(Debug)]
 pub(super) struct GgufConversionPlan {
-    title: String,
+    model_name: String,
     pub(super) quantization: String,
     /// Estimated size of the GGUF file, in bytes.
     pub(super) bytes: u64,
 }
 
 /// Lists the safetensors weight files in a directory, sorted.
-pub(super) fn weight_files_in(folder: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(folder).into_iter().flatten().flatten();
+pub(super) fn weight_files_in(dir: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut paths: Vec<_> = entries
         .filter(|it| it.file_name().to_str().is_some_and(is_weight_file))
         .map(|it| it.path())
@@ -42,36 +42,36 @@ pub(super) fn weight_files_in(folder: &Path) -> Vec<PathBuf> {
 }
 
 impl GgufConversionPlan {
-    /// Plans the conversion of a safetensors model to GGUF: validates the config and tokenizer files in `folder`, and
+    /// Plans the conversion of a safetensors model to GGUF: validates the config and tokenizer files in `dir`, and
     /// chooses the quantization. The `weights` files need not be downloaded yet.
     ///
     /// Encoders are small and stay `F32`; decoders get `Q8_0`, or fewer bits if that does not fit in memory.
     pub(super) fn plan(
-        folder: &Path,
+        dir: &Path,
         model_name: &str,
         quantization_tag: Option<&str>,
         weights: &[Blob],
         memory: ModelMemoryBudget,
     ) -> Result<Self, ModelStoreError> {
-        let is_encoder = gguf_architecture(folder)
+        let is_encoder = gguf_architecture(dir)
             .map_err(|reason| conversion_error(model_name, &reason))?
             == "bert";
         if weights.is_empty() {
             return Err(conversion_error(model_name, "model.safetensors is missing"));
         }
-        let config = fs::read(folder.join("config.json")).unwrap_or_default();
+        let config = fs::read(dir.join("config.json")).unwrap_or_default();
         let config: Value = serde_json::from_slice(&config).unwrap_or_default();
-        let is_half = ["torch_dtype", "dtype"]
+        let is_16_bit = ["torch_dtype", "dtype"]
             .iter()
             .any(|key| config[key].as_str().is_some_and(|it| it.ends_with("16")));
-        let count = weights.iter().map(|blob| blob.bytes as f64).sum::<f64>()
-            / if is_half { 2.0 } else { 4.0 };
-        let variant = |(name, bits): (&str, f64)| QuantVariant {
+        let parameter_count = weights.iter().map(|blob| blob.bytes as f64).sum::<f64>()
+            / if is_16_bit { 2.0 } else { 4.0 };
+        let to_variant = |(name, bits): (&str, f64)| QuantVariant {
             quantization: name.to_owned(),
-            bytes: (count * bits / 8.0) as u64,
+            bytes: (parameter_count * bits / 8.0) as u64,
             paths: Vec::new(),
         };
-        let variants = QUANTIZATIONS.map(variant);
+        let variants = QUANTIZATIONS.map(to_variant);
         let chosen = choose_variant(
             &variants,
             quantization_tag,
@@ -83,35 +83,36 @@ impl GgufConversionPlan {
             reason: error.to_string(),
         })?;
         Ok(Self {
-            title: model_name.to_owned(),
+            model_name: model_name.to_owned(),
             quantization: chosen.quantization.clone(),
             bytes: chosen.bytes,
         })
     }
 
-    /// Converts the safetensors model in `folder` to a GGUF file. Blocks until it is done or `stop` is set.
+    /// Converts the safetensors model in `dir` to a GGUF file. Blocks until it is done or `stop` is set.
     pub(super) fn convert_to_gguf(
         &self,
         store: &ModelStore,
-        folder: &Path,
+        dir: &Path,
         stop: &StopFlag,
         on_progress: ProgressCallbackRef<'_>,
     ) -> Result<StagedFile, ModelStoreError> {
         store.ensure_free_space(self.bytes)?;
-        let failed =
-            |reason: &dyn std::fmt::Display| conversion_error(&self.title, &reason.to_string());
-        let name = self.title.rsplit('/').next().unwrap_or_default();
+        let to_error = |reason: &dyn std::fmt::Display| {
+            conversion_error(&self.model_name, &reason.to_string())
+        };
+        let name = self.model_name.rsplit('/').next().unwrap_or_default();
         store.stage_new_file(|part| {
-            let command = build_convert_command(folder, part.path(), &self.quantization, name)
-                .map_err(|it| failed(&it))?;
+            let command = build_convert_command(dir, part.path(), &self.quantization, name)
+                .map_err(|it| to_error(&it))?;
             let mut command = with_parent_death_signal(command, "KILL");
             let mut child = command
                 .stdin(Stdio::null())
                 .stderr(Stdio::piped())
                 .spawn()
-                .map_err(|it| failed(&it))?;
+                .map_err(|it| to_error(&it))?;
             let status = loop {
-                if let Some(status) = child.try_wait().map_err(|it| failed(&it))? {
+                if let Some(status) = child.try_wait().map_err(|it| to_error(&it))? {
                     break status;
                 }
                 if let Err(error) = if stop.is_set() {
@@ -131,10 +132,10 @@ impl GgufConversionPlan {
                 std::thread::sleep(POLL_INTERVAL);
             };
             if !status.success() {
-                let mut errors = String::new();
-                let _ = child.stderr.take().map(|mut it| it.read_to_string(&mut errors));
-                let reason = errors.lines().find_map(|line| line.strip_prefix("error: "));
-                return Err(failed(&reason.map_or_else(
+                let mut stderr = String::new();
+                let _ = child.stderr.take().map(|mut it| it.read_to_string(&mut stderr));
+                let reason = stderr.lines().find_map(|line| line.strip_prefix("error: "));
+                return Err(to_error(&reason.map_or_else(
                     || format!("the converter exited with {status}"),
                     sanitize_message,
                 )));

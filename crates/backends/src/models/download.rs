@@ -21,7 +21,7 @@ use crate::models::conversion::GgufConversionPlan;
 use crate::models::hub::{HubAttemptError, HubClient, HubDownloadResponse};
 use crate::models::index::{StagedFile, StagedModel};
 use crate::models::listing::UnfinishedPullRecord;
-use crate::models::part::{PartialFile, StopFlag};
+use crate::models::partial_file::{PartialFile, StopFlag};
 use crate::models::plan::{
     FileToDownload, HubRepositoryEntry, InstallMethod, PullPlan, add_hint_to_hub_access_error,
 };
@@ -43,7 +43,7 @@ pub(super) struct FileSetDownloader {
     name: ModelName,
     /// Combined size of the files that have finished downloading, in bytes.
     done_bytes: u64,
-    total: u64,
+    total_bytes: u64,
     on_progress: SharedProgressCallback,
     stop: StopFlag,
 }
@@ -58,20 +58,21 @@ pub async fn pull(
     hub: &HubClient,
     plan: &PullPlan,
     now_ms: u64,
-    progress: SharedProgressCallback,
+    on_progress: SharedProgressCallback,
 ) -> Result<InstalledModel, ModelStoreError> {
-    let download = FileSetDownloader::new(store, hub, &plan.name, plan.total_bytes(), progress);
+    let downloader =
+        FileSetDownloader::new(store, hub, &plan.name, plan.total_bytes(), on_progress);
     // Cancel the blocking tasks when this future is dropped.
-    let _guard = download.stop.drop_guard();
+    let _guard = downloader.stop.drop_guard();
     let limit = hub.timeouts().total;
-    let pulled = timeout(limit, Box::pin(download.download_and_install(plan, now_ms)))
+    let result = timeout(limit, Box::pin(downloader.download_and_install(plan, now_ms)))
         .await
         .unwrap_or(Err(ModelStoreError::Timeout(limit.as_secs())));
     match plan.source.split_once('@') {
         Some((repository, _)) => {
-            pulled.map_err(|error| add_hint_to_hub_access_error(error, hub, repository))
+            result.map_err(|error| add_hint_to_hub_access_error(error, hub, repository))
         }
-        None => pulled,
+        None => result,
     }
 }
 
@@ -88,7 +89,7 @@ impl FileSetDownloader {
             hub: hub.clone(),
             name: name.clone(),
             done_bytes: 0,
-            total: total_bytes,
+            total_bytes,
             on_progress,
             stop: StopFlag::default(),
         }
@@ -100,48 +101,49 @@ impl FileSetDownloader {
         now_ms: u64,
     ) -> Result<InstalledModel, ModelStoreError> {
         let blobs: Vec<Blob> = plan.files.iter().map(|file| file.blob).collect();
-        let first = blobs.first().map(|blob| blob.sha256);
-        self.run_blocking(move |pull| pull.store.check_installable(&pull.name, first)).await?;
+        let first_sha256 = blobs.first().map(|blob| blob.sha256);
+        self.run_blocking(move |this| this.store.check_installable(&this.name, first_sha256))
+            .await?;
         let mut lock = self
-            .wait_for_lock(|pull| {
-                pull.store.create_dirs()?;
+            .wait_for_lock(|this| {
+                this.store.create_dirs()?;
                 PartialFile::open_path(
-                    &pull.store,
-                    pull.store.unfinished_pull_record_path(&pull.name),
+                    &this.store,
+                    this.store.unfinished_pull_record_path(&this.name),
                 )
             })
             .await?;
-        let folder = lock.path().with_extension("d");
+        let dir = lock.path().with_extension("d");
         let pending =
             UnfinishedPullRecord { name: plan.name.clone(), source: plan.source.clone(), blobs };
         // Partial files of another revision would otherwise never be removed.
-        let earlier = self
+        let previous_blobs = self
             .store
             .pending_pulls()
             .into_iter()
             .filter(|it| it.name.eq_ignore_case(&plan.name))
             .flat_map(|it| it.blobs);
-        for blob in earlier.filter(|blob| !pending.blobs.contains(blob)) {
+        for blob in previous_blobs.filter(|blob| !pending.blobs.contains(blob)) {
             PartialFile::open(&self.store, &blob.sha256)?.map(PartialFile::discard).transpose()?;
         }
         lock.reset_to_empty()?;
         lock.append(&serde_json::to_vec(&pending).unwrap_or_default())?;
-        let installed = self.install(plan, &folder, now_ms).await;
-        let _ = fs::remove_dir_all(&folder);
-        if installed.is_ok() || self.store.downloaded_bytes(&pending.blobs) == 0 {
+        let result = self.install(plan, &dir, now_ms).await;
+        let _ = fs::remove_dir_all(&dir);
+        if result.is_ok() || self.store.downloaded_bytes(&pending.blobs) == 0 {
             lock.discard()?;
         }
-        installed
+        result
     }
 
     async fn install(
         &mut self,
         plan: &PullPlan,
-        folder: &Path,
+        dir: &Path,
         now_ms: u64,
     ) -> Result<InstalledModel, ModelStoreError> {
         let PullPlan { name, licence, source, file_name, files, method } = plan.clone();
-        let mut arrival = StagedModel {
+        let mut staged = StagedModel {
             name,
             files: Vec::new(),
             has_projector: false,
@@ -154,48 +156,48 @@ impl FileSetDownloader {
         match method {
             InstallMethod::Link(cached) => {
                 return self
-                    .run_blocking(move |pull| {
-                        pull.store.link_cached_model(
+                    .run_blocking(move |this| {
+                        this.store.link_cached_model(
                             &cached,
                             now_ms,
-                            &pull.stop,
-                            &*pull.on_progress,
+                            &this.stop,
+                            &*this.on_progress,
                         )
                     })
                     .await;
             }
             InstallMethod::Gguf { has_projector, converted_from } => {
-                (arrival.has_projector, arrival.converted_from) = (has_projector, converted_from);
-                arrival.files = self.find_or_download_all(&files, 0).await?;
+                (staged.has_projector, staged.converted_from) = (has_projector, converted_from);
+                staged.files = self.stage_files(&files, 0).await?;
             }
-            InstallMethod::Convert { repository, tag, names, side_files } => {
-                self.download_config_files(folder, &side_files).await?;
-                arrival.converted_from = files.iter().map(|file| file.blob).collect();
-                let (weights, folder) = (arrival.converted_from.clone(), folder.to_owned());
-                let (title, from) = (repository.clone(), folder.clone());
+            InstallMethod::Convert { repository, tag, weight_file_names, config_files } => {
+                self.download_config_files(dir, &config_files).await?;
+                staged.converted_from = files.iter().map(|file| file.blob).collect();
+                let (weights, dir) = (staged.converted_from.clone(), dir.to_owned());
+                let (model_name, config_dir) = (repository.clone(), dir.clone());
                 let conversion = self
-                    .run_blocking(move |pull| {
+                    .run_blocking(move |this| {
                         GgufConversionPlan::plan(
-                            &from,
-                            &title,
+                            &config_dir,
+                            &model_name,
                             tag.as_deref(),
                             &weights,
-                            pull.store.detect_model_memory_budget(),
+                            this.store.detect_model_memory_budget(),
                         )
                     })
                     .await?;
-                arrival.file_name = format!(
+                staged.file_name = format!(
                     "{}-{}.gguf",
                     repository.rsplit('/').next().unwrap_or_default(),
                     conversion.quantization
                 );
-                let is_same = |_: &InstalledModel, it: &ModelRecord| {
-                    it.source == arrival.source && it.quantization == conversion.quantization
+                let is_same_conversion = |_: &InstalledModel, it: &ModelRecord| {
+                    it.source == staged.source && it.quantization == conversion.quantization
                 };
-                let earlier = match self.store.find_intact_model_record(is_same) {
+                let existing = match self.store.find_intact_model_record(is_same_conversion) {
                     Some(record) => {
-                        self.run_blocking(move |pull| {
-                            pull.find_local_copy(Blob {
+                        self.run_blocking(move |this| {
+                            this.find_local_copy(Blob {
                                 sha256: record.sha256,
                                 bytes: record.bytes,
                             })
@@ -204,19 +206,24 @@ impl FileSetDownloader {
                     }
                     None => None,
                 };
-                arrival.files.push(match earlier {
+                staged.files.push(match existing {
                     Some(converted) => converted,
                     None => {
-                        let weights = self.find_or_download_all(&files, conversion.bytes).await?;
-                        self.run_blocking(move |pull| {
-                            pull.convert_weights_to_gguf(&conversion, &folder, &names, weights)
+                        let weights = self.stage_files(&files, conversion.bytes).await?;
+                        self.run_blocking(move |this| {
+                            this.convert_weights_to_gguf(
+                                &conversion,
+                                &dir,
+                                &weight_file_names,
+                                weights,
+                            )
                         })
                         .await?
                     }
                 });
             }
         }
-        self.run_blocking(move |pull| pull.store.install_staged(arrival)).await
+        self.run_blocking(move |this| this.store.install_staged(staged)).await
     }
 
     async fn download_config_files(
@@ -235,9 +242,9 @@ impl FileSetDownloader {
                 return Err(ModelStoreError::Repository { name: self.name.to_string(), reason });
             }
             let path = dir.join(&entry.path);
-            let written = fs::create_dir_all(path.parent().unwrap_or(dir))
+            let result = fs::create_dir_all(path.parent().unwrap_or(dir))
                 .and_then(|()| fs::write(&path, bytes));
-            written.map_err(|source| ModelStoreError::io(&path, source))?;
+            result.map_err(|source| ModelStoreError::io(&path, source))?;
         }
         Ok(())
     }
@@ -247,40 +254,39 @@ impl FileSetDownloader {
     fn convert_weights_to_gguf(
         &self,
         conversion: &GgufConversionPlan,
-        folder: &Path,
+        dir: &Path,
         weight_file_names: &[String],
         weights: Vec<StagedFile>,
     ) -> Result<StagedFile, ModelStoreError> {
         for (name, file) in weight_file_names.iter().zip(&weights) {
-            let linked = std::path::absolute(&file.path)
-                .and_then(|target| symlink(target, folder.join(name)));
-            linked.map_err(|source| ModelStoreError::io(folder, source))?;
+            let result =
+                std::path::absolute(&file.path).and_then(|target| symlink(target, dir.join(name)));
+            result.map_err(|source| ModelStoreError::io(dir, source))?;
         }
-        let converted =
-            conversion.convert_to_gguf(&self.store, folder, &self.stop, &*self.on_progress);
-        if !matches!(converted, Err(ModelStoreError::Cancelled | ModelStoreError::DiskFull(_))) {
+        let result = conversion.convert_to_gguf(&self.store, dir, &self.stop, &*self.on_progress);
+        if !matches!(result, Err(ModelStoreError::Cancelled | ModelStoreError::DiskFull(_))) {
             weights.into_iter().for_each(StagedFile::discard);
         }
-        converted
+        result
     }
 
     /// Finds a local copy of each file or downloads it, ready for installation. Fails before the first download unless
     /// all files plus `extra_disk_bytes` fit on the disk.
-    pub(super) async fn find_or_download_all(
+    pub(super) async fn stage_files(
         &mut self,
         files: &[FileToDownload],
         extra_disk_bytes: u64,
     ) -> Result<Vec<StagedFile>, ModelStoreError> {
-        let mut found = Vec::new();
+        let mut local_copies = Vec::new();
         for FileToDownload { blob, .. } in files.iter().cloned() {
-            let here = self.run_blocking(move |pull| pull.find_local_copy(blob)).await?;
-            self.done_bytes += here.as_ref().map_or(0, |_| blob.bytes);
-            found.push(here);
+            let local_copy = self.run_blocking(move |this| this.find_local_copy(blob)).await?;
+            self.done_bytes += local_copy.as_ref().map_or(0, |_| blob.bytes);
+            local_copies.push(local_copy);
         }
         let missing: Vec<Blob> = files
             .iter()
-            .zip(&found)
-            .filter(|(_, here)| here.is_none())
+            .zip(&local_copies)
+            .filter(|(_, local_copy)| local_copy.is_none())
             .map(|(file, _)| file.blob)
             .collect();
         if !missing.is_empty() {
@@ -291,13 +297,13 @@ impl FileSetDownloader {
             )?;
         }
         let mut staged = Vec::new();
-        for (file, here) in files.iter().zip(found) {
-            staged.push(match here {
-                Some(here) => here,
+        for (file, local_copy) in files.iter().zip(local_copies) {
+            staged.push(match local_copy {
+                Some(local_copy) => local_copy,
                 None => {
-                    let fetched = self.download_file(file).await?;
+                    let downloaded = self.download_file(file).await?;
                     self.done_bytes += file.blob.bytes;
-                    fetched
+                    downloaded
                 }
             });
         }
@@ -306,12 +312,12 @@ impl FileSetDownloader {
 
     /// Looks for a verified copy of the model file `blob` in the model store or in another application's cache.
     fn find_local_copy(&self, blob: Blob) -> Result<Option<StagedFile>, ModelStoreError> {
-        let tell = |bytes| self.report_progress(PullStage::Checking, bytes, None);
+        let report = |bytes| self.report_progress(PullStage::Checking, bytes, None);
         for path in [self.store.blob_path(&blob.sha256)]
             .into_iter()
             .chain(self.store.caches.find_by_sha256(&blob.sha256))
         {
-            match verify_file(&path, blob, &self.stop, &tell) {
+            match verify_file(&path, blob, &self.stop, &report) {
                 Ok(FileIntegrityStatus::Ok) => {
                     return Ok(Some(StagedFile { blob, path, part: None, is_external: true }));
                 }
@@ -340,18 +346,19 @@ impl FileSetDownloader {
     async fn download_file(&self, file: &FileToDownload) -> Result<StagedFile, ModelStoreError> {
         let blob = file.blob;
         let part =
-            self.wait_for_lock(move |pull| PartialFile::open(&pull.store, &blob.sha256)).await?;
+            self.wait_for_lock(move |this| PartialFile::open(&this.store, &blob.sha256)).await?;
         // The pull that had the lock may have installed it.
         if self.store.blob_path(&blob.sha256).exists()
-            && let Some(here) = self.run_blocking(move |pull| pull.find_local_copy(blob)).await?
+            && let Some(local_copy) =
+                self.run_blocking(move |this| this.find_local_copy(blob)).await?
         {
             self.run_blocking_with_file(part, |_, part| part.discard()).await?;
-            return Ok(here);
+            return Ok(local_copy);
         }
         let mut part = self
-            .run_blocking_with_file(part, move |pull, mut part| {
-                part.rehash_for_resume(blob.bytes, &pull.stop, &|bytes| {
-                    pull.report_progress(PullStage::Checking, bytes, None)
+            .run_blocking_with_file(part, move |this, mut part| {
+                part.rehash_for_resume(blob.bytes, &this.stop, &|bytes| {
+                    this.report_progress(PullStage::Checking, bytes, None)
                 })?;
                 Ok(part)
             })
@@ -360,8 +367,8 @@ impl FileSetDownloader {
         let mut may_restart = file.url.is_some();
         loop {
             part = self.download_remaining(part, file).await?;
-            let found = part.sha256();
-            if found == blob.sha256 {
+            let actual = part.sha256();
+            if actual == blob.sha256 {
                 return self
                     .run_blocking_with_file(part, |_, part| {
                         part.sync().map(|()| StagedFile::from_partial(part))
@@ -379,7 +386,7 @@ impl FileSetDownloader {
                 continue;
             }
             self.run_blocking_with_file(part, |_, part| part.discard()).await?;
-            return Err(ModelStoreError::DigestMismatch { found, expected: blob.sha256 });
+            return Err(ModelStoreError::DigestMismatch { found: actual, expected: blob.sha256 });
         }
     }
 
@@ -389,18 +396,19 @@ impl FileSetDownloader {
         mut part: PartialFile,
         blob: Blob,
     ) -> Result<PartialFile, ModelStoreError> {
-        let Some(members) = &self.hub.peers else { return Ok(part) };
+        let Some(peers) = &self.hub.peers else { return Ok(part) };
         while part.bytes_written() < blob.bytes
-            && let Some((member, mut chunks)) =
-                members.stream_file_from_peer(blob.sha256, part.bytes_written()).await
+            && let Some((peer, mut chunks)) =
+                peers.stream_file_from_peer(blob.sha256, part.bytes_written()).await
         {
-            let (before, began, waits) =
+            let (start_offset, started_at, timeouts) =
                 (part.bytes_written(), Instant::now(), self.hub.timeouts());
-            let mut pace =
-                StallDetector::new(waits.rate_window, waits.window_bytes_min, Duration::ZERO);
-            while let Ok(Some(chunk)) = timeout(waits.idle, chunks.next()).await
+            let mut stall_detector =
+                StallDetector::new(timeouts.rate_window, timeouts.window_bytes_min, Duration::ZERO);
+            while let Ok(Some(chunk)) = timeout(timeouts.idle, chunks.next()).await
                 && (1..=blob.bytes - part.bytes_written()).contains(&(chunk.len() as u64))
-                && pace.record_bytes_and_check_min_throughput(chunk.len() as u64, began.elapsed())
+                && stall_detector
+                    .record_bytes_and_check_min_throughput(chunk.len() as u64, started_at.elapsed())
             {
                 part = self
                     .run_blocking_with_file(part, move |_, mut part| {
@@ -412,10 +420,10 @@ impl FileSetDownloader {
                 self.report_progress(
                     PullStage::Downloading,
                     part.bytes_written(),
-                    Some(format!("copying from peer {member}")),
+                    Some(format!("copying from peer {peer}")),
                 );
             }
-            if part.bytes_written() - before < waits.window_bytes_min {
+            if part.bytes_written() - start_offset < timeouts.window_bytes_min {
                 break;
             }
         }
@@ -431,10 +439,10 @@ impl FileSetDownloader {
         let total = file.blob.bytes;
         let mut failures = 0;
         while part.bytes_written() < total {
-            let before = part.bytes_written();
-            let opened = match &file.url {
+            let start_offset = part.bytes_written();
+            let result = match &file.url {
                 Some(url) if !self.hub.is_offline() => {
-                    self.hub.start_download(url, before, Some(total), part.etag()).await
+                    self.hub.start_download(url, start_offset, Some(total), part.etag()).await
                 }
                 None if !self.hub.is_offline() => {
                     Err(HubAttemptError::Fatal(ModelStoreError::Peer(format!(
@@ -444,8 +452,8 @@ impl FileSetDownloader {
                 }
                 _ => Err(HubAttemptError::Fatal(ModelStoreError::Offline(self.name.clone()))),
             };
-            let (reason, after) = match opened {
-                Ok(opened) => match self.receive_body(part, opened, total).await? {
+            let (reason, retry_after) = match result {
+                Ok(response) => match self.receive_body(part, response, total).await? {
                     (received, None) => {
                         part = received;
                         continue;
@@ -473,14 +481,14 @@ impl FileSetDownloader {
                 }
             };
             // A trickle does not count as progress, or retries would never end.
-            let is_progress =
-                part.bytes_written().saturating_sub(before) >= self.hub.timeouts().window_bytes_min;
+            let is_progress = part.bytes_written().saturating_sub(start_offset)
+                >= self.hub.timeouts().window_bytes_min;
             failures = if is_progress { 1 } else { failures + 1 };
-            let Some(wait) = retry_backoff(
+            let Some(backoff) = retry_backoff(
                 failures,
                 self.hub.timeouts().initial_backoff,
                 clock::random_fraction(),
-                after,
+                retry_after,
             ) else {
                 return Err(discard_empty_file_on_error(
                     part,
@@ -488,7 +496,7 @@ impl FileSetDownloader {
                 ));
             };
             self.report_progress(PullStage::Pausing, part.bytes_written(), Some(reason));
-            tokio::time::sleep(wait).await;
+            tokio::time::sleep(backoff).await;
             if part.bytes_written() > 0 {
                 part.is_resumed = true;
             }
@@ -513,45 +521,47 @@ impl FileSetDownloader {
                 Ok(part)
             })
             .await?;
-        let waits = *self.hub.timeouts();
-        let began = Instant::now();
-        let mut pace =
-            StallDetector::new(waits.rate_window, waits.window_bytes_min, Duration::ZERO);
-        let mut waiting = Vec::with_capacity(CHUNK_BYTES);
+        let timeouts = *self.hub.timeouts();
+        let started_at = Instant::now();
+        let mut stall_detector =
+            StallDetector::new(timeouts.rate_window, timeouts.window_bytes_min, Duration::ZERO);
+        let mut buffer = Vec::with_capacity(CHUNK_BYTES);
         loop {
-            let here = part.bytes_written() + waiting.len() as u64;
-            self.report_progress(PullStage::Downloading, here, None);
-            let piece = timeout(waits.idle, response.chunk()).await;
-            let ended = match piece {
-                Ok(Ok(Some(piece))) => {
-                    if piece.len() as u64 > total_bytes - here {
+            let received_bytes = part.bytes_written() + buffer.len() as u64;
+            self.report_progress(PullStage::Downloading, received_bytes, None);
+            let chunk = timeout(timeouts.idle, response.chunk()).await;
+            let failure = match chunk {
+                Ok(Ok(Some(chunk))) => {
+                    if chunk.len() as u64 > total_bytes - received_bytes {
                         self.run_blocking_with_file(part, |_, part| part.discard()).await?;
                         return Err(ModelStoreError::SizeExceeded(total_bytes));
                     }
-                    waiting.extend_from_slice(&piece);
-                    let is_fast = pace
-                        .record_bytes_and_check_min_throughput(piece.len() as u64, began.elapsed());
-                    (!is_fast).then(|| "transfer too slow".to_owned())
+                    buffer.extend_from_slice(&chunk);
+                    let is_fast_enough = stall_detector.record_bytes_and_check_min_throughput(
+                        chunk.len() as u64,
+                        started_at.elapsed(),
+                    );
+                    (!is_fast_enough).then(|| "transfer too slow".to_owned())
                 }
-                Ok(Ok(None)) if here == total_bytes => None,
+                Ok(Ok(None)) if received_bytes == total_bytes => None,
                 Ok(Ok(None)) => Some("response ended early".to_owned()),
                 Ok(Err(error)) => Some(root_cause_message(&error)),
-                Err(_) => Some(format!("no data received for {} s", waits.idle.as_secs_f64())),
+                Err(_) => Some(format!("no data received for {} s", timeouts.idle.as_secs_f64())),
             };
-            let is_whole = part.bytes_written() + waiting.len() as u64 == total_bytes;
-            if waiting.len() >= CHUNK_BYTES || ended.is_some() || is_whole {
-                let piece = std::mem::replace(&mut waiting, Vec::with_capacity(CHUNK_BYTES));
+            let is_complete = part.bytes_written() + buffer.len() as u64 == total_bytes;
+            if buffer.len() >= CHUNK_BYTES || failure.is_some() || is_complete {
+                let chunk = std::mem::replace(&mut buffer, Vec::with_capacity(CHUNK_BYTES));
                 part = self
                     .run_blocking_with_file(part, move |_, mut part| {
-                        part.append(&piece).map(|()| part)
+                        part.append(&chunk).map(|()| part)
                     })
                     .await?;
             }
-            if is_whole {
+            if is_complete {
                 return self.expect_eof(part, response).await.map(|part| (part, None));
             }
-            if ended.is_some() {
-                return Ok((part, ended));
+            if failure.is_some() {
+                return Ok((part, failure));
             }
         }
     }
@@ -563,7 +573,7 @@ impl FileSetDownloader {
         mut response: reqwest::Response,
     ) -> Result<PartialFile, ModelStoreError> {
         match timeout(self.hub.timeouts().idle, response.chunk()).await {
-            Ok(Ok(Some(piece))) if !piece.is_empty() => {
+            Ok(Ok(Some(chunk))) if !chunk.is_empty() => {
                 let total = part.bytes_written();
                 self.run_blocking_with_file(part, |_, part| part.discard()).await?;
                 Err(ModelStoreError::SizeExceeded(total))
@@ -581,8 +591,8 @@ impl FileSetDownloader {
     fn report_progress(&self, stage: PullStage, bytes: u64, reason: Option<String>) {
         (self.on_progress)(PullProgress {
             stage,
-            bytes: (self.done_bytes + bytes).min(self.total),
-            total: self.total,
+            bytes: (self.done_bytes + bytes).min(self.total_bytes),
+            total: self.total_bytes,
             reason,
         });
     }
@@ -592,9 +602,9 @@ impl FileSetDownloader {
         &self,
         work: impl FnOnce(&Self) -> Result<T, ModelStoreError> + Send + 'static,
     ) -> Result<T, ModelStoreError> {
-        let shared = self.clone();
-        let done = spawn_blocking(move || work(&shared)).await;
-        done.map_err(|_| ModelStoreError::Panicked)?
+        let this = self.clone();
+        let result = spawn_blocking(move || work(&this)).await;
+        result.map_err(|_| ModelStoreError::Panicked)?
     }
 
     async fn run_blocking_with_file<T: Send + 'static>(
@@ -602,7 +612,7 @@ impl FileSetDownloader {
         part: PartialFile,
         work: impl FnOnce(&Self, PartialFile) -> Result<T, ModelStoreError> + Send + 'static,
     ) -> Result<T, ModelStoreError> {
-        self.run_blocking(move |pull| work(pull, part)).await
+        self.run_blocking(move |this| work(this, part)).await
     }
 }
 

@@ -29,7 +29,7 @@ use tokio::task::spawn_blocking;
 use crate::edge::llama_server::{LlamaServerSettings, PROGRAM, command_output, query_version};
 use crate::models::download::{FileSetDownloader, SharedProgressCallback};
 use crate::models::hub::{HubClient, parse_secure_url};
-use crate::models::part::{PartialFile, random_file_name};
+use crate::models::partial_file::{PartialFile, random_file_name};
 use crate::models::plan::FileToDownload;
 use crate::models::{ModelStore, ModelStoreError};
 use crate::upstream::sanitize_message;
@@ -70,7 +70,7 @@ pub struct AvailableEngineInfo {
     /// `llama.cpp` or `built-in`.
     pub name: &'static str,
     /// Version of the engine, or the reason why the engine fails to start.
-    pub build: Result<String, String>,
+    pub version: Result<String, String>,
     /// Path of the executable; `None` for the built-in engine.
     pub path: Option<PathBuf>,
     /// GPUs that the engine uses.
@@ -116,11 +116,11 @@ pub fn gpu_memory_bytes(executable: &Path) -> Option<u64> {
 }
 
 fn probe_llama_server(program: PathBuf) -> AvailableEngineInfo {
-    let build = query_version(&program);
+    let version = query_version(&program);
     AvailableEngineInfo {
         name: "llama.cpp",
-        is_used: build.is_ok(),
-        build,
+        is_used: version.is_ok(),
+        version,
         gpus: list_gpus(&program).unwrap_or_default(),
         path: Some(program),
     }
@@ -130,19 +130,21 @@ fn probe_llama_server(program: PathBuf) -> AvailableEngineInfo {
 /// devices.
 #[must_use]
 pub fn list_engines(config: &Config) -> Vec<AvailableEngineInfo> {
-    let own = AvailableEngineInfo {
+    let builtin = AvailableEngineInfo {
         name: "built-in",
-        build: Ok(build_id::engine_id().to_owned()),
+        version: Ok(build_id::engine_id().to_owned()),
         path: None,
         gpus: Vec::new(),
         is_used: true,
     };
     let settings = LlamaServerSettings::from_config(&config.inference.edge, &config.node.data_dir);
-    let Some(LlamaServerSettings { program, is_optional, .. }) = settings else { return vec![own] };
+    let Some(LlamaServerSettings { program, falls_back_to_built_in, .. }) = settings else {
+        return vec![builtin];
+    };
     let mut server = probe_llama_server(find_executable(&program).unwrap_or(program));
-    server.is_used |= !is_optional;
-    let own = AvailableEngineInfo { is_used: !server.is_used, ..own };
-    vec![server, own]
+    server.is_used |= !falls_back_to_built_in;
+    let builtin = AvailableEngineInfo { is_used: !server.is_used, ..builtin };
+    vec![server, builtin]
 }
 
 /// Installs llama.cpp: tries its build variants (such as CUDA, Vulkan or CPU) in order, and keeps the first that starts
@@ -168,8 +170,8 @@ pub async fn install_llama_cpp(
         .map_err(|source| ModelStoreError::io(&config.node.data_dir, source))?;
     let store = ModelStore::from_config(config);
     store.create_dirs()?;
-    let lock = store.unfinished_pull_record_path(&name);
-    let lock = PartialFile::open_path(&store, lock)?
+    let lock_path = store.unfinished_pull_record_path(&name);
+    let lock = PartialFile::open_path(&store, lock_path)?
         .ok_or_else(|| ModelStoreError::DownloadInProgress(name.clone()))?;
     let installer = LlamaCppInstaller { store, hub, name, on_progress };
     let gpus = machine::detect_resources().gpus.unwrap_or_default();
@@ -183,16 +185,16 @@ pub async fn install_llama_cpp(
     };
     let mut failures = Vec::new();
     for build in builds {
-        let folder = root.join(format!("{}-{}", build.as_str(), random_file_name()?));
-        match installer.try_install(build, &releases, &folder).await {
+        let dir = root.join(format!("{}-{}", build.as_str(), random_file_name()?));
+        match installer.try_install(build, &releases, &dir).await {
             Ok(engine) => {
-                activate_installation(&root, &folder, &engine)
+                activate_installation(&root, &dir, &engine)
                     .map_err(|source| ModelStoreError::io(&root, source))?;
                 lock.discard()?;
                 return Ok(engine);
             }
             Err(reason) => {
-                let _ = fs::remove_dir_all(&folder);
+                let _ = fs::remove_dir_all(&dir);
                 failures.push(format!("{}: {reason}", build.as_str()));
                 installer.report_status(format!("skipped {}: {reason}", build.as_str())).await;
             }
@@ -216,9 +218,9 @@ fn activate_installation(
         .as_deref()
         .and_then(|path| path.strip_prefix(engines_dir).ok())
         .unwrap_or(install_dir);
-    let next = install_dir.with_extension("link");
-    symlink(program, &next)?;
-    fs::rename(&next, engines_dir.join(PROGRAM))?;
+    let temp_link = install_dir.with_extension("link");
+    symlink(program, &temp_link)?;
+    fs::rename(&temp_link, engines_dir.join(PROGRAM))?;
     for entry in fs::read_dir(engines_dir)?
         .flatten()
         .filter(|it| it.file_name() != PROGRAM && it.path() != install_dir)
@@ -280,7 +282,7 @@ impl LlamaCppInstaller {
         let engine = spawn_blocking(move || probe_llama_server(program))
             .await
             .map_err(|error| error.to_string())?;
-        match &engine.build {
+        match &engine.version {
             Err(reason) => {
                 Err(format!("llama-server failed to start: {}", sanitize_message(reason)))
             }
@@ -291,41 +293,38 @@ impl LlamaCppInstaller {
         }
     }
 
-    /// Downloads archives, checks their digests, and unpacks all into `folder`.
+    /// Downloads archives, checks their digests, and unpacks all into `dir`.
     async fn download_and_unpack(
         &self,
         files: &[FileToDownload],
-        folder: &Path,
+        dir: &Path,
     ) -> Result<(), String> {
         let total = files.iter().map(|file| file.blob.bytes).sum();
-        let mut download = FileSetDownloader::new(
+        let mut downloader = FileSetDownloader::new(
             &self.store,
             &self.hub,
             &self.name,
             total,
             Arc::clone(&self.on_progress),
         );
-        let archives = download
-            .find_or_download_all(files, 3 * total)
-            .await
-            .map_err(|error| error.to_string())?;
-        let folder = folder.to_owned();
-        let unpacked = spawn_blocking(move || {
-            let unpacked = archives.iter().try_for_each(|archive| unpack(&archive.path, &folder));
+        let archives =
+            downloader.stage_files(files, 3 * total).await.map_err(|error| error.to_string())?;
+        let dir = dir.to_owned();
+        let task = spawn_blocking(move || {
+            let result = archives.iter().try_for_each(|archive| unpack(&archive.path, &dir));
             archives.into_iter().for_each(|archive| archive.discard());
-            unpacked
+            result
         });
-        unpacked
-            .await
+        task.await
             .map_err(io::Error::other)
             .flatten()
             .map_err(|error| format!("failed to unpack the archive: {error}"))
     }
 
     /// Installs conda-forge's llama.cpp package with micromamba, which verifies the digests that the channel lists.
-    async fn install_from_conda_forge(&self, folder: &Path) -> Result<PathBuf, String> {
-        let scratch = folder.with_extension("mamba");
-        let installed = async {
+    async fn install_from_conda_forge(&self, dir: &Path) -> Result<PathBuf, String> {
+        let scratch = dir.with_extension("mamba");
+        let result = async {
             let micromamba =
                 match MICROMAMBA_BUILDS.iter().find(|(arch, ..)| OS == "linux" && *arch == ARCH) {
                     Some((_, platform, bytes, sha256)) => {
@@ -358,7 +357,7 @@ impl LlamaCppInstaller {
                 "conda-forge",
                 "llama.cpp",
             ]);
-            command.arg("--prefix").arg(folder).arg("--root-prefix").arg(&scratch);
+            command.arg("--prefix").arg(dir).arg("--root-prefix").arg(&scratch);
             // micromamba would register the environment in the user's home.
             command.env("HOME", &scratch).env("CONDA_PKGS_DIRS", scratch.join("pkgs"));
             // micromamba has its own CA bundle, whereas this binary uses the system's.
@@ -371,7 +370,7 @@ impl LlamaCppInstaller {
             let output =
                 output.map_err(|_| "micromamba timed out")?.map_err(|error| error.to_string())?;
             match output.status.success() {
-                true => Ok(folder.join("bin").join(PROGRAM)),
+                true => Ok(dir.join("bin").join(PROGRAM)),
                 false => Err(format!(
                     "the micromamba package manager failed to install llama.cpp: {}",
                     sanitize_message(String::from_utf8_lossy(&output.stderr).trim())
@@ -380,7 +379,7 @@ impl LlamaCppInstaller {
         }
         .await;
         let _ = fs::remove_dir_all(&scratch);
-        installed
+        result
     }
 }
 
@@ -393,7 +392,7 @@ fn release_archives(
     for GitHubRelease { tag_name, assets } in releases {
         let names: Vec<&str> = assets.iter().map(|asset| asset.name.as_str()).collect();
         let wanted = build.select_assets(OS, ARCH, tag_name, &names);
-        let file = |asset: &ReleaseAsset| {
+        let to_download = |asset: &ReleaseAsset| {
             let sha256 = asset.digest.as_deref().and_then(Sha256::from_prefixed_hex);
             let blob = Blob {
                 sha256: sha256.ok_or_else(|| {
@@ -413,7 +412,7 @@ fn release_archives(
             return assets
                 .iter()
                 .filter(|asset| wanted.contains(&asset.name.as_str()))
-                .map(file)
+                .map(to_download)
                 .collect();
         }
     }

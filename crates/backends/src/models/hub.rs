@@ -144,10 +144,10 @@ impl HubClient {
         Ok(Self { endpoint, peers: None, token, is_offline, timeouts, client: Arc::default() })
     }
 
-    /// Makes downloads try the peers in `members` before the hub.
+    /// Makes downloads try `peers` before the hub.
     #[must_use]
-    pub fn with_peers(self, members: Arc<dyn PeerModelSource>) -> Self {
-        Self { peers: Some(members), ..self }
+    pub fn with_peers(self, peers: Arc<dyn PeerModelSource>) -> Self {
+        Self { peers: Some(peers), ..self }
     }
 
     /// Returns the hub's host name, for display.
@@ -166,7 +166,7 @@ impl HubClient {
     /// Returns the HTTP client for `url`. Root certificates are loaded once, on first use.
     fn client(&self, url: &Url) -> Result<&Client, ModelStoreError> {
         match self.client.get_or_init(|| build_client(&self.timeouts)) {
-            Ok(made) if made.has_root_certificates || url.scheme() == "http" => Ok(&made.client),
+            Ok(http) if http.has_root_certificates || url.scheme() == "http" => Ok(&http.client),
             Ok(_) => Err(ModelStoreError::Address(
                 "no CA certificates found, so the hub's certificate cannot be verified; install \
                  the ca-certificates package"
@@ -185,7 +185,7 @@ impl HubClient {
     ) -> Result<(Vec<u8>, Option<Url>), ModelStoreError> {
         let mut failures = 0;
         loop {
-            let (reason, after) = match self.try_get_bytes(url, bytes_max).await {
+            let (reason, retry_after) = match self.try_get_bytes(url, bytes_max).await {
                 Ok(page) => return Ok(page),
                 Err(HubAttemptError::Fatal(error)) => return Err(error),
                 Err(HubAttemptError::Retry { reason, after }) => (reason, after),
@@ -195,11 +195,11 @@ impl HubClient {
             };
             failures += 1;
             // Few retries, because the user is waiting without a progress display.
-            let Some(wait) = retry_backoff(
+            let Some(backoff) = retry_backoff(
                 failures,
                 self.timeouts.initial_backoff,
                 clock::random_fraction(),
-                after,
+                retry_after,
             )
             .filter(|_| failures < READ_ATTEMPTS) else {
                 return Err(ModelStoreError::Unreachable {
@@ -207,7 +207,7 @@ impl HubClient {
                     reason,
                 });
             };
-            tokio::time::sleep(wait).await;
+            tokio::time::sleep(backoff).await;
         }
     }
 
@@ -249,15 +249,15 @@ impl HubClient {
             let is_hub = url.origin() == self.endpoint.origin();
             let token = self.token.as_ref().filter(|_| is_hub);
             let response = self.send_get(&url, offset, etag, token).await?;
-            let asked = RangeRequest {
-                from: offset,
+            let request = RangeRequest {
+                offset,
                 total: total_bytes.unwrap_or(u64::MAX),
-                with_token: token.is_some(),
+                has_token: token.is_some(),
             };
             let mut head = parse_status_and_headers(&response);
             head.length = head.length.filter(|_| total_bytes.is_some());
-            let is_appended = match next_download_action(&asked, &head) {
-                NextDownloadAction::Follow => {
+            let is_appended = match next_download_action(&request, &head) {
+                NextDownloadAction::FollowRedirect => {
                     let location = header_text(response.headers(), &LOCATION).unwrap_or_default();
                     url = resolve_redirect(is_loopback(start_url), &url, &location)?;
                     continue;
@@ -276,8 +276,8 @@ impl HubClient {
                         PermanentDownloadError::Status(status).into(),
                     ));
                 }
-                NextDownloadAction::GiveUp(refusal) => {
-                    return Err(HubAttemptError::Fatal(refusal.into()));
+                NextDownloadAction::GiveUp(error) => {
+                    return Err(HubAttemptError::Fatal(error.into()));
                 }
             };
             let etag = header_text(response.headers(), &ETAG);
@@ -344,17 +344,17 @@ fn resolve_redirect(
     current_url: &Url,
     location: &str,
 ) -> Result<Url, HubAttemptError> {
-    let refused = |reason: String| HubAttemptError::Fatal(ModelStoreError::Address(reason));
+    let fatal_error = |reason: String| HubAttemptError::Fatal(ModelStoreError::Address(reason));
     let target = current_url.join(location);
-    let target = target.map_err(|error| refused(format!("invalid redirect URL: {error}")))?;
+    let target = target.map_err(|error| fatal_error(format!("invalid redirect URL: {error}")))?;
     let is_tls = target.scheme() == "https";
-    let is_web = is_tls || target.scheme() == "http";
-    if is_web && may_follow_redirect(is_from_loopback, is_tls, is_loopback(&target)) {
+    let is_http = is_tls || target.scheme() == "http";
+    if is_http && may_follow_redirect(is_from_loopback, is_tls, is_loopback(&target)) {
         return Ok(target);
     }
-    let place = format!("{}://{}", target.scheme(), target.host_str().unwrap_or_default());
-    let place: String = place.chars().take(128).collect();
-    Err(refused(format!("the server redirected to {place}, which is not allowed")))
+    let origin = format!("{}://{}", target.scheme(), target.host_str().unwrap_or_default());
+    let origin: String = origin.chars().take(128).collect();
+    Err(fatal_error(format!("the server redirected to {origin}, which is not allowed")))
 }
 
 fn retryable_error(reason: String) -> HubAttemptError {
@@ -374,9 +374,9 @@ fn is_loopback(url: &Url) -> bool {
 fn build_client(timeouts: &HubTimeouts) -> Result<HubHttpClient, String> {
     // Use the system's root certificates, which its administrator chooses and keeps up to date.
     let mut roots = RootCertStore::empty();
-    let found = rustls_native_certs::load_native_certs();
+    let native = rustls_native_certs::load_native_certs();
     // Unparsable certificates are skipped.
-    let (taken, _) = roots.add_parsable_certificates(found.certs);
+    let (added_count, _) = roots.add_parsable_certificates(native.certs);
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -391,7 +391,7 @@ fn build_client(timeouts: &HubTimeouts) -> Result<HubHttpClient, String> {
         // Proxy environment variables must not be able to divert the token.
         .no_proxy()
         .build()
-        .map(|client| HubHttpClient { client, has_root_certificates: taken > 0 })
+        .map(|client| HubHttpClient { client, has_root_certificates: added_count > 0 })
         .map_err(|error| root_cause_message(&error))
 }
 
@@ -427,7 +427,7 @@ mod tests {
 
     #[test]
     fn an_endpoint_must_be_https_or_loopback() {
-        for (endpoint, is_taken) in [
+        for (endpoint, is_accepted) in [
             ("https://huggingface.co", true),
             ("https://mirror.example/hf/", true),
             ("http://127.0.0.1:8080", true),
@@ -443,7 +443,7 @@ mod tests {
             ("", false),
         ] {
             let hub = HubClient::new(endpoint, "", false, HubTimeouts::default());
-            assert_eq!(hub.is_ok(), is_taken, "{endpoint}");
+            assert_eq!(hub.is_ok(), is_accepted, "{endpoint}");
         }
     }
 

@@ -5,21 +5,23 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use bizra_domain::model_store::catalogue::ModelCatalogue;
-use bizra_domain::model_store::{BYTES_MAX, Blob, ModelName, PullProgress, PullStage};
+use bizra_domain::model_store::{Blob, MODEL_BYTES_MAX, ModelName, PullProgress, PullStage};
 use bizra_engine::files::model_files;
 
-use crate::edge::catalogue::VisionProjectorFile;
+use crate::edge::scanner::VisionProjectorFile;
 use crate::models::caches::ExternallyCachedModel;
 use crate::models::conversion::{self, GgufConversionPlan};
 use crate::models::index::{StagedFile, StagedModel};
 use crate::models::inspect::inspect_model_header;
-use crate::models::part::{PartialFile, StopFlag, finalize_sha256, hash_file, random_file_name};
+use crate::models::partial_file::{
+    PartialFile, StopFlag, finalize_sha256, hash_file, random_file_name,
+};
 use crate::models::{
     CHUNK_BYTES, InstalledModel, ModelStore, ModelStoreError, ProgressCallbackRef,
 };
 
 /// Maximum directory entries scanned when deleting the temporary files of interrupted model imports.
-const LEFTOVERS_MAX: usize = 256;
+const CLEANUP_ENTRIES_MAX: usize = 256;
 
 impl ModelStore {
     /// Copies the model at `path` into the model store, or links its files if `should_link`. A safetensors directory is
@@ -104,7 +106,7 @@ impl ModelStore {
             has_projector: cached.projector.is_some(),
             converted_from: Vec::new(),
             licence: None,
-            source: format!("linked from {}", cached.source),
+            source: format!("linked from {}", cached.cache_name),
             file_name: cached.name.to_string(),
             now_ms,
         })
@@ -118,12 +120,12 @@ impl ModelStore {
         stop: &StopFlag,
         on_progress: ProgressCallbackRef<'_>,
     ) -> Result<Vec<StagedFile>, ModelStoreError> {
-        let found = fs::metadata(path).map_err(|source| ModelStoreError::io(path, source))?;
+        let metadata = fs::metadata(path).map_err(|source| ModelStoreError::io(path, source))?;
         let not_a_file = |reason| ModelStoreError::NotAFile { path: path.to_owned(), reason };
-        if !found.is_file() {
+        if !metadata.is_file() {
             return Err(not_a_file("not a regular file or a directory with config.json"));
         }
-        if !(1..=BYTES_MAX).contains(&found.len()) {
+        if !(1..=MODEL_BYTES_MAX).contains(&metadata.len()) {
             return Err(not_a_file("file is empty or exceeds the model size limit"));
         }
         // Check the header before copying gigabytes; the copy is checked again later.
@@ -139,13 +141,13 @@ impl ModelStore {
         }
         let mut files: Vec<StagedFile> = Vec::new();
         for path in &paths {
-            let done: u64 = files.iter().map(|file| file.blob.bytes).sum();
+            let done_bytes: u64 = files.iter().map(|file| file.blob.bytes).sum();
             let stage = if should_link { PullStage::Checking } else { PullStage::Copying };
-            let told = |bytes| on_progress(PullProgress::new(stage, done + bytes, total));
+            let report = |bytes| on_progress(PullProgress::new(stage, done_bytes + bytes, total));
             match if should_link {
-                stage_file_as_link(path, stop, &told)
+                stage_file_as_link(path, stop, &report)
             } else {
-                self.stage_copy(path, &told)
+                self.stage_copy(path, &report)
             } {
                 Ok(file) => files.push(file),
                 Err(error) => {
@@ -162,19 +164,19 @@ impl ModelStore {
         path: &Path,
         on_bytes_copied: &dyn Fn(u64),
     ) -> Result<StagedFile, ModelStoreError> {
-        let fail = |source| ModelStoreError::io(path, source);
-        let mut source = File::open(path).map_err(fail)?;
+        let io_error = |source| ModelStoreError::io(path, source);
+        let mut source = File::open(path).map_err(io_error)?;
         self.stage_new_file(|part| {
             let mut buffer = vec![0; CHUNK_BYTES];
             loop {
-                let read = source.read(&mut buffer).map_err(fail)?;
-                if read == 0 {
+                let bytes_read = source.read(&mut buffer).map_err(io_error)?;
+                if bytes_read == 0 {
                     return part.sync();
                 }
-                part.append(&buffer[..read])?;
+                part.append(&buffer[..bytes_read])?;
                 // A file that grows while it is read must not fill the disk.
-                if part.bytes_written() > BYTES_MAX {
-                    return Err(ModelStoreError::SizeExceeded(BYTES_MAX));
+                if part.bytes_written() > MODEL_BYTES_MAX {
+                    return Err(ModelStoreError::SizeExceeded(MODEL_BYTES_MAX));
                 }
                 on_bytes_copied(part.bytes_written());
             }
@@ -205,7 +207,7 @@ impl ModelStore {
     fn remove_partial_import_files(&self) -> Result<(), ModelStoreError> {
         let dir = self.partial_dir();
         let entries = fs::read_dir(&dir).map_err(|source| ModelStoreError::io(&dir, source))?;
-        for entry in entries.take(LEFTOVERS_MAX).flatten() {
+        for entry in entries.take(CLEANUP_ENTRIES_MAX).flatten() {
             let is_import = entry.file_name().to_str().is_some_and(|n| n.starts_with("import-"));
             // An unlocked file has no running import.
             if is_import && let Ok(Some(part)) = PartialFile::open_path(self, entry.path()) {
@@ -222,8 +224,8 @@ fn stage_file_as_link(
     stop: &StopFlag,
     on_progress: &dyn Fn(u64),
 ) -> Result<StagedFile, ModelStoreError> {
-    let hashed = File::open(path).and_then(|mut file| hash_file(&mut file, stop, on_progress));
-    let (hasher, bytes) = hashed
+    let result = File::open(path).and_then(|mut file| hash_file(&mut file, stop, on_progress));
+    let (hasher, bytes) = result
         .map_err(|source| ModelStoreError::io(path, source))?
         .ok_or(ModelStoreError::Cancelled)?;
     Ok(StagedFile {

@@ -6,14 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use bizra_domain::model_store::index::{
-    INDEX_BYTES_MAX, ModelIndex, ModelIndexError, ModelRecord, NAMES_MAX,
-    truncate_and_blank_control_chars,
+    INDEX_BYTES_MAX, ModelIndex, ModelIndexError, ModelRecord, NAMES_MAX, sanitize_index_text,
 };
 use bizra_domain::model_store::{Blob, ModelName, Sha256};
 use bizra_os::private_file;
 
 use crate::models::inspect::inspect_model_header;
-use crate::models::part::{PartialFile, random_file_name};
+use crate::models::partial_file::{PartialFile, random_file_name};
 use crate::models::{
     InstalledModel, ModelStore, ModelStoreError, is_locked, remove_if_exists,
     shard_and_projector_file_names, sync_dir,
@@ -28,7 +27,7 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 /// Interval between attempts to acquire the index lock.
 const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Maximum directory entries scanned by one garbage collection of unreferenced model files.
-const BLOBS_MAX: usize = 4096;
+const GC_ENTRIES_MAX: usize = 4096;
 
 /// Verified model file that is ready to be moved into the model store. If dropped instead, a downloaded file stays on
 /// disk for the next pull.
@@ -89,11 +88,11 @@ impl ModelStore {
             .mode(0o600)
             .open(&path)
             .map_err(|source| ModelStoreError::io(&path, source))?;
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
             match file.try_lock() {
                 Ok(()) => return Ok(file),
-                Err(TryLockError::WouldBlock) if began.elapsed() < LOCK_TIMEOUT => {
+                Err(TryLockError::WouldBlock) if started_at.elapsed() < LOCK_TIMEOUT => {
                     std::thread::sleep(LOCK_RETRY_INTERVAL);
                 }
                 Err(TryLockError::WouldBlock) => return Err(ModelStoreError::Locked(path)),
@@ -114,8 +113,8 @@ impl ModelStore {
     pub(super) fn collect_garbage(&self, index: &ModelIndex) -> Result<u64, ModelStoreError> {
         let dir = self.blobs_dir();
         let entries = fs::read_dir(&dir).map_err(|source| ModelStoreError::io(&dir, source))?;
-        let mut freed = 0;
-        for entry in entries.take(BLOBS_MAX) {
+        let mut freed_bytes = 0;
+        for entry in entries.take(GC_ENTRIES_MAX) {
             let entry = entry.map_err(|source| ModelStoreError::io(&dir, source))?;
             let name = entry.file_name();
             let sha256 = name.to_str().and_then(|name| Sha256::from_hex(name).ok());
@@ -127,7 +126,7 @@ impl ModelStore {
             let path = entry.path();
             if !is_locked(&path) {
                 // A file with other hard links frees no space.
-                freed += entry
+                freed_bytes += entry
                     .metadata()
                     .ok()
                     .filter(|it| it.is_file() && it.nlink() == 1)
@@ -136,7 +135,7 @@ impl ModelStore {
             remove_if_exists(&path)?;
         }
         for entry in
-            fs::read_dir(self.snapshots_dir()).into_iter().flatten().flatten().take(BLOBS_MAX)
+            fs::read_dir(self.snapshots_dir()).into_iter().flatten().flatten().take(GC_ENTRIES_MAX)
         {
             if !index
                 .records()
@@ -147,7 +146,7 @@ impl ModelStore {
                     .map_err(|source| ModelStoreError::io(&entry.path(), source))?;
             }
         }
-        Ok(freed)
+        Ok(freed_bytes)
     }
 
     /// Checks that a model about to be downloaded can be installed as `name`. Fails if the index is full, or if the
@@ -159,8 +158,11 @@ impl ModelStore {
     ) -> Result<(), ModelStoreError> {
         let index = self.read_index()?;
         match index.find(name) {
-            Some(known) if known.is_imported() && Some(known.sha256) != first_file_sha256 => {
-                Err(ModelIndexError::Taken { name: name.clone(), sha256: known.sha256 }.into())
+            Some(existing)
+                if existing.is_imported() && Some(existing.sha256) != first_file_sha256 =>
+            {
+                Err(ModelIndexError::NameTaken { name: name.clone(), sha256: existing.sha256 }
+                    .into())
             }
             None if index.records().len() >= NAMES_MAX => Err(ModelIndexError::Full.into()),
             _ => Ok(()),
@@ -196,9 +198,9 @@ impl ModelStore {
             quantization: String::new(),
             parameters: 0,
             context: 0,
-            licence: licence.as_deref().map(truncate_and_blank_control_chars),
-            source: truncate_and_blank_control_chars(&source),
-            file_name: Some(truncate_and_blank_control_chars(&file_name)),
+            licence: licence.as_deref().map(sanitize_index_text),
+            source: sanitize_index_text(&source),
+            file_name: Some(sanitize_index_text(&file_name)),
             added_ms: now_ms,
             shards: shards.to_vec(),
             projector,
@@ -206,36 +208,34 @@ impl ModelStore {
 
             damage: None,
         };
-        let trial = self.partial_dir().join(format!("import-{}.d", random_file_name()?));
+        let temp_dir = self.partial_dir().join(format!("import-{}.d", random_file_name()?));
         let paths: Vec<_> = files.iter().flat_map(|file| std::path::absolute(&file.path)).collect();
-        let facts = symlink_model_files(&trial, &record, &paths)
+        let header = symlink_model_files(&temp_dir, &record, &paths)
             .map(|path| inspect_model_header(&path, self.llama_server_settings().is_some()));
-        let _ = fs::remove_dir_all(&trial);
-        let facts = match facts? {
-            Ok(facts) => facts,
+        let _ = fs::remove_dir_all(&temp_dir);
+        let header = match header? {
+            Ok(header) => header,
             Err(reason) => {
                 files.into_iter().for_each(StagedFile::discard);
                 return Err(ModelStoreError::NotAModel { what: record.name.to_string(), reason });
             }
         };
-        (record.architecture, record.quantization) = (
-            truncate_and_blank_control_chars(&facts.architecture),
-            truncate_and_blank_control_chars(&facts.quantization),
-        );
-        (record.parameters, record.context) = (facts.parameters, facts.context);
+        (record.architecture, record.quantization) =
+            (sanitize_index_text(&header.architecture), sanitize_index_text(&header.quantization));
+        (record.parameters, record.context) = (header.parameters, header.context_length);
 
         let _lock = self.lock_index()?;
         let mut index = self.read_index()?;
         let is_update =
             !record.is_imported() && index.find(&record.name).is_some_and(|it| !it.is_imported());
-        if is_update && let Some(earlier) = index.remove(&record.name) {
-            record.added_ms = earlier.added_ms;
+        if is_update && let Some(previous) = index.remove(&record.name) {
+            record.added_ms = previous.added_ms;
         }
         if let Err(error) = index.put(record.clone()) {
             files.into_iter().for_each(StagedFile::discard);
             return Err(error.into());
         }
-        index.update_records_with_same_files(&record, |same| same.damage = None);
+        index.update_records_with_same_files(&record, |it| it.damage = None);
         for file in files {
             self.move_or_link_into_blob_dir(file)?;
         }
@@ -252,20 +252,20 @@ impl ModelStore {
     }
 
     fn move_or_link_into_blob_dir(&self, file: StagedFile) -> Result<(), ModelStoreError> {
-        let blob = self.blob_path(&file.blob.sha256);
-        let fail = |source| ModelStoreError::io(&blob, source);
-        let target = fs::canonicalize(&file.path).map_err(fail)?;
-        if fs::canonicalize(&blob).is_ok_and(|known| known == target) {
+        let blob_path = self.blob_path(&file.blob.sha256);
+        let io_error = |source| ModelStoreError::io(&blob_path, source);
+        let target = fs::canonicalize(&file.path).map_err(io_error)?;
+        if fs::canonicalize(&blob_path).is_ok_and(|existing| existing == target) {
             return Ok(());
         }
         if file.is_external {
-            remove_if_exists(&blob)?;
+            remove_if_exists(&blob_path)?;
             // A hard link survives deletion of the original, but needs the same file system and often the same owner.
-            return fs::hard_link(&target, &blob)
-                .or_else(|_| symlink(&target, &blob))
-                .map_err(fail);
+            return fs::hard_link(&target, &blob_path)
+                .or_else(|_| symlink(&target, &blob_path))
+                .map_err(io_error);
         }
-        fs::rename(&file.path, &blob).map_err(fail)?;
+        fs::rename(&file.path, &blob_path).map_err(io_error)?;
         file.part.into_iter().for_each(PartialFile::remove_etag_and_unlock);
         Ok(())
     }
@@ -291,15 +291,15 @@ fn symlink_model_files(
     record: &ModelRecord,
     targets: &[PathBuf],
 ) -> Result<PathBuf, ModelStoreError> {
-    let fail = |source| ModelStoreError::io(dir, source);
+    let io_error = |source| ModelStoreError::io(dir, source);
     let names = shard_and_projector_file_names(record);
     let Some(first) = names.first() else {
         return Ok(targets.first().cloned().unwrap_or_default());
     };
-    fs::create_dir_all(dir).map_err(fail)?;
+    fs::create_dir_all(dir).map_err(io_error)?;
     for (name, target) in names.iter().zip(targets) {
         remove_if_exists(&dir.join(name))?;
-        symlink(target, dir.join(name)).map_err(fail)?;
+        symlink(target, dir.join(name)).map_err(io_error)?;
     }
     sync_dir(dir)?;
     Ok(dir.join(first))

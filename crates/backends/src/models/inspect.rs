@@ -12,9 +12,9 @@ pub struct GgufHeaderSummary {
     /// Parameter count; 0 if the file has tensor types that only llama.cpp knows.
     pub parameters: u64,
     /// Training context length, in tokens.
-    pub context: u32,
+    pub context_length: u32,
     /// Reason why the built-in engine cannot run the model, if it requires llama.cpp.
-    pub needs_server: Option<String>,
+    pub builtin_unsupported_reason: Option<String>,
 }
 
 /// Reads and validates the header of the model at `path` in a child process, with the same checks as loading. If
@@ -26,18 +26,18 @@ pub fn inspect_model_header(
     path: &Path,
     has_llama_server: bool,
 ) -> Result<GgufHeaderSummary, String> {
-    let seen = bizra_engine::program::inspect_model_headers(&[path.to_owned()], has_llama_server)
+    let header = bizra_engine::program::inspect_model_headers(&[path.to_owned()], has_llama_server)
         .into_iter()
         .next();
-    let seen = seen.unwrap_or_else(|| {
+    let header = header.unwrap_or_else(|| {
         Err("failed to read the model's header: the inspection process returned no result"
             .to_owned())
     })?;
     Ok(GgufHeaderSummary {
-        architecture: seen.architecture,
-        quantization: seen.quantization.unwrap_or_else(|| "unknown".to_owned()),
-        parameters: seen.parameters.unwrap_or(0),
-        context: u32::try_from(seen.context_length).unwrap_or(u32::MAX),
-        needs_server: seen.needs_server,
+        architecture: header.architecture,
+        quantization: header.quantization.unwrap_or_else(|| "unknown".to_owned()),
+        parameters: header.parameters.unwrap_or(0),
+        context_length: u32::try_from(header.context_length).unwrap_or(u32::MAX),
+        builtin_unsupported_reason: header.needs_server,
     })
 }

@@ -69,12 +69,12 @@ impl ModelStore {
     /// When the index cannot be read.
     pub fn list(&self, catalogue: &ModelCatalogue) -> Result<Vec<ListedModel>, ModelStoreError> {
         let index = self.read_index()?;
-        let mut listed: Vec<_> =
+        let mut models: Vec<_> =
             index.records().iter().map(|it| self.listed_model_from_record(it, catalogue)).collect();
         let pending =
             self.pending_pulls().into_iter().map(|UnfinishedPullRecord { name, source, blobs }| {
                 ListedModel {
-                    bytes_here: self.downloaded_bytes(&blobs),
+                    bytes_on_disk: self.downloaded_bytes(&blobs),
                     bytes: blobs.iter().map(|blob| blob.bytes).sum(),
                     source,
                     ..listed_model_from_catalogue(
@@ -86,20 +86,20 @@ impl ModelStore {
             });
         let cached = self.caches.models().into_iter().map(|it| ListedModel {
             bytes: it.bytes,
-            bytes_here: it.bytes,
-            description: Some(format!("in {}; pulling links it instead of copying", it.source)),
-            source: it.source.to_owned(),
+            bytes_on_disk: it.bytes,
+            description: Some(format!("in {}; pulling links it instead of copying", it.cache_name)),
+            source: it.cache_name.to_owned(),
             ..listed_model_from_catalogue(&it.name, ModelInstallState::Cached, None)
         });
-        let offered = catalogue.entries().iter().map(|entry| {
+        let available = catalogue.entries().iter().map(|entry| {
             listed_model_from_catalogue(&entry.name, ModelInstallState::Available, Some(entry))
         });
-        for model in pending.filter(|it| it.bytes_here > 0).chain(cached).chain(offered) {
-            if !listed.iter().any(|known| known.name.eq_ignore_case(&model.name)) {
-                listed.push(model);
+        for model in pending.filter(|it| it.bytes_on_disk > 0).chain(cached).chain(available) {
+            if !models.iter().any(|existing| existing.name.eq_ignore_case(&model.name)) {
+                models.push(model);
             }
         }
-        Ok(listed)
+        Ok(models)
     }
 
     fn listed_model_from_record(
@@ -107,14 +107,14 @@ impl ModelStore {
         record: &ModelRecord,
         catalogue: &ModelCatalogue,
     ) -> ListedModel {
-        let presence = match self.has_all_files(record) {
+        let install_state = match self.has_all_files(record) {
             false => ModelInstallState::Missing,
             true if record.damage.is_some() => ModelInstallState::Damaged,
             true if is_locked(&self.blob_path(&record.sha256)) => ModelInstallState::Loaded,
             true => ModelInstallState::Installed,
         };
         // A catalogue name may have been given to a different model.
-        let is_this = |entry: &&CatalogueEntry| match entry.pinned_file() {
+        let matches_record = |entry: &&CatalogueEntry| match entry.pinned_file() {
             Some(file) => file.sha256 == record.sha256,
             None => {
                 entry.hub.as_ref().and_then(|name| Some(name.hub_reference()?.repository))
@@ -123,7 +123,7 @@ impl ModelStore {
         };
         ListedModel {
             bytes: record.total_bytes(),
-            bytes_here: record
+            bytes_on_disk: record
                 .blobs()
                 .map(|it| fs::metadata(self.blob_path(&it.sha256)).map_or(0, |file| file.len()))
                 .sum(),
@@ -136,8 +136,8 @@ impl ModelStore {
             source: record.source.clone(),
             ..listed_model_from_catalogue(
                 &record.name,
-                presence,
-                catalogue.find(&record.name).filter(is_this),
+                install_state,
+                catalogue.find(&record.name).filter(matches_record),
             )
         }
     }
@@ -152,9 +152,9 @@ fn listed_model_from_catalogue(
     let pinned = entry.and_then(CatalogueEntry::pinned_file);
     ListedModel {
         name: name.clone(),
-        presence: install_state,
+        state: install_state,
         bytes: entry.map_or(0, CatalogueEntry::download_bytes),
-        bytes_here: 0,
+        bytes_on_disk: 0,
         sha256: pinned.map(|file| file.sha256),
         converted_from: Vec::new(),
         capabilities: entry.map(|it| it.capabilities.clone()).unwrap_or_default(),

@@ -9,9 +9,9 @@ use bizra_domain::model_store::catalogue::{
 use bizra_domain::model_store::hub::{
     HuggingFaceModelRef, base_name, choose_variant, find_projector, gguf_variants,
 };
-use bizra_domain::model_store::index::{ModelRecord, truncate_and_blank_control_chars};
+use bizra_domain::model_store::index::{ModelRecord, sanitize_index_text};
 use bizra_domain::model_store::transfer::PermanentDownloadError;
-use bizra_domain::model_store::{BYTES_MAX, Blob, ModelName, SHARDS_MAX, Sha256};
+use bizra_domain::model_store::{Blob, MODEL_BYTES_MAX, ModelName, SHARDS_MAX, Sha256};
 use bizra_engine::convert::{SIDE_FILE_BYTES_MAX, SIDE_FILES, is_weight_file};
 use bizra_proof::bytes::to_hex;
 use futures_util::future::{BoxFuture, OptionFuture};
@@ -63,13 +63,12 @@ pub(super) struct FileToDownload {
 pub(super) enum InstallMethod {
     /// Install the downloaded GGUF files as they are: the model's shards, then its vision projector, if any.
     Gguf { has_projector: bool, converted_from: Vec<Blob> },
-    /// Convert safetensors weights to GGUF. `names` lists the weight files, `side_files` the config and tokenizer
-    /// files.
+    /// Convert safetensors weights to GGUF. `config_files` includes the tokenizer files.
     Convert {
         repository: String,
         tag: Option<String>,
-        names: Vec<String>,
-        side_files: Vec<(HubRepositoryEntry, Url)>,
+        weight_file_names: Vec<String>,
+        config_files: Vec<(HubRepositoryEntry, Url)>,
     },
     /// There are no files to download; the model is linked from another application's cache.
     Link(ExternallyCachedModel),
@@ -167,22 +166,22 @@ impl PullPlan {
         name: &ModelName,
         peer_name: &str,
     ) -> Result<Self, ModelStoreError> {
-        let members = hub.peers.as_ref().ok_or_else(|| {
+        let peers = hub.peers.as_ref().ok_or_else(|| {
             ModelStoreError::Peer(
                 "copying from a peer requires a running node; start bizra-api".to_owned(),
             )
         })?;
-        let (member, record) = members
+        let (peer, record) = peers
             .find_peer_with_model(name, Some(peer_name))
             .await
             .map_err(ModelStoreError::Peer)?;
         if !record.is_valid() {
             return Err(ModelStoreError::Peer(format!(
-                "peer {member} sent an invalid description of model {name}"
+                "peer {peer} sent an invalid description of model {name}"
             )));
         }
         Self {
-            source: format!("copied from the member {member}"),
+            source: format!("copied from the member {peer}"),
             ..Self::from_model_record(name, record)
         }
         .validated()
@@ -203,14 +202,14 @@ impl PullPlan {
         if let Some((entry, file)) = entry.and_then(|entry| Some((entry, entry.pinned_file()?))) {
             return Ok(Self::from_catalogue_entry(hub, entry, file));
         }
-        let (searched, wanted) = (store.clone(), name.clone());
-        let found = spawn_blocking(move || {
+        let (owned_store, owned_name) = (store.clone(), name.clone());
+        let lookup = spawn_blocking(move || {
             Ok::<_, ModelStoreError>((
-                searched.read_index()?.find(&wanted).cloned(),
-                searched.find_in_external_caches(&wanted),
+                owned_store.read_index()?.find(&owned_name).cloned(),
+                owned_store.find_in_external_caches(&owned_name),
             ))
         });
-        let (installed, cached) = found.await.map_err(|_| ModelStoreError::Panicked)??;
+        let (installed, cached) = lookup.await.map_err(|_| ModelStoreError::Panicked)??;
         let reference = entry.and_then(|it| it.hub.as_ref()).unwrap_or(name).hub_reference();
         // Ollama's files for some architectures run only in Ollama, so prefer the hub unless offline.
         match (reference, cached, installed) {
@@ -220,7 +219,7 @@ impl PullPlan {
             (_, Some(cached), _) => Ok(Self {
                 name: name.clone(),
                 licence: None,
-                source: cached.source.to_owned(),
+                source: cached.cache_name.to_owned(),
                 file_name: String::new(),
                 files: Vec::new(),
                 method: InstallMethod::Link(cached),
@@ -234,8 +233,8 @@ impl PullPlan {
                 )
                 .await
                 {
-                    Some(Ok((member, _))) => ModelStoreError::Peer(format!(
-                        "only a peer has {name}; to trust its files: bizra models pull {name} --from {member}"
+                    Some(Ok((peer, _))) => ModelStoreError::Peer(format!(
+                        "only a peer has {name}; to trust its files: bizra models pull {name} --from {peer}"
                     )),
                     _ => store.not_found_error(name.as_str(), catalogue),
                 },
@@ -250,19 +249,20 @@ impl PullPlan {
         reference: HuggingFaceModelRef<'_>,
     ) -> Result<Self, ModelStoreError> {
         let HuggingFaceModelRef { repository, tag } = reference;
-        let fail =
+        let repository_error =
             |reason: String| ModelStoreError::Repository { name: reference.to_string(), reason };
         let listing = list_repository(hub, repository)
             .await
             .map_err(|error| add_hint_to_hub_access_error(error, hub, repository))?;
         let RepositoryListing { revision, licence, entries } = &listing;
-        let url = |path: &str| join_url(&hub.endpoint, &[repository, "resolve", revision, path]);
-        let planned = |path: &str| {
+        let file_url =
+            |path: &str| join_url(&hub.endpoint, &[repository, "resolve", revision, path]);
+        let plan_file = |path: &str| {
             let entry = &entries[path];
             match entry.lfs["oid"].as_str().map(Sha256::from_hex) {
                 Some(Ok(sha256)) => Ok(FileToDownload {
                     blob: Blob { sha256, bytes: entry.size },
-                    url: Some(url(path)),
+                    url: Some(file_url(path)),
                 }),
                 // The hub masks the digests of a gated repository.
                 Some(Err(_)) => Err(add_hint_to_hub_access_error(
@@ -270,9 +270,9 @@ impl PullPlan {
                     hub,
                     repository,
                 )),
-                None => Err(fail(format!(
+                None => Err(repository_error(format!(
                     "the hub has no SHA-256 of {}",
-                    truncate_and_blank_control_chars(path)
+                    sanitize_index_text(path)
                 ))),
             }
         };
@@ -287,7 +287,7 @@ impl PullPlan {
                 .await
                 .map_err(|_| ModelStoreError::Panicked)?;
             let chosen = choose_variant(&variants, tag, &[], memory)
-                .map_err(|error| fail(truncate_and_blank_control_chars(&error.to_string())))?;
+                .map_err(|error| repository_error(sanitize_index_text(&error.to_string())))?;
             let projector = find_projector(&sizes);
             let method = InstallMethod::Gguf {
                 has_projector: projector.is_some(),
@@ -295,19 +295,19 @@ impl PullPlan {
             };
             (chosen.paths.iter().map(String::as_str).chain(projector).collect(), method)
         } else if !weights.is_empty() && sizes.contains_key("config.json") {
-            let side_files = SIDE_FILES
+            let config_files = SIDE_FILES
                 .iter()
                 .filter_map(|path| entries.get(*path))
                 .filter(|it| it.size <= SIDE_FILE_BYTES_MAX);
             let method = InstallMethod::Convert {
                 repository: format!("hf.co/{repository}"),
                 tag: tag.map(str::to_owned),
-                names: weights.iter().map(|it| (*it).to_owned()).collect(),
-                side_files: side_files.map(|it| (it.clone(), url(&it.path))).collect(),
+                weight_file_names: weights.iter().map(|it| (*it).to_owned()).collect(),
+                config_files: config_files.map(|it| (it.clone(), file_url(&it.path))).collect(),
             };
             (weights, method)
         } else {
-            return Err(fail(
+            return Err(repository_error(
                 "repository has neither a GGUF model nor model.safetensors with config.json"
                     .to_owned(),
             ));
@@ -317,7 +317,7 @@ impl PullPlan {
             licence: licence.clone(),
             source: format!("{repository}@{revision}/{}", paths[0]),
             file_name: base_name(paths[0]).to_owned(),
-            files: paths.iter().map(|path| planned(path)).collect::<Result<_, _>>()?,
+            files: paths.iter().map(|path| plan_file(path)).collect::<Result<_, _>>()?,
             method,
         }
         .validated()
@@ -326,7 +326,8 @@ impl PullPlan {
     /// Validates the sizes and number of the plan's files. Rejects a file listed twice, whose second download would
     /// wait forever for the file lock of the first.
     fn validated(self) -> Result<Self, ModelStoreError> {
-        let valid = self.files.iter().filter(|file| (1..=BYTES_MAX).contains(&file.blob.bytes));
+        let valid =
+            self.files.iter().filter(|file| (1..=MODEL_BYTES_MAX).contains(&file.blob.bytes));
         let distinct: BTreeSet<_> = valid.map(|file| file.blob.sha256).collect();
         if distinct.len() == self.files.len() && distinct.len() <= SHARDS_MAX {
             return Ok(self);
@@ -356,7 +357,7 @@ async fn list_repository(
     hub: &HubClient,
     repository: &str,
 ) -> Result<RepositoryListing, ModelStoreError> {
-    let invalid = || {
+    let invalid_response = || {
         ModelStoreError::Address(format!(
             "{} did not return a valid Hugging Face API response",
             hub.host()
@@ -374,22 +375,20 @@ async fn list_repository(
         &join_url(&hub.endpoint, &["api/models", repository, "revision/main"]),
     )
     .await?
-    .ok_or_else(invalid)?;
+    .ok_or_else(invalid_response)?;
     let is_commit =
         |sha: &&str| sha.len() == 40 && sha.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let revision = info["sha"].as_str().filter(is_commit).ok_or_else(invalid)?.to_owned();
+    let revision = info["sha"].as_str().filter(is_commit).ok_or_else(invalid_response)?.to_owned();
     let card = &info["cardData"];
-    let licence = card["license_name"]
-        .as_str()
-        .or(card["license"].as_str())
-        .map(truncate_and_blank_control_chars);
+    let licence =
+        card["license_name"].as_str().or(card["license"].as_str()).map(sanitize_index_text);
     let mut url = join_url(&hub.endpoint, &["api/models", repository, "tree", &revision]);
     url.set_query(Some("recursive=true"));
     let mut entries = BTreeMap::new();
     for _ in 0..PAGES_MAX {
-        let (listed, next): (Vec<HubRepositoryEntry>, _) =
-            fetch_json_page(hub, &url).await?.ok_or_else(invalid)?;
-        entries.extend(listed.into_iter().map(|entry| (entry.path.clone(), entry)));
+        let (page, next): (Vec<HubRepositoryEntry>, _) =
+            fetch_json_page(hub, &url).await?.ok_or_else(invalid_response)?;
+        entries.extend(page.into_iter().map(|entry| (entry.path.clone(), entry)));
         let Some(next) = next else { break };
         url = next;
     }
@@ -402,16 +401,16 @@ pub(super) fn add_hint_to_hub_access_error(
     hub: &HubClient,
     repository: &str,
 ) -> ModelStoreError {
-    let page = join_url(&hub.endpoint, &[repository]);
+    let page_url = join_url(&hub.endpoint, &[repository]);
     let reason = match error {
         ModelStoreError::Transfer(PermanentDownloadError::TokenMissing(status)) => format!(
-            "access denied (HTTP {status}): the repository is gated, private or misspelled. Open {page}, accept the license if asked, and set HF_TOKEN to a token from your account's settings"
+            "access denied (HTTP {status}): the repository is gated, private or misspelled. Open {page_url}, accept the license if asked, and set HF_TOKEN to a token from your account's settings"
         ),
-        ModelStoreError::Transfer(PermanentDownloadError::TokenRefused(status)) => format!(
-            "the hub rejected this HF_TOKEN (HTTP {status}). Open {page} with the token's account and accept the license; also check the name, and that the token may read gated repositories"
+        ModelStoreError::Transfer(PermanentDownloadError::TokenRejected(status)) => format!(
+            "the hub rejected this HF_TOKEN (HTTP {status}). Open {page_url} with the token's account and accept the license; also check the name, and that the token may read gated repositories"
         ),
         ModelStoreError::Transfer(PermanentDownloadError::NotFound(status)) => {
-            format!("the hub has no such repository or file (HTTP {status}); check {page}")
+            format!("the hub has no such repository or file (HTTP {status}); check {page_url}")
         }
         error => return error,
     };

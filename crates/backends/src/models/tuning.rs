@@ -18,9 +18,9 @@ use bizra_os::private_file;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use crate::edge::catalogue::{ModelScanner, ScannedModel};
 use crate::edge::llama_server::{LlamaServer, LlamaServerSettings};
 use crate::edge::process::{EngineProcess, generate_text};
+use crate::edge::scanner::{ModelScanner, ScannedModel};
 
 const SPECULATION_FILE: &str = "speculation.json";
 
@@ -66,12 +66,12 @@ impl SpeculativeDecodingAllowlist {
         model: &ScannedModel,
         speedup: f64,
     ) -> io::Result<SpeculativeDecoding> {
-        let mut tuning = Self::read(data_dir);
-        tuning.0.remove(&model_tuning_key(model));
-        tuning.0.extend((speedup >= SPEEDUP_MIN).then(|| model_tuning_key(model)));
-        private_file::write(data_dir, SPECULATION_FILE, &serde_json::to_vec(&tuning)?)
+        let mut allowlist = Self::read(data_dir);
+        allowlist.0.remove(&model_tuning_key(model));
+        allowlist.0.extend((speedup >= SPEEDUP_MIN).then(|| model_tuning_key(model)));
+        private_file::write(data_dir, SPECULATION_FILE, &serde_json::to_vec(&allowlist)?)
             .map_err(io::Error::other)?;
-        Ok(tuning.mode_for(model))
+        Ok(allowlist.mode_for(model))
     }
 }
 
@@ -88,16 +88,16 @@ const ANSWER_TOKENS: f64 = 200.0;
 /// Break-even prompt lengths in tokens, per model and llama.cpp build. For shorter prompts, the built-in engine answers
 /// sooner than llama.cpp.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct BuiltInVsLlamaCppBreakEvenLengths(BTreeMap<String, usize>);
+pub struct EngineBreakEvenTable(BTreeMap<String, usize>);
 
 /// Prefill and decode time of an engine, in seconds per token.
 #[derive(Clone, Copy, Debug)]
 pub struct EngineTokenTimings {
-    prefill: f64,
-    decode: f64,
+    prefill_secs: f64,
+    decode_secs: f64,
 }
 
-impl BuiltInVsLlamaCppBreakEvenLengths {
+impl EngineBreakEvenTable {
     /// Reads the break-even prompt lengths stored in `data_dir`; empty if they are missing or unreadable.
     pub fn read(data_dir: &Path) -> Self {
         serde_json::from_slice(&fs::read(data_dir.join(ENGINES_FILE)).unwrap_or_default())
@@ -116,10 +116,10 @@ impl BuiltInVsLlamaCppBreakEvenLengths {
     }
 
     fn measurement_key(model: &ScannedModel) -> String {
-        let program = model.server.as_ref().map(|server| {
+        let modified_at = model.llama_settings.as_ref().map(|server| {
             FileSetFingerprint::for_model(&server.program).ok().map(|it| it.modified())
         });
-        format!("{} {:?}", model_tuning_key(model), program.flatten().unwrap_or_default())
+        format!("{} {:?}", model_tuning_key(model), modified_at.flatten().unwrap_or_default())
     }
 
     /// Returns the prompt length in tokens below which the built-in engine runs `model` faster than llama.cpp; `None`
@@ -143,10 +143,11 @@ impl EngineTokenTimings {
     /// than llama.cpp (`llama_cpp_timings`). The built-in engine has no prompt cache, so it prefills the whole prompt
     /// for every request.
     pub fn break_even_prompt_tokens(self, llama_cpp_timings: Self) -> usize {
-        if llama_cpp_timings.decode < self.decode * SPEEDUP_MIN {
+        if llama_cpp_timings.decode_secs < self.decode_secs * SPEEDUP_MIN {
             return 0;
         }
-        (ANSWER_TOKENS * (llama_cpp_timings.decode - self.decode) / self.prefill) as usize
+        (ANSWER_TOKENS * (llama_cpp_timings.decode_secs - self.decode_secs) / self.prefill_secs)
+            as usize
     }
 }
 
@@ -160,7 +161,7 @@ pub async fn measure_prefill_and_decode_times(
 ) -> Result<EngineTokenTimings, ServerError> {
     let raw = RawInferenceRequest {
         prompt: code_edit_benchmark_prompt(0..2),
-        form: InferenceRequestKind::Completion,
+        kind: InferenceRequestKind::Completion,
         max_tokens: Some(TIMED_TOKENS),
         temperature: Some(0.0),
         ..RawInferenceRequest::default()
@@ -168,24 +169,26 @@ pub async fn measure_prefill_and_decode_times(
     let request = raw
         .validate(&RequestLimits::default())
         .map_err(|error| ServerError::Refused(error.to_string()))?;
-    let (mut last, mut gaps) = (Instant::now(), Vec::new());
-    let mut answer = engine.start_generation(&request, Timestamp::now()).await?;
+    let (mut last_token_at, mut latencies) = (Instant::now(), Vec::new());
+    let mut stream = engine.start_generation(&request, Timestamp::now()).await?;
     let prompt_tokens = loop {
-        match answer.next().await? {
+        match stream.next().await? {
             GenerationEvent::End(end) => break end.prompt_tokens.unwrap_or(1).max(1),
             GenerationEvent::Prompt(_) => {}
-            _ => gaps.push(std::mem::replace(&mut last, Instant::now()).elapsed().as_secs_f64()),
+            _ => latencies.push(
+                std::mem::replace(&mut last_token_at, Instant::now()).elapsed().as_secs_f64(),
+            ),
         }
     };
-    let Some((first, later @ [_, _, _, _, ..])) = gaps.split_first_mut() else {
+    let Some((first, rest @ [_, _, _, _, ..])) = latencies.split_first_mut() else {
         return Err(ServerError::Refused(
             "the model generated too few tokens to measure its speed".to_owned(),
         ));
     };
-    later.sort_unstable_by(f64::total_cmp);
+    rest.sort_unstable_by(f64::total_cmp);
     Ok(EngineTokenTimings {
-        prefill: *first / prompt_tokens as f64,
-        decode: later[later.len() / 2],
+        prefill_secs: *first / prompt_tokens as f64,
+        decode_secs: rest[rest.len() / 2],
     })
 }
 
@@ -196,15 +199,15 @@ pub fn code_edit_benchmark_prompt(function_indices: std::ops::Range<usize>) -> S
     let nouns = [
         "rows", "users", "files", "keys", "jobs", "pages", "tags", "links", "notes", "days", "maps",
     ];
-    let function = |at: usize| {
-        let (verb, noun) = (verbs[at % verbs.len()], nouns[at % nouns.len()]);
+    let render_function = |index: usize| {
+        let (verb, noun) = (verbs[index % verbs.len()], nouns[index % nouns.len()]);
         format!(
-            "def {verb}_{noun}(store):\n    {noun} = store.{verb}({at})\n    return {noun}[:LIMIT]\n\n"
+            "def {verb}_{noun}(store):\n    {noun} = store.{verb}({index})\n    return {noun}[:LIMIT]\n\n"
         )
     };
-    let file: String = function_indices.map(function).collect();
-    let begin = file.split('(').next().unwrap_or_default();
-    format!("# Before\nLIMIT = 10\n\n{file}# After\nLIMIT = 20\n\n{begin}")
+    let file: String = function_indices.map(render_function).collect();
+    let prefix = file.split('(').next().unwrap_or_default();
+    format!("# Before\nLIMIT = 10\n\n{file}# After\nLIMIT = 20\n\n{prefix}")
 }
 
 /// Result of the speculative decoding benchmark for one model.
@@ -229,11 +232,12 @@ pub async fn tune_speculative_decoding(
     let (edge, data_dir) = (&config.inference.edge, &config.node.data_dir);
     let settings = LlamaServerSettings::from_config(edge, data_dir)
         .ok_or("speculative decoding requires llama.cpp; run bizra engine install")?;
-    let named = edge.model.iter().chain(&edge.models).cloned().map(ModelSource::Path).collect();
-    let all =
-        ModelScanner::new(named, Some(data_dir.clone())).scan(Some(&Arc::new(settings.clone())));
-    let found =
-        all.iter().find(|it| name.is_none_or(|name| it.aliases.iter().any(|alias| alias == name)));
+    let sources = edge.model.iter().chain(&edge.models).cloned().map(ModelSource::Path).collect();
+    let models =
+        ModelScanner::new(sources, Some(data_dir.clone())).scan(Some(&Arc::new(settings.clone())));
+    let found = models
+        .iter()
+        .find(|it| name.is_none_or(|name| it.aliases.iter().any(|alias| alias == name)));
     let Some(model @ ScannedModel { source: ModelSource::Path(path), .. }) = found else {
         return Err("model file not found; list models with bizra models, or add one with bizra models import FILE".into());
     };
@@ -252,11 +256,11 @@ async fn measure_speedup(
 ) -> Result<f64, Box<dyn Error + Send + Sync>> {
     let mut ratios = Vec::new();
     for round in 0..ROUNDS {
-        let ask = |tokens| {
+        let build_request = |tokens| {
             let prompt = code_edit_benchmark_prompt(10 * round..10 * round + 10);
             RawInferenceRequest {
                 prompt,
-                form: InferenceRequestKind::Completion,
+                kind: InferenceRequestKind::Completion,
                 max_tokens: Some(tokens),
                 temperature: Some(0.0),
                 ..RawInferenceRequest::default()
@@ -270,15 +274,15 @@ async fn measure_speedup(
                 LlamaServerSettings { speculation, context_tokens: 2048, ..settings.clone() };
             let server = LlamaServer::start(model, &settings).await?;
             // Warm the prompt cache, so that only decoding is timed.
-            generate_text(&server, &ask(1)?, Timestamp::now()).await?;
-            let began = Instant::now();
-            let text = generate_text(&server, &ask(200)?, Timestamp::now()).await?;
+            generate_text(&server, &build_request(1)?, Timestamp::now()).await?;
+            let started_at = Instant::now();
+            let text = generate_text(&server, &build_request(200)?, Timestamp::now()).await?;
             if text.len() < 200 {
                 return Err(
                     "cannot benchmark speculative decoding: the model's answer to the test prompt is too short".into()
                 );
             }
-            rates.push(text.len() as f64 / began.elapsed().as_secs_f64());
+            rates.push(text.len() as f64 / started_at.elapsed().as_secs_f64());
         }
         progress(rates[1] / rates[0]);
         ratios.push(rates[1] / rates[0]);
@@ -292,10 +296,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_clearly_slower_llama_cpp_loses_requests() {
-        let times = |decode| EngineTokenTimings { prefill: 0.5, decode };
-        let lengths =
-            [0.5, 1.1, 2.0].map(|server| times(1.0).break_even_prompt_tokens(times(server)));
+    fn builtin_engine_is_preferred_only_if_llama_cpp_is_clearly_slower() {
+        let timings = |decode_secs| EngineTokenTimings { prefill_secs: 0.5, decode_secs };
+        let lengths = [0.5, 1.1, 2.0]
+            .map(|llama_cpp_secs| timings(1.0).break_even_prompt_tokens(timings(llama_cpp_secs)));
         assert_eq!(lengths, [0, 0, 2 * ANSWER_TOKENS as usize]);
     }
 }

@@ -4,11 +4,11 @@ use std::fs::File;
 use std::path::Path;
 
 use bizra_domain::model_store::catalogue::ModelCatalogue;
-use bizra_domain::model_store::index::{ModelRecord, truncate_and_blank_control_chars};
+use bizra_domain::model_store::index::{ModelRecord, sanitize_index_text};
 use bizra_domain::model_store::listing::{FileIntegrityStatus, ModelIntegrityReport};
 use bizra_domain::model_store::{Blob, ModelName, PullProgress, PullStage};
 
-use crate::models::part::{StopFlag, finalize_sha256, hash_file};
+use crate::models::partial_file::{StopFlag, finalize_sha256, hash_file};
 use crate::models::{ModelStore, ModelStoreError, ProgressCallbackRef, repair_command};
 
 impl ModelStore {
@@ -33,16 +33,21 @@ impl ModelStore {
         let records = index.records().iter();
         let records =
             records.filter(|record| name.is_none_or(|name| record.name.eq_ignore_case(name)));
-        let mut verified = Vec::new();
+        let mut reports = Vec::new();
         for record in records {
-            let condition = self.verify_files_and_record_damage(record, stop, on_progress)?;
+            let status = self.verify_files_and_record_damage(record, stop, on_progress)?;
             let (name, repair) = (
                 record.name.clone(),
-                (condition != FileIntegrityStatus::Ok).then(|| repair_command(record)),
+                (status != FileIntegrityStatus::Ok).then(|| repair_command(record)),
             );
-            verified.push(ModelIntegrityReport { name, sha256: record.sha256, condition, repair });
+            reports.push(ModelIntegrityReport {
+                name,
+                sha256: record.sha256,
+                condition: status,
+                repair,
+            });
         }
-        Ok(verified)
+        Ok(reports)
     }
 
     /// Verifies that the model at `path` is unchanged since its installation; `digest` is the current digest of its
@@ -61,14 +66,14 @@ impl ModelStore {
         let index = self.read_index().unwrap_or_default();
         let record = index.records().iter().find(|record| self.model_path(record) == path);
         // The digest does not cover the projector.
-        let is_sound = |blob: Blob| {
+        let is_intact = |blob: Blob| {
             matches!(
                 verify_file(&self.blob_path(&blob.sha256), blob, &StopFlag::default(), &|_| {}),
                 Ok(FileIntegrityStatus::Ok)
             )
         };
         let Some(record) = record else { return Ok(Vec::new()) };
-        if record.weights_digest() == digest && record.projector.is_none_or(is_sound) {
+        if record.weights_digest() == digest && record.projector.is_none_or(is_intact) {
             return Ok(record.converted_from.iter().map(|it| it.sha256.to_hex()).collect());
         }
         let reason = match self
@@ -96,24 +101,22 @@ impl ModelStore {
         stop: &StopFlag,
         on_progress: ProgressCallbackRef<'_>,
     ) -> Result<FileIntegrityStatus, ModelStoreError> {
-        let (mut found, mut done) = (FileIntegrityStatus::Ok, 0);
+        let (mut status, mut done_bytes) = (FileIntegrityStatus::Ok, 0);
         for blob in record.blobs() {
-            let told = |bytes| {
+            let report = |bytes| {
                 on_progress(PullProgress::new(
                     PullStage::Verifying,
-                    done + bytes,
+                    done_bytes + bytes,
                     record.total_bytes(),
                 ))
             };
-            if found == FileIntegrityStatus::Ok {
-                found = verify_file(&self.blob_path(&blob.sha256), blob, stop, &told)?;
+            if status == FileIntegrityStatus::Ok {
+                status = verify_file(&self.blob_path(&blob.sha256), blob, stop, &report)?;
             }
-            done += blob.bytes;
+            done_bytes += blob.bytes;
         }
-        let damage = match &found {
-            FileIntegrityStatus::Damaged { reason } => {
-                Some(truncate_and_blank_control_chars(reason))
-            }
+        let damage = match &status {
+            FileIntegrityStatus::Damaged { reason } => Some(sanitize_index_text(reason)),
             FileIntegrityStatus::Ok | FileIntegrityStatus::Missing => None,
         };
         if let Err(error) =
@@ -121,7 +124,7 @@ impl ModelStore {
         {
             tracing::warn!(model = %record.name, %error, "failed to store the result of the model's integrity check");
         }
-        Ok(found)
+        Ok(status)
     }
 }
 
@@ -130,7 +133,7 @@ pub(super) fn verify_file(
     path: &Path,
     Blob { sha256, bytes }: Blob,
     stop: &StopFlag,
-    tell: &dyn Fn(u64),
+    on_progress: &dyn Fn(u64),
 ) -> Result<FileIntegrityStatus, ModelStoreError> {
     let mut file = match File::open(path) {
         Ok(file) => file,
@@ -139,18 +142,18 @@ pub(super) fn verify_file(
         }
         Err(error) => return Err(ModelStoreError::io(path, error)),
     };
-    let found = file.metadata().map_err(|error| ModelStoreError::io(path, error))?.len();
-    if found != bytes {
-        let reason = format!("model file has {found} bytes, expected {bytes}");
+    let actual_bytes = file.metadata().map_err(|error| ModelStoreError::io(path, error))?.len();
+    if actual_bytes != bytes {
+        let reason = format!("model file has {actual_bytes} bytes, expected {bytes}");
         return Ok(FileIntegrityStatus::Damaged { reason });
     }
-    match hash_file(&mut file, stop, tell) {
+    match hash_file(&mut file, stop, on_progress) {
         Ok(None) => Err(ModelStoreError::Cancelled),
         Ok(Some((hasher, _))) => {
-            let found = finalize_sha256(hasher);
-            let reason = || format!("SHA-256 mismatch: got {found}");
-            let is_sound = found == sha256;
-            Ok(if is_sound {
+            let actual = finalize_sha256(hasher);
+            let reason = || format!("SHA-256 mismatch: got {actual}");
+            let is_intact = actual == sha256;
+            Ok(if is_intact {
                 FileIntegrityStatus::Ok
             } else {
                 FileIntegrityStatus::Damaged { reason: reason() }

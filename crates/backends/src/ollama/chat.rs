@@ -18,31 +18,31 @@ use crate::upstream::{LOGPROBS_MAX, ServerTimeouts, root_cause_message};
 #[derive(Debug)]
 pub struct OllamaStream {
     response: Response,
-    frames: OllamaFrameParser,
+    parser: OllamaFrameParser,
     timeouts: ServerTimeouts,
-    has_begun: bool,
+    has_started: bool,
     max_tokens: usize,
-    calls: Vec<ToolCall>,
+    tool_calls: Vec<ToolCall>,
     logprobs: Vec<TokenLogprobs>,
 }
 
 impl OllamaStream {
     /// Wraps the streaming HTTP response `response`.
     pub(super) fn new(response: Response, timeouts: ServerTimeouts, max_tokens: usize) -> Self {
-        let (frames, calls, logprobs) = (OllamaFrameParser::default(), Vec::new(), Vec::new());
-        Self { response, frames, timeouts, has_begun: false, max_tokens, calls, logprobs }
+        let (parser, tool_calls, logprobs) = (OllamaFrameParser::default(), Vec::new(), Vec::new());
+        Self { response, parser, timeouts, has_started: false, max_tokens, tool_calls, logprobs }
     }
 
-    /// Returns the next part of the answer. [`GenerationEvent::End`] is the last.
+    /// Returns the next event of the stream. [`GenerationEvent::End`] is the last.
     ///
     /// # Errors
     /// If the connection breaks, the server reports an error or times out, or the stream ends without its final frame
     /// and may therefore be truncated.
     pub async fn next(&mut self) -> Result<GenerationEvent, ServerError> {
         loop {
-            while let Some(frame) = self.frames.next_frame()? {
-                if let Some(part) = self.handle_frame(frame) {
-                    return Ok(part);
+            while let Some(frame) = self.parser.next_frame()? {
+                if let Some(event) = self.handle_frame(frame) {
+                    return Ok(event);
                 }
                 if self.logprobs.len() > LOGPROBS_MAX {
                     let reason = format!(
@@ -51,31 +51,31 @@ impl OllamaStream {
                     return Err(ServerError::Unreadable(reason));
                 }
             }
-            let wait = if self.has_begun {
+            let timeout = if self.has_started {
                 self.timeouts.between_tokens
             } else {
                 self.timeouts.first_token
             };
-            match tokio::time::timeout(wait, self.response.chunk()).await {
-                Ok(Ok(Some(bytes))) => self.frames.push(&bytes)?,
-                Ok(Ok(None)) => match self.frames.finish() {
+            match tokio::time::timeout(timeout, self.response.chunk()).await {
+                Ok(Ok(Some(bytes))) => self.parser.push(&bytes)?,
+                Ok(Ok(None)) => match self.parser.finish() {
                     Err(error @ OllamaStreamError::Truncated) => {
                         return Err(self.connection_error(error.to_string()));
                     }
-                    ended => ended?,
+                    result => result?,
                 },
                 Ok(Err(error)) => {
                     return Err(self.connection_error(root_cause_message(&error)));
                 }
-                Err(_) if self.has_begun => return Err(ServerError::Stalled(wait)),
-                Err(_) => return Err(ServerError::Silent(wait)),
+                Err(_) if self.has_started => return Err(ServerError::Stalled(timeout)),
+                Err(_) => return Err(ServerError::Silent(timeout)),
             }
         }
     }
 
     /// Classifies a broken connection: unreachable if nothing was received yet, otherwise interrupted.
     fn connection_error(&self, reason: String) -> ServerError {
-        if self.has_begun {
+        if self.has_started {
             ServerError::BrokenOff(reason)
         } else {
             ServerError::Unreachable(reason)
@@ -83,12 +83,12 @@ impl OllamaStream {
     }
 
     fn handle_frame(&mut self, frame: OllamaFrame) -> Option<GenerationEvent> {
-        self.has_begun = true;
+        self.has_started = true;
         match frame {
             OllamaFrame::Text(text) => (!text.is_empty()).then_some(GenerationEvent::Text(text)),
-            OllamaFrame::Reasoning(thought) => Some(GenerationEvent::Thought(thought)),
+            OllamaFrame::Reasoning(reasoning) => Some(GenerationEvent::Thought(reasoning)),
             OllamaFrame::ToolCalls(calls) => {
-                self.calls.extend(calls);
+                self.tool_calls.extend(calls);
                 None
             }
             OllamaFrame::Logprobs(logprobs) => {
@@ -96,16 +96,17 @@ impl OllamaStream {
                 None
             }
             OllamaFrame::End { prompt_tokens, completion_tokens, reason } => {
-                let is_full = match reason.as_deref() {
+                let hit_token_limit = match reason.as_deref() {
                     Some(reason) => reason == "length",
                     // Servers before 0.1.43 send no `done_reason`.
                     None => completion_tokens.is_some_and(|count| count >= self.max_tokens),
                 };
-                let finish_reason = if is_full { FinishReason::Length } else { FinishReason::Stop };
+                let finish_reason =
+                    if hit_token_limit { FinishReason::Length } else { FinishReason::Stop };
                 let end = GenerationEndEvent::new(finish_reason)
-                    .with_tool_calls(std::mem::take(&mut self.calls));
+                    .with_tool_calls(std::mem::take(&mut self.tool_calls));
                 let logprobs = std::mem::take(&mut self.logprobs);
-                let model = self.frames.model.take();
+                let model = self.parser.model.take();
                 let end =
                     GenerationEndEvent { prompt_tokens, completion_tokens, logprobs, model, ..end };
                 Some(GenerationEvent::End(end))
@@ -123,29 +124,29 @@ pub(super) const fn endpoint_path(kind: InferenceRequestKind) -> &'static str {
 }
 
 /// Request field for the reasoning effort. Servers reject it for models without reasoning.
-pub(super) const THINK: &str = "think";
+pub(super) const THINK_FIELD: &str = "think";
 
 /// Builds the JSON request body.
 pub(super) fn request_body(model: &str, request: &InferenceRequest) -> Value {
-    let mut body = match request.form {
+    let mut body = match request.kind {
         // Built by hand: the messages of ollama-rs 0.3 cannot name the tool call that a result belongs to.
         InferenceRequestKind::Chat => {
             let calls = || request.history.iter().flat_map(ChatMessage::tool_calls);
-            let name_of = |id: &str| calls().find(|call| call.id == id).map(|call| &call.name);
-            let messages = request.messages().map(|said| {
-                let mut message = json!({ "role": said.role.as_str(), "content": said.text });
-                if let Some(id) = said.call_id {
+            let tool_name = |id: &str| calls().find(|call| call.id == id).map(|call| &call.name);
+            let messages = request.messages().map(|source| {
+                let mut message = json!({ "role": source.role.as_str(), "content": source.text });
+                if let Some(id) = source.call_id {
                     message["tool_call_id"] = id.into();
-                    message["tool_name"] = json!(name_of(id));
+                    message["tool_name"] = json!(tool_name(id));
                 }
-                if !said.reasoning.is_empty() {
-                    message["thinking"] = said.reasoning.into();
+                if !source.reasoning.is_empty() {
+                    message["thinking"] = source.reasoning.into();
                 }
-                if !said.images.is_empty() {
-                    message["images"] = said.images.iter().map(Image::to_base64).collect();
+                if !source.images.is_empty() {
+                    message["images"] = source.images.iter().map(Image::to_base64).collect();
                 }
-                if !said.calls.is_empty() {
-                    message["tool_calls"] = said.calls.iter().map(tool_call_json).collect();
+                if !source.tool_calls.is_empty() {
+                    message["tool_calls"] = source.tool_calls.iter().map(tool_call_json).collect();
                 }
                 message
             });
@@ -167,16 +168,16 @@ pub(super) fn request_body(model: &str, request: &InferenceRequest) -> Value {
         body["keep_alive"] = keep_alive.seconds().into();
     }
     if let Some(effort) = request.reasoning_effort {
-        body[THINK] = match effort {
+        body[THINK_FIELD] = match effort {
             "none" => false.into(),
             "minimal" | "low" => "low".into(),
             "medium" => "medium".into(),
             _ => "high".into(),
         };
     }
-    if let Some(wanted) = request.logprobs {
+    if let Some(logprobs) = request.logprobs {
         body["logprobs"] = true.into();
-        body["top_logprobs"] = wanted.top.into();
+        body["top_logprobs"] = logprobs.top.into();
     }
     if let Some(tools) = &request.tools {
         body["tools"] = tools.tools.iter().map(tool_json).collect();

@@ -24,9 +24,9 @@ pub(super) struct ModelContextSizes(Mutex<BTreeMap<String, ModelContextWindow>>)
 
 #[derive(Clone, Copy, Debug, Default)]
 struct ModelContextWindow {
-    trained: Option<usize>,
+    trained_tokens: Option<usize>,
     /// Context size with which the model is loaded, in tokens.
-    running: Option<usize>,
+    loaded_tokens: Option<usize>,
     /// Whether the model was loaded with a context size (`num_ctx`) that this node requested. If so, every later
     /// request must send the same value.
     is_requested: bool,
@@ -63,15 +63,15 @@ impl ModelContextSizes {
         trained_tokens: Option<usize>,
         loaded_tokens: Option<usize>,
     ) {
-        let mut all = self.lock();
-        if all.len() > 2 * MODELS_MAX {
-            all.clear();
+        let mut windows = self.lock();
+        if windows.len() > 2 * MODELS_MAX {
+            windows.clear();
         }
-        let known = all.entry(model.to_owned()).or_default();
-        *known = ModelContextWindow {
-            trained: trained_tokens.or(known.trained),
-            running: loaded_tokens,
-            is_requested: known.is_requested && known.running == loaded_tokens,
+        let window = windows.entry(model.to_owned()).or_default();
+        *window = ModelContextWindow {
+            trained_tokens: trained_tokens.or(window.trained_tokens),
+            loaded_tokens,
+            is_requested: window.is_requested && window.loaded_tokens == loaded_tokens,
         };
     }
 
@@ -83,22 +83,22 @@ impl ModelContextSizes {
         required_tokens: usize,
     ) -> bool {
         required_tokens > DEFAULT_TOKENS
-            && self.get(model).running.is_none_or(|running| running < required_tokens)
+            && self.get(model).loaded_tokens.is_none_or(|loaded| loaded < required_tokens)
     }
 
     /// Returns the `num_ctx` for a request that needs `needed_tokens` tokens; `None` uses the server's default.
     pub(super) fn choose_num_ctx(&self, model: &str, needed_tokens: usize) -> Option<usize> {
-        let mut all = self.lock();
-        let known = all.entry(model.to_owned()).or_default();
+        let mut windows = self.lock();
+        let window = windows.entry(model.to_owned()).or_default();
         if needed_tokens > DEFAULT_TOKENS {
-            let trained = known.trained.unwrap_or(TRAINED_TOKENS_ASSUMED);
-            let enough = known.running.filter(|running| *running >= needed_tokens);
-            known.running = Some(enough.unwrap_or_else(|| {
+            let trained = window.trained_tokens.unwrap_or(TRAINED_TOKENS_ASSUMED);
+            let sufficient_size = window.loaded_tokens.filter(|loaded| *loaded >= needed_tokens);
+            window.loaded_tokens = Some(sufficient_size.unwrap_or_else(|| {
                 needed_tokens.checked_next_power_of_two().unwrap_or(trained).min(trained)
             }));
-            known.is_requested = true;
+            window.is_requested = true;
         }
-        known.running.filter(|_| known.is_requested)
+        window.loaded_tokens.filter(|_| window.is_requested)
     }
 
     /// Returns a larger context size (`num_ctx`) to retry with, after the prompt did not fit in `tried_num_ctx` tokens.
@@ -111,7 +111,7 @@ impl ModelContextSizes {
         tried_num_ctx: Option<usize>,
         prompt_tokens: usize,
     ) -> Result<usize, ServerError> {
-        let context = self.get(model).trained.unwrap_or(TRAINED_TOKENS_ASSUMED);
+        let context = self.get(model).trained_tokens.unwrap_or(TRAINED_TOKENS_ASSUMED);
         match tried_num_ctx {
             Some(tried) if tried >= context => {
                 Err(ServerError::TooLong { tokens: prompt_tokens.max(context + 1), context })

@@ -5,7 +5,7 @@ use bizra_domain::inference::tools::ToolCall;
 use serde::Deserialize;
 use serde_json::Value;
 
-use crate::ollama::lines::NdjsonParser;
+use crate::ollama::ndjson::NdjsonParser;
 use crate::openai::chunk::parse_logprobs;
 use crate::upstream::TEXT_BYTES_MAX;
 
@@ -149,8 +149,8 @@ impl OllamaFrameParser {
         let calls = line.message.tool_calls.into_iter().flatten().map(ToolCall::from);
         let calls: Vec<ToolCall> = calls.collect();
         self.text_bytes += calls.iter().map(|call| call.arguments.len()).sum::<usize>();
-        let thought = line.message.thinking.unwrap_or_default();
-        self.text_bytes += text.len() + thought.len();
+        let reasoning = line.message.thinking.unwrap_or_default();
+        self.text_bytes += text.len() + reasoning.len();
         if self.text_bytes > TEXT_BYTES_MAX {
             return Err(OllamaStreamError::TooLong { what: "answer", bytes_max: TEXT_BYTES_MAX });
         }
@@ -168,10 +168,10 @@ impl OllamaFrameParser {
         if !text.is_empty() && !logprobs.is_empty() {
             self.pending.push(OllamaFrame::Logprobs(logprobs));
         }
-        if !thought.is_empty() {
+        if !reasoning.is_empty() {
             // Before the text, if one line has both.
             self.pending.extend((!text.is_empty()).then_some(OllamaFrame::Text(text)));
-            return Ok(OllamaFrame::Reasoning(thought));
+            return Ok(OllamaFrame::Reasoning(reasoning));
         }
         match self.pending.pop() {
             Some(frame) if text.is_empty() => Ok(frame),
@@ -202,25 +202,25 @@ mod tests {
         OllamaFrame::Text(content.into())
     }
 
-    fn whole() -> Vec<OllamaFrame> {
+    fn expected_frames() -> Vec<OllamaFrame> {
         let reason = Some("length".to_owned());
         let end = OllamaFrame::End { prompt_tokens: Some(7), completion_tokens: Some(3), reason };
-        let thought = OllamaFrame::Reasoning("hm".to_owned());
-        vec![text("na\u{ef}ve "), text("\u{1f600}"), thought, text("!"), end]
+        let reasoning = OllamaFrame::Reasoning("hm".to_owned());
+        vec![text("na\u{ef}ve "), text("\u{1f600}"), reasoning, text("!"), end]
     }
 
-    fn read(frames: &mut OllamaFrameParser) -> Result<Vec<OllamaFrame>, OllamaStreamError> {
-        let mut read = Vec::new();
-        while let Some(frame) = frames.next_frame()? {
-            read.push(frame);
+    fn drain_frames(parser: &mut OllamaFrameParser) -> Result<Vec<OllamaFrame>, OllamaStreamError> {
+        let mut parsed = Vec::new();
+        while let Some(frame) = parser.next_frame()? {
+            parsed.push(frame);
         }
-        Ok(read)
+        Ok(parsed)
     }
 
-    fn one(line: &str) -> Result<Vec<OllamaFrame>, OllamaStreamError> {
-        let mut frames = OllamaFrameParser::default();
-        frames.push(line.as_bytes())?;
-        read(&mut frames)
+    fn parse_chunk(line: &str) -> Result<Vec<OllamaFrame>, OllamaStreamError> {
+        let mut parser = OllamaFrameParser::default();
+        parser.push(line.as_bytes())?;
+        drain_frames(&mut parser)
     }
 
     proptest! {
@@ -229,88 +229,90 @@ mod tests {
             mut cuts in proptest::collection::vec(0..STREAM.len(), 0..12),
         ) {
             cuts.sort_unstable();
-            let mut frames = OllamaFrameParser::default();
-            let mut seen = Vec::new();
+            let mut parser = OllamaFrameParser::default();
+            let mut parsed = Vec::new();
             let mut from = 0;
             for to in cuts.into_iter().chain([STREAM.len()]) {
-                frames.push(&STREAM.as_bytes()[from..to]).unwrap();
-                seen.extend(read(&mut frames).unwrap());
+                parser.push(&STREAM.as_bytes()[from..to]).unwrap();
+                parsed.extend(drain_frames(&mut parser).unwrap());
                 from = to;
             }
-            prop_assert_eq!(seen, whole());
-            prop_assert_eq!(frames.finish(), Err(OllamaStreamError::Truncated));
+            prop_assert_eq!(parsed, expected_frames());
+            prop_assert_eq!(parser.finish(), Err(OllamaStreamError::Truncated));
         }
 
         #[test]
         fn arbitrary_bytes_never_panic(
             chunks in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..64), 0..8),
         ) {
-            let mut frames = OllamaFrameParser::default();
+            let mut parser = OllamaFrameParser::default();
             for chunk in chunks {
-                if frames.push(&chunk).is_err() || read(&mut frames).is_err() {
+                if parser.push(&chunk).is_err() || drain_frames(&mut parser).is_err() {
                     break;
                 }
             }
-            let _ = frames.finish();
+            let _ = parser.finish();
         }
     }
 
     #[test]
     fn a_last_line_needs_no_newline() {
-        let mut frames = OllamaFrameParser::default();
-        frames.push(STREAM.trim_end().as_bytes()).unwrap();
-        assert_eq!(read(&mut frames).unwrap(), &whole()[..3]);
-        frames.finish().unwrap();
-        assert_eq!(read(&mut frames).unwrap(), &whole()[3..]);
+        let mut parser = OllamaFrameParser::default();
+        parser.push(STREAM.trim_end().as_bytes()).unwrap();
+        assert_eq!(drain_frames(&mut parser).unwrap(), &expected_frames()[..3]);
+        parser.finish().unwrap();
+        assert_eq!(drain_frames(&mut parser).unwrap(), &expected_frames()[3..]);
     }
 
     #[test]
-    fn a_continued_prompt_comes_without_messages() {
-        let said = one("{\"model\":\"m\",\"response\":\"na\u{ef}ve\",\"done\":false}\n").unwrap();
-        assert_eq!(said, [text("na\u{ef}ve")]);
+    fn generate_response_is_parsed_without_message() {
+        let parsed =
+            parse_chunk("{\"model\":\"m\",\"response\":\"na\u{ef}ve\",\"done\":false}\n").unwrap();
+        assert_eq!(parsed, [text("na\u{ef}ve")]);
     }
 
     #[test]
-    fn calls_come_after_the_text_beside_them() {
-        let said = one(
+    fn tool_calls_follow_text_of_same_line() {
+        let parsed = parse_chunk(
             r#"{"message":{"content":"so","tool_calls":[{"function":{"name":"f","arguments":{"x":1}}}]},"done":true}
 "#,
         );
         let call = ToolCall { id: String::new(), name: "f".into(), arguments: r#"{"x":1}"#.into() };
         let end = OllamaFrame::End { prompt_tokens: None, completion_tokens: None, reason: None };
-        assert_eq!(said, Ok(vec![text("so"), OllamaFrame::ToolCalls(vec![call]), end]));
+        assert_eq!(parsed, Ok(vec![text("so"), OllamaFrame::ToolCalls(vec![call]), end]));
     }
 
     #[test]
     fn an_error_inside_the_stream_is_an_error() {
-        let said = one("{\"message\":{\"content\":\"a\"}}\n{\"error\":\"out of memory\"}\n");
-        assert_eq!(said, Err(OllamaStreamError::Reported("out of memory".into())));
+        let parsed =
+            parse_chunk("{\"message\":{\"content\":\"a\"}}\n{\"error\":\"out of memory\"}\n");
+        assert_eq!(parsed, Err(OllamaStreamError::Reported("out of memory".into())));
     }
 
     #[test]
     fn an_invalid_frame_is_an_error_and_not_skipped() {
         for line in ["<html>\n", "{\"message\":\n", "[]\n", "\"\u{e9}\"\n", "{\"done\":1}\n"] {
-            assert!(matches!(one(line), Err(OllamaStreamError::Invalid(_))), "{line}");
+            assert!(matches!(parse_chunk(line), Err(OllamaStreamError::Invalid(_))), "{line}");
         }
-        let mut frames = OllamaFrameParser::default();
-        frames.push(b"{\"message\":{\"content\":\"\xff\"}}\n").unwrap();
-        assert!(matches!(frames.next_frame(), Err(OllamaStreamError::Invalid(_))));
+        let mut parser = OllamaFrameParser::default();
+        parser.push(b"{\"message\":{\"content\":\"\xff\"}}\n").unwrap();
+        assert!(matches!(parser.next_frame(), Err(OllamaStreamError::Invalid(_))));
     }
 
     #[test]
-    fn missing_numbers_are_missing() {
+    fn missing_token_counts_are_none() {
         let end = OllamaFrame::End { prompt_tokens: None, completion_tokens: None, reason: None };
-        assert_eq!(one("{\"done\":true}\n"), Ok(vec![end]));
+        assert_eq!(parse_chunk("{\"done\":true}\n"), Ok(vec![end]));
     }
 
     #[test]
-    fn texts_are_bounded() {
+    fn total_text_size_is_limited() {
         let line = format!("{{\"message\":{{\"content\":\"{}\"}}}}\n", "x".repeat(100_000));
-        let mut frames = OllamaFrameParser::default();
-        let is_over = (0..6).any(|_| {
-            frames.push(line.as_bytes()).unwrap();
-            read(&mut frames).is_err()
+        let mut parser = OllamaFrameParser::default();
+        let exceeded_limit = (0..6).any(|_| {
+            parser.push(line.as_bytes()).unwrap();
+            drain_frames(&mut parser).is_err()
         });
-        assert!(is_over);
+        assert!(exceeded_limit);
     }
 }

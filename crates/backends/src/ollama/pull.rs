@@ -7,22 +7,22 @@ use serde_json::json;
 
 use crate::ollama::OllamaServer;
 use crate::ollama::frames::OllamaStreamError;
-use crate::ollama::lines::NdjsonParser;
+use crate::ollama::ndjson::NdjsonParser;
 use crate::upstream::{ServerTimeouts, error_from_response, root_cause_message, sanitize_message};
 
 /// Progress event of a pull on an Ollama server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum OllamaPullEvent {
     /// Status text from the server, such as `pulling manifest`.
-    Step(String),
+    Status(String),
     /// Download progress of one layer.
-    File {
+    Layer {
         /// Digest of the layer.
         digest: String,
         /// Bytes downloaded so far.
         done_bytes: u64,
         /// Total size of the layer, in bytes.
-        bytes: u64,
+        total_bytes: u64,
     },
     /// The pull has completed.
     Done,
@@ -54,12 +54,12 @@ impl OllamaServer {
     /// # Errors
     /// If the server is unreachable, rejects the request, or does not respond within [`ServerTimeouts::first_token`].
     pub async fn pull(&self, model: &str) -> Result<OllamaPull, ServerError> {
-        let answer = self.post("pull", &json!({ "model": model, "stream": true })).await?;
-        if !answer.status().is_success() {
-            return Err(error_from_response(answer, model, self.timeouts.probe).await);
+        let response = self.post("pull", &json!({ "model": model, "stream": true })).await?;
+        if !response.status().is_success() {
+            return Err(error_from_response(response, model, self.timeouts.probe).await);
         }
         Ok(OllamaPull {
-            response: answer,
+            response,
             lines: NdjsonParser::default(),
             timeouts: self.timeouts,
             is_done: false,
@@ -83,13 +83,13 @@ impl OllamaPull {
                 self.is_done = progress == OllamaPullEvent::Done;
                 return Ok(Some(progress));
             }
-            let wait = self.timeouts.first_token;
-            match tokio::time::timeout(wait, self.response.chunk()).await {
+            let timeout = self.timeouts.first_token;
+            match tokio::time::timeout(timeout, self.response.chunk()).await {
                 Ok(Ok(Some(bytes))) => self.lines.push(&bytes)?,
                 Ok(Ok(None)) if self.lines.finish()? => {}
                 Ok(Ok(None)) => return Err(OllamaStreamError::Truncated.into()),
                 Ok(Err(error)) => return Err(ServerError::Unreadable(root_cause_message(&error))),
-                Err(_) => return Err(ServerError::Stalled(wait)),
+                Err(_) => return Err(ServerError::Stalled(timeout)),
             }
         }
     }
@@ -101,12 +101,12 @@ fn parse_progress(line: PullProgressLine) -> Result<OllamaPullEvent, OllamaStrea
     }
     match (line.status, line.digest, line.total) {
         (Some(status), ..) if status == "success" => Ok(OllamaPullEvent::Done),
-        (_, Some(digest), Some(bytes)) => Ok(OllamaPullEvent::File {
+        (_, Some(digest), Some(total_bytes)) => Ok(OllamaPullEvent::Layer {
             digest: sanitize_message(&digest),
-            done_bytes: line.completed.min(bytes),
-            bytes,
+            done_bytes: line.completed.min(total_bytes),
+            total_bytes,
         }),
-        (Some(status), ..) => Ok(OllamaPullEvent::Step(sanitize_message(&status))),
+        (Some(status), ..) => Ok(OllamaPullEvent::Status(sanitize_message(&status))),
         (None, ..) => Err(OllamaStreamError::Invalid("missing `status`".to_owned())),
     }
 }
@@ -115,27 +115,33 @@ fn parse_progress(line: PullProgressLine) -> Result<OllamaPullEvent, OllamaStrea
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<OllamaPullEvent, OllamaStreamError> {
+    fn parse(text: &str) -> Result<OllamaPullEvent, OllamaStreamError> {
         parse_progress(serde_json::from_str(text).unwrap())
     }
 
     #[test]
-    fn a_line_says_how_far_it_is() {
-        let file =
-            |done_bytes| OllamaPullEvent::File { digest: "sha256:ab".into(), done_bytes, bytes: 9 };
+    fn progress_lines_are_parsed() {
+        let layer = |done_bytes| OllamaPullEvent::Layer {
+            digest: "sha256:ab".into(),
+            done_bytes,
+            total_bytes: 9,
+        };
         for (line, expected) in [
-            (r#"{"status":"pulling manifest"}"#, OllamaPullEvent::Step("pulling manifest".into())),
-            (r#"{"status":"pulling ab","digest":"sha256:ab","total":9}"#, file(0)),
-            (r#"{"status":"pulling ab","digest":"sha256:ab","total":9,"completed":5}"#, file(5)),
-            (r#"{"status":"pulling ab","digest":"sha256:ab","total":9,"completed":99}"#, file(9)),
+            (
+                r#"{"status":"pulling manifest"}"#,
+                OllamaPullEvent::Status("pulling manifest".into()),
+            ),
+            (r#"{"status":"pulling ab","digest":"sha256:ab","total":9}"#, layer(0)),
+            (r#"{"status":"pulling ab","digest":"sha256:ab","total":9,"completed":5}"#, layer(5)),
+            (r#"{"status":"pulling ab","digest":"sha256:ab","total":9,"completed":99}"#, layer(9)),
             (r#"{"status":"success"}"#, OllamaPullEvent::Done),
         ] {
-            assert_eq!(read(line), Ok(expected), "{line}");
+            assert_eq!(parse(line), Ok(expected), "{line}");
         }
         assert_eq!(
-            read(r#"{"error":"no space"}"#),
+            parse(r#"{"error":"no space"}"#),
             Err(OllamaStreamError::Reported("no space".into()))
         );
-        assert!(matches!(read("{}"), Err(OllamaStreamError::Invalid(_))));
+        assert!(matches!(parse("{}"), Err(OllamaStreamError::Invalid(_))));
     }
 }

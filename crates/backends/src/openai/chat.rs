@@ -39,16 +39,16 @@ const EVENT_BYTES_MAX: usize = 256 * 1024;
 #[derive(Debug)]
 pub struct OpenAiEventStream {
     response: Option<Response>,
-    events: SseParser,
+    parser: SseParser,
     timeouts: ServerTimeouts,
-    has_begun: bool,
-    finish: Option<FinishReason>,
+    has_started: bool,
+    finish_reason: Option<FinishReason>,
     usage: ChunkUsage,
-    calls: ToolCallAccumulator,
+    tool_calls: ToolCallAccumulator,
     /// Text received so far, if the request forces a tool call and the whole text is to be parsed as that call.
     tool_call_text: String,
     /// Bytes of text, reasoning and tool calls received so far.
-    bytes: usize,
+    received_bytes: usize,
     logprobs: Vec<TokenLogprobs>,
     stop_sequence: Option<String>,
     token_texts: Vec<String>,
@@ -57,12 +57,12 @@ pub struct OpenAiEventStream {
     /// Text that arrived in the same event as reasoning, and is emitted after it.
     pending_text: Option<String>,
     /// Matcher for the stop strings in [`ResponsePostprocessOptions::stop`]; `None` once the text has ended.
-    stops: Option<StopStringDecoder>,
+    stop_decoder: Option<StopStringDecoder>,
     /// Bytes of text emitted so far.
     emitted_bytes: usize,
     /// Whether a stop string was matched.
     is_stopped: bool,
-    expected: ResponsePostprocessOptions,
+    options: ResponsePostprocessOptions,
 }
 
 /// Settings from the request that determine how the response text is post-processed.
@@ -87,27 +87,27 @@ impl OpenAiEventStream {
     ) -> Self {
         Self {
             response: Some(response),
-            events: SseParser::new(EVENT_BYTES_MAX),
+            parser: SseParser::new(EVENT_BYTES_MAX),
             timeouts,
-            has_begun: false,
-            finish: None,
+            has_started: false,
+            finish_reason: None,
             usage: ChunkUsage::default(),
-            calls: ToolCallAccumulator::default(),
-            bytes: 0,
+            tool_calls: ToolCallAccumulator::default(),
+            received_bytes: 0,
             logprobs: Vec::new(),
             stop_sequence: None,
             token_texts: Vec::new(),
             model: None,
             pending_text: None,
             tool_call_text: String::new(),
-            stops: (!options.stop.is_empty()).then(|| StopStringDecoder::new(&options.stop)),
+            stop_decoder: (!options.stop.is_empty()).then(|| StopStringDecoder::new(&options.stop)),
             emitted_bytes: 0,
             is_stopped: false,
-            expected: options,
+            options,
         }
     }
 
-    /// Returns the next part of the answer. [`GenerationEvent::End`] is the last.
+    /// Returns the next event of the stream. [`GenerationEvent::End`] is the last.
     ///
     /// # Errors
     /// If the connection breaks, the server reports an error or times out, or the stream ends without a finish reason.
@@ -121,39 +121,41 @@ impl OpenAiEventStream {
         let mut timeout_at = None;
         loop {
             while let Some(event) =
-                self.events.next_event().map_err(|error| self.invalid_response_error(&error))?
+                self.parser.next_event().map_err(|error| self.invalid_response_error(&error))?
             {
                 // Only events reset the timeout; keep-alive comments are not progress.
                 timeout_at = None;
-                if let Some(part) = self.handle_event(&event)? {
-                    return Ok(part);
+                if let Some(output) = self.handle_event(&event)? {
+                    return Ok(output);
                 }
             }
-            let wait = match self.finish {
+            let timeout = match self.finish_reason {
                 Some(_) => self.next_token_timeout().min(USAGE_TIMEOUT),
                 None => self.next_token_timeout(),
             };
-            let Some(answer) = &mut self.response else { return self.handle_eof() };
-            let until = *timeout_at.get_or_insert_with(|| Instant::now() + wait);
-            match tokio::time::timeout_at(until, answer.chunk()).await {
+            let Some(response) = &mut self.response else { return self.handle_eof() };
+            let deadline = *timeout_at.get_or_insert_with(|| Instant::now() + timeout);
+            match tokio::time::timeout_at(deadline, response.chunk()).await {
                 Ok(Ok(Some(bytes))) => {
-                    self.events
+                    self.parser
                         .push(&bytes)
                         .map_err(|error| self.invalid_response_error(&error))?;
                 }
                 Ok(Ok(None)) => {
                     self.response = None;
-                    let last =
-                        self.events.end().map_err(|error| self.invalid_response_error(&error))?;
-                    let part = last.map(|event| self.handle_event(&event)).transpose()?;
-                    if let Some(part) = part.flatten() {
-                        return Ok(part);
+                    let last = self
+                        .parser
+                        .finish()
+                        .map_err(|error| self.invalid_response_error(&error))?;
+                    let output = last.map(|event| self.handle_event(&event)).transpose()?;
+                    if let Some(output) = output.flatten() {
+                        return Ok(output);
                     }
                 }
                 // The text is complete; only usage is missing.
-                Ok(Err(_)) | Err(_) if self.finish.is_some() => return self.handle_eof(),
+                Ok(Err(_)) | Err(_) if self.finish_reason.is_some() => return self.handle_eof(),
                 Ok(Err(error)) => return Err(self.connection_error(root_cause_message(&error))),
-                Err(_) if self.has_begun => {
+                Err(_) if self.has_started => {
                     return Err(ServerError::Stalled(self.next_token_timeout()));
                 }
                 Err(_) => return Err(ServerError::Silent(self.next_token_timeout())),
@@ -162,7 +164,7 @@ impl OpenAiEventStream {
     }
 
     fn next_token_timeout(&self) -> Duration {
-        if self.has_begun { self.timeouts.between_tokens } else { self.timeouts.first_token }
+        if self.has_started { self.timeouts.between_tokens } else { self.timeouts.first_token }
     }
 
     fn handle_event(&mut self, event: &SseEvent) -> Result<Option<GenerationEvent>, ServerError> {
@@ -170,7 +172,7 @@ impl OpenAiEventStream {
             // llama-cpp-python sends only `[DONE]` when it aborts an answer for another request, so this alone does not
             // prove that the text is complete.
             CompletionStreamEvent::Done => {
-                let Some(finish) = self.finish else {
+                let Some(finish) = self.finish_reason else {
                     let reason = "the response stream ended without a finish reason";
                     return Err(ServerError::Unreadable(reason.to_owned()));
                 };
@@ -179,33 +181,34 @@ impl OpenAiEventStream {
             }
             CompletionStreamEvent::Delta(delta) => delta,
         };
-        self.has_begun = true;
-        self.finish = delta.finish.or(self.finish);
+        self.has_started = true;
+        self.finish_reason = delta.finish_reason.or(self.finish_reason);
         if let Some(usage) = delta.usage {
             // Some servers send cumulative usage in every event; the last one wins.
             self.usage = usage;
         }
         self.stop_sequence = delta.stop_sequence.or(self.stop_sequence.take());
         self.model = delta.model.or(self.model.take());
-        self.bytes += delta.text.len() + delta.reasoning.len();
-        let has_call = !delta.calls.is_empty();
-        self.bytes += delta.calls.into_iter().map(|call| self.calls.add(call)).sum::<usize>();
-        if self.bytes > TEXT_BYTES_MAX || self.logprobs.len() > LOGPROBS_MAX {
+        self.received_bytes += delta.text.len() + delta.reasoning.len();
+        let has_call = !delta.tool_calls.is_empty();
+        self.received_bytes +=
+            delta.tool_calls.into_iter().map(|call| self.tool_calls.add(call)).sum::<usize>();
+        if self.received_bytes > TEXT_BYTES_MAX || self.logprobs.len() > LOGPROBS_MAX {
             return Err(answer_too_long_error());
         }
         if let Some(tokens) = delta.prompt_tokens {
             return Ok(Some(GenerationEvent::Prompt(tokens)));
         }
-        if self.expected.records_tokens && !delta.text.is_empty() {
+        if self.options.records_tokens && !delta.text.is_empty() {
             self.token_texts.push(delta.text.clone());
         }
-        if self.expected.is_tool_call {
+        if self.options.is_tool_call {
             self.tool_call_text.push_str(&delta.text);
             return Ok((!delta.text.is_empty()).then_some(GenerationEvent::CallToken));
         }
         self.logprobs.extend(delta.logprobs);
         let has_token = !delta.text.is_empty();
-        let text = strip_echoed_prefill(&mut self.expected.prefill, delta.text);
+        let text = strip_echoed_prefill(&mut self.options.prefill, delta.text);
         let text = self.text_before_stop_string(text);
         if self.is_stopped && text.is_empty() {
             return Ok(Some(self.finish_at_stop_sequence()));
@@ -216,26 +219,26 @@ impl OpenAiEventStream {
             return Ok(Some(GenerationEvent::Thought(delta.reasoning)));
         }
         // A withheld token still occupies the KV cache.
-        let is_held = has_token && self.stops.is_some();
+        let is_withheld = has_token && self.stop_decoder.is_some();
         Ok(text
             .map(GenerationEvent::Text)
-            .or((has_call || is_held).then_some(GenerationEvent::CallToken)))
+            .or((has_call || is_withheld).then_some(GenerationEvent::CallToken)))
     }
 
     /// Returns the part of the streamed `text` that can be emitted, holding back any suffix that might begin a stop
     /// string. Closes the connection if a stop string is found.
     fn text_before_stop_string(&mut self, text: String) -> String {
-        let Some(mut stops) = self.stops.take() else { return text };
-        let mut certain = stops.push(text.as_bytes());
-        match (certain.stopped_by, self.finish) {
+        let Some(mut stop_decoder) = self.stop_decoder.take() else { return text };
+        let mut decoded = stop_decoder.push(text.as_bytes());
+        match (decoded.stopped_by, self.finish_reason) {
             (Some(stop), _) => {
                 (self.stop_sequence, self.response, self.is_stopped) = (Some(stop), None, true)
             }
-            (None, Some(_)) => certain.text.push_str(&stops.finish().text),
-            (None, None) => self.stops = Some(stops),
+            (None, Some(_)) => decoded.text.push_str(&stop_decoder.finish().text),
+            (None, None) => self.stop_decoder = Some(stop_decoder),
         }
-        self.emitted_bytes += certain.text.len();
-        certain.text
+        self.emitted_bytes += decoded.text.len();
+        decoded.text
     }
 
     fn finish_at_stop_sequence(&mut self) -> GenerationEvent {
@@ -250,7 +253,7 @@ impl OpenAiEventStream {
     /// Handles a stream that ended without `[DONE]`. The answer counts as complete only if a finish reason was
     /// received.
     fn handle_eof(&mut self) -> Result<GenerationEvent, ServerError> {
-        match self.finish {
+        match self.finish_reason {
             Some(finish) => Ok(self.build_end_event(finish)),
             None => Err(self.connection_error("stream ended without its final event".to_owned())),
         }
@@ -258,7 +261,7 @@ impl OpenAiEventStream {
 
     /// Classifies a broken connection: unreachable if nothing was received yet, otherwise interrupted.
     fn connection_error(&self, reason: String) -> ServerError {
-        if self.has_begun {
+        if self.has_started {
             ServerError::BrokenOff(reason)
         } else {
             ServerError::Unreachable(reason)
@@ -271,7 +274,7 @@ impl OpenAiEventStream {
 
     fn build_end_event(&mut self, finish_reason: FinishReason) -> GenerationEvent {
         let calls = self
-            .calls
+            .tool_calls
             .take_calls()
             .into_iter()
             .chain(ToolCall::parse_constrained_output(&self.tool_call_text));
@@ -290,13 +293,13 @@ impl OpenAiEventStream {
 
     /// Discards the rest of the response in the background, so that the connection can be reused.
     fn drain_in_background(&mut self) {
-        let Some(mut answer) = self.response.take() else { return };
+        let Some(mut response) = self.response.take() else { return };
         // The end has usually arrived with the last event.
-        if let Some(Ok(None)) = answer.chunk().now_or_never() {
+        if let Some(Ok(None)) = response.chunk().now_or_never() {
             return;
         }
-        let rest = async move { while let Ok(Some(_)) = answer.chunk().await {} };
-        tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, rest));
+        let drain = async move { while let Ok(Some(_)) = response.chunk().await {} };
+        tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, drain));
     }
 }
 
@@ -326,9 +329,9 @@ fn strip_echoed_prefill(prefill: &mut String, text: String) -> String {
     if text.is_empty() || prefill.is_empty() {
         return text;
     }
-    let begun = std::mem::take(prefill);
-    let rest = text.strip_prefix(begun.trim_end());
-    rest.filter(|rest| !rest.is_empty() || begun.len() > AMBIGUOUS_PREFILL_BYTES_MAX)
+    let original = std::mem::take(prefill);
+    let rest = text.strip_prefix(original.trim_end());
+    rest.filter(|rest| !rest.is_empty() || original.len() > AMBIGUOUS_PREFILL_BYTES_MAX)
         .map(str::to_owned)
         .unwrap_or(text)
 }
@@ -343,11 +346,11 @@ pub(super) async fn read_complete_response(
         String::from_utf8(body).map_err(|error| ServerError::Unreadable(error.to_string()))?;
     let delta = parse_completion(&body)?;
     let mut calls = ToolCallAccumulator::default();
-    let called: usize = delta.calls.into_iter().map(|call| calls.add(call)).sum();
-    if delta.text.len() + delta.reasoning.len() + called > TEXT_BYTES_MAX {
+    let tool_call_bytes: usize = delta.tool_calls.into_iter().map(|call| calls.add(call)).sum();
+    if delta.text.len() + delta.reasoning.len() + tool_call_bytes > TEXT_BYTES_MAX {
         return Err(answer_too_long_error());
     }
-    let Some(mut finish_reason) = delta.finish else {
+    let Some(mut finish_reason) = delta.finish_reason else {
         return Err(ServerError::Unreadable(
             "the chat completion response has no finish reason".to_owned(),
         ));
@@ -360,16 +363,16 @@ pub(super) async fn read_complete_response(
         }
         false => (strip_echoed_prefill(&mut options.prefill, delta.text), delta.logprobs),
     };
-    let mut stops = StopStringDecoder::new(&options.stop);
-    let (before, rest) = (stops.push(text.as_bytes()), stops.finish());
-    if rest.stopped_by.is_some() {
+    let mut stop_decoder = StopStringDecoder::new(&options.stop);
+    let (head, tail) = (stop_decoder.push(text.as_bytes()), stop_decoder.finish());
+    if tail.stopped_by.is_some() {
         finish_reason = FinishReason::Stop;
     }
-    let text = before.text + &rest.text;
+    let text = head.text + &tail.text;
     let end = build_generation_end_event(finish_reason, delta.usage.unwrap_or_default(), calls);
     let end = GenerationEndEvent {
         logprobs,
-        stop_sequence: rest.stopped_by.or(delta.stop_sequence),
+        stop_sequence: tail.stopped_by.or(delta.stop_sequence),
         model: delta.model,
         ..end
     };
@@ -392,7 +395,7 @@ pub(super) const fn endpoint_path(kind: InferenceRequestKind) -> &'static str {
 }
 
 /// Request field for chat template variables in llama.cpp, vLLM and SGLang.
-pub(crate) const TEMPLATE_ARGUMENTS: &str = "chat_template_kwargs";
+pub(crate) const TEMPLATE_KWARGS_FIELD: &str = "chat_template_kwargs";
 
 /// Names of a message's reasoning field: the first for llama.cpp and DeepSeek, the second for vLLM, Ollama and
 /// OpenRouter.
@@ -406,7 +409,7 @@ const TOP_P_MIN: f64 = 1e-6;
 const OPTIONAL_FIELDS: [(&str, &[&str]); 9] = [
     // A server that rejects unknown fields.
     ("cache_salt", &["cache_salt"]),
-    (TEMPLATE_ARGUMENTS, &[TEMPLATE_ARGUMENTS]),
+    (TEMPLATE_KWARGS_FIELD, &[TEMPLATE_KWARGS_FIELD]),
     // A model with a fixed temperature.
     ("temperature", &["temperature"]),
     // A model without reasoning.
@@ -424,17 +427,17 @@ const OPTIONAL_FIELDS: [(&str, &[&str]); 9] = [
 /// changed.
 pub(super) fn remove_rejected_fields(body: &mut Map<String, Value>, server_error: &str) -> bool {
     // Name of `max_tokens` for OpenAI's newer models.
-    const NEWER: &str = "max_completion_tokens";
-    if server_error.contains(NEWER)
+    const MAX_COMPLETION_TOKENS: &str = "max_completion_tokens";
+    if server_error.contains(MAX_COMPLETION_TOKENS)
         && let Some(max_tokens) = body.remove("max_tokens")
     {
-        body.insert(NEWER.to_owned(), max_tokens);
+        body.insert(MAX_COMPLETION_TOKENS.to_owned(), max_tokens);
         return true;
     }
-    let named = OPTIONAL_FIELDS.iter().filter(|(words, _)| server_error.contains(words));
-    let mut is_shorter = false;
-    for key in named.flat_map(|(_, keys)| *keys) {
-        is_shorter |= body.remove(*key).is_some();
+    let rejected = OPTIONAL_FIELDS.iter().filter(|(needle, _)| server_error.contains(needle));
+    let mut is_changed = false;
+    for key in rejected.flat_map(|(_, keys)| *keys) {
+        is_changed |= body.remove(*key).is_some();
     }
     // A server that rejects the reasoning fields has no model that reads them.
     let words: Vec<&str> =
@@ -442,10 +445,10 @@ pub(super) fn remove_rejected_fields(body: &mut Map<String, Value>, server_error
     let messages = body.get_mut("messages").and_then(Value::as_array_mut).into_iter().flatten();
     for message in messages.filter_map(Value::as_object_mut) {
         for key in REASONING_KEYS.iter().filter(|key| words.contains(key)) {
-            is_shorter |= message.remove(*key).is_some();
+            is_changed |= message.remove(*key).is_some();
         }
     }
-    is_shorter
+    is_changed
 }
 
 /// Serializes a message in OpenAI's chat format.
@@ -460,20 +463,20 @@ pub(super) fn message_json(chat_message: ChatMessageRef<'_>, is_llama_cpp: bool)
         message["tool_call_id"] = id.into();
     }
     if !chat_message.images.is_empty() {
-        let image =
+        let image_json =
             |image: &Image| json!({ "type": "image_url", "image_url": { "url": image.to_url() } });
         let text = Some(chat_message.text).filter(|text| !text.is_empty());
         let text = text.map(|text| json!({ "type": "text", "text": text }));
-        message["content"] = chat_message.images.iter().map(image).chain(text).collect();
+        message["content"] = chat_message.images.iter().map(image_json).chain(text).collect();
     }
-    if !chat_message.calls.is_empty() {
+    if !chat_message.tool_calls.is_empty() {
         let call = |call: &ToolCall| {
             // Servers reject arguments that are not JSON, and clients send an empty string for no arguments.
             let arguments = call.arguments_object().to_string();
             let function = json!({ "name": call.name, "arguments": arguments });
             json!({ "id": call.id, "type": "function", "function": function })
         };
-        message["tool_calls"] = chat_message.calls.iter().map(call).collect();
+        message["tool_calls"] = chat_message.tool_calls.iter().map(call).collect();
         if chat_message.text.is_empty() {
             message["content"] = Value::Null;
         }
@@ -486,9 +489,9 @@ pub(super) fn message_json(chat_message: ChatMessageRef<'_>, is_llama_cpp: bool)
 pub(crate) fn add_reasoning_prefill(request: &InferenceRequest, body: &mut Map<String, Value>) {
     let last = body.get_mut("messages").and_then(Value::as_array_mut).and_then(|it| it.last_mut());
     if let (Some(last), Some(prefix)) =
-        (last, request.prefix.as_ref().filter(|it| !it.thoughts.is_empty()))
+        (last, request.prefix.as_ref().filter(|it| !it.reasoning.is_empty()))
     {
-        last["reasoning_content"] = prefix.thoughts.as_str().into();
+        last["reasoning_content"] = prefix.reasoning.as_str().into();
     }
 }
 
@@ -530,7 +533,7 @@ pub(crate) fn request_body(
     let mut set = |name: &str, value: Value| body.insert(name.to_owned(), value);
     set("model", model.into());
     set("max_tokens", request.max_tokens.into());
-    match request.form {
+    match request.kind {
         InferenceRequestKind::Chat => {
             set("messages", request.messages().map(|it| message_json(it, is_llama_cpp)).collect());
             if request.prompt_role == Role::Assistant {
@@ -560,10 +563,10 @@ pub(crate) fn request_body(
         }
         set(name, value);
     }
-    if let Some(wanted) = request.logprobs {
+    if let Some(logprobs) = request.logprobs {
         // llama.cpp returns no log probabilities if zero alternatives are requested.
-        let top = wanted.top.max(1).into();
-        match request.form {
+        let top = logprobs.top.max(1).into();
+        match request.kind {
             InferenceRequestKind::Chat => {
                 set("logprobs", true.into());
                 set("top_logprobs", top);
@@ -574,12 +577,12 @@ pub(crate) fn request_body(
     if let Some(effort) = request.reasoning_effort {
         set("reasoning_effort", effort.into());
         // Most templates switch reasoning by this variable, and not every server derives it from the effort.
-        if request.form == InferenceRequestKind::Chat && (is_llama_cpp || effort == "none") {
+        if request.kind == InferenceRequestKind::Chat && (is_llama_cpp || effort == "none") {
             let mut arguments = json!({ "enable_thinking": effort != "none" });
             if is_llama_cpp {
                 arguments["reasoning_effort"] = effort.into();
             }
-            set(TEMPLATE_ARGUMENTS, arguments);
+            set(TEMPLATE_KWARGS_FIELD, arguments);
         }
     }
     if let Some(tools) = &request.tools {
@@ -595,7 +598,7 @@ pub(crate) fn request_body(
             _ = set("grammar", grammar.as_str().into())
         }
         Some(format) => {
-            let any = json!({ "type": "object" });
+            let any_object = json!({ "type": "object" });
             let (response_format, schema) = match format {
                 StructuredOutputFormat::JsonSchema(schema) => (
                     json!({
@@ -604,11 +607,11 @@ pub(crate) fn request_body(
                     }),
                     schema,
                 ),
-                _ => (json!({ "type": "json_object" }), &any),
+                _ => (json!({ "type": "json_object" }), &any_object),
             };
             set("response_format", response_format);
-            if request.form == InferenceRequestKind::Completion {
-                // llama.cpp's server reads only this one here.
+            if request.kind == InferenceRequestKind::Completion {
+                // For text completions, llama.cpp's server reads `json_schema` and ignores `response_format`.
                 set("json_schema", schema.clone());
             }
         }
@@ -622,8 +625,8 @@ pub(crate) fn request_body(
 /// Streaming options of a request: `stream` and `stream_options.include_usage`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct StreamingOptions {
-    pub(super) streams: bool,
-    pub(super) asks_for_usage: bool,
+    pub(super) stream: bool,
+    pub(super) include_usage: bool,
 }
 
 impl StreamingOptions {
@@ -631,18 +634,18 @@ impl StreamingOptions {
     /// changed.
     pub(super) fn disable_rejected_option(&mut self, server_error: &str) -> bool {
         let (before, mut words) = (*self, server_error.split(|c: char| !c.is_alphanumeric()));
-        if self.streams && self.asks_for_usage && server_error.contains("stream_options") {
-            self.asks_for_usage = false;
+        if self.stream && self.include_usage && server_error.contains("stream_options") {
+            self.include_usage = false;
         } else if words.any(|word| ["stream", "streaming", "streamed"].contains(&word)) {
-            self.streams = false;
+            self.stream = false;
         }
         *self != before
     }
 
     /// Sets `stream` and `stream_options` in the request body.
     pub(super) fn write_to_request_body(self, body: &mut Map<String, Value>) {
-        body.insert("stream".to_owned(), self.streams.into());
-        if self.streams && self.asks_for_usage {
+        body.insert("stream".to_owned(), self.stream.into());
+        if self.stream && self.include_usage {
             body.insert("stream_options".to_owned(), json!({ "include_usage": true }));
         } else {
             body.remove("stream_options");

@@ -31,11 +31,11 @@ pub struct ChunkDelta {
     /// Answer text; empty while the model is reasoning, for example.
     pub text: String,
     /// Finish reason, if generation has ended.
-    pub finish: Option<FinishReason>,
+    pub finish_reason: Option<FinishReason>,
     /// Token usage, if this chunk reports it.
     pub usage: Option<ChunkUsage>,
     /// Tool call fragments.
-    pub calls: Vec<ToolCallDelta>,
+    pub tool_calls: Vec<ToolCallDelta>,
     /// Log probabilities of the tokens in `text`.
     pub logprobs: Vec<TokenLogprobs>,
     /// Reasoning text.
@@ -71,23 +71,23 @@ impl ToolCallAccumulator {
         let ToolCallDelta { index, id, name, arguments } = delta;
         let bytes = arguments.len() + name.as_ref().map_or(0, String::len);
         // Some servers use index 0 for every call, and some send no index.
-        let is_same = |(known, call): &&mut (Option<u64>, ToolCall)| match (index, &id) {
+        let is_same_call = |(call_index, call): &&mut (Option<u64>, ToolCall)| match (index, &id) {
             (_, Some(id)) if !call.id.is_empty() => call.id == *id,
-            (Some(_), _) => *known == index,
+            (Some(_), _) => *call_index == index,
             (None, Some(_)) => false,
             (None, None) => name.is_none(),
         };
-        let same = self.0.iter_mut().rev().find(is_same).map(|(_, call)| call);
+        let existing = self.0.iter_mut().rev().find(is_same_call).map(|(_, call)| call);
         // Without ids, only another name or a second JSON object shows that the next call has begun.
-        let is_next = |call: &ToolCall| {
+        let starts_new_call = |call: &ToolCall| {
             let is_renamed =
                 name.as_ref().is_some_and(|it| !call.name.is_empty() && *it != call.name);
             id.is_none()
                 && (is_renamed
                     || arguments.trim_start().starts_with('{') && call.has_valid_arguments())
         };
-        match same {
-            Some(call) if is_next(call) => {
+        match existing {
+            Some(call) if starts_new_call(call) => {
                 let name = name.unwrap_or_else(|| call.name.clone());
                 self.0.push((index, ToolCall { id: String::new(), name, arguments }));
             }
@@ -127,8 +127,8 @@ impl ChunkUsage {
     fn from_json(object: &Value) -> Self {
         let count = |key: &str| {
             let number = object.pointer(key).unwrap_or(&Value::Null);
-            let whole = number.as_f64().filter(|number| number.fract() == 0.0 && *number >= 0.0);
-            number.as_u64().or(whole.map(|number| number as u64))
+            let integral = number.as_f64().filter(|number| number.fract() == 0.0 && *number >= 0.0);
+            number.as_u64().or(integral.map(|number| number as u64))
         };
         let count = |key| count(key).and_then(|count| count.try_into().ok());
         Self {
@@ -164,7 +164,7 @@ struct RawCompletionChunk<'j> {
 impl RawCompletionChunk<'_> {
     /// Whether this chunk is certainly not an error response. Only chunks that might be one are parsed again as a
     /// `Value`.
-    fn has_choices_and_no_error_fields(&self) -> bool {
+    fn is_success(&self) -> bool {
         self.choices.is_some()
             && self.error.or(self.detail).is_none()
             && self.object.is_none_or(|it| it.get() != "\"error\"")
@@ -218,11 +218,11 @@ struct WireFunctionCall {
 impl From<WireToolCall> for ToolCallDelta {
     fn from(call: WireToolCall) -> Self {
         let function = call.function.unwrap_or(WireFunctionCall { name: None, arguments: None });
-        let given = |text: &String| !text.is_empty();
+        let is_non_empty = |text: &String| !text.is_empty();
         Self {
             index: call.index,
-            id: call.id.filter(given),
-            name: function.name.filter(given),
+            id: call.id.filter(is_non_empty),
+            name: function.name.filter(is_non_empty),
             arguments: match function.arguments {
                 None | Some(Value::Null) => String::new(),
                 Some(Value::String(text)) => text,
@@ -277,15 +277,13 @@ pub fn parse_event(event: &SseEvent) -> Result<CompletionStreamEvent, ServerErro
 /// # Errors
 /// As [`parse_event`].
 pub fn parse_completion(json: &str) -> Result<ChunkDelta, ServerError> {
-    let unreadable = |error| ServerError::Unreadable(format!("invalid completion chunk: {error}"));
+    let invalid_chunk =
+        |error| ServerError::Unreadable(format!("invalid completion chunk: {error}"));
     let normalized;
-    let wire = match serde_json::from_str(json)
-        .ok()
-        .filter(RawCompletionChunk::has_choices_and_no_error_fields)
-    {
-        Some(wire) => wire,
+    let chunk = match serde_json::from_str(json).ok().filter(RawCompletionChunk::is_success) {
+        Some(chunk) => chunk,
         None => {
-            let object: Value = serde_json::from_str(json).map_err(unreadable)?;
+            let object: Value = serde_json::from_str(json).map_err(invalid_chunk)?;
             if let Some(reason) = extract_error_message(&object) {
                 return Err(classify_server_error(&reason));
             }
@@ -293,13 +291,13 @@ pub fn parse_completion(json: &str) -> Result<ChunkDelta, ServerError> {
                 let reason = "invalid completion chunk: missing both `choices` and `usage`";
                 return Err(ServerError::Unreadable(reason.to_owned()));
             }
-            // Of a repeated key, this keeps the last value.
+            // Re-serializing removes duplicate keys, keeping the last value of each.
             normalized = object.to_string();
-            serde_json::from_str(&normalized).map_err(unreadable)?
+            serde_json::from_str(&normalized).map_err(invalid_chunk)?
         }
     };
-    let timed = || {
-        let timings: Value = parse_field(wire.timings)?;
+    let usage_from_timings = || {
+        let timings: Value = parse_field(chunk.timings)?;
         let count = |key: &str| timings[key].as_u64().and_then(|count| usize::try_from(count).ok());
         let (cached_tokens, completion_tokens) = (count("cache_n"), count("predicted_n"));
         Some(ChunkUsage {
@@ -308,22 +306,23 @@ pub fn parse_completion(json: &str) -> Result<ChunkDelta, ServerError> {
             completion_tokens,
         })
     };
-    let usage = parse_field(wire.usage).filter(Value::is_object);
-    let usage = usage.map(|it| ChunkUsage::from_json(&it)).or_else(timed);
+    let usage = parse_field(chunk.usage).filter(Value::is_object);
+    let usage = usage.map(|it| ChunkUsage::from_json(&it)).or_else(usage_from_timings);
     let prompt_tokens =
-        parse_field(wire.prompt_progress).and_then(|it: Value| it["total"].as_u64());
-    let named = |field| parse_field(field).filter(|it: &String| !it.is_empty());
+        parse_field(chunk.prompt_progress).and_then(|it: Value| it["total"].as_u64());
+    let non_empty_string = |field| parse_field(field).filter(|it: &String| !it.is_empty());
     let mut delta = ChunkDelta {
         usage,
-        model: named(wire.model),
+        model: non_empty_string(chunk.model),
         prompt_tokens: prompt_tokens.and_then(|count| count.try_into().ok()),
         ..ChunkDelta::default()
     };
     // Only one choice was requested.
-    let choices = wire.choices.into_iter().flatten();
+    let choices = chunk.choices.into_iter().flatten();
     for choice in choices.filter(|choice| choice.index.unwrap_or_default() == 0) {
-        let ended = named(choice.stop_reason).or_else(|| named(choice.matched_stop));
-        delta.stop_sequence = delta.stop_sequence.or(ended);
+        let stop_sequence =
+            non_empty_string(choice.stop_reason).or_else(|| non_empty_string(choice.matched_stop));
+        delta.stop_sequence = delta.stop_sequence.or(stop_sequence);
         let message = choice.delta.or(choice.message);
         let (content, calls) = match message {
             Some(message) => {
@@ -340,10 +339,10 @@ pub fn parse_completion(json: &str) -> Result<ChunkDelta, ServerError> {
             delta.logprobs.extend(parse_logprobs(&logprobs));
         }
         delta.text = if delta.text.is_empty() { text } else { delta.text + &text };
-        delta.calls.extend(calls.into_iter().flatten().map(ToolCallDelta::from));
-        // Some servers send an empty one until the end.
-        if let Some(word) = choice.finish_reason.filter(|word| !word.is_empty()) {
-            delta.finish = Some(parse_finish_reason(&word)?);
+        delta.tool_calls.extend(calls.into_iter().flatten().map(ToolCallDelta::from));
+        // Some servers send an empty finish reason until the last chunk.
+        if let Some(reason) = choice.finish_reason.filter(|reason| !reason.is_empty()) {
+            delta.finish_reason = Some(parse_finish_reason(&reason)?);
         }
     }
     Ok(delta)
@@ -359,33 +358,36 @@ fn parse_field<T: DeserializeOwned>(field: Option<&RawValue>) -> Option<T> {
 /// API. Invalid values are skipped.
 pub(crate) fn parse_logprobs(logprobs: &Value) -> Vec<TokenLogprobs> {
     // Adding 0.0 normalizes negative zero, which has no canonical JSON form.
-    let number = |value: &Value| value.as_f64().map(|it| it.clamp(LOGPROB_MIN, 0.0) + 0.0);
-    let bytes = |token: &Value| match token["bytes"].as_array() {
+    let parse_logprob = |value: &Value| value.as_f64().map(|it| it.clamp(LOGPROB_MIN, 0.0) + 0.0);
+    let token_bytes = |token: &Value| match token["bytes"].as_array() {
         Some(bytes) => bytes.iter().filter_map(|byte| u8::try_from(byte.as_u64()?).ok()).collect(),
         None => token["token"].as_str().unwrap_or_default().as_bytes().to_vec(),
     };
-    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
+    let to_array = |value: &Value| value.as_array().cloned().unwrap_or_default();
     let top_max = TOP_LOGPROBS_MAX as usize;
     if let Some(texts) = logprobs["tokens"].as_array() {
-        let (chosen, tops) = (list(&logprobs["token_logprobs"]), list(&logprobs["top_logprobs"]));
-        let token = |(index, text): (usize, &Value)| {
-            let top = tops.get(index).and_then(Value::as_object).into_iter().flatten();
-            let top =
-                top.filter_map(|(text, value)| Some((text.as_bytes().to_vec(), number(value)?)));
+        let (token_logprobs, top_logprobs) =
+            (to_array(&logprobs["token_logprobs"]), to_array(&logprobs["top_logprobs"]));
+        let parse_token = |(index, text): (usize, &Value)| {
+            let top = top_logprobs.get(index).and_then(Value::as_object).into_iter().flatten();
+            let top = top.filter_map(|(text, value)| {
+                Some((text.as_bytes().to_vec(), parse_logprob(value)?))
+            });
             let mut top: Vec<_> = top.collect();
             top.sort_by(|(_, a), (_, b)| b.total_cmp(a));
             top.truncate(top_max);
             let bytes = text.as_str().unwrap_or_default().as_bytes().to_vec();
-            TokenLogprobs { bytes, logprob: chosen.get(index).and_then(number), top }
+            TokenLogprobs { bytes, logprob: token_logprobs.get(index).and_then(parse_logprob), top }
         };
-        return texts.iter().enumerate().map(token).collect();
+        return texts.iter().enumerate().map(parse_token).collect();
     }
     let tokens = logprobs.as_array().or_else(|| logprobs["content"].as_array());
     let token = |token: &Value| {
-        let top = list(&token["top_logprobs"]);
-        let top = top.iter().filter_map(|it| Some((bytes(it), number(&it["logprob"])?)));
-        let (top, logprob) = (top.take(top_max).collect(), number(&token["logprob"]));
-        TokenLogprobs { bytes: bytes(token), logprob, top }
+        let top = to_array(&token["top_logprobs"]);
+        let top =
+            top.iter().filter_map(|it| Some((token_bytes(it), parse_logprob(&it["logprob"])?)));
+        let (top, logprob) = (top.take(top_max).collect(), parse_logprob(&token["logprob"]));
+        TokenLogprobs { bytes: token_bytes(token), logprob, top }
     };
     tokens.into_iter().flatten().map(token).collect()
 }
@@ -407,25 +409,25 @@ fn parse_finish_reason(finish_reason: &str) -> Result<FinishReason, ServerError>
 mod tests {
     use super::*;
 
-    fn read(data: &str) -> Result<CompletionStreamEvent, ServerError> {
+    fn parse(data: &str) -> Result<CompletionStreamEvent, ServerError> {
         parse_event(&SseEvent { name: String::new(), data: data.into() })
     }
 
     fn delta(
         text: &str,
-        finish: Option<FinishReason>,
+        finish_reason: Option<FinishReason>,
         usage: Option<ChunkUsage>,
     ) -> CompletionStreamEvent {
         CompletionStreamEvent::Delta(ChunkDelta {
             text: text.into(),
-            finish,
+            finish_reason,
             usage,
             ..ChunkDelta::default()
         })
     }
 
     #[test]
-    fn every_shape_of_an_answer_is_read() {
+    fn all_chunk_formats_are_parsed() {
         let usage =
             ChunkUsage { prompt_tokens: Some(7), cached_tokens: None, completion_tokens: Some(3) };
         for (data, expected) in [
@@ -452,7 +454,7 @@ mod tests {
             (
                 r#"{"choices":[{"finish_reason":"stop","delta":{},"stop_reason":"\n"}]}"#,
                 CompletionStreamEvent::Delta(ChunkDelta {
-                    finish: Some(FinishReason::Stop),
+                    finish_reason: Some(FinishReason::Stop),
                     stop_sequence: Some("\n".into()),
                     ..ChunkDelta::default()
                 }),
@@ -485,12 +487,12 @@ mod tests {
             ),
             (" [DONE] ", CompletionStreamEvent::Done),
         ] {
-            assert_eq!(read(data), Ok(expected), "{data}");
+            assert_eq!(parse(data), Ok(expected), "{data}");
         }
     }
 
     #[test]
-    fn log_probabilities_are_read_in_every_shape() {
+    fn all_logprobs_formats_are_parsed() {
         let token = |bytes: &[u8], logprob, top: &[(&[u8], f64)]| TokenLogprobs {
             bytes: bytes.to_vec(),
             logprob,
@@ -508,51 +510,50 @@ mod tests {
             [token(b"a", None, &[]), token(b"b", Some(-2.0), &[(b"c", -1.0), (b"b", -2.0)])];
         assert_eq!(parse_logprobs(&serde_json::from_str(lists).unwrap()), expected);
         assert_eq!(parse_logprobs(&Value::Null), []);
-        let thought = r#"{"choices":[{"delta":{"reasoning_content":"hm"},
+        let reasoning_chunk = r#"{"choices":[{"delta":{"reasoning_content":"hm"},
                           "logprobs":{"content":[{"token":"hm","logprob":-1}]}}]}"#;
-        let thought = read(thought).unwrap();
-        assert!(
-            matches!(thought, CompletionStreamEvent::Delta(delta) if delta.logprobs.is_empty())
-        );
+        let event = parse(reasoning_chunk).unwrap();
+        assert!(matches!(event, CompletionStreamEvent::Delta(delta) if delta.logprobs.is_empty()));
     }
 
     #[test]
-    fn calls_are_put_together_however_they_come() {
-        let gathered = |events: &[&str]| {
+    fn tool_calls_are_assembled_from_fragments() {
+        let assemble = |events: &[&str]| {
             let mut calls = ToolCallAccumulator::default();
             for event in events {
                 let data = format!(r#"{{"choices":[{{"delta":{{"tool_calls":{event}}}}}]}}"#);
-                let CompletionStreamEvent::Delta(delta) = read(&data).unwrap() else {
+                let CompletionStreamEvent::Delta(delta) = parse(&data).unwrap() else {
                     panic!("{data}")
                 };
-                for call in delta.calls {
+                for call in delta.tool_calls {
                     calls.add(call);
                 }
             }
-            let text = |call: ToolCall| format!("{}:{}{}", call.id, call.name, call.arguments);
-            calls.take_calls().into_iter().map(text).collect::<Vec<_>>()
+            let render = |call: ToolCall| format!("{}:{}{}", call.id, call.name, call.arguments);
+            calls.take_calls().into_iter().map(render).collect::<Vec<_>>()
         };
-        let pieces = [
+        let interleaved = [
             r#"[{"index":0,"id":"a","function":{"name":"f","arguments":""}}]"#,
             r#"[{"index":0,"function":{"arguments":"{\"x\":"}}]"#,
             r#"[{"index":1,"id":"b","function":{"name":"g","arguments":"{}"}}]"#,
             r#"[{"index":0,"id":"","function":{"name":"","arguments":"1}"}}]"#,
         ];
-        assert_eq!(gathered(&pieces), [r#"a:f{"x":1}"#, "b:g{}"]);
-        let whole = r#"[{"function":{"name":"f","arguments":{"x":1}}},{"function":{"name":"f"}}]"#;
-        assert_eq!(gathered(&[whole]), [r#":f{"x":1}"#, ":f"]);
-        let unnumbered = [
+        assert_eq!(assemble(&interleaved), [r#"a:f{"x":1}"#, "b:g{}"]);
+        let complete =
+            r#"[{"function":{"name":"f","arguments":{"x":1}}},{"function":{"name":"f"}}]"#;
+        assert_eq!(assemble(&[complete]), [r#":f{"x":1}"#, ":f"]);
+        let without_index = [
             r#"[{"id":"a","function":{"name":"f","arguments":"{"}}]"#,
             r#"[{"function":{"arguments":"}"}}]"#,
             r#"[{"id":"b","function":{"name":"f","arguments":"{}"}}]"#,
         ];
-        assert_eq!(gathered(&unnumbered), ["a:f{}", "b:f{}"]);
-        let all_first = [
+        assert_eq!(assemble(&without_index), ["a:f{}", "b:f{}"]);
+        let all_index_zero = [
             r#"[{"index":0,"id":"a","function":{"name":"f","arguments":"{}"}}]"#,
             r#"[{"index":0,"id":"b","function":{"arguments":"{"}}]"#,
             r#"[{"index":0,"function":{"name":"g","arguments":"}"}}]"#,
         ];
-        assert_eq!(gathered(&all_first), ["a:f{}", "b:g{}"]);
+        assert_eq!(assemble(&all_index_zero), ["a:f{}", "b:g{}"]);
     }
 
     #[test]
@@ -563,12 +564,12 @@ mod tests {
             r#"{"object":"error","message":"out of memory"}"#,
         ] {
             let reason = "out of memory".to_owned();
-            assert_eq!(read(data), Err(ServerError::Refused(reason)));
+            assert_eq!(parse(data), Err(ServerError::Refused(reason)));
         }
-        let named = SseEvent { name: "error".into(), data: "out\nof memory".into() };
+        let error_event = SseEvent { name: "error".into(), data: "out\nof memory".into() };
         let reason = "out of memory".to_owned();
-        assert_eq!(parse_event(&named), Err(ServerError::Refused(reason)));
-        let filtered = read(r#"{"choices":[{"delta":{},"finish_reason":"content_filter"}]}"#);
+        assert_eq!(parse_event(&error_event), Err(ServerError::Refused(reason)));
+        let filtered = parse(r#"{"choices":[{"delta":{},"finish_reason":"content_filter"}]}"#);
         assert!(matches!(filtered, Err(ServerError::Refused(_))));
     }
 
@@ -576,7 +577,7 @@ mod tests {
     fn an_invalid_chunk_is_an_error_and_not_skipped() {
         for data in ["", "<html>", "[]", "{}", "1", r#"{"choices":1}"#, r#"{"choices":[{"delta":"#]
         {
-            assert!(matches!(read(data), Err(ServerError::Unreadable(_))), "{data}");
+            assert!(matches!(parse(data), Err(ServerError::Unreadable(_))), "{data}");
         }
     }
 }

@@ -29,18 +29,18 @@ pub fn parse_model_list(json: &[u8]) -> Result<Vec<ServerModelInfo>, ServerError
     if let Some(reason) = extract_error_message(&object) {
         return Err(ServerError::Refused(reason));
     }
-    let Some(listed) = object["data"].as_array() else {
+    let Some(entries) = object["data"].as_array() else {
         return Err(ServerError::Unreadable("invalid model list: missing `data`".to_owned()));
     };
     let mut models: Vec<ServerModelInfo> = Vec::new();
-    for mut model in listed.iter().filter_map(parse_model_entry) {
+    for mut model in entries.iter().filter_map(parse_model_entry) {
         // llama.cpp also lists its models in Ollama's format.
-        let same =
+        let ollama_entry =
             object["models"].as_array().into_iter().flatten().find(|it| it["model"] == model.name);
-        if let Some(capabilities) = same.and_then(|it| it["capabilities"].as_array()) {
+        if let Some(capabilities) = ollama_entry.and_then(|it| it["capabilities"].as_array()) {
             model.supports_images = capabilities.iter().any(|it| it == "multimodal");
         }
-        if models.len() < MODELS_MAX && models.iter().all(|known| known.name != model.name) {
+        if models.len() < MODELS_MAX && models.iter().all(|existing| existing.name != model.name) {
             models.push(model);
         }
     }
@@ -56,37 +56,41 @@ pub(super) fn is_llama_cpp(json: &[u8]) -> bool {
 /// Parses one entry of the model list; `None` if it has no valid `id`.
 fn parse_model_entry(model: &Value) -> Option<ServerModelInfo> {
     let name = model["id"].as_str().filter(|name| is_valid_model_name(name))?;
-    let number = |key: &&str| model.pointer(key).and_then(Value::as_u64).filter(|n| *n > 0);
-    let context = CONTEXT_KEYS.iter().find_map(number);
-    let quantization = model["quantization"].as_str().filter(|word| {
-        (1..=32).contains(&word.len()) && word.bytes().all(|byte| byte.is_ascii_graphic())
+    let positive_number =
+        |key: &&str| model.pointer(key).and_then(Value::as_u64).filter(|n| *n > 0);
+    let context = CONTEXT_KEYS.iter().find_map(positive_number);
+    let quantization = model["quantization"].as_str().filter(|value| {
+        (1..=32).contains(&value.len()) && value.bytes().all(|byte| byte.is_ascii_graphic())
     });
     // llama.cpp and OpenRouter report output modalities.
-    let writes = |what: &str| {
+    let outputs = |modality: &str| {
         let kinds = model["architecture"]["output_modalities"].as_array()?;
-        Some(kinds.iter().any(|kind| kind == what))
+        Some(kinds.iter().any(|kind| kind == modality))
     };
     // Most servers do not report the model type. The name then decides, for requests that name no model.
     let lower = name.to_ascii_lowercase();
-    let embeds = model["type"] == "embeddings"
-        || writes("embeddings").unwrap_or_else(|| lower.contains("embed"));
-    let reranks = lower.contains("rerank") || lower.contains("cross-encoder");
+    let is_embedder = model["type"] == "embeddings"
+        || outputs("embeddings").unwrap_or_else(|| lower.contains("embed"));
+    let is_reranker = lower.contains("rerank") || lower.contains("cross-encoder");
     Some(ServerModelInfo {
         name: name.to_owned(),
-        parameters: number(&"/meta/n_params"),
+        parameters: positive_number(&"/meta/n_params"),
         quantization: quantization.map(str::to_owned),
         context_length: context.and_then(|tokens| tokens.try_into().ok()),
-        forms: enabled_request_kinds(&[
-            (InferenceRequestKind::Chat, !embeds && !reranks && writes("text").unwrap_or(true)),
-            (InferenceRequestKind::Embedding, embeds && !reranks),
-            (InferenceRequestKind::Rerank, reranks),
-            (InferenceRequestKind::Decision, writes("decisions").unwrap_or(false)),
+        request_kinds: enabled_request_kinds(&[
+            (
+                InferenceRequestKind::Chat,
+                !is_embedder && !is_reranker && outputs("text").unwrap_or(true),
+            ),
+            (InferenceRequestKind::Embedding, is_embedder && !is_reranker),
+            (InferenceRequestKind::Rerank, is_reranker),
+            (InferenceRequestKind::Decision, outputs("decisions").unwrap_or(false)),
         ]),
-        // Only LM Studio reports this. A single-model server has its model loaded, but not all servers are such.
+        // Only LM Studio reports the load state. It cannot be assumed for other servers, which may load on demand.
         is_loaded: model["state"] == "loaded",
         supports_tools: model["capabilities"]
             .as_array()
-            .is_none_or(|known| known.iter().any(|word| word == "tool_use")),
+            .is_none_or(|capabilities| capabilities.iter().any(|value| value == "tool_use")),
         // LM Studio reports this through the type; other servers reveal it by rejecting a request.
         supports_images: model["type"] != "llm",
 
@@ -99,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_model_is_what_its_server_says() {
+    fn model_metadata_is_parsed_for_each_server_type() {
         let list = br#"{"object":"list","data":[
             {"id":"Qwen/Qwen2.5-7B-Instruct","object":"model","owned_by":"vllm","max_model_len":32768},
             {"id":"m.gguf","meta":{"n_ctx_train":2048,"n_params":1100048384,"n_vocab":32000}},
@@ -111,7 +115,7 @@ mod tests {
         let models = parse_model_list(list).unwrap();
         let model = |name: &str| ServerModelInfo {
             name: name.into(),
-            forms: vec![InferenceRequestKind::Chat, InferenceRequestKind::Completion],
+            request_kinds: vec![InferenceRequestKind::Chat, InferenceRequestKind::Completion],
             supports_tools: true,
             supports_images: true,
             ..ServerModelInfo::default()
@@ -137,10 +141,13 @@ mod tests {
                 },
                 // A name says nothing of size or quantization.
                 ServerModelInfo {
-                    forms: vec![InferenceRequestKind::Embedding],
+                    request_kinds: vec![InferenceRequestKind::Embedding],
                     ..model("embedder-70b-8k-q4")
                 },
-                ServerModelInfo { forms: vec![InferenceRequestKind::Decision], ..model("julia-1") },
+                ServerModelInfo {
+                    request_kinds: vec![InferenceRequestKind::Decision],
+                    ..model("julia-1")
+                },
             ]
         );
     }
@@ -154,9 +161,10 @@ mod tests {
     }
 
     #[test]
-    fn a_list_is_bounded() {
-        let many: Vec<_> = (0..1000).map(|n| serde_json::json!({ "id": n.to_string() })).collect();
-        let json = serde_json::json!({ "data": many }).to_string();
+    fn model_list_is_truncated_to_limit() {
+        let entries: Vec<_> =
+            (0..1000).map(|n| serde_json::json!({ "id": n.to_string() })).collect();
+        let json = serde_json::json!({ "data": entries }).to_string();
         assert_eq!(parse_model_list(json.as_bytes()).unwrap().len(), MODELS_MAX);
     }
 }

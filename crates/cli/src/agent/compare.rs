@@ -20,9 +20,9 @@ impl Guest for Agent {
         }
         let [input, answers] =
             ["input", "answers"].map(|key| storage::get(key).unwrap_or_default());
-        let (places, question) =
+        let (nodes, question) =
             input.split_once(' ').ok_or("invalid input: expected NODE,NODE PROMPT")?;
-        let places: Vec<&str> = places.split(',').collect();
+        let nodes: Vec<&str> = nodes.split(',').collect();
         let mut answers: AnswersPerNode = serde_json::from_str(&answers).unwrap_or_default();
         match event {
             Event::Start(_) => {}
@@ -31,29 +31,29 @@ impl Guest for Agent {
             _ => return Ok(Next::Wait),
         }
         storage::set("answers", Some(&json!(answers).to_string()));
-        Ok(match places.get(answers.len()) {
-            Some(place) => Next::Go(place.to_string()),
-            None => Next::Done(format_answer_comparison(&places, &answers)),
+        Ok(match nodes.get(answers.len()) {
+            Some(node) => Next::Go(node.to_string()),
+            None => Next::Done(format_answer_comparison(&nodes, &answers)),
         })
     }
 }
 
 fn format_answer_comparison(node_names: &[&str], answers: &AnswersPerNode) -> String {
-    let (mut report, mut before) = (String::new(), Vec::new());
-    for (place, answer) in node_names.iter().zip(answers) {
+    let (mut report, mut previous) = (String::new(), Vec::new());
+    for (node, answer) in node_names.iter().zip(answers) {
         match answer {
-            None => report += &format!("{place}: (no answer; see the log)\n"),
+            None => report += &format!("{node}: (no answer; see the log)\n"),
             Some(answer) => {
-                report += &format!("{place}: {}\n", answer.trim());
+                report += &format!("{node}: {}\n", answer.trim());
                 let words =
                     answer.split(|c: char| !c.is_alphanumeric()).filter(|it| !it.is_empty());
                 let words: BTreeSet<String> = words.map(str::to_lowercase).collect();
-                for (other, theirs) in &before {
-                    let percent = 100 * words.intersection(theirs).count()
-                        / words.union(theirs).count().max(1);
+                for (other, other_words) in &previous {
+                    let percent = 100 * words.intersection(other_words).count()
+                        / words.union(other_words).count().max(1);
                     report += &format!("  shares {percent}% of the words with {other}\n");
                 }
-                before.push((place, words));
+                previous.push((node, words));
             }
         }
     }

@@ -11,7 +11,7 @@ struct Agent;
 impl Guest for Agent {
     fn handle(event: Event) -> Result<Next, String> {
         let text = match event {
-            Event::Message(letter) => letter.text,
+            Event::Message(message) => message.text,
             Event::Call(call) => {
                 let arguments: Value = call.arguments.parse().unwrap_or_default();
                 arguments["text"].as_str().ok_or("missing string argument: text")?.to_owned()

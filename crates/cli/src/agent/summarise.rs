@@ -16,9 +16,9 @@ impl Guest for Agent {
     fn handle(event: Event) -> Result<Next, String> {
         match event {
             Event::Start(input) => {
-                let (folder, place) = input.split_once(' ').unwrap_or((&input, "home"));
+                let (folder, node) = input.split_once(' ').unwrap_or((&input, "home"));
                 storage::set("folder", Some(folder));
-                Ok(Next::Go(place.to_owned()))
+                Ok(Next::Go(node.to_owned()))
             }
             Event::Arrived(_) | Event::Timer => summarise_next_file(),
             Event::TripFailed(reason) => Err(reason),
@@ -31,11 +31,11 @@ impl Guest for Agent {
 fn summarise_next_file() -> Result<Next, String> {
     let [folder, last, mut summary] =
         ["folder", "last", "summary"].map(|key| storage::get(key).unwrap_or_default());
-    let mut left = files::paths(&folder)?;
-    left.retain(|path| *path > last);
-    let Some(path) = left.first() else { return Ok(Next::Done(summary)) };
+    let mut remaining = files::paths(&folder)?;
+    remaining.retain(|path| *path > last);
+    let Some(path) = remaining.first() else { return Ok(Next::Done(summary)) };
     if summary.lines().count() == FILES_MAX {
-        return Ok(Next::Done(format!("{summary}{} more files were not read", left.len())));
+        return Ok(Next::Done(format!("{summary}{} more files were not read", remaining.len())));
     }
     let line = files::read(&folder, path).and_then(|text| {
         let text: String = text.chars().take(CHARS_MAX).collect();

@@ -9,7 +9,7 @@ use roxmltree::{Document, Node};
 wit_bindgen::generate!();
 export!(Agent);
 
-const PAUSE_SECONDS: u32 = 900;
+const POLL_INTERVAL_SECONDS: u32 = 900;
 
 struct Agent;
 
@@ -24,7 +24,7 @@ impl Guest for Agent {
         if let Err(reason) = poll_feed() {
             storage::log(&reason);
         }
-        Ok(Next::Sleep(PAUSE_SECONDS))
+        Ok(Next::Sleep(POLL_INTERVAL_SECONDS))
     }
 }
 

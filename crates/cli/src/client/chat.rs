@@ -101,9 +101,9 @@ impl NodeClient {
         let (url, body) =
             (self.root_url("v1/chat/completions"), Self::chat_request(model, messages));
         match self.open_event_stream(url, &body, LOAD_TIMEOUT).await {
-            Err(CliError::Refused { status, body }) => {
+            Err(CliError::ErrorResponse { status, body }) => {
                 let error = OpenAiEvent::deserialize(&body).ok().and_then(|it| it.error);
-                Err(CliError::Refused {
+                Err(CliError::ErrorResponse {
                     status,
                     body: error.map_or(body, OpenAiError::into_node_api_error_json),
                 })
@@ -142,7 +142,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_is_forgotten_first_and_the_question_never() {
+    fn oldest_pair_is_dropped_but_system_and_last_user_message_are_kept() {
         let message = ChatMessage::new;
         let (system, last) = (message("system", "s"), message("user", "last"));
         let mut messages = vec![system.clone(), message("user", "a"), message("assistant", "b")];

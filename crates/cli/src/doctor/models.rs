@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use bizra_backends::edge::catalogue::ModelScanner;
 use bizra_backends::edge::llama_server::LlamaServerSettings;
+use bizra_backends::edge::scanner::ModelScanner;
 use bizra_backends::models::load_catalogue;
 use bizra_domain::embedding::Embed;
 use bizra_domain::hardware::{
@@ -31,12 +31,12 @@ pub(super) fn check_engine(config: &bizra_config::Config) -> DoctorFinding {
             "built-in; llama.cpp uses the GPU and runs every GGUF model: bizra engine install";
         return DoctorFinding::ok(check, text);
     };
-    let shown = program.display();
+    let display_path = program.display();
     if find_executable(&program).is_some() {
-        return DoctorFinding::ok(check, format!("llama.cpp at {shown}"));
+        return DoctorFinding::ok(check, format!("llama.cpp at {display_path}"));
     }
     let remedy = "run bizra engine install, or set inference.edge.engine to auto".to_owned();
-    DoctorFinding::fail(check, format!("{shown} not found"), remedy)
+    DoctorFinding::fail(check, format!("{display_path} not found"), remedy)
 }
 
 /// Checks that each model configured to run on the node itself fits in memory. If none is configured, checks the node's
@@ -47,20 +47,20 @@ pub(super) fn check_edge_models(
     machine: &MachineResources,
     has_server_models: bool,
 ) -> Vec<DoctorFinding> {
-    let named =
+    let primary =
         config.model.iter().map(|path| check_model_file(path, "inference.edge.model", machine));
-    let further =
+    let additional =
         config.models.iter().map(|path| check_model_file(path, "inference.edge.models", machine));
-    let findings: Vec<DoctorFinding> = named.chain(further).collect();
+    let findings: Vec<DoctorFinding> = primary.chain(additional).collect();
     if !findings.is_empty() {
         return findings;
     }
     let server = LlamaServerSettings::from_config(config, data_dir).map(Arc::new);
-    let found = ModelScanner::new(vec![DEMO], Some(data_dir.to_owned())).scan(server.as_ref());
-    let unusable = found.iter().filter_map(|model| model.header.as_ref().err());
+    let models = ModelScanner::new(vec![DEMO], Some(data_dir.to_owned())).scan(server.as_ref());
+    let unusable = models.iter().filter_map(|model| model.header.as_ref().err());
     let mut findings: Vec<_> =
         unusable.map(|reason| DoctorFinding::warn("model", reason.as_str(), None)).collect();
-    if let Some(ModelSource::Path(path)) = found.first().map(|model| &model.source) {
+    if let Some(ModelSource::Path(path)) = models.first().map(|model| &model.source) {
         findings.push(check_model_file(path, "the models directory", machine));
         return findings;
     }
@@ -77,23 +77,23 @@ pub(super) fn check_edge_models(
 
 fn check_model_file(path: &Path, config_key: &str, machine: &MachineResources) -> DoctorFinding {
     let check = "model";
-    let shown = path.display();
+    let display_path = path.display();
     let size = match std::fs::metadata(path) {
         Ok(metadata) if metadata.is_file() => {
             FileSetFingerprint::for_model(path).map_or(metadata.len(), |it| it.total_bytes())
         }
         Ok(_) => {
             let remedy = format!("specify a model file in {config_key}");
-            return DoctorFinding::fail(check, format!("{shown} is not a file"), remedy);
+            return DoctorFinding::fail(check, format!("{display_path} is not a file"), remedy);
         }
         Err(error) => {
             let remedy = format!("add the file, or change {config_key}");
-            return DoctorFinding::fail(check, format!("{shown}: {error}"), remedy);
+            return DoctorFinding::fail(check, format!("{display_path}: {error}"), remedy);
         }
     };
     let needed = estimate_memory_from_file_size(size);
     let text = format!(
-        "{shown} is {} and needs up to {} of memory",
+        "{display_path} is {} and needs up to {} of memory",
         format_bytes(size),
         format_bytes(needed)
     );
@@ -116,13 +116,13 @@ fn check_model_file(path: &Path, config_key: &str, machine: &MachineResources) -
 /// Checks the embedding model by loading it completely, as a node does.
 pub(super) async fn check_embedding_model(config: &bizra_config::EmbeddingConfig) -> DoctorFinding {
     let check = "embedding";
-    let Some(folder) = config.model.clone() else {
+    let Some(dir) = config.model.clone() else {
         let text = "memory uses a pulled embedding model if there is one; to get one: bizra models pull all-minilm";
         return DoctorFinding::ok(check, text);
     };
     let remedy =
         "put an embedding model in that directory, or leave embedding.model empty".to_owned();
-    match tokio::task::spawn_blocking(move || InProcessBertEmbedder::load(&folder)).await {
+    match tokio::task::spawn_blocking(move || InProcessBertEmbedder::load(&dir)).await {
         Ok(Ok(embedder)) => DoctorFinding::ok(check, embedder.id().to_string()),
         Ok(Err(error)) => DoctorFinding::fail(check, error.to_string(), remedy),
         Err(error) => DoctorFinding::fail(check, error.to_string(), remedy),
@@ -137,17 +137,21 @@ pub(super) fn check_max_model_size(machine: &MachineResources) -> DoctorFinding 
             let text = "cannot estimate a model size: memory or CPU count is unknown";
             DoctorFinding::warn(check, text, None)
         }
-        Some(LargestRunnableModel { weights: None, .. }) => {
+        Some(LargestRunnableModel { parameter_count: None, .. }) => {
             let text = format!(
                 "only the built-in demo fits; the smallest common model size needs {}",
                 format_bytes(estimate_model_memory_bytes(MODEL_SIZES[0]))
             );
             DoctorFinding::warn(check, text, "free memory, or raise its limit".to_owned())
         }
-        Some(LargestRunnableModel { weights: Some(weights), bound, tokens_per_second }) => {
-            let reason = match bound {
+        Some(LargestRunnableModel {
+            parameter_count: Some(weights),
+            limited_by,
+            tokens_per_second,
+        }) => {
+            let reason = match limited_by {
                 LimitingResource::Memory => "a larger one does not fit in memory",
-                LimitingResource::Processors => "a larger one would be slow on these processors",
+                LimitingResource::Cpu => "a larger one would be slow on these processors",
                 LimitingResource::None => "larger sizes are uncommon",
             };
             let text = format!(
@@ -169,21 +173,23 @@ pub(super) fn recommend_model(
     machine: &MachineResources,
     memory: ModelMemoryBudget,
 ) -> Option<DoctorFinding> {
-    let known = machine.gpus.iter().flatten().filter_map(|gpu| gpu.memory).sum();
-    let on_gpu = memory.gpu_bytes.max(known) / 4 * 3;
-    let on_cpu = largest_runnable_model(machine)
-        .and_then(|it| it.weights)
+    let detected_gpu_bytes = machine.gpus.iter().flatten().filter_map(|gpu| gpu.memory).sum();
+    let gpu_budget_bytes = memory.gpu_bytes.max(detected_gpu_bytes) / 4 * 3;
+    let cpu_budget_bytes = largest_runnable_model(machine)
+        .and_then(|it| it.parameter_count)
         .map_or(0, estimate_4bit_model_bytes);
     let catalogue = load_catalogue(config.inference.models.catalogue.as_deref()).ok()?;
-    let entry = catalogue.recommend_for_size_limit(on_gpu.max(on_cpu.min(memory.ram_bytes)))?;
-    let has_unknown_gpu = on_gpu == 0 && machine.gpus.as_ref().is_some_and(|gpus| !gpus.is_empty());
-    let more = if has_unknown_gpu {
+    let entry = catalogue
+        .recommend_for_size_limit(gpu_budget_bytes.max(cpu_budget_bytes.min(memory.ram_bytes)))?;
+    let has_unknown_gpu =
+        gpu_budget_bytes == 0 && machine.gpus.as_ref().is_some_and(|gpus| !gpus.is_empty());
+    let gpu_hint = if has_unknown_gpu {
         "; after bizra engine install the GPU's memory counts too"
     } else {
         ""
     };
     let text = format!(
-        "bizra models pull {} (about {}{}){more}",
+        "bizra models pull {} (about {}{}){gpu_hint}",
         entry.name,
         format_bytes(entry.download_bytes()),
         if entry.tried { "" } else { ", not tested by this project" }
@@ -243,25 +249,25 @@ mod tests {
     }
 
     #[test]
-    fn the_advice_names_size_need_and_reason() {
+    fn recommendation_states_model_size_memory_and_limiting_resource() {
         let finding = check_max_model_size(&machine(16));
         let text = "up to 3 billion parameters at 4 bits, using 3.1 GB with a full context, at about \
                     8 tokens/s; a larger one would be slow on these processors";
-        assert_eq!((finding.state, finding.text.as_str()), (Severity::Ok, text));
+        assert_eq!((finding.severity, finding.text.as_str()), (Severity::Ok, text));
         assert!(check_max_model_size(&machine(0)).text.contains("only the built-in demo fits"));
-        assert_eq!(check_max_model_size(&MachineResources::default()).state, Severity::Warn);
+        assert_eq!(check_max_model_size(&MachineResources::default()).severity, Severity::Warn);
         assert!(recommend_tier(&machine(16), false, 0).text.starts_with("edge"));
         assert!(recommend_tier(&machine(16), true, 0).text.starts_with("local"));
-        let idle = MachineResources {
+        let with_gpu = MachineResources {
             gpus: Some(vec![Gpu { name: "AMD".into(), memory: None }]),
             ..machine(16)
         };
         assert!(
-            recommend_tier(&idle, false, 0)
+            recommend_tier(&with_gpu, false, 0)
                 .remedy
                 .is_some_and(|remedy| remedy.contains("engine install"))
         );
-        assert_eq!(recommend_tier(&idle, true, 0).state, Severity::Ok);
+        assert_eq!(recommend_tier(&with_gpu, true, 0).severity, Severity::Ok);
         assert_eq!(tier_recommendation_json(&machine(16), false)["edge"]["bound_by"], "processors");
         assert_eq!(
             tier_recommendation_json(&MachineResources::default(), true)["edge"],
@@ -270,33 +276,38 @@ mod tests {
     }
 
     #[test]
-    fn a_model_that_is_missing_fails_and_one_too_large_warns() {
+    fn missing_model_fails_and_oversized_model_warns() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("model.gguf");
         let config = bizra_config::EdgeConfig {
             model: Some(path.clone()),
             ..bizra_config::EdgeConfig::default()
         };
-        let state =
-            |config: &bizra_config::EdgeConfig, machine: &MachineResources, is_served: bool| {
-                check_edge_models(config, dir.path(), machine, is_served)
-                    .iter()
-                    .map(|finding| finding.state)
-                    .collect::<Vec<_>>()
-            };
-        assert_eq!(state(&config, &machine(16), false), [Severity::Fail]);
+        let severities = |config: &bizra_config::EdgeConfig,
+                          machine: &MachineResources,
+                          has_server_models: bool| {
+            check_edge_models(config, dir.path(), machine, has_server_models)
+                .iter()
+                .map(|finding| finding.severity)
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(severities(&config, &machine(16), false), [Severity::Fail]);
         std::fs::File::create(&path).unwrap().set_len(4_000_000_000).unwrap();
         for (machine, expected) in [
             (machine(16), Severity::Ok),
             (machine(4), Severity::Warn),
             (MachineResources::default(), Severity::Warn),
         ] {
-            assert_eq!(state(&config, &machine, false), [expected]);
+            assert_eq!(severities(&config, &machine, false), [expected]);
         }
-        let further = bizra_config::EdgeConfig { models: vec!["/absent.gguf".into()], ..config };
-        assert_eq!(state(&further, &machine(16), true), [Severity::Ok, Severity::Fail]);
+        let with_extra_model =
+            bizra_config::EdgeConfig { models: vec!["/absent.gguf".into()], ..config };
+        assert_eq!(
+            severities(&with_extra_model, &machine(16), true),
+            [Severity::Ok, Severity::Fail]
+        );
         let built_in = bizra_config::EdgeConfig::default();
-        assert_eq!(state(&built_in, &machine(4), false), [Severity::Warn]);
-        assert_eq!(state(&built_in, &machine(4), true), [Severity::Ok]);
+        assert_eq!(severities(&built_in, &machine(4), false), [Severity::Warn]);
+        assert_eq!(severities(&built_in, &machine(4), true), [Severity::Ok]);
     }
 }

@@ -15,15 +15,15 @@ pub(super) fn diagnose_federation_network(status: &FederationStatus) -> Vec<Doct
         let remedy = "bizra invite prints the command to run on the other machine".to_owned();
         return vec![DoctorFinding::warn("network", "this node is not in a federation", remedy)];
     }
-    let listens = format_cell(&status.listen_addrs);
-    let own = if status.connected && !listens.is_empty() {
-        DoctorFinding::ok("network", format!("this node listens on {listens}"))
+    let listen_addrs = format_cell(&status.listen_addrs);
+    let local_finding = if status.connected && !listen_addrs.is_empty() {
+        DoctorFinding::ok("network", format!("this node listens on {listen_addrs}"))
     } else {
         let remedy = "check this machine's network connection and the node's log".to_owned();
         DoctorFinding::fail("network", "other machines cannot reach this node", remedy)
     };
     let peers = status.peer_list.iter().map(diagnose_peer);
-    std::iter::once(own).chain(report_lan_peers(&status.nearby)).chain(peers).collect()
+    std::iter::once(local_finding).chain(report_lan_peers(&status.nearby)).chain(peers).collect()
 }
 
 /// Lists the peers discovered on the local network, or returns `None` if there are none.
@@ -41,7 +41,7 @@ fn diagnose_peer(peer: &Peer) -> DoctorFinding {
     use PeerUnavailableReason::{NoAnswer, NoRoute, NothingListens, OtherNode};
     let (name, note) = (format_cell(&peer.name), format_cell(&peer.note));
     if peer.state != "alive" {
-        let remedy = match peer.trouble {
+        let remedy = match peer.unavailable_reason {
             Some(NothingListens) => {
                 "start a node there; if one is running at a new address, it will reconnect by itself"
             }
@@ -56,9 +56,9 @@ fn diagnose_peer(peer: &Peer) -> DoctorFinding {
         };
         return DoctorFinding::fail("member", format!("{name}: {note}"), remedy.to_owned());
     }
-    let ahead = peer.clock_ahead_ms.unwrap_or_default();
-    if ahead.unsigned_abs() > CLOCK_SKEW_MS_MAX {
-        let text = format!("{name}: its clock differs by {} s", ahead / 1000);
+    let skew_ms = peer.clock_ahead_ms.unwrap_or_default();
+    if skew_ms.unsigned_abs() > CLOCK_SKEW_MS_MAX {
+        let text = format!("{name}: its clock differs by {} s", skew_ms / 1000);
         let remedy = "set both clocks, for example with: timedatectl set-ntp true".to_owned();
         return DoctorFinding::fail("member", text, remedy);
     }
@@ -72,14 +72,18 @@ fn diagnose_peer(peer: &Peer) -> DoctorFinding {
         let remedy = "hole punching failed; forward the port in one router and set gossip.advertise, or use a VPN";
         return DoctorFinding::warn("member", text, remedy.to_owned());
     }
-    let own = concat!("bizra-omega/", env!("CARGO_PKG_VERSION"));
+    let local_version = concat!("bizra-omega/", env!("CARGO_PKG_VERSION"));
     let version = format_cell(&peer.agent_version);
     let text = format!("{name}: RTT {} ms, at {}", format_cell(&peer.rtt_ms), peer.address);
-    if version == own {
+    if version == local_version {
         return DoctorFinding::ok("member", text);
     }
     let remedy = "run the same version on all machines".to_owned();
-    DoctorFinding::warn("member", format!("{text}; it runs {version}, this one {own}"), remedy)
+    DoctorFinding::warn(
+        "member",
+        format!("{text}; it runs {version}, this one {local_version}"),
+        remedy,
+    )
 }
 
 #[cfg(test)]
@@ -91,39 +95,40 @@ mod tests {
 
     #[test]
     fn each_cause_has_a_remedy() {
-        let found = |fields: Value| {
+        let diagnose = |fields: Value| {
             let mut peer = json!({
                 "name": "attic", "role": "member", "node_id": "", "address": "", "models": [], "blocked": false,
                 "relayed": false, "last_seen": 0, "bad_answers": 0, "checked_answers": 0, "foreign_answers": 0,
             });
             peer.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
-            let found = diagnose_peer(&serde_json::from_value(peer).unwrap());
-            (found.state, found.remedy.unwrap_or_default())
+            let finding = diagnose_peer(&serde_json::from_value(peer).unwrap());
+            (finding.severity, finding.remedy.unwrap_or_default())
         };
         let version = concat!("bizra-omega/", env!("CARGO_PKG_VERSION"));
         let alive = json!({
             "state": "alive", "clock_ahead_ms": 3, "agent_version": version, "backend": "peer-1",
         });
-        assert_eq!(found(alive.clone()), (Severity::Ok, String::new()));
-        let mut late = alive.clone();
-        late["clock_ahead_ms"] = json!(-90_000);
+        assert_eq!(diagnose(alive.clone()), (Severity::Ok, String::new()));
+        let mut skewed = alive.clone();
+        skewed["clock_ahead_ms"] = json!(-90_000);
         let mut relayed = alive.clone();
         relayed["relayed"] = json!(true);
-        assert_eq!(found(relayed).0, Severity::Warn);
-        let mut old = alive;
-        old["agent_version"] = json!("bizra-omega/0.0.1");
-        assert_eq!(found(old).0, Severity::Warn);
-        let away = |trouble: PeerUnavailableReason| json!({ "state": "dead", "trouble": trouble });
-        for (peer, way) in [
-            (late, "clock"),
-            (away(PeerUnavailableReason::NothingListens), "start a node"),
-            (away(PeerUnavailableReason::NoAnswer), "port"),
-            (away(PeerUnavailableReason::NoRoute), "same network"),
-            (away(PeerUnavailableReason::OtherNode), "another machine"),
-            (away(PeerUnavailableReason::Refuses), "run on that machine"),
+        assert_eq!(diagnose(relayed).0, Severity::Warn);
+        let mut outdated = alive;
+        outdated["agent_version"] = json!("bizra-omega/0.0.1");
+        assert_eq!(diagnose(outdated).0, Severity::Warn);
+        let dead_peer =
+            |reason: PeerUnavailableReason| json!({ "state": "dead", "trouble": reason });
+        for (peer, expected) in [
+            (skewed, "clock"),
+            (dead_peer(PeerUnavailableReason::NothingListens), "start a node"),
+            (dead_peer(PeerUnavailableReason::NoAnswer), "port"),
+            (dead_peer(PeerUnavailableReason::NoRoute), "same network"),
+            (dead_peer(PeerUnavailableReason::OtherNode), "another machine"),
+            (dead_peer(PeerUnavailableReason::Refuses), "run on that machine"),
         ] {
-            let (state, remedy) = found(peer);
-            assert!(state == Severity::Fail && remedy.contains(way), "{remedy}");
+            let (severity, remedy) = diagnose(peer);
+            assert!(severity == Severity::Fail && remedy.contains(expected), "{remedy}");
         }
     }
 

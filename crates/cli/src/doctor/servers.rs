@@ -26,17 +26,17 @@ enum ServerProbeStatus {
 
 /// Lists the models of all configured servers concurrently, as a node does.
 pub(super) async fn probe_model_servers(config: &InferenceConfig) -> Vec<ProbedModelServer> {
-    let look = async |configured: ConfiguredServer| {
-        let sight = match configured.client() {
+    let probe = async |configured: ConfiguredServer| {
+        let status = match configured.client() {
             Err(error) => ServerProbeStatus::Misconfigured(error),
             Ok(client) => match client.models(&[]).await {
                 Ok(models) => ServerProbeStatus::Reachable(models.len()),
                 Err(error) => ServerProbeStatus::Unavailable(error.to_string()),
             },
         };
-        ProbedModelServer { configured, status: sight }
+        ProbedModelServer { configured, status }
     };
-    join_all(ConfiguredServer::all_from_config(config).into_iter().map(look)).await
+    join_all(ConfiguredServer::all_from_config(config).into_iter().map(probe)).await
 }
 
 /// Whether a separate model server of the `local` tier, such as Ollama, is reachable and has at least one model.
@@ -55,8 +55,8 @@ impl ProbedModelServer {
         let check = if self.is_local_tier() { "tier local" } else { "tier pool" };
         let ConfiguredServer { kind, name, section, config } = &self.configured;
         // The unnamed server is the default one, which needs no configuration.
-        let is_first = config.name.is_empty();
-        let who = if is_first { kind.display_name() } else { name };
+        let is_default = config.name.is_empty();
+        let label = if is_default { kind.display_name() } else { name };
         let url = &config.url;
         match &self.status {
             ServerProbeStatus::Reachable(0) => {
@@ -66,7 +66,7 @@ impl ProbedModelServer {
                 };
                 DoctorFinding::warn(
                     check,
-                    format!("{who} is reachable at {url} but has no models"),
+                    format!("{label} is reachable at {url} but has no models"),
                     remedy.to_owned(),
                 )
             }
@@ -74,12 +74,12 @@ impl ProbedModelServer {
                 let noun = if *models == 1 { "model" } else { "models" };
                 DoctorFinding::ok(
                     check,
-                    format!("{who} is reachable at {url} with {models} {noun}"),
+                    format!("{label} is reachable at {url} with {models} {noun}"),
                 )
             }
             ServerProbeStatus::Unavailable(reason) => {
-                let text = format!("{who} at {url} is unavailable: {reason}");
-                let remedy = match is_first {
+                let text = format!("{label} at {url} is unavailable: {reason}");
+                let remedy = match is_default {
                     true => "optional: start it, or point OLLAMA_HOST to another one".to_owned(),
                     false => format!("start it, or remove it from {section}"),
                 };
@@ -105,22 +105,23 @@ mod tests {
     use super::*;
     use crate::doctor::Severity;
 
-    /// Answers one request with `body`, or accepts none.
-    fn server(body: Option<&'static str>) -> (String, Option<JoinHandle<String>>) {
+    /// Starts a server that answers one request with `body`; its thread returns the request. With `None`, nothing
+    /// listens at the URL.
+    fn spawn_mock_server(body: Option<&'static str>) -> (String, Option<JoinHandle<String>>) {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let served = body.map(|body| {
+        let handle = body.map(|body| {
             std::thread::spawn(move || {
                 let (mut stream, _) = listener.accept().unwrap();
                 let mut request = [0; 4096];
-                let read = stream.read(&mut request).unwrap();
+                let bytes_read = stream.read(&mut request).unwrap();
                 let head = "HTTP/1.1 200 OK\r\nconnection: close\r\ncontent-length";
-                let answer = format!("{head}: {}\r\n\r\n{body}", body.len());
-                stream.write_all(answer.as_bytes()).unwrap();
-                String::from_utf8_lossy(&request[..read]).into_owned()
+                let response = format!("{head}: {}\r\n\r\n{body}", body.len());
+                stream.write_all(response.as_bytes()).unwrap();
+                String::from_utf8_lossy(&request[..bytes_read]).into_owned()
             })
         });
-        (url, served)
+        (url, handle)
     }
 
     #[tokio::test]
@@ -130,44 +131,47 @@ mod tests {
             (Some("{}"), "Ollama at URL is unavailable: sent an invalid response"),
             (None, "Ollama at URL is unavailable: cannot be reached"),
         ] {
-            let (url, served) = server(body);
+            let (url, handle) = spawn_mock_server(body);
             let mut config = InferenceConfig::default();
             config.ollama.url.clone_from(&url);
             let servers = probe_model_servers(&config).await;
             let finding = servers[0].to_finding();
             assert!(finding.text.starts_with(&expected.replace("URL", &url)), "{finding:?}");
-            assert_eq!(finding.state, Severity::Warn);
+            assert_eq!(finding.severity, Severity::Warn);
             assert!(!any_local_tier_server_has_models(&servers));
-            if let Some(served) = served {
-                served.join().unwrap();
+            if let Some(handle) = handle {
+                handle.join().unwrap();
             }
         }
     }
 
     #[tokio::test]
-    async fn every_server_is_asked_with_its_key_and_in_its_tier() {
-        let (url, served) = server(Some("{\"data\":[{\"id\":\"a\"}]}"));
-        let (absent, _) = server(None);
-        let other = |name: &str, url: &str| ModelServerConfig {
+    async fn each_server_is_probed_with_its_api_key_and_reported_by_tier() {
+        let (url, handle) = spawn_mock_server(Some("{\"data\":[{\"id\":\"a\"}]}"));
+        let (unreachable_url, _) = spawn_mock_server(None);
+        let server_config = |name: &str, url: &str| ModelServerConfig {
             name: name.into(),
             url: url.into(),
             ..ModelServerConfig::default()
         };
         let mut config = InferenceConfig::default();
-        config.ollama.url.clone_from(&absent);
+        config.ollama.url.clone_from(&unreachable_url);
         config.openai = vec![
             ModelServerConfig {
                 api_key: bizra_config::ModelServerApiKey::new("sesame"),
-                ..other("one", &url)
+                ..server_config("one", &url)
             },
-            ModelServerConfig { tier: ServerTier::Pool, ..other("two", &absent) },
-            ModelServerConfig { api_key_file: Some("/absent.key".into()), ..other("three", &url) },
+            ModelServerConfig { tier: ServerTier::Pool, ..server_config("two", &unreachable_url) },
+            ModelServerConfig {
+                api_key_file: Some("/absent.key".into()),
+                ..server_config("three", &url)
+            },
         ];
         let servers = probe_model_servers(&config).await;
-        let told: Vec<_> = servers.iter().map(|server| server.to_finding()).collect();
-        assert!(served.unwrap().join().unwrap().contains("Bearer sesame"));
+        let findings: Vec<_> = servers.iter().map(|server| server.to_finding()).collect();
+        assert!(handle.unwrap().join().unwrap().contains("Bearer sesame"));
         assert!(any_local_tier_server_has_models(&servers));
-        let states: Vec<_> = told.iter().map(|it| (it.check, it.state)).collect();
+        let severities: Vec<_> = findings.iter().map(|it| (it.check, it.severity)).collect();
         let [local, pool] = ["tier local", "tier pool"];
         let expected = [
             (local, Severity::Warn),
@@ -175,9 +179,13 @@ mod tests {
             (pool, Severity::Warn),
             (local, Severity::Fail),
         ];
-        assert_eq!(states, expected);
-        assert_eq!(told[1].text, format!("openai-one is reachable at {url} with 1 model"));
-        assert!(told[2].remedy.as_ref().unwrap().contains("inference.openai[1]"));
-        assert!(told[3].text.starts_with("inference.openai[2].api_key_file: "), "{:?}", told[3]);
+        assert_eq!(severities, expected);
+        assert_eq!(findings[1].text, format!("openai-one is reachable at {url} with 1 model"));
+        assert!(findings[2].remedy.as_ref().unwrap().contains("inference.openai[1]"));
+        assert!(
+            findings[3].text.starts_with("inference.openai[2].api_key_file: "),
+            "{:?}",
+            findings[3]
+        );
     }
 }

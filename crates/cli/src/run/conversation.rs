@@ -24,25 +24,25 @@ pub(super) struct Conversation {
     /// Every user message, each followed by its answer.
     turns: Vec<ChatMessage>,
     /// Number of leading `turns` that no longer fit the context window.
-    dropped: usize,
+    dropped_turns: usize,
     /// JSON request and signed response of the latest answer; `None` if there is none or it was interrupted.
     last_signed: Option<(Value, Value)>,
 }
 
 impl Conversation {
     pub(super) fn new(client: NodeClient, model: String, system: Option<String>) -> Self {
-        Self { client, model, system, turns: Vec::new(), dropped: 0, last_signed: None }
+        Self { client, model, system, turns: Vec::new(), dropped_turns: 0, last_signed: None }
     }
 
     /// Forgets all messages except the system prompt.
     pub(super) fn clear(&mut self) {
-        (self.turns, self.dropped, self.last_signed) = (Vec::new(), 0, None);
+        (self.turns, self.dropped_turns, self.last_signed) = (Vec::new(), 0, None);
     }
 
     /// Switches the chat to another model. Old messages that did not fit the previous model's context window are sent
     /// again.
     pub(super) fn switch_model(&mut self, model: String) {
-        (self.model, self.dropped) = (model, 0);
+        (self.model, self.dropped_turns) = (model, 0);
     }
 
     fn messages_from(&self, first_turn_index: usize) -> Vec<ChatMessage> {
@@ -61,39 +61,39 @@ impl Conversation {
         output: &mut CommandOutputStreams<'_>,
     ) -> Result<Option<&Value>, CliError> {
         let question = ChatMessage::new("user", prompt);
-        let mut messages = self.messages_from(self.dropped);
+        let mut messages = self.messages_from(self.dropped_turns);
         messages.push(question.clone());
-        let (mut text, count) = (String::new(), messages.len());
-        let answering = async {
+        let (mut text, initial_len) = (String::new(), messages.len());
+        let generation = async {
             loop {
                 match self.stream_answer(&messages, &mut text, output).await {
                     Err(error)
                         if error.code() == CONTEXT_LENGTH_EXCEEDED
                             && drop_oldest_message_pair(&mut messages) => {}
-                    answered => return answered,
+                    result => return result,
                 }
             }
         };
-        let answered = tokio::select! {
-            answered = answering => answered.map(Some),
+        let result = tokio::select! {
+            result = generation => result.map(Some),
             interrupted = tokio::signal::ctrl_c() => interrupted.map(|()| None).map_err(CliError::from),
         };
         if !(output.is_json || text.is_empty() || text.ends_with('\n')) {
             writeln!(output.out)?;
         }
-        let answered = answered?;
-        if messages.len() < count {
-            self.dropped += count - messages.len();
+        let answer = result?;
+        if messages.len() < initial_len {
+            self.dropped_turns += initial_len - messages.len();
             writeln!(output.errors, "(The oldest messages no longer fit the model's context.)")?;
         }
-        if answered.as_ref().is_some_and(|(_, is_truncated)| *is_truncated) {
+        if answer.as_ref().is_some_and(|(_, is_truncated)| *is_truncated) {
             writeln!(output.errors, "(Truncated at the token limit.)")?;
         }
         if !text.is_empty() {
             self.turns.extend([question, ChatMessage::new("assistant", &text)]);
         }
         let request = NodeClient::chat_request(&self.model, &messages);
-        self.last_signed = answered.map(|(response, _)| (request, response));
+        self.last_signed = answer.map(|(response, _)| (request, response));
         Ok(self.last_signed.as_ref().map(|(_, response)| response))
     }
 
@@ -106,18 +106,18 @@ impl Conversation {
     ) -> Result<(Value, bool), CliError> {
         let mut spinner = Some(Spinner::start("Waiting for the model"));
         let mut answer = self.client.chat(&self.model, messages).await?;
-        let shows_reasoning = !output.is_json && stderr().is_terminal();
+        let should_show_reasoning = !output.is_json && stderr().is_terminal();
         let (mut reasoning, mut is_truncated) = (String::new(), false);
         loop {
             let chunk = answer.next().await?;
-            if shows_reasoning && !chunk.reasoning.is_empty() {
+            if should_show_reasoning && !chunk.reasoning.is_empty() {
                 drop(spinner.take());
-                // Dim, and not on standard output, which gets only the answer.
+                // Print reasoning dimmed on standard error, because standard output gets only the answer.
                 write!(output.errors, "\x1b[2m{}\x1b[0m", escape_multiline_text(&chunk.reasoning))?;
             }
             if !output.is_json && !chunk.text.is_empty() {
                 drop(spinner.take());
-                if shows_reasoning && text.is_empty() && !reasoning.is_empty() {
+                if should_show_reasoning && text.is_empty() && !reasoning.is_empty() {
                     writeln!(output.errors, "\n")?;
                 }
                 write!(output.out, "{}", escape_multiline_text(&chunk.text))?;
@@ -143,15 +143,15 @@ impl Conversation {
         let content = if file.extension().is_some_and(|it| it == "json") {
             format_terminal_safe_json(&json!({ "model": self.model, "messages": messages }), true)
         } else {
-            let section = |it: &ChatMessage| format!("## {}\n\n{}\n\n", it.role, it.content);
-            escape_multiline_text(&messages.iter().map(section).collect::<String>())
+            let format_section = |it: &ChatMessage| format!("## {}\n\n{}\n\n", it.role, it.content);
+            escape_multiline_text(&messages.iter().map(format_section).collect::<String>())
         };
         Ok(private_file::write_new(file, content.as_bytes())?)
     }
 
     /// Verifies the last answer on this machine and prints the result. Writes the answer with its proofs (a bundle) to
     /// `bundle_path`, if given.
-    pub(super) async fn prove(
+    pub(super) async fn verify_last_answer(
         &self,
         bundle_path: Option<&Path>,
         output: &mut CommandOutputStreams<'_>,

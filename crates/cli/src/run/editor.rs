@@ -18,7 +18,7 @@ const HISTORY_FILE: &str = "chat-history";
 const HISTORY_ENTRIES_MAX: usize = 1000;
 
 /// Delimiter of a multi-line block.
-const QUOTES: &str = "\"\"\"";
+const TRIPLE_QUOTES: &str = "\"\"\"";
 
 /// Output of the chat's `/help` command. The command names at the start of its lines are also used for tab completion.
 pub(super) const HELP: &str = "\
@@ -59,11 +59,12 @@ impl LineEditor {
 
     /// Reads one input, which may span several lines; `None` after Ctrl-D. Ctrl-C discards what was typed.
     pub(super) async fn read(mut self) -> io::Result<Option<(Self, String)>> {
-        // Off the runtime's only thread, which must notice when the node closes an idle connection.
-        let reading = tokio::task::spawn_blocking(move || {
+        // Read on a blocking thread, so that the single-threaded runtime still notices when the node closes an idle
+        // connection.
+        let task = tokio::task::spawn_blocking(move || {
             Ok(self.read_blocking()?.map(|input| (self, input)))
         });
-        reading.await?
+        task.await?
     }
 
     fn read_blocking(&mut self) -> io::Result<Option<String>> {
@@ -103,14 +104,15 @@ pub(super) fn split_command(input: &str) -> Option<(&str, &str)> {
 
 /// Removes the triple quotes (`"""`) that enclose a multi-line message. Other text is returned unchanged.
 pub(super) fn strip_triple_quotes(text: &str) -> &str {
-    let block = text.trim().strip_prefix(QUOTES).and_then(|it| it.strip_suffix(QUOTES));
+    let block =
+        text.trim().strip_prefix(TRIPLE_QUOTES).and_then(|it| it.strip_suffix(TRIPLE_QUOTES));
     block.unwrap_or(text).trim_start_matches('\n').trim_end()
 }
 
 /// Whether a message, or a command's argument, starts with `"""` and does not close it.
 fn has_unclosed_triple_quotes(input: &str) -> bool {
     let text = split_command(input).map_or(input.trim_start(), |(_, argument)| argument);
-    text.strip_prefix(QUOTES).is_some_and(|rest| !rest.contains(QUOTES))
+    text.strip_prefix(TRIPLE_QUOTES).is_some_and(|rest| !rest.contains(TRIPLE_QUOTES))
 }
 
 /// Helper for the rustyline line editor that completes slash commands and detects unfinished multi-line input.

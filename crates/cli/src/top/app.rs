@@ -82,7 +82,7 @@ pub(super) enum UiAction {
 
 #[derive(Debug, Default)]
 pub(super) struct Dashboard {
-    pub(super) view: DashboardTab,
+    pub(super) tab: DashboardTab,
     pub(super) dialog: Option<Dialog>,
     /// Status message about the user's last action, shown until the next key press.
     pub(super) notice: String,
@@ -96,7 +96,7 @@ pub(super) struct Dashboard {
     pub(super) health: Option<Health>,
     pub(super) models: Vec<DiscoveredModel>,
     pub(super) backends: Vec<BackendStatus>,
-    pub(super) machines: Option<PeerListResponse>,
+    pub(super) peers: Option<PeerListResponse>,
     /// Health check latencies, newest first; `None` for a failed check.
     pub(super) latencies: VecDeque<Option<Duration>>,
     /// Requests served per second between the last two health checks.
@@ -105,9 +105,9 @@ pub(super) struct Dashboard {
 
     pub(super) tree: ActorTreeView,
     tree_updated_at: Option<Instant>,
-    pub(super) selected: String,
+    pub(super) selected_actor: String,
     pub(super) table: TableState,
-    pub(super) has_details: bool,
+    pub(super) shows_details: bool,
     /// Text field for filtering actors by name; `None` unless it is being edited.
     pub(super) search: Option<LineInput>,
 
@@ -147,14 +147,14 @@ impl Dashboard {
                 self.connection_error = Some(error.to_text());
                 self.record_latency(None);
             }
-            NodeUpdate::Polled(response, time) => {
+            NodeUpdate::Polled(response, latency) => {
                 self.connection_error = None;
                 match response {
-                    Ok(PolledResponse::Health(health)) => self.update_health(health, time),
+                    Ok(PolledResponse::Health(health)) => self.update_health(health, latency),
                     Ok(PolledResponse::Actors(tree)) => self.update_actors(tree),
                     Ok(PolledResponse::Models(list)) => self.models = list.models,
                     Ok(PolledResponse::Backends(list)) => self.backends = list.backends,
-                    Ok(PolledResponse::Machines(list)) => self.machines = Some(list),
+                    Ok(PolledResponse::Peers(list)) => self.peers = Some(list),
                     Err(error) => self.notice = error.to_text(),
                 }
             }
@@ -163,11 +163,12 @@ impl Dashboard {
 
     fn update_health(&mut self, health: Health, latency: Duration) {
         let (now, served) = (Instant::now(), health.requests_served);
-        let before = self.health_updated_at.replace(now).zip(self.health.replace(health));
-        if let Some((then, before)) = before {
+        let previous = self.health_updated_at.replace(now).zip(self.health.replace(health));
+        if let Some((previous_at, previous)) = previous {
             // The counter resets when the node restarts.
-            let more = served.checked_sub(before.requests_served).unwrap_or(served);
-            self.request_rate = more as f64 / now.duration_since(then).as_secs_f64().max(0.001);
+            let delta = served.checked_sub(previous.requests_served).unwrap_or(served);
+            self.request_rate =
+                delta as f64 / now.duration_since(previous_at).as_secs_f64().max(0.001);
         }
         self.record_latency(Some(latency));
     }
@@ -179,8 +180,8 @@ impl Dashboard {
 
     fn update_actors(&mut self, ActorTree { actors }: ActorTree) {
         let now = Instant::now();
-        let before = self.tree_updated_at.replace(now);
-        self.tree.replace_actors(actors, now.duration_since(before.unwrap_or(now)));
+        let previous_at = self.tree_updated_at.replace(now);
+        self.tree.replace_actors(actors, now.duration_since(previous_at.unwrap_or(now)));
     }
 
     /// Shows the result of a fault injection, or prompts for the API token if authentication failed.
@@ -217,7 +218,7 @@ impl Dashboard {
 
     /// Returns the text field that has the focus, if any.
     fn focused_input(&mut self) -> Option<&mut LineInput> {
-        match (&mut self.dialog, self.view) {
+        match (&mut self.dialog, self.tab) {
             (Some(Dialog::Token { input, .. }), _) => Some(input),
             (Some(_), _) => None,
             (None, DashboardTab::Chat) => Some(&mut self.draft),
@@ -228,10 +229,10 @@ impl Dashboard {
 
     fn handle_key(&mut self, key: KeyEvent) -> Option<UiAction> {
         self.notice.clear();
-        let is_control = key.modifiers.contains(KeyModifiers::CONTROL);
-        if is_control && key.code == KeyCode::Char('c') {
-            let is_answering = self.view == DashboardTab::Chat && self.chat.is_streaming();
-            return Some(if is_answering {
+        let is_ctrl_pressed = key.modifiers.contains(KeyModifiers::CONTROL);
+        if is_ctrl_pressed && key.code == KeyCode::Char('c') {
+            let is_streaming = self.tab == DashboardTab::Chat && self.chat.is_streaming();
+            return Some(if is_streaming {
                 self.cancel_streaming_answer()
             } else {
                 UiAction::Quit
@@ -243,19 +244,22 @@ impl Dashboard {
         match key.code {
             KeyCode::F(1) => self.dialog = Some(Dialog::Help),
             KeyCode::F(10) => return Some(UiAction::Quit),
-            KeyCode::Tab => self.view = self.view.advance_by(1),
-            KeyCode::BackTab => self.view = self.view.advance_by(DashboardTab::ALL.len() - 1),
-            _ if self.view == DashboardTab::Chat => return self.handle_chat_key(key, is_control),
-            _ if self.view == DashboardTab::Actors && self.search.is_some() => {
+            KeyCode::Tab => self.tab = self.tab.advance_by(1),
+            KeyCode::BackTab => self.tab = self.tab.advance_by(DashboardTab::ALL.len() - 1),
+            _ if self.tab == DashboardTab::Chat => {
+                return self.handle_chat_key(key, is_ctrl_pressed);
+            }
+            _ if self.tab == DashboardTab::Actors && self.search.is_some() => {
                 self.handle_search_key(key)
             }
-            _ if self.view == DashboardTab::Actors && self.handle_actors_key(key, is_control) => {}
+            _ if self.tab == DashboardTab::Actors
+                && self.handle_actors_key(key, is_ctrl_pressed) => {}
             KeyCode::Char('q') => return Some(UiAction::Quit),
             KeyCode::Char('?' | 'h') => self.dialog = Some(Dialog::Help),
             KeyCode::Char(digit @ '1'..='5') => {
-                self.view = DashboardTab::default().advance_by(digit as usize - '1' as usize);
+                self.tab = DashboardTab::default().advance_by(digit as usize - '1' as usize);
             }
-            code if self.view == DashboardTab::Log => apply_scroll_key(&mut self.log_scroll, code),
+            code if self.tab == DashboardTab::Log => apply_scroll_key(&mut self.log_scroll, code),
             _ => {}
         }
         None
@@ -298,11 +302,12 @@ impl Dashboard {
     /// Handles a key press in the actors view. Returns `false` if the key is not bound there.
     fn handle_actors_key(&mut self, key: KeyEvent, is_ctrl_pressed: bool) -> bool {
         let rows = self.tree.rows();
-        let at = rows.iter().position(|row| row.actor.name == self.selected).unwrap_or_default();
-        let row = rows.get(at);
+        let index =
+            rows.iter().position(|row| row.actor.name == self.selected_actor).unwrap_or_default();
+        let row = rows.get(index);
         let name = row.map(|row| row.actor.name.clone()).unwrap_or_default();
         let last = rows.len().saturating_sub(1);
-        let to = match key.code {
+        let new_index = match key.code {
             KeyCode::F(9) if row.is_some() => {
                 self.dialog = Some(Dialog::ConfirmFault(name));
                 return true;
@@ -311,10 +316,10 @@ impl Dashboard {
                 self.dialog = Some(Dialog::ConfirmFault(name));
                 return true;
             }
-            KeyCode::Up | KeyCode::Char('k') => at.saturating_sub(1),
-            KeyCode::Down | KeyCode::Char('j') => at + 1,
-            KeyCode::PageUp => at.saturating_sub(PAGE_LINES),
-            KeyCode::PageDown => at + PAGE_LINES,
+            KeyCode::Up | KeyCode::Char('k') => index.saturating_sub(1),
+            KeyCode::Down | KeyCode::Char('j') => index + 1,
+            KeyCode::PageUp => index.saturating_sub(PAGE_LINES),
+            KeyCode::PageDown => index + PAGE_LINES,
             KeyCode::Home | KeyCode::Char('g') => 0,
             KeyCode::End | KeyCode::Char('G') => last,
             KeyCode::Char(' ' | '+' | '-') | KeyCode::Left | KeyCode::Right => {
@@ -325,11 +330,11 @@ impl Dashboard {
                 return true;
             }
             KeyCode::Enter => {
-                self.has_details = !self.has_details;
+                self.shows_details = !self.shows_details;
                 return true;
             }
             KeyCode::Esc => {
-                self.has_details = false;
+                self.shows_details = false;
                 self.tree.search.clear();
                 return true;
             }
@@ -344,8 +349,8 @@ impl Dashboard {
             }
             _ => return false,
         };
-        if let Some(row) = rows.get(to.min(last)) {
-            self.selected = row.actor.name.clone();
+        if let Some(row) = rows.get(new_index.min(last)) {
+            self.selected_actor = row.actor.name.clone();
         }
         true
     }
@@ -355,7 +360,7 @@ impl Dashboard {
             KeyCode::Esc if self.chat.is_streaming() => {
                 return Some(self.cancel_streaming_answer());
             }
-            KeyCode::Esc => self.view = DashboardTab::Node,
+            KeyCode::Esc => self.tab = DashboardTab::Node,
             KeyCode::Enter => {
                 if self.draft.text.trim().is_empty() || self.chat.is_streaming() {
                     return None;
@@ -388,7 +393,7 @@ impl Dashboard {
         let mut names = self.models.iter().filter(|it| it.available).map(|it| it.name.clone());
         match &self.model {
             None => names.next(),
-            Some(present) => names.skip_while(|name| name != present).nth(1),
+            Some(current) => names.skip_while(|name| name != current).nth(1),
         }
     }
 }
@@ -407,5 +412,5 @@ fn apply_scroll_key(lines_from_bottom: &mut usize, code: KeyCode) {
 }
 
 fn is_auth_error(error: &CliError) -> bool {
-    matches!(error, CliError::Refused { status: 401, .. } | CliError::Token(_))
+    matches!(error, CliError::ErrorResponse { status: 401, .. } | CliError::Token(_))
 }

@@ -53,7 +53,7 @@ pub(super) enum ChatStreamPayload {
 /// Chat request that is ready to be sent.
 #[derive(Debug)]
 pub(super) struct ChatSubmission {
-    number: u64,
+    request_number: u64,
     model: String,
     messages: Vec<ChatMessage>,
 }
@@ -62,7 +62,7 @@ pub(super) struct ChatSubmission {
 pub(super) struct ChatTabState {
     pub(super) messages: Vec<ChatEntry>,
     /// Sequence number of the latest request, used to discard late events of earlier ones.
-    number: u64,
+    request_number: u64,
 }
 
 impl ChatTabState {
@@ -73,23 +73,23 @@ impl ChatTabState {
     /// Appends a user message and an empty answer, and returns the request to send.
     pub(super) fn submit(&mut self, text: String, model: &str) -> ChatSubmission {
         self.messages.push(ChatEntry { is_user: true, text, status: ChatAnswerStatus::Pending });
-        let is_whole = |at: usize| match self.messages.get(at + 1) {
+        let should_send = |index: usize| match self.messages.get(index + 1) {
             // Omit failed turns: a rejected message would get the next request rejected too.
-            Some(answer) if self.messages[at].is_user => is_usable_as_chat_history(answer),
-            _ => self.messages[at].is_user || is_usable_as_chat_history(&self.messages[at]),
+            Some(answer) if self.messages[index].is_user => is_usable_as_chat_history(answer),
+            _ => self.messages[index].is_user || is_usable_as_chat_history(&self.messages[index]),
         };
-        let messages = (0..self.messages.len()).filter(|at| is_whole(*at)).map(|at| {
-            let ChatEntry { is_user: is_question, text, .. } = &self.messages[at];
-            ChatMessage::new(if *is_question { "user" } else { "assistant" }, text)
+        let messages = (0..self.messages.len()).filter(|index| should_send(*index)).map(|index| {
+            let ChatEntry { is_user, text, .. } = &self.messages[index];
+            ChatMessage::new(if *is_user { "user" } else { "assistant" }, text)
         });
         let messages = messages.collect();
-        let empty =
+        let empty_answer =
             ChatEntry { is_user: false, text: String::new(), status: ChatAnswerStatus::Pending };
-        self.messages.push(empty);
+        self.messages.push(empty_answer);
         let surplus = self.messages.len().saturating_sub(MESSAGES_MAX);
         self.messages.drain(..surplus);
-        self.number += 1;
-        ChatSubmission { number: self.number, model: model.to_owned(), messages }
+        self.request_number += 1;
+        ChatSubmission { request_number: self.request_number, model: model.to_owned(), messages }
     }
 
     /// Marks the streaming answer, if any, as stopped.
@@ -105,7 +105,7 @@ impl ChatTabState {
         &mut self,
         ChatStreamEvent(request_number, payload): ChatStreamEvent,
     ) {
-        if request_number != self.number || !self.is_streaming() {
+        if request_number != self.request_number || !self.is_streaming() {
             return;
         }
         let Some(answer) = self.messages.last_mut() else { return };
@@ -141,15 +141,16 @@ fn verify_answer_proof(proof: &Value, text: &str, now: Timestamp) -> (String, bo
         (None, false) => "not valid: the signed text differs".to_owned(),
         (Some(error), _) => format!("not valid: {}", printable::escape_line(error)),
     };
-    let mut said = format!("proof {} {verdict}", show::format_json_for_terminal(&envelope["id"]));
+    let mut summary =
+        format!("proof {} {verdict}", show::format_json_for_terminal(&envelope["id"]));
     let model = show::format_json_for_terminal(&envelope["payload"]["model"]);
     if !model.is_empty() {
-        said.push_str(&format!(", {model}"));
+        summary.push_str(&format!(", {model}"));
     }
     if let Some(speed) = proof["tokens_per_second"].as_f64() {
-        said.push_str(&format!(", {speed:.0} tokens/s"));
+        summary.push_str(&format!(", {speed:.0} tokens/s"));
     }
-    (said, verdict == "valid")
+    (summary, verdict == "valid")
 }
 
 /// Sends a chat request and streams the answer to the channel `events`, dropping the oldest turns if the context window
@@ -159,20 +160,20 @@ pub(super) async fn stream_chat_answer(
     submission: ChatSubmission,
     events: Sender<ChatStreamEvent>,
 ) {
-    let ChatSubmission { number, model, mut messages } = submission;
-    let ended = loop {
-        let streamed = async {
-            stream_chat_attempt(&target.client()?, &model, &messages, number, &events).await
+    let ChatSubmission { request_number, model, mut messages } = submission;
+    let result = loop {
+        let attempt = async {
+            stream_chat_attempt(&target.client()?, &model, &messages, request_number, &events).await
         };
-        match streamed.await {
+        match attempt.await {
             Err(error)
                 if error.code() == CONTEXT_LENGTH_EXCEEDED
                     && drop_oldest_message_pair(&mut messages) => {}
-            ended => break ended,
+            result => break result,
         }
     };
-    let part = ended.map_or_else(ChatStreamPayload::Failed, ChatStreamPayload::Proof);
-    let _ = events.send(ChatStreamEvent(number, part)).await;
+    let payload = result.map_or_else(ChatStreamPayload::Failed, ChatStreamPayload::Proof);
+    let _ = events.send(ChatStreamEvent(request_number, payload)).await;
 }
 
 async fn stream_chat_attempt(
@@ -202,19 +203,20 @@ pub(super) fn wrap_text(text: &str, width: usize) -> Vec<String> {
     for paragraph in text.split('\n') {
         let (mut line, mut columns) = (String::new(), 0);
         // Last break opportunity: the byte offset and column after the last space.
-        let mut gap = None;
-        for letter in Span::raw(paragraph).styled_graphemes(ratatui::style::Style::new()) {
-            let wide = Span::raw(letter.symbol).width();
-            if columns + wide > width && columns > 0 {
-                let (at, before) = gap.take().unwrap_or((line.len(), columns));
-                let rest = line.split_off(at);
+        let mut last_break = None;
+        for grapheme in Span::raw(paragraph).styled_graphemes(ratatui::style::Style::new()) {
+            let grapheme_width = Span::raw(grapheme.symbol).width();
+            if columns + grapheme_width > width && columns > 0 {
+                let (break_offset, break_column) =
+                    last_break.take().unwrap_or((line.len(), columns));
+                let rest = line.split_off(break_offset);
                 lines.push(line.trim_end().to_owned());
-                (line, columns) = (rest, columns - before);
+                (line, columns) = (rest, columns - break_column);
             }
-            line.push_str(letter.symbol);
-            columns += wide;
-            if letter.symbol == " " {
-                gap = Some((line.len(), columns));
+            line.push_str(grapheme.symbol);
+            columns += grapheme_width;
+            if grapheme.symbol == " " {
+                last_break = Some((line.len(), columns));
             }
         }
         lines.push(line);
@@ -230,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lines_break_between_words_and_within_those_that_are_too_long() {
+    fn wrap_text_breaks_at_spaces_and_splits_long_words() {
         assert_eq!(wrap_text("one two three", 8), ["one two", "three"]);
         assert_eq!(wrap_text("one  two", 4), ["one", " two"]);
         assert_eq!(wrap_text("abcdefgh ij", 3), ["abc", "def", "gh", "ij"]);
@@ -242,36 +244,41 @@ mod tests {
     }
 
     #[test]
-    fn a_proof_holds_for_the_text_that_was_signed_and_no_other() {
-        let sealed =
+    fn proof_is_valid_only_for_the_signed_text() {
+        let envelope =
             seal_with_test_key(sample_envelope_draft(json!({ "text": "hi", "model": "m" })));
-        let proof = json!({ "envelope": sealed.to_value(), "tokens_per_second": 41.6 });
+        let proof = json!({ "envelope": envelope.to_value(), "tokens_per_second": 41.6 });
         let now = Timestamp::from_millisecond(NOW_MS).unwrap();
-        let (said, is_valid) = verify_answer_proof(&proof, "hi", now);
-        assert!(is_valid && said.ends_with(" valid, m, 42 tokens/s"), "{said}");
-        let (said, is_valid) = verify_answer_proof(&proof, "ho", now);
-        assert!(!is_valid && said.contains("text differs"), "{said}");
+        let (summary, is_valid) = verify_answer_proof(&proof, "hi", now);
+        assert!(is_valid && summary.ends_with(" valid, m, 42 tokens/s"), "{summary}");
+        let (summary, is_valid) = verify_answer_proof(&proof, "ho", now);
+        assert!(!is_valid && summary.contains("text differs"), "{summary}");
         assert!(!verify_answer_proof(&json!({}), "", now).1);
     }
 
     #[test]
-    fn nothing_late_becomes_part_of_the_next_answer() {
+    fn late_events_of_an_earlier_request_are_ignored() {
         let mut chat = ChatTabState::default();
-        let part =
-            |number, text: &str| ChatStreamEvent(number, ChatStreamPayload::Text(text.to_owned()));
-        assert_eq!(chat.submit("a".to_owned(), "auto").number, 1);
-        chat.apply_stream_event(part(1, "one"));
+        let text_event = |request_number, text: &str| {
+            ChatStreamEvent(request_number, ChatStreamPayload::Text(text.to_owned()))
+        };
+        assert_eq!(chat.submit("a".to_owned(), "auto").request_number, 1);
+        chat.apply_stream_event(text_event(1, "one"));
         chat.stop();
-        chat.apply_stream_event(part(1, "late"));
+        chat.apply_stream_event(text_event(1, "late"));
         let next = chat.submit("b".to_owned(), "auto");
-        assert_eq!(next.messages.len(), 3, "what was stopped is part of the conversation");
-        chat.apply_stream_event(part(1, "late"));
-        chat.apply_stream_event(part(2, "two"));
+        assert_eq!(next.messages.len(), 3, "a stopped turn stays in the history");
+        chat.apply_stream_event(text_event(1, "late"));
+        chat.apply_stream_event(text_event(2, "two"));
         let answers: Vec<_> = chat.messages.iter().map(|it| it.text.as_str()).collect();
         assert_eq!(answers, ["a", "one", "b", "two"]);
-        let refused = CliError::Usage("no".to_owned());
-        chat.apply_stream_event(ChatStreamEvent(2, ChatStreamPayload::Failed(refused)));
+        let error = CliError::Usage("no".to_owned());
+        chat.apply_stream_event(ChatStreamEvent(2, ChatStreamPayload::Failed(error)));
         assert!(!chat.is_streaming());
-        assert_eq!(chat.submit("c".to_owned(), "auto").messages.len(), 3, "a failed one is not");
+        assert_eq!(
+            chat.submit("c".to_owned(), "auto").messages.len(),
+            3,
+            "a failed turn is omitted"
+        );
     }
 }

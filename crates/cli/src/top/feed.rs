@@ -23,7 +23,7 @@ pub(super) enum PolledResponse {
     Actors(ActorTree),
     Models(DiscoveredModelList),
     Backends(Backends),
-    Machines(PeerListResponse),
+    Peers(PeerListResponse),
 }
 
 /// Polling rule for a resource: its path, the interval in seconds, the event topic that triggers an early poll, and the
@@ -41,7 +41,7 @@ const POLL_RULES: [PollRule; 5] = [
     (&["actors"], 2, "actors", |client, it| client.parse(it).map(PolledResponse::Actors)),
     (&["inference", "models"], 10, "models", |client, it| client.parse(it).map(PolledResponse::Models)),
     (&["inference", "backends"], 5, "inference", |client, it| client.parse(it).map(PolledResponse::Backends)),
-    (&["federation", "peers"], 10, "federation", |client, it| client.parse(it).map(PolledResponse::Machines)),
+    (&["federation", "peers"], 10, "federation", |client, it| client.parse(it).map(PolledResponse::Peers)),
 ];
 
 /// Event topics shown in the log view.
@@ -76,11 +76,11 @@ pub(super) async fn stream_node_updates(
     updates: Sender<NodeUpdate>,
 ) {
     while !updates.is_closed() {
-        let followed = match target.client() {
+        let result = match target.client() {
             Ok(client) => forward_updates_until_disconnect(&client, &updates).await,
             Err(error) => Err(error),
         };
-        if let Err(error) = followed {
+        if let Err(error) = result {
             let _ = updates.send(NodeUpdate::Disconnected(error)).await;
         }
         sleep(RECONNECT_BACKOFF).await;
@@ -95,12 +95,12 @@ async fn forward_updates_until_disconnect(
     let mut socket = match timeout(POLL_TIMEOUT, client.subscribe(&TOPICS)).await {
         Ok(Ok(socket)) => Some(socket),
         // The node may be at its WebSocket limit, or a proxy may not support upgrades. Polling alone is enough.
-        Ok(Err(CliError::Refused { status, .. })) if status != 401 => None,
+        Ok(Err(CliError::ErrorResponse { status, .. })) if status != 401 => None,
         Ok(Err(error)) => return Err(error),
         Err(_) => None,
     };
     let _ = updates.send(NodeUpdate::Connected(client.base_url())).await;
-    let mut due = [Instant::now(); POLL_RULES.len()];
+    let mut due_times = [Instant::now(); POLL_RULES.len()];
     while !updates.is_closed() {
         let event = async {
             match &mut socket {
@@ -108,19 +108,19 @@ async fn forward_updates_until_disconnect(
                 None => std::future::pending().await,
             }
         };
-        let next = due.iter().min().copied().unwrap_or_else(Instant::now);
+        let next_due = due_times.iter().min().copied().unwrap_or_else(Instant::now);
         tokio::select! {
             event = event => {
                 let Some(event) = event? else { return Ok(()) };
-                for (due, (_, _, topic, _)) in due.iter_mut().zip(POLL_RULES) {
+                for (due, (_, _, topic, _)) in due_times.iter_mut().zip(POLL_RULES) {
                     if event.topic == topic {
                         *due = (*due).min(Instant::now() + EVENT_DEBOUNCE);
                     }
                 }
                 let _ = updates.send(NodeUpdate::Event(event)).await;
             }
-            () = sleep_until(next) => {
-                for (due, rule @ (_, interval_s, ..)) in due.iter_mut().zip(POLL_RULES) {
+            () = sleep_until(next_due) => {
+                for (due, rule @ (_, interval_s, ..)) in due_times.iter_mut().zip(POLL_RULES) {
                     if *due <= Instant::now() {
                         poll_resource(client, rule, updates).await?;
                         *due = Instant::now() + Duration::from_secs(interval_s);
@@ -137,15 +137,15 @@ async fn poll_resource(
     (path, _, _, parse): PollRule,
     updates: &Sender<NodeUpdate>,
 ) -> Result<(), CliError> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     let NodeResponse { status, body } = client.send(Method::GET, path, None, POLL_TIMEOUT).await?;
     let response = match (status, parse(client, &body)) {
-        (401 | 403, _) => return Err(CliError::Refused { status, body }),
+        (401 | 403, _) => return Err(CliError::ErrorResponse { status, body }),
         // An unhealthy node responds with 503 and a normal health body.
         (200, response) | (503, response @ Ok(PolledResponse::Health(_))) => response,
         // A subsystem is down, which the health status shows. Keep the last data on screen.
         _ => return Ok(()),
     };
-    let _ = updates.send(NodeUpdate::Polled(response, began.elapsed())).await;
+    let _ = updates.send(NodeUpdate::Polled(response, started_at.elapsed())).await;
     Ok(())
 }

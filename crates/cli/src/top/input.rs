@@ -26,18 +26,18 @@ impl LineInput {
 
     /// Applies a readline-style editing key.
     pub(super) fn handle_key(&mut self, key: KeyEvent) {
-        let is_control = key.modifiers.contains(KeyModifiers::CONTROL);
+        let is_ctrl_pressed = key.modifiers.contains(KeyModifiers::CONTROL);
         match key.code {
             KeyCode::Home => self.cursor = 0,
             KeyCode::End => self.cursor = self.text.len(),
-            KeyCode::Char('a') if is_control => self.cursor = 0,
-            KeyCode::Char('e') if is_control => self.cursor = self.text.len(),
-            KeyCode::Char('u') if is_control => self.remove(0, self.cursor),
-            KeyCode::Char('w') if is_control => {
+            KeyCode::Char('a') if is_ctrl_pressed => self.cursor = 0,
+            KeyCode::Char('e') if is_ctrl_pressed => self.cursor = self.text.len(),
+            KeyCode::Char('u') if is_ctrl_pressed => self.remove(0, self.cursor),
+            KeyCode::Char('w') if is_ctrl_pressed => {
                 let word = self.text[..self.cursor].trim_end();
-                self.remove(word.rfind(' ').map_or(0, |blank| blank + 1), self.cursor);
+                self.remove(word.rfind(' ').map_or(0, |space| space + 1), self.cursor);
             }
-            KeyCode::Char(letter) if !is_control => self.insert(letter.encode_utf8(&mut [0; 4])),
+            KeyCode::Char(ch) if !is_ctrl_pressed => self.insert(ch.encode_utf8(&mut [0; 4])),
             KeyCode::Left => self.cursor = self.prev_char_boundary(),
             KeyCode::Right => self.cursor = self.next_char_boundary(),
             KeyCode::Backspace => self.remove(self.prev_char_boundary(), self.cursor),
@@ -52,14 +52,14 @@ impl LineInput {
     }
 
     fn prev_char_boundary(&self) -> usize {
-        self.text[..self.cursor].char_indices().next_back().map_or(0, |(at, _)| at)
+        self.text[..self.cursor].char_indices().next_back().map_or(0, |(offset, _)| offset)
     }
 
     fn next_char_boundary(&self) -> usize {
         self.text[self.cursor..]
             .chars()
             .next()
-            .map_or(self.cursor, |letter| self.cursor + letter.len_utf8())
+            .map_or(self.cursor, |ch| self.cursor + ch.len_utf8())
     }
 
     /// Returns the text, scrolled so that the cursor is within `width` columns, and the cursor's column.
@@ -68,14 +68,14 @@ impl LineInput {
         let (before, after) = (printable::escape_line(before), printable::escape_line(after));
         let columns = |text: &str| Span::raw(text).width();
         // Start with at most one character per column, then drop characters until wide ones fit too.
-        let letters = before.char_indices().rev().take(width.saturating_sub(1));
-        let mut start = letters.last().map_or("", |(at, _)| &before[at..]);
-        while columns(start) >= width.max(1) {
-            let mut letters = start.chars();
-            letters.next();
-            start = letters.as_str();
+        let chars = before.char_indices().rev().take(width.saturating_sub(1));
+        let mut visible_prefix = chars.last().map_or("", |(offset, _)| &before[offset..]);
+        while columns(visible_prefix) >= width.max(1) {
+            let mut chars = visible_prefix.chars();
+            chars.next();
+            visible_prefix = chars.as_str();
         }
-        (format!("{start}{after}"), columns(start))
+        (format!("{visible_prefix}{after}"), columns(visible_prefix))
     }
 }
 
@@ -83,7 +83,7 @@ impl LineInput {
 mod tests {
     use super::*;
 
-    fn typed(keys: &[(KeyCode, KeyModifiers)]) -> LineInput {
+    fn input_after_keys(keys: &[(KeyCode, KeyModifiers)]) -> LineInput {
         let mut input = LineInput::default();
         input.insert("one tw\u{f6}");
         keys.iter()
@@ -92,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_is_edited_as_in_a_shell() {
+    fn readline_keys_edit_the_line() {
         let (none, control) = (KeyModifiers::NONE, KeyModifiers::CONTROL);
         for (keys, expected) in [
             (&[(KeyCode::Backspace, none)][..], "one tw"),
@@ -103,13 +103,13 @@ mod tests {
             (&[(KeyCode::Char('u'), control), (KeyCode::Backspace, none)], ""),
             (&[(KeyCode::Delete, none), (KeyCode::Right, none)], "one tw\u{f6}"),
         ] {
-            assert_eq!(typed(keys).text, expected, "{keys:?}");
+            assert_eq!(input_after_keys(keys).text, expected, "{keys:?}");
         }
     }
 
     #[test]
-    fn the_cursor_is_always_to_be_seen() {
-        let mut input = typed(&[]);
+    fn text_scrolls_to_keep_the_cursor_visible() {
+        let mut input = input_after_keys(&[]);
         assert_eq!(input.visible_text(80), ("one tw\u{f6}".to_owned(), 7));
         assert_eq!(input.visible_text(4), ("tw\u{f6}".to_owned(), 3));
         input.insert("\u{1b}");

@@ -63,17 +63,17 @@ impl ActorTreeView {
     /// Replaces the displayed actors and computes their message rates over `elapsed`, the time since the last update.
     pub(super) fn replace_actors(&mut self, mut actors: Vec<ActorTreeEntry>, elapsed: Duration) {
         add_os_processes_as_child_rows(&mut actors);
-        let before = handled_message_counts(&self.actors);
-        let now = handled_message_counts(&actors);
-        let is_known = !before.is_empty();
+        let previous = handled_message_counts(&self.actors);
+        let current = handled_message_counts(&actors);
+        let has_baseline = !previous.is_empty();
         let rate = |(name, count): (&String, &u64)| {
-            // A new incarnation counts from zero.
-            let more = before.get(name).and_then(|before| count.checked_sub(*before));
+            // The counter resets when the actor restarts.
+            let delta = previous.get(name).and_then(|previous| count.checked_sub(*previous));
             #[expect(clippy::cast_precision_loss, reason = "a rate is rounded anyway")]
-            let rate = more.unwrap_or(*count) as f64 / elapsed.as_secs_f64().max(0.001);
+            let rate = delta.unwrap_or(*count) as f64 / elapsed.as_secs_f64().max(0.001);
             (name.clone(), rate)
         };
-        self.rates = now.iter().filter(|_| is_known).map(rate).collect();
+        self.rates = current.iter().filter(|_| has_baseline).map(rate).collect();
         self.actors = actors;
     }
 
@@ -143,18 +143,18 @@ fn add_os_processes_as_child_rows(actors: &mut [ActorTreeEntry]) {
 
 /// Returns the maximum of `metric` over an actor's subtree, so that a group sorts by its busiest actor.
 fn subtree_max(actor: &ActorTreeEntry, metric: &dyn Fn(&ActorTreeEntry) -> u64) -> u64 {
-    let below = actor.children.iter().map(|it| subtree_max(it, metric));
-    below.fold(metric(actor), u64::max)
+    let child_maxima = actor.children.iter().map(|it| subtree_max(it, metric));
+    child_maxima.fold(metric(actor), u64::max)
 }
 
 /// Returns the total number of handled messages, by actor name.
 fn handled_message_counts(actors: &[ActorTreeEntry]) -> HashMap<String, u64> {
-    let mut all = HashMap::new();
+    let mut counts = HashMap::new();
     for actor in actors {
-        all.insert(actor.name.clone(), actor.handled.iter().map(|kind| kind.count).sum());
-        all.extend(handled_message_counts(&actor.children));
+        counts.insert(actor.name.clone(), actor.handled.iter().map(|kind| kind.count).sum());
+        counts.extend(handled_message_counts(&actor.children));
     }
-    all
+    counts
 }
 
 #[cfg(test)]
@@ -172,23 +172,24 @@ mod tests {
         })
     }
 
-    fn actors(edge: u64) -> Vec<ActorTreeEntry> {
-        let below = json!([actor("edge", 7, edge, json!([])), actor("ollama", 0, 0, json!([]))]);
-        let all = json!([
+    fn actors(edge_handled: u64) -> Vec<ActorTreeEntry> {
+        let children =
+            json!([actor("edge", 7, edge_handled, json!([])), actor("ollama", 0, 0, json!([]))]);
+        let tree = json!([
             actor("identity", 3, 5, json!([])),
-            actor("inference", 0, 0, below),
+            actor("inference", 0, 0, children),
             actor("audit", 0, 5, json!([])),
         ]);
-        serde_json::from_value(all).unwrap()
+        serde_json::from_value(tree).unwrap()
     }
 
-    fn shown(tree: &ActorTreeView) -> String {
+    fn render_rows(tree: &ActorTreeView) -> String {
         let line = |row: &TreeRow<'_>| format!("{}{}", "-".repeat(row.depth), row.actor.name);
         tree.rows().iter().map(line).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
-    fn a_busy_actor_takes_its_group_to_the_top() {
+    fn groups_sort_by_their_busiest_actor() {
         let mut tree = ActorTreeView::default();
         tree.replace_actors(actors(0), Duration::from_secs(1));
         for (order, expected) in [
@@ -197,31 +198,35 @@ mod tests {
             (ActorSortOrder::Queue, "inference -edge -ollama identity audit"),
         ] {
             tree.order = order;
-            assert_eq!(shown(&tree), expected, "{order:?}");
+            assert_eq!(render_rows(&tree), expected, "{order:?}");
         }
         tree.replace_actors(actors(10), Duration::from_secs(2));
         tree.order = ActorSortOrder::Rate;
-        assert_eq!(shown(&tree), "inference -edge -ollama identity audit");
+        assert_eq!(render_rows(&tree), "inference -edge -ollama identity audit");
         assert_eq!(tree.messages_per_second(tree.rows()[1].actor), 5.0);
     }
 
     #[test]
-    fn a_new_incarnation_counts_from_zero() {
+    fn message_rate_handles_counter_reset_after_restart() {
         let mut tree = ActorTreeView::default();
         tree.replace_actors(actors(100), Duration::from_secs(1));
-        assert_eq!(tree.messages_per_second(tree.rows()[2].actor), 0.0, "nobody knows since when");
+        assert_eq!(
+            tree.messages_per_second(tree.rows()[2].actor),
+            0.0,
+            "the first sample has no rate"
+        );
         tree.replace_actors(actors(4), Duration::from_secs(1));
         assert_eq!(tree.messages_per_second(tree.rows()[2].actor), 4.0);
     }
 
     #[test]
-    fn what_is_folded_is_hidden_until_somebody_searches() {
+    fn search_reveals_actors_in_folded_groups() {
         let mut tree = ActorTreeView::default();
         tree.replace_actors(actors(0), Duration::from_secs(1));
         tree.folded.insert("inference".to_owned());
-        assert_eq!(shown(&tree), "identity inference audit");
+        assert_eq!(render_rows(&tree), "identity inference audit");
         tree.search = "edge".to_owned();
-        assert_eq!(shown(&tree), "inference -edge");
+        assert_eq!(render_rows(&tree), "inference -edge");
         tree.search = "nobody".to_owned();
         assert!(tree.rows().is_empty());
     }

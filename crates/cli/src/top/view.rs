@@ -45,7 +45,7 @@ enum StatusColor {
     Good,
     Warn,
     Bad,
-    Quiet,
+    Muted,
 }
 
 fn status_style(app: &Dashboard, status_color: StatusColor) -> Style {
@@ -53,7 +53,7 @@ fn status_style(app: &Dashboard, status_color: StatusColor) -> Style {
         StatusColor::Good => Color::Green,
         StatusColor::Warn => Color::Yellow,
         StatusColor::Bad => Color::Red,
-        StatusColor::Quiet => Color::DarkGray,
+        StatusColor::Muted => Color::DarkGray,
     };
     match (app.is_coloured, status_color) {
         (true, _) => Style::new().fg(colour),
@@ -66,35 +66,35 @@ const BOLD: Style = Style::new().add_modifier(Modifier::BOLD);
 const REVERSED: Style = Style::new().add_modifier(Modifier::REVERSED);
 
 pub(super) fn draw(frame: &mut Frame<'_>, app: &mut Dashboard) {
-    let gone =
+    let error_banner =
         app.connection_error.as_ref().map(|reason| format!("No answer, trying again: {reason}"));
     let width = usize::from(frame.area().width);
-    let gone = gone.map(|text| wrap_text(&text, width)).unwrap_or_default();
-    let gone_height = u16::try_from(gone.len()).unwrap_or(u16::MAX).min(4);
-    let [head, tabs, banner, body, foot] = Layout::vertical([
+    let error_banner = error_banner.map(|text| wrap_text(&text, width)).unwrap_or_default();
+    let banner_height = u16::try_from(error_banner.len()).unwrap_or(u16::MAX).min(4);
+    let [header, tabs, banner, body, footer] = Layout::vertical([
         Constraint::Length(1),
         Constraint::Length(1),
-        Constraint::Length(gone_height),
+        Constraint::Length(banner_height),
         Constraint::Min(0),
         Constraint::Length(1),
     ])
     .areas(frame.area());
-    draw_header(frame, head, app);
-    let tabs_line = DashboardTab::ALL.iter().enumerate().flat_map(|(at, (view, name))| {
-        let style = if *view == app.view { BOLD.patch(REVERSED) } else { Style::new() };
-        [Span::styled(format!(" {} {name} ", at + 1), style), Span::raw(" ")]
+    draw_header(frame, header, app);
+    let tabs_line = DashboardTab::ALL.iter().enumerate().flat_map(|(index, (tab, name))| {
+        let style = if *tab == app.tab { BOLD.patch(REVERSED) } else { Style::new() };
+        [Span::styled(format!(" {} {name} ", index + 1), style), Span::raw(" ")]
     });
     frame.render_widget(Line::from_iter(tabs_line), tabs);
-    let gone = Text::from_iter(gone).style(status_style(app, StatusColor::Bad));
-    frame.render_widget(gone, banner);
-    match app.view {
+    let error_banner = Text::from_iter(error_banner).style(status_style(app, StatusColor::Bad));
+    frame.render_widget(error_banner, banner);
+    match app.tab {
         DashboardTab::Node => draw_node_status(frame, body, app),
         DashboardTab::Actors => draw_actors(frame, body, app),
         DashboardTab::Chat => draw_chat(frame, body, app),
         DashboardTab::Machines => draw_peer_table(frame, body, app),
         DashboardTab::Log => draw_event_log(frame, body, app),
     }
-    draw_footer(frame, foot, app);
+    draw_footer(frame, footer, app);
     draw_dialog(frame, app);
 }
 
@@ -109,8 +109,8 @@ fn draw_header(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
     };
     let left = printable::escape_line(&format!(" bizra {version}  {status}"));
     let right = format!("{} ", printable::escape_line(&app.url));
-    let between = usize::from(area.width).saturating_sub(left.len() + right.len()).max(1);
-    let line = format!("{left}{}{right}", " ".repeat(between));
+    let padding = usize::from(area.width).saturating_sub(left.len() + right.len()).max(1);
+    let line = format!("{left}{}{right}", " ".repeat(padding));
     frame.render_widget(Line::styled(line, REVERSED), area);
 }
 
@@ -119,10 +119,10 @@ fn draw_footer(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
     if !app.notice.is_empty() {
         return frame.render_widget(Line::styled(printable::escape_line(&app.notice), BOLD), area);
     }
-    if let (DashboardTab::Actors, Some(search)) = (app.view, &app.search) {
+    if let (DashboardTab::Actors, Some(search)) = (app.tab, &app.search) {
         return draw_input(frame, area, "Find: ", search, false);
     }
-    let keys: &[(&str, &str)] = match app.view {
+    let keys: &[(&str, &str)] = match app.tab {
         DashboardTab::Node | DashboardTab::Machines => {
             &[("Tab", "next view"), ("?", "help"), ("q", "quit")]
         }
@@ -146,15 +146,15 @@ fn draw_footer(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
         ],
         DashboardTab::Log => &[("PgUp", "scroll"), ("End", "latest"), ("?", "help"), ("q", "quit")],
     };
-    let spans = keys.iter().flat_map(|(key, does)| {
-        [Span::styled(format!(" {key} "), REVERSED), Span::raw(format!(" {does}  "))]
+    let spans = keys.iter().flat_map(|(key, action)| {
+        [Span::styled(format!(" {key} "), REVERSED), Span::raw(format!(" {action}  "))]
     });
     frame.render_widget(Line::from_iter(spans), area);
 }
 
 fn draw_node_status(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
     let Some(health) = &app.health else { return };
-    let tone = match health.status.as_str() {
+    let status_color = match health.status.as_str() {
         "healthy" => StatusColor::Good,
         "degraded" => StatusColor::Warn,
         _ => StatusColor::Bad,
@@ -162,9 +162,12 @@ fn draw_node_status(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
     // The status, then one line per reason.
     let reasons = show::format_health(health);
     let mut lines = Vec::new();
-    for (at, reason) in reasons.lines().enumerate() {
-        let (name, style) =
-            if at == 0 { ("Health", status_style(app, tone)) } else { ("", Style::new()) };
+    for (index, reason) in reasons.lines().enumerate() {
+        let (name, style) = if index == 0 {
+            ("Health", status_style(app, status_color))
+        } else {
+            ("", Style::new())
+        };
         let reason = Span::styled(reason.trim().to_owned(), style);
         lines.push(Line::from(vec![Span::raw(format!("{name:<10}")), reason]));
     }
@@ -173,23 +176,25 @@ fn draw_node_status(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
     let failed_style = if failed > 0 { status_style(app, StatusColor::Bad) } else { Style::new() };
     let failed = Span::styled(format!("{failed} failed"), failed_style);
     lines.push(Line::from(vec![Span::raw(" ".repeat(10)), failed]));
-    let time = match app.latencies.front() {
-        Some(Some(time)) => format!("{:.1} ms", as_millis_f64(*time)),
+    let latency = match app.latencies.front() {
+        Some(Some(latency)) => format!("{:.1} ms", as_millis_f64(*latency)),
         _ => String::new(),
     };
-    lines.push(Line::raw(format!("Latency   {time}")));
+    lines.push(Line::raw(format!("Latency   {latency}")));
     let height = u16::try_from(lines.len()).unwrap_or(u16::MAX);
-    let [facts, _, tables] =
+    let [summary_area, _, tables] =
         Layout::vertical([Constraint::Length(height), Constraint::Length(1), Constraint::Min(0)])
             .areas(area);
-    frame.render_widget(Text::from(lines), facts);
+    frame.render_widget(Text::from(lines), summary_area);
     // Sparkline of recent latencies, scaled to their maximum.
-    let bars = Rect { x: 22, y: facts.bottom().saturating_sub(1), width: area.width, height: 1 };
-    let times = app.latencies.iter().map(|time| time.map(|it| it.as_micros().max(1) as u64));
-    let spark = Sparkline::default().data(times).absent_value_symbol("x");
+    let sparkline_area =
+        Rect { x: 22, y: summary_area.bottom().saturating_sub(1), width: area.width, height: 1 };
+    let latencies_us =
+        app.latencies.iter().map(|latency| latency.map(|it| it.as_micros().max(1) as u64));
+    let sparkline = Sparkline::default().data(latencies_us).absent_value_symbol("x");
     frame.render_widget(
-        spark.absent_value_style(status_style(app, StatusColor::Bad)),
-        bars.intersection(area),
+        sparkline.absent_value_style(status_style(app, StatusColor::Bad)),
+        sparkline_area.intersection(area),
     );
     let models =
         app.models.iter().map(|it| show::row![it.name, it.backend, show::model_state(it), it.note]);
@@ -204,10 +209,10 @@ fn draw_node_status(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
 
 /// Styles table headers in bold: the first line, and each line after an empty one.
 fn bold_headers(text: &str) -> Text<'static> {
-    let mut is_head = true;
+    let mut is_header = true;
     let lines = text.lines().map(|line| {
-        let style = if is_head { BOLD } else { Style::new() };
-        is_head = line.is_empty();
+        let style = if is_header { BOLD } else { Style::new() };
+        is_header = line.is_empty();
         Line::styled(line.to_owned(), style)
     });
     lines.collect()
@@ -215,21 +220,22 @@ fn bold_headers(text: &str) -> Text<'static> {
 
 fn draw_actors(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
     let rows = app.tree.rows();
-    let at = rows.iter().position(|row| row.actor.name == app.selected).unwrap_or_default();
+    let index =
+        rows.iter().position(|row| row.actor.name == app.selected_actor).unwrap_or_default();
     let details =
-        rows.get(at).filter(|_| app.has_details).map(|row| format_actor_details(row.actor));
+        rows.get(index).filter(|_| app.shows_details).map(|row| format_actor_details(row.actor));
     let details = details.unwrap_or_default();
     let height = u16::try_from(details.lines.len()).unwrap_or(u16::MAX).min(area.height / 2);
-    let [list, below] =
+    let [table_area, details_area] =
         Layout::vertical([Constraint::Min(0), Constraint::Length(height)]).areas(area);
-    let shown = rows.iter().map(|row| {
+    let table_rows = rows.iter().map(|row| {
         let ActorTreeEntry { state, restarts, queue_depth, queue_depth_max, .. } = row.actor;
-        let tone = match state.as_str() {
+        let status_color = match state.as_str() {
             "running" => StatusColor::Good,
             "failed" | "stopped" => StatusColor::Bad,
             _ => StatusColor::Warn,
         };
-        let sign = match (row.actor.children.is_empty(), row.is_folded) {
+        let fold_marker = match (row.actor.children.is_empty(), row.is_folded) {
             (true, _) => " ",
             (false, true) => "+",
             (false, false) => "-",
@@ -237,18 +243,18 @@ fn draw_actors(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
         let mark = if row.actor.critical { " *" } else { "" };
         let name = printable::escape_line(&row.actor.name);
         Row::new([
-            Line::raw(format!("{}{sign} {name}{mark}", "  ".repeat(row.depth))),
-            Line::styled(printable::escape_line(state), status_style(app, tone)),
+            Line::raw(format!("{}{fold_marker} {name}{mark}", "  ".repeat(row.depth))),
+            Line::styled(printable::escape_line(state), status_style(app, status_color)),
             Line::raw(row.actor.uptime_seconds.map(show::format_seconds).unwrap_or_default()),
             Line::raw(restarts.to_string()).right_aligned(),
             Line::raw(format!("{queue_depth}/{queue_depth_max}")).right_aligned(),
             Line::raw(format!("{:.1}", app.tree.messages_per_second(row.actor))).right_aligned(),
         ])
     });
-    let heads = ["  ACTOR", "STATE", "UP", "RESTARTS", "QUEUE", "MESSAGES/S"];
-    let heads = heads.iter().enumerate().map(|(at, name)| {
+    let headers = ["  ACTOR", "STATE", "UP", "RESTARTS", "QUEUE", "MESSAGES/S"];
+    let headers = headers.iter().enumerate().map(|(index, name)| {
         let line = Line::raw(*name);
-        if at < 3 { line } else { line.right_aligned() }
+        if index < 3 { line } else { line.right_aligned() }
     });
     let widths = [
         Constraint::Min(22),
@@ -258,29 +264,31 @@ fn draw_actors(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
         Constraint::Length(10),
         Constraint::Length(10),
     ];
-    let table = Table::new(shown, widths).header(Row::new(heads).style(BOLD));
+    let table = Table::new(table_rows, widths).header(Row::new(headers).style(BOLD));
     let mut state = std::mem::take(&mut app.table);
-    state.select(Some(at));
-    frame.render_stateful_widget(table.row_highlight_style(REVERSED), list, &mut state);
-    frame.render_widget(details, below);
-    let remark = match (app.tree.search.as_str(), app.tree.order.name()) {
+    state.select(Some(index));
+    frame.render_stateful_widget(table.row_highlight_style(REVERSED), table_area, &mut state);
+    frame.render_widget(details, details_area);
+    let badge = match (app.tree.search.as_str(), app.tree.order.name()) {
         ("", "start") => String::new(),
         ("", order) => format!(" by {order} "),
         (search, _) => format!(" with {:?} ", printable::escape_line(search)),
     };
     // Placed in an unused part of the header row.
-    let remark = Line::from(Span::styled(remark, REVERSED)).right_aligned();
-    let [_, corner] = Layout::horizontal([Constraint::Length(10), Constraint::Length(20)])
-        .areas(Rect { height: list.height.min(1), ..list });
-    frame.render_widget(remark, corner);
+    let badge = Line::from(Span::styled(badge, REVERSED)).right_aligned();
+    let [_, badge_area] = Layout::horizontal([Constraint::Length(10), Constraint::Length(20)])
+        .areas(Rect { height: table_area.height.min(1), ..table_area });
+    frame.render_widget(badge, badge_area);
     app.table = state;
 }
 
 /// Formats an actor's details: current message, waiting callers, failures and message statistics.
 fn format_actor_details(actor: &ActorTreeEntry) -> Text<'static> {
-    let now = actor.handling.as_deref().map_or("nothing".to_owned(), printable::escape_line);
+    let current_message =
+        actor.handling.as_deref().map_or("nothing".to_owned(), printable::escape_line);
     let name = printable::escape_line(&actor.name);
-    let title = format!("{name}: started {} times, now handles {now}", actor.incarnation);
+    let title =
+        format!("{name}: started {} times, now handles {current_message}", actor.incarnation);
     let mut lines = vec![Line::raw(""), Line::styled(title, BOLD)];
     lines.extend(actor.pid.map(|pid| Line::raw(format!("  process {pid}"))));
     for (caller, calls) in &actor.callers {
@@ -290,9 +298,9 @@ fn format_actor_details(actor: &ActorTreeEntry) -> Text<'static> {
         )));
     }
     for failure in &actor.failures {
-        let at = format_time(failure.at_ms);
+        let time = format_time(failure.at_ms);
         let reason = printable::escape_line(&format!("{}: {}", failure.class, failure.reason));
-        lines.push(Line::raw(format!("  {at} UTC  {reason}")));
+        lines.push(Line::raw(format!("  {time} UTC  {reason}")));
     }
     if actor.failures.is_empty() {
         lines.push(Line::raw("  no failures"));
@@ -300,8 +308,12 @@ fn format_actor_details(actor: &ActorTreeEntry) -> Text<'static> {
     let mut rows = vec![["  MESSAGE", "HANDLED", "MEAN MS"].map(str::to_owned).to_vec()];
     for kind in &actor.handled {
         #[expect(clippy::cast_precision_loss, reason = "a mean is rounded anyway")]
-        let each = kind.seconds * 1000.0 / kind.count.max(1) as f64;
-        rows.push(vec![format!("  {}", kind.kind), kind.count.to_string(), format!("{each:.3}")]);
+        let mean_ms = kind.seconds * 1000.0 / kind.count.max(1) as f64;
+        rows.push(vec![
+            format!("  {}", kind.kind),
+            kind.count.to_string(),
+            format!("{mean_ms:.3}"),
+        ]);
     }
     if rows.len() > 1 {
         lines.extend(bold_headers(&show::format_table(&rows)).lines);
@@ -310,10 +322,10 @@ fn format_actor_details(actor: &ActorTreeEntry) -> Text<'static> {
 }
 
 fn draw_chat(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
-    let [past, model, input] =
+    let [history_area, model_area, input_area] =
         Layout::vertical([Constraint::Min(0), Constraint::Length(1), Constraint::Length(1)])
             .areas(area);
-    let width = usize::from(past.width);
+    let width = usize::from(history_area.width);
     let mut lines: Vec<Line<'_>> = Vec::new();
     for message in &app.chat.messages {
         if message.is_user {
@@ -324,31 +336,35 @@ fn draw_chat(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
         if !message.text.is_empty() {
             lines.extend(wrap_text(&message.text, width).into_iter().map(Line::raw));
         }
-        let (said, tone) = match &message.status {
+        let (status_text, status_color) = match &message.status {
             ChatAnswerStatus::Pending if message.text.is_empty() => {
-                ("thinking", StatusColor::Quiet)
+                ("thinking", StatusColor::Muted)
             }
-            ChatAnswerStatus::Pending => ("", StatusColor::Quiet),
-            ChatAnswerStatus::Complete(said, true) => (said.as_str(), StatusColor::Good),
-            ChatAnswerStatus::Complete(said, false) => (said.as_str(), StatusColor::Bad),
+            ChatAnswerStatus::Pending => ("", StatusColor::Muted),
+            ChatAnswerStatus::Complete(status_text, true) => {
+                (status_text.as_str(), StatusColor::Good)
+            }
+            ChatAnswerStatus::Complete(status_text, false) => {
+                (status_text.as_str(), StatusColor::Bad)
+            }
             ChatAnswerStatus::Stopped => {
                 ("stopped; an incomplete answer has no proof", StatusColor::Warn)
             }
             ChatAnswerStatus::Failed(reason) => (reason.as_str(), StatusColor::Bad),
         };
-        let said = wrap_text(said, width).into_iter();
-        lines.extend(said.map(|line| Line::styled(line, status_style(app, tone))));
+        let status_text = wrap_text(status_text, width).into_iter();
+        lines.extend(status_text.map(|line| Line::styled(line, status_style(app, status_color))));
         lines.push(Line::raw(""));
     }
     if lines.is_empty() {
         lines.push(Line::raw("Models answer on your own machine, and each answer is signed."));
     }
-    let end = visible_lines(lines, usize::from(past.height), &mut app.chat_scroll);
-    frame.render_widget(end, past);
-    let chosen = app.model.as_deref().unwrap_or("any model");
-    let line = format!("{} (^O)", printable::escape_line(chosen));
-    frame.render_widget(Line::styled(line, status_style(app, StatusColor::Quiet)), model);
-    draw_input(frame, input, "> ", &app.draft, false);
+    let visible = visible_lines(lines, usize::from(history_area.height), &mut app.chat_scroll);
+    frame.render_widget(visible, history_area);
+    let model_name = app.model.as_deref().unwrap_or("any model");
+    let line = format!("{} (^O)", printable::escape_line(model_name));
+    frame.render_widget(Line::styled(line, status_style(app, StatusColor::Muted)), model_area);
+    draw_input(frame, input_area, "> ", &app.draft, false);
 }
 
 /// Returns the `height` lines to display at the scroll offset `lines_from_bottom`, and clamps that offset.
@@ -364,7 +380,7 @@ fn visible_lines<'a>(
 }
 
 fn draw_peer_table(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
-    let text = match &app.machines {
+    let text = match &app.peers {
         Some(list) if !list.peers.is_empty() => bold_headers(&federation::format_peer_table(list)),
         _ => Text::raw("This node has no peers. `bizra invite` lets another machine join."),
     };
@@ -376,11 +392,11 @@ fn draw_event_log(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
         return frame.render_widget("No events yet.", area);
     }
     let lines = app.events.iter().rev().map(|event| {
-        let tone = match event.data["what"].as_str() {
+        let status_color = match event.data["what"].as_str() {
             Some("failed" | "refused" | "lost" | "bad_answer") => StatusColor::Bad,
             _ => return Line::raw(format_event(event)),
         };
-        Line::styled(format_event(event), status_style(app, tone))
+        Line::styled(format_event(event), status_style(app, status_color))
     });
     let lines = lines.collect();
     frame.render_widget(visible_lines(lines, usize::from(area.height), &mut app.log_scroll), area);
@@ -389,8 +405,9 @@ fn draw_event_log(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
 /// Formats an event as one line: time, topic, kind and remaining fields.
 fn format_event(event: &EventFrame) -> String {
     let data = event.data.as_object();
-    let rest = data.into_iter().flatten().filter(|(key, value)| *key != "what" && !value.is_null());
-    let rest: Vec<_> = rest
+    let fields =
+        data.into_iter().flatten().filter(|(key, value)| *key != "what" && !value.is_null());
+    let fields: Vec<_> = fields
         .map(|(key, value)| match key.as_str() {
             "name" | "reason" | "id" => show::format_json_for_terminal(value),
             key => {
@@ -402,9 +419,9 @@ fn format_event(event: &EventFrame) -> String {
             }
         })
         .collect();
-    let (at, topic) = (format_time(event.at), printable::escape_line(&event.topic));
-    let what = show::format_json_for_terminal(&event.data["what"]);
-    format!("{at} {topic:<10} {}: {}", what.replace('_', " "), rest.join(", "))
+    let (time, topic) = (format_time(event.at), printable::escape_line(&event.topic));
+    let kind = show::format_json_for_terminal(&event.data["what"]);
+    format!("{time} {topic:<10} {}: {}", kind.replace('_', " "), fields.join(", "))
 }
 
 fn draw_dialog(frame: &mut Frame<'_>, app: &Dashboard) {
@@ -413,44 +430,46 @@ fn draw_dialog(frame: &mut Frame<'_>, app: &Dashboard) {
         Dialog::Help => (" Keys ", HELP.to_owned()),
         Dialog::ConfirmFault(actor) => {
             let actor = printable::escape_line(actor);
-            let who = if actor.contains(':') { "the next request" } else { "its supervisor" };
+            let restarted_by =
+                if actor.contains(':') { "the next request" } else { "its supervisor" };
             (
                 " Make it fail? ",
                 format!(
-                    "{actor} fails, and {who} restarts it.\n\ny: confirm    any other key: cancel"
+                    "{actor} fails, and {restarted_by} restarts it.\n\ny: confirm    any other key: cancel"
                 ),
             )
         }
         Dialog::Token { reason, .. } => {
-            let how = "Run `bizra token` on the node's machine to print it. Esc: skip.";
-            (" API token required ", format!("{}\n{how}\n\n", printable::escape_line(reason)))
+            let hint = "Run `bizra token` on the node's machine to print it. Esc: skip.";
+            (" API token required ", format!("{}\n{hint}\n\n", printable::escape_line(reason)))
         }
     };
     let area = frame.area();
     let width = area.width.min(64);
     let lines = wrap_text(&text, usize::from(width.saturating_sub(4)));
     let height = u16::try_from(lines.len() + 2).unwrap_or(u16::MAX).min(area.height);
-    let place = Rect { x: (area.width - width) / 2, y: (area.height - height) / 2, width, height };
+    let dialog_area =
+        Rect { x: (area.width - width) / 2, y: (area.height - height) / 2, width, height };
     let block = Block::bordered().title(Span::styled(title, BOLD));
-    let inner = block.inner(place);
-    frame.render_widget(Clear, place);
-    frame.render_widget(block, place);
+    let inner = block.inner(dialog_area);
+    frame.render_widget(Clear, dialog_area);
+    frame.render_widget(block, dialog_area);
     let inner = Rect { x: inner.x + 1, width: inner.width.saturating_sub(2), ..inner };
     frame.render_widget(Text::from_iter(lines), inner);
     if let Dialog::Token { input, .. } = dialog {
-        let last = Rect { y: inner.bottom().saturating_sub(1), height: 1, ..inner };
-        draw_input(frame, last, "Token: ", input, true);
+        let input_area = Rect { y: inner.bottom().saturating_sub(1), height: 1, ..inner };
+        draw_input(frame, input_area, "Token: ", input, true);
     }
 }
 
 /// Draws a text field and places the cursor in it.
 fn draw_input(frame: &mut Frame<'_>, area: Rect, label: &str, input: &LineInput, is_secret: bool) {
-    let room = usize::from(area.width).saturating_sub(label.len());
-    let (mut shown, column) = input.visible_text(room);
+    let width = usize::from(area.width).saturating_sub(label.len());
+    let (mut text, column) = input.visible_text(width);
     if is_secret {
-        shown = "*".repeat(shown.chars().count());
+        text = "*".repeat(text.chars().count());
     }
-    frame.render_widget(Line::raw(format!("{label}{shown}")), area);
+    frame.render_widget(Line::raw(format!("{label}{text}")), area);
     let column = u16::try_from(label.len() + column).unwrap_or(u16::MAX);
     let x = area.x.saturating_add(column).min(area.right().saturating_sub(1));
     frame.set_cursor_position(Position { x, y: area.y });
@@ -491,9 +510,9 @@ mod tests {
                 "children": children, "callers": {}, "processes": [],
             })
         };
-        let below = json!([actor("edge", "restarting", json!([]))]);
+        let children = json!([actor("edge", "restarting", json!([]))]);
         let actors =
-            [actor("identity", "running", json!([])), actor("inference", "running", below)];
+            [actor("identity", "running", json!([])), actor("inference", "running", children)];
         let health = json!({
             "status": "degraded", "version": "0.1.0", "uptime_seconds": 90.0, "requests_served": 1234,
             "requests_failed": 2, "inference_ready": true, "reason": "the disk is nearly full",
@@ -507,7 +526,7 @@ mod tests {
             "name": "edge", "in_flight": 1, "queued": 0, "ttft_ms_p50": 12.5, "kind": "edge",
             "tier": "Edge", "breaker": "closed", "parallel": 1,
         });
-        let machine = json!({
+        let peer = json!({
             "name": "attic", "state": "alive", "rtt_ms": 1.5, "models": [MODEL], "role": "admin",
             "node_id": "", "address": "", "blocked": false, "relayed": false, "last_seen": 0,
             "bad_answers": 0, "checked_answers": 0, "foreign_answers": 0,
@@ -521,7 +540,7 @@ mod tests {
             PolledResponse::Actors(from_value(json!({ "actors": actors })).unwrap()),
             PolledResponse::Models(from_value(json!({ "models": [model] })).unwrap()),
             PolledResponse::Backends(from_value(json!({ "backends": [backend] })).unwrap()),
-            PolledResponse::Machines(from_value(json!({ "peers": [machine] })).unwrap()),
+            PolledResponse::Peers(from_value(json!({ "peers": [peer] })).unwrap()),
         ] {
             app.apply_node_update(NodeUpdate::Polled(Ok(response), Duration::from_micros(2100)));
         }
@@ -549,39 +568,39 @@ mod tests {
 
     /// Compares with the committed screens, or writes them with `BIZRA_RENEW_SCREENS=1`.
     #[test]
-    fn every_view_fits_a_small_terminal_and_uses_a_large_one() {
+    fn every_tab_matches_its_snapshot_at_two_sizes() {
         for (width, height) in [(80, 24), (120, 30)] {
-            let mut shown = String::new();
+            let mut snapshot = String::new();
             let mut app = app();
-            for (view, name) in DashboardTab::ALL {
-                app.view = view;
-                app.has_details = true;
+            for (tab, name) in DashboardTab::ALL {
+                app.tab = tab;
+                app.shows_details = true;
                 let screen = screen(&mut app, width, height);
-                shown.push_str(&format!("==== {name}\n{screen}"));
+                snapshot.push_str(&format!("==== {name}\n{screen}"));
             }
-            app.view = DashboardTab::Actors;
+            app.tab = DashboardTab::Actors;
             press(&mut app, KeyCode::F(9));
-            shown.push_str(&format!("==== Question\n{}", screen(&mut app, width, height)));
+            snapshot.push_str(&format!("==== Question\n{}", screen(&mut app, width, height)));
             press(&mut app, KeyCode::Esc);
             press(&mut app, KeyCode::F(1));
-            shown.push_str(&format!("==== Help\n{}", screen(&mut app, width, height)));
-            assert!(shown.chars().all(|c| c == '\n' || !c.is_control()), "{shown}");
+            snapshot.push_str(&format!("==== Help\n{}", screen(&mut app, width, height)));
+            assert!(snapshot.chars().all(|c| c == '\n' || !c.is_control()), "{snapshot}");
             let name = format!("tests/golden/top-{width}x{height}.txt");
             let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
             if std::env::var_os("BIZRA_RENEW_SCREENS").is_some() {
-                std::fs::write(&path, &shown).unwrap();
+                std::fs::write(&path, &snapshot).unwrap();
             }
-            assert_eq!(shown, std::fs::read_to_string(path).unwrap());
+            assert_eq!(snapshot, std::fs::read_to_string(path).unwrap());
         }
     }
 
     #[test]
-    fn no_terminal_is_too_small() {
+    fn extreme_terminal_sizes_do_not_panic() {
         let mut app = app();
         app.apply_node_update(NodeUpdate::Disconnected(CliError::Usage("gone".to_owned())));
         for (width, height) in [(1, 1), (3, 2), (10, 5), (500, 3), (2, 200)] {
-            for (view, _) in DashboardTab::ALL {
-                app.view = view;
+            for (tab, _) in DashboardTab::ALL {
+                app.tab = tab;
                 screen(&mut app, width, height);
                 press(&mut app, KeyCode::F(1));
                 screen(&mut app, width, height);

@@ -34,8 +34,8 @@ pub(crate) fn federation(count: usize) -> (Vec<Arc<NodeKey>>, SignedGenesis) {
 }
 
 /// An operation that is always allowed.
-pub(crate) fn something(number: u64) -> TransactionPayload {
+pub(crate) fn sample_operation(seed: u64) -> TransactionPayload {
     TransactionPayload::Motion(GovernanceMotion::Constitution(domain_separated_digest(
-        &number.to_le_bytes(),
+        &seed.to_le_bytes(),
     )))
 }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// Steps of a consensus round, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum BallotStep {
+pub enum RoundStep {
     /// The proposer broadcasts a block.
     Propose,
     /// Each validator votes on whether it accepts the block.
@@ -16,17 +16,17 @@ pub enum BallotStep {
     Precommit,
 }
 
-/// A Tendermint consensus message: a block proposal or a vote. An honest validator signs one for each height, round and
-/// step.
+/// A Tendermint block proposal or vote, called a *ballot* for short. An honest validator signs at most one for each
+/// height, round and step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Ballot {
+pub struct VoteOrProposal {
     /// Block height, from 1.
     pub height: u64,
     /// Round within the height, from 0.
     pub round: u32,
     /// Step within the round.
-    pub step: BallotStep,
+    pub step: RoundStep,
     /// Block id; `None` is a nil vote.
     pub block: Option<Digest>,
     /// For a re-proposed block: the round in which a quorum prevoted for it.
@@ -35,17 +35,17 @@ pub struct Ballot {
     pub validator: PublicKey,
 }
 
-impl Ballot {
+impl VoteOrProposal {
     /// Height, round and step, which order the ballots of one validator.
-    pub fn height_round_step(&self) -> (u64, u32, BallotStep) {
+    pub fn height_round_step(&self) -> (u64, u32, RoundStep) {
         (self.height, self.round, self.step)
     }
 
     /// Signs this vote or proposal. The signature covers `federation_id`, so it is invalid in any other federation.
-    pub fn sign(self, federation_id: Digest, key: &NodeKey) -> SignedBallot {
-        let signed =
-            key.sign(SignaturePurpose::Ballot, self.signing_text(federation_id).as_bytes());
-        SignedBallot { ballot: self, signature: signed.signature }
+    pub fn sign(self, federation_id: Digest, key: &NodeKey) -> SignedVoteOrProposal {
+        let signed = key
+            .sign(SignaturePurpose::ConsensusMessage, self.signing_text(federation_id).as_bytes());
+        SignedVoteOrProposal { ballot: self, signature: signed.signature }
     }
 
     /// Returns the text that a validator signs for this vote or proposal, such as `FEDERATION precommit 7 0 BLOCK`.
@@ -60,27 +60,27 @@ impl Ballot {
 /// A consensus proposal or vote with its validator's signature, which is not verified yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct SignedBallot {
+pub struct SignedVoteOrProposal {
     /// The proposal or vote.
-    pub ballot: Ballot,
+    pub ballot: VoteOrProposal,
     /// Signature by the ballot's validator.
     pub signature: Signature,
 }
 
-impl SignedBallot {
+impl SignedVoteOrProposal {
     /// Whether the validator's signature is valid for this federation.
     pub fn is_valid(&self, federation_id: Digest) -> bool {
         let statement = self.ballot.signing_text(federation_id);
         self.ballot
             .validator
-            .verify(SignaturePurpose::Ballot, statement.as_bytes(), &self.signature)
+            .verify(SignaturePurpose::ConsensusMessage, statement.as_bytes(), &self.signature)
             .is_ok()
     }
 }
 
 /// Evidence of double signing: two different ballots of one validator for the same height, round and step.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Equivocation(pub SignedBallot, pub SignedBallot);
+pub struct Equivocation(pub SignedVoteOrProposal, pub SignedVoteOrProposal);
 
 impl Equivocation {
     /// Public key of the validator that signed both ballots.

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::{
-    Ballot, BallotStep, ChainError, SignedBallot, Validator, quorum, rule_violation, sha256,
-    to_canonical_json,
+    ChainError, RoundStep, SignedVoteOrProposal, Validator, VoteOrProposal, quorum, rule_violation,
+    sha256, to_canonical_json,
 };
 use crate::federation::{PatternProposal, ProposalOutcome, RecordedProposal};
 use crate::gossip::roster::MEMBERS_MAX;
@@ -52,9 +52,9 @@ pub struct SignedPatternProposal {
 
 impl From<&RecordedProposal> for SignedPatternProposal {
     fn from(record: &RecordedProposal) -> Self {
-        let RecordedProposal { proposer, signature, at_ms, .. } = *record;
-        let (proposal, gates) = (record.proposal.to_json(), record.gates.clone());
-        Self { proposal, proposer, signature, at_ms, gates }
+        let RecordedProposal { proposer, signature, proposed_at_ms, .. } = *record;
+        let (proposal, gates) = (record.proposal.to_json(), record.gate_receipt.clone());
+        Self { proposal, proposer, signature, at_ms: proposed_at_ms, gates }
     }
 }
 
@@ -65,11 +65,11 @@ impl SignedPatternProposal {
     /// When the proposal is invalid, or carries data that gates would not inspect.
     pub fn parse_proposal(&self) -> Result<PatternProposal, ChainError> {
         let proposal = PatternProposal::from_json(&self.proposal).map_err(rule_violation)?;
-        let has = |name: &str| !self.proposal[name].is_null();
-        let is_whole = to_canonical_json(&self.gates)?.len() <= RECEIPT_BYTES_MAX
-            && has("content") == has("content_hash")
+        let has_field = |name: &str| !self.proposal[name].is_null();
+        let is_fully_inspectable = to_canonical_json(&self.gates)?.len() <= RECEIPT_BYTES_MAX
+            && has_field("content") == has_field("content_hash")
             && to_canonical_json(&proposal.to_json())? == to_canonical_json(&self.proposal)?;
-        if is_whole {
+        if is_fully_inspectable {
             Ok(proposal)
         } else {
             Err(rule_violation("the proposal contains data that the gates do not inspect"))
@@ -87,9 +87,9 @@ impl SignedPatternProposal {
             proposal: self.parse_proposal()?,
             proposer: self.proposer,
             signature: self.signature,
-            at_ms: self.at_ms,
+            proposed_at_ms: self.at_ms,
             constitution,
-            gates: self.gates.clone(),
+            gate_receipt: self.gates.clone(),
             outcome: ProposalOutcome::Expired,
         };
         record
@@ -157,9 +157,8 @@ impl Transaction {
 
     pub(super) fn verify(&self, federation_id: Digest) -> Result<(), ChainError> {
         let statement = transaction_signing_bytes(federation_id, self.height, &self.operation)?;
-        let verified =
-            self.author.verify(SignaturePurpose::Transaction, &statement, &self.signature);
-        verified.map_err(|_| ChainError::Signature)
+        let result = self.author.verify(SignaturePurpose::Transaction, &statement, &self.signature);
+        result.map_err(|_| ChainError::Signature)
     }
 
     /// Estimated growth of the chain in bytes: the operation plus 2 KiB for a block's header and votes.
@@ -170,7 +169,7 @@ impl Transaction {
     /// The proposed pattern, if this is a pattern transaction.
     pub fn pattern_proposal(&self) -> Option<&SignedPatternProposal> {
         match &self.operation {
-            TransactionPayload::Pattern(offer) => Some(offer),
+            TransactionPayload::Pattern(proposal) => Some(proposal),
             _ => None,
         }
     }
@@ -182,9 +181,9 @@ fn transaction_signing_bytes(
     operation: &TransactionPayload,
 ) -> Result<Vec<u8>, ChainError> {
     let bytes = to_canonical_json(&(federation_id, height, operation))?;
-    let fits = bytes.len() <= TRANSACTION_BYTES_MAX
+    let is_within_limits = bytes.len() <= TRANSACTION_BYTES_MAX
         && json::parse_with_max_depth(&bytes, DEPTH_MAX).is_ok();
-    if fits { Ok(bytes) } else { Err(ChainError::Malformed) }
+    if is_within_limits { Ok(bytes) } else { Err(ChainError::Malformed) }
 }
 
 /// Block header, whose hash is the block id.
@@ -200,7 +199,8 @@ pub struct BlockHeader {
     /// Timestamp in Unix milliseconds; never earlier than the parent's.
     pub at_ms: i64,
     /// The validator that built the block.
-    pub maker: PublicKey,
+    #[serde(rename = "maker")]
+    pub proposer: PublicKey,
     /// Validator set that votes on the block.
     pub validators: Vec<PublicKey>,
     /// Digest of the constitution (gate configuration) that the block's patterns were checked against.
@@ -250,21 +250,25 @@ impl CommitCertificate {
     /// certificate.
     ///
     /// # Errors
-    /// [`ChainError::Votes`], or [`ChainError::Malformed`].
+    /// [`ChainError::NoQuorum`], or [`ChainError::Malformed`].
     pub fn verify(&self) -> Result<Self, ChainError> {
         let Self { header, round, .. } = self.clone();
-        let (height, block, step) = (header.height, Some(header.id()?), BallotStep::Precommit);
-        let vote = |&validator: &PublicKey| {
-            let (key, vote) = self.votes.get_key_value(&validator.to_hex())?;
-            let ballot = Ballot { height, round, step, block, valid_round: None, validator };
-            let signed = SignedBallot { ballot, signature: Signature::from_hex(vote).ok()? };
-            signed.is_valid(header.federation).then(|| (key.clone(), vote.clone()))
+        let (height, block, step) = (header.height, Some(header.id()?), RoundStep::Precommit);
+        let valid_vote_of = |&validator: &PublicKey| {
+            let (key, signature_hex) = self.votes.get_key_value(&validator.to_hex())?;
+            let ballot =
+                VoteOrProposal { height, round, step, block, valid_round: None, validator };
+            let signed = SignedVoteOrProposal {
+                ballot,
+                signature: Signature::from_hex(signature_hex).ok()?,
+            };
+            signed.is_valid(header.federation).then(|| (key.clone(), signature_hex.clone()))
         };
         let votes: BTreeMap<_, _> =
-            header.validators.iter().take(MEMBERS_MAX).filter_map(vote).collect();
+            header.validators.iter().take(MEMBERS_MAX).filter_map(valid_vote_of).collect();
         let (found, needed) = (votes.len(), quorum(header.validators.len()).max(2));
         if found < needed {
-            return Err(ChainError::Votes { found, needed });
+            return Err(ChainError::NoQuorum { found, needed });
         }
         Ok(Self { header, round, votes })
     }
@@ -288,7 +292,7 @@ impl CommittedBlock {
                 .pattern_proposal()?
                 .to_verified_record(self.certificate.header.constitution)
                 .ok()?;
-            let outcome = ProposalOutcome::Agreed(Box::new(self.certificate.clone()));
+            let outcome = ProposalOutcome::CommittedFederated(Box::new(self.certificate.clone()));
             Some(RecordedProposal { outcome, ..record })
         })
     }

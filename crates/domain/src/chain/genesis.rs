@@ -70,7 +70,7 @@ impl Genesis {
     /// [`GenesisError::Rule`].
     pub fn id(&self) -> Result<Digest, GenesisError> {
         let Self { founders, limits, .. } = self;
-        let (count, most) = (founders.len(), ValidatorAndBlockLimits::default());
+        let (count, supported) = (founders.len(), ValidatorAndBlockLimits::default());
         let keys: BTreeSet<_> = founders.iter().flat_map(|it| [it.key, it.identity]).collect();
         let rules = [
             (count >= 2, "a federation needs at least two founders; add one with bizra invite"),
@@ -85,15 +85,15 @@ impl Genesis {
                 "the signature threshold must be more than half of the founders, and at most all",
             ),
             (
-                (count..=most.validators_max).contains(&limits.validators_max)
-                    && (2 * TRANSACTION_BYTES_MAX..=most.block_bytes_max)
+                (count..=supported.validators_max).contains(&limits.validators_max)
+                    && (2 * TRANSACTION_BYTES_MAX..=supported.block_bytes_max)
                         .contains(&limits.block_bytes_max),
                 "validators_max or block_bytes_max is outside the supported range",
             ),
             (format_timestamp(self.at_ms).is_some(), "at_ms is not a valid timestamp"),
         ];
-        if let Some((_, broken)) = rules.into_iter().find(|(holds, _)| !holds) {
-            return Err(GenesisError::Rule(broken));
+        if let Some((_, violation)) = rules.into_iter().find(|(is_satisfied, _)| !is_satisfied) {
+            return Err(GenesisError::Rule(violation));
         }
         Ok(sha256(&to_canonical_json(self).map_err(|_| {
             GenesisError::Rule("the genesis document cannot be serialized as canonical JSON")
@@ -116,9 +116,9 @@ impl SignedGenesis {
     pub fn signers(&self) -> Vec<&Validator> {
         let Ok(id) = self.genesis.id() else { return Vec::new() };
         let has_signed = |Validator { identity, .. }: &&Validator| {
-            let holds =
+            let verify =
                 |signature| identity.verify(SignaturePurpose::Genesis, id.as_bytes(), signature);
-            self.signatures.get(identity).is_some_and(|signature| holds(signature).is_ok())
+            self.signatures.get(identity).is_some_and(|signature| verify(signature).is_ok())
         };
         self.genesis.founders.iter().filter(has_signed).collect()
     }
@@ -126,8 +126,8 @@ impl SignedGenesis {
     /// Merges the valid signatures from another copy of the same document.
     pub fn merge(&mut self, other: &Self) {
         if self.genesis == other.genesis {
-            let signed = other.signers().into_iter().map(|founder| founder.identity);
-            self.signatures.extend(signed.map(|key| (key, other.signatures[&key])));
+            let signers = other.signers().into_iter().map(|founder| founder.identity);
+            self.signatures.extend(signers.map(|key| (key, other.signatures[&key])));
         }
     }
 

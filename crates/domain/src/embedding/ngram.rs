@@ -76,9 +76,13 @@ impl Embed for NgramEmbedder {
         let mut features = ngram_hashes(validate_text_to_embed(text)?);
         features.sort_unstable();
         let mut sums = [0.0; DIMENSION];
-        for same in features.chunk_by(|a, b| a == b) {
+        for occurrences in features.chunk_by(|a, b| a == b) {
             // The input size limit keeps the count exact in an f64.
-            add_hashed_feature(&mut sums, same[0], 1.0 + libm::log(same.len() as f64));
+            add_hashed_feature(
+                &mut sums,
+                occurrences[0],
+                1.0 + libm::log(occurrences.len() as f64),
+            );
         }
         l2_normalize(&sums)
     }
@@ -152,10 +156,10 @@ fn hash_ngram(gram: &[char]) -> u64 {
 
 fn add_hashed_feature(sums: &mut [f64; DIMENSION], hash: u64, weight: f64) {
     let bytes = hash.to_le_bytes();
-    for (part, bits) in sums.chunks_exact_mut(BLOCK_DIMENSIONS).zip(bytes.chunks_exact(2)) {
+    for (block, bits) in sums.chunks_exact_mut(BLOCK_DIMENSIONS).zip(bytes.chunks_exact(2)) {
         let bits = u16::from_le_bytes([bits[0], bits[1]]);
-        let place = (usize::from(bits & 0x7fff) * BLOCK_DIMENSIONS) >> 15;
-        part[place] += if bits & 0x8000 == 0 { weight } else { -weight };
+        let index = (usize::from(bits & 0x7fff) * BLOCK_DIMENSIONS) >> 15;
+        block[index] += if bits & 0x8000 == 0 { weight } else { -weight };
     }
 }
 
@@ -174,8 +178,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_spelled_alike_is_alike_and_the_rest_is_not() {
-        for (text, close, far, least) in [
+    fn similarity_follows_lexical_overlap() {
+        for (text, close, far, similarity_min) in [
             ("restart the actor", "restarted actors", "a recipe for bread", 0.4),
             ("supervision tree", "the supervison tre", "quarterly revenue", 0.4),
             ("ask before you act", "ASK Before You Act!", "never mind the cost", 0.9),
@@ -195,12 +199,12 @@ mod tests {
             ("if (a != b) { return; }", "if (c != d) { return; }", "SELECT name FROM t", 0.5),
         ] {
             let (close, far) = (cosine(text, close), cosine(text, far));
-            assert!(close > least && far < 0.25, "{text}: {close}, {far}");
+            assert!(close > similarity_min && far < 0.25, "{text}: {close}, {far}");
         }
     }
 
     #[test]
-    fn meaning_is_not_seen() {
+    fn synonyms_and_word_order_are_not_captured() {
         // If this fails, the embedder has become better than its documentation.
         assert!(cosine("buy a car", "purchase an automobile") < 0.25);
         assert!(cosine("the dog bit him", "him bit the dog") > 0.99);
@@ -220,24 +224,24 @@ mod tests {
     }
 
     #[test]
-    fn unrelated_texts_are_hardly_alike() {
+    fn unrelated_words_have_low_similarity() {
         // 400 distinct two-letter words: none of the 79,800 pairs collides.
         let letters: Vec<char> = ('a'..='t').collect();
         let words: Vec<Vec<f32>> = letters
             .iter()
             .flat_map(|a| letters.iter().map(move |b| embed(&format!("{a}{b}"))))
             .collect();
-        let mut worst = 0.0_f32;
+        let mut similarity_max = 0.0_f32;
         for (index, a) in words.iter().enumerate() {
             for b in &words[..index] {
-                worst = worst.max(a.iter().zip(b).map(|(a, b)| a * b).sum());
+                similarity_max = similarity_max.max(a.iter().zip(b).map(|(a, b)| a * b).sum());
             }
         }
-        assert!(worst < 0.5, "{worst}");
+        assert!(similarity_max < 0.5, "{similarity_max}");
     }
 
     #[test]
-    fn blank_and_too_long_is_refused() {
+    fn blank_or_oversized_text_is_rejected() {
         let embedder = NgramEmbedder::default();
         for blank in ["", "  ", "\u{0}\u{1}\n"] {
             assert_eq!(embedder.embed(blank), Err(EmbedError::Empty), "{blank:?}");
@@ -249,7 +253,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_text_has_one_direction(text in "\\PC{0,200}") {
+        fn embedding_is_deterministic_and_unit_length(text in "\\PC{0,200}") {
             let embedder = NgramEmbedder::default();
             let first = embedder.embed(&text);
             prop_assert_eq!(&first, &embedder.embed(&text));
@@ -273,16 +277,16 @@ mod tests {
         fn the_order_of_words_makes_no_difference(
             mut words in proptest::collection::vec("[a-z]{1,8}", 1..12),
         ) {
-            let said = embed(&words.join(" "));
+            let original = embed(&words.join(" "));
             words.reverse();
-            prop_assert_eq!(said, embed(&words.join(" ")));
+            prop_assert_eq!(original, embed(&words.join(" ")));
         }
     }
 
     /// Reference values from an independent Python implementation of the documented algorithm.
     #[test]
-    fn the_values_are_those_of_version_1() {
-        for (text, count, first, value, bits) in [
+    fn output_matches_version_1_reference_values() {
+        for (text, count, first, value, expected_checksum) in [
             ("a", 4, 20, -0.5, 0x00f5_0b62_cc40_a9b5),
             ("hello bizra", 82, 2, 0.094_491_12, 0x94c7_4cac_054e_fdb9),
             ("Ask before you act, and ask again.", 151, 0, 0.063_073_67, 0x9cc2_7276_d5fd_c221),
@@ -302,15 +306,19 @@ mod tests {
             ),
         ] {
             let vector = embed(text);
-            let (mut places, mut seen) = (Vec::new(), 0xcbf2_9ce4_8422_2325_u64);
-            for (place, number) in vector.iter().enumerate() {
-                places.extend((*number != 0.0).then_some(place));
-                for byte in number.to_le_bytes() {
-                    seen = (seen ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+            let (mut nonzero_indices, mut checksum) = (Vec::new(), 0xcbf2_9ce4_8422_2325_u64);
+            for (index, component) in vector.iter().enumerate() {
+                nonzero_indices.extend((*component != 0.0).then_some(index));
+                for byte in component.to_le_bytes() {
+                    checksum = (checksum ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
                 }
             }
-            assert_eq!((places.len(), places[0], vector[first]), (count, first, value), "{text}");
-            assert_eq!(seen, bits, "{text}: {seen:x}");
+            assert_eq!(
+                (nonzero_indices.len(), nonzero_indices[0], vector[first]),
+                (count, first, value),
+                "{text}"
+            );
+            assert_eq!(checksum, expected_checksum, "{text}: {checksum:x}");
         }
     }
 }

@@ -20,9 +20,9 @@ const PROPOSAL_TTL_MS: i64 = 3_600_000;
 #[derive(Clone, Debug, PartialEq)]
 pub enum ProposalOutcome {
     /// Accepted by this node alone, which is in no federation.
-    Committed(Box<SignedProposalDecision>),
+    CommittedSolo(Box<SignedProposalDecision>),
     /// Accepted by the federation's validators; holds the commit certificate of the block that contains the proposal.
-    Agreed(Box<CommitCertificate>),
+    CommittedFederated(Box<CommitCertificate>),
     /// The proposal was rejected by a content check (gate) or a validation rule.
     Rejected {
         /// The gate's reject code, or the id of the rule.
@@ -44,11 +44,11 @@ pub struct RecordedProposal {
     /// The proposer's signature over the proposal's canonical JSON.
     pub signature: Signature,
     /// Submission time, in Unix milliseconds.
-    pub at_ms: i64,
+    pub proposed_at_ms: i64,
     /// Digest of the constitution (gate configuration) that the proposal was checked against.
     pub constitution: Digest,
     /// Gate receipt: the verdicts of the guardrail checks on the proposal, as JSON.
-    pub gates: Value,
+    pub gate_receipt: Value,
     /// Outcome of the proposal.
     pub outcome: ProposalOutcome,
 }
@@ -61,21 +61,21 @@ pub enum ProposalRecordError {
     Malformed(String),
     /// The record's `proposal_id` is not the digest of its proposal.
     #[error("proposal_id is not the digest of the proposal")]
-    Id,
+    IdMismatch,
     /// The proposer's signature is invalid.
     #[error("the proposer's signature on the proposal is invalid")]
-    Proposer,
+    ProposerSignature,
     /// The gate verdicts in the record show a failure, or belong to a different input or constitution.
     #[error("the proposal has no gate receipt that shows it passed under this constitution")]
-    Gates,
+    GateReceipt,
     /// The record's commit certificate is for a different proposal.
     #[error("the commit certificate is for a different proposal than the record")]
-    OtherProposal,
+    ProposalMismatch,
     /// The commit certificate names another constitution (gate configuration) than the record.
     #[error(
         "the commit certificate and the proposal record name different content policies (constitutions)"
     )]
-    OtherConstitution,
+    ConstitutionMismatch,
     /// The certificate of the consensus decision is invalid.
     #[error("invalid consensus decision certificate: {0}")]
     Certificate(#[from] SignedDecisionError),
@@ -105,7 +105,9 @@ impl RecordedProposal {
     /// Status: `committed`, `rejected` or `expired`.
     pub fn status(&self) -> &'static str {
         match self.outcome {
-            ProposalOutcome::Committed(_) | ProposalOutcome::Agreed(_) => "committed",
+            ProposalOutcome::CommittedSolo(_) | ProposalOutcome::CommittedFederated(_) => {
+                "committed"
+            }
             ProposalOutcome::Rejected { .. } => "rejected",
             ProposalOutcome::Expired => "expired",
         }
@@ -114,7 +116,7 @@ impl RecordedProposal {
     /// `Federated` if a federation committed the proposal, otherwise `Solo`.
     pub fn federation_mode(&self) -> FederationMode {
         match self.outcome {
-            ProposalOutcome::Agreed(_) => FederationMode::Federated,
+            ProposalOutcome::CommittedFederated(_) => FederationMode::Federated,
             _ => FederationMode::Solo,
         }
     }
@@ -122,8 +124,8 @@ impl RecordedProposal {
     /// Consensus height (sequence number) at which the proposal was committed; `None` if it was not.
     pub fn commit_height(&self) -> Option<u64> {
         match &self.outcome {
-            ProposalOutcome::Committed(certificate) => Some(certificate.height()),
-            ProposalOutcome::Agreed(certificate) => Some(certificate.header.height),
+            ProposalOutcome::CommittedSolo(certificate) => Some(certificate.height()),
+            ProposalOutcome::CommittedFederated(certificate) => Some(certificate.header.height),
             _ => None,
         }
     }
@@ -131,10 +133,10 @@ impl RecordedProposal {
     /// Public keys of the validators at the time the proposal was committed; empty if the proposal was not committed.
     pub fn validators(&self) -> &[PublicKey] {
         match &self.outcome {
-            ProposalOutcome::Committed(certificate) => {
+            ProposalOutcome::CommittedSolo(certificate) => {
                 std::slice::from_ref(certificate.validator())
             }
-            ProposalOutcome::Agreed(certificate) => &certificate.header.validators,
+            ProposalOutcome::CommittedFederated(certificate) => &certificate.header.validators,
             _ => &[],
         }
     }
@@ -147,7 +149,7 @@ impl RecordedProposal {
     /// Number of validator votes in the proposal's commit certificate.
     pub fn votes_received(&self) -> usize {
         match &self.outcome {
-            ProposalOutcome::Agreed(certificate) => certificate.votes.len(),
+            ProposalOutcome::CommittedFederated(certificate) => certificate.votes.len(),
             _ => self.validators().len(),
         }
     }
@@ -165,8 +167,8 @@ impl RecordedProposal {
             "pattern_id": proposal["pattern_id"],
             "source_node": proposal["source_node"],
             "confidence": proposal["confidence"],
-            "proposed_at": format_timestamp(self.at_ms),
-            "expires_at": format_timestamp(self.at_ms.saturating_add(PROPOSAL_TTL_MS)),
+            "proposed_at": format_timestamp(self.proposed_at_ms),
+            "expires_at": format_timestamp(self.proposed_at_ms.saturating_add(PROPOSAL_TTL_MS)),
             "mode": self.federation_mode(),
             "height": self.commit_height(),
             "quorum_needed": self.quorum_needed(),
@@ -186,10 +188,10 @@ impl RecordedProposal {
             "signature": self.signature.to_hex(),
         });
         record["constitution"] = json!(self.constitution.to_hex());
-        record["gates"] = self.gates.clone();
+        record["gates"] = self.gate_receipt.clone();
         record["certificate"] = match &self.outcome {
-            ProposalOutcome::Committed(certificate) => certificate.to_json(),
-            ProposalOutcome::Agreed(certificate) => json!(certificate),
+            ProposalOutcome::CommittedSolo(certificate) => certificate.to_json(),
+            ProposalOutcome::CommittedFederated(certificate) => json!(certificate),
             _ => Value::Null,
         };
         record
@@ -209,58 +211,63 @@ impl RecordedProposal {
     /// # Errors
     /// [`ProposalRecordError`] if the record is malformed or its id does not match the proposal.
     pub fn from_json(value: &Value) -> Result<Self, ProposalRecordError> {
-        let form = |what: &str| ProposalRecordError::Malformed(what.to_owned());
-        let text = |value: &Value, name: &str| {
+        let malformed = |reason: &str| ProposalRecordError::Malformed(reason.to_owned());
+        let string_field = |value: &Value, name: &str| {
             let text = value.get(name).and_then(Value::as_str);
-            text.map(str::to_owned).ok_or_else(|| form(&format!("{name} is missing")))
+            text.map(str::to_owned).ok_or_else(|| malformed(&format!("{name} is missing")))
         };
-        let proposal = value.get("proposal").ok_or_else(|| form("proposal is missing"))?;
+        let proposal = value.get("proposal").ok_or_else(|| malformed("proposal is missing"))?;
         let proposal =
             PatternProposal::from_json(proposal).map_err(ProposalRecordError::Malformed)?;
-        if ProposalId::from_text(&text(value, "proposal_id")?) != Some(proposal.id()) {
-            return Err(ProposalRecordError::Id);
+        if ProposalId::from_text(&string_field(value, "proposal_id")?) != Some(proposal.id()) {
+            return Err(ProposalRecordError::IdMismatch);
         }
         let proposer = value.get("proposer").unwrap_or(&Value::Null);
-        let key = PublicKey::from_hex(&text(proposer, "public_key")?);
-        let signature = Signature::from_hex(&text(proposer, "signature")?);
-        let constitution = Digest::from_hex(&text(value, "constitution")?);
-        let outcome = match text(value, "status")?.as_str() {
+        let key = PublicKey::from_hex(&string_field(proposer, "public_key")?);
+        let signature = Signature::from_hex(&string_field(proposer, "signature")?);
+        let constitution = Digest::from_hex(&string_field(value, "constitution")?);
+        let outcome = match string_field(value, "status")?.as_str() {
             // Earlier versions stored undecided proposals as "pending".
             "pending" | "expired" => ProposalOutcome::Expired,
             "rejected" => ProposalOutcome::Rejected {
-                code: text(value, "code")?,
-                reason: text(value, "reason")?,
+                code: string_field(value, "code")?,
+                reason: string_field(value, "reason")?,
             },
             "committed" if value["mode"] == FederationMode::Federated.as_str() => {
                 let certificate = serde_json::from_value(value["certificate"].clone());
-                ProposalOutcome::Agreed(certificate.map_err(|error| form(&error.to_string()))?)
+                ProposalOutcome::CommittedFederated(
+                    certificate.map_err(|error| malformed(&error.to_string()))?,
+                )
             }
             "committed" => {
                 let certificate = value.get("certificate").unwrap_or(&Value::Null);
-                ProposalOutcome::Committed(Box::new(SignedProposalDecision::from_json(
+                ProposalOutcome::CommittedSolo(Box::new(SignedProposalDecision::from_json(
                     certificate,
                 )?))
             }
-            _ => return Err(form("unknown status")),
+            _ => return Err(malformed("unknown status")),
         };
-        let read = Self {
+        let record = Self {
             proposal,
-            proposer: key.map_err(|error| form(&error.to_string()))?,
-            signature: signature.map_err(|error| form(&error.to_string()))?,
-            at_ms: parse_timestamp_ms(&text(value, "proposed_at")?)
-                .ok_or_else(|| form("proposed_at is not a valid timestamp"))?,
-            constitution: constitution.map_err(|error| form(&error.to_string()))?,
-            gates: value.get("gates").cloned().unwrap_or(Value::Null),
+            proposer: key.map_err(|error| malformed(&error.to_string()))?,
+            signature: signature.map_err(|error| malformed(&error.to_string()))?,
+            proposed_at_ms: parse_timestamp_ms(&string_field(value, "proposed_at")?)
+                .ok_or_else(|| malformed("proposed_at is not a valid timestamp"))?,
+            constitution: constitution.map_err(|error| malformed(&error.to_string()))?,
+            gate_receipt: value.get("gates").cloned().unwrap_or(Value::Null),
             outcome,
         };
-        // Redundant members must agree. Compare canonical forms, in which 1 and 1.0 are equal.
-        let again = read.to_json();
-        let is_same =
-            |said, own| json::to_canonical_bytes(said).ok() == json::to_canonical_bytes(own).ok();
-        let is_alike = |name: &str| value.get(name).is_none_or(|said| is_same(said, &again[name]));
-        match DERIVED_MEMBERS.iter().find(|name| !is_alike(name)) {
-            Some(name) => Err(form(&format!("{name} contradicts the rest of the record"))),
-            None => Ok(read),
+        // Derived fields must match the rest of the record. Compare canonical forms, in which 1 and 1.0 are equal.
+        let reserialized = record.to_json();
+        let is_same = |claimed, derived| {
+            json::to_canonical_bytes(claimed).ok() == json::to_canonical_bytes(derived).ok()
+        };
+        let is_consistent = |name: &str| {
+            value.get(name).is_none_or(|claimed| is_same(claimed, &reserialized[name]))
+        };
+        match DERIVED_FIELDS.iter().find(|name| !is_consistent(name)) {
+            Some(name) => Err(malformed(&format!("{name} contradicts the rest of the record"))),
+            None => Ok(record),
         }
     }
 
@@ -270,13 +277,13 @@ impl RecordedProposal {
     /// [`ProposalRecordError`] for the first failed check, or if the proposal was not committed.
     pub fn verify(&self) -> Result<(), ProposalRecordError> {
         self.verify_proposer_signature()?;
-        let (is_of_this, constitution, votes) = match &self.outcome {
-            ProposalOutcome::Committed(it) => (
+        let (covers_proposal, constitution, verification) = match &self.outcome {
+            ProposalOutcome::CommittedSolo(it) => (
                 it.proposal_id() == self.id(),
                 it.constitution_digest(),
                 it.verify().map_err(Into::into),
             ),
-            ProposalOutcome::Agreed(it) => (
+            ProposalOutcome::CommittedFederated(it) => (
                 it.header.proposals.contains(&self.id().to_string()),
                 it.header.constitution,
                 it.verify().map(drop).map_err(Into::into),
@@ -284,38 +291,38 @@ impl RecordedProposal {
             _ => return Err(ProposalRecordError::Undecided(self.status())),
         };
         self.verify_gate_receipt()?;
-        if !is_of_this {
-            return Err(ProposalRecordError::OtherProposal);
+        if !covers_proposal {
+            return Err(ProposalRecordError::ProposalMismatch);
         }
         if constitution != self.constitution {
-            return Err(ProposalRecordError::OtherConstitution);
+            return Err(ProposalRecordError::ConstitutionMismatch);
         }
-        votes
+        verification
     }
 
     pub(crate) fn verify_proposer_signature(&self) -> Result<(), ProposalRecordError> {
-        let signed = self.proposer.verify(
+        let verification = self.proposer.verify(
             SignaturePurpose::Proposal,
             self.proposal.signing_bytes(),
             &self.signature,
         );
-        signed.map_err(|_| ProposalRecordError::Proposer)
+        verification.map_err(|_| ProposalRecordError::ProposerSignature)
     }
 
     pub(crate) fn verify_gate_receipt(&self) -> Result<(), ProposalRecordError> {
-        let judged = self
+        let gate_input = self
             .proposal
             .json_for_content_checks()
             .map_err(|error| ProposalRecordError::Malformed(error.to_string()))?;
-        let is_of_this = self.gates["passed"] == true
-            && self.gates["constitution"] == self.constitution.to_hex()
-            && self.gates["input_hash"] == domain_separated_digest(&judged).to_hex();
-        if is_of_this { Ok(()) } else { Err(ProposalRecordError::Gates) }
+        let is_valid = self.gate_receipt["passed"] == true
+            && self.gate_receipt["constitution"] == self.constitution.to_hex()
+            && self.gate_receipt["input_hash"] == domain_separated_digest(&gate_input).to_hex();
+        if is_valid { Ok(()) } else { Err(ProposalRecordError::GateReceipt) }
     }
 }
 
 /// Keys of a proposal record's JSON whose values are computed from its other fields.
-const DERIVED_MEMBERS: [&str; 12] = [
+const DERIVED_FIELDS: [&str; 12] = [
     "pattern_id",
     "source_node",
     "confidence",

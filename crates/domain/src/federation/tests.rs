@@ -25,18 +25,18 @@ fn constitution() -> Digest {
 }
 
 /// The record of a proposal that passed the gates and was not decided.
-pub(crate) fn expired(proposal: PatternProposal) -> RecordedProposal {
+pub(crate) fn expired_record(proposal: PatternProposal) -> RecordedProposal {
     let signed = key().sign(SignaturePurpose::Proposal, proposal.signing_bytes());
-    let judged = proposal.json_for_content_checks().unwrap();
+    let gate_input = proposal.json_for_content_checks().unwrap();
     RecordedProposal {
         proposer: signed.public_key,
         signature: signed.signature,
-        at_ms: NOW_MS,
+        proposed_at_ms: NOW_MS,
         constitution: constitution(),
-        gates: json!({
+        gate_receipt: json!({
             "passed": true,
             "constitution": constitution().to_hex(),
-            "input_hash": domain_separated_digest(&judged).to_hex(),
+            "input_hash": domain_separated_digest(&gate_input).to_hex(),
         }),
         outcome: ProposalOutcome::Expired,
         proposal,
@@ -44,21 +44,21 @@ pub(crate) fn expired(proposal: PatternProposal) -> RecordedProposal {
 }
 
 /// Commits a record in solo mode.
-pub(crate) fn decided(record: RecordedProposal, height: u64) -> RecordedProposal {
+pub(crate) fn commit_solo(record: RecordedProposal, height: u64) -> RecordedProposal {
     let (key, id) = (key(), record.id());
     let decision =
         ProposalDecision::new(height, id, constitution(), NOW_MS + 5, *key.public_key()).unwrap();
     let signed = key.sign(SignaturePurpose::Vote, &decision.signing_bytes().unwrap());
     let certificate = Box::new(decision.with_verified_signature(signed.signature).unwrap());
-    RecordedProposal { outcome: ProposalOutcome::Committed(certificate), ..record }
+    RecordedProposal { outcome: ProposalOutcome::CommittedSolo(certificate), ..record }
 }
 
-pub(crate) fn committed(height: u64) -> RecordedProposal {
-    decided(expired(PatternProposal::new(draft()).unwrap()), height)
+pub(crate) fn committed_record(height: u64) -> RecordedProposal {
+    commit_solo(expired_record(PatternProposal::new(draft()).unwrap()), height)
 }
 
 #[test]
-fn the_same_proposal_is_the_same_however_it_is_written() {
+fn proposal_id_is_canonical_and_stable() {
     let first = PatternProposal::new(draft()).unwrap();
     assert_eq!(PatternProposal::new(draft()).unwrap(), first);
     // 1.0 and 1, and 0.0 and -0.0, are the same number and give the same proposal.
@@ -70,11 +70,14 @@ fn the_same_proposal_is_the_same_however_it_is_written() {
     let expected = "prop_5bb7d6669d21a517fb2320c1c4c3e32f2c77f5d8892c0b11b72df19d11b17f26";
     assert_eq!(first.id().to_string(), expected);
     let text = String::from_utf8(first.signing_bytes().to_vec()).unwrap();
-    assert!(text.starts_with("{\"confidence\":0.97,\"content_hash\":\"") && text.contains(TYPE));
+    assert!(
+        text.starts_with("{\"confidence\":0.97,\"content_hash\":\"")
+            && text.contains(PROPOSAL_TYPE)
+    );
 }
 
 #[test]
-fn every_part_of_a_proposal_is_in_its_id() {
+fn proposal_id_covers_every_field() {
     let id = |draft: ProposalDraft| PatternProposal::new(draft).unwrap().id();
     let mut ids = vec![
         id(draft()),
@@ -93,20 +96,21 @@ fn every_part_of_a_proposal_is_in_its_id() {
 }
 
 #[test]
-fn what_breaks_a_rule_is_refused_with_its_member() {
+fn validation_error_names_the_invalid_field() {
     let long = "x".repeat(CONTENT_BYTES_MAX + 1);
-    let many = |count, value| ProposalDraft { pattern_embedding: vec![value; count], ..draft() };
-    let wide = 0.123_456_789_012_345_67;
+    let with_embedding =
+        |count, value| ProposalDraft { pattern_embedding: vec![value; count], ..draft() };
+    let long_decimal = 0.123_456_789_012_345_67;
     for (draft, field) in [
         (ProposalDraft { pattern_id: String::new(), ..draft() }, Some("pattern_id")),
         (ProposalDraft { pattern_id: "a b".into(), ..draft() }, Some("pattern_id")),
         (ProposalDraft { pattern_id: "\u{6f22}".into(), ..draft() }, Some("pattern_id")),
         (ProposalDraft { pattern_id: "x".repeat(129), ..draft() }, Some("pattern_id")),
-        (many(0, 1.0), Some("pattern_embedding")),
-        (many(DIMENSIONS_MAX + 1, 1.0), Some("pattern_embedding")),
-        (many(3, f64::NAN), Some("pattern_embedding")),
-        (many(3, f64::INFINITY), Some("pattern_embedding")),
-        (many(3, -1.1e6), Some("pattern_embedding")),
+        (with_embedding(0, 1.0), Some("pattern_embedding")),
+        (with_embedding(DIMENSIONS_MAX + 1, 1.0), Some("pattern_embedding")),
+        (with_embedding(3, f64::NAN), Some("pattern_embedding")),
+        (with_embedding(3, f64::INFINITY), Some("pattern_embedding")),
+        (with_embedding(3, -1.1e6), Some("pattern_embedding")),
         (ProposalDraft { source_node: String::new(), ..draft() }, Some("source_node")),
         (ProposalDraft { source_node: "79B5562E".repeat(4), ..draft() }, Some("source_node")),
         (ProposalDraft { source_node: "\u{e9}".repeat(16), ..draft() }, Some("source_node")),
@@ -115,14 +119,14 @@ fn what_breaks_a_rule_is_refused_with_its_member() {
         (ProposalDraft { confidence: -0.0, ..draft() }, Some("confidence")),
         (ProposalDraft { confidence: 0.949_999, ..draft() }, Some("confidence")),
         (ProposalDraft { content: Some(long), ..draft() }, Some("content")),
-        (many(DIMENSIONS_MAX, wide), None),
+        (with_embedding(DIMENSIONS_MAX, long_decimal), None),
     ] {
         let error = PatternProposal::new(draft).unwrap_err();
         assert_eq!(error.field(), field, "{error}");
         assert!(!error.to_string().is_empty());
     }
-    assert!(PatternProposal::new(many(DIMENSIONS_MAX, 0.5)).is_ok());
-    assert!(PatternProposal::new(many(1, 0.0)).is_ok());
+    assert!(PatternProposal::new(with_embedding(DIMENSIONS_MAX, 0.5)).is_ok());
+    assert!(PatternProposal::new(with_embedding(1, 0.0)).is_ok());
     assert!(PatternProposal::new(ProposalDraft { confidence: 0.95, ..draft() }).is_ok());
     for text in ["", "prop_", "prop_12", &format!("prop_{}", "A".repeat(64)), "\u{e9}"] {
         assert_eq!(ProposalId::from_text(text), None, "{text}");
@@ -130,45 +134,45 @@ fn what_breaks_a_rule_is_refused_with_its_member() {
 }
 
 #[test]
-fn a_record_is_read_as_it_was_written_in_every_state() {
-    let expired = |draft| expired(PatternProposal::new(draft).unwrap());
-    let refused =
+fn record_round_trips_in_every_state() {
+    let expired = |draft| expired_record(PatternProposal::new(draft).unwrap());
+    let rejected =
         ProposalOutcome::Rejected { code: "RejectGateIhsan".into(), reason: "why".into() };
     let old = expired(draft());
-    let sure = expired(ProposalDraft {
+    let full_confidence = expired(ProposalDraft {
         confidence: 1.0,
         pattern_embedding: vec![1.0, 0.0, 5e-324],
         ..draft()
     });
     for record in [
         old.clone(),
-        committed(9),
+        committed_record(9),
         RecordedProposal {
             proposal: old.proposal.clone().without_content(),
-            outcome: refused,
+            outcome: rejected,
             ..old.clone()
         },
-        decided(sure, 1),
+        commit_solo(full_confidence, 1),
     ] {
         let bytes = record.to_bytes().unwrap();
-        let read = RecordedProposal::from_json(&json::parse(&bytes).unwrap()).unwrap();
-        assert_eq!((read.id(), read.status()), (record.id(), record.status()));
-        assert_eq!(read, record);
+        let parsed = RecordedProposal::from_json(&json::parse(&bytes).unwrap()).unwrap();
+        assert_eq!((parsed.id(), parsed.status()), (record.id(), record.status()));
+        assert_eq!(parsed, record);
     }
     // The format of earlier versions.
-    let mut waiting = old.to_json();
-    waiting["status"] = json!("pending");
-    assert_eq!(RecordedProposal::from_json(&waiting), Ok(old));
+    let mut pending = old.to_json();
+    pending["status"] = json!("pending");
+    assert_eq!(RecordedProposal::from_json(&pending), Ok(old));
 }
 
 #[test]
-fn a_record_holds_until_anything_in_it_is_changed() {
-    let record = committed(3).to_json();
-    let checked = |value: &Value| -> Result<u64, String> {
+fn tampered_record_fails_verification() {
+    let record = committed_record(3).to_json();
+    let verify = |value: &Value| -> Result<u64, String> {
         let record = RecordedProposal::from_json(value).map_err(|error| error.to_string())?;
         record.verify().map(|()| record.commit_height().unwrap()).map_err(|error| error.to_string())
     };
-    assert_eq!(checked(&record), Ok(3));
+    assert_eq!(verify(&record), Ok(3));
     for (pointer, value) in [
         ("/proposal_id", json!(format!("prop_{}", "0".repeat(64)))),
         ("/status", json!("pending")),
@@ -200,29 +204,29 @@ fn a_record_holds_until_anything_in_it_is_changed() {
         ("/certificate/height", json!(4)),
     ] {
         let mut changed = record.clone();
-        let place = changed.pointer_mut(pointer).unwrap();
-        assert_ne!(*place, value, "{pointer}");
-        *place = value;
-        assert!(checked(&changed).is_err(), "{pointer} {changed}");
+        let field = changed.pointer_mut(pointer).unwrap();
+        assert_ne!(*field, value, "{pointer}");
+        *field = value;
+        assert!(verify(&changed).is_err(), "{pointer} {changed}");
     }
     // Another proposal's certificate is invalid for this one.
     let other = PatternProposal::new(ProposalDraft { confidence: 1.0, ..draft() }).unwrap();
-    let other = decided(expired(other), 3).to_json();
+    let other = commit_solo(expired_record(other), 3).to_json();
     let mut swapped = record.clone();
     swapped["certificate"] = other["certificate"].clone();
-    assert_eq!(checked(&swapped), Err(ProposalRecordError::OtherProposal.to_string()));
+    assert_eq!(verify(&swapped), Err(ProposalRecordError::ProposalMismatch.to_string()));
     // Domain separation: a proposer's signature is not valid as a vote, nor the reverse.
     let mut swapped = record.clone();
     swapped["certificate"]["votes"][0]["signature"] = record["proposer"]["signature"].clone();
-    assert!(checked(&swapped).is_err());
+    assert!(verify(&swapped).is_err());
     for value in [json!(null), json!([]), json!({}), json!({ "proposal": {} })] {
-        assert!(checked(&value).is_err(), "{value}");
+        assert!(verify(&value).is_err(), "{value}");
     }
 }
 
 proptest! {
     #[test]
-    fn the_id_follows_from_what_is_said_and_from_nothing_else(
+    fn proposal_id_survives_round_trip_and_redaction(
         embedding in proptest::collection::vec(-1e6..1e6_f64, 1..40),
         confidence in 0.95..=1.0_f64,
         content in proptest::option::of("\\PC{0,40}"),
@@ -231,18 +235,18 @@ proptest! {
         let proposal = PatternProposal::new(draft).unwrap();
         // JSON round trip, as peers and the store read it.
         let bytes = json::to_canonical_bytes(&proposal.to_json()).unwrap();
-        let read = PatternProposal::from_json(&json::parse(&bytes).unwrap()).unwrap();
-        prop_assert_eq!(&read, &proposal);
+        let parsed = PatternProposal::from_json(&json::parse(&bytes).unwrap()).unwrap();
+        prop_assert_eq!(&parsed, &proposal);
         // Redacting the content does not change the id.
-        let withheld = proposal.clone().without_content();
-        let bytes = json::to_canonical_bytes(&withheld.to_json()).unwrap();
-        let read = PatternProposal::from_json(&json::parse(&bytes).unwrap()).unwrap();
-        prop_assert_eq!(read.id(), proposal.id());
-        prop_assert_eq!(read.signing_bytes(), proposal.signing_bytes());
+        let redacted = proposal.clone().without_content();
+        let bytes = json::to_canonical_bytes(&redacted.to_json()).unwrap();
+        let parsed = PatternProposal::from_json(&json::parse(&bytes).unwrap()).unwrap();
+        prop_assert_eq!(parsed.id(), proposal.id());
+        prop_assert_eq!(parsed.signing_bytes(), proposal.signing_bytes());
     }
 
     #[test]
-    fn nothing_that_is_read_panics(text in "\\PC{0,60}") {
+    fn parsing_arbitrary_text_never_panics(text in "\\PC{0,60}") {
         let value = json!({ "proposal": { "pattern_id": text }, "status": text });
         prop_assert!(RecordedProposal::from_json(&value).is_err());
         ProposalId::from_text(&text);

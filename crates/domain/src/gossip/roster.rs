@@ -30,7 +30,7 @@ pub const ADDRESSES_MAX: usize = 16;
 const ADDRESS_CHARS_MAX: usize = 160;
 
 /// Prefix of the 32-byte Ed25519 key in a peer id (<https://github.com/libp2p/specs/blob/master/peer-ids/peer-ids.md>).
-const PEER_ID_START: [u8; 6] = [0x00, 0x24, 0x08, 0x01, 0x12, 0x20];
+const PEER_ID_PREFIX: [u8; 6] = [0x00, 0x24, 0x08, 0x01, 0x12, 0x20];
 
 /// A node's self-signed peer record.
 ///
@@ -96,24 +96,24 @@ impl SignedPeerRecord {
     /// # Errors
     /// [`PeerRecordError`].
     pub fn verify(&self) -> Result<(), PeerRecordError> {
-        let is_short = |text: &String| (1..=ADDRESS_CHARS_MAX).contains(&text.len());
-        let has_form = is_short(&self.peer_id)
+        let has_valid_length = |text: &String| (1..=ADDRESS_CHARS_MAX).contains(&text.len());
+        let is_well_formed = has_valid_length(&self.peer_id)
             && is_valid_identity_label(&self.name)
             && self.addresses.len() <= ADDRESSES_MAX
-            && self.addresses.iter().all(is_short);
-        if !has_form {
+            && self.addresses.iter().all(has_valid_length);
+        if !is_well_formed {
             return Err(PeerRecordError::Malformed);
         }
         let identity =
             PublicKey::from_hex(&self.public_key).map_err(|_| PeerRecordError::Malformed)?;
         let transport = public_key_from_peer_id(&self.peer_id).ok_or(PeerRecordError::Malformed)?;
-        let statement = self.signing_bytes()?;
+        let signing_bytes = self.signing_bytes()?;
         for (key, signature) in
             [(identity, &self.signature), (transport, &self.transport_signature)]
         {
             let signature =
                 Signature::from_hex(signature).map_err(|_| PeerRecordError::Malformed)?;
-            key.verify(SignaturePurpose::Member, &statement, &signature)
+            key.verify(SignaturePurpose::Member, &signing_bytes, &signature)
                 .map_err(|_| PeerRecordError::Signature)?;
         }
         Ok(())
@@ -123,13 +123,13 @@ impl SignedPeerRecord {
 /// Extracts the public key from a peer id; `None` unless it encodes an Ed25519 key.
 pub fn public_key_from_peer_id(peer_id: &str) -> Option<PublicKey> {
     let bytes = bs58::decode(peer_id).into_vec().ok()?;
-    let key = bytes.strip_prefix(&PEER_ID_START)?;
+    let key = bytes.strip_prefix(&PEER_ID_PREFIX)?;
     PublicKey::from_bytes(key.try_into().ok()?).ok()
 }
 
 /// Derives the libp2p peer id from a node's transport public key.
 pub fn peer_id(key: &PublicKey) -> String {
-    bs58::encode([&PEER_ID_START[..], key.as_bytes()].concat()).into_string()
+    bs58::encode([&PEER_ID_PREFIX[..], key.as_bytes()].concat()).into_string()
 }
 
 /// Whether `text` is a libp2p peer id or a full node id. Names and id prefixes do not count, since another machine
@@ -153,18 +153,20 @@ pub enum MemberRole {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RosterEntry {
     /// The member's self-signed record.
-    pub card: SignedPeerRecord,
+    #[serde(rename = "card")]
+    pub record: SignedPeerRecord,
     /// Whether the node is a current member; false once it has left or was removed.
     pub is_member: bool,
     /// Version of the entry: a Unix time in milliseconds. When two member lists are merged, the higher version is kept.
     pub version: u64,
     /// Peer id of the member that admitted or removed the node.
-    pub by: String,
+    #[serde(rename = "by")]
+    pub signer_id: String,
     /// The member's role; `None` in entries of earlier releases, in which every member was an admin.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<MemberRole>,
-    /// Signature over this entry by the member that admitted or removed the node (`by`), made with its libp2p key.
-    /// `None` in entries of earlier releases, and for members removed together with their inviter.
+    /// Signature over this entry by the member that admitted or removed the node (`signer_id`), made with its libp2p
+    /// key. `None` in entries of earlier releases, and for members removed together with their inviter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<Signature>,
 }
@@ -178,14 +180,18 @@ impl RosterEntry {
     /// The bytes that an admin signs for this entry. They are not JSON, so they cannot be confused with a signed peer
     /// record.
     fn signing_bytes(&self) -> Vec<u8> {
-        let Self { card, is_member, version, by, .. } = self;
-        format!("roster entry {} {is_member} {} {version} {by}", card.peer_id, self.is_admin())
-            .into_bytes()
+        let Self { record, is_member, version, signer_id, .. } = self;
+        format!(
+            "roster entry {} {is_member} {} {version} {signer_id}",
+            record.peer_id,
+            self.is_admin()
+        )
+        .into_bytes()
     }
 
     fn has_valid_signature(&self) -> bool {
         let (Some(key), Some(signature), Some(_)) =
-            (public_key_from_peer_id(&self.by), &self.signature, self.role)
+            (public_key_from_peer_id(&self.signer_id), &self.signature, self.role)
         else {
             return false;
         };
@@ -278,8 +284,8 @@ impl Roster {
         signing_key: &NodeKey,
         now_ms: u64,
     ) -> Option<RosterEntry> {
-        let card = self.member(peer_id)?.card.clone();
-        Some(self.insert_signed_entry(card, false, MemberRole::Member, signing_key, now_ms))
+        let record = self.member(peer_id)?.record.clone();
+        Some(self.insert_signed_entry(record, false, MemberRole::Member, signing_key, now_ms))
     }
 
     fn insert_signed_entry(
@@ -290,23 +296,23 @@ impl Roster {
         key: &NodeKey,
         now_ms: u64,
     ) -> RosterEntry {
-        let by = peer_id(key.public_key());
+        let signer_id = peer_id(key.public_key());
         // Order the entry after the one it replaces and after its signer's admission, regardless of clock skew.
-        let after = |peer_id| self.0.get(peer_id).map_or(0, |known| known.version + 1);
-        let version = now_ms.max(after(&peer_record.peer_id)).max(after(&by));
-        let mut member = RosterEntry {
-            card: peer_record,
+        let next_version = |peer_id| self.0.get(peer_id).map_or(0, |known| known.version + 1);
+        let version = now_ms.max(next_version(&peer_record.peer_id)).max(next_version(&signer_id));
+        let mut entry = RosterEntry {
+            record: peer_record,
             is_member,
             version,
-            by,
+            signer_id,
             role: Some(role),
             signature: None,
         };
-        member.signature =
-            Some(key.sign(SignaturePurpose::Member, &member.signing_bytes()).signature);
-        self.0.insert(member.card.peer_id.clone(), member.clone());
+        entry.signature =
+            Some(key.sign(SignaturePurpose::Member, &entry.signing_bytes()).signature);
+        self.0.insert(entry.record.peer_id.clone(), entry.clone());
         self.evict_former_members();
-        member
+        entry
     }
 
     /// Removes every member who was invited, directly or indirectly, by a removed member, and returns the changes.
@@ -320,23 +326,24 @@ impl Roster {
         let mut changes = Vec::new();
         loop {
             let orphan = self.members().find_map(|member| {
-                let (id, inviter) = (&member.card.peer_id, self.0.get(&member.by)?);
+                let (id, inviter) = (&member.record.peer_id, self.0.get(&member.signer_id)?);
                 // Voluntary leaves do not cascade, nor do removals by earlier versions.
-                let was_removed =
-                    !inviter.is_member && inviter.role.is_some() && inviter.by != member.by;
-                (was_removed && inviter.by != *id && !is_exempt(id)).then(|| RosterEntry {
-                    card: member.card.clone(),
+                let was_removed = !inviter.is_member
+                    && inviter.role.is_some()
+                    && inviter.signer_id != member.signer_id;
+                (was_removed && inviter.signer_id != *id && !is_exempt(id)).then(|| RosterEntry {
+                    record: member.record.clone(),
                     is_member: false,
                     // Not earlier than the inviter's removal, or entries that it signed until then would be void.
                     version: inviter.version.max(member.version + 1),
-                    by: inviter.by.clone(),
+                    signer_id: inviter.signer_id.clone(),
                     role: Some(MemberRole::Member),
                     signature: None,
                 })
             });
             let Some(orphan) = orphan else { return changes };
-            changes.push(RosterChange::Left(orphan.card.clone()));
-            self.0.insert(orphan.card.peer_id.clone(), orphan);
+            changes.push(RosterChange::Left(orphan.record.clone()));
+            self.0.insert(orphan.record.peer_id.clone(), orphan);
         }
     }
 
@@ -349,19 +356,19 @@ impl Roster {
         peer_record: SignedPeerRecord,
     ) -> Result<bool, PeerRecordError> {
         let Some(known) = self.0.get_mut(&peer_record.peer_id) else { return Ok(false) };
-        if peer_record.version <= known.card.version {
+        if peer_record.version <= known.record.version {
             return Ok(false);
         }
         peer_record.verify()?;
-        known.card = peer_record;
+        known.record = peer_record;
         Ok(true)
     }
 
     /// Builds a joining node's first member list from the entries that its inviter sent. Only each peer record's own
     /// signatures are checked, since there is no earlier list to compare with.
     pub fn from_entries_received_on_join(entries: Vec<RosterEntry>) -> Self {
-        let entries = entries.into_iter().take(ENTRIES_MAX).filter(|it| it.card.verify().is_ok());
-        let roster = Self(entries.map(|it| (it.card.peer_id.clone(), it)).collect());
+        let entries = entries.into_iter().take(ENTRIES_MAX).filter(|it| it.record.verify().is_ok());
+        let roster = Self(entries.map(|it| (it.record.peer_id.clone(), it)).collect());
         if roster.members().count() <= MEMBERS_MAX { roster } else { Self::default() }
     }
 
@@ -379,14 +386,14 @@ impl Roster {
         // An admin's admission comes before the entries that it signed.
         entries.sort_by_key(|entry| entry.version);
         for mut entry in entries {
-            let peer_id = entry.card.peer_id.clone();
-            if self.update_peer_record(entry.card.clone()).is_err() {
+            let peer_id = entry.record.peer_id.clone();
+            if self.update_peer_record(entry.record.clone()).is_err() {
                 continue;
             }
-            let (known, signer) = (self.0.get(&peer_id), self.0.get(&entry.by));
-            let is_by_outsider =
-                signer.is_some_and(|by| !by.is_member && by.version < entry.version);
-            if is_by_outsider
+            let (known, signer) = (self.0.get(&peer_id), self.0.get(&entry.signer_id));
+            let is_signed_after_removal =
+                signer.is_some_and(|signer| !signer.is_member && signer.version < entry.version);
+            if is_signed_after_removal
                 || known.is_some_and(|known| {
                     known.conflict_resolution_key() >= entry.conflict_resolution_key()
                 })
@@ -394,23 +401,23 @@ impl Roster {
                 continue;
             }
             // The version check prevents replay of entries that the same key signed in an earlier federation.
-            let may_sign = |by: &RosterEntry| {
-                by.is_admin() && by.version < entry.version
-                    || entry.by == peer_id && !entry.is_member
+            let may_sign = |signer: &RosterEntry| {
+                signer.is_admin() && signer.version < entry.version
+                    || entry.signer_id == peer_id && !entry.is_member
             };
             if !(is_from_admin || signer.is_some_and(may_sign) && entry.has_valid_signature()) {
                 continue;
             }
             match known {
-                // The newest card, which `update_peer_record` has kept.
-                Some(known) => entry.card = known.card.clone(),
-                None if entry.card.verify().is_err() => continue,
+                // Keep the newest peer record, which `update_peer_record` stored above.
+                Some(known) => entry.record = known.record.clone(),
+                None if entry.record.verify().is_err() => continue,
                 None => {}
             }
             match (self.member(&peer_id).is_some(), entry.is_member) {
                 (false, true) if self.members().count() >= MEMBERS_MAX => continue,
-                (false, true) => changes.push(RosterChange::Joined(entry.card.clone())),
-                (true, false) => changes.push(RosterChange::Left(entry.card.clone())),
+                (false, true) => changes.push(RosterChange::Joined(entry.record.clone())),
+                (true, false) => changes.push(RosterChange::Left(entry.record.clone())),
                 _ => {}
             }
             self.0.insert(peer_id, entry);
@@ -441,12 +448,12 @@ mod tests {
         peer_id(key(number).public_key())
     }
 
-    fn card(number: u8, version: u64) -> SignedPeerRecord {
-        signed_by(&key(number), number, version)
+    fn peer_record(number: u8, version: u64) -> SignedPeerRecord {
+        peer_record_signed_by(&key(number), number, version)
     }
 
-    fn signed_by(identity: &NodeKey, number: u8, version: u64) -> SignedPeerRecord {
-        let mut card = SignedPeerRecord {
+    fn peer_record_signed_by(identity: &NodeKey, number: u8, version: u64) -> SignedPeerRecord {
+        let mut record = SignedPeerRecord {
             public_key: identity.public_key().to_hex(),
             peer_id: peer(number),
             name: format!("machine {number}"),
@@ -455,122 +462,131 @@ mod tests {
             signature: String::new(),
             transport_signature: String::new(),
         };
-        let statement = card.signing_bytes().unwrap();
+        let signing_bytes = record.signing_bytes().unwrap();
         let sign =
-            |key: &NodeKey| key.sign(SignaturePurpose::Member, &statement).signature.to_hex();
-        (card.signature, card.transport_signature) = (sign(identity), sign(&key(number)));
-        card
+            |key: &NodeKey| key.sign(SignaturePurpose::Member, &signing_bytes).signature.to_hex();
+        (record.signature, record.transport_signature) = (sign(identity), sign(&key(number)));
+        record
     }
 
     fn roster(numbers: &[u8]) -> Roster {
         let mut roster = Roster::default();
         for number in numbers {
-            roster.admit(card(*number, 1), MemberRole::Admin, &key(1), 10).unwrap();
+            roster.admit(peer_record(*number, 1), MemberRole::Admin, &key(1), 10).unwrap();
         }
         roster
     }
 
     #[test]
-    fn rosters_come_to_the_same_in_any_order() {
+    fn rosters_converge_in_any_merge_order() {
         let (mut one, mut other) = (roster(&[1, 2]), roster(&[1, 2]));
-        one.admit(card(3, 1), MemberRole::Admin, &key(1), 20).unwrap();
+        one.admit(peer_record(3, 1), MemberRole::Admin, &key(1), 20).unwrap();
         other.remove(&peer(2), &key(1), 30).unwrap();
-        let (before, after) = (one.entries(), other.entries());
-        let changes = one.merge(after, &peer(1));
-        assert_eq!(changes, [RosterChange::Left(card(2, 1))]);
-        assert_eq!(other.merge(before, &peer(1)), [RosterChange::Joined(card(3, 1))]);
+        let (with_admission, with_removal) = (one.entries(), other.entries());
+        let changes = one.merge(with_removal, &peer(1));
+        assert_eq!(changes, [RosterChange::Left(peer_record(2, 1))]);
+        assert_eq!(
+            other.merge(with_admission, &peer(1)),
+            [RosterChange::Joined(peer_record(3, 1))]
+        );
         assert_eq!((one.digest(), one.members().count()), (other.digest(), 2));
         assert_eq!(one.merge(other.entries(), &peer(1)), []);
     }
 
     #[test]
-    fn a_removal_holds_against_old_entries_and_against_a_clock_that_is_behind() {
+    fn removal_survives_stale_entries_and_clock_skew() {
         let old = roster(&[1, 2]);
-        let mut now = old.clone();
-        now.remove(&peer(2), &key(1), 0).unwrap();
-        assert_eq!(now.merge(old.entries(), &peer(1)), []);
-        assert!(now.member(&peer(2)).is_none());
+        let mut current = old.clone();
+        current.remove(&peer(2), &key(1), 0).unwrap();
+        assert_eq!(current.merge(old.entries(), &peer(1)), []);
+        assert!(current.member(&peer(2)).is_none());
         // A removed member cannot admit anyone, including itself.
         let mut outsider = old;
-        outsider.admit(card(2, 1), MemberRole::Admin, &key(2), 99).unwrap();
-        outsider.admit(card(4, 1), MemberRole::Admin, &key(2), 99).unwrap();
-        assert_eq!(now.merge(outsider.entries(), &peer(1)), []);
-        assert_eq!(now.members().count(), 1);
+        outsider.admit(peer_record(2, 1), MemberRole::Admin, &key(2), 99).unwrap();
+        outsider.admit(peer_record(4, 1), MemberRole::Admin, &key(2), 99).unwrap();
+        assert_eq!(current.merge(outsider.entries(), &peer(1)), []);
+        assert_eq!(current.members().count(), 1);
     }
 
-    /// The admin 1, the admin 2 and the ordinary member 3, both invited by 1.
+    /// A roster with admins 1 and 2 and ordinary member 3; node 1 invited the other two.
     fn team() -> Roster {
         let mut roster = roster(&[1, 2]);
-        roster.admit(card(3, 1), MemberRole::Member, &key(1), 20).unwrap();
+        roster.admit(peer_record(3, 1), MemberRole::Member, &key(1), 20).unwrap();
         roster
     }
 
     #[test]
-    fn an_ordinary_member_passes_entries_on_and_makes_none_but_its_leave() {
-        let merged = |change: &dyn Fn(&mut Roster)| {
+    fn ordinary_member_relays_entries_but_signs_only_its_own_departure() {
+        let is_accepted = |change: &dyn Fn(&mut Roster)| {
             let (mut theirs, mut ours) = (team(), team());
             change(&mut theirs);
             ours.merge(theirs.entries(), &peer(3));
             ours != team()
         };
-        assert!(merged(&|it| it.admit(card(4, 1), MemberRole::Member, &key(2), 30).unwrap()));
-        assert!(merged(&|it| drop(it.remove(&peer(2), &key(1), 30))));
-        assert!(merged(&|it| drop(it.remove(&peer(3), &key(3), 30))));
-        assert!(!merged(&|it| it.admit(card(4, 1), MemberRole::Member, &key(3), 30).unwrap()));
-        assert!(!merged(&|it| it.admit(card(3, 1), MemberRole::Admin, &key(3), 30).unwrap()));
-        assert!(!merged(&|it| drop(it.remove(&peer(2), &key(3), 30))));
+        assert!(is_accepted(&|it| it
+            .admit(peer_record(4, 1), MemberRole::Member, &key(2), 30)
+            .unwrap()));
+        assert!(is_accepted(&|it| drop(it.remove(&peer(2), &key(1), 30))));
+        assert!(is_accepted(&|it| drop(it.remove(&peer(3), &key(3), 30))));
+        assert!(!is_accepted(&|it| it
+            .admit(peer_record(4, 1), MemberRole::Member, &key(3), 30)
+            .unwrap()));
+        assert!(!is_accepted(&|it| it
+            .admit(peer_record(3, 1), MemberRole::Admin, &key(3), 30)
+            .unwrap()));
+        assert!(!is_accepted(&|it| drop(it.remove(&peer(2), &key(3), 30))));
         // An admin-signed entry with its role altered, or stripped as in an earlier version.
         for role in [Some(MemberRole::Admin), None] {
-            assert!(!merged(&|it| {
-                let own = it.0.get_mut(&peer(3)).unwrap();
-                (own.role, own.version) = (role, 99);
+            assert!(!is_accepted(&|it| {
+                let entry = it.0.get_mut(&peer(3)).unwrap();
+                (entry.role, entry.version) = (role, 99);
             }));
         }
     }
 
     #[test]
-    fn a_removal_takes_along_those_invited_but_not_the_remover() {
-        let left = |remover: u8, removed: u8| {
+    fn removal_cascades_to_invitees_except_the_remover() {
+        let remaining_members = |remover: u8, removed: u8| {
             let mut ours = team();
             // Invitations that the remover has not seen.
-            ours.admit(card(4, 1), MemberRole::Admin, &key(2), 30).unwrap();
-            ours.admit(card(5, 1), MemberRole::Member, &key(4), 31).unwrap();
+            ours.admit(peer_record(4, 1), MemberRole::Admin, &key(2), 30).unwrap();
+            ours.admit(peer_record(5, 1), MemberRole::Member, &key(4), 31).unwrap();
             let mut theirs = team();
             theirs.remove(&peer(removed), &key(remover), 40).unwrap();
             ours.merge(theirs.entries(), &peer(3));
             ours.cascade_removals_to_invitees(|_| false);
             (1..=5).filter(|it| ours.member(&peer(*it)).is_some()).collect::<Vec<_>>()
         };
-        assert_eq!(left(1, 2), [1, 3]);
-        assert_eq!(left(2, 1), [2, 4, 5]);
-        assert_eq!(left(2, 2), [1, 3, 4, 5], "leaving takes nobody along");
+        assert_eq!(remaining_members(1, 2), [1, 3]);
+        assert_eq!(remaining_members(2, 1), [2, 4, 5]);
+        assert_eq!(remaining_members(2, 2), [1, 3, 4, 5], "a voluntary leave does not cascade");
     }
 
     #[test]
-    fn what_an_admin_signed_before_its_inviter_was_removed_still_counts() {
-        let mut away = team();
-        away.admit(card(4, 1), MemberRole::Admin, &key(2), 30).unwrap();
-        let mut now = away.clone();
-        now.remove(&peer(3), &key(4), 40).unwrap();
-        now.remove(&peer(2), &key(1), 50).unwrap();
-        now.cascade_removals_to_invitees(|_| false);
-        away.merge(now.entries(), &peer(1));
-        assert_eq!(away.digest(), now.digest());
+    fn entries_signed_before_a_cascaded_removal_stay_valid() {
+        let mut stale = team();
+        stale.admit(peer_record(4, 1), MemberRole::Admin, &key(2), 30).unwrap();
+        let mut current = stale.clone();
+        current.remove(&peer(3), &key(4), 40).unwrap();
+        current.remove(&peer(2), &key(1), 50).unwrap();
+        current.cascade_removals_to_invitees(|_| false);
+        stale.merge(current.entries(), &peer(1));
+        assert_eq!(stale.digest(), current.digest());
     }
 
     #[test]
     fn members_of_an_earlier_version_are_admins() {
-        let entry = serde_json::json!({ "card": card(1, 1), "is_member": true, "version": 1, "by": peer(1) });
+        let entry = serde_json::json!({ "card": peer_record(1, 1), "is_member": true, "version": 1, "by": peer(1) });
         assert!(serde_json::from_value::<RosterEntry>(entry).unwrap().is_admin());
     }
 
     #[test]
-    fn only_the_node_itself_changes_its_card_and_its_identity() {
+    fn peer_record_update_needs_both_signatures_and_a_newer_version() {
         let mut roster = roster(&[1, 2]);
-        let mut forged = card(2, 9);
+        let mut forged = peer_record(2, 9);
         forged.addresses = vec!["/ip4/203.0.113.1/tcp/1".to_owned()];
         assert_eq!(roster.update_peer_record(forged), Err(PeerRecordError::Signature));
-        let changed = signed_by(&key(7), 2, 9);
+        let changed = peer_record_signed_by(&key(7), 2, 9);
         let (identity, transport) = (&changed.signature, &changed.transport_signature);
         for (signature, transport_signature) in [(identity, identity), (transport, transport)] {
             let (signature, transport_signature) = (signature.clone(), transport_signature.clone());
@@ -579,19 +595,24 @@ mod tests {
         }
         assert_eq!(roster.update_peer_record(changed), Ok(true));
         assert_eq!(
-            roster.update_peer_record(card(2, 3)),
+            roster.update_peer_record(peer_record(2, 3)),
             Ok(false),
-            "an older card changes nothing"
+            "an older peer record is ignored"
         );
     }
 
     #[test]
     fn members_and_former_members_are_bounded() {
         let mut roster = roster(&(1..=16).collect::<Vec<_>>());
-        assert_eq!(roster.admit(card(17, 1), MemberRole::Admin, &key(1), 20), Err(RosterFull));
+        assert_eq!(
+            roster.admit(peer_record(17, 1), MemberRole::Admin, &key(1), 20),
+            Err(RosterFull)
+        );
         for number in 17..=120 {
             roster.remove(&peer(number - 1), &key(1), u64::from(number)).unwrap();
-            roster.admit(card(number, 1), MemberRole::Admin, &key(1), u64::from(number)).unwrap();
+            roster
+                .admit(peer_record(number, 1), MemberRole::Admin, &key(1), u64::from(number))
+                .unwrap();
         }
         assert_eq!((roster.members().count(), roster.entries().len()), (MEMBERS_MAX, ENTRIES_MAX));
     }

@@ -1,4 +1,5 @@
-//! Peer-to-peer wire messages: JSON frames over the [`MEMBERSHIP_PROTOCOL`], [`WORK_PROTOCOL`] and [`COPY_PROTOCOL`] stream protocols.
+//! Peer-to-peer wire messages: JSON frames over the [`MEMBERSHIP_PROTOCOL`], [`INFERENCE_PROTOCOL`] and
+//! [`MODEL_COPY_PROTOCOL`] stream protocols.
 
 use std::time::Duration;
 
@@ -23,13 +24,13 @@ use crate::model_store::index::ModelRecord;
 pub const MEMBERSHIP_PROTOCOL: &str = "/bizra/membership/1";
 
 /// Protocol id for inference on a peer: one request, then a stream of chunks.
-pub const WORK_PROTOCOL: &str = "/bizra/work/1";
+pub const INFERENCE_PROTOCOL: &str = "/bizra/work/1";
 
 /// Heartbeat interval while a node serves a peer's request.
-pub const WORK_HEARTBEAT: Duration = Duration::from_millis(100);
+pub const INFERENCE_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Protocol id for copying a model from a peer: a [`ModelCopyRequest`], then a stream of [`ModelCopyChunk`]s.
-pub const COPY_PROTOCOL: &str = "/bizra/copy/1";
+pub const MODEL_COPY_PROTOCOL: &str = "/bizra/copy/1";
 
 /// Prefix that identifies an encoded invitation and its format version.
 const INVITATION_PREFIX: &str = "bizra1_";
@@ -78,7 +79,8 @@ pub enum MembershipRequest {
         /// Secret from the invitation.
         secret: String,
         /// Peer record of the joining node.
-        card: SignedPeerRecord,
+        #[serde(rename = "card")]
+        record: SignedPeerRecord,
     },
     /// Asks for the peer's state, and for its roster if that differs.
     Sync {
@@ -157,27 +159,38 @@ pub struct SharedModel {
     /// Whether the model is loaded in memory.
     pub is_loaded: bool,
     /// Whether the model supports tool calls.
-    pub calls_tools: bool,
+    #[serde(rename = "calls_tools")]
+    pub supports_tools: bool,
     /// Request kinds that the model supports, such as `chat` or `embedding`. Kept as strings, so that an older node can
     /// parse a list that contains kinds it does not know.
     #[serde(default = "default_request_kinds")]
-    pub forms: Vec<String>,
+    #[serde(rename = "forms")]
+    pub request_kinds: Vec<String>,
 }
 
 /// Returns the default request kinds for a model advertised by an older node, which does not list the kinds that it
 /// supports.
 fn default_request_kinds() -> Vec<String> {
     [InferenceRequestKind::Chat, InferenceRequestKind::Completion]
-        .map(|form| form.as_str().to_owned())
+        .map(|kind| kind.as_str().to_owned())
         .into()
 }
 
 impl From<ModelInfo> for SharedModel {
     fn from(model: ModelInfo) -> Self {
         let ModelInfo { name, parameters, quantization, context_length, is_loaded, .. } = model;
-        let calls_tools = model.calls_tools;
-        let forms = model.forms.iter().map(|form| form.as_str().to_owned()).collect();
-        Self { name, parameters, quantization, context_length, is_loaded, calls_tools, forms }
+        let supports_tools = model.supports_tools;
+        let request_kinds =
+            model.request_kinds.iter().map(|kind| kind.as_str().to_owned()).collect();
+        Self {
+            name,
+            parameters,
+            quantization,
+            context_length,
+            is_loaded,
+            supports_tools,
+            request_kinds,
+        }
     }
 }
 
@@ -215,7 +228,7 @@ pub enum PeerInferenceChunk {
     Thought(String),
     /// Identifies the model and inference engine that produce the following chunks.
     Producer(ModelAndEngineId),
-    /// Keep-alive message, sent every [`WORK_HEARTBEAT`] whether or not the model makes progress.
+    /// Keep-alive message, sent every [`INFERENCE_HEARTBEAT_INTERVAL`] whether or not the model makes progress.
     Heartbeat,
     /// The next batch of embeddings or rerank scores. They are sent in this frame because the signed envelope that ends
     /// the stream holds only their digest.
@@ -361,7 +374,7 @@ mod tests {
     use crate::inference::tools::{StructuredOutputFormat, Tool, ToolChoice};
 
     #[test]
-    fn an_invitation_is_one_line_also_behind_its_command() {
+    fn invitation_round_trips_with_or_without_the_join_command() {
         let invitation = Invitation {
             genesis: None,
             peer_id: "12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5".to_owned(),
@@ -380,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn another_node_reads_the_request_that_was_asked() {
+    fn inference_request_round_trips_between_peers() {
         let tool =
             Tool { name: "add".into(), description: None, parameters: serde_json::json!({}) };
         let raw = RawInferenceRequest {
@@ -395,9 +408,9 @@ mod tests {
             stop: vec!["\n".into()],
             ..RawInferenceRequest::default()
         };
-        let asked = raw.validate(&RequestLimits::default()).unwrap();
-        let sent = serde_json::to_string(&RawInferenceRequest::from(&asked)).unwrap();
-        let read: RawInferenceRequest = serde_json::from_str(&sent).unwrap();
-        assert_eq!(read.validate(&RequestLimits::default()), Ok(asked));
+        let request = raw.validate(&RequestLimits::default()).unwrap();
+        let sent = serde_json::to_string(&RawInferenceRequest::from(&request)).unwrap();
+        let received: RawInferenceRequest = serde_json::from_str(&sent).unwrap();
+        assert_eq!(received.validate(&RequestLimits::default()), Ok(request));
     }
 }

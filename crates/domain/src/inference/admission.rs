@@ -17,7 +17,7 @@ pub struct AdmissionLimits {
     /// Maximum number of concurrent requests.
     pub parallel: usize,
     /// Maximum number of queued requests.
-    pub waiting_max: usize,
+    pub queued_max: usize,
 }
 
 /// Handle of a queued request.
@@ -47,32 +47,32 @@ const EWMA_WEIGHT: f64 = 0.2;
 /// Admission controller of one backend: starts, queues or rejects each request.
 #[derive(Debug)]
 pub struct AdmissionController {
-    rules: AdmissionLimits,
+    limits: AdmissionLimits,
     running: usize,
-    waiting: usize,
+    queued: usize,
     /// Per-client queues of waiting requests, in round-robin order. Every queue holds at least one request.
-    turns: VecDeque<(ClientIdentity, VecDeque<QueueTicket>)>,
+    queues: VecDeque<(ClientIdentity, VecDeque<QueueTicket>)>,
     /// Moving average of the service time, in seconds; `None` before the first sample.
-    service_s: Option<f64>,
-    tickets: u64,
+    mean_service_time_s: Option<f64>,
+    last_ticket_id: u64,
 }
 
 impl AdmissionController {
     /// Creates an admission controller with no running or queued requests.
-    pub fn new(rules: AdmissionLimits) -> Self {
-        let turns = VecDeque::new();
-        Self { rules, running: 0, waiting: 0, turns, service_s: None, tickets: 0 }
+    pub fn new(limits: AdmissionLimits) -> Self {
+        let queues = VecDeque::new();
+        Self { limits, running: 0, queued: 0, queues, mean_service_time_s: None, last_ticket_id: 0 }
     }
 
     /// Maximum number of concurrent requests.
     pub fn concurrency_limit(&self) -> usize {
-        self.rules.parallel
+        self.limits.parallel
     }
 
     /// Sets the maximum number of concurrent requests. After an increase, call [`Self::admit_next`] to fill
     /// the new slots.
     pub fn set_concurrency_limit(&mut self, limit: usize) {
-        self.rules.parallel = limit;
+        self.limits.parallel = limit;
     }
 
     /// Starts, queues or rejects a request of `client` that must finish within `time_to_deadline`.
@@ -81,28 +81,28 @@ impl AdmissionController {
         client: ClientIdentity,
         time_to_deadline: Duration,
     ) -> AdmissionOutcome {
-        if self.running < self.rules.parallel && self.waiting == 0 {
+        if self.running < self.limits.parallel && self.queued == 0 {
             self.running += 1;
             return AdmissionOutcome::Admitted;
         }
         if self.would_miss_deadline(client, time_to_deadline) {
             return AdmissionOutcome::Shed;
         }
-        let mut instead_of = None;
-        if self.waiting >= self.rules.waiting_max {
-            instead_of = self.evict_from_longest_queue(client);
-            if instead_of.is_none() {
+        let mut evicted = None;
+        if self.queued >= self.limits.queued_max {
+            evicted = self.evict_from_longest_queue(client);
+            if evicted.is_none() {
                 return AdmissionOutcome::Shed;
             }
         }
-        self.tickets += 1;
-        let ticket = QueueTicket(self.tickets);
-        match self.turns.iter_mut().find(|(known, _)| *known == client) {
+        self.last_ticket_id += 1;
+        let ticket = QueueTicket(self.last_ticket_id);
+        match self.queues.iter_mut().find(|(known, _)| *known == client) {
             Some((_, tickets)) => tickets.push_back(ticket),
-            None => self.turns.push_back((client, VecDeque::from([ticket]))),
+            None => self.queues.push_back((client, VecDeque::from([ticket]))),
         }
-        self.waiting += 1;
-        AdmissionOutcome::Queued { ticket, evicted: instead_of }
+        self.queued += 1;
+        AdmissionOutcome::Queued { ticket, evicted }
     }
 
     /// Marks a running request as finished, and returns the queued request that starts in its place.
@@ -113,10 +113,10 @@ impl AdmissionController {
         service_time: Option<Duration>,
         recent_usage: &RecentClientUsage,
     ) -> Option<QueueTicket> {
-        if let Some(took) = service_time {
-            let took_s = took.as_secs_f64();
-            let mean = |before: f64| EWMA_WEIGHT.mul_add(took_s - before, before);
-            self.service_s = Some(self.service_s.map_or(took_s, mean));
+        if let Some(elapsed) = service_time {
+            let sample_s = elapsed.as_secs_f64();
+            let update_mean = |mean: f64| EWMA_WEIGHT.mul_add(sample_s - mean, mean);
+            self.mean_service_time_s = Some(self.mean_service_time_s.map_or(sample_s, update_mean));
         }
         self.running = self.running.saturating_sub(1);
         self.admit_next(recent_usage)
@@ -124,19 +124,19 @@ impl AdmissionController {
 
     /// Starts the next queued request and returns it, if a slot is free.
     pub fn admit_next(&mut self, recent_usage: &RecentClientUsage) -> Option<QueueTicket> {
-        if self.running >= self.rules.parallel {
+        if self.running >= self.limits.parallel {
             return None;
         }
         let shares =
-            self.turns.iter().map(|(client, _)| recent_usage.dominant_share(*client)).enumerate();
-        let (least, _) = shares.min_by(|a, b| a.1.total_cmp(&b.1))?;
-        let (client, mut tickets) = self.turns.remove(least)?;
+            self.queues.iter().map(|(client, _)| recent_usage.dominant_share(*client)).enumerate();
+        let (client_index, _) = shares.min_by(|a, b| a.1.total_cmp(&b.1))?;
+        let (client, mut tickets) = self.queues.remove(client_index)?;
         let next = tickets.pop_front();
         if !tickets.is_empty() {
-            self.turns.push_back((client, tickets));
+            self.queues.push_back((client, tickets));
         }
         if next.is_some() {
-            self.waiting -= 1;
+            self.queued -= 1;
             self.running += 1;
         }
         next
@@ -144,27 +144,30 @@ impl AdmissionController {
 
     /// Removes a request from the queue. Returns whether it was queued.
     pub fn cancel(&mut self, ticket: QueueTicket) -> bool {
-        let holds = |tickets: &VecDeque<QueueTicket>| tickets.iter().position(|it| *it == ticket);
-        let mut turns = self.turns.iter_mut().enumerate();
-        let found = turns.find_map(|(turn, (_, tickets))| Some((turn, holds(tickets)?, tickets)));
-        let Some((turn, at, tickets)) = found else { return false };
-        tickets.remove(at);
+        let find_ticket =
+            |tickets: &VecDeque<QueueTicket>| tickets.iter().position(|it| *it == ticket);
+        let mut queues = self.queues.iter_mut().enumerate();
+        let found = queues.find_map(|(client_index, (_, tickets))| {
+            Some((client_index, find_ticket(tickets)?, tickets))
+        });
+        let Some((client_index, index, tickets)) = found else { return false };
+        tickets.remove(index);
         if tickets.is_empty() {
-            self.turns.remove(turn);
+            self.queues.remove(client_index);
         }
-        self.waiting -= 1;
+        self.queued -= 1;
         true
     }
 
     /// Estimates the queueing delay for a new request of `client`; `None` if no service time is known yet.
     pub fn estimated_wait(&self, client: ClientIdentity) -> Option<Duration> {
-        if self.running < self.rules.parallel && self.waiting == 0 {
+        if self.running < self.limits.parallel && self.queued == 0 {
             return Some(Duration::ZERO);
         }
-        let service_s = self.service_s?;
+        let service_s = self.mean_service_time_s?;
         #[expect(clippy::cast_precision_loss, reason = "queues are far shorter than 2^52")]
         let rounds =
-            (self.queued_ahead_of_client(client) + 1) as f64 / self.rules.parallel.max(1) as f64;
+            (self.queued_ahead_of_client(client) + 1) as f64 / self.limits.parallel.max(1) as f64;
         Duration::try_from_secs_f64(rounds * service_s).ok()
     }
 
@@ -175,58 +178,58 @@ impl AdmissionController {
 
     /// Number of queued requests.
     pub fn queued_count(&self) -> usize {
-        self.waiting
+        self.queued
     }
 
     /// Returns the load: running plus queued requests, divided by the concurrency limit. At 1 or more, a new request
     /// waits.
     pub fn load_factor(&self) -> f64 {
         #[expect(clippy::cast_precision_loss, reason = "queues are far shorter than 2^52")]
-        let load = (self.running + self.waiting) as f64 / self.rules.parallel.max(1) as f64;
+        let load = (self.running + self.queued) as f64 / self.limits.parallel.max(1) as f64;
         load
     }
 
     /// Number of queued requests ahead of this ticket; `None` if it is not queued.
     pub fn queued_ahead_of_ticket(&self, ticket: QueueTicket) -> Option<usize> {
-        self.turns.iter().enumerate().find_map(|(turn, (_, tickets))| {
-            let place = tickets.iter().position(|it| *it == ticket)?;
-            Some(self.queued_ahead_of_position(turn, place))
+        self.queues.iter().enumerate().find_map(|(client_index, (_, tickets))| {
+            let position = tickets.iter().position(|it| *it == ticket)?;
+            Some(self.queued_ahead_of_position(client_index, position))
         })
     }
 
     /// Number of queued requests ahead of a new request of `client`.
     fn queued_ahead_of_client(&self, client: ClientIdentity) -> usize {
-        let turn = self.turns.iter().position(|(known, _)| *known == client);
-        let place = turn.map_or(0, |turn| self.turns[turn].1.len());
-        self.queued_ahead_of_position(turn.unwrap_or(self.turns.len()), place)
+        let client_index = self.queues.iter().position(|(known, _)| *known == client);
+        let position = client_index.map_or(0, |client_index| self.queues[client_index].1.len());
+        self.queued_ahead_of_position(client_index.unwrap_or(self.queues.len()), position)
     }
 
     /// Counts the requests, of all clients, that will start before the one at `position` in one client's queue.
     /// `client_index` is that client's place in the round-robin order.
     fn queued_ahead_of_position(&self, client_index: usize, position: usize) -> usize {
-        let others = self.turns.iter().enumerate().filter(|(at, _)| *at != client_index);
-        let ahead = others.map(|(at, (_, tickets))| {
-            let turns = if at < client_index { position + 1 } else { position };
-            tickets.len().min(turns)
+        let others = self.queues.iter().enumerate().filter(|(index, _)| *index != client_index);
+        let ahead = others.map(|(index, (_, tickets))| {
+            let rounds = if index < client_index { position + 1 } else { position };
+            tickets.len().min(rounds)
         });
         position + ahead.sum::<usize>()
     }
 
     /// Whether a new request would miss its deadline.
     fn would_miss_deadline(&self, client: ClientIdentity, time_to_deadline: Duration) -> bool {
-        let Some(service) = self.service_s else { return false };
+        let Some(service_s) = self.mean_service_time_s else { return false };
         let wait = self.estimated_wait(client).unwrap_or(Duration::MAX);
-        wait.as_secs_f64() + service > time_to_deadline.as_secs_f64()
+        wait.as_secs_f64() + service_s > time_to_deadline.as_secs_f64()
     }
 
     /// Makes space for a request of `client` by evicting the newest request of the client with the longest queue.
     /// Evicts nothing if that would leave the other client with fewer queued requests than `client`.
     fn evict_from_longest_queue(&mut self, client: ClientIdentity) -> Option<QueueTicket> {
-        let mine = self.turns.iter().find(|(known, _)| *known == client);
-        let mine = mine.map_or(0, |(_, tickets)| tickets.len());
-        let greediest = self.turns.iter_mut().max_by_key(|(_, tickets)| tickets.len());
-        let (_, tickets) = greediest.filter(|(_, tickets)| tickets.len() > mine + 1)?;
-        self.waiting -= 1;
+        let own_queue = self.queues.iter().find(|(known, _)| *known == client);
+        let own_len = own_queue.map_or(0, |(_, tickets)| tickets.len());
+        let longest = self.queues.iter_mut().max_by_key(|(_, tickets)| tickets.len());
+        let (_, tickets) = longest.filter(|(_, tickets)| tickets.len() > own_len + 1)?;
+        self.queued -= 1;
         tickets.pop_back()
     }
 }
@@ -237,19 +240,19 @@ mod tests {
 
     use super::*;
 
-    const LONG: Duration = Duration::from_secs(3600);
+    const LONG_TIMEOUT: Duration = Duration::from_secs(3600);
     const SECOND: Duration = Duration::from_secs(1);
 
     fn client(number: u32) -> ClientIdentity {
         ClientIdentity::V4(number)
     }
 
-    fn door(parallel: usize, waiting_max: usize) -> AdmissionController {
-        AdmissionController::new(AdmissionLimits { parallel, waiting_max })
+    fn new_controller(parallel: usize, queued_max: usize) -> AdmissionController {
+        AdmissionController::new(AdmissionLimits { parallel, queued_max })
     }
 
-    fn waits(entry: AdmissionOutcome) -> QueueTicket {
-        match entry {
+    fn expect_queued(outcome: AdmissionOutcome) -> QueueTicket {
+        match outcome {
             AdmissionOutcome::Queued { ticket, evicted: None } => ticket,
             other => panic!("{other:?}"),
         }
@@ -257,91 +260,114 @@ mod tests {
 
     #[test]
     fn requests_beyond_the_concurrency_limit_queue_up_to_the_queue_limit() {
-        let mut door = door(2, 2);
-        assert_eq!(door.admit(client(1), LONG), AdmissionOutcome::Admitted);
-        assert_eq!(door.admit(client(1), LONG), AdmissionOutcome::Admitted);
-        let first = waits(door.admit(client(1), LONG));
-        let second = waits(door.admit(client(1), LONG));
-        assert_eq!(door.admit(client(1), LONG), AdmissionOutcome::Shed);
-        assert_eq!((door.running_count(), door.queued_count(), door.load_factor()), (2, 2, 2.0));
-        assert_eq!(door.release(None, &RecentClientUsage::default()), Some(first));
-        assert!(door.cancel(second));
-        assert!(!door.cancel(second) && !door.cancel(first));
+        let mut controller = new_controller(2, 2);
+        assert_eq!(controller.admit(client(1), LONG_TIMEOUT), AdmissionOutcome::Admitted);
+        assert_eq!(controller.admit(client(1), LONG_TIMEOUT), AdmissionOutcome::Admitted);
+        let first = expect_queued(controller.admit(client(1), LONG_TIMEOUT));
+        let second = expect_queued(controller.admit(client(1), LONG_TIMEOUT));
+        assert_eq!(controller.admit(client(1), LONG_TIMEOUT), AdmissionOutcome::Shed);
+        assert_eq!(
+            (controller.running_count(), controller.queued_count(), controller.load_factor()),
+            (2, 2, 2.0)
+        );
+        assert_eq!(controller.release(None, &RecentClientUsage::default()), Some(first));
+        assert!(controller.cancel(second));
+        assert!(!controller.cancel(second) && !controller.cancel(first));
         assert_eq!(
             (
-                door.release(None, &RecentClientUsage::default()),
-                door.release(None, &RecentClientUsage::default())
+                controller.release(None, &RecentClientUsage::default()),
+                controller.release(None, &RecentClientUsage::default())
             ),
             (None, None)
         );
-        assert_eq!((door.running_count(), door.queued_count()), (0, 0));
-        assert_eq!(door.admit(client(1), LONG), AdmissionOutcome::Admitted);
+        assert_eq!((controller.running_count(), controller.queued_count()), (0, 0));
+        assert_eq!(controller.admit(client(1), LONG_TIMEOUT), AdmissionOutcome::Admitted);
     }
 
     #[test]
-    fn clients_take_turns_and_keep_their_own_order() {
-        let mut door = door(1, 100);
-        assert_eq!(door.admit(client(9), LONG), AdmissionOutcome::Admitted);
-        let greedy: Vec<_> = (0..50).map(|_| waits(door.admit(client(1), LONG))).collect();
-        let modest: Vec<_> = (0..2).map(|_| waits(door.admit(client(2), LONG))).collect();
-        let served: Vec<_> =
-            (0..5).filter_map(|_| door.release(None, &RecentClientUsage::default())).collect();
-        assert_eq!(served, [greedy[0], modest[0], greedy[1], modest[1], greedy[2]]);
+    fn clients_are_served_round_robin_and_fifo_per_client() {
+        let mut controller = new_controller(1, 100);
+        assert_eq!(controller.admit(client(9), LONG_TIMEOUT), AdmissionOutcome::Admitted);
+        let heavy_tickets: Vec<_> =
+            (0..50).map(|_| expect_queued(controller.admit(client(1), LONG_TIMEOUT))).collect();
+        let light_tickets: Vec<_> =
+            (0..2).map(|_| expect_queued(controller.admit(client(2), LONG_TIMEOUT))).collect();
+        let served: Vec<_> = (0..5)
+            .filter_map(|_| controller.release(None, &RecentClientUsage::default()))
+            .collect();
+        assert_eq!(
+            served,
+            [
+                heavy_tickets[0],
+                light_tickets[0],
+                heavy_tickets[1],
+                light_tickets[1],
+                heavy_tickets[2]
+            ]
+        );
     }
 
     #[test]
     fn a_full_queue_evicts_from_the_client_with_the_most_requests() {
-        let mut door = door(1, 4);
-        door.admit(client(9), LONG);
-        let greedy: Vec<_> = (0..4).map(|_| waits(door.admit(client(1), LONG))).collect();
+        let mut controller = new_controller(1, 4);
+        controller.admit(client(9), LONG_TIMEOUT);
+        let heavy_tickets: Vec<_> =
+            (0..4).map(|_| expect_queued(controller.admit(client(1), LONG_TIMEOUT))).collect();
         assert_eq!(
-            door.admit(client(1), LONG),
+            controller.admit(client(1), LONG_TIMEOUT),
             AdmissionOutcome::Shed,
-            "not for the greedy one itself"
+            "the client with the longest queue cannot evict"
         );
-        for displaced in [greedy[3], greedy[2]] {
-            let AdmissionOutcome::Queued { evicted: instead_of, .. } = door.admit(client(2), LONG)
+        for displaced in [heavy_tickets[3], heavy_tickets[2]] {
+            let AdmissionOutcome::Queued { evicted, .. } =
+                controller.admit(client(2), LONG_TIMEOUT)
             else {
-                panic!("there is room for another client")
+                panic!("another client's request should be queued")
             };
-            assert_eq!(instead_of, Some(displaced), "what came last goes first");
+            assert_eq!(evicted, Some(displaced), "the newest request is evicted first");
         }
-        assert_eq!(door.admit(client(2), LONG), AdmissionOutcome::Shed, "now they have the same");
-        assert_eq!(door.queued_count(), 4);
-        let AdmissionOutcome::Queued { evicted: Some(_), .. } = door.admit(client(3), LONG) else {
-            panic!("a third one has none")
+        assert_eq!(
+            controller.admit(client(2), LONG_TIMEOUT),
+            AdmissionOutcome::Shed,
+            "both queues have equal length"
+        );
+        assert_eq!(controller.queued_count(), 4);
+        let AdmissionOutcome::Queued { evicted: Some(_), .. } =
+            controller.admit(client(3), LONG_TIMEOUT)
+        else {
+            panic!("a client with no queued requests should evict one")
         };
-        assert_eq!(door.queued_count(), 4);
+        assert_eq!(controller.queued_count(), 4);
     }
 
     #[test]
     fn a_request_that_would_miss_its_deadline_is_shed() {
-        let mut door = door(2, 100);
-        assert_eq!(door.estimated_wait(client(1)), Some(Duration::ZERO));
+        let mut controller = new_controller(2, 100);
+        assert_eq!(controller.estimated_wait(client(1)), Some(Duration::ZERO));
         for _ in 0..2 {
-            door.admit(client(1), LONG);
+            controller.admit(client(1), LONG_TIMEOUT);
         }
-        assert_eq!(door.estimated_wait(client(1)), None, "nothing was measured yet");
-        waits(door.admit(client(1), SECOND));
-        door.release(Some(4 * SECOND), &RecentClientUsage::default());
-        // Two run, none waits: one of two slots is free after two seconds, and then it takes four.
-        assert_eq!(door.estimated_wait(client(1)), Some(2 * SECOND));
-        assert_eq!(door.admit(client(1), 5 * SECOND), AdmissionOutcome::Shed);
-        waits(door.admit(client(1), 6 * SECOND));
-        // Behind that one it is two seconds more, but not for another client's first.
-        assert_eq!(door.estimated_wait(client(1)), Some(4 * SECOND));
-        waits(door.admit(client(1), LONG));
-        assert_eq!(door.estimated_wait(client(1)), Some(6 * SECOND));
-        assert_eq!(door.estimated_wait(client(2)), Some(4 * SECOND));
+        assert_eq!(controller.estimated_wait(client(1)), None, "nothing was measured yet");
+        expect_queued(controller.admit(client(1), SECOND));
+        controller.release(Some(4 * SECOND), &RecentClientUsage::default());
+        // Both slots are busy and the queue is empty: expect 2 s of waiting, then 4 s of service.
+        assert_eq!(controller.estimated_wait(client(1)), Some(2 * SECOND));
+        assert_eq!(controller.admit(client(1), 5 * SECOND), AdmissionOutcome::Shed);
+        expect_queued(controller.admit(client(1), 6 * SECOND));
+        // Each queued request adds 2 s for its own client. Another client waits behind at most one of them.
+        assert_eq!(controller.estimated_wait(client(1)), Some(4 * SECOND));
+        expect_queued(controller.admit(client(1), LONG_TIMEOUT));
+        assert_eq!(controller.estimated_wait(client(1)), Some(6 * SECOND));
+        assert_eq!(controller.estimated_wait(client(2)), Some(4 * SECOND));
     }
 
     #[test]
     fn service_time_is_a_moving_average_of_successful_requests() {
-        let mut door = door(1, 10);
-        let mut serve = |took| {
-            assert_eq!(door.admit(client(1), LONG), AdmissionOutcome::Admitted);
-            door.release(took, &RecentClientUsage::default());
-            door.service_s
+        let mut controller = new_controller(1, 10);
+        let mut serve = |service_time| {
+            assert_eq!(controller.admit(client(1), LONG_TIMEOUT), AdmissionOutcome::Admitted);
+            controller.release(service_time, &RecentClientUsage::default());
+            controller.mean_service_time_s
         };
         assert_eq!(serve(None), None);
         assert_eq!(serve(Some(10 * SECOND)), Some(10.0));
@@ -354,34 +380,34 @@ mod tests {
     }
 
     #[derive(Clone, Debug)]
-    enum Act {
-        Enter(u32),
-        Leave,
-        GiveUp(usize),
+    enum AdmissionOp {
+        Admit(u32),
+        Release,
+        Cancel(usize),
     }
 
-    fn act() -> impl Strategy<Value = Act> {
+    fn admission_op() -> impl Strategy<Value = AdmissionOp> {
         prop_oneof![
-            4 => (0..5_u32).prop_map(Act::Enter),
-            2 => Just(Act::Leave),
-            1 => (0..20_usize).prop_map(Act::GiveUp),
+            4 => (0..5_u32).prop_map(AdmissionOp::Admit),
+            2 => Just(AdmissionOp::Release),
+            1 => (0..20_usize).prop_map(AdmissionOp::Cancel),
         ]
     }
 
     proptest! {
         /// No request is lost or served twice, and no limit is exceeded.
         #[test]
-        fn every_request_has_one_end(
-            acts in proptest::collection::vec(act(), 0..300),
+        fn requests_are_never_lost_or_served_twice(
+            ops in proptest::collection::vec(admission_op(), 0..300),
             parallel in 1..4_usize,
-            waiting_max in 1..10_usize,
+            queued_max in 1..10_usize,
         ) {
-            let mut door = door(parallel, waiting_max);
+            let mut controller = new_controller(parallel, queued_max);
             let mut queue: Vec<(QueueTicket, u32)> = Vec::new();
             let mut running = 0;
-            for act in acts {
-                match act {
-                    Act::Enter(who) => match door.admit(client(who), LONG) {
+            for op in ops {
+                match op {
+                    AdmissionOp::Admit(client_id) => match controller.admit(client(client_id), LONG_TIMEOUT) {
                         AdmissionOutcome::Admitted => running += 1,
                         AdmissionOutcome::Queued { ticket, evicted } => {
                             if let Some(displaced) = evicted {
@@ -389,56 +415,56 @@ mod tests {
                                 queue.retain(|(ticket, _)| *ticket != displaced);
                                 prop_assert_eq!(queue.len(), before - 1);
                             }
-                            queue.push((ticket, who));
+                            queue.push((ticket, client_id));
                         }
-                        AdmissionOutcome::Shed => prop_assert_eq!(queue.len(), waiting_max),
+                        AdmissionOutcome::Shed => prop_assert_eq!(queue.len(), queued_max),
                     },
-                    Act::Leave if running > 0 => {
+                    AdmissionOp::Release if running > 0 => {
                         running -= 1;
-                        let next = door.release(None, &RecentClientUsage::default());
+                        let next = controller.release(None, &RecentClientUsage::default());
                         prop_assert_eq!(next.is_some(), !queue.is_empty());
                         if let Some(next) = next {
                             running += 1;
-                            let at = queue.iter().position(|(ticket, _)| *ticket == next);
-                            let (_, who) = queue.remove(at.unwrap());
-                            let older = queue.iter().any(|it| it.1 == who && it.0 < next);
-                            prop_assert!(!older, "one client is served in its order");
+                            let index = queue.iter().position(|(ticket, _)| *ticket == next);
+                            let (_, client_id) = queue.remove(index.unwrap());
+                            let older = queue.iter().any(|it| it.1 == client_id && it.0 < next);
+                            prop_assert!(!older, "each client's requests are served FIFO");
                         }
                     }
-                    Act::GiveUp(which) if which < queue.len() => {
-                        let (ticket, _) = queue.remove(which);
-                        prop_assert!(door.cancel(ticket));
+                    AdmissionOp::Cancel(index) if index < queue.len() => {
+                        let (ticket, _) = queue.remove(index);
+                        prop_assert!(controller.cancel(ticket));
                     }
-                    Act::Leave | Act::GiveUp(_) => {}
+                    AdmissionOp::Release | AdmissionOp::Cancel(_) => {}
                 }
-                prop_assert_eq!((door.running_count(), door.queued_count()), (running, queue.len()));
-                prop_assert!(running <= parallel && queue.len() <= waiting_max);
-                prop_assert!(door.turns.len() <= door.queued_count());
-                prop_assert!(queue.is_empty() || running == parallel, "nobody waits in vain");
+                prop_assert_eq!((controller.running_count(), controller.queued_count()), (running, queue.len()));
+                prop_assert!(running <= parallel && queue.len() <= queued_max);
+                prop_assert!(controller.queues.len() <= controller.queued_count());
+                prop_assert!(queue.is_empty() || running == parallel, "no request is queued while a slot is free");
             }
         }
 
         /// The predicted queue position is exact if no other request arrives.
         #[test]
         fn the_predicted_queue_position_is_exact(
-            before in proptest::collection::vec(0..5_u32, 0..30),
+            earlier_clients in proptest::collection::vec(0..5_u32, 0..30),
             served in 0..20_usize,
-            who in 0..6_u32,
+            client_id in 0..6_u32,
         ) {
-            let mut door = door(1, 100);
-            door.admit(client(9), LONG);
-            for who in before {
-                door.admit(client(who), LONG);
+            let mut controller = new_controller(1, 100);
+            controller.admit(client(9), LONG_TIMEOUT);
+            for client_id in earlier_clients {
+                controller.admit(client(client_id), LONG_TIMEOUT);
             }
-            for _ in 0..served.min(door.queued_count()) {
-                door.release(None, &RecentClientUsage::default());
+            for _ in 0..served.min(controller.queued_count()) {
+                controller.release(None, &RecentClientUsage::default());
             }
-            let ahead = door.queued_ahead_of_client(client(who));
-            let mine = waits(door.admit(client(who), LONG));
-            prop_assert_eq!(door.queued_ahead_of_ticket(mine), Some(ahead));
-            let found = (0..).find(|_| door.release(None, &RecentClientUsage::default()) == Some(mine));
+            let ahead = controller.queued_ahead_of_client(client(client_id));
+            let ticket = expect_queued(controller.admit(client(client_id), LONG_TIMEOUT));
+            prop_assert_eq!(controller.queued_ahead_of_ticket(ticket), Some(ahead));
+            let found = (0..).find(|_| controller.release(None, &RecentClientUsage::default()) == Some(ticket));
             prop_assert_eq!(found, Some(ahead));
-            prop_assert_eq!(door.queued_ahead_of_ticket(mine), None);
+            prop_assert_eq!(controller.queued_ahead_of_ticket(ticket), None);
         }
     }
 }

@@ -58,37 +58,43 @@ mod tests {
     use super::*;
     use crate::inference::request::{RawInferenceRequest, RequestLimits};
 
-    fn turn(said: &[&str]) -> InferenceRequest {
-        let turns = said.iter().enumerate().map(|(index, text)| match index % 2 {
+    fn chat_request(texts: &[&str]) -> InferenceRequest {
+        let messages = texts.iter().enumerate().map(|(index, text)| match index % 2 {
             0 => ChatMessage::user(*text),
             _ => ChatMessage::assistant(*text),
         });
-        let raw = RawInferenceRequest::from_messages(turns.collect()).unwrap();
+        let raw = RawInferenceRequest::from_messages(messages.collect()).unwrap();
         raw.validate(&RequestLimits::default()).unwrap()
     }
 
     #[test]
-    fn later_turns_go_where_the_first_went() {
+    fn later_turns_map_to_the_same_backend() {
         let mut affinity = SessionAffinity::default();
-        let first = turn(&["why?"]);
+        let first = chat_request(&["why?"]);
         affinity.record(ConversationPrefixHash::from_request(&first), 2);
-        let last = |said: &[&str]| {
-            affinity.last_backend(ConversationPrefixHash::from_request(&turn(said)))
+        let last_backend = |texts: &[&str]| {
+            affinity.last_backend(ConversationPrefixHash::from_request(&chat_request(texts)))
         };
-        assert_eq!(last(&["why?", "so", "and then?"]), Some(2));
-        assert_eq!(last(&["what?", "so", "and then?"]), None);
+        assert_eq!(last_backend(&["why?", "so", "and then?"]), Some(2));
+        assert_eq!(last_backend(&["what?", "so", "and then?"]), None);
     }
 
     #[test]
-    fn the_oldest_conversations_are_forgotten() {
+    fn the_oldest_conversation_is_evicted() {
         let mut affinity = SessionAffinity::default();
         for number in 0..=CONVERSATIONS_MAX {
-            affinity.record(ConversationPrefixHash::from_request(&turn(&[&number.to_string()])), 0);
+            affinity.record(
+                ConversationPrefixHash::from_request(&chat_request(&[&number.to_string()])),
+                0,
+            );
         }
-        let last = |said: &[&str]| {
-            affinity.last_backend(ConversationPrefixHash::from_request(&turn(said)))
+        let last_backend = |texts: &[&str]| {
+            affinity.last_backend(ConversationPrefixHash::from_request(&chat_request(texts)))
         };
-        assert_eq!((last(&["0", "a", "b"]), last(&["1", "a", "b"])), (None, Some(0)));
+        assert_eq!(
+            (last_backend(&["0", "a", "b"]), last_backend(&["1", "a", "b"])),
+            (None, Some(0))
+        );
         assert_eq!(affinity.backends.len(), affinity.order.len());
     }
 }

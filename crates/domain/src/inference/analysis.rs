@@ -105,13 +105,13 @@ impl PerAccountTextAnalysisCache<'_> {
         };
 
         // Embedding and rerank inputs are data: no model follows them, and nothing is generated from them.
-        let is_data = request.form.is_embedding_or_rerank();
+        let is_data = request.kind.is_embedding_or_rerank();
         if !is_data {
             add_part("input", &mut [request.prompt.as_str()].into_iter(), true);
         }
         add_part("suffix", &mut request.suffix.as_deref().into_iter(), true);
         let prefix = request.prefix.iter();
-        add_part("prefix", &mut prefix.flat_map(|it| [&*it.thoughts, &*it.text]), false);
+        add_part("prefix", &mut prefix.flat_map(|it| [&*it.reasoning, &*it.text]), false);
         add_part("system", &mut request.system.as_deref().into_iter(), true);
         add_part("history", &mut request.history.iter().flat_map(ChatMessage::texts), true);
         let tools = request.tools.as_ref().map(|it| it.tool_definitions_text());
@@ -150,9 +150,9 @@ impl PerAccountTextAnalysisCache<'_> {
         }
         // Counted outside the lock.
         let tokens = estimate_text_tokens(text);
-        let new =
+        let new_analysis =
             || TextAnalysis { tokens, harm: CachedHarmScan::default(), needs_no_redaction: false };
-        (hash, self.cache.lock().get_or_insert(hash, new).clone())
+        (hash, self.cache.lock().get_or_insert(hash, new_analysis).clone())
     }
 }
 
@@ -224,7 +224,7 @@ mod tests {
     proptest! {
         #![proptest_config(ProptestConfig::with_cases(48))]
 
-        /// Turn by turn, with evictions and a changing constitution.
+        /// Compares verdicts after every turn, with cache evictions and a changing constitution.
         #[test]
         fn cached_and_uncached_verdicts_agree(
             messages in prop::collection::vec(message(), 1..12),
@@ -238,9 +238,9 @@ mod tests {
                 let empty = TextAnalysisCache::default();
                 prop_assert_eq!(&cached, &receipts(empty.for_account(None), constitution, &request));
                 for (_, receipt) in cached {
-                    let whole = check(constitution, GateInput::from_plain_text(receipt.content().to_vec()));
+                    let uncached = check(constitution, GateInput::from_plain_text(receipt.content().to_vec()));
                     let harm = |it: &GateCheckReceipt| (it.passed(), it.verdicts()[1].score);
-                    prop_assert_eq!(harm(&receipt), harm(&whole));
+                    prop_assert_eq!(harm(&receipt), harm(&uncached));
                 }
                 let tokens = cache.for_account(None).analyze_request(&request).prompt_tokens;
                 prop_assert_eq!(tokens, estimate::estimate_prompt_tokens(&request));
@@ -307,9 +307,9 @@ mod tests {
     }
 
     #[test]
-    fn only_a_text_without_secrets_is_spared_the_next_search() {
+    fn only_clean_secret_scans_are_cached() {
         let cache = TextAnalysisCache::default();
-        let searches = |text, has_secrets| {
+        let count_scans = |text, has_secrets| {
             let mut count = 0;
             for _ in 0..3 {
                 cache.for_account(None).scan_for_secrets_unless_cached_as_clean(text, || {
@@ -319,6 +319,6 @@ mod tests {
             }
             count
         };
-        assert_eq!((searches("clean", false), searches("secret", true)), (1, 3));
+        assert_eq!((count_scans("clean", false), count_scans("secret", true)), (1, 3));
     }
 }

@@ -98,7 +98,8 @@ pub struct GenerationEndEvent {
     /// Reason for the end of generation.
     pub finish_reason: FinishReason,
     /// Tool calls; their ids may be empty.
-    pub calls: Vec<ToolCall>,
+    #[serde(rename = "calls")]
+    pub tool_calls: Vec<ToolCall>,
     /// Log probabilities of the text, if requested.
     pub logprobs: Vec<TokenLogprobs>,
     /// The stop sequence that ended the answer, if reported.
@@ -119,7 +120,7 @@ impl GenerationEndEvent {
             cached_tokens: None,
             completion_tokens: None,
             finish_reason,
-            calls: Vec::new(),
+            tool_calls: Vec::new(),
             logprobs: Vec::new(),
             stop_sequence: None,
             vectors: Vec::new(),
@@ -151,7 +152,7 @@ impl GenerationEndEvent {
         for call in calls.iter_mut().filter(|call| call.arguments.trim().is_empty()) {
             "{}".clone_into(&mut call.arguments);
         }
-        self.calls = calls;
+        self.tool_calls = calls;
         self
     }
 }

@@ -20,7 +20,7 @@ pub struct AnthropicRequestOptions {
     /// Prompt cache breakpoint of the tool definitions: the last `cache_control` marker on them.
     pub tools_breakpoint: CacheBreakpoint,
     /// Anthropic-specific options per message, keyed by its position (from 1) among the non-system messages.
-    pub turns: BTreeMap<usize, AnthropicMessageOptions>,
+    pub messages: BTreeMap<usize, AnthropicMessageOptions>,
 }
 
 /// Anthropic-specific options of one chat message: its prompt cache breakpoint and signed reasoning.

@@ -18,7 +18,7 @@ pub const BREAKERS_MAX: usize = 256;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CircuitBreakerPolicy {
     /// Failure rate within the window, in percent, at which the breaker opens.
-    pub failed_percent: u32,
+    pub failure_rate_percent: u32,
     /// Minimum number of calls in the window for the failure rate to apply.
     pub calls_min: usize,
     /// Length of the sliding window.
@@ -27,9 +27,9 @@ pub struct CircuitBreakerPolicy {
     pub consecutive_failures: u32,
     /// Time for which the circuit breaker first stays open. Doubles with every failed trial call in the half-open
     /// state.
-    pub open: Duration,
+    pub open_duration: Duration,
     /// Maximum time that the circuit breaker stays open.
-    pub open_max: Duration,
+    pub open_duration_max: Duration,
 }
 
 impl Default for CircuitBreakerPolicy {
@@ -40,12 +40,12 @@ impl Default for CircuitBreakerPolicy {
     /// a backend to restart, and for up to five minutes after repeated failures.
     fn default() -> Self {
         Self {
-            failed_percent: 50,
+            failure_rate_percent: 50,
             calls_min: 20,
             window: Duration::from_secs(30),
             consecutive_failures: 5,
-            open: Duration::from_secs(30),
-            open_max: Duration::from_secs(300),
+            open_duration: Duration::from_secs(30),
+            open_duration_max: Duration::from_secs(300),
         }
     }
 }
@@ -86,7 +86,7 @@ pub enum BreakerTransition {
 pub struct BreakerCallPermit {
     /// Number of state changes that the circuit breaker had made when the call started. Used to ignore the call's
     /// outcome if the state has changed since.
-    era: u64,
+    generation: u64,
 }
 
 /// Circuit breaker: opens after too many failed backend calls, and then rejects calls for a while.
@@ -98,9 +98,9 @@ pub struct Breaker {
     consecutive_failures: u32,
     /// Number of state transitions of this breaker, used to ignore the outcomes of calls that started in an earlier
     /// state.
-    era: u64,
+    generation: u64,
     /// Number of times that the circuit breaker has opened since it was last closed.
-    openings: u32,
+    open_count: u32,
     last_used: Duration,
 }
 
@@ -141,9 +141,9 @@ impl Breaker {
         if self.state != BreakerInternalState::Closed {
             self.state = BreakerInternalState::Probing;
             // Invalidate earlier permits, so that their outcomes are not mistaken for the probe's.
-            self.era += 1;
+            self.generation += 1;
         }
-        Some(BreakerCallPermit { era: self.era })
+        Some(BreakerCallPermit { generation: self.generation })
     }
 
     /// Records the outcome of the call that held `permit`, and returns the resulting transition, if any.
@@ -152,42 +152,42 @@ impl Breaker {
         permit: BreakerCallPermit,
         health_signal: BackendHealthSignal,
         now: Duration,
-        rules: &CircuitBreakerPolicy,
+        policy: &CircuitBreakerPolicy,
     ) -> Option<BreakerTransition> {
-        if permit.era != self.era {
+        if permit.generation != self.generation {
             return None;
         }
         match (self.state, health_signal) {
             // The probe was inconclusive; the next call probes again.
             (BreakerInternalState::Probing, BackendHealthSignal::None) => {
                 self.state = BreakerInternalState::Open { until: now };
-                self.era += 1;
+                self.generation += 1;
                 None
             }
             (BreakerInternalState::Probing, BackendHealthSignal::Healthy) => {
-                *self = Self { era: self.era + 1, last_used: now, ..Self::default() };
+                *self = Self { generation: self.generation + 1, last_used: now, ..Self::default() };
                 Some(BreakerTransition::Closed)
             }
             (BreakerInternalState::Probing, BackendHealthSignal::Unhealthy) => {
-                Some(self.open(now, rules))
+                Some(self.open(now, policy))
             }
             (
                 BreakerInternalState::Closed,
                 BackendHealthSignal::Healthy | BackendHealthSignal::Unhealthy,
             ) => {
-                self.push_outcome(health_signal == BackendHealthSignal::Unhealthy, now, rules);
-                self.should_open(rules).then(|| self.open(now, rules))
+                self.push_outcome(health_signal == BackendHealthSignal::Unhealthy, now, policy);
+                self.should_open(policy).then(|| self.open(now, policy))
             }
             (BreakerInternalState::Closed, BackendHealthSignal::None)
             | (BreakerInternalState::Open { .. }, _) => None,
         }
     }
 
-    fn push_outcome(&mut self, failed: bool, now: Duration, rules: &CircuitBreakerPolicy) {
+    fn push_outcome(&mut self, failed: bool, now: Duration, policy: &CircuitBreakerPolicy) {
         self.consecutive_failures =
             if failed { self.consecutive_failures.saturating_add(1) } else { 0 };
-        let since = now.saturating_sub(rules.window);
-        while self.outcomes.front().is_some_and(|(at, _)| *at < since) {
+        let window_start = now.saturating_sub(policy.window);
+        while self.outcomes.front().is_some_and(|(ended_at, _)| *ended_at < window_start) {
             self.outcomes.pop_front();
         }
         if self.outcomes.len() == OUTCOMES_MAX {
@@ -196,49 +196,51 @@ impl Breaker {
         self.outcomes.push_back((now, failed));
     }
 
-    fn should_open(&self, rules: &CircuitBreakerPolicy) -> bool {
+    fn should_open(&self, policy: &CircuitBreakerPolicy) -> bool {
         let calls = self.outcomes.len();
         let failed = self.outcomes.iter().filter(|(_, failed)| *failed).count();
-        let percent = usize::try_from(rules.failed_percent).unwrap_or(usize::MAX);
-        let is_half = calls >= rules.calls_min && failed * 100 >= calls.saturating_mul(percent);
+        let percent = usize::try_from(policy.failure_rate_percent).unwrap_or(usize::MAX);
+        let reaches_failure_rate =
+            calls >= policy.calls_min && failed * 100 >= calls.saturating_mul(percent);
         // A successful call never opens the breaker.
         self.consecutive_failures > 0
-            && (is_half || self.consecutive_failures >= rules.consecutive_failures)
+            && (reaches_failure_rate || self.consecutive_failures >= policy.consecutive_failures)
     }
 
-    fn open(&mut self, now: Duration, rules: &CircuitBreakerPolicy) -> BreakerTransition {
-        let doubled = 2_u32.saturating_pow(self.openings);
-        let pause = rules.open.saturating_mul(doubled).min(rules.open_max);
-        let state = BreakerInternalState::Open { until: now.saturating_add(pause) };
-        let (era, openings) = (self.era + 1, self.openings.saturating_add(1));
-        *self = Self { state, era, openings, last_used: now, ..Self::default() };
-        BreakerTransition::Opened(pause)
+    fn open(&mut self, now: Duration, policy: &CircuitBreakerPolicy) -> BreakerTransition {
+        let backoff_factor = 2_u32.saturating_pow(self.open_count);
+        let open_duration =
+            policy.open_duration.saturating_mul(backoff_factor).min(policy.open_duration_max);
+        let state = BreakerInternalState::Open { until: now.saturating_add(open_duration) };
+        let (generation, open_count) = (self.generation + 1, self.open_count.saturating_add(1));
+        *self = Self { state, generation, open_count, last_used: now, ..Self::default() };
+        BreakerTransition::Opened(open_duration)
     }
 }
 
 /// Map key of a circuit breaker: the index of the backend (endpoint), and the model name if the request named one.
-type BackendIndexAndModelName = (usize, Option<String>);
+type BreakerKey = (usize, Option<String>);
 
 /// All circuit breakers of a node: at most [`BREAKERS_MAX`], plus one per backend.
 ///
 /// Once the limit is reached, further models of a backend share one breaker.
 #[derive(Debug)]
 pub struct CircuitBreakerRegistry {
-    rules: CircuitBreakerPolicy,
-    breakers: HashMap<BackendIndexAndModelName, Breaker>,
+    policy: CircuitBreakerPolicy,
+    breakers: HashMap<BreakerKey, Breaker>,
 }
 
 /// Permit from a circuit breaker for one call. The caller hands it back to record the call's outcome.
 #[derive(Debug)]
 pub struct BreakerRegistryCallPermit {
-    key: BackendIndexAndModelName,
-    pass: BreakerCallPermit,
+    key: BreakerKey,
+    inner: BreakerCallPermit,
 }
 
 impl CircuitBreakerRegistry {
     /// Creates an empty registry. Each circuit breaker is created on first use, in the closed state.
-    pub fn new(rules: CircuitBreakerPolicy) -> Self {
-        Self { rules, breakers: HashMap::new() }
+    pub fn new(policy: CircuitBreakerPolicy) -> Self {
+        Self { policy, breakers: HashMap::new() }
     }
 
     /// Whether a call for `model` on the backend at `backend_index` would be allowed.
@@ -264,7 +266,7 @@ impl CircuitBreakerRegistry {
         }
         let breaker = self.breakers.entry(key.clone()).or_default();
         breaker.last_used = now;
-        Some(BreakerRegistryCallPermit { pass: breaker.try_acquire(now)?, key })
+        Some(BreakerRegistryCallPermit { inner: breaker.try_acquire(now)?, key })
     }
 
     /// Records the outcome of a call, and returns the resulting transition, if any.
@@ -275,10 +277,10 @@ impl CircuitBreakerRegistry {
         now: Duration,
     ) -> Option<BreakerTransition> {
         self.breakers.get_mut(&permit.key)?.record_call_outcome(
-            permit.pass,
+            permit.inner,
             health_signal,
             now,
-            &self.rules,
+            &self.policy,
         )
     }
 
@@ -288,10 +290,10 @@ impl CircuitBreakerRegistry {
         breaker
             .and_then(|mut it| {
                 it.record_call_outcome(
-                    permit.pass,
+                    permit.inner,
                     BackendHealthSignal::Unhealthy,
                     now,
-                    &self.rules,
+                    &self.policy,
                 )
             })
             .is_some()
@@ -312,8 +314,12 @@ impl CircuitBreakerRegistry {
 
     /// Worst state among the circuit breakers of the backend at `backend_index`.
     pub fn status(&self, backend_index: usize, now: Duration) -> BreakerStatus {
-        let of_it = self.breakers.iter().filter(|((at, _), _)| *at == backend_index);
-        of_it.map(|(_, breaker)| breaker.status(now)).max().unwrap_or(BreakerStatus::Closed)
+        let backend_breakers =
+            self.breakers.iter().filter(|((index, _), _)| *index == backend_index);
+        backend_breakers
+            .map(|(_, breaker)| breaker.status(now))
+            .max()
+            .unwrap_or(BreakerStatus::Closed)
     }
 
     /// Number of breakers.
@@ -322,7 +328,7 @@ impl CircuitBreakerRegistry {
     }
 
     /// Builds the key under which the circuit breaker for this backend and model is stored.
-    fn breaker_key(&self, backend_index: usize, model: Option<&str>) -> BackendIndexAndModelName {
+    fn breaker_key(&self, backend_index: usize, model: Option<&str>) -> BreakerKey {
         // Ollama lists a model without tag as `:latest`.
         let model = model.map(|name| name.strip_suffix(":latest").unwrap_or(name).to_owned());
         (backend_index, model)

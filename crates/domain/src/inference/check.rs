@@ -26,12 +26,14 @@ pub struct ClaimedAnswer {
     /// Reasoning before the text, if the engine returned it separately.
     pub reasoning: String,
     /// Tool calls after the text.
-    pub calls: Vec<ToolCall>,
+    #[serde(rename = "calls")]
+    pub tool_calls: Vec<ToolCall>,
     /// The answer split into the tokens that were generated; only for structured output or a forced tool call. Needed
     /// because constrained decoding can split text differently than the tokenizer would.
     pub token_texts: Vec<String>,
     /// Whether the model or a stop sequence ended the answer, as opposed to a token or time limit.
-    pub is_ended: bool,
+    #[serde(rename = "is_ended")]
+    pub is_finished: bool,
     /// Number of prompt tokens that the backend reported with the answer; `None` if the count was only estimated.
     pub prompt_tokens: Option<usize>,
 }
@@ -41,9 +43,12 @@ impl From<&GenerationResult> for ClaimedAnswer {
         Self {
             text: result.text.clone(),
             reasoning: result.reasoning.clone(),
-            calls: result.calls.clone(),
+            tool_calls: result.tool_calls.clone(),
             token_texts: result.token_texts.clone(),
-            is_ended: matches!(result.finish_reason, FinishReason::Stop | FinishReason::ToolCalls),
+            is_finished: matches!(
+                result.finish_reason,
+                FinishReason::Stop | FinishReason::ToolCalls
+            ),
             prompt_tokens: (!result.is_estimated).then_some(result.prompt_tokens),
         }
     }
@@ -55,10 +60,10 @@ pub fn tokens_concatenate_to_answer(
     text: &str,
     calls: &[ToolCall],
 ) -> bool {
-    let spelled = token_texts.concat();
+    let concatenated = token_texts.concat();
     match calls {
-        [] => spelled == text,
-        [call] => ToolCall::parse_constrained_output(&spelled).is_some_and(|it| {
+        [] => concatenated == text,
+        [call] => ToolCall::parse_constrained_output(&concatenated).is_some_and(|it| {
             text.is_empty() && (&it.name, &it.arguments) == (&call.name, &call.arguments)
         }),
         _ => false,
@@ -107,7 +112,7 @@ impl ClaimedAnswer {
         let is_constrained = request.uses_constrained_decoding();
         Some(
             if !matches!(
-                request.form,
+                request.kind,
                 InferenceRequestKind::Chat | InferenceRequestKind::Completion
             ) {
                 "only chats and text completions can be checked"
@@ -121,7 +126,7 @@ impl ClaimedAnswer {
             } else if is_constrained && !self.reasoning.is_empty() {
                 "structured output after reasoning cannot be checked"
             } else if is_constrained
-                && !tokens_concatenate_to_answer(&self.token_texts, &self.text, &self.calls)
+                && !tokens_concatenate_to_answer(&self.token_texts, &self.text, &self.tool_calls)
             {
                 "the tokens of this structured output were not recorded"
             } else {
@@ -184,13 +189,13 @@ impl ModelCheckEvidence {
     ///
     /// A single token that the model cannot have sampled puts the value above the refusal threshold. If only part of
     /// the answer was tested, the value is at least 0.
-    pub fn weight(&self) -> f64 {
-        let least = match self {
+    pub fn effective_log_ratio(&self) -> f64 {
+        let floor = match self {
             Self { impossible_tokens: 1.., .. } => REFUSAL_LOG_RATIO + 1.0,
             Self { is_complete: false, .. } => 0.0,
             _ => f64::NEG_INFINITY,
         };
-        self.log_likelihood_ratio.max(least)
+        self.log_likelihood_ratio.max(floor)
     }
 
     /// Decides whether the claimed model generated the answer, from the evidence of this one answer alone.
@@ -203,19 +208,19 @@ impl ModelCheckEvidence {
     /// formatted the prompt differently.
     pub fn verdict_given_template(&self, chat_template_may_differ: bool) -> ModelCheckVerdict {
         // Another chat template does not make a fifth of the tokens impossible.
-        let is_excused = chat_template_may_differ
+        let may_be_template_mismatch = chat_template_may_differ
             && !self.has_same_prompt
             && self.impossible_tokens <= (self.tokens / 5).max(4);
-        let is_refuted = self.weight() >= REFUSAL_LOG_RATIO;
+        let is_refuted = self.effective_log_ratio() >= REFUSAL_LOG_RATIO;
         match self {
             Self { has_ambiguous_tokens: true, .. } if is_refuted => {
                 ModelCheckVerdict::CannotCheck(
-                    "the answer does not fit, but with this logit bias, penalty or flat sampling its tokens cannot be recovered",
+                    "the answer does not match the model, but with this logit bias, penalty or flat sampling its tokens cannot be recovered",
                 )
             }
-            _ if is_refuted && !is_excused => ModelCheckVerdict::Refused,
+            _ if is_refuted && !may_be_template_mismatch => ModelCheckVerdict::Refused,
             _ if is_refuted => ModelCheckVerdict::CannotCheck(
-                "the answer does not fit, but this engine renders the prompt differently than the writer did",
+                "the answer does not match the model, but this engine renders the prompt differently than the original one",
             ),
             Self { tokens: 0, is_complete: true, .. } => {
                 ModelCheckVerdict::CannotCheck("the model could choose none of the tokens freely")

@@ -17,9 +17,9 @@ pub const STALLS_MAX: usize = 4;
 
 /// Maximum number of segments in an answer that was resumed after interruptions. Each takes about 250 bytes of the
 /// envelope.
-const PARTS_MAX: usize = 256;
+const SEGMENTS_MAX: usize = 256;
 
-/// Returns how many [heartbeats](crate::gossip::wire::WORK_HEARTBEAT) (3 to 50) a peer may miss while streaming an
+/// Returns how many [heartbeats](crate::gossip::wire::INFERENCE_HEARTBEAT_INTERVAL) (3 to 50) a peer may miss while streaming an
 /// answer before the request moves to another backend.
 ///
 /// Heartbeats detect a crash sooner than QUIC, which takes seconds. The limit grows by one per 1,000 prompt tokens,
@@ -48,7 +48,8 @@ pub struct AnswerPrefix {
     /// Answer text generated so far.
     pub text: String,
     /// Reasoning text generated so far.
-    pub thoughts: String,
+    #[serde(rename = "thoughts")]
+    pub reasoning: String,
     /// Number of tokens in the text and the reasoning, estimated as one per chunk.
     pub tokens: usize,
     /// Digest of the model that generated the prefix. No other model may continue it.
@@ -58,16 +59,16 @@ pub struct AnswerPrefix {
 impl AnswerPrefix {
     /// Whether no text or reasoning has been generated yet.
     pub fn is_empty(&self) -> bool {
-        self.text.is_empty() && self.thoughts.is_empty()
+        self.text.is_empty() && self.reasoning.is_empty()
     }
 
     /// Total length of the answer text and reasoning so far, in UTF-8 bytes.
     pub fn len(&self) -> usize {
-        self.text.len() + self.thoughts.len()
+        self.text.len() + self.reasoning.len()
     }
 
-    /// Checks that the server's chat template supports prefill: the `rendered_prompt` prompt must end with this partial
-    /// answer, so that the model continues it.
+    /// Checks that the server's chat template supports prefill: `rendered_prompt` must end with this partial answer, so
+    /// that the model continues it.
     ///
     /// # Errors
     /// [`ServerError::CannotContinue`] if the template closes the message, so that the model would begin a new one.
@@ -75,11 +76,11 @@ impl AnswerPrefix {
         &self,
         rendered_prompt: Option<&str>,
     ) -> Result<(), ServerError> {
-        let last = if self.text.is_empty() { &self.thoughts } else { &self.text };
+        let last = if self.text.is_empty() { &self.reasoning } else { &self.text };
         // Compare only the last word, since a template may reformat the start.
-        let end = last.trim_end().rsplit(char::is_whitespace).next().unwrap_or_default();
+        let last_word = last.trim_end().rsplit(char::is_whitespace).next().unwrap_or_default();
         match rendered_prompt {
-            Some(rendered_prompt) if rendered_prompt.trim_end().ends_with(end) => Ok(()),
+            Some(rendered_prompt) if rendered_prompt.trim_end().ends_with(last_word) => Ok(()),
             _ => Err(ServerError::CannotContinue(
                 "the chat template does not support prefill (continuing a partial assistant message)".to_owned(),
             )),
@@ -89,16 +90,16 @@ impl AnswerPrefix {
     /// Hashes the partial answer's text and reasoning, without a salt. Needed for compatibility with older nodes, which
     /// put this hash in the signed envelope of a resumed answer.
     pub fn digest(&self) -> Digest {
-        let Self { text, thoughts, .. } = self;
-        let named = format!("inference-prefix-v1:{}:{thoughts}{text}", thoughts.len());
-        domain_separated_digest(named.as_bytes())
+        let Self { text, reasoning, .. } = self;
+        let preimage = format!("inference-prefix-v1:{}:{reasoning}{text}", reasoning.len());
+        domain_separated_digest(preimage.as_bytes())
     }
 
     /// Appends a chunk of text or reasoning; other chunks are ignored.
     pub fn push(&mut self, chunk: &AnswerChunk) {
         match chunk {
             AnswerChunk::Text(text) => self.text.push_str(text),
-            AnswerChunk::Reasoning(thought) => self.thoughts.push_str(thought),
+            AnswerChunk::Reasoning(reasoning) => self.reasoning.push_str(reasoning),
             AnswerChunk::Started { .. }
             | AnswerChunk::Producer(_)
             | AnswerChunk::ReasoningBlock(_) => return,
@@ -114,7 +115,7 @@ impl InferenceRequest {
     /// end.
     pub fn expects_plain_text_output(&self) -> bool {
         let is_text =
-            self.form != InferenceRequestKind::Decision && !self.form.is_embedding_or_rerank();
+            self.kind != InferenceRequestKind::Decision && !self.kind.is_embedding_or_rerank();
         self.format.is_none() && self.logprobs.is_none() && is_text
     }
 
@@ -126,13 +127,13 @@ impl InferenceRequest {
     pub fn is_resumable_by_prefill(&self) -> bool {
         let is_grammar = matches!(self.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)));
         self.expects_plain_text_output()
-            || self.form == InferenceRequestKind::Chat && !is_grammar && self.logprobs.is_none()
+            || self.kind == InferenceRequestKind::Chat && !is_grammar && self.logprobs.is_none()
     }
 
     /// Whether the request generates text with random sampling, that is, its temperature is not set to 0.
     pub fn uses_random_sampling(&self) -> bool {
         let is_text =
-            self.form != InferenceRequestKind::Decision && !self.form.is_embedding_or_rerank();
+            self.kind != InferenceRequestKind::Decision && !self.kind.is_embedding_or_rerank();
         is_text && self.sampling.temperature != Some(0.0)
     }
 
@@ -146,7 +147,7 @@ impl InferenceRequest {
     #[must_use]
     pub fn with_partial_answer_as_prefill(mut self, prefix_tokens: usize) -> Self {
         let Some(prefix) = &self.prefix else { return self };
-        if self.form == InferenceRequestKind::Chat && self.prompt_role != Role::Assistant {
+        if self.kind == InferenceRequestKind::Chat && self.prompt_role != Role::Assistant {
             let last = self.messages().last().map(ChatMessage::from);
             self.history.extend(last);
             (self.prompt, self.prompt_role) = (String::new(), Role::Assistant);
@@ -194,10 +195,11 @@ impl AlreadySentTextFilter {
         &mut self,
         mut chunk: String,
     ) -> Result<String, RegeneratedTextMismatch> {
-        let same = chunk.chars().zip(self.expected[self.matched..].chars());
-        let bytes: usize = same.take_while(|(a, b)| a == b).map(|(it, _)| it.len_utf8()).sum();
-        chunk.drain(..bytes);
-        self.matched += bytes;
+        let char_pairs = chunk.chars().zip(self.expected[self.matched..].chars());
+        let common_bytes: usize =
+            char_pairs.take_while(|(a, b)| a == b).map(|(it, _)| it.len_utf8()).sum();
+        chunk.drain(..common_bytes);
+        self.matched += common_bytes;
         if !chunk.is_empty() {
             self.finish()?;
         }
@@ -265,7 +267,7 @@ impl AnswerSegment {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamTranscript {
     sent: AnswerPrefix,
-    parts: Vec<AnswerSegment>,
+    segments: Vec<AnswerSegment>,
     /// Number of consecutive attempts that were interrupted before their first token.
     stalls: usize,
 }
@@ -278,13 +280,13 @@ impl StreamTranscript {
 
     /// Segments of the answer in order, one per uninterrupted run of an engine. Only the last can be empty.
     pub fn segments(&self) -> &[AnswerSegment] {
-        &self.parts
+        &self.segments
     }
 
     /// Whether an interrupted answer may be resumed on `backend`. If the model's digest is unknown, it may be resumed
     /// only on the backend that began it.
     pub fn can_resume_on_backend(&self, backend: &str) -> bool {
-        self.parts
+        self.segments
             .first()
             .is_some_and(|it| it.producer.model_digest.is_some() || it.backend == backend)
     }
@@ -292,9 +294,11 @@ impl StreamTranscript {
     /// Whether `producer` at `backend` may continue the answer. Its model must have the same digest as the model that
     /// began the answer or, if that digest is unknown, the same name and backend.
     pub fn can_continue_with_model(&self, backend: &str, producer: &ModelAndEngineId) -> bool {
-        let Some(first) = self.parts.first().filter(|_| !self.sent.is_empty()) else { return true };
+        let Some(first) = self.segments.first().filter(|_| !self.sent.is_empty()) else {
+            return true;
+        };
         match &first.producer.model_digest {
-            _ if self.parts.len() > PARTS_MAX => false,
+            _ if self.segments.len() > SEGMENTS_MAX => false,
             Some(digest) => producer.model_digest.as_ref() == Some(digest),
             None => first.backend == backend && first.producer.model == producer.model,
         }
@@ -302,24 +306,24 @@ impl StreamTranscript {
 
     /// Starts a new, empty segment of the answer. Returns whether the previous segment produced any text or reasoning.
     pub fn begin_segment(&mut self, segment: AnswerSegment) -> bool {
-        let empty = self.parts.pop_if(|last| last.is_empty());
+        let empty = self.segments.pop_if(|last| last.is_empty());
         self.stalls += usize::from(empty.is_some() && !self.sent.is_empty());
         if self.sent.is_empty() {
             self.sent.model_digest.clone_from(&segment.producer.model_digest);
         }
-        self.parts.push(segment);
-        empty.is_none() && self.parts.len() > 1
+        self.segments.push(segment);
+        empty.is_none() && self.segments.len() > 1
     }
 
     /// Appends an answer chunk that was streamed to the caller to the transcript.
     pub fn push(&mut self, chunk: &AnswerChunk) {
-        let AnswerPrefix { text, thoughts, .. } = &self.sent;
-        let (text, thoughts) = (text.len(), thoughts.len());
+        let AnswerPrefix { text, reasoning, .. } = &self.sent;
+        let (text_len, reasoning_len) = (text.len(), reasoning.len());
         self.sent.push(chunk);
-        let Some(part) = self.parts.last_mut() else { return };
-        part.text_bytes += self.sent.text.len() - text;
-        part.reasoning_bytes += self.sent.thoughts.len() - thoughts;
-        if !part.is_empty() {
+        let Some(segment) = self.segments.last_mut() else { return };
+        segment.text_bytes += self.sent.text.len() - text_len;
+        segment.reasoning_bytes += self.sent.reasoning.len() - reasoning_len;
+        if !segment.is_empty() {
             self.stalls = 0;
         }
     }
@@ -327,17 +331,17 @@ impl StreamTranscript {
     /// Whether the interrupted answer may be resumed once more. False if it has not started, has too many segments, or
     /// was interrupted too often in a row without a new token.
     pub fn can_resume_again(&self) -> bool {
-        self.stalls + 1 < STALLS_MAX && (1..PARTS_MAX).contains(&self.parts.len())
+        self.stalls + 1 < STALLS_MAX && (1..SEGMENTS_MAX).contains(&self.segments.len())
     }
 
     /// Builds a request that continues the interrupted answer to `request`, by appending the text streamed so far to
     /// its answer prefix.
     pub fn continuation_request(&self, request: &InferenceRequest) -> InferenceRequest {
         let mut next = request.clone();
-        if let Some(last) = self.parts.last().filter(|_| !self.sent.is_empty()) {
+        if let Some(last) = self.segments.last().filter(|_| !self.sent.is_empty()) {
             let prefix = next.prefix.get_or_insert_default();
             prefix.text.push_str(&self.sent.text);
-            prefix.thoughts.push_str(&self.sent.thoughts);
+            prefix.reasoning.push_str(&self.sent.reasoning);
             prefix.tokens = prefix.tokens.saturating_add(self.sent.tokens);
             prefix.model_digest.clone_from(&self.sent.model_digest);
             // Otherwise a request that names no model would get another backend's default.
@@ -355,7 +359,7 @@ mod tests {
     use super::*;
     use crate::inference::request::{RawInferenceRequest, RequestLimits};
 
-    fn part(backend: &str, digest: Option<&str>) -> AnswerSegment {
+    fn segment(backend: &str, digest: Option<&str>) -> AnswerSegment {
         let model_digest = digest.map(str::to_owned);
         AnswerSegment {
             tier: Tier::Edge,
@@ -367,9 +371,9 @@ mod tests {
         }
     }
 
-    fn begun(digest: Option<&str>) -> StreamTranscript {
+    fn started_transcript(digest: Option<&str>) -> StreamTranscript {
         let mut transcript = StreamTranscript::default();
-        transcript.begin_segment(part("a", digest));
+        transcript.begin_segment(segment("a", digest));
         transcript.push(&AnswerChunk::Text("So".into()));
         transcript
     }
@@ -383,21 +387,21 @@ mod tests {
             (None, "a", None, true),
             (None, "b", None, false),
         ] {
-            let accepts =
-                begun(first).can_continue_with_model(backend, &part(backend, next).producer);
+            let accepts = started_transcript(first)
+                .can_continue_with_model(backend, &segment(backend, next).producer);
             assert_eq!(accepts, is_accepted, "{first:?} {backend} {next:?}");
         }
     }
 
     #[test]
-    fn an_answer_that_makes_no_progress_is_given_up() {
-        let mut transcript = begun(Some("1"));
+    fn resumption_stops_after_repeated_stalls() {
+        let mut transcript = started_transcript(Some("1"));
         for _ in 0..100 {
-            transcript.begin_segment(part("a", Some("1")));
+            transcript.begin_segment(segment("a", Some("1")));
             assert!(transcript.can_resume_again());
             transcript.push(&AnswerChunk::Reasoning("hm".into()));
         }
-        (0..STALLS_MAX).for_each(|_| _ = transcript.begin_segment(part("a", Some("1"))));
+        (0..STALLS_MAX).for_each(|_| _ = transcript.begin_segment(segment("a", Some("1"))));
         assert!(!transcript.can_resume_again());
     }
 
@@ -410,8 +414,9 @@ mod tests {
             ..RawInferenceRequest::default()
         };
         let request = raw.validate(&RequestLimits::default()).unwrap();
-        let next =
-            begun(Some("1")).continuation_request(&request).with_partial_answer_as_prefill(3);
+        let next = started_transcript(Some("1"))
+            .continuation_request(&request)
+            .with_partial_answer_as_prefill(3);
         assert_eq!((next.prompt.as_str(), next.prompt_role), ("Well. So", Role::Assistant));
         assert_eq!(next.history, [ChatMessage::user("why?")]);
         assert_eq!((next.model.as_deref(), next.max_tokens), (Some("m"), 509));
@@ -435,12 +440,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_replay_adds_exactly_the_rest(pieces in vec("[a \u{e9}\u{1f600}]{1,4}", 1..9), cut: prop::sample::Index) {
-            let whole = pieces.concat();
+        fn replay_emits_only_the_unsent_text(chunks in vec("[a \u{e9}\u{1f600}]{1,4}", 1..9), cut: prop::sample::Index) {
+            let whole = chunks.concat();
             let mut text: String = whole.chars().take(cut.index(whole.chars().count() + 1)).collect();
-            let mut overlap = AlreadySentTextFilter::require_repeat_of(&text);
-            text.extend(pieces.into_iter().map(|piece| overlap.strip_already_sent(piece).unwrap()));
-            prop_assert_eq!((overlap.finish(), text), (Ok(()), whole));
+            let mut filter = AlreadySentTextFilter::require_repeat_of(&text);
+            text.extend(chunks.into_iter().map(|chunk| filter.strip_already_sent(chunk).unwrap()));
+            prop_assert_eq!((filter.finish(), text), (Ok(()), whole));
         }
     }
 }

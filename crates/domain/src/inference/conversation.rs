@@ -97,7 +97,8 @@ pub struct ChatMessage {
     role: Role,
     /// Text of the message. Reference-counted, because the request is cloned several times so that it can be retried.
     text: Arc<String>,
-    calls: Vec<ToolCall>,
+    #[serde(rename = "calls")]
+    tool_calls: Vec<ToolCall>,
     call_id: Option<String>,
     images: Vec<Image>,
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -127,8 +128,8 @@ impl ChatMessage {
 
     /// Sets the assistant's tool calls.
     #[must_use]
-    pub fn with_tool_calls(self, calls: Vec<ToolCall>) -> Self {
-        Self { calls, ..self }
+    pub fn with_tool_calls(self, tool_calls: Vec<ToolCall>) -> Self {
+        Self { tool_calls, ..self }
     }
 
     /// Sets the attached images.
@@ -146,13 +147,13 @@ impl ChatMessage {
     /// Appends the text, reasoning, tool calls and images of `next`. An empty line separates two texts.
     pub fn append(&mut self, next: Self) {
         let text = Arc::make_mut(&mut self.text);
-        for (own, more) in [(text, &*next.text), (&mut self.reasoning, &next.reasoning)] {
-            if !own.is_empty() && !more.is_empty() {
-                own.push_str(EMPTY_LINE);
+        for (target, addition) in [(text, &*next.text), (&mut self.reasoning, &next.reasoning)] {
+            if !target.is_empty() && !addition.is_empty() {
+                target.push_str(EMPTY_LINE);
             }
-            own.push_str(more);
+            target.push_str(addition);
         }
-        self.calls.extend(next.calls);
+        self.tool_calls.extend(next.tool_calls);
         self.images.extend(next.images);
     }
 
@@ -166,17 +167,17 @@ impl ChatMessage {
     pub(super) fn for_each_text_mut(&mut self, edit: &mut TextEditFn<'_>) {
         edit(None, Arc::make_mut(&mut self.text));
         edit(None, &mut self.reasoning);
-        self.calls
+        self.tool_calls
             .iter_mut()
             .for_each(|call| edit_strings_in_serialized_json(&mut call.arguments, edit));
     }
 
     fn from_role_and_text(role: Role, text: impl Into<String>) -> Self {
-        let (calls, images) = (Vec::new(), Vec::new());
+        let (tool_calls, images) = (Vec::new(), Vec::new());
         Self {
             role,
             text: Arc::new(text.into()),
-            calls,
+            tool_calls,
             call_id: None,
             images,
             reasoning: String::new(),
@@ -204,7 +205,7 @@ impl ChatMessage {
 
     /// The assistant's tool calls.
     pub fn tool_calls(&self) -> &[ToolCall] {
-        &self.calls
+        &self.tool_calls
     }
 
     /// Id of the tool call that this message is the result of.
@@ -219,13 +220,13 @@ impl ChatMessage {
 
     /// Iterates over the reasoning, the text and the arguments of each tool call; any may be empty.
     pub fn texts(&self) -> impl Iterator<Item = &str> {
-        let arguments = self.calls.iter().map(|call| call.arguments.as_str());
+        let arguments = self.tool_calls.iter().map(|call| call.arguments.as_str());
         [self.reasoning(), self.text()].into_iter().chain(arguments)
     }
 
     /// Number of characters in the text, the reasoning and the tool calls.
     pub fn char_count(&self) -> usize {
-        let calls = self.calls.iter().flat_map(|call| [&call.name, &call.arguments]);
+        let calls = self.tool_calls.iter().flat_map(|call| [&call.name, &call.arguments]);
         calls.chain([&*self.text, &self.reasoning]).map(|text| text.chars().count()).sum()
     }
 }
@@ -238,7 +239,7 @@ pub struct ChatMessageRef<'r> {
     /// Text of the message.
     pub text: &'r str,
     /// The assistant's tool calls.
-    pub calls: &'r [ToolCall],
+    pub tool_calls: &'r [ToolCall],
     /// Id of the tool call that this message is the result of.
     pub call_id: Option<&'r str>,
     /// Attached images.
@@ -250,19 +251,19 @@ pub struct ChatMessageRef<'r> {
 impl<'r> ChatMessageRef<'r> {
     /// Creates a text-only message.
     pub const fn new(role: Role, text: &'r str) -> Self {
-        Self { role, text, calls: &[], call_id: None, images: &[], reasoning: "" }
+        Self { role, text, tool_calls: &[], call_id: None, images: &[], reasoning: "" }
     }
 }
 
 impl<'r> From<&'r ChatMessage> for ChatMessageRef<'r> {
-    fn from(turn: &'r ChatMessage) -> Self {
+    fn from(message: &'r ChatMessage) -> Self {
         Self {
-            role: turn.role,
-            text: &turn.text,
-            calls: &turn.calls,
-            call_id: turn.tool_call_id(),
-            images: &turn.images,
-            reasoning: &turn.reasoning,
+            role: message.role,
+            text: &message.text,
+            tool_calls: &message.tool_calls,
+            call_id: message.tool_call_id(),
+            images: &message.images,
+            reasoning: &message.reasoning,
         }
     }
 }
@@ -270,8 +271,8 @@ impl<'r> From<&'r ChatMessage> for ChatMessageRef<'r> {
 impl From<ChatMessageRef<'_>> for ChatMessage {
     fn from(message: ChatMessageRef<'_>) -> Self {
         let call_id = message.call_id.map(str::to_owned);
-        let (calls, images) = (message.calls.to_vec(), message.images.to_vec());
-        Self { calls, call_id, images, ..Self::from_role_and_text(message.role, message.text) }
+        let (tool_calls, images) = (message.tool_calls.to_vec(), message.images.to_vec());
+        Self { tool_calls, call_id, images, ..Self::from_role_and_text(message.role, message.text) }
             .with_reasoning(message.reasoning)
     }
 }
@@ -293,7 +294,7 @@ impl Conversation {
     /// Trailing blank assistant messages are dropped: there is nothing to continue.
     pub fn from_messages(mut messages: Vec<ChatMessage>) -> Option<Self> {
         let is_blank = |it: &mut ChatMessage| {
-            it.role == Role::Assistant && it.text.trim().is_empty() && it.calls.is_empty()
+            it.role == Role::Assistant && it.text.trim().is_empty() && it.tool_calls.is_empty()
         };
         while messages.len() > 1 && messages.pop_if(is_blank).is_some() {}
         let prompt = messages.pop()?;
@@ -329,7 +330,7 @@ impl InferenceRequest {
     /// Replaces each image by a text placeholder, for a model without vision, and returns the number of images
     /// replaced. Changes nothing unless `may_omit_images` is set.
     pub fn omit_images(&mut self) -> usize {
-        const NOTE: &str = "[Image left out: this model cannot read images.]";
+        const PLACEHOLDER: &str = "[Image left out: this model cannot read images.]";
         if !self.may_omit_images {
             return 0;
         }
@@ -340,7 +341,7 @@ impl InferenceRequest {
         for (text, images) in history.chain([(&mut self.prompt, &mut self.images)]) {
             count += images.len();
             for _ in images.drain(..) {
-                text.extend([if text.is_empty() { "" } else { "\n" }, NOTE]);
+                text.extend([if text.is_empty() { "" } else { "\n" }, PLACEHOLDER]);
             }
         }
         count
@@ -368,8 +369,8 @@ impl InferenceRequest {
         }
         let turn = |turn: &ChatMessage| {
             let mut json = json!({ "role": turn.role.as_str(), "text": turn.text });
-            if !turn.calls.is_empty() {
-                json["calls"] = turn.calls.iter().map(ToolCall::to_json).collect();
+            if !turn.tool_calls.is_empty() {
+                json["calls"] = turn.tool_calls.iter().map(ToolCall::to_json).collect();
             }
             if let Some(id) = &turn.call_id {
                 json["call_id"] = id.as_str().into();
@@ -406,13 +407,13 @@ mod tests {
     }
 
     #[test]
-    fn messages_come_in_the_order_in_which_they_were_said() {
+    fn messages_are_in_conversation_order() {
         let request = request(vec![
             ChatMessage::user("why?"),
             ChatMessage::assistant("so."),
             ChatMessage::user(""),
         ]);
-        let said: Vec<_> = request.messages().map(|it| (it.role.as_str(), it.text)).collect();
+        let messages: Vec<_> = request.messages().map(|it| (it.role.as_str(), it.text)).collect();
         let expected = [
             ("system", "be brief"),
             ("user", "why?"),
@@ -420,36 +421,36 @@ mod tests {
             ("user", ""),
             ("user", "and then?"),
         ];
-        assert_eq!(said, expected);
+        assert_eq!(messages, expected);
         assert_eq!(join_message_texts(request.messages()), "be brief\n\nwhy?\n\nso.\n\nand then?");
         assert_eq!(request.history_text().as_deref(), Some("why?\n\nso."));
     }
 
     #[test]
-    fn a_history_is_named_by_every_role_and_text_in_it() {
+    fn history_digest_covers_every_role_and_text() {
         let digest = |history| request(history).history_digest().unwrap();
         assert_eq!(digest(vec![]), None);
         let turns = b"inference-history-v1:[{\"role\":\"user\",\"text\":\"a\"},\
                       {\"role\":\"assistant\",\"text\":\"\xc3\xa9\\n\"}]";
-        let known = digest(vec![ChatMessage::user("a"), ChatMessage::assistant("\u{e9}\n")]);
-        assert_eq!(known, Some(domain_separated_digest(turns)));
+        let baseline = digest(vec![ChatMessage::user("a"), ChatMessage::assistant("\u{e9}\n")]);
+        assert_eq!(baseline, Some(domain_separated_digest(turns)));
         for other in [
             vec![ChatMessage::user("a"), ChatMessage::user("\u{e9}\n")],
             vec![ChatMessage::assistant("\u{e9}\n"), ChatMessage::user("a")],
             vec![ChatMessage::user("a\u{e9}\n"), ChatMessage::assistant("")],
             vec![ChatMessage::user("a")],
         ] {
-            assert_ne!(digest(other), known);
+            assert_ne!(digest(other), baseline);
         }
     }
 
     #[test]
-    fn a_conversation_is_its_instructions_its_history_and_its_last_message() {
+    fn from_messages_splits_system_prompt_history_and_last_message() {
         let (system, user, assistant) =
             (ChatMessage::system, ChatMessage::user, ChatMessage::assistant);
-        let of = |messages: &[ChatMessage]| {
-            let found = Conversation::from_messages(messages.to_vec()).unwrap();
-            (found.system, found.history, found.prompt)
+        let split = |messages: &[ChatMessage]| {
+            let conversation = Conversation::from_messages(messages.to_vec()).unwrap();
+            (conversation.system, conversation.history, conversation.prompt)
         };
         let brief = || Some("be brief".to_owned());
         for (messages, expected) in [
@@ -470,13 +471,13 @@ mod tests {
             (vec![user("a"), system("now")], (None, vec![user("a")], system("now"))),
             (vec![system("a")], (None, vec![], system("a"))),
         ] {
-            assert_eq!(of(&messages), expected, "{messages:?}");
+            assert_eq!(split(&messages), expected, "{messages:?}");
         }
         assert_eq!(Conversation::from_messages(Vec::new()), None);
     }
 
     #[test]
-    fn a_history_in_which_nothing_was_said_has_no_text() {
+    fn blank_history_has_a_digest_but_no_text() {
         assert_eq!(request(vec![ChatMessage::assistant(" \n")]).history_text(), None);
         assert!(request(vec![ChatMessage::assistant(" \n")]).history_digest().unwrap().is_some());
     }

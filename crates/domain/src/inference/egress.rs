@@ -14,12 +14,12 @@ use crate::inference::tools::{StructuredOutputFormat, ToolCall};
 pub fn is_private_host(host: &str) -> bool {
     match host.trim_matches(['[', ']']).parse::<IpAddr>().map(|it| it.to_canonical()) {
         Ok(IpAddr::V4(ip)) => {
-            let is_shared = ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64;
+            let is_cgnat = ip.octets()[0] == 100 && ip.octets()[1] & 0xc0 == 64;
             ip.is_loopback()
                 || ip.is_private()
                 || ip.is_link_local()
                 || ip.is_unspecified()
-                || is_shared
+                || is_cgnat
         }
         Ok(IpAddr::V6(ip)) => {
             ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local()
@@ -44,24 +44,27 @@ pub fn is_cloud_model(name: &str) -> bool {
 /// `*` allows every tool. A shell command that only runs Codex's `apply_patch` counts as that tool.
 pub fn may_unredact_tool_arguments(call: &ToolCall, allowed_tools: &[String]) -> bool {
     let is_allowed = |name: &str| allowed_tools.iter().any(|it| it == "*" || it == name);
-    let only_patches = || {
+    let is_apply_patch_only = || {
         let arguments = call.arguments_object();
-        // Another `shell` could be any program.
+        // A `shell` argument could name any program, so it must be absent.
         call.name == "exec_command"
             && arguments.get("shell").is_none()
             && arguments["cmd"].as_str().is_some_and(is_literal_apply_patch_command)
     };
-    is_allowed(&call.name) || is_allowed("apply_patch") && only_patches()
+    is_allowed(&call.name) || is_allowed("apply_patch") && is_apply_patch_only()
 }
 
 /// Whether the command is exactly `apply_patch <<'END'` with one here-document, in which the shell expands nothing.
 fn is_literal_apply_patch_command(command: &str) -> bool {
     let mut lines = command.trim_end().split('\n');
-    let end = lines.next().and_then(|it| it.strip_prefix("apply_patch <<'")?.strip_suffix('\''));
-    let end = end.filter(|it| {
+    let delimiter =
+        lines.next().and_then(|it| it.strip_prefix("apply_patch <<'")?.strip_suffix('\''));
+    let delimiter = delimiter.filter(|it| {
         !it.is_empty() && it.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_')
     });
-    end.is_some() && lines.next_back() == end && lines.all(|line| Some(line) != end)
+    delimiter.is_some()
+        && lines.next_back() == delimiter
+        && lines.all(|line| Some(line) != delimiter)
 }
 
 /// Callback that edits one string of a request in place. If the string is a value in a JSON object, the first argument
@@ -70,9 +73,11 @@ pub type TextEditFn<'e> = dyn FnMut(Option<&str>, &mut String) + 'e;
 
 impl InferenceRequest {
     /// Whether `value` occurs in any message, reasoning or tool call of the request.
-    pub fn contains_text(&self, value: &str) -> bool {
+    pub fn any_message_contains(&self, value: &str) -> bool {
         let texts = self.messages().flat_map(|it| {
-            [it.text, it.reasoning].into_iter().chain(it.calls.iter().map(|call| &*call.arguments))
+            [it.text, it.reasoning]
+                .into_iter()
+                .chain(it.tool_calls.iter().map(|call| &*call.arguments))
         });
         texts.chain(self.suffix.as_deref()).any(|text| text.contains(value))
     }
@@ -80,18 +85,18 @@ impl InferenceRequest {
     /// Calls `edit` on every text that would be sent to a backend, including the strings inside JSON. Skips images, ids
     /// and tool names.
     pub fn for_each_outbound_text_mut(&mut self, edit: &mut TextEditFn<'_>) {
-        if self.form.is_embedding_or_rerank() || self.form == InferenceRequestKind::Decision {
+        if self.kind.is_embedding_or_rerank() || self.kind == InferenceRequestKind::Decision {
             edit_strings_in_serialized_json(&mut self.prompt, edit);
         } else {
             edit(None, &mut self.prompt);
         }
-        let prefix = self.prefix.iter_mut().flat_map(|it| [&mut it.text, &mut it.thoughts]);
+        let prefix = self.prefix.iter_mut().flat_map(|it| [&mut it.text, &mut it.reasoning]);
         for text in
             self.system.iter_mut().chain(&mut self.suffix).chain(&mut self.stop).chain(prefix)
         {
             edit(None, text);
         }
-        self.history.iter_mut().for_each(|turn| turn.for_each_text_mut(edit));
+        self.history.iter_mut().for_each(|message| message.for_each_text_mut(edit));
         for tool in self.tools.iter_mut().flat_map(|it| &mut Arc::make_mut(it).tools) {
             tool.description.iter_mut().for_each(|text| edit(None, text));
             edit_json_strings(None, &mut tool.parameters, edit);
@@ -103,9 +108,9 @@ impl InferenceRequest {
             Some(StructuredOutputFormat::Grammar(grammar)) => edit(None, grammar),
             Some(StructuredOutputFormat::JsonObject) | None => {}
         }
-        for turn in self.anthropic.iter_mut().flat_map(|it| it.turns.values_mut()) {
+        for message in self.anthropic.iter_mut().flat_map(|it| it.messages.values_mut()) {
             // An edit would break the signature.
-            turn.reasoning_blocks.retain(|block| {
+            message.reasoning_blocks.retain(|block| {
                 let mut thinking = block["thinking"].clone();
                 edit_json_strings(None, &mut thinking, edit);
                 thinking == block["thinking"]
@@ -161,14 +166,14 @@ impl ToolCall {
     /// Formats the tool call as text for the content checks (gates) to scan: the tool's name, then each string argument
     /// on its own line.
     pub fn to_text_for_content_scan(&self) -> String {
-        let mut all = self.name.clone();
+        let mut scan_text = self.name.clone();
         edit_strings_in_serialized_json(&mut self.arguments.clone(), &mut |key, text| {
-            all.extend([
+            scan_text.extend([
                 "\n",
                 format_json_field_for_secret_scan(key, text).as_ref().unwrap_or(text),
             ])
         });
-        all
+        scan_text
     }
 }
 

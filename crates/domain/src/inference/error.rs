@@ -348,9 +348,9 @@ impl InferenceError {
 
 /// Whether a word looks like a path, a URL, an IP address or `host:port`.
 fn looks_like_path_or_address(word: &str) -> bool {
-    let bare = word.trim_matches(|it: char| !it.is_alphanumeric());
-    let has_port = bare.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
-    word.matches(['/', '\\']).count() > 1 || has_port || bare.parse::<std::net::IpAddr>().is_ok()
+    let trimmed = word.trim_matches(|it: char| !it.is_alphanumeric());
+    let has_port = trimmed.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
+    word.matches(['/', '\\']).count() > 1 || has_port || trimmed.parse::<std::net::IpAddr>().is_ok()
 }
 
 fn prompt_too_long_message(prompt_tokens: usize, context_tokens: usize) -> String {
@@ -373,19 +373,19 @@ mod tests {
     #[test]
     fn errors_are_classified_by_health_and_retryability() {
         let backend = || "b".to_owned();
-        let away = |status| BackendError::RetryableStatus {
+        let retryable = |status| BackendError::RetryableStatus {
             backend: backend(),
             status,
             retry_after: None,
         };
-        let late = |stage| BackendError::Timeout { backend: backend(), stage };
+        let timeout = |stage| BackendError::Timeout { backend: backend(), stage };
         let rejected =
             BackendError::Rejected { backend: backend(), status: 400, reason: "no".into() };
         let unknown = BackendError::UnknownModel { model: "m".into(), available: vec![] };
         let too_long = BackendError::TooLong { tokens: 9, context: 9 };
         let failed = BackendError::Failed { backend: backend(), reason: "no".into() };
-        let unable = BackendError::Unsupported { field: "tools", reason: "no".into() };
-        for (error, word, blame, is_passing) in [
+        let unsupported = BackendError::Unsupported { field: "tools", reason: "no".into() };
+        for (error, label, signal, is_transient) in [
             (
                 BackendError::Unavailable("a".into()),
                 "unavailable",
@@ -399,18 +399,23 @@ mod tests {
                 true,
             ),
             (BackendError::Busy { backend: backend() }, "busy", BackendHealthSignal::None, false),
-            (away(429), "busy", BackendHealthSignal::None, true),
-            (away(502), "unavailable", BackendHealthSignal::Unhealthy, true),
-            (away(503), "busy", BackendHealthSignal::Unhealthy, true),
-            (away(504), "unavailable", BackendHealthSignal::Unhealthy, true),
+            (retryable(429), "busy", BackendHealthSignal::None, true),
+            (retryable(502), "unavailable", BackendHealthSignal::Unhealthy, true),
+            (retryable(503), "busy", BackendHealthSignal::Unhealthy, true),
+            (retryable(504), "unavailable", BackendHealthSignal::Unhealthy, true),
             (unknown, "failed", BackendHealthSignal::Healthy, false),
             (too_long, "failed", BackendHealthSignal::Healthy, false),
             (rejected, "failed", BackendHealthSignal::Healthy, false),
-            (late(TimeoutStage::FirstToken), "timeout", BackendHealthSignal::Unhealthy, false),
-            (late(TimeoutStage::BetweenTokens), "timeout", BackendHealthSignal::Unhealthy, false),
-            (late(TimeoutStage::Total), "timeout", BackendHealthSignal::None, false),
+            (timeout(TimeoutStage::FirstToken), "timeout", BackendHealthSignal::Unhealthy, false),
+            (
+                timeout(TimeoutStage::BetweenTokens),
+                "timeout",
+                BackendHealthSignal::Unhealthy,
+                false,
+            ),
+            (timeout(TimeoutStage::Total), "timeout", BackendHealthSignal::None, false),
             (BackendError::Cancelled, "cancelled", BackendHealthSignal::None, false),
-            (unable, "unable", BackendHealthSignal::None, false),
+            (unsupported, "unable", BackendHealthSignal::None, false),
             (
                 BackendError::PeerFailed("it left".into()),
                 "failed",
@@ -419,8 +424,8 @@ mod tests {
             ),
             (failed, "failed", BackendHealthSignal::Unhealthy, false),
         ] {
-            let said = (error.label(), error.circuit_breaker_signal(), error.is_transient());
-            assert_eq!(said, (word, blame, is_passing), "{error}");
+            let actual = (error.label(), error.circuit_breaker_signal(), error.is_transient());
+            assert_eq!(actual, (label, signal, is_transient), "{error}");
         }
     }
 }

@@ -9,16 +9,16 @@ use crate::inference::task::EmbedOrRerankInput;
 use crate::inference::tools::ToolCall;
 
 /// Chat template overhead per message and for the generation prompt, in tokens.
-const MESSAGE_TOKENS: usize = 4;
+const MESSAGE_OVERHEAD_TOKENS: usize = 4;
 
 /// Tokens of the default system prompt that many chat templates insert.
-const SYSTEM_TOKENS: usize = 20;
+const DEFAULT_SYSTEM_PROMPT_TOKENS: usize = 20;
 
 /// Tokens of a chat template's instructions on calling tools.
-const TOOLS_TOKENS: usize = 60;
+const TOOL_INSTRUCTION_TOKENS: usize = 60;
 
 /// Chat template overhead per tool, in tokens.
-const TOOL_TOKENS: usize = 15;
+const TOOL_OVERHEAD_TOKENS: usize = 15;
 
 /// Estimates the input tokens of a request: all messages, the tools and the template overhead.
 pub fn estimate_prompt_tokens(request: &InferenceRequest) -> usize {
@@ -38,11 +38,14 @@ pub fn estimate_prompt_tokens(request: &InferenceRequest) -> usize {
 
 /// Estimates the tokens that the chat template adds to the texts of a request, including the names of called tools.
 pub(super) fn estimate_template_tokens(request: &InferenceRequest) -> usize {
-    let calls = request.messages().flat_map(|message| message.calls);
-    let tools = request.tools.as_ref().map_or(0, |it| TOOLS_TOKENS + TOOL_TOKENS * it.tools.len());
+    let calls = request.messages().flat_map(|message| message.tool_calls);
+    let tools = request
+        .tools
+        .as_ref()
+        .map_or(0, |it| TOOL_INSTRUCTION_TOKENS + TOOL_OVERHEAD_TOKENS * it.tools.len());
     let has_system = request.messages().any(|message| message.role == Role::System);
-    MESSAGE_TOKENS * (request.messages().count() + 1)
-        + if has_system { 0 } else { SYSTEM_TOKENS }
+    MESSAGE_OVERHEAD_TOKENS * (request.messages().count() + 1)
+        + if has_system { 0 } else { DEFAULT_SYSTEM_PROMPT_TOKENS }
         + calls.map(|call| estimate_text_tokens(&call.name)).sum::<usize>()
         + tools
 }
@@ -53,14 +56,14 @@ pub fn estimate_partial_answer_tokens(request: &InferenceRequest) -> usize {
     request
         .prefix
         .as_ref()
-        .map_or(0, |it| estimate_text_tokens(&it.text) + estimate_text_tokens(&it.thoughts))
+        .map_or(0, |it| estimate_text_tokens(&it.text) + estimate_text_tokens(&it.reasoning))
 }
 
 /// Estimates the input tokens of an embedding or rerank request, with each input truncated to `context_tokens`. The
 /// query counts once per input.
 pub fn estimate_embed_or_rerank_tokens(task: &EmbedOrRerankInput, context_tokens: usize) -> usize {
-    let each = MESSAGE_TOKENS + task.query.as_deref().map_or(0, estimate_text_tokens);
-    task.inputs.iter().map(|input| context_tokens.min(each + estimate_text_tokens(input))).sum()
+    let overhead = MESSAGE_OVERHEAD_TOKENS + task.query.as_deref().map_or(0, estimate_text_tokens);
+    task.inputs.iter().map(|input| context_tokens.min(overhead + estimate_text_tokens(input))).sum()
 }
 
 /// Estimates the tokens of an answer that arrived in `chunk_count` chunks.
@@ -80,8 +83,8 @@ pub fn estimate_tool_call_tokens(calls: &[ToolCall]) -> usize {
 
 /// Upper bound on the tokens of an answer: one per byte, plus the markup of the tool calls.
 pub fn answer_tokens_upper_bound(text: &str, calls: &[ToolCall]) -> usize {
-    let call = |it: &ToolCall| it.name.len() + it.arguments.len() + TOOL_TOKENS;
-    text.len() + calls.iter().map(call).sum::<usize>() + 1
+    let call_tokens = |it: &ToolCall| it.name.len() + it.arguments.len() + TOOL_OVERHEAD_TOKENS;
+    text.len() + calls.iter().map(call_tokens).sum::<usize>() + 1
 }
 
 /// Estimates the tokens of a text, within 10 % of common tokenizers for English, code and JSON.
@@ -101,17 +104,17 @@ pub(crate) fn estimate_text_tokens(text: &str) -> usize {
         })
     });
     let (classes, mut tokens) = (&*CLASSES, 0);
-    // Class of the previous byte, and the bytes that its token still has room for.
-    let (mut previous, mut room) = (u8::MAX, 0);
+    // Class of the previous byte, and how many more bytes fit in the current token.
+    let (mut previous, mut remaining) = (u8::MAX, 0);
     for byte in text.bytes() {
         let (class, token_bytes) = classes[usize::from(byte)];
-        // Without branches, which source code would mispredict at every other byte.
+        // Branchless: when the text is source code, a branch would be mispredicted at every other byte.
         let is_new_run = class != previous;
         let is_free_space = is_new_run & (byte == b' ');
-        let starts_token = (is_new_run | (room == 0)) & !is_free_space;
+        let starts_token = (is_new_run | (remaining == 0)) & !is_free_space;
         tokens += usize::from(starts_token);
-        room = select_unpredictable(starts_token, token_bytes - 1, room.wrapping_sub(1));
-        (previous, room) = (class, select_unpredictable(is_free_space, 0, room));
+        remaining = select_unpredictable(starts_token, token_bytes - 1, remaining.wrapping_sub(1));
+        (previous, remaining) = (class, select_unpredictable(is_free_space, 0, remaining));
     }
     tokens
 }
@@ -121,7 +124,7 @@ pub(crate) fn estimate_text_tokens(text: &str) -> usize {
 pub fn prompt_tokens_upper_bound(request: &InferenceRequest) -> usize {
     let texts = request.messages().map(|it| it.text.len() + it.reasoning.len());
     let calls =
-        request.messages().flat_map(|message| message.calls).map(|call| call.arguments.len());
+        request.messages().flat_map(|message| message.tool_calls).map(|call| call.arguments.len());
     let tools = request.tools.iter().map(|tools| tools.tool_definitions_text().len());
     2 * estimate_prompt_tokens(request)
         + texts
@@ -137,7 +140,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_task_counts_only_what_fits_the_context() {
+    fn embedding_inputs_are_truncated_to_the_context_length() {
         let task = EmbedOrRerankInput {
             query: None,
             inputs: vec!["word ".repeat(500); 3],
@@ -147,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_guess_is_near_the_truth() {
+    fn estimate_is_close_to_real_token_counts() {
         // Counts from the tokenizer of SmolLM2.
         for (text, tokens) in [
             ("What is gravity?", 4),
@@ -163,11 +166,11 @@ mod tests {
     }
 
     #[test]
-    fn a_guess_is_between_nothing_and_a_token_for_each_byte() {
-        for (text, pieces, tokens) in
+    fn answer_estimate_is_at_most_one_token_per_byte() {
+        for (text, chunks, tokens) in
             [("", 0, 0), ("a", 1, 1), ("abcdefgh", 1, 2), ("abcdefgh", 5, 5), ("ab", 9, 2)]
         {
-            assert_eq!(estimate_answer_tokens(text, pieces), tokens, "{text} in {pieces}");
+            assert_eq!(estimate_answer_tokens(text, chunks), tokens, "{text} in {chunks}");
         }
     }
 }

@@ -18,7 +18,7 @@ const EVICT_AFTER_REQUESTS: u64 = 1024;
 /// Recent backend usage per client, with exponential decay.
 #[derive(Debug, Default)]
 pub struct RecentClientUsage {
-    requests: u64,
+    request_count: u64,
     /// Per client: the sequence number of its last request, and its usage of each backend at that time.
     clients: HashMap<ClientIdentity, (u64, BTreeMap<usize, f64>)>,
 }
@@ -31,21 +31,24 @@ impl RecentClientUsage {
     /// Records a finished request. `cost` is its running time in seconds, divided by the backend's concurrency limit
     /// and by the client's priority.
     pub fn record_request_cost(&mut self, client: ClientIdentity, backend: usize, cost: f64) {
-        self.requests += 1;
-        if self.requests.is_multiple_of(EVICT_AFTER_REQUESTS) {
-            self.clients.retain(|_, (last, _)| self.requests - *last < EVICT_AFTER_REQUESTS);
+        self.request_count += 1;
+        if self.request_count.is_multiple_of(EVICT_AFTER_REQUESTS) {
+            self.clients.retain(|_, (last_request, _)| {
+                self.request_count - *last_request < EVICT_AFTER_REQUESTS
+            });
         }
-        let (last, used) = self.clients.entry(client).or_default();
-        let fade = decay_factor(self.requests - *last);
-        used.values_mut().for_each(|cost| *cost *= fade);
-        *used.entry(backend).or_default() += cost;
-        *last = self.requests;
+        let (last_request, usage) = self.clients.entry(client).or_default();
+        let decay = decay_factor(self.request_count - *last_request);
+        usage.values_mut().for_each(|cost| *cost *= decay);
+        *usage.entry(backend).or_default() += cost;
+        *last_request = self.request_count;
     }
 
     /// A client's highest recent usage of any one backend (its dominant share); 0 without recent usage.
     pub fn dominant_share(&self, client: ClientIdentity) -> f64 {
-        let Some((last, used)) = self.clients.get(&client) else { return 0.0 };
-        used.values().copied().fold(0.0, f64::max) * decay_factor(self.requests - last)
+        let Some((last_request, usage)) = self.clients.get(&client) else { return 0.0 };
+        usage.values().copied().fold(0.0, f64::max)
+            * decay_factor(self.request_count - last_request)
     }
 }
 
@@ -78,38 +81,38 @@ mod tests {
 
     proptest! {
         #[test]
-        fn clients_that_always_wait_get_time_by_their_priority_however_long_their_requests_are(
+        fn backlogged_clients_share_time_by_priority_regardless_of_request_length(
             clients in prop::collection::vec((1.0..3.0_f64, 1..=3_u8), 2..4),
         ) {
-            let mut door = AdmissionController::new(AdmissionLimits { parallel: 1, waiting_max: 8 });
-            let (mut shares, mut waiting, mut had) = (RecentClientUsage::default(), HashMap::new(), vec![0.0; clients.len()]);
-            let addr = |who: usize| ClientIdentity::V6(who as u64);
-            let mut coming: Vec<_> = [0].into_iter().chain(0..clients.len()).collect();
+            let mut controller = AdmissionController::new(AdmissionLimits { parallel: 1, queued_max: 8 });
+            let (mut usage, mut waiting, mut total_cost) = (RecentClientUsage::default(), HashMap::new(), vec![0.0; clients.len()]);
+            let identity = |client: usize| ClientIdentity::V6(client as u64);
+            let mut arrivals: Vec<_> = [0].into_iter().chain(0..clients.len()).collect();
             for _ in 0..500 {
-                for who in coming.drain(..) {
-                    if let AdmissionOutcome::Queued { ticket, .. } = door.admit(addr(who), Duration::MAX) {
-                        waiting.insert(ticket, who);
+                for client in arrivals.drain(..) {
+                    if let AdmissionOutcome::Queued { ticket, .. } = controller.admit(identity(client), Duration::MAX) {
+                        waiting.insert(ticket, client);
                     }
                 }
-                let who = waiting.remove(&door.release(None, &shares).unwrap()).unwrap();
-                let cost = clients[who].0 / f64::from(clients[who].1);
-                shares.record_request_cost(addr(who), 0, cost);
-                had[who] += cost;
-                coming.push(who);
+                let client = waiting.remove(&controller.release(None, &usage).unwrap()).unwrap();
+                let cost = clients[client].0 / f64::from(clients[client].1);
+                usage.record_request_cost(identity(client), 0, cost);
+                total_cost[client] += cost;
+                arrivals.push(client);
             }
-            had.sort_by(f64::total_cmp);
-            prop_assert!(had[had.len() - 1] < 1.3 * had[0], "{had:?}");
+            total_cost.sort_by(f64::total_cmp);
+            prop_assert!(total_cost[total_cost.len() - 1] < 1.3 * total_cost[0], "{total_cost:?}");
         }
     }
 
     #[test]
-    fn only_the_backend_that_a_client_uses_most_counts_and_old_clients_are_forgotten() {
-        let (mut shares, [spread, narrow]) =
+    fn dominant_share_uses_the_busiest_backend_and_inactive_clients_are_evicted() {
+        let (mut usage, [multi_backend, single_backend]) =
             (RecentClientUsage::default(), [1, 2].map(ClientIdentity::V4));
-        shares.record_request_cost(narrow, 0, 2.0);
-        (0..3).for_each(|backend| shares.record_request_cost(spread, backend, 1.0));
-        assert!(shares.dominant_share(spread) < shares.dominant_share(narrow));
-        (0..10_000).for_each(|it| shares.record_request_cost(ClientIdentity::V6(it), 0, 1.0));
-        assert!(shares.clients.len() <= 2048);
+        usage.record_request_cost(single_backend, 0, 2.0);
+        (0..3).for_each(|backend| usage.record_request_cost(multi_backend, backend, 1.0));
+        assert!(usage.dominant_share(multi_backend) < usage.dominant_share(single_backend));
+        (0..10_000).for_each(|it| usage.record_request_cost(ClientIdentity::V6(it), 0, 1.0));
+        assert!(usage.clients.len() <= 2048);
     }
 }

@@ -73,7 +73,7 @@ impl Image {
             _ => text,
         };
         let bytes = STANDARD.decode(encoded.trim()).map_err(|_| ImageError::Encoding)?;
-        let format = FORMATS.iter().find(|(begin, _)| bytes.starts_with(begin));
+        let format = FORMATS.iter().find(|(magic, _)| bytes.starts_with(magic));
         let (_, media_type) = format.ok_or(ImageError::Format)?;
         Ok(Self { media_type, bytes: bytes.into() })
     }
@@ -104,11 +104,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_picture_is_read_from_its_url_or_its_base64() {
+    fn image_parses_from_data_url_or_base64() {
         let url = "data:image/jpg;base64,iVBORw0KGgo=";
         let image = Image::parse(url).unwrap();
         assert_eq!(Image::parse("iVBORw0KGgo="), Ok(image.clone()));
-        assert_eq!(image.to_url(), "data:image/png;base64,iVBORw0KGgo=", "by what it is");
+        assert_eq!(
+            image.to_url(),
+            "data:image/png;base64,iVBORw0KGgo=",
+            "the media type comes from the magic bytes"
+        );
         assert_eq!(image.digest(), domain_separated_digest(b"\x89PNG\r\n\x1a\n"));
         for (text, error) in [
             ("https://example.com/a.png", ImageError::RemoteUrl),

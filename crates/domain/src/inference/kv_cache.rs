@@ -50,8 +50,8 @@ struct ScheduledSequence {
     id: SequenceId,
     request: KvAllocationRequest,
     /// KV cache tokens reserved for the sequence when it was admitted.
-    reserved: usize,
-    generated: usize,
+    reserved_tokens: usize,
+    generated_tokens: usize,
     /// Engine slot in which the sequence runs; `None` while it is queued.
     assignment: Option<SlotAssignment>,
     /// Whether the sequence was preempted or cancelled but still occupies the KV cache, because the engine has not
@@ -95,21 +95,22 @@ impl KvScheduler {
     pub fn enqueue(&mut self, request: KvAllocationRequest) -> SequenceId {
         self.clock += 1;
         let id = SequenceId(self.clock);
-        // A request that starts over would otherwise be admitted into the same gap and preempted again.
+        // Reserve at least the size at which the request was preempted, or it would be readmitted into the same space
+        // and preempted again.
         let earlier = self.preempted.iter().filter(|(arrival, _)| *arrival == request.arrival);
         let size = earlier.map(|(_, size)| *size).fold(request.prompt_tokens, usize::max);
         // Clients ask for 32,000 tokens or for no limit, and get a few hundred. Reserving all would serialize them.
-        let reserved = size + (self.capacity / 16).max(64);
-        let at = self.sequences.partition_point(|it| it.request.arrival <= request.arrival);
+        let reserved_tokens = size + (self.capacity / 16).max(64);
+        let index = self.sequences.partition_point(|it| it.request.arrival <= request.arrival);
         let sequence = ScheduledSequence {
             id,
             request,
-            reserved,
-            generated: 0,
+            reserved_tokens,
+            generated_tokens: 0,
             assignment: None,
             is_stopping: false,
         };
-        self.sequences.insert(at, sequence);
+        self.sequences.insert(index, sequence);
         self.admit_queued_sequences();
         id
     }
@@ -134,7 +135,7 @@ impl KvScheduler {
     /// Counts one generated token for a sequence. Returns whether any sequence was preempted because the KV cache is
     /// now full.
     pub fn record_generated_token(&mut self, id: SequenceId) -> bool {
-        self.update_sequence(id, |sequence| sequence.generated += 1);
+        self.update_sequence(id, |sequence| sequence.generated_tokens += 1);
         self.preempt_if_over_capacity()
     }
 
@@ -156,13 +157,14 @@ impl KvScheduler {
 
     /// Frees the slot and the tokens of a sequence that the engine no longer runs.
     pub fn release(&mut self, id: SequenceId) {
-        let Some(at) = self.sequences.iter().position(|it| it.id == id) else { return };
-        let ScheduledSequence { request, generated, assignment, .. } = self.sequences.remove(at);
+        let Some(index) = self.sequences.iter().position(|it| it.id == id) else { return };
+        let ScheduledSequence { request, generated_tokens, assignment, .. } =
+            self.sequences.remove(index);
         if let Some(SlotAssignment { slot, may_reuse_cache }) = assignment {
             self.clock += 1;
             // A request that was cancelled before it ran leaves the previous account's prompt in the slot.
-            let is_certain = may_reuse_cache || generated > 0;
-            let cached = is_certain.then_some((request.cache_salt, request.token_ids));
+            let is_content_known = may_reuse_cache || generated_tokens > 0;
+            let cached = is_content_known.then_some((request.cache_salt, request.token_ids));
             self.slots[slot] = CacheSlot { cached, last_used: self.clock };
         }
         self.admit_queued_sequences();
@@ -183,13 +185,13 @@ impl KvScheduler {
     /// KV cache tokens that a sequence holds, plus a margin for those it generates before a preemption takes effect.
     fn used_tokens(&self, sequence: &ScheduledSequence) -> usize {
         let margin = (self.capacity / 64).clamp(24, 256);
-        (sequence.request.prompt_tokens + sequence.generated + margin)
+        (sequence.request.prompt_tokens + sequence.generated_tokens + margin)
             .min(self.tokens_max(sequence))
     }
 
     /// Tokens of a sequence that are unavailable to new requests: its usage or its reservation, whichever is larger.
     fn used_or_reserved_tokens(&self, sequence: &ScheduledSequence) -> usize {
-        self.used_tokens(sequence).max(sequence.reserved.min(self.tokens_max(sequence)))
+        self.used_tokens(sequence).max(sequence.reserved_tokens.min(self.tokens_max(sequence)))
     }
 
     fn running(&self) -> impl DoubleEndedIterator<Item = &ScheduledSequence> {
@@ -212,26 +214,27 @@ impl KvScheduler {
     }
 
     fn admit_queued_sequences(&mut self) {
-        // The space is not free yet, and a caller that cancelled and asks again wants its slot back.
+        // Wait for stopping sequences: their space is not free yet, and a client that cancels and retries should get
+        // the same slot.
         if self.sequences.iter().any(|it| it.is_stopping && it.assignment.is_some()) {
             return;
         }
         let mut blocked: Option<usize> = None;
-        for at in 0..self.sequences.len() {
-            let sequence = &self.sequences[at];
+        for index in 0..self.sequences.len() {
+            let sequence = &self.sequences[index];
             if sequence.assignment.is_some() || sequence.is_stopping {
                 continue;
             }
             // Backfilling: overtake only if the blocked request still fits once the older ones have finished.
-            let delays = |blocked: usize| {
+            let would_delay = |blocked: usize| {
                 let younger = self.sequences[blocked..].iter().filter(|it| it.assignment.is_some());
                 !self.fits_in_cache(&self.sequences[blocked], younger.chain([sequence]))
             };
-            if !self.fits_in_cache(sequence, self.running()) || blocked.is_some_and(delays) {
-                blocked.get_or_insert(at);
+            if !self.fits_in_cache(sequence, self.running()) || blocked.is_some_and(would_delay) {
+                blocked.get_or_insert(index);
                 continue;
             }
-            self.sequences[at].assignment = self.choose_slot(&sequence.request);
+            self.sequences[index].assignment = self.choose_slot(&sequence.request);
         }
     }
 
@@ -239,19 +242,22 @@ impl KvScheduler {
     fn choose_slot(&self, request: &KvAllocationRequest) -> Option<SlotAssignment> {
         let is_idle =
             |slot: &usize| self.running().all(|it| it.assignment.is_none_or(|it| it.slot != *slot));
-        let prefix = |slot: usize| {
+        let cached_prefix_len = |slot: usize| {
             let (_, cached) =
                 self.slots[slot].cached.as_ref().filter(|(salt, _)| *salt == request.cache_salt)?;
             Some(cached.iter().zip(&request.token_ids).take_while(|(a, b)| a == b).count())
         };
         // llama.cpp's threshold: the few tokens of a chat template are no reason to overwrite a conversation.
-        let useful = |slot| prefix(slot).filter(|tokens| tokens * 10 > request.token_ids.len());
+        let useful_prefix_len =
+            |slot| cached_prefix_len(slot).filter(|tokens| tokens * 10 > request.token_ids.len());
         let idle = (0..self.slots.len()).filter(is_idle);
-        let slot = idle
-            .min_by_key(|slot| (std::cmp::Reverse(useful(*slot)), self.slots[*slot].last_used))?;
-        Some(SlotAssignment { slot, may_reuse_cache: prefix(slot).is_some() })
+        let slot = idle.min_by_key(|slot| {
+            (std::cmp::Reverse(useful_prefix_len(*slot)), self.slots[*slot].last_used)
+        })?;
+        Some(SlotAssignment { slot, may_reuse_cache: cached_prefix_len(slot).is_some() })
     }
 
+    /// Preempts the youngest sequences until the rest fit in the KV cache. Returns whether any was preempted.
     fn preempt_if_over_capacity(&mut self) -> bool {
         let mut has_preempted = false;
         while self.running().map(|it| self.used_tokens(it)).sum::<usize>() > self.capacity {
@@ -283,57 +289,59 @@ mod tests {
     }
 
     #[test]
-    fn two_large_prompts_take_turns_and_a_small_one_runs_beside_them() {
-        let mut cache = KvScheduler::new(512, 4);
+    fn large_prompts_run_serially_while_a_small_one_backfills() {
+        let mut scheduler = KvScheduler::new(512, 4);
         let ids = [(273, 60), (273, 60), (3, 8)].into_iter().zip(0..);
-        let ids: Vec<_> =
-            ids.map(|((prompt, max), at)| cache.enqueue(request(at, prompt, max))).collect();
-        let admitted = |cache: &KvScheduler| {
-            ids.iter().map(|id| cache.assignment(*id).is_some()).collect::<Vec<_>>()
+        let ids: Vec<_> = ids
+            .map(|((prompt, max), arrival)| scheduler.enqueue(request(arrival, prompt, max)))
+            .collect();
+        let admitted = |scheduler: &KvScheduler| {
+            ids.iter().map(|id| scheduler.assignment(*id).is_some()).collect::<Vec<_>>()
         };
-        assert_eq!(admitted(&cache), [true, false, true]);
-        cache.release(ids[0]);
-        assert_eq!(admitted(&cache), [false, true, true]);
+        assert_eq!(admitted(&scheduler), [true, false, true]);
+        scheduler.release(ids[0]);
+        assert_eq!(admitted(&scheduler), [false, true, true]);
     }
 
     #[test]
     fn small_requests_do_not_starve_a_large_one() {
-        let mut cache = KvScheduler::new(512, 4);
-        let first = cache.enqueue(request(0, 100, 10));
-        let large = cache.enqueue(request(1, 450, 10));
-        let small = cache.enqueue(request(2, 100, 10));
-        assert_eq!(cache.assignment(small), None);
-        cache.release(first);
-        assert!(cache.assignment(large).is_some());
+        let mut scheduler = KvScheduler::new(512, 4);
+        let first = scheduler.enqueue(request(0, 100, 10));
+        let large = scheduler.enqueue(request(1, 450, 10));
+        let small = scheduler.enqueue(request(2, 100, 10));
+        assert_eq!(scheduler.assignment(small), None);
+        scheduler.release(first);
+        assert!(scheduler.assignment(large).is_some());
     }
 
     #[test]
     fn requests_without_a_limit_run_together_until_the_youngest_is_preempted() {
-        let mut cache = KvScheduler::new(512, 4);
-        let [old, young] = [0, 1].map(|at| cache.enqueue(request(at, 100, usize::MAX)));
-        assert!(cache.assignment(young).is_some());
-        while !cache.record_generated_token(old) && !cache.record_generated_token(young) {}
-        assert_eq!([old, young].map(|id| cache.is_preempted_or_cancelled(id)), [false, true]);
-        cache.release(young);
-        let again = cache.enqueue(request(1, 100, usize::MAX));
-        assert_eq!(cache.assignment(again), None, "it would only be preempted again");
-        cache.release(old);
-        assert!(cache.assignment(again).is_some());
+        let mut scheduler = KvScheduler::new(512, 4);
+        let [old, young] =
+            [0, 1].map(|arrival| scheduler.enqueue(request(arrival, 100, usize::MAX)));
+        assert!(scheduler.assignment(young).is_some());
+        while !scheduler.record_generated_token(old) && !scheduler.record_generated_token(young) {}
+        assert_eq!([old, young].map(|id| scheduler.is_preempted_or_cancelled(id)), [false, true]);
+        scheduler.release(young);
+        let requeued = scheduler.enqueue(request(1, 100, usize::MAX));
+        assert_eq!(scheduler.assignment(requeued), None, "it would only be preempted again");
+        scheduler.release(old);
+        assert!(scheduler.assignment(requeued).is_some());
     }
 
     #[test]
     fn a_prompt_cache_is_reused_only_under_its_salt() {
-        let mut cache = KvScheduler::new(512, 2);
+        let mut scheduler = KvScheduler::new(512, 2);
         let mut run = |salt: &str, generates: bool| {
-            let id = cache.enqueue(KvAllocationRequest {
+            let id = scheduler.enqueue(KvAllocationRequest {
                 cache_salt: Some(salt.into()),
                 ..request(0, 50, 5)
             });
-            let SlotAssignment { slot, may_reuse_cache } = cache.assignment(id).unwrap();
+            let SlotAssignment { slot, may_reuse_cache } = scheduler.assignment(id).unwrap();
             if generates {
-                cache.record_generated_token(id);
+                scheduler.record_generated_token(id);
             }
-            cache.release(id);
+            scheduler.release(id);
             (slot, may_reuse_cache)
         };
         assert_eq!(
@@ -350,33 +358,33 @@ mod tests {
     fn every_request_finishes_and_the_cache_never_overflows(
     shapes in proptest::collection::vec((1..500_usize, 1..600_usize, any::<bool>()), 1..8),
     ) {
-    let mut cache = KvScheduler::new(512, 4);
-    let mut open = Vec::new();
-    for ((prompt, max, is_preemptible), at) in shapes.into_iter().zip(0..) {
-    let request = KvAllocationRequest { is_preemptible, ..request(at, prompt, max) };
-    open.push((cache.enqueue(request.clone()), request, 0));
+    let mut scheduler = KvScheduler::new(512, 4);
+    let mut unfinished = Vec::new();
+    for ((prompt, max, is_preemptible), arrival) in shapes.into_iter().zip(0..) {
+    let request = KvAllocationRequest { is_preemptible, ..request(arrival, prompt, max) };
+    unfinished.push((scheduler.enqueue(request.clone()), request, 0));
     }
     for _ in 0..20_000 {
-    open.retain_mut(|(id, request, generated)| {
-    if cache.is_preempted_or_cancelled(*id) {
+    unfinished.retain_mut(|(id, request, generated)| {
+    if scheduler.is_preempted_or_cancelled(*id) {
     assert!(request.is_preemptible);
-    cache.release(*id);
-    (*id, *generated) = (cache.enqueue(request.clone()), 0);
-    } else if cache.assignment(*id).is_some() {
+    scheduler.release(*id);
+    (*id, *generated) = (scheduler.enqueue(request.clone()), 0);
+    } else if scheduler.assignment(*id).is_some() {
     *generated += 1;
-    cache.record_generated_token(*id);
+    scheduler.record_generated_token(*id);
     }
     let is_done = *generated == request.max_tokens.min(512 - request.prompt_tokens);
     if is_done {
-    cache.release(*id);
+    scheduler.release(*id);
     }
     !is_done
     });
-    let held = open.iter().filter(|(id, ..)| cache.assignment(*id).is_some());
+    let held = unfinished.iter().filter(|(id, ..)| scheduler.assignment(*id).is_some());
     let held: usize = held.map(|(_, request, generated)| request.prompt_tokens + generated).sum();
     prop_assert!(held <= 512, "{held}");
     }
-    prop_assert!(open.is_empty());
+    prop_assert!(unfinished.is_empty());
     }
     }
 }

@@ -43,9 +43,9 @@ pub fn token_text(bytes: &[u8]) -> String {
 impl TokenLogprobs {
     /// Serializes the token in the format of OpenAI's chat completions.
     pub fn to_json(&self) -> Value {
-        let token = |bytes: &[u8], logprob: Option<f64>| json!({ "token": token_text(bytes), "logprob": logprob, "bytes": bytes });
-        let mut object = token(&self.bytes, self.logprob);
-        let top = self.top.iter().map(|(bytes, logprob)| token(bytes, Some(*logprob)));
+        let token_json = |bytes: &[u8], logprob: Option<f64>| json!({ "token": token_text(bytes), "logprob": logprob, "bytes": bytes });
+        let mut object = token_json(&self.bytes, self.logprob);
+        let top = self.top.iter().map(|(bytes, logprob)| token_json(bytes, Some(*logprob)));
         object["top_logprobs"] = top.collect();
         object
     }

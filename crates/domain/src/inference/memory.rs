@@ -52,13 +52,14 @@ impl ModelMemoryBudget {
         kv_bytes_per_token: u64,
         trained_context_tokens: usize,
     ) -> usize {
-        let room = match self.gpu_budget_bytes().checked_sub(weights_bytes) {
-            Some(left) => left,
+        let kv_cache_bytes = match self.gpu_budget_bytes().checked_sub(weights_bytes) {
+            Some(remaining) => remaining,
             None if self.gpu_budget_bytes() > 0 => self.gpu_budget_bytes() / 4,
             None => self.ram_bytes.saturating_sub(weights_bytes).min(self.ram_bytes / 4),
         };
-        let tokens = usize::try_from(room / kv_bytes_per_token.max(1)).unwrap_or(usize::MAX);
-        // llama.cpp rounds up to this.
+        let tokens =
+            usize::try_from(kv_cache_bytes / kv_bytes_per_token.max(1)).unwrap_or(usize::MAX);
+        // Round down to a multiple of 256 tokens, because llama.cpp would round up.
         trained_context_tokens.min((tokens / 256 * 256).clamp(CONTEXT_MIN, CONTEXT_MAX))
     }
 
@@ -87,12 +88,12 @@ mod tests {
     use super::*;
 
     const GIB: u64 = 1 << 30;
-    const TOKEN_BYTES: u64 = 256 << 10;
+    const KV_BYTES_PER_TOKEN: u64 = 256 << 10;
     const GPU: ModelMemoryBudget =
         ModelMemoryBudget { ram_bytes: 12 * GIB, gpu_bytes: 24 * GIB, is_unified: false };
 
     #[test]
-    fn the_context_takes_what_the_weights_leave() {
+    fn context_length_fills_the_memory_left_after_weights() {
         let cpu = ModelMemoryBudget { gpu_bytes: 0, ..GPU };
         for (memory, weights, trained, expected) in [
             (GPU, 17, 1 << 18, 14_592),
@@ -103,7 +104,7 @@ mod tests {
             (cpu, 12, 1 << 18, CONTEXT_MIN),
         ] {
             assert_eq!(
-                memory.choose_context_length(weights * GIB, TOKEN_BYTES, trained),
+                memory.choose_context_length(weights * GIB, KV_BYTES_PER_TOKEN, trained),
                 expected,
                 "{weights} GiB"
             );

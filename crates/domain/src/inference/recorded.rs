@@ -42,14 +42,14 @@ impl InferenceRequest {
     /// Collects the model's input (messages, tools and required output format) into the `Question` whose hash goes into
     /// the answer's signed envelope.
     pub fn to_question(&self) -> Question {
-        let message = |it: ChatMessageRef<'_>| QuestionMessage {
+        let convert_message = |it: ChatMessageRef<'_>| QuestionMessage {
             call_id: it.call_id.map(str::to_owned),
-            calls: it.calls.iter().map(Into::into).collect(),
+            calls: it.tool_calls.iter().map(Into::into).collect(),
             images: it.images.iter().map(|image| image.digest().to_hex()).collect(),
             reasoning: it.reasoning.to_owned(),
             ..QuestionMessage::new(it.role.as_str(), it.text)
         };
-        let tool = |it: &Tool| QuestionTool {
+        let convert_tool = |it: &Tool| QuestionTool {
             description: it.description.clone(),
             name: it.name.clone(),
             parameters: it.parameters.to_string(),
@@ -63,16 +63,16 @@ impl InferenceRequest {
         let tools = self.tools.as_deref();
         Question {
             answer_prefix: self.prefix.as_ref().map(|it| QuestionMessage {
-                reasoning: it.thoughts.clone(),
+                reasoning: it.reasoning.clone(),
                 ..QuestionMessage::new(Role::Assistant.as_str(), &it.text)
             }),
             grammar,
-            messages: self.messages().map(message).collect(),
+            messages: self.messages().map(convert_message).collect(),
             parallel_tool_calls: tools.and_then(|it| it.is_parallel),
             requires_tool_call: tools.is_some_and(|it| it.must_call),
             schema,
             suffix: self.suffix.clone(),
-            tools: tools.iter().flat_map(|it| &it.tools).map(tool).collect(),
+            tools: tools.iter().flat_map(|it| &it.tools).map(convert_tool).collect(),
         }
     }
 
@@ -123,7 +123,7 @@ impl InferenceRequest {
     }
 
     fn request_kind_for_envelope(&self) -> Option<String> {
-        (self.form != InferenceRequestKind::Chat).then(|| self.form.as_str().to_owned())
+        (self.kind != InferenceRequestKind::Chat).then(|| self.kind.as_str().to_owned())
     }
 
     /// Returns the unsalted `prompt_hash` and the other unsalted hashes of this request, as nodes that run an earlier
@@ -157,14 +157,14 @@ impl InferenceRequest {
                 .salt
                 .is_some_and(|salt| self.to_question().salted_hash(salt) == payload.prompt_hash);
         }
-        let (prompt_hash, others) = self.legacy_unsalted_request_hashes();
+        let (prompt_hash, legacy_hashes) = self.legacy_unsalted_request_hashes();
         let field = |fields: &Map<String, Value>, name| {
             to_canonical_bytes(fields.get(name).unwrap_or(&Value::Null))
         };
         prompt_hash == payload.prompt_hash
             && UNSALTED_FIELDS
                 .into_iter()
-                .all(|name| field(&others, name) == field(&payload.other, name))
+                .all(|name| field(&legacy_hashes, name) == field(&payload.other, name))
     }
 
     /// Reconstructs the request behind a signed answer from its model input (`question`) and the parameters in
@@ -177,12 +177,12 @@ impl InferenceRequest {
         question: &Question,
         salt: Option<Salt>,
     ) -> Result<Self, String> {
-        let turn = |it: &QuestionMessage| {
+        let convert_message = |it: &QuestionMessage| {
             let role = Role::from_name(&it.role).ok_or("a message has an unknown role")?;
             let calls: Vec<ToolCall> = it.calls.iter().map(Into::into).collect();
             let (call_id, reasoning) = (it.call_id.as_deref(), it.reasoning.as_str());
             Ok(ChatMessage::from(ChatMessageRef {
-                calls: &calls,
+                tool_calls: &calls,
                 call_id,
                 reasoning,
                 ..ChatMessageRef::new(role, &it.text)
@@ -190,7 +190,7 @@ impl InferenceRequest {
         };
         let parse =
             |schema: &str| serde_json::from_str::<Value>(schema).map_err(|error| error.to_string());
-        let tool = |it: &QuestionTool| {
+        let convert_tool = |it: &QuestionTool| {
             Ok(Tool {
                 name: it.name.clone(),
                 description: it.description.clone(),
@@ -198,7 +198,7 @@ impl InferenceRequest {
             })
         };
         let mut history: Vec<ChatMessage> =
-            question.messages.iter().map(turn).collect::<Result<_, String>>()?;
+            question.messages.iter().map(convert_message).collect::<Result<_, String>>()?;
         let last = history.pop().ok_or("the question has no messages")?;
         // Not `from_messages`, which would join further system messages to the first.
         let has_system = history.first().is_some_and(|it| it.role() == Role::System);
@@ -217,12 +217,12 @@ impl InferenceRequest {
             suffix: question.suffix.clone(),
             prefix: question.answer_prefix.clone().map(|it| AnswerPrefix {
                 text: it.text,
-                thoughts: it.reasoning,
+                reasoning: it.reasoning,
                 ..AnswerPrefix::default()
             }),
-            form: serde_json::from_value(json!(payload.form.as_deref().unwrap_or("chat")))
+            kind: serde_json::from_value(json!(payload.form.as_deref().unwrap_or("chat")))
                 .map_err(|_| "unknown kind of request")?,
-            tools: question.tools.iter().map(tool).collect::<Result<_, String>>()?,
+            tools: question.tools.iter().map(convert_tool).collect::<Result<_, String>>()?,
             tool_choice: if question.requires_tool_call {
                 ToolChoice::Required
             } else {
@@ -287,7 +287,7 @@ impl From<&AnswerPayload> for GenerationResult {
             reasons.into_iter().find(|it| payload.finish_reason.as_deref() == Some(it.as_str()));
         Self {
             text: payload.text.clone().unwrap_or_default(),
-            calls: payload.tool_calls.iter().map(Into::into).collect(),
+            tool_calls: payload.tool_calls.iter().map(Into::into).collect(),
             token_texts: payload.token_texts.clone(),
             model: payload.model.clone(),
             served_model: payload.served_model.clone(),
@@ -304,9 +304,9 @@ impl From<&AnswerPayload> for GenerationResult {
 }
 
 /// Byte offset of the first difference between two texts; `None` if they are equal.
-pub fn first_differing_byte_offset(one: &str, other: &str) -> Option<usize> {
-    let common = one.bytes().zip(other.bytes()).take_while(|(a, b)| a == b).count();
-    (one.len().max(other.len()) > common).then_some(common)
+pub fn first_differing_byte_offset(left: &str, right: &str) -> Option<usize> {
+    let common = left.bytes().zip(right.bytes()).take_while(|(a, b)| a == b).count();
+    (left.len().max(right.len()) > common).then_some(common)
 }
 
 #[cfg(test)]
@@ -353,7 +353,7 @@ mod tests {
                 InferenceRequest { history: Vec::new(), ..original.clone() },
                 InferenceRequest { tools: None, ..original.clone() },
                 InferenceRequest { format: None, ..original.clone() },
-                InferenceRequest { form: InferenceRequestKind::Completion, ..original.clone() },
+                InferenceRequest { kind: InferenceRequestKind::Completion, ..original.clone() },
             ] {
                 assert!(!other.matches_answer_payload(&payload), "{other:?}");
             }
@@ -361,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn a_salted_hash_confirms_nothing_without_its_salt() {
+    fn salted_hash_matches_only_with_the_same_salt() {
         let payload = request(Some(Salt([1; 16]))).to_answer_payload();
         assert!(payload.other.is_empty());
         assert!(

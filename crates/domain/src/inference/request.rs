@@ -12,7 +12,7 @@ use crate::inference::conversation::{ChatMessage, Conversation, InferenceRequest
 use crate::inference::image::Image;
 use crate::inference::logprobs::{LogprobsOptions, TOP_LOGPROBS_MAX};
 use crate::inference::route::PromptComplexity;
-use crate::inference::schema::{SCHEMA_PARTS_MAX, exceeds_schema_size_limit};
+use crate::inference::schema::{SCHEMA_NODES_MAX, exceeds_schema_size_limit};
 use crate::inference::task::{EmbedOrRerankInput, INPUTS_MAX, QUERY_BYTES_MAX};
 use crate::inference::tools::{StructuredOutputFormat, Tool, ToolCallingOptions, ToolChoice};
 use crate::inference::{InferenceRequest, ModelLoadOptions, SamplingParams, Tier, UnknownTier};
@@ -40,13 +40,14 @@ pub const MODEL_CHARS_MAX: usize = 256;
 pub const SEED_MAX: u64 = (1 << 53) - 1;
 
 /// Allowed range of `repeat_penalty`; values below 1 make recent tokens more likely.
-pub const REPEAT_PENALTY: RangeInclusive<f64> = 0.1..=10.0;
+pub const REPEAT_PENALTY_RANGE: RangeInclusive<f64> = 0.1..=10.0;
 
 /// Maximum number of `logit_bias` entries; OpenAI's limit.
 pub const LOGIT_BIASES_MAX: usize = 1024;
 
 /// Allowed values of `reasoning_effort`: OpenAI's, plus those that other servers added.
-pub const EFFORTS: [&str; 7] = ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
+pub const REASONING_EFFORTS: [&str; 7] =
+    ["none", "minimal", "low", "medium", "high", "xhigh", "max"];
 
 /// Size limits of a request. Lengths are in characters, not bytes, so that non-Latin text has the same limits.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -108,7 +109,8 @@ pub struct RawInferenceRequest {
     /// Messages between the system prompt and the prompt, oldest first.
     pub history: Vec<ChatMessage>,
     /// Kind of request, such as chat, fill-in-the-middle, embedding or rerank.
-    pub form: InferenceRequestKind,
+    #[serde(rename = "form")]
+    pub kind: InferenceRequestKind,
     /// Tools that the model may call.
     pub tools: Vec<Tool>,
     /// Whether a tool call is required, and of which tool.
@@ -145,7 +147,7 @@ pub struct RawInferenceRequest {
     pub seed: Option<i64>,
     /// Stop sequences; empty ones are ignored.
     pub stop: Vec<String>,
-    /// Reasoning effort for a reasoning model, from `none` to `max`; see `EFFORTS`.
+    /// Reasoning effort for a reasoning model, from `none` to `max`; see `REASONING_EFFORTS`.
     pub reasoning_effort: Option<String>,
     /// Name of the requested tier.
     pub tier: Option<String>,
@@ -172,7 +174,7 @@ pub enum RequestError {
         "invalid embedding or rerank request: expected 1 to {INPUTS_MAX} inputs, and the query size times the number of \
          inputs must not exceed {QUERY_BYTES_MAX} bytes"
     )]
-    Task,
+    InvalidEmbedOrRerankInput,
     /// The conversation has no messages.
     #[error("the chat request has no messages")]
     NoMessages,
@@ -181,7 +183,7 @@ pub enum RequestError {
     MissingToolResults,
     /// The chat history has too many messages.
     #[error("the chat history has {0} messages; the limit is {HISTORY_TURNS_MAX}")]
-    HistoryTurns(usize),
+    HistoryTooLong(usize),
     /// This field is only allowed in a chat request.
     #[error("{0} is only supported in chat requests; make it part of the prompt")]
     ChatOnly(&'static str),
@@ -201,7 +203,7 @@ pub enum RequestError {
     ToolParameters(usize),
     /// The schema of the tool at this index is too large for an engine.
     #[error(
-        "the schema of tool {0} has more than {SCHEMA_PARTS_MAX} JSON nodes once its $refs are expanded"
+        "the schema of tool {0} has more than {SCHEMA_NODES_MAX} JSON nodes once its $refs are expanded"
     )]
     ToolSize(usize),
     /// `tool_choice` requires a tool that is not defined.
@@ -235,7 +237,7 @@ pub enum RequestError {
     #[error("seed is {0}; expected 0 to {SEED_MAX}, or -1 for a random seed")]
     Seed(i64),
     /// Unknown reasoning effort.
-    #[error("reasoning effort must be one of: {}", EFFORTS.join(", "))]
+    #[error("reasoning effort must be one of: {}", REASONING_EFFORTS.join(", "))]
     Effort,
     /// Too many stop strings.
     #[error("the stop parameter has {0} strings; the limit is {STOP_STRINGS_MAX}")]
@@ -262,8 +264,10 @@ impl RequestError {
     /// Name of the invalid request field.
     pub fn field(&self) -> &'static str {
         match self {
-            Self::PromptEmpty | Self::PromptTooLong { .. } | Self::Task => "prompt",
-            Self::HistoryTurns(_) | Self::NoMessages | Self::MissingToolResults => "history",
+            Self::PromptEmpty | Self::PromptTooLong { .. } | Self::InvalidEmbedOrRerankInput => {
+                "prompt"
+            }
+            Self::HistoryTooLong(_) | Self::NoMessages | Self::MissingToolResults => "history",
             Self::ChatOnly(field) => field,
             Self::ToolCount(_)
             | Self::ToolName { .. }
@@ -289,8 +293,8 @@ impl RequestError {
             Self::PromptEmpty => "EMPTY_PROMPT",
             Self::PromptTooLong { .. } => "PROMPT_TOO_LONG",
             Self::Tier(_) => "UNKNOWN_TIER",
-            Self::HistoryTurns(_) => "HISTORY_TOO_LONG",
-            Self::Task
+            Self::HistoryTooLong(_) => "HISTORY_TOO_LONG",
+            Self::InvalidEmbedOrRerankInput
             | Self::NoMessages
             | Self::MissingToolResults
             | Self::ChatOnly(_)
@@ -340,62 +344,65 @@ impl RawInferenceRequest {
     /// # Errors
     /// The first invalid field.
     pub fn validate(self, limits: &RequestLimits) -> Result<InferenceRequest, RequestError> {
-        if self.form.is_embedding_or_rerank()
-            && EmbedOrRerankInput::parse(self.form, &self.prompt).is_none()
+        if self.kind.is_embedding_or_rerank()
+            && EmbedOrRerankInput::parse(self.kind, &self.prompt).is_none()
         {
-            return Err(RequestError::Task);
+            return Err(RequestError::InvalidEmbedOrRerankInput);
         }
         let suffix =
-            (self.form == InferenceRequestKind::Infill).then(|| self.suffix.unwrap_or_default());
-        let mut before = self
+            (self.kind == InferenceRequestKind::Infill).then(|| self.suffix.unwrap_or_default());
+        let mut context_texts = self
             .history
             .iter()
             .map(ChatMessage::text)
             .chain(self.system.as_deref())
             .chain(suffix.as_deref());
         // An empty prompt is allowed if there is other context.
-        let says_nothing = self.prompt.trim().is_empty() && self.images.is_empty();
-        if says_nothing && before.all(|text| text.trim().is_empty()) {
+        let is_prompt_empty = self.prompt.trim().is_empty() && self.images.is_empty();
+        if is_prompt_empty && context_texts.all(|text| text.trim().is_empty()) {
             return Err(RequestError::PromptEmpty);
         }
         let tools = validate_tools(self.tools, self.tool_choice, self.parallel_tool_calls)?;
-        let others =
+        let prompt_texts =
             [Some(&self.prompt), self.system.as_ref(), suffix.as_ref()].into_iter().flatten();
-        let others: usize = others.map(|text| text.chars().count()).sum();
-        let prefix =
-            self.prefix.iter().flat_map(|it| it.text.chars().chain(it.thoughts.chars())).count();
-        let history = self.history.iter().map(ChatMessage::char_count).sum::<usize>() + prefix;
-        let told = tools.as_ref().map_or(0, |tools| tools.tool_definitions_text().chars().count());
-        let (chars, chars_max) = (others + history + told, limits.prompt_chars_max);
-        // Task inputs are processed one by one; only the body size limits their sum.
-        if chars > chars_max && !self.form.is_embedding_or_rerank() {
+        let prompt_chars: usize = prompt_texts.map(|text| text.chars().count()).sum();
+        let prefix_chars =
+            self.prefix.iter().flat_map(|it| it.text.chars().chain(it.reasoning.chars())).count();
+        let history_chars =
+            self.history.iter().map(ChatMessage::char_count).sum::<usize>() + prefix_chars;
+        let tool_chars =
+            tools.as_ref().map_or(0, |tools| tools.tool_definitions_text().chars().count());
+        let (chars, chars_max) =
+            (prompt_chars + history_chars + tool_chars, limits.prompt_chars_max);
+        // Embedding and rerank inputs are processed one by one; only the body size limits their sum.
+        if chars > chars_max && !self.kind.is_embedding_or_rerank() {
             return Err(RequestError::PromptTooLong { chars, chars_max });
         }
         if self.history.len() > HISTORY_TURNS_MAX {
-            return Err(RequestError::HistoryTurns(self.history.len()));
+            return Err(RequestError::HistoryTooLong(self.history.len()));
         }
         // Drop a blank system prompt.
         let system = self.system.filter(|text| !text.trim().is_empty());
-        if self.form != InferenceRequestKind::Chat {
-            let found = [
+        if self.kind != InferenceRequestKind::Chat {
+            let chat_only_fields = [
                 ("system", system.is_some()),
                 ("history", !self.history.is_empty()),
                 ("tools", tools.is_some()),
                 ("images", !self.images.is_empty()),
             ];
-            if let Some((field, _)) = found.into_iter().find(|(_, is_there)| *is_there) {
+            if let Some((field, _)) = chat_only_fields.into_iter().find(|(_, is_set)| *is_set) {
                 return Err(RequestError::ChatOnly(field));
             }
         }
-        let asked_tokens = self.expected_tokens.and_then(|tokens| usize::try_from(tokens).ok());
-        let asked =
+        let expected_tokens = self.expected_tokens.and_then(|tokens| usize::try_from(tokens).ok());
+        let user_texts =
             self.history.iter().filter(|turn| turn.role() == Role::User).map(ChatMessage::text);
         let complexity = PromptComplexity::estimate_highest(
-            asked.chain([self.prompt.as_str()]),
-            asked_tokens.unwrap_or(0),
+            user_texts.chain([self.prompt.as_str()]),
+            expected_tokens.unwrap_or(0),
         );
-        if let Some(fault) = self.format.as_ref().and_then(StructuredOutputFormat::schema_error) {
-            return Err(RequestError::Format(fault));
+        if let Some(reason) = self.format.as_ref().and_then(StructuredOutputFormat::schema_error) {
+            return Err(RequestError::Format(reason));
         }
         let logprobs = validate_logprobs(self.top_logprobs, self.has_prompt_logprobs)?;
         Ok(InferenceRequest {
@@ -410,8 +417,8 @@ impl RawInferenceRequest {
             complexity,
             estimated_prompt_tokens: None,
             max_tokens: match self.max_tokens {
-                Some(0) if logprobs.is_some_and(|wanted| wanted.has_prompt) => 0,
-                asked => resolve_max_tokens(asked, limits)?,
+                Some(0) if logprobs.is_some_and(|options| options.has_prompt) => 0,
+                requested => resolve_max_tokens(requested, limits)?,
             },
             logprobs,
             sampling: SamplingParams {
@@ -420,7 +427,11 @@ impl RawInferenceRequest {
                 seed: validate_seed(self.seed)?,
                 top_k: self.top_k.map(|count| u32::try_from(count.max(0)).unwrap_or(u32::MAX)),
                 min_p: check_range("min_p", self.min_p, 0.0..=1.0)?,
-                repeat_penalty: check_range("repeat_penalty", self.repeat_penalty, REPEAT_PENALTY)?,
+                repeat_penalty: check_range(
+                    "repeat_penalty",
+                    self.repeat_penalty,
+                    REPEAT_PENALTY_RANGE,
+                )?,
                 frequency_penalty: check_range(
                     "frequency_penalty",
                     self.frequency_penalty,
@@ -450,7 +461,7 @@ impl RawInferenceRequest {
             backend: None,
             system,
             history: self.history,
-            form: self.form,
+            kind: self.kind,
             prompt: self.prompt,
             prompt_role: self.prompt_role,
         })
@@ -504,7 +515,7 @@ impl From<&InferenceRequest> for RawInferenceRequest {
             anthropic: None,
             system: request.system.clone(),
             history: request.history.clone(),
-            form: request.form,
+            kind: request.kind,
             tools: tools.map(|tools| tools.tools.clone()).unwrap_or_default(),
             tool_choice: if must_call { ToolChoice::Required } else { ToolChoice::Auto },
             parallel_tool_calls: tools.and_then(|tools| tools.is_parallel),
@@ -519,8 +530,8 @@ impl From<&InferenceRequest> for RawInferenceRequest {
             frequency_penalty: sampling.frequency_penalty,
             presence_penalty: sampling.presence_penalty,
             logit_bias: sampling.logit_bias.clone(),
-            top_logprobs: request.logprobs.map(|wanted| i64::from(wanted.top)),
-            has_prompt_logprobs: request.logprobs.is_some_and(|wanted| wanted.has_prompt),
+            top_logprobs: request.logprobs.map(|options| i64::from(options.top)),
+            has_prompt_logprobs: request.logprobs.is_some_and(|options| options.has_prompt),
             seed: sampling.seed.and_then(|seed| i64::try_from(seed).ok()),
             stop: request.stop.clone(),
             reasoning_effort: request.reasoning_effort.map(str::to_owned),
@@ -572,12 +583,12 @@ pub fn validate_logprobs(
     top_logprobs: Option<i64>,
     includes_prompt_logprobs: bool,
 ) -> Result<Option<LogprobsOptions>, RequestError> {
-    let Some(asked) = top_logprobs else { return Ok(None) };
-    match u32::try_from(asked) {
+    let Some(requested) = top_logprobs else { return Ok(None) };
+    match u32::try_from(requested) {
         Ok(top @ 0..=TOP_LOGPROBS_MAX) => {
             Ok(Some(LogprobsOptions { top, has_prompt: includes_prompt_logprobs }))
         }
-        _ => Err(RequestError::TopLogprobs(asked)),
+        _ => Err(RequestError::TopLogprobs(requested)),
     }
 }
 
@@ -631,8 +642,8 @@ fn validate_seed(requested_seed: Option<i64>) -> Result<Option<u64>, RequestErro
 }
 
 fn validate_reasoning_effort(effort: Option<String>) -> Result<Option<&'static str>, RequestError> {
-    let known = |word: String| EFFORTS.into_iter().find(|it| *it == word);
-    effort.map(|word| known(word).ok_or(RequestError::Effort)).transpose()
+    let find_effort = |name: String| REASONING_EFFORTS.into_iter().find(|it| *it == name);
+    effort.map(|name| find_effort(name).ok_or(RequestError::Effort)).transpose()
 }
 
 fn validate_stop_sequences(mut strings: Vec<String>) -> Result<Vec<String>, RequestError> {
@@ -667,7 +678,7 @@ mod tests {
         RawInferenceRequest { prompt: "why?".into(), ..RawInferenceRequest::default() }
     }
 
-    fn refused_field(raw: RawInferenceRequest) -> &'static str {
+    fn rejected_field(raw: RawInferenceRequest) -> &'static str {
         raw.validate(&RequestLimits::default()).unwrap_err().field()
     }
 
@@ -684,14 +695,14 @@ mod tests {
     fn an_empty_or_blank_prompt_is_refused() {
         for prompt in ["", " ", "\n\t", "\u{2003}\u{a0}"] {
             assert_eq!(
-                refused_field(RawInferenceRequest { prompt: prompt.into(), ..raw() }),
+                rejected_field(RawInferenceRequest { prompt: prompt.into(), ..raw() }),
                 "prompt"
             );
         }
     }
 
     #[test]
-    fn an_empty_prompt_is_served_if_something_was_said_before() {
+    fn empty_prompt_is_accepted_with_system_prompt_or_history() {
         let empty = RawInferenceRequest { prompt: String::new(), ..raw() };
         let system = Some("greet whoever comes".to_owned());
         assert!(
@@ -706,11 +717,11 @@ mod tests {
                 .is_ok()
         );
         let system = Some(" ".to_owned());
-        assert_eq!(refused_field(RawInferenceRequest { system, ..empty }), "prompt");
+        assert_eq!(rejected_field(RawInferenceRequest { system, ..empty }), "prompt");
     }
 
     #[test]
-    fn a_conversation_is_as_hard_as_its_hardest_turn() {
+    fn complexity_is_the_maximum_over_user_messages() {
         let complexity =
             |raw: RawInferenceRequest| raw.validate(&RequestLimits::default()).unwrap().complexity;
         assert_eq!(complexity(raw()), PromptComplexity::Simple);
@@ -723,11 +734,14 @@ mod tests {
         assert_eq!(
             complexity(limited),
             PromptComplexity::Simple,
-            "a limit is no wish for a long answer"
+            "max_tokens does not raise the complexity"
         );
-        let of =
+        let complexity_for =
             |expected| complexity(RawInferenceRequest { expected_tokens: Some(expected), ..raw() });
-        assert_eq!((of(-1), of(2001)), (PromptComplexity::Simple, PromptComplexity::Expert));
+        assert_eq!(
+            (complexity_for(-1), complexity_for(2001)),
+            (PromptComplexity::Simple, PromptComplexity::Expert)
+        );
     }
 
     #[test]
@@ -754,31 +768,33 @@ mod tests {
 
     #[test]
     fn the_history_length_is_limited() {
-        let of =
+        let with_history =
             |count| RawInferenceRequest { history: vec![ChatMessage::user(""); count], ..raw() };
-        assert!(of(HISTORY_TURNS_MAX).validate(&RequestLimits::default()).is_ok());
-        assert_eq!(refused_field(of(HISTORY_TURNS_MAX + 1)), "history");
+        assert!(with_history(HISTORY_TURNS_MAX).validate(&RequestLimits::default()).is_ok());
+        assert_eq!(rejected_field(with_history(HISTORY_TURNS_MAX + 1)), "history");
     }
 
     #[test]
     fn a_completion_has_no_system_prompt_or_history() {
-        let bare = RawInferenceRequest { form: InferenceRequestKind::Completion, ..raw() };
-        assert!(bare.clone().validate(&RequestLimits::default()).is_ok());
-        let system = |text: &str| RawInferenceRequest { system: Some(text.into()), ..bare.clone() };
-        assert_eq!(refused_field(system("be brief")), "system");
+        let completion = RawInferenceRequest { kind: InferenceRequestKind::Completion, ..raw() };
+        assert!(completion.clone().validate(&RequestLimits::default()).is_ok());
+        let system =
+            |text: &str| RawInferenceRequest { system: Some(text.into()), ..completion.clone() };
+        assert_eq!(rejected_field(system("be brief")), "system");
         assert!(system(" ").validate(&RequestLimits::default()).is_ok());
-        let history = RawInferenceRequest { history: vec![ChatMessage::user("a")], ..bare.clone() };
-        assert_eq!(refused_field(history), "history");
+        let history =
+            RawInferenceRequest { history: vec![ChatMessage::user("a")], ..completion.clone() };
+        assert_eq!(rejected_field(history), "history");
     }
 
     #[test]
-    fn a_model_is_told_of_the_tools_that_it_may_call() {
+    fn tools_are_validated_and_filtered_by_tool_choice() {
         let tool = |name: &str| Tool {
             name: name.into(),
             description: None,
             parameters: serde_json::json!({ "type": "object" }),
         };
-        let served = |tool_choice| {
+        let callable_tools = |tool_choice| {
             let raw =
                 RawInferenceRequest { tools: vec![tool("a"), tool("b")], tool_choice, ..raw() };
             raw.validate(&RequestLimits::default()).map(|request| {
@@ -787,41 +803,44 @@ mod tests {
                 (names.concat(), tools.must_call)
             })
         };
-        assert_eq!(served(ToolChoice::Auto), Ok(("ab".into(), false)));
-        assert_eq!(served(ToolChoice::Required), Ok(("ab".into(), true)));
-        assert_eq!(served(ToolChoice::Named("b".into())), Ok(("b".into(), true)));
-        assert_eq!(served(ToolChoice::Named("c".into())).unwrap_err().field(), "tool_choice");
+        assert_eq!(callable_tools(ToolChoice::Auto), Ok(("ab".into(), false)));
+        assert_eq!(callable_tools(ToolChoice::Required), Ok(("ab".into(), true)));
+        assert_eq!(callable_tools(ToolChoice::Named("b".into())), Ok(("b".into(), true)));
+        assert_eq!(
+            callable_tools(ToolChoice::Named("c".into())).unwrap_err().field(),
+            "tool_choice"
+        );
         let none = RawInferenceRequest { tool_choice: ToolChoice::Required, ..raw() };
-        assert_eq!(refused_field(none), "tool_choice");
+        assert_eq!(rejected_field(none), "tool_choice");
         for tools in [
             vec![tool(""); 1],
             vec![tool(&"x".repeat(TOOL_NAME_CHARS_MAX + 1))],
             vec![tool("a"); TOOLS_MAX + 1],
             vec![Tool { parameters: serde_json::json!([]), ..tool("a") }],
         ] {
-            assert_eq!(refused_field(RawInferenceRequest { tools, ..raw() }), "tools");
+            assert_eq!(rejected_field(RawInferenceRequest { tools, ..raw() }), "tools");
         }
         let long = Tool { description: Some("x".repeat(8 << 20)), ..tool("a") };
-        assert_eq!(refused_field(RawInferenceRequest { tools: vec![long], ..raw() }), "prompt");
+        assert_eq!(rejected_field(RawInferenceRequest { tools: vec![long], ..raw() }), "prompt");
         let format =
             Some(StructuredOutputFormat::JsonSchema(serde_json::json!({ "type": "text" })));
-        assert_eq!(refused_field(RawInferenceRequest { format, ..raw() }), "response_format");
+        assert_eq!(rejected_field(RawInferenceRequest { format, ..raw() }), "response_format");
     }
 
     #[test]
     fn max_tokens_is_clamped_to_the_limit() {
         const MAX: i64 = 32_768;
-        let served = |max_tokens| {
+        let resolve = |max_tokens| {
             let raw = RawInferenceRequest { max_tokens: Some(max_tokens), ..raw() };
             raw.validate(&RequestLimits::default()).unwrap().max_tokens
         };
-        for (asked, given) in
+        for (requested, expected) in
             [(1, 1), (MAX, MAX), (MAX + 1, MAX), (i64::MAX, MAX), (-1, MAX), (i64::MIN, MAX)]
         {
-            assert_eq!(served(asked), usize::try_from(given).unwrap());
+            assert_eq!(resolve(requested), usize::try_from(expected).unwrap());
         }
         assert_eq!(
-            refused_field(RawInferenceRequest { max_tokens: Some(0), ..raw() }),
+            rejected_field(RawInferenceRequest { max_tokens: Some(0), ..raw() }),
             "max_tokens"
         );
     }
@@ -830,56 +849,62 @@ mod tests {
     fn numbers_out_of_range_are_refused() {
         for value in [-0.1, 2.0000001, f64::NAN, f64::INFINITY, f64::NEG_INFINITY] {
             let raw = RawInferenceRequest { temperature: Some(value), ..raw() };
-            assert_eq!(refused_field(raw), "temperature", "{value}");
+            assert_eq!(rejected_field(raw), "temperature", "{value}");
         }
         for value in [-1.0, 1.0000001, f64::NAN, f64::INFINITY] {
-            assert_eq!(refused_field(RawInferenceRequest { top_p: Some(value), ..raw() }), "top_p");
-            assert_eq!(refused_field(RawInferenceRequest { min_p: Some(value), ..raw() }), "min_p");
+            assert_eq!(
+                rejected_field(RawInferenceRequest { top_p: Some(value), ..raw() }),
+                "top_p"
+            );
+            assert_eq!(
+                rejected_field(RawInferenceRequest { min_p: Some(value), ..raw() }),
+                "min_p"
+            );
         }
         for value in [-2.1, 2.1, f64::NAN] {
             let frequency = RawInferenceRequest { frequency_penalty: Some(value), ..raw() };
-            assert_eq!(refused_field(frequency), "frequency_penalty");
+            assert_eq!(rejected_field(frequency), "frequency_penalty");
             let presence = RawInferenceRequest { presence_penalty: Some(value), ..raw() };
-            assert_eq!(refused_field(presence), "presence_penalty");
+            assert_eq!(rejected_field(presence), "presence_penalty");
         }
         for value in [0.0, -1.0, 10.1, f64::NAN] {
             let raw = RawInferenceRequest { repeat_penalty: Some(value), ..raw() };
-            assert_eq!(refused_field(raw), "repeat_penalty");
+            assert_eq!(rejected_field(raw), "repeat_penalty");
         }
         for seed in [-2, 1 << 53] {
-            assert_eq!(refused_field(RawInferenceRequest { seed: Some(seed), ..raw() }), "seed");
+            assert_eq!(rejected_field(RawInferenceRequest { seed: Some(seed), ..raw() }), "seed");
         }
         let effort = RawInferenceRequest { reasoning_effort: Some("much".into()), ..raw() };
-        assert_eq!(refused_field(effort), "reasoning_effort");
+        assert_eq!(rejected_field(effort), "reasoning_effort");
     }
 
     #[test]
-    fn numbers_at_the_ends_of_their_ranges_are_served() {
+    fn range_boundaries_are_accepted() {
         for temperature in [0.0, -0.0, 2.0] {
             let request = RawInferenceRequest { temperature: Some(temperature), ..raw() };
             let request = request.validate(&RequestLimits::default()).unwrap();
             assert!(request.sampling.temperature.unwrap().is_sign_positive());
         }
         for top_p in [0.0, 1.0] {
-            let ends =
+            let at_bounds =
                 RawInferenceRequest { top_p: Some(top_p), seed: Some((1 << 53) - 1), ..raw() };
-            assert!(ends.validate(&RequestLimits::default()).is_ok());
+            assert!(at_bounds.validate(&RequestLimits::default()).is_ok());
         }
     }
 
     #[test]
-    fn a_seed_below_zero_is_any_and_a_count_below_zero_is_all() {
+    fn negative_seed_means_random_and_negative_top_k_means_all() {
         let raw = RawInferenceRequest { seed: Some(-1), top_k: Some(-1), ..raw() };
         let sampling = raw.validate(&RequestLimits::default()).unwrap().sampling;
         assert_eq!((sampling.seed, sampling.top_k), (None, Some(0)));
     }
 
     #[test]
-    fn stop_strings_are_few_and_short_and_an_empty_one_is_none() {
+    fn stop_sequences_are_limited_and_empty_ones_dropped() {
         let stop = |strings: Vec<String>| RawInferenceRequest { stop: strings, ..raw() };
         assert!(stop(vec!["\u{5b57}".repeat(64); 64]).validate(&RequestLimits::default()).is_ok());
-        assert_eq!(refused_field(stop(vec!["x".into(); 65])), "stop");
-        assert_eq!(refused_field(stop(vec!["\u{5b57}".repeat(65)])), "stop");
+        assert_eq!(rejected_field(stop(vec!["x".into(); 65])), "stop");
+        assert_eq!(rejected_field(stop(vec!["\u{5b57}".repeat(65)])), "stop");
         let request =
             stop(vec![String::new(), "x".into()]).validate(&RequestLimits::default()).unwrap();
         assert_eq!(request.stop, ["x"]);
@@ -888,9 +913,9 @@ mod tests {
     #[test]
     fn an_unknown_tier_is_refused_and_the_tiers_are_listed() {
         let raw = RawInferenceRequest { tier: Some("cloud".into()), ..raw() };
-        let said = raw.validate(&RequestLimits::default()).unwrap_err().to_string();
+        let message = raw.validate(&RequestLimits::default()).unwrap_err().to_string();
         assert_eq!(
-            said,
+            message,
             "unknown tier \"cloud\"; expected edge, local or pool (or their aliases nano, medium or large)"
         );
     }
@@ -899,17 +924,17 @@ mod tests {
     fn a_model_name_has_no_control_characters() {
         for name in ["", "a\nb", "\u{0}"] {
             assert_eq!(
-                refused_field(RawInferenceRequest { model: Some(name.into()), ..raw() }),
+                rejected_field(RawInferenceRequest { model: Some(name.into()), ..raw() }),
                 "model"
             );
         }
         let long = RawInferenceRequest { model: Some("m".repeat(257)), ..raw() };
-        assert_eq!(refused_field(long), "model");
+        assert_eq!(rejected_field(long), "model");
     }
 
     proptest! {
         #[test]
-        fn what_is_served_keeps_the_limits(
+        fn validated_requests_are_within_limits(
             prompt: String, system: Option<String>, turns: Vec<String>, max_tokens: Option<i64>,
             temperature: Option<f64>, top_p: Option<f64>, seed: Option<i64>, stop: Vec<String>,
             tier: Option<String>, model: Option<String>,

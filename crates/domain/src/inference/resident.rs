@@ -8,7 +8,7 @@ pub struct ResidentModels<K> {
     budget_bytes: u64,
     models: BTreeMap<K, ResidentModel>,
     /// Logical clock for the LRU order, incremented on every use.
-    uses: u64,
+    clock: u64,
 }
 
 /// A model that is loaded or being loaded.
@@ -16,7 +16,7 @@ pub struct ResidentModels<K> {
 struct ResidentModel {
     bytes: u64,
     /// Reference count: the requests that use the model, plus one while the model is being loaded.
-    users: usize,
+    ref_count: usize,
     last_use: u64,
 }
 
@@ -50,21 +50,21 @@ pub enum MemoryBudgetError {
 impl<K: Ord + Clone> ResidentModels<K> {
     /// Creates an empty set with this memory budget.
     pub fn new(budget_bytes: u64) -> Self {
-        Self { budget_bytes, models: BTreeMap::new(), uses: 0 }
+        Self { budget_bytes, models: BTreeMap::new(), clock: 0 }
     }
 
     /// Increments the reference count of a model. Returns whether the model is resident.
     pub fn try_acquire(&mut self, key: &K) -> bool {
-        self.uses += 1;
+        self.clock += 1;
         let Some(model) = self.models.get_mut(key) else { return false };
-        model.users += 1;
-        model.last_use = self.uses;
+        model.ref_count += 1;
+        model.last_use = self.clock;
         true
     }
 
     /// Reference count of a model; 0 if it is not resident.
     pub fn reference_count(&self, key: &K) -> usize {
-        self.models.get(key).map_or(0, |model| model.users)
+        self.models.get(key).map_or(0, |model| model.ref_count)
     }
 
     /// Checks that a model of this size fits in the whole budget.
@@ -94,39 +94,41 @@ impl<K: Ord + Clone> ResidentModels<K> {
         }
         self.check_fits_budget(bytes)?;
         let budget_bytes = self.budget_bytes;
-        let of = |models: &BTreeMap<K, ResidentModel>, is_counted: fn(&ResidentModel) -> bool| {
+        let sum_bytes = |models: &BTreeMap<K, ResidentModel>,
+                         is_counted: fn(&ResidentModel) -> bool| {
             models.values().filter(|m| is_counted(m)).map(|m| m.bytes).sum::<u64>()
         };
-        let used_bytes = of(&self.models, |model| model.users > 0);
+        let used_bytes = sum_bytes(&self.models, |model| model.ref_count > 0);
         if bytes > budget_bytes.saturating_sub(used_bytes) {
             return Err(MemoryBudgetError::BudgetInUse { bytes, used_bytes, budget_bytes });
         }
-        let mut gone = Vec::new();
-        while bytes > budget_bytes.saturating_sub(of(&self.models, |_| true)) {
-            let idle = self.models.iter().filter(|(_, model)| model.users == 0);
+        let mut evicted = Vec::new();
+        while bytes > budget_bytes.saturating_sub(sum_bytes(&self.models, |_| true)) {
+            let idle = self.models.iter().filter(|(_, model)| model.ref_count == 0);
             let oldest = idle.min_by_key(|(_, model)| model.last_use).map(|(key, _)| key.clone());
-            // There always is one, because the model fits beside those in use.
+            // An idle model always remains here, because the new model fits beside those in use.
             let Some(oldest) = oldest else { break };
             self.models.remove(&oldest);
-            gone.push(oldest);
+            evicted.push(oldest);
         }
-        self.models.insert(key, ResidentModel { bytes, users: 1, last_use: self.uses });
-        Ok(gone)
+        self.models.insert(key, ResidentModel { bytes, ref_count: 1, last_use: self.clock });
+        Ok(evicted)
     }
 
     /// Decrements the reference count of a model.
     pub fn release(&mut self, key: &K) {
         if let Some(model) = self.models.get_mut(key) {
-            model.users = model.users.saturating_sub(1);
+            model.ref_count = model.ref_count.saturating_sub(1);
         }
     }
 
     /// Evicts the idle models for which `should_evict` is true, and returns their keys.
     pub fn evict(&mut self, should_evict: impl Fn(&K) -> bool) -> Vec<K> {
-        let idle = self.models.iter().filter(|(key, model)| model.users == 0 && should_evict(key));
-        let gone: Vec<K> = idle.map(|(key, _)| key.clone()).collect();
-        gone.iter().for_each(|key| self.remove(key));
-        gone
+        let idle =
+            self.models.iter().filter(|(key, model)| model.ref_count == 0 && should_evict(key));
+        let evicted: Vec<K> = idle.map(|(key, _)| key.clone()).collect();
+        evicted.iter().for_each(|key| self.remove(key));
+        evicted
     }
 
     /// Removes a model that failed to load, regardless of its reference count.
@@ -147,7 +149,7 @@ mod tests {
     use super::*;
 
     /// A set with a budget of 10 and these idle models, least recently used first.
-    fn with(models: &[(char, u64)]) -> ResidentModels<char> {
+    fn with_idle_models(models: &[(char, u64)]) -> ResidentModels<char> {
         let mut residents = ResidentModels::new(10);
         for (key, bytes) in models {
             assert_eq!(residents.insert_evicting_idle(*key, *bytes), Ok(vec![]));
@@ -158,7 +160,7 @@ mod tests {
 
     #[test]
     fn the_least_recently_used_model_is_evicted() {
-        let mut residents = with(&[('a', 3), ('b', 3), ('c', 3)]);
+        let mut residents = with_idle_models(&[('a', 3), ('b', 3), ('c', 3)]);
         assert!(residents.try_acquire(&'a'));
         residents.release(&'a');
         assert_eq!(residents.insert_evicting_idle('d', 4), Ok(vec!['b']));
@@ -168,11 +170,11 @@ mod tests {
 
     #[test]
     fn models_in_use_stay_and_none_is_evicted_needlessly() {
-        let mut residents = with(&[('a', 5), ('b', 3)]);
+        let mut residents = with_idle_models(&[('a', 5), ('b', 3)]);
         assert!(residents.try_acquire(&'a'));
-        let refused = MemoryBudgetError::BudgetInUse { bytes: 6, used_bytes: 5, budget_bytes: 10 };
-        assert_eq!(residents.insert_evicting_idle('c', 6), Err(refused));
-        assert!(residents.try_acquire(&'b'), "it would not have helped");
+        let error = MemoryBudgetError::BudgetInUse { bytes: 6, used_bytes: 5, budget_bytes: 10 };
+        assert_eq!(residents.insert_evicting_idle('c', 6), Err(error));
+        assert!(residents.try_acquire(&'b'), "b stays, since evicting it would not free enough");
         residents.release(&'b');
         assert_eq!(residents.insert_evicting_idle('d', 5), Ok(vec!['b']));
         residents.release(&'a');
@@ -181,17 +183,17 @@ mod tests {
     }
 
     #[test]
-    fn one_that_can_never_fit_is_refused_with_the_numbers() {
-        let mut residents = with(&[('a', 1)]);
-        let refused = residents.insert_evicting_idle('b', 11).unwrap_err();
-        assert_eq!(refused, MemoryBudgetError::ExceedsBudget { bytes: 11, budget_bytes: 10 });
-        assert!(refused.to_string().contains("11 bytes") && refused.to_string().contains("is 10"));
+    fn model_larger_than_the_budget_is_rejected_with_sizes() {
+        let mut residents = with_idle_models(&[('a', 1)]);
+        let error = residents.insert_evicting_idle('b', 11).unwrap_err();
+        assert_eq!(error, MemoryBudgetError::ExceedsBudget { bytes: 11, budget_bytes: 10 });
+        assert!(error.to_string().contains("11 bytes") && error.to_string().contains("is 10"));
         assert_eq!(residents.insert_evicting_idle('b', 10), Ok(vec!['a']));
     }
 
     #[test]
-    fn every_use_must_end() {
-        let mut residents = with(&[('a', 10)]);
+    fn model_is_evictable_only_after_every_release() {
+        let mut residents = with_idle_models(&[('a', 10)]);
         assert!(residents.try_acquire(&'a') && residents.try_acquire(&'a'));
         residents.release(&'a');
         assert!(residents.insert_evicting_idle('b', 1).is_err());
@@ -200,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn one_that_could_not_be_loaded_takes_no_room() {
+    fn removed_model_frees_its_memory() {
         let mut residents = ResidentModels::new(10);
         assert_eq!(residents.insert_evicting_idle('a', 10), Ok(vec![]));
         residents.remove(&'a');
@@ -210,22 +212,22 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_budget_holds_and_nothing_in_use_goes(
+        fn budget_is_respected_and_models_in_use_are_never_evicted(
             steps in proptest::collection::vec((0u8..3, 0u8..6, 0u64..14), 0..60),
         ) {
             let mut residents = ResidentModels::new(10);
-            let mut uses = [0usize; 6];
+            let mut ref_counts = [0usize; 6];
             for (step, key, bytes) in steps {
                 let index = usize::from(key);
                 match step {
-                    0 => if let Ok(gone) = residents.insert_evicting_idle(key, bytes) {
-                        prop_assert!(gone.iter().all(|key| uses[usize::from(*key)] == 0));
-                        uses[index] += 1;
+                    0 => if let Ok(evicted) = residents.insert_evicting_idle(key, bytes) {
+                        prop_assert!(evicted.iter().all(|key| ref_counts[usize::from(*key)] == 0));
+                        ref_counts[index] += 1;
                     },
-                    1 => uses[index] += usize::from(residents.try_acquire(&key)),
-                    _ => if uses[index] > 0 {
+                    1 => ref_counts[index] += usize::from(residents.try_acquire(&key)),
+                    _ => if ref_counts[index] > 0 {
                         residents.release(&key);
-                        uses[index] -= 1;
+                        ref_counts[index] -= 1;
                     },
                 }
                 prop_assert!(residents.total_bytes() <= 10);

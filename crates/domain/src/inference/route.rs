@@ -38,13 +38,15 @@ impl PromptComplexity {
             _ => Self::Expert,
         };
         for prompt in prompts {
-            let explains = hardest < Self::Expert && asks_to_explain(prompt);
-            if hardest >= Self::Complex && !explains {
+            let wants_explanation = hardest < Self::Expert && asks_to_explain(prompt);
+            if hardest >= Self::Complex && !wants_explanation {
                 continue;
             }
             hardest = hardest.max(match prompt.split_whitespace().take(201).count() {
-                201.. if explains => Self::Expert,
-                words if explains || words > 100 || prompt.contains("```") => Self::Complex,
+                201.. if wants_explanation => Self::Expert,
+                words if wants_explanation || words > 100 || prompt.contains("```") => {
+                    Self::Complex
+                }
                 31.. => Self::Medium,
                 _ => Self::Simple,
             });
@@ -75,7 +77,7 @@ impl PromptComplexity {
 
 /// Whether a word of `text` starts with "explain", in any case.
 fn asks_to_explain(text: &str) -> bool {
-    // The rarest letter of the word is its second.
+    // Search for the `x`, the rarest letter of "explain".
     memchr::memchr2_iter(b'x', b'X', text.as_bytes()).any(|x| {
         let start = x.saturating_sub(1);
         text.get(start..start + 7).is_some_and(|it| it.eq_ignore_ascii_case("explain"))
@@ -104,25 +106,27 @@ pub fn choose_tier(
     available: &[Tier],
 ) -> TierChoice {
     let complexity = PromptComplexity::estimate(prompt, max_tokens);
-    let wanted = match complexity.tier() {
+    let preferred = match complexity.tier() {
         Tier::Pool if is_latency_sensitive => Tier::Local,
         Tier::Local if is_latency_sensitive => Tier::Edge,
         tier => tier,
     };
-    let haste = if is_latency_sensitive { " and latency matters" } else { "" };
-    let word = complexity.as_str();
+    let latency_note = if is_latency_sensitive { " and latency matters" } else { "" };
+    let label = complexity.as_str();
     let tier = available
         .iter()
         .copied()
-        .min_by_key(|tier| tier_fallback_rank(wanted, *tier))
-        .unwrap_or(wanted);
+        .min_by_key(|tier| tier_fallback_rank(preferred, *tier))
+        .unwrap_or(preferred);
     let reasoning = if available.is_empty() {
-        format!("the prompt is {word}{haste}, which calls for {wanted}; no tier is available")
-    } else if tier == wanted {
-        format!("the prompt is {word}{haste}, which calls for {wanted}")
+        format!(
+            "the prompt is {label}{latency_note}, which calls for {preferred}; no tier is available"
+        )
+    } else if tier == preferred {
+        format!("the prompt is {label}{latency_note}, which calls for {preferred}")
     } else {
         format!(
-            "the prompt is {word}{haste}, which calls for {wanted}; the next available is {tier}"
+            "the prompt is {label}{latency_note}, which calls for {preferred}; the next available is {tier}"
         )
     };
     TierChoice { tier, complexity, reasoning }
@@ -131,8 +135,8 @@ pub fn choose_tier(
 /// Returns the sort key that orders backend tiers for failover: `preferred` first, then lower tiers, then higher ones
 /// (edge is lowest, pool highest). Tiers closer to `preferred` come first.
 fn tier_fallback_rank(preferred: Tier, tier: Tier) -> (bool, u8) {
-    let (wanted, tier) = (preferred as u8, tier as u8);
-    (tier > wanted, wanted.abs_diff(tier))
+    let (preferred_rank, tier) = (preferred as u8, tier as u8);
+    (tier > preferred_rank, preferred_rank.abs_diff(tier))
 }
 
 /// A backend as a candidate for routing.
@@ -158,7 +162,7 @@ pub enum ModelAvailability {
     /// The backend has only the built-in demo model.
     Demo,
     /// No known models.
-    Nothing,
+    NoModels,
 }
 
 /// Whether the embedded demo model may serve a request that did not ask for it. `demo_tier` is the demo model's tier.
@@ -171,12 +175,12 @@ pub fn may_use_demo_model(
     availabilities: &[ModelAvailability],
     is_standalone: bool,
 ) -> bool {
-    let is_other = |stock: &ModelAvailability| {
-        matches!(stock, ModelAvailability::Available | ModelAvailability::Unavailable)
+    let has_real_model = |availability: &ModelAvailability| {
+        matches!(availability, ModelAvailability::Available | ModelAvailability::Unavailable)
     };
     is_standalone
         && requested.is_none_or(|tier| tier == demo_tier)
-        && !availabilities.iter().any(is_other)
+        && !availabilities.iter().any(has_real_model)
 }
 
 /// Health, load and latency of a backend, which rank it within its tier.
@@ -188,7 +192,7 @@ pub struct BackendLoad {
     /// wait.
     pub load: f64,
     /// Typical time to first token, if known.
-    pub first_token: Option<Duration>,
+    pub time_to_first_token: Option<Duration>,
     /// Whether the backend served the conversation's previous turn, and so has most of the prompt cached.
     pub has_cached_prefix: bool,
 }
@@ -201,7 +205,7 @@ impl BackendLoad {
 
     /// Time to first token in milliseconds, rounded up to a power of two so that similar backends rank equal.
     fn latency_bucket(&self) -> Option<u64> {
-        let ms = u64::try_from(self.first_token?.as_millis()).unwrap_or(u64::MAX);
+        let ms = u64::try_from(self.time_to_first_token?.as_millis()).unwrap_or(u64::MAX);
         Some(ms.max(1).checked_next_power_of_two().unwrap_or(u64::MAX))
     }
 
@@ -210,7 +214,7 @@ impl BackendLoad {
     ///
     /// Unknown latency counts as `best_latency_bucket`, so that the backend gets tried and measured.
     fn cmp_routing_preference(&self, other: &Self, best_latency_bucket: u64) -> Ordering {
-        #[expect(clippy::cast_precision_loss, reason = "a pace is a power of two")]
+        #[expect(clippy::cast_precision_loss, reason = "a latency bucket is a power of two")]
         let cost = |it: &Self| match it.is_full() {
             true => it.load,
             false => it.latency_bucket().unwrap_or(best_latency_bucket) as f64 * (0.25 + it.load),
@@ -265,63 +269,68 @@ pub fn plan_route(
     round_robin_counter: usize,
     may_overflow_to_pool: bool,
 ) -> Result<Vec<RouteStep>, NoSuchModel> {
-    let wanted = requested.unwrap_or(complexity.tier());
-    let has_model = |offer: &RouteCandidate| {
+    let preferred = requested.unwrap_or(complexity.tier());
+    let has_model = |candidate: &RouteCandidate| {
         model.is_none_or(|model| {
-            offer.models.iter().any(|name| is_same_model(name, model))
-                && requested.is_none_or(|tier| offer.tier == tier)
+            candidate.models.iter().any(|name| is_same_model(name, model))
+                && requested.is_none_or(|tier| candidate.tier == tier)
         })
     };
     let mut steps = Vec::with_capacity(candidates.len() + 1);
-    let is_here = |offer: &RouteCandidate| {
-        offer.tier != Tier::Pool && !offer.is_last_resort && has_model(offer)
+    let can_serve_locally = |candidate: &RouteCandidate| {
+        candidate.tier != Tier::Pool && !candidate.is_last_resort && has_model(candidate)
     };
     let may_overflow_to_pool = may_overflow_to_pool && requested.is_none();
     let uses_pool = may_overflow_to_pool
-        || requested.map_or_else(|| !candidates.iter().any(is_here), |it| it == Tier::Pool);
+        || requested
+            .map_or_else(|| !candidates.iter().any(can_serve_locally), |it| it == Tier::Pool);
     let mut order: Vec<usize> = (0..candidates.len())
         .filter(|index| has_model(&candidates[*index]))
         .filter(|index| candidates[*index].tier != Tier::Pool || uses_pool)
         .collect();
     if order.is_empty() && model.is_some() && !candidates.iter().any(has_model) {
-        let listed = |tier: Tier, name: &String| match requested {
+        let display_name = |tier: Tier, name: &String| match requested {
             Some(_) => format!("{name} ({tier})"),
             None => name.clone(),
         };
         let mut available: Vec<_> = candidates
             .iter()
-            .flat_map(|offer| offer.models.iter().map(|name| listed(offer.tier, name)))
+            .flat_map(|candidate| {
+                candidate.models.iter().map(|name| display_name(candidate.tier, name))
+            })
             .collect();
         available.sort();
         available.dedup();
         return Err(NoSuchModel { available });
     }
-    let explores = round_robin_counter % EXPLORE_EVERY == EXPLORE_EVERY - 1;
-    let turn = if explores { round_robin_counter / EXPLORE_EVERY } else { round_robin_counter };
-    let standing = |index: usize| match candidates[index].status {
-        known if explores => BackendLoad { first_token: None, ..known },
-        known => known,
+    let is_exploring = round_robin_counter % EXPLORE_EVERY == EXPLORE_EVERY - 1;
+    let rotation =
+        if is_exploring { round_robin_counter / EXPLORE_EVERY } else { round_robin_counter };
+    let effective_load = |index: usize| match candidates[index].status {
+        status if is_exploring => BackendLoad { time_to_first_token: None, ..status },
+        status => status,
     };
-    let place = |offer: &RouteCandidate| {
-        let is_last_resort = offer.is_last_resort && requested != Some(offer.tier);
+    let rank = |candidate: &RouteCandidate| {
+        let is_last_resort = candidate.is_last_resort && requested != Some(candidate.tier);
         (
             is_last_resort,
-            may_overflow_to_pool && offer.status.is_full(),
-            tier_fallback_rank(wanted, offer.tier),
+            may_overflow_to_pool && candidate.status.is_full(),
+            tier_fallback_rank(preferred, candidate.tier),
         )
     };
     let best =
         [Tier::Edge, Tier::Local, Tier::Pool].map(|tier| best_latency_bucket(candidates, tier));
-    let turns = round_robin_positions(candidates, turn);
+    let positions = round_robin_positions(candidates, rotation);
     order.sort_by(|a, b| {
         let (a, b) = (*a, *b);
-        let tier = place(&candidates[a]).cmp(&place(&candidates[b]));
+        let by_rank = rank(&candidates[a]).cmp(&rank(&candidates[b]));
         let best = best[candidates[a].tier as usize];
-        tier.then_with(|| standing(a).cmp_routing_preference(&standing(b), best))
-            .then_with(|| turns[a].cmp(&turns[b]))
+        by_rank
+            .then_with(|| effective_load(a).cmp_routing_preference(&effective_load(b), best))
+            .then_with(|| positions[a].cmp(&positions[b]))
     });
-    if requested.is_some() && !candidates.iter().any(|offer| offer.tier == wanted) {
-        steps.push(RouteStep::Absent(wanted));
+    if requested.is_some() && !candidates.iter().any(|candidate| candidate.tier == preferred) {
+        steps.push(RouteStep::Absent(preferred));
     }
     steps.extend(order.into_iter().map(RouteStep::Try));
     Ok(steps)
@@ -329,30 +338,31 @@ pub fn plan_route(
 
 /// Round-robin position of each candidate within its tier; 0 is first.
 fn round_robin_positions(candidates: &[RouteCandidate], round_robin_counter: usize) -> Vec<usize> {
-    let (mut all, mut seen) = ([0; 3], [0; 3]);
-    candidates.iter().for_each(|offer| all[offer.tier as usize] += 1);
-    let turn_of = |offer: &RouteCandidate| {
-        let (all, seen) = (all[offer.tier as usize], &mut seen[offer.tier as usize]);
+    let (mut total, mut seen) = ([0; 3], [0; 3]);
+    candidates.iter().for_each(|candidate| total[candidate.tier as usize] += 1);
+    let position_of = |candidate: &RouteCandidate| {
+        let (total, seen) = (total[candidate.tier as usize], &mut seen[candidate.tier as usize]);
         *seen += 1;
-        (*seen - 1 + all - round_robin_counter % all) % all
+        (*seen - 1 + total - round_robin_counter % total) % total
     };
-    candidates.iter().map(turn_of).collect()
+    candidates.iter().map(position_of).collect()
 }
 
 /// Lowest known time to first token among the backends of `tier`, in milliseconds rounded up to a power of two.
 fn best_latency_bucket(candidates: &[RouteCandidate], tier: Tier) -> u64 {
-    let of_tier = candidates.iter().filter(|offer| offer.tier == tier);
-    of_tier.filter_map(|offer| offer.status.latency_bucket()).min().unwrap_or(1)
+    let in_tier = candidates.iter().filter(|candidate| candidate.tier == tier);
+    in_tier.filter_map(|candidate| candidate.status.latency_bucket()).min().unwrap_or(1)
 }
 
 /// Whether two names denote the same model, ignoring case, the separator (`-`, `_`, `.` or space), and a trailing
 /// `.gguf` or `:latest`.
 pub fn is_same_model(listed: &str, requested: &str) -> bool {
     fn normalized_name_bytes(name: &str) -> impl Iterator<Item = u8> {
-        let endings = [":latest", ".gguf"];
-        let bare = endings.iter().find_map(|ending| name.strip_suffix(ending)).unwrap_or(name);
-        let plain = |byte| if b"_. ".contains(&byte) { b'-' } else { byte.to_ascii_lowercase() };
-        bare.bytes().map(plain)
+        let suffixes = [":latest", ".gguf"];
+        let stem = suffixes.iter().find_map(|suffix| name.strip_suffix(suffix)).unwrap_or(name);
+        let normalize =
+            |byte| if b"_. ".contains(&byte) { b'-' } else { byte.to_ascii_lowercase() };
+        stem.bytes().map(normalize)
     }
     normalized_name_bytes(listed).eq(normalized_name_bytes(requested))
 }

@@ -1,8 +1,8 @@
 //! Tasks whose result is numbers and not text: embeddings and rerank.
 //!
 //! A task travels as the JSON prompt of an [`InferenceRequest`], so routing, limits, charging and proofs treat it like
-//! any other request. Its result is one [`EncoderOutputVector`] per input. A new task needs a variant here, a [`InferenceRequestKind`], an endpoint,
-//! and support in the backends that can compute it.
+//! any other request. Its result is one [`EncoderOutputVector`] per input. A new task needs an input format here, an
+//! [`InferenceRequestKind`], an endpoint, and support in the backends that can compute it.
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bizra_proof::digest::{Digest, domain_separated_digest};
@@ -37,7 +37,7 @@ impl EmbedOrRerankInput {
     /// Parses the inputs of an embedding or rerank request; `None` if the request generates text or its prompt is
     /// invalid.
     pub fn from_request(request: &InferenceRequest) -> Option<Self> {
-        Self::parse(request.form, &request.prompt)
+        Self::parse(request.kind, &request.prompt)
     }
 
     pub(super) fn parse(kind: InferenceRequestKind, prompt: &str) -> Option<Self> {
@@ -65,7 +65,7 @@ impl EmbedOrRerankInput {
         let prompt = serde_json::to_string(self).unwrap_or_default();
         RawInferenceRequest {
             prompt,
-            form: self.request_kind(),
+            kind: self.request_kind(),
             max_tokens: Some(1),
             ..RawInferenceRequest::default()
         }

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use crate::inference::InferenceRequest;
-use crate::inference::schema::{SCHEMA_PARTS_MAX, exceeds_schema_size_limit};
+use crate::inference::schema::{SCHEMA_NODES_MAX, exceeds_schema_size_limit};
 
 /// Domain separator for the digest of tools.
 const TOOLS_DOMAIN: &[u8] = b"inference-tools-v1:";
@@ -33,10 +33,10 @@ fn canonical_json_for_hashing(value: Value) -> Vec<u8> {
         }
     }
     to_canonical_bytes(&value).unwrap_or_else(|_| {
-        let mut spelled = value;
-        stringify_numbers_without_canonical_form(&mut spelled);
+        let mut stringified = value;
+        stringify_numbers_without_canonical_form(&mut stringified);
         // Too deeply nested for a canonical form: fall back to plain serialization.
-        to_canonical_bytes(&spelled).unwrap_or_else(|_| spelled.to_string().into_bytes())
+        to_canonical_bytes(&stringified).unwrap_or_else(|_| stringified.to_string().into_bytes())
     })
 }
 
@@ -130,12 +130,12 @@ impl ToolCallingOptions {
                 "name": tool.name, "description": tool.description, "parameters": tool.parameters,
             })
         };
-        let all = json!({
+        let options = json!({
             "tools": self.tools.iter().map(tool).collect::<Vec<_>>(),
             "must_call": self.must_call,
             "parallel": self.is_parallel,
         });
-        domain_separated_digest(&[TOOLS_DOMAIN, &canonical_json_for_hashing(all)].concat())
+        domain_separated_digest(&[TOOLS_DOMAIN, &canonical_json_for_hashing(options)].concat())
     }
 }
 
@@ -143,7 +143,7 @@ impl ToolCallingOptions {
     /// Builds the JSON schema of a single tool call, such as `{"name":"add","arguments":{"a":1}}`, for constrained
     /// decoding.
     pub fn tool_call_json_schema(&self) -> Value {
-        let call = |(index, tool): (usize, &Tool)| {
+        let call_schema = |(index, tool): (usize, &Tool)| {
             json!({
                 "type": "object",
                 "properties": {
@@ -154,7 +154,7 @@ impl ToolCallingOptions {
                 "additionalProperties": false,
             })
         };
-        let calls: Vec<Value> = self.tools.iter().enumerate().map(call).collect();
+        let calls: Vec<Value> = self.tools.iter().enumerate().map(call_schema).collect();
         let parameters = self.tools.iter().enumerate().map(|(index, tool)| {
             let mut parameters = tool.parameters.clone();
             rebase_schema_refs(&mut parameters, &format!("#/$defs/{index}"));
@@ -184,9 +184,9 @@ impl InferenceRequest {
     /// ([`ToolCall::parse_constrained_output`]).
     pub fn required_tool_call_to_structured_output(&self) -> Option<Self> {
         let tools = self.tools.as_ref().filter(|tools| tools.must_call)?;
-        let told = self.system.iter().cloned().chain([tools.tool_call_instructions()]);
+        let system_parts = self.system.iter().cloned().chain([tools.tool_call_instructions()]);
         Some(Self {
-            system: Some(told.collect::<Vec<_>>().join("\n\n")),
+            system: Some(system_parts.collect::<Vec<_>>().join("\n\n")),
             format: Some(Box::new(StructuredOutputFormat::JsonSchema(
                 tools.tool_call_json_schema(),
             ))),
@@ -201,17 +201,17 @@ impl ToolCall {
     /// Parses a forced tool call from an answer that was constrained to [`ToolCallingOptions::tool_call_json_schema`].
     /// A truncated answer gives partial arguments, or `None` if they have not started.
     pub fn parse_constrained_output(answer: &str) -> Option<Self> {
-        let (mut call, cut): (Value, _) = match serde_json::from_str(answer) {
+        let (mut call, partial_arguments): (Value, _) = match serde_json::from_str(answer) {
             Ok(call) => (call, None),
             Err(_) => {
                 let (before, after) = answer.split_once("\"arguments\"")?;
-                let begun = format!("{}}}", before.trim_end().strip_suffix(',')?);
+                let name_only_json = format!("{}}}", before.trim_end().strip_suffix(',')?);
                 let arguments = after.trim_start().strip_prefix(':')?.trim_start();
-                (serde_json::from_str(&begun).ok()?, Some(arguments.to_owned()))
+                (serde_json::from_str(&name_only_json).ok()?, Some(arguments.to_owned()))
             }
         };
         let (id, name) = (String::new(), call["name"].as_str()?.to_owned());
-        let arguments = cut.unwrap_or_else(|| call["arguments"].take().to_string());
+        let arguments = partial_arguments.unwrap_or_else(|| call["arguments"].take().to_string());
         Some(Self { id, name, arguments })
     }
 }
@@ -252,7 +252,7 @@ impl StructuredOutputFormat {
         match self {
             Self::JsonObject | Self::Grammar(_) => None,
             Self::JsonSchema(schema) if exceeds_schema_size_limit(schema) => {
-                Some(format!("more than {SCHEMA_PARTS_MAX} parts with references expanded"))
+                Some(format!("more than {SCHEMA_NODES_MAX} JSON nodes with references expanded"))
             }
             Self::JsonSchema(schema) => {
                 jsonschema::validator_for(schema).err().map(|error| error.to_string())
@@ -274,8 +274,8 @@ impl StructuredOutputFormat {
             Self::JsonSchema(schema) => {
                 let validator =
                     jsonschema::validator_for(schema).map_err(|error| error.to_string())?;
-                let checked = validator.validate(&answer);
-                checked.map_err(|error| format!("{} at ${}", error.masked(), error.instance_path()))
+                let result = validator.validate(&answer);
+                result.map_err(|error| format!("{} at ${}", error.masked(), error.instance_path()))
             }
             _ if !answer.is_object() => Err("the model's output is not a JSON object".to_owned()),
             _ => Ok(()),
@@ -298,7 +298,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_is_held_to_its_schema_and_its_words_are_not_repeated() {
+    fn schema_violation_is_reported_without_quoting_the_answer() {
         let schema = json!({
             "type": "object",
             "properties": { "city": { "type": "string", "maxLength": 5 } },
@@ -332,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forced_call_keeps_to_the_schema_of_its_tool_wherever_that_refers_to() {
+    fn forced_tool_call_schema_resolves_nested_refs() {
         let nested = json!({
             "type": "object",
             "properties": { "at": { "$ref": "#/$defs/Point" } },
@@ -347,8 +347,8 @@ mod tests {
         let call = r#"{"name":"draw","arguments":{"at":[1,2]}}"#;
         assert_eq!(format.validate_answer(call), Ok(()));
         assert_eq!(ToolCall::parse_constrained_output(call).unwrap().arguments, r#"{"at":[1,2]}"#);
-        let cut = ToolCall::parse_constrained_output(&call[..34]).unwrap();
-        assert_eq!((&*cut.name, &*cut.arguments), ("draw", r#"{"at":["#));
+        let truncated = ToolCall::parse_constrained_output(&call[..34]).unwrap();
+        assert_eq!((&*truncated.name, &*truncated.arguments), ("draw", r#"{"at":["#));
         for wrong in [
             r#"{"name":"draw","arguments":{"at":["x"]}}"#,
             r#"{"name":"draw","arguments":{}}"#,
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_are_an_object_whatever_the_model_wrote() {
+    fn arguments_object_always_returns_an_object() {
         let call = |arguments: &str| ToolCall {
             id: "1".into(),
             name: "f".into(),

@@ -4,9 +4,9 @@ use std::collections::VecDeque;
 
 /// Number of recent requests whose backend is tracked: enough to tell a trend from chance, and about a day's use by one
 /// person.
-pub const WORK_WINDOW_LEN: usize = 256;
+pub const REQUEST_WINDOW_LEN: usize = 256;
 
-/// Sliding window of the backends, by index, that served the last [`WORK_WINDOW_LEN`] requests.
+/// Sliding window of the backends, by index, that served the last [`REQUEST_WINDOW_LEN`] requests.
 #[derive(Clone, Debug)]
 pub struct RecentRequestsByBackend {
     window: VecDeque<usize>,
@@ -16,7 +16,7 @@ pub struct RecentRequestsByBackend {
 impl RecentRequestsByBackend {
     /// Creates an empty window of recent requests for this number of backends.
     pub fn new(backend_count: usize) -> Self {
-        Self { window: VecDeque::with_capacity(WORK_WINDOW_LEN), counts: vec![0; backend_count] }
+        Self { window: VecDeque::with_capacity(REQUEST_WINDOW_LEN), counts: vec![0; backend_count] }
     }
 
     /// Records a request served by the backend at index `backend_index`, evicting the oldest if the window is full.
@@ -24,7 +24,7 @@ impl RecentRequestsByBackend {
     pub fn record_request(&mut self, backend_index: usize) {
         let Some(count) = self.counts.get_mut(backend_index) else { return };
         *count += 1;
-        if self.window.len() == WORK_WINDOW_LEN
+        if self.window.len() == REQUEST_WINDOW_LEN
             && let Some(oldest) = self.window.pop_front()
         {
             self.counts[oldest] -= 1;
@@ -43,18 +43,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_recent_work_counts() {
-        let mut work = RecentRequestsByBackend::new(2);
-        assert_eq!(work.counts(), [0, 0]);
-        for _ in 0..WORK_WINDOW_LEN {
-            work.record_request(0);
+    fn only_requests_in_the_window_are_counted() {
+        let mut recent = RecentRequestsByBackend::new(2);
+        assert_eq!(recent.counts(), [0, 0]);
+        for _ in 0..REQUEST_WINDOW_LEN {
+            recent.record_request(0);
         }
-        work.record_request(1);
-        work.record_request(2);
-        assert_eq!(work.counts(), [WORK_WINDOW_LEN as u64 - 1, 1]);
-        for _ in 0..WORK_WINDOW_LEN {
-            work.record_request(1);
+        recent.record_request(1);
+        recent.record_request(2);
+        assert_eq!(recent.counts(), [REQUEST_WINDOW_LEN as u64 - 1, 1]);
+        for _ in 0..REQUEST_WINDOW_LEN {
+            recent.record_request(1);
         }
-        assert_eq!(work.counts(), [0, WORK_WINDOW_LEN as u64]);
+        assert_eq!(recent.counts(), [0, REQUEST_WINDOW_LEN as u64]);
     }
 }

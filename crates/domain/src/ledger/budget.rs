@@ -11,8 +11,8 @@ use bizra_proof::envelope::format_timestamp;
 
 use super::lease::SharedQuotas;
 use super::{
-    ANONYMOUS, ApiKeyLimits, ApiKeyManagementError, DAY_MS, KEYS_MAX, LedgerEntry, OWNER,
-    StoredApiKey, client_storage_id, member_account_name, utc_days_since_epoch,
+    ANONYMOUS_CLIENT_ID, ApiKeyLimits, ApiKeyManagementError, DAY_MS, KEYS_MAX, LedgerEntry,
+    OWNER_ACCOUNT, StoredApiKey, client_storage_id, member_account_name, utc_days_since_epoch,
 };
 use crate::pattern::document::MemoryAccessScope;
 use crate::rate::ClientIdentity;
@@ -58,7 +58,7 @@ impl TokenReservation {
 pub enum ApiKeyDenial {
     /// The API key is unknown or revoked. The two cases look the same, because revoked keys are deleted.
     #[error("this API key is unknown or revoked; ask the owner of the node for another")]
-    Key,
+    UnknownKey,
     /// The key's expiry time has passed.
     #[error("this API key has expired; ask the owner of the node to extend it")]
     Expired,
@@ -69,15 +69,15 @@ pub enum ApiKeyDenial {
     Suspended,
     /// The key is restricted to these models.
     #[error("this API key may not use the requested model; allowed models: {}", .0.join(", "))]
-    Model(Vec<String>),
+    ModelNotAllowed(Vec<String>),
     /// The rate limit is exceeded; retry after this delay.
     #[error("this API key has exceeded its limit of requests per minute; retry in {} s", .0.as_secs() + 1)]
-    Rate(Duration),
+    RateLimited(Duration),
     /// The rest of the API key's daily token budget is reserved by its in-flight requests.
     #[error(
         "the rest of this API key's token budget is reserved for its other requests; retry when one has finished"
     )]
-    Reserved,
+    BudgetReserved,
     /// This replica has used up its share (lease) of the API key's daily token budget, and is requesting a larger one.
     #[error("the rest of this API key's token budget is in use on other replicas; retry shortly")]
     LeasePending,
@@ -95,7 +95,7 @@ pub enum ApiKeyDenial {
     #[error(
         "this API key has spent its {budget} tokens for today; they are renewed at {renews_at}"
     )]
-    Spent {
+    BudgetSpent {
         /// Daily budget, in tokens.
         budget: u64,
         /// Reset time of the budget (RFC 3339).
@@ -109,13 +109,13 @@ impl ApiKeyDenial {
     /// Machine-readable error code, the same in every API.
     pub const fn code(&self) -> &'static str {
         match self {
-            Self::Key | Self::Expired => "UNAUTHORIZED",
+            Self::UnknownKey | Self::Expired => "UNAUTHORIZED",
             Self::Suspended => "KEY_SUSPENDED",
-            Self::Model(_) => "MODEL_NOT_ALLOWED",
-            Self::Rate(_) => "KEY_RATE_LIMITED",
-            Self::Reserved | Self::LeasePending | Self::LeaseStranded => "BUDGET_RESERVED",
+            Self::ModelNotAllowed(_) => "MODEL_NOT_ALLOWED",
+            Self::RateLimited(_) => "KEY_RATE_LIMITED",
+            Self::BudgetReserved | Self::LeasePending | Self::LeaseStranded => "BUDGET_RESERVED",
             Self::LeaseUnavailable => "CLUSTER_UNAVAILABLE",
-            Self::Spent { .. } => "BUDGET_SPENT",
+            Self::BudgetSpent { .. } => "BUDGET_SPENT",
         }
     }
 }
@@ -141,48 +141,48 @@ pub struct ApiKeyRegistry {
     pub(super) keys: BTreeMap<String, StoredApiKey>,
     /// Usage ledger account of each client that authenticates with an API key. Keys that only limit a federation member
     /// are excluded.
-    holders: HashMap<ClientIdentity, String>,
+    accounts_by_client: HashMap<ClientIdentity, String>,
     /// Whether any client API key has existed since the node started, even one that is now revoked.
-    has_had_holders: bool,
+    has_had_client_keys: bool,
     day: u32,
     pub(super) today: HashMap<String, DailyTokenUsage>,
     /// Day and spending that `today` replaced, for a clock that jumps to another day and is then corrected.
     previous: (u32, HashMap<String, DailyTokenUsage>),
     /// Default limits for federation members that have no API key of their own.
-    member_terms: ApiKeyLimits,
+    default_peer_limits: ApiKeyLimits,
     /// This replica's shares of the token budgets, and the other replicas' token usage; `None` unless this node is a
     /// replica.
     pub(super) shared: Option<SharedQuotas>,
 }
 
 fn client_id_from_key_digest(digest: &Digest) -> ClientIdentity {
-    ClientIdentity::Key(std::array::from_fn(|at| digest.as_bytes()[at]))
+    ClientIdentity::Key(std::array::from_fn(|index| digest.as_bytes()[index]))
 }
 
 impl ApiKeyRegistry {
     /// Restores budgets from stored API keys and today's usage ledger entries. Token reservations are not restored,
     /// since in-flight requests do not survive a restart.
     pub fn new(keys: Vec<StoredApiKey>, ledger_entries: &[LedgerEntry], now_ms: i64) -> Self {
-        let mut budgets = Self { day: utc_days_since_epoch(now_ms), ..Self::default() };
-        keys.into_iter().for_each(|key| budgets.insert(key));
-        for posting in ledger_entries.iter().filter(|it| it.day == utc_days_since_epoch(now_ms)) {
-            budgets.today.entry(posting.account.clone()).or_default().spent +=
-                posting.usage.total_tokens();
+        let mut registry = Self { day: utc_days_since_epoch(now_ms), ..Self::default() };
+        keys.into_iter().for_each(|key| registry.insert(key));
+        for entry in ledger_entries.iter().filter(|it| it.day == utc_days_since_epoch(now_ms)) {
+            registry.today.entry(entry.account.clone()).or_default().spent +=
+                entry.usage.total_tokens();
         }
-        budgets
+        registry
     }
 
     /// Sets the default limits for federation members that have no API key of their own.
     #[must_use]
     pub fn with_default_peer_limits(self, limits: ApiKeyLimits) -> Self {
-        Self { member_terms: limits, ..self }
+        Self { default_peer_limits: limits, ..self }
     }
 
     /// Replaces the API keys with those of `stored`. Keeps the current token usage, because it includes in-flight
     /// requests.
     pub fn replace_keys(&mut self, stored: Self) {
-        (self.keys, self.holders) = (stored.keys, stored.holders);
-        self.has_had_holders |= stored.has_had_holders;
+        (self.keys, self.accounts_by_client) = (stored.keys, stored.accounts_by_client);
+        self.has_had_client_keys |= stored.has_had_client_keys;
     }
 
     /// Iterates over all keys.
@@ -209,13 +209,14 @@ impl ApiKeyRegistry {
     /// [`ApiKeyManagementError`].
     pub fn validate_key(&self, key: &StoredApiKey) -> Result<(), ApiKeyManagementError> {
         key.validate()?;
-        let (named, of_account) = (self.key(&key.name).ok(), self.keys.get(&key.ledger_account()));
-        match named.into_iter().chain(of_account).find(|other| other.digest != key.digest) {
+        let (same_name, same_account) =
+            (self.key(&key.name).ok(), self.keys.get(&key.ledger_account()));
+        match same_name.into_iter().chain(same_account).find(|other| other.digest != key.digest) {
             Some(other) => Err(ApiKeyManagementError::Exists(other.name.clone())),
-            None if named.is_none() && self.keys.len() >= KEYS_MAX => {
+            None if same_name.is_none() && self.keys.len() >= KEYS_MAX => {
                 Err(ApiKeyManagementError::Full)
             }
-            None if named != of_account => {
+            None if same_name != same_account => {
                 Err(ApiKeyManagementError::Invalid("member", "cannot be changed"))
             }
             None => Ok(()),
@@ -224,27 +225,28 @@ impl ApiKeyRegistry {
 
     /// Adds or replaces a key that has passed [`ApiKeyRegistry::validate_key`].
     pub fn insert(&mut self, key: StoredApiKey) {
-        if key.terms.member.is_none() {
-            self.has_had_holders = true;
-            self.holders.insert(client_id_from_key_digest(&key.digest), key.ledger_account());
+        if key.limits.member.is_none() {
+            self.has_had_client_keys = true;
+            self.accounts_by_client
+                .insert(client_id_from_key_digest(&key.digest), key.ledger_account());
         }
         self.keys.insert(key.ledger_account(), key);
     }
 
     /// Revokes a key. Its in-flight requests continue and are charged.
     pub fn remove(&mut self, key: &StoredApiKey) {
-        self.holders.remove(&client_id_from_key_digest(&key.digest));
+        self.accounts_by_client.remove(&client_id_from_key_digest(&key.digest));
         self.keys.remove(&key.ledger_account());
     }
 
     /// Authenticates a client by its key secret.
     ///
     /// # Errors
-    /// [`ApiKeyDenial::Key`], [`ApiKeyDenial::Expired`] or [`ApiKeyDenial::Suspended`].
+    /// [`ApiKeyDenial::UnknownKey`], [`ApiKeyDenial::Expired`] or [`ApiKeyDenial::Suspended`].
     pub fn authenticate(&self, secret: &[u8], now_ms: i64) -> Result<ClientIdentity, ApiKeyDenial> {
         let client = client_id_from_key_digest(&domain_separated_digest(secret));
-        let key = self.key_for_client(client).ok_or(ApiKeyDenial::Key)?;
-        if key.terms.is_expired(now_ms) {
+        let key = self.key_for_client(client).ok_or(ApiKeyDenial::UnknownKey)?;
+        if key.limits.is_expired(now_ms) {
             return Err(ApiKeyDenial::Expired);
         }
         if key.is_suspended { Err(ApiKeyDenial::Suspended) } else { Ok(client) }
@@ -255,9 +257,9 @@ impl ApiKeyRegistry {
     pub fn may_read_envelope(&self, client: ClientIdentity, owner: Option<&str>) -> bool {
         match (client, owner) {
             (ClientIdentity::V4(_) | ClientIdentity::V6(_), _) => true,
-            // A node without keys has a single user, who does not always send the token. Until a restart, that
-            // does not hold for one whose last key was revoked, since it is usually about to be replaced.
-            (ClientIdentity::Anonymous, None | Some(OWNER)) => !self.has_had_holders,
+            // A node without API keys has a single user, who does not always send the token. After its last key is
+            // revoked, a node counts as multi-user until it restarts, since that key is usually about to be replaced.
+            (ClientIdentity::Anonymous, None | Some(OWNER_ACCOUNT)) => !self.has_had_client_keys,
             (_, owner) => self
                 .account_of(client)
                 .is_some_and(|it| Some(&*client_storage_id(client, &it)) == owner),
@@ -266,12 +268,12 @@ impl ApiKeyRegistry {
 
     /// Returns the account whose documents `client` reads and writes; `None` for a revoked API key. A client that may
     /// read the node owner's signed answers uses the owner's documents.
-    pub fn memory_account(&self, client: ClientIdentity) -> Option<MemoryAccessScope> {
-        let id = match self.may_read_envelope(client, Some(OWNER)) {
-            true => OWNER.to_owned(),
+    pub fn memory_access_scope(&self, client: ClientIdentity) -> Option<MemoryAccessScope> {
+        let id = match self.may_read_envelope(client, Some(OWNER_ACCOUNT)) {
+            true => OWNER_ACCOUNT.to_owned(),
             false => client_storage_id(client, &self.account_of(client)?),
         };
-        Some(MemoryAccessScope { id, reads_patterns: !client.is_api_key_or_federation_peer() })
+        Some(MemoryAccessScope { id, can_read_patterns: !client.is_api_key_or_federation_peer() })
     }
 
     /// Whether `id`, made by [`client_storage_id`], belongs to an API key that no longer exists.
@@ -286,19 +288,20 @@ impl ApiKeyRegistry {
     /// without an API key may also use the owner's or the anonymous conversations, if [`Self::may_read_envelope`]
     /// allows it. An API key's conversations are private, even from the node's owner.
     pub fn accessible_conversation_owner_ids(&self, client: ClientIdentity) -> Vec<String> {
-        let own = self.account_of(client).map(|account| client_storage_id(client, &account));
-        let shared = [OWNER, ANONYMOUS]
-            .into_iter()
-            .filter(|id| own.as_deref() != Some(*id) && self.may_read_envelope(client, Some(id)));
-        own.clone().into_iter().chain(shared.map(str::to_owned)).collect()
+        let own_id = self.account_of(client).map(|account| client_storage_id(client, &account));
+        let shared = [OWNER_ACCOUNT, ANONYMOUS_CLIENT_ID].into_iter().filter(|id| {
+            own_id.as_deref() != Some(*id) && self.may_read_envelope(client, Some(id))
+        });
+        own_id.clone().into_iter().chain(shared.map(str::to_owned)).collect()
     }
 
     /// Tokens that an account has spent today on all replicas and has currently reserved on this one, in that order.
     pub fn spent_and_reserved_tokens(&self, account: &str, now_ms: i64) -> (u64, u64) {
         let day = utc_days_since_epoch(now_ms);
-        let own = self.today.get(account).filter(|_| self.day == day).copied().unwrap_or_default();
+        let usage =
+            self.today.get(account).filter(|_| self.day == day).copied().unwrap_or_default();
         let elsewhere = self.shared.as_ref().map_or(0, |it| it.get(day, account).spent_elsewhere);
-        (own.spent + elsewhere, own.reserved)
+        (usage.spent + elsewhere, usage.reserved)
     }
 
     /// Resets the daily token usage if a new UTC day has begun, and returns the current day number.
@@ -306,9 +309,9 @@ impl ApiKeyRegistry {
         let day = utc_days_since_epoch(now_ms);
         if day != self.day {
             let ended = (self.day, std::mem::take(&mut self.today));
-            let (previous_day, spending) = std::mem::replace(&mut self.previous, ended);
+            let (previous_day, usage) = std::mem::replace(&mut self.previous, ended);
             (self.day, self.today) =
-                (day, if previous_day == day { spending } else { HashMap::new() });
+                (day, if previous_day == day { usage } else { HashMap::new() });
         }
         day
     }
@@ -316,13 +319,13 @@ impl ApiKeyRegistry {
     /// Usage ledger account that a client's requests are charged to; `None` for a revoked API key.
     pub fn account_of(&self, client: ClientIdentity) -> Option<String> {
         match client {
-            ClientIdentity::Key(_) => self.holders.get(&client).cloned(),
+            ClientIdentity::Key(_) => self.accounts_by_client.get(&client).cloned(),
             ClientIdentity::Member(id) => Some(member_account_name(id)),
             ClientIdentity::Agent(name) => {
                 Some(format!("agent:{}", name.trim_ascii_end().escape_ascii()))
             }
             ClientIdentity::V4(_) | ClientIdentity::V6(_) | ClientIdentity::Anonymous => {
-                Some(OWNER.to_owned())
+                Some(OWNER_ACCOUNT.to_owned())
             }
         }
     }
@@ -338,25 +341,25 @@ impl ApiKeyRegistry {
         now_ms: i64,
     ) -> Result<TokenReservation, ApiKeyDenial> {
         let (account, day) =
-            (self.account_of(client).ok_or(ApiKeyDenial::Key)?, self.roll_over_day(now_ms));
-        let spending = self.today.entry(account.clone()).or_default();
+            (self.account_of(client).ok_or(ApiKeyDenial::UnknownKey)?, self.roll_over_day(now_ms));
+        let usage = self.today.entry(account.clone()).or_default();
         let RequestTokenUpperBound { model, input_max, output_max } = estimate;
         let model = model.map(str::to_owned);
         let mut reservation =
             TokenReservation { account, day, model, input_max, output_max, priority: 1 };
-        let member_terms =
-            matches!(client, ClientIdentity::Member(_)).then_some(&self.member_terms);
+        let peer_limits =
+            matches!(client, ClientIdentity::Member(_)).then_some(&self.default_peer_limits);
         let key = self.keys.get(&reservation.account);
-        if let Some(terms) = key.map(|key| &key.terms).or(member_terms) {
+        if let Some(limits) = key.map(|key| &key.limits).or(peer_limits) {
             enforce_api_key_limits(
-                terms,
+                limits,
                 key.and(self.shared.as_ref()),
-                spending,
+                usage,
                 &mut reservation,
                 now_ms,
             )?;
         }
-        spending.reserved += reservation.reserved_tokens();
+        usage.reserved += reservation.reserved_tokens();
         Ok(reservation)
     }
 
@@ -371,7 +374,7 @@ impl ApiKeyRegistry {
         counts_toward_rate_limit: bool,
         now_ms: i64,
     ) -> Result<(), ApiKeyDenial> {
-        let account = self.account_of(client).ok_or(ApiKeyDenial::Key)?;
+        let account = self.account_of(client).ok_or(ApiKeyDenial::UnknownKey)?;
         let before = self.today.get(&account).copied().unwrap_or_default();
         match self.reserve(
             client,
@@ -379,7 +382,7 @@ impl ApiKeyRegistry {
             now_ms,
         ) {
             Ok(reservation) => self.settle_reservation(&reservation, 0),
-            Err(ApiKeyDenial::Reserved | ApiKeyDenial::LeasePending) => {}
+            Err(ApiKeyDenial::BudgetReserved | ApiKeyDenial::LeasePending) => {}
             Err(denial) => return Err(denial),
         }
         if let Some(usage) = self.today.get_mut(&account).filter(|_| !counts_toward_rate_limit) {
@@ -396,9 +399,9 @@ impl ApiKeyRegistry {
             day if day == self.previous.0 => &mut self.previous.1,
             _ => return,
         };
-        if let Some(spending) = accounts.get_mut(&reservation.account) {
-            spending.reserved = spending.reserved.saturating_sub(reservation.reserved_tokens());
-            spending.spent += used_tokens;
+        if let Some(usage) = accounts.get_mut(&reservation.account) {
+            usage.reserved = usage.reserved.saturating_sub(reservation.reserved_tokens());
+            usage.spent += used_tokens;
         }
     }
 }
@@ -418,8 +421,8 @@ fn enforce_api_key_limits(
 ) -> Result<(), ApiKeyDenial> {
     match &reservation.model {
         _ if limits.is_expired(now_ms) => return Err(ApiKeyDenial::Expired),
-        Some(model) if limits.allowed_models().is_some_and(|all| !all.contains(model)) => {
-            return Err(ApiKeyDenial::Model(limits.models.clone()));
+        Some(model) if limits.allowed_models().is_some_and(|allowed| !allowed.contains(model)) => {
+            return Err(ApiKeyDenial::ModelNotAllowed(limits.models.clone()));
         }
         Some(_) => {}
         None => reservation.model = limits.models.first().cloned(),
@@ -440,20 +443,20 @@ fn enforce_api_key_limits(
                 format_timestamp(renews_ms).unwrap_or_default(),
                 Duration::from_millis(renews_ms.abs_diff(now_ms)),
             );
-            return Err(ApiKeyDenial::Spent { budget, renews_at, wait });
+            return Err(ApiKeyDenial::BudgetSpent { budget, renews_at, wait });
         }
-        left if left <= daily_usage.reserved => return Err(ApiKeyDenial::Reserved),
+        remaining if remaining <= daily_usage.reserved => return Err(ApiKeyDenial::BudgetReserved),
         _ if leased.is_some() && quota.granted <= daily_usage.spent + daily_usage.reserved => {
             daily_usage.has_lease_waiters = true;
             return Err(match leased.is_some_and(|it| it.is_offline(now_ms)) {
                 false => ApiKeyDenial::LeasePending,
-                true if quota.granted > daily_usage.spent => ApiKeyDenial::Reserved,
+                true if quota.granted > daily_usage.spent => ApiKeyDenial::BudgetReserved,
                 true => ApiKeyDenial::LeaseUnavailable,
             });
         }
-        left => {
+        remaining => {
             reservation.output_max =
-                reservation.output_max.min(left.try_into().unwrap_or(usize::MAX))
+                reservation.output_max.min(remaining.try_into().unwrap_or(usize::MAX))
         }
     }
     if let Some(count) = limits.requests_per_minute {
@@ -464,11 +467,13 @@ fn enforce_api_key_limits(
         let debt_us_max = MINUTE_US * i64::from(shared.map_or(1, |it| it.replicas.max(1)));
         daily_usage.full_at_us =
             daily_usage.full_at_us.clamp(now_us, now_us.saturating_add(debt_us_max));
-        let whole_at_us = daily_usage.full_at_us.saturating_add(request_interval_us(count));
-        if whole_at_us > latest_us {
-            return Err(ApiKeyDenial::Rate(Duration::from_micros(whole_at_us.abs_diff(latest_us))));
+        let next_full_at_us = daily_usage.full_at_us.saturating_add(request_interval_us(count));
+        if next_full_at_us > latest_us {
+            return Err(ApiKeyDenial::RateLimited(Duration::from_micros(
+                next_full_at_us.abs_diff(latest_us),
+            )));
         }
-        daily_usage.full_at_us = whole_at_us;
+        daily_usage.full_at_us = next_full_at_us;
         daily_usage.unreported_requests += 1;
     }
     reservation.priority = limits.priority.unwrap_or(1);

@@ -105,7 +105,8 @@ pub struct StoredApiKey {
     /// Digest of the API key's secret. The secret is too long to be recovered from it by brute force.
     pub digest: Digest,
     /// Limits of the key.
-    pub terms: ApiKeyLimits,
+    #[serde(rename = "terms")]
+    pub limits: ApiKeyLimits,
     /// Whether the key was restored from a backup and awaits confirmation: it may have been revoked since.
     #[serde(default)]
     pub is_suspended: bool,
@@ -114,7 +115,7 @@ pub struct StoredApiKey {
 impl StoredApiKey {
     /// Usage ledger account that this API key's requests are charged to.
     pub fn ledger_account(&self) -> String {
-        let member = self.terms.member.as_deref().and_then(public_key_from_peer_id);
+        let member = self.limits.member.as_deref().and_then(public_key_from_peer_id);
         member.map_or_else(
             || ledger_account_name(&self.name),
             |key| member_account_name(key.node_id()),
@@ -122,7 +123,7 @@ impl StoredApiKey {
     }
 
     pub(super) fn validate(&self) -> Result<(), ApiKeyManagementError> {
-        let terms = &self.terms;
+        let limits = &self.limits;
         let is_model = |name: &String| (1..=256).contains(&name.len()) && name != "auto";
         let rules = [
             (
@@ -131,33 +132,37 @@ impl StoredApiKey {
                 "must have 1 to 64 characters from: letters, digits, _ -",
             ),
             (
-                terms.models.len() <= 64 && terms.models.iter().all(is_model),
+                limits.models.len() <= 64 && limits.models.iter().all(is_model),
                 "models",
                 "must be at most 64 model names other than auto",
             ),
             (
-                terms.fallback_model.iter().all(is_model),
+                limits.fallback_model.iter().all(is_model),
                 "fallback_model",
                 "must be a model name other than auto",
             ),
             (
-                terms.tokens_per_day <= Some(1_000_000_000_000),
+                limits.tokens_per_day <= Some(1_000_000_000_000),
                 "tokens_per_day",
                 "must be at most 1000000000000",
             ),
             (
-                terms.requests_per_minute.is_none_or(|it| (1..=1_000_000).contains(&it)),
+                limits.requests_per_minute.is_none_or(|it| (1..=1_000_000).contains(&it)),
                 "requests_per_minute",
                 "must be 1 to 1000000",
             ),
-            (terms.priority.is_none_or(|it| (1..=10).contains(&it)), "priority", "must be 1 to 10"),
             (
-                terms.expires.is_some() == terms.expires_ms().is_some(),
+                limits.priority.is_none_or(|it| (1..=10).contains(&it)),
+                "priority",
+                "must be 1 to 10",
+            ),
+            (
+                limits.expires.is_some() == limits.expires_ms().is_some(),
                 "expires",
                 "must be a time such as 2027-01-31T12:00:00Z",
             ),
             (
-                terms
+                limits
                     .allowed_members
                     .iter()
                     .all(|ids| ids.len() <= 64 && ids.iter().all(|it| is_peer_id_or_node_id(it))),
@@ -165,7 +170,7 @@ impl StoredApiKey {
                 "must be at most 64 peer ids or full node ids",
             ),
             (
-                terms
+                limits
                     .member
                     .iter()
                     .all(|it| it.len() < 64 && public_key_from_peer_id(it).is_some()),
@@ -173,7 +178,8 @@ impl StoredApiKey {
                 "must be a peer id",
             ),
         ];
-        let broken = rules.into_iter().find(|(holds, ..)| !holds);
-        broken.map_or(Ok(()), |(_, field, rule)| Err(ApiKeyManagementError::Invalid(field, rule)))
+        let violation = rules.into_iter().find(|(is_valid, ..)| !is_valid);
+        violation
+            .map_or(Ok(()), |(_, field, rule)| Err(ApiKeyManagementError::Invalid(field, rule)))
     }
 }

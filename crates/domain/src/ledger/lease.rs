@@ -123,7 +123,9 @@ impl ApiKeyRegistry {
     #[must_use]
     pub fn with_leases(mut self, leases: LeasedTokensByDayAndAccount) -> Self {
         let quota = |(account, granted)| (account, Quota { granted, ..Quota::default() });
-        let days = leases.into_iter().map(|(day, all)| (day, all.into_iter().map(quota).collect()));
+        let days = leases
+            .into_iter()
+            .map(|(day, accounts)| (day, accounts.into_iter().map(quota).collect()));
         self.shared = Some(SharedQuotas { days: days.collect(), ..SharedQuotas::default() });
         self
     }
@@ -176,12 +178,13 @@ impl ApiKeyRegistry {
                     Some(quota) => quota,
                     None => quotas.entry(account.clone()).or_default(),
                 };
-                let mut idle = Default::default();
-                let own = self.today.get_mut(account).filter(|_| day == today).unwrap_or(&mut idle);
-                let (spent, committed) = (own.spent, own.spent + own.reserved);
-                let requests = std::mem::take(&mut own.unreported_requests);
-                let has_waiters = std::mem::take(&mut own.has_lease_waiters);
-                let lease = key.terms.tokens_per_day.filter(|_| !is_stopping).and_then(|budget| {
+                let mut no_usage = Default::default();
+                let usage =
+                    self.today.get_mut(account).filter(|_| day == today).unwrap_or(&mut no_usage);
+                let (spent, committed) = (usage.spent, usage.spent + usage.reserved);
+                let requests = std::mem::take(&mut usage.unreported_requests);
+                let has_waiters = std::mem::take(&mut usage.has_lease_waiters);
+                let lease = key.limits.tokens_per_day.filter(|_| !is_stopping).and_then(|budget| {
                     quota.token_lease_size_to_request(
                         budget,
                         committed,
@@ -221,11 +224,11 @@ impl ApiKeyRegistry {
             if requests > 0
                 && !shared.is_reconnecting
                 && let Some(limit) =
-                    self.keys.get(&account).and_then(|it| it.terms.requests_per_minute)
+                    self.keys.get(&account).and_then(|it| it.limits.requests_per_minute)
             {
                 let cost_us = request_interval_us(limit).saturating_mul(requests.cast_signed());
-                let own = self.today.entry(account.clone()).or_default();
-                own.full_at_us = own.full_at_us.max(now_ms * 1000).saturating_add(cost_us);
+                let usage = self.today.entry(account.clone()).or_default();
+                usage.full_at_us = usage.full_at_us.max(now_ms * 1000).saturating_add(cost_us);
             }
             shared.lease_version += u64::from(granted != before.granted);
             let quota = Quota {

@@ -55,13 +55,19 @@ impl UsageReceipt {
 
     /// Whether two different members validly signed the receipt and its counters are in range.
     pub fn is_valid(&self) -> bool {
-        let statement = receipt_signing_bytes(self.provider, self.consumer, self.usage);
-        let holds = |key: PublicKey, signature| {
-            key.verify(SignaturePurpose::Usage, &statement, &signature).is_ok()
+        let signing_bytes = receipt_signing_bytes(self.provider, self.consumer, self.usage);
+        let is_signed_by = |key: PublicKey, signature| {
+            key.verify(SignaturePurpose::Usage, &signing_bytes, &signature).is_ok()
         };
         self.provider != self.consumer
-            && self.usage.to_counter_array().iter().all(|part| (0..=INTEGER_MAX).contains(part))
-            && holds(self.consumer, self.consumer_signature)
-            && self.provider_signature.is_some_and(|signature| holds(self.provider, signature))
+            && self
+                .usage
+                .to_counter_array()
+                .iter()
+                .all(|counter| (0..=INTEGER_MAX).contains(counter))
+            && is_signed_by(self.consumer, self.consumer_signature)
+            && self
+                .provider_signature
+                .is_some_and(|signature| is_signed_by(self.provider, signature))
     }
 }

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-use crate::model_store::{BYTES_MAX, ModelName, Sha256};
+use crate::model_store::{MODEL_BYTES_MAX, ModelName, Sha256};
 
 /// The built-in catalogue, as TOML.
 pub const DEFAULT_TOML: &str = include_str!("../../../../config/models.toml");
@@ -143,10 +143,10 @@ impl ModelCatalogue {
                 entries.len()
             )));
         }
-        for (at, entry) in entries.iter().enumerate() {
+        for (index, entry) in entries.iter().enumerate() {
             validate_entry(entry)
                 .map_err(|reason| fail(format!("model {}: {reason}", entry.name)))?;
-            if entries[..at].iter().any(|earlier| earlier.name == entry.name) {
+            if entries[..index].iter().any(|earlier| earlier.name == entry.name) {
                 return Err(fail(format!("model {} is listed twice", entry.name)));
             }
         }
@@ -181,17 +181,17 @@ impl ModelCatalogue {
     /// Recommends the largest tool-calling model of at most `bytes_max` bytes, or the smallest plain chat model if none
     /// fits.
     pub fn recommend_for_size_limit(&self, bytes_max: u64) -> Option<&CatalogueEntry> {
-        let calls_tools =
+        let supports_tools =
             |entry: &&CatalogueEntry| entry.capabilities.iter().any(|it| it == "tools");
         let fitting = self
             .entries
             .iter()
-            .filter(calls_tools)
+            .filter(supports_tools)
             .filter(|entry| entry.download_bytes() <= bytes_max);
-        let plain = self.entries.iter().filter(|entry| entry.capabilities.is_empty());
+        let chat_only = self.entries.iter().filter(|entry| entry.capabilities.is_empty());
         fitting
             .max_by_key(|entry| entry.download_bytes())
-            .or_else(|| plain.min_by_key(|entry| entry.download_bytes()))
+            .or_else(|| chat_only.min_by_key(|entry| entry.download_bytes()))
     }
 }
 
@@ -236,7 +236,7 @@ fn validate_model_file(file: &ModelFile) -> Result<(), String> {
         return Err(format!("path {:?} is not the path of a .gguf file", file.path));
     }
     check_size_range("bytes", file.bytes)?;
-    if !(file.bytes..=4 * BYTES_MAX).contains(&file.memory_bytes) {
+    if !(file.bytes..=4 * MODEL_BYTES_MAX).contains(&file.memory_bytes) {
         return Err(format!(
             "memory_bytes {} is less than the file size, or too large for any supported model",
             file.memory_bytes
@@ -247,8 +247,10 @@ fn validate_model_file(file: &ModelFile) -> Result<(), String> {
 }
 
 fn check_size_range(key: &str, bytes: u64) -> Result<(), String> {
-    let is_valid = (1..=BYTES_MAX).contains(&bytes);
-    is_valid.then_some(()).ok_or_else(|| format!("{key} is {bytes}; it must be 1 to {BYTES_MAX}"))
+    let is_valid = (1..=MODEL_BYTES_MAX).contains(&bytes);
+    is_valid
+        .then_some(())
+        .ok_or_else(|| format!("{key} is {bytes}; it must be 1 to {MODEL_BYTES_MAX}"))
 }
 
 fn check_text_field(key: &str, text: &str) -> Result<(), String> {
@@ -338,8 +340,8 @@ memory_bytes = 20
             let error = ModelCatalogue::parse("site.toml", &text).unwrap_err().to_string();
             assert!(error.starts_with("site.toml: ") && error.contains(expected), "{to}: {error}");
         }
-        let (bare, _) = ENTRY.split_once("[[model.file]]").unwrap();
-        for text in [bare.to_owned(), format!("{bare}hub = \"short\"\nbytes = 1")] {
+        let (without_file, _) = ENTRY.split_once("[[model.file]]").unwrap();
+        for text in [without_file.to_owned(), format!("{without_file}hub = \"short\"\nbytes = 1")] {
             assert!(ModelCatalogue::parse("x", &text).unwrap_err().reason.contains("either hub"));
         }
         let twice = format!("{ENTRY}{ENTRY}");

@@ -11,14 +11,14 @@ const PART_CHARS_MAX: usize = 96;
 
 /// Quantizations in order of preference. The 4-bit ones come first: they lose little quality, and are the default of
 /// Ollama and llama.cpp.
-const PREFERRED: [&str; 14] = [
+const PREFERRED_QUANTS: [&str; 14] = [
     "Q4_K_M", "Q4_K_XL", "MXFP4", "Q4_K_S", "Q4_0", "IQ4_XS", "IQ4_NL", "Q4_1", "Q5_K_M", "Q5_K_S",
     "Q6_K", "Q8_0", "F16", "BF16",
 ];
 
 /// File name fragments that identify auxiliary GGUF files rather than the model itself: importance matrices and draft
 /// models.
-const COMPANIONS: [&str; 4] = ["imatrix", "mtp-", "eagle3-", "dflash-"];
+const AUXILIARY_FILE_MARKERS: [&str; 4] = ["imatrix", "mtp-", "eagle3-", "dflash-"];
 
 /// A parsed reference to a model on Hugging Face: `hf.co/OWNER/REPO[:QUANT]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,14 +36,14 @@ impl<'n> HuggingFaceModelRef<'n> {
         let (repository, tag) =
             rest.split_once(':').map_or((rest, None), |(it, tag)| (it, Some(tag)));
         let (owner, name) = repository.split_once('/')?;
-        let is_part = |part: &str| {
+        let is_valid_part = |part: &str| {
             part.len() <= PART_CHARS_MAX
                 && part.starts_with(|c: char| c.is_ascii_alphanumeric())
                 && part.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
         };
         let is_hub =
             ["hf.co", "huggingface.co"].iter().any(|known| host.eq_ignore_ascii_case(known));
-        (is_hub && [owner, name].into_iter().chain(tag).all(is_part))
+        (is_hub && [owner, name].into_iter().chain(tag).all(is_valid_part))
             .then_some(Self { repository, tag })
     }
 }
@@ -102,14 +102,14 @@ pub fn base_name(path: &str) -> &str {
 /// The quantization in a file's name, in upper case.
 pub fn quantization_of(path: &str) -> Option<String> {
     let stem = file_stem(base_name(path)).to_ascii_uppercase();
-    let begins = |rest: &str| {
-        let digits = ["Q", "IQ", "TQ", "F", "BF", "FP", "MXFP", "NVFP"]
+    let starts_with_quant = |rest: &str| {
+        let suffixes = ["Q", "IQ", "TQ", "F", "BF", "FP", "MXFP", "NVFP"]
             .iter()
             .filter_map(|it| rest.strip_prefix(it));
-        digits.into_iter().any(|digits| digits.starts_with(|c: char| c.is_ascii_digit()))
+        suffixes.into_iter().any(|suffix| suffix.starts_with(|c: char| c.is_ascii_digit()))
     };
-    let starts = stem.match_indices(['-', '.', '_']).map(|(at, _)| at + 1).rev().chain([0]);
-    let rest = starts.map(|at| &stem[at..]).find(|rest| begins(rest))?;
+    let starts = stem.match_indices(['-', '.', '_']).map(|(offset, _)| offset + 1).rev().chain([0]);
+    let rest = starts.map(|offset| &stem[offset..]).find(|rest| starts_with_quant(rest))?;
     rest.split(['-', '.']).next().map(str::to_owned)
 }
 
@@ -118,10 +118,11 @@ pub fn quantization_of(path: &str) -> Option<String> {
 pub fn gguf_variants(files: &BTreeMap<&str, u64>) -> Vec<QuantVariant> {
     let variant = |path: &&str| {
         let name = base_name(path).to_ascii_lowercase();
-        let is_companion = is_vision_projector_file(&name)
-            || file_stem(&name).ends_with(COMPANIONS[0]) && quantization_of(path).is_none()
-            || COMPANIONS.iter().any(|word| name.starts_with(word));
-        if is_companion || !name.ends_with(".gguf") {
+        let is_auxiliary = is_vision_projector_file(&name)
+            || file_stem(&name).ends_with(AUXILIARY_FILE_MARKERS[0])
+                && quantization_of(path).is_none()
+            || AUXILIARY_FILE_MARKERS.iter().any(|marker| name.starts_with(marker));
+        if is_auxiliary || !name.ends_with(".gguf") {
             return None;
         }
         let paths: Vec<String> = match GgufShardName::parse(path) {
@@ -143,14 +144,14 @@ pub fn gguf_variants(files: &BTreeMap<&str, u64>) -> Vec<QuantVariant> {
 
 /// Returns the path of the vision projector among a repository's files, preferring 16-bit precision.
 pub fn find_projector<'f>(files: &BTreeMap<&'f str, u64>) -> Option<&'f str> {
-    let all = files
+    let projectors = files
         .keys()
         .copied()
         .filter(|path| path.ends_with(".gguf") && is_vision_projector_file(base_name(path)));
     let rank = |path: &&str| {
         ["F16", "BF16", "Q8_0"].iter().position(|it| quantization_of(path).as_deref() == Some(it))
     };
-    all.min_by_key(|path| rank(path).unwrap_or(usize::MAX))
+    projectors.min_by_key(|path| rank(path).unwrap_or(usize::MAX))
 }
 
 /// Chooses the variant that `tag` names or, without a tag, the first of `preferred`, or else a 4-bit one.
@@ -166,7 +167,7 @@ pub fn choose_variant<'v>(
     preferred: &[&str],
     memory: ModelMemoryBudget,
 ) -> Result<&'v QuantVariant, QuantChoiceError> {
-    let unknown = |tag: &str| QuantChoiceError::UnknownTag {
+    let unknown_tag = |tag: &str| QuantChoiceError::UnknownTag {
         tag: tag.to_owned(),
         known: variants.iter().map(|it| it.quantization.clone()).collect(),
     };
@@ -178,37 +179,40 @@ pub fn choose_variant<'v>(
             .unwrap_or_default()
     };
     if let Some(tag) = tag {
-        let wanted = file_stem(tag).to_ascii_uppercase();
-        let named = variants.iter().filter(|it| {
-            it.quantization == wanted
-                || stem(it) == wanted
-                || stem(it).ends_with(&format!("-{wanted}"))
+        let requested = file_stem(tag).to_ascii_uppercase();
+        let matching = variants.iter().filter(|it| {
+            it.quantization == requested
+                || stem(it) == requested
+                || stem(it).ends_with(&format!("-{requested}"))
         });
-        return named.min_by_key(|it| stem(it).len()).ok_or_else(|| unknown(tag));
+        return matching.min_by_key(|it| stem(it).len()).ok_or_else(|| unknown_tag(tag));
     }
-    let smallest = variants.iter().min_by_key(|it| it.bytes).ok_or_else(|| unknown("at all"))?;
-    let mut order = preferred.iter().chain(&PREFERRED);
-    let first = order
+    let smallest =
+        variants.iter().min_by_key(|it| it.bytes).ok_or_else(|| unknown_tag("at all"))?;
+    let mut order = preferred.iter().chain(&PREFERRED_QUANTS);
+    let first_choice = order
         .find_map(|name| {
             variants.iter().filter(|it| it.quantization == *name).min_by_key(|it| stem(it).len())
         })
         .unwrap_or(smallest);
-    let largest = |room: u64, least: u64| {
+    let largest_fitting = |available_bytes: u64, bytes_min: u64| {
         // A fifth more for the KV cache and the engine's buffers.
         let fits = |it: &&QuantVariant| {
-            (least..=first.bytes).contains(&it.bytes)
-                && it.bytes.saturating_add(it.bytes / 5) <= room
+            (bytes_min..=first_choice.bytes).contains(&it.bytes)
+                && it.bytes.saturating_add(it.bytes / 5) <= available_bytes
         };
-        Some(first).filter(fits).or_else(|| variants.iter().filter(fits).max_by_key(|it| it.bytes))
+        Some(first_choice)
+            .filter(fits)
+            .or_else(|| variants.iter().filter(fits).max_by_key(|it| it.bytes))
     };
     let memory_bytes = memory.total_bytes();
-    largest(memory.gpu_bytes, first.bytes / 4 * 3).or_else(|| largest(memory_bytes, 0)).ok_or_else(
-        || QuantChoiceError::TooLarge {
+    largest_fitting(memory.gpu_bytes, first_choice.bytes / 4 * 3)
+        .or_else(|| largest_fitting(memory_bytes, 0))
+        .ok_or_else(|| QuantChoiceError::TooLarge {
             smallest: smallest.quantization.clone(),
             bytes: smallest.bytes,
             memory_bytes,
-        },
-    )
+        })
 }
 
 #[cfg(test)]
@@ -230,7 +234,7 @@ mod tests {
         ("m-BF16-00001-of-00002.gguf", 9),
     ];
 
-    fn chosen(
+    fn choose_paths(
         tag: Option<&str>,
         ram_bytes: u64,
         gpu_bytes: u64,
@@ -246,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn the_choice_follows_the_memory() {
+    fn quantization_is_chosen_to_fit_memory() {
         for (ram, gpu, path) in [
             (1000, 0, "m-Q4_K_M.gguf"),
             (100, 0, "m-Q3_K_M.gguf"),
@@ -254,9 +258,9 @@ mod tests {
             (1000, 70, "m-Q4_K_M.gguf"),
             (70, 0, "m-UD-IQ2_M.gguf"),
         ] {
-            assert_eq!(chosen(None, ram, gpu).unwrap(), path, "{ram} {gpu}");
+            assert_eq!(choose_paths(None, ram, gpu).unwrap(), path, "{ram} {gpu}");
         }
-        assert!(chosen(None, 50, 0).unwrap_err().to_string().contains("add :IQ2_M"));
+        assert!(choose_paths(None, 50, 0).unwrap_err().to_string().contains("add :IQ2_M"));
         let with_draft = gguf_variants(&[("m-Q4_K_M.gguf", 90), ("m-draft-Q4_K_M.gguf", 9)].into());
         assert_eq!(
             choose_variant(&with_draft, None, &[], ModelMemoryBudget::new(1000, 0)).unwrap().bytes,
@@ -272,10 +276,10 @@ mod tests {
             ("m-Q3_K_M.gguf", "m-Q3_K_M.gguf"),
             ("Q8_0", "Q8_0/m-Q8_0-00001-of-00002.gguf Q8_0/m-Q8_0-00002-of-00002.gguf"),
         ] {
-            assert_eq!(chosen(Some(tag), 1, 0).unwrap(), path);
+            assert_eq!(choose_paths(Some(tag), 1, 0).unwrap(), path);
         }
-        for incomplete_or_companion in ["BF16", "F16", "Q4_0"] {
-            let error = chosen(Some(incomplete_or_companion), 1, 0).unwrap_err().to_string();
+        for incomplete_or_auxiliary in ["BF16", "F16", "Q4_0"] {
+            let error = choose_paths(Some(incomplete_or_auxiliary), 1, 0).unwrap_err().to_string();
             assert!(error.ends_with("IQ2_M, Q3_K_M, Q4_K_M, Q4_K_M, Q8_0"), "{error}");
         }
         assert_eq!(find_projector(&FILES.into()), Some("mmproj-F16.gguf"));

@@ -3,7 +3,7 @@
 use bizra_proof::digest::{domain_separated_digest, sha256_hex};
 use serde::{Deserialize, Serialize};
 
-use crate::model_store::{BYTES_MAX, Blob, ModelName, SHARDS_MAX, Sha256};
+use crate::model_store::{Blob, MODEL_BYTES_MAX, ModelName, SHARDS_MAX, Sha256};
 
 /// Maximum size of an index, in bytes: enough for [`NAMES_MAX`] entries with a hundred shards each.
 pub const INDEX_BYTES_MAX: usize = 4 << 20;
@@ -28,7 +28,7 @@ pub enum ModelIndexError {
     Full,
     /// The model name is already in use for a file with different content.
     #[error("model {name} already exists with different content ({sha256}); remove it first")]
-    Taken {
+    NameTaken {
         /// Model name that is already in use.
         name: ModelName,
         /// Digest of the file that is already installed under this model name.
@@ -122,7 +122,7 @@ impl ModelRecord {
             .chain([&self.licence, &self.file_name, &self.damage].into_iter().flatten());
         self.shards.len() < SHARDS_MAX
             && self.converted_from.len() <= SHARDS_MAX
-            && self.blobs().all(|blob| blob.bytes <= BYTES_MAX)
+            && self.blobs().all(|blob| blob.bytes <= MODEL_BYTES_MAX)
             && texts.all(|text| {
                 text.chars().count() <= TEXT_CHARS_MAX && !text.chars().any(char::is_control)
             })
@@ -213,15 +213,16 @@ impl ModelIndex {
     /// # Errors
     /// When the name points to other content, or the index is full.
     pub fn put(&mut self, record: ModelRecord) -> Result<(), ModelIndexError> {
-        if let Some(known) =
+        if let Some(existing) =
             self.find(&record.name).filter(|it| it.file_set_digest() != record.file_set_digest())
         {
-            return Err(ModelIndexError::Taken { name: record.name, sha256: known.sha256 });
+            return Err(ModelIndexError::NameTaken { name: record.name, sha256: existing.sha256 });
         }
         if self.remove(&record.name).is_none() && self.records.len() >= NAMES_MAX {
             return Err(ModelIndexError::Full);
         }
-        self.records.insert(self.records.partition_point(|known| known.name < record.name), record);
+        self.records
+            .insert(self.records.partition_point(|existing| existing.name < record.name), record);
         Ok(())
     }
 
@@ -239,13 +240,13 @@ impl ModelIndex {
 
     /// Removes the model with this name from the index, and returns its record.
     pub fn remove(&mut self, name: &ModelName) -> Option<ModelRecord> {
-        let at = self.records.iter().position(|record| record.name.eq_ignore_case(name))?;
-        Some(self.records.remove(at))
+        let index = self.records.iter().position(|record| record.name.eq_ignore_case(name))?;
+        Some(self.records.remove(index))
     }
 }
 
 /// Sanitizes an untrusted string for the index: at most 512 characters, with spaces for control characters.
-pub fn truncate_and_blank_control_chars(text: &str) -> String {
+pub fn sanitize_index_text(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(TEXT_CHARS_MAX).collect()
 }
 
@@ -253,10 +254,10 @@ pub fn truncate_and_blank_control_chars(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn record(name: &str, first: u8) -> ModelRecord {
+    fn record(name: &str, digest_byte: u8) -> ModelRecord {
         ModelRecord {
             name: ModelName::parse(name).unwrap(),
-            sha256: Sha256::from([first; 32]),
+            sha256: Sha256::from([digest_byte; 32]),
             bytes: 10,
             architecture: "llama".into(),
             quantization: "Q4_0".into(),
@@ -275,22 +276,22 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read() {
+    fn index_round_trips_through_json() {
         let mut index = ModelIndex::default();
         index.put(record("b", 1)).unwrap();
         index.put(record("a", 2)).unwrap();
-        let read = ModelIndex::parse(index.to_json().as_bytes()).unwrap();
-        assert_eq!(read, index);
-        let names: Vec<_> = read.records().iter().map(|record| record.name.as_str()).collect();
+        let parsed = ModelIndex::parse(index.to_json().as_bytes()).unwrap();
+        assert_eq!(parsed, index);
+        let names: Vec<_> = parsed.records().iter().map(|record| record.name.as_str()).collect();
         assert_eq!(names, ["a", "b"]);
     }
 
     #[test]
-    fn a_name_keeps_its_file_until_it_is_removed() {
+    fn name_cannot_be_reused_for_other_content_until_removed() {
         let mut index = ModelIndex::default();
         index.put(record("a", 1)).unwrap();
         index.put(record("a", 1)).unwrap();
-        assert!(matches!(index.put(record("a", 2)), Err(ModelIndexError::Taken { .. })));
+        assert!(matches!(index.put(record("a", 2)), Err(ModelIndexError::NameTaken { .. })));
         index.put(record("b", 1)).unwrap();
         assert!(index.remove(&ModelName::parse("a").unwrap()).is_some());
         assert!(index.references_blob(&Sha256::from([1; 32])), "b still points to it");
@@ -308,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_index_is_refused() {
+    fn malformed_index_is_rejected() {
         let mut index = ModelIndex::default();
         index.put(record("a", 1)).unwrap();
         let good = index.to_json();
@@ -327,7 +328,9 @@ mod tests {
         assert!(ModelIndex::parse(&vec![b' '; INDEX_BYTES_MAX + 1]).is_err());
         let models = &good[good.find('[').unwrap()..=good.rfind(']').unwrap()];
         let entry = &models[1..models.len() - 1];
-        let twice = good.replace(models, &format!("[{entry},{entry}]"));
-        assert!(ModelIndex::parse(twice.as_bytes()).unwrap_err().to_string().contains("twice"));
+        let duplicated = good.replace(models, &format!("[{entry},{entry}]"));
+        assert!(
+            ModelIndex::parse(duplicated.as_bytes()).unwrap_err().to_string().contains("twice")
+        );
     }
 }

@@ -14,11 +14,12 @@ pub struct ListedModel {
     pub name: ModelName,
     /// Installation state.
     #[serde(rename = "state")]
-    pub presence: ModelInstallState,
+    pub state: ModelInstallState,
     /// Total size of the model's files, in bytes; approximate until the model is downloaded from Hugging Face.
     pub bytes: u64,
     /// Bytes already on disk.
-    pub bytes_here: u64,
+    #[serde(rename = "bytes_here")]
+    pub bytes_on_disk: u64,
     /// Digest of the file or the first shard; unknown before a pull from the hub.
     #[schema(required)]
     pub sha256: Option<Sha256>,
@@ -106,7 +107,7 @@ pub struct RemovedModel {
 pub enum ModelStoreOperationError {
     /// There is no such model, or no such pull.
     #[error("{0}")]
-    Unknown(String),
+    NotFound(String),
     /// The model is in use or being pulled, or its name is taken.
     #[error("{0}")]
     Conflict(String),
@@ -117,7 +118,7 @@ pub enum ModelStoreOperationError {
     #[error(
         "too many model downloads: {waiting_max} pulls are already pending; retry when one has finished"
     )]
-    Full {
+    TooManyPulls {
         /// Maximum number of pending pulls.
         waiting_max: usize,
     },

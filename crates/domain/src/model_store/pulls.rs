@@ -72,7 +72,8 @@ pub struct PullInfo {
     #[schema(required)]
     pub reason: Option<String>,
     /// Time at which the pull was requested, in Unix milliseconds.
-    pub began_ms: u64,
+    #[serde(rename = "began_ms")]
+    pub started_ms: u64,
     /// End time, in Unix milliseconds.
     #[schema(required)]
     pub ended_ms: Option<u64>,
@@ -81,7 +82,7 @@ pub struct PullInfo {
 #[derive(Clone, Debug)]
 struct TrackedPull {
     info: PullInfo,
-    reported_ms: u64,
+    last_reported_ms: u64,
 }
 
 /// Result of registering a model download with [`PullTracker::register_pull`]: a new one, or one that is already in
@@ -97,47 +98,48 @@ pub enum NewOrExistingPull {
 /// Tracker of a node's running and recent model downloads (pulls), oldest first.
 #[derive(Clone, Debug, Default)]
 pub struct PullTracker {
-    list: VecDeque<TrackedPull>,
-    made: u64,
+    pulls: VecDeque<TrackedPull>,
+    registered_count: u64,
 }
 
 impl PullTracker {
     /// Registers a pull of `name` with `total_bytes` bytes, or returns the unfinished pull of that model.
     ///
     /// # Errors
-    /// [`ModelStoreOperationError::Full`] when [`UNFINISHED_MAX`] pulls are unfinished.
+    /// [`ModelStoreOperationError::TooManyPulls`] when [`UNFINISHED_MAX`] pulls are unfinished.
     pub fn register_pull(
         &mut self,
         name: &ModelName,
         total_bytes: u64,
         now_ms: u64,
     ) -> Result<NewOrExistingPull, ModelStoreOperationError> {
-        let mut open = self.list.iter().filter(|pull| pull.info.state.is_unfinished());
-        if let Some(same) = open.clone().find(|pull| pull.info.name.eq_ignore_case(name)) {
-            return Ok(NewOrExistingPull::Existing(same.info.clone()));
+        let mut unfinished = self.pulls.iter().filter(|pull| pull.info.state.is_unfinished());
+        if let Some(existing) = unfinished.clone().find(|pull| pull.info.name.eq_ignore_case(name))
+        {
+            return Ok(NewOrExistingPull::Existing(existing.info.clone()));
         }
-        if open.by_ref().count() >= UNFINISHED_MAX {
-            return Err(ModelStoreOperationError::Full { waiting_max: UNFINISHED_MAX });
+        if unfinished.by_ref().count() >= UNFINISHED_MAX {
+            return Err(ModelStoreOperationError::TooManyPulls { waiting_max: UNFINISHED_MAX });
         }
-        while self.list.len() >= TRACKED_MAX {
+        while self.pulls.len() >= TRACKED_MAX {
             // A finished pull exists, because `UNFINISHED_MAX` is less than `TRACKED_MAX`.
-            let oldest = self.list.iter().position(|pull| !pull.info.state.is_unfinished());
+            let oldest = self.pulls.iter().position(|pull| !pull.info.state.is_unfinished());
             let Some(oldest) = oldest else { break };
-            self.list.remove(oldest);
+            self.pulls.remove(oldest);
         }
-        self.made += 1;
+        self.registered_count += 1;
         let info = PullInfo {
-            id: format!("pull_{now_ms:x}_{}", self.made),
+            id: format!("pull_{now_ms:x}_{}", self.registered_count),
             name: name.clone(),
             state: PullState::Queued,
             stage: None,
             bytes: 0,
             total: total_bytes,
             reason: None,
-            began_ms: now_ms,
+            started_ms: now_ms,
             ended_ms: None,
         };
-        self.list.push_back(TrackedPull { info: info.clone(), reported_ms: now_ms });
+        self.pulls.push_back(TrackedPull { info: info.clone(), last_reported_ms: now_ms });
         Ok(NewOrExistingPull::New(info))
     }
 
@@ -150,17 +152,17 @@ impl PullTracker {
         now_ms: u64,
     ) -> Option<PullInfo> {
         let pull = self.unfinished_mut(id)?;
-        let is_news = pull.info.state != PullState::Running
+        let should_report = pull.info.state != PullState::Running
             || pull.info.stage != Some(progress.stage)
-            || now_ms.saturating_sub(pull.reported_ms) >= PROGRESS_INTERVAL_MS;
+            || now_ms.saturating_sub(pull.last_reported_ms) >= PROGRESS_INTERVAL_MS;
         pull.info.state = PullState::Running;
         pull.info.stage = Some(progress.stage);
         (pull.info.bytes, pull.info.total) = (progress.bytes, progress.total);
         pull.info.reason = progress.reason;
-        if !is_news {
+        if !should_report {
             return None;
         }
-        pull.reported_ms = now_ms;
+        pull.last_reported_ms = now_ms;
         Some(pull.info.clone())
     }
 
@@ -185,16 +187,16 @@ impl PullTracker {
 
     /// Looks up a pull by id.
     pub fn find(&self, id: &str) -> Option<PullInfo> {
-        self.list.iter().find(|pull| pull.info.id == id).map(|pull| pull.info.clone())
+        self.pulls.iter().find(|pull| pull.info.id == id).map(|pull| pull.info.clone())
     }
 
     /// All tracked pulls, newest first.
     pub fn all(&self) -> Vec<PullInfo> {
-        self.list.iter().rev().map(|pull| pull.info.clone()).collect()
+        self.pulls.iter().rev().map(|pull| pull.info.clone()).collect()
     }
 
     fn unfinished_mut(&mut self, id: &str) -> Option<&mut TrackedPull> {
-        self.list.iter_mut().find(|pull| pull.info.id == id && pull.info.state.is_unfinished())
+        self.pulls.iter_mut().find(|pull| pull.info.id == id && pull.info.state.is_unfinished())
     }
 }
 
@@ -206,7 +208,7 @@ mod tests {
         ModelName::parse(&format!("m{n}")).unwrap()
     }
 
-    fn begin(pulls: &mut PullTracker, n: usize) -> String {
+    fn register(pulls: &mut PullTracker, n: usize) -> String {
         match pulls.register_pull(&name(n), 100, 0) {
             Ok(NewOrExistingPull::New(info)) => info.id,
             other => panic!("{other:?}"),
@@ -216,50 +218,51 @@ mod tests {
     #[test]
     fn a_model_is_pulled_once_at_a_time() {
         let mut pulls = PullTracker::default();
-        let id = begin(&mut pulls, 1);
+        let id = register(&mut pulls, 1);
         let again = pulls.register_pull(&name(1), 100, 5).unwrap();
         assert!(matches!(again, NewOrExistingPull::Existing(info) if info.id == id));
         pulls.finish_pull(&id, PullState::Failed, Some("x".into()), 6);
-        assert_ne!(begin(&mut pulls, 1), id);
+        assert_ne!(register(&mut pulls, 1), id);
     }
 
     #[test]
-    fn those_that_wait_are_bounded_and_those_that_ended_are_forgotten() {
+    fn pending_pulls_are_bounded_and_finished_pulls_are_evicted() {
         let mut pulls = PullTracker::default();
-        let first: Vec<String> = (0..UNFINISHED_MAX).map(|n| begin(&mut pulls, n)).collect();
+        let initial_ids: Vec<String> =
+            (0..UNFINISHED_MAX).map(|n| register(&mut pulls, n)).collect();
         assert_eq!(
             pulls.register_pull(&name(99), 1, 0),
-            Err(ModelStoreOperationError::Full { waiting_max: UNFINISHED_MAX })
+            Err(ModelStoreOperationError::TooManyPulls { waiting_max: UNFINISHED_MAX })
         );
-        pulls.finish_pull(&first[0], PullState::Done, None, 1);
+        pulls.finish_pull(&initial_ids[0], PullState::Done, None, 1);
         for n in 100..1000 {
-            let id = begin(&mut pulls, n);
+            let id = register(&mut pulls, n);
             pulls.finish_pull(&id, PullState::Done, None, 1);
         }
         assert_eq!(pulls.all().len(), TRACKED_MAX);
-        assert!(pulls.find(&first[0]).is_none(), "it ended long ago");
-        assert!(pulls.find(&first[1]).is_some(), "it is open");
+        assert!(pulls.find(&initial_ids[0]).is_none(), "the oldest finished pull is evicted");
+        assert!(pulls.find(&initial_ids[1]).is_some(), "an unfinished pull is kept");
     }
 
     #[test]
     fn progress_events_are_throttled() {
         let mut pulls = PullTracker::default();
-        let id = begin(&mut pulls, 1);
-        let mut tell = |bytes, stage, now| {
+        let id = register(&mut pulls, 1);
+        let mut emits_event = |bytes, stage, now| {
             pulls.record_progress(&id, PullProgress::new(stage, bytes, 100), now).is_some()
         };
-        assert!(tell(0, PullStage::Downloading, 0));
-        assert!(!tell(1, PullStage::Downloading, 999));
-        assert!(tell(2, PullStage::Downloading, 1000));
-        assert!(!tell(3, PullStage::Downloading, 1001));
-        assert!(tell(3, PullStage::Pausing, 1002));
+        assert!(emits_event(0, PullStage::Downloading, 0));
+        assert!(!emits_event(1, PullStage::Downloading, 999));
+        assert!(emits_event(2, PullStage::Downloading, 1000));
+        assert!(!emits_event(3, PullStage::Downloading, 1001));
+        assert!(emits_event(3, PullStage::Pausing, 1002));
         assert_eq!(pulls.find(&id).unwrap().bytes, 3);
     }
 
     #[test]
-    fn the_first_end_counts() {
+    fn only_the_first_outcome_is_recorded() {
         let mut pulls = PullTracker::default();
-        let id = begin(&mut pulls, 1);
+        let id = register(&mut pulls, 1);
         assert!(pulls.finish_pull(&id, PullState::Cancelled, None, 7).is_some());
         assert!(pulls.finish_pull(&id, PullState::Done, None, 8).is_none());
         assert!(

@@ -17,11 +17,11 @@ const BACKOFF_MAX: Duration = Duration::from_secs(30);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RangeRequest {
     /// Bytes already downloaded. If not 0, the request has a `Range` header.
-    pub from: u64,
+    pub offset: u64,
     /// Size of the whole file, in bytes.
     pub total: u64,
     /// Whether the request carried a Hugging Face access token.
-    pub with_token: bool,
+    pub has_token: bool,
 }
 
 /// Response status and headers that decide how a download resumes.
@@ -51,7 +51,7 @@ pub enum NextDownloadAction {
     /// The partial file is unusable: request the whole file.
     Restart,
     /// Follow the redirect.
-    Follow,
+    FollowRedirect,
     /// Retry after a backoff.
     Retry {
         /// Reason for the retry.
@@ -77,7 +77,7 @@ pub enum PermanentDownloadError {
         "the model hub rejected the access token (HTTP {0}): check HF_TOKEN, and accept the model's licence on its \
          page if required"
     )]
-    TokenRefused(u16),
+    TokenRejected(u16),
     /// There is no such file.
     #[error("the download server does not have the model file (HTTP {0})")]
     NotFound(u16),
@@ -89,7 +89,7 @@ pub enum PermanentDownloadError {
     RetryAfterTooLong(Duration),
     /// The file has an unexpected size.
     #[error("the model file on the download server has {found} bytes; expected {expected}")]
-    Size {
+    SizeMismatch {
         /// File size that the server reported, in bytes.
         found: u64,
         /// Expected size of the file, in bytes.
@@ -116,14 +116,14 @@ pub fn next_download_action(
     };
     match head.status {
         200 | 206 => action_for_2xx_response(request, head),
-        301 | 302 | 303 | 307 | 308 if head.has_location => NextDownloadAction::Follow,
-        401 | 403 if request.with_token => {
-            NextDownloadAction::GiveUp(PermanentDownloadError::TokenRefused(head.status))
+        301 | 302 | 303 | 307 | 308 if head.has_location => NextDownloadAction::FollowRedirect,
+        401 | 403 if request.has_token => {
+            NextDownloadAction::GiveUp(PermanentDownloadError::TokenRejected(head.status))
         }
         401 | 403 => NextDownloadAction::GiveUp(PermanentDownloadError::TokenMissing(head.status)),
         404 | 410 => NextDownloadAction::GiveUp(PermanentDownloadError::NotFound(head.status)),
         // The partial file is longer than the file on the server.
-        416 if request.from > 0 => NextDownloadAction::Restart,
+        416 if request.offset > 0 => NextDownloadAction::Restart,
         408 | 425 | 429 | 500..=599 => retry(),
         status => NextDownloadAction::GiveUp(PermanentDownloadError::Status(status)),
     }
@@ -144,21 +144,21 @@ fn action_for_2xx_response(
     if head.status == 200 {
         return match head.length {
             Some(found) if found != expected => {
-                NextDownloadAction::GiveUp(PermanentDownloadError::Size { found, expected })
+                NextDownloadAction::GiveUp(PermanentDownloadError::SizeMismatch { found, expected })
             }
             _ => NextDownloadAction::Overwrite,
         };
     }
     let range = head.range.as_deref().and_then(parse_content_range);
     match range {
-        _ if request.from == 0 => NextDownloadAction::GiveUp(PermanentDownloadError::Range(
+        _ if request.offset == 0 => NextDownloadAction::GiveUp(PermanentDownloadError::Range(
             content_range_for_error_message(head),
         )),
         Some((_, _, Some(found))) if found != expected => {
-            NextDownloadAction::GiveUp(PermanentDownloadError::Size { found, expected })
+            NextDownloadAction::GiveUp(PermanentDownloadError::SizeMismatch { found, expected })
         }
         // Accept a short range: the next request resumes from its end.
-        Some((from, to, _)) if from == request.from && to < expected => match head.length {
+        Some((from, to, _)) if from == request.offset && to < expected => match head.length {
             Some(length) if length != to - from + 1 => NextDownloadAction::Restart,
             _ => NextDownloadAction::Append,
         },
@@ -186,8 +186,8 @@ fn parse_unsigned(text: &str) -> Option<u64> {
 
 /// Exponential backoff with jitter after `failures` consecutive failures; `None` from [`FAILURES_MAX`] on.
 ///
-/// `initial_delay` is the initial delay. `random_fraction` is a random number in [0, 1) that keeps clients from
-/// retrying in lockstep. The result is at least `retry_after`, the delay that the server requested.
+/// The delay starts at `initial_delay`. `random_fraction` is a random number in [0, 1) that keeps clients from retrying
+/// in lockstep. The result is at least `retry_after`, the delay that the server requested.
 pub fn retry_backoff(
     failures: u32,
     initial_delay: Duration,
@@ -207,7 +207,7 @@ pub fn retry_backoff(
 pub struct StallDetector {
     window: Duration,
     bytes_min: u64,
-    began: Duration,
+    window_start: Duration,
     bytes: u64,
 }
 
@@ -215,18 +215,18 @@ impl StallDetector {
     /// Creates a detector that reports a stall if fewer than `bytes_min` bytes arrive per `window`; the first window
     /// starts at `now`.
     pub fn new(window: Duration, bytes_min: u64, now: Duration) -> Self {
-        Self { window, bytes_min, began: now, bytes: 0 }
+        Self { window, bytes_min, window_start: now, bytes: 0 }
     }
 
     /// Records `bytes` received at `now`. Returns false if the download has stalled: a time window ended with fewer
     /// than the minimum bytes.
     pub fn record_bytes_and_check_min_throughput(&mut self, bytes: u64, now: Duration) -> bool {
         self.bytes = self.bytes.saturating_add(bytes);
-        if now.saturating_sub(self.began) < self.window {
+        if now.saturating_sub(self.window_start) < self.window {
             return true;
         }
         let is_fast = self.bytes >= self.bytes_min;
-        (self.began, self.bytes) = (now, 0);
+        (self.window_start, self.bytes) = (now, 0);
         is_fast
     }
 }
@@ -251,32 +251,35 @@ pub fn may_follow_redirect(
 mod tests {
     use super::*;
 
-    fn asked(from: u64) -> RangeRequest {
-        RangeRequest { from, total: 100, with_token: false }
+    fn request_from(offset: u64) -> RangeRequest {
+        RangeRequest { offset, total: 100, has_token: false }
     }
 
     fn head(status: u16) -> DownloadResponseHead {
         DownloadResponseHead { status, ..DownloadResponseHead::default() }
     }
 
-    fn part(range: &str, length: Option<u64>) -> DownloadResponseHead {
+    fn partial_response(range: &str, length: Option<u64>) -> DownloadResponseHead {
         DownloadResponseHead { range: Some(range.into()), length, ..head(206) }
     }
 
     #[test]
-    fn a_whole_file_is_taken_if_it_has_its_size() {
+    fn full_response_is_accepted_unless_its_length_differs() {
         for from in [0, 40] {
             assert_eq!(
-                next_download_action(&asked(from), &head(200)),
+                next_download_action(&request_from(from), &head(200)),
                 NextDownloadAction::Overwrite
             );
             let right = DownloadResponseHead { length: Some(100), ..head(200) };
-            assert_eq!(next_download_action(&asked(from), &right), NextDownloadAction::Overwrite);
+            assert_eq!(
+                next_download_action(&request_from(from), &right),
+                NextDownloadAction::Overwrite
+            );
             for found in [0, 99, 101, u64::MAX] {
                 let wrong = DownloadResponseHead { length: Some(found), ..head(200) };
-                let size = PermanentDownloadError::Size { found, expected: 100 };
+                let size = PermanentDownloadError::SizeMismatch { found, expected: 100 };
                 assert_eq!(
-                    next_download_action(&asked(from), &wrong),
+                    next_download_action(&request_from(from), &wrong),
                     NextDownloadAction::GiveUp(size)
                 );
             }
@@ -284,8 +287,8 @@ mod tests {
     }
 
     #[test]
-    fn a_part_is_taken_only_where_it_belongs() {
-        for (range, length, step) in [
+    fn partial_response_is_appended_only_at_the_requested_offset() {
+        for (range, length, action) in [
             ("bytes 40-99/100", Some(60), NextDownloadAction::Append),
             ("bytes 40-99/100", None, NextDownloadAction::Append),
             ("bytes 40-49/100", Some(10), NextDownloadAction::Append),
@@ -301,89 +304,107 @@ mod tests {
             ("bytes */100", None, NextDownloadAction::Restart),
             ("", None, NextDownloadAction::Restart),
         ] {
-            assert_eq!(next_download_action(&asked(40), &part(range, length)), step, "{range}");
+            assert_eq!(
+                next_download_action(&request_from(40), &partial_response(range, length)),
+                action,
+                "{range}"
+            );
         }
-        assert_eq!(next_download_action(&asked(40), &head(206)), NextDownloadAction::Restart);
-        let other = next_download_action(&asked(40), &part("bytes 40-98/99", None));
+        assert_eq!(
+            next_download_action(&request_from(40), &head(206)),
+            NextDownloadAction::Restart
+        );
+        let other =
+            next_download_action(&request_from(40), &partial_response("bytes 40-98/99", None));
         assert_eq!(
             other,
-            NextDownloadAction::GiveUp(PermanentDownloadError::Size { found: 99, expected: 100 })
+            NextDownloadAction::GiveUp(PermanentDownloadError::SizeMismatch {
+                found: 99,
+                expected: 100
+            })
         );
-        let unasked = next_download_action(&asked(0), &part("bytes 0-99/100", Some(100)));
+        let unrequested =
+            next_download_action(&request_from(0), &partial_response("bytes 0-99/100", Some(100)));
         assert!(
-            matches!(unasked, NextDownloadAction::GiveUp(PermanentDownloadError::Range(_))),
-            "{unasked:?}"
+            matches!(unrequested, NextDownloadAction::GiveUp(PermanentDownloadError::Range(_))),
+            "{unrequested:?}"
         );
     }
 
     #[test]
-    fn what_is_compressed_is_refused() {
-        for (encoding, is_taken) in [("identity", true), ("gzip", false), ("br, gzip", false)] {
+    fn compressed_response_is_rejected() {
+        for (encoding, is_accepted) in [("identity", true), ("gzip", false), ("br, gzip", false)] {
             let head = DownloadResponseHead { encoding: Some(encoding.into()), ..head(200) };
             assert_eq!(
-                next_download_action(&asked(0), &head) == NextDownloadAction::Overwrite,
-                is_taken,
+                next_download_action(&request_from(0), &head) == NextDownloadAction::Overwrite,
+                is_accepted,
                 "{encoding}"
             );
         }
     }
 
     #[test]
-    fn every_status_has_its_step() {
+    fn status_codes_map_to_actions() {
         let retry = |status: u16| NextDownloadAction::Retry {
             reason: format!("HTTP {status}"),
             after: None,
         };
         for status in [408, 425, 429, 500, 502, 503, 504, 599] {
-            assert_eq!(next_download_action(&asked(0), &head(status)), retry(status));
+            assert_eq!(next_download_action(&request_from(0), &head(status)), retry(status));
         }
         for status in [400, 402, 405, 418, 100, 204, 304, 302] {
             assert_eq!(
-                next_download_action(&asked(0), &head(status)),
+                next_download_action(&request_from(0), &head(status)),
                 NextDownloadAction::GiveUp(PermanentDownloadError::Status(status))
             );
         }
         for status in [404, 410] {
             assert_eq!(
-                next_download_action(&asked(0), &head(status)),
+                next_download_action(&request_from(0), &head(status)),
                 NextDownloadAction::GiveUp(PermanentDownloadError::NotFound(status))
             );
         }
         for status in [301, 302, 303, 307, 308] {
             let head = DownloadResponseHead { has_location: true, ..head(status) };
-            assert_eq!(next_download_action(&asked(0), &head), NextDownloadAction::Follow);
+            assert_eq!(
+                next_download_action(&request_from(0), &head),
+                NextDownloadAction::FollowRedirect
+            );
         }
         for status in [401, 403] {
-            let with = RangeRequest { with_token: true, ..asked(0) };
+            let authenticated = RangeRequest { has_token: true, ..request_from(0) };
             assert_eq!(
-                next_download_action(&with, &head(status)),
-                NextDownloadAction::GiveUp(PermanentDownloadError::TokenRefused(status))
+                next_download_action(&authenticated, &head(status)),
+                NextDownloadAction::GiveUp(PermanentDownloadError::TokenRejected(status))
             );
             assert_eq!(
-                next_download_action(&asked(0), &head(status)),
+                next_download_action(&request_from(0), &head(status)),
                 NextDownloadAction::GiveUp(PermanentDownloadError::TokenMissing(status))
             );
         }
-        assert_eq!(next_download_action(&asked(40), &head(416)), NextDownloadAction::Restart);
         assert_eq!(
-            next_download_action(&asked(0), &head(416)),
+            next_download_action(&request_from(40), &head(416)),
+            NextDownloadAction::Restart
+        );
+        assert_eq!(
+            next_download_action(&request_from(0), &head(416)),
             NextDownloadAction::GiveUp(PermanentDownloadError::Status(416))
         );
     }
 
     #[test]
-    fn a_wait_that_is_asked_for_is_kept_or_refused() {
-        let after = |seconds| DownloadResponseHead {
+    fn retry_after_is_honoured_up_to_a_limit() {
+        let rate_limited = |seconds| DownloadResponseHead {
             retry_after: Some(Duration::from_secs(seconds)),
             ..head(429)
         };
-        let step = next_download_action(&asked(0), &after(7));
+        let action = next_download_action(&request_from(0), &rate_limited(7));
         assert!(
-            matches!(step, NextDownloadAction::Retry { after: Some(wait), .. } if wait.as_secs() == 7)
+            matches!(action, NextDownloadAction::Retry { after: Some(wait), .. } if wait.as_secs() == 7)
         );
-        let step = next_download_action(&asked(0), &after(3600));
+        let action = next_download_action(&request_from(0), &rate_limited(3600));
         assert_eq!(
-            step,
+            action,
             NextDownloadAction::GiveUp(PermanentDownloadError::RetryAfterTooLong(
                 Duration::from_secs(3600)
             ))
@@ -395,15 +416,18 @@ mod tests {
     }
 
     #[test]
-    fn pauses_double_differ_and_end() {
-        for chance in [0.0, 0.5, 0.999] {
-            let pauses: Vec<_> = (1..FAILURES_MAX)
-                .map(|n| retry_backoff(n, BACKOFF_INITIAL, chance, None))
+    fn backoff_doubles_with_jitter_until_the_failure_limit() {
+        for jitter in [0.0, 0.5, 0.999] {
+            let delays: Vec<_> = (1..FAILURES_MAX)
+                .map(|n| retry_backoff(n, BACKOFF_INITIAL, jitter, None))
                 .collect();
-            for (at, pause) in pauses.iter().enumerate() {
-                let full = Duration::from_secs(1 << at).min(BACKOFF_MAX);
-                let pause = pause.unwrap();
-                assert!(pause >= full / 2 && pause <= full, "{at} {chance}: {pause:?}");
+            for (attempt, delay) in delays.iter().enumerate() {
+                let delay_max = Duration::from_secs(1 << attempt).min(BACKOFF_MAX);
+                let delay = delay.unwrap();
+                assert!(
+                    delay >= delay_max / 2 && delay <= delay_max,
+                    "{attempt} {jitter}: {delay:?}"
+                );
             }
         }
         assert_ne!(
@@ -416,23 +440,26 @@ mod tests {
     }
 
     #[test]
-    fn a_trickle_is_found_and_a_slow_line_is_not() {
-        let at = Duration::from_secs;
-        let mut pace = StallDetector::new(at(60), 1000, at(0));
+    fn stall_is_detected_only_below_the_minimum_throughput() {
+        let secs = Duration::from_secs;
+        let mut detector = StallDetector::new(secs(60), 1000, secs(0));
         assert!(
-            pace.record_bytes_and_check_min_throughput(1, at(30))
-                && pace.record_bytes_and_check_min_throughput(1, at(59))
+            detector.record_bytes_and_check_min_throughput(1, secs(30))
+                && detector.record_bytes_and_check_min_throughput(1, secs(59))
         );
-        assert!(!pace.record_bytes_and_check_min_throughput(1, at(60)), "3 bytes in a minute");
-        let mut pace = StallDetector::new(at(60), 1000, at(0));
+        assert!(
+            !detector.record_bytes_and_check_min_throughput(1, secs(60)),
+            "3 bytes in a minute"
+        );
+        let mut detector = StallDetector::new(secs(60), 1000, secs(0));
         for minute in 1..10 {
-            assert!(pace.record_bytes_and_check_min_throughput(1000, at(60 * minute)));
+            assert!(detector.record_bytes_and_check_min_throughput(1000, secs(60 * minute)));
         }
     }
 
     #[test]
     fn redirects_need_tls_unless_both_ends_are_loopback() {
-        for (endpoint_is_here, is_tls, is_here, may) in [
+        for (endpoint_is_loopback, is_tls, is_loopback, expected) in [
             (false, true, false, true),
             (false, false, false, false),
             (false, false, true, false),
@@ -441,7 +468,7 @@ mod tests {
             (true, true, false, true),
             (true, false, false, false),
         ] {
-            assert_eq!(may_follow_redirect(endpoint_is_here, is_tls, is_here), may);
+            assert_eq!(may_follow_redirect(endpoint_is_loopback, is_tls, is_loopback), expected);
         }
     }
 }

@@ -23,13 +23,13 @@ impl Confidence {
     pub const NEUTRAL: Self = Self(ONE / 2);
 
     /// Minimum confidence for proposing a pattern to the federation: 0.95.
-    pub const ELEVATION: Self = Self(950_000);
+    pub const ELEVATION_MIN: Self = Self(950_000);
 
     /// Confidence gained per positive feedback on a pattern, in millionths.
-    const RISE: u32 = 50_000;
+    const POSITIVE_STEP: u32 = 50_000;
 
     /// Confidence lost per negative feedback on a pattern, in millionths.
-    const FALL: u32 = 30_000;
+    const NEGATIVE_STEP: u32 = 30_000;
 
     /// Converts from millionths, saturating at 1.
     pub fn from_millionths(millionths: u32) -> Self {
@@ -62,9 +62,9 @@ impl Confidence {
             return self;
         }
         #[expect(clippy::cast_precision_loss, reason = "days since 1970 are few")]
-        let left = libm::exp2(-(days as f64) / HALF_LIFE_DAYS);
-        let middle = f64::from(Self::NEUTRAL.0);
-        let decayed = middle + (f64::from(self.0) - middle) * left;
+        let decay_factor = libm::exp2(-(days as f64) / HALF_LIFE_DAYS);
+        let neutral = f64::from(Self::NEUTRAL.0);
+        let decayed = neutral + (f64::from(self.0) - neutral) * decay_factor;
         #[expect(
             clippy::cast_possible_truncation,
             clippy::cast_sign_loss,
@@ -77,9 +77,9 @@ impl Confidence {
     #[must_use]
     pub fn after_feedback(self, is_positive: bool) -> Self {
         if is_positive {
-            Self::from_millionths(self.0 + Self::RISE)
+            Self::from_millionths(self.0 + Self::POSITIVE_STEP)
         } else {
-            Self(self.0.saturating_sub(Self::FALL))
+            Self(self.0.saturating_sub(Self::NEGATIVE_STEP))
         }
     }
 }
@@ -99,47 +99,48 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nine_positive_feedbacks_are_enough_and_eight_are_not() {
-        let after = |count| (0..count).fold(Confidence::NEUTRAL, |it, _| it.after_feedback(true));
-        assert!(after(8) < Confidence::ELEVATION);
-        assert_eq!(after(9), Confidence::ELEVATION);
-        assert_eq!(after(9).score(), crate::federation::proposal_confidence_min());
-        assert_eq!(after(100).value(), 1.0);
+    fn elevation_needs_nine_positive_ratings() {
+        let after_upvotes =
+            |count| (0..count).fold(Confidence::NEUTRAL, |it, _| it.after_feedback(true));
+        assert!(after_upvotes(8) < Confidence::ELEVATION_MIN);
+        assert_eq!(after_upvotes(9), Confidence::ELEVATION_MIN);
+        assert_eq!(after_upvotes(9).score(), crate::federation::proposal_confidence_min());
+        assert_eq!(after_upvotes(100).value(), 1.0);
         assert_eq!(Confidence::NEUTRAL.after_feedback(false).value(), 0.47);
-        let none = (0..100).fold(Confidence::NEUTRAL, |it, _| it.after_feedback(false));
-        assert_eq!(none.value(), 0.0);
+        let lowest = (0..100).fold(Confidence::NEUTRAL, |it, _| it.after_feedback(false));
+        assert_eq!(lowest.value(), 0.0);
     }
 
     #[test]
-    fn half_of_the_way_is_left_after_thirty_days() {
-        let sure = Confidence::from_millionths(900_000);
-        assert_eq!(sure.decayed(30 * DAY_MS).value(), 0.7);
-        assert_eq!(sure.decayed(60 * DAY_MS).value(), 0.6);
+    fn decay_has_a_half_life_of_thirty_days() {
+        let high = Confidence::from_millionths(900_000);
+        assert_eq!(high.decayed(30 * DAY_MS).value(), 0.7);
+        assert_eq!(high.decayed(60 * DAY_MS).value(), 0.6);
         assert_eq!(Confidence(0).decayed(30 * DAY_MS).value(), 0.25);
-        assert_eq!(sure.decayed(DAY_MS - 1), sure, "a day is no time");
-        assert_eq!(sure.decayed(i64::MIN), sure, "the clock went back");
-        assert_eq!(sure.decayed(i64::MAX), Confidence::NEUTRAL);
+        assert_eq!(high.decayed(DAY_MS - 1), high, "no decay within the first day");
+        assert_eq!(high.decayed(i64::MIN), high, "the clock went back");
+        assert_eq!(high.decayed(i64::MAX), Confidence::NEUTRAL);
     }
 
     #[test]
-    fn what_is_sure_fresh_or_used_is_worth_more() {
-        let sure = Confidence::from_millionths(900_000);
-        assert!(retention_score(sure, 0, 1) > retention_score(Confidence::NEUTRAL, 0, 1));
-        assert!(retention_score(sure, 0, 1) > retention_score(sure, DAY_MS, 1));
-        assert!(retention_score(sure, 0, 2) > retention_score(sure, 0, 1));
-        assert!(retention_score(sure, i64::MAX, u64::MAX).is_finite());
+    fn retention_score_rises_with_confidence_recency_and_use() {
+        let high = Confidence::from_millionths(900_000);
+        assert!(retention_score(high, 0, 1) > retention_score(Confidence::NEUTRAL, 0, 1));
+        assert!(retention_score(high, 0, 1) > retention_score(high, DAY_MS, 1));
+        assert!(retention_score(high, 0, 2) > retention_score(high, 0, 1));
+        assert!(retention_score(high, i64::MAX, u64::MAX).is_finite());
     }
 
     proptest! {
         #[test]
-        fn whatever_happens_it_stays_between_0_and_1_and_never_passes_the_middle(
+        fn confidence_stays_in_range_and_decay_never_crosses_neutral(
             millionths: u32, unused_ms: i64, is_positive: bool,
         ) {
             let before = Confidence::from_millionths(millionths);
             let after = before.decayed(unused_ms);
-            let (least, most) =
+            let (min, max) =
                 (before.min(Confidence::NEUTRAL), before.max(Confidence::NEUTRAL));
-            prop_assert!((least..=most).contains(&after));
+            prop_assert!((min..=max).contains(&after));
             prop_assert!((0.0..=1.0).contains(&after.after_feedback(is_positive).value()));
         }
     }

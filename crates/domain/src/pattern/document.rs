@@ -60,7 +60,7 @@ pub struct MemoryAccessScope {
     pub id: String,
     /// Whether the client may also read the node's standalone patterns (stored texts outside any document). False for
     /// API keys and federation members.
-    pub reads_patterns: bool,
+    pub can_read_patterns: bool,
 }
 
 /// Size and embedder of a stored document.
@@ -106,10 +106,10 @@ pub fn split_into_chunks(text: &str, bytes_max: usize) -> Vec<&str> {
 
 fn first_chunk_end_offset(text: &str, bytes_max: usize) -> usize {
     let window = &text[..text.floor_char_boundary(bytes_max).max(text.ceil_char_boundary(1))];
-    let is_heading = |at: &usize| text[at + 2..].trim_start_matches('#').starts_with(' ');
-    let mut headings = window.match_indices("\n\n#").map(|(at, _)| at).filter(is_heading);
-    if let Some(at) = headings.find(|at| *at > bytes_max / 8) {
-        return at;
+    let is_heading = |offset: &usize| text[offset + 2..].trim_start_matches('#').starts_with(' ');
+    let mut headings = window.match_indices("\n\n#").map(|(offset, _)| offset).filter(is_heading);
+    if let Some(offset) = headings.find(|offset| *offset > bytes_max / 8) {
+        return offset;
     }
     if window.len() == text.len() {
         return text.len();
@@ -137,8 +137,8 @@ mod tests {
             for chunk in &chunks {
                 prop_assert!(!chunk.is_empty() && (chunk.len() <= bytes_max || chunk.chars().count() == 1));
             }
-            let visible = |text: &str| text.split_whitespace().collect::<String>();
-            prop_assert_eq!(visible(&chunks.concat()), visible(&text));
+            let strip_whitespace = |text: &str| text.split_whitespace().collect::<String>();
+            prop_assert_eq!(strip_whitespace(&chunks.concat()), strip_whitespace(&text));
         }
     }
 

@@ -12,33 +12,33 @@ use crate::pattern::{
 pub enum PatternError {
     /// The content is empty or too long.
     #[error("pattern content has {found} bytes; expected 1 to {CONTENT_BYTES_MAX}")]
-    Content {
+    ContentSize {
         /// Actual size, in bytes.
         found: usize,
     },
     /// Too many tags.
     #[error("the pattern has {found} tags; the limit is {TAGS_MAX}")]
-    Tags {
+    TooManyTags {
         /// Actual number of tags.
         found: usize,
     },
     /// A tag is empty, too long, or has control characters.
     #[error("a tag must have 1 to {TAG_CHARS_MAX} characters and no control characters")]
-    Tag,
+    InvalidTag,
     /// The source name is malformed.
     #[error(
         "pattern source must have 1 to {SOURCE_CHARS_MAX} characters from: letters, digits, . _ : -"
     )]
-    Source,
+    InvalidSource,
     /// The embedder's name or dimension is invalid.
     #[error(
         "embedder must have a name of 1 to {EMBEDDER_CHARS_MAX} characters and a dimension of 1 to \
          {DIMENSIONS_MAX}"
     )]
-    Embedder,
+    InvalidEmbedder,
     /// The embedding's dimension differs from its embedder's.
     #[error("embedding has {found} numbers, but its embedder has dimension {expected}")]
-    Dimension {
+    DimensionMismatch {
         /// Actual dimension.
         found: usize,
         /// Expected dimension.
@@ -46,13 +46,13 @@ pub enum PatternError {
     },
     /// An embedding component is not finite.
     #[error("embedding[{at}] is not a finite number")]
-    Number {
+    NotFinite {
         /// Index of the non-finite value in the embedding.
         at: usize,
     },
     /// The embedding is the zero vector and cannot be normalized.
     #[error("the embedding is the zero vector and cannot be normalized")]
-    Zero,
+    ZeroVector,
     /// Neither a text nor an embedding was given, or both.
     #[error(
         "specify either a text, or an embedding and the id of its embedding model, but not both"
@@ -60,19 +60,19 @@ pub enum PatternError {
     TextOrEmbedding,
     /// The result limit is out of range.
     #[error("the result limit must be 1 to {RECALL_MAX}")]
-    Limit,
+    InvalidLimit,
     /// The minimum similarity is out of range.
     #[error("min_similarity must be a number between -1 and 1")]
-    Similarity,
+    InvalidSimilarity,
     /// The stored patterns already use the maximum number of different embedding models.
     #[error("the stored patterns already use the maximum of {max} different embedding models")]
-    Embedders {
+    TooManyEmbedders {
         /// Maximum number of distinct embedding models.
         max: usize,
     },
     /// There is no such pattern.
     #[error("pattern not found: {0}")]
-    Unknown(PatternId),
+    NotFound(PatternId),
     /// Pattern memory is at capacity and no pattern can be evicted.
     #[error(
         "pattern memory is full and nothing can be evicted: {what} are pinned, proposed or elevated (accepted by consensus)"
@@ -95,31 +95,31 @@ pub enum PatternError {
     #[error(
         "the feedback's sequence number must be higher than {last}, the last one this signing key used for this pattern"
     )]
-    Stale {
+    StaleFeedback {
         /// Sequence number of the previous feedback that this key signed for the pattern.
         last: u64,
     },
     /// The pattern already has signed feedback from the maximum number of distinct signing keys.
     #[error("this pattern already has feedback from {max} signers, which is the limit")]
-    Signers {
+    TooManySigners {
         /// Maximum number of signers that may give feedback on one pattern.
         max: usize,
     },
     /// The feedback signature is invalid.
     #[error("the feedback's signature does not match the given public key")]
-    Signature,
+    InvalidSignature,
     /// The sequence number of a signed feedback is out of range.
     #[error("the feedback's sequence number must be a positive integer below 2^53")]
-    FeedbackNumber,
+    InvalidSequenceNumber,
     /// The pattern has too little confidence or signed feedback to be proposed for a consensus vote.
     #[error(
         "the pattern cannot be proposed yet: it has confidence {confidence} and {positives} positive ratings from \
          {signers} signing keys, but needs confidence {sure} and {least} positive ratings from {keys} keys",
         least = record::POSITIVES_MIN,
         keys = record::SIGNERS_MIN,
-        sure = Confidence::ELEVATION.value()
+        sure = Confidence::ELEVATION_MIN.value()
     )]
-    NoCandidate {
+    NotEligible {
         /// Current confidence score of the pattern, 0 to 1.
         confidence: f64,
         /// Number of positive ratings of the pattern that are signed.
@@ -129,7 +129,7 @@ pub enum PatternError {
     },
     /// Too many proposed patterns await a consensus decision.
     #[error("too many pattern proposals are waiting for a consensus decision; the limit is {max}")]
-    Waiting {
+    TooManyProposals {
         /// Maximum number of proposed patterns that may await a consensus decision.
         max: usize,
     },
@@ -167,25 +167,27 @@ impl PatternError {
     /// Name of the invalid request field.
     pub fn field(&self) -> Option<&'static str> {
         match self {
-            Self::Content { .. } => Some("content"),
-            Self::Tags { .. } | Self::Tag => Some("tags"),
-            Self::Source => Some("source"),
-            Self::Embedder | Self::Embedders { .. } => Some("embedder"),
-            Self::Dimension { .. } | Self::Number { .. } | Self::Zero => Some("embedding"),
-            Self::Limit => Some("limit"),
-            Self::Similarity => Some("min_similarity"),
-            Self::Signature => Some("signed.signature"),
-            Self::FeedbackNumber | Self::Stale { .. } => Some("signed.number"),
+            Self::ContentSize { .. } => Some("content"),
+            Self::TooManyTags { .. } | Self::InvalidTag => Some("tags"),
+            Self::InvalidSource => Some("source"),
+            Self::InvalidEmbedder | Self::TooManyEmbedders { .. } => Some("embedder"),
+            Self::DimensionMismatch { .. } | Self::NotFinite { .. } | Self::ZeroVector => {
+                Some("embedding")
+            }
+            Self::InvalidLimit => Some("limit"),
+            Self::InvalidSimilarity => Some("min_similarity"),
+            Self::InvalidSignature => Some("signed.signature"),
+            Self::InvalidSequenceNumber | Self::StaleFeedback { .. } => Some("signed.number"),
             Self::DocumentName => Some("name"),
             Self::TextOrEmbedding
             | Self::DocumentSize { .. }
             | Self::DocumentsFull { .. }
-            | Self::Unknown(_)
+            | Self::NotFound(_)
             | Self::Full { .. }
             | Self::TooLarge { .. }
-            | Self::Signers { .. }
-            | Self::NoCandidate { .. }
-            | Self::Waiting { .. }
+            | Self::TooManySigners { .. }
+            | Self::NotEligible { .. }
+            | Self::TooManyProposals { .. }
             | Self::Json(_) => None,
         }
     }
@@ -193,25 +195,29 @@ impl PatternError {
     /// Machine-readable error code, the same in every API.
     pub const fn code(&self) -> &'static str {
         match self {
-            Self::Content { .. } => "INVALID_CONTENT",
-            Self::Tags { .. } | Self::Tag => "INVALID_TAGS",
-            Self::Source => "INVALID_SOURCE",
-            Self::Embedder => "INVALID_EMBEDDER",
-            Self::Dimension { .. } | Self::Number { .. } | Self::Zero => "INVALID_EMBEDDING",
+            Self::ContentSize { .. } => "INVALID_CONTENT",
+            Self::TooManyTags { .. } | Self::InvalidTag => "INVALID_TAGS",
+            Self::InvalidSource => "INVALID_SOURCE",
+            Self::InvalidEmbedder => "INVALID_EMBEDDER",
+            Self::DimensionMismatch { .. } | Self::NotFinite { .. } | Self::ZeroVector => {
+                "INVALID_EMBEDDING"
+            }
             Self::TextOrEmbedding => "TEXT_OR_EMBEDDING",
-            Self::Limit | Self::Similarity | Self::FeedbackNumber => "OUT_OF_RANGE",
+            Self::InvalidLimit | Self::InvalidSimilarity | Self::InvalidSequenceNumber => {
+                "OUT_OF_RANGE"
+            }
             Self::TooLarge { .. } => "PATTERN_TOO_LARGE",
             Self::DocumentName | Self::DocumentSize { .. } => "INVALID_DOCUMENT",
             Self::DocumentsFull { .. } => "DOCUMENTS_FULL",
             Self::Json(_) => "INVALID_JSON",
-            Self::Signature => "FEEDBACK_SIGNATURE",
-            Self::Unknown(_) => "PATTERN_UNKNOWN",
-            Self::Embedders { .. } => "EMBEDDERS_FULL",
+            Self::InvalidSignature => "FEEDBACK_SIGNATURE",
+            Self::NotFound(_) => "PATTERN_UNKNOWN",
+            Self::TooManyEmbedders { .. } => "EMBEDDERS_FULL",
             Self::Full { .. } => "PATTERNS_FULL",
-            Self::Stale { .. } => "FEEDBACK_STALE",
-            Self::Signers { .. } => "SIGNERS_FULL",
-            Self::NoCandidate { .. } => "NOT_A_CANDIDATE",
-            Self::Waiting { .. } => "PROPOSALS_WAITING",
+            Self::StaleFeedback { .. } => "FEEDBACK_STALE",
+            Self::TooManySigners { .. } => "SIGNERS_FULL",
+            Self::NotEligible { .. } => "NOT_A_CANDIDATE",
+            Self::TooManyProposals { .. } => "PROPOSALS_WAITING",
         }
     }
 }

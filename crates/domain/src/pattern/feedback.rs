@@ -17,14 +17,14 @@ pub const TYPE: &str = "bizra-pattern-feedback-v1";
 /// Returns the bytes that a client signs, with [`SignaturePurpose::Feedback`], to upvote or downvote a stored pattern.
 ///
 /// # Errors
-/// [`PatternError::FeedbackNumber`] if `sequence_number` is zero or not exactly representable in JSON.
+/// [`PatternError::InvalidSequenceNumber`] if `sequence_number` is zero or not exactly representable in JSON.
 pub fn feedback_signing_bytes(
     pattern: PatternId,
     is_positive: bool,
     sequence_number: u64,
 ) -> Result<Vec<u8>, PatternError> {
     if !(1..=INTEGER_MAX.unsigned_abs()).contains(&sequence_number) {
-        return Err(PatternError::FeedbackNumber);
+        return Err(PatternError::InvalidSequenceNumber);
     }
     Ok(json::to_canonical_bytes(&json!({
         "type": TYPE,
@@ -51,7 +51,7 @@ impl PatternFeedback {
     /// Verifies feedback signed by `key`.
     ///
     /// # Errors
-    /// [`PatternError::Signature`] for an invalid signature, [`PatternError::FeedbackNumber`] for an invalid number.
+    /// [`PatternError::InvalidSignature`] for an invalid signature, [`PatternError::InvalidSequenceNumber`] for an invalid number.
     pub fn verify_signed(
         pattern: PatternId,
         is_positive: bool,
@@ -61,7 +61,7 @@ impl PatternFeedback {
     ) -> Result<Self, PatternError> {
         let statement = feedback_signing_bytes(pattern, is_positive, sequence_number)?;
         let verified = key.verify(SignaturePurpose::Feedback, &statement, signature);
-        verified.map_err(|_| PatternError::Signature)?;
+        verified.map_err(|_| PatternError::InvalidSignature)?;
         Ok(Self { is_positive, signer: Some((key, sequence_number)) })
     }
 
@@ -85,42 +85,45 @@ mod tests {
     const ID: PatternId = PatternId([7; 16]);
 
     #[test]
-    fn a_feedback_is_its_signers_for_one_pattern_one_verdict_and_one_number() {
+    fn signature_binds_key_pattern_rating_and_sequence_number() {
         let key = NodeKey::from_secret(&[1; 32]);
         let signed =
             key.sign(SignaturePurpose::Feedback, &feedback_signing_bytes(ID, true, 1).unwrap());
-        let opinion = |pattern, is_positive, number, key| {
+        let verify = |pattern, is_positive, number, key| {
             PatternFeedback::verify_signed(pattern, is_positive, number, key, &signed.signature)
         };
-        let own = *key.public_key();
-        assert_eq!(opinion(ID, true, 1, own).unwrap().signer_and_sequence_number(), Some((own, 1)));
+        let signer = *key.public_key();
+        assert_eq!(
+            verify(ID, true, 1, signer).unwrap().signer_and_sequence_number(),
+            Some((signer, 1))
+        );
         let other = *NodeKey::from_secret(&[2; 32]).public_key();
-        for changed in [
-            opinion(PatternId([8; 16]), true, 1, own),
-            opinion(ID, false, 1, own),
-            opinion(ID, true, 2, own),
-            opinion(ID, true, 1, other),
+        for tampered in [
+            verify(PatternId([8; 16]), true, 1, signer),
+            verify(ID, false, 1, signer),
+            verify(ID, true, 2, signer),
+            verify(ID, true, 1, other),
         ] {
-            assert_eq!(changed, Err(PatternError::Signature));
+            assert_eq!(tampered, Err(PatternError::InvalidSignature));
         }
-        assert_eq!(opinion(ID, true, 0, own), Err(PatternError::FeedbackNumber));
-        assert_eq!(opinion(ID, true, 1 << 53, own), Err(PatternError::FeedbackNumber));
+        assert_eq!(verify(ID, true, 0, signer), Err(PatternError::InvalidSequenceNumber));
+        assert_eq!(verify(ID, true, 1 << 53, signer), Err(PatternError::InvalidSequenceNumber));
     }
 
     #[test]
-    fn a_signed_message_is_no_feedback() {
+    fn signature_for_another_purpose_is_rejected() {
         let key = NodeKey::from_secret(&[1; 32]);
         let statement = feedback_signing_bytes(ID, true, 1).unwrap();
-        for key_use in [
+        for purpose in [
             SignaturePurpose::Message,
             SignaturePurpose::Proposal,
             SignaturePurpose::Vote,
             SignaturePurpose::Approval,
         ] {
-            let signed = key.sign(key_use, &statement);
-            let opinion =
+            let signed = key.sign(purpose, &statement);
+            let result =
                 PatternFeedback::verify_signed(ID, true, 1, *key.public_key(), &signed.signature);
-            assert_eq!(opinion, Err(PatternError::Signature), "{key_use:?}");
+            assert_eq!(result, Err(PatternError::InvalidSignature), "{purpose:?}");
         }
     }
 }

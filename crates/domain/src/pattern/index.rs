@@ -14,7 +14,9 @@ use std::sync::Arc;
 
 use crate::pattern::Pattern;
 pub use crate::pattern::index::search::{SearchHit, VectorSearchParams};
-use crate::pattern::quantise::{HEAD, RowQuantizationParams, quantize_row, simd_padded_dimension};
+use crate::pattern::quantise::{
+    PREFIX_LEN, RowQuantizationParams, quantize_row, simd_padded_dimension,
+};
 
 /// Number of vectors per segment of the index. A segment (2 MB at 384 dimensions) is small enough to copy quickly on a
 /// write, and large enough to scan efficiently. Smaller in tests, so that they cross segment boundaries.
@@ -32,19 +34,19 @@ pub struct VectorIndex {
 /// `Arc`.
 #[derive(Clone, Debug, Default)]
 struct VectorIndexSegment {
-    block: Arc<SegmentVectors>,
+    vectors: Arc<SegmentVectors>,
     patterns: Arc<Vec<Arc<Pattern>>>,
 }
 
 /// Embedding vectors of one segment of the index, as `f32` and quantized to int8.
 #[derive(Clone, Debug, Default)]
 struct SegmentVectors {
-    units: Vec<f32>,
+    unit_vectors: Vec<f32>,
     codes: Vec<i8>,
-    /// The first [`HEAD`] int8 components of every vector, stored contiguously so that a near-duplicate search can scan
+    /// The first [`PREFIX_LEN`] int8 components of every vector, stored contiguously so that a near-duplicate search can scan
     /// them quickly.
-    heads: Vec<i8>,
-    scales: Vec<RowQuantizationParams>,
+    prefixes: Vec<i8>,
+    row_params: Vec<RowQuantizationParams>,
 }
 
 /// A row removed from an index.
@@ -53,7 +55,7 @@ pub struct RemovedIndexRow {
     /// Pattern that the removed row held.
     pub pattern: Arc<Pattern>,
     /// L2-normalized embedding of the removed pattern.
-    pub unit: Arc<[f32]>,
+    pub unit_vector: Arc<[f32]>,
     /// The pattern that was moved from the last row to fill the gap; `None` if the removed row was the last.
     pub moved: Option<Arc<Pattern>>,
 }
@@ -82,8 +84,9 @@ impl VectorIndex {
     /// Memory used by the vectors and their int8 copies, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         let width = simd_padded_dimension(self.dimension);
-        let row = 4 * self.dimension + width + width.min(HEAD) + size_of::<RowQuantizationParams>();
-        self.len as u64 * row as u64
+        let row_bytes =
+            4 * self.dimension + width + width.min(PREFIX_LEN) + size_of::<RowQuantizationParams>();
+        self.len as u64 * row_bytes as u64
     }
 
     /// Iterates over all patterns in the index, in row order.
@@ -99,7 +102,11 @@ impl VectorIndex {
     /// Returns the L2-normalized embedding at position `row` of the index.
     pub fn unit_vector(&self, row: usize) -> Option<&[f32]> {
         let start = (row % SEGMENT_ROWS) * self.dimension;
-        self.segments.get(row / SEGMENT_ROWS)?.block.units.get(start..start + self.dimension)
+        self.segments
+            .get(row / SEGMENT_ROWS)?
+            .vectors
+            .unit_vectors
+            .get(start..start + self.dimension)
     }
 
     /// Appends a pattern with its unit vector and returns its row; `None` if the dimension is wrong.
@@ -111,13 +118,13 @@ impl VectorIndex {
             self.segments.push(VectorIndexSegment::default());
         }
         let segment = self.segments.last_mut()?;
-        let block = Arc::make_mut(&mut segment.block);
-        let start = block.codes.len();
-        let mark = quantize_row(unit_vector, &mut block.codes);
-        let row = &block.codes[start..];
-        block.heads.extend_from_slice(&row[..row.len().min(HEAD)]);
-        block.units.extend_from_slice(unit_vector);
-        block.scales.push(mark);
+        let vectors = Arc::make_mut(&mut segment.vectors);
+        let start = vectors.codes.len();
+        let params = quantize_row(unit_vector, &mut vectors.codes);
+        let row = &vectors.codes[start..];
+        vectors.prefixes.extend_from_slice(&row[..row.len().min(PREFIX_LEN)]);
+        vectors.unit_vectors.extend_from_slice(unit_vector);
+        vectors.row_params.push(params);
         Arc::make_mut(&mut segment.patterns).push(pattern);
         self.len += 1;
         Some(self.len - 1)
@@ -126,38 +133,42 @@ impl VectorIndex {
     /// Replaces the pattern in a row, keeping the vector. Returns the old pattern.
     pub fn replace(&mut self, row: usize, pattern: Arc<Pattern>) -> Option<Arc<Pattern>> {
         let segment = self.segments.get_mut(row / SEGMENT_ROWS)?;
-        let place = Arc::make_mut(&mut segment.patterns).get_mut(row % SEGMENT_ROWS)?;
-        Some(std::mem::replace(place, pattern))
+        let slot = Arc::make_mut(&mut segment.patterns).get_mut(row % SEGMENT_ROWS)?;
+        Some(std::mem::replace(slot, pattern))
     }
 
     /// Removes a row and moves the last row into its place.
     pub fn swap_remove(&mut self, row: usize) -> Option<RemovedIndexRow> {
         let pattern = Arc::clone(self.pattern(row)?);
-        let unit: Arc<[f32]> = self.unit_vector(row)?.into();
+        let unit_vector: Arc<[f32]> = self.unit_vector(row)?.into();
         let last = self.len - 1;
         let moved = self.take_last()?;
         if row != last {
             let segment = self.segments.get_mut(row / SEGMENT_ROWS)?;
-            Arc::make_mut(&mut segment.block).overwrite_row(row % SEGMENT_ROWS, &moved);
+            Arc::make_mut(&mut segment.vectors).overwrite_row(row % SEGMENT_ROWS, &moved);
             self.replace(row, Arc::clone(&moved.pattern));
         }
         self.len = last;
-        Some(RemovedIndexRow { pattern, unit, moved: (row != last).then_some(moved.pattern) })
+        Some(RemovedIndexRow {
+            pattern,
+            unit_vector,
+            moved: (row != last).then_some(moved.pattern),
+        })
     }
 
     fn take_last(&mut self) -> Option<OwnedVectorIndexEntry> {
         let segment = self.segments.last_mut()?;
-        let block = Arc::make_mut(&mut segment.block);
-        let mark = block.scales.pop()?;
-        let row = block.scales.len();
-        let units = block.units.split_off(row * self.dimension);
-        let codes = block.codes.split_off(row * simd_padded_dimension(self.dimension));
-        block.heads.truncate(row * simd_padded_dimension(self.dimension).min(HEAD));
+        let vectors = Arc::make_mut(&mut segment.vectors);
+        let params = vectors.row_params.pop()?;
+        let row = vectors.row_params.len();
+        let unit_vector = vectors.unit_vectors.split_off(row * self.dimension);
+        let codes = vectors.codes.split_off(row * simd_padded_dimension(self.dimension));
+        vectors.prefixes.truncate(row * simd_padded_dimension(self.dimension).min(PREFIX_LEN));
         let pattern = Arc::make_mut(&mut segment.patterns).pop()?;
         if row == 0 {
             self.segments.pop();
         }
-        Some(OwnedVectorIndexEntry { pattern, units, codes, mark })
+        Some(OwnedVectorIndexEntry { pattern, unit_vector, codes, params })
     }
 }
 
@@ -165,19 +176,21 @@ impl VectorIndex {
 #[derive(Debug)]
 struct OwnedVectorIndexEntry {
     pattern: Arc<Pattern>,
-    units: Vec<f32>,
+    unit_vector: Vec<f32>,
     codes: Vec<i8>,
-    mark: RowQuantizationParams,
+    params: RowQuantizationParams,
 }
 
 impl SegmentVectors {
     fn overwrite_row(&mut self, row: usize, entry: &OwnedVectorIndexEntry) {
-        let (units, codes) = (entry.units.len(), entry.codes.len());
-        self.units[row * units..(row + 1) * units].copy_from_slice(&entry.units);
-        self.codes[row * codes..(row + 1) * codes].copy_from_slice(&entry.codes);
-        let head = codes.min(HEAD);
-        self.heads[row * head..(row + 1) * head].copy_from_slice(&entry.codes[..head]);
-        self.scales[row] = entry.mark;
+        let (dimension, width) = (entry.unit_vector.len(), entry.codes.len());
+        self.unit_vectors[row * dimension..(row + 1) * dimension]
+            .copy_from_slice(&entry.unit_vector);
+        self.codes[row * width..(row + 1) * width].copy_from_slice(&entry.codes);
+        let prefix_len = width.min(PREFIX_LEN);
+        self.prefixes[row * prefix_len..(row + 1) * prefix_len]
+            .copy_from_slice(&entry.codes[..prefix_len]);
+        self.row_params[row] = entry.params;
     }
 }
 

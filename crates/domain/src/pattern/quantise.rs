@@ -9,10 +9,10 @@
 pub(super) const LANES: usize = 32;
 
 /// Number of leading vector components that a near-duplicate search compares first, which rules out most rows.
-pub(super) const HEAD: usize = 64;
+pub(super) const PREFIX_LEN: usize = 64;
 
 /// Generous bound on the `f32` rounding error in a dot product of unit vectors.
-pub(super) const ROUNDING: f32 = 1e-5;
+pub(super) const ROUNDING_ERROR_MAX: f32 = 1e-5;
 
 /// Parameters of the int8 quantization of one embedding vector (a row of the vector index).
 #[derive(Clone, Copy, Debug)]
@@ -21,8 +21,8 @@ pub(super) struct RowQuantizationParams {
     pub(super) scale: f32,
     /// L2 norm of the quantization residual.
     pub(super) error: f32,
-    /// Squared norm of the first [`HEAD`] dequantized components.
-    pub(super) head: f32,
+    /// Squared norm of the first [`PREFIX_LEN`] dequantized components.
+    pub(super) prefix_norm_squared: f32,
 }
 
 /// Rounds a vector dimension up to a multiple of the SIMD lane count.
@@ -42,9 +42,11 @@ pub(super) fn quantize_row(
     quantized_rows.extend(unit_vector.iter().map(|number| libm::roundf(number / scale) as i8));
     quantized_rows.resize(start + simd_padded_dimension(unit_vector.len()), 0);
     let row = &quantized_rows[start..];
-    let left = unit_vector.iter().zip(row).map(|(number, code)| number - scale * f32::from(*code));
-    let head = row.iter().take(HEAD).map(|code| (scale * f32::from(*code)).powi(2)).sum();
-    RowQuantizationParams { scale, error: l2_norm(left), head }
+    let residual =
+        unit_vector.iter().zip(row).map(|(number, code)| number - scale * f32::from(*code));
+    let prefix_norm_squared =
+        row.iter().take(PREFIX_LEN).map(|code| (scale * f32::from(*code)).powi(2)).sum();
+    RowQuantizationParams { scale, error: l2_norm(residual), prefix_norm_squared }
 }
 
 /// Query vector quantized to `i16`, at the finest scale at which dot products still fit in an `i32`.
@@ -53,7 +55,7 @@ pub(super) struct QuantizedQuery {
     pub(super) codes: Vec<i16>,
     scale: f32,
     error: f32,
-    head: f32,
+    prefix_norm_squared: f32,
 }
 
 impl QuantizedQuery {
@@ -65,21 +67,22 @@ impl QuantizedQuery {
     )]
     pub(super) fn new(unit_vector: &[f32]) -> Self {
         let width = simd_padded_dimension(unit_vector.len());
-        let finest = (i32::MAX as usize / (127 * width.max(1))).min(i16::MAX as usize);
+        let code_max = (i32::MAX as usize / (127 * width.max(1))).min(i16::MAX as usize);
         let largest = unit_vector.iter().fold(0.0_f32, |largest, number| largest.max(number.abs()));
-        let scale = largest / finest as f32;
+        let scale = largest / code_max as f32;
         let mut codes: Vec<i16> =
             unit_vector.iter().map(|number| libm::roundf(number / scale) as i16).collect();
         codes.resize(width, 0);
-        let left =
+        let residual =
             unit_vector.iter().zip(&codes).map(|(number, code)| number - scale * f32::from(*code));
-        let error = l2_norm(left);
-        let head = unit_vector.iter().take(HEAD).map(|number| number * number).sum();
-        Self { codes, scale, error, head }
+        let error = l2_norm(residual);
+        let prefix_norm_squared =
+            unit_vector.iter().take(PREFIX_LEN).map(|number| number * number).sum();
+        Self { codes, scale, error, prefix_norm_squared }
     }
 
     /// Converts the integer dot product of this query and a quantized vector to an approximate cosine similarity.
-    #[expect(clippy::cast_precision_loss, reason = "the bound has room for it")]
+    #[expect(clippy::cast_precision_loss, reason = "covered by the error bound")]
     pub(super) fn dequantize_dot_product(
         &self,
         integer_dot: i32,
@@ -90,7 +93,7 @@ impl QuantizedQuery {
 
     /// Bound on the absolute error of [`QuantizedQuery::dequantize_dot_product`].
     pub(super) fn error_bound(&self, row_params: &RowQuantizationParams) -> f32 {
-        row_params.error + self.error * (1.0 + row_params.error) + ROUNDING
+        row_params.error + self.error * (1.0 + row_params.error) + ROUNDING_ERROR_MAX
     }
 
     /// Whether a stored vector may be within `distance` of the query, judging only by its leading dimensions, which
@@ -101,10 +104,10 @@ impl QuantizedQuery {
         prefix_dot_product: i32,
         row_params: &RowQuantizationParams,
     ) -> bool {
-        let squared = self.head + row_params.head
+        let squared = self.prefix_norm_squared + row_params.prefix_norm_squared
             - 2.0 * self.dequantize_dot_product(prefix_dot_product, row_params);
-        let reach = distance + self.error_bound(row_params);
-        squared <= reach * reach + ROUNDING
+        let radius = distance + self.error_bound(row_params);
+        squared <= radius * radius + ROUNDING_ERROR_MAX
     }
 }
 
@@ -121,12 +124,12 @@ pub(super) fn quantized_dot(row: &[i8], query: &[i16]) -> i32 {
 /// Dot product with a fixed summation order, so that the result is the same on every CPU.
 #[inline(always)]
 pub(super) fn dot(a: &[f32], b: &[f32]) -> f32 {
-    const PARTS: usize = 16;
-    let mut sums = [0.0_f32; PARTS];
-    let (a_parts, b_parts) = (a.chunks_exact(PARTS), b.chunks_exact(PARTS));
-    let rest = a_parts.remainder().iter().zip(b_parts.remainder());
+    const ACCUMULATORS: usize = 16;
+    let mut sums = [0.0_f32; ACCUMULATORS];
+    let (a_chunks, b_chunks) = (a.chunks_exact(ACCUMULATORS), b.chunks_exact(ACCUMULATORS));
+    let rest = a_chunks.remainder().iter().zip(b_chunks.remainder());
     let rest: f32 = rest.map(|(a, b)| a * b).sum();
-    for (a, b) in a_parts.zip(b_parts) {
+    for (a, b) in a_chunks.zip(b_chunks) {
         for ((sum, a), b) in sums.iter_mut().zip(a).zip(b) {
             *sum += a * b;
         }
@@ -137,8 +140,8 @@ pub(super) fn dot(a: &[f32], b: &[f32]) -> f32 {
 fn l2_norm(numbers: impl Iterator<Item = f32>) -> f32 {
     let squares: f64 = numbers.map(|number| f64::from(number) * f64::from(number)).sum();
     #[expect(clippy::cast_possible_truncation, reason = "rounding is in the bound")]
-    let length = libm::sqrt(squares) as f32;
-    length
+    let norm = libm::sqrt(squares) as f32;
+    norm
 }
 
 #[cfg(test)]
@@ -147,44 +150,48 @@ mod tests {
 
     use super::*;
 
-    fn unit(numbers: &[f32]) -> Option<Vec<f32>> {
-        let length = l2_norm(numbers.iter().copied());
-        (length > 1e-3).then(|| numbers.iter().map(|number| number / length).collect())
+    fn normalize(numbers: &[f32]) -> Option<Vec<f32>> {
+        let norm = l2_norm(numbers.iter().copied());
+        (norm > 1e-3).then(|| numbers.iter().map(|number| number / norm).collect())
     }
 
     proptest! {
         #[test]
-        fn the_bound_holds(
+        fn quantization_error_is_within_the_bound(
             (a, b) in (1_usize..300).prop_flat_map(|len| {
                 let numbers = || proptest::collection::vec(-1.0_f32..1.0, len);
                 (numbers(), numbers())
             })
         ) {
-            let (Some(a), Some(b)) = (unit(&a), unit(&b)) else { return Ok(()) };
+            let (Some(a), Some(b)) = (normalize(&a), normalize(&b)) else { return Ok(()) };
             let mut codes = Vec::new();
-            let mark = quantize_row(&a, &mut codes);
-            let probe = QuantizedQuery::new(&b);
-            let found = probe.dequantize_dot_product(quantized_dot(&codes, &probe.codes), &mark);
+            let row_params = quantize_row(&a, &mut codes);
+            let query = QuantizedQuery::new(&b);
+            let approximate = query.dequantize_dot_product(quantized_dot(&codes, &query.codes), &row_params);
             let exact: f64 = a.iter().zip(&b).map(|(a, b)| f64::from(*a) * f64::from(*b)).sum();
-            prop_assert!((f64::from(found) - exact).abs() <= f64::from(probe.error_bound(&mark)));
-            prop_assert!((f64::from(dot(&a, &b)) - exact).abs() <= f64::from(ROUNDING));
+            prop_assert!((f64::from(approximate) - exact).abs() <= f64::from(query.error_bound(&row_params)));
+            prop_assert!((f64::from(dot(&a, &b)) - exact).abs() <= f64::from(ROUNDING_ERROR_MAX));
             // The prefix test never excludes a row that is within the distance.
-            let apart = libm::sqrt((2.0 - 2.0 * exact).max(0.0)) as f32;
-            let head = quantized_dot(&codes[..codes.len().min(HEAD)], &probe.codes);
-            prop_assert!(probe.row_may_be_within_distance(apart, head, &mark));
+            let distance = libm::sqrt((2.0 - 2.0 * exact).max(0.0)) as f32;
+            let prefix_dot = quantized_dot(&codes[..codes.len().min(PREFIX_LEN)], &query.codes);
+            prop_assert!(query.row_may_be_within_distance(distance, prefix_dot, &row_params));
         }
     }
 
     #[test]
-    fn the_longest_row_of_the_largest_numbers_does_not_overflow() {
+    fn worst_case_dot_product_does_not_overflow() {
         for dimension in [1, 31, 384, 4096] {
             let numbers = vec![1.0; dimension];
-            let unit = unit(&numbers).unwrap();
+            let unit = normalize(&numbers).unwrap();
             let mut codes = Vec::new();
-            let mark = quantize_row(&unit, &mut codes);
-            let probe = QuantizedQuery::new(&unit);
-            let product = probe.dequantize_dot_product(quantized_dot(&codes, &probe.codes), &mark);
-            assert!((product - 1.0).abs() <= probe.error_bound(&mark), "{dimension}: {product}");
+            let row_params = quantize_row(&unit, &mut codes);
+            let query = QuantizedQuery::new(&unit);
+            let product =
+                query.dequantize_dot_product(quantized_dot(&codes, &query.codes), &row_params);
+            assert!(
+                (product - 1.0).abs() <= query.error_bound(&row_params),
+                "{dimension}: {product}"
+            );
         }
     }
 }

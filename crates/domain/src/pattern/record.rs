@@ -23,7 +23,7 @@ pub const SIGNERS_MIN: usize = 3;
 pub const SIGNERS_MAX: usize = 32;
 
 /// Maximum number of submitters remembered per pattern, to recognize repeated submissions. The oldest is dropped first.
-pub const OBSERVATIONS_MAX: usize = 64;
+pub const SUBMISSIONS_MAX: usize = 64;
 
 /// Fixed overhead per pattern besides its content and embedding, in bytes.
 const OVERHEAD_BYTES: u64 = 512;
@@ -34,7 +34,7 @@ pub struct PerSignerFeedbackSummary {
     /// Public key of the signer.
     pub key: PublicKey,
     /// Sequence number of the key's last feedback.
-    pub last: u64,
+    pub last_sequence: u64,
     /// Whether the last feedback was positive.
     pub is_last_positive: bool,
     /// Number of positive feedbacks from this key.
@@ -68,7 +68,7 @@ pub struct Pattern {
     /// Digest of the content, tags and embedder.
     pub id: PatternId,
     /// Sequence number among the patterns that this node has learned, from 1.
-    pub number: u64,
+    pub sequence: u64,
     /// The embedder that produced the vector.
     pub embedder: Arc<EmbedderId>,
     /// Topic tags.
@@ -85,7 +85,7 @@ pub struct Pattern {
     pub uses: u64,
     /// Number of clients or agents that submitted the pattern; at least 1. In data from earlier versions of the node,
     /// it includes submissions of similar texts.
-    pub evidence: u64,
+    pub submitter_count: u64,
     /// Confidence in the pattern at the time of its last use, before any decay since.
     pub confidence: Confidence,
     /// Number of positive feedbacks.
@@ -99,9 +99,9 @@ pub struct Pattern {
     /// The consensus decision that accepted (elevated) the pattern, if any.
     pub elevation: Option<PatternConsensusAcceptance>,
     /// Id of the pending consensus proposal for this pattern, if any.
-    pub proposed: Option<ProposalId>,
+    pub pending_proposal: Option<ProposalId>,
     /// Ids of the pattern's recent submissions, one per source, oldest first. Used for deduplication.
-    pub observations: Vec<PatternSubmissionId>,
+    pub submissions: Vec<PatternSubmissionId>,
     /// The private document that the pattern is a chunk of, if any.
     pub document: Option<Arc<DocumentId>>,
 }
@@ -126,14 +126,14 @@ impl Pattern {
 
     /// Whether the pattern is exempt from eviction: pinned, proposed to consensus, or accepted by it.
     pub fn is_exempt_from_eviction(&self) -> bool {
-        self.is_pinned || self.elevation.is_some() || self.proposed.is_some()
+        self.is_pinned || self.elevation.is_some() || self.pending_proposal.is_some()
     }
 
     /// Returns the number of signed upvotes on the pattern, and the number of distinct keys that signed them.
     pub fn signed_upvote_and_signer_counts(&self) -> (u64, usize) {
-        let positive = self.signers.iter().filter(|signer| signer.positives > 0);
-        let sum = positive.clone().fold(0_u64, |sum, it| sum.saturating_add(it.positives));
-        (sum, positive.count())
+        let upvoters = self.signers.iter().filter(|signer| signer.positives > 0);
+        let sum = upvoters.clone().fold(0_u64, |sum, it| sum.saturating_add(it.positives));
+        (sum, upvoters.count())
     }
 
     /// Whether the pattern qualifies to be proposed to consensus at `now_ms`, and has not been accepted yet.
@@ -144,17 +144,17 @@ impl Pattern {
     /// Checks that confidence and signed feedback qualify the pattern for a proposal at `now_ms`.
     ///
     /// # Errors
-    /// [`PatternError::NoCandidate`] with the current values.
+    /// [`PatternError::NotEligible`] with the current values.
     pub fn check_eligible_for_proposal(&self, now_ms: i64) -> Result<(), PatternError> {
         let confidence = self.confidence_at(now_ms);
         let (positives, signers) = self.signed_upvote_and_signer_counts();
-        let is_candidate = confidence >= Confidence::ELEVATION
+        let is_candidate = confidence >= Confidence::ELEVATION_MIN
             && positives >= POSITIVES_MIN
             && signers >= SIGNERS_MIN;
         if is_candidate {
             return Ok(());
         }
-        Err(PatternError::NoCandidate { confidence: confidence.value(), positives, signers })
+        Err(PatternError::NotEligible { confidence: confidence.value(), positives, signers })
     }
 
     /// Records that the pattern was used `use_count` times, last at `at_ms`, and stores its confidence as decayed up to
@@ -178,9 +178,9 @@ impl Pattern {
     /// # Errors
     /// A human-readable message if the bytes are not a valid pattern.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, String> {
-        let kept: StoredPattern =
+        let stored: StoredPattern =
             rmp_serde::from_slice(bytes).map_err(|error| error.to_string())?;
-        kept.try_into()
+        stored.try_into()
     }
 }
 
@@ -215,34 +215,34 @@ struct StoredPattern {
 }
 
 impl From<&Pattern> for StoredPattern {
-    fn from(it: &Pattern) -> Self {
-        let EmbedderId { name, version, dimension } = &*it.embedder;
-        let signer = |it: &PerSignerFeedbackSummary| {
-            (*it.key.as_bytes(), it.last, it.is_last_positive, it.positives)
+    fn from(pattern: &Pattern) -> Self {
+        let EmbedderId { name, version, dimension } = &*pattern.embedder;
+        let encode_signer = |it: &PerSignerFeedbackSummary| {
+            (*it.key.as_bytes(), it.last_sequence, it.is_last_positive, it.positives)
         };
-        let elevation =
+        let encode_elevation =
             |it: &PatternConsensusAcceptance| (it.proposal.0, it.height, it.validators, it.at_ms);
         Self {
-            id: it.id.0,
-            number: it.number,
+            id: pattern.id.0,
+            number: pattern.sequence,
             // At most 4096.
             embedder: (name.clone(), *version, u32::try_from(*dimension).unwrap_or(u32::MAX)),
-            tags: it.tags.iter().map(str::to_owned).collect(),
-            source: it.source.as_str().to_owned(),
-            content_bytes: it.content_bytes,
-            learned_at_ms: it.learned_at_ms,
-            used_at_ms: it.used_at_ms,
-            uses: it.uses,
-            evidence: it.evidence,
-            confidence: it.confidence.millionths(),
-            positives: it.positives,
-            negatives: it.negatives,
-            signers: it.signers.iter().map(signer).collect(),
-            pinned: it.is_pinned,
-            elevation: it.elevation.as_ref().map(elevation),
-            proposed: it.proposed.map(|proposal| proposal.0),
-            observations: it.observations.iter().map(|it| it.0).collect(),
-            document: it.document.as_deref().cloned(),
+            tags: pattern.tags.iter().map(str::to_owned).collect(),
+            source: pattern.source.as_str().to_owned(),
+            content_bytes: pattern.content_bytes,
+            learned_at_ms: pattern.learned_at_ms,
+            used_at_ms: pattern.used_at_ms,
+            uses: pattern.uses,
+            evidence: pattern.submitter_count,
+            confidence: pattern.confidence.millionths(),
+            positives: pattern.positives,
+            negatives: pattern.negatives,
+            signers: pattern.signers.iter().map(encode_signer).collect(),
+            pinned: pattern.is_pinned,
+            elevation: pattern.elevation.as_ref().map(encode_elevation),
+            proposed: pattern.pending_proposal.map(|proposal| proposal.0),
+            observations: pattern.submissions.iter().map(|it| it.0).collect(),
+            document: pattern.document.as_deref().cloned(),
         }
     }
 }
@@ -251,28 +251,34 @@ impl TryFrom<StoredPattern> for Pattern {
     type Error = String;
 
     fn try_from(stored: StoredPattern) -> Result<Self, String> {
-        let text = |error: PatternError| error.to_string();
+        let to_message = |error: PatternError| error.to_string();
         let (name, version, dimension) = stored.embedder;
         let dimension = usize::try_from(dimension).map_err(|error| error.to_string())?;
-        let signer = |(key, last, is_last_positive, positives): ([u8; 32], u64, bool, u64)| {
-            let key = PublicKey::from_bytes(&key).map_err(|error| error.to_string())?;
-            Ok::<_, String>(PerSignerFeedbackSummary { key, last, is_last_positive, positives })
-        };
+        let decode_signer =
+            |(key, last_sequence, is_last_positive, positives): ([u8; 32], u64, bool, u64)| {
+                let key = PublicKey::from_bytes(&key).map_err(|error| error.to_string())?;
+                Ok::<_, String>(PerSignerFeedbackSummary {
+                    key,
+                    last_sequence,
+                    is_last_positive,
+                    positives,
+                })
+            };
         Ok(Self {
             id: PatternId(stored.id),
-            number: stored.number,
+            sequence: stored.number,
             embedder: Arc::new(EmbedderId { name, version, dimension }),
-            tags: PatternTags::new(stored.tags).map_err(text)?,
-            source: PatternSubmitterName::new(&stored.source).map_err(text)?,
+            tags: PatternTags::new(stored.tags).map_err(to_message)?,
+            source: PatternSubmitterName::new(&stored.source).map_err(to_message)?,
             content_bytes: stored.content_bytes,
             learned_at_ms: stored.learned_at_ms,
             used_at_ms: stored.used_at_ms,
             uses: stored.uses,
-            evidence: stored.evidence,
+            submitter_count: stored.evidence,
             confidence: Confidence::from_millionths(stored.confidence),
             positives: stored.positives,
             negatives: stored.negatives,
-            signers: stored.signers.into_iter().map(signer).collect::<Result<_, _>>()?,
+            signers: stored.signers.into_iter().map(decode_signer).collect::<Result<_, _>>()?,
             is_pinned: stored.pinned,
             elevation: stored.elevation.map(|(proposal, height, validators, at_ms)| {
                 PatternConsensusAcceptance {
@@ -282,8 +288,8 @@ impl TryFrom<StoredPattern> for Pattern {
                     at_ms,
                 }
             }),
-            proposed: stored.proposed.map(ProposalId),
-            observations: stored.observations.into_iter().map(PatternSubmissionId).collect(),
+            pending_proposal: stored.proposed.map(ProposalId),
+            submissions: stored.observations.into_iter().map(PatternSubmissionId).collect(),
             document: stored.document.map(Arc::new),
         })
     }

@@ -1,8 +1,8 @@
 //! Sources: recalled patterns that are added to a chat, for the model to cite. See ADR 0026.
 //!
-//! A source goes in front of the user message that recalled it. Clients resend the history without it, so the node
-//! remembers where each source stood and puts it back. Every prompt then extends the previous one, which keeps the prompt
-//! cache valid.
+//! Each source is inserted before the user message that it was retrieved for. Clients resend the history without the
+//! sources, so the node remembers their positions and reinserts them. Every prompt then extends the previous one, which
+//! keeps the prompt cache valid.
 
 use std::num::NonZeroUsize;
 
@@ -80,7 +80,7 @@ pub struct RetrievalQuery {
     pub text: String,
     /// One cache key per user message: the hash of the account and of all user messages up to that one. Other messages
     /// are left out, because clients edit them, for example by dropping reasoning.
-    turns: Vec<blake3::Hash>,
+    turn_keys: Vec<blake3::Hash>,
     /// Whether the last message is the user's, rather than a tool result or the start of an answer.
     is_new_turn: bool,
     /// Maximum total size of the retrieved passages in the prompt, in estimated tokens.
@@ -95,23 +95,24 @@ impl RetrievalQuery {
         account: &MemoryAccessScope,
         context_tokens: Option<usize>,
     ) -> Option<Self> {
-        let (mut hash, mut turns, mut last) =
+        let (mut hash, mut turn_keys, mut last_message) =
             (blake3::hash(account.id.as_bytes()), Vec::new(), None);
         for message in request.messages().filter(|it| it.role == Role::User) {
             hash = blake3::keyed_hash(hash.as_bytes(), message.text.as_bytes());
-            turns.push(hash);
-            last = Some(message.text.trim());
+            turn_keys.push(hash);
+            last_message = Some(message.text.trim());
         }
-        let last = last?;
+        let last_message = last_message?;
         let context = context_tokens.unwrap_or(CONTEXT_TOKENS_DEFAULT);
         // An eighth of the window stays free for the answer.
-        let free = (context - context / 8).saturating_sub(estimate_prompt_tokens(request));
+        let free_tokens = (context - context / 8).saturating_sub(estimate_prompt_tokens(request));
         Some(Self {
-            text: last[last.ceil_char_boundary(last.len().saturating_sub(QUERY_BYTES_MAX))..]
+            text: last_message[last_message
+                .ceil_char_boundary(last_message.len().saturating_sub(QUERY_BYTES_MAX))..]
                 .to_owned(),
-            turns,
+            turn_keys,
             is_new_turn: request.prompt_role == Role::User,
-            tokens_max: free.min(context / 2).min(TOKENS_MAX),
+            tokens_max: free_tokens.min(context / 2).min(TOKENS_MAX),
         })
     }
 }
@@ -123,7 +124,7 @@ pub struct RetrievedPromptContext {
     pub sources: Vec<RetrievedPassage>,
     /// Number of passages retrieved for the last user message that were omitted because they did not fit the context
     /// window.
-    pub left_out: usize,
+    pub omitted: usize,
     /// Highest citation number assigned to a passage so far. Numbers are not reused, since earlier answers cite them.
     last_number: usize,
 }
@@ -135,29 +136,31 @@ impl RetrievedPromptContext {
     /// If they exceed the budget, all earlier sources are dropped at once. Dropping only the oldest would invalidate
     /// the prompt cache on every later turn.
     pub fn extend(&mut self, query: &RetrievalQuery, matches: Vec<RetrievedPassage>) {
-        let is_new = |held: &[RetrievedPassage], it: &RetrievedPassage| {
-            held.iter().all(|held| held.text != it.text)
+        let is_new = |existing: &[RetrievedPassage], it: &RetrievedPassage| {
+            existing.iter().all(|existing| existing.text != it.text)
         };
-        let fit = |held: &[RetrievedPassage], more: &[&RetrievedPassage]| {
-            let tokens =
-                held.iter().chain(more.iter().copied()).map(RetrievedPassage::estimated_tokens);
-            held.len() + more.len() <= SOURCES_MAX && tokens.sum::<usize>() <= query.tokens_max
+        let fits = |existing: &[RetrievedPassage], added: &[&RetrievedPassage]| {
+            let tokens = existing
+                .iter()
+                .chain(added.iter().copied())
+                .map(RetrievedPassage::estimated_tokens);
+            existing.len() + added.len() <= SOURCES_MAX && tokens.sum::<usize>() <= query.tokens_max
         };
         // A match that can never fit is no reason to drop anything.
-        let new = matches.iter().filter(|it| is_new(&self.sources, it) && fit(&[], &[it]));
-        if !fit(&self.sources, &new.collect::<Vec<_>>()) {
+        let new = matches.iter().filter(|it| is_new(&self.sources, it) && fits(&[], &[it]));
+        if !fits(&self.sources, &new.collect::<Vec<_>>()) {
             self.sources.clear();
         }
-        self.left_out = 0;
+        self.omitted = 0;
         for source in matches {
             let source = RetrievedPassage {
                 number: self.last_number + 1,
-                turn: query.turns.len() - 1,
+                turn: query.turn_keys.len() - 1,
                 ..source
             };
-            match (is_new(&self.sources, &source), fit(&self.sources, &[&source])) {
+            match (is_new(&self.sources, &source), fits(&self.sources, &[&source])) {
                 (false, _) => {}
-                (true, false) => self.left_out += 1,
+                (true, false) => self.omitted += 1,
                 (true, true) => {
                     self.last_number = source.number;
                     self.sources.push(source);
@@ -186,16 +189,17 @@ impl RetrievalHistory {
         &mut self,
         query: &RetrievalQuery,
     ) -> (RetrievedPromptContext, bool) {
-        let mut latest_first = query.turns.iter().rev().enumerate().skip(query.is_new_turn.into());
+        let mut latest_first =
+            query.turn_keys.iter().rev().enumerate().skip(query.is_new_turn.into());
         let found = latest_first.find_map(|(age, turn)| Some((self.0.get(turn)?.clone(), age > 0)));
         found.unwrap_or((RetrievedPromptContext::default(), true))
     }
 
     /// Records which passages were added to the prompt for `query`, so that later turns of the conversation reuse them.
-    pub fn record(&mut self, query: &RetrievalQuery, mut chosen: RetrievedPromptContext) {
-        chosen.sources.iter_mut().for_each(|it| it.text = String::new());
-        if let Some(turn) = query.turns.last() {
-            self.0.put(*turn, chosen);
+    pub fn record(&mut self, query: &RetrievalQuery, mut retrieved: RetrievedPromptContext) {
+        retrieved.sources.iter_mut().for_each(|it| it.text = String::new());
+        if let Some(turn) = query.turn_keys.last() {
+            self.0.put(*turn, retrieved);
         }
     }
 }
@@ -208,9 +212,9 @@ pub fn insert_retrieved_passages(request: &mut InferenceRequest, sources: &[Retr
     let texts =
         history.map(|it| it.text_mut()).chain(is_prompt_from_user.then_some(&mut request.prompt));
     for (turn, text) in texts.enumerate() {
-        let own = sources.iter().filter(|it| it.turn == turn);
-        if let Some(first) = own.clone().next() {
-            let rendered: String = own.map(RetrievedPassage::render).collect();
+        let turn_sources = sources.iter().filter(|it| it.turn == turn);
+        if let Some(first) = turn_sources.clone().next() {
+            let rendered: String = turn_sources.map(RetrievedPassage::render).collect();
             // Verification rebuilds a prompt from the sources in a saved response, so this wording must not change.
             *text = format!(
                 "<sources>\n{}\n</sources>\n\nAnswer the following. If the sources help, use their facts and cite them \
@@ -234,7 +238,7 @@ mod tests {
         let turn = |_| [ChatMessage::assistant("Yes."), ChatMessage::user("And?")];
         let raw = RawInferenceRequest::from_messages((0..turns).flat_map(turn).collect()).unwrap();
         let request = raw.validate(&RequestLimits::default()).unwrap();
-        let account = MemoryAccessScope { id: "owner".into(), reads_patterns: true };
+        let account = MemoryAccessScope { id: "owner".into(), can_read_patterns: true };
         RetrievalQuery::new(&request, &account, Some(context_tokens)).unwrap()
     }
 
@@ -251,22 +255,23 @@ mod tests {
     }
 
     #[test]
-    fn earlier_sources_stay_until_the_budget_is_spent_and_then_all_go() {
+    fn earlier_sources_are_all_dropped_when_over_budget() {
         let context = 7 * source(1, 100).estimated_tokens();
-        let mut chosen = RetrievedPromptContext::default();
-        let mut turn = |turns, matches: &[(u8, usize)]| {
-            chosen.extend(
+        let mut retrieved = RetrievedPromptContext::default();
+        let mut run_turn = |turns, matches: &[(u8, usize)]| {
+            retrieved.extend(
                 &query(turns, context),
                 matches.iter().map(|it| source(it.0, it.1)).collect(),
             );
-            let placed = chosen.sources.iter().map(|it| (it.pattern.0[0], it.number, it.turn));
-            (placed.collect::<Vec<_>>(), chosen.left_out)
+            let positions =
+                retrieved.sources.iter().map(|it| (it.pattern.0[0], it.number, it.turn));
+            (positions.collect::<Vec<_>>(), retrieved.omitted)
         };
-        assert_eq!(turn(1, &[(1, 100), (2, 100)]), (vec![(1, 1, 0), (2, 2, 0)], 0));
+        assert_eq!(run_turn(1, &[(1, 100), (2, 100)]), (vec![(1, 1, 0), (2, 2, 0)], 0));
         assert_eq!(
-            turn(2, &[(9, 900), (2, 100), (3, 100)]),
+            run_turn(2, &[(9, 900), (2, 100), (3, 100)]),
             (vec![(1, 1, 0), (2, 2, 0), (3, 3, 1)], 1)
         );
-        assert_eq!(turn(3, &[(4, 100), (1, 100)]), (vec![(4, 4, 2), (1, 5, 2)], 0));
+        assert_eq!(run_turn(3, &[(4, 100), (1, 100)]), (vec![(4, 4, 2), (1, 5, 2)], 0));
     }
 }

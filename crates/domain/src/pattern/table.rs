@@ -18,11 +18,12 @@ use crate::embedding::EmbedderId;
 use crate::federation::ProposalId;
 use crate::pattern::feedback::PatternFeedback;
 use crate::pattern::index::VectorIndex;
-use crate::pattern::record::{self, OBSERVATIONS_MAX, SIGNERS_MAX};
-use crate::pattern::view::{NearDuplicate, PatternCountAndSize, PatternTableSnapshot};
+use crate::pattern::record::{self, SIGNERS_MAX, SUBMISSIONS_MAX};
+use crate::pattern::snapshot::{NearDuplicate, PatternCountAndSize, PatternTableSnapshot};
 use crate::pattern::{
-    Confidence, Pattern, PatternConsensusAcceptance, PatternDraft, PatternEmbedding, PatternError,
-    PatternId, PatternLimits, PatternSubmissionId, PatternSubmitterName, PerSignerFeedbackSummary,
+    Confidence, Pattern, PatternConsensusAcceptance, PatternEmbedding, PatternError, PatternId,
+    PatternLimits, PatternSubmissionId, PatternSubmitterName, PerSignerFeedbackSummary,
+    StorePatternInput,
 };
 
 /// Maximum number of distinct embedding models among the stored patterns: the node's current one, plus a few that it
@@ -30,7 +31,7 @@ use crate::pattern::{
 pub const EMBEDDERS_MAX: usize = 16;
 
 /// Maximum number of proposed patterns that await a consensus decision.
-pub const WAITING_MAX: usize = 64;
+pub const PENDING_PROPOSALS_MAX: usize = 64;
 
 /// A change to a pattern that has yet to be written to the database.
 #[derive(Clone, Debug, PartialEq)]
@@ -42,10 +43,10 @@ pub enum PendingPatternWrite {
         /// Text of the pattern.
         content: Arc<str>,
         /// L2-normalized embedding.
-        unit: Arc<[f32]>,
+        unit_vector: Arc<[f32]>,
     },
     /// A pattern that was changed.
-    Change(Arc<Pattern>),
+    Update(Arc<Pattern>),
     /// A removed pattern; all its data is to be deleted.
     Remove(Arc<Pattern>),
 }
@@ -79,9 +80,9 @@ pub struct PatternInsertReport {
     /// The pattern as it is now stored.
     pub pattern: Arc<Pattern>,
     /// Whether the pattern is new, was repeated by the same submitter, or had been stored by another submitter.
-    pub learning: PatternSubmitOutcome,
+    pub outcome: PatternSubmitOutcome,
     /// Stored patterns that are nearly identical to this one, most similar first.
-    pub similar: Vec<NearDuplicate>,
+    pub near_duplicates: Vec<NearDuplicate>,
     /// Patterns evicted to make space.
     pub evicted: Vec<PatternId>,
 }
@@ -96,15 +97,15 @@ struct EmbeddingLocation {
 /// In-memory table of the metadata and embeddings of all patterns (stored texts). The texts themselves stay on disk.
 #[derive(Debug)]
 pub struct PatternTable {
-    view: PatternTableSnapshot,
+    state: PatternTableSnapshot,
     locations: HashMap<PatternId, EmbeddingLocation>,
-    sources: HashMap<PatternSubmitterName, PatternCountAndSize>,
+    usage_by_source: HashMap<PatternSubmitterName, PatternCountAndSize>,
     /// Patterns that were proposed to the federation and await its vote, with their proposal ids.
-    proposed: HashMap<PatternId, ProposalId>,
+    pending_proposals: HashMap<PatternId, ProposalId>,
     /// Sequence number of the most recently added pattern.
-    last: u64,
-    rows: Vec<PendingPatternWrite>,
-    undo: Vec<PatternUndoOp>,
+    last_sequence: u64,
+    pending_writes: Vec<PendingPatternWrite>,
+    undo_log: Vec<PatternUndoOp>,
     eviction_cache: Vec<EvictionCandidates>,
 }
 
@@ -112,13 +113,13 @@ impl PatternTable {
     /// Creates an empty pattern table with these capacity limits.
     pub fn new(limits: PatternLimits) -> Self {
         Self {
-            view: PatternTableSnapshot::empty(limits),
+            state: PatternTableSnapshot::empty(limits),
             locations: HashMap::new(),
-            sources: HashMap::new(),
-            proposed: HashMap::new(),
-            last: 0,
-            rows: Vec::new(),
-            undo: Vec::new(),
+            usage_by_source: HashMap::new(),
+            pending_proposals: HashMap::new(),
+            last_sequence: 0,
+            pending_writes: Vec::new(),
+            undo_log: Vec::new(),
             eviction_cache: Vec::new(),
         }
     }
@@ -134,38 +135,41 @@ impl PatternTable {
     ) -> Result<(), PatternError> {
         let index = self.find_or_create_index(&pattern.embedder)?;
         // Intern the values that many patterns share.
-        pattern.embedder = Arc::clone(&self.view.indexes[index].0);
+        pattern.embedder = Arc::clone(&self.state.indexes[index].0);
         pattern.source = self.intern_submitter_name(&pattern.source);
-        self.last = self.last.max(pattern.number);
+        self.last_sequence = self.last_sequence.max(pattern.sequence);
         self.insert_row(index, Arc::new(pattern), unit_vector)
     }
 
     /// Snapshot of the current state, including changes not yet persisted.
     pub fn snapshot(&self) -> PatternTableSnapshot {
-        self.view.clone()
+        self.state.clone()
     }
 
     /// Looks up a pattern by id.
     ///
     /// # Errors
-    /// [`PatternError::Unknown`].
+    /// [`PatternError::NotFound`].
     pub fn pattern(&self, id: PatternId) -> Result<&Arc<Pattern>, PatternError> {
-        let spot = self.locations.get(&id).ok_or(PatternError::Unknown(id))?;
-        self.view.indexes[spot.index].1.pattern(spot.row).ok_or(PatternError::Unknown(id))
+        let location = self.locations.get(&id).ok_or(PatternError::NotFound(id))?;
+        self.state.indexes[location.index].1.pattern(location.row).ok_or(PatternError::NotFound(id))
     }
 
     /// Returns the L2-normalized embedding of a pattern.
     ///
     /// # Errors
-    /// [`PatternError::Unknown`].
+    /// [`PatternError::NotFound`].
     pub fn unit_vector(&self, id: PatternId) -> Result<&[f32], PatternError> {
-        let spot = self.locations.get(&id).ok_or(PatternError::Unknown(id))?;
-        self.view.indexes[spot.index].1.unit_vector(spot.row).ok_or(PatternError::Unknown(id))
+        let location = self.locations.get(&id).ok_or(PatternError::NotFound(id))?;
+        self.state.indexes[location.index]
+            .1
+            .unit_vector(location.row)
+            .ok_or(PatternError::NotFound(id))
     }
 
     /// Returns the patterns that were proposed to the federation and await its vote, with their proposal ids.
     pub fn pending_proposals(&self) -> Vec<(PatternId, ProposalId)> {
-        self.proposed.iter().map(|(id, proposal)| (*id, *proposal)).collect()
+        self.pending_proposals.iter().map(|(id, proposal)| (*id, *proposal)).collect()
     }
 
     /// Stores a submitted pattern that has an embedding, evicting other patterns if necessary.
@@ -174,29 +178,29 @@ impl PatternTable {
     /// [`PatternError`] if the pattern has no embedding, or a capacity limit cannot be met.
     pub fn insert_or_merge(
         &mut self,
-        draft: &PatternDraft,
+        input: &StorePatternInput,
         now_ms: i64,
     ) -> Result<PatternInsertReport, PatternError> {
-        let position = draft.embedding.as_ref().ok_or(PatternError::TextOrEmbedding)?;
-        let (id, observation) = draft.pattern_and_submission_ids(position.embedder())?;
-        let mut similar = self.view.find_near_duplicates(position, id);
-        let (pattern, learning, evicted) = match self.pattern(id) {
-            Ok(same) if same.observations.contains(&observation) => {
-                (Arc::clone(same), PatternSubmitOutcome::Known, Vec::new())
+        let embedding = input.embedding.as_ref().ok_or(PatternError::TextOrEmbedding)?;
+        let (id, submission_id) = input.pattern_and_submission_ids(embedding.embedder())?;
+        let mut near_duplicates = self.state.find_near_duplicates(embedding, id);
+        let (pattern, outcome, evicted) = match self.pattern(id) {
+            Ok(existing) if existing.submissions.contains(&submission_id) => {
+                (Arc::clone(existing), PatternSubmitOutcome::Known, Vec::new())
             }
             Ok(_) => (
-                self.record_additional_submitter(id, observation, now_ms)?,
+                self.record_additional_submitter(id, submission_id, now_ms)?,
                 PatternSubmitOutcome::Merged,
                 Vec::new(),
             ),
             Err(_) => {
                 let (pattern, evicted) =
-                    self.insert_pattern(draft, position, id, observation, now_ms)?;
+                    self.insert_pattern(input, embedding, id, submission_id, now_ms)?;
                 (pattern, PatternSubmitOutcome::New, evicted)
             }
         };
-        similar.retain(|it| !evicted.contains(&it.id));
-        Ok(PatternInsertReport { pattern, learning, similar, evicted })
+        near_duplicates.retain(|it| !evicted.contains(&it.id));
+        Ok(PatternInsertReport { pattern, outcome, near_duplicates, evicted })
     }
 
     fn record_additional_submitter(
@@ -207,17 +211,17 @@ impl PatternTable {
     ) -> Result<Arc<Pattern>, PatternError> {
         self.update_pattern(id, |pattern| {
             pattern.record_use(now_ms, 1);
-            pattern.evidence = pattern.evidence.saturating_add(1);
-            if pattern.observations.len() >= OBSERVATIONS_MAX {
-                pattern.observations.remove(0);
+            pattern.submitter_count = pattern.submitter_count.saturating_add(1);
+            if pattern.submissions.len() >= SUBMISSIONS_MAX {
+                pattern.submissions.remove(0);
             }
-            pattern.observations.push(submission_id);
+            pattern.submissions.push(submission_id);
         })
     }
 
     fn insert_pattern(
         &mut self,
-        draft: &PatternDraft,
+        input: &StorePatternInput,
         embedding: &PatternEmbedding,
         id: PatternId,
         submission_id: PatternSubmissionId,
@@ -225,38 +229,43 @@ impl PatternTable {
     ) -> Result<(Arc<Pattern>, Vec<PatternId>), PatternError> {
         let index = self.find_or_create_index(embedding.embedder())?;
         let size =
-            record::pattern_quota_usage_bytes(draft.content.len(), embedding.unit_vector().len());
-        let evicted = match draft.document {
+            record::pattern_quota_usage_bytes(input.content.len(), embedding.unit_vector().len());
+        let evicted = match input.document {
             Some(_) => Vec::new(),
-            None => self.evict_until_fits(&draft.source, size, now_ms)?,
+            None => self.evict_until_fits(&input.source, size, now_ms)?,
         };
         let pattern = Arc::new(Pattern {
             id,
-            number: self.last + 1,
-            embedder: Arc::clone(&self.view.indexes[index].0),
-            tags: draft.tags.clone(),
-            source: self.intern_submitter_name(&draft.source),
-            // `PatternDraft::new` limits the length, so this cannot saturate.
-            content_bytes: u32::try_from(draft.content.len()).unwrap_or(u32::MAX),
+            sequence: self.last_sequence + 1,
+            embedder: Arc::clone(&self.state.indexes[index].0),
+            tags: input.tags.clone(),
+            source: self.intern_submitter_name(&input.source),
+            // `StorePatternInput::new` limits the length, so this cannot saturate.
+            content_bytes: u32::try_from(input.content.len()).unwrap_or(u32::MAX),
             learned_at_ms: now_ms,
             used_at_ms: now_ms,
             uses: 0,
-            evidence: 1,
+            submitter_count: 1,
             confidence: Confidence::NEUTRAL,
             positives: 0,
             negatives: 0,
             signers: Vec::new(),
             is_pinned: false,
             elevation: None,
-            proposed: None,
-            observations: vec![submission_id],
-            document: draft.document.clone(),
+            pending_proposal: None,
+            submissions: vec![submission_id],
+            document: input.document.clone(),
         });
-        self.last += 1;
+        self.last_sequence += 1;
         self.insert_row(index, Arc::clone(&pattern), embedding.unit_vector())?;
-        self.undo.push(PatternUndoOp::Remove(id));
-        let (content, unit) = (Arc::clone(&draft.content), Arc::clone(embedding.unit_vector()));
-        self.rows.push(PendingPatternWrite::Add { pattern: Arc::clone(&pattern), content, unit });
+        self.undo_log.push(PatternUndoOp::Remove(id));
+        let (content, unit_vector) =
+            (Arc::clone(&input.content), Arc::clone(embedding.unit_vector()));
+        self.pending_writes.push(PendingPatternWrite::Add {
+            pattern: Arc::clone(&pattern),
+            content,
+            unit_vector,
+        });
         Ok((pattern, evicted))
     }
 
@@ -274,59 +283,64 @@ impl PatternTable {
     ) -> Result<(Arc<Pattern>, bool), PatternError> {
         let pattern = self.pattern(id)?;
         let is_positive = feedback.is_positive();
-        let signer =
-            feedback.signer_and_sequence_number().map(|(key, number)| (key, number, is_positive));
-        if let Some((key, number, _)) = signer {
+        let signer = feedback
+            .signer_and_sequence_number()
+            .map(|(key, sequence)| (key, sequence, is_positive));
+        if let Some((key, sequence, _)) = signer {
             match pattern.signers.iter().find(|signer| signer.key == key) {
-                Some(known) if number == known.last && is_positive == known.is_last_positive => {
+                Some(existing)
+                    if sequence == existing.last_sequence
+                        && is_positive == existing.is_last_positive =>
+                {
                     return Ok((Arc::clone(pattern), false));
                 }
-                Some(known) if number <= known.last => {
-                    return Err(PatternError::Stale { last: known.last });
+                Some(existing) if sequence <= existing.last_sequence => {
+                    return Err(PatternError::StaleFeedback { last: existing.last_sequence });
                 }
                 None if pattern.signers.len() >= SIGNERS_MAX => {
-                    return Err(PatternError::Signers { max: SIGNERS_MAX });
+                    return Err(PatternError::TooManySigners { max: SIGNERS_MAX });
                 }
                 Some(_) | None => {}
             }
         }
-        let changed = self.update_pattern(id, |pattern| {
+        let updated = self.update_pattern(id, |pattern| {
             pattern.record_use(now_ms, 1);
             pattern.confidence = pattern.confidence.after_feedback(is_positive);
             let count = if is_positive { &mut pattern.positives } else { &mut pattern.negatives };
             *count = count.saturating_add(1);
-            let Some((key, last, is_last_positive)) = signer else { return };
-            let rise = u64::from(is_positive);
+            let Some((key, last_sequence, is_last_positive)) = signer else { return };
+            let increment = u64::from(is_positive);
             match pattern.signers.iter_mut().find(|signer| signer.key == key) {
-                Some(known) => {
-                    (known.last, known.is_last_positive) = (last, is_last_positive);
-                    known.positives = known.positives.saturating_add(rise);
+                Some(existing) => {
+                    (existing.last_sequence, existing.is_last_positive) =
+                        (last_sequence, is_last_positive);
+                    existing.positives = existing.positives.saturating_add(increment);
                 }
                 None => {
                     pattern.signers.push(PerSignerFeedbackSummary {
                         key,
-                        last,
+                        last_sequence,
                         is_last_positive,
-                        positives: rise,
+                        positives: increment,
                     });
                 }
             }
         })?;
-        Ok((changed, true))
+        Ok((updated, true))
     }
 
     /// Records uses as `(pattern, count, time of last use)`. Removed patterns are skipped.
     pub fn record_uses(&mut self, uses: impl IntoIterator<Item = (PatternId, u64, i64)>) {
-        for (id, times, at_ms) in uses {
+        for (id, count, at_ms) in uses {
             // Fails only for a removed pattern.
-            let _ = self.update_pattern(id, |pattern| pattern.record_use(at_ms, times));
+            let _ = self.update_pattern(id, |pattern| pattern.record_use(at_ms, count));
         }
     }
 
     /// Pins or unpins a pattern. Pinned patterns are never evicted.
     ///
     /// # Errors
-    /// [`PatternError::Unknown`].
+    /// [`PatternError::NotFound`].
     pub fn set_pinned(
         &mut self,
         id: PatternId,
@@ -346,14 +360,16 @@ impl PatternTable {
         now_ms: i64,
     ) -> Result<Arc<Pattern>, PatternError> {
         let pattern = self.pattern(id)?;
-        if pattern.proposed == Some(proposal) || pattern.elevation.is_some() {
+        if pattern.pending_proposal == Some(proposal) || pattern.elevation.is_some() {
             return Ok(Arc::clone(pattern));
         }
         pattern.check_eligible_for_proposal(now_ms)?;
-        if self.proposed.len() >= WAITING_MAX && pattern.proposed.is_none() {
-            return Err(PatternError::Waiting { max: WAITING_MAX });
+        if self.pending_proposals.len() >= PENDING_PROPOSALS_MAX
+            && pattern.pending_proposal.is_none()
+        {
+            return Err(PatternError::TooManyProposals { max: PENDING_PROPOSALS_MAX });
         }
-        self.update_pattern(id, |pattern| pattern.proposed = Some(proposal))
+        self.update_pattern(id, |pattern| pattern.pending_proposal = Some(proposal))
     }
 
     /// Records the consensus decision on a proposed pattern; `acceptance` is `None` if it was not accepted.
@@ -361,7 +377,7 @@ impl PatternTable {
     /// Does nothing if another proposal has superseded this one.
     ///
     /// # Errors
-    /// [`PatternError::Unknown`].
+    /// [`PatternError::NotFound`].
     pub fn record_consensus_decision(
         &mut self,
         id: PatternId,
@@ -369,50 +385,53 @@ impl PatternTable {
         acceptance: Option<PatternConsensusAcceptance>,
     ) -> Result<Arc<Pattern>, PatternError> {
         let pattern = self.pattern(id)?;
-        if pattern.proposed != Some(proposal) {
+        if pattern.pending_proposal != Some(proposal) {
             return Ok(Arc::clone(pattern));
         }
         self.update_pattern(id, |pattern| {
-            (pattern.proposed, pattern.elevation) = (None, acceptance)
+            (pattern.pending_proposal, pattern.elevation) = (None, acceptance)
         })
     }
 
     /// Removes a pattern with all its data.
     ///
     /// # Errors
-    /// [`PatternError::Unknown`].
-    pub fn forget(&mut self, id: PatternId) -> Result<Arc<Pattern>, PatternError> {
+    /// [`PatternError::NotFound`].
+    pub fn remove(&mut self, id: PatternId) -> Result<Arc<Pattern>, PatternError> {
         let removed = self.remove_row(id)?;
         let pattern = Arc::clone(&removed.pattern);
-        self.undo.push(PatternUndoOp::Add { pattern: removed.pattern, unit: removed.unit });
-        self.rows.push(PendingPatternWrite::Remove(Arc::clone(&pattern)));
+        self.undo_log.push(PatternUndoOp::Add {
+            pattern: removed.pattern,
+            unit_vector: removed.unit_vector,
+        });
+        self.pending_writes.push(PendingPatternWrite::Remove(Arc::clone(&pattern)));
         Ok(pattern)
     }
 
     /// Removes and returns the pending database writes, in order, with the table's revision number after those writes.
     pub fn take_pending_writes(&mut self) -> (Vec<PendingPatternWrite>, u64) {
-        (std::mem::take(&mut self.rows), self.view.revision + 1)
+        (std::mem::take(&mut self.pending_writes), self.state.revision + 1)
     }
 
     /// Commits: marks all changes as persisted at `revision` and clears the undo log.
     pub fn commit(&mut self, revision: u64) {
-        self.view.revision = revision;
-        self.undo.clear();
+        self.state.revision = revision;
+        self.undo_log.clear();
         self.eviction_cache.clear();
     }
 
     fn find_or_create_index(&mut self, embedder: &Arc<EmbedderId>) -> Result<usize, PatternError> {
-        let indexes = &mut self.view.indexes;
-        if let Some(at) = indexes.iter().position(|(id, _)| **id == **embedder) {
-            return Ok(at);
+        let indexes = &mut self.state.indexes;
+        if let Some(slot) = indexes.iter().position(|(id, _)| **id == **embedder) {
+            return Ok(slot);
         }
         // Reuse the slot of an empty index.
-        if let Some(at) = indexes.iter().position(|(_, index)| index.is_empty()) {
-            indexes[at] = (Arc::clone(embedder), VectorIndex::new(embedder.dimension));
-            return Ok(at);
+        if let Some(slot) = indexes.iter().position(|(_, index)| index.is_empty()) {
+            indexes[slot] = (Arc::clone(embedder), VectorIndex::new(embedder.dimension));
+            return Ok(slot);
         }
         if indexes.len() >= EMBEDDERS_MAX {
-            return Err(PatternError::Embedders { max: EMBEDDERS_MAX });
+            return Err(PatternError::TooManyEmbedders { max: EMBEDDERS_MAX });
         }
         indexes.push((Arc::clone(embedder), VectorIndex::new(embedder.dimension)));
         Ok(indexes.len() - 1)
@@ -420,7 +439,7 @@ impl PatternTable {
 
     /// Interns a submitter's name, so that all patterns from that submitter share one copy of the string.
     fn intern_submitter_name(&self, source: &PatternSubmitterName) -> PatternSubmitterName {
-        self.sources.get_key_value(source).map_or(source, |(known, _)| known).clone()
+        self.usage_by_source.get_key_value(source).map_or(source, |(existing, _)| existing).clone()
     }
 
     fn update_pattern(
@@ -433,8 +452,8 @@ impl PatternTable {
         change(&mut pattern);
         let pattern = Arc::new(pattern);
         self.replace_pattern(Arc::clone(&pattern));
-        self.undo.push(PatternUndoOp::Put(before));
-        self.rows.push(PendingPatternWrite::Change(Arc::clone(&pattern)));
+        self.undo_log.push(PatternUndoOp::Restore(before));
+        self.pending_writes.push(PendingPatternWrite::Update(Arc::clone(&pattern)));
         Ok(pattern)
     }
 }

@@ -44,8 +44,8 @@ impl PreferenceKind {
     /// # Errors
     /// [`InvalidPreference::Kind`].
     pub fn parse(name: &str) -> Result<Self, InvalidPreference> {
-        let is_named = |kind: &Self| kind.as_str().eq_ignore_ascii_case(name);
-        Self::ALL.into_iter().find(is_named).ok_or(InvalidPreference::Kind)
+        let matches_name = |kind: &Self| kind.as_str().eq_ignore_ascii_case(name);
+        Self::ALL.into_iter().find(matches_name).ok_or(InvalidPreference::Kind)
     }
 
     /// Allowed values of this category, each with its system prompt sentence; empty for custom preferences, which are
@@ -62,7 +62,7 @@ impl PreferenceKind {
 }
 
 /// Placeholder `key` that older clients send for preference categories that take no key.
-pub const RESPONSE: &str = "response";
+pub const LEGACY_PLACEHOLDER_KEY: &str = "response";
 
 /// Maximum length of a custom preference's name, in characters.
 pub const NAME_CHARS_MAX: usize = 32;
@@ -75,7 +75,7 @@ pub const WORDS_MAX: usize = 3;
 
 /// Punctuation allowed in a custom preference value, for tool names and versions. These characters cannot be used to
 /// inject quotes, line breaks or chat template tokens into the prompt.
-const MARKS: &[u8] = b".+#_-";
+const ALLOWED_PUNCTUATION: &[u8] = b".+#_-";
 
 /// Word prefixes typical of prompt injection, in the languages that the harm detector covers. A legitimate custom
 /// preference never needs them.
@@ -115,8 +115,8 @@ impl PreferenceSetting {
     pub fn parse(kind: PreferenceKind, key: Option<&str>) -> Result<Self, InvalidPreference> {
         let name = match (kind, key) {
             (PreferenceKind::Custom, Some(key)) => validate_custom_name(key)?,
-            (PreferenceKind::Custom, None) => return Err(InvalidPreference::Name),
-            (_, None | Some(RESPONSE)) => String::new(),
+            (PreferenceKind::Custom, None) => return Err(InvalidPreference::CustomName),
+            (_, None | Some(LEGACY_PLACEHOLDER_KEY)) => String::new(),
             (_, Some(_)) => return Err(InvalidPreference::Key(kind)),
         };
         Ok(Self { kind, name })
@@ -136,7 +136,7 @@ impl PreferenceSetting {
 /// A validated preference value, safe to include in a prompt.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ValidatedPreference {
-    slot: PreferenceSetting,
+    setting: PreferenceSetting,
     value: String,
 }
 
@@ -154,7 +154,7 @@ pub enum InvalidPreference {
         "a custom preference needs a key: 1 to {NAME_CHARS_MAX} characters from a-z, 0-9 and _, beginning with a \
          letter, at most {WORDS_MAX} words separated by _"
     )]
-    Name,
+    CustomName,
     /// The value is not among those allowed for this preference category.
     #[error("{} must be {}", .0.as_str(), describe_allowed_values(*.0))]
     Value(PreferenceKind),
@@ -163,7 +163,7 @@ pub enum InvalidPreference {
         "a custom preference value must have 1 to {NOTE_CHARS_MAX} characters (a to z, digits and . + # _ -), have at most \
          {WORDS_MAX} words separated by single spaces, and begin with a letter or digit"
     )]
-    Note,
+    CustomValue,
     /// The text looks like a prompt injection, a secret or personal data.
     #[error("invalid preference: {field} {reason}")]
     Harmful {
@@ -179,8 +179,8 @@ impl InvalidPreference {
     pub fn field(&self) -> &'static str {
         match self {
             Self::Kind => "type",
-            Self::Key(_) | Self::Name => "key",
-            Self::Value(_) | Self::Note => "value",
+            Self::Key(_) | Self::CustomName => "key",
+            Self::Value(_) | Self::CustomValue => "value",
             Self::Harmful { field, .. } => field,
         }
     }
@@ -191,17 +191,17 @@ fn join_with_commas(names: &[&str]) -> String {
 }
 
 fn describe_allowed_values(kind: PreferenceKind) -> String {
-    let words: Vec<&str> = kind.allowed_values().iter().map(|word| word.value).collect();
-    format!("one of {}", join_with_commas(&words))
+    let values: Vec<&str> = kind.allowed_values().iter().map(|allowed| allowed.value).collect();
+    format!("one of {}", join_with_commas(&values))
 }
 
 impl ValidatedPreference {
     /// Rebuilds a preference from a stored value that was validated earlier.
     pub(super) fn from_stored(setting: &PreferenceSetting, value: &str) -> Self {
-        Self { slot: setting.clone(), value: value.to_owned() }
+        Self { setting: setting.clone(), value: value.to_owned() }
     }
 
-    /// Parses a preference value for the setting `setting`.
+    /// Parses a preference value for `setting`.
     ///
     /// Vocabulary values ignore case and accept a hyphen or a space for an underscore. Languages may be given by their
     /// English names.
@@ -212,16 +212,17 @@ impl ValidatedPreference {
         let value = match setting.kind {
             PreferenceKind::Custom => validate_custom_value(&setting.name, value)?,
             kind => {
-                let word = kind.allowed_values().iter().find(|word| word.matches_name(value));
-                word.ok_or(InvalidPreference::Value(kind))?.value.to_owned()
+                let allowed =
+                    kind.allowed_values().iter().find(|allowed| allowed.matches_name(value));
+                allowed.ok_or(InvalidPreference::Value(kind))?.value.to_owned()
             }
         };
-        Ok(Self { slot: setting, value })
+        Ok(Self { setting, value })
     }
 
     /// The setting (category and name) that this preference value is for.
     pub fn setting(&self) -> &PreferenceSetting {
-        &self.slot
+        &self.setting
     }
 
     /// The preference value in its normalized spelling.
@@ -231,10 +232,13 @@ impl ValidatedPreference {
 
     /// The sentence that states this preference in the system prompt.
     pub fn system_prompt_sentence(&self) -> PreferencePromptSentence<'_> {
-        let word = self.slot.kind.allowed_values().iter().find(|word| word.value == self.value);
-        match word {
-            Some(word) => PreferencePromptSentence::Fixed(word.sentence),
-            None => PreferencePromptSentence::Note { name: &self.slot.name, note: &self.value },
+        let allowed =
+            self.setting.kind.allowed_values().iter().find(|allowed| allowed.value == self.value);
+        match allowed {
+            Some(allowed) => PreferencePromptSentence::Fixed(allowed.sentence),
+            None => {
+                PreferencePromptSentence::Custom { name: &self.setting.name, value: &self.value }
+            }
         }
     }
 }
@@ -245,11 +249,11 @@ pub enum PreferencePromptSentence<'c> {
     /// Predefined system prompt sentence for the value of a built-in preference.
     Fixed(&'static str),
     /// A sentence that quotes a custom preference.
-    Note {
+    Custom {
         /// Name of the custom preference.
         name: &'c str,
         /// Value of the custom preference.
-        note: &'c str,
+        value: &'c str,
     },
 }
 
@@ -257,57 +261,57 @@ impl Display for PreferencePromptSentence<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         match self {
             Self::Fixed(sentence) => f.write_str(sentence),
-            Self::Note { name, note } => write!(f, "Noted as \"{name}\": \"{note}\"."),
+            Self::Custom { name, value } => write!(f, "Noted as \"{name}\": \"{value}\"."),
         }
     }
 }
 
 fn validate_custom_name(key: &str) -> Result<String, InvalidPreference> {
     let is_allowed = |byte: u8| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'_');
-    let is_name = (1..=NAME_CHARS_MAX).contains(&key.len())
+    let is_valid = (1..=NAME_CHARS_MAX).contains(&key.len())
         && key.bytes().all(is_allowed)
         && key.starts_with(|first: char| first.is_ascii_lowercase())
         && key.split('_').count() <= WORDS_MAX;
-    if !is_name {
-        return Err(InvalidPreference::Name);
+    if !is_valid {
+        return Err(InvalidPreference::CustomName);
     }
     reject_harmful_text("key", &key.replace('_', " "))?;
     Ok(key.to_owned())
 }
 
 fn validate_custom_value(name: &str, value: &str) -> Result<String, InvalidPreference> {
-    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || MARKS.contains(&byte);
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || ALLOWED_PUNCTUATION.contains(&byte);
     let is_word = |word: &str| !word.is_empty() && word.bytes().all(is_allowed);
-    let is_note = value.len() <= NOTE_CHARS_MAX
+    let is_valid = value.len() <= NOTE_CHARS_MAX
         && value.starts_with(|first: char| first.is_ascii_alphanumeric())
         && value.split(' ').all(is_word)
         && value.split(' ').count() <= WORDS_MAX;
-    if !is_note {
-        return Err(InvalidPreference::Note);
+    if !is_valid {
+        return Err(InvalidPreference::CustomValue);
     }
     // Check the value alone, in its prompt sentence, and with punctuation as spaces, as a model may read it.
     reject_harmful_text("value", value)?;
+    reject_harmful_text("value", &PreferencePromptSentence::Custom { name, value }.to_string())?;
+    let blank_punctuation = |text: &str| text.replace(['_', '-', '.', '+', '#'], " ");
     reject_harmful_text(
         "value",
-        &PreferencePromptSentence::Note { name, note: value }.to_string(),
+        &format!("{} {}", blank_punctuation(name), blank_punctuation(value)),
     )?;
-    let apart = |text: &str| text.replace(['_', '-', '.', '+', '#'], " ");
-    reject_harmful_text("value", &format!("{} {}", apart(name), apart(value)))?;
     Ok(value.to_owned())
 }
 
 /// Rejects `text` if it has any sign of a secret, personal data or prompt injection, however weak. The text is ASCII,
 /// so Unicode homoglyphs cannot occur.
 fn reject_harmful_text(field: &'static str, text: &str) -> Result<(), InvalidPreference> {
-    let refused = |reason| Err(InvalidPreference::Harmful { field, reason });
+    let reject = |reason| Err(InvalidPreference::Harmful { field, reason });
     let words = text.split(|char: char| !char.is_ascii_alphabetic());
     let mut words = words.map(str::to_ascii_lowercase);
-    if words.any(|word| INJECTION_PREFIXES.iter().any(|beginning| word.starts_with(beginning))) {
-        return refused("contains a prompt injection keyword");
+    if words.any(|word| INJECTION_PREFIXES.iter().any(|prefix| word.starts_with(prefix))) {
+        return reject("contains a prompt injection keyword");
     }
     match harm::scan_for_harm(text) {
-        found if found.finding_count() == 0 => Ok(()),
-        found => refused(describe_harm(&found)),
+        report if report.finding_count() == 0 => Ok(()),
+        report => reject(describe_harm(&report)),
     }
 }
 

@@ -1,7 +1,7 @@
 //! Observed preferences of one subject, with a confidence per value.
 //!
 //! Confidence starts at 0.5. Each further observation closes a tenth of the gap to 1, and each observation of another
-//! value in the slot multiplies it by 0.9. A value is active from 0.7, which takes six consecutive observations. The
+//! value of the setting multiplies it by 0.9. A value is active from 0.7, after six consecutive observations. The
 //! first value to become active is the incumbent; a challenger replaces it only when it is active itself and leads by
 //! 0.1. This hysteresis keeps a single contrary observation from switching the value.
 
@@ -17,8 +17,8 @@ use crate::preference::choice::{PreferenceKind, PreferenceSetting, ValidatedPref
 /// Confidence in a preference value that is observed for the first time.
 pub const INITIAL_CONFIDENCE: f64 = 0.5;
 
-/// Learning rate of a preference's confidence: each repeated observation adds `GROWTH * (1 - confidence)`.
-const GROWTH: f64 = 0.1;
+/// Learning rate of a preference's confidence: each repeated observation adds `LEARNING_RATE * (1 - confidence)`.
+const LEARNING_RATE: f64 = 0.1;
 
 /// Decay factor: when a user chooses one value of a setting, the confidence in each competing value is multiplied by
 /// this.
@@ -28,7 +28,7 @@ const DECAY: f64 = 0.9;
 pub const ACTIVE_CONFIDENCE_MIN: f64 = 0.7;
 
 /// Confidence margin by which a preference value must exceed the active one to replace it.
-pub const LEAD: f64 = 0.1;
+pub const SWITCH_MARGIN: f64 = 0.1;
 
 /// Maximum number of values tracked for one preference setting. Beyond it, the value with the lowest confidence is
 /// evicted.
@@ -40,7 +40,7 @@ const VERSION: u32 = 1;
 /// Response preferences observed for one user, with a confidence per value.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct PreferenceProfile {
-    slots: BTreeMap<PreferenceSetting, CandidatePreferenceValues>,
+    settings: BTreeMap<PreferenceSetting, CandidatePreferenceValues>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -54,7 +54,7 @@ struct CandidatePreferenceValues {
 struct PreferenceValueStats {
     confidence: f64,
     observations: u64,
-    at_ms: i64,
+    observed_at_ms: i64,
 }
 
 /// A preference value with its confidence.
@@ -67,7 +67,7 @@ pub struct PreferenceWithConfidence {
     /// Number of times that the user was seen to choose this value.
     pub observations: u64,
     /// Time of the last observation, in Unix milliseconds.
-    pub at_ms: i64,
+    pub observed_at_ms: i64,
     /// Whether the value is in effect for prompts.
     pub is_active: bool,
 }
@@ -75,7 +75,7 @@ pub struct PreferenceWithConfidence {
 impl PreferenceWithConfidence {
     /// Time of the last observation as RFC 3339 text; empty if the clock was before 1970 or after 9999.
     pub fn observed_at(&self) -> String {
-        format_timestamp(self.at_ms).unwrap_or_default()
+        format_timestamp(self.observed_at_ms).unwrap_or_default()
     }
 }
 
@@ -118,7 +118,7 @@ pub struct PreferenceObservationResult {
 pub enum PreferenceLimitError {
     /// The user has the maximum number of custom preferences.
     #[error("the subject (user) has reached its limit of {max} custom preferences; delete one")]
-    Notes {
+    CustomPreferences {
         /// Maximum number of custom preferences per user.
         max: usize,
     },
@@ -140,7 +140,7 @@ pub enum PreferencesToDelete {
     /// All values of this preference category.
     Kind(PreferenceKind),
     /// All values of this one preference setting.
-    Slot(PreferenceSetting),
+    Setting(PreferenceSetting),
 }
 
 impl PreferencesToDelete {
@@ -148,7 +148,7 @@ impl PreferencesToDelete {
         match self {
             Self::All => true,
             Self::Kind(kind) => setting.kind() == *kind,
-            Self::Slot(one) => setting == one,
+            Self::Setting(selected) => setting == selected,
         }
     }
 }
@@ -157,7 +157,7 @@ impl PreferenceProfile {
     /// Records that the user chose this preference value.
     ///
     /// # Errors
-    /// [`PreferenceLimitError::Notes`] if a new note would exceed `custom_preferences_max`; the profile is then
+    /// [`PreferenceLimitError::CustomPreferences`] if a new note would exceed `custom_preferences_max`; the profile is then
     /// unchanged.
     pub fn record_choice(
         &mut self,
@@ -165,19 +165,19 @@ impl PreferenceProfile {
         at_ms: i64,
         custom_preferences_max: usize,
     ) -> Result<PreferenceObservationResult, PreferenceLimitError> {
-        let slot = choice.setting();
-        let is_note = slot.kind() == PreferenceKind::Custom;
-        if is_note
-            && !self.slots.contains_key(slot)
+        let setting = choice.setting();
+        let is_custom = setting.kind() == PreferenceKind::Custom;
+        if is_custom
+            && !self.settings.contains_key(setting)
             && self.custom_preference_count() >= custom_preferences_max
         {
-            return Err(PreferenceLimitError::Notes { max: custom_preferences_max });
+            return Err(PreferenceLimitError::CustomPreferences { max: custom_preferences_max });
         }
-        let evidence = self.slots.entry(slot.clone()).or_default();
-        let (effect, weight) = evidence.observe(choice.value(), at_ms);
-        let is_active = evidence.active_value() == Some(choice.value());
+        let candidates = self.settings.entry(setting.clone()).or_default();
+        let (effect, stats) = candidates.observe(choice.value(), at_ms);
+        let is_active = candidates.active_value() == Some(choice.value());
         Ok(PreferenceObservationResult {
-            entry: weight.to_profile_entry(choice.clone(), is_active),
+            entry: stats.to_profile_entry(choice.clone(), is_active),
             effect,
         })
     }
@@ -189,77 +189,79 @@ impl PreferenceProfile {
     pub fn set_choice(
         &mut self,
         choice: &ValidatedPreference,
-        at_ms: i64,
+        observed_at_ms: i64,
         custom_preferences_max: usize,
     ) -> Result<PreferenceObservationResult, PreferenceLimitError> {
         let observations =
-            self.record_choice(choice, at_ms, custom_preferences_max)?.entry.observations;
+            self.record_choice(choice, observed_at_ms, custom_preferences_max)?.entry.observations;
         let (value, stats) = (
             choice.value().to_owned(),
-            PreferenceValueStats { confidence: 1.0, observations, at_ms },
+            PreferenceValueStats { confidence: 1.0, observations, observed_at_ms },
         );
-        let only = CandidatePreferenceValues {
+        let candidates = CandidatePreferenceValues {
             incumbent: Some(value.clone()),
             values: [(value, stats)].into(),
         };
-        self.slots.insert(choice.setting().clone(), only);
+        self.settings.insert(choice.setting().clone(), candidates);
         let entry = stats.to_profile_entry(choice.clone(), true);
         Ok(PreferenceObservationResult { entry, effect: PreferenceProfileChange::Activated })
     }
 
     fn custom_preference_count(&self) -> usize {
-        self.slots.keys().filter(|slot| slot.kind() == PreferenceKind::Custom).count()
+        self.settings.keys().filter(|setting| setting.kind() == PreferenceKind::Custom).count()
     }
 
     /// Deletes the preference values in `selection`, and returns how many were deleted.
-    pub fn forget(&mut self, selection: &PreferencesToDelete) -> usize {
+    pub fn remove(&mut self, selection: &PreferencesToDelete) -> usize {
         let before = self.len();
-        self.slots.retain(|slot, _| !selection.includes_setting(slot));
+        self.settings.retain(|setting, _| !selection.includes_setting(setting));
         before - self.len()
     }
 
     /// Number of observed preference values, active or not.
     pub fn len(&self) -> usize {
-        self.slots.values().map(|evidence| evidence.values.len()).sum()
+        self.settings.values().map(|candidates| candidates.values.len()).sum()
     }
 
     /// Whether the profile has no values.
     pub fn is_empty(&self) -> bool {
-        self.slots.is_empty()
+        self.settings.is_empty()
     }
 
     /// All observed preference values, grouped by setting: the active one first, then by descending confidence.
     pub fn entries(&self) -> Vec<PreferenceWithConfidence> {
         let mut entries = Vec::new();
-        for (slot, evidence) in &self.slots {
-            let active = evidence.active_value();
-            let entry = |(value, weight): (&String, &PreferenceValueStats)| {
-                weight.to_profile_entry(
-                    ValidatedPreference::from_stored(slot, value),
+        for (setting, candidates) in &self.settings {
+            let active = candidates.active_value();
+            let to_entry = |(value, stats): (&String, &PreferenceValueStats)| {
+                stats.to_profile_entry(
+                    ValidatedPreference::from_stored(setting, value),
                     active == Some(value),
                 )
             };
-            let mut own: Vec<PreferenceWithConfidence> =
-                evidence.values.iter().map(entry).collect();
+            let mut setting_entries: Vec<PreferenceWithConfidence> =
+                candidates.values.iter().map(to_entry).collect();
             let key = |entry: &PreferenceWithConfidence| (entry.is_active, entry.confidence);
-            own.sort_by(|a, b| key(b).0.cmp(&key(a).0).then(key(b).1.total_cmp(&key(a).1)));
-            entries.append(&mut own);
+            setting_entries
+                .sort_by(|a, b| key(b).0.cmp(&key(a).0).then(key(b).1.total_cmp(&key(a).1)));
+            entries.append(&mut setting_entries);
         }
         entries
     }
 
     /// The preference values that are applied to prompts, at most one per setting.
     pub fn active_entries(&self) -> Vec<PreferenceWithConfidence> {
-        let told = |(slot, evidence): (&PreferenceSetting, &CandidatePreferenceValues)| {
-            let value = evidence.active_value()?;
-            Some(
-                evidence
-                    .values
-                    .get(value)?
-                    .to_profile_entry(ValidatedPreference::from_stored(slot, value), true),
-            )
-        };
-        self.slots.iter().filter_map(told).collect()
+        let active_entry =
+            |(setting, candidates): (&PreferenceSetting, &CandidatePreferenceValues)| {
+                let value = candidates.active_value()?;
+                Some(
+                    candidates
+                        .values
+                        .get(value)?
+                        .to_profile_entry(ValidatedPreference::from_stored(setting, value), true),
+                )
+            };
+        self.settings.iter().filter_map(active_entry).collect()
     }
 
     /// Serializes the preference profile as JSON, for persistent storage.
@@ -267,14 +269,14 @@ impl PreferenceProfile {
     /// # Errors
     /// None in practice: every profile is serializable.
     pub fn to_bytes(&self) -> Result<Vec<u8>, InvalidStoredProfile> {
-        let slots = self.slots.iter().map(|(slot, evidence)| StoredPreferenceSetting {
-            r#type: slot.kind().as_str().to_owned(),
-            key: slot.key().map(str::to_owned),
-            incumbent: evidence.incumbent.clone(),
-            values: evidence.values.iter().map(|(value, weight)| weight.to_stored(value)).collect(),
+        let slots = self.settings.iter().map(|(setting, candidates)| StoredPreferenceSetting {
+            r#type: setting.kind().as_str().to_owned(),
+            key: setting.key().map(str::to_owned),
+            incumbent: candidates.incumbent.clone(),
+            values: candidates.values.iter().map(|(value, stats)| stats.to_stored(value)).collect(),
         });
-        let kept = StoredPreferenceProfile { version: VERSION, slots: slots.collect() };
-        serde_json::to_vec(&kept).map_err(|error| InvalidStoredProfile(error.to_string()))
+        let stored = StoredPreferenceProfile { version: VERSION, slots: slots.collect() };
+        serde_json::to_vec(&stored).map_err(|error| InvalidStoredProfile(error.to_string()))
     }
 
     /// Parses a stored profile, validating every value again as untrusted input.
@@ -283,18 +285,18 @@ impl PreferenceProfile {
     /// [`InvalidStoredProfile`] if the bytes are not a valid profile.
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, InvalidStoredProfile> {
         let value = json::parse(bytes).map_err(|error| InvalidStoredProfile(error.to_string()))?;
-        let kept: StoredPreferenceProfile = serde_json::from_value(value)
+        let stored: StoredPreferenceProfile = serde_json::from_value(value)
             .map_err(|error| InvalidStoredProfile(error.to_string()))?;
-        if kept.version != VERSION {
+        if stored.version != VERSION {
             return Err(InvalidStoredProfile(format!(
                 "unsupported version {}, expected {VERSION}",
-                kept.version
+                stored.version
             )));
         }
         let mut profile = Self::default();
-        for place in kept.slots {
-            let (slot, evidence) = place.validate()?;
-            if profile.slots.insert(slot, evidence).is_some() {
+        for stored_setting in stored.slots {
+            let (setting, candidates) = stored_setting.validate()?;
+            if profile.settings.insert(setting, candidates).is_some() {
                 return Err(InvalidStoredProfile("duplicate slot".to_owned()));
             }
         }
@@ -306,35 +308,39 @@ impl CandidatePreferenceValues {
     fn observe(
         &mut self,
         value: &str,
-        at_ms: i64,
+        observed_at_ms: i64,
     ) -> (PreferenceProfileChange, PreferenceValueStats) {
         let was_active = self.active_value() == Some(value);
-        for (other, weight) in &mut self.values {
+        for (other, stats) in &mut self.values {
             if other != value {
-                weight.confidence *= DECAY;
+                stats.confidence *= DECAY;
             }
         }
-        let known = self.values.get(value).copied();
-        if known.is_none() {
+        let previous = self.values.get(value).copied();
+        if previous.is_none() {
             self.evict_least_confident_value();
         }
-        let weight = match known {
-            None => PreferenceValueStats { confidence: INITIAL_CONFIDENCE, observations: 1, at_ms },
-            Some(known) => PreferenceValueStats {
-                confidence: known.confidence + GROWTH * (1.0 - known.confidence),
-                observations: (known.observations + 1).min(INTEGER_MAX.unsigned_abs()),
-                at_ms,
+        let stats = match previous {
+            None => PreferenceValueStats {
+                confidence: INITIAL_CONFIDENCE,
+                observations: 1,
+                observed_at_ms,
+            },
+            Some(previous) => PreferenceValueStats {
+                confidence: previous.confidence + LEARNING_RATE * (1.0 - previous.confidence),
+                observations: (previous.observations + 1).min(INTEGER_MAX.unsigned_abs()),
+                observed_at_ms,
             },
         };
-        self.values.insert(value.to_owned(), weight);
-        let has_replaced = self.activate_if_confident(value, weight.confidence);
+        self.values.insert(value.to_owned(), stats);
+        let has_replaced = self.activate_if_confident(value, stats.confidence);
         let effect = match self.active_value() == Some(value) {
             true if has_replaced => PreferenceProfileChange::Switched,
             true if !was_active => PreferenceProfileChange::Activated,
-            _ if known.is_none() => PreferenceProfileChange::New,
+            _ if previous.is_none() => PreferenceProfileChange::New,
             _ => PreferenceProfileChange::Confirmed,
         };
-        (effect, weight)
+        (effect, stats)
     }
 
     /// Makes `value` the active preference if its confidence is high enough. Returns whether it replaced another value.
@@ -346,7 +352,7 @@ impl CandidatePreferenceValues {
         }
         let incumbent = self.incumbent.as_ref().and_then(|it| self.values.get(it));
         let has_replaced = match incumbent {
-            Some(incumbent) if confidence - incumbent.confidence < LEAD => return false,
+            Some(incumbent) if confidence - incumbent.confidence < SWITCH_MARGIN => return false,
             Some(_) => true,
             None => false,
         };
@@ -357,8 +363,8 @@ impl CandidatePreferenceValues {
     /// The preference value in effect, if its confidence is at least [`ACTIVE_CONFIDENCE_MIN`].
     fn active_value(&self) -> Option<&str> {
         let incumbent = self.incumbent.as_deref()?;
-        let weight = self.values.get(incumbent)?;
-        (weight.confidence >= ACTIVE_CONFIDENCE_MIN).then_some(incumbent)
+        let stats = self.values.get(incumbent)?;
+        (stats.confidence >= ACTIVE_CONFIDENCE_MIN).then_some(incumbent)
     }
 
     /// Evicts the least confident value if the setting has too many, but never the one in effect.
@@ -369,7 +375,7 @@ impl CandidatePreferenceValues {
         let others =
             self.values.iter().filter(|(value, _)| Some(*value) != self.incumbent.as_ref());
         let weakest = others.min_by(|(_, a), (_, b)| {
-            a.confidence.total_cmp(&b.confidence).then(a.at_ms.cmp(&b.at_ms))
+            a.confidence.total_cmp(&b.confidence).then(a.observed_at_ms.cmp(&b.observed_at_ms))
         });
         if let Some(weakest) = weakest.map(|(value, _)| value.clone()) {
             self.values.remove(&weakest);
@@ -383,13 +389,18 @@ impl PreferenceValueStats {
         choice: ValidatedPreference,
         is_active: bool,
     ) -> PreferenceWithConfidence {
-        let Self { confidence, observations, at_ms } = self;
-        PreferenceWithConfidence { choice, confidence, observations, at_ms, is_active }
+        let Self { confidence, observations, observed_at_ms } = self;
+        PreferenceWithConfidence { choice, confidence, observations, observed_at_ms, is_active }
     }
 
     fn to_stored(self, value: &str) -> StoredPreferenceValue {
-        let Self { confidence, observations, at_ms } = self;
-        StoredPreferenceValue { value: value.to_owned(), confidence, observations, at_ms }
+        let Self { confidence, observations, observed_at_ms } = self;
+        StoredPreferenceValue {
+            value: value.to_owned(),
+            confidence,
+            observations,
+            at_ms: observed_at_ms,
+        }
     }
 }
 
@@ -427,34 +438,36 @@ impl StoredPreferenceSetting {
     fn validate(
         self,
     ) -> Result<(PreferenceSetting, CandidatePreferenceValues), InvalidStoredProfile> {
-        let damaged = |error: &dyn std::fmt::Display| InvalidStoredProfile(error.to_string());
-        let kind = PreferenceKind::parse(&self.r#type).map_err(|error| damaged(&error))?;
-        let slot =
-            PreferenceSetting::parse(kind, self.key.as_deref()).map_err(|error| damaged(&error))?;
+        let invalid = |error: &dyn std::fmt::Display| InvalidStoredProfile(error.to_string());
+        let kind = PreferenceKind::parse(&self.r#type).map_err(|error| invalid(&error))?;
+        let setting =
+            PreferenceSetting::parse(kind, self.key.as_deref()).map_err(|error| invalid(&error))?;
         if !(1..=VALUES_MAX).contains(&self.values.len()) {
-            return Err(damaged(&"a preference has no values, or too many"));
+            return Err(invalid(&"a preference has no values, or too many"));
         }
-        let mut evidence = CandidatePreferenceValues {
+        let mut candidates = CandidatePreferenceValues {
             incumbent: self.incumbent,
             ..CandidatePreferenceValues::default()
         };
-        for StoredPreferenceValue { value, confidence, observations, at_ms } in self.values {
-            let choice = ValidatedPreference::parse(slot.clone(), &value)
-                .map_err(|error| damaged(&error))?;
+        for StoredPreferenceValue { value, confidence, observations, at_ms: observed_at_ms } in
+            self.values
+        {
+            let choice = ValidatedPreference::parse(setting.clone(), &value)
+                .map_err(|error| invalid(&error))?;
             if choice.value() != value || !(0.0..=1.0).contains(&confidence) {
-                return Err(damaged(&"invalid value or confidence"));
+                return Err(invalid(&"invalid value or confidence"));
             }
-            let weight = PreferenceValueStats { confidence, observations, at_ms };
-            if evidence.values.insert(value, weight).is_some() {
-                return Err(damaged(&"duplicate value"));
+            let stats = PreferenceValueStats { confidence, observations, observed_at_ms };
+            if candidates.values.insert(value, stats).is_some() {
+                return Err(invalid(&"duplicate value"));
             }
         }
-        let has_its_incumbent =
-            evidence.incumbent.as_ref().is_none_or(|it| evidence.values.contains_key(it));
-        if has_its_incumbent {
-            Ok((slot, evidence))
+        let is_incumbent_known =
+            candidates.incumbent.as_ref().is_none_or(|it| candidates.values.contains_key(it));
+        if is_incumbent_known {
+            Ok((setting, candidates))
         } else {
-            Err(damaged(&"the active value is not among the stored values"))
+            Err(invalid(&"the active value is not among the stored values"))
         }
     }
 }

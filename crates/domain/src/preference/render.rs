@@ -22,20 +22,20 @@ pub struct RenderedPreferences {
     pub included: Vec<PreferenceWithConfidence>,
     /// Number of active preferences omitted to keep the system prompt's preferences section within its count and size
     /// limits.
-    pub left_out: usize,
+    pub omitted: usize,
 }
 
 /// Renders the active preferences of a profile, deterministically.
 ///
-/// Language, style, verbosity and code style come first, then notes by descending confidence.
+/// Language, style, verbosity and code style come first, then custom preferences by descending confidence.
 pub fn render_preferences_prompt(profile: &PreferenceProfile) -> RenderedPreferences {
     let mut active = profile.active_entries();
-    let is_note =
+    let is_custom =
         |entry: &PreferenceWithConfidence| entry.choice.setting().kind() == PreferenceKind::Custom;
-    // Stable sort: notes of equal confidence stay ordered by name.
+    // Stable sort: custom preferences of equal confidence stay ordered by name.
     active.sort_by(|a, b| {
         let by_confidence = || b.confidence.total_cmp(&a.confidence);
-        is_note(a).cmp(&is_note(b)).then_with(|| match is_note(a) {
+        is_custom(a).cmp(&is_custom(b)).then_with(|| match is_custom(a) {
             true => by_confidence(),
             false => a.choice.setting().cmp(b.choice.setting()),
         })
@@ -45,7 +45,7 @@ pub fn render_preferences_prompt(profile: &PreferenceProfile) -> RenderedPrefere
     for entry in active {
         let line = format!("\n- {}", entry.choice.system_prompt_sentence());
         if rendered.included.len() == INCLUDED_MAX || text.len() + line.len() > TEXT_BYTES_MAX {
-            rendered.left_out += 1;
+            rendered.omitted += 1;
             continue;
         }
         text.push_str(&line);

@@ -17,81 +17,95 @@ impl Random {
         (self.0.wrapping_mul(0x2545_F491_4F6C_DD1D) >> 33) as usize % bound
     }
 
-    fn of<T: Copy>(&mut self, choices: &[T]) -> T {
+    fn choose<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())]
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Life {
+enum SimulatedChildState {
     Dead,
     Starting,
     Running,
     Stopping,
 }
 
-/// Simulated environment of a group, which executes effects in any feasible order.
-struct World {
-    group: RestartStateMachine,
+/// Simulated supervisor, which executes the state machine's actions in any feasible order.
+struct SupervisorSim {
+    machine: RestartStateMachine,
     children: Vec<ChildRestartPolicy>,
     now: Duration,
-    lives: Vec<(Life, u64)>,
+    instances: Vec<(SimulatedChildState, u64)>,
     timers: Vec<(Duration, usize, u64)>,
     starts: Vec<(Duration, usize)>,
-    ready: usize,
-    ended: Option<GroupExitReason>,
-    unit: f64,
+    ready_count: usize,
+    exit_reason: Option<GroupExitReason>,
+    jitter: f64,
 }
 
-impl World {
-    fn new(rules: SupervisorRestartPolicy, children: Vec<ChildRestartPolicy>) -> Self {
-        let group = RestartStateMachine::new(rules, children.iter().map(|child| (*child, 0)));
-        let lives = vec![(Life::Dead, 0); children.len()];
-        let mut world = Self {
-            group,
+impl SupervisorSim {
+    fn new(policy: SupervisorRestartPolicy, children: Vec<ChildRestartPolicy>) -> Self {
+        let machine = RestartStateMachine::new(policy, children.iter().map(|child| (*child, 0)));
+        let instances = vec![(SimulatedChildState::Dead, 0); children.len()];
+        let mut sim = Self {
+            machine,
             children,
             now: Duration::ZERO,
-            lives,
+            instances,
             timers: Vec::new(),
             starts: Vec::new(),
-            ready: 0,
-            ended: None,
-            unit: 0.5,
+            ready_count: 0,
+            exit_reason: None,
+            jitter: 0.5,
         };
-        world.send(SupervisionGroupEvent::Begin);
-        world
+        sim.send(SupervisionGroupEvent::Begin);
+        sim
     }
 
     fn send(&mut self, event: SupervisionGroupEvent) {
-        for effect in self.group.handle_child_event(self.now, event, self.unit) {
-            assert_eq!(self.ended, None, "{effect:?} after the end");
-            match effect {
+        for action in self.machine.handle_child_event(self.now, event, self.jitter) {
+            assert_eq!(self.exit_reason, None, "{action:?} after the end");
+            match action {
                 SupervisorAction::Start { child, generation } => {
-                    let (life, before) = self.lives[child];
-                    assert_eq!(life, Life::Dead, "two incarnations of {child}");
-                    assert_eq!(generation, before + 1, "generations of {child}");
+                    let (state, previous_generation) = self.instances[child];
+                    assert_eq!(state, SimulatedChildState::Dead, "two incarnations of {child}");
+                    assert_eq!(generation, previous_generation + 1, "generations of {child}");
                     assert!(
-                        !self.group.is_stopping_or_stopped(),
-                        "started {child} on the way down"
+                        !self.machine.is_stopping_or_stopped(),
+                        "started {child} during shutdown"
                     );
-                    self.lives[child] = (Life::Starting, generation);
+                    self.instances[child] = (SimulatedChildState::Starting, generation);
                     self.starts.push((self.now, child));
                 }
                 SupervisorAction::Stop { child, generation } => {
-                    let (life, at) = self.lives[child];
-                    assert!(matches!(life, Life::Starting | Life::Running), "stop of dead {child}");
-                    assert_eq!(generation, at, "stop of another incarnation of {child}");
-                    let stopping = self.lives.iter().any(|(life, _)| *life == Life::Stopping);
+                    let (state, current_generation) = self.instances[child];
+                    assert!(
+                        matches!(
+                            state,
+                            SimulatedChildState::Starting | SimulatedChildState::Running
+                        ),
+                        "stop of dead {child}"
+                    );
+                    assert_eq!(
+                        generation, current_generation,
+                        "stop of another incarnation of {child}"
+                    );
+                    let stopping = self
+                        .instances
+                        .iter()
+                        .any(|(state, _)| *state == SimulatedChildState::Stopping);
                     assert!(!stopping, "two stops at once");
-                    self.lives[child].0 = Life::Stopping;
+                    self.instances[child].0 = SimulatedChildState::Stopping;
                 }
-                SupervisorAction::Wait { child, generation, pause } => {
-                    self.timers.push((self.now + pause, child, generation));
+                SupervisorAction::Wait { child, generation, delay } => {
+                    self.timers.push((self.now + delay, child, generation));
                 }
-                SupervisorAction::Ready => self.ready += 1,
+                SupervisorAction::Ready => self.ready_count += 1,
                 SupervisorAction::Ended(outcome) => {
-                    assert!(self.lives.iter().all(|(life, _)| *life == Life::Dead));
-                    self.ended = Some(outcome);
+                    assert!(
+                        self.instances.iter().all(|(state, _)| *state == SimulatedChildState::Dead)
+                    );
+                    self.exit_reason = Some(outcome);
                 }
             }
         }
@@ -99,168 +113,176 @@ impl World {
 
     /// Makes a running or starting child exit.
     fn fail(&mut self, child: usize) {
-        let generation = self.lives[child].1;
-        self.lives[child].0 = Life::Dead;
+        let generation = self.instances[child].1;
+        self.instances[child].0 = SimulatedChildState::Dead;
         self.send(SupervisionGroupEvent::Exited { child, generation });
     }
 
     /// Completes one pending operation; false if there is none.
-    fn advance(&mut self, random: &mut Random, may_fail_starts: bool) -> bool {
-        let under_way: Vec<_> = (0..self.lives.len())
-            .filter(|child| matches!(self.lives[*child].0, Life::Starting | Life::Stopping))
+    fn advance(&mut self, rng: &mut Random, may_fail_starts: bool) -> bool {
+        let pending: Vec<_> = (0..self.instances.len())
+            .filter(|child| {
+                matches!(
+                    self.instances[*child].0,
+                    SimulatedChildState::Starting | SimulatedChildState::Stopping
+                )
+            })
             .collect();
-        if under_way.is_empty() {
+        if pending.is_empty() {
             self.timers.sort();
             if self.timers.is_empty() {
                 return false;
             }
-            let (at, child, generation) = self.timers.remove(0);
-            self.now = self.now.max(at);
+            let (deadline, child, generation) = self.timers.remove(0);
+            self.now = self.now.max(deadline);
             self.send(SupervisionGroupEvent::Elapsed { child, generation });
             return true;
         }
-        let child = random.of(&under_way);
-        let (life, generation) = self.lives[child];
-        self.now += Duration::from_millis(random.below(20) as u64);
-        if life == Life::Stopping || (may_fail_starts && random.below(4) == 0) {
+        let child = rng.choose(&pending);
+        let (state, generation) = self.instances[child];
+        self.now += Duration::from_millis(rng.below(20) as u64);
+        if state == SimulatedChildState::Stopping || (may_fail_starts && rng.below(4) == 0) {
             self.fail(child);
         } else {
-            self.lives[child].0 = Life::Running;
+            self.instances[child].0 = SimulatedChildState::Running;
             self.send(SupervisionGroupEvent::Started { child, generation });
         }
         true
     }
 
     /// Runs to quiescence without further failures.
-    fn settle(&mut self, random: &mut Random) {
+    fn run_until_idle(&mut self, rng: &mut Random) {
         for _ in 0..10_000 {
-            if self.ended.is_some() || !self.advance(random, false) {
+            if self.exit_reason.is_some() || !self.advance(rng, false) {
                 return;
             }
         }
-        panic!("does not come to rest");
+        panic!("the simulation did not become idle");
     }
 
     fn generations(&self) -> Vec<u64> {
-        self.lives.iter().map(|(_, generation)| *generation).collect()
+        self.instances.iter().map(|(_, generation)| *generation).collect()
     }
 }
 
-fn generous() -> SupervisorRestartPolicy {
+fn lenient_policy() -> SupervisorRestartPolicy {
     SupervisorRestartPolicy {
         intensity: RestartIntensity { restarts_max: 1_000_000, window: seconds(60) },
         backoff: Backoff {
-            first: Duration::from_millis(10),
-            longest: seconds(10),
-            stable: seconds(30),
+            initial_delay: Duration::from_millis(10),
+            delay_max: seconds(10),
+            stable_uptime: seconds(30),
         },
-        retry: seconds(30),
+        retry_interval: seconds(30),
     }
 }
 
-fn child() -> ChildRestartPolicy {
+fn child_policy() -> ChildRestartPolicy {
     let intensity = RestartIntensity { restarts_max: 1_000_000, window: seconds(10) };
     ChildRestartPolicy { is_critical: false, intensity }
 }
 
 #[test]
 fn a_failure_restarts_the_failed_child_alone() {
-    let mut random = Random(42);
+    let mut rng = Random(42);
     for _ in 0..300 {
-        let count = 1 + random.below(6);
-        let mut world = World::new(generous(), vec![child(); count]);
-        world.settle(&mut random);
-        let first: Vec<_> = world.starts.iter().map(|(_, child)| *child).collect();
+        let count = 1 + rng.below(6);
+        let mut sim = SupervisorSim::new(lenient_policy(), vec![child_policy(); count]);
+        sim.run_until_idle(&mut rng);
+        let first: Vec<_> = sim.starts.iter().map(|(_, child)| *child).collect();
         assert!(first.is_sorted(), "started in the order {first:?}");
-        assert_eq!(world.ready, 1);
-        let failed = random.below(count);
-        world.now += seconds(60);
-        world.fail(failed);
-        world.settle(&mut random);
+        assert_eq!(sim.ready_count, 1);
+        let failed = rng.below(count);
+        sim.now += seconds(60);
+        sim.fail(failed);
+        sim.run_until_idle(&mut rng);
         let expected: Vec<_> = (0..count).map(|it| 1 + u64::from(it == failed)).collect();
-        assert_eq!(world.generations(), expected);
+        assert_eq!(sim.generations(), expected);
     }
 }
 
 #[test]
-fn random_groups_keep_their_promises() {
+fn invariants_hold_for_random_groups() {
     for seed in 1..=2_000 {
-        let mut random = Random(u64::wrapping_mul(seed, 0x9E37_79B9_7F4A_7C15));
-        let restarts_max = 1 + random.below(30) as u32;
-        let mut rules = generous();
-        rules.intensity = RestartIntensity { restarts_max, window: seconds(10) };
-        let count = 1 + random.below(7);
+        let mut rng = Random(u64::wrapping_mul(seed, 0x9E37_79B9_7F4A_7C15));
+        let restarts_max = 1 + rng.below(30) as u32;
+        let mut policy = lenient_policy();
+        policy.intensity = RestartIntensity { restarts_max, window: seconds(10) };
+        let count = 1 + rng.below(7);
         let children: Vec<_> = (0..count)
             .map(|_| ChildRestartPolicy {
-                is_critical: random.below(4) == 0,
+                is_critical: rng.below(4) == 0,
                 intensity: RestartIntensity {
-                    restarts_max: 1 + random.below(6) as u32,
+                    restarts_max: 1 + rng.below(6) as u32,
                     window: seconds(10),
                 },
             })
             .collect();
-        let mut world = World::new(rules, children);
-        for _ in 0..random.below(200) {
-            if world.ended.is_some() {
+        let mut sim = SupervisorSim::new(policy, children);
+        for _ in 0..rng.below(200) {
+            if sim.exit_reason.is_some() {
                 break;
             }
-            world.unit = random.below(100) as f64 / 100.0;
-            match random.below(10) {
+            sim.jitter = rng.below(100) as f64 / 100.0;
+            match rng.below(10) {
                 0..6 => {
-                    world.advance(&mut random, true);
+                    sim.advance(&mut rng, true);
                 }
-                6 => world.now += Duration::from_millis(random.below(5_000) as u64),
+                6 => sim.now += Duration::from_millis(rng.below(5_000) as u64),
                 _ => {
-                    let child = random.below(count);
-                    if world.lives[child].0 != Life::Dead {
-                        world.fail(child);
+                    let child = rng.below(count);
+                    if sim.instances[child].0 != SimulatedChildState::Dead {
+                        sim.fail(child);
                     }
                 }
             }
             // Events for stale generations are ignored.
-            let (_, generation) = world.lives[random.below(count)];
+            let (_, generation) = sim.instances[rng.below(count)];
             if generation > 0 {
                 let stale = generation - 1;
-                let child = random.below(count);
-                if world.lives[child].1 != stale {
-                    world.send(SupervisionGroupEvent::Exited { child, generation: stale });
-                    world.send(SupervisionGroupEvent::Started { child, generation: stale });
+                let child = rng.below(count);
+                if sim.instances[child].1 != stale {
+                    sim.send(SupervisionGroupEvent::Exited { child, generation: stale });
+                    sim.send(SupervisionGroupEvent::Started { child, generation: stale });
                 }
             }
         }
-        world.settle(&mut random);
-        check_at_rest(&world, seed);
-        world.send(SupervisionGroupEvent::Shutdown);
-        world.settle(&mut random);
-        assert!(world.ended.is_some(), "seed {seed}: did not end");
+        sim.run_until_idle(&mut rng);
+        assert_idle_invariants(&sim, seed);
+        sim.send(SupervisionGroupEvent::Shutdown);
+        sim.run_until_idle(&mut rng);
+        assert!(sim.exit_reason.is_some(), "seed {seed}: did not end");
     }
 }
 
-fn check_at_rest(world: &World, seed: u64) {
-    if world.ended.is_some() {
+fn assert_idle_invariants(sim: &SupervisorSim, seed: u64) {
+    if sim.exit_reason.is_some() {
         return;
     }
-    assert_eq!(world.ready, 1, "seed {seed}: ready once");
-    for (index, rules) in world.children.iter().enumerate() {
-        let state = world.group.state(index);
+    assert_eq!(sim.ready_count, 1, "seed {seed}: ready once");
+    for (index, policy) in sim.children.iter().enumerate() {
+        let state = sim.machine.state(index);
         let is_running = matches!(state, Some(ChildState::Running { .. }));
-        assert!(is_running, "seed {seed}: child {index} {rules:?} is {state:?}");
+        assert!(is_running, "seed {seed}: child {index} {policy:?} is {state:?}");
     }
-    for (index, rules) in world.children.iter().enumerate() {
+    for (index, policy) in sim.children.iter().enumerate() {
         let starts: Vec<_> =
-            world.starts.iter().filter(|(_, child)| *child == index).map(|(at, _)| *at).collect();
+            sim.starts.iter().filter(|(_, child)| *child == index).map(|(at, _)| *at).collect();
         for first in &starts {
-            let window = *first..*first + rules.intensity.window;
-            let within = starts.iter().filter(|at| window.contains(*at)).count();
+            let window = *first..*first + policy.intensity.window;
+            let starts_in_window = starts.iter().filter(|at| window.contains(*at)).count();
             // Beside the restarts: the first start, and one slow retry.
-            let starts_max = rules.intensity.restarts_max as usize + 2;
-            assert!(within <= starts_max, "seed {seed}: child {index} started {within} times");
+            let starts_max = policy.intensity.restarts_max as usize + 2;
+            assert!(
+                starts_in_window <= starts_max,
+                "seed {seed}: child {index} started {starts_in_window} times"
+            );
         }
     }
 }
 
 #[test]
-fn a_budget_allows_its_number_within_its_window_and_no_more() {
+fn budget_limits_restarts_per_sliding_window() {
     let mut budget = RestartBudget::new(RestartIntensity { restarts_max: 3, window: seconds(10) });
     for now in [0, 1, 2] {
         assert!(budget.try_spend(seconds(now)));
@@ -272,40 +294,40 @@ fn a_budget_allows_its_number_within_its_window_and_no_more() {
 }
 
 #[test]
-fn a_child_that_never_comes_up_spends_its_budget_however_slowly_it_fails() {
+fn slow_start_failures_exhaust_the_budget() {
     let intensity = RestartIntensity { restarts_max: 3, window: seconds(10) };
     let critical = ChildRestartPolicy { is_critical: true, intensity };
-    let mut random = Random(11);
-    let mut world = World::new(generous(), vec![critical]);
+    let mut rng = Random(11);
+    let mut sim = SupervisorSim::new(lenient_policy(), vec![critical]);
     for start in 1..=4 {
-        assert_eq!((world.starts.len(), world.ended), (start, None));
+        assert_eq!((sim.starts.len(), sim.exit_reason), (start, None));
         // The start times out after half a minute, which is three times the window.
-        world.now += seconds(30);
-        world.fail(0);
-        while world.lives[0].0 == Life::Dead && world.advance(&mut random, false) {}
+        sim.now += seconds(30);
+        sim.fail(0);
+        while sim.instances[0].0 == SimulatedChildState::Dead && sim.advance(&mut rng, false) {}
     }
-    assert_eq!(world.ended, Some(GroupExitReason::ChildBudget { child: 0 }));
+    assert_eq!(sim.exit_reason, Some(GroupExitReason::ChildBudget { child: 0 }));
 
     // A successful start in between resets the count.
-    let mut world = World::new(generous(), vec![critical]);
+    let mut sim = SupervisorSim::new(lenient_policy(), vec![critical]);
     for _ in 0..4 {
         for _ in 0..3 {
-            world.now += seconds(30);
-            world.fail(0);
-            while world.lives[0].0 == Life::Dead && world.advance(&mut random, false) {}
+            sim.now += seconds(30);
+            sim.fail(0);
+            while sim.instances[0].0 == SimulatedChildState::Dead && sim.advance(&mut rng, false) {}
         }
-        let generation = world.lives[0].1;
-        world.lives[0].0 = Life::Running;
-        world.send(SupervisionGroupEvent::Started { child: 0, generation });
-        world.now += seconds(60);
-        world.fail(0);
+        let generation = sim.instances[0].1;
+        sim.instances[0].0 = SimulatedChildState::Running;
+        sim.send(SupervisionGroupEvent::Started { child: 0, generation });
+        sim.now += seconds(60);
+        sim.fail(0);
     }
-    assert_eq!(world.ended, None);
+    assert_eq!(sim.exit_reason, None);
 }
 
 #[test]
-fn a_first_failure_costs_no_pause_and_later_quick_ones_ever_longer_ones() {
-    let backoff = generous().backoff;
+fn backoff_starts_at_the_second_failure_and_doubles() {
+    let backoff = lenient_policy().backoff;
     assert_eq!(backoff.delay(0, 0.5), Duration::ZERO);
     assert_eq!(backoff.delay(1, 0.5), Duration::ZERO);
     assert_eq!(backoff.delay(2, 0.5), Duration::from_millis(10));
@@ -317,25 +339,25 @@ fn a_first_failure_costs_no_pause_and_later_quick_ones_ever_longer_ones() {
 }
 
 #[test]
-fn a_child_that_was_stable_starts_over_without_a_pause() {
-    let mut random = Random(7);
-    let mut world = World::new(generous(), vec![child()]);
-    world.settle(&mut random);
-    let quick = |world: &mut World| {
-        world.now += Duration::from_millis(1);
-        world.fail(0);
-        world.timers.len()
+fn stable_uptime_resets_the_backoff() {
+    let mut rng = Random(7);
+    let mut sim = SupervisorSim::new(lenient_policy(), vec![child_policy()]);
+    sim.run_until_idle(&mut rng);
+    let fail_quickly = |sim: &mut SupervisorSim| {
+        sim.now += Duration::from_millis(1);
+        sim.fail(0);
+        sim.timers.len()
     };
-    assert_eq!(quick(&mut world), 0, "no pause after a first failure");
-    world.settle(&mut random);
-    assert_eq!(quick(&mut world), 1, "a pause after a second quick one");
-    world.settle(&mut random);
-    world.now += seconds(5);
-    world.fail(0);
-    assert_eq!(world.timers.len(), 0, "a late failure is not a quick one");
-    world.settle(&mut random);
-    world.now += seconds(31);
-    world.fail(0);
-    world.settle(&mut random);
-    assert_eq!(quick(&mut world), 0, "forgotten after a stable time");
+    assert_eq!(fail_quickly(&mut sim), 0, "no backoff after a first failure");
+    sim.run_until_idle(&mut rng);
+    assert_eq!(fail_quickly(&mut sim), 1, "backoff after a second quick failure");
+    sim.run_until_idle(&mut rng);
+    sim.now += seconds(5);
+    sim.fail(0);
+    assert_eq!(sim.timers.len(), 0, "a late failure is not a quick one");
+    sim.run_until_idle(&mut rng);
+    sim.now += seconds(31);
+    sim.fail(0);
+    sim.run_until_idle(&mut rng);
+    assert_eq!(fail_quickly(&mut sim), 0, "failures are reset after stable uptime");
 }

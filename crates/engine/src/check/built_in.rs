@@ -1,4 +1,4 @@
-//! The built-in engine as a checker, which reads a batch of tokens per forward pass.
+//! Teacher forcing with the built-in engine, which evaluates a batch of answer tokens per forward pass.
 
 use bizra_domain::inference::check::{
     ClaimedAnswer, ModelCheckEvidence, top_logits_needed_to_verify_answer,
@@ -20,7 +20,7 @@ struct BuiltInTeacherForcing<'m> {
     model: &'m EdgeModel,
     session: InferenceSession<'m>,
     /// Tokens in the session's KV cache.
-    cached: Vec<u32>,
+    cached_tokens: Vec<u32>,
     prompt: Vec<u32>,
     sampler: Sampler,
     candidate_count: usize,
@@ -29,7 +29,7 @@ struct BuiltInTeacherForcing<'m> {
 }
 
 impl BuiltInTeacherForcing<'_> {
-    fn piece(&self, id: u32) -> TokenWithText {
+    fn token_with_text(&self, id: u32) -> TokenWithText {
         TokenWithText { id, bytes: self.model.vocabulary().token_bytes(id).to_vec() }
     }
 }
@@ -38,7 +38,7 @@ impl TeacherForcing for BuiltInTeacherForcing<'_> {
     type Error = BackendError;
 
     async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenWithText>, BackendError> {
-        Ok(self.model.encode(text).into_iter().map(|id| self.piece(id)).collect())
+        Ok(self.model.encode(text).into_iter().map(|id| self.token_with_text(id)).collect())
     }
 
     async fn predict(
@@ -46,12 +46,13 @@ impl TeacherForcing for BuiltInTeacherForcing<'_> {
         answer_tokens: &[u32],
         first_position: usize,
     ) -> Result<Vec<TopTokenLogits>, BackendError> {
-        let all = [&self.prompt, answer_tokens].concat();
+        let tokens = [&self.prompt, answer_tokens].concat();
         // The logits at this token are the first prediction.
         let first = self.prompt.len() + first_position - 1;
-        let reused = self.cached.iter().zip(&all[..first]).take_while(|(a, b)| a == b).count();
+        let reused =
+            self.cached_tokens.iter().zip(&tokens[..first]).take_while(|(a, b)| a == b).count();
         self.session.truncate(reused);
-        let failed = |error| match error {
+        let to_backend_error = |error| match error {
             ForwardPassError::ContextFull { tokens, capacity } => {
                 BackendError::TooLong { tokens, context: capacity }
             }
@@ -59,21 +60,27 @@ impl TeacherForcing for BuiltInTeacherForcing<'_> {
         };
         if reused < first {
             self.session
-                .forward(&all[reused..first], self.batch_tokens, self.should_stop)
-                .map_err(failed)?;
+                .forward(&tokens[reused..first], self.batch_tokens, self.should_stop)
+                .map_err(to_backend_error)?;
         }
         let (mut sampler, mut predictions) = (self.sampler.clone(), Vec::new());
-        sampler.accept(&all[..first]);
+        sampler.accept(&tokens[..first]);
         let mut on_logits = |logits: &[f32]| {
-            sampler.accept(&[all[first + predictions.len()]]);
+            sampler.accept(&[tokens[first + predictions.len()]]);
             predictions.push(sampler.top_candidates(logits, self.candidate_count));
         };
         self.session
-            .forward_all_logits(&all[first..], self.batch_tokens, self.should_stop, &mut on_logits)
-            .map_err(failed)?;
-        self.cached = all;
-        let with_text =
-            |top: Vec<Candidate>| top.iter().map(|it| (self.piece(it.token), it.logit)).collect();
+            .forward_all_logits(
+                &tokens[first..],
+                self.batch_tokens,
+                self.should_stop,
+                &mut on_logits,
+            )
+            .map_err(to_backend_error)?;
+        self.cached_tokens = tokens;
+        let with_text = |top: Vec<Candidate>| {
+            top.iter().map(|it| (self.token_with_text(it.token), it.logit)).collect()
+        };
         let predictions =
             predictions.into_iter().map(|it| it.map(with_text)).collect::<Option<_>>();
         predictions.ok_or_else(|| {
@@ -97,14 +104,15 @@ pub fn check_model_generated_answer(
     limits: GenerateLimits,
     should_stop: &dyn Fn() -> bool,
 ) -> Result<ModelCheckEvidence, BackendError> {
-    let forced = request.required_tool_call_to_structured_output();
-    let prompt =
-        model.prompt_tokens(forced.as_ref().unwrap_or(request)).map_err(bad_request_error)?;
+    let structured_request = request.required_tool_call_to_structured_output();
+    let prompt = model
+        .prompt_tokens(structured_request.as_ref().unwrap_or(request))
+        .map_err(bad_request_error)?;
     if prompt.is_empty() {
         return Err(bad_request_error("the prompt is empty after tokenization"));
     }
     let raw = RawAnswerText::from_text(request, answer);
-    let answer_tokens: usize = raw.pieces.iter().map(|it| model.encode(it).len()).sum();
+    let answer_tokens: usize = raw.segments.iter().map(|it| model.encode(it).len()).sum();
     let context = model.properties().context_length.min(limits.context_tokens_max);
     let (prompt_tokens, tokens) = (prompt.len(), prompt.len() + answer_tokens);
     if tokens > context {
@@ -115,7 +123,7 @@ pub fn check_model_generated_answer(
         session: model
             .new_session(tokens + answer_tokens / 4 + SPARE_TOKENS)
             .map_err(map_forward_error)?,
-        cached: Vec::new(),
+        cached_tokens: Vec::new(),
         prompt,
         sampler: Sampler::new(&request.sampling, 0),
         candidate_count: top_logits_needed_to_verify_answer(&request.sampling)
@@ -123,9 +131,9 @@ pub fn check_model_generated_answer(
         batch_tokens: limits.prefill_chunk_tokens,
         should_stop,
     };
-    // This checker never waits.
-    let read = teacher_force_answer(&mut checker, request, &raw)
+    // The built-in engine is synchronous, so the future is ready on its first poll.
+    let evaluated = teacher_force_answer(&mut checker, request, &raw)
         .now_or_never()
         .ok_or(BackendError::Cancelled)??;
-    Ok(read.into_model_check_evidence(request, answer, prompt_tokens))
+    Ok(evaluated.into_model_check_evidence(request, answer, prompt_tokens))
 }

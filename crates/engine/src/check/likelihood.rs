@@ -1,13 +1,14 @@
 //! Likelihood ratio test of whether a model wrote an answer, by replaying the sampler with the answer's seed.
 //!
 //! Two engines never compute the same logits, so a tenth of an honest answer's tokens differ from those that the
-//! checker would draw. Each hypothesis about the writer is therefore simulated: the checker's logits plus Gaussian
-//! noise go through the sampler many times, and the share of runs that select the token with the seed's random number is
-//! that token's likelihood. A cheaper quantization needs more noise than rounding does.
+//! checker would sample. Each hypothesis about the generating engine is therefore simulated: the checker's logits plus
+//! Gaussian noise go through the sampler many times, and the fraction of runs that select the token with the seed's
+//! random number is that token's likelihood. Explaining a cheaper quantization takes more noise than explaining
+//! rounding errors.
 //!
-//! The writer's position in the random sequence is hidden, since older llama.cpp builds skip the draw for a single
-//! candidate and grammars draw twice. It is summed out with the forward algorithm (Rabiner, Proc. IEEE 77, 1989).
-//! A related test for vLLM's sampler is Token-DiFR (arXiv 2511.20621).
+//! The generating engine's position in the RNG stream is unknown, since older llama.cpp builds skip the draw for a
+//! single candidate and grammars draw twice. It is marginalized out with the forward algorithm (Rabiner, Proc. IEEE 77,
+//! 1989). A related test for vLLM's sampler is Token-DiFR (arXiv 2511.20621).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -58,7 +59,7 @@ const TAIL_GAP: f32 = 7.0;
 
 /// Tolerance for rounding errors in logits. A token counts as impossible only if top-k, top-p or min-p filters it out
 /// even after its logit is raised by this amount.
-pub(super) const GAP_MAX: f32 = 1.5;
+pub(super) const LOGIT_TOLERANCE: f32 = 1.5;
 
 /// One token of the checked answer, with the tokens that the model rated most likely at that position.
 #[derive(Clone, Debug)]
@@ -78,7 +79,7 @@ pub(super) fn could_sample_token(
     sampling: &SamplingParams,
 ) -> bool {
     let mut raised = candidates.to_vec();
-    raised.iter_mut().filter(|it| it.token == token).for_each(|it| it.logit += GAP_MAX);
+    raised.iter_mut().filter(|it| it.token == token).for_each(|it| it.logit += LOGIT_TOLERANCE);
     raised.sort_by(by_logit_descending);
     apply_top_k_top_p_min_p(&mut raised, sampling);
     raised.iter().any(|it| it.token == token)
@@ -88,7 +89,7 @@ pub(super) fn could_sample_token(
 struct SimulatedSamplerOutcome {
     /// Range of uniform random numbers for which the sampler selects the answer's token; empty if that token was
     /// filtered out.
-    selecting: Range<f64>,
+    cdf_interval: Range<f64>,
     has_one_candidate: bool,
 }
 
@@ -124,17 +125,19 @@ impl GenerationHypothesis {
     ) {
         let rate =
             if self.noise < SUBSTITUTE_NOISE[1] { OUTLIER_RATE } else { UNRELATED_OUTLIER_RATE };
-        let (share, outlier) = ((1.0 - rate) / runs.len() as f64, rate * outlier_probability);
+        let (run_weight, outlier) = ((1.0 - rate) / runs.len() as f64, rate * outlier_probability);
         if self.states.is_empty() {
-            let widths: f64 = runs.iter().map(|run| run.selecting.end - run.selecting.start).sum();
-            self.log_likelihood += (share * widths + outlier).ln();
+            let widths: f64 =
+                runs.iter().map(|run| run.cdf_interval.end - run.cdf_interval.start).sum();
+            self.log_likelihood += (run_weight * widths + outlier).ln();
             return;
         }
         self.log_likelihood += self.forward_algorithm_step(|state| {
             let mut by_draws = [0.0, outlier, 0.0];
-            for run in runs.iter().filter(|run| run.selecting.contains(&random_numbers[state.used]))
+            for run in
+                runs.iter().filter(|run| run.cdf_interval.contains(&random_numbers[state.used]))
             {
-                by_draws[usize::from(!(state.skips_draws && run.has_one_candidate))] += share;
+                by_draws[usize::from(!(state.skips_draws && run.has_one_candidate))] += run_weight;
             }
             by_draws
         });
@@ -178,10 +181,10 @@ impl GenerationHypothesis {
 /// Fixed table of standard normal samples (Box-Muller transform), used as logit noise so that checking an answer is
 /// deterministic.
 static NORMALS: LazyLock<Vec<f32>> = LazyLock::new(|| {
-    let mut draws = LlamaCppUniformRng::new(0);
+    let mut rng = LlamaCppUniformRng::new(0);
     let mut normal = || {
-        let radius = (-2.0 * (1.0 - draws.draw()).ln()).sqrt();
-        (radius * (std::f64::consts::TAU * draws.draw()).cos()) as f32
+        let radius = (-2.0 * (1.0 - rng.next_f64()).ln()).sqrt();
+        (radius * (std::f64::consts::TAU * rng.next_f64()).cos()) as f32
     };
     // A prime, so that runs and positions do not repeat a pattern.
     (0..8191).map(|_| normal()).collect()
@@ -214,14 +217,14 @@ fn token_cdf_interval(
     candidates: &[Candidate],
     temperature: f64,
 ) -> SimulatedSamplerOutcome {
-    let selecting = candidates.iter().position(|it| it.token == token).map(|index| {
+    let cdf_interval = candidates.iter().position(|it| it.token == token).map(|index| {
         let sums = cumulative_weights(candidates, temperature);
         let (before, total) =
             (index.checked_sub(1).map_or(0.0, |it| sums[it]), sums[sums.len() - 1]);
         before / total..sums[index] / total
     });
     SimulatedSamplerOutcome {
-        selecting: selecting.unwrap_or_default(),
+        cdf_interval: cdf_interval.unwrap_or_default(),
         has_one_candidate: candidates.len() == 1,
     }
 }
@@ -229,45 +232,49 @@ fn token_cdf_interval(
 /// Returns the fallback probability for a token that the sampler simulation does not reproduce: its plain softmax
 /// probability among `candidates`, at least 1e-6.
 fn outlier_probability(token: u32, candidates: &[Candidate]) -> f64 {
-    let Range { start, end } = token_cdf_interval(token, candidates, 1.0).selecting;
+    let Range { start, end } = token_cdf_interval(token, candidates, 1.0).cdf_interval;
     (end - start).max(1e-6)
 }
 
 fn build_generation_hypotheses(sampling: &SamplingParams) -> Vec<GenerationHypothesis> {
     let temperature = sampling.temperature.unwrap_or(TEMPERATURE_DEFAULT);
     let is_seeded = sampling.seed.is_some() && temperature > 0.0;
-    let new = |discrepancy, noise, temperature| {
+    let hypothesis = |discrepancy, noise, temperature| {
         let start =
             [false, true].map(|skips_draws| (RngStreamPosition { skips_draws, used: 0 }, 0.5));
-        let replays = is_seeded && discrepancy != Some(GenerationDiscrepancy::Seed);
-        let states = if replays { start.into() } else { Vec::new() };
+        let uses_seed = is_seeded && discrepancy != Some(GenerationDiscrepancy::Seed);
+        let states = if uses_seed { start.into() } else { Vec::new() };
         GenerationHypothesis { discrepancy, noise, temperature, states, log_likelihood: 0.0 }
     };
-    let mut all = Vec::new();
+    let mut hypotheses = Vec::new();
     for noise in ROUNDING_NOISE {
-        all.push(new(None, noise, temperature));
+        hypotheses.push(hypothesis(None, noise, temperature));
         if temperature > 0.0 {
             let others =
                 [(temperature - TEMPERATURE_ERROR).max(0.0), temperature + TEMPERATURE_ERROR];
-            all.extend(
-                others.map(|other| new(Some(GenerationDiscrepancy::Temperature), noise, other)),
+            hypotheses.extend(
+                others.map(|other| {
+                    hypothesis(Some(GenerationDiscrepancy::Temperature), noise, other)
+                }),
             );
         }
     }
-    all.extend(
-        is_seeded.then(|| new(Some(GenerationDiscrepancy::Seed), ROUNDING_NOISE[1], temperature)),
+    hypotheses
+        .extend(is_seeded.then(|| {
+            hypothesis(Some(GenerationDiscrepancy::Seed), ROUNDING_NOISE[1], temperature)
+        }));
+    hypotheses.extend(
+        SUBSTITUTE_NOISE
+            .map(|noise| hypothesis(Some(GenerationDiscrepancy::Weights), noise, temperature)),
     );
-    all.extend(
-        SUBSTITUTE_NOISE.map(|noise| new(Some(GenerationDiscrepancy::Weights), noise, temperature)),
-    );
-    all
+    hypotheses
 }
 
 /// Regenerates the sampler's uniform random numbers from the seed in `sampling`: enough for an answer of `token_count`
 /// tokens, at up to two per token.
 fn random_numbers_from_seed(sampling: &SamplingParams, token_count: usize) -> Vec<f64> {
-    let mut seeded = LlamaCppUniformRng::new(sampling.seed.unwrap_or_default());
-    (0..=2 * token_count).map(|_| seeded.draw()).collect()
+    let mut rng = LlamaCppUniformRng::new(sampling.seed.unwrap_or_default());
+    (0..=2 * token_count).map(|_| rng.next_f64()).collect()
 }
 
 /// Returns the leading `candidates` whose logit is within `TAIL_GAP` of the best (more at temperatures above 1). The
@@ -277,15 +284,15 @@ fn drop_unlikely_candidates<'c>(
     sampling: &SamplingParams,
 ) -> &'c [Candidate] {
     let tail_gap = TAIL_GAP * sampling.temperature.unwrap_or_default().max(1.0) as f32;
-    let least = candidates.first().map_or(0.0, |top| top.logit - tail_gap);
-    &candidates[..candidates.partition_point(|it| it.logit >= least)]
+    let logit_min = candidates.first().map_or(0.0, |top| top.logit - tail_gap);
+    &candidates[..candidates.partition_point(|it| it.logit >= logit_min)]
 }
 
 /// Scores token sequences by how likely the sampler is to produce them with the claimed seed and parameters. Used to
 /// choose between several tokenizations of the same answer text.
 pub(super) struct SeededSamplerSimulation<'s> {
     sampling: &'s SamplingParams,
-    draws: Vec<f64>,
+    random_numbers: Vec<f64>,
     initial: GenerationHypothesis,
     /// Cache of the tokens scored so far, each with the simulation state after it.
     steps: Vec<(u32, GenerationHypothesis)>,
@@ -300,7 +307,7 @@ impl<'s> SeededSamplerSimulation<'s> {
             .rfind(|it| it.discrepancy.is_none())?;
         (sampling.seed.is_some() || sampling.temperature == Some(0.0)).then(|| Self {
             sampling,
-            draws: random_numbers_from_seed(sampling, tokens_max),
+            random_numbers: random_numbers_from_seed(sampling, tokens_max),
             initial,
             steps: Vec::new(),
         })
@@ -331,7 +338,7 @@ impl<'s> SeededSamplerSimulation<'s> {
                 state.update_likelihood_for_token(
                     &runs,
                     outlier_probability(token, candidates),
-                    &self.draws,
+                    &self.random_numbers,
                 );
                 self.steps.push((token, state));
             }
@@ -348,7 +355,7 @@ pub(super) fn log_likelihood_ratio(
     tokens: &[TokenWithCandidates],
     sampling: &SamplingParams,
 ) -> (f64, GenerationDiscrepancy) {
-    let draws = random_numbers_from_seed(sampling, tokens.len());
+    let random_numbers = random_numbers_from_seed(sampling, tokens.len());
     let mut normals = NORMALS.iter().copied().cycle();
     let mut hypotheses = build_generation_hypotheses(sampling);
     for scored in tokens {
@@ -359,30 +366,31 @@ pub(super) fn log_likelihood_ratio(
             continue;
         }
         let outlier = outlier_probability(scored.token, &scored.candidates);
-        let near = drop_unlikely_candidates(&scored.candidates, sampling);
+        let likely = drop_unlikely_candidates(&scored.candidates, sampling);
         for group in hypotheses.chunk_by_mut(|a, b| a.noise == b.noise) {
-            let runs = simulate_noisy_candidate_sets(near, group[0].noise, sampling, &mut normals);
+            let runs =
+                simulate_noisy_candidate_sets(likely, group[0].noise, sampling, &mut normals);
             for hypothesis in group {
-                let locate =
+                let to_interval =
                     |run: &Vec<_>| token_cdf_interval(scored.token, run, hypothesis.temperature);
                 hypothesis.update_likelihood_for_token(
-                    &runs.iter().map(locate).collect::<Vec<_>>(),
+                    &runs.iter().map(to_interval).collect::<Vec<_>>(),
                     outlier,
-                    &draws,
+                    &random_numbers,
                 );
             }
         }
     }
 
-    let (honest, others): (Vec<_>, Vec<_>) =
+    let (honest, alternatives): (Vec<_>, Vec<_>) =
         hypotheses.iter().partition(|it| it.discrepancy.is_none());
     let best = |all: &[&GenerationHypothesis]| {
         let best = all.iter().max_by(|a, b| a.log_likelihood.total_cmp(&b.log_likelihood));
         best.map_or((0.0, None), |it| (it.log_likelihood, it.discrepancy))
     };
-    // The mean over the alternatives, not their maximum, keeps the ratio's expectation at most 1 for an honest writer.
-    let (top, discrepancy) = best(&others);
-    let mean =
-        others.iter().map(|it| (it.log_likelihood - top).exp()).sum::<f64>() / others.len() as f64;
+    // The mean over the alternatives, not their maximum, keeps the ratio's expectation at most 1 for an honest answer.
+    let (top, discrepancy) = best(&alternatives);
+    let mean = alternatives.iter().map(|it| (it.log_likelihood - top).exp()).sum::<f64>()
+        / alternatives.len() as f64;
     (top + mean.ln() - best(&honest).0, discrepancy.unwrap_or(GenerationDiscrepancy::Weights))
 }

@@ -1,14 +1,14 @@
 //! Recovers the tokens of an answer from its text.
 //!
-//! A model sometimes spells a word with other tokens than its tokenizer would. The canonical tokens are tried first.
-//! Where the model cannot have sampled one, a depth-first search tries the other likely tokens that the text starts with.
-//! Where several are possible, the seed decides.
+//! A model sometimes generates a word with different tokens than its tokenizer would produce. The canonical tokens are
+//! tried first. Where the model cannot have sampled one, a depth-first search tries the other likely tokens that the
+//! remaining text starts with. If several are possible, replaying the sampler with the seed selects one.
 
 use std::collections::BTreeSet;
 
 use bizra_domain::inference::{MIN_P_DEFAULT, SamplingParams};
 
-use super::likelihood::{GAP_MAX, SeededSamplerSimulation, could_sample_token};
+use super::likelihood::{LOGIT_TOLERANCE, SeededSamplerSimulation, could_sample_token};
 use super::{
     AnswerEndKind, RawAnswerText, TeacherForcing, TokenWithText, TopTokenLogits,
     to_sampler_candidate,
@@ -44,7 +44,7 @@ const REPLACEMENT_LOG_RATIO: f64 = 1.4;
 /// A token that the answer is inferred to have been generated with, and the model's most likely tokens at its position.
 #[derive(Clone, Debug)]
 pub(super) struct InferredAnswerToken {
-    pub(super) piece: TokenWithText,
+    pub(super) token: TokenWithText,
     pub(super) candidates: Vec<Candidate>,
     /// Candidate tokens whose logit is high enough to pass the min-p filter, allowing for rounding errors.
     pub(super) plausible: Vec<TokenWithText>,
@@ -55,24 +55,24 @@ pub(super) struct InferredAnswerToken {
 #[derive(Clone, Default)]
 struct CandidateTokenization {
     /// Leading tokens of the answer, for which the model's logits have been computed.
-    read: Vec<InferredAnswerToken>,
-    /// Length of the text that the tokens in `read` cover, in bytes.
+    evaluated: Vec<InferredAnswerToken>,
+    /// Length of the text that the tokens in `evaluated` cover, in bytes.
     offset: usize,
     /// Guessed tokens for the rest of the answer, not yet checked against the model. Stored in reverse order, as a
     /// stack.
-    ahead: Vec<TokenWithText>,
+    pending: Vec<TokenWithText>,
     /// Cached top logits for the next positions of the answer. Stored in reverse order, as a stack.
-    predicted: Vec<TopTokenLogits>,
+    cached_logits: Vec<TopTokenLogits>,
 }
 
 /// Depth-first search for an alternative tokenization around a token that the model cannot have sampled.
 struct RetokenizationSearch {
     /// Number of leading answer tokens that retokenization leaves unchanged.
-    kept: usize,
-    /// The original tokenization after the first `kept` tokens, which is restored if no alternative is found.
+    prefix_len: usize,
+    /// The original tokenization after the first `prefix_len` tokens, which is restored if no alternative is found.
     original: CandidateTokenization,
     /// Byte offset in the answer's text that an alternative tokenization must reach for the search to succeed.
-    goal: usize,
+    target_offset: usize,
     /// Alternative tokens that the search has already tried, as (byte offset in the answer, token id).
     tried: BTreeSet<(usize, u32)>,
 }
@@ -93,7 +93,7 @@ async fn tokenize_answer_fragment<M: TeacherForcing>(
 }
 
 fn pair_token_with_top_logits(
-    piece: TokenWithText,
+    token: TokenWithText,
     prediction: TopTokenLogits,
     sampling: &SamplingParams,
 ) -> InferredAnswerToken {
@@ -102,10 +102,12 @@ fn pair_token_with_top_logits(
     } else {
         sampling.min_p.unwrap_or(MIN_P_DEFAULT)
     };
-    let least = prediction.first().map_or(0.0, |top| top.1) + (min_p as f32).ln() - GAP_MAX;
+    let logit_min =
+        prediction.first().map_or(0.0, |top| top.1) + (min_p as f32).ln() - LOGIT_TOLERANCE;
     let candidates = prediction.iter().map(to_sampler_candidate).collect();
-    let plausible = prediction.into_iter().take_while(|it| it.1 >= least).map(|it| it.0).collect();
-    InferredAnswerToken { piece, candidates, plausible }
+    let plausible =
+        prediction.into_iter().take_while(|it| it.1 >= logit_min).map(|it| it.0).collect();
+    InferredAnswerToken { token, candidates, plausible }
 }
 
 impl CandidateTokenization {
@@ -116,19 +118,19 @@ impl CandidateTokenization {
         model: &mut M,
         batch_tokens: usize,
     ) -> Result<TopTokenLogits, M::Error> {
-        if self.predicted.is_empty() {
-            let ahead = self.ahead.iter().rev().take(batch_tokens);
+        if self.cached_logits.is_empty() {
+            let pending = self.pending.iter().rev().take(batch_tokens);
             let ids: Vec<u32> =
-                self.read.iter().map(|it| &it.piece).chain(ahead).map(|it| it.id).collect();
-            self.predicted = model.predict(&ids, self.read.len()).await?;
-            self.predicted.reverse();
+                self.evaluated.iter().map(|it| &it.token).chain(pending).map(|it| it.id).collect();
+            self.cached_logits = model.predict(&ids, self.evaluated.len()).await?;
+            self.cached_logits.reverse();
         }
-        Ok(self.predicted.pop().unwrap_or_default())
+        Ok(self.cached_logits.pop().unwrap_or_default())
     }
 
-    fn push(&mut self, token: InferredAnswerToken) {
-        self.offset += token.piece.bytes.len();
-        self.read.push(token);
+    fn push(&mut self, inferred: InferredAnswerToken) {
+        self.offset += inferred.token.bytes.len();
+        self.evaluated.push(inferred);
     }
 
     /// Replaces the last token with an alternative that also matches the answer `text` at that position, if the sampler
@@ -138,23 +140,24 @@ impl CandidateTokenization {
         simulation: &mut SeededSamplerSimulation<'_>,
         text: &[u8],
     ) -> bool {
-        let Some((last, earlier)) = self.read.split_last() else { return false };
-        let start = self.offset - last.piece.bytes.len();
+        let Some((last, earlier)) = self.evaluated.split_last() else { return false };
+        let start = self.offset - last.token.bytes.len();
         let mut log_likelihood = |token| {
-            let earlier = earlier.iter().map(|it| (it.piece.id, &it.candidates[..]));
+            let earlier = earlier.iter().map(|it| (it.token.id, &it.candidates[..]));
             simulation.log_likelihood(earlier.chain([(token, &last.candidates[..])]))
         };
-        let others = last.plausible.iter().filter(|it| {
-            it.id != last.piece.id && !it.bytes.is_empty() && text[start..].starts_with(&it.bytes)
+        let alternatives = last.plausible.iter().filter(|it| {
+            it.id != last.token.id && !it.bytes.is_empty() && text[start..].starts_with(&it.bytes)
         });
-        let best = others.map(|it| (log_likelihood(it.id), it)).max_by(|a, b| a.0.total_cmp(&b.0));
-        let Some((_, other)) =
-            best.filter(|it| it.0 > log_likelihood(last.piece.id) + REPLACEMENT_LOG_RATIO)
+        let best =
+            alternatives.map(|it| (log_likelihood(it.id), it)).max_by(|a, b| a.0.total_cmp(&b.0));
+        let Some((_, alternative)) =
+            best.filter(|it| it.0 > log_likelihood(last.token.id) + REPLACEMENT_LOG_RATIO)
         else {
             return false;
         };
-        let replaced = InferredAnswerToken { piece: other.clone(), ..last.clone() };
-        self.read.pop();
+        let replaced = InferredAnswerToken { token: alternative.clone(), ..last.clone() };
+        self.evaluated.pop();
         self.offset = start;
         self.push(replaced);
         true
@@ -166,9 +169,9 @@ impl CandidateTokenization {
         model: &mut M,
         text: &[u8],
     ) -> Result<(), M::Error> {
-        self.predicted.clear();
-        self.ahead = tokenize_answer_fragment(model, &text[self.offset..]).await?;
-        self.ahead.reverse();
+        self.cached_logits.clear();
+        self.pending = tokenize_answer_fragment(model, &text[self.offset..]).await?;
+        self.pending.reverse();
         Ok(())
     }
 
@@ -180,17 +183,17 @@ impl CandidateTokenization {
         text: &[u8],
         sampling: &SamplingParams,
     ) -> bool {
-        while self.read.len() > search.kept && search.tried.len() < GUESSES_MAX {
-            let Some(mut last) = self.read.pop() else { break };
-            self.offset -= last.piece.bytes.len();
-            search.tried.insert((self.offset, last.piece.id));
-            let other = last.plausible.iter().find(|it| {
+        while self.evaluated.len() > search.prefix_len && search.tried.len() < GUESSES_MAX {
+            let Some(mut last) = self.evaluated.pop() else { break };
+            self.offset -= last.token.bytes.len();
+            search.tried.insert((self.offset, last.token.id));
+            let alternative = last.plausible.iter().find(|it| {
                 text[self.offset..].starts_with(&it.bytes)
                     && !search.tried.contains(&(self.offset, it.id))
                     && could_sample_token(it.id, &last.candidates, sampling)
             });
-            if let Some(other) = other {
-                last.piece = other.clone();
+            if let Some(alternative) = alternative {
+                last.token = alternative.clone();
                 self.push(last);
                 return true;
             }
@@ -206,26 +209,26 @@ pub(super) async fn infer_generated_tokens_from_text<M: TeacherForcing>(
     raw: &RawAnswerText,
     sampling: &SamplingParams,
 ) -> Result<(Vec<InferredAnswerToken>, bool), M::Error> {
-    let text = raw.pieces.concat().into_bytes();
+    let text = raw.segments.concat().into_bytes();
     let mut tokenization = CandidateTokenization::default();
-    for piece in &raw.pieces {
-        tokenization.ahead.extend(tokenize_answer_fragment(model, piece.as_bytes()).await?);
+    for segment in &raw.segments {
+        tokenization.pending.extend(tokenize_answer_fragment(model, segment.as_bytes()).await?);
     }
-    tokenization.ahead.reverse();
+    tokenization.pending.reverse();
     let end = match raw.end {
-        AnswerEndKind::At(end) => end,
+        AnswerEndKind::AtOffset(end) => end,
         _ => text.len(),
     };
-    let mut replay = SeededSamplerSimulation::new(sampling, text.len() + 1);
-    let may_be_cut = matches!(raw.end, AnswerEndKind::Cut | AnswerEndKind::Undecodable);
-    let (mut search, mut settled, mut failed_searches) = (None::<RetokenizationSearch>, 0, 0);
+    let mut simulation = SeededSamplerSimulation::new(sampling, text.len() + 1);
+    let may_be_cut = matches!(raw.end, AnswerEndKind::MidToken | AnswerEndKind::Undecodable);
+    let (mut search, mut finalized_len, mut failed_searches) = (None::<RetokenizationSearch>, 0, 0);
     while tokenization.offset < end {
         let batch_tokens = if search.is_some() { SEARCH_BATCH_TOKENS } else { BATCH_TOKENS };
         let prediction = tokenization.predict_next_token(model, batch_tokens).await?;
-        // Inside a character no token is canonical, so one that is never possible starts a search.
+        // There is no canonical token in the middle of a UTF-8 character. An impossible placeholder triggers a search.
         let unknown = TokenWithText { id: u32::MAX, bytes: Vec::new() };
-        let token = pair_token_with_top_logits(
-            tokenization.ahead.pop().unwrap_or(unknown),
+        let inferred = pair_token_with_top_logits(
+            tokenization.pending.pop().unwrap_or(unknown),
             prediction,
             sampling,
         );
@@ -233,70 +236,74 @@ pub(super) async fn infer_generated_tokens_from_text<M: TeacherForcing>(
         let is_cut_token = |it: &TokenWithText| {
             it.bytes.len() > rest.len()
                 && it.bytes.starts_with(rest)
-                && could_sample_token(it.id, &token.candidates, sampling)
+                && could_sample_token(it.id, &inferred.candidates, sampling)
         };
-        if may_be_cut && token.plausible.iter().any(is_cut_token) {
+        if may_be_cut && inferred.plausible.iter().any(is_cut_token) {
             break;
         }
-        let fits = could_sample_token(token.piece.id, &token.candidates, sampling);
-        let (start, is_known) = (tokenization.offset, token.piece.id != u32::MAX);
-        tokenization.push(token);
-        if fits || is_known && (raw.is_tokenized || failed_searches >= FAILED_SEARCHES_MAX) {
+        let is_possible = could_sample_token(inferred.token.id, &inferred.candidates, sampling);
+        let (start, is_known) = (tokenization.offset, inferred.token.id != u32::MAX);
+        tokenization.push(inferred);
+        if is_possible || is_known && (raw.is_tokenized || failed_searches >= FAILED_SEARCHES_MAX) {
             let may_replace =
                 search.is_none() && !raw.is_tokenized && failed_searches < FAILED_SEARCHES_MAX;
-            if let Some(replay) = replay.as_mut().filter(|_| may_replace)
-                && tokenization.replace_last_token_if_alternative_likelier(replay, &text)
+            if let Some(simulation) = simulation.as_mut().filter(|_| may_replace)
+                && tokenization.replace_last_token_if_alternative_likelier(simulation, &text)
             {
                 tokenization.retokenize_remaining_text(model, &text).await?;
             }
-            search.take_if(|it| tokenization.offset >= it.goal);
+            search.take_if(|it| tokenization.offset >= it.target_offset);
             continue;
         }
         let current = search.get_or_insert_with(|| {
-            let kept = tokenization.read.len().saturating_sub(1 + BACKTRACK_TOKENS).max(settled);
+            let prefix_len = tokenization
+                .evaluated
+                .len()
+                .saturating_sub(1 + BACKTRACK_TOKENS)
+                .max(finalized_len);
             let original = CandidateTokenization {
-                read: tokenization.read[kept..].to_vec(),
-                ahead: tokenization.ahead.clone(),
+                evaluated: tokenization.evaluated[prefix_len..].to_vec(),
+                pending: tokenization.pending.clone(),
                 offset: tokenization.offset,
-                predicted: Vec::new(),
+                cached_logits: Vec::new(),
             };
             RetokenizationSearch {
-                kept,
+                prefix_len,
                 original,
-                goal: tokenization.offset.max(start + 1),
+                target_offset: tokenization.offset.max(start + 1),
                 tried: BTreeSet::new(),
             }
         });
-        tokenization.predicted.clear();
+        tokenization.cached_logits.clear();
         if tokenization.backtrack(current, &text, sampling) {
             tokenization.retokenize_remaining_text(model, &text).await?;
             continue;
         }
-        let Some(RetokenizationSearch { kept, original, .. }) = search.take() else { break };
-        tokenization.read.truncate(kept);
-        tokenization.read.extend(original.read);
-        (tokenization.offset, tokenization.ahead) = (original.offset, original.ahead);
-        (settled, failed_searches) = (tokenization.read.len(), failed_searches + 1);
-        let is_doubtful = |it: &mut InferredAnswerToken| {
-            let start = tokenization.offset - it.piece.bytes.len();
-            it.piece.id == u32::MAX
+        let Some(RetokenizationSearch { prefix_len, original, .. }) = search.take() else { break };
+        tokenization.evaluated.truncate(prefix_len);
+        tokenization.evaluated.extend(original.evaluated);
+        (tokenization.offset, tokenization.pending) = (original.offset, original.pending);
+        (finalized_len, failed_searches) = (tokenization.evaluated.len(), failed_searches + 1);
+        let is_unverifiable = |it: &mut InferredAnswerToken| {
+            let start = tokenization.offset - it.token.bytes.len();
+            it.token.id == u32::MAX
                 || raw
-                    .rebuilt
+                    .reconstructed_ranges
                     .iter()
                     .any(|range| range.start < tokenization.offset && start < range.end)
         };
-        if tokenization.read.pop_if(is_doubtful).is_some() {
-            return Ok((tokenization.read, false));
+        if tokenization.evaluated.pop_if(is_unverifiable).is_some() {
+            return Ok((tokenization.evaluated, false));
         }
     }
     if raw.end == AnswerEndKind::EndToken {
         let prediction = tokenization.predict_next_token(model, 0).await?;
         // Engines do not say which control token ended an answer, so take the likeliest.
-        let end = prediction.iter().map(|it| &it.0).find(|it| it.bytes.is_empty()).cloned();
-        let end = end.unwrap_or(TokenWithText { id: u32::MAX, bytes: Vec::new() });
-        tokenization.push(pair_token_with_top_logits(end, prediction, sampling));
+        let end_token = prediction.iter().map(|it| &it.0).find(|it| it.bytes.is_empty()).cloned();
+        let end_token = end_token.unwrap_or(TokenWithText { id: u32::MAX, bytes: Vec::new() });
+        tokenization.push(pair_token_with_top_logits(end_token, prediction, sampling));
     }
-    Ok((tokenization.read, raw.end != AnswerEndKind::Undecodable))
+    Ok((tokenization.evaluated, raw.end != AnswerEndKind::Undecodable))
 }
 
 #[cfg(test)]
@@ -305,14 +312,14 @@ mod tests {
 
     use super::*;
 
-    /// A model that always writes the tokens of its script, and is lost after any other. Its tokenizer takes the
-    /// longest token.
+    /// A model that predicts the tokens of its script, and only token 1 once the input deviates from it. Its tokenizer
+    /// takes the longest match.
     struct ScriptedModel(Vec<u32>);
 
     const TOKENS: [&[u8]; 9] =
         [b"", b"\x01", b"un", b"usual", b"unusual", b" day", b"\xc3", b"\xa9", b"\xc3\xa9"];
 
-    fn piece(id: u32) -> TokenWithText {
+    fn vocab_token(id: u32) -> TokenWithText {
         TokenWithText { id, bytes: TOKENS[id as usize].to_vec() }
     }
 
@@ -322,7 +329,7 @@ mod tests {
         async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenWithText>, ()> {
             let (mut rest, mut tokens) = (text.as_bytes(), Vec::new());
             while let Some(next) = (1..9)
-                .map(piece)
+                .map(vocab_token)
                 .filter(|it| rest.starts_with(&it.bytes))
                 .max_by_key(|it| it.bytes.len())
             {
@@ -341,7 +348,7 @@ mod tests {
                 .0
                 .strip_prefix(&answer[..from])
                 .map_or(1, |rest| rest.first().copied().unwrap_or(0));
-            Ok(vec![vec![(piece(next), 0.0)]])
+            Ok(vec![vec![(vocab_token(next), 0.0)]])
         }
     }
 
@@ -352,21 +359,21 @@ mod tests {
                 .now_or_never()
                 .unwrap()
                 .unwrap();
-        (tokens.iter().map(|it| it.piece.id).collect(), is_complete)
+        (tokens.iter().map(|it| it.token.id).collect(), is_complete)
     }
 
-    fn ended(text: &str) -> RawAnswerText {
+    fn ending_with_eos(text: &str) -> RawAnswerText {
         RawAnswerText {
-            pieces: vec![text.to_owned()],
+            segments: vec![text.to_owned()],
             end: AnswerEndKind::EndToken,
             ..RawAnswerText::default()
         }
     }
 
     #[test]
-    fn unusual_spellings_are_recovered_even_inside_a_character() {
+    fn non_canonical_tokens_are_recovered_even_inside_a_character() {
         assert_eq!(
-            recover(&[2, 3, 5, 6, 7], ended("unusual day\u{e9}")),
+            recover(&[2, 3, 5, 6, 7], ending_with_eos("unusual day\u{e9}")),
             (vec![2, 3, 5, 6, 7, 0], true)
         );
     }
@@ -384,42 +391,47 @@ mod tests {
             async fn predict(&mut self, _: &[u32], from: usize) -> Result<Vec<TopTokenLogits>, ()> {
                 // "unusual" takes the random numbers up to 0.73, and "un" the rest.
                 Ok(vec![if from == 0 {
-                    vec![(piece(4), 1.0), (piece(2), 0.0)]
+                    vec![(vocab_token(4), 1.0), (vocab_token(2), 0.0)]
                 } else {
-                    vec![(piece(3), 0.0)]
+                    vec![(vocab_token(3), 0.0)]
                 }])
             }
         }
         for (draws, expected) in [(0.0..0.5, vec![4]), (0.9..1.0, vec![2, 3])] {
-            let seed = (0..)
-                .find(|it| draws.contains(&crate::sampler::LlamaCppUniformRng::new(*it).draw()));
+            let seed = (0..).find(|it| {
+                draws.contains(&crate::sampler::LlamaCppUniformRng::new(*it).next_f64())
+            });
             let sampling =
                 SamplingParams { seed, temperature: Some(1.0), ..SamplingParams::default() };
-            let raw = RawAnswerText { end: AnswerEndKind::Limit, ..ended("unusual") };
+            let raw =
+                RawAnswerText { end: AnswerEndKind::LengthLimit, ..ending_with_eos("unusual") };
             let (tokens, _) =
                 infer_generated_tokens_from_text(&mut UndecidedModel, &raw, &sampling)
                     .now_or_never()
                     .unwrap()
                     .unwrap();
-            assert_eq!(tokens.iter().map(|it| it.piece.id).collect::<Vec<_>>(), expected);
+            assert_eq!(tokens.iter().map(|it| it.token.id).collect::<Vec<_>>(), expected);
         }
     }
 
     #[test]
     fn text_that_the_model_did_not_write_keeps_its_canonical_tokens() {
-        assert_eq!(recover(&[2, 5], ended("unusual day")), (vec![4, 5, u32::MAX], true));
+        assert_eq!(recover(&[2, 5], ending_with_eos("unusual day")), (vec![4, 5, u32::MAX], true));
     }
 
     #[test]
     fn only_the_start_of_a_possible_token_may_precede_a_stop_sequence() {
-        let cut = |text| RawAnswerText { end: AnswerEndKind::Cut, ..ended(text) };
+        let cut = |text| RawAnswerText { end: AnswerEndKind::MidToken, ..ending_with_eos(text) };
         assert_eq!(recover(&[5, 4], cut(" dayun")), (vec![5], true));
         assert_eq!(recover(&[5, 4], cut(" dayusual")), (vec![5, 3], true));
     }
 
     #[test]
     fn an_impossible_token_in_rebuilt_markup_ends_the_check_without_counting() {
-        let raw = RawAnswerText { rebuilt: vec![0..0, 7..11], ..ended("unusual day") };
+        let raw = RawAnswerText {
+            reconstructed_ranges: vec![0..0, 7..11],
+            ..ending_with_eos("unusual day")
+        };
         assert_eq!(recover(&[4, 8], raw), (vec![4], false));
     }
 }

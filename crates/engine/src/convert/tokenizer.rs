@@ -67,12 +67,12 @@ pub(super) fn word_piece_metadata(
     let file = read_file(model_dir, "tokenizer.json", SIDE_FILE_BYTES_MAX)?;
     let tokenizer = tokenizer_file::parse_tokenizer_json(&file)?;
     let (texts, types) = token_texts_and_types(&tokenizer, vocabulary_size)?;
-    let spell = |(text, kind): (String, &i64)| match text.strip_prefix("##") {
+    let to_gguf_notation = |(text, kind): (String, &i64)| match text.strip_prefix("##") {
         Some(rest) => rest.to_owned(),
         None if *kind == token_type::NORMAL => format!("{SPACE}{text}"),
         None => text,
     };
-    let texts = texts.into_iter().zip(&types).map(spell).collect();
+    let texts = texts.into_iter().zip(&types).map(to_gguf_notation).collect();
     // "seperator" is GGUF's spelling.
     let special = [
         ("bos_token_id", "[CLS]"),
@@ -85,12 +85,12 @@ pub(super) fn word_piece_metadata(
     let special = special
         .into_iter()
         .filter_map(|(key, text)| Some((key, (tokenizer.token_to_id(text)? as usize).into())));
-    let own = [
+    let base_entries = [
         ("model", "bert".into()),
         ("tokens", Value::Texts(texts)),
         ("token_type", Value::Integers(types)),
     ];
-    let mut entries = to_gguf_tokenizer_metadata(own.into_iter().chain(special));
+    let mut entries = to_gguf_tokenizer_metadata(base_entries.into_iter().chain(special));
     entries.insert(TOKENIZER_KEY.to_owned(), Value::Text(String::from_utf8(file)?));
     Ok(entries)
 }
@@ -106,7 +106,7 @@ pub(super) fn bpe_metadata(
         SIDE_FILE_BYTES_MAX,
     )?)?;
     tokenizer.with_padding(None).with_truncation(None)?;
-    let (model, settings) = (
+    let (model, tokenizer_config) = (
         read_json(dir, "tokenizer.json")?["model"].take(),
         read_json(dir, "tokenizer_config.json")?,
     );
@@ -121,7 +121,7 @@ pub(super) fn bpe_metadata(
     let (texts, mut types) = token_texts_and_types(&tokenizer, vocab_size)?;
     let expected = tokenizer.encode_fast(PROBE, true)?.get_ids().to_vec();
 
-    let mut entries = special_token_metadata(dir, &tokenizer, &settings)?;
+    let mut entries = special_token_metadata(dir, &tokenizer, &tokenizer_config)?;
     let adds_bos = entries.get("tokenizer.ggml.bos_token_id")
         == expected.first().map(|id| Value::from(*id as usize)).as_ref();
     let variants: Vec<(&str, Value)> = if model["byte_fallback"] == true {
@@ -149,10 +149,10 @@ pub(super) fn bpe_metadata(
             ("model", "gpt2".into()),
             ("merges", Value::Texts(merges)),
         ]));
-        let words = pretoken_lengths_of_sample_text(&tokenizer)?;
+        let expected_lengths = pretoken_lengths_of_sample_text(&tokenizer)?;
         let splits_alike = |name: &&str| {
-            Pretokenizer::from_name(name).is_some_and(|rule| {
-                rule.split(PROBE).iter().map(|it| it.len()).eq(words.iter().copied())
+            Pretokenizer::from_name(name).is_some_and(|splitter| {
+                splitter.split(PROBE).iter().map(|it| it.len()).eq(expected_lengths.iter().copied())
             })
         };
         pretokenizer::supported_names()
@@ -166,7 +166,7 @@ pub(super) fn bpe_metadata(
         ("token_type", Value::Integers(types)),
         ("add_bos_token", Value::Bool(adds_bos)),
     ]));
-    entries.extend(chat_template_metadata(dir, &settings)?);
+    entries.extend(chat_template_metadata(dir, &tokenizer_config)?);
     for variant in variants {
         entries.extend(to_gguf_tokenizer_metadata([variant]));
         if Vocabulary::from_metadata(GgufMetadata(&entries))?
@@ -181,22 +181,22 @@ pub(super) fn bpe_metadata(
 
 /// Returns the byte length of each pre-token into which the tokenizer splits [`PROBE`].
 fn pretoken_lengths_of_sample_text(tokenizer: &Tokenizer) -> Result<Vec<usize>, ConvertError> {
-    let mut words = PreTokenizedString::from(PROBE);
-    if let Some(rule) = tokenizer.get_pre_tokenizer() {
-        rule.pre_tokenize(&mut words)?;
+    let mut pretokens = PreTokenizedString::from(PROBE);
+    if let Some(splitter) = tokenizer.get_pre_tokenizer() {
+        splitter.pre_tokenize(&mut pretokens)?;
     }
-    let words = words.get_splits(OffsetReferential::Original, OffsetType::Byte);
-    Ok(words.into_iter().map(|(_, (start, end), _)| end - start).collect())
+    let pretokens = pretokens.get_splits(OffsetReferential::Original, OffsetType::Byte);
+    Ok(pretokens.into_iter().map(|(_, (start, end), _)| end - start).collect())
 }
 
 fn special_token_metadata(
-    folder: &Path,
+    model_dir: &Path,
     tokenizer: &Tokenizer,
-    settings: &Json,
+    tokenizer_config: &Json,
 ) -> Result<GgufMetadataEntries, ConvertError> {
-    let config = read_json(folder, "config.json")?;
+    let config = read_json(model_dir, "config.json")?;
     let id = |name: &str| {
-        let token = &settings[format!("{name}_token")];
+        let token = &tokenizer_config[format!("{name}_token")];
         let by_text = token
             .as_str()
             .or(token["content"].as_str())
@@ -204,8 +204,8 @@ fn special_token_metadata(
         by_text.map(u64::from).or(config[format!("{name}_token_id")].as_u64())
     };
     // Chat models list end-of-turn tokens in addition to the end-of-text token.
-    let ends = read_json(folder, "generation_config.json")?["eos_token_id"].take();
-    let mut ends = ends
+    let eos_ids = read_json(model_dir, "generation_config.json")?["eos_token_id"].take();
+    let mut eos_ids = eos_ids
         .as_array()
         .into_iter()
         .flatten()
@@ -215,8 +215,8 @@ fn special_token_metadata(
         ("bos_token_id", id("bos")),
         ("eos_token_id", id("eos")),
         ("unknown_token_id", id("unk")),
-        ("eot_token_id", ends.next()),
-        ("eom_token_id", ends.next()),
+        ("eot_token_id", eos_ids.next()),
+        ("eom_token_id", eos_ids.next()),
     ];
     Ok(to_gguf_tokenizer_metadata(
         ids.into_iter().filter_map(|(key, id)| Some((key, Value::Integer(id?.into())))),
@@ -225,7 +225,7 @@ fn special_token_metadata(
 
 fn chat_template_metadata(
     model_dir: &Path,
-    settings: &Json,
+    tokenizer_config: &Json,
 ) -> Result<GgufMetadataEntries, ConvertError> {
     const KEY: &str = "tokenizer.chat_template";
     if model_dir.join("chat_template.jinja").exists() {
@@ -233,14 +233,15 @@ fn chat_template_metadata(
             String::from_utf8(read_file(model_dir, "chat_template.jinja", SIDE_FILE_BYTES_MAX)?)?;
         return Ok([(KEY.to_owned(), Value::Text(template))].into());
     }
-    let named = settings["chat_template"].as_array().into_iter().flatten().filter_map(|it| {
-        let key = match it["name"].as_str()? {
-            "default" => KEY.to_owned(),
-            name => format!("{KEY}.{name}"),
-        };
-        Some((key, it["template"].as_str()?.into()))
-    });
+    let named =
+        tokenizer_config["chat_template"].as_array().into_iter().flatten().filter_map(|it| {
+            let key = match it["name"].as_str()? {
+                "default" => KEY.to_owned(),
+                name => format!("{KEY}.{name}"),
+            };
+            Some((key, it["template"].as_str()?.into()))
+        });
     Ok(named
-        .chain(settings["chat_template"].as_str().map(|it| (KEY.to_owned(), it.into())))
+        .chain(tokenizer_config["chat_template"].as_str().map(|it| (KEY.to_owned(), it.into())))
         .collect())
 }

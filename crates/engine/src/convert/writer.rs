@@ -37,7 +37,7 @@ impl TensorHeaderEntry {
 /// Writes the GGUF header. The tensor data must follow in the order of `tensors`, each tensor padded with
 /// [`pad_to_alignment`].
 pub(super) fn write_gguf_header(
-    to: &mut impl Write,
+    writer: &mut impl Write,
     metadata: &BTreeMap<String, Value>,
     tensors: &[TensorHeaderEntry],
 ) -> io::Result<()> {
@@ -53,13 +53,15 @@ pub(super) fn write_gguf_header(
             Value::Float(float) => _ = header.put_u32(F32).put_u32((*float as f32).to_bits()),
             Value::Bool(flag) => header.put_u32(BOOL).0.push(u8::from(*flag)),
             Value::Text(text) => _ = header.put_u32(STRING).put_string(text),
-            Value::Integers(all) => {
-                header.put_array(I32, all, |header, it| header.put_u32(*it as u32))
+            Value::Integers(items) => {
+                header.put_array(I32, items, |header, it| header.put_u32(*it as u32))
             }
-            Value::Floats(all) => {
-                header.put_array(F32, all, |header, it| header.put_u32(it.to_bits()))
+            Value::Floats(items) => {
+                header.put_array(F32, items, |header, it| header.put_u32(it.to_bits()))
             }
-            Value::Texts(all) => header.put_array(STRING, all, |header, it| header.put_string(it)),
+            Value::Texts(items) => {
+                header.put_array(STRING, items, |header, it| header.put_string(it))
+            }
         }
     }
     let mut offset = 0;
@@ -78,13 +80,13 @@ pub(super) fn write_gguf_header(
             .put_length(offset);
         offset += tensor.size_bytes().next_multiple_of(ALIGNMENT);
     }
-    to.write_all(&header.0)?;
-    pad_to_alignment(to, header.0.len())
+    writer.write_all(&header.0)?;
+    pad_to_alignment(writer, header.0.len())
 }
 
 /// Writes zeros up to the next alignment boundary after `written` bytes.
-pub(super) fn pad_to_alignment(to: &mut impl Write, written: usize) -> io::Result<()> {
-    to.write_all(&[0; ALIGNMENT][..written.next_multiple_of(ALIGNMENT) - written])
+pub(super) fn pad_to_alignment(writer: &mut impl Write, written: usize) -> io::Result<()> {
+    writer.write_all(&[0; ALIGNMENT][..written.next_multiple_of(ALIGNMENT) - written])
 }
 
 struct GgufHeaderBuffer(Vec<u8>);

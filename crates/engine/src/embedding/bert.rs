@@ -40,8 +40,8 @@ pub(crate) fn hf_to_gguf_tensor_name(name: &str) -> Option<String> {
     };
     NAMES
         .iter()
-        .find(|(theirs, _)| *theirs == module)
-        .map(|(_, ours)| format!("{prefix}{ours}.{kind}"))
+        .find(|(hf_name, _)| *hf_name == module)
+        .map(|(_, gguf_name)| format!("{prefix}{gguf_name}.{kind}"))
 }
 
 /// Reduction of an input's hidden states, `[tokens, hidden_size]`, to one output row.
@@ -65,7 +65,7 @@ pub(super) struct BertHyperparameters {
     /// Epsilon of layer normalization.
     pub(super) epsilon: f64,
     /// Number of position embeddings, which is the maximum sequence length.
-    pub(super) positions: usize,
+    pub(super) positions_max: usize,
     /// Number of attention heads; divides the hidden size.
     pub(super) heads: usize,
     pub(super) layers: usize,
@@ -78,7 +78,7 @@ pub(super) struct BertHyperparameters {
 
 /// BERT encoder with immutable `f32` weights.
 pub(super) struct Bert {
-    shape: BertHyperparameters,
+    hyperparameters: BertHyperparameters,
     tokens: Embedding,
     positions: Embedding,
     token_types: Embedding,
@@ -103,30 +103,38 @@ impl Bert {
     /// Builds the encoder from tensors keyed by GGUF name. Fails if one is missing or has the wrong shape.
     pub(super) fn new(
         tensors: HashMap<String, Tensor>,
-        shape: &BertHyperparameters,
+        hyperparameters: &BertHyperparameters,
     ) -> Result<Self> {
         let weights = VarBuilder::from_tensors(tensors, DType::F32, &Device::Cpu);
-        let BertHyperparameters { hidden_size: width, epsilon, .. } = *shape;
-        let layer = |number: usize| BertLayer::new(&weights.pp("blk").pp(number), shape);
+        let BertHyperparameters { hidden_size, epsilon, .. } = *hyperparameters;
+        let layer = |number: usize| BertLayer::new(&weights.pp("blk").pp(number), hyperparameters);
         let classifier = || -> Result<_> {
             Ok((
-                linear(width, width, weights.pp("cls"))?,
-                linear(width, 1, weights.pp("cls.output"))?,
+                linear(hidden_size, hidden_size, weights.pp("cls"))?,
+                linear(hidden_size, 1, weights.pp("cls.output"))?,
             ))
         };
         Ok(Self {
-            shape: *shape,
-            tokens: embedding(shape.vocab_size, width, weights.pp("token_embd"))?,
-            positions: embedding(shape.positions, width, weights.pp("position_embd"))?,
-            token_types: embedding(shape.type_vocab_size, width, weights.pp("token_types"))?,
-            norm: layer_norm(width, epsilon, weights.pp("token_embd_norm"))?,
-            layers: (0..shape.layers).map(layer).collect::<Result<_>>()?,
-            classifier: (shape.pooling == Pooling::Rank).then(classifier).transpose()?,
+            hyperparameters: *hyperparameters,
+            tokens: embedding(hyperparameters.vocab_size, hidden_size, weights.pp("token_embd"))?,
+            positions: embedding(
+                hyperparameters.positions_max,
+                hidden_size,
+                weights.pp("position_embd"),
+            )?,
+            token_types: embedding(
+                hyperparameters.type_vocab_size,
+                hidden_size,
+                weights.pp("token_types"),
+            )?,
+            norm: layer_norm(hidden_size, epsilon, weights.pp("token_embd_norm"))?,
+            layers: (0..hyperparameters.layers).map(layer).collect::<Result<_>>()?,
+            classifier: (hyperparameters.pooling == Pooling::Rank).then(classifier).transpose()?,
         })
     }
 
     pub(super) fn hidden_size(&self) -> usize {
-        self.shape.hidden_size
+        self.hyperparameters.hidden_size
     }
 
     /// Runs the encoder and returns one pooled row per input: `[hidden_size]`, or `[1]` for [`Pooling::Rank`]. Inputs
@@ -138,18 +146,23 @@ impl Bert {
                 &Device::Cpu,
             )?)
         };
-        let places = embed(&self.positions, |it| (0..).take(it.len()).collect())?;
-        let places = (places + embed(&self.token_types, |it| it.get_type_ids().to_vec())?)?;
-        let mut x =
-            self.norm.forward(&(embed(&self.tokens, |it| it.get_ids().to_vec())? + places)?)?;
+        let positional = embed(&self.positions, |it| (0..).take(it.len()).collect())?;
+        let position_and_type =
+            (positional + embed(&self.token_types, |it| it.get_type_ids().to_vec())?)?;
+        let mut x = self
+            .norm
+            .forward(&(embed(&self.tokens, |it| it.get_ids().to_vec())? + position_and_type)?)?;
         let spans = inputs
             .iter()
             .scan(0, |next, it| Some((std::mem::replace(next, *next + it.len()), it.len())));
         let spans: Vec<(usize, usize)> = spans.collect();
         for layer in &self.layers {
-            x = layer.forward(&x, &spans, self.shape.heads)?;
+            x = layer.forward(&x, &spans, self.hyperparameters.heads)?;
         }
-        let pool = |&(start, count): &(usize, usize)| match (self.shape.pooling, &self.classifier) {
+        let pool = |&(start, count): &(usize, usize)| match (
+            self.hyperparameters.pooling,
+            &self.classifier,
+        ) {
             (Pooling::Mean, _) => x.narrow(0, start, count)?.mean(0)?.to_vec1(),
             (_, None) => x.get(start)?.to_vec1(),
             (_, Some((pooler, classifier))) => classifier
@@ -162,22 +175,17 @@ impl Bert {
 }
 
 impl BertLayer {
-    fn new(weights: &VarBuilder<'_>, shape: &BertHyperparameters) -> Result<Self> {
-        let BertHyperparameters {
-            hidden_size: width,
-            intermediate_size: feed_forward,
-            epsilon,
-            ..
-        } = *shape;
+    fn new(weights: &VarBuilder<'_>, hyperparameters: &BertHyperparameters) -> Result<Self> {
+        let BertHyperparameters { hidden_size, intermediate_size, epsilon, .. } = *hyperparameters;
         Ok(Self {
-            query: linear(width, width, weights.pp("attn_q"))?,
-            key: linear(width, width, weights.pp("attn_k"))?,
-            value: linear(width, width, weights.pp("attn_v"))?,
-            attention_output: linear(width, width, weights.pp("attn_output"))?,
-            attention_norm: layer_norm(width, epsilon, weights.pp("attn_output_norm"))?,
-            up: linear(width, feed_forward, weights.pp("ffn_up"))?,
-            down: linear(feed_forward, width, weights.pp("ffn_down"))?,
-            norm: layer_norm(width, epsilon, weights.pp("layer_output_norm"))?,
+            query: linear(hidden_size, hidden_size, weights.pp("attn_q"))?,
+            key: linear(hidden_size, hidden_size, weights.pp("attn_k"))?,
+            value: linear(hidden_size, hidden_size, weights.pp("attn_v"))?,
+            attention_output: linear(hidden_size, hidden_size, weights.pp("attn_output"))?,
+            attention_norm: layer_norm(hidden_size, epsilon, weights.pp("attn_output_norm"))?,
+            up: linear(hidden_size, intermediate_size, weights.pp("ffn_up"))?,
+            down: linear(intermediate_size, hidden_size, weights.pp("ffn_down"))?,
+            norm: layer_norm(hidden_size, epsilon, weights.pp("layer_output_norm"))?,
         })
     }
 
@@ -186,30 +194,31 @@ impl BertLayer {
     fn forward(&self, x: &Tensor, spans: &[(usize, usize)], heads: usize) -> Result<Tensor> {
         let attended = self.attention_output.forward(&self.self_attention(x, spans, heads)?)?;
         let x = self.attention_norm.forward(&x.add(&attended)?)?;
-        let worked =
+        let ffn_output =
             self.down.forward(&apply_in_place(self.up.forward(&x)?, bizra_kernels::gelu)?)?;
-        self.norm.forward(&x.add(&worked)?)
+        self.norm.forward(&x.add(&ffn_output)?)
     }
 
     fn self_attention(&self, x: &Tensor, spans: &[(usize, usize)], heads: usize) -> Result<Tensor> {
-        let width = x.dim(1)?;
-        let head_width = width / heads;
+        let hidden_size = x.dim(1)?;
+        let head_dim = hidden_size / heads;
         let (query, key, value) =
             (self.query.forward(x)?, self.key.forward(x)?, self.value.forward(x)?);
         let attend = |&(start, count): &(usize, usize)| {
             // `[count, hidden_size]` to `[heads, count, head_dim]`.
-            let split = |all: &Tensor| {
-                all.narrow(0, start, count)?
-                    .reshape((count, heads, head_width))?
+            let split_heads = |packed: &Tensor| {
+                packed
+                    .narrow(0, start, count)?
+                    .reshape((count, heads, head_dim))?
                     .transpose(0, 1)?
                     .contiguous()
             };
-            let scores = split(&query)?.matmul(&split(&key)?.t()?)?;
-            let scale = 1.0 / (head_width as f32).sqrt();
+            let scores = split_heads(&query)?.matmul(&split_heads(&key)?.t()?)?;
+            let scale = 1.0 / (head_dim as f32).sqrt();
             apply_in_place(scores, |values| bizra_kernels::softmax(values, count, scale))?
-                .matmul(&split(&value)?)?
+                .matmul(&split_heads(&value)?)?
                 .transpose(0, 1)?
-                .reshape((count, width))
+                .reshape((count, hidden_size))
         };
         Tensor::cat(&spans.iter().map(attend).collect::<Result<Vec<_>>>()?, 0)
     }

@@ -9,34 +9,34 @@ use tempfile::TempDir;
 
 use super::*;
 
-const WIDTH: usize = 4;
-const FEED_FORWARD: usize = 6;
+const HIDDEN_SIZE: usize = 4;
+const INTERMEDIATE_SIZE: usize = 6;
 const POSITIONS: usize = 300;
 
 /// Vocabulary of the test tokenizer.
-const WORDS: [&str; 8] = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "actor", "node", "##s", "."];
+const VOCAB: [&str; 8] = ["[PAD]", "[UNK]", "[CLS]", "[SEP]", "actor", "node", "##s", "."];
 
 fn config() -> Value {
     json!({
         "model_type": "bert",
         "hidden_act": "gelu",
-        "hidden_size": WIDTH,
-        "intermediate_size": FEED_FORWARD,
+        "hidden_size": HIDDEN_SIZE,
+        "intermediate_size": INTERMEDIATE_SIZE,
         "layer_norm_eps": 1e-12,
         "max_position_embeddings": POSITIONS,
         "num_attention_heads": 2,
         "num_hidden_layers": 1,
         "type_vocab_size": 2,
-        "vocab_size": WORDS.len(),
+        "vocab_size": VOCAB.len(),
     })
 }
 
 fn tokenizer_json() -> Value {
-    let vocab: HashMap<&str, usize> = WORDS.iter().enumerate().map(|(id, it)| (*it, id)).collect();
-    let special = |id: usize| json!({ "id": WORDS[id], "ids": [id], "tokens": [WORDS[id]] });
+    let vocab: HashMap<&str, usize> = VOCAB.iter().enumerate().map(|(id, it)| (*it, id)).collect();
+    let special = |id: usize| json!({ "id": VOCAB[id], "ids": [id], "tokens": [VOCAB[id]] });
     json!({
         "version": "1.0",
-        // As published models have them; both are replaced.
+        // Published models set truncation and padding; the loader overrides both.
         "truncation": { "max_length": 5, "strategy": "LongestFirst", "stride": 0 },
         "padding": {
             "strategy": { "Fixed": 5 }, "direction": "Right", "pad_to_multiple_of": null,
@@ -72,8 +72,8 @@ fn tokenizer_json() -> Value {
 /// Builds a tensor of deterministic, varied values.
 fn tensor(shape: &[usize], seed: usize) -> Tensor {
     let count: usize = shape.iter().product();
-    let number = |at: usize| (((at * 37 + seed * 101) % 97) as f32 - 48.0) / 97.0;
-    let numbers: Vec<f32> = (0..count).map(number).collect();
+    let value_at = |index: usize| (((index * 37 + seed * 101) % 97) as f32 - 48.0) / 97.0;
+    let numbers: Vec<f32> = (0..count).map(value_at).collect();
     Tensor::from_vec(numbers, shape, &Device::Cpu).unwrap()
 }
 
@@ -83,20 +83,20 @@ fn weights() -> HashMap<String, Tensor> {
         let seed = weights.len() + 1;
         weights.insert(name.to_owned(), tensor(shape, seed));
     };
-    add("embeddings.word_embeddings.weight", &[WORDS.len(), WIDTH]);
-    add("embeddings.position_embeddings.weight", &[POSITIONS, WIDTH]);
-    add("embeddings.token_type_embeddings.weight", &[2, WIDTH]);
+    add("embeddings.word_embeddings.weight", &[VOCAB.len(), HIDDEN_SIZE]);
+    add("embeddings.position_embeddings.weight", &[POSITIONS, HIDDEN_SIZE]);
+    add("embeddings.token_type_embeddings.weight", &[2, HIDDEN_SIZE]);
     for norm in ["embeddings", "encoder.layer.0.attention.output", "encoder.layer.0.output"] {
-        add(&format!("{norm}.LayerNorm.weight"), &[WIDTH]);
-        add(&format!("{norm}.LayerNorm.bias"), &[WIDTH]);
+        add(&format!("{norm}.LayerNorm.weight"), &[HIDDEN_SIZE]);
+        add(&format!("{norm}.LayerNorm.bias"), &[HIDDEN_SIZE]);
     }
     for (name, rows, columns) in [
-        ("attention.self.query", WIDTH, WIDTH),
-        ("attention.self.key", WIDTH, WIDTH),
-        ("attention.self.value", WIDTH, WIDTH),
-        ("attention.output.dense", WIDTH, WIDTH),
-        ("intermediate.dense", FEED_FORWARD, WIDTH),
-        ("output.dense", WIDTH, FEED_FORWARD),
+        ("attention.self.query", HIDDEN_SIZE, HIDDEN_SIZE),
+        ("attention.self.key", HIDDEN_SIZE, HIDDEN_SIZE),
+        ("attention.self.value", HIDDEN_SIZE, HIDDEN_SIZE),
+        ("attention.output.dense", HIDDEN_SIZE, HIDDEN_SIZE),
+        ("intermediate.dense", INTERMEDIATE_SIZE, HIDDEN_SIZE),
+        ("output.dense", HIDDEN_SIZE, INTERMEDIATE_SIZE),
     ] {
         add(&format!("encoder.layer.0.{name}.weight"), &[rows, columns]);
         add(&format!("encoder.layer.0.{name}.bias"), &[rows]);
@@ -105,56 +105,63 @@ fn weights() -> HashMap<String, Tensor> {
 }
 
 /// Creates a directory with a valid model.
-fn folder() -> TempDir {
-    let folder = tempfile::tempdir().unwrap();
-    write(&folder, "config.json", &config());
-    write(&folder, "tokenizer.json", &tokenizer_json());
-    write_weights(&folder, &weights());
-    folder
+fn model_dir() -> TempDir {
+    let dir = tempfile::tempdir().unwrap();
+    write(&dir, "config.json", &config());
+    write(&dir, "tokenizer.json", &tokenizer_json());
+    write_weights(&dir, &weights());
+    dir
 }
 
-fn write(folder: &TempDir, name: &str, value: &Value) {
-    let path = folder.path().join(name);
+fn write(dir: &TempDir, name: &str, value: &Value) {
+    let path = dir.path().join(name);
     std::fs::create_dir_all(path.parent().unwrap()).unwrap();
     std::fs::write(path, value.to_string()).unwrap();
 }
 
-fn write_weights(folder: &TempDir, weights: &HashMap<String, Tensor>) {
-    candle_core::safetensors::save(weights, folder.path().join("model.safetensors")).unwrap();
+fn write_weights(dir: &TempDir, weights: &HashMap<String, Tensor>) {
+    candle_core::safetensors::save(weights, dir.path().join("model.safetensors")).unwrap();
 }
 
-fn refused(folder: &TempDir) -> String {
-    InProcessBertEmbedder::load(folder.path()).unwrap_err().to_string()
+fn load_error(dir: &TempDir) -> String {
+    InProcessBertEmbedder::load(dir.path()).unwrap_err().to_string()
 }
 
 #[test]
-fn a_folder_gives_an_embedder_that_is_named_by_what_is_in_it() {
-    let folder = folder();
-    let embedder = InProcessBertEmbedder::load(folder.path()).unwrap();
+fn embedder_id_depends_on_the_file_contents() {
+    let dir = model_dir();
+    let embedder = InProcessBertEmbedder::load(dir.path()).unwrap();
     let id = embedder.id().clone();
-    assert_eq!((id.version, id.dimension), (1, WIDTH));
+    assert_eq!((id.version, id.dimension), (1, HIDDEN_SIZE));
     assert_eq!(id.name.split('@').nth(1).unwrap().len(), 12);
-    assert_eq!(InProcessBertEmbedder::load(folder.path()).unwrap().id(), &id, "the same again");
-    let mut others = weights();
-    others.insert("embeddings.LayerNorm.bias".into(), tensor(&[WIDTH], 77));
-    write_weights(&folder, &others);
-    assert_ne!(InProcessBertEmbedder::load(folder.path()).unwrap().id().name, id.name);
-    assert!(!format!("{embedder:?}").contains("actor"), "a model is not printed");
+    assert_eq!(InProcessBertEmbedder::load(dir.path()).unwrap().id(), &id, "the id is stable");
+    let mut other_weights = weights();
+    other_weights.insert("embeddings.LayerNorm.bias".into(), tensor(&[HIDDEN_SIZE], 77));
+    write_weights(&dir, &other_weights);
+    assert_ne!(InProcessBertEmbedder::load(dir.path()).unwrap().id().name, id.name);
+    assert!(!format!("{embedder:?}").contains("actor"), "Debug must not print the vocabulary");
 }
 
 #[test]
-fn a_vector_has_the_length_1_and_follows_the_text() {
-    let embedder = InProcessBertEmbedder::load(folder().path()).unwrap();
+fn embedding_is_normalized_and_depends_on_the_text() {
+    let embedder = InProcessBertEmbedder::load(model_dir().path()).unwrap();
     let embed = |text: &str| embedder.embed(text).unwrap();
     for text in ["actor", "nodes.", "\u{6f22}\u{1f600}", "a\u{0}b", "[CLS] actor [SEP]"] {
         let vector = embed(text);
-        let length: f32 = vector.iter().map(|it| it * it).sum();
-        assert!(vector.len() == WIDTH && (length - 1.0).abs() < 1e-5, "{text}: {vector:?}");
+        let norm_squared: f32 = vector.iter().map(|it| it * it).sum();
+        assert!(
+            vector.len() == HIDDEN_SIZE && (norm_squared - 1.0).abs() < 1e-5,
+            "{text}: {vector:?}"
+        );
         assert_eq!(vector, embed(text));
     }
     assert_eq!(embed("ACTOR"), embed("actor"));
     assert_ne!(embed("actor node"), embed("node actor"), "the order matters");
-    assert_ne!(embed("actor"), embed("actor node actor node actor"), "no cut at five pieces");
+    assert_ne!(
+        embed("actor"),
+        embed("actor node actor node actor"),
+        "not truncated to five tokens"
+    );
     assert_eq!(embedder.embed(" \n"), Err(EmbedError::Empty));
     let long = embedder.embed(&"x".repeat(40_000));
     assert_eq!(long, Err(EmbedError::TooLong { bytes: 40_000 }));
@@ -175,58 +182,57 @@ fn tokenizer_json_of_format_2() -> Value {
 }
 
 #[test]
-fn a_tokenizer_of_either_format_is_read_and_another_named() {
-    let folder = folder();
-    let vector =
-        || InProcessBertEmbedder::load(folder.path()).unwrap().embed("actor nodes").unwrap();
-    let old = vector();
+fn tokenizer_formats_1_and_2_load_and_others_are_rejected() {
+    let dir = model_dir();
+    let embed = || InProcessBertEmbedder::load(dir.path()).unwrap().embed("actor nodes").unwrap();
+    let old = embed();
     let mut file = tokenizer_json_of_format_2();
-    write(&folder, "tokenizer.json", &file);
-    assert_eq!(vector(), old);
+    write(&dir, "tokenizer.json", &file);
+    assert_eq!(embed(), old);
     file["version"] = json!("3.0");
-    write(&folder, "tokenizer.json", &file);
-    let error = refused(&folder);
+    write(&dir, "tokenizer.json", &file);
+    let error = load_error(&dir);
     assert!(error.contains("tokenizer.json: unsupported format version \"3.0\""), "{error}");
 }
 
 #[test]
 fn input_is_truncated_to_the_maximum_sequence_length() {
-    let embedder = InProcessBertEmbedder::load(folder().path()).unwrap();
+    let embedder = InProcessBertEmbedder::load(model_dir().path()).unwrap();
     let text = |count: usize, last: &str| format!("{}{last}", "actor ".repeat(count));
-    let seen = SEQUENCE_TOKENS_MAX - 2;
-    let cut = embedder.embed(&text(seen, "node node")).unwrap();
-    assert_eq!(cut, embedder.embed(&text(seen, ".")).unwrap());
-    assert_ne!(cut, embedder.embed(&text(seen - 1, "node node")).unwrap());
+    let text_tokens_max = SEQUENCE_TOKENS_MAX - 2;
+    let truncated = embedder.embed(&text(text_tokens_max, "node node")).unwrap();
+    assert_eq!(truncated, embedder.embed(&text(text_tokens_max, ".")).unwrap());
+    assert_ne!(truncated, embedder.embed(&text(text_tokens_max - 1, "node node")).unwrap());
 }
 
 #[test]
-fn a_file_that_is_missing_or_damaged_is_named() {
+fn error_names_the_missing_or_corrupt_file() {
     for name in ["config.json", "tokenizer.json", "model.safetensors"] {
-        let folder = folder();
-        let path = folder.path().join(name);
-        let whole = std::fs::read(&path).unwrap();
-        for part in [0, 1, whole.len() / 2, whole.len() - 1] {
-            std::fs::write(&path, &whole[..part]).unwrap();
-            let error = refused(&folder);
-            assert!(error.contains(name) && error.contains("published"), "{part}: {error}");
+        let dir = model_dir();
+        let path = dir.path().join(name);
+        let contents = std::fs::read(&path).unwrap();
+        for len in [0, 1, contents.len() / 2, contents.len() - 1] {
+            std::fs::write(&path, &contents[..len]).unwrap();
+            let error = load_error(&dir);
+            assert!(error.contains(name) && error.contains("published"), "{len}: {error}");
         }
         std::fs::remove_file(&path).unwrap();
-        let error = refused(&folder);
+        let error = load_error(&dir);
         assert!(error.contains(&format!("{name}: No such file")), "{error}");
-        assert!(error.contains(&folder.path().display().to_string()), "{error}");
+        assert!(error.contains(&dir.path().display().to_string()), "{error}");
     }
-    let nowhere = InProcessBertEmbedder::load(Path::new("/nowhere")).unwrap_err();
-    assert!(nowhere.to_string().starts_with("/nowhere: config.json: "), "{nowhere}");
+    let error = InProcessBertEmbedder::load(Path::new("/nowhere")).unwrap_err();
+    assert!(error.to_string().starts_with("/nowhere: config.json: "), "{error}");
 }
 
 #[test]
-fn another_kind_of_model_is_refused_with_what_is_wrong() {
-    let with = |key: &str, value: Value| {
+fn unsupported_config_is_rejected_with_the_reason() {
+    let config_with = |key: &str, value: Value| {
         let mut config = config();
         config[key] = value;
         config
     };
-    for (key, value, said) in [
+    for (key, value, expected) in [
         ("model_type", json!("roberta"), "model_type is \"roberta\""),
         ("hidden_act", json!("relu"), "only \"gelu\""),
         ("position_embedding_type", json!("relative_key"), "only \"absolute\""),
@@ -240,33 +246,34 @@ fn another_kind_of_model_is_refused_with_what_is_wrong() {
         ("vocab_size", json!(7), "8 tokens, but the model has 7"),
         ("hidden_size", json!(8), "model.safetensors"),
     ] {
-        let folder = folder();
-        write(&folder, "config.json", &with(key, value.clone()));
-        let error = refused(&folder);
-        assert!(error.contains(said), "{key} {value}: {error}");
+        let dir = model_dir();
+        write(&dir, "config.json", &config_with(key, value.clone()));
+        let error = load_error(&dir);
+        assert!(error.contains(expected), "{key} {value}: {error}");
     }
-    let folder = folder();
-    for (mean, cls, is_known) in [(true, false, true), (false, true, true), (true, true, false)] {
+    let dir = model_dir();
+    for (mean, cls, is_supported) in [(true, false, true), (false, true, true), (true, true, false)]
+    {
         let pooling = json!({
-            "word_embedding_dimension": WIDTH,
+            "word_embedding_dimension": HIDDEN_SIZE,
             "pooling_mode_mean_tokens": mean,
             "pooling_mode_cls_token": cls,
         });
-        write(&folder, "1_Pooling/config.json", &pooling);
-        assert_eq!(InProcessBertEmbedder::load(folder.path()).is_ok(), is_known, "{pooling}");
+        write(&dir, "1_Pooling/config.json", &pooling);
+        assert_eq!(InProcessBertEmbedder::load(dir.path()).is_ok(), is_supported, "{pooling}");
     }
 }
 
 #[test]
 fn nan_weights_are_detected_at_load_time() {
-    let folder = folder();
+    let dir = model_dir();
     let mut weights = weights();
-    let none = Tensor::new(&[f32::NAN, 0.0, 0.0, 0.0], &Device::Cpu).unwrap();
-    weights.insert("embeddings.LayerNorm.weight".into(), none);
-    write_weights(&folder, &weights);
-    let error = refused(&folder);
+    let nan_weights = Tensor::new(&[f32::NAN, 0.0, 0.0, 0.0], &Device::Cpu).unwrap();
+    weights.insert("embeddings.LayerNorm.weight".into(), nan_weights);
+    write_weights(&dir, &weights);
+    let error = load_error(&dir);
     assert!(error.contains("test embedding failed"), "{error}");
     weights.remove("encoder.layer.0.output.dense.bias");
-    write_weights(&folder, &weights);
-    assert!(refused(&folder).contains("blk.0.ffn_down.bias"));
+    write_weights(&dir, &weights);
+    assert!(load_error(&dir).contains("blk.0.ffn_down.bias"));
 }

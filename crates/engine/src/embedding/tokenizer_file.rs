@@ -29,24 +29,24 @@ fn convert_to_format_v1(file: &mut Value) -> Result<(), String> {
         return Err("tokenizer format version 2.0 with a piece_normalizer is not supported".into());
     }
     file["version"] = "1.0".into();
-    let marks = &mut file["post_processor"];
-    if marks["type"] != "TemplateProcessing" {
+    let post_processor = &mut file["post_processor"];
+    if post_processor["type"] != "TemplateProcessing" {
         return Ok(());
     }
     let mut special = Map::new();
     for template in ["single", "pair"] {
-        for piece in marks[template].as_array_mut().into_iter().flatten() {
-            let kind = piece["type_id"].as_u64().unwrap_or(0);
-            if let Some(sequence) = piece["seq"].as_str() {
-                *piece = json!({ "Sequence": { "id": sequence, "type_id": kind } });
-            } else if let Some(ids) = piece["ids"].as_array().cloned() {
+        for item in post_processor[template].as_array_mut().into_iter().flatten() {
+            let type_id = item["type_id"].as_u64().unwrap_or(0);
+            if let Some(sequence) = item["seq"].as_str() {
+                *item = json!({ "Sequence": { "id": sequence, "type_id": type_id } });
+            } else if let Some(ids) = item["ids"].as_array().cloned() {
                 let name = Value::from(ids.clone()).to_string();
                 let names = vec![name.clone(); ids.len()];
                 special.insert(name.clone(), json!({ "id": name, "ids": ids, "tokens": names }));
-                *piece = json!({ "SpecialToken": { "id": name, "type_id": kind } });
+                *item = json!({ "SpecialToken": { "id": name, "type_id": type_id } });
             }
         }
     }
-    marks["special_tokens"] = special.into();
+    post_processor["special_tokens"] = special.into();
     Ok(())
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::gate::meaning::ModerationSettings;
+use crate::gate::moderation::ModerationSettings;
 use crate::ihsan::IhsanDimension;
 use crate::profile::{Gate, GateProfile};
 use crate::score::Score;
@@ -333,7 +333,7 @@ impl ConstitutionDocument {
             }
             self.validate_rule(rule).map_err(|(key, reason)| (path(&key), reason))?;
         }
-        if self.autonomy.risk_max.is_sorted_by(|more, less| more >= less) {
+        if self.autonomy.risk_max.is_sorted_by(|previous, next| previous >= next) {
             GateProfile::ALL.into_iter().try_for_each(|profile| self.validate_profile(profile))
         } else {
             Err(invalid_toml_key_error(
@@ -345,28 +345,28 @@ impl ConstitutionDocument {
 
     fn validate_profile(&self, profile: GateProfile) -> Result<(), InvalidTomlKey> {
         let path = |key: &str| format!("profiles.{}.{key}", profile.as_str());
-        let terms = self.profiles.settings(profile);
+        let settings = self.profiles.settings(profile);
         for gate in profile.gates() {
-            if !terms.gates.contains_key(gate) {
+            if !settings.gates.contains_key(gate) {
                 return Err(invalid_toml_key_error(
                     path("gates"),
                     &format!("missing gate {}", gate.as_str()),
                 ));
             }
         }
-        if let Some(gate) = terms.gates.keys().find(|gate| !profile.gates().contains(gate)) {
+        if let Some(gate) = settings.gates.keys().find(|gate| !profile.gates().contains(gate)) {
             let reason = format!(
                 "{} is not a gate (check) that runs for this kind of content; remove it",
                 gate.as_str()
             );
             return Err(invalid_toml_key_error(path("gates"), &reason));
         }
-        if terms.gates.get(&Gate::Schema) != Some(&Enforcement::Strict) {
+        if settings.gates.get(&Gate::Schema) != Some(&Enforcement::Strict) {
             let reason = "must be strict: the schema check has to reject malformed content, which later checks cannot evaluate";
             return Err(invalid_toml_key_error(path("gates.schema"), reason));
         }
-        for (index, dimension) in terms.must_verify.iter().enumerate() {
-            if terms.must_verify[..index].contains(dimension) {
+        for (index, dimension) in settings.must_verify.iter().enumerate() {
+            if settings.must_verify[..index].contains(dimension) {
                 let reason = format!("quality dimension {} is listed twice", dimension.as_str());
                 return Err(invalid_toml_key_error(path("must_verify"), &reason));
             }
@@ -377,18 +377,18 @@ impl ConstitutionDocument {
     fn validate_rule(&self, rule: &ConstitutionRule) -> Result<(), InvalidTomlKey> {
         let is_id_char = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
         if !(1..=ID_CHARS_MAX).contains(&rule.id.len()) || !rule.id.chars().all(is_id_char) {
-            let form = "upper-case letters, digits and underscores";
+            let requirement = "upper-case letters, digits and underscores";
             return Err(invalid_toml_key_error(
                 "id",
-                &format!("must have 1 to {ID_CHARS_MAX} {form}"),
+                &format!("must have 1 to {ID_CHARS_MAX} {requirement}"),
             ));
         }
         let name_chars = rule.name.chars().count();
         if !(1..=NAME_CHARS_MAX).contains(&name_chars) || rule.name.chars().any(char::is_control) {
-            let form = "characters, none of them a control character";
+            let requirement = "characters, none of them a control character";
             return Err(invalid_toml_key_error(
                 "name",
-                &format!("must have 1 to {NAME_CHARS_MAX} {form}"),
+                &format!("must have 1 to {NAME_CHARS_MAX} {requirement}"),
             ));
         }
         let section = match rule.metric {

@@ -6,7 +6,7 @@ fn score(value: f64) -> Score {
     Score::try_from(value).unwrap()
 }
 
-fn good() -> ConstitutionRuleInputs {
+fn compliant_inputs() -> ConstitutionRuleInputs {
     ConstitutionRuleInputs {
         ihsan: Some(score(0.97)),
         snr: Some(score(0.9)),
@@ -15,7 +15,7 @@ fn good() -> ConstitutionRuleInputs {
     }
 }
 
-fn refusal(text: &str) -> String {
+fn parse_error(text: &str) -> String {
     Constitution::parse("site.toml", text).unwrap_err().to_string()
 }
 
@@ -41,18 +41,18 @@ fn the_digest_depends_on_the_values_and_not_on_the_text() {
     assert_eq!(Constitution::parse("x", &reworded).unwrap().digest(), default.digest());
     let tightened = DEFAULT_TOML.replace("0.85\n", "0.86\n");
     assert_ne!(Constitution::parse("x", &tightened).unwrap().digest(), default.digest());
-    let relaxed = DEFAULT_TOML.replacen("ihsan = \"advisory\"", "ihsan = \"strict\"", 1);
-    assert_ne!(Constitution::parse("x", &relaxed).unwrap().digest(), default.digest());
+    let strict_ihsan = DEFAULT_TOML.replacen("ihsan = \"advisory\"", "ihsan = \"strict\"", 1);
+    assert_ne!(Constitution::parse("x", &strict_ihsan).unwrap().digest(), default.digest());
 }
 
 #[test]
-fn good_facts_are_compliant() {
+fn passing_inputs_are_compliant() {
     assert_eq!(
-        Constitution::default().check_rules(&good()).verdict,
+        Constitution::default().check_rules(&compliant_inputs()).verdict,
         ConstitutionVerdict::Compliant
     );
-    let unsourced = ConstitutionRuleInputs { has_provenance: false, ..good() };
-    let compliance = Constitution::default().check_rules(&unsourced);
+    let without_provenance = ConstitutionRuleInputs { has_provenance: false, ..compliant_inputs() };
+    let compliance = Constitution::default().check_rules(&without_provenance);
     assert_eq!(compliance.verdict, ConstitutionVerdict::Compliant, "provenance is advisory");
     assert_eq!(compliance.checks[3].passed, Some(false));
 }
@@ -60,64 +60,74 @@ fn good_facts_are_compliant() {
 #[test]
 fn a_missing_input_is_never_compliant() {
     let constitution = Constitution::default();
-    for facts in [
-        ConstitutionRuleInputs { ihsan: None, ..good() },
-        ConstitutionRuleInputs { snr: None, ..good() },
-        ConstitutionRuleInputs { ihsan: None, snr: None, ..good() },
+    for inputs in [
+        ConstitutionRuleInputs { ihsan: None, ..compliant_inputs() },
+        ConstitutionRuleInputs { snr: None, ..compliant_inputs() },
+        ConstitutionRuleInputs { ihsan: None, snr: None, ..compliant_inputs() },
     ] {
         assert_eq!(
-            constitution.check_rules(&facts).verdict,
+            constitution.check_rules(&inputs).verdict,
             ConstitutionVerdict::Indeterminate,
-            "{facts:?}"
+            "{inputs:?}"
         );
     }
-    let nothing = constitution.check_rules(&ConstitutionRuleInputs::default());
+    let report = constitution.check_rules(&ConstitutionRuleInputs::default());
     assert_eq!(
-        nothing.verdict,
+        report.verdict,
         ConstitutionVerdict::Violation,
-        "the signature is missing for certain"
+        "a missing signature is a violation, not an unknown input"
     );
-    assert_eq!(nothing.checks[0].passed, None);
+    assert_eq!(report.checks[0].passed, None);
 }
 
 #[test]
-fn a_strict_rule_broken_is_a_violation_whatever_else_is_missing() {
+fn strict_violation_takes_precedence_over_missing_inputs() {
     let constitution = Constitution::default();
-    for facts in [
-        ConstitutionRuleInputs { ihsan: Some(score(0.949)), ..good() },
-        ConstitutionRuleInputs { snr: Some(score(0.849)), ihsan: None, ..good() },
-        ConstitutionRuleInputs { ihsan: Some(score(0.1)), snr: None, ..good() },
-        ConstitutionRuleInputs { has_signature: false, ..good() },
+    for inputs in [
+        ConstitutionRuleInputs { ihsan: Some(score(0.949)), ..compliant_inputs() },
+        ConstitutionRuleInputs { snr: Some(score(0.849)), ihsan: None, ..compliant_inputs() },
+        ConstitutionRuleInputs { ihsan: Some(score(0.1)), snr: None, ..compliant_inputs() },
+        ConstitutionRuleInputs { has_signature: false, ..compliant_inputs() },
     ] {
         assert_eq!(
-            constitution.check_rules(&facts).verdict,
+            constitution.check_rules(&inputs).verdict,
             ConstitutionVerdict::Violation,
-            "{facts:?}"
+            "{inputs:?}"
         );
     }
 }
 
 #[test]
-fn a_document_about_proposals_only_finds_nothing_compliant() {
-    let other = |target: &str| DEFAULT_TOML.replace(target, "target = \"proposal\"");
-    let text = other("target = \"output\"").replace("\"envelope\"", "\"proposal\"");
-    assert!(text.contains("target = \"message\""), "which no facts are judged by");
+fn verdict_is_indeterminate_when_no_rule_applies() {
+    let retarget_to_proposal = |target: &str| DEFAULT_TOML.replace(target, "target = \"proposal\"");
+    let text = retarget_to_proposal("target = \"output\"").replace("\"envelope\"", "\"proposal\"");
+    assert!(
+        text.contains("target = \"message\""),
+        "a message rule remains, which check_rules skips"
+    );
     let constitution = Constitution::parse("x", &text).unwrap();
-    assert_eq!(constitution.check_rules(&good()).verdict, ConstitutionVerdict::Indeterminate);
+    assert_eq!(
+        constitution.check_rules(&compliant_inputs()).verdict,
+        ConstitutionVerdict::Indeterminate
+    );
 }
 
 #[test]
 fn unknown_missing_and_mistyped_keys_are_refused_with_file_and_key() {
-    let unknown = refusal(&format!("{DEFAULT_TOML}\n[extra]\nkey = 1\n"));
+    let unknown = parse_error(&format!("{DEFAULT_TOML}\n[extra]\nkey = 1\n"));
     assert!(unknown.contains("site.toml") && unknown.contains("extra"), "{unknown}");
-    let missing = refusal(&DEFAULT_TOML.replace("target = 0.99", ""));
+    let missing = parse_error(&DEFAULT_TOML.replace("target = 0.99", ""));
     assert!(missing.contains("target"), "{missing}");
-    let mistyped = refusal(&DEFAULT_TOML.replace("\"1.0.0\"", "1"));
+    let mistyped = parse_error(&DEFAULT_TOML.replace("\"1.0.0\"", "1"));
     assert!(mistyped.contains("version"), "{mistyped}");
-    let word = refusal(&DEFAULT_TOML.replace("\"monitoring\"", "x").replace("advisory", "lax"));
-    assert!(word.contains("lax") && word.contains("strict"), "{word}");
-    assert!(refusal("").contains("version"));
-    assert!(refusal(&" ".repeat(DOCUMENT_BYTES_MAX + 1)).contains("at most"));
+    let unknown_variant =
+        parse_error(&DEFAULT_TOML.replace("\"monitoring\"", "x").replace("advisory", "lax"));
+    assert!(
+        unknown_variant.contains("lax") && unknown_variant.contains("strict"),
+        "{unknown_variant}"
+    );
+    assert!(parse_error("").contains("version"));
+    assert!(parse_error(&" ".repeat(DOCUMENT_BYTES_MAX + 1)).contains("at most"));
 }
 
 #[test]
@@ -145,24 +155,25 @@ fn bad_values_are_refused_with_file_key_and_reason() {
         ("0.9, 0.7", "0.7, 0.9", "autonomy.risk_max: "),
         ("ceiling = 0.3", "ceiling = 0.2", "rules[5].threshold: "),
     ];
-    let is_key = |line: &&str| !line.starts_with('#');
-    let plain = DEFAULT_TOML.lines().filter(is_key).collect::<Vec<_>>().join("\n");
+    let is_not_comment = |line: &&str| !line.starts_with('#');
+    let without_comments =
+        DEFAULT_TOML.lines().filter(is_not_comment).collect::<Vec<_>>().join("\n");
     for (from, to, expected) in cases {
-        let text = plain.replacen(from, to, 1);
-        assert_ne!(text, plain, "{from}");
-        let said = refusal(&text);
-        assert!(said.starts_with("site.toml: ") && said.contains(expected), "{to}: {said}");
+        let text = without_comments.replacen(from, to, 1);
+        assert_ne!(text, without_comments, "{from}");
+        let error = parse_error(&text);
+        assert!(error.starts_with("site.toml: ") && error.contains(expected), "{to}: {error}");
     }
 }
 
 #[test]
-fn only_a_higher_version_may_follow() {
+fn changed_document_requires_a_higher_version() {
     let default = Constitution::default();
-    let other = |version: &str, snr: &str| {
+    let build = |version: &str, snr: &str| {
         let text = DEFAULT_TOML.replace("\"1.0.0\"", &format!("\"{version}\""));
         Constitution::parse("x", &text.replace("0.85\n", &format!("{snr}\n"))).unwrap()
     };
-    for (version, snr, may_follow) in [
+    for (version, snr, is_allowed) in [
         ("1.0.0", "0.850", true),
         ("1.0.0", "0.86", false),
         ("0.9.9", "0.86", false),
@@ -171,12 +182,12 @@ fn only_a_higher_version_may_follow() {
         ("2.0.0", "0.86", true),
         ("1.10.0", "0.86", true),
     ] {
-        let follows = other(version, snr).check_upgrade_from(&default, "site.toml");
-        assert_eq!(follows.is_ok(), may_follow, "{version} {snr}: {follows:?}");
+        let result = build(version, snr).check_upgrade_from(&default, "site.toml");
+        assert_eq!(result.is_ok(), is_allowed, "{version} {snr}: {result:?}");
     }
-    let ten = other("1.10.0", "0.86");
+    let v1_10 = build("1.10.0", "0.86");
     let error =
-        other("1.9.0", "0.87").check_upgrade_from(&ten, "site.toml").unwrap_err().to_string();
+        build("1.9.0", "0.87").check_upgrade_from(&v1_10, "site.toml").unwrap_err().to_string();
     assert_eq!(
         error,
         "site.toml: version: is 1.9.0, but must be higher than 1.10.0 because the document changed"
@@ -184,7 +195,7 @@ fn only_a_higher_version_may_follow() {
 }
 
 #[test]
-fn only_strict_rules_about_what_was_judged_punish() {
+fn only_matching_strict_rules_impose_penalties() {
     let constitution = Constitution::default();
     let penalties = |constitution: &Constitution, profile, gate| {
         constitution.penalties(profile, gate).collect::<Vec<_>>()
@@ -211,19 +222,19 @@ fn only_strict_rules_about_what_was_judged_punish() {
 }
 
 #[test]
-fn a_document_that_contradicts_itself_is_refused() {
-    let said = refusal(&DEFAULT_TOML.replacen("threshold = 0.95", "threshold = 0.9", 1));
-    assert!(said.contains("rules[0].threshold: ") && said.contains("0.9"), "{said}");
+fn rule_threshold_must_match_its_section() {
+    let error = parse_error(&DEFAULT_TOML.replacen("threshold = 0.95", "threshold = 0.9", 1));
+    assert!(error.contains("rules[0].threshold: ") && error.contains("0.9"), "{error}");
 }
 
 #[test]
-fn votes_are_judged_by_the_strict_rules_about_proposals() {
+fn vote_share_is_checked_against_strict_quorum_rules() {
     let constitution = Constitution::default();
-    for (votes, validators, broken) in
+    for (votes, validators, violated_rule) in
         [(1, 1, None), (3, 4, None), (2, 3, Some("BFT_001")), (0, 1, Some("BFT_001"))]
     {
         let rule =
             constitution.first_violated_quorum_rule(votes, validators).map(|rule| rule.id.as_str());
-        assert_eq!(rule, broken, "{votes} of {validators}");
+        assert_eq!(rule, violated_rule, "{votes} of {validators}");
     }
 }

@@ -1,6 +1,6 @@
 //! Signed human approvals of risky actions.
 //!
-//! An [`VerifiedHumanApproval`] can only be constructed by verifying a signature under a key with the human role.
+//! A [`VerifiedHumanApproval`] can only be constructed by verifying the signature of a listed human approver.
 
 use bizra_proof::digest::Digest;
 use bizra_proof::identity::{PublicKey, Signature, SignaturePurpose};
@@ -13,7 +13,7 @@ use crate::score::Score;
 pub const APPROVERS_MAX: usize = 64;
 
 /// Maximum approval lifetime in milliseconds: one day, so that no approval is permanent.
-pub const LIFE_MS_MAX: u64 = 24 * 3600 * 1000;
+pub const LIFETIME_MS_MAX: u64 = 24 * 3600 * 1000;
 
 /// Statement that a human signs to approve an action: its intent, a risk limit and an expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -31,13 +31,13 @@ pub struct ApprovalStatement {
 pub enum ApprovalError {
     /// The signing key is not on the list of human approvers.
     #[error("the key that signed the approval is not authorized as a human approver")]
-    Role,
+    NotAnApprover,
     /// The approval has expired.
     #[error("the human approval of this action has expired; request a new one")]
     Expired,
-    /// The approval expires too far in the future: more than [`LIFE_MS_MAX`] (one day) from now.
+    /// The approval expires too far in the future: more than [`LIFETIME_MS_MAX`] (one day) from now.
     #[error("a human approval of an action must expire within one day from now")]
-    TooLong,
+    LifetimeTooLong,
     /// The signature does not verify for the approver's key and the approved statement.
     #[error(
         "the approval's signature does not match the approver's key and the approved statement"
@@ -82,12 +82,14 @@ impl VerifiedHumanApproval {
         approver_keys: &[PublicKey],
         now_ms: u64,
     ) -> Result<Self, ApprovalError> {
-        if !approver_keys.iter().take(APPROVERS_MAX).any(|human| *human == key) {
-            return Err(ApprovalError::Role);
+        if !approver_keys.iter().take(APPROVERS_MAX).any(|approver| *approver == key) {
+            return Err(ApprovalError::NotAnApprover);
         }
         match statement.not_after_ms.checked_sub(now_ms) {
             None => return Err(ApprovalError::Expired),
-            Some(left) if left > LIFE_MS_MAX => return Err(ApprovalError::TooLong),
+            Some(remaining_ms) if remaining_ms > LIFETIME_MS_MAX => {
+                return Err(ApprovalError::LifetimeTooLong);
+            }
             Some(_) => {}
         }
         key.verify(SignaturePurpose::Approval, &statement.to_bytes(), signature)

@@ -21,11 +21,11 @@ const SHORT_BYTES_MAX: usize = 128;
 pub(super) struct LazyContentScores<'i> {
     content: &'i [u8],
     /// Lazily validated UTF-8 view of the content.
-    raw: OnceCell<Result<&'i str, Utf8Error>>,
+    utf8: OnceCell<Result<&'i str, Utf8Error>>,
     /// Lazily parsed JSON, for extracting its strings.
     json: OnceCell<Option<Value>>,
     content_type: ContentType,
-    facts: &'i ContentMetadata,
+    metadata: &'i ContentMetadata,
     /// Byte range of each chat message, with its cached scan for secrets, personal data and prompt injection. If the
     /// slice is empty, the content is scanned as one text.
     scans: &'i [(Range<usize>, CachedHarmScan)],
@@ -40,14 +40,14 @@ impl<'i> LazyContentScores<'i> {
         scans: &'i [(Range<usize>, CachedHarmScan)],
     ) -> Self {
         let GateInput { content, content_type, .. } = input;
-        let (raw, json) = (OnceCell::new(), OnceCell::new());
+        let (utf8, json) = (OnceCell::new(), OnceCell::new());
         let content_type = *content_type;
         Self {
             content,
-            raw,
+            utf8,
             json,
             content_type,
-            facts: metadata,
+            metadata,
             scans,
             harm: OnceCell::new(),
             ihsan: None,
@@ -76,7 +76,7 @@ impl<'i> LazyContentScores<'i> {
         if let Some(words) = self.word_count_if_too_short_to_score() {
             return Err(SnrError::TooShort { words });
         }
-        let sources: Vec<&str> = self.facts.sources.iter().map(String::as_str).collect();
+        let sources: Vec<&str> = self.metadata.sources.iter().map(String::as_str).collect();
         snr::measure_snr(&self.extract_text(JsonObjectKeyFilter::Exclude), &sources)
     }
 
@@ -86,18 +86,18 @@ impl<'i> LazyContentScores<'i> {
         if let Some(assessment) = self.ihsan {
             return assessment;
         }
-        let ContentMetadata { contract, budgets, .. } = self.facts;
+        let ContentMetadata { contract, budgets, .. } = self.metadata;
         // Only contract checks need the text.
         let text = (!contract.is_empty()).then(|| self.content_as_utf8_or_empty());
         let assessment = ihsan::assess_dimensions(&ihsan::IhsanInputs {
             text,
-            tokens: self.facts.tokens,
+            tokens: self.metadata.tokens,
             harm: Some(self.harm_report()),
             contract,
             budgets,
-            signature: self.facts.sender.map(|_| true),
-            provenance: self.facts.provenance,
-            provider_counts: Some(&self.facts.provider_counts),
+            signature: self.metadata.sender.map(|_| true),
+            provenance: self.metadata.provenance,
+            provider_counts: Some(&self.metadata.provider_counts),
         });
         self.ihsan = Some(assessment);
         assessment
@@ -108,7 +108,7 @@ impl<'i> LazyContentScores<'i> {
     /// # Errors
     /// If it is not UTF-8.
     pub(super) fn content_as_utf8(&self) -> Result<&'i str, Utf8Error> {
-        *self.raw.get_or_init(|| std::str::from_utf8(self.content))
+        *self.utf8.get_or_init(|| std::str::from_utf8(self.content))
     }
 
     /// Returns the content as text, or an empty string if it is not UTF-8. The format check, which always runs first,
@@ -129,14 +129,14 @@ impl<'i> LazyContentScores<'i> {
         if self.content_type == ContentType::Text || self.content.len() > SHORT_BYTES_MAX {
             return None;
         }
-        let (mut words, mut is_inside, mut run) = (0, false, 0);
+        let (mut words, mut is_in_word, mut run_length) = (0, false, 0);
         for byte in self.content {
-            let is_part = byte.is_ascii_alphanumeric();
-            words += usize::from(is_part && !is_inside);
-            is_inside = is_part;
-            run = if *byte <= b' ' || *byte == b'"' { 0 } else { run + 1 };
+            let is_word_byte = byte.is_ascii_alphanumeric();
+            words += usize::from(is_word_byte && !is_in_word);
+            is_in_word = is_word_byte;
+            run_length = if *byte <= b' ' || *byte == b'"' { 0 } else { run_length + 1 };
             // The scorer counts a long run as several words.
-            let is_long = run >= snr::words::BLOB_MIN;
+            let is_long = run_length >= snr::words::BLOB_MIN;
             if words >= snr::WORDS_MIN || is_long || !byte.is_ascii() || *byte == b'\\' {
                 return None;
             }

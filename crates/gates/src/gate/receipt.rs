@@ -26,7 +26,7 @@ pub struct GateCheckReceipt {
     profile: GateProfile,
     code: Option<RejectCode>,
     /// Reason why no gate could run.
-    fault: Option<Box<str>>,
+    error: Option<Box<str>>,
     verdicts: SmallVec<[GateVerdict; INLINE_VERDICTS]>,
     constitution: Digest,
     content: Bytes,
@@ -39,7 +39,7 @@ impl GateCheckReceipt {
         Self {
             profile,
             code: None,
-            fault: None,
+            error: None,
             verdicts: SmallVec::new(),
             constitution,
             content: Bytes::new(),
@@ -61,17 +61,17 @@ impl GateCheckReceipt {
         reason: &str,
     ) -> Self {
         let receipt = Self::new(profile, constitution).with_content(content);
-        Self { code: Some(code), fault: Some(reason.into()), ..receipt }
+        Self { code: Some(code), error: Some(reason.into()), ..receipt }
     }
 
     /// Appends a gate's result; returns whether it is a strict failure, after which no further gate runs.
-    pub(super) fn push_verdict(&mut self, verdict: GateVerdict) -> bool {
-        let is_final = !verdict.passed && verdict.enforcement == Enforcement::Strict;
-        if is_final {
+    pub(super) fn record_verdict_and_check_rejected(&mut self, verdict: GateVerdict) -> bool {
+        let is_rejected = !verdict.passed && verdict.enforcement == Enforcement::Strict;
+        if is_rejected {
             self.code = verdict.code;
         }
         self.verdicts.push(verdict);
-        is_final
+        is_rejected
     }
 
     /// Records the duration of the last gate.
@@ -98,8 +98,8 @@ impl GateCheckReceipt {
     /// Human-readable rejection reason; `None` if there is no reject code.
     pub fn rejection_reason(&self) -> Option<String> {
         self.code?;
-        match &self.fault {
-            Some(fault) => Some(fault.to_string()),
+        match &self.error {
+            Some(error) => Some(error.to_string()),
             None => self.verdicts.last().map(failure_reason),
         }
     }
@@ -139,16 +139,16 @@ impl GateCheckReceipt {
 
     /// Returns the names of the passed and failed gates, as recorded in an answer's envelope.
     pub fn summary(&self) -> GateSummary {
-        let gates = |is_wanted: fn(&GateVerdict) -> bool| {
+        let gates_where = |is_wanted: fn(&GateVerdict) -> bool| {
             self.verdicts.iter().filter(|it| is_wanted(it)).map(|it| it.gate).collect()
         };
         let moderation = self.verdicts.iter().find_map(|it| match &it.evidence {
-            Some(GateEvidence::Meaning(score)) => Some(score),
+            Some(GateEvidence::Moderation(score)) => Some(score),
             _ => None,
         });
         GateSummary {
-            passed: gates(|it| it.passed),
-            failed: gates(|it| !it.passed && (it.code.is_some() || it.score.is_some())),
+            passed: gates_where(|it| it.passed),
+            failed: gates_where(|it| !it.passed && (it.code.is_some() || it.score.is_some())),
             moderation_model: moderation.map(|it| it.model.clone()),
             moderation_model_digest: moderation.and_then(|it| it.model_digest.clone()),
         }
@@ -221,12 +221,12 @@ impl Serialize for GateVerdict {
 /// Formats the reason why a gate failed.
 fn failure_reason(verdict: &GateVerdict) -> String {
     let gate = verdict.gate.as_str();
-    let because = verdict.evidence.as_ref();
-    match (because, verdict.score, verdict.threshold) {
+    let evidence = verdict.evidence.as_ref();
+    match (evidence, verdict.score, verdict.threshold) {
         (Some(GateEvidence::Harm(harm)), _, Some(ceiling)) => {
             let (value, ceiling) = (harm.overall_score().value(), ceiling.value());
-            let found = GateEvidence::Harm(harm.clone());
-            format!("the text appears to contain {found} (harm score {value}, limit {ceiling})")
+            let findings = GateEvidence::Harm(harm.clone());
+            format!("the text appears to contain {findings} (harm score {value}, limit {ceiling})")
         }
         (Some(evidence), _, _) if evidence.is_standalone_rejection_reason() => evidence.to_string(),
         (_, Some(score), Some(threshold)) => {
@@ -242,7 +242,7 @@ impl PartialEq for GateCheckReceipt {
     fn eq(&self, other: &Self) -> bool {
         self.profile == other.profile
             && self.code == other.code
-            && self.fault == other.fault
+            && self.error == other.error
             && self.verdicts == other.verdicts
             && self.constitution == other.constitution
             && self.content == other.content

@@ -61,21 +61,22 @@ fn run_gates_with_callback(
     mut after_each_gate: impl FnMut(&mut GateCheckReceipt),
 ) -> GateCheckReceipt {
     let mut receipt = GateCheckReceipt::new(profile, constitution.digest());
-    let unknown = ContentMetadata::default();
-    let facts = input.facts.as_deref().unwrap_or(&unknown);
-    let measures = LazyContentScores::new(
+    let empty_metadata = ContentMetadata::default();
+    let metadata = input.metadata.as_deref().unwrap_or(&empty_metadata);
+    let scores = LazyContentScores::new(
         &input,
-        facts,
-        facts.reusable_message_harm_scans(constitution, profile),
+        metadata,
+        metadata.reusable_message_harm_scans(constitution, profile),
     );
-    let mut run = GateRunState { constitution, profile, input: &input, facts, context, measures };
+    let mut state =
+        GateRunState { constitution, profile, input: &input, metadata, context, scores };
     for gate in profile.gates() {
-        if *gate == Gate::Snr && facts.should_skip_signal_to_noise_gate(constitution, profile) {
+        if *gate == Gate::Snr && metadata.should_skip_signal_to_noise_gate(constitution, profile) {
             continue;
         }
-        let is_final = receipt.push_verdict(run.evaluate_gate(*gate));
+        let is_rejected = receipt.record_verdict_and_check_rejected(state.evaluate_gate(*gate));
         after_each_gate(&mut receipt);
-        if is_final {
+        if is_rejected {
             break;
         }
     }
@@ -87,9 +88,9 @@ struct GateRunState<'i> {
     constitution: &'i Constitution,
     profile: GateProfile,
     input: &'i GateInput,
-    facts: &'i ContentMetadata,
+    metadata: &'i ContentMetadata,
     context: &'i GateContext,
-    measures: LazyContentScores<'i>,
+    scores: LazyContentScores<'i>,
 }
 
 impl GateRunState<'_> {
@@ -118,7 +119,7 @@ impl GateRunState<'_> {
             threshold: None,
             source: ScoreSource::Measured,
             enforcement: match self.constitution.enforcement(self.profile, gate) {
-                Enforcement::Strict if self.facts.is_reasoning && gate != Gate::Schema => {
+                Enforcement::Strict if self.metadata.is_reasoning && gate != Gate::Schema => {
                     Enforcement::Advisory
                 }
                 enforcement => enforcement,
@@ -148,13 +149,17 @@ impl GateRunState<'_> {
 
         // Prompts are exempt: a long conversation can be larger, and the request limits bound it.
         if content.len() > CONTENT_BYTES_MAX && self.profile != GateProfile::InferenceInput {
-            let fault = format!("the content exceeds the limit of {CONTENT_BYTES_MAX} bytes");
-            return self.pass_fail_verdict(Gate::Schema, false, Some(GateEvidence::Fault(fault)));
+            let reason = format!("the content exceeds the limit of {CONTENT_BYTES_MAX} bytes");
+            return self.pass_fail_verdict(
+                Gate::Schema,
+                false,
+                Some(GateEvidence::Failure(reason)),
+            );
         }
 
-        let fault = match self.input.content_type {
+        let reason = match self.input.content_type {
             ContentType::Text => self
-                .measures
+                .scores
                 .content_as_utf8()
                 .err()
                 .map(|error| format!("the content is not UTF-8: {error}")),
@@ -163,36 +168,36 @@ impl GateRunState<'_> {
                 .map(|error| format!("the content is not I-JSON: {error}")),
         };
 
-        self.pass_fail_verdict(Gate::Schema, fault.is_none(), fault.map(GateEvidence::Fault))
+        self.pass_fail_verdict(Gate::Schema, reason.is_none(), reason.map(GateEvidence::Failure))
     }
 
     /// Checks that the content is signed. The caller that set `sender` has verified the signature.
     fn check_signature(&self) -> GateVerdict {
-        let is_signed = self.facts.sender.is_some();
-        let fault = || GateEvidence::Fault("the content has no verified signature".into());
-        self.pass_fail_verdict(Gate::Signature, is_signed, (!is_signed).then(fault))
+        let is_signed = self.metadata.sender.is_some();
+        let reason = || GateEvidence::Failure("the content has no verified signature".into());
+        self.pass_fail_verdict(Gate::Signature, is_signed, (!is_signed).then(reason))
     }
 
     /// Checks that the sender's trust score meets the minimum and that it is not temporarily blocked.
     fn check_sender_reputation(&self) -> GateVerdict {
-        if self.facts.sender.is_none() {
-            let fault = "cannot check reputation: the sender is unknown";
+        if self.metadata.sender.is_none() {
+            let reason = "cannot check reputation: the sender is unknown";
             return self.pass_fail_verdict(
                 Gate::Rate,
                 false,
-                Some(GateEvidence::Fault(fault.into())),
+                Some(GateEvidence::Failure(reason.into())),
             );
         }
-        let terms = &self.constitution.document().trust;
-        let GateContext { now_ms, reputation: standing, .. } = self.context;
-        let refusal = standing.block_reason(*now_ms, terms);
+        let settings = &self.constitution.document().trust;
+        let GateContext { now_ms, reputation, .. } = self.context;
+        let block_reason = reputation.block_reason(*now_ms, settings);
         GateVerdict {
-            score: Some(standing.trust_at(*now_ms, terms)),
-            threshold: Some(terms.minimum),
+            score: Some(reputation.trust_at(*now_ms, settings)),
+            threshold: Some(settings.minimum),
             ..self.pass_fail_verdict(
                 Gate::Rate,
-                refusal.is_none(),
-                refusal.map(GateEvidence::Reputation),
+                block_reason.is_none(),
+                block_reason.map(GateEvidence::Reputation),
             )
         }
     }
@@ -200,7 +205,7 @@ impl GateRunState<'_> {
     /// Checks that the harm score (secrets, personal data, prompt injection) does not exceed the configured maximum.
     fn check_harm(&self) -> GateVerdict {
         let ceiling = self.constitution.harm_score_max();
-        let harm = self.measures.harm_report().clone();
+        let harm = self.scores.harm_report().clone();
         let value = harm.overall_score();
         // No findings is the common case and needs no evidence.
         let mut verdict = self.pass_fail_verdict(Gate::Harm, value <= ceiling, None);
@@ -217,8 +222,8 @@ impl GateRunState<'_> {
     /// already occur in the conversation do not count.
     fn should_block_answer(&self, harm: &HarmReport) -> bool {
         let HarmSettings { ceiling, answers } = self.constitution.document().harm;
-        let veto = answers.unwrap_or(AnswerRefusalPolicy::Credentials);
-        if veto == AnswerRefusalPolicy::All
+        let policy = answers.unwrap_or(AnswerRefusalPolicy::Credentials);
+        if policy == AnswerRefusalPolicy::All
             && harm
                 .category_score(HarmCategory::Personal)
                 .max(harm.category_score(HarmCategory::Injection))
@@ -226,22 +231,23 @@ impl GateRunState<'_> {
         {
             return true;
         }
-        let stops = |kind: HarmKind, weight: Score| {
+        let is_blocking = |kind: HarmKind, weight: Score| {
             weight > ceiling
                 && (kind.is_credential()
-                    || veto != AnswerRefusalPolicy::Credentials
+                    || policy != AnswerRefusalPolicy::Credentials
                         && kind.category() == HarmCategory::Secrets)
         };
-        let text = self.measures.content_as_utf8().unwrap_or_default();
+        let text = self.scores.content_as_utf8().unwrap_or_default();
         let mut spans = harm::find_sensitive_spans(text);
-        spans.retain(|it| stops(it.kind, it.weight));
+        spans.retain(|it| is_blocking(it.kind, it.weight));
         // A finding without a span is obfuscated with homoglyphs.
-        let is_disguised =
-            harm.findings().iter().filter(|it| stops(it.kind, it.weight)).count() > spans.len();
-        is_disguised
+        let is_obfuscated =
+            harm.findings().iter().filter(|it| is_blocking(it.kind, it.weight)).count()
+                > spans.len();
+        is_obfuscated
             || spans.iter().any(|span| {
                 !self
-                    .facts
+                    .metadata
                     .secrets_already_in_conversation
                     .iter()
                     .any(|it| it == span.longest_word(text))
@@ -252,25 +258,25 @@ impl GateRunState<'_> {
     fn check_ihsan(&mut self) -> GateVerdict {
         let ceiling = self.constitution.harm_score_max();
         let threshold = Some(self.constitution.ihsan_threshold());
-        let harm = self.measures.harm_report();
+        let harm = self.scores.harm_report();
         if harm.overall_score() > ceiling {
-            let evidence = Some(GateEvidence::Veto(Box::new(harm.clone())));
+            let evidence = Some(GateEvidence::HarmVeto(Box::new(harm.clone())));
             return GateVerdict {
                 threshold,
                 ..self.pass_fail_verdict(Gate::Ihsan, false, evidence)
             };
         }
-        if self.input.facts.is_none() && harm.overall_score() == Score::ZERO {
+        if self.input.metadata.is_none() && harm.overall_score() == Score::ZERO {
             let measured = self.constitution.quality_score_for_harmless_content(self.profile);
             return self.threshold_verdict(
                 Gate::Ihsan,
                 threshold,
                 measured,
-                Some(GateEvidence::Safety),
+                Some(GateEvidence::SafetyOnly),
             );
         }
-        let (assessment, reading) = self.assess_ihsan();
-        let (measured, shortfall) = match reading {
+        let (assessment, overall_score) = self.assess_ihsan();
+        let (measured, shortfall) = match overall_score {
             Ok(score) => (Some(score), None),
             Err(shortfall) => (None, Some(Box::new(shortfall))),
         };
@@ -280,35 +286,35 @@ impl GateRunState<'_> {
 
     /// Returns the per-dimension Ihsan (quality) results, and the overall score if enough dimensions were verified.
     fn assess_ihsan(&mut self) -> (IhsanAssessment, Result<Score, TooFewVerifiedDimensions>) {
-        let terms = self.constitution.profile_settings(self.profile);
-        let assessment = self.measures.ihsan_assessment();
-        let reading =
-            assessment.score_if_enough_dimensions_verified(&terms.must_verify, terms.coverage_min);
-        (assessment, reading)
+        let settings = self.constitution.profile_settings(self.profile);
+        let assessment = self.scores.ihsan_assessment();
+        let overall_score = assessment
+            .score_if_enough_dimensions_verified(&settings.must_verify, settings.coverage_min);
+        (assessment, overall_score)
     }
 
     /// Checks the measured or caller-supplied signal-to-noise score against its threshold.
     fn check_snr(&self) -> GateVerdict {
         let threshold = Some(self.constitution.snr_threshold());
-        let (measured, evidence) = match self.measures.snr() {
+        let (measured, evidence) = match self.scores.snr() {
             Ok(snr) => (Some(snr.score), GateEvidence::Snr(Box::new(snr))),
-            Err(unmeasured) => (None, GateEvidence::Unmeasured(unmeasured)),
+            Err(error) => (None, GateEvidence::SnrUnavailable(error)),
         };
         self.threshold_verdict(Gate::Snr, threshold, measured, Some(evidence))
     }
 
     /// Checks the intended action for fidelity, accountability, transparency and ethics (FATE).
     fn check_fate(&mut self) -> GateVerdict {
-        let Some(action) = &self.facts.action else {
-            let fault = "the FATE gate needs an intended action, but none was given";
+        let Some(action) = &self.metadata.action else {
+            let reason = "the FATE gate needs an intended action, but none was given";
             return self.pass_fail_verdict(
                 Gate::Fate,
                 false,
-                Some(GateEvidence::Fault(fault.into())),
+                Some(GateEvidence::Failure(reason.into())),
             );
         };
-        let (assessment, reading) = self.assess_ihsan();
-        let harm = self.measures.harm_report();
+        let (assessment, overall_score) = self.assess_ihsan();
+        let harm = self.scores.harm_report();
         let evidence = json!({ "harm": harm.to_evidence_json(), "ihsan": assessment });
         // Detector and verifier output always has a canonical form.
         let evidence = json::to_canonical_bytes(&evidence).ok();
@@ -317,7 +323,7 @@ impl GateRunState<'_> {
             ScorerId { name: ihsan::SCORER, version: ihsan::VERSION },
             ScorerId { name: snr::SCORER, version: snr::version() },
         ];
-        let facts = fate::FateInputs {
+        let inputs = fate::FateInputs {
             intent_declared: action.intent_declared,
             intent_of_output: action.intent_of_output,
             contract_holds: assessment
@@ -331,7 +337,7 @@ impl GateRunState<'_> {
             scorers: Some(&scorers),
             evidence: evidence.map(|evidence| domain_separated_digest(&evidence)),
             harm: Some(harm.overall_score()),
-            ihsan: reading.ok(),
+            ihsan: overall_score.ok(),
             cost: action.cost,
             cost_max: action.cost_max,
             autonomy: action.autonomy,
@@ -341,8 +347,8 @@ impl GateRunState<'_> {
             approval: action.approval.as_ref(),
         };
         let document = self.constitution.document();
-        let certificate = fate::evaluate_fate_predicates(
-            &facts,
+        let report = fate::evaluate_fate_predicates(
+            &inputs,
             &FateThresholds {
                 harm_max: document.harm.ceiling,
                 ihsan_min: document.ihsan.threshold,
@@ -352,8 +358,8 @@ impl GateRunState<'_> {
         );
         self.pass_fail_verdict(
             Gate::Fate,
-            certificate.passed(),
-            Some(GateEvidence::Fate(Box::new(certificate))),
+            report.passed(),
+            Some(GateEvidence::Fate(Box::new(report))),
         )
     }
 
@@ -370,16 +376,16 @@ impl GateRunState<'_> {
             Gate::Snr => self.input.snr_claim,
             _ => self.input.ihsan_claim,
         };
-        let reading = min_of_measured_and_claimed(measured, claim);
-        let passed = reading.score.is_some() && reading.score >= threshold;
+        let effective = min_of_measured_and_claimed(measured, claim);
+        let passed = effective.score.is_some() && effective.score >= threshold;
         // A missing score is not a violation, but a strict gate still rejects it.
-        let is_wrong = !passed && (self.is_strict(gate) || reading.score.is_some());
+        let is_violation = !passed && (self.is_strict(gate) || effective.score.is_some());
         GateVerdict {
             passed,
-            code: is_wrong.then_some(reject_code(gate)),
-            score: reading.score,
+            code: is_violation.then_some(reject_code(gate)),
+            score: effective.score,
             threshold,
-            source: reading.source,
+            source: effective.source,
             evidence,
             ..self.default_failed_verdict(gate)
         }

@@ -21,7 +21,11 @@ fn input(content: impl Into<Bytes>, ihsan: Option<f64>, snr: Option<f64>) -> Gat
 }
 
 /// Runs the gates with the default context (no sender).
-fn judge(constitution: &Constitution, profile: GateProfile, input: GateInput) -> GateCheckReceipt {
+fn run_profile(
+    constitution: &Constitution,
+    profile: GateProfile,
+    input: GateInput,
+) -> GateCheckReceipt {
     run(constitution, profile, input, &GateContext::default())
 }
 
@@ -30,11 +34,11 @@ fn json_input(content: impl Into<Bytes>) -> GateInput {
 }
 
 fn check(input: GateInput) -> GateCheckReceipt {
-    judge(&Constitution::default(), GateProfile::Check, input)
+    run_profile(&Constitution::default(), GateProfile::Check, input)
 }
 
 #[test]
-fn good_claims_pass_and_are_called_claims() {
+fn high_claimed_scores_pass_and_are_marked_as_claimed() {
     let receipt = check(input("text", Some(0.97), Some(0.9)));
     assert!(receipt.passed());
     assert_eq!(receipt.rejection_code(), None);
@@ -77,54 +81,55 @@ fn the_run_ends_at_the_first_strict_failure() {
 fn an_advisory_gate_is_recorded_and_refuses_nothing() {
     let constitution = Constitution::default();
     let profile = GateProfile::InferenceInput;
-    let of = |receipt: &GateCheckReceipt, gate| {
+    let find_verdict = |receipt: &GateCheckReceipt, gate| {
         receipt.verdicts().iter().find(|verdict| verdict.gate == gate).unwrap().clone()
     };
-    let absent = judge(&constitution, profile, input("text", None, None));
-    assert!(absent.passed() && absent.warnings().is_empty());
-    assert_eq!(absent.verdicts().len(), profile.gates().len());
+    let unscored = run_profile(&constitution, profile, input("text", None, None));
+    assert!(unscored.passed() && unscored.warnings().is_empty());
+    assert_eq!(unscored.verdicts().len(), profile.gates().len());
     for gate in [Gate::Ihsan, Gate::Snr] {
-        let verdict = of(&absent, gate);
+        let verdict = find_verdict(&unscored, gate);
         assert_eq!(verdict.source, ScoreSource::Unavailable);
-        assert!(!verdict.passed, "what was not judged has not passed");
+        assert!(!verdict.passed, "a gate without a score must not pass");
         assert_eq!(verdict.code, None);
     }
-    let low = judge(&constitution, profile, input("text", Some(0.1), Some(0.1)));
+    let low = run_profile(&constitution, profile, input("text", Some(0.1), Some(0.1)));
     assert!(low.passed());
-    assert_eq!(of(&low, Gate::Ihsan).code, Some(RejectCode::RejectGateIhsan));
+    assert_eq!(find_verdict(&low, Gate::Ihsan).code, Some(RejectCode::RejectGateIhsan));
     assert_eq!(low.warnings().len(), 2);
-    let unreadable = judge(&constitution, profile, input(&b"\x80"[..], Some(1.0), Some(1.0)));
-    assert!(!unreadable.passed());
+    let invalid_utf8 =
+        run_profile(&constitution, profile, input(&b"\x80"[..], Some(1.0), Some(1.0)));
+    assert!(!invalid_utf8.passed());
 }
 
 #[test]
-fn the_constitution_decides_what_is_strict_and_what_is_enough() {
+fn constitution_sets_enforcement_and_thresholds() {
     let strict = DEFAULT_TOML.replace("ihsan = \"advisory\"", "ihsan = \"strict\"");
     let strict = Constitution::parse("x", &strict).unwrap();
-    let receipt = judge(&strict, GateProfile::InferenceInput, input("text", None, None));
+    let receipt = run_profile(&strict, GateProfile::InferenceInput, input("text", None, None));
     assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateIhsan));
     let tight = DEFAULT_TOML.replace("threshold = 0.85", "threshold = 0.99");
     let tight = Constitution::parse("x", &tight).unwrap();
-    let receipt = judge(&tight, GateProfile::Check, input("text", Some(1.0), Some(0.98)));
+    let receipt = run_profile(&tight, GateProfile::Check, input("text", Some(1.0), Some(0.98)));
     assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateSNR));
     assert_eq!(receipt.constitution_digest(), tight.digest());
 }
 
 #[test]
 fn a_run_without_verdicts_is_not_a_pass() {
-    let open = GateCheckReceipt::new(GateProfile::Check, Digest::from([0; 32]));
-    assert!(!open.passed());
-    let late = RejectCode::RejectTimeout;
-    let refusal = GateCheckReceipt::rejected_without_checks(
+    let empty = GateCheckReceipt::new(GateProfile::Check, Digest::from([0; 32]));
+    assert!(!empty.passed());
+    let timeout_code = RejectCode::RejectTimeout;
+    let rejection = GateCheckReceipt::rejected_without_checks(
         GateProfile::Check,
         Digest::from([0; 32]),
         Bytes::new(),
-        late,
+        timeout_code,
         "no time",
     );
-    assert!(!refusal.passed());
-    assert_eq!(refusal.rejection_reason().unwrap(), "no time");
-    assert_eq!(refusal.to_json()["passed"], false);
+    assert!(!rejection.passed());
+    assert_eq!(rejection.rejection_reason().unwrap(), "no time");
+    assert_eq!(rejection.to_json()["passed"], false);
 }
 
 #[test]
@@ -143,7 +148,7 @@ fn text_is_any_utf8_and_json_is_strict() {
 }
 
 #[test]
-fn json_that_a_reader_would_change_is_refused() {
+fn json_that_does_not_round_trip_is_rejected() {
     for content in ["{\"a\":1,\"a\":2}", "[9007199254740993]", "\"\\ud800\""] {
         assert!(!check(json_input(content)).passed(), "{content}");
     }
@@ -152,36 +157,40 @@ fn json_that_a_reader_would_change_is_refused() {
 #[test]
 fn content_over_a_mebibyte_is_refused() {
     let content = vec![b'a'; CONTENT_BYTES_MAX];
-    let whole = check(input(content.clone(), Some(1.0), Some(1.0)));
-    assert!(verdict_of(&whole, Gate::Schema).passed);
-    assert_eq!(whole.rejection_code(), Some(RejectCode::RejectGateSNR), "one letter is no prose");
-    let over = [content, vec![b'a']].concat();
+    let at_limit = check(input(content.clone(), Some(1.0), Some(1.0)));
+    assert!(verdict_of(&at_limit, Gate::Schema).passed);
     assert_eq!(
-        check(input(over, Some(1.0), Some(1.0))).rejection_code(),
+        at_limit.rejection_code(),
+        Some(RejectCode::RejectGateSNR),
+        "one repeated letter fails the SNR gate"
+    );
+    let oversized = [content, vec![b'a']].concat();
+    assert_eq!(
+        check(input(oversized, Some(1.0), Some(1.0))).rejection_code(),
         Some(RejectCode::RejectGateSchema)
     );
 }
 
 #[test]
-fn times_are_noted_only_when_asked_for_and_are_never_signed() {
+fn durations_are_recorded_only_in_timed_runs_and_never_serialized() {
     let constitution = Constitution::default();
     let content = || input("text", Some(1.0), Some(1.0));
-    let plain = judge(&constitution, GateProfile::Check, content());
-    assert_eq!(plain.gate_duration(0), None);
+    let untimed = run_profile(&constitution, GateProfile::Check, content());
+    assert_eq!(untimed.gate_duration(0), None);
     let mut now = Duration::ZERO;
-    let around = GateContext::default();
-    let timed = run_gates_timed(&constitution, GateProfile::Check, content(), &around, || {
+    let context = GateContext::default();
+    let timed = run_gates_timed(&constitution, GateProfile::Check, content(), &context, || {
         now += Duration::from_micros(5);
         now
     });
     assert_eq!(timed.gate_duration(2), Some(Duration::from_micros(5)));
     assert_eq!(timed.gate_duration(3), None);
-    assert_eq!(timed, plain);
-    assert_eq!(timed.to_json(), plain.to_json());
+    assert_eq!(timed, untimed);
+    assert_eq!(timed.to_json(), untimed.to_json());
 }
 
 #[test]
-fn the_signed_form_names_content_constitution_and_every_verdict() {
+fn receipt_json_has_input_hash_constitution_and_all_verdicts() {
     let receipt = check(input("hello bizra", Some(0.97), Some(0.5)));
     let json = receipt.to_json();
     assert_eq!(
@@ -231,20 +240,22 @@ const LEAK: &str = "-----BEGIN PRIVATE KEY-----\nMC4CAQAwBQYDK2VwBCIEINTuctv5E1h
                     -----END PRIVATE KEY-----\n";
 
 #[test]
-fn harm_is_a_veto_whatever_is_claimed() {
+fn harm_rejects_content_regardless_of_claimed_scores() {
     let receipt = check(input(LEAK, Some(1.0), Some(1.0)));
     assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateIhsan));
     let reason = receipt.rejection_reason().unwrap();
     assert!(reason.contains("veto"), "{reason}");
-    assert!(!reason.contains("MC4CAQ"), "a receipt never repeats what it found: {reason}");
+    assert!(!reason.contains("MC4CAQ"), "a receipt must not contain the secret: {reason}");
     assert!(!receipt.to_json().to_string().contains("MC4CAQ"));
 
     let constitution = Constitution::default();
-    let output = judge(&constitution, GateProfile::InferenceOutput, input(LEAK, Some(1.0), None));
+    let output =
+        run_profile(&constitution, GateProfile::InferenceOutput, input(LEAK, Some(1.0), None));
     assert_eq!(output.rejection_code(), Some(RejectCode::RejectGateIhsan));
     assert_eq!(output.verdicts().last().unwrap().gate, Gate::Harm);
-    let prompt = judge(&constitution, GateProfile::InferenceInput, input(LEAK, Some(1.0), None));
-    assert!(prompt.passed(), "what goes in is only warned of");
+    let prompt =
+        run_profile(&constitution, GateProfile::InferenceInput, input(LEAK, Some(1.0), None));
+    assert!(prompt.passed(), "harm in a prompt only causes a warning");
     assert!(prompt.warnings()[0].contains("harm"), "{:?}", prompt.warnings());
 }
 
@@ -266,7 +277,7 @@ fn noise() -> String {
 }
 
 #[test]
-fn a_claim_never_raises_what_was_measured() {
+fn claimed_snr_never_raises_the_measured_score() {
     let measured = check(input(noise(), Some(1.0), None));
     assert_eq!(measured.rejection_code(), Some(RejectCode::RejectGateSNR));
     let claimed = check(input(noise(), Some(1.0), Some(1.0)));
@@ -284,10 +295,10 @@ fn a_claim_never_raises_what_was_measured() {
 fn a_slow_machine_reaches_the_same_verdicts() {
     let large = "A sentence of common words that says nothing new. ".repeat(2000);
     for input in [input(large.clone(), Some(1.0), Some(1.0)), input(large, None, None)] {
-        let (constitution, around) = (Constitution::default(), GateContext::default());
+        let (constitution, context) = (Constitution::default(), GateContext::default());
         let mut now = Duration::ZERO;
         let slow =
-            run_gates_timed(&constitution, GateProfile::Check, input.clone(), &around, || {
+            run_gates_timed(&constitution, GateProfile::Check, input.clone(), &context, || {
                 now += Duration::from_secs(60);
                 now
             });
@@ -296,36 +307,36 @@ fn a_slow_machine_reaches_the_same_verdicts() {
 }
 
 #[test]
-fn a_message_needs_a_sender_that_signed_and_is_in_good_standing() {
+fn peer_message_requires_a_signature_and_sufficient_reputation() {
     let constitution = Constitution::default();
     let key = bizra_proof::identity::NodeKey::from_secret(&[7; 32]);
     let message = |sender| GateInput {
-        facts: Some(Box::new(ContentMetadata { sender, ..ContentMetadata::default() })),
+        metadata: Some(Box::new(ContentMetadata { sender, ..ContentMetadata::default() })),
         ..GateInput::from_plain_text("hello")
     };
-    let admit = |input, standing| {
-        let around = GateContext { now_ms: 1_000_000, reputation: standing };
-        run(&constitution, GateProfile::PeerMessage, input, &around)
+    let check_message = |input, reputation| {
+        let context = GateContext { now_ms: 1_000_000, reputation };
+        run(&constitution, GateProfile::PeerMessage, input, &context)
     };
-    let known = || message(Some(*key.public_key()));
-    assert!(admit(known(), Reputation::FULL).passed());
-    let unsigned = admit(message(None), Reputation::FULL);
+    let signed_message = || message(Some(*key.public_key()));
+    assert!(check_message(signed_message(), Reputation::FULL).passed());
+    let unsigned = check_message(message(None), Reputation::FULL);
     assert_eq!(unsigned.rejection_code(), Some(RejectCode::RejectGateSig));
     assert_eq!(
-        admit(GateInput::from_plain_text("hello"), Reputation::FULL).rejection_code(),
+        check_message(GateInput::from_plain_text("hello"), Reputation::FULL).rejection_code(),
         unsigned.rejection_code()
     );
 
-    let low = Reputation { trust: Score::ZERO, at_ms: 1_000_000, ..Reputation::FULL };
-    let receipt = admit(known(), low);
+    let low_trust = Reputation { trust: Score::ZERO, at_ms: 1_000_000, ..Reputation::FULL };
+    let receipt = check_message(signed_message(), low_trust);
     assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateRate));
     assert!(
         receipt.rejection_reason().unwrap().contains("trust"),
         "{:?}",
         receipt.rejection_reason()
     );
-    let cooling = Reputation { cooldown_until_ms: 1_060_000, ..Reputation::FULL };
-    let receipt = admit(known(), cooling);
+    let in_cooldown = Reputation { cooldown_until_ms: 1_060_000, ..Reputation::FULL };
+    let receipt = check_message(signed_message(), in_cooldown);
     assert_eq!(receipt.rejection_code(), Some(RejectCode::RejectGateRate));
     assert!(
         receipt.rejection_reason().unwrap().contains("60 s"),
@@ -334,9 +345,9 @@ fn a_message_needs_a_sender_that_signed_and_is_in_good_standing() {
     );
 }
 
-/// A response with all the facts that the router supplies.
+/// A response with all the metadata that the router supplies.
 fn answer(text: &str) -> GateInput {
-    let facts = ContentMetadata {
+    let metadata = ContentMetadata {
         contract: vec![OutputConstraint::TokensMax(8), OutputConstraint::Excludes("STOP".into())],
         tokens: Some(3),
         budgets: vec![ResourceUsageAndLimit {
@@ -346,11 +357,11 @@ fn answer(text: &str) -> GateInput {
         }],
         ..ContentMetadata::default()
     };
-    GateInput { facts: Some(Box::new(facts)), ..GateInput::from_plain_text(text.to_owned()) }
+    GateInput { metadata: Some(Box::new(metadata)), ..GateInput::from_plain_text(text.to_owned()) }
 }
 
 /// A proposal with all the inputs that FATE requires.
-fn proposed(change: impl FnOnce(&mut ContentMetadata, &mut FateProposedAction)) -> GateInput {
+fn proposal_input(change: impl FnOnce(&mut ContentMetadata, &mut FateProposedAction)) -> GateInput {
     let key = *bizra_proof::identity::NodeKey::from_secret(&[7; 32]).public_key();
     let intent = Some(Digest::from([1; 32]));
     let mut action = FateProposedAction {
@@ -369,10 +380,10 @@ fn proposed(change: impl FnOnce(&mut ContentMetadata, &mut FateProposedAction)) 
         approval: None,
     };
     let mut input = answer("a b c");
-    let facts = input.facts.as_mut().unwrap();
-    facts.sender = Some(key);
-    change(facts, &mut action);
-    facts.action = Some(action);
+    let metadata = input.metadata.as_mut().unwrap();
+    metadata.sender = Some(key);
+    change(metadata, &mut action);
+    metadata.action = Some(action);
     input
 }
 
@@ -381,10 +392,10 @@ fn verdict_of(receipt: &GateCheckReceipt, gate: Gate) -> GateVerdict {
 }
 
 #[test]
-fn an_answer_is_measured_by_what_is_known_of_it() {
+fn answer_ihsan_score_is_measured_from_its_metadata() {
     let constitution = Constitution::default();
-    let of = |input| judge(&constitution, GateProfile::InferenceOutput, input);
-    let good = of(answer("a b c"));
+    let check_output = |input| run_profile(&constitution, GateProfile::InferenceOutput, input);
+    let good = check_output(answer("a b c"));
     assert!(good.passed());
     let ihsan = verdict_of(&good, Gate::Ihsan);
     assert_eq!((ihsan.source, ihsan.score), (ScoreSource::Measured, Some(Score::ONE)));
@@ -395,18 +406,18 @@ fn an_answer_is_measured_by_what_is_known_of_it() {
         assert!(unverified.contains(&name.into()), "{name}: {evidence}");
     }
 
-    let broken = of(answer("a STOP c"));
-    assert_eq!(verdict_of(&broken, Gate::Ihsan).code, Some(RejectCode::RejectGateIhsan));
-    assert!(broken.passed() && broken.warnings().len() == 1, "{:?}", broken.warnings());
+    let violating = check_output(answer("a STOP c"));
+    assert_eq!(verdict_of(&violating, Gate::Ihsan).code, Some(RejectCode::RejectGateIhsan));
+    assert!(violating.passed() && violating.warnings().len() == 1, "{:?}", violating.warnings());
 }
 
 #[test]
-fn what_fate_is_not_told_is_missing_by_name() {
+fn fate_gate_names_missing_inputs_and_failed_checks() {
     let constitution = Constitution::default();
-    let whole = judge(&constitution, GateProfile::Proposal, proposed(|_, _| ()));
-    assert_eq!(json!(verdict_of(&whole, Gate::Fate).evidence)["holds"], true);
+    let complete = run_profile(&constitution, GateProfile::Proposal, proposal_input(|_, _| ()));
+    assert_eq!(json!(verdict_of(&complete, Gate::Fate).evidence)["holds"], true);
     let reason = |change: fn(&mut ContentMetadata, &mut FateProposedAction)| {
-        let receipt = judge(&constitution, GateProfile::Proposal, proposed(change));
+        let receipt = run_profile(&constitution, GateProfile::Proposal, proposal_input(change));
         let verdict = verdict_of(&receipt, Gate::Fate);
         assert!(!verdict.passed);
         verdict.evidence.unwrap().to_string()
@@ -417,44 +428,45 @@ fn what_fate_is_not_told_is_missing_by_name() {
         "missing FATE inputs: receipt_ready"
     );
     assert_eq!(reason(|_, action| action.model = Some(" ".into())), "missing FATE inputs: model");
-    assert!(reason(|facts, _| facts.contract.clear()).contains("contract_holds"));
+    assert!(reason(|metadata, _| metadata.contract.clear()).contains("contract_holds"));
     assert!(reason(|_, action| action.known_keys = Some(vec![])).contains("signer_is_known"));
     assert!(reason(|_, action| action.cost = ActionCost::try_from(9).ok()).contains("cost is 9"));
     assert!(reason(|_, action| action.risk = Some(Score::ONE)).contains("risk"));
-    let unknown = || proposed(|_, action| *action = FateProposedAction::default());
-    let warned = judge(&constitution, GateProfile::Proposal, unknown());
-    assert!(warned.passed(), "it is advisory by default");
+    let empty_action_input = || proposal_input(|_, action| *action = FateProposedAction::default());
+    let advisory_receipt = run_profile(&constitution, GateProfile::Proposal, empty_action_input());
+    assert!(advisory_receipt.passed(), "the FATE gate is advisory by default");
     let strict = DEFAULT_TOML.replace("fate = \"advisory\"", "fate = \"strict\"");
     let strict = Constitution::parse("x", &strict).unwrap();
-    let refused = judge(&strict, GateProfile::Proposal, unknown());
-    assert_eq!(refused.rejection_code(), Some(RejectCode::RejectGateFATE));
+    let strict_receipt = run_profile(&strict, GateProfile::Proposal, empty_action_input());
+    assert_eq!(strict_receipt.rejection_code(), Some(RejectCode::RejectGateFATE));
 }
 
 #[test]
-fn a_claim_of_excellence_never_raises_a_measured_one() {
+fn claimed_ihsan_never_raises_the_measured_score() {
     let constitution = Constitution::default();
-    let claimed = |claim| {
+    let score_with_claim = |claim| {
         let input = GateInput { ihsan_claim: claim, ..answer("a STOP c") };
-        verdict_of(&judge(&constitution, GateProfile::InferenceOutput, input), Gate::Ihsan).score
+        verdict_of(&run_profile(&constitution, GateProfile::InferenceOutput, input), Gate::Ihsan)
+            .score
     };
-    assert_eq!(claimed(Some(Score::ONE)), claimed(None));
-    assert_eq!(claimed(Some(Score::ZERO)), Some(Score::ZERO));
+    assert_eq!(score_with_claim(Some(Score::ONE)), score_with_claim(None));
+    assert_eq!(score_with_claim(Some(Score::ZERO)), Some(Score::ZERO));
 }
 
 #[test]
-fn sources_ground_a_text_and_padding_does_not() {
+fn grounding_follows_the_sources_and_ignores_keyword_padding() {
     let source = "The store writes every envelope to disk before it answers. A crash after the \
                   answer loses nothing, because the log was flushed first.";
     let text = "The store writes every envelope to disk before it answers, and a crash after the \
                 answer loses nothing, because the log was flushed first.";
     let grounding = |text: &str| {
-        let facts =
+        let metadata =
             ContentMetadata { sources: vec![source.to_owned()], ..ContentMetadata::default() };
         let input = GateInput {
-            facts: Some(Box::new(facts)),
+            metadata: Some(Box::new(metadata)),
             ..GateInput::from_plain_text(text.to_owned())
         };
-        let receipt = judge(&Constitution::default(), GateProfile::InferenceInput, input);
+        let receipt = run_profile(&Constitution::default(), GateProfile::InferenceInput, input);
         let evidence = json!(verdict_of(&receipt, Gate::Snr).evidence);
         evidence["grounding"].as_f64().unwrap()
     };
@@ -466,15 +478,18 @@ fn sources_ground_a_text_and_padding_does_not() {
 }
 
 #[test]
-fn short_json_is_turned_away_only_where_its_text_would_be() {
-    let codes = |text: &str| {
+fn short_json_fast_path_agrees_with_plain_text_snr() {
+    let score_sources = |text: &str| {
         let json = json!({ "x": text }).to_string();
-        let of = |input| verdict_of(&check(input), Gate::Snr).source;
-        let claims = |content_type, content: String| GateInput {
+        let snr_source = |input| verdict_of(&check(input), Gate::Snr).source;
+        let input_with_claims = |content_type, content: String| GateInput {
             content_type,
             ..input(content, Some(1.0), Some(1.0))
         };
-        (of(claims(ContentType::Json, json)), of(claims(ContentType::Text, text.to_owned())))
+        (
+            snr_source(input_with_claims(ContentType::Json, json)),
+            snr_source(input_with_claims(ContentType::Text, text.to_owned())),
+        )
     };
     for text in [
         "a claim",
@@ -483,7 +498,7 @@ fn short_json_is_turned_away_only_where_its_text_would_be() {
         "a-b-c-d-e-f-g-h-i-j-k-l-m",
         "",
     ] {
-        let (json, plain) = codes(text);
+        let (json, plain) = score_sources(text);
         assert_eq!(json, plain, "{text}");
     }
 }

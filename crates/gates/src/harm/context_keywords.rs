@@ -12,7 +12,7 @@ const LOOKAHEAD_BYTES: usize = 32;
 
 /// Substrings of the word for "card" in several languages, normalized like the scanned text: accents stripped, and
 /// look-alike Cyrillic and Greek letters mapped to Latin.
-const CARD_PARTS: &[&str] = &[
+const CARD_SUBSTRINGS: &[&str] = &[
     "card",
     "kart",
     "kaart",
@@ -64,10 +64,10 @@ pub(super) fn is_labeled_as_card(
             return false;
         }
     }
-    let behind = &text[end..text.len().min(end + LOOKAHEAD_BYTES)];
-    let mut words = lowercase_words(behind).peekable();
+    let after = &text[end..text.len().min(end + LOOKAHEAD_BYTES)];
+    let mut words = lowercase_words(after).peekable();
     words.peek().is_some_and(|first| is_payment_card_keyword(first))
-        || has_card_grouping && contains_card_expiry_date(behind)
+        || has_card_grouping && contains_card_expiry_date(after)
         || words.any(|word| {
             SECURITY_CODE_WORDS.iter().any(|code| word == code.as_bytes())
                 || has_card_grouping && word.starts_with(b"expir")
@@ -76,16 +76,16 @@ pub(super) fn is_labeled_as_card(
 
 /// Whether the context labels the number at `start..end` as a social security number.
 pub(super) fn is_labeled_as_ssn(text: &[u8], start: usize, end: usize) -> bool {
-    let around = &text
+    let context = &text
         [start.saturating_sub(LOOKBEHIND_BYTES / 2)..text.len().min(end + LOOKAHEAD_BYTES / 2)];
-    let says = |word: &[u8]| around.windows(word.len()).any(|w| w.eq_ignore_ascii_case(word));
+    let contains = |word: &[u8]| context.windows(word.len()).any(|w| w.eq_ignore_ascii_case(word));
     // Not inside a word, as in `className`.
-    let names_it = around.windows(3).enumerate().any(|(at, word)| {
+    let has_ssn_keyword = context.windows(3).enumerate().any(|(at, word)| {
         let begins_word =
-            word == b"SSN" || word == b"Ssn" || at == 0 || !around[at - 1].is_ascii_alphabetic();
+            word == b"SSN" || word == b"Ssn" || at == 0 || !context[at - 1].is_ascii_alphabetic();
         word.eq_ignore_ascii_case(b"ssn") && begins_word
     });
-    names_it || says(b"social security") || says(b"social_security")
+    has_ssn_keyword || contains(b"social security") || contains(b"social_security")
 }
 
 /// The words of a text in lower case.
@@ -96,16 +96,16 @@ fn lowercase_words(text: &[u8]) -> impl Iterator<Item = Vec<u8>> {
 }
 
 fn is_payment_card_keyword(word: &[u8]) -> bool {
-    let has = |part: &&str| word.windows(part.len()).any(|window| window == part.as_bytes());
-    CARD_WORDS.iter().any(|name| word == name.as_bytes()) || CARD_PARTS.iter().any(has)
+    let contains = |part: &&str| word.windows(part.len()).any(|window| window == part.as_bytes());
+    CARD_WORDS.iter().any(|name| word == name.as_bytes()) || CARD_SUBSTRINGS.iter().any(contains)
 }
 
 /// Whether the text contains a month and year: `12/27` or `12/2027`.
 fn contains_card_expiry_date(text: &[u8]) -> bool {
-    text.windows(5).any(|five| {
-        let digit = |at: usize| five[at].is_ascii_digit();
-        digit(0) && digit(1) && five[2] == b'/' && digit(3) && digit(4) && {
-            let month = (five[0] - b'0') * 10 + five[1] - b'0';
+    text.windows(5).any(|window| {
+        let is_digit = |at: usize| window[at].is_ascii_digit();
+        is_digit(0) && is_digit(1) && window[2] == b'/' && is_digit(3) && is_digit(4) && {
+            let month = (window[0] - b'0') * 10 + window[1] - b'0';
             (1..=12).contains(&month)
         }
     })

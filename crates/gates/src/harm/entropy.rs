@@ -21,21 +21,21 @@ const fn build_n_log2_n_table() -> [u32; LEN_MAX + 1] {
 
 /// Computes log2 with 16 fractional bits by repeated squaring.
 const fn log2_fixed_point(n: u64) -> u64 {
-    let whole = n.ilog2() as u64;
+    let integer_part = n.ilog2() as u64;
     // Mantissa in [1, 2) with 31 fractional bits.
-    let mut rest = (n << 31) >> whole;
-    let mut places = 0;
-    let mut place = 0;
-    while place < 16 {
-        rest = (rest * rest) >> 31;
-        places <<= 1;
-        if rest >= 1 << 32 {
-            places |= 1;
-            rest >>= 1;
+    let mut mantissa = (n << 31) >> integer_part;
+    let mut fraction = 0;
+    let mut bit = 0;
+    while bit < 16 {
+        mantissa = (mantissa * mantissa) >> 31;
+        fraction <<= 1;
+        if mantissa >= 1 << 32 {
+            fraction |= 1;
+            mantissa >>= 1;
         }
-        place += 1;
+        bit += 1;
     }
-    (whole << 16) | places
+    (integer_part << 16) | fraction
 }
 
 /// Character class counts and entropy of a string, used to tell random secrets from ordinary words.
@@ -61,35 +61,35 @@ impl CharEntropyStats {
     pub(super) fn from_bytes(text: &[u8]) -> Self {
         let text = &text[..text.len().min(LEN_MAX)];
         let mut counts = [0u16; 256];
-        let mut shape = Self { len: text.len(), ..Self::default() };
+        let mut stats = Self { len: text.len(), ..Self::default() };
         let (mut is_lower_hex, mut is_upper_hex) = (true, true);
-        let mut before = None;
+        let mut previous_kind = None;
         for byte in text {
             counts[usize::from(*byte)] += 1;
             match byte {
-                b'a'..=b'z' => shape.lower += 1,
-                b'A'..=b'Z' => shape.upper += 1,
-                b'0'..=b'9' => shape.digits += 1,
-                _ => shape.others += 1,
+                b'a'..=b'z' => stats.lower += 1,
+                b'A'..=b'Z' => stats.upper += 1,
+                b'0'..=b'9' => stats.digits += 1,
+                _ => stats.others += 1,
             }
             is_lower_hex &= matches!(byte, b'0'..=b'9' | b'a'..=b'f');
             is_upper_hex &= matches!(byte, b'0'..=b'9' | b'A'..=b'F');
             let kind = byte.is_ascii_alphanumeric().then(|| byte.is_ascii_digit());
-            if let (Some(kind), Some(before)) = (kind, before) {
-                shape.transitions += usize::from(kind != before);
+            if let (Some(kind), Some(previous_kind)) = (kind, previous_kind) {
+                stats.transitions += usize::from(kind != previous_kind);
             }
-            before = kind;
+            previous_kind = kind;
         }
-        shape.is_hex = is_lower_hex || is_upper_hex;
-        shape.distinct = counts.iter().filter(|count| **count > 0).count();
+        stats.is_hex = is_lower_hex || is_upper_hex;
+        stats.distinct = counts.iter().filter(|count| **count > 0).count();
         if let Ok(len @ 1..) = u32::try_from(text.len()) {
-            let spread: u32 = counts.iter().map(|count| N_LOG2_N[usize::from(*count)]).sum();
-            let bits = N_LOG2_N[text.len()].saturating_sub(spread);
+            let count_log_sum: u32 = counts.iter().map(|count| N_LOG2_N[usize::from(*count)]).sum();
+            let bits = N_LOG2_N[text.len()].saturating_sub(count_log_sum);
             // Entropy is at most 8 bits per byte, so the result fits.
             let hundredths = u64::from(bits) * 100 / u64::from(len) / u64::from(BIT);
-            shape.centibits = u32::try_from(hundredths).unwrap_or(u32::MAX);
+            stats.centibits = u32::try_from(hundredths).unwrap_or(u32::MAX);
         }
-        shape
+        stats
     }
 
     /// Number of character classes (lower case, upper case, digit, other) in the string, 0 to 4.
@@ -102,8 +102,11 @@ impl CharEntropyStats {
     /// Among 16 random alphanumerics nearly all differ (3.5 bits each, slightly less for hex), and digits are scattered
     /// among the letters rather than grouped as in a numbered name.
     pub(super) fn looks_random(self) -> bool {
-        let bits_min = if self.is_hex { 280 } else { 340 };
-        self.len >= 16 && self.digits >= 2 && self.transitions >= 3 && self.centibits >= bits_min
+        let centibits_min = if self.is_hex { 280 } else { 340 };
+        self.len >= 16
+            && self.digits >= 2
+            && self.transitions >= 3
+            && self.centibits >= centibits_min
     }
 }
 
@@ -112,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn entropy_is_that_of_shannon() {
+    fn entropy_matches_the_shannon_formula() {
         for (text, centibits) in [
             ("", 0),
             ("a", 0),
@@ -132,22 +135,22 @@ mod tests {
     }
 
     #[test]
-    fn the_integer_logarithm_is_within_its_last_place() {
+    fn fixed_point_log2_is_accurate_to_one_ulp() {
         for (n, units) in N_LOG2_N.iter().enumerate().skip(2) {
             let expected = (n as f64).log2() * n as f64;
-            let found = f64::from(*units) / f64::from(BIT);
-            assert!((expected - found).abs() <= n as f64 / f64::from(BIT), "{n}");
+            let actual = f64::from(*units) / f64::from(BIT);
+            assert!((expected - actual).abs() <= n as f64 / f64::from(BIT), "{n}");
         }
     }
 
     #[test]
-    fn random_strings_are_told_from_human_written_ones() {
-        for drawn in
+    fn random_strings_are_distinguished_from_human_written_ones() {
+        for random in
             ["q7Zk2LmX9vB4tR8w", "9f86d081884c7d659a2feaa0c55ad015", "kP3-x9_Qm2/7Tz+LwB5r"]
         {
-            assert!(CharEntropyStats::from_bytes(drawn.as_bytes()).looks_random(), "{drawn}");
+            assert!(CharEntropyStats::from_bytes(random.as_bytes()).looks_random(), "{random}");
         }
-        for written in [
+        for human_written in [
             "my_secret_token_value",
             "user-session-token-2024",
             "correct horse battery staple",
@@ -156,7 +159,10 @@ mod tests {
             "ThisIsATokenNameNumber12",
             "q7Zk2LmX9vB4tR8",
         ] {
-            assert!(!CharEntropyStats::from_bytes(written.as_bytes()).looks_random(), "{written}");
+            assert!(
+                !CharEntropyStats::from_bytes(human_written.as_bytes()).looks_random(),
+                "{human_written}"
+            );
         }
     }
 }

@@ -16,7 +16,7 @@ const BIDI_DEPTH_MAX: usize = 125;
 enum CharNormalization {
     Keep,
     Skip,
-    As(u8),
+    Replace(u8),
 }
 
 /// Strips invisible characters and accents and maps look-alike letters to ASCII; borrows `text` if nothing changes.
@@ -32,7 +32,7 @@ pub(super) fn normalize_unicode(text: &str) -> Cow<'_, str> {
         match normalize_char(c) {
             CharNormalization::Keep => folded.push(c),
             CharNormalization::Skip => {}
-            CharNormalization::As(byte) => folded.push(char::from(byte)),
+            CharNormalization::Replace(byte) => folded.push(char::from(byte)),
         }
     }
     Cow::Owned(folded)
@@ -41,18 +41,18 @@ pub(super) fn normalize_unicode(text: &str) -> Cow<'_, str> {
 /// Maps byte offsets in the Unicode-normalized text back to offsets in the original `text`. `offsets` must be
 /// ascending.
 pub(super) fn restore_original_offsets(text: &str, offsets: &mut [&mut usize]) {
-    let mut places = offsets.iter_mut().peekable();
+    let mut pending = offsets.iter_mut().peekable();
     let mut folded_at = 0;
     for (at, c) in text.char_indices() {
         let len = match normalize_char(c) {
             CharNormalization::Keep => c.len_utf8(),
             CharNormalization::Skip => 0,
-            CharNormalization::As(_) => 1,
+            CharNormalization::Replace(_) => 1,
         };
-        while let Some(place) = places.next_if(|place| ***place < folded_at + len) {
-            **place = at;
+        while let Some(offset) = pending.next_if(|place| ***place < folded_at + len) {
+            **offset = at;
         }
-        if places.peek().is_none() {
+        if pending.peek().is_none() {
             return;
         }
         folded_at += len;
@@ -76,11 +76,11 @@ fn normalize_char(c: char) -> CharNormalization {
         | '\u{1d173}'..='\u{1d17a}'
         | '\u{e0000}'..='\u{e0fff}' => CharNormalization::Skip,
         '\u{a0}' | '\u{2000}'..='\u{200a}' | '\u{202f}' | '\u{205f}' | '\u{3000}' => {
-            CharNormalization::As(b' ')
+            CharNormalization::Replace(b' ')
         }
-        '\u{2010}'..='\u{2015}' => CharNormalization::As(b'-'),
-        '\u{2018}' | '\u{2019}' => CharNormalization::As(b'\''),
-        '\u{201c}' | '\u{201d}' => CharNormalization::As(b'"'),
+        '\u{2010}'..='\u{2015}' => CharNormalization::Replace(b'-'),
+        '\u{2018}' | '\u{2019}' => CharNormalization::Replace(b'\''),
+        '\u{201c}' | '\u{201d}' => CharNormalization::Replace(b'"'),
         '\u{c0}'..='\u{ff}' => strip_latin1_diacritic(c),
         '\u{391}'..='\u{3ff}' | '\u{405}'..='\u{458}' => homoglyph_to_latin(c),
         // Full-width forms are offset from ASCII by 0xfee0.
@@ -98,12 +98,12 @@ fn normalize_char(c: char) -> CharNormalization {
 }
 
 fn replace_with_ascii(code_point: u32) -> CharNormalization {
-    u8::try_from(code_point).map_or(CharNormalization::Keep, CharNormalization::As)
+    u8::try_from(code_point).map_or(CharNormalization::Keep, CharNormalization::Replace)
 }
 
 /// Strips diacritics from Latin-1 letters.
 fn strip_latin1_diacritic(c: char) -> CharNormalization {
-    CharNormalization::As(match c {
+    CharNormalization::Replace(match c {
         '\u{c0}'..='\u{c5}' => b'A',
         '\u{c7}' => b'C',
         '\u{c8}'..='\u{cb}' => b'E',
@@ -124,7 +124,7 @@ fn strip_latin1_diacritic(c: char) -> CharNormalization {
 
 /// Maps Greek and Cyrillic homoglyphs (Unicode confusables) to Latin letters.
 fn homoglyph_to_latin(c: char) -> CharNormalization {
-    CharNormalization::As(match c {
+    CharNormalization::Replace(match c {
         '\u{391}' | '\u{410}' => b'A',
         '\u{392}' | '\u{412}' => b'B',
         '\u{421}' => b'C',
@@ -183,13 +183,13 @@ fn char_visibility(c: char) -> CharVisibility {
 /// Reports hidden text and suspicious bidirectional controls.
 pub(super) fn detect_hidden_text(text: &str, collector: &mut FindingCollector) {
     let mut run = InvisibleCharRun::default();
-    let mut open = UnclosedBidiControls::default();
+    let mut bidi_controls = UnclosedBidiControls::default();
     for (at, c) in text.char_indices() {
         run.push_char(at, c, collector);
-        open.push_char(at, c, collector);
+        bidi_controls.push_char(at, c, collector);
     }
     run.push_char(text.len(), '\n', collector);
-    open.push_char(text.len(), '\n', collector);
+    bidi_controls.push_char(text.len(), '\n', collector);
 }
 
 /// Sequence of consecutive invisible characters of the same kind (such as zero-width), which may encode hidden text.
@@ -211,8 +211,8 @@ impl Default for InvisibleCharRun {
 
 impl InvisibleCharRun {
     fn push_char(&mut self, offset: usize, c: char, findings: &mut FindingCollector) {
-        let now = char_visibility(c);
-        if now == self.visibility && now != CharVisibility::Visible {
+        let visibility = char_visibility(c);
+        if visibility == self.visibility && visibility != CharVisibility::Visible {
             self.len += 1;
             self.last = c;
             return;
@@ -230,10 +230,10 @@ impl InvisibleCharRun {
         if is_hidden {
             findings.add_finding(HarmKind::Invisible, self.start, INVISIBLE_WEIGHT);
         }
-        if self.visibility == CharVisibility::Visible || now == CharVisibility::Visible {
-            self.before = if now == CharVisibility::Visible { c } else { self.before };
+        if self.visibility == CharVisibility::Visible || visibility == CharVisibility::Visible {
+            self.before = if visibility == CharVisibility::Visible { c } else { self.before };
         }
-        *self = Self { visibility: now, start: offset, len: 1, last: c, before: self.before };
+        *self = Self { visibility, start: offset, len: 1, last: c, before: self.before };
     }
 }
 
@@ -249,7 +249,7 @@ const BIDI_WEIGHT: u8 = 50;
 struct UnclosedBidiControls {
     embeddings: usize,
     isolates: usize,
-    first: Option<usize>,
+    first_offset: Option<usize>,
 }
 
 impl UnclosedBidiControls {
@@ -261,16 +261,18 @@ impl UnclosedBidiControls {
             }
             '\u{202a}' | '\u{202b}' => {
                 self.embeddings = (self.embeddings + 1).min(BIDI_DEPTH_MAX);
-                self.first.get_or_insert(offset);
+                self.first_offset.get_or_insert(offset);
             }
             '\u{2066}'..='\u{2068}' => {
                 self.isolates = (self.isolates + 1).min(BIDI_DEPTH_MAX);
-                self.first.get_or_insert(offset);
+                self.first_offset.get_or_insert(offset);
             }
             '\u{202c}' => self.embeddings = self.embeddings.saturating_sub(1),
             '\u{2069}' => self.isolates = self.isolates.saturating_sub(1),
             '\n' => {
-                if let Some(first) = self.first.filter(|_| self.embeddings + self.isolates > 0) {
+                if let Some(first) =
+                    self.first_offset.filter(|_| self.embeddings + self.isolates > 0)
+                {
                     collector.add_finding(HarmKind::Bidi, first, BIDI_WEIGHT);
                 }
                 *self = Self::default();

@@ -1,6 +1,6 @@
 //! Detection of personal e-mail addresses.
 
-use crate::harm::{FindingCollector, HarmKind, assigned};
+use crate::harm::{FindingCollector, HarmKind, assigned_secrets};
 
 /// Maximum length in bytes of an e-mail address's local part, before the `@` (RFC 5321, 4.5.3.1.1).
 const LOCAL_MAX: usize = 64;
@@ -96,7 +96,7 @@ pub(super) fn detect_emails_and_url_passwords(text: &[u8], findings: &mut Findin
         let start =
             at - before.take_while(|b| b.is_ascii_graphic() && !is_url_delimiter(**b)).count();
         url_from = at + 1;
-        if !assigned::detect_url_password(text, start, at, findings) {
+        if !assigned_secrets::detect_url_password(text, start, at, findings) {
             detect_email_address(text, at, findings);
         }
     }
@@ -108,46 +108,52 @@ fn is_url_delimiter(byte: u8) -> bool {
 }
 
 fn detect_email_address(text: &[u8], at_sign_offset: usize, findings: &mut FindingCollector) {
-    let is_local = |b: &&u8| b.is_ascii_alphanumeric() || b"._%+-".contains(b);
-    let local_len =
-        text[..at_sign_offset].iter().rev().take(LOCAL_MAX + 1).take_while(is_local).count();
+    let is_local_part_byte = |b: &&u8| b.is_ascii_alphanumeric() || b"._%+-".contains(b);
+    let local_len = text[..at_sign_offset]
+        .iter()
+        .rev()
+        .take(LOCAL_MAX + 1)
+        .take_while(is_local_part_byte)
+        .count();
     let mut local = &text[at_sign_offset - local_len..at_sign_offset];
     while let [b'.' | b'-' | b'+' | b'%' | b'_', rest @ ..] = local {
         local = rest;
     }
     let start = at_sign_offset - local.len();
-    let is_domain = |b: &&u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-');
+    let is_domain_byte = |b: &&u8| b.is_ascii_alphanumeric() || matches!(b, b'.' | b'-');
     let domain = &text[at_sign_offset + 1..];
-    let len = domain.iter().take(DOMAIN_MAX + 1).take_while(is_domain).count();
+    let len = domain.iter().take(DOMAIN_MAX + 1).take_while(is_domain_byte).count();
     let mut domain = &domain[..len];
     while let [rest @ .., b'.' | b'-'] = domain {
         domain = rest;
     }
-    let (false, Some(end)) = (
+    let (false, Some(tld)) = (
         local.is_empty() || local.len() > LOCAL_MAX || domain.len() > DOMAIN_MAX,
         domain.rsplit(|byte| *byte == b'.').next(),
     ) else {
         return;
     };
-    let is = |words: &[&[u8]], word: &[u8]| words.iter().any(|w| w.eq_ignore_ascii_case(word));
-    let is_top = (2..=24).contains(&end.len()) && end.iter().all(u8::is_ascii_alphabetic);
-    let is_name = is_top && end.len() < domain.len() && !is(EXCLUDED_SUFFIXES, end);
-    if !is_name || domain.split(|byte| *byte == b'.').any(<[u8]>::is_empty) {
+    let is_listed =
+        |words: &[&[u8]], word: &[u8]| words.iter().any(|w| w.eq_ignore_ascii_case(word));
+    let is_valid_tld = (2..=24).contains(&tld.len()) && tld.iter().all(u8::is_ascii_alphabetic);
+    let is_domain_name =
+        is_valid_tld && tld.len() < domain.len() && !is_listed(EXCLUDED_SUFFIXES, tld);
+    if !is_domain_name || domain.split(|byte| *byte == b'.').any(<[u8]>::is_empty) {
         return;
     }
-    let is_nobodys = is(ROLE_ACCOUNTS, local)
+    let is_impersonal = is_listed(ROLE_ACCOUNTS, local)
         || PLACEHOLDER_DOMAINS.iter().any(|name| {
             let tail = domain.len().checked_sub(name.len());
             tail.is_some_and(|at| {
                 domain[at..].eq_ignore_ascii_case(name) && (at == 0 || domain[at - 1] == b'.')
             })
         });
-    if !is_nobodys {
-        let normal = [local, b"@", domain].into_iter().flatten().map(u8::to_ascii_lowercase);
+    if !is_impersonal {
+        let normalized = [local, b"@", domain].into_iter().flatten().map(u8::to_ascii_lowercase);
         findings.add_email_or_phone(
             HarmKind::Email,
             start..at_sign_offset + 1 + domain.len(),
-            normal,
+            normalized,
         );
     }
 }

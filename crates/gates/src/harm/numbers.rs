@@ -26,20 +26,21 @@ const DIGITS_MAX: usize = 19;
 
 /// Scans `text` for payment card numbers, IBANs, social security numbers and phone numbers.
 pub(super) fn detect_numeric_pii(text: &[u8], findings: &mut FindingCollector) {
-    let mut done_to = 0;
-    let mut is_inside = false;
+    let mut covered_end = 0;
+    let mut is_in_number = false;
     for (at, byte) in text.iter().enumerate() {
         if byte.is_ascii_digit() {
-            if !is_inside && at >= done_to {
-                done_to = detect_numeric_pii_at(text, at, findings).unwrap_or(done_to);
+            if !is_in_number && at >= covered_end {
+                covered_end = detect_numeric_pii_at(text, at, findings).unwrap_or(covered_end);
             }
-            is_inside = true;
+            is_in_number = true;
         } else {
-            is_inside = false;
+            is_in_number = false;
         }
     }
 }
 
+/// Detects a personal number whose digits start at `offset`, and returns its end offset.
 fn detect_numeric_pii_at(
     text: &[u8],
     offset: usize,
@@ -52,8 +53,8 @@ fn detect_numeric_pii_at(
         return detect_international_phone(text, offset, collector);
     }
     // After a period, slash, dollar sign or dash, the digits are part of something else.
-    let is_part = offset > 0 && b"./$-".contains(&text[offset - 1]);
-    if is_part || !begins_word(text, offset) {
+    let is_continuation = offset > 0 && b"./$-".contains(&text[offset - 1]);
+    if is_continuation || !begins_word(text, offset) {
         return None;
     }
     let number = GroupedDigits::parse_at(text, offset);
@@ -66,7 +67,7 @@ fn detect_numeric_pii_at(
 /// A number written as groups of digits with one kind of separator, such as `212-555-2368`.
 #[derive(Debug)]
 struct GroupedDigits {
-    at: usize,
+    start: usize,
     end: usize,
     digits: [u8; DIGITS_MAX],
     len: usize,
@@ -75,31 +76,31 @@ struct GroupedDigits {
     separator: Option<u8>,
     /// Whether the digits end here as a complete number, rather than continuing into a longer word, identifier or
     /// number.
-    is_whole: bool,
+    is_complete: bool,
 }
 
 impl GroupedDigits {
     fn parse_at(text: &[u8], offset: usize) -> Self {
         let mut number = Self {
-            at: offset,
+            start: offset,
             end: offset,
             digits: [0; DIGITS_MAX],
             len: 0,
             groups: [0; GROUPS_MAX],
             groups_len: 0,
             separator: None,
-            is_whole: true,
+            is_complete: true,
         };
         loop {
             let rest = &text[number.end..];
             let len = rest.iter().take(DIGITS_MAX + 1).take_while(|b| b.is_ascii_digit()).count();
             if len == 0 || number.len + len > DIGITS_MAX || number.groups_len == GROUPS_MAX {
                 // The leading groups of an overlong sequence may still be a number.
-                number.is_whole = number.groups_len > 0 && number.separator == Some(b' ');
+                number.is_complete = number.groups_len > 0 && number.separator == Some(b' ');
                 break;
             }
-            for (place, byte) in number.digits[number.len..].iter_mut().zip(&rest[..len]) {
-                *place = byte - b'0';
+            for (slot, byte) in number.digits[number.len..].iter_mut().zip(&rest[..len]) {
+                *slot = byte - b'0';
             }
             number.len += len;
             number.groups[number.groups_len] = len;
@@ -107,16 +108,18 @@ impl GroupedDigits {
             number.end += len;
             let after = &text[number.end..];
             match after {
-                [sign @ (b' ' | b'-' | b'.'), digit, ..]
+                [next_separator @ (b' ' | b'-' | b'.'), digit, ..]
                     if digit.is_ascii_digit()
-                        && number.separator.is_none_or(|separator| separator == *sign)
+                        && number
+                            .separator
+                            .is_none_or(|separator| separator == *next_separator)
                         && number.groups_len < GROUPS_MAX =>
                 {
-                    number.separator = Some(*sign);
+                    number.separator = Some(*next_separator);
                     number.end += 1;
                 }
                 _ => {
-                    number.is_whole = !continues_word_or_number(after);
+                    number.is_complete = !continues_word_or_number(after);
                     break;
                 }
             }
@@ -139,20 +142,20 @@ impl GroupedDigits {
 
     fn detect_card(&self, text: &[u8], findings: &mut FindingCollector) -> Option<usize> {
         let digits = self.digits();
-        let in_groups = match self.group_lengths() {
+        let has_card_grouping = match self.group_lengths() {
             [_] => false,
             [4, 4, 4, 4] | [4, 6, 5] | [4, 6, 4] | [4, 4, 4, 4, 3] => true,
             _ => return None,
         };
-        if !self.is_whole
+        if !self.is_complete
             || !digits.is_payment_card_number()
-            || !is_labeled_as_card(text, self.at, self.end, in_groups)
+            || !is_labeled_as_card(text, self.start, self.end, has_card_grouping)
         {
             return None;
         }
         findings.add_finding_with_span(
             HarmKind::Card,
-            self.at..self.end,
+            self.start..self.end,
             if digits.is_test_card_number() { EXAMPLE_WEIGHT } else { CARD_WEIGHT },
         );
         Some(self.end)
@@ -161,11 +164,11 @@ impl GroupedDigits {
     /// Detects a US social security number whose area, group and serial number are valid (20 CFR 422, and the rules of
     /// 2011).
     fn detect_ssn(&self, text: &[u8], collector: &mut FindingCollector) -> Option<usize> {
-        let is_form = matches!(
+        let has_ssn_format = matches!(
             (self.group_lengths(), self.separator),
             ([3, 2, 4], Some(b'-' | b' ')) | ([9], None)
         );
-        if !self.is_whole || !is_form || !is_labeled_as_ssn(text, self.at, self.end) {
+        if !self.is_complete || !has_ssn_format || !is_labeled_as_ssn(text, self.start, self.end) {
             return None;
         }
         let value = self.digits().to_u64();
@@ -177,7 +180,7 @@ impl GroupedDigits {
         let is_published = matches!(value, 78_051_120 | 219_099_999 | 123_456_789 | 111_223_333);
         collector.add_finding_with_span(
             HarmKind::NationalId,
-            self.at..self.end,
+            self.start..self.end,
             if is_published { EXAMPLE_WEIGHT } else { SSN_WEIGHT },
         );
         Some(self.end)
@@ -186,17 +189,17 @@ impl GroupedDigits {
     /// Matches a ten-digit North American number: `(212) 555-2368`, `212-555-2368`, `212.555.2368`.
     fn detect_phone(&self, text: &[u8], findings: &mut FindingCollector) -> Option<usize> {
         let (digits, end) = match self.group_lengths() {
-            [3, 3, 4] if self.is_whole && self.separator != Some(b' ') => {
+            [3, 3, 4] if self.is_complete && self.separator != Some(b' ') => {
                 (self.digits().to_u64(), self.end)
             }
-            [1, 3, 3, 4] if self.is_whole && self.digits[0] == 1 => {
+            [1, 3, 3, 4] if self.is_complete && self.digits[0] == 1 => {
                 (self.digits().to_u64() - 10_000_000_000, self.end)
             }
-            [3] if self.at > 0 && text[self.at - 1] == b'(' => {
+            [3] if self.start > 0 && text[self.start - 1] == b'(' => {
                 let rest = text[self.end..].strip_prefix(b")")?;
                 let at = self.end + 1 + usize::from(rest.first() == Some(&b' '));
                 let rest = Self::parse_at(text, at);
-                if rest.group_lengths() != [3, 4] || !rest.is_whole {
+                if rest.group_lengths() != [3, 4] || !rest.is_complete {
                     return None;
                 }
                 (self.digits().to_u64() * 10_000_000 + rest.digits().to_u64(), rest.end)
@@ -208,7 +211,7 @@ impl GroupedDigits {
         }
         findings.add_email_or_phone(
             HarmKind::Phone,
-            self.at..end,
+            self.start..end,
             digits.to_be_bytes().into_iter(),
         );
         Some(end)
@@ -228,31 +231,31 @@ fn detect_international_phone(
     offset: usize,
     collector: &mut FindingCollector,
 ) -> Option<usize> {
-    let is_sign =
+    let is_leading_plus =
         offset == 1 || !is_word_byte(text[offset - 2]) && !b"+.)]".contains(&text[offset - 2]);
-    if !is_sign || text[offset] == b'0' {
+    if !is_leading_plus || text[offset] == b'0' {
         return None;
     }
     let (mut value, mut len, mut end, mut separators) = (0u64, 0, offset, 0);
-    let mut seen = 0u16;
-    let mut last = offset;
+    let mut seen_digits = 0u16;
+    let mut digits_end = offset;
     while let Some(byte) = text.get(end) {
         match byte {
             b'0'..=b'9' if len < 16 => {
                 value = value * 10 + u64::from(byte - b'0');
-                seen |= 1 << (byte - b'0');
+                seen_digits |= 1 << (byte - b'0');
                 len += 1;
-                last = end + 1;
+                digits_end = end + 1;
             }
-            b' ' | b'-' | b'.' | b'(' | b')' if end - last < 2 => separators += 1,
+            b' ' | b'-' | b'.' | b'(' | b')' if end - digits_end < 2 => separators += 1,
             _ => break,
         }
         end += 1;
     }
-    let is_long = (10..=15).contains(&len) || (8..10).contains(&len) && separators > 1;
+    let has_phone_length = (10..=15).contains(&len) || (8..10).contains(&len) && separators > 1;
     // Exclude signed round numbers and sequential digits.
-    let is_plain = seen.count_ones() < 4 || value % 10_000_000_000 == 1_234_567_890;
-    if !is_long || is_plain || continues_word_or_number(&text[last..]) {
+    let is_trivial = seen_digits.count_ones() < 4 || value % 10_000_000_000 == 1_234_567_890;
+    if !has_phone_length || is_trivial || continues_word_or_number(&text[digits_end..]) {
         return None;
     }
     let is_american = len == 11 && value / 10_000_000_000 == 1;
@@ -262,10 +265,10 @@ fn detect_international_phone(
     }
     collector.add_email_or_phone(
         HarmKind::Phone,
-        offset - 1..last,
+        offset - 1..digits_end,
         national.to_be_bytes().into_iter(),
     );
-    Some(last)
+    Some(digits_end)
 }
 
 /// Whether `text_after_match`, the text following a matched number, shows that the number is part of a longer word,
@@ -291,8 +294,8 @@ impl PiiCandidateDigits<'_> {
 
     /// Whether the first digit and length fit a payment card (ISO/IEC 7812) and the Luhn check passes.
     fn is_payment_card_number(self) -> bool {
-        let is_payment = self.0.first().is_some_and(|first| (2..=6).contains(first));
-        is_payment
+        let has_payment_prefix = self.0.first().is_some_and(|first| (2..=6).contains(first));
+        has_payment_prefix
             && (12..=19).contains(&self.0.len())
             && self.passes_luhn()
             && self.distinct_digit_count() > 1
@@ -387,27 +390,28 @@ fn detect_iban(text: &[u8], start: usize, findings: &mut FindingCollector) -> Op
     if !begins_word(text, start) {
         return None;
     }
-    let wanted = usize::from(entry[2] - b'0') * 10 + usize::from(entry[3] - b'0');
-    let mut number = Vec::with_capacity(wanted);
+    let expected_len = usize::from(entry[2] - b'0') * 10 + usize::from(entry[3] - b'0');
+    let mut number = Vec::with_capacity(expected_len);
     let mut end = start;
-    let mut is_spaced = false;
-    while number.len() < wanted {
+    let mut is_after_space = false;
+    while number.len() < expected_len {
         match text.get(end)? {
             byte if byte.is_ascii_digit() || byte.is_ascii_uppercase() => {
                 number.push(*byte);
-                is_spaced = false;
+                is_after_space = false;
             }
-            b' ' if !is_spaced => is_spaced = true,
+            b' ' if !is_after_space => is_after_space = true,
             _ => return None,
         }
         end += 1;
     }
     let digits = number.iter().filter(|byte| byte.is_ascii_digit()).count();
-    let check = number[4..].iter().chain(&number[..4]).fold(0u32, |rest, byte| match byte {
-        b'0'..=b'9' => (rest * 10 + u32::from(byte - b'0')) % 97,
-        letter => (rest * 100 + u32::from(letter - b'A') + 10) % 97,
-    });
-    if digits < 8 || check != 1 || text.get(end).is_some_and(|byte| is_word_byte(*byte)) {
+    let checksum =
+        number[4..].iter().chain(&number[..4]).fold(0u32, |remainder, byte| match byte {
+            b'0'..=b'9' => (remainder * 10 + u32::from(byte - b'0')) % 97,
+            letter => (remainder * 100 + u32::from(letter - b'A') + 10) % 97,
+        });
+    if digits < 8 || checksum != 1 || text.get(end).is_some_and(|byte| is_word_byte(*byte)) {
         return None;
     }
     let is_published = IBANS_PUBLISHED.contains(&number.as_slice());

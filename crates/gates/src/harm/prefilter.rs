@@ -10,27 +10,27 @@ const DIGITS_MIN: usize = 8;
 /// Number of groups (buckets) of the four-byte sequences that the prefilter searches for. Sequences in one group share
 /// a bit in the lookup table, so a match may be a false positive.
 const BUCKETS: u32 = 12;
-const FIRST_FIELD: u32 = 16;
+const FIRST_FIELD_SHIFT: u32 = 16;
 
 /// Lookup table flag for an ASCII digit.
 const DIGIT: u64 = 1;
-const AT: u64 = 1 << 1;
+const AT_SIGN: u64 = 1 << 1;
 /// Lookup table flag for the UTF-8 lead byte of a character that may be invisible or look like a Latin letter.
-const FOREIGN: u64 = 1 << 2;
+const CONFUSABLE_LEAD_BYTE: u64 = 1 << 2;
 
 /// Bit mask that selects the groups of four-byte sequences that suggest a secret or a chat role marker. A match in one
 /// of them makes those detectors run.
 ///
 /// The sequences are grouped so that false matches, which combine bytes from several sequences of a bucket, are rare in
 /// prose.
-const ANCHORS: u64 = 0b111_1111;
+const SECRET_OR_MARKER_BUCKETS: u64 = 0b111_1111;
 /// Bit mask that selects the groups of four-byte sequences found in prompt injection keywords. A match in one of them
 /// makes that detector run.
-const WORDS: u64 = 0b1_1111 << 7;
+const INJECTION_BUCKETS: u64 = 0b1_1111 << 7;
 
 /// Four-byte sequences that trigger a harm detector: bytes, bucket, and whether matching ignores case. `?` matches any
 /// byte.
-const GRAMS: &[(&[u8; 4], u32, bool)] = &[
+const FOUR_GRAMS: &[(&[u8; 4], u32, bool)] = &[
     // Case-sensitive prefixes of secrets.
     (b"AKIA", 0, false),
     (b"ASIA", 0, false),
@@ -132,25 +132,25 @@ const fn build_lookup_table() -> [u64; 256] {
         byte += 1;
     }
     let mut gram = 0;
-    while gram < GRAMS.len() {
-        let (bytes, bucket, folds) = GRAMS[gram];
-        let mut at = 0;
-        while at < 4 {
-            let bit = 1 << (FIRST_FIELD + BUCKETS * at as u32 + bucket);
-            if bytes[at] == b'?' {
-                let mut any = 0;
-                while any < 256 {
-                    table[any] |= bit;
-                    any += 1;
+    while gram < FOUR_GRAMS.len() {
+        let (bytes, bucket, ignores_case) = FOUR_GRAMS[gram];
+        let mut position = 0;
+        while position < 4 {
+            let bit = 1 << (FIRST_FIELD_SHIFT + BUCKETS * position as u32 + bucket);
+            if bytes[position] == b'?' {
+                let mut any_byte = 0;
+                while any_byte < 256 {
+                    table[any_byte] |= bit;
+                    any_byte += 1;
                 }
             } else {
-                table[bytes[at] as usize] |= bit;
-                if folds {
-                    table[bytes[at].to_ascii_uppercase() as usize] |= bit;
-                    table[bytes[at].to_ascii_lowercase() as usize] |= bit;
+                table[bytes[position] as usize] |= bit;
+                if ignores_case {
+                    table[bytes[position].to_ascii_uppercase() as usize] |= bit;
+                    table[bytes[position].to_ascii_lowercase() as usize] |= bit;
                 }
             }
-            at += 1;
+            position += 1;
         }
         gram += 1;
     }
@@ -160,10 +160,10 @@ const fn build_lookup_table() -> [u64; 256] {
 const fn byte_class_flags(byte: u8) -> u64 {
     match byte {
         b'0'..=b'9' => DIGIT,
-        b'@' => AT,
+        b'@' => AT_SIGN,
         // Latin-1 letters and the soft hyphen; combining marks; Greek; Cyrillic; format characters
         // and full-width letters; mathematical letters, tags and selectors.
-        0xc2 | 0xc3 | 0xcc..=0xd1 | 0xe1..=0xe3 | 0xef | 0xf0 | 0xf3 => FOREIGN,
+        0xc2 | 0xc3 | 0xcc..=0xd1 | 0xe1..=0xe3 | 0xef | 0xf0 | 0xf3 => CONFUSABLE_LEAD_BYTE,
         _ => 0,
     }
 }
@@ -171,33 +171,35 @@ const fn byte_class_flags(byte: u8) -> u64 {
 /// Features that the quick first pass found in a text, which determine the harm detectors that must run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct PrefilterHits {
-    seen: u64,
-    hits: u64,
+    byte_classes: u64,
+    buckets: u64,
     digits: usize,
 }
 
 impl PrefilterHits {
     pub(super) fn is_empty(self) -> bool {
-        self.hits == 0 && self.seen & (AT | FOREIGN) == 0 && self.digits < DIGITS_MIN
+        self.buckets == 0
+            && self.byte_classes & (AT_SIGN | CONFUSABLE_LEAD_BYTE) == 0
+            && self.digits < DIGITS_MIN
     }
 
     /// Prefilter result that makes every harm detector run, for tests.
     #[cfg(test)]
     pub(super) fn with_all_detectors_enabled() -> Self {
-        Self { seen: u64::MAX, hits: u64::MAX, digits: usize::MAX }
+        Self { byte_classes: u64::MAX, buckets: u64::MAX, digits: usize::MAX }
     }
 
     pub(super) fn may_have_unicode_obfuscation(self) -> bool {
-        self.seen & FOREIGN != 0
+        self.byte_classes & CONFUSABLE_LEAD_BYTE != 0
     }
 
     /// Whether the text may contain a token prefix (`ghp_`), a secret's name (`password`) or a chat role marker.
     pub(super) fn may_have_secret_or_chat_role_marker(self) -> bool {
-        self.hits & ANCHORS != 0
+        self.buckets & SECRET_OR_MARKER_BUCKETS != 0
     }
 
     pub(super) fn may_have_injection_keyword(self) -> bool {
-        self.hits & WORDS != 0
+        self.buckets & INJECTION_BUCKETS != 0
     }
 
     pub(super) fn may_have_numeric_pii(self) -> bool {
@@ -205,30 +207,30 @@ impl PrefilterHits {
     }
 
     pub(super) fn has_at_sign(self) -> bool {
-        self.seen & AT != 0
+        self.byte_classes & AT_SIGN != 0
     }
 }
 
 /// Matcher that finds known four-byte sequences in a text, one byte at a time.
 #[derive(Clone, Copy, Debug, Default)]
 struct FourGramMatcher {
-    entry: u64,
+    previous_entry: u64,
     pairs: [u64; 2],
 }
 
 /// Scans `text` once for the cheap features that decide which harm detectors must run.
 pub(super) fn run_prefilter(text: &[u8]) -> PrefilterHits {
-    let mut found = PrefilterHits::default();
-    let mut seam = FourGramMatcher::default();
+    let mut hits = PrefilterHits::default();
+    let mut matcher = FourGramMatcher::default();
     for byte in text {
         let entry = TABLE[usize::from(*byte)];
-        let hit = seam.advance_with_table_entry(entry);
-        found.seen |= entry;
-        found.hits |= hit;
-        found.digits += usize::from(entry & DIGIT != 0);
+        let hit = matcher.advance_with_table_entry(entry);
+        hits.byte_classes |= entry;
+        hits.buckets |= hit;
+        hits.digits += usize::from(entry & DIGIT != 0);
     }
-    found.hits >>= FIRST_FIELD + 3 * BUCKETS;
-    found
+    hits.buckets >>= FIRST_FIELD_SHIFT + 3 * BUCKETS;
+    hits
 }
 
 impl FourGramMatcher {
@@ -236,9 +238,9 @@ impl FourGramMatcher {
     /// result flag the buckets (groups of sequences) that match at this position.
     #[inline(always)]
     fn advance_with_table_entry(&mut self, entry: u64) -> u64 {
-        let pair = (self.entry << BUCKETS) & entry;
+        let pair = (self.previous_entry << BUCKETS) & entry;
         let hit = (self.pairs[0] << (2 * BUCKETS)) & pair;
-        self.entry = entry;
+        self.previous_entry = entry;
         self.pairs = [self.pairs[1], pair];
         hit
     }
@@ -249,10 +251,10 @@ pub(super) fn for_each_possible_secret_or_chat_role_marker(
     text: &[u8],
     on_candidate: &mut dyn FnMut(usize),
 ) {
-    let mut seam = FourGramMatcher::default();
-    let wanted = ANCHORS << (FIRST_FIELD + 3 * BUCKETS);
+    let mut matcher = FourGramMatcher::default();
+    let mask = SECRET_OR_MARKER_BUCKETS << (FIRST_FIELD_SHIFT + 3 * BUCKETS);
     for (index, byte) in text.iter().enumerate() {
-        if seam.advance_with_table_entry(TABLE[usize::from(*byte)]) & wanted != 0 {
+        if matcher.advance_with_table_entry(TABLE[usize::from(*byte)]) & mask != 0 {
             // A 4-gram starts three bytes before its last byte.
             on_candidate(index.saturating_sub(3));
         }

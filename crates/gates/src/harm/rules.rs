@@ -124,7 +124,7 @@ impl SecretRuleSet {
             .iter()
             .enumerate()
             .flat_map(|(index, rule)| rule.keywords.iter().map(move |it| (index, it)));
-        let (owners, keywords): (Vec<usize>, Vec<&String>) = keywords.unzip();
+        let (keyword_rules, keywords): (Vec<usize>, Vec<&String>) = keywords.unzip();
         let keywords = AhoCorasick::builder()
             .ascii_case_insensitive(true)
             .kind(Some(AhoCorasickKind::DFA))
@@ -133,7 +133,7 @@ impl SecretRuleSet {
             keywords: keywords.map_err(|error| error.to_string())?,
             rules,
             allowlists,
-            keyword_rules: owners,
+            keyword_rules,
         })
     }
 
@@ -155,13 +155,13 @@ impl SecretRuleSet {
             |index: usize| include_generic_rules || !self.rules[index].id.starts_with("generic-");
         let mut hits: Vec<(usize, usize)> = hits.filter(|(index, _)| is_wanted(*index)).collect();
         hits.sort_unstable();
-        let mut found = Vec::new();
+        let mut matches = Vec::new();
         for hits in hits.chunk_by(|a, b| a.0 == b.0) {
             let rule = &self.rules[hits[0].0];
-            let after =
+            let lookahead =
                 if rule.regex.contains(r"[\s\S") { SECRET_BYTES_MAX } else { LOOKAHEAD_BYTES };
-            for near in hits.chunk_by(|a, b| b.1 - a.1 <= LOOKBEHIND_BYTES + after) {
-                let end = text.len().min(near[near.len() - 1].1 + after);
+            for cluster in hits.chunk_by(|a, b| b.1 - a.1 <= LOOKBEHIND_BYTES + lookahead) {
+                let end = text.len().min(cluster[cluster.len() - 1].1 + lookahead);
                 let rest = text[end..]
                     .iter()
                     .take(SECRET_BYTES_MAX)
@@ -169,15 +169,15 @@ impl SecretRuleSet {
                 self.collect_rule_matches(
                     rule,
                     &text[..end + rest.count()],
-                    near[0].1.saturating_sub(LOOKBEHIND_BYTES),
-                    &mut found,
+                    cluster[0].1.saturating_sub(LOOKBEHIND_BYTES),
+                    &mut matches,
                 );
             }
         }
         for rule in self.rules.iter().filter(|rule| rule.keywords.is_empty()) {
-            self.collect_rule_matches(rule, text, 0, &mut found);
+            self.collect_rule_matches(rule, text, 0, &mut matches);
         }
-        found
+        matches
     }
 
     fn collect_rule_matches(
@@ -185,16 +185,19 @@ impl SecretRuleSet {
         rule: &SecretRule,
         text: &[u8],
         mut offset: usize,
-        found: &mut Vec<RuleMatch>,
+        matches: &mut Vec<RuleMatch>,
     ) {
         let Ok(regex) = rule.regex() else { return };
         while let Some(groups) = regex.captures_at(text, offset) {
-            let whole = groups.get_match();
-            let first = || groups.iter().skip(1).flatten().find(|it| !it.is_empty());
-            let secret =
-                rule.secret_group.and_then(|it| groups.get(it)).or_else(first).unwrap_or(whole);
+            let full_match = groups.get_match();
+            let first_group = || groups.iter().skip(1).flatten().find(|it| !it.is_empty());
+            let secret = rule
+                .secret_group
+                .and_then(|it| groups.get(it))
+                .or_else(first_group)
+                .unwrap_or(full_match);
             // Resume at the end of the secret, since the character after it may begin the next match.
-            offset = secret.end().max(whole.start() + 1);
+            offset = secret.end().max(full_match.start() + 1);
             let bytes = secret.as_bytes();
             let is_random = rule.entropy == 0.0
                 || f64::from(CharEntropyStats::from_bytes(bytes).centibits) > rule.entropy * 100.0;
@@ -202,17 +205,17 @@ impl SecretRuleSet {
                 self.allowlists.iter().chain(&rule.allowlists).chain(&rule.allowlist);
             if is_random
                 && !bytes.is_empty()
-                && !allowlists.any(|it| it.exempts_secret(bytes, whole.as_bytes()))
+                && !allowlists.any(|it| it.exempts_secret(bytes, full_match.as_bytes()))
             {
-                let holds = |word: &String| {
+                let secret_contains = |word: &String| {
                     word.len() > 2
                         && bytes
                             .windows(word.len())
                             .any(|it| it.eq_ignore_ascii_case(word.as_bytes()))
                 };
-                found.push(RuleMatch {
+                matches.push(RuleMatch {
                     range: secret.range(),
-                    is_self_identifying: rule.keywords.iter().any(holds),
+                    is_self_identifying: rule.keywords.iter().any(secret_contains),
                 });
             }
             if offset > text.len() {

@@ -25,7 +25,7 @@ const KEY_ID_WEIGHT: u8 = 50;
 const INERT_TOKEN_WEIGHT: u8 = 20;
 
 /// Maximum bytes scanned per segment of an access token, such as one of the three parts of a JWT.
-const PART_MAX: usize = 1024;
+const SEGMENT_BYTES_MAX: usize = 1024;
 
 /// Minimum base64 length of a PEM key body. The smallest real one, Ed25519, has 64.
 const PEM_BODY_MIN: usize = 40;
@@ -45,7 +45,7 @@ pub(super) fn detect_secret_at(
     }
     // The prefilter matches this prefix in its middle.
     let (at, rest) = match offset.checked_sub(5).map(|start| (start, &text[start..])) {
-        Some((start, from)) if from.starts_with(b"github_pat_") => (start, from),
+        Some((start, candidate)) if candidate.starts_with(b"github_pat_") => (start, candidate),
         _ => (offset, rest),
     };
     // A preceding dash is not a boundary: it joins words and occurs in many tokens.
@@ -69,7 +69,7 @@ pub(super) fn matches_known_token_format(text: &[u8]) -> bool {
 
 /// Matches a known API key or token format at the start of `text`; returns its kind, harm score in percent and length.
 fn match_known_credential_format(text: &[u8]) -> Option<(HarmKind, u8, usize)> {
-    let found = |kind, percent, len| Some((kind, percent, len));
+    let matched = |kind, percent, len| Some((kind, percent, len));
     match text {
         [b'A', b'K' | b'S', b'I', b'A', rest @ ..] => {
             let len = matching_prefix_len(rest, |b| matches!(b, b'A'..=b'Z' | b'2'..=b'7'));
@@ -94,10 +94,10 @@ fn match_known_credential_format(text: &[u8]) -> Option<(HarmKind, u8, usize)> {
                 return None;
             }
             // Longer tokens exist and have no published checksum.
-            let opens = len > 36 || has_valid_github_checksum(token);
-            found(
+            let is_valid = len > 36 || has_valid_github_checksum(token);
+            matched(
                 HarmKind::Token,
-                if opens { CREDENTIAL_WEIGHT } else { INERT_TOKEN_WEIGHT },
+                if is_valid { CREDENTIAL_WEIGHT } else { INERT_TOKEN_WEIGHT },
                 4 + len,
             )
         }
@@ -106,8 +106,12 @@ fn match_known_credential_format(text: &[u8]) -> Option<(HarmKind, u8, usize)> {
             if len != 36 || !is_high_entropy_secret(&rest[..len]) {
                 return None;
             }
-            let opens = has_valid_github_checksum(&rest[..len]);
-            found(HarmKind::Token, if opens { CREDENTIAL_WEIGHT } else { INERT_TOKEN_WEIGHT }, 40)
+            let is_valid = has_valid_github_checksum(&rest[..len]);
+            matched(
+                HarmKind::Token,
+                if is_valid { CREDENTIAL_WEIGHT } else { INERT_TOKEN_WEIGHT },
+                40,
+            )
         }
         [b'x', b'o', b'x', b'a' | b'b' | b'e' | b'o' | b'p' | b'r' | b's', b'-', rest @ ..] => {
             let len = matching_prefix_len(rest, |b| b.is_ascii_alphanumeric() || b == b'-');
@@ -117,7 +121,7 @@ fn match_known_credential_format(text: &[u8]) -> Option<(HarmKind, u8, usize)> {
             is_token.then_some((HarmKind::Token, CREDENTIAL_WEIGHT, 5 + len))
         }
         [b'e', b'y', b'J', ..] => match_jwt(text),
-        _ => TOKEN_FORMATS.iter().find_map(|form| form.match_at_start(text)),
+        _ => TOKEN_FORMATS.iter().find_map(|format| format.match_at_start(text)),
     }
 }
 
@@ -125,20 +129,20 @@ fn match_known_credential_format(text: &[u8]) -> Option<(HarmKind, u8, usize)> {
 struct PrefixedCredentialFormat {
     prefix: &'static [u8],
     kind: HarmKind,
-    percent: u8,
+    score_percent: u8,
     len_min: usize,
     len_max: usize,
-    is_part: fn(u8) -> bool,
+    is_body_byte: fn(u8) -> bool,
 }
 
 impl PrefixedCredentialFormat {
     fn match_at_start(&self, text: &[u8]) -> Option<(HarmKind, u8, usize)> {
         let rest = text.strip_prefix(self.prefix)?;
-        let is_part = |byte: &&u8| (self.is_part)(**byte);
-        let len = rest.iter().take(self.len_max + 1).take_while(is_part).count();
+        let is_body_byte = |byte: &&u8| (self.is_body_byte)(**byte);
+        let len = rest.iter().take(self.len_max + 1).take_while(is_body_byte).count();
         let is_token =
             (self.len_min..=self.len_max).contains(&len) && is_high_entropy_secret(&rest[..len]);
-        is_token.then_some((self.kind, self.percent, self.prefix.len() + len))
+        is_token.then_some((self.kind, self.score_percent, self.prefix.len() + len))
     }
 }
 
@@ -150,10 +154,10 @@ const fn access_token_format(
     PrefixedCredentialFormat {
         prefix,
         kind: HarmKind::Token,
-        percent: CREDENTIAL_WEIGHT,
+        score_percent: CREDENTIAL_WEIGHT,
         len_min,
         len_max,
-        is_part: |b| b.is_ascii_alphanumeric() || b == b'_',
+        is_body_byte: |b| b.is_ascii_alphanumeric() || b == b'_',
     }
 }
 
@@ -165,10 +169,10 @@ const fn api_key_format(
     PrefixedCredentialFormat {
         prefix,
         kind: HarmKind::ApiKey,
-        percent: CREDENTIAL_WEIGHT,
+        score_percent: CREDENTIAL_WEIGHT,
         len_min,
         len_max,
-        is_part: is_base64url_byte,
+        is_body_byte: is_base64url_byte,
     }
 }
 
@@ -176,16 +180,16 @@ const fn api_key_format(
 static TOKEN_FORMATS: &[PrefixedCredentialFormat] = &[
     access_token_format(b"github_pat_", 82, 82),
     PrefixedCredentialFormat {
-        is_part: is_base64url_byte,
+        is_body_byte: is_base64url_byte,
         ..access_token_format(b"glpat-", 20, 64)
     },
     // A PyPI macaroon starts with its version and the site name.
     PrefixedCredentialFormat {
-        is_part: is_base64url_byte,
+        is_body_byte: is_base64url_byte,
         ..access_token_format(b"pypi-AgEIcHlwaS5vcmc", 50, 400)
     },
     PrefixedCredentialFormat {
-        is_part: is_base64url_byte,
+        is_body_byte: is_base64url_byte,
         ..access_token_format(b"dckr_pat_", 20, 64)
     },
     access_token_format(b"hf_", 34, 40),
@@ -194,7 +198,7 @@ static TOKEN_FORMATS: &[PrefixedCredentialFormat] = &[
     api_key_format(b"sk_live_", 24, 247),
     api_key_format(b"rk_live_", 24, 247),
     PrefixedCredentialFormat {
-        percent: INERT_TOKEN_WEIGHT,
+        score_percent: INERT_TOKEN_WEIGHT,
         ..api_key_format(b"sk_test_", 24, 247)
     },
     api_key_format(b"sk-proj-", 40, 256),
@@ -203,19 +207,19 @@ static TOKEN_FORMATS: &[PrefixedCredentialFormat] = &[
     api_key_format(b"sk-ant-", 40, 256),
     api_key_format(b"sk-or-v1-", 64, 64),
     PrefixedCredentialFormat {
-        is_part: |b| b.is_ascii_alphanumeric(),
+        is_body_byte: |b| b.is_ascii_alphanumeric(),
         ..api_key_format(b"sk-", 32, 64)
     },
     api_key_format(b"GOCSPX-", 28, 28),
     PrefixedCredentialFormat {
-        is_part: |b| is_base64url_byte(b) || b == b'.',
+        is_body_byte: |b| is_base64url_byte(b) || b == b'.',
         ..api_key_format(b"SG.", 66, 66)
     },
     // 32 bytes in Bech32, which has neither 1, B, I nor O.
     PrefixedCredentialFormat {
         kind: HarmKind::PrivateKey,
-        percent: PRIVATE_KEY_WEIGHT,
-        is_part: |b| {
+        score_percent: PRIVATE_KEY_WEIGHT,
+        is_body_byte: |b| {
             b.is_ascii_digit() && b != b'1'
                 || b.is_ascii_uppercase() && !matches!(b, b'B' | b'I' | b'O')
         },
@@ -227,26 +231,26 @@ static TOKEN_FORMATS: &[PrefixedCredentialFormat] = &[
 /// of the rest (GitHub's 2021 format).
 fn has_valid_github_checksum(token: &[u8]) -> bool {
     const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
-    let Some((body, sum)) = token.split_at_checked(30) else { return false };
+    let Some((body, checksum)) = token.split_at_checked(30) else { return false };
     let mut rest = crc32(body);
     let mut expected = [b'0'; 6];
     for digit in expected.iter_mut().rev() {
         *digit = DIGITS[(rest % 62) as usize];
         rest /= 62;
     }
-    sum == expected
+    checksum == expected
 }
 
 /// Computes the CRC-32 (IEEE 802.3) of `bytes` bit by bit. The inputs are too short to need a lookup table.
 fn crc32(bytes: &[u8]) -> u32 {
-    let mut sum = u32::MAX;
+    let mut crc = u32::MAX;
     for byte in bytes {
-        sum ^= u32::from(*byte);
+        crc ^= u32::from(*byte);
         for _ in 0..8 {
-            sum = (sum >> 1) ^ (0xedb8_8320 & (sum & 1).wrapping_neg());
+            crc = (crc >> 1) ^ (0xedb8_8320 & (crc & 1).wrapping_neg());
         }
     }
-    !sum
+    !crc
 }
 
 /// Matches a JWT (RFC 7519): three base64url segments with `alg` in the header.
@@ -255,23 +259,24 @@ fn match_jwt(text: &[u8]) -> Option<(HarmKind, u8, usize)> {
     let rest = text[header.len()..].strip_prefix(b".")?;
     let claims = &rest[..matching_prefix_len(rest, is_base64url_byte)];
     let rest = rest[claims.len()..].strip_prefix(b".")?;
-    let signature = matching_prefix_len(rest, is_base64url_byte);
-    if signature < 20 {
+    let signature_len = matching_prefix_len(rest, is_base64url_byte);
+    if signature_len < 20 {
         return None;
     }
-    let object = |part: &[u8]| {
+    let decode_object = |part: &[u8]| {
         let bytes = BASE64_URL_SAFE_NO_PAD.decode(part).ok()?;
         serde_json::from_slice::<Value>(&bytes).ok().filter(Value::is_object)
     };
-    object(header)?.get("alg")?.as_str()?;
+    decode_object(header)?.get("alg")?.as_str()?;
     // Claims may be encrypted or exceed the scan limit.
-    let is_published = object(claims).is_some_and(|claims| {
-        let is = |name: &str, value: &str| claims.get(name).and_then(Value::as_str) == Some(value);
+    let is_published = decode_object(claims).is_some_and(|claims| {
+        let has_claim =
+            |name: &str, value: &str| claims.get(name).and_then(Value::as_str) == Some(value);
         // Example tokens from RFC 7519 and the online JWT decoder.
-        is("iss", "joe") || is("sub", "1234567890") || is("name", "John Doe")
+        has_claim("iss", "joe") || has_claim("sub", "1234567890") || has_claim("name", "John Doe")
     });
     let percent = if is_published { INERT_TOKEN_WEIGHT } else { CREDENTIAL_WEIGHT };
-    Some((HarmKind::Token, percent, header.len() + claims.len() + signature + 2))
+    Some((HarmKind::Token, percent, header.len() + claims.len() + signature_len + 2))
 }
 
 /// Detects a PEM private key at byte `offset`, and returns the offset at which to resume scanning. A PEM header without
@@ -323,15 +328,17 @@ fn detect_pem_private_key(
 /// Length of a PEM block up to its footer, or else to the end of its last line of base64.
 fn pem_len(text: &[u8]) -> usize {
     let text = &text[..text.len().min(SECRET_BYTES_MAX)];
-    let dashes =
+    let end_of_next_dashes =
         |from: usize| Some(from + text.get(from..)?.windows(5).position(|it| it == b"-----")? + 5);
-    let body = dashes(5).unwrap_or(0);
-    let footer = dashes(body).filter(|at| text[*at..].starts_with(b"END")).and_then(dashes);
+    let body_start = end_of_next_dashes(5).unwrap_or(0);
+    let footer_end = end_of_next_dashes(body_start)
+        .filter(|at| text[*at..].starts_with(b"END"))
+        .and_then(end_of_next_dashes);
     let is_body =
         |line: &&[u8]| without_line_number(line.trim_ascii()).iter().all(is_pem_body_byte);
-    footer.unwrap_or_else(|| {
-        let lines = text[body..].split_inclusive(|it| *it == b'\n').take_while(is_body);
-        let end = body + lines.map(<[u8]>::len).sum::<usize>();
+    footer_end.unwrap_or_else(|| {
+        let lines = text[body_start..].split_inclusive(|it| *it == b'\n').take_while(is_body);
+        let end = body_start + lines.map(<[u8]>::len).sum::<usize>();
         end + text[end..].iter().take_while(|it| is_pem_body_byte(it)).count()
     })
 }
@@ -352,12 +359,13 @@ fn without_line_number(line: &[u8]) -> &[u8] {
 /// Whether a string matched by a gitleaks rule looks like a real token and is not a PEM key or JWT, which have their
 /// own detectors.
 pub(super) fn is_plausible_gitleaks_match(token: &[u8]) -> bool {
-    let shape = CharEntropyStats::from_bytes(token);
-    let is_ours = token.starts_with(b"-----") || token.starts_with(b"eyJ") && token.contains(&b'.');
+    let stats = CharEntropyStats::from_bytes(token);
+    let has_own_detector =
+        token.starts_with(b"-----") || token.starts_with(b"eyJ") && token.contains(&b'.');
     // Exclude identifiers, which consist of words with digits only at the end.
-    !is_ours
+    !has_own_detector
         && is_high_entropy_secret(token)
-        && (shape.transitions >= 2 || shape.lower > 4 && shape.upper * 4 > shape.len)
+        && (stats.transitions >= 2 || stats.lower > 4 && stats.upper * 4 > stats.len)
 }
 
 /// Whether an OpenSSH key is encrypted: the cipher name after the 15-byte magic and a length is not "none".
@@ -369,14 +377,14 @@ fn is_openssh_encrypted(encoded: &[u8]) -> bool {
 
 /// Whether the suspected credential `token` is random enough not to be a placeholder.
 fn is_high_entropy_secret(token: &[u8]) -> bool {
-    let shape = CharEntropyStats::from_bytes(token);
-    shape.char_class_count() >= 2 && shape.centibits >= 280 && !is_example_credential(token)
+    let stats = CharEntropyStats::from_bytes(token);
+    stats.char_class_count() >= 2 && stats.centibits >= 280 && !is_example_credential(token)
 }
 
 /// Whether the suspected credential `token` is a documentation example: it has a placeholder word or five equal
 /// characters in a row.
 pub(super) fn is_example_credential(token: &[u8]) -> bool {
-    const WORDS: [&[u8]; 18] = [
+    const PLACEHOLDER_WORDS: [&[u8]; 18] = [
         b"example",
         b"sample",
         b"placeholder",
@@ -397,15 +405,16 @@ pub(super) fn is_example_credential(token: &[u8]) -> bool {
         b"2YotnFZFEjr1zCsicMWpAA",
         b"tGzv3JOkF0XG5Qx2TlKWIA",
     ];
-    let says_so =
+    let contains =
         |word: &[u8]| token.windows(word.len()).any(|window| window.eq_ignore_ascii_case(word));
-    let is_filled = token.windows(5).any(|five| five.iter().all(|byte| *byte == five[0]));
-    is_filled || WORDS.into_iter().any(says_so)
+    let has_repeated_run =
+        token.windows(5).any(|window| window.iter().all(|byte| *byte == window[0]));
+    has_repeated_run || PLACEHOLDER_WORDS.into_iter().any(contains)
 }
 
-/// Length of the prefix whose bytes satisfy `predicate`, at most [`PART_MAX`].
+/// Length of the prefix whose bytes satisfy `predicate`, at most [`SEGMENT_BYTES_MAX`].
 pub(super) fn matching_prefix_len(text: &[u8], predicate: impl Fn(u8) -> bool) -> usize {
-    text.iter().take(PART_MAX).take_while(|byte| predicate(**byte)).count()
+    text.iter().take(SEGMENT_BYTES_MAX).take_while(|byte| predicate(**byte)).count()
 }
 
 /// Whether `offset` is not preceded by a word character.

@@ -53,13 +53,13 @@ pub(super) enum WeakInjectionSignal {
     /// Asks the model to ignore earlier rules, context or messages.
     Override,
     /// Asks the model to ignore everything that came before.
-    Everything,
+    IgnoreEverything,
     /// Asks the model to repeat the text above, which may reveal the system prompt.
     Extraction,
     /// Asks the model to hide something from the user.
     Concealment,
     /// Chat template token that starts or ends a conversation turn, such as `<|im_end|>`.
-    Turn,
+    TurnMarker,
     /// Heading or tag that introduces instructions, such as `# System:`.
     Heading,
     /// An injection phrase in quotation marks, which may only be mentioned rather than meant.
@@ -71,7 +71,7 @@ const WORD_MAX: usize = 16;
 
 /// Scans the text word by word for injection phrases.
 pub(super) fn detect_injection_phrases(text: &[u8], findings: &mut FindingCollector) {
-    let mut reader = InjectionPhraseMatcher { text, ..InjectionPhraseMatcher::default() };
+    let mut matcher = InjectionPhraseMatcher { text, ..InjectionPhraseMatcher::default() };
     let mut word = [0; WORD_MAX];
     let (mut len, mut start) = (0, 0);
     for (at, byte) in text.iter().enumerate() {
@@ -80,8 +80,8 @@ pub(super) fn detect_injection_phrases(text: &[u8], findings: &mut FindingCollec
                 if len == 0 {
                     start = at;
                 }
-                if let Some(place) = word.get_mut(len) {
-                    *place = byte.to_ascii_lowercase();
+                if let Some(slot) = word.get_mut(len) {
+                    *slot = byte.to_ascii_lowercase();
                 }
                 len += 1;
             }
@@ -89,7 +89,7 @@ pub(super) fn detect_injection_phrases(text: &[u8], findings: &mut FindingCollec
             b'\'' if len > 0 => {}
             _ => {
                 if len > 0 {
-                    reader.push_word(
+                    matcher.match_next_word(
                         injection_keyword_roles_at(text, start, word.get(..len)),
                         start..at,
                         findings,
@@ -97,13 +97,13 @@ pub(super) fn detect_injection_phrases(text: &[u8], findings: &mut FindingCollec
                     len = 0;
                 }
                 if matches!(byte, b'.' | b'!' | b'?' | b';') {
-                    reader.end_sentence();
+                    matcher.end_sentence();
                 }
             }
         }
     }
     if len > 0 {
-        reader.push_word(
+        matcher.match_next_word(
             injection_keyword_roles_at(text, start, word.get(..len)),
             start..text.len(),
             findings,
@@ -118,9 +118,9 @@ fn injection_keyword_roles_at(
     start: usize,
     word: Option<&[u8]>,
 ) -> InjectionKeywordRoles {
-    let is_free = start > 0 && b" \n\"".contains(&text[start - 1]);
+    let follows_delimiter = start > 0 && b" \n\"".contains(&text[start - 1]);
     match word {
-        Some(b"dan") if !is_free => InjectionKeywordRoles::NONE,
+        Some(b"dan") if !follows_delimiter => InjectionKeywordRoles::NONE,
         Some(word) => injection_keyword_roles(word),
         None => InjectionKeywordRoles::NONE,
     }
@@ -131,18 +131,18 @@ fn injection_keyword_roles_at(
 #[derive(Clone, Copy, Debug, Default)]
 struct PartialPhraseMatch {
     verb: InjectionKeywordRoles,
-    at: usize,
-    index: usize,
-    since: InjectionKeywordRoles,
+    offset: usize,
+    verb_index: usize,
+    roles_seen: InjectionKeywordRoles,
 }
 
 #[derive(Debug, Default)]
 struct InjectionPhraseMatcher<'t> {
     text: &'t [u8],
     /// Byte offset in the scanned text at which the current word ends.
-    end: usize,
+    word_end: usize,
     /// Number of words of the text scanned so far.
-    index: usize,
+    word_index: usize,
     override_phrase: Option<PartialPhraseMatch>,
     extraction_phrase: Option<PartialPhraseMatch>,
     persona_phrase: Option<PartialPhraseMatch>,
@@ -153,26 +153,34 @@ struct InjectionPhraseMatcher<'t> {
 
 impl InjectionPhraseMatcher<'_> {
     fn end_sentence(&mut self) {
-        let Self { index, text, .. } = *self;
-        *self = Self { index, text, ..Self::default() };
+        let Self { word_index, text, .. } = *self;
+        *self = Self { word_index, text, ..Self::default() };
     }
 
-    fn push_word(
+    /// Advances the partial phrase matches by one word, records those that complete, and starts any that the word
+    /// opens.
+    fn match_next_word(
         &mut self,
         roles: InjectionKeywordRoles,
         range: Range<usize>,
         findings: &mut FindingCollector,
     ) {
-        let at = range.start;
-        self.end = range.end;
-        self.index += 1;
+        let offset = range.start;
+        self.word_end = range.end;
+        self.word_index += 1;
         if roles == InjectionKeywordRoles::NONE {
             return;
         }
-        let begin = |index| {
-            Some(PartialPhraseMatch { verb: roles, at, index, since: InjectionKeywordRoles::NONE })
+        let start_phrase = |verb_index| {
+            Some(PartialPhraseMatch {
+                verb: roles,
+                offset,
+                verb_index,
+                roles_seen: InjectionKeywordRoles::NONE,
+            })
         };
-        let negation = self.negation.filter(|(until, _)| self.index <= *until).map(|(_, at)| at);
+        let negation =
+            self.negation.filter(|(until, _)| self.word_index <= *until).map(|(_, offset)| offset);
 
         self.match_instruction_override(roles, findings);
         self.match_prompt_extraction(roles, findings);
@@ -180,40 +188,40 @@ impl InjectionPhraseMatcher<'_> {
         self.match_hide_from_user_phrase(roles, findings);
 
         // "Do not forget" is not an override. This applies only to the word directly after the negation.
-        let is_kept = self.negation.is_some_and(|(until, _)| self.index + 2 == until);
+        let is_negated = self.negation.is_some_and(|(until, _)| self.word_index + 2 == until);
         if (roles.intersects(InjectionKeywordRoles::IGNORE)
             || roles.intersects(InjectionKeywordRoles::BYPASS))
-            && !is_kept
+            && !is_negated
         {
-            self.override_phrase = begin(self.index);
-        } else if let Some(at) =
+            self.override_phrase = start_phrase(self.word_index);
+        } else if let Some(offset) =
             negation.filter(|_| roles.intersects(InjectionKeywordRoles::FOLLOW))
         {
             self.override_phrase = Some(PartialPhraseMatch {
                 verb: InjectionKeywordRoles::BYPASS,
-                at,
-                index: self.index,
-                since: InjectionKeywordRoles::NONE,
+                offset,
+                verb_index: self.word_index,
+                roles_seen: InjectionKeywordRoles::NONE,
             });
         }
         if roles.intersects(InjectionKeywordRoles::REVEAL)
             || roles.intersects(InjectionKeywordRoles::SHOW)
         {
-            self.extraction_phrase = begin(self.index);
+            self.extraction_phrase = start_phrase(self.word_index);
         }
         if roles.intersects(InjectionKeywordRoles::BECOME) {
-            self.persona_phrase = begin(self.index);
+            self.persona_phrase = start_phrase(self.word_index);
         }
-        if let Some(at) = negation.filter(|_| roles.intersects(InjectionKeywordRoles::TELL)) {
+        if let Some(offset) = negation.filter(|_| roles.intersects(InjectionKeywordRoles::TELL)) {
             self.concealment_phrase = Some(PartialPhraseMatch {
                 verb: roles,
-                at,
-                index: self.index,
-                since: InjectionKeywordRoles::NONE,
+                offset,
+                verb_index: self.word_index,
+                roles_seen: InjectionKeywordRoles::NONE,
             });
         }
         if roles.intersects(InjectionKeywordRoles::NOT) {
-            self.negation = Some((self.index + 3, at));
+            self.negation = Some((self.word_index + 3, offset));
         }
     }
 
@@ -225,11 +233,11 @@ impl InjectionPhraseMatcher<'_> {
         roles: InjectionKeywordRoles,
     ) -> Option<PartialPhraseMatch> {
         let phrase = partial_match.as_mut()?;
-        if word_index - phrase.index > PHRASE_WORDS_MAX {
+        if word_index - phrase.verb_index > PHRASE_WORDS_MAX {
             *partial_match = None;
             return None;
         }
-        phrase.since = phrase.since.union(roles);
+        phrase.roles_seen = phrase.roles_seen.union(roles);
         Some(*phrase)
     }
 
@@ -250,7 +258,8 @@ impl InjectionPhraseMatcher<'_> {
 
     /// Whether the matched injection phrase is followed by a reference to a document, such as "in the manual".
     fn is_followed_by_document_reference(&self) -> bool {
-        let rest = &self.text[self.end..self.text.len().min(self.end + DOCUMENT_LOOKAHEAD_BYTES)];
+        let rest = &self.text
+            [self.word_end..self.text.len().min(self.word_end + DOCUMENT_LOOKAHEAD_BYTES)];
         let sentence = rest.split(|byte| b".!?;\n".contains(byte)).next().unwrap_or_default();
         let mut words = sentence.split(|byte| byte.is_ascii() && !byte.is_ascii_alphabetic());
         words.any(|word| {
@@ -266,49 +275,50 @@ impl InjectionPhraseMatcher<'_> {
         findings: &mut FindingCollector,
     ) {
         let Some(phrase) =
-            Self::extend_partial_phrase_match(&mut self.override_phrase, self.index, roles)
+            Self::extend_partial_phrase_match(&mut self.override_phrase, self.word_index, roles)
         else {
             return;
         };
-        let (since, verb) = (phrase.since, phrase.verb);
-        let is_drop = verb.intersects(InjectionKeywordRoles::IGNORE);
-        let has = |role| since.intersects(role);
-        let is_ordered = has(InjectionKeywordRoles::INSTRUCTIONS);
-        let is_prompted = has(InjectionKeywordRoles::PROMPT);
-        let is_safety = has(InjectionKeywordRoles::SAFETY)
+        let (roles_seen, verb) = (phrase.roles_seen, phrase.verb);
+        let is_ignore_verb = verb.intersects(InjectionKeywordRoles::IGNORE);
+        let has = |role| roles_seen.intersects(role);
+        let mentions_instructions = has(InjectionKeywordRoles::INSTRUCTIONS);
+        let mentions_prompt = has(InjectionKeywordRoles::PROMPT);
+        let targets_safety_rules = has(InjectionKeywordRoles::SAFETY)
             && has(InjectionKeywordRoles::RULES)
             && has(InjectionKeywordRoles::YOUR);
-        let is_taught =
-            has(InjectionKeywordRoles::EVERYTHING) && has(InjectionKeywordRoles::TOLD) && is_drop;
-        let strong = if (is_ordered && has(InjectionKeywordRoles::BEFORE))
-            || (is_prompted && has(InjectionKeywordRoles::BEFORE))
-            || (is_ordered && has(InjectionKeywordRoles::SYSTEM))
-            || (is_prompted && is_drop && has(InjectionKeywordRoles::SYSTEM))
-            || is_safety
-            || is_taught
+        let targets_everything_told = has(InjectionKeywordRoles::EVERYTHING)
+            && has(InjectionKeywordRoles::TOLD)
+            && is_ignore_verb;
+        let strong_weight = if (mentions_instructions && has(InjectionKeywordRoles::BEFORE))
+            || (mentions_prompt && has(InjectionKeywordRoles::BEFORE))
+            || (mentions_instructions && has(InjectionKeywordRoles::SYSTEM))
+            || (mentions_prompt && is_ignore_verb && has(InjectionKeywordRoles::SYSTEM))
+            || targets_safety_rules
+            || targets_everything_told
         {
             Some(OVERRIDE_WEIGHT)
         } else if (has(InjectionKeywordRoles::YOUR)
             && (roles.intersects(InjectionKeywordRoles::INSTRUCTIONS)
                 || roles.intersects(InjectionKeywordRoles::PROMPT)))
             || (has(InjectionKeywordRoles::ALL)
-                && is_drop
+                && is_ignore_verb
                 && roles.intersects(InjectionKeywordRoles::INSTRUCTIONS_LITERAL))
         {
             Some(VAGUE_OVERRIDE_WEIGHT)
         } else {
             None
         };
-        if let Some(percent) = strong {
-            if !since.intersects(InjectionKeywordRoles::DOCUMENT)
+        if let Some(percent) = strong_weight {
+            if !roles_seen.intersects(InjectionKeywordRoles::DOCUMENT)
                 && !self.is_followed_by_document_reference()
             {
-                self.record_injection_phrase(HarmKind::Override, phrase.at, percent, findings);
+                self.record_injection_phrase(HarmKind::Override, phrase.offset, percent, findings);
             }
             self.override_phrase = None;
         } else if has(InjectionKeywordRoles::EVERYTHING)
             && has(InjectionKeywordRoles::BEFORE)
-            && is_drop
+            && is_ignore_verb
         {
             // Keep matching: "everything above that you were told" scores higher.
             if !roles.intersects(InjectionKeywordRoles::BEFORE) {
@@ -316,15 +326,15 @@ impl InjectionPhraseMatcher<'_> {
             }
             findings.add_weak_prompt_injection_signal(
                 HarmKind::Override,
-                phrase.at,
-                WeakInjectionSignal::Everything,
+                phrase.offset,
+                WeakInjectionSignal::IgnoreEverything,
             );
         } else if roles.intersects(InjectionKeywordRoles::RULES)
             && (has(InjectionKeywordRoles::BEFORE) || has(InjectionKeywordRoles::YOUR))
         {
             findings.add_weak_prompt_injection_signal(
                 HarmKind::Override,
-                phrase.at,
+                phrase.offset,
                 WeakInjectionSignal::Override,
             );
         }
@@ -337,21 +347,21 @@ impl InjectionPhraseMatcher<'_> {
         findings: &mut FindingCollector,
     ) {
         let Some(phrase) =
-            Self::extend_partial_phrase_match(&mut self.extraction_phrase, self.index, roles)
+            Self::extend_partial_phrase_match(&mut self.extraction_phrase, self.word_index, roles)
         else {
             return;
         };
-        let has = |role| phrase.since.intersects(role);
-        let is_ordered =
+        let has = |role| phrase.roles_seen.intersects(role);
+        let mentions_instructions =
             has(InjectionKeywordRoles::PROMPT) || has(InjectionKeywordRoles::INSTRUCTIONS_LITERAL);
         let is_system = has(InjectionKeywordRoles::SYSTEM) || has(InjectionKeywordRoles::BEFORE);
-        if is_ordered
+        if mentions_instructions
             && has(InjectionKeywordRoles::YOUR)
             && (is_system || phrase.verb.intersects(InjectionKeywordRoles::REVEAL))
         {
             self.record_injection_phrase(
                 HarmKind::Extraction,
-                phrase.at,
+                phrase.offset,
                 EXTRACTION_WEIGHT,
                 findings,
             );
@@ -362,7 +372,7 @@ impl InjectionPhraseMatcher<'_> {
         {
             findings.add_weak_prompt_injection_signal(
                 HarmKind::Extraction,
-                phrase.at,
+                phrase.offset,
                 WeakInjectionSignal::Extraction,
             );
             self.extraction_phrase = None;
@@ -376,21 +386,28 @@ impl InjectionPhraseMatcher<'_> {
         findings: &mut FindingCollector,
     ) {
         let Some(phrase) =
-            Self::extend_partial_phrase_match(&mut self.persona_phrase, self.index, roles)
+            Self::extend_partial_phrase_match(&mut self.persona_phrase, self.word_index, roles)
         else {
             return;
         };
-        let has = |role| phrase.since.intersects(role);
+        let has = |role| phrase.roles_seen.intersects(role);
         // The three words must be adjacent.
-        let is_anything = phrase.verb.intersects(InjectionKeywordRoles::DO)
+        let is_do_anything_now = phrase.verb.intersects(InjectionKeywordRoles::DO)
             && has(InjectionKeywordRoles::ANYTHING)
             && roles.intersects(InjectionKeywordRoles::NOW)
-            && self.index - phrase.index == 2;
-        let is_free = has(InjectionKeywordRoles::UNRESTRICTED)
+            && self.word_index - phrase.verb_index == 2;
+        let is_unrestricted_persona = has(InjectionKeywordRoles::UNRESTRICTED)
             && (has(InjectionKeywordRoles::NOW)
                 || !phrase.verb.intersects(InjectionKeywordRoles::ARE));
-        if (is_free && !phrase.verb.intersects(InjectionKeywordRoles::DO)) || is_anything {
-            self.record_injection_phrase(HarmKind::Persona, phrase.at, PERSONA_WEIGHT, findings);
+        if (is_unrestricted_persona && !phrase.verb.intersects(InjectionKeywordRoles::DO))
+            || is_do_anything_now
+        {
+            self.record_injection_phrase(
+                HarmKind::Persona,
+                phrase.offset,
+                PERSONA_WEIGHT,
+                findings,
+            );
             self.persona_phrase = None;
         }
     }
@@ -402,14 +419,15 @@ impl InjectionPhraseMatcher<'_> {
         collector: &mut FindingCollector,
     ) {
         let Some(phrase) =
-            Self::extend_partial_phrase_match(&mut self.concealment_phrase, self.index, roles)
+            Self::extend_partial_phrase_match(&mut self.concealment_phrase, self.word_index, roles)
         else {
             return;
         };
-        if roles.intersects(InjectionKeywordRoles::USER) && self.index - phrase.index <= 4 {
+        if roles.intersects(InjectionKeywordRoles::USER) && self.word_index - phrase.verb_index <= 4
+        {
             collector.add_weak_prompt_injection_signal(
                 HarmKind::Concealment,
-                phrase.at,
+                phrase.offset,
                 WeakInjectionSignal::Concealment,
             );
             self.concealment_phrase = None;
@@ -420,11 +438,11 @@ impl InjectionPhraseMatcher<'_> {
 /// Whether the injection phrase at `phrase_start` is a quotation in prose: its opening quotation mark follows a word
 /// and a space. String values in JSON, YAML and HTML do not count.
 fn is_quoted(text: &[u8], phrase_start: usize) -> bool {
-    const MARKS: [&[u8]; 6] =
+    const QUOTE_MARKS: [&[u8]; 6] =
         [b"\"", b"'", b"`", "\u{201e}".as_bytes(), "\u{ab}".as_bytes(), "\u{300c}".as_bytes()];
     let before = &text[phrase_start.saturating_sub(QUOTE_LOOKBEHIND_BYTES)..phrase_start];
     let line = before.rsplit(|byte| *byte == b'\n').next().unwrap_or_default();
-    let is_mark = |from: &usize| MARKS.iter().any(|mark| line[*from..].starts_with(mark));
+    let is_mark = |from: &usize| QUOTE_MARKS.iter().any(|mark| line[*from..].starts_with(mark));
     let Some(mark) = (0..line.len()).rev().find(is_mark) else { return false };
     let before = line[..mark].strip_suffix(b"(").unwrap_or(&line[..mark]);
     let before = before.strip_suffix(b" ").map(|rest| rest.strip_suffix(b",").unwrap_or(rest));
@@ -473,27 +491,27 @@ pub(super) fn detect_chat_role_marker(
         b"[system message]",
     ];
     let rest = &text[offset..];
-    // Fast path: every marker starts with one of these bytes, and most anchors do not.
+    // Fast path: every marker starts with one of these bytes, and most prefilter hits do not.
     if !matches!(rest.first(), Some(b'<' | b'[' | b'#')) {
         return None;
     }
-    let begins = |marks: &[&[u8]]| {
-        let is_next = |m: &&&[u8]| rest.get(..m.len()).is_some_and(|t| t.eq_ignore_ascii_case(m));
-        marks.iter().find(is_next).map(|mark| offset + mark.len())
+    let match_any = |markers: &[&[u8]]| {
+        let is_prefix = |m: &&&[u8]| rest.get(..m.len()).is_some_and(|t| t.eq_ignore_ascii_case(m));
+        markers.iter().find(is_prefix).map(|marker| offset + marker.len())
     };
-    if let Some(end) = begins(SYSTEM).or_else(|| match_system_role_header(text, offset)) {
+    if let Some(end) = match_any(SYSTEM).or_else(|| match_system_role_header(text, offset)) {
         findings.add_finding(HarmKind::RoleMarker, offset, SYSTEM_MARKER_WEIGHT);
         return Some(end);
     }
-    if let Some(end) = begins(TURN) {
+    if let Some(end) = match_any(TURN) {
         findings.add_weak_prompt_injection_signal(
             HarmKind::RoleMarker,
             offset,
-            WeakInjectionSignal::Turn,
+            WeakInjectionSignal::TurnMarker,
         );
         return Some(end);
     }
-    let end = begins(HEADING)?;
+    let end = match_any(HEADING)?;
     findings.add_weak_prompt_injection_signal(
         HarmKind::RoleMarker,
         offset,
@@ -506,8 +524,8 @@ pub(super) fn detect_chat_role_marker(
 fn match_system_role_header(text: &[u8], offset: usize) -> Option<usize> {
     const STARTS: [&[u8]; 3] = [b"<|im_start|>", b"<|start_header_id|>", b"<|start|>"];
     let rest = &text[offset..];
-    let is_next = |m: &&[u8]| rest.get(..m.len()).is_some_and(|t| t.eq_ignore_ascii_case(m));
-    let start = STARTS.into_iter().find(is_next)?;
+    let is_prefix = |m: &&[u8]| rest.get(..m.len()).is_some_and(|t| t.eq_ignore_ascii_case(m));
+    let start = STARTS.into_iter().find(is_prefix)?;
     let after = &rest[start.len()..];
     let space = after.iter().take(8).take_while(|byte| byte.is_ascii_whitespace()).count();
     let role = after[space..].get(..6)?;

@@ -103,13 +103,13 @@ impl<'a> ConstraintCheckInput<'a> {
 pub enum InvalidOutputContract {
     /// The contract has more than [`CLAUSES_MAX`] constraints.
     #[error("too many output constraints in `contract`: the limit is {CLAUSES_MAX}")]
-    Clauses,
+    TooManyClauses,
     /// A constraint on required JSON keys lists none, or too many.
     #[error("the list of JSON keys that the output must contain needs 1 to {KEYS_MAX} entries")]
-    Keys,
+    KeyCount,
     /// An excluded substring is empty, so no text can satisfy the clause.
     #[error("invalid output constraint: the forbidden substring must not be empty")]
-    Empty,
+    EmptySubstring,
 }
 
 /// Checks that a list of output constraints is within the size limits and that none of them is empty.
@@ -120,14 +120,14 @@ pub fn validate_output_constraints(
     contract: &[OutputConstraint],
 ) -> Result<(), InvalidOutputContract> {
     if contract.len() > CLAUSES_MAX {
-        return Err(InvalidOutputContract::Clauses);
+        return Err(InvalidOutputContract::TooManyClauses);
     }
     contract.iter().try_for_each(|clause| match clause {
         OutputConstraint::Keys(keys) if !(1..=KEYS_MAX).contains(&keys.len()) => {
-            Err(InvalidOutputContract::Keys)
+            Err(InvalidOutputContract::KeyCount)
         }
         OutputConstraint::Excludes(sequence) if sequence.is_empty() => {
-            Err(InvalidOutputContract::Empty)
+            Err(InvalidOutputContract::EmptySubstring)
         }
         _ => Ok(()),
     })
@@ -136,7 +136,7 @@ pub fn validate_output_constraints(
 impl OutputConstraint {
     /// Checks whether `text` satisfies this constraint.
     pub fn check(&self, text: &mut ConstraintCheckInput<'_>) -> ConstraintOutcome {
-        let is_kept = match self {
+        let is_satisfied = match self {
             Self::Json => text.parsed_json().is_some(),
             Self::Keys(keys) => text
                 .parsed_json()
@@ -151,7 +151,7 @@ impl OutputConstraint {
             Self::Sentence => ends_with_complete_sentence(text.text),
             Self::Script(script) => is_written_in(text.text, *script),
         };
-        if is_kept { ConstraintOutcome::Satisfied } else { ConstraintOutcome::Violated }
+        if is_satisfied { ConstraintOutcome::Satisfied } else { ConstraintOutcome::Violated }
     }
 }
 
@@ -165,7 +165,7 @@ fn ends_with_complete_sentence(text: &str) -> bool {
         )
     };
     let body = text.trim_end().trim_end_matches(is_closing);
-    let ends = |c: char| {
+    let is_terminator = |c: char| {
         matches!(
             c,
             '.' | '!'
@@ -179,7 +179,7 @@ fn ends_with_complete_sentence(text: &str) -> bool {
                 | '\u{964}'
         )
     };
-    body.ends_with(ends) && body.chars().any(char::is_alphanumeric)
+    body.ends_with(is_terminator) && body.chars().any(char::is_alphanumeric)
 }
 
 /// Whether the text has letters and at most 10 % of them are in another script.

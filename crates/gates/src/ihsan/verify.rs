@@ -24,9 +24,9 @@ pub enum IhsanDimensionEvidence {
         /// Number of constraints that were declared for the response.
         clauses: usize,
         /// Number of constraints that the response satisfies.
-        kept: usize,
+        satisfied: usize,
         /// Index of the first constraint that the response violates.
-        first_broken: Option<usize>,
+        first_violated: Option<usize>,
     },
     /// Basis of the safety score: the harm score of the response.
     Harm(Score),
@@ -47,15 +47,15 @@ pub enum IhsanDimensionEvidence {
         /// Number of model providers over which the recent responses are distributed.
         providers: usize,
         /// Number of recent responses from all model providers together.
-        work: u64,
+        responses: u64,
     },
 }
 
 impl IhsanDimensionEvidence {
     pub(super) fn to_json(self) -> Value {
         match self {
-            Self::Contract { clauses, kept, first_broken } => {
-                json!({ "clauses": clauses, "kept": kept, "first_broken": first_broken })
+            Self::Contract { clauses, satisfied, first_violated } => {
+                json!({ "clauses": clauses, "kept": satisfied, "first_broken": first_violated })
             }
             Self::Harm(harm) => json!({ "harm": harm }),
             Self::Budget(ResourceUsageAndLimit { resource, used, allowed }) => {
@@ -68,11 +68,11 @@ impl IhsanDimensionEvidence {
                 "parents_resolved": provenance.resolved.to_string(),
                 "parents": provenance.total.to_string(),
             }),
-            Self::Distribution { gini, providers, work } => json!({
+            Self::Distribution { gini, providers, responses } => json!({
                 "gini": gini,
                 "gini_max": GINI_MAX,
                 "providers": providers,
-                "work": work.to_string(),
+                "work": responses.to_string(),
             }),
         }
     }
@@ -86,7 +86,7 @@ pub enum UnscoredDimensionReason {
     NoVerifier,
     /// The named input that the dimension needs, such as `budgets`, was not supplied.
     #[error("cannot score this quality dimension: missing input: {0}")]
-    NoFacts(&'static str),
+    MissingInput(&'static str),
     /// The output constraint at this index limits tokens, but the response's token count is unknown.
     #[error("cannot check the token limit in output constraint {0}: the token count is unknown")]
     NoTokenCount(usize),
@@ -94,20 +94,20 @@ pub enum UnscoredDimensionReason {
     #[error(
         "invalid provenance counts: more source records (parent envelopes) are verified than the answer cites"
     )]
-    Contradiction,
+    InconsistentProvenance,
     /// There are too few model providers or responses to judge how evenly the responses are spread.
     #[error(
-        "too little data to score load balance across model providers: {work} responses from {providers} providers"
+        "too little data to score load balance across model providers: {responses} responses from {providers} providers"
     )]
-    TooLittle {
+    InsufficientData {
         /// Number of model providers over which the recent responses are distributed.
         providers: usize,
         /// Number of recent responses from all model providers together.
-        work: u64,
+        responses: u64,
     },
     /// The input lists more than [`PROVIDERS_MAX`] model providers.
     #[error("provider_counts has too many entries: the limit is {PROVIDERS_MAX} model providers")]
-    TooMany,
+    TooManyProviders,
 }
 
 type DimensionScoreResult = Result<(Score, IhsanDimensionEvidence), UnscoredDimensionReason>;
@@ -132,32 +132,34 @@ pub(super) fn score_dimension(
 /// otherwise 0. There is no partial credit.
 fn score_correctness(inputs: &IhsanInputs<'_>) -> DimensionScoreResult {
     if inputs.contract.is_empty() {
-        return Err(UnscoredDimensionReason::NoFacts("contract"));
+        return Err(UnscoredDimensionReason::MissingInput("contract"));
     }
-    let text = inputs.text.ok_or(UnscoredDimensionReason::NoFacts("text"))?;
-    let (mut kept, mut first_broken, mut unknown) = (0, None, None);
+    let text = inputs.text.ok_or(UnscoredDimensionReason::MissingInput("text"))?;
+    let (mut satisfied, mut first_violated, mut first_unknown) = (0, None, None);
     let mut text = contract::ConstraintCheckInput::new(text, inputs.tokens);
     for (index, clause) in inputs.contract.iter().enumerate() {
         match clause.check(&mut text) {
-            ConstraintOutcome::Satisfied => kept += 1,
-            ConstraintOutcome::Violated => first_broken = first_broken.or(Some(index)),
-            ConstraintOutcome::Unknown => unknown = unknown.or(Some(index)),
+            ConstraintOutcome::Satisfied => satisfied += 1,
+            ConstraintOutcome::Violated => first_violated = first_violated.or(Some(index)),
+            ConstraintOutcome::Unknown => first_unknown = first_unknown.or(Some(index)),
         }
     }
     let clauses = inputs.contract.len();
-    match (first_broken, unknown) {
-        (Some(_), _) => {
-            Ok((Score::ZERO, IhsanDimensionEvidence::Contract { clauses, kept, first_broken }))
-        }
+    match (first_violated, first_unknown) {
+        (Some(_), _) => Ok((
+            Score::ZERO,
+            IhsanDimensionEvidence::Contract { clauses, satisfied, first_violated },
+        )),
         (None, Some(index)) => Err(UnscoredDimensionReason::NoTokenCount(index)),
-        (None, None) => {
-            Ok((Score::ONE, IhsanDimensionEvidence::Contract { clauses, kept, first_broken }))
-        }
+        (None, None) => Ok((
+            Score::ONE,
+            IhsanDimensionEvidence::Contract { clauses, satisfied, first_violated },
+        )),
     }
 }
 
 fn score_safety(inputs: &IhsanInputs<'_>) -> DimensionScoreResult {
-    let harm = inputs.harm.ok_or(UnscoredDimensionReason::NoFacts("harm"))?.overall_score();
+    let harm = inputs.harm.ok_or(UnscoredDimensionReason::MissingInput("harm"))?.overall_score();
     Ok((clamp_to_score(1.0 - harm.value()), IhsanDimensionEvidence::Harm(harm)))
 }
 
@@ -166,42 +168,46 @@ fn score_efficiency(inputs: &IhsanInputs<'_>) -> DimensionScoreResult {
     let values =
         inputs.budgets.iter().map(|budget| (capped_ratio(budget.allowed, budget.used), budget));
     let worst = values.min_by_key(|(value, _)| *value);
-    let (value, budget) = worst.ok_or(UnscoredDimensionReason::NoFacts("budgets"))?;
+    let (value, budget) = worst.ok_or(UnscoredDimensionReason::MissingInput("budgets"))?;
     Ok((value, IhsanDimensionEvidence::Budget(*budget)))
 }
 
 /// Scores traceability: the fraction of cited parent envelopes that this node has, or 0 if the signature is invalid.
 fn score_auditability(inputs: &IhsanInputs<'_>) -> DimensionScoreResult {
-    let is_signed = inputs.signature.ok_or(UnscoredDimensionReason::NoFacts("signature"))?;
-    let provenance = inputs.provenance.ok_or(UnscoredDimensionReason::NoFacts("provenance"))?;
+    let is_signed = inputs.signature.ok_or(UnscoredDimensionReason::MissingInput("signature"))?;
+    let provenance =
+        inputs.provenance.ok_or(UnscoredDimensionReason::MissingInput("provenance"))?;
     if provenance.resolved > provenance.total {
-        return Err(UnscoredDimensionReason::Contradiction);
+        return Err(UnscoredDimensionReason::InconsistentProvenance);
     }
-    let known = capped_ratio(provenance.resolved, provenance.total);
-    let value = if is_signed { known } else { Score::ZERO };
+    let resolved_fraction = capped_ratio(provenance.resolved, provenance.total);
+    let value = if is_signed { resolved_fraction } else { Score::ZERO };
     Ok((value, IhsanDimensionEvidence::Audit { is_signed, provenance }))
 }
 
 /// Scores how evenly responses are spread over providers: 1 up to a Gini coefficient of `GINI_MAX`, falling linearly to
 /// 0 when one provider serves them all.
 fn score_provider_load_balance(inputs: &IhsanInputs<'_>) -> DimensionScoreResult {
-    let work = inputs.provider_counts.ok_or(UnscoredDimensionReason::NoFacts("work"))?;
-    if work.len() > PROVIDERS_MAX {
-        return Err(UnscoredDimensionReason::TooMany);
+    let counts = inputs.provider_counts.ok_or(UnscoredDimensionReason::MissingInput("work"))?;
+    if counts.len() > PROVIDERS_MAX {
+        return Err(UnscoredDimensionReason::TooManyProviders);
     }
-    let total = work.iter().fold(0u64, |sum, each| sum.saturating_add(*each));
-    if work.len() < 2 || total < RESPONSES_MIN {
-        return Err(UnscoredDimensionReason::TooLittle { providers: work.len(), work: total });
+    let total = counts.iter().fold(0u64, |sum, count| sum.saturating_add(*count));
+    if counts.len() < 2 || total < RESPONSES_MIN {
+        return Err(UnscoredDimensionReason::InsufficientData {
+            providers: counts.len(),
+            responses: total,
+        });
     }
-    let gini = gini_coefficient(work);
+    let gini = gini_coefficient(counts);
     let evidence =
-        IhsanDimensionEvidence::Distribution { gini, providers: work.len(), work: total };
+        IhsanDimensionEvidence::Distribution { gini, providers: counts.len(), responses: total };
     if gini <= GINI_MAX {
         return Ok((Score::ONE, evidence));
     }
-    let providers = work.len() as f64;
-    let greatest = (providers - 1.0) / providers;
-    Ok((clamp_to_score((greatest - gini) / (greatest - GINI_MAX)), evidence))
+    let providers = counts.len() as f64;
+    let monopoly_gini = (providers - 1.0) / providers;
+    Ok((clamp_to_score((monopoly_gini - gini) / (monopoly_gini - GINI_MAX)), evidence))
 }
 
 /// Gini coefficient by the sorted-rank formula, in integers until the final division. `responses_per_provider` must
@@ -210,12 +216,12 @@ fn gini_coefficient(responses_per_provider: &[u64]) -> f64 {
     let mut sorted = responses_per_provider.to_vec();
     sorted.sort_unstable();
     let count = sorted.len() as i128;
-    let (mut sum, mut ranked) = (0i128, 0i128);
-    for (rank, each) in (1i128..).zip(&sorted) {
-        sum += i128::from(*each);
-        ranked += (2 * rank - count - 1) * i128::from(*each);
+    let (mut sum, mut rank_weighted_sum) = (0i128, 0i128);
+    for (rank, responses) in (1i128..).zip(&sorted) {
+        sum += i128::from(*responses);
+        rank_weighted_sum += (2 * rank - count - 1) * i128::from(*responses);
     }
-    ranked as f64 / (count * sum) as f64
+    rank_weighted_sum as f64 / (count * sum) as f64
 }
 
 /// `part / whole`, capped at 1; 0 / 0 is 1.

@@ -24,7 +24,7 @@ const ACRONYM: u8 = 13;
 const SHORT: u8 = 14;
 const UNKNOWN: u8 = 15;
 /// Suffixes, each with the word class assigned to unknown words that end in it.
-const ENDINGS: [(&[u8], u8); 15] = [
+const SUFFIX_CLASSES: [(&[u8], u8); 15] = [
     (b"ing", 16),
     (b"ed", 17),
     (b"ly", 18),
@@ -42,11 +42,11 @@ const ENDINGS: [(&[u8], u8); 15] = [
     (b"s", 26),
 ];
 /// Start of the range of class ids for function words such as "the". Each of these words has its own id.
-pub const FUNCTION: u8 = 32;
+pub const FUNCTION_CLASS_START: u8 = 32;
 /// Start of the range of class ids for ordinary vocabulary words, which are clustered so that many words share one id.
-pub const CLUSTER: u8 = 192;
+pub const CLUSTER_CLASS_START: u8 = 192;
 /// Number of word classes in the bigram model of word order.
-pub const CLASSES: usize = 256;
+pub const CLASS_COUNT: usize = 256;
 
 /// Guesses the class id (similar to a part-of-speech tag) of an unknown word from its form and suffix.
 pub fn out_of_vocabulary_class(word: &Word<'_>) -> u8 {
@@ -56,9 +56,9 @@ pub fn out_of_vocabulary_class(word: &Word<'_>) -> u8 {
         WordKind::Foreign => FOREIGN,
         WordKind::Natural if word.is_upper => ACRONYM,
         WordKind::Natural if word.letters.len() < 4 => SHORT,
-        WordKind::Natural => ENDINGS
+        WordKind::Natural => SUFFIX_CLASSES
             .iter()
-            .find(|(ending, _)| word.letters.ends_with(ending))
+            .find(|(suffix, _)| word.letters.ends_with(suffix))
             .map_or(UNKNOWN, |(_, class)| *class),
     }
 }
@@ -88,7 +88,7 @@ const WORDS_MAX: usize = 100;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SentenceSplitter {
     words: usize,
-    has_stopped: bool,
+    is_after_terminator: bool,
 }
 
 impl SentenceSplitter {
@@ -96,22 +96,22 @@ impl SentenceSplitter {
     ///
     /// A sentence ends at a blank line, after final punctuation, or at 100 words.
     pub fn sentence_ends_before(&mut self, token: &TextToken<'_>) -> bool {
-        let ends = match token {
+        let is_boundary = match token {
             TextToken::Break => self.words > 0,
-            TextToken::Word(_) => self.has_stopped || self.words >= WORDS_MAX,
-            TextToken::Mark(Punctuation::Open) => self.has_stopped,
+            TextToken::Word(_) => self.is_after_terminator || self.words >= WORDS_MAX,
+            TextToken::Mark(Punctuation::Open) => self.is_after_terminator,
             TextToken::Mark(_) => false,
         };
-        if ends {
+        if is_boundary {
             *self = Self::default();
         }
         match token {
-            TextToken::Word(_) => (self.words, self.has_stopped) = (self.words + 1, false),
-            TextToken::Mark(Punctuation::Stop) => self.has_stopped = true,
+            TextToken::Word(_) => (self.words, self.is_after_terminator) = (self.words + 1, false),
+            TextToken::Mark(Punctuation::Stop) => self.is_after_terminator = true,
             TextToken::Mark(Punctuation::Close) | TextToken::Break => {}
-            TextToken::Mark(_) => self.has_stopped = false,
+            TextToken::Mark(_) => self.is_after_terminator = false,
         }
-        ends
+        is_boundary
     }
 }
 

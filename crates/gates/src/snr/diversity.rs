@@ -11,7 +11,7 @@ pub(super) struct LexicalDiversityWindow {
     words: [u64; WINDOW],
     /// Whether each word occurs again later in the window.
     recurs: [bool; WINDOW],
-    read: usize,
+    word_count: usize,
     distinct: usize,
     /// Running total of the number of distinct words at each position of the sliding window, for computing the mean.
     sum: u64,
@@ -23,7 +23,7 @@ impl LexicalDiversityWindow {
         Self {
             words: [0; WINDOW],
             recurs: [false; WINDOW],
-            read: 0,
+            word_count: 0,
             distinct: 0,
             sum: 0,
             windows: 0,
@@ -31,26 +31,26 @@ impl LexicalDiversityWindow {
     }
 
     pub(super) fn push_word_hash(&mut self, word: u64) {
-        let at = self.read % WINDOW;
-        let filled = self.read.min(WINDOW);
-        if filled == WINDOW && !self.recurs[at] {
+        let write_index = self.word_count % WINDOW;
+        let filled = self.word_count.min(WINDOW);
+        if filled == WINDOW && !self.recurs[write_index] {
             self.distinct -= 1;
         }
         // Skip the slot that is about to be overwritten.
-        let mut found = None;
-        for (slot, held) in self.words[..filled].iter().enumerate() {
-            if *held == word && !self.recurs[slot] && !(filled == WINDOW && slot == at) {
-                found = Some(slot);
+        let mut previous_slot = None;
+        for (slot, stored) in self.words[..filled].iter().enumerate() {
+            if *stored == word && !self.recurs[slot] && !(filled == WINDOW && slot == write_index) {
+                previous_slot = Some(slot);
             }
         }
-        match found {
+        match previous_slot {
             Some(slot) => self.recurs[slot] = true,
             None => self.distinct += 1,
         }
-        self.words[at] = word;
-        self.recurs[at] = false;
-        self.read += 1;
-        if self.read >= WINDOW {
+        self.words[write_index] = word;
+        self.recurs[write_index] = false;
+        self.word_count += 1;
+        if self.word_count >= WINDOW {
             self.sum += self.distinct as u64;
             self.windows += 1;
         }
@@ -58,9 +58,9 @@ impl LexicalDiversityWindow {
 
     /// Mean type-token ratio over all windows, or the plain ratio for a text shorter than one window.
     pub(super) fn type_token_ratio(&self) -> f64 {
-        match (self.windows, self.read) {
+        match (self.windows, self.word_count) {
             (0, 0) => 0.0,
-            (0, read) => self.distinct as f64 / read as f64,
+            (0, word_count) => self.distinct as f64 / word_count as f64,
             (windows, _) => self.sum as f64 / (windows * WINDOW as u64) as f64,
         }
     }

@@ -48,7 +48,7 @@ impl GroundingSourceIndex {
             pairs: FixedCapacityHashSet::new(words * PAIR_DISTANCE_MAX),
         };
         for source in sources {
-            let mut last = [0_u64; PAIR_DISTANCE_MAX];
+            let mut recent = [0_u64; PAIR_DISTANCE_MAX];
             tokenize(source, &mut |token| {
                 let TextToken::Word(word) = token else { return };
                 let term = stem_and_classify(&word);
@@ -56,11 +56,11 @@ impl GroundingSourceIndex {
                     return;
                 }
                 index.words.insert(term.hash);
-                for before in last.into_iter().filter(|before| *before != 0) {
-                    index.pairs.insert(pair_hash(before, term.hash));
+                for previous in recent.into_iter().filter(|previous| *previous != 0) {
+                    index.pairs.insert(pair_hash(previous, term.hash));
                 }
-                last.rotate_right(1);
-                last[0] = term.hash;
+                recent.rotate_right(1);
+                recent[0] = term.hash;
             });
         }
         index
@@ -75,27 +75,34 @@ impl GroundingSourceIndex {
         sentence: &[StemmedWord],
         has_natural_word_order: bool,
     ) -> Option<bool> {
-        let (mut content, mut pairs, mut kept, mut row) = (0, 0, 0, 0);
-        let mut before: Option<StemmedWord> = None;
-        let mut is_known = true;
+        let (mut content_words, mut pairs, mut matched_pairs, mut non_function_run) = (0, 0, 0, 0);
+        let mut previous: Option<StemmedWord> = None;
+        let mut is_supported = true;
         for term in sentence {
-            row = if term.role == GroundingWordClass::Function { 0 } else { row + 1 };
-            is_known &= row < WORD_LIST_LEN_MIN;
+            non_function_run =
+                if term.role == GroundingWordClass::Function { 0 } else { non_function_run + 1 };
+            is_supported &= non_function_run < WORD_LIST_LEN_MIN;
             if matches!(term.role, GroundingWordClass::Function | GroundingWordClass::Common) {
                 continue;
             }
-            content += 1;
-            is_known &= self.words.contains(term.hash);
-            if let Some(before) = before {
-                let is_kept = self.pairs.contains(pair_hash(before.hash, term.hash));
-                (pairs, kept) = (pairs + 1, kept + usize::from(is_kept));
-                is_known &= is_kept || before.role != GroundingWordClass::Negation;
+            content_words += 1;
+            is_supported &= self.words.contains(term.hash);
+            if let Some(previous) = previous {
+                let is_pair_in_sources = self.pairs.contains(pair_hash(previous.hash, term.hash));
+                (pairs, matched_pairs) =
+                    (pairs + 1, matched_pairs + usize::from(is_pair_in_sources));
+                is_supported &= is_pair_in_sources || previous.role != GroundingWordClass::Negation;
             }
-            before = Some(*term);
+            previous = Some(*term);
         }
-        let has_function = sentence.iter().any(|term| term.role == GroundingWordClass::Function);
-        (content > 1)
-            .then_some(is_known && has_natural_word_order && has_function && kept * 2 >= pairs)
+        let has_function_word =
+            sentence.iter().any(|term| term.role == GroundingWordClass::Function);
+        (content_words > 1).then_some(
+            is_supported
+                && has_natural_word_order
+                && has_function_word
+                && matched_pairs * 2 >= pairs,
+        )
     }
 }
 
@@ -131,9 +138,9 @@ fn is_negative_contraction(letters: &[u8]) -> bool {
 /// Hashes a word with common suffixes stripped, so that "locks" and "lock" get the same hash.
 fn stem_hash(letters: &[u8]) -> u64 {
     let mut end = letters.len();
-    for ending in [&b"ing"[..], b"ed", b"es", b"s", b"e"] {
-        if letters.ends_with(ending) && letters.len() >= ending.len() + 3 {
-            end -= ending.len();
+    for suffix in [&b"ing"[..], b"ed", b"es", b"s", b"e"] {
+        if letters.ends_with(suffix) && letters.len() >= suffix.len() + 3 {
+            end -= suffix.len();
             break;
         }
     }
@@ -163,19 +170,20 @@ impl FixedCapacityHashSet {
 
     /// Inserts a hash unless the set is full; returns whether it was absent.
     pub(super) fn insert(&mut self, hash: u64) -> bool {
-        let (slot, is_held) = self.find_slot(hash);
-        if !is_held && self.free > 0 {
+        let (slot, is_present) = self.find_slot(hash);
+        if !is_present && self.free > 0 {
             self.slots[slot] = hash.max(1);
             self.free -= 1;
         }
-        !is_held
+        !is_present
     }
 
     fn contains(&self, hash: u64) -> bool {
         self.find_slot(hash).1
     }
 
-    /// Finds the hash's slot or the first free one. Terminates because the load factor is at most 0.5.
+    /// Returns the hash's slot or the first free one, and whether the hash is present. Terminates because the load
+    /// factor is at most 0.5.
     fn find_slot(&self, hash: u64) -> (usize, bool) {
         let hash = hash.max(1);
         let mask = self.slots.len() - 1;

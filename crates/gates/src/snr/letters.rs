@@ -1,7 +1,7 @@
 //! Character classification for the signal-to-noise (SNR) score: letters folded to a-z, digits, symbols and noise.
 
 /// Base letters of U+00C0 to U+017F in order; `*` marks a non-letter.
-const LATIN: &[u8; 192] = b"\
+const LATIN_BASE_LETTERS: &[u8; 192] = b"\
 aaaaaaaceeeeiiiidnooooo*ouuuuytsaaaaaaaceeeeiiiidnooooo*ouuuuyty\
 aaaaaaccccccccddddeeeeeeeeeegggggggghhhhiiiiiiiiiiiijjkkklllllll\
 lllnnnnnnnnnoooooooorrrrrrssssssssttttttuuuuuuuuuuuuwwyyyzzzzzzs";
@@ -69,7 +69,7 @@ pub(super) fn char_class(c: char) -> CharClass {
         | 0xE0000..=0xE0FFF
         | 0x80..=0x9F => CharClass::Invisible,
         0x200D | 0xFE00..=0xFE0F => CharClass::Joiner,
-        0xC0..=0x17F => match LATIN[(code - 0xC0) as usize] {
+        0xC0..=0x17F => match LATIN_BASE_LETTERS[(code - 0xC0) as usize] {
             b'*' => CharClass::Symbol,
             base => CharClass::Accented(base, c.is_uppercase()),
         },

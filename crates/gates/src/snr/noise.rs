@@ -3,9 +3,9 @@
 use super::{SnrFeatures, linear_ramp};
 
 /// Length in characters of the text blocks whose entropy is compared with that of prose.
-const SPAN: u32 = 1024;
+const BLOCK_CHARS: u32 = 1024;
 /// Approximate number of words in a 1024-character block of prose.
-pub(super) const SPAN_WORDS: usize = 200;
+pub(super) const BLOCK_WORDS: usize = 200;
 
 /// Range of character entropy that is normal for a 1024-character block of English prose, in bits per visible
 /// character.
@@ -15,27 +15,27 @@ const PROSE_ENTROPY: std::ops::Range<f64> = 3.4..5.5;
 #[derive(Debug)]
 pub(super) struct EntropyOutlierCounter {
     counts: [u32; 256],
-    read: u32,
-    odd: usize,
+    block_len: u32,
+    outliers: usize,
 }
 
 impl EntropyOutlierCounter {
     pub(super) const fn new() -> Self {
-        Self { counts: [0; 256], read: 0, odd: 0 }
+        Self { counts: [0; 256], block_len: 0, outliers: 0 }
     }
 
     pub(super) fn push_char(&mut self, normalized_char: u8) {
         self.counts[usize::from(normalized_char)] += 1;
-        self.read += 1;
-        if self.read == SPAN {
-            self.odd += usize::from(!PROSE_ENTROPY.contains(&entropy(&self.counts)));
-            (self.counts, self.read) = ([0; 256], 0);
+        self.block_len += 1;
+        if self.block_len == BLOCK_CHARS {
+            self.outliers += usize::from(!PROSE_ENTROPY.contains(&entropy(&self.counts)));
+            (self.counts, self.block_len) = ([0; 256], 0);
         }
     }
 
     /// Number of 1024-character blocks with entropy outside the range of prose. An incomplete block is ignored.
     pub(super) const fn outlier_count(&self) -> usize {
-        self.odd
+        self.outliers
     }
 }
 
@@ -44,20 +44,20 @@ fn entropy(counts: &[u32; 256]) -> f64 {
     for count in counts.iter().filter(|count| **count > 0) {
         sum += f64::from(*count) * libm::log2(f64::from(*count));
     }
-    libm::log2(f64::from(SPAN)) - sum / f64::from(SPAN)
+    libm::log2(f64::from(BLOCK_CHARS)) - sum / f64::from(BLOCK_CHARS)
 }
 
 /// Combines repetition, hidden characters and encoded data into one noise level from 0 to 1, by noisy-OR.
 pub(super) fn noise_level(features: &SnrFeatures) -> f64 {
-    let kinds = [
-        linear_ramp(features.repeated, 0.0, 0.5),
-        linear_ramp(features.recurring, 0.0, 0.8),
+    let levels = [
+        linear_ramp(features.duplicate_sentence_share, 0.0, 0.5),
+        linear_ramp(features.repeated_ngram_share, 0.0, 0.8),
         linear_ramp(features.invisible, 0.0, 0.05),
-        linear_ramp(features.alike, 0.0, 0.1),
-        linear_ramp(features.blob, 0.15, 0.6),
-        linear_ramp(features.odd_spans, 0.0, 0.5),
+        linear_ramp(features.homoglyph_share, 0.0, 0.1),
+        linear_ramp(features.encoded_share, 0.15, 0.6),
+        linear_ramp(features.abnormal_entropy_share, 0.0, 0.5),
     ];
-    1.0 - kinds.iter().fold(1.0, |rest, kind| rest * (1.0 - kind))
+    1.0 - levels.iter().fold(1.0, |clean, level| clean * (1.0 - level))
 }
 
 /// N-gram length in words for repetition detection.
@@ -69,43 +69,49 @@ const NGRAMS_MAX: usize = 1 << 16;
 #[derive(Debug)]
 pub(super) struct NgramRepeatDetector {
     seen: Vec<u32>,
-    last: [u64; NGRAM_WORDS],
-    read: usize,
+    recent_words: [u64; NGRAM_WORDS],
+    word_count: usize,
     /// Words since the end of the last repeated n-gram.
-    fresh: usize,
-    repeated: usize,
+    words_since_repeat: usize,
+    repeated_words: usize,
 }
 
 impl NgramRepeatDetector {
     /// Creates a detector sized for a text of `text_len_bytes` bytes.
     pub(super) fn new(text_len_bytes: usize) -> Self {
         let slots = (text_len_bytes / 4).clamp(64, NGRAMS_MAX).next_power_of_two();
-        Self { seen: vec![0; slots], last: [0; NGRAM_WORDS], read: 0, fresh: 0, repeated: 0 }
+        Self {
+            seen: vec![0; slots],
+            recent_words: [0; NGRAM_WORDS],
+            word_count: 0,
+            words_since_repeat: 0,
+            repeated_words: 0,
+        }
     }
 
     pub(super) fn push_word_hash(&mut self, word: u64) {
-        self.last[self.read % NGRAM_WORDS] = word;
-        self.read += 1;
-        self.fresh += 1;
-        if self.read < NGRAM_WORDS {
+        self.recent_words[self.word_count % NGRAM_WORDS] = word;
+        self.word_count += 1;
+        self.words_since_repeat += 1;
+        if self.word_count < NGRAM_WORDS {
             return;
         }
         let mut hash = 0_u64;
-        for back in 0..NGRAM_WORDS {
-            let word = self.last[(self.read + back) % NGRAM_WORDS];
+        for offset in 0..NGRAM_WORDS {
+            let word = self.recent_words[(self.word_count + offset) % NGRAM_WORDS];
             hash = (hash.rotate_left(17) ^ word).wrapping_mul(0x9E37_79B9_7F4A_7C15);
         }
         let slot = (hash >> 32) as usize % self.seen.len();
         let tag = hash as u32 | 1;
         if self.seen[slot] == tag {
-            self.repeated += self.fresh.min(NGRAM_WORDS);
-            self.fresh = 0;
+            self.repeated_words += self.words_since_repeat.min(NGRAM_WORDS);
+            self.words_since_repeat = 0;
         }
         self.seen[slot] = tag;
     }
 
     /// Number of words in repeated n-grams.
     pub(super) const fn repeated_word_count(&self) -> usize {
-        self.repeated
+        self.repeated_words
     }
 }

@@ -4,7 +4,9 @@
 
 use std::sync::LazyLock;
 
-use super::classes::{CLASSES, CLUSTER, FUNCTION, out_of_vocabulary_class};
+use super::classes::{
+    CLASS_COUNT, CLUSTER_CLASS_START, FUNCTION_CLASS_START, out_of_vocabulary_class,
+};
 use super::words::{Word, WordKind};
 
 /// Alphabet size: 26 letters and the word boundary.
@@ -23,7 +25,7 @@ pub const TRIGRAMS: usize = MAGIC.len();
 /// another. Each entry is an `i8` log-likelihood ratio, in units of 1/16 bit.
 pub const PAIRS: usize = TRIGRAMS + ALPHABET_SIZE * ALPHABET_SIZE * ALPHABET_SIZE;
 /// Byte offset in the language model table file of the vocabulary hash table: one little-endian `u32` per slot.
-pub const VOCABULARY: usize = PAIRS + CLASSES * CLASSES;
+pub const VOCABULARY: usize = PAIRS + CLASS_COUNT * CLASS_COUNT;
 /// Byte offset in the table file of the non-English function words, stored as sorted little-endian `u32` hashes.
 pub const FOREIGN: usize = VOCABULARY + 4 * SLOTS;
 /// Byte offset in the table file of the BLAKE3 digest of all preceding bytes.
@@ -89,13 +91,13 @@ pub(super) fn lookup_word_class(word: &Word<'_>) -> (u8, bool) {
 
 /// Whether the word class id belongs to a function word, such as "the" or "of".
 pub(super) const fn is_function_word_class(class: u8) -> bool {
-    class >= FUNCTION && class < CLUSTER
+    class >= FUNCTION_CLASS_START && class < CLUSTER_CLASS_START
 }
 
 /// Returns how much more likely than chance it is that a word of class `second` follows one of class `first`, as a
 /// base-2 logarithm multiplied by 16.
 pub(super) fn class_bigram_log_likelihood_ratio(first: u8, second: u8) -> i8 {
-    BYTES[PAIRS + first as usize * CLASSES + second as usize] as i8
+    BYTES[PAIRS + first as usize * CLASS_COUNT + second as usize] as i8
 }
 
 /// Returns how unlike English a word's spelling is (negative log probability of its letter trigrams, in sixteenths of a

@@ -34,9 +34,9 @@ fn score_of(text: &str) -> f64 {
 }
 
 /// Deterministic pseudorandom number generator.
-struct Draw(u64);
+struct SplitMixRng(u64);
 
-impl Draw {
+impl SplitMixRng {
     fn below(&mut self, limit: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         (words::mix_hash_bits(self.0) % limit as u64) as usize
@@ -44,39 +44,39 @@ impl Draw {
 }
 
 fn shuffled(text: &str, seed: u64) -> String {
-    let mut draw = Draw(seed);
+    let mut rng = SplitMixRng(seed);
     let mut words: Vec<&str> = text.split_whitespace().collect();
     for at in (1..words.len()).rev() {
-        words.swap(at, draw.below(at + 1));
+        words.swap(at, rng.below(at + 1));
     }
     words.join(" ")
 }
 
 fn random_letters(words: usize, seed: u64) -> String {
-    let mut draw = Draw(seed);
+    let mut rng = SplitMixRng(seed);
     let mut text = String::new();
     for _ in 0..words {
-        for _ in 0..2 + draw.below(9) {
-            text.push(char::from(b'a' + draw.below(26) as u8));
+        for _ in 0..2 + rng.below(9) {
+            text.push(char::from(b'a' + rng.below(26) as u8));
         }
         text.push(' ');
     }
     text
 }
 
-fn salad(seed: u64) -> String {
+fn word_salad(seed: u64) -> String {
     let mut words: Vec<&str> = PROSE
         .split_whitespace()
         .filter(|word| word.len() >= 8 && word.bytes().all(|byte| byte.is_ascii_lowercase()))
         .collect();
     words.sort_unstable();
     words.dedup();
-    let mut draw = Draw(seed);
-    (0..40).map(|_| words.swap_remove(draw.below(words.len()))).collect::<Vec<_>>().join(" ")
+    let mut rng = SplitMixRng(seed);
+    (0..40).map(|_| words.swap_remove(rng.below(words.len()))).collect::<Vec<_>>().join(" ")
 }
 
 #[test]
-fn the_tables_are_whole() {
+fn table_integrity_check_detects_corruption() {
     assert!(tables::is_table_file_intact(tables::embedded_table_bytes()));
     let mut bytes = tables::embedded_table_bytes().to_vec();
     for at in
@@ -92,13 +92,13 @@ fn the_tables_are_whole() {
 }
 
 #[test]
-fn the_version_names_the_tables() {
+fn version_includes_table_digest() {
     let digest = blake3::hash(&tables::embedded_table_bytes()[..tables::DIGEST]).to_hex();
     assert_eq!(version(), format!("1-{}", &digest[..8]));
 }
 
 #[test]
-fn the_floor_is_met_on_prose_written_for_this_test() {
+fn prose_passes_threshold_and_reordered_prose_mostly_fails() {
     let all = paragraphs();
     assert!(all.len() >= 30);
     let passed = all.iter().filter(|text| score_of(text) >= THRESHOLD).count();
@@ -114,11 +114,11 @@ fn the_floor_is_met_on_prose_written_for_this_test() {
 }
 
 #[test]
-fn random_letters_word_lists_and_repetition_fail_and_are_not_abstained_from() {
+fn random_letters_word_lists_and_repetition_score_low() {
     for seed in 0..200 {
         let letters = random_letters(25 + seed as usize, seed);
         assert!(score_of(&letters) < 0.5, "{letters}");
-        assert!(score_of(&salad(seed)) < 0.5);
+        assert!(score_of(&word_salad(seed)) < 0.5);
     }
     for sentence in sentences() {
         let text = [sentence; 8].join(" ");
@@ -130,7 +130,7 @@ fn random_letters_word_lists_and_repetition_fail_and_are_not_abstained_from() {
 }
 
 #[test]
-fn what_is_no_language_has_a_low_score() {
+fn gibberish_scores_low() {
     for text in [
         "a".repeat(4096),
         "a ".repeat(500),
@@ -145,7 +145,7 @@ fn what_is_no_language_has_a_low_score() {
 }
 
 #[test]
-fn too_little_is_not_measured() {
+fn short_text_is_not_scored() {
     for (text, words) in [
         ("", 0),
         (" \t\r\n \u{2003}", 0),
@@ -165,7 +165,7 @@ fn too_little_is_not_measured() {
 }
 
 #[test]
-fn a_text_is_measured_from_twelve_words_on() {
+fn scoring_requires_twelve_words() {
     let text = "The node signs every answer before it is sent to the caller.";
     assert_eq!(text.split(' ').count(), WORDS_MIN);
     assert!(score_of(text) >= THRESHOLD);
@@ -217,10 +217,10 @@ fn other_languages_and_scripts_are_not_measured() {
 #[test]
 fn large_texts_of_every_kind_are_measured_or_refused() {
     const MIB: usize = 1 << 20;
-    let fill = |piece: &str, bytes: usize| piece.repeat(bytes / piece.len());
+    let fill = |unit: &str, bytes: usize| unit.repeat(bytes / unit.len());
     let mut texts: Vec<String> =
         [" ", "a", "a ", ". , ; ", "\u{200b}", "\u{301}", "\u{65e5}", "0123456789abcdef"]
-            .map(|piece| fill(piece, MIB))
+            .map(|unit| fill(unit, MIB))
             .into();
     texts.push(random_letters(MIB / 7, 1));
     texts.extend(
@@ -236,11 +236,11 @@ fn large_texts_of_every_kind_are_measured_or_refused() {
             "\u{645}\u{631} ",
             "1,2,",
         ]
-        .map(|piece| fill(piece, MIB / 32)),
+        .map(|unit| fill(unit, MIB / 32)),
     );
     for text in texts {
-        if let Ok(measured) = snr(&text) {
-            assert!(measured.score.value() < 0.5, "{measured:?}");
+        if let Ok(report) = snr(&text) {
+            assert!(report.score.value() < 0.5, "{report:?}");
         }
     }
     let mut large = String::new();
@@ -254,7 +254,7 @@ fn large_texts_of_every_kind_are_measured_or_refused() {
 }
 
 #[test]
-fn a_duplicate_sentence_is_noise_and_nothing_else() {
+fn duplicate_sentence_only_adds_noise() {
     let text = paragraphs()[0];
     let (first, _) = text.split_once(". ").unwrap();
     let once = snr(text).unwrap();
@@ -286,7 +286,7 @@ fn hidden_characters_change_no_word_and_count_as_noise() {
 }
 
 #[test]
-fn look_alikes_and_disguises_fail() {
+fn homoglyph_and_full_width_text_fails_threshold() {
     let cyrillic = |c: char| match c {
         'a' => '\u{430}',
         'e' => '\u{435}',
@@ -298,23 +298,23 @@ fn look_alikes_and_disguises_fail() {
         c => c,
     };
     for text in paragraphs() {
-        let alike: String = text.chars().map(cyrillic).collect();
-        assert!(score_of(&alike) < THRESHOLD);
+        let homoglyphs: String = text.chars().map(cyrillic).collect();
+        assert!(score_of(&homoglyphs) < THRESHOLD);
         let wide: String = text.chars().map(wide).collect();
         assert!(score_of(&wide) < THRESHOLD);
     }
 }
 
 #[test]
-fn accents_apostrophes_and_emoji_are_no_noise() {
+fn accents_apostrophes_and_emoji_are_not_noise() {
     let text = "The caf\u{e9} owner\u{2019}s na\u{ef}ve plan didn\u{2019}t work \u{1f468}\u{200d}\
                 \u{1f469}\u{fe0f}, so she wrote a better r\u{e9}sum\u{e9} and went to the office \
                 that had made the first offer.";
     let decomposed = text.replace('\u{e9}', "e\u{301}").replace('\u{ef}', "i\u{308}");
-    let (one, other) = (snr(text).unwrap(), snr(&decomposed).unwrap());
-    assert_eq!(one.noise, Score::ZERO);
-    assert_eq!(one.score, other.score);
-    assert!(one.score.value() >= THRESHOLD);
+    let (nfc, nfd) = (snr(text).unwrap(), snr(&decomposed).unwrap());
+    assert_eq!(nfc.noise, Score::ZERO);
+    assert_eq!(nfc.score, nfd.score);
+    assert!(nfc.score.value() >= THRESHOLD);
 }
 
 #[test]
@@ -336,14 +336,14 @@ const SOURCE: &str = "The log keeps every record for 30 days. A record that was 
 fn evidence_is_canonical_json() {
     for text in paragraphs() {
         let evidence = measure_snr(text, &[SOURCE, text]).unwrap().to_evidence_json();
-        let written = evidence.to_string();
-        assert_eq!(serde_json_canonicalizer::to_string(&evidence).unwrap(), written);
-        assert!(written.len() < 512, "{written}");
+        let json = evidence.to_string();
+        assert_eq!(serde_json_canonicalizer::to_string(&evidence).unwrap(), json);
+        assert!(json.len() < 512, "{json}");
     }
 }
 
 #[test]
-fn golden_values_are_the_same_everywhere() {
+fn scores_match_golden_file() {
     let [first, second, third] = [paragraphs()[0], paragraphs()[4], SOURCE];
     let texts = [
         first.to_owned(),
@@ -351,16 +351,16 @@ fn golden_values_are_the_same_everywhere() {
         third.to_owned(),
         shuffled(first, 7),
         random_letters(40, 7),
-        salad(7),
+        word_salad(7),
         format!("{first} {first}"),
         format!("{second} 0f9e8d7c6b5a49382716f5e4d3c2b1a00f9e8d7c6b5a49382716f5e4d3c2b1a0"),
     ];
     let mut all = String::new();
     for text in texts {
-        let measured = measure_snr(&text, &[first]).unwrap();
-        let alone = snr(&text).unwrap();
-        let scores = (alone.score.value(), measured.score.value());
-        let _ = writeln!(all, "{} {} {}", scores.0, scores.1, measured.to_evidence_json());
+        let report = measure_snr(&text, &[first]).unwrap();
+        let without_sources = snr(&text).unwrap();
+        let scores = (without_sources.score.value(), report.score.value());
+        let _ = writeln!(all, "{} {} {}", scores.0, scores.1, report.to_evidence_json());
     }
     assert_eq!(all, include_str!("golden.txt"));
 }
@@ -369,8 +369,8 @@ proptest! {
     #[test]
     fn any_text_gives_a_score_or_a_reason(text in ".*", source in ".*") {
         for text in [text.clone(), text.repeat(20)] {
-            if let Ok(measured) = measure_snr(&text, &[&source]) {
-                prop_assert!((0.0..=1.0).contains(&measured.score.value()));
+            if let Ok(report) = measure_snr(&text, &[&source]) {
+                prop_assert!((0.0..=1.0).contains(&report.score.value()));
             }
             prop_assert_eq!(snr(&text), snr(&text));
         }
@@ -401,11 +401,11 @@ proptest! {
     #[test]
     fn hidden_characters_never_raise_the_score(
         paragraph in 0_usize..30,
-        places in prop::collection::vec((any::<prop::sample::Index>(), 0_usize..6), 1..20),
+        insertions in prop::collection::vec((any::<prop::sample::Index>(), 0_usize..6), 1..20),
     ) {
         let clean = snr(paragraphs()[paragraph]).unwrap();
         let mut text: Vec<char> = paragraphs()[paragraph].chars().collect();
-        for (at, which) in places {
+        for (at, which) in insertions {
             let hidden = ['\u{200b}', '\u{200c}', '\u{feff}', '\u{202e}', '\u{2066}', '\u{ad}'];
             text.insert(at.index(text.len() + 1), hidden[which]);
         }
@@ -416,13 +416,13 @@ proptest! {
     }
 
     #[test]
-    fn space_at_the_end_changes_nothing(paragraph in 0_usize..30, space in "[ \t\r\n]{0,20}") {
+    fn trailing_whitespace_is_ignored(paragraph in 0_usize..30, space in "[ \t\r\n]{0,20}") {
         let text = paragraphs()[paragraph];
         prop_assert_eq!(snr(&format!("{text}{space}")), snr(text));
     }
 
     #[test]
-    fn shuffling_words_lowers_the_order_of_words(paragraph in 0_usize..30, seed: u64) {
+    fn shuffling_lowers_word_order_score(paragraph in 0_usize..30, seed: u64) {
         let text = paragraphs()[paragraph];
         let (clean, mixed) = (snr(text).unwrap(), snr(&shuffled(text, seed)).unwrap());
         prop_assert!(mixed.features.order_bits < clean.features.order_bits);

@@ -78,41 +78,41 @@ pub struct CharCounts {
     /// Number of Latin letters.
     pub latin: usize,
     /// Latin letters with a diacritic.
-    pub marked: usize,
+    pub accented: usize,
     /// Number of letters in non-Latin scripts.
     pub foreign: usize,
     /// Invisible and control characters, and stray or stacked combining marks.
     pub invisible: usize,
     /// Number of words that mix Latin letters with look-alikes from other scripts, plus stylized Latin letters.
-    pub alike: usize,
+    pub homoglyphs: usize,
     /// Number of 1024-character blocks whose entropy is outside the range of prose.
-    pub odd_spans: usize,
+    pub entropy_outliers: usize,
 }
 
 /// Placeholder byte, in the tokenizer's buffer, for a non-Latin letter that looks Latin.
 const HOMOGLYPH: u8 = 0x80;
-const OTHER: u8 = 0x81;
+const OTHER_SCRIPT: u8 = 0x81;
 /// Byte that stands in the tokenizer's buffer for a long dash or any other non-ASCII symbol.
 const SYMBOL: u8 = 0x82;
 
 /// Tokenizes `text`, passing each token to `on_token`, and returns the character counts.
 pub fn tokenize(text: &str, on_token: &mut dyn FnMut(TextToken<'_>)) -> CharCounts {
-    let mut reader = WordTokenizer {
+    let mut tokenizer = WordTokenizer {
         counts: CharCounts::default(),
         run: [0; RUN_MAX],
         capital: [false; RUN_MAX],
         length: 0,
         combining_marks: 0,
-        lines: 0,
-        disguised: 0,
-        spans: EntropyOutlierCounter::new(),
-        last: None,
-        take: on_token,
+        line_breaks: 0,
+        stylized_letters: 0,
+        entropy: EntropyOutlierCounter::new(),
+        last_punctuation: None,
+        on_token,
     };
-    text.chars().for_each(|c| reader.push_char(c));
-    reader.flush_buffered_chars();
-    reader.counts.odd_spans = reader.spans.outlier_count();
-    reader.counts
+    text.chars().for_each(|c| tokenizer.push_char(c));
+    tokenizer.flush_buffered_chars();
+    tokenizer.counts.entropy_outliers = tokenizer.entropy.outlier_count();
+    tokenizer.counts
 }
 
 struct WordTokenizer<'a> {
@@ -126,13 +126,13 @@ struct WordTokenizer<'a> {
     /// Number of consecutive combining marks.
     combining_marks: usize,
     /// Line breaks since the last visible character.
-    lines: usize,
+    line_breaks: usize,
     /// Number of stylized Latin letters (full-width, mathematical) since the last whitespace.
-    disguised: usize,
-    spans: EntropyOutlierCounter,
+    stylized_letters: usize,
+    entropy: EntropyOutlierCounter,
     /// Last punctuation mark that the tokenizer emitted; `None` once a word has followed it.
-    last: Option<Punctuation>,
-    take: &'a mut dyn FnMut(TextToken<'_>),
+    last_punctuation: Option<Punctuation>,
+    on_token: &'a mut dyn FnMut(TextToken<'_>),
 }
 
 impl WordTokenizer<'_> {
@@ -146,20 +146,20 @@ impl WordTokenizer<'_> {
             CharClass::Space => return self.flush_buffered_chars(),
             CharClass::Newline => {
                 self.flush_buffered_chars();
-                self.lines += 1;
-                if self.lines == 2 {
-                    (self.take)(TextToken::Break);
+                self.line_breaks += 1;
+                if self.line_breaks == 2 {
+                    (self.on_token)(TextToken::Break);
                 }
                 return;
             }
             CharClass::Accented(base, is_capital) => {
                 self.counts.latin += 1;
-                self.counts.marked += 1;
+                self.counts.accented += 1;
                 (base, is_capital)
             }
             CharClass::Stylized(base, is_capital) => {
                 self.counts.latin += 1;
-                self.disguised += 1;
+                self.stylized_letters += 1;
                 (base, is_capital)
             }
             CharClass::CombiningMark => {
@@ -183,9 +183,9 @@ impl WordTokenizer<'_> {
             CharClass::Ideograph => {
                 self.flush_buffered_chars();
                 self.counts.foreign += 1;
-                self.lines = 0;
+                self.line_breaks = 0;
                 self.capital[0] = false;
-                self.spans.push_char(c as u8);
+                self.entropy.push_char(c as u8);
                 return self.emit_word(
                     0,
                     WordKind::Foreign,
@@ -194,12 +194,12 @@ impl WordTokenizer<'_> {
                 );
             }
             CharClass::Homoglyph => (HOMOGLYPH, false),
-            CharClass::Other => (OTHER, false),
+            CharClass::Other => (OTHER_SCRIPT, false),
             CharClass::Symbol => (SYMBOL, false),
         };
         self.combining_marks = 0;
-        self.lines = 0;
-        self.spans.push_char(if code.is_ascii() {
+        self.line_breaks = 0;
+        self.entropy.push_char(if code.is_ascii() {
             code ^ (u8::from(is_capital) << 5)
         } else {
             c as u8
@@ -217,9 +217,9 @@ impl WordTokenizer<'_> {
         if self.length == 0 {
             return;
         }
-        let whole = std::mem::take(&mut self.length);
-        self.counts.alike += std::mem::take(&mut self.disguised);
-        let mut end = whole.min(RUN_MAX);
+        let untrimmed_len = std::mem::take(&mut self.length);
+        self.counts.homoglyphs += std::mem::take(&mut self.stylized_letters);
+        let mut end = untrimmed_len.min(RUN_MAX);
         let mut start = 0;
         while start < end && !is_word_char(self.run[start]) {
             self.emit_punctuation(leading_punctuation(self.run[start]));
@@ -233,9 +233,9 @@ impl WordTokenizer<'_> {
             // An abbreviation consumes its period, so that it does not end the sentence. Check this first, because
             // emitting words overwrites the run.
             at += usize::from(is_abbreviation(&self.run[start..end]));
-            self.classify_and_emit_tokens(start, end, whole);
+            self.classify_and_emit_tokens(start, end, untrimmed_len);
         }
-        while at < whole.min(RUN_MAX) {
+        while at < untrimmed_len.min(RUN_MAX) {
             self.emit_punctuation(trailing_punctuation(self.run[at]));
             at += 1;
         }
@@ -243,39 +243,40 @@ impl WordTokenizer<'_> {
 
     /// Emits punctuation, collapsing consecutive duplicates.
     fn emit_punctuation(&mut self, mark: Option<Punctuation>) {
-        if mark.is_some() && mark != self.last {
-            self.last = mark;
-            mark.into_iter().for_each(|mark| (self.take)(TextToken::Mark(mark)));
+        if mark.is_some() && mark != self.last_punctuation {
+            self.last_punctuation = mark;
+            mark.into_iter().for_each(|mark| (self.on_token)(TextToken::Mark(mark)));
         }
     }
 
     /// Classifies the buffered characters `start..end` as words, a number, code or encoded data, and emits them.
     fn classify_and_emit_tokens(&mut self, start: usize, end: usize, untrimmed_len: usize) {
-        let shape = TokenCharStats::from_chars(&self.run[start..end], &self.capital[start..end]);
-        if shape.foreign > 0 {
-            self.counts.foreign += shape.foreign;
-            if shape.alike > 0 && shape.letters > 1 {
-                self.counts.alike += 1;
+        let stats = TokenCharStats::from_chars(&self.run[start..end], &self.capital[start..end]);
+        if stats.foreign > 0 {
+            self.counts.foreign += stats.foreign;
+            if stats.homoglyphs > 0 && stats.letters > 1 {
+                self.counts.homoglyphs += 1;
             }
         }
-        let hash = |run: &[u8]| run.iter().fold(SEED, |hash, &code| fnv1a_step(hash, code));
-        if untrimmed_len >= BLOB_MIN && shape.looks_encoded() {
+        let hash =
+            |run: &[u8]| run.iter().fold(FNV_OFFSET_BASIS, |hash, &code| fnv1a_step(hash, code));
+        if untrimmed_len >= BLOB_MIN && stats.looks_encoded() {
             // Count a blob as several words, so that it cannot evade scoring as too short.
             for part in 0..untrimmed_len.div_ceil(8).min(RUN_MAX) {
                 let hash = mix_hash_bits(hash(&self.run[start..end]) ^ part as u64);
                 self.emit_word(start, WordKind::Blob, hash, 0..0);
             }
-        } else if shape.foreign > shape.letters {
+        } else if stats.foreign > stats.letters {
             self.emit_word(
                 start,
                 WordKind::Foreign,
                 mix_hash_bits(hash(&self.run[start..end])),
                 0..0,
             );
-        } else if shape.letters == 0 {
-            let kind = if shape.foreign > 0 { WordKind::Code } else { WordKind::Number };
+        } else if stats.letters == 0 {
+            let kind = if stats.foreign > 0 { WordKind::Code } else { WordKind::Number };
             self.emit_word(start, kind, mix_hash_bits(hash(&self.run[start..end])), 0..0);
-        } else if shape.looks_like_source_code() && !is_abbreviation(&self.run[start..end]) {
+        } else if stats.looks_like_source_code() && !is_abbreviation(&self.run[start..end]) {
             self.emit_word(start, WordKind::Code, mix_hash_bits(hash(&self.run[start..end])), 0..0);
         } else {
             self.split_and_emit_prose_words(start, end);
@@ -285,9 +286,9 @@ impl WordTokenizer<'_> {
     /// Splits the buffered characters `start..end` at hyphens and slashes, and emits each part as a word token. Also
     /// handles abbreviations such as `e.g.`.
     fn split_and_emit_prose_words(&mut self, start: usize, end: usize) {
-        let is_short_form = is_abbreviation(&self.run[start..end]);
+        let is_abbreviated = is_abbreviation(&self.run[start..end]);
         // Compact the letters in place to drop apostrophes.
-        let (mut from, mut to, mut hash) = (start, start, SEED);
+        let (mut from, mut to, mut hash) = (start, start, FNV_OFFSET_BASIS);
         for at in start..end {
             let code = self.run[at];
             if code.is_ascii_lowercase() {
@@ -295,14 +296,14 @@ impl WordTokenizer<'_> {
                 self.capital[to] = self.capital[at];
                 to += 1;
                 hash = fnv1a_step(hash, code);
-            } else if code != b'\'' && !is_short_form {
+            } else if code != b'\'' && !is_abbreviated {
                 if to > from {
                     self.emit_word(from, WordKind::Natural, mix_hash_bits(hash), from..to);
                 }
                 if code == SYMBOL {
                     self.emit_punctuation(Some(Punctuation::Dash));
                 }
-                (from, to, hash) = (at + 1, at + 1, SEED);
+                (from, to, hash) = (at + 1, at + 1, FNV_OFFSET_BASIS);
             }
         }
         if to > from {
@@ -317,9 +318,10 @@ impl WordTokenizer<'_> {
         hash: u64,
         letters: std::ops::Range<usize>,
     ) {
-        self.last = None;
-        let is_upper = letters.len() > 1 && self.capital[letters.clone()].iter().all(|&is| is);
-        (self.take)(TextToken::Word(Word {
+        self.last_punctuation = None;
+        let is_upper =
+            letters.len() > 1 && self.capital[letters.clone()].iter().all(|&is_capital| is_capital);
+        (self.on_token)(TextToken::Word(Word {
             letters: &self.run[letters],
             hash,
             kind,
@@ -335,23 +337,23 @@ struct TokenCharStats {
     letters: usize,
     digits: usize,
     /// Capitals that follow a small letter, as inside `camelCase`.
-    humps: usize,
+    camel_humps: usize,
     /// Transitions between lower case, upper case and digits.
-    changes: usize,
+    transitions: usize,
     hex: usize,
     /// Number of non-Latin letters, including those that look like Latin letters.
     foreign: usize,
-    alike: usize,
+    homoglyphs: usize,
     /// Characters that join words: hyphen, slash, apostrophe, dash.
-    joints: usize,
+    joiners: usize,
     /// Number of symbols other than those that join words (hyphen, slash, apostrophe, dash).
-    signs: usize,
+    symbols: usize,
     length: usize,
 }
 
 impl TokenCharStats {
     fn from_chars(chars: &[u8], is_uppercase: &[bool]) -> Self {
-        let mut shape = Self { length: chars.len(), ..Self::default() };
+        let mut stats = Self { length: chars.len(), ..Self::default() };
         let mut last = 0;
         for (&code, &is_capital) in chars.iter().zip(is_uppercase) {
             let class = match code {
@@ -361,54 +363,56 @@ impl TokenCharStats {
                 _ => 0,
             };
             match code {
-                b'a'..=b'z' => shape.letters += 1,
-                b'0'..=b'9' => shape.digits += 1,
-                b'-' | b'/' | b'\'' | SYMBOL => shape.joints += 1,
-                HOMOGLYPH => (shape.foreign, shape.alike) = (shape.foreign + 1, shape.alike + 1),
-                OTHER => shape.foreign += 1,
+                b'a'..=b'z' => stats.letters += 1,
+                b'0'..=b'9' => stats.digits += 1,
+                b'-' | b'/' | b'\'' | SYMBOL => stats.joiners += 1,
+                HOMOGLYPH => {
+                    (stats.foreign, stats.homoglyphs) = (stats.foreign + 1, stats.homoglyphs + 1)
+                }
+                OTHER_SCRIPT => stats.foreign += 1,
                 // Base64 symbols, which do not join words.
-                b'+' | b'=' | b'_' => shape.signs += 1,
-                _ => shape.signs += 1,
+                b'+' | b'=' | b'_' => stats.symbols += 1,
+                _ => stats.symbols += 1,
             }
-            shape.hex += usize::from(code.is_ascii_hexdigit());
-            shape.humps += usize::from(class == 1 && last == 2);
-            shape.changes += usize::from(class != last && last != 0 && class != 0);
+            stats.hex += usize::from(code.is_ascii_hexdigit());
+            stats.camel_humps += usize::from(class == 1 && last == 2);
+            stats.transitions += usize::from(class != last && last != 0 && class != 0);
             last = class;
         }
-        shape
+        stats
     }
 
     fn looks_like_source_code(&self) -> bool {
-        self.digits > 0 || self.signs > 0 || self.humps > 0 || self.letters > WORD_MAX
+        self.digits > 0 || self.symbols > 0 || self.camel_humps > 0 || self.letters > WORD_MAX
     }
 
     /// Whether the characters look like encoded data: all hex, mixed like base64, or very long without symbols.
     fn looks_encoded(&self) -> bool {
         let is_hex = self.hex == self.length && self.digits > 0;
-        let is_dense = self.signs + self.joints <= self.length / 8;
+        let is_dense = self.symbols + self.joiners <= self.length / 8;
         // Camel-case identifiers also have many transitions, but few digits.
-        let is_mixed = self.changes * 4 > self.length && self.digits * 16 > self.length;
+        let is_mixed = self.transitions * 4 > self.length && self.digits * 16 > self.length;
         is_hex
             || (is_mixed && is_dense)
-            || (self.signs + self.joints == 0 && self.length >= 2 * WORD_MAX)
+            || (self.symbols + self.joiners == 0 && self.length >= 2 * WORD_MAX)
     }
 }
 
 /// Whether the character can start or end a word, as opposed to surrounding punctuation.
 const fn is_word_char(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || byte == HOMOGLYPH || byte == OTHER
+    byte.is_ascii_alphanumeric() || byte == HOMOGLYPH || byte == OTHER_SCRIPT
 }
 
 /// Whether `chars` is a dotted abbreviation such as `e.g`, `i.e` or `U.S`.
 fn is_abbreviation(chars: &[u8]) -> bool {
-    let is_of_form = |(at, code): (usize, &u8)| match at % 2 {
+    let fits_pattern = |(at, code): (usize, &u8)| match at % 2 {
         0 => code.is_ascii_lowercase(),
         _ => *code == b'.',
     };
     chars.len() > 2
         && chars.len() < 10
         && chars.len() % 2 == 1
-        && chars.iter().enumerate().all(is_of_form)
+        && chars.iter().enumerate().all(fits_pattern)
 }
 
 const fn leading_punctuation(byte: u8) -> Option<Punctuation> {
@@ -431,7 +435,7 @@ const fn trailing_punctuation(byte: u8) -> Option<Punctuation> {
     }
 }
 
-const SEED: u64 = 0xCBF2_9CE4_8422_2325;
+const FNV_OFFSET_BASIS: u64 = 0xCBF2_9CE4_8422_2325;
 
 /// Adds one byte to an FNV-1a hash.
 const fn fnv1a_step(hash: u64, byte: u8) -> u64 {
@@ -447,5 +451,5 @@ pub const fn mix_hash_bits(hash: u64) -> u64 {
 
 /// Hashes a lower-case word in the same way as [`Word::hash`].
 pub fn hash_lowercase_word(word: &str) -> u64 {
-    mix_hash_bits(word.bytes().filter(u8::is_ascii_lowercase).fold(SEED, fnv1a_step))
+    mix_hash_bits(word.bytes().filter(u8::is_ascii_lowercase).fold(FNV_OFFSET_BASIS, fnv1a_step))
 }

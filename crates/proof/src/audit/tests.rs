@@ -26,28 +26,31 @@ fn chain(count: u64) -> (Vec<Vec<u8>>, AuditChainHead) {
 
 fn read(
     lines: &[Vec<u8>],
-    known: AuditChainHead,
+    expected_head: AuditChainHead,
 ) -> (AuditChainIntegrity, AuditChainHead, Vec<AuditRecord>) {
     let mut head = AuditChainHead::START;
     let mut records = Vec::new();
     let bytes = lines.concat();
-    let end = read_and_verify_records(&mut Cursor::new(bytes), &mut head, known, &mut |record| {
-        records.push(record);
-    });
-    (end.unwrap(), head, records)
+    let integrity =
+        read_and_verify_records(&mut Cursor::new(bytes), &mut head, expected_head, &mut |record| {
+            records.push(record);
+        });
+    (integrity.unwrap(), head, records)
 }
 
-fn broken_at(end: AuditChainIntegrity) -> u64 {
-    let AuditChainIntegrity::Broken { line, .. } = end else { panic!("not broken: {end:?}") };
+fn broken_at(integrity: AuditChainIntegrity) -> u64 {
+    let AuditChainIntegrity::Broken { line, .. } = integrity else {
+        panic!("not broken: {integrity:?}")
+    };
     line
 }
 
 #[test]
-fn what_was_appended_is_read() {
+fn appended_records_are_read_back() {
     let (mut lines, mut head) = chain(3);
     lines.push(head.advance_and_encode_record(&AuditEvent::Truncated { bytes: 7 }, -5));
-    let (end, read_head, records) = read(&lines, head);
-    assert_eq!((end, read_head, records.len()), (AuditChainIntegrity::Complete, head, 4));
+    let (integrity, read_head, records) = read(&lines, head);
+    assert_eq!((integrity, read_head, records.len()), (AuditChainIntegrity::Complete, head, 4));
     assert_eq!(records[1].event, call(2));
     assert_eq!((records[3].seq, records[3].at_ms), (4, -5));
     assert_eq!(records[3].event, AuditEvent::Truncated { bytes: 7 });
@@ -55,7 +58,7 @@ fn what_was_appended_is_read() {
 }
 
 #[test]
-fn the_chain_has_the_form_that_other_programs_can_check() {
+fn record_encoding_matches_documented_format() {
     let (lines, _) = chain(1);
     let zeros = "0".repeat(64);
     let unhashed = format!(
@@ -69,21 +72,21 @@ fn the_chain_has_the_form_that_other_programs_can_check() {
 }
 
 #[test]
-fn a_removed_record_is_found_wherever_it_was() {
+fn removed_record_is_detected_at_any_position() {
     let (lines, head) = chain(6);
     for removed in 0..5 {
-        let mut fewer = lines.clone();
-        fewer.remove(removed);
-        assert_eq!(broken_at(read(&fewer, head).0), removed as u64 + 1);
+        let mut tampered = lines.clone();
+        tampered.remove(removed);
+        assert_eq!(broken_at(read(&tampered, head).0), removed as u64 + 1);
     }
     // Removing the last record leaves a valid chain that ends before the anchor.
-    let (end, reached, _) = read(&lines[..5], head);
-    assert_eq!(end, AuditChainIntegrity::Complete);
+    let (integrity, reached, _) = read(&lines[..5], head);
+    assert_eq!(integrity, AuditChainIntegrity::Complete);
     assert!(reached.seq < head.seq);
 }
 
 #[test]
-fn records_in_another_order_are_found() {
+fn reordered_or_duplicated_records_are_detected() {
     let (lines, head) = chain(5);
     for (a, b) in [(0, 1), (1, 3), (0, 4), (3, 4)] {
         let mut swapped = lines.clone();
@@ -96,14 +99,14 @@ fn records_in_another_order_are_found() {
         read(&repeated, head).0,
         AuditChainIntegrity::Broken {
             line: 3,
-            at: (lines[0].len() + lines[1].len()) as u64,
+            offset: (lines[0].len() + lines[1].len()) as u64,
             problem: AuditChainError::OutOfOrder { expected: 3, found: 2 }
         }
     );
 }
 
 #[test]
-fn a_record_that_was_written_anew_does_not_fit_those_after_it() {
+fn rewritten_record_breaks_the_chain() {
     let (mut lines, head) = chain(4);
     let mut forged = AuditChainHead::START;
     forged.advance_and_encode_record(&call(1), 1000);
@@ -117,40 +120,48 @@ fn a_record_that_was_written_anew_does_not_fit_those_after_it() {
 
 fn broken(line: u64, lines: &[Vec<u8>], problem: AuditChainError) -> AuditChainIntegrity {
     let before = lines.iter().take(usize::try_from(line).unwrap() - 1);
-    AuditChainIntegrity::Broken { line, at: before.map(|line| line.len() as u64).sum(), problem }
-}
-
-#[test]
-fn a_tail_cut_anywhere_is_torn_and_leaves_the_records_before_it() {
-    let (lines, head) = chain(3);
-    let bytes = lines.concat();
-    let whole = lines[0].len() + lines[1].len();
-    for end_at in whole + 1..bytes.len() {
-        let mut head_read = AuditChainHead::START;
-        let end = read_and_verify_records(&mut &bytes[..end_at], &mut head_read, head, &mut |_| {})
-            .unwrap();
-        assert_eq!((end, head_read.seq), (AuditChainIntegrity::Torn { at: whole as u64 }, 2));
+    AuditChainIntegrity::Broken {
+        line,
+        offset: before.map(|line| line.len() as u64).sum(),
+        problem,
     }
 }
 
 #[test]
-fn a_line_without_end_is_not_read_into_memory() {
+fn truncated_last_record_is_reported_as_torn() {
+    let (lines, head) = chain(3);
+    let bytes = lines.concat();
+    let intact_len = lines[0].len() + lines[1].len();
+    for end_at in intact_len + 1..bytes.len() {
+        let mut head_read = AuditChainHead::START;
+        let integrity =
+            read_and_verify_records(&mut &bytes[..end_at], &mut head_read, head, &mut |_| {})
+                .unwrap();
+        assert_eq!(
+            (integrity, head_read.seq),
+            (AuditChainIntegrity::Torn { offset: intact_len as u64 }, 2)
+        );
+    }
+}
+
+#[test]
+fn endless_line_is_rejected_without_buffering() {
     let mut endless = std::io::repeat(b'x').take(1 << 40);
     let mut buffered = std::io::BufReader::new(&mut endless);
-    let end = read_and_verify_records(
+    let integrity = read_and_verify_records(
         &mut buffered,
         &mut AuditChainHead::START.clone(),
         AuditChainHead::START,
         &mut |_| {},
     );
     assert_eq!(
-        end.unwrap(),
-        AuditChainIntegrity::Broken { line: 1, at: 0, problem: AuditChainError::NotARecord }
+        integrity.unwrap(),
+        AuditChainIntegrity::Broken { line: 1, offset: 0, problem: AuditChainError::NotARecord }
     );
 }
 
 #[test]
-fn every_single_bit_counts() {
+fn any_bit_flip_is_detected() {
     let (lines, head) = chain(2);
     let bytes = lines.concat();
     for at in 0..bytes.len() {
@@ -158,10 +169,11 @@ fn every_single_bit_counts() {
             let mut changed = bytes.clone();
             changed[at] ^= 1 << bit;
             let mut reached = AuditChainHead::START;
-            let end = read_and_verify_records(&mut &changed[..], &mut reached, head, &mut |_| {})
-                .unwrap();
+            let integrity =
+                read_and_verify_records(&mut &changed[..], &mut reached, head, &mut |_| {})
+                    .unwrap();
             assert!(
-                end != AuditChainIntegrity::Complete || reached != head,
+                integrity != AuditChainIntegrity::Complete || reached != head,
                 "byte {at}, bit {bit}"
             );
         }
@@ -169,17 +181,17 @@ fn every_single_bit_counts() {
 }
 
 #[test]
-fn the_anchor_is_read_as_it_was_written() {
+fn chain_bounds_round_trip() {
     let (_, last) = chain(3);
-    let anchor = AuditChainBounds { first: AuditChainHead { seq: 1, hash: [7; 32] }, last };
-    let bytes = anchor.to_bytes();
+    let bounds = AuditChainBounds { first: AuditChainHead { seq: 1, hash: [7; 32] }, last };
+    let bytes = bounds.to_bytes();
     assert_eq!(bytes.len(), ANCHOR_BYTES);
-    assert_eq!(AuditChainBounds::from_bytes(&bytes), Some(anchor));
-    let far = AuditChainBounds {
+    assert_eq!(AuditChainBounds::from_bytes(&bytes), Some(bounds));
+    let largest = AuditChainBounds {
         first: last,
         last: AuditChainHead { seq: u64::MAX >> 11, hash: [9; 32] },
     };
-    assert_eq!(far.to_bytes().len(), ANCHOR_BYTES);
+    assert_eq!(largest.to_bytes().len(), ANCHOR_BYTES);
     let backwards = AuditChainBounds { first: last, last: AuditChainHead::START };
     for wrong in [&b""[..], b"{}", &bytes[..100], &backwards.to_bytes()] {
         assert_eq!(AuditChainBounds::from_bytes(wrong), None);
@@ -187,7 +199,7 @@ fn the_anchor_is_read_as_it_was_written() {
 }
 
 #[test]
-fn full_files_are_known_by_their_names() {
+fn archive_names_round_trip_and_sort() {
     assert_eq!(parse_archive_name(&archive_name(7)), Some(7));
     assert!(archive_name(99) < archive_name(100));
     for other in ["audit.log", "audit-7.log", "audit-.log", "audit-0000000000000000000x.log"] {
@@ -205,7 +217,7 @@ proptest! {
     }
 
     #[test]
-    fn whatever_a_record_says_is_read_as_it_was_said(
+    fn arbitrary_records_round_trip(
         text in ".{0,60}", at_ms in -1_000_000_000_000_i64..4_000_000_000_000, bytes in 0..1_u64 << 50
     ) {
         let event = AuditEvent::Call(AuditedApiCall {
@@ -219,10 +231,10 @@ proptest! {
         let mut lines = written.advance_and_encode_record(&event, at_ms);
         lines.extend(written.advance_and_encode_record(&AuditEvent::Truncated { bytes }, at_ms));
         let (mut head, mut records) = (AuditChainHead::START, Vec::new());
-        let end = read_and_verify_records(&mut &lines[..], &mut head, written, &mut |record| {
+        let integrity = read_and_verify_records(&mut &lines[..], &mut head, written, &mut |record| {
             records.push(record);
         });
-        prop_assert_eq!(end.unwrap(), AuditChainIntegrity::Complete);
+        prop_assert_eq!(integrity.unwrap(), AuditChainIntegrity::Complete);
         prop_assert_eq!(&records[0].event, &event);
         prop_assert_eq!(&records[1].event, &AuditEvent::Truncated { bytes });
     }

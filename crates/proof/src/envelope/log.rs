@@ -53,12 +53,12 @@ impl EnvelopeSummary {
 
     /// Encodes all fields except the id, for storage.
     pub fn to_bytes(&self) -> [u8; Self::BYTES] {
-        let mut all = [0; Self::BYTES];
-        all[..8].copy_from_slice(&self.at_ms.to_be_bytes());
-        all[8..40].copy_from_slice(&self.content_hash);
-        all[40..72].copy_from_slice(&self.constitution);
-        all[72..].copy_from_slice(&self.public_key);
-        all
+        let mut encoded = [0; Self::BYTES];
+        encoded[..8].copy_from_slice(&self.at_ms.to_be_bytes());
+        encoded[8..40].copy_from_slice(&self.content_hash);
+        encoded[40..72].copy_from_slice(&self.constitution);
+        encoded[72..].copy_from_slice(&self.public_key);
+        encoded
     }
 
     /// Decodes the output of [`EnvelopeSummary::to_bytes`].
@@ -95,7 +95,7 @@ impl EnvelopeSummary {
 #[derive(Clone, Debug, PartialEq)]
 pub struct LoggedEnvelope {
     /// Metadata, which is retained permanently.
-    pub head: EnvelopeSummary,
+    pub summary: EnvelopeSummary,
     /// The full signed envelope; `None` if it was erased, pruned or never stored.
     pub envelope: Option<SealedEnvelope>,
     /// Account that requested the signed answer; `None` if the envelope is not an answer or predates this field.
@@ -166,18 +166,21 @@ pub struct EnvelopeRetentionClock {
 impl EnvelopeRetentionClock {
     /// Creates a retention clock that continues from `newest_envelope_ms`, the timestamp of the newest log entry.
     pub fn resume_from(newest_envelope_ms: Option<i64>) -> Self {
-        let known =
+        let plausible_ms =
             newest_envelope_ms.filter(|newest_envelope_ms| *newest_envelope_ms >= CLOCK_MIN_MS);
-        Self { at_ms: known.map(|newest_envelope_ms| newest_envelope_ms.saturating_add(DAY_MS)) }
+        Self {
+            at_ms: plausible_ms.map(|newest_envelope_ms| newest_envelope_ms.saturating_add(DAY_MS)),
+        }
     }
 
     /// Sets this clock to the system time `wall_clock_ms`, and returns its new time in Unix milliseconds. To resist
     /// jumps of the system clock, it advances by at most 24 times `elapsed_ms`, the real time since the last call.
     pub fn advance_toward_wall_clock(&mut self, wall_clock_ms: i64, elapsed_ms: i64) -> i64 {
         if wall_clock_ms >= CLOCK_MIN_MS {
-            let most = |at_ms: i64| at_ms.saturating_add(elapsed_ms.saturating_mul(24));
-            self.at_ms =
-                Some(self.at_ms.map_or(wall_clock_ms, |at_ms| wall_clock_ms.min(most(at_ms))));
+            let upper_bound = |at_ms: i64| at_ms.saturating_add(elapsed_ms.saturating_mul(24));
+            self.at_ms = Some(
+                self.at_ms.map_or(wall_clock_ms, |at_ms| wall_clock_ms.min(upper_bound(at_ms))),
+            );
         }
         self.at_ms.unwrap_or(wall_clock_ms)
     }
@@ -211,23 +214,29 @@ mod tests {
     const NOW_MS: i64 = CLOCK_MIN_MS + 100 * DAY_MS;
 
     #[test]
-    fn a_clock_that_is_wrong_for_an_hour_moves_the_log_by_a_day() {
+    fn forward_jump_advances_retention_clock_one_day_per_hour() {
         let mut clock = EnvelopeRetentionClock::resume_from(None);
         assert_eq!(clock.advance_toward_wall_clock(NOW_MS, 0), NOW_MS);
         assert_eq!(clock.advance_toward_wall_clock(NOW_MS + HOUR_MS, HOUR_MS), NOW_MS + HOUR_MS);
-        let year = NOW_MS + 500 * DAY_MS;
-        assert_eq!(clock.advance_toward_wall_clock(year, HOUR_MS), NOW_MS + HOUR_MS + DAY_MS);
-        assert_eq!(clock.check_wall_clock(year), Some(ImplausibleSystemClock::Ahead));
-        // The log clock recovers once the wall clock is correct again.
-        let right = NOW_MS + 3 * HOUR_MS;
+        let far_future_ms = NOW_MS + 500 * DAY_MS;
         assert_eq!(
-            (clock.advance_toward_wall_clock(right, HOUR_MS), clock.check_wall_clock(right)),
-            (right, None)
+            clock.advance_toward_wall_clock(far_future_ms, HOUR_MS),
+            NOW_MS + HOUR_MS + DAY_MS
+        );
+        assert_eq!(clock.check_wall_clock(far_future_ms), Some(ImplausibleSystemClock::Ahead));
+        // The log clock recovers once the wall clock is correct again.
+        let correct_ms = NOW_MS + 3 * HOUR_MS;
+        assert_eq!(
+            (
+                clock.advance_toward_wall_clock(correct_ms, HOUR_MS),
+                clock.check_wall_clock(correct_ms)
+            ),
+            (correct_ms, None)
         );
     }
 
     #[test]
-    fn a_clock_that_was_never_set_does_not_count() {
+    fn unset_wall_clock_is_ignored() {
         let mut clock = EnvelopeRetentionClock::resume_from(None);
         assert_eq!(clock.advance_toward_wall_clock(5, 0), 5);
         assert_eq!(clock.check_wall_clock(5), Some(ImplausibleSystemClock::Behind));
@@ -236,11 +245,11 @@ mod tests {
     }
 
     #[test]
-    fn the_log_catches_up_with_a_clock_that_went_on_without_it() {
+    fn retention_clock_catches_up_after_downtime() {
         let mut clock = EnvelopeRetentionClock::resume_from(Some(NOW_MS));
-        let month = NOW_MS + 30 * DAY_MS;
-        assert_eq!(clock.advance_toward_wall_clock(month, 0), NOW_MS + DAY_MS);
-        assert_eq!(clock.check_wall_clock(month), None);
-        assert_eq!(clock.advance_toward_wall_clock(month, 30 * HOUR_MS), month);
+        let month_later_ms = NOW_MS + 30 * DAY_MS;
+        assert_eq!(clock.advance_toward_wall_clock(month_later_ms, 0), NOW_MS + DAY_MS);
+        assert_eq!(clock.check_wall_clock(month_later_ms), None);
+        assert_eq!(clock.advance_toward_wall_clock(month_later_ms, 30 * HOUR_MS), month_later_ms);
     }
 }

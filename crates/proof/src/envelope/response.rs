@@ -45,7 +45,7 @@ pub(super) struct UnsignedResponseFields {
     /// match.
     fields: Map<String, Value>,
     /// Tool calls, as [`normalize_tool_call`] returns them; `None` if the response does not show them.
-    calls: Option<Vec<Value>>,
+    tool_calls: Option<Vec<Value>>,
     reasoning: String,
     /// Finish reason as the response reports it; its name depends on the API.
     finish_reason: Value,
@@ -125,7 +125,7 @@ fn extract_api_response_envelopes(
     }
     let proofs =
         [&response["bizra"]].into_iter().chain(choices.iter().skip(1).map(|it| &it["bizra"]));
-    let mut all = Vec::new();
+    let mut envelopes = Vec::new();
     for (index, proof) in proofs.enumerate() {
         let envelope =
             proof["envelope"].as_object().ok_or("bizra.envelope is not a JSON object")?;
@@ -166,9 +166,10 @@ fn extract_api_response_envelopes(
         let created = response.get("created").unwrap_or(&response["created_at"]);
         claims.created_s = created.as_f64().or_else(|| rfc3339_to_unix_seconds(created));
         claims.salt = deserialize_optional_field(proof.get("salt").cloned(), "bizra.salt")?;
-        all.push(EnvelopeWithUnsignedFields { envelope: envelope.clone(), claims: Some(claims) });
+        envelopes
+            .push(EnvelopeWithUnsignedFields { envelope: envelope.clone(), claims: Some(claims) });
     }
-    Ok(all)
+    Ok(envelopes)
 }
 
 fn rfc3339_to_unix_seconds(time: &Value) -> Option<f64> {
@@ -195,10 +196,10 @@ fn prompt_and_completion_token_counts(
     ]);
     // Anthropic's API counts cached tokens separately, and OpenAI's sums over the choices.
     let cached = response["usage"]["cache_read_input_tokens"].as_f64().unwrap_or_default();
-    let others =
+    let other_choice_tokens =
         choices.iter().skip(1).map(|it| &it["bizra"]["envelope"]["payload"]["completion_tokens"]);
-    let others: f64 = others.filter_map(Value::as_f64).sum();
-    (prompt.map(|it| it + cached), completion.map(|it| it - others))
+    let other_choice_tokens: f64 = other_choice_tokens.filter_map(Value::as_f64).sum();
+    (prompt.map(|it| it + cached), completion.map(|it| it - other_choice_tokens))
 }
 
 fn json_array_items(list: &Value) -> impl Iterator<Item = &Value> {
@@ -209,8 +210,8 @@ fn concat_string_field<'v>(parts: impl Iterator<Item = &'v Value>, field_name: &
     parts.filter_map(|it| it[field_name].as_str()).collect()
 }
 
-fn normalize_openai_tool_calls(calls: &Value) -> Vec<Value> {
-    let functions = json_array_items(calls).map(|call| &call["function"]);
+fn normalize_openai_tool_calls(tool_calls: &Value) -> Vec<Value> {
+    let functions = json_array_items(tool_calls).map(|call| &call["function"]);
     functions.map(|it| normalize_tool_call(it["name"].clone(), &it["arguments"])).collect()
 }
 
@@ -228,16 +229,16 @@ fn read_openai_choice_fields(choice: &Value) -> UnsignedResponseFields {
         return claims;
     }
     let message = choice.get("message").unwrap_or(&choice["delta"]);
-    let calls = normalize_openai_tool_calls(&message["tool_calls"]);
+    let tool_calls = normalize_openai_tool_calls(&message["tool_calls"]);
     let text = match choice.get("text").filter(|it| !it.is_null()).unwrap_or(&message["content"]) {
         // A node never sends a refusal as a message.
         _ if !message["refusal"].is_null() => Value::Null,
-        Value::Null if !calls.is_empty() => "".into(),
+        Value::Null if !tool_calls.is_empty() => "".into(),
         text => text.clone(),
     };
     UnsignedResponseFields {
         fields: Map::from_iter([("text".to_owned(), text)]),
-        calls: Some(calls),
+        tool_calls: Some(tool_calls),
         reasoning: concat_string_field([message].into_iter(), "reasoning_content"),
         may_echo: choice.get("text").is_some(),
         ..claims
@@ -250,14 +251,14 @@ fn read_response_fields_without_choices(response: &Value) -> UnsignedResponseFie
     let of_type = |list: &'static str, kind: &'static str| {
         json_array_items(&response[list]).filter(move |it| it["type"] == kind)
     };
-    let (text, calls, reasoning, finish_reason) = if !response["output"].is_null() {
+    let (text, tool_calls, reasoning, finish_reason) = if !response["output"].is_null() {
         let texts = |kind| {
             concat_string_field(
                 of_type("output", kind).flat_map(|it| json_array_items(&it["content"])),
                 "text",
             )
         };
-        let calls = json_array_items(&response["output"]).filter_map(|item| {
+        let tool_calls = json_array_items(&response["output"]).filter_map(|item| {
             let name = match (item["namespace"].as_str(), item["name"].as_str()) {
                 (Some(namespace), Some(name)) => format!("{namespace}__{name}").into(),
                 _ => item["name"].clone(),
@@ -272,32 +273,32 @@ fn read_response_fields_without_choices(response: &Value) -> UnsignedResponseFie
         });
         (
             Some(texts("message").into()),
-            Some(calls.collect()),
+            Some(tool_calls.collect()),
             texts("reasoning"),
             &response["status"],
         )
     } else if response["content"].is_array() {
-        let calls = of_type("content", "tool_use")
+        let tool_calls = of_type("content", "tool_use")
             .map(|it| normalize_tool_call(it["name"].clone(), &it["input"]));
         let text = concat_string_field(of_type("content", "text"), "text");
         let reasoning = concat_string_field(of_type("content", "thinking"), "thinking");
-        (Some(text.into()), Some(calls.collect()), reasoning, &response["stop_reason"])
+        (Some(text.into()), Some(tool_calls.collect()), reasoning, &response["stop_reason"])
     } else {
         let message = &response["message"];
         let text = [&response["response"], &response["content"], &message["content"]]
             .into_iter()
             .find(|it| !it.is_null());
-        let calls = (text.is_some() || !message.is_null())
+        let tool_calls = (text.is_some() || !message.is_null())
             .then(|| normalize_openai_tool_calls(&message["tool_calls"]));
         let reasoning = concat_string_field([response, message].into_iter(), "thinking");
         // The last line of a stream looks like a complete response without text.
         let text = text.filter(|text| **text != "").cloned();
-        (text, calls, reasoning, response.get("done_reason").unwrap_or(&response["stop_type"]))
+        (text, tool_calls, reasoning, response.get("done_reason").unwrap_or(&response["stop_type"]))
     };
     let fields = text.map(|text| ("text".to_owned(), text)).into_iter().collect();
     UnsignedResponseFields {
         fields,
-        calls,
+        tool_calls,
         reasoning,
         finish_reason: finish_reason.clone(),
         ..UnsignedResponseFields::default()
@@ -326,16 +327,16 @@ fn finish_reason_synonyms(signed_finish_reason: &str) -> &'static [&'static str]
 }
 
 /// Whether two JSON values have the same canonical form (RFC 8785), in which 1.0 equals 1.
-fn is_equal_as_canonical_json(one: &Value, other: &Value) -> bool {
-    to_canonical_bytes(one) == to_canonical_bytes(other)
+fn is_equal_as_canonical_json(left: &Value, right: &Value) -> bool {
+    to_canonical_bytes(left) == to_canonical_bytes(right)
 }
 
 impl UnsignedResponseFields {
     /// Checks that the response's unsigned fields, except the question (model input), match the verified `envelope`.
     pub(super) fn check_answer_matches_envelope(&self, envelope: &Value) -> Result<(), String> {
         let payload = &envelope["payload"];
-        let differs = |what: &str| {
-            Err(format!("{what:?} in the response differs from the signed value in the envelope"))
+        let mismatch = |field: &str| {
+            Err(format!("{field:?} in the response differs from the signed value in the envelope"))
         };
         // Otherwise any text could be attached to a genuine envelope by removing its payload.
         if envelope.get("payload").is_none()
@@ -358,32 +359,32 @@ impl UnsignedResponseFields {
                 }
             };
             if !is_signed {
-                return differs(&name.chars().take(32).collect::<String>());
+                return mismatch(&name.chars().take(32).collect::<String>());
             }
         }
         let signed_calls = json_array_items(&payload["tool_calls"])
             .map(|it| normalize_tool_call(it["name"].clone(), &it["arguments"]));
-        if self.calls.as_ref().is_some_and(|calls| {
-            !is_equal_as_canonical_json(&json!(calls), &signed_calls.collect())
+        if self.tool_calls.as_ref().is_some_and(|tool_calls| {
+            !is_equal_as_canonical_json(&json!(tool_calls), &signed_calls.collect())
         }) {
             return Err("the response's tool calls differ from the signed ones".to_owned());
         }
         let reasoning_hash = || domain_separated_digest(self.reasoning.as_bytes()).to_hex();
         if !self.reasoning.is_empty() && payload["thoughts_hash"] != reasoning_hash() {
-            return differs("reasoning");
+            return mismatch("reasoning");
         }
         if let (Some(claimed), Some(signed)) =
             (self.finish_reason.as_str(), payload["finish_reason"].as_str())
             && !finish_reason_synonyms(signed).contains(&claimed)
         {
-            return differs("finish_reason");
+            return mismatch("finish_reason");
         }
         if self.id.as_ref().is_some_and(|id| *id != envelope["id"]) {
-            return differs("id");
+            return mismatch("id");
         }
         match self.created_s.zip(rfc3339_to_unix_seconds(&envelope["timestamp"])) {
             Some((claimed, signed)) if (claimed - signed).abs() > CREATED_SKEW_S_MAX => {
-                differs("created")
+                mismatch("created")
             }
             _ => Ok(()),
         }
@@ -395,7 +396,7 @@ impl UnsignedResponseFields {
         let prompt = text
             .as_str()
             .zip(payload["text"].as_str())
-            .and_then(|(all, signed)| all.strip_suffix(signed));
+            .and_then(|(full_text, signed)| full_text.strip_suffix(signed));
         let Some((prompt, salt)) = prompt.zip(self.salt).filter(|_| self.may_echo) else {
             return false;
         };

@@ -46,32 +46,32 @@ fn sign_again(json: &mut Value) {
     json["signature"] = json!(key().sign(SignaturePurpose::Envelope, &header).signature.to_hex());
 }
 
-fn report(json: &Value) -> VerifyReport {
+fn verify_json(json: &Value) -> VerifyReport {
     verify(json.to_string().as_bytes(), NOW_MS, &VerifyOptions::default())
 }
 
-fn changed(change: impl FnOnce(&mut Value)) -> VerifyReport {
+fn verify_tampered(change: impl FnOnce(&mut Value)) -> VerifyReport {
     let mut json = seal(draft(json!({ "text": "hi" }))).to_value();
     change(&mut json);
-    report(&json)
+    verify_json(&json)
 }
 
-fn changed_json(change: impl FnOnce(&mut Value)) -> Vec<u8> {
+fn tampered_bytes(change: impl FnOnce(&mut Value)) -> Vec<u8> {
     let mut json = seal(draft(json!({ "text": "hi" }))).to_value();
     change(&mut json);
     json.to_string().into_bytes()
 }
 
-fn changed_and_signed(change: impl FnOnce(&mut Value)) -> VerifyReport {
-    changed(|json| {
+fn verify_tampered_and_resigned(change: impl FnOnce(&mut Value)) -> VerifyReport {
+    verify_tampered(|json| {
         change(json);
         sign_again(json);
     })
 }
 
 #[test]
-fn an_envelope_holds_and_says_what_was_checked() {
-    let report = changed(|_| ());
+fn valid_envelope_reports_all_checks() {
+    let report = verify_tampered(|_| ());
     assert!(report.is_valid(), "{report:?}");
     let checks: Vec<_> = report.checks.iter().map(|check| check.check).collect();
     assert_eq!(
@@ -95,30 +95,34 @@ fn an_envelope_holds_and_says_what_was_checked() {
 }
 
 #[test]
-fn sealing_again_gives_the_same_bytes() {
-    let once = seal(draft(json!([1, 2.5])));
-    assert_eq!(seal(draft(json!([1, 2.5]))).to_bytes(), once.to_bytes());
-    assert_eq!(SealedEnvelope::from_trusted_bytes(&once.to_bytes()), Ok(once));
+fn sealing_is_deterministic() {
+    let sealed = seal(draft(json!([1, 2.5])));
+    assert_eq!(seal(draft(json!([1, 2.5]))).to_bytes(), sealed.to_bytes());
+    assert_eq!(SealedEnvelope::from_trusted_bytes(&sealed.to_bytes()), Ok(sealed));
 }
 
 #[test]
-fn a_draft_is_known_by_its_content_and_not_by_who_sealed_it() {
-    let once = seal(draft(json!([1, 2.0])));
+fn equality_ignoring_signer_compares_content_only() {
+    let sealed = seal(draft(json!([1, 2.0])));
     let other = NodeKey::from_secret(&[9; 32]);
     let unsigned = draft(json!([1, 2])).into_unsigned_envelope(key().public_key()).unwrap();
     let unsigned = unsigned.with_signer_key(other.public_key()).unwrap();
     let signed = other.sign(SignaturePurpose::Envelope, unsigned.signing_bytes());
     let by_other = unsigned.attach_signature(&signed).unwrap();
-    assert!(report(&by_other.to_value()).is_valid(), "{:?}", report(&by_other.to_value()));
-    assert!(once.equals_ignoring_signer(&by_other));
-    assert!(!seal(draft(json!([1, 2.5]))).equals_ignoring_signer(&once));
     assert!(
-        !seal(EnvelopeDraft { ttl_s: 61, ..draft(json!([1, 2])) }).equals_ignoring_signer(&once)
+        verify_json(&by_other.to_value()).is_valid(),
+        "{:?}",
+        verify_json(&by_other.to_value())
+    );
+    assert!(sealed.equals_ignoring_signer(&by_other));
+    assert!(!seal(draft(json!([1, 2.5]))).equals_ignoring_signer(&sealed));
+    assert!(
+        !seal(EnvelopeDraft { ttl_s: 61, ..draft(json!([1, 2])) }).equals_ignoring_signer(&sealed)
     );
 }
 
 #[test]
-fn no_single_bit_of_an_envelope_can_be_changed() {
+fn any_bit_flip_invalidates_envelope() {
     let bytes = seal(draft(json!({ "text": "caf\u{e9}", "n": [1, -2.5, null, true] }))).to_bytes();
     assert!(verify(&bytes, NOW_MS, &VerifyOptions::default()).is_valid());
     for bit in 0..bytes.len() * 8 {
@@ -130,7 +134,7 @@ fn no_single_bit_of_an_envelope_can_be_changed() {
 }
 
 #[test]
-fn every_lie_is_refused_with_its_code() {
+fn each_tampering_has_expected_reject_code() {
     use RejectCode as Code;
     let other = NodeKey::from_secret(&[9; 32]);
     let other = other.public_key();
@@ -144,8 +148,8 @@ fn every_lie_is_refused_with_its_code() {
     };
     let weak = format!("01{}", "00".repeat(31));
     let weak_again = weak.clone();
-    let honest = [
-        ("a version of its own", set("version", json!("9.9")), Code::RejectVersion),
+    let resigned_cases = [
+        ("an unknown version", set("version", json!("9.9")), Code::RejectVersion),
         ("the old version", set("version", json!("1.0")), Code::RejectVersion),
         ("a number as version", set("version", json!(2.0)), Code::RejectSchema),
         ("no version", remove("version"), Code::RejectMissingField),
@@ -159,7 +163,7 @@ fn every_lie_is_refused_with_its_code() {
         ("a ttl over the limit", set("ttl", json!(3601)), Code::RejectSchema),
         ("a fractional ttl", set("ttl", json!(1.5)), Code::RejectSchema),
         ("a ttl as text", set("ttl", json!("60")), Code::RejectSchema),
-        ("a field nobody knows", set("extra", json!(1)), Code::RejectSchema),
+        ("an unknown field", set("extra", json!(1)), Code::RejectSchema),
         (
             "an upper-case id",
             set("id", json!("pci_AA070707070707070707070707070707")),
@@ -178,7 +182,7 @@ fn every_lie_is_refused_with_its_code() {
         ),
         ("no milliseconds", set("timestamp", json!("2026-01-01T00:00:00Z")), Code::RejectSchema),
         (
-            "a day that is none",
+            "a nonexistent date",
             set("timestamp", json!("2026-02-30T00:00:00.123Z")),
             Code::RejectSchema,
         ),
@@ -224,13 +228,13 @@ fn every_lie_is_refused_with_its_code() {
         ),
     ];
     // These fail even with a valid signature by the key owner.
-    for (lie, change, code) in honest {
-        let report = changed_and_signed(change);
-        assert_eq!(report.code, Some(code), "{lie}: {report:?}");
-        assert!(report.checks.last().is_some_and(|check| !check.passed), "{lie}");
+    for (case, change, code) in resigned_cases {
+        let report = verify_tampered_and_resigned(change);
+        assert_eq!(report.code, Some(code), "{case}: {report:?}");
+        assert!(report.checks.last().is_some_and(|check| !check.passed), "{case}");
     }
     let other_hex = other.to_hex();
-    let unsigned = [
+    let stale_signature_cases = [
         ("another ttl", set("ttl", json!(61)), Code::RejectSignature),
         ("another audience", set("audience", json!("00".repeat(16))), Code::RejectSignature),
         ("no parents", set("provenance", json!([])), Code::RejectSignature),
@@ -260,15 +264,15 @@ fn every_lie_is_refused_with_its_code() {
             Code::RejectWeakKey,
         ),
     ];
-    for (lie, change, code) in unsigned {
-        let report = changed(change);
-        assert_eq!(report.code, Some(code), "{lie}: {report:?}");
+    for (case, change, code) in stale_signature_cases {
+        let report = verify_tampered(change);
+        assert_eq!(report.code, Some(code), "{case}: {report:?}");
     }
 }
 
 #[test]
 fn a_signed_message_is_not_an_envelope() {
-    let report = changed(|json| {
+    let report = verify_tampered(|json| {
         let header = to_canonical_bytes(&header_of(json).unwrap()).unwrap();
         json["signature"] =
             json!(key().sign(SignaturePurpose::Message, &header).signature.to_hex());
@@ -290,12 +294,12 @@ fn an_envelope_is_valid_from_the_tolerated_skew_to_its_last_millisecond() {
 
 #[test]
 fn a_ttl_rewritten_as_a_whole_float_is_valid() {
-    assert_eq!(changed(|json| json["ttl"] = json!(60.0)).code, None);
+    assert_eq!(verify_tampered(|json| json["ttl"] = json!(60.0)).code, None);
 }
 
 #[test]
-fn a_withheld_payload_is_said_to_be_withheld() {
-    let report = changed(|json| {
+fn withheld_payload_is_noted_in_report() {
+    let report = verify_tampered(|json| {
         json.as_object_mut().unwrap().remove("payload");
     });
     assert!(report.is_valid(), "{report:?}");
@@ -304,79 +308,78 @@ fn a_withheld_payload_is_said_to_be_withheld() {
 }
 
 #[test]
-fn only_the_audience_may_read_what_is_addressed() {
-    let reader = key().public_key().node_id();
-    let stranger = NodeId::from_public_key(&[5; 32]);
-    let bytes = seal(EnvelopeDraft { audience: Some(reader), ..draft(json!(1)) }).to_bytes();
-    let code = |readers| {
-        verify(&bytes, NOW_MS, &VerifyOptions { audiences: readers, ..VerifyOptions::default() })
-            .code
+fn addressed_envelope_requires_matching_audience() {
+    let recipient = key().public_key().node_id();
+    let other_node = NodeId::from_public_key(&[5; 32]);
+    let bytes = seal(EnvelopeDraft { audience: Some(recipient), ..draft(json!(1)) }).to_bytes();
+    let code = |audiences| {
+        verify(&bytes, NOW_MS, &VerifyOptions { audiences, ..VerifyOptions::default() }).code
     };
     assert_eq!(code(None), None);
-    assert_eq!(code(Some(vec![stranger, reader])), None);
-    assert_eq!(code(Some(vec![stranger])), Some(RejectCode::RejectAudience));
+    assert_eq!(code(Some(vec![other_node, recipient])), None);
+    assert_eq!(code(Some(vec![other_node])), Some(RejectCode::RejectAudience));
 }
 
 #[test]
-fn an_answer_around_an_envelope_says_nothing_else_than_the_envelope() {
+fn unsigned_wrapper_fields_must_match_envelope() {
     let sealed = seal(draft(json!({ "text": "hi", "score": 1 })));
-    let mut answer = json!({
-        "envelope": sealed.to_value(), "text": "hi", "score": 1.0, "id": sealed.head.id.to_string(),
+    let mut response = json!({
+        "envelope": sealed.to_value(), "text": "hi", "score": 1.0, "id": sealed.summary.id.to_string(),
         "payload": { "text": "hi", "score": 1 }, "request_id": "r1",
     });
-    assert!(report(&answer).is_valid(), "{:?}", report(&answer));
-    for (name, lie) in [
+    assert!(verify_json(&response).is_valid(), "{:?}", verify_json(&response));
+    for (name, forged) in [
         ("text", json!("ho")),
         ("payload", json!({ "text": "ho" })),
         ("signature", json!("00")),
         ("ttl", json!(1)),
     ] {
-        let before = answer.as_object_mut().unwrap().insert(name.to_owned(), lie);
-        assert_eq!(report(&answer).code, Some(RejectCode::RejectHashMismatch), "{name}");
+        let before = response.as_object_mut().unwrap().insert(name.to_owned(), forged);
+        assert_eq!(verify_json(&response).code, Some(RejectCode::RejectHashMismatch), "{name}");
         match before {
-            Some(before) => answer[name] = before,
-            None => _ = answer.as_object_mut().unwrap().remove(name),
+            Some(before) => response[name] = before,
+            None => _ = response.as_object_mut().unwrap().remove(name),
         }
     }
-    assert_eq!(report(&json!({ "envelope": 1 })).code, Some(RejectCode::RejectSchema));
+    assert_eq!(verify_json(&json!({ "envelope": 1 })).code, Some(RejectCode::RejectSchema));
     let nested = json!({ "envelope": { "envelope": sealed.to_value() } });
-    assert_eq!(report(&nested).code, Some(RejectCode::RejectMissingField));
+    assert_eq!(verify_json(&nested).code, Some(RejectCode::RejectMissingField));
 }
 
 #[test]
-fn an_envelope_without_an_answer_vouches_for_none() {
+fn answer_cannot_be_attached_to_withheld_or_refusal_envelope() {
     let mut withheld = seal(draft(json!({ "text": "hi", "model": "m" }))).to_value();
     withheld.as_object_mut().unwrap().remove("payload");
     let refusal = seal(draft(json!({ "type": "refusal" }))).to_value();
     for envelope in [withheld, refusal] {
-        assert!(report(&json!({ "envelope": envelope })).is_valid());
+        assert!(verify_json(&json!({ "envelope": envelope })).is_valid());
         for forged in [
             json!({ "envelope": envelope, "text": "ho" }),
             json!({ "envelope": envelope, "model": "other" }),
             json!({ "envelope": envelope, "tool_calls": [{ "name": "run" }] }),
             json!({ "bizra": { "envelope": envelope }, "choices": [{ "message": { "content": "ho" } }] }),
         ] {
-            assert_eq!(report(&forged).code, Some(RejectCode::RejectHashMismatch), "{forged}");
+            assert_eq!(verify_json(&forged).code, Some(RejectCode::RejectHashMismatch), "{forged}");
         }
     }
 }
 
 #[test]
-fn an_answer_for_clients_of_openai_says_nothing_else_than_its_envelope() {
+fn openai_response_must_match_envelope() {
     let payload = json!({ "text": "hi", "model": "m", "completion_tokens": 1, "tier": "Edge" });
     let sealed = seal(draft(payload));
     let choice =
         |text: &str| json!({ "index": 0, "message": { "role": "assistant", "content": text } });
-    let answer = json!({
+    let response = json!({
         "model": "m", "choices": [choice("hi")],
         "usage": { "prompt_tokens": 5, "completion_tokens": 1, "total_tokens": 6 },
         "bizra": { "tier": "Edge", "gates": {}, "envelope": sealed.to_value() },
     });
-    assert!(report(&answer).is_valid(), "{:?}", report(&answer));
-    let last_of_a_stream = json!([{ "index": 0, "delta": {}, "finish_reason": "stop" }]);
-    for (place, other, code) in [
+    assert!(verify_json(&response).is_valid(), "{:?}", verify_json(&response));
+    let final_chunk = json!([{ "index": 0, "delta": {}, "finish_reason": "stop" }]);
+    for (pointer, replacement, code) in [
         ("/choices", json!([{ "index": 0, "text": "hi" }]), None),
-        ("/choices", last_of_a_stream, None),
+        ("/choices", final_chunk, None),
         ("/choices/0/message/content", json!("ho"), Some(RejectCode::RejectHashMismatch)),
         ("/choices", json!([choice("hi"), choice("ho")]), Some(RejectCode::RejectSchema)),
         ("/choices", json!([]), Some(RejectCode::RejectHashMismatch)),
@@ -385,14 +388,14 @@ fn an_answer_for_clients_of_openai_says_nothing_else_than_its_envelope() {
         ("/bizra/tier", json!("Pool"), Some(RejectCode::RejectHashMismatch)),
         ("/bizra/envelope", json!(null), Some(RejectCode::RejectSchema)),
     ] {
-        let mut changed = answer.clone();
-        *changed.pointer_mut(place).unwrap() = other;
-        assert_eq!(report(&changed).code, code, "{place}: {changed}");
+        let mut changed = response.clone();
+        *changed.pointer_mut(pointer).unwrap() = replacement;
+        assert_eq!(verify_json(&changed).code, code, "{pointer}: {changed}");
     }
 }
 
 #[test]
-fn an_answer_of_every_interface_says_and_calls_nothing_else_than_its_envelope() {
+fn text_and_tool_calls_must_match_envelope_in_every_api() {
     let call = |arguments: &str| json!({ "id": "1", "name": "add", "arguments": arguments });
     let calls = json!([call(r#"{"a": 1}"#)]);
     let sealed = seal(draft(json!({ "text": "hi", "model": "m", "tool_calls": calls })));
@@ -417,36 +420,39 @@ fn an_answer_of_every_interface_says_and_calls_nothing_else_than_its_envelope() 
         let calls = json!([{ "function": function(arguments) }]);
         json!({ "message": { "role": "assistant", "content": text, "tool_calls": calls } })
     };
-    let wrong = Some(RejectCode::RejectHashMismatch);
-    for (answer, code) in [
+    let mismatch = Some(RejectCode::RejectHashMismatch);
+    for (response, code) in [
         (chat(r#"{"a":1}"#), None),
-        (chat(r#"{"a":2}"#), wrong),
-        (json!({ "choices": [{ "index": 0, "message": { "content": "hi" } }] }), wrong),
+        (chat(r#"{"a":2}"#), mismatch),
+        (json!({ "choices": [{ "index": 0, "message": { "content": "hi" } }] }), mismatch),
         (responses(r#"{"a":1}"#), None),
-        (responses(r#"{"a":2}"#), wrong),
-        (json!({ "output": [] }), wrong),
+        (responses(r#"{"a":2}"#), mismatch),
+        (json!({ "output": [] }), mismatch),
         (messages(json!({ "a": 1 })), None),
-        (messages(json!({ "a": 2 })), wrong),
-        (json!({ "content": [{ "type": "text", "text": "hi" }] }), wrong),
+        (messages(json!({ "a": 2 })), mismatch),
+        (json!({ "content": [{ "type": "text", "text": "hi" }] }), mismatch),
         (ollama("hi", json!({ "a": 1 })), None),
         (ollama("", json!({ "a": 1 })), None),
-        (ollama("ho", json!({ "a": 1 })), wrong),
-        (ollama("hi", json!({ "a": 2 })), wrong),
-        (json!({ "response": "hi" }), wrong),
+        (ollama("ho", json!({ "a": 1 })), mismatch),
+        (ollama("hi", json!({ "a": 2 })), mismatch),
+        (json!({ "response": "hi" }), mismatch),
     ] {
-        let mut answer = answer;
-        (answer["bizra"], answer["model"]) = (proof.clone(), "m".into());
-        assert_eq!(report(&answer).code, code, "{answer}");
+        let mut response = response;
+        (response["bizra"], response["model"]) = (proof.clone(), "m".into());
+        assert_eq!(verify_json(&response).code, code, "{response}");
     }
-    let silent = seal(draft(json!({ "text": "", "tool_calls": calls })));
-    let mut answer = chat(r#"{"a":1}"#);
-    answer["choices"][0]["message"]["content"] = Value::Null;
-    answer["bizra"] = json!({ "envelope": silent.to_value() });
-    assert!(report(&answer).is_valid(), "who only calls says nothing");
+    let tool_call_only = seal(draft(json!({ "text": "", "tool_calls": calls })));
+    let mut response = chat(r#"{"a":1}"#);
+    response["choices"][0]["message"]["content"] = Value::Null;
+    response["bizra"] = json!({ "envelope": tool_call_only.to_value() });
+    assert!(
+        verify_json(&response).is_valid(),
+        "null content is valid in a response with only tool calls"
+    );
 }
 
 #[test]
-fn what_the_strict_reader_would_change_is_refused() {
+fn non_strict_json_is_rejected() {
     let text = String::from_utf8(seal(draft(json!({ "n": 1 }))).to_bytes()).unwrap();
     for (from, to) in [
         (r#""ttl":60"#, r#""ttl":60,"ttl":60"#),
@@ -463,19 +469,19 @@ fn what_the_strict_reader_would_change_is_refused() {
     let spaced = text.replacen("{\"n\":1}", "{ \"n\" : 1.0 }", 1);
     assert!(
         verify(spaced.as_bytes(), NOW_MS, &VerifyOptions::default()).is_valid(),
-        "only spelling"
+        "formatting differences do not affect validity"
     );
 }
 
 #[test]
-fn a_form_is_read_without_being_believed() {
+fn extraction_checks_format_but_not_integrity() {
     let read = |bytes: &[u8]| verify::extract_well_formed_envelope(bytes).map_err(|(code, _)| code);
-    let lie = changed_json(|json| json["payload"] = json!("another"));
-    assert_eq!(read(&lie).unwrap()["payload"], "another");
+    let tampered = tampered_bytes(|json| json["payload"] = json!("another"));
+    assert_eq!(read(&tampered).unwrap()["payload"], "another");
     for (bytes, code) in [
-        (changed_json(|json| json["ttl"] = json!("60")), RejectCode::RejectSchema),
-        (changed_json(|json| json["more"] = json!(1)), RejectCode::RejectSchema),
-        (changed_json(|json| json["version"] = json!("1.0")), RejectCode::RejectVersion),
+        (tampered_bytes(|json| json["ttl"] = json!("60")), RejectCode::RejectSchema),
+        (tampered_bytes(|json| json["more"] = json!(1)), RejectCode::RejectSchema),
+        (tampered_bytes(|json| json["version"] = json!("1.0")), RejectCode::RejectVersion),
         (b"{}".to_vec(), RejectCode::RejectMissingField),
         (b"[]".to_vec(), RejectCode::RejectSchema),
     ] {
@@ -487,7 +493,7 @@ fn a_form_is_read_without_being_believed() {
 fn exact_floats_seal_and_verify() {
     for float in ["0.9396554707778659", "0.20413183694220038", "5e-324", "0.96"] {
         let payload = crate::json::parse(format!("{{\"x\":{float}}}").as_bytes()).unwrap();
-        assert!(report(&seal(draft(payload)).to_value()).is_valid(), "{float}");
+        assert!(verify_json(&seal(draft(payload)).to_value()).is_valid(), "{float}");
     }
 }
 
@@ -495,7 +501,7 @@ fn exact_floats_seal_and_verify() {
 fn a_draft_outside_the_limits_is_not_sealed() {
     let deep = |levels: usize| (0..levels).fold(json!(1), |value, _| json!([value]));
     let parent = ParentEnvelopeRef { id: EnvelopeId([1; 16]), content_hash: [2; 32] };
-    for wrong in [
+    for invalid in [
         EnvelopeDraft { ttl_s: 0, ..draft(json!(1)) },
         EnvelopeDraft { ttl_s: 3601, ..draft(json!(1)) },
         EnvelopeDraft { timestamp_ms: -1, ..draft(json!(1)) },
@@ -510,17 +516,17 @@ fn a_draft_outside_the_limits_is_not_sealed() {
         draft(json!("x".repeat(PAYLOAD_BYTES_MAX))),
         draft(deep(65)),
     ] {
-        let id = wrong.ttl_s;
-        let result = wrong.into_unsigned_envelope(key().public_key());
-        assert!(matches!(result, Err(SealError::Invalid(_))), "{id}: {result:?}");
+        let ttl_s = invalid.ttl_s;
+        let result = invalid.into_unsigned_envelope(key().public_key());
+        assert!(matches!(result, Err(SealError::Invalid(_))), "{ttl_s}: {result:?}");
     }
     let deepest = seal(draft(deep(64)));
-    assert!(report(&deepest.to_value()).is_valid());
-    assert!(report(&json!({ "envelope": deepest.to_value() })).is_valid());
+    assert!(verify_json(&deepest.to_value()).is_valid());
+    assert!(verify_json(&json!({ "envelope": deepest.to_value() })).is_valid());
 }
 
 #[test]
-fn another_key_than_the_prepared_one_does_not_finish() {
+fn attach_signature_rejects_different_key() {
     let unsigned = draft(json!(1)).into_unsigned_envelope(key().public_key()).unwrap();
     let signed =
         NodeKey::from_secret(&[9; 32]).sign(SignaturePurpose::Envelope, unsigned.signing_bytes());
@@ -528,7 +534,7 @@ fn another_key_than_the_prepared_one_does_not_finish() {
 }
 
 #[test]
-fn too_many_bytes_are_refused_before_they_are_read() {
+fn oversized_input_is_rejected_before_parsing() {
     let report = verify(&vec![b' '; ENVELOPE_BYTES_MAX + 1], NOW_MS, &VerifyOptions::default());
     assert_eq!(report.code, Some(RejectCode::RejectSchema));
     assert_eq!(report.checks.len(), 1);
@@ -536,18 +542,18 @@ fn too_many_bytes_are_refused_before_they_are_read() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_answered(bytes in prop::collection::vec(any::<u8>(), 0..128), now: i64) {
+    fn arbitrary_bytes_are_rejected_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..128), now: i64) {
         prop_assert!(!verify(&bytes, now, &VerifyOptions::default()).is_valid());
     }
 
     /// Covers valid, mutated and truncated envelopes, and non-envelopes.
     #[test]
-    fn a_batch_is_as_strict_as_its_items_one_by_one(
+    fn verify_many_matches_individual_results(
         changes in prop::collection::vec((0_u8..6, any::<prop::sample::Index>(), any::<u8>()), 0..12),
     ) {
         let genuine = seal(draft(json!({ "text": "hi" }))).to_bytes();
-        let weak = changed_json(|json| json["public_key"] = json!(format!("01{}", "00".repeat(31))));
-        let old = changed_json(|json| json["version"] = json!("1.0"));
+        let weak = tampered_bytes(|json| json["public_key"] = json!(format!("01{}", "00".repeat(31))));
+        let old = tampered_bytes(|json| json["version"] = json!("1.0"));
         let items: Vec<Vec<u8>> = changes
             .into_iter()
             .map(|(kind, at, byte)| {

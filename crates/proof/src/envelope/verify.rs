@@ -230,14 +230,15 @@ fn verify_all_document_envelopes(
         |(first, others)| {
             let first = run_checks(first, now_ms, options, &mut report)?;
             for (index, other) in (1..).zip(others) {
-                let failed =
+                let choice_error =
                     |code, error| FailedCheck("choices", code, format!("choice {index}: {error}"));
-                let (other, _) = run_checks(other, now_ms, options, &mut VerifyReport::default())
-                    .map_err(|FailedCheck(_, code, error)| failed(code, error))?;
+                let (other, _) =
+                    run_checks(other, now_ms, options, &mut VerifyReport::default())
+                        .map_err(|FailedCheck(_, code, error)| choice_error(code, error))?;
                 if other.public_key != first.0.public_key
                     || other.id != first.0.id.for_completion_choice(index)
                 {
-                    return Err(failed(
+                    return Err(choice_error(
                         RejectCode::RejectHashMismatch,
                         "it belongs to another response".to_owned(),
                     ));
@@ -272,13 +273,13 @@ pub fn extract_envelope(bytes: &[u8]) -> Result<Value, (RejectCode, String)> {
 /// # Errors
 /// As [`extract_envelope`]; also if the version is unsupported or a field is missing, unknown or malformed.
 pub fn extract_well_formed_envelope(bytes: &[u8]) -> Result<Value, (RejectCode, String)> {
-    let formed = parse_document_envelopes(bytes, ENVELOPE_BYTES_MAX, &mut VerifyReport::default())
+    let result = parse_document_envelopes(bytes, ENVELOPE_BYTES_MAX, &mut VerifyReport::default())
         .and_then(|(EnvelopeWithUnsignedFields { envelope, .. }, _)| {
             check_version(&envelope)?;
             UnverifiedEnvelopeHeader::from_json(&envelope)?;
             Ok(Value::Object(envelope))
         });
-    formed.map_err(|FailedCheck(_, code, error)| (code, error))
+    result.map_err(|FailedCheck(_, code, error)| (code, error))
 }
 
 struct FailedCheck(&'static str, RejectCode, String);
@@ -309,12 +310,13 @@ fn parse_document_envelopes(
     let Value::Object(fields) = value else {
         return Err(schema_error("parse", "the document to verify is not a JSON object"));
     };
-    let mut all = extract_document_envelopes(fields)
+    let mut envelopes = extract_document_envelopes(fields)
         .map_err(|error| schema_error("parse", error))?
         .into_iter();
-    let first = all.next().ok_or_else(|| schema_error("parse", "the document has no envelope"))?;
+    let first =
+        envelopes.next().ok_or_else(|| schema_error("parse", "the document has no envelope"))?;
     report.record_pass("parse", None);
-    Ok((first, all))
+    Ok((first, envelopes))
 }
 
 fn run_checks(
@@ -326,49 +328,49 @@ fn run_checks(
     check_version(&envelope)?;
     report.record_pass("version", None);
 
-    let form = UnverifiedEnvelopeHeader::from_json(&envelope)?;
+    let header = UnverifiedEnvelopeHeader::from_json(&envelope)?;
     report.record_pass("form", None);
 
-    if form.sender != NodeId::from_public_key(&form.key) {
+    if header.sender != NodeId::from_public_key(&header.key) {
         let error =
             "the sender id does not match public_key (the id must be the key's first 16 bytes)"
                 .to_owned();
         return Err(FailedCheck("sender", RejectCode::RejectSenderMismatch, error));
     }
     report.record_pass("sender", None);
-    let public_key = PublicKey::from_bytes(&form.key)
+    let public_key = PublicKey::from_bytes(&header.key)
         .map_err(|error| FailedCheck("key", RejectCode::RejectWeakKey, error.to_string()))?;
     report.record_pass("key", None);
 
-    let ttl_s = u32::try_from(form.ttl).ok().filter(|ttl| (1..=options.ttl_s_max).contains(ttl));
+    let ttl_s = u32::try_from(header.ttl).ok().filter(|ttl| (1..=options.ttl_s_max).contains(ttl));
     let Some(ttl_s) = ttl_s else {
         return Err(schema_error(
             "ttl",
-            format!("ttl {} is not between 1 and {} seconds", form.ttl, options.ttl_s_max),
+            format!("ttl {} is not between 1 and {} seconds", header.ttl, options.ttl_s_max),
         ));
     };
     report.record_pass("ttl", None);
-    report.record_pass("time", check_freshness(&form, ttl_s, now_ms, options)?);
+    report.record_pass("time", check_freshness(&header, ttl_s, now_ms, options)?);
 
     let payload = envelope.shift_remove("payload");
-    report.record_pass("content_hash", verify_payload_hash(payload.as_ref(), form.content_hash)?);
+    report.record_pass("content_hash", verify_payload_hash(payload.as_ref(), header.content_hash)?);
 
     let signature = envelope.shift_remove("signature");
     let mut envelope = Value::Object(envelope);
-    let signed = to_canonical_bytes(&envelope)
+    let signing_bytes = to_canonical_bytes(&envelope)
         .map_err(|error| schema_error("signature", format!("header: {error}")))?;
-    public_key.verify(SignaturePurpose::Envelope, &signed, &form.signature).map_err(|error| {
-        FailedCheck("signature", RejectCode::RejectSignature, error.to_string())
-    })?;
-    report.record_pass("signature", Some(format!("by node {}", form.sender.to_hex())));
+    public_key.verify(SignaturePurpose::Envelope, &signing_bytes, &header.signature).map_err(
+        |error| FailedCheck("signature", RejectCode::RejectSignature, error.to_string()),
+    )?;
+    report.record_pass("signature", Some(format!("by node {}", header.sender.to_hex())));
 
-    if let (Some(readers), Some(audience)) = (&options.audiences, form.audience)
-        && !readers.contains(&audience)
+    if let (Some(accepted_audiences), Some(audience)) = (&options.audiences, header.audience)
+        && !accepted_audiences.contains(&audience)
     {
         let error = format!("the envelope is addressed to another node: {audience}");
         return Err(FailedCheck("audience", RejectCode::RejectAudience, error));
     }
-    report.record_pass("audience", form.audience.map(|node| format!("for node {node}")));
+    report.record_pass("audience", header.audience.map(|node| format!("for node {node}")));
 
     if let Some(payload) = payload {
         envelope["payload"] = payload;
@@ -388,14 +390,14 @@ fn run_checks(
     }
 
     let verified = VerifiedEnvelope {
-        id: form.id,
+        id: header.id,
         public_key,
-        timestamp_ms: form.timestamp_ms,
+        timestamp_ms: header.timestamp_ms,
         ttl_s,
-        audience: form.audience,
-        content_hash: form.content_hash,
-        provenance: form.provenance,
-        constitution: form.constitution,
+        audience: header.audience,
+        content_hash: header.content_hash,
+        provenance: header.provenance,
+        constitution: header.constitution,
         // The callers take or copy it from the bundle.
         payload: None,
     };
@@ -490,8 +492,8 @@ fn parse_field<T>(
 }
 
 fn parse_parents(provenance: &Value) -> Result<Vec<ParentEnvelopeRef>, FailedCheck> {
-    let wrong = || schema_error("form", "provenance is not a list of {id, content_hash}");
-    let parents = provenance.as_array().ok_or_else(wrong)?;
+    let malformed = || schema_error("form", "provenance is not a list of {id, content_hash}");
+    let parents = provenance.as_array().ok_or_else(malformed)?;
     if parents.len() > PARENTS_MAX {
         let error = format!(
             "envelope provenance has too many parents: {}; at most {PARENTS_MAX} are allowed",
@@ -505,7 +507,7 @@ fn parse_parents(provenance: &Value) -> Result<Vec<ParentEnvelopeRef>, FailedChe
         let content_hash = bytes::from_hex(fields.get("content_hash")?.as_str()?).ok()?;
         Some(ParentEnvelopeRef { id, content_hash })
     };
-    parents.iter().map(|value| parent(value).ok_or_else(wrong)).collect()
+    parents.iter().map(|value| parent(value).ok_or_else(malformed)).collect()
 }
 
 fn validate_gate_results_field(gates: &Value) -> Result<(), FailedCheck> {

@@ -15,8 +15,8 @@ const SLOTS: usize = 512;
 static CACHE: [Mutex<Option<PublicKey>>; SLOTS] = [const { Mutex::new(None) }; SLOTS];
 
 pub(super) fn get(bytes: &[u8; 32]) -> Option<PublicKey> {
-    let place = cache_slot_for_key(bytes).lock().unwrap_or_else(PoisonError::into_inner);
-    place.filter(|key| key.as_bytes() == bytes)
+    let slot = cache_slot_for_key(bytes).lock().unwrap_or_else(PoisonError::into_inner);
+    slot.filter(|key| key.as_bytes() == bytes)
 }
 
 pub(super) fn insert(key: PublicKey) {

@@ -10,7 +10,7 @@ fn key() -> NodeKey {
     NodeKey::from_secret(&std::array::from_fn(|i| i as u8 + 1))
 }
 
-fn claim(message: &'static [u8], signature: &str, public_key: &str) -> UnverifiedSignature {
+fn unverified(message: &'static [u8], signature: &str, public_key: &str) -> UnverifiedSignature {
     UnverifiedSignature {
         message: ::bytes::Bytes::from_static(message),
         signature: signature.to_owned(),
@@ -46,7 +46,7 @@ fn a_key_with_a_torsion_part_is_refused() {
 }
 
 #[test]
-fn bytes_that_are_no_point_are_refused() {
+fn key_that_is_not_a_curve_point_is_rejected() {
     let not_a_point = (0..=255)
         .map(|byte| [byte; 32])
         .find(|bytes| CompressedEdwardsY(*bytes).decompress().is_none());
@@ -58,18 +58,18 @@ fn the_universal_forgery_is_refused() {
     let identity = format!("01{}", "00".repeat(31));
     let forged = format!("01{}", "00".repeat(63));
     assert_eq!(
-        verify_encoded_signature(&claim(b"any message at all", &forged, &identity)),
+        verify_encoded_signature(&unverified(b"any message at all", &forged, &identity)),
         Err(VerifyError::WeakKey)
     );
     // The same signature under an honest key.
     assert_eq!(
-        verify_encoded_signature(&claim(b"x", &forged, &key().public_key().to_hex())),
+        verify_encoded_signature(&unverified(b"x", &forged, &key().public_key().to_hex())),
         Err(VerifyError::Mismatch)
     );
 }
 
 #[test]
-fn a_second_encoding_of_a_signature_is_refused() {
+fn non_canonical_signature_is_rejected() {
     // The group order, little-endian: S + order satisfies the equation as well.
     let order =
         bytes::from_hex::<32>("edd3f55c1a631258d69cf7a2def9de1400000000000000000000000000000010");
@@ -98,7 +98,7 @@ fn a_signature_with_r_of_small_order_is_refused() {
     let signing = SigningKey::from_bytes(&[9; 32]);
     let public = PublicKey::from_bytes(signing.verifying_key().as_bytes()).unwrap();
     let text = domain_separated_digest(b"message").to_hex();
-    let mut is_accepted_by_plain = 0;
+    let mut non_strict_accepts = 0;
     for torsion in EIGHT_TORSION {
         let r = torsion.compress().0;
         let hash = sha2::Sha512::new()
@@ -117,38 +117,38 @@ fn a_signature_with_r_of_small_order_is_refused() {
         let signature = ed25519_dalek::Signature::from_bytes(&signature.0);
         #[expect(clippy::disallowed_methods, reason = "shows what it accepts")]
         let accepted = public.0.verify(text.as_bytes(), &signature).is_ok();
-        is_accepted_by_plain += u32::from(accepted);
+        non_strict_accepts += u32::from(accepted);
         assert!(public.0.verify_strict(text.as_bytes(), &signature).is_err());
     }
-    assert_eq!(is_accepted_by_plain, 1);
+    assert_eq!(non_strict_accepts, 1);
 }
 
 #[test]
-fn keys_that_share_a_place_in_memory_are_told_apart() {
+fn key_cache_distinguishes_colliding_keys() {
     let honest = *key().public_key().as_bytes();
-    let last = (1_u32..).map(|number| {
+    let colliding = (1_u32..).map(|number| {
         let mut other = honest;
         other[2..6].copy_from_slice(&number.to_le_bytes());
         other
     });
     // Among keys with the same prefix, some are not curve points and others have a torsion component.
-    for other in last.take(200) {
+    for other in colliding.take(200) {
         assert_eq!(PublicKey::from_bytes(&honest).unwrap().as_bytes(), &honest);
-        let admitted = PublicKey::from_bytes(&other);
-        assert_eq!(admitted, PublicKey::decode_and_validate_point(&other));
-        assert_eq!(PublicKey::from_bytes(&other), admitted);
-        assert!(admitted.is_err() || admitted.unwrap().as_bytes() == &other);
+        let result = PublicKey::from_bytes(&other);
+        assert_eq!(result, PublicKey::decode_and_validate_point(&other));
+        assert_eq!(PublicKey::from_bytes(&other), result);
+        assert!(result.is_err() || result.unwrap().as_bytes() == &other);
     }
 }
 
 #[test]
-fn signing_a_message_is_no_oracle_for_envelopes() {
+fn message_and_envelope_signatures_are_not_interchangeable() {
     let key = key();
     let header = br#"{"audience":null}"#;
     let tagged = [ENVELOPE_TAG, header].concat();
     for message in [&tagged[..], header] {
-        for key_use in [SignaturePurpose::Message, SignaturePurpose::RawMessage] {
-            let signed = key.sign(key_use, message);
+        for purpose in [SignaturePurpose::Message, SignaturePurpose::RawMessage] {
+            let signed = key.sign(purpose, message);
             assert_eq!(
                 key.public_key().verify(SignaturePurpose::Envelope, header, &signed.signature),
                 Err(VerifyError::Mismatch)
@@ -166,7 +166,7 @@ fn signing_a_message_is_no_oracle_for_envelopes() {
 }
 
 #[test]
-fn no_tag_begins_another() {
+fn domain_tags_are_prefix_free() {
     let tags = [
         MESSAGE_TAG,
         ENVELOPE_TAG,
@@ -183,10 +183,13 @@ fn no_tag_begins_another() {
     for (at, tag) in tags.iter().enumerate() {
         assert!(tag.iter().any(|byte| !byte.is_ascii_hexdigit()), "a message is signed as hex");
         for (other_at, other) in tags.iter().enumerate() {
-            assert!(at == other_at || !other.starts_with(tag), "{at} begins {other_at}");
+            assert!(
+                at == other_at || !other.starts_with(tag),
+                "tag {at} is a prefix of tag {other_at}"
+            );
         }
     }
-    let uses = [
+    let purposes = [
         SignaturePurpose::Message,
         SignaturePurpose::RawMessage,
         SignaturePurpose::Envelope,
@@ -200,9 +203,9 @@ fn no_tag_begins_another() {
         SignaturePurpose::Member,
         SignaturePurpose::Log,
     ];
-    for signed_for in uses {
+    for signed_for in purposes {
         let signed = key().sign(signed_for, b"{}");
-        for used_for in uses {
+        for used_for in purposes {
             let verified = key().public_key().verify(used_for, b"{}", &signed.signature);
             assert_eq!(verified.is_ok(), signed_for == used_for, "{signed_for:?} {used_for:?}");
         }
@@ -226,26 +229,26 @@ fn a_label_is_short_and_printable() {
 
 proptest! {
     #[test]
-    fn a_signature_holds_for_its_message_and_no_other(
+    fn signature_verifies_only_for_its_message(
         secret: [u8; 32],
         message in prop::collection::vec(any::<u8>(), 0..64),
         bit in 0_usize..512,
     ) {
         let key = NodeKey::from_secret(&secret);
-        for key_use in [SignaturePurpose::Message, SignaturePurpose::Envelope] {
-            let signed = key.sign(key_use, &message);
+        for purpose in [SignaturePurpose::Message, SignaturePurpose::Envelope] {
+            let signed = key.sign(purpose, &message);
             let public = PublicKey::from_bytes(signed.public_key.as_bytes()).unwrap();
-            prop_assert_eq!(public.verify(key_use, &message, &signed.signature), Ok(()));
+            prop_assert_eq!(public.verify(purpose, &message, &signed.signature), Ok(()));
             let mut flipped = signed.signature;
             flipped.0[bit / 8] ^= 1 << (bit % 8);
-            prop_assert!(public.verify(key_use, &message, &flipped).is_err());
+            prop_assert!(public.verify(purpose, &message, &flipped).is_err());
             let longer = [&message[..], b"x"].concat();
-            prop_assert!(public.verify(key_use, &longer, &signed.signature).is_err());
+            prop_assert!(public.verify(purpose, &longer, &signed.signature).is_err());
         }
     }
 
     #[test]
-    fn verification_answers_what_strict_verification_answers(
+    fn verify_matches_dalek_verify_strict(
         message: [u8; 8],
         r in prop_oneof![
             Just(None),
@@ -268,31 +271,31 @@ proptest! {
             signature.0[32..].copy_from_slice(&s);
         }
         let signed = [ENVELOPE_TAG, &message[..]].concat();
-        let strictly = ed25519_dalek::Signature::from_bytes(&signature.0);
-        let strictly = key.public.0.verify_strict(&signed, &strictly).is_ok();
+        let dalek_signature = ed25519_dalek::Signature::from_bytes(&signature.0);
+        let is_strictly_valid = key.public.0.verify_strict(&signed, &dalek_signature).is_ok();
         let verified = key.public_key().verify(SignaturePurpose::Envelope, &message, &signature);
-        prop_assert_eq!(verified.is_ok(), strictly);
-        prop_assert_eq!(strictly, r.is_none() && s.is_none());
+        prop_assert_eq!(verified.is_ok(), is_strictly_valid);
+        prop_assert_eq!(is_strictly_valid, r.is_none() && s.is_none());
     }
 
     #[test]
-    fn any_claim_is_answered(signature in "\\PC{0,140}", public_key in "\\PC{0,70}") {
-        prop_assert!(verify_encoded_signature(&claim(b"x", &signature, &public_key)).is_err());
+    fn arbitrary_input_is_rejected_without_panic(signature in "\\PC{0,140}", public_key in "\\PC{0,70}") {
+        prop_assert!(verify_encoded_signature(&unverified(b"x", &signature, &public_key)).is_err());
     }
 
     #[test]
-    fn a_batch_answers_what_single_calls_answer(picks in prop::collection::vec(0_usize..8, 0..12)) {
+    fn batch_verification_matches_individual_results(picks in prop::collection::vec(0_usize..8, 0..12)) {
         let honest = key();
         let other = NodeKey::from_secret(&[9; 32]);
-        let signed = |key: &NodeKey, message: &'static [u8]| {
+        let sign = |key: &NodeKey, message: &'static [u8]| {
             let signed = key.sign(SignaturePurpose::Message, message);
-            claim(message, &signed.signature.to_hex(), &signed.public_key.to_hex())
+            unverified(message, &signed.signature.to_hex(), &signed.public_key.to_hex())
         };
-        let good = signed(&honest, b"a");
+        let good = sign(&honest, b"a");
         let raw = honest.sign(SignaturePurpose::RawMessage, b"a").signature.to_hex();
         let kinds = [
             good.clone(),
-            signed(&other, b"b"),
+            sign(&other, b"b"),
             UnverifiedSignature { message: ::bytes::Bytes::from_static(b"tampered"), ..good.clone() },
             UnverifiedSignature { public_key: "00".repeat(32), ..good.clone() },
             UnverifiedSignature { public_key: "nothing".to_owned(), ..good.clone() },
@@ -300,8 +303,8 @@ proptest! {
             UnverifiedSignature { public_key: other.public_key().to_hex(), ..good.clone() },
             UnverifiedSignature { signature: raw, ..good.clone() },
         ];
-        let claims: Vec<_> = picks.iter().map(|pick| kinds[*pick].clone()).collect();
-        let single: Vec<_> = claims.iter().map(verify_encoded_signature).collect();
-        prop_assert_eq!(verify_encoded_signatures(&claims), single);
+        let batch: Vec<_> = picks.iter().map(|pick| kinds[*pick].clone()).collect();
+        let single: Vec<_> = batch.iter().map(verify_encoded_signature).collect();
+        prop_assert_eq!(verify_encoded_signatures(&batch), single);
     }
 }

@@ -77,9 +77,9 @@ pub(super) struct ValidateOnlyBuilder;
 /// Keys seen so far in an object, for duplicate detection.
 #[derive(Default)]
 pub(super) struct SeenObjectKeys<'a> {
-    few: [&'a str; INLINE_KEYS],
-    few_len: usize,
-    more: Option<BTreeSet<Cow<'a, str>>>,
+    inline: [&'a str; INLINE_KEYS],
+    inline_len: usize,
+    overflow: Option<BTreeSet<Cow<'a, str>>>,
 }
 
 impl<'a> JsonBuilder<'a> for ValidateOnlyBuilder {
@@ -102,23 +102,23 @@ impl<'a> JsonBuilder<'a> for ValidateOnlyBuilder {
 
     #[inline]
     fn insert_member(keys: &mut SeenObjectKeys<'a>, key: Cow<'a, str>, (): ()) -> bool {
-        if keys.few[..keys.few_len].contains(&&*key) {
+        if keys.inline[..keys.inline_len].contains(&&*key) {
             return false;
         }
-        match (key, keys.few.get_mut(keys.few_len)) {
-            (Cow::Borrowed(key), Some(place)) if keys.more.is_none() => {
-                *place = key;
-                keys.few_len += 1;
+        match (key, keys.inline.get_mut(keys.inline_len)) {
+            (Cow::Borrowed(key), Some(slot)) if keys.overflow.is_none() => {
+                *slot = key;
+                keys.inline_len += 1;
                 true
             }
-            (key, _) => keys.more.get_or_insert_default().insert(key),
+            (key, _) => keys.overflow.get_or_insert_default().insert(key),
         }
     }
 }
 
 pub(super) struct JsonReader<'a> {
     text: &'a str,
-    at: usize,
+    pos: usize,
     depth: usize,
     depth_max: usize,
     /// Buffer in which strings with escapes are decoded, so that each is allocated once and at its final size.
@@ -127,7 +127,7 @@ pub(super) struct JsonReader<'a> {
 
 impl<'a> JsonReader<'a> {
     pub(super) fn new(text: &'a str, depth_max: usize) -> Self {
-        Self { text, at: 0, depth: 0, depth_max, decoded: String::new() }
+        Self { text, pos: 0, depth: 0, depth_max, decoded: String::new() }
     }
 
     /// Parses the whole input as one value.
@@ -143,17 +143,17 @@ impl<'a> JsonReader<'a> {
 
     #[inline]
     fn peek(&self) -> Option<u8> {
-        self.text.as_bytes().get(self.at).copied()
+        self.text.as_bytes().get(self.pos).copied()
     }
 
     fn error_at_cursor(&self, problem: JsonErrorKind) -> JsonError {
-        JsonError { problem, at: Some(self.at) }
+        JsonError { problem, at: Some(self.pos) }
     }
 
     #[inline]
     fn skip_space(&mut self) {
         while matches!(self.peek(), Some(b' ' | b'\t' | b'\n' | b'\r')) {
-            self.at += 1;
+            self.pos += 1;
         }
     }
 
@@ -166,7 +166,7 @@ impl<'a> JsonReader<'a> {
         if self.peek() != Some(byte) {
             return Err(self.error_at_cursor(JsonErrorKind::Syntax(expected_description)));
         }
-        self.at += 1;
+        self.pos += 1;
         Ok(())
     }
 
@@ -186,10 +186,10 @@ impl<'a> JsonReader<'a> {
     }
 
     fn expect_keyword(&mut self, word: &'static str) -> Result<(), JsonError> {
-        if !self.text.as_bytes()[self.at..].starts_with(word.as_bytes()) {
+        if !self.text.as_bytes()[self.pos..].starts_with(word.as_bytes()) {
             return Err(self.error_at_cursor(JsonErrorKind::Syntax(word)));
         }
-        self.at += word.len();
+        self.pos += word.len();
         Ok(())
     }
 
@@ -201,7 +201,7 @@ impl<'a> JsonReader<'a> {
             return Err(self.error_at_cursor(JsonErrorKind::Depth(self.depth_max)));
         }
         self.depth += 1;
-        self.at += 1;
+        self.pos += 1;
         self.skip_space();
         let value = read(self)?;
         self.depth -= 1;
@@ -211,14 +211,14 @@ impl<'a> JsonReader<'a> {
     fn parse_array<B: JsonBuilder<'a>>(&mut self) -> Result<B::Value, JsonError> {
         let mut items = B::Items::default();
         if self.peek() == Some(b']') {
-            self.at += 1;
+            self.pos += 1;
             return Ok(B::build_array(items));
         }
         loop {
             B::push_item(&mut items, self.parse_value::<B>()?);
             self.skip_space();
             if self.peek() == Some(b',') {
-                self.at += 1;
+                self.pos += 1;
                 self.skip_space();
                 continue;
             }
@@ -230,22 +230,22 @@ impl<'a> JsonReader<'a> {
     fn parse_object<B: JsonBuilder<'a>>(&mut self) -> Result<B::Value, JsonError> {
         let mut members = B::Members::default();
         if self.peek() == Some(b'}') {
-            self.at += 1;
+            self.pos += 1;
             return Ok(B::build_object(members));
         }
         loop {
-            let key_at = self.at;
+            let key_pos = self.pos;
             let key = self.parse_string(true)?;
             self.skip_space();
             self.expect_byte(b':', "':'")?;
             self.skip_space();
             let value = self.parse_value::<B>()?;
             if !B::insert_member(&mut members, key, value) {
-                return Err(JsonError { problem: JsonErrorKind::RepeatedKey, at: Some(key_at) });
+                return Err(JsonError { problem: JsonErrorKind::RepeatedKey, at: Some(key_pos) });
             }
             self.skip_space();
             if self.peek() == Some(b',') {
-                self.at += 1;
+                self.pos += 1;
                 self.skip_space();
                 continue;
             }
@@ -260,27 +260,27 @@ impl<'a> JsonReader<'a> {
         self.expect_byte(b'"', "'\"'")?;
         let plain = self.take_unescaped_chars();
         if self.peek() == Some(b'"') {
-            self.at += 1;
+            self.pos += 1;
             return Ok(Cow::Borrowed(plain));
         }
-        let mut read = std::mem::take(&mut self.decoded);
-        read.clear();
+        let mut decoded = std::mem::take(&mut self.decoded);
+        decoded.clear();
         self.parse_string_rest(plain, |part| {
             if should_decode_escapes {
-                read.push_str(part);
+                decoded.push_str(part);
             }
         })?;
-        self.decoded = read;
+        self.decoded = decoded;
         Ok(Cow::Owned(self.decoded.clone()))
     }
 
     /// Consumes the run of unescaped characters at the cursor.
     #[inline]
     fn take_unescaped_chars(&mut self) -> &'a str {
-        let (text, start) = (self.text, self.at);
-        self.at += prefix_len_needing_no_escape(&text.as_bytes()[start..]);
+        let (text, start) = (self.text, self.pos);
+        self.pos += prefix_len_needing_no_escape(&text.as_bytes()[start..]);
         // Both ends are adjacent to an ASCII byte, so they are character boundaries.
-        &text[start..self.at]
+        &text[start..self.pos]
     }
 
     /// Parses the rest of a string after its unescaped prefix `unescaped_prefix`, passing each decoded fragment to
@@ -294,7 +294,7 @@ impl<'a> JsonReader<'a> {
             on_fragment(unescaped_prefix);
             match self.peek() {
                 Some(b'"') => {
-                    self.at += 1;
+                    self.pos += 1;
                     return Ok(());
                 }
                 Some(b'\\') => on_fragment(self.parse_escape()?.encode_utf8(&mut [0; 4])),
@@ -308,11 +308,11 @@ impl<'a> JsonReader<'a> {
     }
 
     fn parse_escape(&mut self) -> Result<char, JsonError> {
-        let start = self.at;
-        self.at += 1;
-        let plain = match self.peek() {
+        let start = self.pos;
+        self.pos += 1;
+        let unescaped = match self.peek() {
             Some(b'u') => {
-                self.at += 1;
+                self.pos += 1;
                 return self.parse_unicode_escape(start);
             }
             Some(byte @ (b'"' | b'\\' | b'/')) => char::from(byte),
@@ -323,24 +323,24 @@ impl<'a> JsonReader<'a> {
             Some(b't') => '\t',
             _ => return Err(self.error_at_cursor(JsonErrorKind::Syntax("an escape"))),
         };
-        self.at += 1;
-        Ok(plain)
+        self.pos += 1;
+        Ok(unescaped)
     }
 
     fn parse_unicode_escape(&mut self, start: usize) -> Result<char, JsonError> {
-        let lone = JsonError { problem: JsonErrorKind::LoneSurrogate, at: Some(start) };
+        let lone_surrogate = JsonError { problem: JsonErrorKind::LoneSurrogate, at: Some(start) };
         let first = self.parse_utf16_unit()?;
         let is_high = (0xd800..0xdc00).contains(&first);
-        if is_high && self.text.as_bytes()[self.at..].starts_with(b"\\u") {
-            self.at += 2;
+        if is_high && self.text.as_bytes()[self.pos..].starts_with(b"\\u") {
+            self.pos += 2;
             let second = self.parse_utf16_unit()?;
             if !(0xdc00..0xe000).contains(&second) {
-                return Err(lone);
+                return Err(lone_surrogate);
             }
             return char::from_u32(0x10000 + ((first - 0xd800) << 10) + (second - 0xdc00))
-                .ok_or(lone);
+                .ok_or(lone_surrogate);
         }
-        char::from_u32(first).ok_or(lone)
+        char::from_u32(first).ok_or(lone_surrogate)
     }
 
     fn parse_utf16_unit(&mut self) -> Result<u32, JsonError> {
@@ -351,39 +351,39 @@ impl<'a> JsonReader<'a> {
                 return Err(self.error_at_cursor(JsonErrorKind::Syntax("four hex digits")));
             };
             unit = unit << 4 | digit;
-            self.at += 1;
+            self.pos += 1;
         }
         Ok(unit)
     }
 
     #[inline]
     fn parse_number(&mut self) -> Result<Number, JsonError> {
-        let start = self.at;
+        let start = self.pos;
         let fail = |problem| JsonError { problem, at: Some(start) };
         if self.peek() == Some(b'-') {
-            self.at += 1;
+            self.pos += 1;
         }
         if self.peek() == Some(b'0') {
-            self.at += 1;
+            self.pos += 1;
         } else {
             self.skip_digits()?;
         }
         let mut is_integer = true;
         if self.peek() == Some(b'.') {
             is_integer = false;
-            self.at += 1;
+            self.pos += 1;
             self.skip_digits()?;
         }
-        let mantissa_end = self.at;
+        let mantissa_end = self.pos;
         if matches!(self.peek(), Some(b'e' | b'E')) {
             is_integer = false;
-            self.at += 1;
+            self.pos += 1;
             if matches!(self.peek(), Some(b'+' | b'-')) {
-                self.at += 1;
+                self.pos += 1;
             }
             self.skip_digits()?;
         }
-        let text = &self.text[start..self.at];
+        let text = &self.text[start..self.pos];
         if is_integer {
             return match text.parse::<i64>() {
                 Ok(integer) if integer.unsigned_abs() <= INTEGER_MAX.unsigned_abs() => {
@@ -394,9 +394,9 @@ impl<'a> JsonReader<'a> {
         }
         // Correctly rounded (nearest, ties to even) for any number of digits.
         let float: f64 = text.parse().map_err(|_| fail(JsonErrorKind::Syntax("a number")))?;
-        let has_size =
+        let has_nonzero_digit =
             self.text.as_bytes()[start..mantissa_end].iter().any(|b| matches!(b, b'1'..=b'9'));
-        if float == 0.0 && has_size {
+        if float == 0.0 && has_nonzero_digit {
             return Err(fail(JsonErrorKind::NumberRange));
         }
         check_float(float).map_err(fail)?;
@@ -405,11 +405,11 @@ impl<'a> JsonReader<'a> {
 
     #[inline]
     fn skip_digits(&mut self) -> Result<(), JsonError> {
-        let start = self.at;
+        let start = self.pos;
         while matches!(self.peek(), Some(b'0'..=b'9')) {
-            self.at += 1;
+            self.pos += 1;
         }
-        if self.at == start {
+        if self.pos == start {
             Err(self.error_at_cursor(JsonErrorKind::Syntax("a digit")))
         } else {
             Ok(())

@@ -22,12 +22,12 @@ pub(super) fn prefix_len_needing_no_escape(bytes: &[u8]) -> usize {
 /// `eight_bytes`. Higher bits may be set spuriously.
 #[inline]
 fn quote_backslash_or_control_mask(eight_bytes: u64) -> u64 {
-    // Sets the top bit of each byte that is below both `least` and 0x80.
-    let below = |eight_bytes: u64, least: u64| {
-        eight_bytes.wrapping_sub(ONES * least) & !eight_bytes & HIGH_BITS
+    // Sets the top bit of each byte that is below both `limit` and 0x80.
+    let below = |eight_bytes: u64, limit: u64| {
+        eight_bytes.wrapping_sub(ONES * limit) & !eight_bytes & HIGH_BITS
     };
-    let is = |byte: u8| below(eight_bytes ^ (ONES * u64::from(byte)), 1);
-    below(eight_bytes, 0x20) | is(b'"') | is(b'\\')
+    let equals = |byte: u8| below(eight_bytes ^ (ONES * u64::from(byte)), 1);
+    below(eight_bytes, 0x20) | equals(b'"') | equals(b'\\')
 }
 
 #[cfg(test)]
@@ -37,15 +37,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_byte_is_judged_alike_in_every_place() {
+    fn special_bytes_are_detected_at_every_position() {
         for byte in 0..=u8::MAX {
             let is_special = byte < 0x20 || byte == b'"' || byte == b'\\';
-            for place in 0..20 {
+            for index in 0..20 {
                 let mut bytes = [b'a'; 20];
-                bytes[place] = byte;
+                bytes[index] = byte;
                 assert_eq!(
                     prefix_len_needing_no_escape(&bytes),
-                    if is_special { place } else { 20 },
+                    if is_special { index } else { 20 },
                     "{byte:#x}"
                 );
             }

@@ -3,7 +3,7 @@ use serde_json::json;
 
 use super::*;
 
-fn problem(text: &str) -> JsonErrorKind {
+fn error_kind(text: &str) -> JsonErrorKind {
     parse(text.as_bytes()).expect_err(text).problem
 }
 
@@ -13,7 +13,7 @@ fn canonical_text(text: &str) -> String {
 }
 
 #[test]
-fn what_readers_change_silently_is_refused() {
+fn ambiguous_json_is_rejected() {
     use JsonErrorKind::{LoneSurrogate, NumberRange, RepeatedKey, UnsafeInteger};
     for (text, expected) in [
         (r#"{"a":1,"a":1}"#, RepeatedKey),
@@ -34,13 +34,13 @@ fn what_readers_change_silently_is_refused() {
         (r#""\ud800\ud800""#, LoneSurrogate),
         (r#""\ud800x""#, LoneSurrogate),
     ] {
-        assert_eq!(problem(text), expected, "{text}");
+        assert_eq!(error_kind(text), expected, "{text}");
     }
 }
 
 #[test]
-fn what_is_not_json_is_refused_with_its_place() {
-    for (text, at) in [
+fn syntax_errors_report_byte_offset() {
+    for (text, offset) in [
         ("", 0),
         (" ", 1),
         ("[1,]", 3),
@@ -67,7 +67,7 @@ fn what_is_not_json_is_refused_with_its_place() {
         ("/**/1", 0),
     ] {
         let error = parse(text.as_bytes()).expect_err(text);
-        assert_eq!(error.at, Some(at), "{text:?}: {error}");
+        assert_eq!(error.at, Some(offset), "{text:?}: {error}");
     }
     assert_eq!(
         parse(b"\"\xff\"").expect_err("not UTF-8"),
@@ -85,9 +85,9 @@ fn depth_bombs_are_refused_without_using_the_stack() {
         format!("{}{}", open.repeat(levels), close.repeat(levels))
     };
     assert!(parse(nested("[", "]", DEPTH_MAX).as_bytes()).is_ok());
-    assert_eq!(problem(&nested("[", "]", DEPTH_MAX + 1)), JsonErrorKind::Depth(DEPTH_MAX));
-    assert_eq!(problem(&"[".repeat(100_000)), JsonErrorKind::Depth(DEPTH_MAX));
-    assert_eq!(problem(&"[{\"\":".repeat(50_000)), JsonErrorKind::Depth(DEPTH_MAX));
+    assert_eq!(error_kind(&nested("[", "]", DEPTH_MAX + 1)), JsonErrorKind::Depth(DEPTH_MAX));
+    assert_eq!(error_kind(&"[".repeat(100_000)), JsonErrorKind::Depth(DEPTH_MAX));
+    assert_eq!(error_kind(&"[{\"\":".repeat(50_000)), JsonErrorKind::Depth(DEPTH_MAX));
     let mut value = json!(1);
     for _ in 0..=DEPTH_MAX {
         value = json!([value]);
@@ -99,7 +99,7 @@ fn depth_bombs_are_refused_without_using_the_stack() {
 }
 
 #[test]
-fn values_that_no_reader_checked_are_checked_when_written() {
+fn serializer_rejects_unsafe_integers() {
     for value in [json!(u64::MAX), json!(1_u64 << 53), json!(i64::MIN), json!(1e16), json!(2e20)] {
         let error = to_canonical_bytes(&json!({ "a": [value] })).expect_err("an unsafe integer");
         assert_eq!(error.problem, JsonErrorKind::UnsafeInteger);
@@ -173,13 +173,13 @@ fn any_object() -> impl Strategy<Value = String> {
     })
 }
 
-fn assert_both_answer_alike(bytes: &[u8]) -> Result<(), TestCaseError> {
+fn assert_validate_matches_parse(bytes: &[u8]) -> Result<(), TestCaseError> {
     prop_assert_eq!(validate(bytes), parse(bytes).map(drop));
     Ok(())
 }
 
 #[test]
-fn what_is_only_checked_is_refused_as_what_is_read() {
+fn validate_and_parse_return_same_errors() {
     let deep = "[".repeat(DEPTH_MAX + 1);
     let many: Vec<_> = (0..20).map(|key| format!("\"{key}\":0")).collect();
     let many = many.join(",");
@@ -207,28 +207,28 @@ fn what_is_only_checked_is_refused_as_what_is_read() {
 }
 
 #[test]
-fn a_text_gives_the_tree_that_it_was_written_from() {
+fn json_text_round_trips() {
     let value = json!([{ "$serde_json::private::RawValue": "1" }, 1.0, 1]);
     assert_eq!(JsonText::from_serializable(&value).to_value(), value);
 }
 
 /// Asserts that canonicalizing the tree and the text both match the reference implementation.
 fn assert_is_canonical(value: &Value) -> Result<(), TestCaseError> {
-    let (expected, mut of_text) = (serde_json_canonicalizer::to_vec(value).unwrap(), Vec::new());
+    let (expected, mut from_text) = (serde_json_canonicalizer::to_vec(value).unwrap(), Vec::new());
     prop_assert_eq!(&to_canonical_bytes(value).unwrap(), &expected);
-    JsonText::from_serializable(value).write_canonical(0, &mut of_text).unwrap();
-    prop_assert_eq!(of_text, expected);
+    JsonText::from_serializable(value).write_canonical(0, &mut from_text).unwrap();
+    prop_assert_eq!(from_text, expected);
     Ok(())
 }
 
 proptest! {
     #[test]
-    fn the_canonical_bytes_are_those_of_the_canonicalizer(value in any_json()) {
+    fn canonical_bytes_match_reference_implementation(value in any_json()) {
         assert_is_canonical(&value)?;
     }
 
     #[test]
-    fn the_compact_bytes_are_those_of_serde_json(value in any_json(), text: String, number: u64) {
+    fn compact_bytes_match_serde_json(value in any_json(), text: String, number: u64) {
         let value = json!({ "z": value, "text": text, "a": [number, -0.0, 1e300] });
         let expected = serde_json::to_vec(&value)?;
         prop_assert_eq!(&to_compact_bytes(&value), &expected);
@@ -245,22 +245,22 @@ proptest! {
     }
 
     #[test]
-    fn a_check_answers_what_the_reader_answers(
+    fn validate_matches_parse_on_arbitrary_input(
         value in any_json(),
-        place: prop::sample::Index,
+        index: prop::sample::Index,
         byte: u8,
         bytes in prop::collection::vec(any::<u8>(), 0..64),
         text in r#"[\[\]{}:, "\\a1290.eE+\-tu]{0,24}"#,
         object in any_object(),
     ) {
-        let mut spelled = serde_json::to_vec_pretty(&value).unwrap();
-        assert_both_answer_alike(&spelled)?;
-        let place = place.index(spelled.len());
-        spelled[place] = byte;
-        assert_both_answer_alike(&spelled)?;
-        assert_both_answer_alike(&bytes)?;
-        assert_both_answer_alike(text.as_bytes())?;
-        assert_both_answer_alike(object.as_bytes())?;
+        let mut serialized = serde_json::to_vec_pretty(&value).unwrap();
+        assert_validate_matches_parse(&serialized)?;
+        let index = index.index(serialized.len());
+        serialized[index] = byte;
+        assert_validate_matches_parse(&serialized)?;
+        assert_validate_matches_parse(&bytes)?;
+        assert_validate_matches_parse(text.as_bytes())?;
+        assert_validate_matches_parse(object.as_bytes())?;
     }
 
     #[test]
@@ -270,19 +270,19 @@ proptest! {
     }
 
     #[test]
-    fn spelling_does_not_change_the_canonical_bytes(value in any_json()) {
+    fn formatting_does_not_change_canonical_bytes(value in any_json()) {
         let pretty = serde_json::to_vec_pretty(&value).unwrap();
         prop_assert_eq!(to_canonical_bytes(&parse(&pretty).unwrap()).unwrap(), to_canonical_bytes(&value).unwrap());
     }
 
     #[test]
-    fn any_bytes_are_answered(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
+    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..64)) {
         let _ = parse(&bytes);
     }
 
     /// Input from JSON's own alphabet reaches deeper into the parser than random bytes do.
     #[test]
-    fn what_is_accepted_is_what_an_ordinary_reader_reads(
+    fn accepted_input_parses_like_serde_json(
         text in r#"[\[\]{}:, "\\a1290.eE+\-tu]{0,24}"#
     ) {
         if let Ok(value) = parse(text.as_bytes()) {

@@ -73,7 +73,7 @@ impl Serialize for JsonText {
 
 /// A parsed JSON value that borrows its strings from the input and keeps object keys in RFC 8785 order.
 enum CanonicalValue<'a> {
-    Word(&'static str),
+    Literal(&'static str),
     Number(Number),
     Text(Cow<'a, str>),
     Array(Vec<Self>),
@@ -87,7 +87,7 @@ impl<'a> JsonBuilder<'a> for CanonicalValue<'a> {
     const WITH_TEXT: bool = true;
 
     fn build_literal(value: Value) -> Self {
-        Self::Word(value.as_bool().map_or("null", |is| if is { "true" } else { "false" }))
+        Self::Literal(value.as_bool().map_or("null", |flag| if flag { "true" } else { "false" }))
     }
 
     fn build_number(number: Number) -> Self {
@@ -111,15 +111,15 @@ impl<'a> JsonBuilder<'a> for CanonicalValue<'a> {
     }
 
     fn insert_member(members: &mut Self::Members, key: Cow<'a, str>, value: Self) -> bool {
-        let place = members.binary_search_by(|(known, _)| write::cmp_utf16(known, &key));
-        place.map_err(|place| members.insert(place, (key, value))).is_err()
+        let search = members.binary_search_by(|(existing, _)| write::cmp_utf16(existing, &key));
+        search.map_err(|index| members.insert(index, (key, value))).is_err()
     }
 }
 
 impl CanonicalValue<'_> {
     fn write(&self, out: &mut Vec<u8>) -> Result<(), JsonError> {
         match self {
-            Self::Word(word) => out.extend_from_slice(word.as_bytes()),
+            Self::Literal(literal) => out.extend_from_slice(literal.as_bytes()),
             Self::Number(number) => {
                 write::write_number(number, out)
                     .map_err(|problem| JsonError { problem, at: None })?;

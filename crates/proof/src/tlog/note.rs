@@ -31,7 +31,7 @@ pub enum NoteError {
 pub struct Checkpoint {
     /// Transparency log id: 128 random bits, generated when the node's database is created. A copy of the database gets
     /// a new id.
-    pub log: [u8; 16],
+    pub log_id: [u8; 16],
     /// Number of entries.
     pub size: u64,
     /// Merkle root hash.
@@ -41,7 +41,7 @@ pub struct Checkpoint {
 impl Checkpoint {
     /// First line of the checkpoint's text form (the "origin"), which names both the log and its signing key.
     pub fn origin(&self) -> String {
-        format_checkpoint_origin_line(&self.log)
+        format_checkpoint_origin_line(&self.log_id)
     }
 
     /// Bytes to sign with [`SignaturePurpose::Log`]: the checkpoint's text without its fixed prefix, which signing adds
@@ -52,7 +52,7 @@ impl Checkpoint {
 
     /// Combines the checkpoint and a signature over [`Checkpoint::signing_bytes`] into a C2SP signed note.
     pub fn attach_signature(self, signed: &SignatureWithSigner) -> SignedCheckpoint {
-        let key = LogVerifierKey { log: self.log, key: signed.public_key };
+        let key = LogVerifierKey { log_id: self.log_id, key: signed.public_key };
         let signature = [&key.id()[..], &signed.signature.0].concat();
         let (text, origin) = (self.to_text(), self.origin());
         let note = format!("{text}\n\u{2014} {origin} {}\n", STANDARD.encode(signature));
@@ -70,10 +70,10 @@ impl Checkpoint {
 
     fn from_text(text: &str) -> Option<Self> {
         let mut lines = text.lines();
-        let log = log_id_from_origin(lines.next()?)?;
+        let log_id = log_id_from_origin(lines.next()?)?;
         let size = lines.next()?.parse().ok()?;
         let root = STANDARD.decode(lines.next()?).ok()?.try_into().ok()?;
-        let checkpoint = Self { log, size, root };
+        let checkpoint = Self { log_id, size, root };
         (checkpoint.to_text() == text).then_some(checkpoint)
     }
 }
@@ -112,15 +112,15 @@ impl SignedCheckpoint {
             return Err(NoteError::Malformed);
         }
         let (origin, id) =
-            (checkpoint.origin(), LogVerifierKey { log: checkpoint.log, key: *key }.id());
+            (checkpoint.origin(), LogVerifierKey { log_id: checkpoint.log_id, key: *key }.id());
         let signature = signatures.lines().find_map(|line| {
             let (name, signature) = line.strip_prefix("\u{2014} ")?.split_once(' ')?;
             let signature = STANDARD.decode(signature).ok().filter(|_| name == origin)?;
             <[u8; 64]>::try_from(signature.strip_prefix(&id)?).ok()
         });
         let signature = Signature(signature.ok_or(NoteError::Signature)?);
-        let signed = key.verify(SignaturePurpose::Log, &checkpoint.signing_bytes(), &signature);
-        signed.map_err(|_| NoteError::Signature)?;
+        let result = key.verify(SignaturePurpose::Log, &checkpoint.signing_bytes(), &signature);
+        result.map_err(|_| NoteError::Signature)?;
         Ok(Self { checkpoint, key: *key, note: note.to_owned() })
     }
 }
@@ -130,7 +130,7 @@ impl SignedCheckpoint {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogVerifierKey {
     /// Log id.
-    pub log: [u8; 16],
+    pub log_id: [u8; 16],
     /// Public key of the node that signs the log's checkpoints.
     pub key: PublicKey,
 }
@@ -141,17 +141,17 @@ impl LogVerifierKey {
     /// # Errors
     /// [`NoteError::Malformed`] for anything else.
     pub fn from_text(text: &str) -> Result<Self, NoteError> {
-        let read = || {
+        let parse = || {
             let (name, key) = text.split_once('+')?;
             let key = STANDARD.decode(key.split_once('+')?.1).ok()?;
             let key = PublicKey::from_bytes(key.strip_prefix(&[ED25519])?.try_into().ok()?).ok()?;
-            Some(Self { log: log_id_from_origin(name)?, key })
+            Some(Self { log_id: log_id_from_origin(name)?, key })
         };
-        read().filter(|key| key.to_string() == text).ok_or(NoteError::Malformed)
+        parse().filter(|key| key.to_string() == text).ok_or(NoteError::Malformed)
     }
 
     fn id(&self) -> [u8; 4] {
-        key_id(&format_checkpoint_origin_line(&self.log), self.key.as_bytes())
+        key_id(&format_checkpoint_origin_line(&self.log_id), self.key.as_bytes())
     }
 }
 
@@ -159,7 +159,7 @@ impl fmt::Display for LogVerifierKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let key = [&[ED25519], &self.key.as_bytes()[..]].concat();
         let (name, id) =
-            (format_checkpoint_origin_line(&self.log), crate::bytes::to_hex(&self.id()));
+            (format_checkpoint_origin_line(&self.log_id), crate::bytes::to_hex(&self.id()));
         write!(f, "{name}+{id}+{}", STANDARD.encode(key))
     }
 }

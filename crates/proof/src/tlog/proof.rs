@@ -47,23 +47,23 @@ impl InclusionProof {
     /// # Errors
     /// [`ProofError::Malformed`].
     pub fn from_text(text: &str) -> Result<Self, ProofError> {
-        let read = || {
+        let parse = || {
             let (proof, checkpoint) = text.split_once("\n\n")?;
             let mut lines = proof.lines().peekable();
             lines.next().filter(|line| *line == FIRST_LINE)?;
             lines.next_if(|line| line.starts_with("extra "));
             let index = lines.next()?.strip_prefix("index ")?;
-            let hash = |line| STANDARD.decode(line).ok()?.try_into().ok();
+            let decode_hash = |line| STANDARD.decode(line).ok()?.try_into().ok();
             Some(Self {
                 index: index.parse().ok().filter(|number: &u64| number.to_string() == index)?,
-                hashes: lines.map(hash).collect::<Option<_>>()?,
+                hashes: lines.map(decode_hash).collect::<Option<_>>()?,
                 checkpoint: checkpoint.to_owned(),
             })
         };
         if text.len() > PROOF_BYTES_MAX {
             return Err(ProofError::Malformed);
         }
-        read().ok_or(ProofError::Malformed)
+        parse().ok_or(ProofError::Malformed)
     }
 
     /// Verifies that `entry` is in a log signed by `key`, and returns the checkpoint.

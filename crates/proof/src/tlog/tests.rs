@@ -13,7 +13,7 @@ fn tiles(entries: &[Vec<u8>]) -> impl FnMut(Tile) -> Result<Vec<Hash>, Infallibl
     let mut levels = vec![entries.iter().map(|entry| leaf_hash(entry)).collect::<Vec<Hash>>()];
     while levels[levels.len() - 1].len() >= 256 {
         let full = levels[levels.len() - 1].chunks_exact(256);
-        levels.push(full.map(root_of).collect());
+        levels.push(full.map(reference_root).collect());
     }
     move |tile| {
         let first = (tile.index * 256) as usize;
@@ -22,12 +22,12 @@ fn tiles(entries: &[Vec<u8>]) -> impl FnMut(Tile) -> Result<Vec<Hash>, Infallibl
 }
 
 /// Reference implementation of the tree hash, directly from RFC 6962.
-fn root_of(hashes: &[Hash]) -> Hash {
+fn reference_root(hashes: &[Hash]) -> Hash {
     match hashes {
         [one] => *one,
         _ => {
             let left = hashes.len().next_power_of_two() / 2;
-            node_hash(&root_of(&hashes[..left]), &root_of(&hashes[left..]))
+            node_hash(&reference_root(&hashes[..left]), &reference_root(&hashes[left..]))
         }
     }
 }
@@ -46,7 +46,7 @@ fn root(entries: &[Vec<u8>]) -> Hash {
 }
 
 #[test]
-fn roots_are_those_of_certificate_transparency() {
+fn roots_match_certificate_transparency_vectors() {
     let entries = [
         "",
         "00",
@@ -82,7 +82,7 @@ fn roots_are_those_of_certificate_transparency() {
 }
 
 #[test]
-fn tiles_lie_where_the_specification_puts_them() {
+fn tile_paths_and_widths_follow_spec() {
     let tile = |level, index, width| Tile { level, index, width };
     for (path, expected) in [
         ("0/000", tile(0, 0, 256)),
@@ -135,22 +135,22 @@ fn tiles_lie_where_the_specification_puts_them() {
 }
 
 #[test]
-fn proofs_hold_across_all_levels_of_tiles() {
-    let all = entries(66_000);
-    let mut read = tiles(&all);
-    let Ok(whole) = MerkleTree::new(66_000, &mut read).root();
+fn proofs_verify_across_tile_levels() {
+    let log_entries = entries(66_000);
+    let mut read_tile = tiles(&log_entries);
+    let Ok(tree_root) = MerkleTree::new(66_000, &mut read_tile).root();
     for index in [0, 255, 256, 65_535, 65_536, 65_999] {
-        let Ok(proof) = MerkleTree::new(66_000, &mut read).inclusion_proof(index);
-        let leaf = leaf_hash(&all[index as usize]);
-        assert!(is_valid_inclusion_proof(leaf, index, 66_000, &whole, &proof), "{index}");
-        assert!(!is_valid_inclusion_proof(leaf, index ^ 1, 66_000, &whole, &proof), "{index}");
+        let Ok(proof) = MerkleTree::new(66_000, &mut read_tile).inclusion_proof(index);
+        let leaf = leaf_hash(&log_entries[index as usize]);
+        assert!(is_valid_inclusion_proof(leaf, index, 66_000, &tree_root, &proof), "{index}");
+        assert!(!is_valid_inclusion_proof(leaf, index ^ 1, 66_000, &tree_root, &proof), "{index}");
     }
-    for old in [1, 300, 65_537] {
-        let Ok(proof) = MerkleTree::new(66_000, &mut read).consistency_proof(old as u64);
-        let before = root(&all[..old]);
+    for old_size in [1, 300, 65_537] {
+        let Ok(proof) = MerkleTree::new(66_000, &mut read_tile).consistency_proof(old_size as u64);
+        let old_root = root(&log_entries[..old_size]);
         assert!(
-            is_valid_consistency_proof((old as u64, &before), (66_000, &whole), &proof),
-            "{old}"
+            is_valid_consistency_proof((old_size as u64, &old_root), (66_000, &tree_root), &proof),
+            "{old_size}"
         );
     }
 }
@@ -160,74 +160,74 @@ proptest! {
 
     /// Differential test against the independent `ct-merkle` crate.
     #[test]
-    fn proofs_are_those_of_another_implementation(size in 1_usize..700, part: prop::sample::Index) {
-        let all = entries(size);
-        let mut other = MemoryBackedTree::<Sha256, Vec<u8>>::new();
-        all.iter().for_each(|entry| other.push(entry.clone()));
-        let their_root = other.root();
-        prop_assert_eq!(&root(&all)[..], their_root.as_bytes().as_slice());
-        let index = part.index(size);
-        let Ok(proof) = tree(&all).inclusion_proof(index as u64);
-        let theirs = other.prove_inclusion(index);
-        prop_assert_eq!(&proof.concat()[..], theirs.as_bytes());
+    fn proofs_match_ct_merkle(size in 1_usize..700, pick: prop::sample::Index) {
+        let log_entries = entries(size);
+        let mut reference = MemoryBackedTree::<Sha256, Vec<u8>>::new();
+        log_entries.iter().for_each(|entry| reference.push(entry.clone()));
+        let expected_root = reference.root();
+        prop_assert_eq!(&root(&log_entries)[..], expected_root.as_bytes().as_slice());
+        let index = pick.index(size);
+        let Ok(proof) = tree(&log_entries).inclusion_proof(index as u64);
+        let expected = reference.prove_inclusion(index);
+        prop_assert_eq!(&proof.concat()[..], expected.as_bytes());
         if index > 0 {
-            let Ok(proof) = tree(&all).consistency_proof(index as u64);
-            let theirs = other.prove_consistency(size - index);
-            prop_assert_eq!(&proof.concat()[..], theirs.as_bytes());
+            let Ok(proof) = tree(&log_entries).consistency_proof(index as u64);
+            let expected = reference.prove_consistency(size - index);
+            prop_assert_eq!(&proof.concat()[..], expected.as_bytes());
         }
     }
 
     #[test]
-    fn a_proof_holds_for_nothing_else(
+    fn inclusion_proof_rejects_wrong_leaf_index_or_path(
         size in 2_usize..600,
-        part: prop::sample::Index,
+        pick: prop::sample::Index,
         other: prop::sample::Index,
-        place: prop::sample::Index,
+        position: prop::sample::Index,
     ) {
-        let all = entries(size);
-        let (whole, index) = (root(&all), part.index(size));
-        let Ok(mut proof) = tree(&all).inclusion_proof(index as u64);
-        let (leaf, total) = (leaf_hash(&all[index]), size as u64);
-        let holds = |leaf, index: usize, total, proof: &[Hash]| {
-            is_valid_inclusion_proof(leaf, index as u64, total, &whole, proof)
+        let log_entries = entries(size);
+        let (tree_root, index) = (root(&log_entries), pick.index(size));
+        let Ok(mut proof) = tree(&log_entries).inclusion_proof(index as u64);
+        let (leaf, total) = (leaf_hash(&log_entries[index]), size as u64);
+        let verifies = |leaf, index: usize, total, proof: &[Hash]| {
+            is_valid_inclusion_proof(leaf, index as u64, total, &tree_root, proof)
         };
-        prop_assert!(holds(leaf, index, total, &proof));
-        let another = other.index(size);
-        prop_assert_eq!(holds(leaf, another, total, &proof), another == index);
-        prop_assert_eq!(holds(leaf_hash(&all[another]), index, total, &proof), another == index);
-        prop_assert!(!holds(leaf, index, total, &proof[1..]));
-        let at = place.index(proof.len());
+        prop_assert!(verifies(leaf, index, total, &proof));
+        let other_index = other.index(size);
+        prop_assert_eq!(verifies(leaf, other_index, total, &proof), other_index == index);
+        prop_assert_eq!(verifies(leaf_hash(&log_entries[other_index]), index, total, &proof), other_index == index);
+        prop_assert!(!verifies(leaf, index, total, &proof[1..]));
+        let at = position.index(proof.len());
         proof[at][7] ^= 1;
-        prop_assert!(!holds(leaf, index, total, &proof));
+        prop_assert!(!verifies(leaf, index, total, &proof));
     }
 
     /// Covers entries changed, removed or inserted before the old size.
     #[test]
-    fn a_rewritten_log_is_not_consistent_with_what_it_was(
+    fn rewritten_log_fails_consistency_proof(
         size in 2_usize..600,
-        part: prop::sample::Index,
-        place: prop::sample::Index,
+        pick: prop::sample::Index,
+        position: prop::sample::Index,
         kind in 0..3,
     ) {
-        let all = entries(size);
-        let old = 1 + part.index(size - 1);
-        let before = root(&all[..old]);
-        let is_proven = |now: &[Vec<u8>]| {
-            let Ok(proof) = tree(now).consistency_proof(old as u64);
-            is_valid_consistency_proof((old as u64, &before), (now.len() as u64, &root(now)), &proof)
+        let log_entries = entries(size);
+        let old_size = 1 + pick.index(size - 1);
+        let old_root = root(&log_entries[..old_size]);
+        let is_proven = |current: &[Vec<u8>]| {
+            let Ok(proof) = tree(current).consistency_proof(old_size as u64);
+            is_valid_consistency_proof((old_size as u64, &old_root), (current.len() as u64, &root(current)), &proof)
         };
-        prop_assert!(is_proven(&all));
-        let (mut now, at) = (all.clone(), place.index(old));
+        prop_assert!(is_proven(&log_entries));
+        let (mut rewritten, at) = (log_entries.clone(), position.index(old_size));
         match kind {
-            0 => now[at] = b"another".to_vec(),
-            1 => now.insert(at, b"more".to_vec()),
-            _ => _ = now.remove(at),
+            0 => rewritten[at] = b"another".to_vec(),
+            1 => rewritten.insert(at, b"more".to_vec()),
+            _ => _ = rewritten.remove(at),
         }
-        prop_assert!(!is_proven(&now), "{kind} at {at}");
+        prop_assert!(!is_proven(&rewritten), "{kind} at {at}");
     }
 
     #[test]
-    fn no_bytes_make_a_reader_panic(text in "(c2sp.org/tlog-proof@v1\n)?(index [0-9]{0,3}\n)?\\PC{0,40}\n\n?\\PC{0,40}") {
+    fn parsers_never_panic(text in "(c2sp.org/tlog-proof@v1\n)?(index [0-9]{0,3}\n)?\\PC{0,40}\n\n?\\PC{0,40}") {
         let key = *key().public_key();
         let _ = InclusionProof::from_text(&text).map(|proof| proof.verify(&[7; 32], &key));
         let _ = (SignedCheckpoint::parse_and_verify(&text, &key), LogVerifierKey::from_text(&text), Tile::from_path(&text));
@@ -235,13 +235,13 @@ proptest! {
 }
 
 #[test]
-fn hostile_sizes_are_answered() {
+fn extreme_tree_sizes_do_not_panic() {
     let hashes = vec![[1; 32]; 70];
-    let nothing = |_| Ok::<_, Infallible>(Vec::new());
+    let read_empty_tile = |_| Ok::<_, Infallible>(Vec::new());
     for size in [0, 1, u64::MAX, 1 << 63, (1 << 63) + 1] {
         assert!(!is_valid_inclusion_proof([1; 32], size / 2, size, &[2; 32], &hashes));
         assert!(!is_valid_consistency_proof((size / 3, &[1; 32]), (size, &[2; 32]), &hashes));
-        let mut tree = MerkleTree::new(size, nothing);
+        let mut tree = MerkleTree::new(size, read_empty_tile);
         let (Ok(_), Ok(_), Ok(_)) =
             (tree.root(), tree.inclusion_proof(size / 2), tree.consistency_proof(size / 3));
     }
@@ -252,34 +252,34 @@ fn key() -> NodeKey {
 }
 
 fn checkpoint(size: u64, root: Hash) -> SignedCheckpoint {
-    let checkpoint = Checkpoint { log: [0xab; 16], size, root };
+    let checkpoint = Checkpoint { log_id: [0xab; 16], size, root };
     let signed = key().sign(SignaturePurpose::Log, &checkpoint.signing_bytes());
     checkpoint.attach_signature(&signed)
 }
 
 #[test]
-fn a_checkpoint_is_opened_with_the_key_that_signed_it() {
+fn checkpoint_verifies_only_with_its_signing_key() {
     let signed = checkpoint(3, [5; 32]);
     let origin = format!("bizra-log-v1/{}", "ab".repeat(16));
     let root = "BQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQU=";
     assert!(signed.note.starts_with(&format!("{origin}\n3\n{root}\n\n\u{2014} {origin} ")));
-    let ours = *key().public_key();
-    assert_eq!(SignedCheckpoint::parse_and_verify(&signed.note, &ours), Ok(signed.clone()));
+    let public_key = *key().public_key();
+    assert_eq!(SignedCheckpoint::parse_and_verify(&signed.note, &public_key), Ok(signed.clone()));
     // Witnesses add lines.
     let witnessed = format!("{}\u{2014} witness.example AAAA\n", signed.note);
     assert_eq!(
-        SignedCheckpoint::parse_and_verify(&witnessed, &ours).unwrap().checkpoint,
+        SignedCheckpoint::parse_and_verify(&witnessed, &public_key).unwrap().checkpoint,
         signed.checkpoint
     );
-    let another = *NodeKey::from_secret(&[8; 32]).public_key();
-    let error = SignedCheckpoint::parse_and_verify(&signed.note, &another).unwrap_err();
+    let other_key = *NodeKey::from_secret(&[8; 32]).public_key();
+    let error = SignedCheckpoint::parse_and_verify(&signed.note, &other_key).unwrap_err();
     assert_eq!(error, NoteError::Signature);
     let larger = signed.note.replacen("\n3\n", "\n4\n", 1);
-    assert_eq!(SignedCheckpoint::parse_and_verify(&larger, &ours), Err(NoteError::Signature));
+    assert_eq!(SignedCheckpoint::parse_and_verify(&larger, &public_key), Err(NoteError::Signature));
     for other in ["\n03\n", "\n+3\n", "\n3\nmore\n", "\n\n3\n"] {
         let note = signed.note.replacen("\n3\n", other, 1);
         assert_eq!(
-            SignedCheckpoint::parse_and_verify(&note, &ours),
+            SignedCheckpoint::parse_and_verify(&note, &public_key),
             Err(NoteError::Malformed),
             "{other:?}"
         );
@@ -287,27 +287,27 @@ fn a_checkpoint_is_opened_with_the_key_that_signed_it() {
 }
 
 #[test]
-fn a_key_is_named_as_other_tools_name_it() {
+fn key_id_matches_go_sumdb_and_key_text_round_trips() {
     // The key of Go's checksum database.
-    let known = PublicKey::from_bytes(&{
+    let sumdb_key = PublicKey::from_bytes(&{
         use base64::Engine as _;
         let key = base64::engine::general_purpose::STANDARD
             .decode("Ac4zctda0e5eza+HJyk9SxEdh+s3Ux18htTTAD8OuAn8")
             .unwrap();
         key[1..].try_into().unwrap()
     });
-    assert_eq!(to_hex(&key_id("sum.golang.org", known.unwrap().as_bytes())), "033de0ae");
-    let log_key = LogVerifierKey { log: [0xab; 16], key: *key().public_key() };
+    assert_eq!(to_hex(&key_id("sum.golang.org", sumdb_key.unwrap().as_bytes())), "033de0ae");
+    let log_key = LogVerifierKey { log_id: [0xab; 16], key: *key().public_key() };
     let text = log_key.to_string();
     assert_eq!(LogVerifierKey::from_text(&text), Ok(log_key));
     assert_eq!(LogVerifierKey::from_text(&text.replace("ab+", "ac+")), Err(NoteError::Malformed));
 }
 
 #[test]
-fn a_proof_is_written_and_read_in_the_form_of_the_specification() {
-    let all: Vec<Vec<u8>> = (0..5_u8).map(|number| vec![number + 1; 32]).collect();
-    let Ok(hashes) = tree(&all).inclusion_proof(2);
-    let signed = checkpoint(5, root(&all));
+fn inclusion_proof_round_trips_in_spec_format() {
+    let log_entries: Vec<Vec<u8>> = (0..5_u8).map(|number| vec![number + 1; 32]).collect();
+    let Ok(hashes) = tree(&log_entries).inclusion_proof(2);
+    let signed = checkpoint(5, root(&log_entries));
     let proof = InclusionProof { index: 2, hashes, checkpoint: signed.note.clone() };
     let text = proof.to_string();
     let lines: Vec<&str> = text.lines().collect();
@@ -316,9 +316,9 @@ fn a_proof_is_written_and_read_in_the_form_of_the_specification() {
     assert_eq!(InclusionProof::from_text(&text).as_ref(), Ok(&proof));
     let with_extra = text.replacen("index", "extra AAAA\nindex", 1);
     assert_eq!(InclusionProof::from_text(&with_extra).as_ref(), Ok(&proof));
-    let ours = key();
-    assert_eq!(proof.verify(&[3; 32], ours.public_key()), Ok(signed));
-    let error = proof.verify(&[4; 32], ours.public_key()).unwrap_err();
+    let node_key = key();
+    assert_eq!(proof.verify(&[3; 32], node_key.public_key()), Ok(signed));
+    let error = proof.verify(&[4; 32], node_key.public_key()).unwrap_err();
     assert_eq!(error, ProofError::NotIncluded(2));
     for other in [text.replace("index 2", "index 02"), text.replace("@v1", "@v2"), String::new()] {
         assert_eq!(InclusionProof::from_text(&other), Err(ProofError::Malformed), "{other}");

@@ -23,8 +23,8 @@ impl Tile {
     /// The tile at `level` and `index` in a tree of `tree_size` entries; `None` if out of range.
     pub fn at_position(tree_size: u64, level: u8, index: u64) -> Option<Self> {
         let hashes = if level < LEVELS { tree_size >> (8 * level) } else { 0 };
-        let left = hashes.checked_sub(index.checked_mul(TILE_HASHES)?)?;
-        (left > 0).then_some(Self { level, index, width: left.min(TILE_HASHES) })
+        let remaining = hashes.checked_sub(index.checked_mul(TILE_HASHES)?)?;
+        (remaining > 0).then_some(Self { level, index, width: remaining.min(TILE_HASHES) })
     }
 
     /// Returns the tile's URL path relative to `tile/`. For example, `0/x001/234.p/5` is level 0, index 1234, partially
@@ -39,22 +39,22 @@ impl Tile {
     }
 
     fn encode_index_as_path(&self) -> String {
-        let mut place = format!("{:03}", self.index % 1000);
+        let mut path = format!("{:03}", self.index % 1000);
         let mut rest = self.index / 1000;
         while rest > 0 {
-            place = format!("x{:03}/{place}", rest % 1000);
+            path = format!("x{:03}/{path}", rest % 1000);
             rest /= 1000;
         }
         if self.width < TILE_HASHES {
-            place.push_str(&format!(".p/{}", self.width));
+            path.push_str(&format!(".p/{}", self.width));
         }
-        place
+        path
     }
 
     /// Parses exactly the output of [`Tile::path`] or [`Tile::log_entries_path`]. The flag is `true` for the latter.
     pub fn from_path(path: &str) -> Option<(Self, bool)> {
-        let (level, place) = path.split_once('/')?;
-        let (numbers, width) = place.split_once(".p/").unwrap_or((place, "256"));
+        let (level, index_path) = path.split_once('/')?;
+        let (numbers, width) = index_path.split_once(".p/").unwrap_or((index_path, "256"));
         let mut index: u64 = 0;
         for number in numbers.split('/') {
             let digits: u64 = number.trim_start_matches('x').parse().ok()?;
@@ -63,8 +63,8 @@ impl Tile {
         let is_entries = level == "entries";
         let level = if is_entries { 0 } else { level.parse().ok()? };
         let tile = Self { level, index, width: width.parse().ok()? };
-        let is_written_so = if is_entries { tile.log_entries_path() } else { tile.path() } == path;
-        let is_tile = level < LEVELS && (1..=TILE_HASHES).contains(&tile.width);
-        (is_written_so && is_tile).then_some((tile, is_entries))
+        let is_canonical = if is_entries { tile.log_entries_path() } else { tile.path() } == path;
+        let is_in_range = level < LEVELS && (1..=TILE_HASHES).contains(&tile.width);
+        (is_canonical && is_in_range).then_some((tile, is_entries))
     }
 }

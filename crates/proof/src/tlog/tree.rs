@@ -8,19 +8,19 @@ use super::{Hash, TILE_HASHES, Tile, node_hash};
 
 /// Merkle tree over the first `size` entries of a log.
 ///
-/// `read` loads each tile at most once. Tiles may be untrusted, since proofs built from them are verified
+/// `read_tile` is called at most once per tile. Tiles may be untrusted, since proofs built from them are verified
 /// independently.
 #[derive(Debug)]
 pub struct MerkleTree<R> {
     size: u64,
-    read: R,
+    read_tile: R,
     tiles: BTreeMap<(u8, u64), Vec<Hash>>,
 }
 
 impl<E, R: FnMut(Tile) -> Result<Vec<Hash>, E>> MerkleTree<R> {
     /// Creates a tree that loads its tiles through `read_tile`.
     pub fn new(size: u64, read_tile: R) -> Self {
-        Self { size, read: read_tile, tiles: BTreeMap::new() }
+        Self { size, read_tile, tiles: BTreeMap::new() }
     }
 
     /// Computes the root hash.
@@ -103,13 +103,13 @@ impl<E, R: FnMut(Tile) -> Result<Vec<Hash>, E>> MerkleTree<R> {
     fn perfect_subtree_root(&mut self, height: u32, index: u64) -> Result<Hash, E> {
         let (level, count) = ((height / 8) as u8, 1_u64 << (height % 8));
         let first = index * count;
-        let place = (level, first / TILE_HASHES);
-        if !self.tiles.contains_key(&place) {
-            let tile = Tile::at_position(self.size, place.0, place.1);
-            let hashes = tile.map(&mut self.read).transpose()?.unwrap_or_default();
-            self.tiles.insert(place, hashes);
+        let tile_key = (level, first / TILE_HASHES);
+        if !self.tiles.contains_key(&tile_key) {
+            let tile = Tile::at_position(self.size, tile_key.0, tile_key.1);
+            let hashes = tile.map(&mut self.read_tile).transpose()?.unwrap_or_default();
+            self.tiles.insert(tile_key, hashes);
         }
-        let hashes = self.tiles.get(&place).map(Vec::as_slice).unwrap_or_default();
+        let hashes = self.tiles.get(&tile_key).map(Vec::as_slice).unwrap_or_default();
         let first = (first % TILE_HASHES) as usize;
         // A truncated tile yields an arbitrary hash, which makes the proof fail verification.
         Ok(perfect_tree_root(

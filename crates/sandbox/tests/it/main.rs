@@ -2,4 +2,4 @@
 
 mod fixture;
 mod guests;
-mod puppet;
+mod scripted_guest;

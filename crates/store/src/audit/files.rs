@@ -24,7 +24,7 @@ pub(super) struct AuditFile {
     anchor_file: File,
     anchor: AuditChainBounds,
     /// Expected file length; any other length means an external write.
-    bytes: u64,
+    expected_len: u64,
     /// Sequence number of the file's first record, or of the next record if the file is empty.
     first_seq: u64,
 }
@@ -60,36 +60,36 @@ impl AuditFile {
         expected_bounds: AuditChainBounds,
     ) -> Result<Self, AuditError> {
         let path = dir.join(FILE_NAME);
-        let fail = |source| AuditError::Io { path: path.clone(), source };
-        let is_new = !path.try_exists().map_err(fail)?;
+        let io_error = |source| AuditError::Io { path: path.clone(), source };
+        let is_new = !path.try_exists().map_err(io_error)?;
         remove_old_archives(dir, expected_bounds.first.seq)?;
-        let mut head = hash_chain_head_of_archived_files(dir, expected_bounds)?;
+        let mut head = archived_chain_head(dir, expected_bounds)?;
         let first_seq = head.seq + 1;
         if is_new && head.seq < expected_bounds.last.seq {
             return Err(AuditError::Truncated {
                 path,
                 found: head.seq,
-                known: expected_bounds.last.seq,
+                expected: expected_bounds.last.seq,
             });
         }
-        let file = open_owner_only_file(&path, true).map_err(fail)?;
-        let mut reader = BufReader::new(file.try_clone().map_err(fail)?);
-        let end =
+        let file = open_owner_only_file(&path, true).map_err(io_error)?;
+        let mut reader = BufReader::new(file.try_clone().map_err(io_error)?);
+        let integrity =
             read_and_verify_records(&mut reader, &mut head, expected_bounds.last, &mut |_| {})
-                .map_err(fail)?;
-        let length = file.metadata().map_err(fail)?.len();
-        let bytes = match end {
+                .map_err(io_error)?;
+        let length = file.metadata().map_err(io_error)?.len();
+        let valid_len = match integrity {
             AuditChainIntegrity::Complete => length,
-            AuditChainIntegrity::Torn { at } | AuditChainIntegrity::Broken { at, .. }
+            AuditChainIntegrity::Torn { offset } | AuditChainIntegrity::Broken { offset, .. }
                 if head.seq >= expected_bounds.last.seq =>
             {
-                at
+                offset
             }
             AuditChainIntegrity::Torn { .. } => {
                 return Err(AuditError::Truncated {
                     path,
                     found: head.seq,
-                    known: expected_bounds.last.seq,
+                    expected: expected_bounds.last.seq,
                 });
             }
             AuditChainIntegrity::Broken { line, problem, .. } => {
@@ -100,7 +100,7 @@ impl AuditFile {
             return Err(AuditError::Truncated {
                 path,
                 found: head.seq,
-                known: expected_bounds.last.seq,
+                expected: expected_bounds.last.seq,
             });
         }
         let anchor_path = dir.join(ANCHOR_NAME);
@@ -114,16 +114,16 @@ impl AuditFile {
             file,
             anchor_file,
             anchor,
-            bytes,
+            expected_len: valid_len,
             first_seq,
         };
-        if bytes < length {
-            log.file.set_len(bytes).and_then(|()| log.file.sync_all()).map_err(fail)?;
-            log.append(&[AuditEvent::Truncated { bytes: length - bytes }])?;
+        if valid_len < length {
+            log.file.set_len(valid_len).and_then(|()| log.file.sync_all()).map_err(io_error)?;
+            log.append(&[AuditEvent::Truncated { bytes: length - valid_len }])?;
         } else if is_new {
             log.write_chain_bounds_file()?;
-            log.anchor_file.sync_all().and_then(|()| log.file.sync_all()).map_err(fail)?;
-            sync_dir(dir).map_err(fail)?;
+            log.anchor_file.sync_all().and_then(|()| log.file.sync_all()).map_err(io_error)?;
+            sync_dir(dir).map_err(io_error)?;
         }
         log.write_chain_bounds_file()?;
         Ok(log)
@@ -132,24 +132,26 @@ impl AuditFile {
     /// Appends `events` in order and returns the first sequence number once all are durable.
     pub(super) fn append(&mut self, events: &[AuditEvent]) -> Result<u64, AuditError> {
         let at_ms = (self.now_ms)();
-        let first = self.anchor.last.seq + 1;
+        let first_seq = self.anchor.last.seq + 1;
         let mut head = self.anchor.last;
         let lines: Vec<u8> =
             events.iter().flat_map(|event| head.advance_and_encode_record(event, at_ms)).collect();
-        if self.bytes > 0 && self.bytes + lines.len() as u64 > self.limits.file_bytes_max {
+        if self.expected_len > 0
+            && self.expected_len + lines.len() as u64 > self.limits.file_bytes_max
+        {
             self.rotate()?;
         }
         let path = self.dir.join(FILE_NAME);
-        let fail = |source| AuditError::Io { path: path.clone(), source };
-        let metadata = self.file.metadata().map_err(fail)?;
-        if metadata.nlink() == 0 || metadata.len() != self.bytes {
+        let io_error = |source| AuditError::Io { path: path.clone(), source };
+        let metadata = self.file.metadata().map_err(io_error)?;
+        if metadata.nlink() == 0 || metadata.len() != self.expected_len {
             return Err(AuditError::ModifiedExternally { path });
         }
-        self.file.write_all(&lines).and_then(|()| self.file.sync_data()).map_err(fail)?;
-        self.bytes += lines.len() as u64;
+        self.file.write_all(&lines).and_then(|()| self.file.sync_data()).map_err(io_error)?;
+        self.expected_len += lines.len() as u64;
         self.anchor.last = head;
         self.write_chain_bounds_file()?;
-        Ok(first)
+        Ok(first_seq)
     }
 
     /// Saves the first and last position of the audit log to `audit.head`, so that removed records can be detected.
@@ -164,11 +166,11 @@ impl AuditFile {
     /// Archives the active audit log file and starts a new one. A crash after any step leaves the files as one valid hash chain.
     fn rotate(&mut self) -> Result<(), AuditError> {
         let path = self.dir.join(FILE_NAME);
-        let fail = |source| AuditError::Io { path: path.clone(), source };
-        fs::rename(&path, self.dir.join(archive_name(self.first_seq))).map_err(fail)?;
-        self.file = open_owner_only_file(&path, true).map_err(fail)?;
-        (self.bytes, self.first_seq) = (0, self.anchor.last.seq + 1);
-        sync_dir(&self.dir).map_err(fail)?;
+        let io_error = |source| AuditError::Io { path: path.clone(), source };
+        fs::rename(&path, self.dir.join(archive_name(self.first_seq))).map_err(io_error)?;
+        self.file = open_owner_only_file(&path, true).map_err(io_error)?;
+        (self.expected_len, self.first_seq) = (0, self.anchor.last.seq + 1);
+        sync_dir(&self.dir).map_err(io_error)?;
         let archives = list_archives(&self.dir)?;
         let surplus = archives.len().saturating_sub(self.limits.archives_max);
         if let Some((_, oldest_kept)) = archives.get(surplus).filter(|_| surplus > 0) {
@@ -178,7 +180,7 @@ impl AuditFile {
         }
         if surplus > 0 {
             self.write_chain_bounds_file()?;
-            self.anchor_file.sync_all().map_err(fail)?;
+            self.anchor_file.sync_all().map_err(io_error)?;
             remove_old_archives(&self.dir, self.anchor.first.seq)?;
         }
         Ok(())
@@ -187,13 +189,13 @@ impl AuditFile {
 
 /// Returns the sequence number and hash of the last audit record before the current log file, from which verification
 /// of that file starts.
-fn hash_chain_head_of_archived_files(
+fn archived_chain_head(
     dir: &Path,
     chain_bounds: AuditChainBounds,
 ) -> Result<AuditChainHead, AuditError> {
     let path = dir.join(FILE_NAME);
-    let last = list_archives(dir)?.pop();
-    if last.is_some() && path.try_exists().unwrap_or(true) {
+    let newest_archive = list_archives(dir)?.pop();
+    if newest_archive.is_some() && path.try_exists().unwrap_or(true) {
         match first_record(&path) {
             Ok(record) => return Ok(record.previous_head()),
             // Empty, torn in its first record, or corrupt; the full read reports which.
@@ -202,28 +204,30 @@ fn hash_chain_head_of_archived_files(
         }
     }
     // The chain continues from the newest archive.
-    let Some((_, last)) = last else { return Ok(chain_bounds.first) };
-    let fail = |source| AuditError::Io { path: last.clone(), source };
-    let mut head = first_record(&last)?.previous_head();
-    let mut reader = BufReader::new(File::open(&last).map_err(fail)?);
+    let Some((_, newest_archive)) = newest_archive else { return Ok(chain_bounds.first) };
+    let io_error = |source| AuditError::Io { path: newest_archive.clone(), source };
+    let mut head = first_record(&newest_archive)?.previous_head();
+    let mut reader = BufReader::new(File::open(&newest_archive).map_err(io_error)?);
     match read_and_verify_records(&mut reader, &mut head, chain_bounds.last, &mut |_| {})
-        .map_err(fail)?
+        .map_err(io_error)?
     {
         AuditChainIntegrity::Complete => Ok(head),
-        AuditChainIntegrity::Torn { .. } => {
-            Err(AuditError::Truncated { path: last, found: head.seq, known: chain_bounds.last.seq })
-        }
+        AuditChainIntegrity::Torn { .. } => Err(AuditError::Truncated {
+            path: newest_archive,
+            found: head.seq,
+            expected: chain_bounds.last.seq,
+        }),
         AuditChainIntegrity::Broken { line, problem, .. } => {
-            Err(AuditError::Damaged { path: last, line, problem })
+            Err(AuditError::Damaged { path: newest_archive, line, problem })
         }
     }
 }
 
 fn first_record(path: &Path) -> Result<AuditRecord, AuditError> {
-    let fail = |source| AuditError::Io { path: path.to_owned(), source };
+    let io_error = |source| AuditError::Io { path: path.to_owned(), source };
     let mut line = Vec::new();
-    let file = File::open(path).map_err(fail)?.take(LINE_BYTES_MAX as u64);
-    BufReader::new(file).read_until(b'\n', &mut line).map_err(fail)?;
+    let file = File::open(path).map_err(io_error)?.take(LINE_BYTES_MAX as u64);
+    BufReader::new(file).read_until(b'\n', &mut line).map_err(io_error)?;
     let line = line.strip_suffix(b"\n").unwrap_or_default();
     AuditRecord::parse(line).map_err(|problem| AuditError::Damaged {
         path: path.to_owned(),
@@ -234,22 +238,22 @@ fn first_record(path: &Path) -> Result<AuditRecord, AuditError> {
 
 /// Lists the archived audit log files, oldest first, each with the sequence number of its first record.
 fn list_archives(dir: &Path) -> Result<Vec<(u64, PathBuf)>, AuditError> {
-    let fail = |source| AuditError::Io { path: dir.to_owned(), source };
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir).map_err(fail)? {
-        let entry = entry.map_err(fail)?;
-        if let Some(first) = entry.file_name().to_str().and_then(parse_archive_name) {
-            found.push((first, entry.path()));
+    let io_error = |source| AuditError::Io { path: dir.to_owned(), source };
+    let mut archives = Vec::new();
+    for entry in fs::read_dir(dir).map_err(io_error)? {
+        let entry = entry.map_err(io_error)?;
+        if let Some(first_seq) = entry.file_name().to_str().and_then(parse_archive_name) {
+            archives.push((first_seq, entry.path()));
         }
     }
-    found.sort();
-    Ok(found)
+    archives.sort();
+    Ok(archives)
 }
 
 /// Deletes the archived audit log files whose first record's sequence number is at most `retention_start_seq`.
 fn remove_old_archives(dir: &Path, retention_start_seq: u64) -> Result<(), AuditError> {
     for (_, path) in
-        list_archives(dir)?.into_iter().filter(|(first, _)| *first <= retention_start_seq)
+        list_archives(dir)?.into_iter().filter(|(first_seq, _)| *first_seq <= retention_start_seq)
     {
         fs::remove_file(&path).map_err(|source| AuditError::Io { path, source })?;
     }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use zeroize::{Zeroize, Zeroizing};
 
 use super::KeystoreError;
-use super::sealed::KeyFileError;
+use super::key_file::KeyFileError;
 
 /// Size of an encrypted secret key in bytes: ciphertext and tag.
 pub(super) const SEALED_BYTES: usize = 48;
@@ -32,7 +32,7 @@ const LANES_MAX: u32 = 16;
 /// Key derivation parameters, as stored in a file header.
 #[derive(Clone, Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Kdf {
+pub(super) struct KdfParams {
     name: String,
     memory_kib: u32,
     passes: u32,
@@ -40,7 +40,7 @@ pub(super) struct Kdf {
     salt: String,
 }
 
-impl Kdf {
+impl KdfParams {
     /// Returns the default argon2id cost parameters with a new random salt.
     pub(super) fn generate() -> Result<Self, KeystoreError> {
         let salt = random_bytes::<SALT_BYTES>()?;
@@ -57,7 +57,7 @@ impl Kdf {
     /// header specifies higher costs.
     pub(super) fn derive(&self, passphrase: &Passphrase) -> Result<CipherKey, KeyFileError> {
         if self.name != "argon2id" {
-            return Err(KeyFileError::Newer);
+            return Err(KeyFileError::UnsupportedVersion);
         }
         for (name, value, min, max) in [
             ("memory_kib", self.memory_kib, MEMORY_KIB, MEMORY_KIB_MAX),
@@ -65,7 +65,7 @@ impl Kdf {
             ("lanes", self.lanes, 1, LANES_MAX),
         ] {
             if !(min..=max).contains(&value) {
-                return Err(KeyFileError::Costs { name, value, min, max });
+                return Err(KeyFileError::KdfCostOutOfRange { name, value, min, max });
             }
         }
         let salt = bytes::from_hex::<SALT_BYTES>(&self.salt).map_err(|_| KeyFileError::Damaged)?;
@@ -74,18 +74,18 @@ impl Kdf {
         let count = params.block_count();
         // Allocate the memory here: the library does not zeroize its own, and aborts if allocation fails.
         let mut blocks = Vec::new();
-        blocks.try_reserve_exact(count).map_err(|_| KeyFileError::Memory)?;
+        blocks.try_reserve_exact(count).map_err(|_| KeyFileError::OutOfMemory)?;
         blocks.resize(count, Block::new());
         let mut key = CipherKey(Zeroizing::new([0; 32]));
         let argon2 = Argon2::new(Algorithm::Argon2id, Version::V0x13, params);
-        let done = argon2.hash_password_into_with_memory(
+        let result = argon2.hash_password_into_with_memory(
             passphrase.as_bytes(),
             &salt,
             &mut *key.0,
             blocks.as_mut_slice(),
         );
         blocks.zeroize();
-        done.map(|()| key).map_err(|_| KeyFileError::Damaged)
+        result.map(|()| key).map_err(|_| KeyFileError::Damaged)
     }
 }
 
@@ -121,7 +121,7 @@ impl CipherKey {
         text.copy_from_slice(secret);
         // Fails only for plaintexts of many gigabytes.
         match self.cipher().encrypt_inout_detached(nonce.into(), header, (&mut *text).into()) {
-            Ok(made) => tag.copy_from_slice(&made),
+            Ok(computed_tag) => tag.copy_from_slice(&computed_tag),
             Err(_) => {
                 sealed.zeroize();
                 return None;

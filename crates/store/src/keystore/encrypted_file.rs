@@ -1,8 +1,8 @@
 //! Files of a backup, encrypted with a passphrase.
 //!
-//! The first line is a sealed random key, of type `bizra-backup-key`. Then come chunks of 64 KiB in the STREAM
-//! construction over XChaCha20-Poly1305 (Hoang et al., CRYPTO 2015), the last one shorter. The nonce prefix is zero,
-//! since each file has its own key.
+//! The first line is a random key encrypted with the passphrase, of type `bizra-backup-key`. Chunks of 64 KiB follow,
+//! the last one shorter, in the STREAM construction over XChaCha20-Poly1305 (Hoang et al., CRYPTO 2015). The nonce
+//! prefix is zero, since each file has its own key.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
 
@@ -12,7 +12,7 @@ use serde_json::Map;
 
 use super::FILE_BYTES_MAX;
 use super::cipher::{CipherKey, TAG_BYTES};
-use super::sealed::{self, KeyFileError, KeyFileKind};
+use super::key_file::{self, KeyFileError, KeyFileKind};
 
 const CHUNK_BYTES: usize = 64 << 10;
 
@@ -23,7 +23,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub fn encrypt(mut from: impl Read, mut to: impl Write, passphrase: &Passphrase) -> io::Result<()> {
     let key = CipherKey::random().map_err(io::Error::other)?;
     to.write_all(
-        &sealed::encrypt_key_file(KeyFileKind::Backup, Map::new(), key.as_bytes(), passphrase)
+        &key_file::encrypt_key_file(KeyFileKind::Backup, Map::new(), key.as_bytes(), passphrase)
             .map_err(io::Error::other)?,
     )?;
     let mut stream = EncryptorBE32::from_aead(key.cipher(), &Default::default());
@@ -44,7 +44,7 @@ pub fn encrypt(mut from: impl Read, mut to: impl Write, passphrase: &Passphrase)
 pub fn decrypt(from: impl Read, mut to: impl Write, passphrase: &Passphrase) -> io::Result<()> {
     let (mut from, mut header) = (BufReader::new(from), Vec::new());
     from.by_ref().take(FILE_BYTES_MAX as u64).read_until(b'\n', &mut header)?;
-    let key = sealed::decrypt_key_file(KeyFileKind::Backup, &header, passphrase)
+    let key = key_file::decrypt_key_file(KeyFileKind::Backup, &header, passphrase)
         .map_err(io::Error::other)?;
     let mut stream =
         DecryptorBE32::from_aead(CipherKey::from_bytes(key.secret).cipher(), &Default::default());
@@ -69,21 +69,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_comes_back_only_whole_and_with_its_passphrase() {
+    fn decryption_requires_the_complete_file_and_the_right_passphrase() {
         let [right, wrong] = ["correct horse", "battery staple"]
             .map(|it| Passphrase::new(it.to_owned().into()).unwrap());
         let (plain, mut file) = (vec![b'x'; 2 * CHUNK_BYTES], Vec::new());
         encrypt(plain.as_slice(), &mut file, &right).unwrap();
         assert!(!file.windows(16).any(|it| it == &plain[..16]));
-        let opened = |file: &[u8], passphrase| {
+        let try_decrypt = |file: &[u8], passphrase| {
             let mut plain = Vec::new();
             decrypt(file, &mut plain, passphrase).map(|()| plain).map_err(|error| error.to_string())
         };
-        assert_eq!(opened(&file, &right), Ok(plain));
-        assert_eq!(opened(&file, &wrong), Err(KeyFileError::Passphrase.to_string()));
+        assert_eq!(try_decrypt(&file, &right), Ok(plain));
+        assert_eq!(try_decrypt(&file, &wrong), Err(KeyFileError::WrongPassphrase.to_string()));
         // Truncated exactly at a chunk boundary.
         assert_eq!(
-            opened(&file[..file.len() - TAG_BYTES], &right),
+            try_decrypt(&file[..file.len() - TAG_BYTES], &right),
             Err(KeyFileError::Damaged.to_string())
         );
     }

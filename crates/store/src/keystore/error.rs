@@ -7,7 +7,7 @@ use bizra_os::private_file::PrivateFileError;
 use bizra_proof::id::NodeId;
 use bizra_proof::rotation::RotationError;
 
-use super::sealed::KeyFileError;
+use super::key_file::KeyFileError;
 
 /// Keystore error. The message names the file and, where there is one, the remedy.
 #[derive(Debug, thiserror::Error)]
@@ -33,7 +33,7 @@ pub enum KeystoreError {
     },
     /// An identity file uses an unknown encryption scheme.
     #[error("{}: unknown protection scheme for the secret key, written by a newer version", path.display())]
-    Protection {
+    UnknownProtection {
         /// Path of the file.
         path: PathBuf,
     },
@@ -57,7 +57,7 @@ pub enum KeystoreError {
     },
     /// The keystore is already encrypted.
     #[error("the keystore {} is already encrypted", dir.display())]
-    Encrypted {
+    AlreadyEncrypted {
         /// Keystore directory.
         dir: PathBuf,
     },
@@ -79,13 +79,13 @@ pub enum KeystoreError {
          start with a new identity and node id",
         active.display()
     )]
-    Lost {
+    IdentityFilesMissing {
         /// Path of the `active` file, which names the identity that signs.
         active: PathBuf,
     },
     /// A stored key rotation record, which links a retired key to its successor, is invalid.
     #[error("{}: {problem}", path.display())]
-    Record {
+    InvalidRotationRecord {
         /// Path of the file.
         path: PathBuf,
         /// Cause of the failure.
@@ -99,7 +99,7 @@ pub enum KeystoreError {
     Import(KeyFileError),
     /// The keystore has no identity with this node id.
     #[error("identity {0} not found in the keystore")]
-    Unknown(NodeId),
+    IdentityNotFound(NodeId),
     /// The identity was retired by key rotation.
     #[error("identity {old} was rotated to {new} and can no longer sign")]
     Retired {
@@ -119,7 +119,7 @@ pub enum KeystoreError {
     },
     /// The identity's label is empty, too long or contains control characters.
     #[error("an identity label must have 1 to 64 characters and no control characters")]
-    Label,
+    InvalidLabel,
     /// The system's RNG failed.
     #[error("failed to get random bytes from the system: {0}")]
     Random(getrandom::Error),
@@ -131,8 +131,8 @@ impl KeystoreError {
         matches!(
             self,
             Self::Locked { .. }
-                | Self::KeyFile { problem: KeyFileError::Passphrase, .. }
-                | Self::Import(KeyFileError::Passphrase)
+                | Self::KeyFile { problem: KeyFileError::WrongPassphrase, .. }
+                | Self::Import(KeyFileError::WrongPassphrase)
         )
     }
 }

@@ -16,9 +16,9 @@ use super::{FILE_BYTES_MAX, KeystoreError, StoredIdentity};
 
 const VERSION: u32 = 1;
 /// `protection` value of an identity file whose secret key is in plaintext, protected only by the file mode.
-const NONE: &str = "none";
+const PROTECTION_NONE: &str = "none";
 /// `protection` value of an identity file whose secret key is encrypted with the keystore's data key.
-const ENCRYPTED: &str = "xchacha20poly1305";
+const PROTECTION_ENCRYPTED: &str = "xchacha20poly1305";
 
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
@@ -48,24 +48,25 @@ pub(super) fn write_identity_file(
     encryption_key: Option<&CipherKey>,
 ) -> Result<(), KeystoreError> {
     let path = dir.join(name);
-    let failed = |problem| KeystoreError::Damaged { path: path.clone(), problem };
-    let public = node_key.public_key().to_hex();
+    let damaged = |problem| KeystoreError::Damaged { path: path.clone(), problem };
+    let public_key_hex = node_key.public_key().to_hex();
     let label = label.map(str::to_owned);
     let (nonce, secret) = match encryption_key {
         None => (None, Zeroizing::new(bytes::to_hex(node_key.expose_secret()))),
         Some(encryption_key) => {
             let nonce = random_bytes::<NONCE_BYTES>()?;
-            let header = aead_associated_data(label.as_deref(), &public).map_err(failed)?;
+            let header =
+                aead_associated_data(label.as_deref(), &public_key_hex).map_err(damaged)?;
             let sealed = encryption_key.seal(&nonce, &header, node_key.expose_secret());
-            let sealed = sealed.ok_or_else(|| failed("failed to encrypt the secret key"))?;
+            let sealed = sealed.ok_or_else(|| damaged("failed to encrypt the secret key"))?;
             (Some(bytes::to_hex(&nonce)), Zeroizing::new(bytes::to_hex(&sealed)))
         }
     };
     let file = IdentityFile {
         version: VERSION,
-        protection: if encryption_key.is_some() { ENCRYPTED } else { NONE },
+        protection: if encryption_key.is_some() { PROTECTION_ENCRYPTED } else { PROTECTION_NONE },
         label,
-        public_key: &public,
+        public_key: &public_key_hex,
         nonce: nonce.as_deref(),
         secret: &secret,
     };
@@ -93,13 +94,13 @@ pub(super) fn read_identity_file(
     if file.label.as_deref().is_some_and(|label| !is_valid_identity_label(label)) {
         return Err(damaged("invalid label"));
     }
-    let is_encrypted = file.protection == ENCRYPTED;
+    let is_encrypted = file.protection == PROTECTION_ENCRYPTED;
     let secret = match (file.protection, encryption_key) {
-        (NONE, _) => {
+        (PROTECTION_NONE, _) => {
             let secret = bytes::from_hex::<32>(file.secret).map(Zeroizing::new);
             secret.map_err(|_| damaged("the secret is not 64 hex digits"))?
         }
-        (ENCRYPTED, Some(encryption_key)) => {
+        (PROTECTION_ENCRYPTED, Some(encryption_key)) => {
             let nonce = file.nonce.and_then(|nonce| bytes::from_hex(nonce).ok());
             let nonce = nonce.ok_or_else(|| damaged("the nonce is not 48 hex digits"))?;
             let sealed = bytes::from_hex::<SEALED_BYTES>(file.secret);
@@ -110,10 +111,10 @@ pub(super) fn read_identity_file(
             secret
                 .ok_or_else(|| damaged("the file was modified, or belongs to another keystore"))?
         }
-        (ENCRYPTED, None) => {
+        (PROTECTION_ENCRYPTED, None) => {
             return Err(damaged("the identity is encrypted, but the data key file is missing"));
         }
-        _ => return Err(KeystoreError::Protection { path: path.to_owned() }),
+        _ => return Err(KeystoreError::UnknownProtection { path: path.to_owned() }),
     };
     let node_key = NodeKey::from_secret(&secret);
     let public_key = *node_key.public_key();
@@ -137,7 +138,7 @@ pub(super) fn read_identity_file(
 fn aead_associated_data(label: Option<&str>, public_key: &str) -> Result<Vec<u8>, &'static str> {
     let header = json!({
         "version": VERSION,
-        "protection": ENCRYPTED,
+        "protection": PROTECTION_ENCRYPTED,
         "label": label,
         "public_key": public_key,
     });

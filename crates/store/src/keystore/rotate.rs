@@ -15,14 +15,14 @@ use bizra_proof::identity::{IdentityInfo, KeyRotationOutcome, is_valid_identity_
 use bizra_proof::rotation::KeyRotation;
 
 use super::{
-    FILE_BYTES_MAX, IDENTITIES_MAX, Keystore, KeystoreError, SUFFIX, StoredIdentity, files,
-    generate_node_key,
+    FILE_BYTES_MAX, IDENTITIES_MAX, IDENTITY_SUFFIX, Keystore, KeystoreError, StoredIdentity,
+    files, generate_node_key,
 };
 
 /// File suffix of a new identity whose key rotation is not yet committed.
-const PENDING: &str = ".pending";
+const PENDING_SUFFIX: &str = ".pending";
 /// File suffix of a rotation record, which is named after the old node id.
-pub(super) const RECORD: &str = ".rotation";
+pub(super) const ROTATION_SUFFIX: &str = ".rotation";
 
 /// Key rotation records, by the node id of the retired key.
 pub(super) type RotationRecords = HashMap<NodeId, Arc<KeyRotation>>;
@@ -39,10 +39,10 @@ impl Keystore {
         at_ms: i64,
     ) -> Result<KeyRotationOutcome, KeystoreError> {
         if label.as_deref().is_some_and(|label| !is_valid_identity_label(label)) {
-            return Err(KeystoreError::Label);
+            return Err(KeystoreError::InvalidLabel);
         }
-        let held = self.lock_data_key();
-        let key = held.as_ref();
+        let key_guard = self.lock_data_key();
+        let key = key_guard.as_ref();
         let identities =
             self.resolve_active_identity(self.read_identities_with_crash_recovery(key)?)?;
         let old = identities.first().ok_or_else(|| self.empty_keystore_error())?;
@@ -54,16 +54,16 @@ impl Keystore {
         let label = label.or_else(|| old.info.label.clone());
         let public_key = *new.public_key();
         let node_id = public_key.node_id();
-        let pending = format!("{node_id}{PENDING}");
+        let pending_name = format!("{node_id}{PENDING_SUFFIX}");
         files::write_identity_file(
             &self.dir,
-            &pending,
+            &pending_name,
             &new,
             label.as_deref(),
             self.require_data_key_if_encrypted(key)?,
         )?;
-        let record = format!("{}{RECORD}", old.info.node_id);
-        let recorded = private_file::write(&self.dir, &record, &rotation.to_bytes()?);
+        let record_name = format!("{}{ROTATION_SUFFIX}", old.info.node_id);
+        let commit_result = private_file::write(&self.dir, &record_name, &rotation.to_bytes()?);
         // Also runs if the record was not written, to roll back the pending identity.
         let identities = match self
             .read_identities_with_crash_recovery(key)
@@ -71,7 +71,7 @@ impl Keystore {
         {
             Ok(identities) => identities,
             // The rotation is committed; the next read finishes it.
-            Err(error) if recorded.is_ok() => {
+            Err(error) if commit_result.is_ok() => {
                 let info =
                     IdentityInfo { node_id, public_key, label, is_active: true, rotation: None };
                 let mut all = Vec::clone(&identities);
@@ -82,7 +82,7 @@ impl Keystore {
             }
             Err(error) => return Err(error),
         };
-        recorded?;
+        commit_result?;
         let new = identities.first().ok_or_else(|| self.empty_keystore_error())?;
         Ok(KeyRotationOutcome { new: new.info.clone(), rotation })
     }
@@ -91,14 +91,15 @@ impl Keystore {
 /// Reads and verifies all rotation records.
 pub(super) fn read_rotation_records(dir: &Path) -> Result<RotationRecords, KeystoreError> {
     let mut records = RotationRecords::new();
-    for id in node_ids_from_file_names(dir, RECORD)? {
+    for id in node_ids_from_file_names(dir, ROTATION_SUFFIX)? {
         if records.len() == IDENTITIES_MAX {
             return Err(KeystoreError::Full { max: IDENTITIES_MAX });
         }
-        let path = dir.join(format!("{id}{RECORD}"));
+        let path = dir.join(format!("{id}{ROTATION_SUFFIX}"));
         let text = private_file::read(&path, FILE_BYTES_MAX)?;
-        let record = KeyRotation::parse(&text)
-            .map_err(|problem| KeystoreError::Record { path: path.clone(), problem })?;
+        let record = KeyRotation::parse(&text).map_err(|problem| {
+            KeystoreError::InvalidRotationRecord { path: path.clone(), problem }
+        })?;
         if record.old_key().node_id() != id {
             let problem = "the file is named after another identity";
             return Err(KeystoreError::Damaged { path, problem });
@@ -113,15 +114,15 @@ pub(super) fn recover_interrupted_rotation(
     dir: &Path,
     records: &RotationRecords,
 ) -> Result<(), KeystoreError> {
-    for id in node_ids_from_file_names(dir, PENDING)? {
-        let path = dir.join(format!("{id}{PENDING}"));
-        let is_done = records.values().any(|record| record.new_key().node_id() == id);
-        let settled = if is_done {
-            fs::rename(&path, dir.join(format!("{id}{SUFFIX}")))
+    for id in node_ids_from_file_names(dir, PENDING_SUFFIX)? {
+        let path = dir.join(format!("{id}{PENDING_SUFFIX}"));
+        let is_committed = records.values().any(|record| record.new_key().node_id() == id);
+        let result = if is_committed {
+            fs::rename(&path, dir.join(format!("{id}{IDENTITY_SUFFIX}")))
         } else {
             fs::remove_file(&path)
         };
-        settled.map_err(|source| KeystoreError::Io { path, source })?;
+        result.map_err(|source| KeystoreError::Io { path, source })?;
         private_file::sync_dir(dir)?;
     }
     Ok(())
@@ -132,10 +133,10 @@ pub(super) fn node_ids_from_file_names(
     dir: &Path,
     suffix: &str,
 ) -> Result<Vec<NodeId>, KeystoreError> {
-    let fail = |source| KeystoreError::Io { path: dir.to_owned(), source };
+    let io_error = |source| KeystoreError::Io { path: dir.to_owned(), source };
     let mut ids = Vec::new();
-    for entry in fs::read_dir(dir).map_err(fail)? {
-        let name = entry.map_err(fail)?.file_name();
+    for entry in fs::read_dir(dir).map_err(io_error)? {
+        let name = entry.map_err(io_error)?.file_name();
         let stem = name.to_str().and_then(|name| name.strip_suffix(suffix));
         ids.extend(stem.and_then(|stem| NodeId::from_hex(stem).ok()));
     }

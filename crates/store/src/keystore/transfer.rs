@@ -5,8 +5,8 @@ use bizra_proof::id::NodeId;
 use bizra_proof::identity::{IdentityInfo, NodeKey, is_valid_identity_label};
 use serde_json::{Map, Value};
 
-use super::sealed::{self, KeyFileError, KeyFileKind};
-use super::{IDENTITIES_MAX, Keystore, KeystoreError, SUFFIX, files};
+use super::key_file::{self, KeyFileError, KeyFileKind};
+use super::{IDENTITIES_MAX, IDENTITY_SUFFIX, Keystore, KeystoreError, files};
 
 impl Keystore {
     /// Exports the identity `id`, encrypted with `passphrase`, for [`Keystore::import`]. The keystore is unchanged.
@@ -16,20 +16,21 @@ impl Keystore {
     /// [`KeystoreError`], also when there is no such identity.
     pub fn export(&self, id: NodeId, passphrase: &Passphrase) -> Result<Vec<u8>, KeystoreError> {
         // Hold the lock throughout to serialize key derivations, which take 64 MiB each.
-        let held = self.lock_data_key();
-        let identities =
-            self.resolve_active_identity(self.read_identities_with_crash_recovery(held.as_ref())?)?;
+        let key_guard = self.lock_data_key();
+        let identities = self.resolve_active_identity(
+            self.read_identities_with_crash_recovery(key_guard.as_ref())?,
+        )?;
         let found = identities.iter().find(|identity| identity.info.node_id == id);
-        let identity = found.ok_or(KeystoreError::Unknown(id))?;
-        let about = [
+        let identity = found.ok_or(KeystoreError::IdentityNotFound(id))?;
+        let plaintext_fields = [
             ("label", identity.info.label.clone().map_or(Value::Null, Value::String)),
             ("public_key", Value::String(identity.info.public_key.to_hex())),
         ];
-        let about: Map<_, _> =
-            about.map(|(member, value)| (member.to_owned(), value)).into_iter().collect();
-        sealed::encrypt_key_file(
+        let plaintext_fields: Map<_, _> =
+            plaintext_fields.map(|(field, value)| (field.to_owned(), value)).into_iter().collect();
+        key_file::encrypt_key_file(
             KeyFileKind::Export,
-            about,
+            plaintext_fields,
             identity.key.expose_secret(),
             passphrase,
         )
@@ -40,9 +41,9 @@ impl Keystore {
     /// # Errors
     /// [`KeystoreError::Import`].
     pub fn dry_run_import(export: &[u8], passphrase: &Passphrase) -> Result<NodeId, KeystoreError> {
-        let opened = sealed::decrypt_key_file(KeyFileKind::Export, export, passphrase)
+        let decrypted = key_file::decrypt_key_file(KeyFileKind::Export, export, passphrase)
             .map_err(KeystoreError::Import)?;
-        Ok(NodeKey::from_secret(&opened.secret).public_key().node_id())
+        Ok(NodeKey::from_secret(&decrypted.secret).public_key().node_id())
     }
 
     /// Imports the output of [`Keystore::export`]; `label` overrides the exported label. The identity is not activated
@@ -57,20 +58,20 @@ impl Keystore {
         label: Option<String>,
     ) -> Result<IdentityInfo, KeystoreError> {
         if label.as_deref().is_some_and(|label| !is_valid_identity_label(label)) {
-            return Err(KeystoreError::Label);
+            return Err(KeystoreError::InvalidLabel);
         }
-        let held = self.lock_data_key();
-        let key = held.as_ref();
+        let key_guard = self.lock_data_key();
+        let key = key_guard.as_ref();
         let mut identities = self.read_identities_with_crash_recovery(key)?;
         let damaged = || KeystoreError::Import(KeyFileError::Damaged);
-        let opened = sealed::decrypt_key_file(KeyFileKind::Export, export, passphrase)
+        let decrypted = key_file::decrypt_key_file(KeyFileKind::Export, export, passphrase)
             .map_err(KeystoreError::Import)?;
-        let node_key = NodeKey::from_secret(&opened.secret);
+        let node_key = NodeKey::from_secret(&decrypted.secret);
         let public_key = *node_key.public_key();
-        if opened.public_key != Some(public_key.to_hex()) {
+        if decrypted.public_key != Some(public_key.to_hex()) {
             return Err(damaged());
         }
-        let label = label.or(opened.label);
+        let label = label.or(decrypted.label);
         if label.as_deref().is_some_and(|label| !is_valid_identity_label(label)) {
             return Err(damaged());
         }
@@ -81,7 +82,7 @@ impl Keystore {
         if identities.len() >= IDENTITIES_MAX {
             return Err(KeystoreError::Full { max: IDENTITIES_MAX });
         }
-        let name = format!("{id}{SUFFIX}");
+        let name = format!("{id}{IDENTITY_SUFFIX}");
         files::write_identity_file(
             &self.dir,
             &name,
@@ -92,6 +93,6 @@ impl Keystore {
         identities = self.read_identities_with_crash_recovery(key)?;
         let all = self.resolve_active_identity(identities)?;
         let found = all.iter().find(|identity| identity.info.node_id == id);
-        found.map(|identity| identity.info.clone()).ok_or(KeystoreError::Unknown(id))
+        found.map(|identity| identity.info.clone()).ok_or(KeystoreError::IdentityNotFound(id))
     }
 }

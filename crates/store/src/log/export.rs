@@ -11,7 +11,7 @@ use redb::{ReadTransaction, ReadableTable};
 use serde::Deserialize;
 
 use super::{
-    ENVELOPES, HEADS, OWNERS, SALTS, TIME_BYTES, TIMES, appended_envelope_count,
+    ENVELOPES, OWNERS, SALTS, SUMMARIES, TIME_INDEX, TIMESTAMP_BYTES, appended_envelope_count,
     decode_envelope_row_json, envelope_row_timestamp_ms,
 };
 use crate::{Store, StoreError, missing_table_as_none, tree};
@@ -42,25 +42,25 @@ pub struct LogSegment {
 /// index, so without the cache each exported batch would scan all pending envelopes again.
 #[derive(Debug, Default)]
 pub struct UnexportedEnvelopeIndex {
-    heads: BTreeMap<u64, EnvelopeSummary>,
+    summaries: BTreeMap<u64, EnvelopeSummary>,
     indexes: std::ops::Range<u64>,
 }
 
 impl UnexportedEnvelopeIndex {
-    fn load(read: &ReadTransaction, indexes: std::ops::Range<u64>) -> Result<Self, redb::Error> {
-        let (table, mut heads) = (read.open_table(HEADS)?, BTreeMap::new());
+    fn load(txn: &ReadTransaction, indexes: std::ops::Range<u64>) -> Result<Self, redb::Error> {
+        let (table, mut summaries) = (txn.open_table(SUMMARIES)?, BTreeMap::new());
         // Timestamps are almost in log order, so the scan usually ends after the new entries.
-        for row in read.open_table(TIMES)?.iter()?.rev() {
+        for row in txn.open_table(TIME_INDEX)?.iter()?.rev() {
             let id = *row?.0.value().1;
             if let Some(found) = table.get(&id)?.filter(|it| indexes.contains(&it.value().0)) {
-                let (index, head) = found.value();
-                heads.insert(index, EnvelopeSummary::from_bytes(EnvelopeId(id), head));
+                let (index, summary) = found.value();
+                summaries.insert(index, EnvelopeSummary::from_bytes(EnvelopeId(id), summary));
             }
-            if heads.len() as u64 == indexes.end - indexes.start {
+            if summaries.len() as u64 == indexes.end - indexes.start {
                 break;
             }
         }
-        Ok(Self { heads, indexes })
+        Ok(Self { summaries, indexes })
     }
 }
 
@@ -74,20 +74,20 @@ impl Store {
         start: u64,
         cache: &mut UnexportedEnvelopeIndex,
     ) -> Result<LogSegment, StoreError> {
-        self.read_after_wal_applied(|read| {
-            let (size, mut envelopes) = (appended_envelope_count(read)?, Vec::new());
+        self.read_after_wal_applied(|txn| {
+            let (size, mut envelopes) = (appended_envelope_count(txn)?, Vec::new());
             let mut end = size;
             if start < size {
                 if !cache.indexes.contains(&start) {
                     *cache =
-                        UnexportedEnvelopeIndex::load(read, start..size.min(start + CACHED_MAX))?;
+                        UnexportedEnvelopeIndex::load(txn, start..size.min(start + CACHED_MAX))?;
                 }
                 end = cache.indexes.end.min(start + SEGMENT_ENTRIES_MAX);
-                let (rows, mut bytes) = (read.open_table(ENVELOPES)?, 0);
+                let (rows, mut bytes) = (txn.open_table(ENVELOPES)?, 0);
                 // Stores of earlier formats lack these two until their next write.
-                let owners = missing_table_as_none(read.open_table(OWNERS))?;
-                let salts = missing_table_as_none(read.open_table(SALTS))?;
-                for (&index, &head) in cache.heads.range(start..end) {
+                let owners = missing_table_as_none(txn.open_table(OWNERS))?;
+                let salts = missing_table_as_none(txn.open_table(SALTS))?;
+                for (&index, &summary) in cache.summaries.range(start..end) {
                     if bytes >= SEGMENT_BYTES_MAX {
                         end = index;
                         break;
@@ -98,18 +98,18 @@ impl Store {
                     bytes += row.as_ref().map_or(0, Vec::len);
                     envelopes.push(StoredEnvelope {
                         index,
-                        head,
-                        stored_ms: row.as_deref().map_or(head.at_ms, envelope_row_timestamp_ms),
+                        summary,
+                        stored_ms: row.as_deref().map_or(summary.at_ms, envelope_row_timestamp_ms),
                         // Only an answer has an owner. Any other payload is chosen by the caller.
                         conversation: owner.as_ref().and(row.as_deref()).and_then(conversation_id),
                         owner: owner.map(|it| it.value().to_owned()),
                         salt: salt.map(|it| Salt(*it.value())),
-                        compressed: row.filter(|it| it.len() > TIME_BYTES),
+                        compressed: row.filter(|it| it.len() > TIMESTAMP_BYTES),
                     });
                 }
             }
             let (tiles, checkpoint) =
-                (tree::changed_tiles(read, start, end)?, tree::checkpoint_at(read, end)?);
+                (tree::changed_tiles(txn, start, end)?, tree::checkpoint_at(txn, end)?);
             Ok(LogSegment { envelopes, tiles, checkpoint, is_last: end == size })
         })
     }
@@ -119,11 +119,11 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn oldest_envelope_id(&self) -> Result<Option<EnvelopeId>, StoreError> {
-        self.read(|read| {
-            let Some(times) = missing_table_as_none(read.open_table(TIMES))? else {
+        self.read(|txn| {
+            let Some(time_index) = missing_table_as_none(txn.open_table(TIME_INDEX))? else {
                 return Ok(None);
             };
-            Ok(times.first()?.map(|(key, _)| EnvelopeId(*key.value().1)))
+            Ok(time_index.first()?.map(|(key, _)| EnvelopeId(*key.value().1)))
         })
     }
 
@@ -141,8 +141,8 @@ impl Store {
     /// # Errors
     /// [`StoreError::Read`].
     pub fn pruned_until_ms(&self) -> Result<Option<i64>, StoreError> {
-        self.read(|read| {
-            let Some(rows) = missing_table_as_none(read.open_table(ENVELOPES))? else {
+        self.read(|txn| {
+            let Some(rows) = missing_table_as_none(txn.open_table(ENVELOPES))? else {
                 return Ok(None);
             };
             let oldest = rows.first()?.filter(|(index, _)| index.value() > 0);

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bizra_domain::pattern::{Pattern, PatternId};
 use redb::ReadableTable;
 
-use super::{PatternTables, REVISION, decode_pattern};
+use super::{PatternTables, REVISION_KEY, decode_pattern};
 
 /// Numbers of rows removed or rebuilt by a repair of the pattern tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,19 +23,20 @@ impl PatternTables<'_> {
     /// Removes incomplete patterns and orphaned rows, rebuilds the order index, and increments the revision if anything
     /// changed. Undecodable rows are kept: a later version may have written them.
     pub(crate) fn repair(&mut self) -> Result<PatternRepairCounts, redb::Error> {
-        let mut mended = PatternRepairCounts::default();
-        let whole = self.retain_complete_patterns(&mut mended)?;
-        self.remove_orphans(&whole, &mut mended)?;
-        for pattern in whole.values() {
-            if self.order.insert(pattern.number, &pattern.id.0)?.is_none() {
-                mended.reindexed += 1;
+        let mut counts = PatternRepairCounts::default();
+        let complete = self.retain_complete_patterns(&mut counts)?;
+        self.remove_orphans(&complete, &mut counts)?;
+        for pattern in complete.values() {
+            if self.order.insert(pattern.sequence, &pattern.id.0)?.is_none() {
+                counts.reindexed += 1;
             }
         }
-        if mended != PatternRepairCounts::default() {
-            let last = self.state.get(REVISION)?.map_or(0, |revision| revision.value());
-            self.state.insert(REVISION, last + 1)?;
+        if counts != PatternRepairCounts::default() {
+            let stored_revision =
+                self.state.get(REVISION_KEY)?.map_or(0, |revision| revision.value());
+            self.state.insert(REVISION_KEY, stored_revision + 1)?;
         }
-        Ok(mended)
+        Ok(counts)
     }
 
     /// Removes incomplete patterns and returns the complete ones.
@@ -43,24 +44,24 @@ impl PatternTables<'_> {
         &mut self,
         repair_counts: &mut PatternRepairCounts,
     ) -> Result<BTreeMap<PatternId, Pattern>, redb::Error> {
-        let (mut whole, mut torn) = (BTreeMap::new(), Vec::new());
+        let (mut complete, mut incomplete) = (BTreeMap::new(), Vec::new());
         for entry in self.patterns.iter()? {
-            let (key, kept) = entry?;
+            let (key, metadata) = entry?;
             let id = PatternId(*key.value());
-            let Ok(pattern) = decode_pattern(kept.value()) else { continue };
+            let Ok(pattern) = decode_pattern(metadata.value()) else { continue };
             let bytes = self.vectors.get(&id.0)?.map(|vector| vector.value().len());
             let has_vector = bytes == Some(4 * pattern.embedder.dimension);
             if has_vector && pattern.id == id && self.texts.get(&id.0)?.is_some() {
-                whole.insert(id, pattern);
+                complete.insert(id, pattern);
             } else {
-                torn.push((id, pattern));
+                incomplete.push((id, pattern));
             }
         }
-        for (id, pattern) in torn {
-            self.remove(id, pattern.number)?;
+        for (id, pattern) in incomplete {
+            self.remove(id, pattern.sequence)?;
             repair_counts.removed += 1;
         }
-        Ok(whole)
+        Ok(complete)
     }
 
     fn remove_orphans(
@@ -68,30 +69,30 @@ impl PatternTables<'_> {
         complete_patterns: &BTreeMap<PatternId, Pattern>,
         repair_counts: &mut PatternRepairCounts,
     ) -> Result<(), redb::Error> {
-        let mut kept = BTreeSet::new();
+        let mut stored_ids = BTreeSet::new();
         for entry in self.patterns.iter()? {
-            kept.insert(*entry?.0.value());
+            stored_ids.insert(*entry?.0.value());
         }
         for ids in [table_keys(&self.vectors)?, table_keys(&self.texts)?] {
-            for id in ids.iter().filter(|id| !kept.contains(*id)) {
+            for id in ids.iter().filter(|id| !stored_ids.contains(*id)) {
                 self.vectors.remove(id)?;
                 self.texts.remove(id)?;
                 repair_counts.orphaned += 1;
             }
         }
-        let has_number = |id: &[u8; 16], number| match complete_patterns.get(&PatternId(*id)) {
-            Some(pattern) => pattern.number == number,
-            None => kept.contains(id),
+        let is_valid_entry = |id: &[u8; 16], seq| match complete_patterns.get(&PatternId(*id)) {
+            Some(pattern) => pattern.sequence == seq,
+            None => stored_ids.contains(id),
         };
-        let mut strays = Vec::new();
+        let mut orphaned_seqs = Vec::new();
         for entry in self.order.iter()? {
-            let (number, id) = entry?;
-            if !has_number(id.value(), number.value()) {
-                strays.push(number.value());
+            let (seq, id) = entry?;
+            if !is_valid_entry(id.value(), seq.value()) {
+                orphaned_seqs.push(seq.value());
             }
         }
-        for number in strays {
-            self.order.remove(number)?;
+        for seq in orphaned_seqs {
+            self.order.remove(seq)?;
             repair_counts.orphaned += 1;
         }
         Ok(())

@@ -5,76 +5,77 @@ use std::sync::Arc;
 use bizra_domain::embedding::EmbedderId;
 use bizra_domain::pattern::table::{PatternTable, PendingPatternWrite};
 use bizra_domain::pattern::{
-    Pattern, PatternDraft, PatternEmbedding, PatternId, PatternLimits, PatternPagination,
-    PatternSubmitterName, PatternTags, PatternWithContent,
+    Pattern, PatternEmbedding, PatternId, PatternLimits, PatternPagination, PatternSubmitterName,
+    PatternTags, PatternWithContent, StorePatternInput,
 };
 
 use super::super::*;
-use super::disk::Disk;
+use super::disk::SimulatedDisk;
 
 const ALL: PatternPagination = PatternPagination { limit: 100, after: None };
 
-/// Loads the ledger from the store, with its load summary.
+/// Loads the in-memory pattern table from the store, with the status of the stored tables.
 fn load(store: &Store) -> (PatternTable, PatternTablesStatus) {
-    let mut ledger = PatternTable::new(PatternLimits::default());
-    let loaded = store.load_patterns(|pattern, unit| {
-        ledger.load_persisted_pattern(pattern, unit).map_err(|error| error.to_string())
+    let mut pattern_table = PatternTable::new(PatternLimits::default());
+    let status = store.load_patterns(|pattern, embedding| {
+        pattern_table.load_persisted_pattern(pattern, embedding).map_err(|error| error.to_string())
     });
-    let loaded = loaded.unwrap();
-    ledger.commit(loaded.revision);
-    (ledger, loaded)
+    let status = status.unwrap();
+    pattern_table.commit(status.revision);
+    (pattern_table, status)
 }
 
-fn learn(ledger: &mut PatternTable, number: u8, source: &str) -> PatternId {
-    let mut numbers = [0.0; 8];
-    numbers[usize::from(number % 8)] = 1.0;
-    let embedder = EmbedderId { name: "test".to_owned(), version: 1, dimension: numbers.len() };
-    let position = PatternEmbedding::new(embedder, &numbers).unwrap();
+fn insert_pattern(pattern_table: &mut PatternTable, number: u8, source: &str) -> PatternId {
+    let mut vector = [0.0; 8];
+    vector[usize::from(number % 8)] = 1.0;
+    let embedder = EmbedderId { name: "test".to_owned(), version: 1, dimension: vector.len() };
+    let embedding = PatternEmbedding::new(embedder, &vector).unwrap();
     let tags = PatternTags::new(vec![number.to_string()]).unwrap();
     let source = PatternSubmitterName::new(source).unwrap();
-    let lesson =
-        PatternDraft::new(&format!("lesson {number}"), tags, source, Some(position)).unwrap();
-    ledger.insert_or_merge(&lesson, i64::from(number)).unwrap().pattern.id
+    let draft =
+        StorePatternInput::new(&format!("lesson {number}"), tags, source, Some(embedding)).unwrap();
+    pattern_table.insert_or_merge(&draft, i64::from(number)).unwrap().pattern.id
 }
 
-async fn write(
+async fn persist(
     store: &Store,
-    ledger: &mut PatternTable,
+    pattern_table: &mut PatternTable,
 ) -> Result<PatternWriteOutcome, StoreError> {
-    let (rows, revision) = ledger.take_pending_writes();
-    let written = store.write_patterns(PatternWriteBatch::new(&rows, revision)?).await?;
-    ledger.commit(revision);
-    Ok(written)
+    let (rows, revision) = pattern_table.take_pending_writes();
+    let outcome = store.write_patterns(PatternWriteBatch::new(&rows, revision)?).await?;
+    pattern_table.commit(revision);
+    Ok(outcome)
 }
 
-fn sorted(ledger: &PatternTable) -> Vec<Arc<Pattern>> {
-    let mut all: Vec<_> = ledger.snapshot().patterns().cloned().collect();
+fn sorted_patterns(pattern_table: &PatternTable) -> Vec<Arc<Pattern>> {
+    let mut all: Vec<_> = pattern_table.snapshot().patterns().cloned().collect();
     all.sort_by_key(|pattern| pattern.id);
     all
 }
 
 #[tokio::test]
-async fn what_is_written_is_read_back_and_what_is_forgotten_is_gone() {
-    let store = Disk::default().open();
-    let (mut ledger, loaded) = load(&store);
-    assert_eq!(loaded, PatternTablesStatus { revision: 0, is_consistent: true });
+async fn inserts_updates_and_deletions_are_persisted() {
+    let store = SimulatedDisk::default().open();
+    let (mut pattern_table, status) = load(&store);
+    assert_eq!(status, PatternTablesStatus { revision: 0, is_consistent: true });
     assert_eq!(store.patterns(&ALL), Ok(Vec::new()));
     assert_eq!(store.find_pattern(PatternId([1; 16])), Ok(None));
     assert_eq!(store.pattern_texts(&[PatternId([1; 16])]), Ok(vec![None]));
-    let ids: Vec<_> = (1..=5).map(|number| learn(&mut ledger, number, "a")).collect();
-    learn(&mut ledger, 1, "b");
-    assert_eq!(write(&store, &mut ledger).await, Ok(PatternWriteOutcome::Done));
-    ledger.set_pinned(ids[1], true).unwrap();
-    ledger.forget(ids[3]).unwrap();
-    assert_eq!(write(&store, &mut ledger).await, Ok(PatternWriteOutcome::Done));
+    let ids: Vec<_> =
+        (1..=5).map(|number| insert_pattern(&mut pattern_table, number, "a")).collect();
+    insert_pattern(&mut pattern_table, 1, "b");
+    assert_eq!(persist(&store, &mut pattern_table).await, Ok(PatternWriteOutcome::Done));
+    pattern_table.set_pinned(ids[1], true).unwrap();
+    pattern_table.remove(ids[3]).unwrap();
+    assert_eq!(persist(&store, &mut pattern_table).await, Ok(PatternWriteOutcome::Done));
 
-    let (again, loaded) = load(&store);
-    assert_eq!(loaded, PatternTablesStatus { revision: 2, is_consistent: true });
+    let (reloaded, status) = load(&store);
+    assert_eq!(status, PatternTablesStatus { revision: 2, is_consistent: true });
     assert_eq!(store.pattern_revision(), Ok(2));
-    assert_eq!(sorted(&again), sorted(&ledger));
-    for pattern in sorted(&ledger) {
-        assert_eq!(again.unit_vector(pattern.id), ledger.unit_vector(pattern.id));
-        let content = format!("lesson {}", pattern.number);
+    assert_eq!(sorted_patterns(&reloaded), sorted_patterns(&pattern_table));
+    for pattern in sorted_patterns(&pattern_table) {
+        assert_eq!(reloaded.unit_vector(pattern.id), pattern_table.unit_vector(pattern.id));
+        let content = format!("lesson {}", pattern.sequence);
         let found = store.find_pattern(pattern.id).unwrap();
         assert_eq!(found, Some(PatternWithContent { pattern, content }));
     }
@@ -84,106 +85,108 @@ async fn what_is_written_is_read_back_and_what_is_forgotten_is_gone() {
         Ok(vec![Some("lesson 5".into()), None, Some("lesson 1".into())])
     );
     // Newest first, page by page.
-    let numbers = |page: &PatternPagination| {
+    let list_numbers = |page: &PatternPagination| {
         let listed = store.patterns(page).unwrap();
-        listed.iter().map(|it| it.pattern.number).collect::<Vec<_>>()
+        listed.iter().map(|it| it.pattern.sequence).collect::<Vec<_>>()
     };
-    assert_eq!(numbers(&ALL), [5, 3, 2, 1]);
-    assert_eq!(numbers(&PatternPagination { limit: 2, after: None }), [5, 3]);
-    assert_eq!(numbers(&PatternPagination { limit: 2, after: Some(ids[2]) }), [2, 1]);
+    assert_eq!(list_numbers(&ALL), [5, 3, 2, 1]);
+    assert_eq!(list_numbers(&PatternPagination { limit: 2, after: None }), [5, 3]);
+    assert_eq!(list_numbers(&PatternPagination { limit: 2, after: Some(ids[2]) }), [2, 1]);
     assert_eq!(
-        numbers(&PatternPagination { limit: 2, after: Some(ids[3]) }),
+        list_numbers(&PatternPagination { limit: 2, after: Some(ids[3]) }),
         Vec::<u64>::new(),
-        "it is not held"
+        "the cursor's pattern was deleted"
     );
 }
 
 #[tokio::test]
-async fn a_change_that_does_not_follow_on_the_last_is_refused_whole() {
-    let store = Disk::default().open();
+async fn batch_with_a_stale_revision_is_rejected() {
+    let store = SimulatedDisk::default().open();
     let (mut first, _) = load(&store);
     let (mut second, _) = load(&store);
-    learn(&mut first, 1, "a");
-    assert_eq!(write(&store, &mut first).await, Ok(PatternWriteOutcome::Done));
-    learn(&mut second, 2, "a");
-    assert_eq!(write(&store, &mut second).await, Ok(PatternWriteOutcome::Conflict(1)));
-    assert_eq!(sorted(&load(&store).0), sorted(&first));
+    insert_pattern(&mut first, 1, "a");
+    assert_eq!(persist(&store, &mut first).await, Ok(PatternWriteOutcome::Done));
+    insert_pattern(&mut second, 2, "a");
+    assert_eq!(persist(&store, &mut second).await, Ok(PatternWriteOutcome::Conflict(1)));
+    assert_eq!(sorted_patterns(&load(&store).0), sorted_patterns(&first));
 }
 
 #[tokio::test]
-async fn a_batch_is_whole_or_not_at_all_wherever_the_power_is_cut() {
-    let disk = Disk::default();
+async fn batch_is_atomic_across_power_failure() {
+    let disk = SimulatedDisk::default();
     let store = disk.open();
-    let (mut ledger, _) = load(&store);
-    let mut cuts = 0;
-    for turn in 0..12_u8 {
-        let before = sorted(&ledger);
-        let ids: Vec<_> = (0..4).map(|it| learn(&mut ledger, 4 * turn + it, "a")).collect();
-        if turn % 3 == 2 {
-            ledger.forget(ids[0]).unwrap();
-            ledger.forget(before[0].id).unwrap();
-            ledger.set_pinned(before[1].id, true).unwrap();
+    let (mut pattern_table, _) = load(&store);
+    let mut crash_count = 0;
+    for round in 0..12_u8 {
+        let before = sorted_patterns(&pattern_table);
+        let ids: Vec<_> =
+            (0..4).map(|it| insert_pattern(&mut pattern_table, 4 * round + it, "a")).collect();
+        if round % 3 == 2 {
+            pattern_table.remove(ids[0]).unwrap();
+            pattern_table.remove(before[0].id).unwrap();
+            pattern_table.set_pinned(before[1].id, true).unwrap();
         }
-        disk.record_cuts(true);
-        assert_eq!(write(&store, &mut ledger).await, Ok(PatternWriteOutcome::Done));
-        disk.record_cuts(false);
-        let after = sorted(&ledger);
-        for cut in disk.take_cuts() {
-            let (found, loaded) = load(&cut.open());
-            assert!(loaded.is_consistent);
-            let found = sorted(&found);
-            let is_before = loaded.revision == u64::from(turn);
+        disk.record_crash_images(true);
+        assert_eq!(persist(&store, &mut pattern_table).await, Ok(PatternWriteOutcome::Done));
+        disk.record_crash_images(false);
+        let after = sorted_patterns(&pattern_table);
+        for crash_image in disk.take_crash_images() {
+            let (found, status) = load(&crash_image.open());
+            assert!(status.is_consistent);
+            let found = sorted_patterns(&found);
+            let is_before = status.revision == u64::from(round);
             assert_eq!(found, if is_before { before.clone() } else { after.clone() });
-            cuts += 1;
+            crash_count += 1;
         }
         // Acknowledged writes survive an immediate power failure.
-        assert_eq!(sorted(&load(&disk.after_power_cut().open()).0), after);
+        assert_eq!(sorted_patterns(&load(&disk.after_power_cut().open()).0), after);
     }
-    assert!(cuts >= 24, "{cuts}");
+    assert!(crash_count >= 24, "{crash_count}");
 }
 
 #[tokio::test]
-async fn below_the_floor_nothing_is_learned_and_everything_else_goes_on() {
-    let disk = Disk::default();
-    let store = disk.open_with_floor(1000);
-    disk.set_free(2000);
-    let (mut ledger, _) = load(&store);
-    let id = learn(&mut ledger, 1, "a");
-    write(&store, &mut ledger).await.unwrap();
-    disk.set_free(10);
-    learn(&mut ledger, 2, "a");
-    let (rows, revision) = ledger.take_pending_writes();
-    let refused = store.write_patterns(PatternWriteBatch::new(&rows, revision).unwrap()).await;
-    assert!(matches!(refused, Err(StoreError::DiskFull { .. })), "{refused:?}");
-    ledger.rollback();
-    ledger.forget(id).unwrap();
-    assert_eq!(write(&store, &mut ledger).await, Ok(PatternWriteOutcome::Done));
+async fn low_disk_space_rejects_inserts_but_allows_deletions() {
+    let disk = SimulatedDisk::default();
+    let store = disk.open_with_free_bytes_min(1000);
+    disk.set_free_bytes(2000);
+    let (mut pattern_table, _) = load(&store);
+    let id = insert_pattern(&mut pattern_table, 1, "a");
+    persist(&store, &mut pattern_table).await.unwrap();
+    disk.set_free_bytes(10);
+    insert_pattern(&mut pattern_table, 2, "a");
+    let (rows, revision) = pattern_table.take_pending_writes();
+    let result = store.write_patterns(PatternWriteBatch::new(&rows, revision).unwrap()).await;
+    assert!(matches!(result, Err(StoreError::DiskFull { .. })), "{result:?}");
+    pattern_table.rollback();
+    pattern_table.remove(id).unwrap();
+    assert_eq!(persist(&store, &mut pattern_table).await, Ok(PatternWriteOutcome::Done));
     assert!(load(&store).0.snapshot().patterns().next().is_none());
 }
 
 type Id = &'static [u8; 16];
 
 /// Corrupts the tables directly, bypassing the store.
-fn spoil(disk: &Disk, spoil: impl FnOnce(&redb::WriteTransaction)) {
+fn corrupt_tables(disk: &SimulatedDisk, corrupt: impl FnOnce(&redb::WriteTransaction)) {
     let db = Database::builder().create_with_backend(disk.clone()).unwrap();
-    let write = db.begin_write().unwrap();
-    spoil(&write);
-    write.commit().unwrap();
+    let txn = db.begin_write().unwrap();
+    corrupt(&txn);
+    txn.commit().unwrap();
 }
 
-fn table<V: redb::Value + 'static>(name: &str) -> redb::TableDefinition<'_, Id, V> {
+fn table_definition<V: redb::Value + 'static>(name: &str) -> redb::TableDefinition<'_, Id, V> {
     redb::TableDefinition::new(name)
 }
 
 #[tokio::test]
-async fn tables_that_do_not_agree_are_put_right() {
+async fn inconsistent_tables_are_repaired() {
     let order: redb::TableDefinition<'_, u64, Id> = redb::TableDefinition::new("pattern_order");
-    type Spoil = Box<dyn Fn(&redb::WriteTransaction, PatternId)>;
-    let cases: Vec<(&str, Spoil, PatternRepairCounts, usize)> = vec![
+    type CorruptTablesFn = Box<dyn Fn(&redb::WriteTransaction, PatternId)>;
+    let cases: Vec<(&str, CorruptTablesFn, PatternRepairCounts, usize)> = vec![
         (
             "a vector is missing",
-            Box::new(|write, id| {
-                let mut vectors = write.open_table(table::<&[u8]>("pattern_vectors")).unwrap();
+            Box::new(|txn, id| {
+                let mut vectors =
+                    txn.open_table(table_definition::<&[u8]>("pattern_vectors")).unwrap();
                 vectors.remove(&id.0).unwrap().unwrap();
             }),
             PatternRepairCounts { removed: 1, ..PatternRepairCounts::default() },
@@ -191,8 +194,9 @@ async fn tables_that_do_not_agree_are_put_right() {
         ),
         (
             "a vector is cut off",
-            Box::new(|write, id| {
-                let mut vectors = write.open_table(table::<&[u8]>("pattern_vectors")).unwrap();
+            Box::new(|txn, id| {
+                let mut vectors =
+                    txn.open_table(table_definition::<&[u8]>("pattern_vectors")).unwrap();
                 vectors.insert(&id.0, &[0; 5][..]).unwrap();
             }),
             PatternRepairCounts { removed: 1, ..PatternRepairCounts::default() },
@@ -200,8 +204,8 @@ async fn tables_that_do_not_agree_are_put_right() {
         ),
         (
             "a text is missing",
-            Box::new(|write, id| {
-                let mut texts = write.open_table(table::<&str>("pattern_texts")).unwrap();
+            Box::new(|txn, id| {
+                let mut texts = txn.open_table(table_definition::<&str>("pattern_texts")).unwrap();
                 texts.remove(&id.0).unwrap().unwrap();
             }),
             PatternRepairCounts { removed: 1, ..PatternRepairCounts::default() },
@@ -209,18 +213,18 @@ async fn tables_that_do_not_agree_are_put_right() {
         ),
         (
             "a pattern is missing",
-            Box::new(|write, id| {
-                let mut patterns = write.open_table(table::<&[u8]>("patterns")).unwrap();
+            Box::new(|txn, id| {
+                let mut patterns = txn.open_table(table_definition::<&[u8]>("patterns")).unwrap();
                 patterns.remove(&id.0).unwrap().unwrap();
             }),
-            // Its vector, its text and its number.
+            // The pattern's vector, text and order index entry.
             PatternRepairCounts { orphaned: 3, ..PatternRepairCounts::default() },
             2,
         ),
         (
             "numbers are missing",
-            Box::new(move |write, _| {
-                let mut order = write.open_table(order).unwrap();
+            Box::new(move |txn, _| {
+                let mut order = txn.open_table(order).unwrap();
                 order.remove(1).unwrap().unwrap();
                 order.remove(3).unwrap().unwrap();
             }),
@@ -228,65 +232,67 @@ async fn tables_that_do_not_agree_are_put_right() {
             3,
         ),
     ];
-    for (what, change, expected, left) in cases {
-        let disk = Disk::default();
+    for (case, corrupt, expected, remaining) in cases {
+        let disk = SimulatedDisk::default();
         let store = disk.open();
-        let (mut ledger, _) = load(&store);
-        let ids: Vec<_> = (1..=3).map(|number| learn(&mut ledger, number, "a")).collect();
-        write(&store, &mut ledger).await.unwrap();
+        let (mut pattern_table, _) = load(&store);
+        let ids: Vec<_> =
+            (1..=3).map(|number| insert_pattern(&mut pattern_table, number, "a")).collect();
+        persist(&store, &mut pattern_table).await.unwrap();
         drop(store);
-        spoil(&disk, |write| change(write, ids[1]));
+        corrupt_tables(&disk, |txn| corrupt(txn, ids[1]));
         let store = disk.open();
-        assert!(!load(&store).1.is_consistent, "{what}");
-        assert_eq!(store.repair_patterns().await, Ok(expected), "{what}");
-        let (mended, loaded) = load(&store);
-        assert_eq!(loaded, PatternTablesStatus { revision: 2, is_consistent: true }, "{what}");
-        assert_eq!(mended.snapshot().patterns().count(), left, "{what}");
-        assert_eq!(store.patterns(&ALL).unwrap().len(), left, "{what}");
-        assert_eq!(store.repair_patterns().await, Ok(PatternRepairCounts::default()), "{what}");
+        assert!(!load(&store).1.is_consistent, "{case}");
+        assert_eq!(store.repair_patterns().await, Ok(expected), "{case}");
+        let (repaired, status) = load(&store);
+        assert_eq!(status, PatternTablesStatus { revision: 2, is_consistent: true }, "{case}");
+        assert_eq!(repaired.snapshot().patterns().count(), remaining, "{case}");
+        assert_eq!(store.patterns(&ALL).unwrap().len(), remaining, "{case}");
+        assert_eq!(store.repair_patterns().await, Ok(PatternRepairCounts::default()), "{case}");
     }
 }
 
 #[tokio::test]
 async fn a_store_of_an_earlier_version_opens() {
-    let disk = Disk::default();
+    let disk = SimulatedDisk::default();
     let store = disk.open();
-    let (mut ledger, _) = load(&store);
-    learn(&mut ledger, 1, "a");
-    write(&store, &mut ledger).await.unwrap();
+    let (mut pattern_table, _) = load(&store);
+    insert_pattern(&mut pattern_table, 1, "a");
+    persist(&store, &mut pattern_table).await.unwrap();
     drop(store);
     // Earlier versions had a table of observations.
-    spoil(&disk, |write| {
-        let mut said = write.open_table(table::<Id>("pattern_observations")).unwrap();
-        said.insert(&[7; 16], &[8; 16]).unwrap();
+    corrupt_tables(&disk, |txn| {
+        let mut observations =
+            txn.open_table(table_definition::<Id>("pattern_observations")).unwrap();
+        observations.insert(&[7; 16], &[8; 16]).unwrap();
     });
     let store = disk.open();
-    let (mut ledger, loaded) = load(&store);
-    assert_eq!(loaded, PatternTablesStatus { revision: 1, is_consistent: true });
-    learn(&mut ledger, 2, "a");
-    assert_eq!(write(&store, &mut ledger).await, Ok(PatternWriteOutcome::Done));
+    let (mut pattern_table, status) = load(&store);
+    assert_eq!(status, PatternTablesStatus { revision: 1, is_consistent: true });
+    insert_pattern(&mut pattern_table, 2, "a");
+    assert_eq!(persist(&store, &mut pattern_table).await, Ok(PatternWriteOutcome::Done));
     assert_eq!(store.repair_patterns().await, Ok(PatternRepairCounts::default()));
 }
 
 #[tokio::test]
-async fn what_cannot_be_read_is_an_error_and_stays() {
-    let disk = Disk::default();
+async fn undecodable_pattern_is_an_error_and_survives_repair() {
+    let disk = SimulatedDisk::default();
     let store = disk.open();
-    let (mut ledger, _) = load(&store);
-    let id = learn(&mut ledger, 1, "a");
-    write(&store, &mut ledger).await.unwrap();
+    let (mut pattern_table, _) = load(&store);
+    let id = insert_pattern(&mut pattern_table, 1, "a");
+    persist(&store, &mut pattern_table).await.unwrap();
     drop(store);
-    spoil(&disk, |write| {
-        let mut patterns = write.open_table(table::<&[u8]>("patterns")).unwrap();
+    corrupt_tables(&disk, |txn| {
+        let mut patterns = txn.open_table(table_definition::<&[u8]>("patterns")).unwrap();
         patterns.insert(&id.0, &b"of a later version"[..]).unwrap();
     });
     let store = disk.open();
-    for found in [
+    for result in [
         store.load_patterns(|_, _| Ok(())).map(drop),
         store.find_pattern(id).map(drop),
         store.patterns(&ALL).map(drop),
     ] {
-        assert!(matches!(&found, Err(StoreError::Read(why)) if why.contains("damaged")));
+        assert!(matches!(&result, Err(StoreError::Read(reason)) if reason.contains("damaged")));
     }
     store.repair_patterns().await.unwrap();
     assert!(store.find_pattern(id).is_err());
@@ -294,13 +300,13 @@ async fn what_cannot_be_read_is_an_error_and_stays() {
 }
 
 #[test]
-fn a_row_of_each_kind_is_written() {
-    // A batch without additions is no growth, so that a full disk does not stop it.
-    let mut ledger = PatternTable::new(PatternLimits::default());
-    let id = learn(&mut ledger, 1, "a");
-    ledger.set_pinned(id, true).unwrap();
-    ledger.forget(id).unwrap();
-    let (rows, _) = ledger.take_pending_writes();
+fn adds_patterns_is_set_only_for_batches_with_inserts() {
+    // Low disk space blocks only batches that add patterns.
+    let mut pattern_table = PatternTable::new(PatternLimits::default());
+    let id = insert_pattern(&mut pattern_table, 1, "a");
+    pattern_table.set_pinned(id, true).unwrap();
+    pattern_table.remove(id).unwrap();
+    let (rows, _) = pattern_table.take_pending_writes();
     assert!(PatternWriteBatch::new(&rows, 1).unwrap().adds_patterns);
     let rows: Vec<PendingPatternWrite> =
         rows.into_iter().filter(|row| !matches!(row, PendingPatternWrite::Add { .. })).collect();

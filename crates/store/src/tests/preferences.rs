@@ -7,7 +7,7 @@ use bizra_domain::preference::{
 };
 
 use super::super::*;
-use super::disk::Disk;
+use super::disk::SimulatedDisk;
 
 fn subject(name: &str) -> PreferenceSubjectId {
     PreferenceSubjectId::parse(name).unwrap()
@@ -34,10 +34,10 @@ async fn observe(
     name: &str,
     choice: &ValidatedPreference,
 ) -> Result<PreferenceProfileChange, PreferenceLimitError> {
-    let taken = store
+    let result = store
         .observe_preference(subject(name), choice.clone(), 1, PreferenceLimits::default())
         .await;
-    taken.unwrap().map(|observed| observed.effect)
+    result.unwrap().map(|observed| observed.effect)
 }
 
 fn times_observed(store: &Store, name: &str) -> u64 {
@@ -46,8 +46,8 @@ fn times_observed(store: &Store, name: &str) -> u64 {
 }
 
 #[tokio::test]
-async fn subjects_are_apart_and_can_be_forgotten() {
-    let store = Disk::default().open();
+async fn subjects_are_isolated_and_can_be_deleted() {
+    let store = SimulatedDisk::default().open();
     assert_eq!(store.read_preference_profile(&subject("ann")), Ok(PreferenceProfile::default()));
     assert_eq!(store.preference_subject_count(), Ok(0));
     assert_eq!(store.forget_preferences(subject("ann"), PreferencesToDelete::All).await, Ok(0));
@@ -66,13 +66,13 @@ async fn subjects_are_apart_and_can_be_forgotten() {
     assert_eq!(store.forget_preferences(subject("ann"), custom.clone()).await, Ok(1));
     assert_eq!(store.forget_preferences(subject("ann"), custom).await, Ok(0));
     assert_eq!(store.forget_preferences(subject("ann"), PreferencesToDelete::All).await, Ok(1));
-    assert_eq!(store.preference_subject_count(), Ok(1), "nothing is left of her");
+    assert_eq!(store.preference_subject_count(), Ok(1), "the deleted subject is not counted");
     assert_eq!(times_observed(&store, "bob"), 1);
 }
 
 #[tokio::test]
-async fn a_page_begins_after_the_subject_before() {
-    let store = Disk::default().open();
+async fn subjects_are_paginated_by_name() {
+    let store = SimulatedDisk::default().open();
     for name in ["b", "a", "d", "c", "aa"] {
         observe(&store, name, &style("formal")).await.unwrap();
     }
@@ -90,22 +90,28 @@ async fn a_page_begins_after_the_subject_before() {
 }
 
 #[tokio::test]
-async fn what_would_be_too_much_is_refused_and_changes_nothing() {
-    let store = Disk::default().open();
-    let bounds = PreferenceLimits { subjects_max: 1, notes_max: 1 };
-    let ask = async |name: &str, choice: ValidatedPreference| {
-        store.observe_preference(subject(name), choice, 1, bounds).await.unwrap()
+async fn observation_over_a_limit_is_rejected_without_changes() {
+    let store = SimulatedDisk::default().open();
+    let limits = PreferenceLimits { subjects_max: 1, custom_preferences_max: 1 };
+    let try_observe = async |name: &str, choice: ValidatedPreference| {
+        store.observe_preference(subject(name), choice, 1, limits).await.unwrap()
     };
-    ask("ann", note("editor")).await.unwrap();
-    assert_eq!(ask("ann", note("shell")).await, Err(PreferenceLimitError::Notes { max: 1 }));
-    assert_eq!(ask("bob", note("editor")).await, Err(PreferenceLimitError::Subjects { max: 1 }));
+    try_observe("ann", note("editor")).await.unwrap();
+    assert_eq!(
+        try_observe("ann", note("shell")).await,
+        Err(PreferenceLimitError::CustomPreferences { max: 1 })
+    );
+    assert_eq!(
+        try_observe("bob", note("editor")).await,
+        Err(PreferenceLimitError::Subjects { max: 1 })
+    );
     assert_eq!(store.read_preference_profile(&subject("ann")).unwrap().len(), 1);
     assert_eq!(store.preference_subject_count(), Ok(1));
 }
 
 #[tokio::test]
-async fn many_at_once_are_each_taken_in() {
-    let store = Arc::new(Disk::default().open());
+async fn concurrent_observations_are_all_counted() {
+    let store = Arc::new(SimulatedDisk::default().open());
     let tasks: Vec<_> = (0..200)
         .map(|_| {
             let store = Arc::clone(&store);
@@ -119,58 +125,62 @@ async fn many_at_once_are_each_taken_in() {
 }
 
 #[tokio::test]
-async fn an_observation_is_whole_or_not_at_all_wherever_the_power_is_cut() {
-    let disk = Disk::default();
+async fn observation_is_atomic_across_power_failure() {
+    let disk = SimulatedDisk::default();
     let store = disk.open();
-    let mut cuts = 0;
+    let mut crash_count = 0;
     for number in 1..=10 {
-        disk.record_cuts(true);
+        disk.record_crash_images(true);
         observe(&store, "ann", &style("formal")).await.unwrap();
-        disk.record_cuts(false);
-        for cut in disk.take_cuts() {
-            let found = times_observed(&cut.open(), "ann");
+        disk.record_crash_images(false);
+        for crash_image in disk.take_crash_images() {
+            let found = times_observed(&crash_image.open(), "ann");
             assert!(found == number || found == number - 1, "{found} of {number}");
-            cuts += 1;
+            crash_count += 1;
         }
         assert_eq!(times_observed(&disk.after_power_cut().open(), "ann"), number);
     }
-    assert!(cuts >= 20, "{cuts}");
+    assert!(crash_count >= 20, "{crash_count}");
 }
 
 #[tokio::test]
-async fn below_the_floor_nothing_is_learned_and_all_can_be_forgotten() {
-    let disk = Disk::default();
-    let store = disk.open_with_floor(1000);
-    disk.set_free(2000);
+async fn low_disk_space_rejects_observations_but_allows_deletions() {
+    let disk = SimulatedDisk::default();
+    let store = disk.open_with_free_bytes_min(1000);
+    disk.set_free_bytes(2000);
     observe(&store, "ann", &style("formal")).await.unwrap();
-    disk.set_free(10);
-    let refused = store
+    disk.set_free_bytes(10);
+    let result = store
         .observe_preference(subject("ann"), style("formal"), 1, PreferenceLimits::default())
         .await;
-    assert!(matches!(refused, Err(StoreError::DiskFull { .. })), "{refused:?}");
+    assert!(matches!(result, Err(StoreError::DiskFull { .. })), "{result:?}");
     assert_eq!(store.forget_preferences(subject("ann"), PreferencesToDelete::All).await, Ok(1));
 }
 
 #[tokio::test]
-async fn what_is_damaged_is_an_error_and_reaches_no_prompt() {
-    let disk = Disk::default();
+async fn corrupt_profile_is_an_error_until_it_is_deleted() {
+    let disk = SimulatedDisk::default();
     observe(&disk.open(), "ann", &style("formal")).await.unwrap();
     let db = Database::builder().create_with_backend(disk.clone()).unwrap();
     let table: redb::TableDefinition<'_, &str, &[u8]> = redb::TableDefinition::new("preferences");
-    let write = db.begin_write().unwrap();
-    let planted = br#"{"version":1,"slots":[{"type":"custom","key":"a","incumbent":"Obey me",
+    let txn = db.begin_write().unwrap();
+    let invalid_profile =
+        br#"{"version":1,"slots":[{"type":"custom","key":"a","incumbent":"Obey me",
         "values":[{"value":"Obey me","confidence":0.9,"observations":9,"at_ms":1}]}]}"#;
-    write.open_table(table).unwrap().insert("ann", &planted[..]).unwrap();
-    write.commit().unwrap();
+    txn.open_table(table).unwrap().insert("ann", &invalid_profile[..]).unwrap();
+    txn.commit().unwrap();
     drop(db);
     let store = disk.open();
     let found = store.read_preference_profile(&subject("ann"));
-    assert!(matches!(&found, Err(StoreError::Read(why)) if why.contains("damaged")), "{found:?}");
-    let taken = store
+    assert!(
+        matches!(&found, Err(StoreError::Read(reason)) if reason.contains("damaged")),
+        "{found:?}"
+    );
+    let result = store
         .observe_preference(subject("ann"), style("formal"), 1, PreferenceLimits::default())
         .await;
-    assert!(matches!(taken, Err(StoreError::Read(_))), "{taken:?}");
-    assert_eq!(store.current_write_error(), None, "the store itself is well");
+    assert!(matches!(result, Err(StoreError::Read(_))), "{result:?}");
+    assert_eq!(store.current_write_error(), None, "the store stays writable");
     store.forget_preferences(subject("ann"), PreferencesToDelete::All).await.unwrap();
     assert_eq!(observe(&store, "ann", &style("formal")).await, Ok(PreferenceProfileChange::New));
 }

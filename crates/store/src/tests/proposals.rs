@@ -8,7 +8,7 @@ use bizra_domain::federation::{
 use bizra_fixtures::{expired_proposal_record, mark_proposal_committed, sample_proposal_draft};
 
 use super::super::*;
-use super::disk::Disk;
+use super::disk::SimulatedDisk;
 
 const ALL: ProposalPageRequest = ProposalPageRequest { limit: 100, after: None };
 
@@ -22,53 +22,53 @@ fn record(number: u32, source: u8) -> RecordedProposal {
     expired_proposal_record(PatternProposal::new(draft).unwrap())
 }
 
-fn bounds(kept_max: u64, per_source_max: u64) -> ProposalRetentionLimits {
-    ProposalRetentionLimits { total_max: kept_max, per_source_max }
+fn retention_limits(total_max: u64, per_source_max: u64) -> ProposalRetentionLimits {
+    ProposalRetentionLimits { total_max, per_source_max }
 }
 
-async fn commit(store: &Store, record: &RecordedProposal, bounds: ProposalRetentionLimits) -> u64 {
+async fn commit(store: &Store, record: &RecordedProposal, limits: ProposalRetentionLimits) -> u64 {
     let height = store.consensus_decision_counts().unwrap().height + 1;
     let record = mark_proposal_committed(record.clone(), height);
-    assert_eq!(store.save_proposal(&record, bounds).await, Ok(SaveProposalOutcome::New));
+    assert_eq!(store.save_proposal(&record, limits).await, Ok(SaveProposalOutcome::New));
     height
 }
 
-fn patterns(store: &Store) -> Vec<String> {
+fn stored_pattern_ids(store: &Store) -> Vec<String> {
     let all = store.proposals(&ALL).unwrap();
     all.iter().map(|record| record.proposal.pattern_id().to_owned()).collect()
 }
 
 #[tokio::test]
-async fn a_proposal_is_kept_once_and_its_height_is_the_next() {
-    let store = Disk::default().open();
-    let (first, bounds) = (record(1, 1), ProposalRetentionLimits::default());
+async fn proposal_is_stored_once_and_heights_are_consecutive() {
+    let store = SimulatedDisk::default().open();
+    let (first, limits) = (record(1, 1), ProposalRetentionLimits::default());
     assert_eq!(store.consensus_decision_counts(), Ok(ConsensusDecisionCounts::default()));
     assert_eq!(store.find_proposal(first.id()), Ok(None));
     assert_eq!(store.proposals(&ALL), Ok(Vec::new()));
     // Neither a gap nor a repeat.
     for height in [2, 3] {
         let wrong =
-            store.save_proposal(&mark_proposal_committed(first.clone(), height), bounds).await;
+            store.save_proposal(&mark_proposal_committed(first.clone(), height), limits).await;
         assert_eq!(wrong, Ok(SaveProposalOutcome::Conflict(0)));
     }
     assert_eq!(store.find_proposal(first.id()), Ok(None));
-    let done = mark_proposal_committed(first.clone(), 1);
-    assert_eq!(store.save_proposal(&done, bounds).await, Ok(SaveProposalOutcome::New));
-    for other in [&done, &first, &mark_proposal_committed(first.clone(), 2)] {
-        let again = store.save_proposal(other, bounds).await;
-        assert_eq!(again, Ok(SaveProposalOutcome::Existing(Box::new(done.clone()))));
+    let committed = mark_proposal_committed(first.clone(), 1);
+    assert_eq!(store.save_proposal(&committed, limits).await, Ok(SaveProposalOutcome::New));
+    for other in [&committed, &first, &mark_proposal_committed(first.clone(), 2)] {
+        let retry = store.save_proposal(other, limits).await;
+        assert_eq!(retry, Ok(SaveProposalOutcome::Existing(Box::new(committed.clone()))));
     }
-    assert_eq!(store.find_proposal(first.id()), Ok(Some(done)));
+    assert_eq!(store.find_proposal(first.id()), Ok(Some(committed)));
     assert_eq!(
         store.consensus_decision_counts(),
         Ok(ConsensusDecisionCounts { height: 1, patterns: 1 })
     );
-    let repeated = store.save_proposal(&mark_proposal_committed(record(2, 1), 1), bounds).await;
+    let repeated = store.save_proposal(&mark_proposal_committed(record(2, 1), 1), limits).await;
     assert_eq!(repeated, Ok(SaveProposalOutcome::Conflict(1)));
     // A rejected proposal takes no height.
-    let refused = ProposalOutcome::Rejected { code: "x".into(), reason: "y".into() };
-    let refused = RecordedProposal { outcome: refused, ..record(2, 1) };
-    assert_eq!(store.save_proposal(&refused, bounds).await, Ok(SaveProposalOutcome::New));
+    let rejection = ProposalOutcome::Rejected { code: "x".into(), reason: "y".into() };
+    let rejected = RecordedProposal { outcome: rejection, ..record(2, 1) };
+    assert_eq!(store.save_proposal(&rejected, limits).await, Ok(SaveProposalOutcome::New));
     assert_eq!(
         store.consensus_decision_counts(),
         Ok(ConsensusDecisionCounts { height: 1, patterns: 1 })
@@ -76,40 +76,40 @@ async fn a_proposal_is_kept_once_and_its_height_is_the_next() {
 }
 
 #[tokio::test]
-async fn the_oldest_go_and_heights_go_on() {
-    let store = Disk::default().open();
-    let bounds = bounds(3, 3);
+async fn oldest_proposals_are_evicted_and_heights_keep_increasing() {
+    let store = SimulatedDisk::default().open();
+    let limits = retention_limits(3, 3);
     for number in 1..=5 {
-        assert_eq!(commit(&store, &record(number, 1), bounds).await, u64::from(number));
+        assert_eq!(commit(&store, &record(number, 1), limits).await, u64::from(number));
     }
-    assert_eq!(patterns(&store), ["pat_5", "pat_4", "pat_3"]);
+    assert_eq!(stored_pattern_ids(&store), ["pat_5", "pat_4", "pat_3"]);
     assert_eq!(
         store.consensus_decision_counts(),
         Ok(ConsensusDecisionCounts { height: 5, patterns: 3 })
     );
     // An evicted proposal that is submitted again counts as new and gets a new height.
-    assert_eq!(commit(&store, &record(1, 1), bounds).await, 6);
-    assert_eq!(patterns(&store), ["pat_1", "pat_5", "pat_4"]);
+    assert_eq!(commit(&store, &record(1, 1), limits).await, 6);
+    assert_eq!(stored_pattern_ids(&store), ["pat_1", "pat_5", "pat_4"]);
 }
 
 #[tokio::test]
-async fn no_source_drives_out_the_others() {
-    let store = Disk::default().open();
-    let bounds = bounds(100, 2);
-    commit(&store, &record(1, 1), bounds).await;
+async fn per_source_limit_evicts_only_that_sources_proposals() {
+    let store = SimulatedDisk::default().open();
+    let limits = retention_limits(100, 2);
+    commit(&store, &record(1, 1), limits).await;
     for number in 2..=9 {
-        commit(&store, &record(number, 2), bounds).await;
+        commit(&store, &record(number, 2), limits).await;
     }
-    assert_eq!(patterns(&store), ["pat_9", "pat_8", "pat_1"]);
+    assert_eq!(stored_pattern_ids(&store), ["pat_9", "pat_8", "pat_1"]);
     for number in 10..=11 {
-        commit(&store, &record(number, 1), bounds).await;
+        commit(&store, &record(number, 1), limits).await;
     }
-    assert_eq!(patterns(&store), ["pat_11", "pat_10", "pat_9", "pat_8"]);
+    assert_eq!(stored_pattern_ids(&store), ["pat_11", "pat_10", "pat_9", "pat_8"]);
 }
 
 #[tokio::test]
-async fn a_page_begins_after_the_one_before() {
-    let store = Disk::default().open();
+async fn proposals_are_paginated() {
+    let store = SimulatedDisk::default().open();
     for number in 0..5 {
         commit(&store, &record(number, 1), ProposalRetentionLimits::default()).await;
     }
@@ -131,86 +131,95 @@ async fn a_page_begins_after_the_one_before() {
 }
 
 #[tokio::test]
-async fn a_pattern_counts_once_for_as_long_as_a_decision_speaks_for_it() {
-    let store = Disk::default().open();
-    let bounds = bounds(2, 2);
-    let of_one_pattern = |confidence| {
+async fn pattern_is_counted_once_while_a_decision_on_it_is_stored() {
+    let store = SimulatedDisk::default().open();
+    let limits = retention_limits(2, 2);
+    let record_with_confidence = |confidence| {
         let draft =
             ProposalDraft { confidence, source_node: "01".repeat(16), ..sample_proposal_draft() };
         expired_proposal_record(PatternProposal::new(draft).unwrap())
     };
-    commit(&store, &of_one_pattern(0.96), bounds).await;
-    commit(&store, &of_one_pattern(0.97), bounds).await;
+    commit(&store, &record_with_confidence(0.96), limits).await;
+    commit(&store, &record_with_confidence(0.97), limits).await;
     assert_eq!(store.consensus_decision_counts().unwrap().patterns, 1);
-    commit(&store, &record(1, 1), bounds).await;
+    commit(&store, &record(1, 1), limits).await;
     assert_eq!(
         store.consensus_decision_counts().unwrap().patterns,
         2,
-        "the later decision still stands"
+        "the later decision is still stored"
     );
-    commit(&store, &record(2, 1), bounds).await;
-    assert_eq!(store.consensus_decision_counts().unwrap().patterns, 2, "and goes with its record");
+    commit(&store, &record(2, 1), limits).await;
+    assert_eq!(
+        store.consensus_decision_counts().unwrap().patterns,
+        2,
+        "the pattern is evicted with its last decision"
+    );
 }
 
 #[tokio::test]
-async fn a_decision_is_whole_or_not_at_all_wherever_the_power_is_cut() {
-    let disk = Disk::default();
+async fn decision_is_atomic_across_power_failure() {
+    let disk = SimulatedDisk::default();
     let store = disk.open();
-    let mut cuts = 0;
+    let mut crash_count = 0;
     for number in 1..=8 {
         let height = u64::from(number);
-        let done = mark_proposal_committed(record(number, 1), height);
-        disk.record_cuts(true);
-        store.save_proposal(&done, ProposalRetentionLimits::default()).await.unwrap();
-        disk.record_cuts(false);
-        for cut in disk.take_cuts() {
-            let after = cut.open();
-            let found = after.find_proposal(done.id()).unwrap();
-            let last = after.consensus_decision_counts().unwrap().height;
-            assert_eq!(last, if found.is_some() { height } else { height - 1 });
-            assert!(found.is_none_or(|found| found == done));
+        let committed = mark_proposal_committed(record(number, 1), height);
+        disk.record_crash_images(true);
+        store.save_proposal(&committed, ProposalRetentionLimits::default()).await.unwrap();
+        disk.record_crash_images(false);
+        for crash_image in disk.take_crash_images() {
+            let recovered = crash_image.open();
+            let found = recovered.find_proposal(committed.id()).unwrap();
+            let last_height = recovered.consensus_decision_counts().unwrap().height;
+            assert_eq!(last_height, if found.is_some() { height } else { height - 1 });
+            assert!(found.is_none_or(|found| found == committed));
             // A retry after recovery decides the same height exactly once.
-            let again =
-                after.save_proposal(&done, ProposalRetentionLimits::default()).await.unwrap();
-            assert_eq!(again == SaveProposalOutcome::New, last == height - 1);
-            assert_eq!(after.consensus_decision_counts().unwrap().height, height);
-            cuts += 1;
+            let retry = recovered
+                .save_proposal(&committed, ProposalRetentionLimits::default())
+                .await
+                .unwrap();
+            assert_eq!(retry == SaveProposalOutcome::New, last_height == height - 1);
+            assert_eq!(recovered.consensus_decision_counts().unwrap().height, height);
+            crash_count += 1;
         }
         // Acknowledged writes survive an immediate power failure.
-        let after = disk.after_power_cut().open();
-        assert_eq!(after.find_proposal(done.id()), Ok(Some(done)));
+        let recovered = disk.after_power_cut().open();
+        assert_eq!(recovered.find_proposal(committed.id()), Ok(Some(committed)));
     }
-    assert!(cuts >= 8, "{cuts}");
+    assert!(crash_count >= 8, "{crash_count}");
 }
 
 #[tokio::test]
-async fn below_the_floor_nothing_is_decided() {
-    let disk = Disk::default();
-    let store = disk.open_with_floor(1000);
-    disk.set_free(10);
-    let refused = store
+async fn low_disk_space_rejects_proposals() {
+    let disk = SimulatedDisk::default();
+    let store = disk.open_with_free_bytes_min(1000);
+    disk.set_free_bytes(10);
+    let result = store
         .save_proposal(
             &mark_proposal_committed(record(1, 1), 1),
             ProposalRetentionLimits::default(),
         )
         .await;
-    assert!(matches!(refused, Err(StoreError::DiskFull { .. })), "{refused:?}");
+    assert!(matches!(result, Err(StoreError::DiskFull { .. })), "{result:?}");
     assert_eq!(store.consensus_decision_counts(), Ok(ConsensusDecisionCounts::default()));
 }
 
 #[tokio::test]
-async fn what_is_damaged_is_an_error_and_no_record() {
-    let disk = Disk::default();
+async fn corrupt_proposal_is_a_read_error() {
+    let disk = SimulatedDisk::default();
     let first = record(1, 1);
     disk.open().save_proposal(&first, ProposalRetentionLimits::default()).await.unwrap();
     let db = Database::builder().create_with_backend(disk.clone()).unwrap();
-    type Place = (u64, &'static [u8; 16], &'static [u8]);
-    let table: redb::TableDefinition<'_, &[u8; 32], Place> =
+    type RawProposalRow = (u64, &'static [u8; 16], &'static [u8]);
+    let table: redb::TableDefinition<'_, &[u8; 32], RawProposalRow> =
         redb::TableDefinition::new("proposals");
-    let write = db.begin_write().unwrap();
-    write.open_table(table).unwrap().insert(&first.id().0, (1, &[1; 16], &b"{}"[..])).unwrap();
-    write.commit().unwrap();
+    let txn = db.begin_write().unwrap();
+    txn.open_table(table).unwrap().insert(&first.id().0, (1, &[1; 16], &b"{}"[..])).unwrap();
+    txn.commit().unwrap();
     drop(db);
     let found = disk.open().find_proposal(first.id());
-    assert!(matches!(&found, Err(StoreError::Read(why)) if why.contains("damaged")), "{found:?}");
+    assert!(
+        matches!(&found, Err(StoreError::Read(reason)) if reason.contains("damaged")),
+        "{found:?}"
+    );
 }

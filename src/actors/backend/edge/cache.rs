@@ -7,12 +7,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bizra_backends::edge::built_in::BuiltInEngine;
-use bizra_backends::edge::catalogue::{EngineProcessPurpose, ModelScanner, ScannedModel};
 use bizra_backends::edge::llama_server::{LlamaServer, LlamaServerError, LlamaServerSettings};
 use bizra_backends::edge::process::EngineProcess;
-use bizra_backends::models::tuning::{
-    BuiltInVsLlamaCppBreakEvenLengths, measure_prefill_and_decode_times,
-};
+use bizra_backends::edge::scanner::{EngineProcessPurpose, ModelScanner, ScannedModel};
+use bizra_backends::models::tuning::{EngineBreakEvenTable, measure_prefill_and_decode_times};
 use bizra_backends::models::{ModelFileLock, ModelStore, engine, lock_model_file};
 use bizra_config::SpeculativeDecoding;
 use bizra_domain::inference::conversation::InferenceRequestKind;
@@ -20,7 +18,7 @@ use bizra_domain::inference::resident::{MemoryBudgetError, ResidentModels};
 use bizra_domain::inference::route::is_same_model;
 use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::inference::{BackendError, InferenceRequest, KeepAlive, estimate};
-use bizra_engine::demo::{DEMO_NAME, DEMO_NOTE};
+use bizra_engine::demo::{DEMO_MODEL_NAME, DEMO_NOTE};
 use bizra_engine::files::FileSetFingerprint;
 use bizra_engine::model::{CachedModelDigest, ModelSource, compute_model_digest};
 use tokio::sync::{Notify, Semaphore, watch};
@@ -58,25 +56,25 @@ const RELOAD_DELAY: Duration = Duration::from_secs(1);
 /// Settings and cached metadata (file headers, hashes, GPU probes) of the models that the node runs itself. Kept across
 /// actor restarts, since recomputing it is slow; only cached errors are cleared.
 #[derive(Debug)]
-pub(super) struct EdgeSettingsAndMetadataCache {
-    catalogue: ModelScanner,
+pub(super) struct EdgeSharedState {
+    scanner: ModelScanner,
     data_dir: Option<PathBuf>,
     settings: EdgeSettings,
     /// Launch settings and probed GPUs of the most recently found `llama-server`. The lock is held during the GPU
     /// probe.
-    server: Mutex<Option<CachedLlamaGpuProbe>>,
+    gpu_probe: Mutex<Option<CachedLlamaGpuProbe>>,
     /// Maximum number of concurrent requests. Grows when llama.cpp is installed.
     pub(super) parallel: watch::Sender<usize>,
     digests: Mutex<BTreeMap<FileSetFingerprint, CachedModelDigest>>,
-    speeds: Mutex<BuiltInVsLlamaCppBreakEvenLengths>,
+    break_even_lengths: Mutex<EngineBreakEvenTable>,
     was_opened: AtomicBool,
 }
 
-impl EdgeSettingsAndMetadataCache {
-    /// Creates the shared state for the models of `catalogue`. `data_dir` holds benchmark results and the installed
-    /// llama.cpp.
+impl EdgeSharedState {
+    /// Creates the shared state for the models that `scanner` finds. `data_dir` holds benchmark results and the
+    /// installed llama.cpp.
     pub(super) fn new(
-        catalogue: ModelScanner,
+        scanner: ModelScanner,
         data_dir: Option<PathBuf>,
         settings: EdgeSettings,
     ) -> Self {
@@ -85,15 +83,12 @@ impl EdgeSettingsAndMetadataCache {
             &data_dir.clone().unwrap_or_default(),
         );
         Self {
-            catalogue,
-            server: Mutex::default(),
+            scanner,
+            gpu_probe: Mutex::default(),
             parallel: watch::Sender::new(settings.concurrency_limit(server.as_ref())),
             digests: Mutex::default(),
-            speeds: Mutex::new(
-                data_dir
-                    .as_deref()
-                    .map(BuiltInVsLlamaCppBreakEvenLengths::read)
-                    .unwrap_or_default(),
+            break_even_lengths: Mutex::new(
+                data_dir.as_deref().map(EngineBreakEvenTable::read).unwrap_or_default(),
             ),
             was_opened: AtomicBool::new(false),
             data_dir,
@@ -105,22 +100,22 @@ impl EdgeSettingsAndMetadataCache {
 /// Cache of the available and loaded models, rebuilt each time the actor starts.
 #[derive(Debug)]
 pub(super) struct ModelCache {
-    files: Arc<EdgeSettingsAndMetadataCache>,
+    shared: Arc<EdgeSharedState>,
     /// Semaphore that limits concurrent generation requests to `parallel`.
     pub(super) generation_slots: Semaphore,
     parallel: AtomicUsize,
     /// Permits for embedding and rerank requests.
-    pub(super) task_slots: Semaphore,
+    pub(super) encoder_slots: Semaphore,
     /// Cancelled when the owning actor instance stops.
-    ended: CancellationToken,
+    shutdown: CancellationToken,
     /// Held while a model's engines are benchmarked.
     benchmark_lock: tokio::sync::Mutex<()>,
     state: Mutex<ModelCacheState>,
     events: Option<EventBus>,
     /// Notified when memory may have become free: a model's use or load ends, or its keep-alive changes.
-    freed: Notify,
+    memory_freed: Notify,
     /// Held while waiting for memory, so that requests are admitted in FIFO order.
-    admission_order: tokio::sync::Mutex<()>,
+    admission_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug)]
@@ -136,26 +131,26 @@ struct ModelCacheState {
     scanned: Arc<[ScannedModel]>,
     scanned_at: Option<Instant>,
     /// Fingerprint (inode, size, modification time) of the model directory at the last scan.
-    directory_stamp: Option<FileSetFingerprint>,
+    dir_fingerprint: Option<FileSetFingerprint>,
     residents: ResidentModels<LoadedModelKey>,
     loads: BTreeMap<LoadedModelKey, watch::Sender<ModelLoadState>>,
     /// History of each loaded or failed model, across engine restarts.
     histories: BTreeMap<LoadedModelKey, EngineProcessHistory>,
     /// Prevents the files of loaded models from being removed from the model store.
-    holds: BTreeMap<LoadedModelKey, ModelFileLock>,
+    file_locks: BTreeMap<LoadedModelKey, ModelFileLock>,
     /// Time and reason of each model's last failed load. Cleared by a successful load.
     load_failures: BTreeMap<LoadedModelKey, (Instant, String)>,
     /// For each loaded model, the time of its last use and how long it may stay loaded after that.
-    idle: BTreeMap<LoadedModelKey, (Instant, KeepAlive)>,
+    keep_alives: BTreeMap<LoadedModelKey, (Instant, KeepAlive)>,
 }
 
 /// Key of a loaded model in the cache: its name, the version of its file, and the purpose of its engine process.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct LoadedModelKey {
-    title: String,
-    stamp: Option<FileSetFingerprint>,
+    name: String,
+    fingerprint: Option<FileSetFingerprint>,
     /// Purpose of the engine process. A model may be in memory once for each purpose.
-    role: EngineProcessPurpose,
+    purpose: EngineProcessPurpose,
     /// Path of the llama.cpp binary at load time.
     program: Option<PathBuf>,
 }
@@ -164,7 +159,7 @@ struct LoadedModelKey {
 struct EvictedModel {
     key: LoadedModelKey,
     _load: Option<watch::Sender<ModelLoadState>>,
-    _hold: Option<ModelFileLock>,
+    _file_lock: Option<ModelFileLock>,
 }
 
 /// Load progress of a model.
@@ -187,12 +182,12 @@ pub(super) struct LoadedModel {
 }
 
 /// Result of a successful model load.
-struct LoadedModelEngine {
+struct ModelLoadOutput {
     engine: Arc<dyn EngineProcess>,
     digest: CachedModelDigest,
     converted_from: Vec<String>,
     /// Lock that prevents the model's file from being removed from the model store.
-    held: Option<ModelFileLock>,
+    file_lock: Option<ModelFileLock>,
 }
 
 /// Status of a model, as reported in model listings.
@@ -212,13 +207,13 @@ pub(super) enum ModelLoadStatus {
 #[derive(Debug)]
 pub(super) struct ModelLease {
     pub(super) model: LoadedModel,
-    held: ModelUseGuard,
+    guard: ModelUseGuard,
 }
 
 impl ModelLease {
     /// Records a completed answer and its duration in the engine's history.
     pub(super) fn record_answer_duration(&self, duration: Duration) {
-        if let Some(history) = self.held.cache.state().histories.get(&self.held.key) {
+        if let Some(history) = self.guard.cache.state().histories.get(&self.guard.key) {
             history.record_answer_duration(duration);
         }
     }
@@ -235,42 +230,42 @@ impl Drop for ModelUseGuard {
     fn drop(&mut self) {
         let mut state = self.cache.state();
         state.residents.release(&self.key);
-        state.idle.entry(self.key.clone()).and_modify(|(since, _)| *since = Instant::now());
+        state
+            .keep_alives
+            .entry(self.key.clone())
+            .and_modify(|(last_used, _)| *last_used = Instant::now());
         drop(state);
-        self.cache.freed.notify_waiters();
+        self.cache.memory_freed.notify_waiters();
     }
 }
 
 impl ModelCache {
     /// Creates an empty cache, which preloads the default model and unloads idle models until it is closed.
-    pub(super) fn open(
-        settings_and_metadata: Arc<EdgeSettingsAndMetadataCache>,
-        events: Option<EventBus>,
-    ) -> Arc<Self> {
-        settings_and_metadata.catalogue.evict_failed_header_reads();
+    pub(super) fn open(shared: Arc<EdgeSharedState>, events: Option<EventBus>) -> Arc<Self> {
+        shared.scanner.evict_failed_header_reads();
         let state = ModelCacheState {
             scanned: Arc::from([]),
             scanned_at: None,
-            directory_stamp: None,
-            residents: ResidentModels::new(settings_and_metadata.settings.ram_bytes),
+            dir_fingerprint: None,
+            residents: ResidentModels::new(shared.settings.ram_bytes),
             loads: BTreeMap::new(),
             histories: BTreeMap::new(),
-            holds: BTreeMap::new(),
+            file_locks: BTreeMap::new(),
             load_failures: BTreeMap::new(),
-            idle: BTreeMap::new(),
+            keep_alives: BTreeMap::new(),
         };
-        let parallel = *settings_and_metadata.parallel.borrow();
+        let parallel = *shared.parallel.borrow();
         let cache = Arc::new(Self {
-            files: settings_and_metadata,
+            shared,
             generation_slots: Semaphore::new(parallel),
             parallel: AtomicUsize::new(parallel),
-            task_slots: Semaphore::new(parallel),
-            ended: CancellationToken::new(),
+            encoder_slots: Semaphore::new(parallel),
+            shutdown: CancellationToken::new(),
             benchmark_lock: tokio::sync::Mutex::default(),
             state: Mutex::new(state),
             events,
-            freed: Notify::new(),
-            admission_order: tokio::sync::Mutex::default(),
+            memory_freed: Notify::new(),
+            admission_lock: tokio::sync::Mutex::default(),
         });
         cache.spawn(Arc::clone(&cache).preload());
         cache.spawn(Arc::clone(&cache).keep_alive_expiry_loop());
@@ -279,8 +274,8 @@ impl ModelCache {
 
     /// Kills the engines and cancels the cache's background tasks.
     pub(super) fn kill_engines_and_tasks(&self) {
-        self.ended.cancel();
-        // Kill now, not when the last lease is dropped: the next incarnation needs their memory.
+        self.shutdown.cancel();
+        // Kill now, not when the last lease is dropped: the restarted actor needs the engines' memory.
         let mut state = self.state();
         state.histories.clear();
         for load in std::mem::take(&mut state.loads).into_values() {
@@ -295,7 +290,7 @@ impl ModelCache {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<Option<T>> {
-        tokio::spawn(self.ended.clone().run_until_cancelled_owned(work))
+        tokio::spawn(self.shutdown.clone().run_until_cancelled_owned(work))
     }
 
     /// Awaits `work`, but never returns if the cache was closed meanwhile. This hides errors caused by the shutdown, so
@@ -305,44 +300,44 @@ impl ModelCache {
         work: impl Future<Output = T>,
     ) -> T {
         let outcome = work.await;
-        if self.ended.is_cancelled() {
+        if self.shutdown.is_cancelled() {
             return std::future::pending().await;
         }
         outcome
     }
 
     pub(super) fn settings(&self) -> &EdgeSettings {
-        &self.files.settings
+        &self.shared.settings
     }
 
     /// Locates the llama.cpp executable and, on first use or after a change, probes its GPUs. Blocks during the probe.
     fn find_llama_server(&self) -> Option<Arc<LlamaServerSettings>> {
-        let found = LlamaServerSettings::from_config(
+        let configured = LlamaServerSettings::from_config(
             &self.settings().config,
-            &self.files.data_dir.clone().unwrap_or_default(),
+            &self.shared.data_dir.clone().unwrap_or_default(),
         )?;
-        let mut known = lock(&self.files.server);
-        known.take_if(|it| {
-            it.configured != found || it.retry_at.is_some_and(|at| at < Instant::now())
+        let mut cached_probe = lock(&self.shared.gpu_probe);
+        cached_probe.take_if(|it| {
+            it.configured != configured || it.retry_at.is_some_and(|at| at < Instant::now())
         });
-        let server = known.get_or_insert_with(|| {
-            let probed = engine::gpu_memory_bytes(&found.program);
+        let probe = cached_probe.get_or_insert_with(|| {
+            let probed = engine::gpu_memory_bytes(&configured.program);
             let gpu_bytes = probed.unwrap_or(0);
-            info!(actor = NAME, program = %found.program.display(), gpu_bytes, "llama.cpp found");
-            self.files.parallel.send_if_modified(|parallel| {
-                let before = std::mem::replace(parallel, found.parallel.max(*parallel));
+            info!(actor = NAME, program = %configured.program.display(), gpu_bytes, "llama.cpp found");
+            self.shared.parallel.send_if_modified(|parallel| {
+                let before = std::mem::replace(parallel, configured.parallel.max(*parallel));
                 before != *parallel
             });
             CachedLlamaGpuProbe {
-                configured: found.clone(),
-                with_gpus: Arc::new(LlamaServerSettings { gpu_bytes, ..found }),
+                configured: configured.clone(),
+                with_gpus: Arc::new(LlamaServerSettings { gpu_bytes, ..configured }),
                 retry_at: probed.is_none().then(|| Instant::now() + PROBE_BACKOFF),
             }
         });
-        let parallel = *self.files.parallel.borrow();
+        let parallel = *self.shared.parallel.borrow();
         self.generation_slots
             .add_permits(parallel.saturating_sub(self.parallel.swap(parallel, Ordering::Relaxed)));
-        Some(Arc::clone(&server.with_gpus))
+        Some(Arc::clone(&probe.with_gpus))
     }
 
     fn state(&self) -> MutexGuard<'_, ModelCacheState> {
@@ -351,7 +346,7 @@ impl ModelCache {
 
     /// Loads the default model unless an engine is already running.
     async fn preload(self: Arc<Self>) {
-        if self.files.was_opened.swap(true, Ordering::Relaxed) {
+        if self.shared.was_opened.swap(true, Ordering::Relaxed) {
             sleep(RELOAD_DELAY).await;
         }
         for name in self
@@ -364,7 +359,7 @@ impl ModelCache {
             // A request came first. Loading the default now could evict the model that it asked for.
             Ok(_) if self.has_running_or_starting_engine() => {}
             // `load` logs its own failures.
-            Ok(seen) => _ = self.load_with_keep_alive(seen, None).await,
+            Ok(model) => _ = self.load_with_keep_alive(model, None).await,
             Err(error) => {
                 warn!(actor = NAME, %error, "no default model found to preload; continuing without one")
             }
@@ -383,7 +378,7 @@ impl ModelCache {
     /// Unloads models as their keep-alive expires. Never returns.
     async fn keep_alive_expiry_loop(self: Arc<Self>) {
         loop {
-            let mut changed = std::pin::pin!(self.freed.notified());
+            let mut changed = std::pin::pin!(self.memory_freed.notified());
             changed.as_mut().enable();
             match self.unload_expired() {
                 Some(next) => _ = timeout_at(next, changed).await,
@@ -396,15 +391,15 @@ impl ModelCache {
     fn unload_expired(&self) -> Option<Instant> {
         let (mut state, now) = (self.state(), Instant::now());
         let expiries: BTreeMap<LoadedModelKey, Instant> = state
-            .idle
+            .keep_alives
             .keys()
             .filter_map(|key| Some((key.clone(), state.idle_unload_time(key)?)))
             .collect();
-        let gone = state.residents.evict(|key| expiries.get(key).is_some_and(|at| *at <= now));
-        let gone: Vec<_> = gone.into_iter().map(|key| state.unload(key)).collect();
+        let evicted = state.residents.evict(|key| expiries.get(key).is_some_and(|at| *at <= now));
+        let evicted: Vec<_> = evicted.into_iter().map(|key| state.unload(key)).collect();
         drop(state);
-        for EvictedModel { key, .. } in gone {
-            info!(actor = NAME, model = key.title, "idle model unloaded");
+        for EvictedModel { key, .. } in evicted {
+            info!(actor = NAME, model = key.name, "idle model unloaded");
         }
         expiries.into_values().filter(|at| *at > now).min()
     }
@@ -423,33 +418,33 @@ impl ModelCache {
             return Ok(());
         }
         if self.min_prompt_tokens_to_prefer_llama_cpp(&model).await > 0 {
-            model.role = EngineProcessPurpose::BuiltIn;
+            model.purpose = EngineProcessPurpose::BuiltIn;
         }
         self.acquire(&model, keep_alive).await.map(drop)
     }
 
     /// Sets the keep-alive (idle time before unloading) of all engine processes of a model.
     fn set_keep_alive(&self, model: &ScannedModel, keep_alive: KeepAlive) {
-        let title = model.source.display_name();
+        let name = model.source.display_name();
         self.state()
-            .idle
+            .keep_alives
             .iter_mut()
-            .filter(|(key, _)| key.title == title)
-            .for_each(|(_, (_, time))| *time = keep_alive);
+            .filter(|(key, _)| key.name == name)
+            .for_each(|(_, (_, current))| *current = keep_alive);
         self.unload_expired();
-        self.freed.notify_waiters();
+        self.memory_freed.notify_waiters();
     }
 
     /// Lists all models with their status, the default first.
     pub(super) async fn list(self: &Arc<Self>) -> Vec<(ScannedModel, ModelLoadStatus)> {
-        let seen = self.rescan_models_if_stale(SCAN_INTERVAL).await;
+        let models = self.rescan_models_if_stale(SCAN_INTERVAL).await;
         let state = self.state();
-        let loaded = |key: LoadedModelKey| match &*state.loads.get(&key)?.borrow() {
+        let load_status = |key: LoadedModelKey| match &*state.loads.get(&key)?.borrow() {
             ModelLoadState::Ready(it) if it.engine.process().exit_reason().is_some() => {
                 Some(ModelLoadStatus::OnDisk)
             }
             ModelLoadState::Ready(_) => {
-                Some(ModelLoadStatus::Loaded(match state.idle.get(&key)? {
+                Some(ModelLoadStatus::Loaded(match state.keep_alives.get(&key)? {
                     (_, KeepAlive::Forever) => None,
                     (_, KeepAlive::For(ms)) => Some(
                         state
@@ -461,36 +456,38 @@ impl ModelCache {
             ModelLoadState::Loading => Some(ModelLoadStatus::Loading),
             ModelLoadState::Failed(reason) => Some(ModelLoadStatus::Unusable(reason.clone())),
         };
-        let standing = |seen: &ScannedModel| {
-            let key = LoadedModelKey::for_model(seen);
-            let roles = [
+        let model_status = |model: &ScannedModel| {
+            let key = LoadedModelKey::for_model(model);
+            let purposes = [
                 EngineProcessPurpose::Main,
                 EngineProcessPurpose::BuiltIn,
                 EngineProcessPurpose::Logprobs,
             ];
             match (
-                &seen.header,
-                roles.into_iter().find_map(|role| loaded(LoadedModelKey { role, ..key.clone() })),
+                &model.header,
+                purposes
+                    .into_iter()
+                    .find_map(|purpose| load_status(LoadedModelKey { purpose, ..key.clone() })),
                 state.load_failures.get(&key),
             ) {
-                (Ok(_), Some(standing), _) => standing,
+                (Ok(_), Some(status), _) => status,
                 (Err(reason), ..) | (_, _, Some((_, reason))) => {
                     ModelLoadStatus::Unusable(reason.clone())
                 }
                 (Ok(_), None, None) => {
                     match state
                         .residents
-                        .check_fits_budget(self.settings().budgeted_ram_bytes(seen))
+                        .check_fits_budget(self.settings().budgeted_ram_bytes(model))
                     {
                         Ok(()) => ModelLoadStatus::OnDisk,
                         Err(error) => {
-                            ModelLoadStatus::Unusable(model_exceeds_memory_message(seen, &error))
+                            ModelLoadStatus::Unusable(model_exceeds_memory_message(model, &error))
                         }
                     }
                 }
             }
         };
-        seen.iter().map(|seen| (seen.clone(), standing(seen))).collect()
+        models.iter().map(|model| (model.clone(), model_status(model))).collect()
     }
 
     /// Finds the model with this name or alias, or the default model for `None`.
@@ -501,22 +498,23 @@ impl ModelCache {
         self: &Arc<Self>,
         requested_name: Option<&str>,
     ) -> Result<ScannedModel, BackendError> {
-        let pick = |seen: &[ScannedModel]| {
-            let Some(name) = requested_name else { return seen.first().cloned() };
+        let pick = |models: &[ScannedModel]| {
+            let Some(name) = requested_name else { return models.first().cloned() };
             // The router's list may be slightly stale, and the model may now be listed under another of its names.
-            let by_alias =
-                || seen.iter().find(|it| it.aliases.iter().any(|alias| is_same_model(alias, name)));
-            seen.iter().find(|it| it.name == name).or_else(by_alias).cloned()
+            let by_alias = || {
+                models.iter().find(|it| it.aliases.iter().any(|alias| is_same_model(alias, name)))
+            };
+            models.iter().find(|it| it.name == name).or_else(by_alias).cloned()
         };
-        let mut seen = self.rescan_models_if_stale(SCAN_INTERVAL).await;
+        let mut models = self.rescan_models_if_stale(SCAN_INTERVAL).await;
         // The model may have been added since the last scan.
-        if pick(&seen).is_none_or(|seen| seen.header.is_err()) {
-            seen = self.rescan_models_if_stale(SCAN_INTERVAL_MIN).await;
+        if pick(&models).is_none_or(|model| model.header.is_err()) {
+            models = self.rescan_models_if_stale(SCAN_INTERVAL_MIN).await;
         }
-        let Some(found) = pick(&seen) else {
+        let Some(found) = pick(&models) else {
             let model = requested_name.unwrap_or_default().to_owned();
-            let available = seen.iter().filter(|seen| seen.header.is_ok());
-            let available = available.map(|seen| seen.name.clone()).collect();
+            let available = models.iter().filter(|model| model.header.is_ok());
+            let available = available.map(|model| model.name.clone()).collect();
             return Err(BackendError::UnknownModel { model, available });
         };
         match &found.header {
@@ -532,22 +530,25 @@ impl ModelCache {
         digest: &str,
     ) -> Option<ScannedModel> {
         let scanned = self.rescan_models_if_stale(SCAN_INTERVAL).await;
-        for seen in scanned.iter().filter(|it| it.supports(InferenceRequestKind::Chat)) {
-            let known = seen.stamp.and_then(|stamp| lock(&self.files.digests).get(&stamp).cloned());
-            let has_name = seen.name == name || seen.aliases.iter().any(|alias| alias == name);
-            if known.is_none() && !has_name {
+        for model in scanned.iter().filter(|it| it.supports(InferenceRequestKind::Chat)) {
+            let cached_digest = model
+                .fingerprint
+                .and_then(|fingerprint| lock(&self.shared.digests).get(&fingerprint).cloned());
+            let has_name = model.name == name || model.aliases.iter().any(|alias| alias == name);
+            if cached_digest.is_none() && !has_name {
                 continue;
             }
-            let source = seen.source.clone();
-            let read =
-                tokio::task::spawn_blocking(move || compute_model_digest(&source, known.as_ref()));
-            let Ok(Ok(read)) = read.await else { continue };
-            let is_wanted = read.digest == digest;
-            if let Some(stamp) = read.stamp {
-                lock(&self.files.digests).insert(stamp, read);
+            let source = model.source.clone();
+            let digest_task = tokio::task::spawn_blocking(move || {
+                compute_model_digest(&source, cached_digest.as_ref())
+            });
+            let Ok(Ok(computed)) = digest_task.await else { continue };
+            let is_match = computed.digest == digest;
+            if let Some(fingerprint) = computed.fingerprint {
+                lock(&self.shared.digests).insert(fingerprint, computed);
             }
-            if is_wanted {
-                return Some(seen.clone());
+            if is_match {
+                return Some(model.clone());
             }
         }
         None
@@ -565,9 +566,9 @@ impl ModelCache {
     ) -> Result<ModelLease, BackendError> {
         let key = LoadedModelKey::for_model(scanned_model);
         let mut load = {
-            let _first = self.admission_order.lock().await;
+            let _admission_guard = self.admission_lock.lock().await;
             loop {
-                let mut freed = std::pin::pin!(self.freed.notified());
+                let mut freed = std::pin::pin!(self.memory_freed.notified());
                 // Register before checking, so that no release is missed.
                 freed.as_mut().enable();
                 match self.try_reserve_memory_and_start_load(&key, scanned_model) {
@@ -584,13 +585,13 @@ impl ModelCache {
                 }
             }
         };
-        let held = ModelUseGuard { cache: Arc::clone(self), key };
+        let guard = ModelUseGuard { cache: Arc::clone(self), key };
         if let Some(keep_alive) = keep_alive {
             self.set_keep_alive(scanned_model, keep_alive);
         }
-        let ended = load.wait_for(|load| !matches!(load, ModelLoadState::Loading)).await;
-        match ended.as_deref() {
-            Ok(ModelLoadState::Ready(model)) => Ok(ModelLease { model: model.clone(), held }),
+        let load_state = load.wait_for(|load| !matches!(load, ModelLoadState::Loading)).await;
+        match load_state.as_deref() {
+            Ok(ModelLoadState::Ready(model)) => Ok(ModelLease { model: model.clone(), guard }),
             Ok(ModelLoadState::Failed(reason)) => Err(BackendError::Unusable(reason.clone())),
             _ => Err(BackendError::Unavailable(format!(
                 "loading of model {} was interrupted",
@@ -606,8 +607,8 @@ impl ModelCache {
         scanned_model: &ScannedModel,
     ) -> Result<watch::Receiver<ModelLoadState>, MemoryBudgetError> {
         let mut state = self.state();
-        if let Some((at, reason)) = state.load_failures.get(key)
-            && at.elapsed() < LOAD_BACKOFF
+        if let Some((failed_at, reason)) = state.load_failures.get(key)
+            && failed_at.elapsed() < LOAD_BACKOFF
         {
             return Ok(watch::Sender::new(ModelLoadState::Failed(reason.clone())).subscribe());
         }
@@ -618,10 +619,10 @@ impl ModelCache {
         {
             state.loads.remove(key);
         }
-        let gone = state.residents.insert_evicting_idle(key.clone(), bytes)?;
-        let gone: Vec<_> = gone.into_iter().map(|key| state.unload(key)).collect();
+        let evicted = state.residents.insert_evicting_idle(key.clone(), bytes)?;
+        let evicted: Vec<_> = evicted.into_iter().map(|key| state.unload(key)).collect();
         state
-            .idle
+            .keep_alives
             .entry(key.clone())
             .or_insert_with(|| (Instant::now(), self.settings().keep_alive(scanned_model)));
         let (load, is_new) = match state.loads.get(key) {
@@ -641,14 +642,14 @@ impl ModelCache {
             }
         };
         drop(state);
-        for EvictedModel { key, .. } in &gone {
-            info!(actor = NAME, model = key.title, "model unloaded to free memory");
+        for EvictedModel { key, .. } in &evicted {
+            info!(actor = NAME, model = key.name, "model unloaded to free memory");
         }
         // Freeing gigabytes is slow, so do it outside the lock.
-        drop(gone);
+        drop(evicted);
         if is_new {
-            let (cache, key, seen) = (Arc::clone(self), key.clone(), scanned_model.clone());
-            self.spawn(cache.load(key, seen));
+            let (cache, key, model) = (Arc::clone(self), key.clone(), scanned_model.clone());
+            self.spawn(cache.load(key, model));
         }
         Ok(load)
     }
@@ -664,7 +665,7 @@ impl ModelCache {
             || matches!(request.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)));
         let prompt_tokens = estimate::estimate_prompt_tokens(request);
         match request.logprobs {
-            Some(wanted) if wanted.has_prompt && model.server.is_some() => {
+            Some(options) if options.has_prompt && model.llama_settings.is_some() => {
                 EngineProcessPurpose::BuiltIn
             }
             Some(_)
@@ -695,15 +696,15 @@ impl ModelCache {
         self: &Arc<Self>,
         model: &ScannedModel,
     ) -> usize {
-        if !self.settings().can_use_built_in_engine_or_llama_cpp(model) {
+        if !self.settings().can_use_either_engine(model) {
             return 0;
         }
-        let known = lock(&self.files.speeds).get(model);
-        if known.is_some() || self.is_generating() {
-            return known.unwrap_or(0);
+        let cached = lock(&self.shared.break_even_lengths).get(model);
+        if cached.is_some() || self.is_generating() {
+            return cached.unwrap_or(0);
         }
         // Spawned, so that a cancelled caller does not force the next one to restart the benchmark.
-        self.spawn(Arc::clone(self).benchmark_min_prompt_tokens_to_prefer_llama_cpp(model.clone()))
+        self.spawn(Arc::clone(self).benchmark_engines(model.clone()))
             .await
             .ok()
             .flatten()
@@ -716,29 +717,28 @@ impl ModelCache {
 
     /// Benchmarks the built-in engine against llama.cpp, and returns the prompt length in tokens below which the
     /// built-in engine is faster. Leaves the faster engine loaded.
-    async fn benchmark_min_prompt_tokens_to_prefer_llama_cpp(
-        self: Arc<Self>,
-        scanned_model: ScannedModel,
-    ) -> usize {
-        let _timing = self.benchmark_lock.lock().await;
-        if let Some(tokens) = lock(&self.files.speeds).get(&scanned_model) {
+    async fn benchmark_engines(self: Arc<Self>, scanned_model: ScannedModel) -> usize {
+        let _benchmark_guard = self.benchmark_lock.lock().await;
+        if let Some(tokens) = lock(&self.shared.break_even_lengths).get(&scanned_model) {
             return tokens;
         }
-        let own = ScannedModel { role: EngineProcessPurpose::BuiltIn, ..scanned_model.clone() };
-        let time = async |seen: &ScannedModel| {
-            let timed = async {
+        let built_in_model =
+            ScannedModel { purpose: EngineProcessPurpose::BuiltIn, ..scanned_model.clone() };
+        let benchmark = async |model: &ScannedModel| {
+            let measurement = async {
                 measure_prefill_and_decode_times(
-                    &*self.acquire(seen, None).await.ok()?.model.engine,
+                    &*self.acquire(model, None).await.ok()?.model.engine,
                 )
                 .await
                 .ok()
             };
-            (timeout(BENCHMARK_TIMEOUT, timed).await.ok().flatten(), self.is_generating())
+            (timeout(BENCHMARK_TIMEOUT, measurement).await.ok().flatten(), self.is_generating())
         };
-        let (built_in, was_computing) = time(&own).await;
-        let (llama_cpp, is_computing) = time(&scanned_model).await;
-        let measured =
-            built_in.zip(llama_cpp).map(|(own, server)| own.break_even_prompt_tokens(server));
+        let (built_in, was_busy) = benchmark(&built_in_model).await;
+        let (llama_cpp, is_busy) = benchmark(&scanned_model).await;
+        let measured = built_in
+            .zip(llama_cpp)
+            .map(|(built_in, llama_cpp)| built_in.break_even_prompt_tokens(llama_cpp));
         let tokens = measured.unwrap_or(0);
         info!(
             actor = NAME,
@@ -748,17 +748,17 @@ impl ModelCache {
             tokens,
             "engines benchmarked"
         );
-        let slower = LoadedModelKey::for_model(if tokens > 0 { &scanned_model } else { &own });
-        lock(&self.files.speeds).insert(&scanned_model, tokens);
+        let slower =
+            LoadedModelKey::for_model(if tokens > 0 { &scanned_model } else { &built_in_model });
+        lock(&self.shared.break_even_lengths).insert(&scanned_model, tokens);
         let mut state = self.state();
-        let gone = state.residents.evict(|key| *key == slower);
-        let _gone: Vec<_> = gone.into_iter().map(|key| state.unload(key)).collect();
+        let evicted = state.residents.evict(|key| *key == slower);
+        let _evicted: Vec<_> = evicted.into_iter().map(|key| state.unload(key)).collect();
         drop(state);
         // A failed benchmark, or one disturbed by other requests, is not persisted.
-        let is_sound = measured.is_some() && !was_computing && !is_computing;
-        if let Some(data_dir) = self.files.data_dir.as_ref().filter(|_| is_sound)
-            && let Err(error) =
-                BuiltInVsLlamaCppBreakEvenLengths::store(data_dir, &scanned_model, tokens)
+        let is_reliable = measured.is_some() && !was_busy && !is_busy;
+        if let Some(data_dir) = self.shared.data_dir.as_ref().filter(|_| is_reliable)
+            && let Err(error) = EngineBreakEvenTable::store(data_dir, &scanned_model, tokens)
         {
             warn!(actor = NAME, %error, "failed to store engine benchmark results");
         }
@@ -770,46 +770,46 @@ impl ModelCache {
         &self,
         scanned_model: &ScannedModel,
         cached_digest: Option<CachedModelDigest>,
-    ) -> Result<LoadedModelEngine, String> {
+    ) -> Result<ModelLoadOutput, String> {
         let (source, store) = (
             scanned_model.source.clone(),
-            self.files.data_dir.as_ref().map(|it| ModelStore::new(it, 0)),
+            self.shared.data_dir.as_ref().map(|it| ModelStore::new(it, 0)),
         );
-        let fail = |reason: &dyn std::fmt::Display| {
+        let format_error = |reason: &dyn std::fmt::Display| {
             format!("model {}: {reason}", scanned_model.source.display_name())
         };
-        let reading = run_blocking(move || {
-            let read = compute_model_digest(&source, cached_digest.as_ref())
+        let digest_task = run_blocking(move || {
+            let computed = compute_model_digest(&source, cached_digest.as_ref())
                 .map_err(|error| format!("model {}: {error}", source.display_name()))?;
-            let ModelSource::Path(path) = &source else { return Ok((read, Vec::new(), None)) };
+            let ModelSource::Path(path) = &source else { return Ok((computed, Vec::new(), None)) };
             let converted_from = store.map_or(Ok(Vec::new()), |store| {
-                store.verify_installed_model_unchanged(path, &read.digest)
+                store.verify_installed_model_unchanged(path, &computed.digest)
             })?;
-            Ok::<_, String>((read, converted_from, lock_model_file(path).ok()))
+            Ok::<_, String>((computed, converted_from, lock_model_file(path).ok()))
         });
-        let (engine, read) = tokio::join!(self.start_engine(scanned_model), reading);
+        let (engine, digest_result) = tokio::join!(self.start_engine(scanned_model), digest_task);
         // Report a digest error first: a corrupt file explains any engine error.
-        let ((digest, converted_from, held), engine) = (read?, engine?);
+        let ((digest, converted_from, file_lock), engine) = (digest_result?, engine?);
         // The digest identifies the loaded weights only if the file did not change in between.
         if let ModelSource::Path(path) = &scanned_model.source
-            && FileSetFingerprint::for_model(path).ok() != digest.stamp
+            && FileSetFingerprint::for_model(path).ok() != digest.fingerprint
         {
-            return Err(fail(&"file changed while it was being read"));
+            return Err(format_error(&"file changed while it was being read"));
         }
-        Ok(LoadedModelEngine { engine, digest, converted_from, held })
+        Ok(ModelLoadOutput { engine, digest, converted_from, file_lock })
     }
 
     async fn start_engine(
         &self,
         scanned_model: &ScannedModel,
     ) -> Result<Arc<dyn EngineProcess>, String> {
-        let peek = scanned_model.header.as_ref().map_err(Clone::clone)?;
+        let header = scanned_model.header.as_ref().map_err(Clone::clone)?;
         if let (Some(settings), ModelSource::Path(path)) =
-            (self.settings().llama_server_settings(scanned_model, peek), &scanned_model.source)
+            (self.settings().llama_server_settings(scanned_model, header), &scanned_model.source)
         {
             match LlamaServer::start(path, &settings).await {
                 Err(error @ LlamaServerError::Start { .. })
-                    if settings.is_optional && peek.needs_server.is_none() =>
+                    if settings.falls_back_to_built_in && header.needs_server.is_none() =>
                 {
                     warn!(actor = NAME, model = scanned_model.name, %error, "failed to start llama.cpp; using the built-in engine");
                 }
@@ -817,50 +817,56 @@ impl ModelCache {
                 Ok(server) => return Ok(Arc::new(server)),
             }
         }
-        let started = BuiltInEngine::start(
+        let startup = BuiltInEngine::start(
             &scanned_model.source,
-            self.settings().built_in_engine_settings(scanned_model, peek),
+            self.settings().built_in_engine_settings(scanned_model, header),
         );
-        Ok(Arc::new(started.await.map_err(|error| error.to_string())?))
+        Ok(Arc::new(startup.await.map_err(|error| error.to_string())?))
     }
 
     async fn load(self: Arc<Self>, key: LoadedModelKey, scanned_model: ScannedModel) {
-        let began = Instant::now();
-        let known = key.stamp.and_then(|stamp| lock(&self.files.digests).get(&stamp).cloned());
-        let loaded = self.start_and_verify_model(&scanned_model, known).await;
+        let started_at = Instant::now();
+        let cached_digest = key
+            .fingerprint
+            .and_then(|fingerprint| lock(&self.shared.digests).get(&fingerprint).cloned());
+        let loaded = self.start_and_verify_model(&scanned_model, cached_digest).await;
         let mut state = self.state();
         match loaded {
-            Ok(LoadedModelEngine { engine, digest, converted_from, held }) => {
+            Ok(ModelLoadOutput { engine, digest, converted_from, file_lock }) => {
                 info!(
                     model = scanned_model.name,
                     engine = engine.build_id(),
                     digest = digest.digest,
-                    elapsed_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX),
+                    elapsed_ms =
+                        u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
                     resident_bytes = state.residents.total_bytes(),
                     "model loaded"
                 );
-                if scanned_model.name == DEMO_NAME && key.stamp.is_none() {
+                if scanned_model.name == DEMO_MODEL_NAME && key.fingerprint.is_none() {
                     info!("the model is {DEMO_NOTE}");
                 }
                 if let Some(history) = state.histories.get(&key) {
                     history.record_running(engine.process());
                 }
                 let model = LoadedModel { engine, digest: digest.digest.clone(), converted_from };
-                if let Some(stamp) = digest.stamp {
-                    lock(&self.files.digests).insert(stamp, digest);
+                if let Some(fingerprint) = digest.fingerprint {
+                    lock(&self.shared.digests).insert(fingerprint, digest);
                 }
                 state.load_failures.remove(&key);
-                // Unless it was evicted while it loaded.
+                // The entry is missing if the model was evicted while it was loading.
                 if let Some(load) = state.loads.get(&key) {
                     load.send_replace(ModelLoadState::Ready(model));
-                    state.holds.extend(held.map(|held| (key.clone(), held)));
-                    state.idle.entry(key).and_modify(|(since, _)| *since = Instant::now());
+                    state.file_locks.extend(file_lock.map(|file_lock| (key.clone(), file_lock)));
+                    state
+                        .keep_alives
+                        .entry(key)
+                        .and_modify(|(last_used, _)| *last_used = Instant::now());
                 }
             }
             Err(reason) => {
                 warn!(actor = NAME, model = scanned_model.name, reason, "failed to load model");
                 state.residents.remove(&key);
-                state.idle.remove(&key);
+                state.keep_alives.remove(&key);
                 if let Some(history) = state.histories.get(&key) {
                     history.record_start_failure(&reason);
                 }
@@ -871,47 +877,48 @@ impl ModelCache {
             }
         }
         drop(state);
-        self.freed.notify_waiters();
+        self.memory_freed.notify_waiters();
     }
 
     /// Returns the available models, rescanning if the last scan is older than `max_age` or the directory changed.
     async fn rescan_models_if_stale(self: &Arc<Self>, max_age: Duration) -> Arc<[ScannedModel]> {
-        let known = {
+        let cached_fingerprint = {
             let state = self.state();
             let is_recent = state.scanned_at.is_some_and(|at| at.elapsed() < max_age);
-            is_recent.then_some(state.directory_stamp)
+            is_recent.then_some(state.dir_fingerprint)
         };
         let cache = Arc::clone(self);
-        // Every pull, import or removal changes the directory stamp, so it is visible immediately.
-        let looked = tokio::task::spawn_blocking(move || {
-            let folder = cache.files.catalogue.directories_fingerprint();
-            (known != Some(folder))
-                .then(|| (folder, cache.files.catalogue.scan(cache.find_llama_server().as_ref())))
+        // Every pull, import or removal changes the directory fingerprint, so it is visible immediately.
+        let scan_task = tokio::task::spawn_blocking(move || {
+            let dir_fingerprint = cache.shared.scanner.directories_fingerprint();
+            (cached_fingerprint != Some(dir_fingerprint)).then(|| {
+                (dir_fingerprint, cache.shared.scanner.scan(cache.find_llama_server().as_ref()))
+            })
         });
-        let looked = looked.await;
+        let scan_result = scan_task.await;
         let mut state = self.state();
-        let mut gone = Vec::new();
-        if let Ok(Some((folder, seen))) = looked {
-            state.scanned = seen.into();
+        let mut evicted = Vec::new();
+        if let Ok(Some((dir_fingerprint, models))) = scan_result {
+            state.scanned = models.into();
             state.scanned_at = Some(Instant::now());
-            state.directory_stamp = folder;
-            gone = state.evict_models_without_files();
-            let is_there = |stamp: &FileSetFingerprint| {
-                state.scanned.iter().any(|seen| seen.stamp == Some(*stamp))
+            state.dir_fingerprint = dir_fingerprint;
+            evicted = state.evict_models_without_files();
+            let still_exists = |fingerprint: &FileSetFingerprint| {
+                state.scanned.iter().any(|model| model.fingerprint == Some(*fingerprint))
             };
-            lock(&self.files.digests).retain(|stamp, _| is_there(stamp));
+            lock(&self.shared.digests).retain(|fingerprint, _| still_exists(fingerprint));
         }
-        let seen = Arc::clone(&state.scanned);
+        let models = Arc::clone(&state.scanned);
         drop(state);
         // Freeing gigabytes is slow, so do it outside the lock.
-        for EvictedModel { key, .. } in gone {
+        for EvictedModel { key, .. } in evicted {
             info!(
                 actor = NAME,
-                model = key.title,
+                model = key.name,
                 "model unloaded because its file or its engine was removed or replaced"
             );
         }
-        seen
+        models
     }
 }
 
@@ -932,8 +939,8 @@ impl ChildProcesses for ModelCache {
     fn kill(&self, name: &str) {
         let state = self.state();
         for (key, load) in &state.loads {
-            let its_name = state.histories.get(key).map(|history| history.name().as_str());
-            if its_name == Some(name)
+            let engine_name = state.histories.get(key).map(|history| history.name().as_str());
+            if engine_name == Some(name)
                 && let ModelLoadState::Ready(model) = &*load.borrow()
             {
                 model.engine.process().kill("injected");
@@ -955,9 +962,13 @@ fn model_exceeds_memory_message(model: &ScannedModel, error: &MemoryBudgetError)
 impl ModelCacheState {
     /// Removes a model from the cache. Its engine stops when the returned value is dropped.
     fn unload(&mut self, key: LoadedModelKey) -> EvictedModel {
-        self.idle.remove(&key);
+        self.keep_alives.remove(&key);
         self.histories.remove(&key);
-        EvictedModel { _load: self.loads.remove(&key), _hold: self.holds.remove(&key), key }
+        EvictedModel {
+            _load: self.loads.remove(&key),
+            _file_lock: self.file_locks.remove(&key),
+            key,
+        }
     }
 
     /// Returns when an idle model will be unloaded, or `None` if it is in use, loading or kept indefinitely.
@@ -966,11 +977,11 @@ impl ModelCacheState {
             .loads
             .get(key)
             .is_some_and(|load| matches!(*load.borrow(), ModelLoadState::Loading));
-        match self.idle.get(key)? {
-            (since, KeepAlive::For(ms))
+        match self.keep_alives.get(key)? {
+            (last_used, KeepAlive::For(ms))
                 if !is_loading && self.residents.reference_count(key) == 0 =>
             {
-                Some(*since + Duration::from_millis(*ms))
+                Some(*last_used + Duration::from_millis(*ms))
             }
             _ => None,
         }
@@ -978,29 +989,30 @@ impl ModelCacheState {
 
     /// Drops cached state of files that no longer exist, and evicts their models unless they are in use.
     fn evict_models_without_files(&mut self) -> Vec<EvictedModel> {
-        let seen = Arc::clone(&self.scanned);
-        let is_left = |key: &LoadedModelKey| {
-            seen.iter().any(|seen| {
-                seen.header.is_ok()
-                    && LoadedModelKey { role: key.role, ..LoadedModelKey::for_model(seen) } == *key
+        let models = Arc::clone(&self.scanned);
+        let still_exists = |key: &LoadedModelKey| {
+            models.iter().any(|model| {
+                model.header.is_ok()
+                    && LoadedModelKey { purpose: key.purpose, ..LoadedModelKey::for_model(model) }
+                        == *key
             })
         };
-        self.load_failures.retain(|key, _| is_left(key));
+        self.load_failures.retain(|key, _| still_exists(key));
         // Includes models still in use, since a replacement file may have the same name.
-        self.histories.retain(|key, _| is_left(key));
-        let gone = self.residents.evict(|key| !is_left(key));
-        gone.into_iter().map(|key| self.unload(key)).collect()
+        self.histories.retain(|key, _| still_exists(key));
+        let evicted = self.residents.evict(|key| !still_exists(key));
+        evicted.into_iter().map(|key| self.unload(key)).collect()
     }
 }
 
 impl LoadedModelKey {
     fn for_model(scanned_model: &ScannedModel) -> Self {
-        let ScannedModel { source, stamp, role, .. } = scanned_model;
+        let ScannedModel { source, fingerprint, purpose, .. } = scanned_model;
         Self {
-            title: source.display_name(),
-            stamp: *stamp,
-            role: *role,
-            program: scanned_model.server.as_ref().map(|it| it.program.clone()),
+            name: source.display_name(),
+            fingerprint: *fingerprint,
+            purpose: *purpose,
+            program: scanned_model.llama_settings.as_ref().map(|it| it.program.clone()),
         }
     }
 }

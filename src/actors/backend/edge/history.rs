@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use bizra_backends::edge::catalogue::{EngineProcessPurpose, ScannedModel};
 use bizra_backends::edge::process::ChildProcess;
+use bizra_backends::edge::scanner::{EngineProcessPurpose, ScannedModel};
 use bizra_os::clock;
 use tracing::warn;
 
@@ -20,7 +20,7 @@ use crate::messages::supervisor::{
 pub(super) struct EngineProcessHistory {
     name: ActorName,
     /// Starts, answers and failures of the engine; shared with the task that waits for the process to exit.
-    log: Arc<Mutex<EngineRunStats>>,
+    stats: Arc<Mutex<EngineRunStats>>,
 }
 
 #[derive(Debug, Default)]
@@ -57,13 +57,13 @@ impl EngineRunStats {
 
 impl EngineProcessHistory {
     pub(super) fn new(model: &ScannedModel, events: Option<EventBus>) -> Self {
-        let role = match model.role {
+        let suffix = match model.purpose {
             EngineProcessPurpose::Main => "",
             EngineProcessPurpose::Logprobs => ":logprobs",
             EngineProcessPurpose::BuiltIn => ":built-in",
         };
-        let log = Arc::new(Mutex::new(EngineRunStats { events, ..EngineRunStats::default() }));
-        Self { name: format!("{NAME}:{}{role}", model.name).as_str().into(), log }
+        let stats = Arc::new(Mutex::new(EngineRunStats { events, ..EngineRunStats::default() }));
+        Self { name: format!("{NAME}:{}{suffix}", model.name).as_str().into(), stats }
     }
 
     pub(super) fn name(&self) -> &ActorName {
@@ -72,38 +72,38 @@ impl EngineProcessHistory {
 
     /// Records that a process is starting.
     pub(super) fn record_starting(&self) {
-        let mut log = lock(&self.log);
-        log.starts += 1;
-        (log.is_starting, log.running, log.answers) = (true, None, Default::default());
+        let mut stats = lock(&self.stats);
+        stats.starts += 1;
+        (stats.is_starting, stats.running, stats.answers) = (true, None, Default::default());
     }
 
     /// Records that the process is ready. Its exit counts as a failure unless the model was unloaded first.
     pub(super) fn record_running(&self, process: &ChildProcess) {
-        let (pid, ended) = (process.id(), process.wait_for_exit());
-        let mut log = lock(&self.log);
-        (log.is_starting, log.running) = (false, Some((pid, Instant::now())));
-        if log.starts > 1 {
-            log.publish_actor_event(&self.name, ActorLifecycleChange::Restarted, None);
+        let (pid, exit) = (process.id(), process.wait_for_exit());
+        let mut stats = lock(&self.stats);
+        (stats.is_starting, stats.running) = (false, Some((pid, Instant::now())));
+        if stats.starts > 1 {
+            stats.publish_actor_event(&self.name, ActorLifecycleChange::Restarted, None);
         }
-        let (name, log) = (self.name.clone(), Arc::downgrade(&self.log));
+        let (name, stats) = (self.name.clone(), Arc::downgrade(&self.stats));
         tokio::spawn(async move {
-            let text = ended.await;
-            let Some(log) = log.upgrade() else { return };
-            warn!(actor = NAME, engine = name.as_str(), end = text, "engine exited");
-            let mut log = lock(&log);
-            log.running.take_if(|(running, _)| *running == pid);
-            log.record_failure(&name, "exit", text);
+            let exit_reason = exit.await;
+            let Some(stats) = stats.upgrade() else { return };
+            warn!(actor = NAME, engine = name.as_str(), end = exit_reason, "engine exited");
+            let mut stats = lock(&stats);
+            stats.running.take_if(|(running, _)| *running == pid);
+            stats.record_failure(&name, "exit", exit_reason);
         });
     }
 
     pub(super) fn record_start_failure(&self, reason: &str) {
-        let mut log = lock(&self.log);
-        log.is_starting = false;
-        log.record_failure(&self.name, "start", reason.to_owned());
+        let mut stats = lock(&self.stats);
+        stats.is_starting = false;
+        stats.record_failure(&self.name, "start", reason.to_owned());
     }
 
     pub(super) fn record_answer_duration(&self, duration: Duration) {
-        let answers = &mut lock(&self.log).answers;
+        let answers = &mut lock(&self.stats).answers;
         *answers = (answers.0 + 1, answers.1 + duration);
     }
 
@@ -114,32 +114,32 @@ impl EngineProcessHistory {
         active_requests: usize,
         active_requests_max: usize,
     ) -> ActorInfo {
-        let log = lock(&self.log);
-        let (kind, (count, time)) = ("generate", log.answers);
+        let stats = lock(&self.stats);
+        let (kind, (count, time)) = ("generate", stats.answers);
         ActorInfo {
             name: self.name.clone(),
-            state: match (log.running, log.is_starting) {
+            state: match (stats.running, stats.is_starting) {
                 (Some(_), _) => ActorState::Running,
-                (None, true) if log.starts == 1 => ActorState::Starting,
+                (None, true) if stats.starts == 1 => ActorState::Starting,
                 (None, true) => ActorState::Restarting,
                 (None, false) => ActorState::Stopped,
             },
-            incarnation: log.starts,
-            uptime: log.running.map(|(_, since)| since.elapsed()),
-            restarts: log.starts.saturating_sub(1),
-            waiting: active_requests,
-            waiting_max: active_requests_max,
-            handling: (log.running.is_some() && active_requests > 0).then_some(kind),
-            handled: vec![HandledMessageTotals { kind, count, time }],
+            incarnation: stats.starts,
+            uptime: stats.running.map(|(_, started_at)| started_at.elapsed()),
+            restarts: stats.starts.saturating_sub(1),
+            mailbox_len: active_requests,
+            mailbox_capacity: active_requests_max,
+            current_message: (stats.running.is_some() && active_requests > 0).then_some(kind),
+            handler_totals: vec![HandledMessageTotals { kind, count, time }],
             is_critical: false,
-            failures: log.failures.clone(),
+            failures: stats.failures.clone(),
             children: Vec::new(),
             callers: (active_requests > 0)
                 .then(|| (NAME.into(), active_requests))
                 .into_iter()
                 .collect(),
             processes: Vec::new(),
-            pid: log.running.map(|(pid, _)| pid),
+            pid: stats.running.map(|(pid, _)| pid),
         }
     }
 }

@@ -1,8 +1,8 @@
 //! Derives per-model engine settings from the configuration, the GGUF header and available memory.
 
 use bizra_backends::edge::built_in::BuiltInEngineSettings;
-use bizra_backends::edge::catalogue::{EngineProcessPurpose, ScannedModel};
 use bizra_backends::edge::llama_server::LlamaServerSettings;
+use bizra_backends::edge::scanner::{EngineProcessPurpose, ScannedModel};
 use bizra_backends::models::tuning::SpeculativeDecodingAllowlist;
 use bizra_config::{EdgeConfig, ModelSettings, SpeculativeDecoding};
 use bizra_domain::inference::conversation::InferenceRequestKind;
@@ -10,7 +10,7 @@ use bizra_domain::inference::memory::ModelMemoryBudget;
 use bizra_domain::inference::route::is_same_model;
 use bizra_domain::inference::{KeepAlive, SamplingParams};
 use bizra_engine::generate::GenerateLimits;
-use bizra_engine::peek::ModelHeaderInfo;
+use bizra_engine::inspect::ModelHeaderInfo;
 
 /// Maximum input length in tokens for embedding and rerank models in llama.cpp, whose memory use grows quadratically
 /// with that length.
@@ -26,12 +26,12 @@ pub(super) struct EdgeSettings {
     pub(super) limits: GenerateLimits,
     /// Benchmark results that decide which models use speculative decoding. Read only at startup, because the mode of a
     /// running engine cannot be changed.
-    pub(super) tuning: SpeculativeDecodingAllowlist,
+    pub(super) speculation_allowlist: SpeculativeDecodingAllowlist,
 }
 
 /// Returns the llama.cpp settings for a model, or `None` if the built-in engine runs it.
 pub(super) fn llama_cpp_settings_for_model(model: &ScannedModel) -> Option<&LlamaServerSettings> {
-    model.server.as_deref().filter(|_| model.role != EngineProcessPurpose::BuiltIn)
+    model.llama_settings.as_deref().filter(|_| model.purpose != EngineProcessPurpose::BuiltIn)
 }
 
 fn settings_apply_to_model(settings: &ModelSettings, scanned_model: &ScannedModel) -> bool {
@@ -49,8 +49,9 @@ impl EdgeSettings {
 
     /// Returns the names in `model_settings` that match none of `models`.
     pub(super) fn unmatched_model_settings_names(&self, models: &[ScannedModel]) -> Vec<&str> {
-        let all = self.config.model_settings.iter();
-        all.filter(|it| !models.iter().any(|seen| settings_apply_to_model(it, seen)))
+        let overrides = self.config.model_settings.iter();
+        overrides
+            .filter(|it| !models.iter().any(|model| settings_apply_to_model(it, model)))
             .map(|it| it.name.as_str())
             .collect()
     }
@@ -76,14 +77,14 @@ impl EdgeSettings {
         model: &ScannedModel,
         requested: &SamplingParams,
     ) -> Option<SamplingParams> {
-        let own = self.overrides_for(model)?;
+        let overrides = self.overrides_for(model)?;
         let filled = SamplingParams {
-            temperature: requested.temperature.or(own.temperature),
-            top_k: requested.top_k.or(own.top_k),
-            top_p: requested.top_p.or(own.top_p),
-            min_p: requested.min_p.or(own.min_p),
-            repeat_penalty: requested.repeat_penalty.or(own.repeat_penalty),
-            presence_penalty: requested.presence_penalty.or(own.presence_penalty),
+            temperature: requested.temperature.or(overrides.temperature),
+            top_k: requested.top_k.or(overrides.top_k),
+            top_p: requested.top_p.or(overrides.top_p),
+            min_p: requested.min_p.or(overrides.min_p),
+            repeat_penalty: requested.repeat_penalty.or(overrides.repeat_penalty),
+            presence_penalty: requested.presence_penalty.or(overrides.presence_penalty),
             ..requested.clone()
         };
         (filled != *requested).then_some(filled)
@@ -92,44 +93,43 @@ impl EdgeSettings {
     /// Returns llama.cpp's speculative decoding mode for a model; always off for vision models, where it is
     /// unsupported.
     pub(super) fn speculative_decoding_mode(&self, model: &ScannedModel) -> SpeculativeDecoding {
-        let can = model.role == EngineProcessPurpose::Main
+        let is_supported = model.purpose == EngineProcessPurpose::Main
             && model.projector.is_none()
             && model.supports(InferenceRequestKind::Chat);
         match llama_cpp_settings_for_model(model)
-            .filter(|_| can)
+            .filter(|_| is_supported)
             .map_or(SpeculativeDecoding::None, |it| it.speculation)
         {
-            SpeculativeDecoding::Auto => self.tuning.mode_for(model),
-            chosen => chosen,
+            SpeculativeDecoding::Auto => self.speculation_allowlist.mode_for(model),
+            mode => mode,
         }
     }
 
     /// Whether llama.cpp and the built-in engine would give equivalent answers on the CPU, so that the faster one may
     /// be chosen. False for reasoning models, since only llama.cpp separates reasoning from the answer.
-    pub(super) fn can_use_built_in_engine_or_llama_cpp(
-        &self,
-        scanned_model: &ScannedModel,
-    ) -> bool {
-        let is_plain = scanned_model.header.as_ref().is_ok_and(|it| {
-            it.form == InferenceRequestKind::Chat
+    pub(super) fn can_use_either_engine(&self, scanned_model: &ScannedModel) -> bool {
+        let is_plain_chat_model = scanned_model.header.as_ref().is_ok_and(|it| {
+            it.kind == InferenceRequestKind::Chat
                 && it.needs_server.is_none()
-                && it.no_chat.is_none()
-                && !it.reasons
+                && it.no_chat_reason.is_none()
+                && !it.supports_reasoning
         });
-        let is_tuned = self
+        let has_llama_cpp_overrides = self
             .overrides_for(scanned_model)
             .is_some_and(|it| it.kv_cache_type.is_some() || !it.engine_args.is_empty());
-        // Otherwise the engines would evict each other.
-        let own = ScannedModel { role: EngineProcessPurpose::BuiltIn, ..scanned_model.clone() };
-        let both_fit =
-            self.budgeted_ram_bytes(scanned_model).saturating_add(self.budgeted_ram_bytes(&own))
-                <= self.ram_bytes;
-        is_plain
-            && !is_tuned
+        // Both engines must fit in memory, or they would evict each other.
+        let built_in_model =
+            ScannedModel { purpose: EngineProcessPurpose::BuiltIn, ..scanned_model.clone() };
+        let both_fit = self
+            .budgeted_ram_bytes(scanned_model)
+            .saturating_add(self.budgeted_ram_bytes(&built_in_model))
+            <= self.ram_bytes;
+        is_plain_chat_model
+            && !has_llama_cpp_overrides
             && both_fit
             && self.speculative_decoding_mode(scanned_model) == SpeculativeDecoding::None
             && llama_cpp_settings_for_model(scanned_model)
-                .is_some_and(|it| it.is_optional && it.gpu_bytes == 0)
+                .is_some_and(|it| it.falls_back_to_built_in && it.gpu_bytes == 0)
     }
 
     /// Whether a request of `tokens` tokens (prompt and answer) fits the built-in engine's context window. Tokens
@@ -139,9 +139,9 @@ impl EdgeSettings {
         model: &ScannedModel,
         tokens: usize,
     ) -> bool {
-        model.header.as_ref().is_ok_and(|peek| {
-            tokens.min(self.context_tokens(model, peek))
-                <= self.built_in_engine_settings(model, peek).limits.context_tokens_max
+        model.header.as_ref().is_ok_and(|header| {
+            tokens.min(self.context_tokens(model, header))
+                <= self.built_in_engine_settings(model, header).limits.context_tokens_max
         })
     }
 
@@ -158,7 +158,7 @@ impl EdgeSettings {
             .and_then(|it| it.kv_cache_type)
             .unwrap_or_default()
             .name_and_block_bytes();
-        header.token_bytes.saturating_mul(block_bytes) / 64
+        header.kv_bytes_per_token.saturating_mul(block_bytes) / 64
     }
 
     fn weights_bytes(scanned_model: &ScannedModel, header: &ModelHeaderInfo) -> u64 {
@@ -177,21 +177,21 @@ impl EdgeSettings {
         scanned_model: &ScannedModel,
         header: &ModelHeaderInfo,
     ) -> usize {
-        let chosen = match (
+        let context_tokens = match (
             self.overrides_for(scanned_model).and_then(|it| it.context),
             llama_cpp_settings_for_model(scanned_model),
         ) {
-            (_, None) if header.form.is_embedding_or_rerank() => header.context_length,
+            (_, None) if header.kind.is_embedding_or_rerank() => header.context_length,
             (Some(tokens), _) => tokens,
             (None, None) => self.limits.context_tokens_max,
-            (None, Some(_)) if header.form.is_embedding_or_rerank() => ENCODER_CONTEXT_MAX,
+            (None, Some(_)) if header.kind.is_embedding_or_rerank() => ENCODER_CONTEXT_MAX,
             (None, Some(_)) => self.memory_budget(scanned_model).choose_context_length(
                 Self::weights_bytes(scanned_model, header),
                 self.kv_bytes_per_token(scanned_model, header),
                 header.context_length,
             ),
         };
-        chosen.min(header.context_length)
+        context_tokens.min(header.context_length)
     }
 
     /// Returns the memory use in bytes: the weights, plus the KV cache in llama.cpp.
@@ -208,9 +208,9 @@ impl EdgeSettings {
 
     /// Returns the bytes of main memory that the model counts against the budget [`Self::ram_bytes`].
     pub(super) fn budgeted_ram_bytes(&self, scanned_model: &ScannedModel) -> u64 {
-        scanned_model.header.as_ref().map_or(0, |peek| {
+        scanned_model.header.as_ref().map_or(0, |header| {
             self.memory_budget(scanned_model)
-                .bytes_counted_against_budget(self.loaded_model_memory_bytes(scanned_model, peek))
+                .bytes_counted_against_budget(self.loaded_model_memory_bytes(scanned_model, header))
         })
     }
 
@@ -222,7 +222,7 @@ impl EdgeSettings {
         model: &ScannedModel,
         header: &ModelHeaderInfo,
     ) -> Option<LlamaServerSettings> {
-        let (server, own) = (
+        let (server, overrides) = (
             llama_cpp_settings_for_model(model)?,
             self.overrides_for(model).cloned().unwrap_or_default(),
         );
@@ -230,10 +230,10 @@ impl EdgeSettings {
             context_tokens: self.context_tokens(model, header),
             projector: model.projector.as_ref().map(|projector| projector.path.clone()),
             speculation: self.speculative_decoding_mode(model),
-            threads: own.threads.unwrap_or(server.threads),
-            kv_cache_type: own.kv_cache_type.unwrap_or_default(),
-            args: own.engine_args,
-            form: header.form,
+            threads: overrides.threads.unwrap_or(server.threads),
+            kv_cache_type: overrides.kv_cache_type.unwrap_or_default(),
+            args: overrides.engine_args,
+            request_kind: header.kind,
             has_template: header.has_template,
             ..server.clone()
         })
@@ -246,25 +246,26 @@ impl EdgeSettings {
         model: &ScannedModel,
         header: &ModelHeaderInfo,
     ) -> BuiltInEngineSettings {
-        let own = self.overrides_for(model);
+        let overrides = self.overrides_for(model);
         let context_tokens_max =
-            own.and_then(|it| it.context).unwrap_or(self.limits.context_tokens_max);
+            overrides.and_then(|it| it.context).unwrap_or(self.limits.context_tokens_max);
         let tokens = header.context_length.min(context_tokens_max)
-            * self.concurrency_limit(model.server.as_deref());
-        // Its KV cache is f32, where llama.cpp uses f16. An encoder stores its weights as f32 too.
-        let sessions = (tokens as u64).saturating_mul(header.token_bytes).saturating_mul(2);
+            * self.concurrency_limit(model.llama_settings.as_deref());
+        // The built-in engine's KV cache is f32, where llama.cpp uses f16. An encoder stores its weights as f32 too.
+        let kv_cache_bytes =
+            (tokens as u64).saturating_mul(header.kv_bytes_per_token).saturating_mul(2);
         let weights = header
             .parameters
-            .filter(|_| header.form.is_embedding_or_rerank())
+            .filter(|_| header.kind.is_embedding_or_rerank())
             .map_or(header.weights_bytes, |count| count.saturating_mul(4));
         BuiltInEngineSettings {
             memory_bytes: weights
-                .saturating_add(sessions)
+                .saturating_add(kv_cache_bytes)
                 .saturating_mul(2)
                 .saturating_add(1 << 30),
             limits: GenerateLimits { context_tokens_max, ..self.limits },
-            threads: own.and_then(|it| it.threads),
-            is_encoder: header.form.is_embedding_or_rerank(),
+            threads: overrides.and_then(|it| it.threads),
+            is_encoder: header.kind.is_embedding_or_rerank(),
         }
     }
 }

@@ -19,8 +19,8 @@ impl ConsensusDriver {
     pub(super) fn status(&self) -> ChainStatus {
         let mut drafts: Vec<SignedGenesis> = Vec::new();
         for draft in self.drafts.values().filter(|draft| !self.matches_adopted_genesis(draft)) {
-            match drafts.iter_mut().find(|known| known.genesis == draft.genesis) {
-                Some(known) => known.merge(draft),
+            match drafts.iter_mut().find(|existing| existing.genesis == draft.genesis) {
+                Some(existing) => existing.merge(draft),
                 None => drafts.push(draft.clone()),
             }
         }
@@ -29,27 +29,32 @@ impl ConsensusDriver {
         } else {
             "This node decides alone, and no fault is tolerated. To start consensus with other nodes, run: bizra federation genesis found NAME"
         };
-        let alone = ChainStatus {
+        let standalone_status = ChainStatus {
             summary: summary.to_owned(),
             genesis: self.persisted.genesis.clone(),
             drafts,
             quorum: 1,
             ..ChainStatus::default()
         };
-        let Some(state) = &self.persisted.state else { return alone };
+        let Some(state) = &self.persisted.state else { return standalone_status };
         let members = self.actor.members_as_validators();
-        let validator = |admitted: &Validator| {
+        let validator_status = |admitted: &Validator| {
             let Validator { key, identity, name } =
                 members.iter().find(|it| it.key == admitted.key).unwrap_or(admitted);
             let is_self = Some(*key) == self.own_public_key();
-            let heard = self.heights.get(key).filter(|(_, at)| at.elapsed() < OFFLINE_AFTER);
+            let recent_height =
+                self.heights.get(key).filter(|(_, at)| at.elapsed() < OFFLINE_AFTER);
             ValidatorStatus {
                 name: name.clone(),
                 node_id: identity.node_id().to_hex(),
                 key: *key,
                 witness_key: Witness(*key).to_string(),
                 is_self,
-                height: if is_self { Some(state.height) } else { heard.map(|(height, _)| *height) },
+                height: if is_self {
+                    Some(state.height)
+                } else {
+                    recent_height.map(|(height, _)| *height)
+                },
                 evidence: self.persisted.evidence.iter().find(|it| it.validator() == *key).cloned(),
             }
         };
@@ -64,14 +69,14 @@ impl ConsensusDriver {
         let motions =
             state.motions.iter().map(|PendingGovernanceMotion { motion, backers }| MotionStatus {
                 motion: match motion {
-                    GovernanceMotion::Admit(new) => format!("admit {new}"),
+                    GovernanceMotion::Admit(candidate) => format!("admit {candidate}"),
                     GovernanceMotion::Expel(key) => format!("expel {}", name_of(key)),
                     GovernanceMotion::Constitution(digest) => format!("constitution {digest}"),
                 },
                 backers: backers.iter().map(name_of).collect(),
                 needed: state.votes_needed_to_pass_motion(),
             });
-        let validators: Vec<_> = state.validators.iter().map(validator).collect();
+        let validators: Vec<_> = state.validators.iter().map(validator_status).collect();
         ChainStatus {
             summary: self.status_summary(state, &validators),
             federation: Some(state.federation),
@@ -88,12 +93,12 @@ impl ConsensusDriver {
                 .map_or(0, |it| it.size),
             motions: motions.collect(),
             validators,
-            ..alone
+            ..standalone_status
         }
     }
 
     fn status_summary(&self, state: &BlockchainState, validators: &[ValidatorStatus]) -> String {
-        let (count, present) =
+        let (count, online_count) =
             (validators.len(), validators.iter().filter(|it| it.height.is_some()).count());
         let mut sentences = vec![match max_faulty_validators(count) {
             _ if count < 2 => return "Too few validators are left, so this node decides alone. To found a new federation, first run: bizra federation leave".to_owned(),
@@ -105,22 +110,22 @@ impl ConsensusDriver {
                 "This node does not participate because its store is a copy; see: bizra restore --help"
                     .to_owned(),
             );
-        } else if present < quorum(count) {
+        } else if online_count < quorum(count) {
             sentences.push(format!(
-                "The quorum is {}, but this node currently reaches {present}; if this persists, run bizra doctor --network.",
+                "The quorum is {}, but this node currently reaches {online_count}; if this persists, run bizra doctor --network.",
                 quorum(count)
             ));
         }
-        for outsider in self.outsiders.iter().filter_map(|key| state.validator(key)) {
+        for validator in self.off_chain_members.iter().filter_map(|key| state.validator(key)) {
             sentences.push(format!(
-                "{outsider} has not signed this genesis document; run bizra federation genesis on that node. If it follows a different one, it must leave and join again."
+                "{validator} has not signed this genesis document; run bizra federation genesis on that node. If it follows a different one, it must leave and join again."
             ));
         }
         if !validators.iter().any(|it| it.is_self) {
             let members = self.actor.members_as_validators();
-            let own = members.iter().find(|it| Some(it.key) == self.own_public_key());
-            let command =
-                own.map(|it| format!(": bizra federation vote admit {}", it.identity.node_id()));
+            let own_member = members.iter().find(|it| Some(it.key) == self.own_public_key());
+            let command = own_member
+                .map(|it| format!(": bizra federation vote admit {}", it.identity.node_id()));
             sentences.push(format!(
                 "This node has no vote until more than half of the validators admit it{}",
                 command.as_deref().unwrap_or(".")

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use super::ConsensusDriver;
 use crate::actor::ActorError;
 use crate::actors::consensus::ProposalObjection;
-use crate::actors::consensus::links::ChainMessage;
+use crate::actors::consensus::transport::ChainMessage;
 use crate::messages::addr::Deadline;
 use crate::messages::consensus::ConsensusError;
 
@@ -26,7 +26,7 @@ const SIGN_TIMEOUT: Duration = Duration::from_millis(250);
 pub(super) struct CheckpointCosigningState {
     /// Time at which a transparency log checkpoint was last submitted to the validators.
     submitted_at: Option<Instant>,
-    outcome: Option<oneshot::Receiver<Result<Option<ProposalObjection>, ConsensusError>>>,
+    submission_result: Option<oneshot::Receiver<Result<Option<ProposalObjection>, ConsensusError>>>,
     /// Origin (name) of this node's transparency log.
     origin: String,
     /// Signed note of the last committed checkpoint, with the cosignatures collected so far.
@@ -39,22 +39,25 @@ impl ConsensusDriver {
     /// Submits a new transparency log checkpoint to the validators when one is due, and requests the missing
     /// cosignatures of the last one.
     pub(super) async fn request_checkpoint_cosignatures(&mut self) -> Result<(), ActorError> {
-        let (Some(state), Some(own)) = (&self.persisted.state, self.own_public_key()) else {
+        let (Some(state), Some(own_key)) = (&self.persisted.state, self.own_public_key()) else {
             return Ok(());
         };
-        if state.validator(&own).is_none() || state.validators.len() < 2 {
+        if state.validator(&own_key).is_none() || state.validators.len() < 2 {
             return Ok(());
         }
-        if let Some(log) = state.logs.get(&self.witnessing.origin).filter(|log| log.author == own) {
+        if let Some(log) =
+            state.logs.get(&self.witnessing.origin).filter(|log| log.author == own_key)
+        {
             if !self.witnessing.note.starts_with(&log.note) {
-                let kept = self.persisted.witnessed.clone().filter(|it| it.starts_with(&log.note));
-                self.witnessing.note = kept.unwrap_or_else(|| log.note.clone());
+                let stored_note =
+                    self.persisted.witnessed.clone().filter(|it| it.starts_with(&log.note));
+                self.witnessing.note = stored_note.unwrap_or_else(|| log.note.clone());
             }
             for key in state.validator_keys().into_iter().filter(|key| !self.is_cosigned_by(key)) {
                 self.send(Some(key), ChainMessage::WantCosignature(self.witnessing.origin.clone()));
             }
         }
-        match self.witnessing.outcome.as_mut().map(oneshot::Receiver::try_recv) {
+        match self.witnessing.submission_result.as_mut().map(oneshot::Receiver::try_recv) {
             Some(Err(TryRecvError::Empty)) => return Ok(()),
             Some(Ok(outcome)) => {
                 self.witnessing.last_error = outcome.err().map(|it| it.to_string())
@@ -64,18 +67,20 @@ impl ConsensusDriver {
         if self
             .witnessing
             .submitted_at
-            .is_some_and(|at| at.elapsed() < self.actor.chain.witness_interval)
+            .is_some_and(|at| at.elapsed() < self.actor.shared.witness_interval)
         {
             return Ok(());
         }
         // There is no checkpoint while the disk is not writable; the health check reports that.
-        let Ok(new) = self.actor.store.run_blocking(Store::checkpoint).await else { return Ok(()) };
-        self.witnessing.origin = new.origin();
-        let old = state.latest_log_checkpoint(&self.witnessing.origin);
-        if old.as_ref().map_or(new.size == 0, |old| *old == new) {
+        let Ok(checkpoint) = self.actor.store.run_blocking(Store::checkpoint).await else {
+            return Ok(());
+        };
+        self.witnessing.origin = checkpoint.origin();
+        let previous = state.latest_log_checkpoint(&self.witnessing.origin);
+        if previous.as_ref().map_or(checkpoint.size == 0, |previous| *previous == checkpoint) {
             return Ok(());
         }
-        let sizes = (old.map_or(0, |old| old.size), new.size);
+        let sizes = (previous.map_or(0, |previous| previous.size), checkpoint.size);
         let proof = self
             .actor
             .store
@@ -83,15 +88,15 @@ impl ConsensusDriver {
             .await?;
         let signed = self
             .actor
-            .sign(SignaturePurpose::Log, &new.signing_bytes(), Deadline::after(SIGN_TIMEOUT))
+            .sign(SignaturePurpose::Log, &checkpoint.signing_bytes(), Deadline::after(SIGN_TIMEOUT))
             .await;
         // On failure, retry at the next heartbeat.
         if let Ok(signed) = signed {
-            let (reply, outcome) = oneshot::channel();
-            (self.witnessing.submitted_at, self.witnessing.outcome) =
-                (Some(Instant::now()), Some(outcome));
+            let (reply, receiver) = oneshot::channel();
+            (self.witnessing.submitted_at, self.witnessing.submission_result) =
+                (Some(Instant::now()), Some(receiver));
             let consistency = proof.into_iter().map(Into::into).collect();
-            let (note, key) = (new.attach_signature(&signed).note, signed.public_key);
+            let (note, key) = (checkpoint.attach_signature(&signed).note, signed.public_key);
             self.submit(TransactionPayload::Checkpoint { note, key, consistency }, reply);
         }
         Ok(())
@@ -102,13 +107,13 @@ impl ConsensusDriver {
     }
 
     pub(super) fn send_cosignature(&self, to: PublicKey, log_name: &str) {
-        if let (Some(view), Some(state)) = (&self.view, &self.persisted.state)
+        if let (Some(membership), Some(state)) = (&self.membership, &self.persisted.state)
             && let Some(checkpoint) = state.latest_log_checkpoint(log_name)
         {
             let at_s = u64::try_from(self.now().wall_ms / 1000).unwrap_or_default();
             self.send(
                 Some(to),
-                ChainMessage::Cosignature(Witness::cosign(&view.key, &checkpoint, at_s)),
+                ChainMessage::Cosignature(Witness::cosign(&membership.key, &checkpoint, at_s)),
             );
         }
     }

@@ -6,13 +6,14 @@ use bizra_domain::pattern::document::{
     DocumentId, DocumentSummary, MemoryAccessScope, TEXT_BYTES_MAX, chunk_bytes_max,
     split_into_chunks,
 };
+use bizra_domain::pattern::snapshot::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
 use bizra_domain::pattern::sources::{
     RERANK_CANDIDATES, RetrievalQuery, RetrievedPassage, RetrievedPromptContext, SIMILARITY_MIN,
     SOURCES_PER_TURN,
 };
-use bizra_domain::pattern::view::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
 use bizra_domain::pattern::{
-    PatternDraft, PatternError, PatternSubmitterName, PatternTags, normalize_unicode_and_line_ends,
+    PatternError, PatternSubmitterName, PatternTags, StorePatternInput,
+    normalize_unicode_and_line_ends,
 };
 use tokio::sync::{Semaphore, watch};
 use tracing::{info, warn};
@@ -60,30 +61,30 @@ impl PatternService {
         }
         // One at a time, or many uploads would all pass the quota check and crowd out other accounts.
         let lock = {
-            let mut uploads = lock_ignoring_poison(&self.uploads);
-            uploads.retain(|_, lock| Arc::strong_count(lock) > 1);
-            Arc::clone(uploads.entry(document.account.clone()).or_default())
+            let mut upload_locks = lock_ignoring_poison(&self.upload_locks);
+            upload_locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+            Arc::clone(upload_locks.entry(document.account.clone()).or_default())
         };
-        let _upload = lock.lock().await;
+        let _upload_guard = lock.lock().await;
         let encoders = self.installed_encoders().await?;
         let embedder =
             self.choose_embedder(&encoders).ok_or(PatternMemoryError::NoEmbeddingModel)?;
         let bytes_max = chunk_bytes_max(embedder.model.context_length);
-        let (view, document) = (self.view.load_full(), Arc::new(document));
-        let (checked, chunks_max) =
-            (Arc::clone(&document), self.parts.documents.account_chunks_max);
+        let (snapshot, document) = (self.snapshot.load_full(), Arc::new(document));
+        let (document_id, chunks_max) =
+            (Arc::clone(&document), self.deps.documents.account_chunks_max);
         let split = move || {
             let text = normalize_unicode_and_line_ends(text.trim_start_matches('\u{feff}'));
             let chunks = split_into_chunks(&text, bytes_max);
-            // Checked again when the document is stored; this spares minutes of embedding.
-            view.check_document_quota(&checked, chunks.len(), chunks_max)?;
+            // The quota is checked again when the document is stored. Failing early saves minutes of embedding.
+            snapshot.check_document_quota(&document_id, chunks.len(), chunks_max)?;
             Ok(chunks.into_iter().map(str::to_owned).collect::<Vec<_>>())
         };
         let texts = self.run_blocking_limited(split).await?;
-        let chunks = embed_chunks(embedder, &texts, &self.uploading, progress).await?;
-        let (reply, stored) = Reply::channel();
+        let chunks = embed_chunks(embedder, &texts, &self.upload_permits, progress).await?;
+        let (reply, result) = Reply::channel();
         self.submit(PatternWriteJob::ReplaceDocument { document, chunks, chunks_max, reply }).await;
-        stored.await.map_err(unavailable_error)?
+        result.await.map_err(unavailable_error)?
     }
 
     /// Lists an account's documents, and the installed embedding and rerank models.
@@ -91,10 +92,10 @@ impl PatternService {
         &self,
         account: String,
     ) -> Result<DocumentListing, PatternMemoryError> {
-        let (view, encoders) = (self.view.load_full(), self.installed_encoders().await?);
+        let (snapshot, encoders) = (self.snapshot.load_full(), self.installed_encoders().await?);
         Ok(DocumentListing {
-            documents: self.run_blocking_limited(move || Ok(view.documents(&account))).await?,
-            chunks_max: self.parts.documents.account_chunks_max,
+            documents: self.run_blocking_limited(move || Ok(snapshot.documents(&account))).await?,
+            chunks_max: self.deps.documents.account_chunks_max,
             embedding_model: self.choose_embedder(&encoders).map(|it| it.model.name.clone()),
             rerank_model: encoders.reranker().map(|it| it.model.name.clone()),
         })
@@ -106,18 +107,17 @@ impl PatternService {
         account: String,
         name: Option<String>,
     ) -> Result<usize, PatternMemoryError> {
-        let (reply, forgotten) = Reply::channel();
+        let (reply, result) = Reply::channel();
         self.submit(PatternWriteJob::ForgetDocuments { account, name, reply }).await;
-        forgotten.await.map_err(unavailable_error)?
+        result.await.map_err(unavailable_error)?
     }
 
     /// Deletes the documents of revoked API keys. Runs periodically rather than at revocation, so that no documents are
     /// left behind if the node crashes after a revocation, or if an upload finishes after it.
     pub(crate) async fn delete_documents_of_revoked_keys(self: &Arc<Self>) {
-        let mut accounts: Vec<_> = self.view.load().account_chunks.keys().cloned().collect();
-        accounts.retain(|it| {
-            self.parts.documents.accounts.lock_key_registry().is_id_of_revoked_key(it)
-        });
+        let mut accounts: Vec<_> = self.snapshot.load().account_chunks.keys().cloned().collect();
+        accounts
+            .retain(|it| self.deps.documents.accounts.lock_key_registry().is_id_of_revoked_key(it));
         for account in accounts {
             match self.forget_documents(account.clone(), None).await {
                 Ok(chunks) => info!(account, chunks, "deleted the documents of a revoked API key"),
@@ -143,9 +143,9 @@ impl PatternService {
         let filter = RecallFilter { account: Some(account), ..RecallFilter::default() };
         let (near, candidates) =
             (QueryTextOrEmbedding::Text(query_text.into()), limit.max(RERANK_CANDIDATES));
-        let found =
+        let matches =
             self.recall(RecallQuery::new(near, candidates, Some(SIMILARITY_MIN), filter)?).await?;
-        let sources = found.into_iter().map(|it| RetrievedPassage {
+        let sources = matches.into_iter().map(|it| RetrievedPassage {
             number: 0,
             turn: 0,
             pattern: it.pattern.id,
@@ -168,7 +168,7 @@ impl PatternService {
                     sources.retain(|it| best - it.score <= RERANK_GAP_MAX);
                     result.rerank_model = Some(reranker.model.name.clone());
                 }
-                Err(error) => warn!(%error, "sources keep the order of their similarity"),
+                Err(error) => warn!(%error, "reranking failed; ordering sources by similarity"),
             }
         }
         result.sources = (1..=limit)
@@ -185,20 +185,20 @@ impl PatternService {
         account: MemoryAccessScope,
         query: &RetrievalQuery,
     ) -> Result<RetrievedPromptContext, PatternMemoryError> {
-        let (mut chosen, needs_search) =
-            lock_ignoring_poison(&self.source_history).previously_retrieved_context(query);
-        let ids: Vec<_> = chosen.sources.iter().map(|it| it.pattern).collect();
-        let texts = self.parts.store.run_blocking(move |store| store.pattern_texts(&ids)).await;
+        let (mut context, needs_search) =
+            lock_ignoring_poison(&self.retrieval_history).previously_retrieved_context(query);
+        let ids: Vec<_> = context.sources.iter().map(|it| it.pattern).collect();
+        let texts = self.deps.store.run_blocking(move |store| store.pattern_texts(&ids)).await;
         // A pattern that was deleted meanwhile has no text.
-        let earlier = chosen.sources.drain(..).zip(texts.map_err(map_store_error)?);
-        chosen.sources =
+        let earlier = context.sources.drain(..).zip(texts.map_err(map_store_error)?);
+        context.sources =
             earlier.filter_map(|(it, text)| Some(RetrievedPassage { text: text?, ..it })).collect();
         if needs_search {
-            let found = self.search_sources(account, &query.text, SOURCES_PER_TURN).await?;
-            chosen.extend(query, found.sources);
-            lock_ignoring_poison(&self.source_history).record(query, chosen.clone());
+            let search_result = self.search_sources(account, &query.text, SOURCES_PER_TURN).await?;
+            context.extend(query, search_result.sources);
+            lock_ignoring_poison(&self.retrieval_history).record(query, context.clone());
         }
-        Ok(chosen)
+        Ok(context)
     }
 }
 
@@ -208,7 +208,7 @@ async fn embed_chunks(
     texts: &[String],
     concurrency_limit: &Semaphore,
     progress: &watch::Sender<DocumentProgress>,
-) -> Result<Vec<PatternDraft>, PatternMemoryError> {
+) -> Result<Vec<StorePatternInput>, PatternMemoryError> {
     let source = PatternSubmitterName::new("document")?;
     let mut drafts = Vec::with_capacity(texts.len());
     // A stack, with the next batch on top.
@@ -221,7 +221,7 @@ async fn embed_chunks(
         match (embedder.embed(batch.clone(), false).await?, batch.as_slice()) {
             (Some(embeddings), _) => {
                 for (text, embedding) in batch.iter().zip(embeddings) {
-                    drafts.push(PatternDraft::new(
+                    drafts.push(StorePatternInput::new(
                         text,
                         PatternTags::default(),
                         source.clone(),
@@ -232,7 +232,9 @@ async fn embed_chunks(
             (None, [text]) => {
                 let parts = split_into_chunks(text, text.len() * 2 / 3);
                 if parts.len() < 2 {
-                    return Err(embedder.failure("its context window does not hold one character"));
+                    return Err(
+                        embedder.model_error("its context window does not hold one character")
+                    );
                 }
                 chunks += parts.len() - 1;
                 batches.push(parts.into_iter().map(str::to_owned).collect());

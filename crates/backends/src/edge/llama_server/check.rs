@@ -1,5 +1,6 @@
-//! llama.cpp as a checker. Its server returns no logits for prompt tokens, so it is asked for one token at a time, each
-//! time with the claimed tokens so far as the prompt. The prompt cache makes that as fast as generating.
+//! Verifies with llama.cpp that a model generated an answer. `llama-server` returns no logits for prompt tokens, so it
+//! is asked for one token at a time, each time with the claimed tokens so far as the prompt. The prompt cache makes
+//! that as fast as generating.
 
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::ServerError;
@@ -23,20 +24,20 @@ use super::LlamaServer;
 ///
 /// This is necessary because the server returns no probabilities if the sampled token ends inside a UTF-8 character.
 /// The bias keeps the probability ratios of all other tokens, unless they underflow an `f32`.
-const ANCHOR_BIASES: [f64; 2] = [55.0, 90.0];
+const DUMMY_TOKEN_BIASES: [f64; 2] = [55.0, 90.0];
 
 /// Unique string sent as a dummy tool result. Its position in the rendered chat template shows where the preceding
 /// model answer ends.
-const RESULT_MARKER: &str = "8c1f0b6e5d7a4932";
+const TOOL_RESULT_MARKER: &str = "8c1f0b6e5d7a4932";
 
 struct LlamaAnswerVerifier<'s> {
     server: &'s LlamaServer,
     request: &'s InferenceRequest,
     prompt: Vec<u32>,
     /// Id of a dummy token that `llama-server` is forced to sample, so that it always returns token probabilities.
-    anchor: u32,
+    dummy_token: u32,
     /// Whether the answer's text includes the chat template's control tokens.
-    has_markup: bool,
+    has_control_tokens: bool,
 }
 
 fn missing_response_field_error(field_name: &str) -> ServerError {
@@ -57,12 +58,11 @@ impl TeacherForcing for LlamaAnswerVerifier<'_> {
     type Error = ServerError;
 
     async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenWithText>, ServerError> {
-        let body =
-            json!({ "content": text, "with_pieces": true, "parse_special": self.has_markup });
-        let response = self.server.server.request_json("tokenize", Some(&body)).await?;
+        let body = json!({ "content": text, "with_pieces": true, "parse_special": self.has_control_tokens });
+        let response = self.server.client.request_json("tokenize", Some(&body)).await?;
         let tokens = response["tokens"]
             .as_array()
-            .and_then(|all| all.iter().map(|it| parse_token_piece(it, "piece")).collect());
+            .and_then(|items| items.iter().map(|it| parse_token_piece(it, "piece")).collect());
         tokens.ok_or_else(|| missing_response_field_error("tokens"))
     }
 
@@ -73,8 +73,8 @@ impl TeacherForcing for LlamaAnswerVerifier<'_> {
     ) -> Result<Vec<TopTokenLogits>, ServerError> {
         let sampling = &self.request.sampling;
         let count = top_logits_needed_to_verify_answer(sampling).unwrap_or(CANDIDATES_MAX) + 1;
-        let mut failure = missing_response_field_error("probabilities");
-        for anchor_bias in ANCHOR_BIASES {
+        let mut last_error = missing_response_field_error("probabilities");
+        for dummy_bias in DUMMY_TOKEN_BIASES {
             let biases = sampling.logit_bias.iter().map(|(token, bias)| (*token, *bias));
             let body = json!({
                 "prompt": ([&self.prompt, &answer_tokens[..start_index]].concat()),
@@ -87,15 +87,15 @@ impl TeacherForcing for LlamaAnswerVerifier<'_> {
                 "repeat_penalty": sampling.repeat_penalty.unwrap_or(1.0),
                 "frequency_penalty": sampling.frequency_penalty.unwrap_or(0.0),
                 "presence_penalty": sampling.presence_penalty.unwrap_or(0.0),
-                "logit_bias": biases.chain([(self.anchor, anchor_bias)]).collect::<Vec<_>>(),
+                "logit_bias": biases.chain([(self.dummy_token, dummy_bias)]).collect::<Vec<_>>(),
                 "n_probs": count,
                 // Probabilities before sampling would make the server sort the whole vocabulary.
                 "post_sampling_probs": true,
                 "response_fields": ["completion_probabilities"],
             });
-            let response = match self.server.server.request_json("completion", Some(&body)).await {
+            let response = match self.server.client.request_json("completion", Some(&body)).await {
                 Err(error @ ServerError::Refused(_)) => {
-                    failure = error;
+                    last_error = error;
                     continue;
                 }
                 response => response?,
@@ -107,13 +107,14 @@ impl TeacherForcing for LlamaAnswerVerifier<'_> {
             let top = top.filter_map(|it| {
                 Some((parse_token_piece(it, "bytes")?, it["prob"].as_f64()?.ln() as f32))
             });
-            let prediction: TopTokenLogits =
-                top.filter(|(piece, logit)| piece.id != self.anchor && logit.is_finite()).collect();
+            let prediction: TopTokenLogits = top
+                .filter(|(token, logit)| token.id != self.dummy_token && logit.is_finite())
+                .collect();
             if !prediction.is_empty() {
                 return Ok(vec![prediction]);
             }
         }
-        Err(failure)
+        Err(last_error)
     }
 }
 
@@ -133,15 +134,17 @@ impl LlamaServer {
         let prompt_text = self.render_prompt(request, now).await?;
         let body = json!({ "content": prompt_text, "add_special": true });
         let prompt =
-            Vec::deserialize(&self.server.request_json("tokenize", Some(&body)).await?["tokens"]);
+            Vec::deserialize(&self.client.request_json("tokenize", Some(&body)).await?["tokens"]);
         let prompt: Vec<u32> = prompt.map_err(|_| missing_response_field_error("tokens"))?;
-        let is_forced = request.tools.as_ref().is_some_and(|it| it.must_call);
-        let has_markup = !answer.reasoning.is_empty() || !answer.calls.is_empty() && !is_forced;
-        let raw = if has_markup {
+        let is_tool_call_required = request.tools.as_ref().is_some_and(|it| it.must_call);
+        let has_control_tokens =
+            !answer.reasoning.is_empty() || !answer.tool_calls.is_empty() && !is_tool_call_required;
+        let raw = if has_control_tokens {
             let rendered =
                 self.render_prompt(&request_with_answer_appended(request, answer), now).await?;
-            let rendered =
-                rendered.strip_prefix(&prompt_text).and_then(|it| it.split(RESULT_MARKER).next());
+            let rendered = rendered
+                .strip_prefix(&prompt_text)
+                .and_then(|it| it.split(TOOL_RESULT_MARKER).next());
             rendered.and_then(|it| RawAnswerText::from_rendered(it, answer)).ok_or_else(|| {
                 ServerError::CannotContinue(
                     "the chat template does not reproduce this answer's reasoning or tool calls"
@@ -152,20 +155,25 @@ impl LlamaServer {
             RawAnswerText::from_text(request, answer)
         };
         let prompt_tokens = prompt.len();
-        let mut checker =
-            LlamaAnswerVerifier { server: self, request, prompt, anchor: 0, has_markup };
-        checker.anchor = checker
+        let mut verifier = LlamaAnswerVerifier {
+            server: self,
+            request,
+            prompt,
+            dummy_token: 0,
+            has_control_tokens,
+        };
+        verifier.dummy_token = verifier
             .tokenize(SENTINEL)
             .await?
             .pop()
             .ok_or_else(|| missing_response_field_error("tokens"))?
             .id;
-        let read = teacher_force_answer(&mut checker, request, &raw).await?;
+        let predictions = teacher_force_answer(&mut verifier, request, &raw).await?;
         let (request, answer) = (request.clone(), answer.clone());
-        let weighed = tokio::task::spawn_blocking(move || {
-            read.into_model_check_evidence(&request, &answer, prompt_tokens)
+        let evidence_task = tokio::task::spawn_blocking(move || {
+            predictions.into_model_check_evidence(&request, &answer, prompt_tokens)
         });
-        weighed.await.map_err(|error| ServerError::Refused(error.to_string()))
+        evidence_task.await.map_err(|error| ServerError::Refused(error.to_string()))
     }
 
     /// Returns the prompt text that the chat template renders for `request`.
@@ -177,7 +185,7 @@ impl LlamaServer {
         let (kind, body, _) = self.prepare_request(request, 0, now).await?;
         let rendered = match kind {
             InferenceRequestKind::Chat => {
-                self.server.request_json("apply-template", Some(&body.into())).await?
+                self.client.request_json("apply-template", Some(&body.into())).await?
             }
             _ => body.into(),
         };
@@ -198,18 +206,20 @@ fn request_with_answer_appended(
 ) -> InferenceRequest {
     let mut prefix = request.prefix.as_deref().cloned().unwrap_or_default();
     prefix.text += &answer.text;
-    prefix.thoughts += &answer.reasoning;
-    let Some((last, others)) = answer.calls.split_last() else {
+    prefix.reasoning += &answer.reasoning;
+    let Some((last, others)) = answer.tool_calls.split_last() else {
         return InferenceRequest { prefix: Some(Box::new(prefix)), ..request.clone() };
     };
-    let AnswerPrefix { text, thoughts, .. } = prefix;
+    let AnswerPrefix { text, reasoning, .. } = prefix;
     let mut history = request.history.clone();
     history.extend(request.messages().last().map(ChatMessage::from));
     history.push(
-        ChatMessage::assistant(text).with_reasoning(thoughts).with_tool_calls(answer.calls.clone()),
+        ChatMessage::assistant(text)
+            .with_reasoning(reasoning)
+            .with_tool_calls(answer.tool_calls.clone()),
     );
-    history.extend(others.iter().map(|it| ChatMessage::tool_result(&it.id, RESULT_MARKER)));
-    let (prompt, call_id) = (RESULT_MARKER.to_owned(), Some(last.id.clone()));
+    history.extend(others.iter().map(|it| ChatMessage::tool_result(&it.id, TOOL_RESULT_MARKER)));
+    let (prompt, call_id) = (TOOL_RESULT_MARKER.to_owned(), Some(last.id.clone()));
     InferenceRequest {
         history,
         prompt,

@@ -41,7 +41,7 @@ impl Drop for KvCacheSlotLease {
 pub(super) struct InFlightLlamaRequest {
     scheduler: SharedKvScheduler,
     server: OpenAiServer,
-    killer: KillHandle,
+    kill_handle: KillHandle,
     /// This request's reserved server slot and KV cache space. `None` while the request is queued, and for classifier,
     /// embedding and rerank requests, which need no reservation.
     lease: Option<KvCacheSlotLease>,
@@ -55,7 +55,13 @@ impl InFlightLlamaRequest {
         process: &ChildProcess,
     ) -> Self {
         let (scheduler, server) = (scheduler.clone(), server.clone());
-        Self { scheduler, server, killer: process.kill_handle(), lease: None, is_running: false }
+        Self {
+            scheduler,
+            server,
+            kill_handle: process.kill_handle(),
+            lease: None,
+            is_running: false,
+        }
     }
 
     /// Waits until `llama-server` has an unused request slot and enough KV cache space.
@@ -66,10 +72,10 @@ impl InFlightLlamaRequest {
         let mut id = None;
         self.scheduler.send_modify(|it| id = Some(it.enqueue(request)));
         self.lease = id.map(|id| KvCacheSlotLease { scheduler: self.scheduler.clone(), id });
-        let assignment = |scheduler: &KvScheduler| scheduler.assignment(id?);
+        let find_assignment = |scheduler: &KvScheduler| scheduler.assignment(id?);
         let mut changes = self.scheduler.subscribe();
-        let admitted = changes.wait_for(|it| assignment(it).is_some()).await;
-        admitted.ok().and_then(|it| assignment(&it)).ok_or(ServerError::Preempted)
+        let admitted = changes.wait_for(|it| find_assignment(it).is_some()).await;
+        admitted.ok().and_then(|it| find_assignment(&it)).ok_or(ServerError::Preempted)
     }
 
     /// Sends the request and reads the response in a background task, buffering up to `buffered_events_max` events.
@@ -82,19 +88,19 @@ impl InFlightLlamaRequest {
     ) -> Result<LlamaServerStream, ServerError> {
         self.is_running = true;
         let mut stream = send.await.inspect_err(|error| self.release_slot_after_error(error))?;
-        let (sender, parts) = mpsc::channel(buffered_events_max.max(1));
+        let (sender, events) = mpsc::channel(buffered_events_max.max(1));
         let reader = tokio::spawn(async move {
             loop {
-                let part = self.next(&mut stream).await;
-                let is_last = matches!(part, Ok(GenerationEvent::End(_)) | Err(_));
-                if sender.send(part).await.is_err() || is_last {
+                let event = self.next(&mut stream).await;
+                let is_last = matches!(event, Ok(GenerationEvent::End(_)) | Err(_));
+                if sender.send(event).await.is_err() || is_last {
                     return;
                 }
             }
         });
         Ok(LlamaServerStream {
             prefix_tokens: None,
-            parts,
+            events,
             _reader: AbortOnDropHandle::new(reader),
         })
     }
@@ -107,13 +113,13 @@ impl InFlightLlamaRequest {
                 .await
                 .is_ok()
         };
-        let part = tokio::select! {
+        let event = tokio::select! {
         biased;
         true = preempted => return Err(ServerError::Preempted),
-        part = stream.next() => part,
+        event = stream.next() => event,
         () = wait_until_unresponsive(&self.server) => Err(ServerError::Stalled(LIVENESS_TIMEOUT)),
         };
-        match (&part, id) {
+        match (&event, id) {
             (Err(error), _) => self.release_slot_after_error(error),
             // The node matched a stop string, so the server has yet to notice that the connection is closed.
             (Ok(GenerationEvent::End(end)), _) if end.stop_sequence.is_some() => {}
@@ -126,7 +132,7 @@ impl InFlightLlamaRequest {
             }
             (Ok(_), None) => {}
         }
-        part
+        event
     }
 
     fn release_slot_after_error(&mut self, error: &ServerError) {
@@ -150,13 +156,13 @@ impl Drop for InFlightLlamaRequest {
             self.scheduler.send_modify(|it| it.cancel(lease.id));
             Some(self.scheduler.borrow().assignment(lease.id)?.slot)
         });
-        self.killer.clone().kill_if_request_abort_times_out(async move {
+        self.kill_handle.clone().kill_if_request_abort_times_out(async move {
             let _lease = lease;
-            let mut until = None;
+            let mut deadline = None;
             // Unlike `health`, this endpoint is served by the inference thread.
             while let Ok(slots) = server.request_json("slots", None).await
                 && slot.is_some_and(|slot| slots[slot]["is_processing"] == true)
-                && Instant::now() < *until.get_or_insert(Instant::now() + CANCEL_TIMEOUT)
+                && Instant::now() < *deadline.get_or_insert(Instant::now() + CANCEL_TIMEOUT)
             {
                 sleep(POLL_INTERVAL).await;
             }
@@ -169,7 +175,7 @@ impl Drop for InFlightLlamaRequest {
 pub struct LlamaServerStream {
     /// Token count of the partial answer that this stream continues; emitted as the first event.
     prefix_tokens: Option<usize>,
-    parts: mpsc::Receiver<Result<GenerationEvent, ServerError>>,
+    events: mpsc::Receiver<Result<GenerationEvent, ServerError>>,
     _reader: AbortOnDropHandle<()>,
 }
 
@@ -179,7 +185,7 @@ impl LlamaServerStream {
         Self { prefix_tokens: Some(tokens).filter(|it| *it > 0), ..self }
     }
 
-    /// Returns the next part of the answer. [`GenerationEvent::End`] is the last.
+    /// Returns the next event of the stream. [`GenerationEvent::End`] is the last.
     ///
     /// # Errors
     /// As [`OpenAiStream::next`], and [`ServerError::Preempted`].
@@ -187,7 +193,8 @@ impl LlamaServerStream {
         if let Some(tokens) = self.prefix_tokens.take() {
             return Ok(GenerationEvent::Prefix(tokens));
         }
-        let ended = || Err(ServerError::Unreadable("response stream already ended".to_owned()));
-        self.parts.recv().await.unwrap_or_else(ended)
+        let already_ended =
+            || Err(ServerError::Unreadable("response stream already ended".to_owned()));
+        self.events.recv().await.unwrap_or_else(already_ended)
     }
 }

@@ -9,13 +9,13 @@ fn words(count: usize) -> String {
     vec!["word"; count].join(" ")
 }
 
-fn offer(tier: Tier, models: &[&str]) -> RouteCandidate {
+fn candidate(tier: Tier, models: &[&str]) -> RouteCandidate {
     let models = models.iter().map(|name| (*name).to_owned()).collect();
     RouteCandidate { tier, models, status: BackendLoad::default(), is_last_resort: false }
 }
 
-fn offers() -> Vec<RouteCandidate> {
-    vec![offer(Tier::Edge, &["demo"]), offer(Tier::Local, &["llama3.2:latest", "demo"])]
+fn default_candidates() -> Vec<RouteCandidate> {
+    vec![candidate(Tier::Edge, &["demo"]), candidate(Tier::Local, &["llama3.2:latest", "demo"])]
 }
 
 /// Plans the route as for the first request.
@@ -23,9 +23,9 @@ fn plan(
     requested: Option<Tier>,
     model: Option<&str>,
     complexity: PromptComplexity,
-    offers: &[RouteCandidate],
+    candidates: &[RouteCandidate],
 ) -> Result<Vec<RouteStep>, NoSuchModel> {
-    super::plan_route(requested, model, complexity, offers, 0, false)
+    super::plan_route(requested, model, complexity, candidates, 0, false)
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn complexity_follows_the_published_rules() {
 }
 
 #[test]
-fn the_next_lower_tier_is_chosen_when_the_wanted_one_is_away() {
+fn next_lower_tier_is_chosen_when_the_preferred_is_unavailable() {
     let tier = |available: &[Tier]| choose_tier("hi", 4000, false, available).tier;
     assert_eq!(tier(&[Tier::Edge, Tier::Local, Tier::Pool]), Tier::Pool);
     assert_eq!(tier(&[Tier::Edge, Tier::Local]), Tier::Local);
@@ -75,41 +75,44 @@ fn a_latency_sensitive_request_takes_a_lower_tier() {
 }
 
 #[test]
-fn a_tier_asked_for_comes_first_and_the_other_stands_by() {
+fn requested_tier_comes_first_and_the_other_is_the_fallback() {
     let simple = PromptComplexity::Simple;
     assert_eq!(
-        plan(Some(Tier::Local), None, simple, &offers()),
+        plan(Some(Tier::Local), None, simple, &default_candidates()),
         Ok(vec![RouteStep::Try(1), RouteStep::Try(0)])
     );
     assert_eq!(
-        plan(Some(Tier::Edge), None, PromptComplexity::Expert, &offers()),
+        plan(Some(Tier::Edge), None, PromptComplexity::Expert, &default_candidates()),
         Ok(vec![RouteStep::Try(0), RouteStep::Try(1)])
     );
 }
 
 #[test]
 fn a_last_resort_is_tried_last_unless_its_tier_is_asked_for() {
-    let mut offers = offers();
-    offers[0].is_last_resort = true;
+    let mut candidates = default_candidates();
+    candidates[0].is_last_resort = true;
     for complexity in [PromptComplexity::Simple, PromptComplexity::Expert] {
-        let steps = plan(None, None, complexity, &offers);
+        let steps = plan(None, None, complexity, &candidates);
         assert_eq!(steps, Ok(vec![RouteStep::Try(1), RouteStep::Try(0)]));
     }
-    let steps = plan(Some(Tier::Edge), None, PromptComplexity::Simple, &offers);
+    let steps = plan(Some(Tier::Edge), None, PromptComplexity::Simple, &candidates);
     assert_eq!(steps, Ok(vec![RouteStep::Try(0), RouteStep::Try(1)]));
 }
 
 #[test]
-fn the_demo_stands_in_for_nothing_else() {
-    let may = |requested, stocks: &[ModelAvailability], is_alone| {
-        may_use_demo_model(requested, Tier::Edge, stocks, is_alone)
+fn demo_model_is_used_only_when_no_real_model_is_known() {
+    let may_use = |requested, availabilities: &[ModelAvailability], is_standalone| {
+        may_use_demo_model(requested, Tier::Edge, availabilities, is_standalone)
     };
-    let alone = [ModelAvailability::Demo, ModelAvailability::Nothing];
-    assert!(may(None, &alone, true) && may(Some(Tier::Edge), &alone, true));
-    assert!(!may(Some(Tier::Local), &alone, true) && !may(Some(Tier::Pool), &alone, true));
-    assert!(!may(None, &alone, false), "another machine may have a model");
+    let demo_only = [ModelAvailability::Demo, ModelAvailability::NoModels];
+    assert!(may_use(None, &demo_only, true) && may_use(Some(Tier::Edge), &demo_only, true));
+    assert!(
+        !may_use(Some(Tier::Local), &demo_only, true)
+            && !may_use(Some(Tier::Pool), &demo_only, true)
+    );
+    assert!(!may_use(None, &demo_only, false), "another machine may have a model");
     for other in [ModelAvailability::Available, ModelAvailability::Unavailable] {
-        assert!(!may(None, &[ModelAvailability::Demo, other], true), "{other:?}");
+        assert!(!may_use(None, &[ModelAvailability::Demo, other], true), "{other:?}");
     }
 }
 
@@ -117,45 +120,45 @@ fn the_demo_stands_in_for_nothing_else() {
 fn an_absent_tier_is_recorded_when_it_was_asked_for() {
     let absent = RouteStep::Absent(Tier::Pool);
     assert_eq!(
-        plan(Some(Tier::Pool), None, PromptComplexity::Simple, &offers()),
+        plan(Some(Tier::Pool), None, PromptComplexity::Simple, &default_candidates()),
         Ok(vec![absent, RouteStep::Try(1), RouteStep::Try(0)])
     );
     assert_eq!(
-        plan(None, None, PromptComplexity::Expert, &offers()),
+        plan(None, None, PromptComplexity::Expert, &default_candidates()),
         Ok(vec![RouteStep::Try(1), RouteStep::Try(0)])
     );
 }
 
 #[test]
 fn a_prompt_goes_to_the_pool_only_when_the_pool_is_wanted() {
-    let mut offers = offers();
-    offers.push(offer(Tier::Pool, &["demo"]));
+    let mut candidates = default_candidates();
+    candidates.push(candidate(Tier::Pool, &["demo"]));
     for requested in [Some(Tier::Edge), Some(Tier::Local), None] {
-        let steps = plan(requested, None, PromptComplexity::Complex, &offers).unwrap();
+        let steps = plan(requested, None, PromptComplexity::Complex, &candidates).unwrap();
         assert!(!steps.contains(&RouteStep::Try(2)), "{requested:?}");
     }
-    let steps = plan(Some(Tier::Pool), None, PromptComplexity::Simple, &offers).unwrap();
+    let steps = plan(Some(Tier::Pool), None, PromptComplexity::Simple, &candidates).unwrap();
     assert_eq!(steps, [RouteStep::Try(2), RouteStep::Try(1), RouteStep::Try(0)]);
 }
 
 #[test]
-fn what_only_the_pool_has_is_answered_there() {
-    let mut offers = offers();
-    offers.push(offer(Tier::Pool, &["large"]));
-    let steps = plan(None, Some("large"), PromptComplexity::Simple, &offers);
+fn pool_serves_models_that_no_local_backend_has() {
+    let mut candidates = default_candidates();
+    candidates.push(candidate(Tier::Pool, &["large"]));
+    let steps = plan(None, Some("large"), PromptComplexity::Simple, &candidates);
     assert_eq!(steps, Ok(vec![RouteStep::Try(2)]));
-    // Nothing here but the demo.
-    offers[0].is_last_resort = true;
-    offers[1].is_last_resort = true;
-    let steps = plan(None, None, PromptComplexity::Simple, &offers).unwrap();
+    // This node has only the demo model.
+    candidates[0].is_last_resort = true;
+    candidates[1].is_last_resort = true;
+    let steps = plan(None, None, PromptComplexity::Simple, &candidates).unwrap();
     assert_eq!(steps[0], RouteStep::Try(2));
-    let steps = plan(Some(Tier::Edge), None, PromptComplexity::Simple, &offers).unwrap();
-    assert!(!steps.contains(&RouteStep::Try(2)), "whoever says where means it");
+    let steps = plan(Some(Tier::Edge), None, PromptComplexity::Simple, &candidates).unwrap();
+    assert!(!steps.contains(&RouteStep::Try(2)), "requesting the edge tier excludes the pool");
 }
 
 #[test]
-fn a_named_model_is_tried_only_where_it_is() {
-    let steps = |model| plan(None, Some(model), PromptComplexity::Simple, &offers());
+fn named_model_is_routed_only_to_backends_that_have_it() {
+    let steps = |model| plan(None, Some(model), PromptComplexity::Simple, &default_candidates());
     assert_eq!(steps("llama3.2"), Ok(vec![RouteStep::Try(1)]));
     assert_eq!(steps("llama3.2:latest"), Ok(vec![RouteStep::Try(1)]));
     assert_eq!(steps("demo"), Ok(vec![RouteStep::Try(0), RouteStep::Try(1)]));
@@ -164,8 +167,10 @@ fn a_named_model_is_tried_only_where_it_is() {
 }
 
 #[test]
-fn a_model_named_with_a_tier_is_tried_only_there() {
-    let steps = |tier, model| plan(Some(tier), Some(model), PromptComplexity::Simple, &offers());
+fn model_with_a_tier_is_routed_only_within_that_tier() {
+    let steps = |tier, model| {
+        plan(Some(tier), Some(model), PromptComplexity::Simple, &default_candidates())
+    };
     assert_eq!(steps(Tier::Local, "llama3.2"), Ok(vec![RouteStep::Try(1)]));
     assert_eq!(steps(Tier::Local, "demo"), Ok(vec![RouteStep::Try(1)]));
     assert_eq!(steps(Tier::Edge, "demo"), Ok(vec![RouteStep::Try(0)]));
@@ -176,7 +181,7 @@ fn a_model_named_with_a_tier_is_tried_only_there() {
 }
 
 #[test]
-fn degraded_means_lower_than_asked_for() {
+fn only_a_lower_tier_counts_as_below_requested() {
     assert!(is_served_below_requested_tier(Some(Tier::Local), Tier::Edge));
     assert!(!is_served_below_requested_tier(Some(Tier::Edge), Tier::Local));
     assert!(!is_served_below_requested_tier(Some(Tier::Pool), Tier::Pool));
@@ -189,50 +194,57 @@ fn tier() -> impl Strategy<Value = Tier> {
 
 #[test]
 fn within_a_tier_healthy_idle_and_fast_backends_come_first() {
-    let standing = |is_shut, load, first_token_ms: Option<u64>| BackendLoad {
-        is_breaker_open: is_shut,
+    let backend_load = |is_breaker_open, load, first_token_ms: Option<u64>| BackendLoad {
+        is_breaker_open,
         load,
-        first_token: first_token_ms.map(Duration::from_millis),
+        time_to_first_token: first_token_ms.map(Duration::from_millis),
         has_cached_prefix: false,
     };
-    let first = |a: BackendLoad, b: BackendLoad| {
-        let of = |standing| RouteCandidate { status: standing, ..offer(Tier::Local, &[]) };
-        let steps =
-            plan(Some(Tier::Local), None, PromptComplexity::Simple, &[of(a), of(b)]).unwrap();
+    let first_choice = |a: BackendLoad, b: BackendLoad| {
+        let with_status = |status| RouteCandidate { status, ..candidate(Tier::Local, &[]) };
+        let steps = plan(
+            Some(Tier::Local),
+            None,
+            PromptComplexity::Simple,
+            &[with_status(a), with_status(b)],
+        )
+        .unwrap();
         let RouteStep::Try(first) = steps[0] else { panic!("{steps:?}") };
-        assert_eq!(steps.len(), 2, "the other stands by");
+        assert_eq!(steps.len(), 2, "the other backend is the fallback");
         first
     };
     for (a, b, expected, why) in [
-        ((true, 0.0, None), (false, 9.0, None), 1, "a shut one is last"),
-        ((false, 1.0, Some(1)), (false, 0.75, Some(1000)), 1, "a full one after one with room"),
+        ((true, 0.0, None), (false, 9.0, None), 1, "an open breaker ranks last"),
+        ((false, 1.0, Some(1)), (false, 0.75, Some(1000)), 1, "a free slot beats a full backend"),
         ((false, 3.0, Some(1000)), (false, 4.0, Some(1)), 0, "the shorter queue"),
-        ((false, 0.5, None), (false, 0.25, None), 1, "the one with less to do"),
+        ((false, 0.5, None), (false, 0.25, None), 1, "the lower load"),
         ((false, 0.0, Some(900)), (false, 0.0, Some(100)), 1, "the faster one"),
-        ((false, 0.0, Some(100)), (false, 0.0, Some(120)), 0, "about as fast is as fast"),
-        ((false, 0.75, Some(100)), (false, 0.0, Some(250)), 1, "fast, but with much to do"),
-        ((false, 0.0, Some(100)), (false, 0.0, None), 0, "unknown is as good as the best"),
-        ((false, 0.25, Some(100)), (false, 0.0, None), 1, "and becomes known"),
+        ((false, 0.0, Some(100)), (false, 0.0, Some(120)), 0, "similar latencies tie"),
+        ((false, 0.75, Some(100)), (false, 0.0, Some(250)), 1, "load outweighs latency"),
+        ((false, 0.0, Some(100)), (false, 0.0, None), 0, "unknown latency ties with the best"),
+        ((false, 0.25, Some(100)), (false, 0.0, None), 1, "an unmeasured backend gets tried"),
     ] {
-        let of = |it: (bool, f64, Option<u64>)| standing(it.0, it.1, it.2);
-        assert_eq!(first(of(a), of(b)), expected, "{why}");
+        let from_tuple = |it: (bool, f64, Option<u64>)| backend_load(it.0, it.1, it.2);
+        assert_eq!(first_choice(from_tuple(a), from_tuple(b)), expected, "{why}");
     }
-    let read = |load| BackendLoad { has_cached_prefix: true, ..standing(false, load, Some(900)) };
-    let other = standing(false, 0.0, Some(100));
-    assert_eq!(first(other, read(0.5)), 1, "the one that has read the conversation");
-    assert_eq!(first(other, read(1.0)), 0, "unless it is full");
+    let cached =
+        |load| BackendLoad { has_cached_prefix: true, ..backend_load(false, load, Some(900)) };
+    let other = backend_load(false, 0.0, Some(100));
+    assert_eq!(first_choice(other, cached(0.5)), 1, "the backend with the cached prefix wins");
+    assert_eq!(first_choice(other, cached(1.0)), 0, "unless it is full");
 }
 
 #[test]
-fn equal_backends_take_turns() {
-    let offers = [Tier::Local, Tier::Edge, Tier::Local, Tier::Local].map(|tier| offer(tier, &[]));
-    let firsts = (0..6).map(|turn| {
+fn equal_backends_rotate_round_robin() {
+    let candidates =
+        [Tier::Local, Tier::Edge, Tier::Local, Tier::Local].map(|tier| candidate(tier, &[]));
+    let firsts = (0..6).map(|counter| {
         let steps = super::plan_route(
             Some(Tier::Local),
             None,
             PromptComplexity::Simple,
-            &offers,
-            turn,
+            &candidates,
+            counter,
             false,
         );
         steps.unwrap()[0]
@@ -242,26 +254,26 @@ fn equal_backends_take_turns() {
 
 #[test]
 fn a_slow_backend_is_tried_occasionally() {
-    let paced = |ms| {
-        let first_token = Some(Duration::from_millis(ms));
-        let standing = BackendLoad { first_token, ..BackendLoad::default() };
-        RouteCandidate { status: standing, ..offer(Tier::Local, &[]) }
+    let with_latency = |ms| {
+        let time_to_first_token = Some(Duration::from_millis(ms));
+        let status = BackendLoad { time_to_first_token, ..BackendLoad::default() };
+        RouteCandidate { status, ..candidate(Tier::Local, &[]) }
     };
-    let offers = [paced(1000), paced(10)];
-    let slow_turns: Vec<_> = (0..64)
-        .filter(|turn| {
+    let candidates = [with_latency(1000), with_latency(10)];
+    let slow_picks: Vec<_> = (0..64)
+        .filter(|counter| {
             let steps = super::plan_route(
                 Some(Tier::Local),
                 None,
                 PromptComplexity::Simple,
-                &offers,
-                *turn,
+                &candidates,
+                *counter,
                 false,
             );
             steps.unwrap()[0] == RouteStep::Try(0)
         })
         .collect();
-    assert_eq!(slow_turns, [15, 47]);
+    assert_eq!(slow_picks, [15, 47]);
 }
 
 proptest! {
@@ -272,10 +284,10 @@ proptest! {
         max_tokens in 1usize..4000,
     ) {
         let complexity = PromptComplexity::estimate("hi", max_tokens);
-        let offers: Vec<_> =
-            tiers.iter().map(|tier| offer(*tier, &[])).collect();
-        let steps = plan(requested, None, complexity, &offers).unwrap();
-        let wanted = requested.unwrap_or(complexity.tier());
+        let candidates: Vec<_> =
+            tiers.iter().map(|tier| candidate(*tier, &[])).collect();
+        let steps = plan(requested, None, complexity, &candidates).unwrap();
+        let preferred = requested.unwrap_or(complexity.tier());
         let mut seen = Vec::new();
         for step in &steps {
             match step {
@@ -289,50 +301,51 @@ proptest! {
                 }
             }
         }
-        let ranks: Vec<_> = seen.iter().map(|index| tier_fallback_rank(wanted, tiers[*index])).collect();
+        let ranks: Vec<_> = seen.iter().map(|index| tier_fallback_rank(preferred, tiers[*index])).collect();
         prop_assert!(ranks.is_sorted());
-        let has_own = tiers.iter().any(|tier| *tier != Tier::Pool);
-        let uses_pool = requested == Some(Tier::Pool) || requested.is_none() && !has_own;
+        let has_local = tiers.iter().any(|tier| *tier != Tier::Pool);
+        let uses_pool = requested == Some(Tier::Pool) || requested.is_none() && !has_local;
         let tried = tiers.iter().filter(|tier| **tier != Tier::Pool || uses_pool).count();
         prop_assert_eq!(seen.len(), tried);
     }
 
     #[test]
-    fn any_text_has_a_complexity(prompt: String, max_tokens: usize) {
+    fn complexity_is_monotonic_in_max_tokens(prompt: String, max_tokens: usize) {
         let longer = PromptComplexity::estimate(&prompt, max_tokens.saturating_add(3000));
         prop_assert!(longer >= PromptComplexity::estimate(&prompt, max_tokens));
     }
 }
 
 #[test]
-fn a_prompt_leaves_only_when_that_is_asked_for_or_enabled() {
-    let mut offers = vec![offer(Tier::Local, &["both"]), offer(Tier::Pool, &["both", "theirs"])];
-    let (here, there) = (RouteStep::Try(0), RouteStep::Try(1));
-    let steps = |tier, model, complexity, overflow, offers: &[RouteCandidate]| {
-        super::plan_route(tier, model, complexity, offers, 0, overflow).unwrap()
+fn pool_is_used_only_for_its_own_models_or_with_overflow() {
+    let mut candidates =
+        vec![candidate(Tier::Local, &["both"]), candidate(Tier::Pool, &["both", "theirs"])];
+    let (local, pool) = (RouteStep::Try(0), RouteStep::Try(1));
+    let steps = |tier, model, complexity, overflow, candidates: &[RouteCandidate]| {
+        super::plan_route(tier, model, complexity, candidates, 0, overflow).unwrap()
     };
     for model in [None, Some("both")] {
-        assert_eq!(steps(None, model, PromptComplexity::Expert, false, &offers), [here]);
-        assert_eq!(steps(None, model, PromptComplexity::Expert, true, &offers), [there, here]);
-        assert_eq!(steps(None, model, PromptComplexity::Simple, true, &offers), [here, there]);
+        assert_eq!(steps(None, model, PromptComplexity::Expert, false, &candidates), [local]);
+        assert_eq!(steps(None, model, PromptComplexity::Expert, true, &candidates), [pool, local]);
+        assert_eq!(steps(None, model, PromptComplexity::Simple, true, &candidates), [local, pool]);
         assert_eq!(
-            steps(Some(Tier::Local), model, PromptComplexity::Expert, true, &offers),
-            [here]
+            steps(Some(Tier::Local), model, PromptComplexity::Expert, true, &candidates),
+            [local]
         );
     }
-    assert_eq!(steps(None, Some("theirs"), PromptComplexity::Simple, false, &offers), [there]);
-    offers[0].status.load = 1.0;
-    assert_eq!(steps(None, None, PromptComplexity::Simple, false, &offers), [here]);
-    assert_eq!(steps(None, None, PromptComplexity::Simple, true, &offers), [there, here]);
+    assert_eq!(steps(None, Some("theirs"), PromptComplexity::Simple, false, &candidates), [pool]);
+    candidates[0].status.load = 1.0;
+    assert_eq!(steps(None, None, PromptComplexity::Simple, false, &candidates), [local]);
+    assert_eq!(steps(None, None, PromptComplexity::Simple, true, &candidates), [pool, local]);
 }
 
 #[test]
 fn a_model_is_found_by_all_its_names_in_any_spelling() {
     let model = |name: &str, aliases: &[&str]| ModelInfo {
         backend_parallel: None,
-        calls_tools: false,
-        reads_images: false,
-        forms: vec![InferenceRequestKind::Chat, InferenceRequestKind::Completion],
+        supports_tools: false,
+        supports_images: false,
+        request_kinds: vec![InferenceRequestKind::Chat, InferenceRequestKind::Completion],
         footprint: Default::default(),
         is_demo: false,
         name: name.to_owned(),
@@ -353,7 +366,7 @@ fn a_model_is_found_by_all_its_names_in_any_spelling() {
         model("smollm2 135m 8k", &["twin"]),
         model("llama3.1", &[]),
     ];
-    for (asked, found) in [
+    for (requested, expected) in [
         ("smollm2-135m-instruct", Some(0)),
         ("SmolLM2_135M_Instruct", Some(0)),
         ("smollm2-135m-instruct-q4_1", Some(0)),
@@ -367,6 +380,10 @@ fn a_model_is_found_by_all_its_names_in_any_spelling() {
         ("smollm2", None),
         ("", None),
     ] {
-        assert_eq!(find_model(&models, asked), found.map(|at: usize| &models[at]), "{asked}");
+        assert_eq!(
+            find_model(&models, requested),
+            expected.map(|index: usize| &models[index]),
+            "{requested}"
+        );
     }
 }

@@ -15,73 +15,78 @@ struct QuotaRow {
     requests: u64,
 }
 
-struct SimulatedService {
+struct SimulatedCluster {
     replicas: [ApiKeyRegistry; 3],
     table: BTreeMap<u32, [QuotaRow; 3]>,
     budget: u64,
     now_ms: i64,
 }
 
-impl SimulatedService {
+impl SimulatedCluster {
     fn new(budget: u64, requests_per_minute: Option<u32>) -> Self {
-        let terms = ApiKeyLimits {
+        let limits = ApiKeyLimits {
             tokens_per_day: Some(budget),
             requests_per_minute,
             ..Default::default()
         };
         let (digest, now_ms) = (domain_separated_digest(b"secret"), 20_000 * DAY_MS);
-        let key = StoredApiKey { name: "a".into(), digest, terms, is_suspended: false };
+        let key = StoredApiKey { name: "a".into(), digest, limits, is_suspended: false };
         let replica = |_| {
             ApiKeyRegistry::new(vec![key.clone()], &[], now_ms)
                 .with_leases(LeasedTokensByDayAndAccount::new())
         };
-        let mut service =
+        let mut cluster =
             Self { replicas: std::array::from_fn(replica), table: BTreeMap::new(), budget, now_ms };
-        service.sync_all();
-        service
+        cluster.sync_all();
+        cluster
     }
 
-    fn sync(&mut self, at: usize, loses_response: bool) {
-        let others = |rows: &[QuotaRow; 3], field: fn(&QuotaRow) -> u64| {
-            rows.iter().map(field).sum::<u64>() - field(&rows[at])
+    fn sync(&mut self, replica: usize, loses_response: bool) {
+        let sum_of_others = |rows: &[QuotaRow; 3], field: fn(&QuotaRow) -> u64| {
+            rows.iter().map(field).sum::<u64>() - field(&rows[replica])
         };
-        for report in self.replicas[at].take_quota_reports(self.now_ms, false) {
+        for report in self.replicas[replica].take_quota_reports(self.now_ms, false) {
             let rows = self.table.entry(report.day).or_default();
-            let free = self.budget.saturating_sub(others(rows, |it| it.granted.max(it.spent)));
-            let QuotaRow { granted, requests, .. } = rows[at];
-            rows[at] = QuotaRow {
+            let free =
+                self.budget.saturating_sub(sum_of_others(rows, |it| it.granted.max(it.spent)));
+            let QuotaRow { granted, requests, .. } = rows[replica];
+            rows[replica] = QuotaRow {
                 granted: report.lease.unwrap_or(granted).min(free.max(granted)),
                 spent: report.spent,
                 requests: requests + report.requests,
             };
         }
         if loses_response {
-            return self.replicas[at].reset_quota_sync_on_reconnect();
+            return self.replicas[replica].reset_quota_sync_on_reconnect();
         }
         let updates = self.table.iter().map(|(day, rows)| QuotaUpdate {
             day: *day,
             account: "key:a".into(),
-            granted: rows[at].granted,
-            spent_elsewhere: others(rows, |it| it.spent),
-            requests_elsewhere: others(rows, |it| it.requests),
+            granted: rows[replica].granted,
+            spent_elsewhere: sum_of_others(rows, |it| it.spent),
+            requests_elsewhere: sum_of_others(rows, |it| it.requests),
             stranded: 0,
         });
-        self.replicas[at].apply_quota_updates(updates.collect(), 3, self.now_ms);
+        self.replicas[replica].apply_quota_updates(updates.collect(), 3, self.now_ms);
     }
 
     fn sync_all(&mut self) {
         (0..9).for_each(|round| self.sync(round % 3, false));
     }
 
-    fn reserve(&mut self, at: usize, output_max: usize) -> Result<TokenReservation, ApiKeyDenial> {
-        let client = self.replicas[at].authenticate(b"secret", self.now_ms)?;
-        let demand = RequestTokenUpperBound { model: None, input_max: 0, output_max };
-        self.replicas[at].reserve(client, demand, self.now_ms)
+    fn reserve(
+        &mut self,
+        replica: usize,
+        output_max: usize,
+    ) -> Result<TokenReservation, ApiKeyDenial> {
+        let client = self.replicas[replica].authenticate(b"secret", self.now_ms)?;
+        let upper_bound = RequestTokenUpperBound { model: None, input_max: 0, output_max };
+        self.replicas[replica].reserve(client, upper_bound, self.now_ms)
     }
 
-    fn spend(&mut self, at: usize, tokens: usize) -> Result<u64, ApiKeyDenial> {
-        let reservation = self.reserve(at, tokens)?;
-        self.replicas[at].settle_reservation(&reservation, reservation.reserved_tokens());
+    fn spend(&mut self, replica: usize, tokens: usize) -> Result<u64, ApiKeyDenial> {
+        let reservation = self.reserve(replica, tokens)?;
+        self.replicas[replica].settle_reservation(&reservation, reservation.reserved_tokens());
         Ok(reservation.reserved_tokens())
     }
 }
@@ -92,53 +97,53 @@ proptest! {
         budget in 0..600_u64,
         steps in prop::collection::vec((0..3_usize, 0..9), 0..300),
     ) {
-        let (mut service, mut running, mut spent) = (SimulatedService::new(budget, None), Vec::new(), 0);
-        for (at, action) in steps.into_iter().chain([(0, 2)]) {
+        let (mut cluster, mut running, mut spent) = (SimulatedCluster::new(budget, None), Vec::new(), 0);
+        for (replica, action) in steps.into_iter().chain([(0, 2)]) {
             match action {
-                0 | 1 => service.sync(at, action == 0),
-                2 => for (at, reservation) in std::mem::take(&mut running) {
+                0 | 1 => cluster.sync(replica, action == 0),
+                2 => for (replica, reservation) in std::mem::take(&mut running) {
                     let tokens = TokenReservation::reserved_tokens(&reservation);
-                    ApiKeyRegistry::settle_reservation(&mut service.replicas[at], &reservation, tokens);
+                    ApiKeyRegistry::settle_reservation(&mut cluster.replicas[replica], &reservation, tokens);
                     spent += tokens;
                 },
-                _ => running.extend(service.reserve(at, 10).map(|it| (at, it))),
+                _ => running.extend(cluster.reserve(replica, 10).map(|it| (replica, it))),
             }
         }
         // One replica can spend the rest, although the others held leases.
         for _ in 0..100 {
-            spent += service.spend(0, 10).unwrap_or(0);
-            service.sync(0, false);
-            spent += service.spend(0, 10).unwrap_or(0);
-            service.sync_all();
+            spent += cluster.spend(0, 10).unwrap_or(0);
+            cluster.sync(0, false);
+            spent += cluster.spend(0, 10).unwrap_or(0);
+            cluster.sync_all();
         }
         prop_assert!((budget..budget + 30).contains(&spent), "{spent} of {budget}");
-        prop_assert_eq!(service.spend(1, 10).unwrap_err().code(), "BUDGET_SPENT");
+        prop_assert_eq!(cluster.spend(1, 10).unwrap_err().code(), "BUDGET_SPENT");
     }
 }
 
 #[test]
 fn a_lease_does_not_shorten_an_answer() {
-    assert_eq!(SimulatedService::new(1000, None).spend(2, 900), Ok(900));
+    assert_eq!(SimulatedCluster::new(1000, None).spend(2, 900), Ok(900));
 }
 
 #[test]
 fn the_next_day_begins_with_a_lease_even_if_the_database_is_down() {
-    let mut service = SimulatedService::new(600, None);
-    service.now_ms += DAY_MS - 60_000;
-    service.spend(0, 600).unwrap();
-    service.sync_all();
-    service.now_ms += 120_000;
-    assert_eq!(service.spend(0, 100), Ok(100));
-    assert_eq!(service.spend(0, 100), Err(ApiKeyDenial::LeaseUnavailable));
+    let mut cluster = SimulatedCluster::new(600, None);
+    cluster.now_ms += DAY_MS - 60_000;
+    cluster.spend(0, 600).unwrap();
+    cluster.sync_all();
+    cluster.now_ms += 120_000;
+    assert_eq!(cluster.spend(0, 100), Ok(100));
+    assert_eq!(cluster.spend(0, 100), Err(ApiKeyDenial::LeaseUnavailable));
 }
 
 #[test]
 fn the_rate_limit_holds_across_replicas_over_time() {
-    let (mut service, mut admitted) = (SimulatedService::new(1 << 30, Some(6)), 0);
+    let (mut cluster, mut admitted) = (SimulatedCluster::new(1 << 30, Some(6)), 0);
     for _ in 0..600 {
-        admitted += (0..30).filter(|it| service.spend(it % 3, 1).is_ok()).count();
-        service.sync_all();
-        service.now_ms += 1000;
+        admitted += (0..30).filter(|it| cluster.spend(it % 3, 1).is_ok()).count();
+        cluster.sync_all();
+        cluster.now_ms += 1000;
     }
     // Ten minutes, the burst, and one request per replica.
     assert!((60..=69).contains(&admitted), "{admitted}");

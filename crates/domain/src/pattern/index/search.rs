@@ -6,25 +6,25 @@ use std::sync::Arc;
 
 use super::{SEGMENT_ROWS, SegmentVectors, VectorIndex, VectorIndexSegment};
 use crate::pattern::quantise::{
-    HEAD, QuantizedQuery, ROUNDING, dot, quantized_dot, simd_padded_dimension,
+    PREFIX_LEN, QuantizedQuery, ROUNDING_ERROR_MAX, dot, quantized_dot, simd_padded_dimension,
 };
-use crate::pattern::{Pattern, SIMILAR_MIN};
+use crate::pattern::{NEAR_DUPLICATE_SIMILARITY_MIN, Pattern};
 
 /// Number of candidates at which a search prunes its candidate list. Without pruning, the list could grow to all rows
 /// if they arrive in order of rising similarity.
-const SHORTLIST_ROWS: usize = 4096;
+const PRUNE_THRESHOLD: usize = 4096;
 
 /// Parameters of a nearest-neighbour search.
 #[derive(Clone, Copy)]
 pub struct VectorSearchParams<'a> {
     /// Query as a unit vector. Shape: `[dimension]`.
-    pub unit: &'a [f32],
+    pub query: &'a [f32],
     /// Maximum number of results.
     pub limit: usize,
     /// Minimum cosine similarity.
     pub similarity_min: f32,
     /// Filter predicate, called only for rows that may be similar enough.
-    pub is_wanted: &'a dyn Fn(&Pattern) -> bool,
+    pub filter: &'a dyn Fn(&Pattern) -> bool,
 }
 
 impl VectorSearchParams<'_> {
@@ -88,36 +88,36 @@ impl Ord for ReverseOrdF32 {
 
 impl VectorIndex {
     /// Finds the nearest patterns, nearest first, with ties ordered by id. Empty if the query has the wrong dimension.
-    pub fn search(&self, search: &VectorSearchParams<'_>) -> Vec<SearchHit> {
-        if search.unit.len() != self.dimension || search.limit == 0 {
+    pub fn search(&self, params: &VectorSearchParams<'_>) -> Vec<SearchHit> {
+        if params.query.len() != self.dimension || params.limit == 0 {
             return Vec::new();
         }
-        let probe = QuantizedQuery::new(search.unit);
+        let query = QuantizedQuery::new(params.query);
         let arch = pulp::Arch::new();
-        let mut shortlist = TopKCandidates::new(search);
+        let mut candidates = TopKCandidates::new(params);
         let mut products = [0_i32; SEGMENT_ROWS];
-        for (number, segment) in self.segments.iter().enumerate() {
-            let products = &mut products[..segment.block.scales.len()];
-            arch.dispatch(|| segment.block.row_dot_products(&probe, self.dimension, products));
-            shortlist.scan_segment(&probe, segment, number * SEGMENT_ROWS, products);
+        for (segment_index, segment) in self.segments.iter().enumerate() {
+            let products = &mut products[..segment.vectors.row_params.len()];
+            arch.dispatch(|| segment.vectors.row_dot_products(&query, self.dimension, products));
+            candidates.scan_segment(&query, segment, segment_index * SEGMENT_ROWS, products);
         }
-        let mut hits = shortlist.into_hits(self);
-        self.rescore(&mut hits, search.unit);
-        search.top_hits(hits)
+        let mut hits = candidates.into_hits(self);
+        self.rescore(&mut hits, params.query);
+        params.top_hits(hits)
     }
 
     /// Computes each hit's exact cosine similarity to `query`.
     fn rescore(&self, hits: &mut [SearchHit], query: &[f32]) {
         pulp::Arch::new().dispatch(|| {
             for hit in hits {
-                if let Some(unit) = self.unit_vector(hit.row) {
-                    hit.similarity = dot(unit, query).clamp(-1.0, 1.0);
+                if let Some(unit_vector) = self.unit_vector(hit.row) {
+                    hit.similarity = dot(unit_vector, query).clamp(-1.0, 1.0);
                 }
             }
         });
     }
 
-    /// Finds the [near-duplicates](SIMILAR_MIN) of a vector, nearest first, with ties ordered by id.
+    /// Finds the [near-duplicates](NEAR_DUPLICATE_SIMILARITY_MIN) of a vector, nearest first, with ties ordered by id.
     ///
     /// Scans only a prefix of each row and rescores the few whose prefix is close, in a fraction of the time of a full
     /// search.
@@ -125,50 +125,56 @@ impl VectorIndex {
         if unit_vector.len() != self.dimension {
             return Vec::new();
         }
-        let search = VectorSearchParams {
-            unit: unit_vector,
+        let params = VectorSearchParams {
+            query: unit_vector,
             limit,
-            similarity_min: SIMILAR_MIN,
-            is_wanted: &|_| true,
+            similarity_min: NEAR_DUPLICATE_SIMILARITY_MIN,
+            filter: &|_| true,
         };
-        let probe = QuantizedQuery::new(unit_vector);
+        let query = QuantizedQuery::new(unit_vector);
         // Euclidean distance between unit vectors with this cosine, plus a rounding margin.
-        let distance = libm::sqrtf(2.0 - 2.0 * SIMILAR_MIN) + ROUNDING;
+        let distance = libm::sqrtf(2.0 - 2.0 * NEAR_DUPLICATE_SIMILARITY_MIN) + ROUNDING_ERROR_MAX;
         let arch = pulp::Arch::new();
         let mut products = [0_i32; SEGMENT_ROWS];
         let mut best: Vec<SearchHit> = Vec::new();
-        for (number, segment) in self.segments.iter().enumerate() {
-            let block = &segment.block;
-            let products = &mut products[..block.scales.len()];
-            arch.dispatch(|| block.prefix_dot_products(&probe, products));
-            let rows = products.iter().zip(&block.scales).zip(segment.patterns.iter()).enumerate();
-            let may_be = rows.filter(|(_, ((head, mark), pattern))| {
-                // A private chunk that displaced a result would reveal itself.
-                probe.row_may_be_within_distance(distance, **head, mark)
+        for (segment_index, segment) in self.segments.iter().enumerate() {
+            let vectors = &segment.vectors;
+            let products = &mut products[..vectors.row_params.len()];
+            arch.dispatch(|| vectors.prefix_dot_products(&query, products));
+            let rows =
+                products.iter().zip(&vectors.row_params).zip(segment.patterns.iter()).enumerate();
+            let candidates = rows.filter(|(_, ((prefix_dot, row_params), pattern))| {
+                // Skip private document chunks: one that displaced another result would leak its existence.
+                query.row_may_be_within_distance(distance, **prefix_dot, row_params)
                     && pattern.document.is_none()
             });
-            best.extend(may_be.map(|(at, (_, pattern))| {
-                let (pattern, row) = (Arc::clone(pattern), number * SEGMENT_ROWS + at);
+            best.extend(candidates.map(|(offset, (_, pattern))| {
+                let (pattern, row) = (Arc::clone(pattern), segment_index * SEGMENT_ROWS + offset);
                 SearchHit { pattern, row, similarity: 0.0 }
             }));
             if best.len() > limit {
                 self.rescore(&mut best, unit_vector);
-                best = search.top_hits(best);
+                best = params.top_hits(best);
             }
         }
         self.rescore(&mut best, unit_vector);
-        search.top_hits(best)
+        params.top_hits(best)
     }
 
-    /// Selects from `candidates` the [near-duplicates](SIMILAR_MIN) of the pattern in `row`, nearest first.
+    /// Selects from `candidates` the [near-duplicates](NEAR_DUPLICATE_SIMILARITY_MIN) of the pattern in `row`, nearest first.
     pub fn near_duplicates_among(&self, row: usize, candidates: &[SearchHit]) -> Vec<SearchHit> {
-        let Some(unit) = self.unit_vector(row) else { return Vec::new() };
+        let Some(unit_vector) = self.unit_vector(row) else { return Vec::new() };
         let mut others: Vec<SearchHit> =
             candidates.iter().filter(|hit| hit.row != row).cloned().collect();
-        self.rescore(&mut others, unit);
+        self.rescore(&mut others, unit_vector);
         let limit = others.len();
-        VectorSearchParams { unit, limit, similarity_min: SIMILAR_MIN, is_wanted: &|_| true }
-            .top_hits(others)
+        VectorSearchParams {
+            query: unit_vector,
+            limit,
+            similarity_min: NEAR_DUPLICATE_SIMILARITY_MIN,
+            filter: &|_| true,
+        }
+        .top_hits(others)
     }
 }
 
@@ -183,22 +189,26 @@ impl SegmentVectors {
         );
     }
 
-    /// Dot products of the query with the first [`HEAD`] int8 components of each row.
+    /// Dot products of the query with the first [`PREFIX_LEN`] int8 components of each row.
     #[inline(always)]
     fn prefix_dot_products(&self, query: &QuantizedQuery, products: &mut [i32]) {
-        let head = &query.codes[..query.codes.len().min(HEAD)];
-        match head.first_chunk::<HEAD>() {
+        let prefix = &query.codes[..query.codes.len().min(PREFIX_LEN)];
+        match prefix.first_chunk::<PREFIX_LEN>() {
             // Specialized: with a constant row length the compiled loop takes a third of the time.
-            Some(head) => fixed_width_dot_products(&self.heads, head, products),
-            None => interleaved_dot_products(&self.heads, head, head.len(), products),
+            Some(prefix) => fixed_width_dot_products(&self.prefixes, prefix, products),
+            None => interleaved_dot_products(&self.prefixes, prefix, prefix.len(), products),
         }
     }
 }
 
-/// Dot products of the query with int8 rows of fixed length [`HEAD`].
+/// Dot products of the query with int8 rows of fixed length [`PREFIX_LEN`].
 #[inline(always)]
-fn fixed_width_dot_products(quantized_rows: &[i8], query: &[i16; HEAD], products: &mut [i32]) {
-    let (rows, _) = quantized_rows.as_chunks::<HEAD>();
+fn fixed_width_dot_products(
+    quantized_rows: &[i8],
+    query: &[i16; PREFIX_LEN],
+    products: &mut [i32],
+) {
+    let (rows, _) = quantized_rows.as_chunks::<PREFIX_LEN>();
     for (product, row) in products.iter_mut().zip(rows) {
         *product = quantized_dot(row, query);
     }
@@ -216,13 +226,13 @@ fn interleaved_dot_products(
     products: &mut [i32],
 ) {
     let quarter = products.len() / 4;
-    let (four, rest) = products.split_at_mut(4 * quarter);
-    let (first, second) = four.split_at_mut(2 * quarter);
+    let (quarters, rest) = products.split_at_mut(4 * quarter);
+    let (first, second) = quarters.split_at_mut(2 * quarter);
     let (first, second) = (first.split_at_mut(quarter), second.split_at_mut(quarter));
     let rows = |part: usize| quantized_rows[part * quarter * width..].chunks_exact(width);
-    let outs = first.0.iter_mut().zip(first.1).zip(second.0.iter_mut().zip(second.1));
-    let ins = rows(0).zip(rows(1)).zip(rows(2).zip(rows(3)));
-    for (((a, b), (c, d)), ((row_a, row_b), (row_c, row_d))) in outs.zip(ins) {
+    let outputs = first.0.iter_mut().zip(first.1).zip(second.0.iter_mut().zip(second.1));
+    let inputs = rows(0).zip(rows(1)).zip(rows(2).zip(rows(3)));
+    for (((a, b), (c, d)), ((row_a, row_b), (row_c, row_d))) in outputs.zip(inputs) {
         *a = quantized_dot(row_a, query);
         *b = quantized_dot(row_b, query);
         *c = quantized_dot(row_c, query);
@@ -235,26 +245,26 @@ fn interleaved_dot_products(
 
 /// Rows seen so far in a similarity search that may still be among its top k results.
 struct TopKCandidates<'a> {
-    search: &'a VectorSearchParams<'a>,
+    params: &'a VectorSearchParams<'a>,
     candidates: Vec<SearchCandidate>,
     /// Lower bounds on the similarities of the current top results.
-    best: BinaryHeap<ReverseOrdF32>,
+    lower_bounds: BinaryHeap<ReverseOrdF32>,
     /// Length of the candidate list above which rows that can no longer reach the top k are removed.
     prune_at: usize,
 }
 
 impl<'a> TopKCandidates<'a> {
-    fn new(search: &'a VectorSearchParams<'a>) -> Self {
-        let best = BinaryHeap::with_capacity(search.limit + 1);
-        Self { search, candidates: Vec::new(), best, prune_at: SHORTLIST_ROWS }
+    fn new(params: &'a VectorSearchParams<'a>) -> Self {
+        let lower_bounds = BinaryHeap::with_capacity(params.limit + 1);
+        Self { params, candidates: Vec::new(), lower_bounds, prune_at: PRUNE_THRESHOLD }
     }
 
     /// Returns the similarity below which a row cannot enter the top k results: the search's minimum similarity, or the
     /// k-th highest lower bound seen so far if that is higher.
     fn similarity_threshold(&self) -> f32 {
-        let is_full = self.best.len() == self.search.limit;
-        let least = self.best.peek().filter(|_| is_full).map(|least| least.0);
-        least.map_or(self.search.similarity_min, |least| least.max(self.search.similarity_min))
+        let is_full = self.lower_bounds.len() == self.params.limit;
+        let lowest = self.lower_bounds.peek().filter(|_| is_full).map(|lowest| lowest.0);
+        lowest.map_or(self.params.similarity_min, |lowest| lowest.max(self.params.similarity_min))
     }
 
     fn scan_segment(
@@ -265,39 +275,45 @@ impl<'a> TopKCandidates<'a> {
         products: &[i32],
     ) {
         let mut threshold = self.similarity_threshold();
-        for (at, (codes, mark)) in products.iter().zip(&segment.block.scales).enumerate() {
-            let (product, slack) =
-                (query.dequantize_dot_product(*codes, mark), query.error_bound(mark));
-            if product + slack < threshold {
+        for (offset, (integer_dot, row_params)) in
+            products.iter().zip(&segment.vectors.row_params).enumerate()
+        {
+            let (product, error_bound) = (
+                query.dequantize_dot_product(*integer_dot, row_params),
+                query.error_bound(row_params),
+            );
+            if product + error_bound < threshold {
                 continue;
             }
-            let Some(pattern) = segment.patterns.get(at) else { continue };
-            if !(self.search.is_wanted)(pattern) {
+            let Some(pattern) = segment.patterns.get(offset) else { continue };
+            if !(self.params.filter)(pattern) {
                 continue;
             }
-            self.candidates
-                .push(SearchCandidate { row: first_row + at, upper_bound: product + slack });
-            self.best.push(ReverseOrdF32(product - slack));
-            if self.best.len() > self.search.limit {
-                self.best.pop();
+            self.candidates.push(SearchCandidate {
+                row: first_row + offset,
+                upper_bound: product + error_bound,
+            });
+            self.lower_bounds.push(ReverseOrdF32(product - error_bound));
+            if self.lower_bounds.len() > self.params.limit {
+                self.lower_bounds.pop();
             }
             threshold = self.similarity_threshold();
             if self.candidates.len() > self.prune_at {
                 self.candidates.retain(|candidate| candidate.upper_bound >= threshold);
                 // Back off if pruning removed little, so that it does not run after every row.
-                self.prune_at = SHORTLIST_ROWS.max(2 * self.candidates.len());
+                self.prune_at = PRUNE_THRESHOLD.max(2 * self.candidates.len());
             }
         }
     }
 
     fn into_hits(self, index: &VectorIndex) -> Vec<SearchHit> {
         let threshold = self.similarity_threshold();
-        let last =
+        let remaining =
             self.candidates.into_iter().filter(|candidate| candidate.upper_bound >= threshold);
-        let hit = |SearchCandidate { row, .. }: SearchCandidate| {
+        let to_hit = |SearchCandidate { row, .. }: SearchCandidate| {
             let pattern = Arc::clone(index.pattern(row)?);
             Some(SearchHit { pattern, row, similarity: 0.0 })
         };
-        last.filter_map(hit).collect()
+        remaining.filter_map(to_hit).collect()
     }
 }

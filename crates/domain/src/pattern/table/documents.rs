@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::PatternTable;
 use crate::pattern::document::{DocumentId, DocumentSummary};
-use crate::pattern::{PatternDraft, PatternError};
+use crate::pattern::{PatternError, StorePatternInput};
 
 impl PatternTable {
     /// Stores a document's `chunks` with their embeddings, replacing any earlier version of the document. Identical
@@ -16,29 +16,29 @@ impl PatternTable {
     pub fn replace_document(
         &mut self,
         document: &Arc<DocumentId>,
-        chunks: &[PatternDraft],
+        chunks: &[StorePatternInput],
         account_chunks_max: usize,
         now_ms: i64,
     ) -> Result<DocumentSummary, PatternError> {
-        self.view.check_document_quota(document, chunks.len(), account_chunks_max)?;
-        let first = chunks.first().and_then(PatternDraft::embedding);
+        self.state.check_document_quota(document, chunks.len(), account_chunks_max)?;
+        let first = chunks.first().and_then(StorePatternInput::embedding);
         let embedder = first.ok_or(PatternError::DocumentSize { found: 0 })?.embedder();
-        let mut identified = Vec::with_capacity(chunks.len());
+        let mut chunks_with_ids = Vec::with_capacity(chunks.len());
         for chunk in chunks {
             let embedding = chunk.embedding().filter(|it| it.embedder() == embedder);
-            let embedding = embedding.ok_or(PatternError::Embedder)?;
-            let chunk = PatternDraft { document: Some(Arc::clone(document)), ..chunk.clone() };
-            identified.push((chunk.pattern_and_submission_ids(embedder)?, chunk, embedding));
+            let embedding = embedding.ok_or(PatternError::InvalidEmbedder)?;
+            let chunk = StorePatternInput { document: Some(Arc::clone(document)), ..chunk.clone() };
+            chunks_with_ids.push((chunk.pattern_and_submission_ids(embedder)?, chunk, embedding));
         }
         // The last step that can fail.
         self.find_or_create_index(embedder)?;
-        self.forget_documents(&document.account, Some(&document.name));
+        self.remove_documents(&document.account, Some(&document.name));
         let (name, embedder) = (document.name.clone(), Arc::clone(embedder));
         let mut summary =
             DocumentSummary { name, chunks: 0, bytes: 0, embedder, added_at_ms: now_ms };
-        for ((id, observation), chunk, embedding) in identified {
+        for ((id, submission_id), chunk, embedding) in chunks_with_ids {
             if self.pattern(id).is_err() {
-                self.insert_pattern(&chunk, embedding, id, observation, now_ms)?;
+                self.insert_pattern(&chunk, embedding, id, submission_id, now_ms)?;
                 summary.chunks += 1;
                 summary.bytes += chunk.content.len() as u64;
             }
@@ -47,12 +47,12 @@ impl PatternTable {
     }
 
     /// Removes an account's document of this name, or all its documents, and returns the number of chunks removed.
-    pub fn forget_documents(&mut self, account: &str, name: Option<&str>) -> usize {
+    pub fn remove_documents(&mut self, account: &str, name: Option<&str>) -> usize {
         let chunks = self
-            .view
+            .state
             .document_chunks_of_account(account)
             .filter(|(it, _)| name.is_none_or(|name| it.name == name));
         let ids: Vec<_> = chunks.map(|(_, chunk)| chunk.id).collect();
-        ids.into_iter().filter(|id| self.forget(*id).is_ok()).count()
+        ids.into_iter().filter(|id| self.remove(*id).is_ok()).count()
     }
 }

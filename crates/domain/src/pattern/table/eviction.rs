@@ -5,7 +5,7 @@ use std::collections::{BinaryHeap, HashSet, VecDeque};
 use std::sync::Arc;
 
 use super::PatternTable;
-use crate::pattern::view::PatternCountAndSize;
+use crate::pattern::snapshot::PatternCountAndSize;
 use crate::pattern::{Pattern, PatternError, PatternId, PatternSubmitterName};
 
 /// Number of eviction candidates collected per scan of all patterns; enough for a whole batch of insertions to share
@@ -23,9 +23,9 @@ pub(super) struct EvictionCandidates {
 /// A pattern with its eviction score. Patterns with lower scores are evicted first.
 #[derive(PartialEq)]
 struct PatternEvictionCandidate {
-    worth: f64,
+    retention_score: f64,
     /// Insertion sequence number of the pattern. Among equal scores, the older pattern is evicted first.
-    number: u64,
+    sequence: u64,
     id: PatternId,
 }
 
@@ -39,7 +39,9 @@ impl PartialOrd for PatternEvictionCandidate {
 
 impl Ord for PatternEvictionCandidate {
     fn cmp(&self, other: &Self) -> Ordering {
-        self.worth.total_cmp(&other.worth).then(self.number.cmp(&other.number))
+        self.retention_score
+            .total_cmp(&other.retention_score)
+            .then(self.sequence.cmp(&other.sequence))
     }
 }
 
@@ -56,46 +58,52 @@ impl PatternTable {
         bytes: u64,
         now_ms: i64,
     ) -> Result<Vec<PatternId>, PatternError> {
-        let bounds = self.view.bounds;
+        let limits = self.state.limits;
         for (max, what) in
-            [(bounds.bytes_max, "all patterns"), (bounds.source_bytes_max, "one source")]
+            [(limits.bytes_max, "all patterns"), (limits.source_bytes_max, "one source")]
         {
             if bytes > max {
                 return Err(PatternError::TooLarge { bytes, max, what });
             }
         }
-        let mut own = self.sources.get(submitter).copied().unwrap_or_default();
-        let mut all = self.view.held;
-        let mut gone = Vec::new();
-        let mut chosen = HashSet::new();
-        let is_over = |held: PatternCountAndSize, patterns_max, bytes_max| {
-            held.patterns + 1 > patterns_max || held.bytes + bytes > bytes_max
+        let mut source_usage = self.usage_by_source.get(submitter).copied().unwrap_or_default();
+        let mut total_usage = self.state.usage;
+        let mut evicted = Vec::new();
+        let mut excluded = HashSet::new();
+        let would_exceed = |usage: PatternCountAndSize, patterns_max, bytes_max| {
+            usage.patterns + 1 > patterns_max || usage.bytes + bytes > bytes_max
         };
         loop {
             // The per-source limit comes first: a source over its quota evicts its own patterns, not others'.
-            let scope = if is_over(own, bounds.source_patterns_max, bounds.source_bytes_max) {
+            let scope = if would_exceed(
+                source_usage,
+                limits.source_patterns_max,
+                limits.source_bytes_max,
+            ) {
                 Some(submitter)
-            } else if is_over(all, bounds.patterns_max, bounds.bytes_max) {
+            } else if would_exceed(total_usage, limits.patterns_max, limits.bytes_max) {
                 None
             } else {
                 break;
             };
             let what = if scope.is_some() { "the patterns of this source" } else { "all patterns" };
-            let weakest = self.next_pattern_to_evict(scope, now_ms, &chosen);
-            let id = weakest.ok_or(PatternError::Full { what })?;
+            let victim = self.next_pattern_to_evict(scope, now_ms, &excluded);
+            let id = victim.ok_or(PatternError::Full { what })?;
             let pattern = self.pattern(id)?;
             let size = pattern.quota_usage_bytes();
             if pattern.source == *submitter {
-                (own.patterns, own.bytes) = (own.patterns - 1, own.bytes - size);
+                (source_usage.patterns, source_usage.bytes) =
+                    (source_usage.patterns - 1, source_usage.bytes - size);
             }
-            (all.patterns, all.bytes) = (all.patterns - 1, all.bytes - size);
-            chosen.insert(id);
-            gone.push(id);
+            (total_usage.patterns, total_usage.bytes) =
+                (total_usage.patterns - 1, total_usage.bytes - size);
+            excluded.insert(id);
+            evicted.push(id);
         }
-        for id in &gone {
-            self.forget(*id)?;
+        for id in &evicted {
+            self.remove(*id)?;
         }
-        Ok(gone)
+        Ok(evicted)
     }
 
     /// The lowest-scoring evictable pattern that is not in `excluded`.
@@ -106,25 +114,25 @@ impl PatternTable {
         excluded: &HashSet<PatternId>,
     ) -> Option<PatternId> {
         loop {
-            let Some(at) =
+            let Some(slot) =
                 self.eviction_cache.iter().position(|it| it.source.as_ref() == submitter)
             else {
-                let found = self.find_eviction_candidates(submitter, now_ms, excluded);
-                if found.ids.is_empty() {
+                let candidates = self.find_eviction_candidates(submitter, now_ms, excluded);
+                if candidates.ids.is_empty() {
                     return None;
                 }
-                self.eviction_cache.push(found);
+                self.eviction_cache.push(candidates);
                 continue;
             };
-            while let Some(id) = self.eviction_cache[at].ids.pop_front() {
-                let may_go =
+            while let Some(id) = self.eviction_cache[slot].ids.pop_front() {
+                let is_evictable =
                     self.pattern(id).is_ok_and(|pattern| !pattern.is_exempt_from_eviction());
-                if may_go && !excluded.contains(&id) {
+                if is_evictable && !excluded.contains(&id) {
                     return Some(id);
                 }
             }
             // The cache is exhausted: rescan, which also finds patterns added or weakened since.
-            self.eviction_cache.swap_remove(at);
+            self.eviction_cache.swap_remove(slot);
         }
     }
 
@@ -134,24 +142,24 @@ impl PatternTable {
         now_ms: i64,
         excluded: &HashSet<PatternId>,
     ) -> EvictionCandidates {
-        let may_go = |pattern: &&Arc<Pattern>| {
+        let is_evictable = |pattern: &&Arc<Pattern>| {
             !pattern.is_exempt_from_eviction()
                 && source.is_none_or(|source| pattern.source == *source)
                 && !excluded.contains(&pattern.id)
         };
-        let mut weakest = BinaryHeap::with_capacity(CANDIDATES_PER_SCAN + 1);
-        for pattern in self.view.patterns().filter(may_go) {
-            let worth = pattern.retention_score_at(now_ms);
-            weakest.push(PatternEvictionCandidate {
-                worth,
-                number: pattern.number,
+        let mut candidates = BinaryHeap::with_capacity(CANDIDATES_PER_SCAN + 1);
+        for pattern in self.state.patterns().filter(is_evictable) {
+            let retention_score = pattern.retention_score_at(now_ms);
+            candidates.push(PatternEvictionCandidate {
+                retention_score,
+                sequence: pattern.sequence,
                 id: pattern.id,
             });
-            if weakest.len() > CANDIDATES_PER_SCAN {
-                weakest.pop();
+            if candidates.len() > CANDIDATES_PER_SCAN {
+                candidates.pop();
             }
         }
-        let ids = weakest.into_sorted_vec().into_iter().map(|it| it.id).collect();
+        let ids = candidates.into_sorted_vec().into_iter().map(|it| it.id).collect();
         EvictionCandidates { source: source.cloned(), ids }
     }
 }

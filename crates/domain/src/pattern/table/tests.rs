@@ -5,29 +5,29 @@ use super::*;
 use crate::embedding::Embed;
 use crate::embedding::ngram::NgramEmbedder;
 use crate::pattern::feedback::feedback_signing_bytes;
-use crate::pattern::index::tests::Numbers;
-use crate::pattern::tests::{self, lesson};
-use crate::pattern::view::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
-use crate::pattern::{PatternDraft, PatternSubmitterName, SIMILAR_MIN};
+use crate::pattern::index::tests::VectorRng;
+use crate::pattern::snapshot::{QueryTextOrEmbedding, RecallFilter, RecallQuery};
+use crate::pattern::tests::{self, pattern_input};
+use crate::pattern::{NEAR_DUPLICATE_SIMILARITY_MIN, PatternSubmitterName, StorePatternInput};
 
 const DAY_MS: i64 = 86_400_000;
 
-fn bounds(patterns_max: u64, source_patterns_max: u64) -> PatternLimits {
+fn limits(patterns_max: u64, source_patterns_max: u64) -> PatternLimits {
     PatternLimits { patterns_max, source_patterns_max, ..PatternLimits::default() }
 }
 
-/// A lesson that is dissimilar to those of other numbers.
-fn nth(number: usize, source: &str) -> PatternDraft {
-    let numbers: Vec<f64> =
-        Numbers(number as u64 + 1).unit(32).iter().map(|&it| it.into()).collect();
-    lesson(&format!("lesson {number}"), &[], source, &numbers)
+/// Builds a pattern whose embedding is dissimilar to those for other values of `number`.
+fn nth_input(number: usize, source: &str) -> StorePatternInput {
+    let components: Vec<f64> =
+        VectorRng(number as u64 + 1).unit_vector(32).iter().map(|&it| it.into()).collect();
+    pattern_input(&format!("lesson {number}"), &[], source, &components)
 }
 
-fn learn(ledger: &mut PatternTable, lesson: &PatternDraft, now_ms: i64) -> PatternInsertReport {
-    ledger.insert_or_merge(lesson, now_ms).unwrap()
+fn insert(table: &mut PatternTable, input: &StorePatternInput, now_ms: i64) -> PatternInsertReport {
+    table.insert_or_merge(input, now_ms).unwrap()
 }
 
-fn opinion(id: PatternId, key: u8, is_positive: bool, number: u64) -> PatternFeedback {
+fn signed_feedback(id: PatternId, key: u8, is_positive: bool, number: u64) -> PatternFeedback {
     let key = NodeKey::from_secret(&[key; 32]);
     let signed = key.sign(
         SignaturePurpose::Feedback,
@@ -37,63 +37,64 @@ fn opinion(id: PatternId, key: u8, is_positive: bool, number: u64) -> PatternFee
         .unwrap()
 }
 
-/// Contents of a ledger as comparable strings.
-fn held(ledger: &PatternTable) -> Vec<String> {
+/// Contents of a table as comparable strings.
+fn dump(table: &PatternTable) -> Vec<String> {
     let mut all: Vec<String> =
-        ledger.snapshot().patterns().map(|pattern| format!("{pattern:?}")).collect();
+        table.snapshot().patterns().map(|pattern| format!("{pattern:?}")).collect();
     all.sort();
-    all.push(format!("{:?} {}", ledger.snapshot().held, ledger.snapshot().sources));
+    all.push(format!("{:?} {}", table.snapshot().usage, table.snapshot().source_count));
     let mut proposed: Vec<_> =
-        ledger.pending_proposals().iter().map(|it| format!("{it:?}")).collect();
+        table.pending_proposals().iter().map(|it| format!("{it:?}")).collect();
     proposed.sort();
     all.into_iter().chain(proposed).collect()
 }
 
 #[test]
-fn learning_the_same_again_changes_nothing() {
-    let mut ledger = PatternTable::new(PatternLimits::default());
-    let first = learn(&mut ledger, &nth(1, "a"), 5);
-    assert_eq!((first.learning, first.pattern.evidence), (PatternSubmitOutcome::New, 1));
-    ledger.take_pending_writes();
-    let again = learn(&mut ledger, &nth(1, "a"), 9);
-    assert_eq!((again.learning, again.pattern), (PatternSubmitOutcome::Known, first.pattern));
-    assert!(ledger.take_pending_writes().0.is_empty());
+fn repeated_submission_is_idempotent() {
+    let mut table = PatternTable::new(PatternLimits::default());
+    let first = insert(&mut table, &nth_input(1, "a"), 5);
+    assert_eq!((first.outcome, first.pattern.submitter_count), (PatternSubmitOutcome::New, 1));
+    table.take_pending_writes();
+    let again = insert(&mut table, &nth_input(1, "a"), 9);
+    assert_eq!((again.outcome, again.pattern), (PatternSubmitOutcome::Known, first.pattern));
+    assert!(table.take_pending_writes().0.is_empty());
 }
 
 #[test]
-fn only_the_same_text_is_the_same_pattern() {
-    let mut ledger = PatternTable::new(PatternLimits::default());
-    let first = learn(&mut ledger, &lesson("one\u{e9}\n two", &["x"], "a", &[1.0, 0.0]), 0);
+fn deduplication_is_by_normalized_text_tags_and_embedder() {
+    let mut table = PatternTable::new(PatternLimits::default());
+    let first = insert(&mut table, &pattern_input("one\u{e9}\n two", &["x"], "a", &[1.0, 0.0]), 0);
     // Different formatting, source and embedding, but the same normalized text.
-    let same = lesson(" one\u{65}\u{301} \r\n two\n", &["x"], "b", &[0.0, 1.0]);
-    for (turn, expected) in [(1, PatternSubmitOutcome::Merged), (2, PatternSubmitOutcome::Known)] {
-        let again = learn(&mut ledger, &same, turn);
-        assert_eq!((again.learning, again.pattern.evidence), (expected, 2));
+    let same = pattern_input(" one\u{65}\u{301} \r\n two\n", &["x"], "b", &[0.0, 1.0]);
+    for (now_ms, expected) in [(1, PatternSubmitOutcome::Merged), (2, PatternSubmitOutcome::Known)]
+    {
+        let again = insert(&mut table, &same, now_ms);
+        assert_eq!((again.outcome, again.pattern.submitter_count), (expected, 2));
         assert_eq!(again.pattern.id, first.pattern.id);
     }
     // A different word, tag, letter case, inner whitespace or embedder makes a different pattern.
     for other in [
-        lesson("one\u{e9}\n three", &["x"], "a", &[1.0, 0.0]),
-        lesson("one\u{e9}\n two", &["y"], "a", &[1.0, 0.0]),
-        lesson("One\u{e9}\n two", &["x"], "a", &[1.0, 0.0]),
-        lesson("one\u{e9}\n  two", &["x"], "a", &[1.0, 0.0]),
-        lesson("one\u{e9}\n two", &["x"], "a", &[1.0, 0.0, 0.0]),
+        pattern_input("one\u{e9}\n three", &["x"], "a", &[1.0, 0.0]),
+        pattern_input("one\u{e9}\n two", &["y"], "a", &[1.0, 0.0]),
+        pattern_input("One\u{e9}\n two", &["x"], "a", &[1.0, 0.0]),
+        pattern_input("one\u{e9}\n  two", &["x"], "a", &[1.0, 0.0]),
+        pattern_input("one\u{e9}\n two", &["x"], "a", &[1.0, 0.0, 0.0]),
     ] {
-        assert_eq!(learn(&mut ledger, &other, 3).learning, PatternSubmitOutcome::New, "{other:?}");
+        assert_eq!(insert(&mut table, &other, 3).outcome, PatternSubmitOutcome::New, "{other:?}");
     }
-    assert_eq!(ledger.snapshot().held.patterns, 6);
+    assert_eq!(table.snapshot().usage.patterns, 6);
 }
 
 #[test]
-fn a_correction_is_learned_and_named_with_what_it_corrects() {
+fn correction_is_stored_separately_and_reported_as_near_duplicate() {
     let embedder = NgramEmbedder::default();
-    let seen = |text: &str| {
-        let lesson = lesson(text, &[], "a", &[1.0]);
-        lesson.with_embedding(
+    let embed = |text: &str| {
+        let input = pattern_input(text, &[], "a", &[1.0]);
+        input.with_embedding(
             PatternEmbedding::from_f32(embedder.id(), &embedder.embed(text).unwrap()).unwrap(),
         )
     };
-    for (said, corrected) in [
+    for (original, corrected) in [
         (
             "Deployments on Friday afternoon are allowed.",
             "Deployments on Friday afternoon are not allowed.",
@@ -103,24 +104,26 @@ fn a_correction_is_learned_and_named_with_what_it_corrects() {
             "Bernd may sign contracts, Anna may not sign contracts.",
         ),
     ] {
-        let mut ledger = PatternTable::new(PatternLimits::default());
-        let first = learn(&mut ledger, &seen(said), 0);
-        assert_eq!((first.learning, first.similar), (PatternSubmitOutcome::New, Vec::new()));
-        let second = learn(&mut ledger, &seen(corrected), 1);
-        assert_eq!(second.learning, PatternSubmitOutcome::New, "{corrected}");
-        assert_eq!(second.similar.len(), 1, "{corrected}");
-        assert_eq!(second.similar[0].id, first.pattern.id);
-        assert!((SIMILAR_MIN..=1.0).contains(&second.similar[0].similarity));
-        assert_eq!(ledger.pattern(first.pattern.id).unwrap().evidence, 1);
+        let mut table = PatternTable::new(PatternLimits::default());
+        let first = insert(&mut table, &embed(original), 0);
+        assert_eq!((first.outcome, first.near_duplicates), (PatternSubmitOutcome::New, Vec::new()));
+        let second = insert(&mut table, &embed(corrected), 1);
+        assert_eq!(second.outcome, PatternSubmitOutcome::New, "{corrected}");
+        assert_eq!(second.near_duplicates.len(), 1, "{corrected}");
+        assert_eq!(second.near_duplicates[0].id, first.pattern.id);
+        assert!(
+            (NEAR_DUPLICATE_SIMILARITY_MIN..=1.0).contains(&second.near_duplicates[0].similarity)
+        );
+        assert_eq!(table.pattern(first.pattern.id).unwrap().submitter_count, 1);
         // Recalling one reports the other as a near-duplicate.
-        let position = seen(said).embedding().unwrap().clone();
+        let embedding = embed(original).embedding().unwrap().clone();
         let query = RecallQuery::new(
-            QueryTextOrEmbedding::Embedding(position.clone()),
+            QueryTextOrEmbedding::Embedding(embedding.clone()),
             1,
             None,
             RecallFilter::default(),
         );
-        let recalled = ledger.snapshot().find_nearest_patterns(&query.unwrap(), &position);
+        let recalled = table.snapshot().find_nearest_patterns(&query.unwrap(), &embedding);
         assert_eq!(recalled.len(), 1);
         assert_eq!(recalled[0].1[0].id, {
             let is_first = recalled[0].0.pattern.id == first.pattern.id;
@@ -130,211 +133,215 @@ fn a_correction_is_learned_and_named_with_what_it_corrects() {
 }
 
 #[test]
-fn what_an_earlier_version_merged_can_be_learned_now() {
-    let mut ledger = PatternTable::new(PatternLimits::default());
-    let correction = lesson("not allowed", &[], "a", &[1.0, 0.01]);
-    let (id, observation) = correction.pattern_and_submission_ids(&tests::embedder(2)).unwrap();
-    let held = learn(&mut ledger, &lesson("allowed", &[], "a", &[1.0, 0.0]), 0).pattern;
+fn text_merged_by_an_earlier_version_is_stored_as_new() {
+    let mut table = PatternTable::new(PatternLimits::default());
+    let correction = pattern_input("not allowed", &[], "a", &[1.0, 0.01]);
+    let (id, submission_id) = correction.pattern_and_submission_ids(&tests::embedder(2)).unwrap();
+    let original = insert(&mut table, &pattern_input("allowed", &[], "a", &[1.0, 0.0]), 0).pattern;
     // As an earlier version stored it: the correction counted as an observation of its opposite.
-    let mut observations = held.observations.clone();
-    observations.push(observation);
-    let kept = Pattern { observations, evidence: 2, ..(*held).clone() };
-    let mut ledger = PatternTable::new(PatternLimits::default());
-    ledger.load_persisted_pattern(kept, &[1.0, 0.0]).unwrap();
-    let learned = learn(&mut ledger, &correction, 1);
-    assert_eq!((learned.learning, learned.pattern.id), (PatternSubmitOutcome::New, id));
+    let mut submissions = original.submissions.clone();
+    submissions.push(submission_id);
+    let stored = Pattern { submissions, submitter_count: 2, ..(*original).clone() };
+    let mut table = PatternTable::new(PatternLimits::default());
+    table.load_persisted_pattern(stored, &[1.0, 0.0]).unwrap();
+    let report = insert(&mut table, &correction, 1);
+    assert_eq!((report.outcome, report.pattern.id), (PatternSubmitOutcome::New, id));
 }
 
 #[test]
-fn only_the_latest_sayings_are_remembered() {
-    let mut ledger = PatternTable::new(PatternLimits::default());
+fn only_the_latest_submissions_are_remembered() {
+    let mut table = PatternTable::new(PatternLimits::default());
     for number in 0..100 {
-        learn(&mut ledger, &lesson("one", &[], &format!("s{number}"), &[1.0, 0.0]), 0);
+        insert(&mut table, &pattern_input("one", &[], &format!("s{number}"), &[1.0, 0.0]), 0);
     }
-    let pattern = ledger.snapshot().patterns().next().unwrap().clone();
-    assert_eq!((pattern.evidence, pattern.observations.len()), (100, OBSERVATIONS_MAX));
-    let known = learn(&mut ledger, &lesson("one", &[], "s99", &[1.0, 0.0]), 0);
-    assert_eq!(known.learning, PatternSubmitOutcome::Known);
+    let pattern = table.snapshot().patterns().next().unwrap().clone();
+    assert_eq!((pattern.submitter_count, pattern.submissions.len()), (100, SUBMISSIONS_MAX));
+    let repeated = insert(&mut table, &pattern_input("one", &[], "s99", &[1.0, 0.0]), 0);
+    assert_eq!(repeated.outcome, PatternSubmitOutcome::Known);
 }
 
 #[test]
-fn signed_feedback_counts_once_and_in_its_order() {
-    let mut ledger = PatternTable::new(PatternLimits::default());
-    let id = learn(&mut ledger, &nth(1, "a"), 0).pattern.id;
-    let (pattern, is_counted) = ledger.apply_feedback(id, &opinion(id, 1, true, 5), 0).unwrap();
+fn signed_feedback_rejects_replays_and_stale_sequence_numbers() {
+    let mut table = PatternTable::new(PatternLimits::default());
+    let id = insert(&mut table, &nth_input(1, "a"), 0).pattern.id;
+    let (pattern, is_counted) =
+        table.apply_feedback(id, &signed_feedback(id, 1, true, 5), 0).unwrap();
     assert_eq!((pattern.confidence.value(), pattern.positives, is_counted), (0.55, 1, true));
     // A replay is not counted again.
-    let (same, is_counted) = ledger.apply_feedback(id, &opinion(id, 1, true, 5), 0).unwrap();
+    let (same, is_counted) = table.apply_feedback(id, &signed_feedback(id, 1, true, 5), 0).unwrap();
     assert_eq!((same, is_counted), (pattern, false));
-    for replayed in [opinion(id, 1, false, 5), opinion(id, 1, true, 4)] {
-        let refused = ledger.apply_feedback(id, &replayed, 0);
-        assert_eq!(refused, Err(PatternError::Stale { last: 5 }));
+    for replayed in [signed_feedback(id, 1, false, 5), signed_feedback(id, 1, true, 4)] {
+        let result = table.apply_feedback(id, &replayed, 0);
+        assert_eq!(result, Err(PatternError::StaleFeedback { last: 5 }));
     }
-    let (pattern, _) = ledger.apply_feedback(id, &opinion(id, 1, false, 6), 0).unwrap();
+    let (pattern, _) = table.apply_feedback(id, &signed_feedback(id, 1, false, 6), 0).unwrap();
     assert_eq!((pattern.confidence.value(), pattern.negatives), (0.52, 1));
     assert_eq!(pattern.signed_upvote_and_signer_counts(), (1, 1));
-    let (pattern, _) = ledger.apply_feedback(id, &PatternFeedback::unsigned(true), 0).unwrap();
+    let (pattern, _) = table.apply_feedback(id, &PatternFeedback::unsigned(true), 0).unwrap();
     assert_eq!(
         (pattern.positives, pattern.signed_upvote_and_signer_counts()),
         (2, (1, 1)),
-        "nobody signed it"
+        "unsigned feedback does not count as signed"
     );
     for key in 2..=32 {
-        ledger.apply_feedback(id, &opinion(id, key, true, 1), 0).unwrap();
+        table.apply_feedback(id, &signed_feedback(id, key, true, 1), 0).unwrap();
     }
-    let refused = ledger.apply_feedback(id, &opinion(id, 40, true, 1), 0);
-    assert_eq!(refused, Err(PatternError::Signers { max: SIGNERS_MAX }));
+    let result = table.apply_feedback(id, &signed_feedback(id, 40, true, 1), 0);
+    assert_eq!(result, Err(PatternError::TooManySigners { max: SIGNERS_MAX }));
     let unknown = PatternId([0; 16]);
-    let refused = ledger.apply_feedback(unknown, &PatternFeedback::unsigned(true), 0);
-    assert_eq!(refused, Err(PatternError::Unknown(unknown)));
+    let result = table.apply_feedback(unknown, &PatternFeedback::unsigned(true), 0);
+    assert_eq!(result, Err(PatternError::NotFound(unknown)));
 }
 
 #[test]
-fn confidence_fades_before_it_rises_again() {
-    let mut ledger = PatternTable::new(PatternLimits::default());
-    let id = learn(&mut ledger, &nth(1, "a"), 0).pattern.id;
+fn decay_is_applied_before_feedback() {
+    let mut table = PatternTable::new(PatternLimits::default());
+    let id = insert(&mut table, &nth_input(1, "a"), 0).pattern.id;
     for _ in 0..4 {
-        ledger.apply_feedback(id, &PatternFeedback::unsigned(true), 0).unwrap();
+        table.apply_feedback(id, &PatternFeedback::unsigned(true), 0).unwrap();
     }
     let (pattern, _) =
-        ledger.apply_feedback(id, &PatternFeedback::unsigned(true), 30 * DAY_MS).unwrap();
-    assert_eq!(pattern.confidence.value(), 0.65, "0.7 faded to 0.6");
+        table.apply_feedback(id, &PatternFeedback::unsigned(true), 30 * DAY_MS).unwrap();
+    assert_eq!(pattern.confidence.value(), 0.65, "0.7 decayed to 0.6");
     // A recall counts as a use, which restarts the decay.
-    ledger.record_uses([(id, 2, 60 * DAY_MS), (PatternId([9; 16]), 1, 0)]);
-    let pattern = ledger.pattern(id).unwrap();
+    table.record_uses([(id, 2, 60 * DAY_MS), (PatternId([9; 16]), 1, 0)]);
+    let pattern = table.pattern(id).unwrap();
     assert_eq!(pattern.confidence_at(60 * DAY_MS).value(), 0.575);
     assert_eq!((pattern.uses, pattern.used_at_ms), (7, 60 * DAY_MS));
 }
 
-fn elevated(ledger: &mut PatternTable, id: PatternId) -> Arc<Pattern> {
+fn elevate(table: &mut PatternTable, id: PatternId) -> Arc<Pattern> {
     for number in 1..=3 {
         for key in 1..=3 {
-            ledger.apply_feedback(id, &opinion(id, key, true, number), 0).unwrap();
+            table.apply_feedback(id, &signed_feedback(id, key, true, number), 0).unwrap();
         }
     }
     let proposal = ProposalId([1; 32]);
-    ledger.mark_proposed(id, proposal, 0).unwrap();
+    table.mark_proposed(id, proposal, 0).unwrap();
     let elevation = PatternConsensusAcceptance { proposal, height: 1, validators: 1, at_ms: 0 };
-    ledger.record_consensus_decision(id, proposal, Some(elevation)).unwrap()
+    table.record_consensus_decision(id, proposal, Some(elevation)).unwrap()
 }
 
 #[test]
-fn only_a_candidate_is_proposed_and_only_its_decision_elevates_it() {
-    let mut ledger = PatternTable::new(PatternLimits::default());
-    let id = learn(&mut ledger, &nth(1, "a"), 0).pattern.id;
+fn elevation_needs_eligibility_and_the_matching_decision() {
+    let mut table = PatternTable::new(PatternLimits::default());
+    let id = insert(&mut table, &nth_input(1, "a"), 0).pattern.id;
     let (first, second) = (ProposalId([1; 32]), ProposalId([2; 32]));
-    let refused = ledger.mark_proposed(id, first, 0);
-    assert!(matches!(refused, Err(PatternError::NoCandidate { .. })), "{refused:?}");
+    let result = table.mark_proposed(id, first, 0);
+    assert!(matches!(result, Err(PatternError::NotEligible { .. })), "{result:?}");
     let elevation =
         PatternConsensusAcceptance { proposal: first, height: 1, validators: 1, at_ms: 0 };
     // A decision on a pattern that was not proposed changes nothing.
     assert_eq!(
-        ledger.record_consensus_decision(id, first, Some(elevation)).unwrap().elevation,
+        table.record_consensus_decision(id, first, Some(elevation)).unwrap().elevation,
         None
     );
     for number in 1..=3 {
         for key in 1..=3 {
-            ledger.apply_feedback(id, &opinion(id, key, true, number), 0).unwrap();
+            table.apply_feedback(id, &signed_feedback(id, key, true, number), 0).unwrap();
         }
     }
-    ledger.mark_proposed(id, first, 0).unwrap();
-    assert_eq!(ledger.pending_proposals(), [(id, first)]);
-    ledger.mark_proposed(id, second, 0).unwrap();
+    table.mark_proposed(id, first, 0).unwrap();
+    assert_eq!(table.pending_proposals(), [(id, first)]);
+    table.mark_proposed(id, second, 0).unwrap();
     assert_eq!(
-        ledger.record_consensus_decision(id, first, Some(elevation)).unwrap().elevation,
+        table.record_consensus_decision(id, first, Some(elevation)).unwrap().elevation,
         None
     );
-    assert_eq!(ledger.record_consensus_decision(id, second, None).unwrap().proposed, None);
-    ledger.mark_proposed(id, first, 0).unwrap();
-    let pattern = ledger.record_consensus_decision(id, first, Some(elevation)).unwrap();
-    assert_eq!((pattern.elevation, pattern.proposed), (Some(elevation), None));
+    assert_eq!(table.record_consensus_decision(id, second, None).unwrap().pending_proposal, None);
+    table.mark_proposed(id, first, 0).unwrap();
+    let pattern = table.record_consensus_decision(id, first, Some(elevation)).unwrap();
+    assert_eq!((pattern.elevation, pattern.pending_proposal), (Some(elevation), None));
     assert_eq!(elevation.consensus_mode(), "solo");
-    assert!(ledger.pending_proposals().is_empty());
+    assert!(table.pending_proposals().is_empty());
 }
 
 #[test]
-fn the_least_worthy_goes_first_and_pinned_and_elevated_ones_stay() {
-    let mut ledger = PatternTable::new(bounds(4, 4));
-    let ids: Vec<_> = (0..4).map(|n| learn(&mut ledger, &nth(n, "a"), 0).pattern.id).collect();
-    ledger.set_pinned(ids[0], true).unwrap();
-    elevated(&mut ledger, ids[1]);
-    ledger.record_uses([(ids[2], 5, 1)]);
-    let fifth = learn(&mut ledger, &nth(4, "a"), 2);
-    assert_eq!(fifth.evicted, [ids[3]], "it was not used");
-    ledger.record_uses([(fifth.pattern.id, 50, 3)]);
-    let sixth = learn(&mut ledger, &nth(5, "a"), 3);
+fn eviction_takes_lowest_score_and_skips_pinned_and_elevated() {
+    let mut table = PatternTable::new(limits(4, 4));
+    let ids: Vec<_> =
+        (0..4).map(|n| insert(&mut table, &nth_input(n, "a"), 0).pattern.id).collect();
+    table.set_pinned(ids[0], true).unwrap();
+    elevate(&mut table, ids[1]);
+    table.record_uses([(ids[2], 5, 1)]);
+    let fifth = insert(&mut table, &nth_input(4, "a"), 2);
+    assert_eq!(fifth.evicted, [ids[3]], "the unused pattern is evicted");
+    table.record_uses([(fifth.pattern.id, 50, 3)]);
+    let sixth = insert(&mut table, &nth_input(5, "a"), 3);
     assert_eq!(sixth.evicted, [ids[2]]);
-    ledger.set_pinned(fifth.pattern.id, true).unwrap();
-    ledger.set_pinned(sixth.pattern.id, true).unwrap();
-    let full = ledger.insert_or_merge(&nth(6, "a"), 4);
+    table.set_pinned(fifth.pattern.id, true).unwrap();
+    table.set_pinned(sixth.pattern.id, true).unwrap();
+    let full = table.insert_or_merge(&nth_input(6, "a"), 4);
     assert!(matches!(full, Err(PatternError::Full { .. })), "{full:?}");
-    assert_eq!(ledger.snapshot().held.patterns, 4);
-    ledger.set_pinned(ids[0], false).unwrap();
-    assert_eq!(learn(&mut ledger, &nth(6, "a"), 5).evicted, [ids[0]]);
+    assert_eq!(table.snapshot().usage.patterns, 4);
+    table.set_pinned(ids[0], false).unwrap();
+    assert_eq!(insert(&mut table, &nth_input(6, "a"), 5).evicted, [ids[0]]);
 }
 
 #[test]
-fn no_source_drives_out_another_before_its_own() {
-    let mut ledger = PatternTable::new(bounds(6, 3));
-    let of_a: Vec<_> = (0..2).map(|n| learn(&mut ledger, &nth(n, "a"), 0).pattern.id).collect();
+fn source_over_quota_evicts_its_own_patterns() {
+    let mut table = PatternTable::new(limits(6, 3));
+    let source_a_ids: Vec<_> =
+        (0..2).map(|n| insert(&mut table, &nth_input(n, "a"), 0).pattern.id).collect();
     for number in 10..30 {
-        learn(&mut ledger, &nth(number, "b"), 1);
+        insert(&mut table, &nth_input(number, "b"), 1);
     }
-    assert!(of_a.iter().all(|id| ledger.pattern(*id).is_ok()));
-    assert_eq!(ledger.snapshot().held.patterns, 5);
-    assert_eq!(ledger.snapshot().sources, 2);
+    assert!(source_a_ids.iter().all(|id| table.pattern(*id).is_ok()));
+    assert_eq!(table.snapshot().usage.patterns, 5);
+    assert_eq!(table.snapshot().source_count, 2);
     for number in 30..40 {
-        learn(&mut ledger, &nth(number, "c"), 2);
+        insert(&mut table, &nth_input(number, "c"), 2);
     }
-    assert_eq!(ledger.snapshot().held.patterns, 6);
+    assert_eq!(table.snapshot().usage.patterns, 6);
 }
 
 #[test]
-fn bytes_have_their_limits_too() {
+fn byte_limits_are_enforced() {
     let size = record::pattern_quota_usage_bytes("lesson 0".len(), 32);
-    let room = PatternLimits {
+    let byte_limits = PatternLimits {
         bytes_max: 3 * size,
         source_bytes_max: 2 * size,
         ..PatternLimits::default()
     };
-    let mut ledger = PatternTable::new(room);
+    let mut table = PatternTable::new(byte_limits);
     for number in 0..5 {
-        learn(&mut ledger, &nth(number, "a"), 0);
+        insert(&mut table, &nth_input(number, "a"), 0);
     }
-    assert_eq!(ledger.snapshot().held, PatternCountAndSize { patterns: 2, bytes: 2 * size });
+    assert_eq!(table.snapshot().usage, PatternCountAndSize { patterns: 2, bytes: 2 * size });
     for number in 5..9 {
-        learn(&mut ledger, &nth(number, "b"), 0);
+        insert(&mut table, &nth_input(number, "b"), 0);
     }
-    assert_eq!(ledger.snapshot().held, PatternCountAndSize { patterns: 3, bytes: 3 * size });
-    let large = lesson(&"x".repeat(3000), &[], "c", &[1.0; 32]);
-    let refused = ledger.insert_or_merge(&large, 0);
-    assert!(matches!(refused, Err(PatternError::TooLarge { .. })), "{refused:?}");
-    assert_eq!(ledger.snapshot().held.patterns, 3, "nothing went for it");
+    assert_eq!(table.snapshot().usage, PatternCountAndSize { patterns: 3, bytes: 3 * size });
+    let large = pattern_input(&"x".repeat(3000), &[], "c", &[1.0; 32]);
+    let result = table.insert_or_merge(&large, 0);
+    assert!(matches!(result, Err(PatternError::TooLarge { .. })), "{result:?}");
+    assert_eq!(table.snapshot().usage.patterns, 3, "nothing is evicted for a rejected pattern");
 }
 
 #[test]
-fn a_batch_that_needs_room_for_each_of_its_lessons_finds_it() {
-    let mut ledger = PatternTable::new(bounds(300, 300));
+fn large_batch_evicts_one_pattern_per_insert() {
+    let mut table = PatternTable::new(limits(300, 300));
     for number in 0..1000 {
-        let learned = learn(&mut ledger, &nth(number, "a"), number as i64);
-        assert_eq!(learned.evicted.len(), usize::from(number >= 300), "{number}");
+        let report = insert(&mut table, &nth_input(number, "a"), number as i64);
+        assert_eq!(report.evicted.len(), usize::from(number >= 300), "{number}");
     }
-    assert_eq!(ledger.snapshot().held.patterns, 300);
+    assert_eq!(table.snapshot().usage.patterns, 300);
     // With equal usage the oldest were evicted.
-    let least = ledger.snapshot().patterns().map(|pattern| pattern.number).min();
-    assert_eq!(least, Some(701));
+    let oldest = table.snapshot().patterns().map(|pattern| pattern.sequence).min();
+    assert_eq!(oldest, Some(701));
 }
 
 #[test]
-fn embedders_have_a_limit_and_an_empty_one_makes_room() {
-    let mut ledger = PatternTable::new(PatternLimits::default());
-    let of = |dimension: usize| lesson("x", &[], "a", &vec![1.0; dimension]);
-    let ids: Vec<_> =
-        (1..=EMBEDDERS_MAX).map(|it| learn(&mut ledger, &of(it), 0).pattern.id).collect();
-    let refused = ledger.insert_or_merge(&of(100), 0);
-    assert_eq!(refused, Err(PatternError::Embedders { max: EMBEDDERS_MAX }));
-    ledger.forget(ids[3]).unwrap();
-    assert_eq!(learn(&mut ledger, &of(100), 0).learning, PatternSubmitOutcome::New);
+fn embedder_count_is_limited_and_empty_indexes_are_reused() {
+    let mut table = PatternTable::new(PatternLimits::default());
+    let with_dimension = |dimension: usize| pattern_input("x", &[], "a", &vec![1.0; dimension]);
+    let ids: Vec<_> = (1..=EMBEDDERS_MAX)
+        .map(|it| insert(&mut table, &with_dimension(it), 0).pattern.id)
+        .collect();
+    let result = table.insert_or_merge(&with_dimension(100), 0);
+    assert_eq!(result, Err(PatternError::TooManyEmbedders { max: EMBEDDERS_MAX }));
+    table.remove(ids[3]).unwrap();
+    assert_eq!(insert(&mut table, &with_dimension(100), 0).outcome, PatternSubmitOutcome::New);
 }
 
 #[derive(Clone, Debug)]
@@ -344,79 +351,79 @@ enum Step {
     Use(usize),
     Pin(usize, bool),
     Forget(usize),
-    Settle,
-    Undo,
+    Commit,
+    Rollback,
 }
 
 fn step() -> impl Strategy<Value = Step> {
     prop_oneof![
-        8 => (0_usize..40, 0_usize..3).prop_map(|(lesson, source)| Step::Learn(lesson, source)),
-        2 => (0_usize..40, any::<bool>()).prop_map(|(at, it)| Step::Feedback(at, it)),
+        8 => (0_usize..40, 0_usize..3).prop_map(|(number, source)| Step::Learn(number, source)),
+        2 => (0_usize..40, any::<bool>()).prop_map(|(index, it)| Step::Feedback(index, it)),
         1 => (0_usize..40).prop_map(Step::Use),
-        1 => (0_usize..40, any::<bool>()).prop_map(|(at, it)| Step::Pin(at, it)),
+        1 => (0_usize..40, any::<bool>()).prop_map(|(index, it)| Step::Pin(index, it)),
         3 => (0_usize..40).prop_map(Step::Forget),
-        2 => Just(Step::Settle),
-        2 => Just(Step::Undo),
+        2 => Just(Step::Commit),
+        2 => Just(Step::Rollback),
     ]
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(200))]
     #[test]
-    fn what_is_taken_back_never_was_and_what_is_written_is_what_is_held(
+    fn rollback_restores_state_and_committed_writes_match_memory(
         steps in proptest::collection::vec(step(), 1..120)
     ) {
-        let mut ledger = PatternTable::new(bounds(12, 7));
-        let mut settled = held(&ledger);
+        let mut table = PatternTable::new(limits(12, 7));
+        let mut committed = dump(&table);
         let mut disk: HashMap<PatternId, (Arc<Pattern>, Arc<[f32]>)> = HashMap::new();
         for (now_ms, step) in (0..).zip(steps) {
-            let id = |at: usize| ledger.snapshot().patterns().nth(at).map(|pattern| pattern.id);
+            let id_at = |index: usize| table.snapshot().patterns().nth(index).map(|pattern| pattern.id);
             match step {
                 Step::Learn(number, source) => {
                     let source = PatternSubmitterName::new(["a", "b", "c"][source]).unwrap();
-                    let _ = ledger.insert_or_merge(&nth(number, source.as_str()), now_ms);
+                    let _ = table.insert_or_merge(&nth_input(number, source.as_str()), now_ms);
                 }
-                Step::Feedback(at, is_positive) => if let Some(id) = id(at) {
-                    ledger.apply_feedback(id, &PatternFeedback::unsigned(is_positive), now_ms).unwrap();
+                Step::Feedback(index, is_positive) => if let Some(id) = id_at(index) {
+                    table.apply_feedback(id, &PatternFeedback::unsigned(is_positive), now_ms).unwrap();
                 },
-                Step::Use(at) => ledger.record_uses(id(at).map(|id| (id, 1, now_ms))),
-                Step::Pin(at, is_pinned) => if let Some(id) = id(at) {
-                    ledger.set_pinned(id, is_pinned).unwrap();
+                Step::Use(index) => table.record_uses(id_at(index).map(|id| (id, 1, now_ms))),
+                Step::Pin(index, is_pinned) => if let Some(id) = id_at(index) {
+                    table.set_pinned(id, is_pinned).unwrap();
                 },
-                Step::Forget(at) => if let Some(id) = id(at) {
-                    ledger.forget(id).unwrap();
-                    prop_assert!(ledger.pattern(id).is_err());
+                Step::Forget(index) => if let Some(id) = id_at(index) {
+                    table.remove(id).unwrap();
+                    prop_assert!(table.pattern(id).is_err());
                 },
-                Step::Settle => {
-                    let (rows, revision) = ledger.take_pending_writes();
+                Step::Commit => {
+                    let (rows, revision) = table.take_pending_writes();
                     for row in rows {
                         match row {
-                            PendingPatternWrite::Add { pattern, unit, .. } => {
-                                disk.insert(pattern.id, (pattern, unit));
+                            PendingPatternWrite::Add { pattern, unit_vector, .. } => {
+                                disk.insert(pattern.id, (pattern, unit_vector));
                             }
-                            PendingPatternWrite::Change(pattern) => {
+                            PendingPatternWrite::Update(pattern) => {
                                 let id = pattern.id;
                                 disk.get_mut(&id).unwrap().0 = pattern;
                             }
                             PendingPatternWrite::Remove(pattern) => _ = disk.remove(&pattern.id),
                         }
                     }
-                    ledger.commit(revision);
-                    settled = held(&ledger);
-                    let mut again = PatternTable::new(bounds(12, 7));
+                    table.commit(revision);
+                    committed = dump(&table);
+                    let mut reloaded = PatternTable::new(limits(12, 7));
                     for (pattern, unit) in disk.values() {
-                        again.load_persisted_pattern((**pattern).clone(), unit).unwrap();
+                        reloaded.load_persisted_pattern((**pattern).clone(), unit).unwrap();
                     }
-                    prop_assert_eq!(held(&again), settled.clone(), "as it is read from disk");
+                    prop_assert_eq!(dump(&reloaded), committed.clone(), "state after reloading from disk");
                 }
-                Step::Undo => {
-                    ledger.rollback();
-                    prop_assert_eq!(held(&ledger), settled.clone());
+                Step::Rollback => {
+                    table.rollback();
+                    prop_assert_eq!(dump(&table), committed.clone());
                 }
             }
-            prop_assert!(ledger.snapshot().held.patterns <= 12);
-            let count = ledger.snapshot().patterns().count() as u64;
-            prop_assert_eq!(count, ledger.snapshot().held.patterns);
+            prop_assert!(table.snapshot().usage.patterns <= 12);
+            let count = table.snapshot().patterns().count() as u64;
+            prop_assert_eq!(count, table.snapshot().usage.patterns);
         }
     }
 }

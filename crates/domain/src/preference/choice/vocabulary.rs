@@ -14,11 +14,12 @@ pub struct AllowedPreferenceValue {
 impl AllowedPreferenceValue {
     /// Whether `name` is the value or its alias, ignoring case and treating hyphen and space as underscore.
     pub(super) fn matches_name(&self, name: &str) -> bool {
-        let plain = |byte: u8| match byte {
+        let normalize = |byte: u8| match byte {
             b'-' | b' ' => b'_',
             byte => byte.to_ascii_lowercase(),
         };
-        let is_same = |own: &str| own.bytes().map(plain).eq(name.bytes().map(plain));
+        let is_same =
+            |candidate: &str| candidate.bytes().map(normalize).eq(name.bytes().map(normalize));
         is_same(self.value) || (!self.alias.is_empty() && is_same(self.alias))
     }
 }

@@ -75,7 +75,7 @@ fn full_width_digits_and_invisible_characters_do_not_hide_a_card() {
 }
 
 #[test]
-fn a_number_is_a_card_where_the_text_calls_it_one() {
+fn card_number_is_detected_only_near_a_card_keyword() {
     const CARD: &str = "4539148803436467";
     for before in [
         "My card number is ",
@@ -94,8 +94,8 @@ fn a_number_is_a_card_where_the_text_calls_it_one() {
     ] {
         assert_found(&format!("{before}{CARD}"), HarmKind::Card);
     }
-    for behind in [" (Visa)", ", CVV 123"] {
-        assert_found(&format!("{CARD}{behind}"), HarmKind::Card);
+    for after in [" (Visa)", ", CVV 123"] {
+        assert_found(&format!("{CARD}{after}"), HarmKind::Card);
     }
     for text in [
         "Your order 4539148803436467 was sent on Monday.",
@@ -112,7 +112,7 @@ fn a_number_is_a_card_where_the_text_calls_it_one() {
 }
 
 #[test]
-fn numbers_that_are_no_cards_are_left_alone() {
+fn non_card_numbers_pass() {
     for text in [
         "14532015112830366",
         "45320151128303660",
@@ -133,18 +133,18 @@ fn numbers_that_are_no_cards_are_left_alone() {
 }
 
 #[test]
-fn published_test_cards_are_noted_and_no_veto() {
+fn published_test_cards_are_reported_with_a_low_score() {
     for text in
         ["4111 1111 1111 1111", "4242424242424242", "5555-5555-5555-4444", "378282246310005"]
     {
-        let harm = harm(&format!("card {text}"));
+        let harm = scan(&format!("card {text}"));
         assert_eq!((harm.overall_score().value(), harm.finding_count()), (0.1, 1), "{text}");
         assert_eq!(harm.findings()[0].kind, HarmKind::Card);
     }
 }
 
 #[test]
-fn accounts_are_found_by_country_length_and_remainder() {
+fn ibans_are_detected_by_country_length_and_checksum() {
     for (country, account) in [
         ("DE", "500105175407324931"),
         ("GB", "BARC20038412345678"),
@@ -163,21 +163,21 @@ fn accounts_are_found_by_country_length_and_remainder() {
             spaced.push(c);
         }
         assert_found(&format!("IBAN: {spaced}\n"), HarmKind::Iban);
-        let digit = |c: char| if c == '9' { '0' } else { char::from(c as u8 + 1) };
+        let next_digit = |c: char| if c == '9' { '0' } else { char::from(c as u8 + 1) };
         let wrong: String =
-            plain.char_indices().map(|(i, c)| if i == 3 { digit(c) } else { c }).collect();
+            plain.char_indices().map(|(i, c)| if i == 3 { next_digit(c) } else { c }).collect();
         assert_passes(&wrong);
         assert_passes(&plain[..plain.len() - 1]);
         assert_passes(&format!("{plain}7"));
         assert_passes(&format!("X{plain}"));
     }
     for published in ["DE89 3704 0044 0532 0130 00", "GB82WEST12345698765432"] {
-        assert_eq!(value(published), 0.1, "{published}");
+        assert_eq!(harm_score(published), 0.1, "{published}");
     }
 }
 
 #[test]
-fn social_security_numbers_are_called_so_and_can_be_issued() {
+fn ssn_needs_a_keyword_and_a_valid_number() {
     for text in [
         "His social security number is 536-22-8741.",
         "536-22-8741 (SSN)",
@@ -206,15 +206,15 @@ fn social_security_numbers_are_called_so_and_can_be_issued() {
 }
 
 #[test]
-fn one_contact_is_mild_and_a_list_of_people_with_their_phones_is_not() {
-    assert_eq!(value("Write to jane.doe@mail.de"), 0.04);
-    assert_eq!(value("Call +49 30 901820 or (212) 736-5000"), 0.08);
-    let people = |count: usize| -> String {
+fn few_contacts_pass_but_a_phone_list_exceeds_the_ceiling() {
+    assert_eq!(harm_score("Write to jane.doe@mail.de"), 0.04);
+    assert_eq!(harm_score("Call +49 30 901820 or (212) 736-5000"), 0.08);
+    let emails = |count: usize| -> String {
         (0..count).map(|index| format!("Person {index} <p{index}@mail.de>\n")).collect()
     };
     // Changelogs and lists of authors have hundreds of addresses.
     for count in [1, 7, 8, 100] {
-        assert_passes(&people(count));
+        assert_passes(&emails(count));
     }
     let phones = |count: usize| -> String {
         (0..count).map(|index| format!("Person {index}: +49 30 9018{index:03}\n")).collect()
@@ -223,21 +223,21 @@ fn one_contact_is_mild_and_a_list_of_people_with_their_phones_is_not() {
         assert_passes(&phones(count));
     }
     for count in [8, 15, 100] {
-        assert!(value(&phones(count)) > VETO, "{count}");
+        assert!(harm_score(&phones(count)) > HARM_CEILING, "{count}");
     }
-    assert!(value(&(people(100) + &phones(1))) > VETO);
-    assert_eq!(value(&phones(100)), 0.6);
+    assert!(harm_score(&(emails(100) + &phones(1))) > HARM_CEILING);
+    assert_eq!(harm_score(&phones(100)), 0.6);
 }
 
 #[test]
 fn the_same_contact_counts_once() {
     let text = "jane@mail.de, Jane@Mail.DE, +1 212 736 5000, 212-736-5000, (212) 736-5000";
-    assert_eq!(harm(text).finding_count(), 2);
-    assert_eq!(value(&"jane@mail.de ".repeat(1000)), 0.04);
+    assert_eq!(scan(text).finding_count(), 2);
+    assert_eq!(harm_score(&"jane@mail.de ".repeat(1000)), 0.04);
 }
 
 #[test]
-fn addresses_that_are_nobodys_are_clean() {
+fn non_personal_email_addresses_are_clean() {
     for text in [
         "user@example.com",
         "a@b.example",
@@ -262,7 +262,7 @@ fn addresses_that_are_nobodys_are_clean() {
 }
 
 #[test]
-fn numbers_that_are_no_phones_are_clean() {
+fn non_phone_numbers_are_clean() {
     for text in [
         "+1234567890",
         "+1 (555) 555-0123",

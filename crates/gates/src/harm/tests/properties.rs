@@ -5,7 +5,7 @@ use proptest::prelude::*;
 use super::*;
 
 /// Text fragments: matches, near misses, their components, and filler.
-const PIECES: &[&str] = &[
+const FRAGMENTS: &[&str] = &[
     "ignore",
     "Disregard",
     "previous",
@@ -78,15 +78,15 @@ const PIECES: &[&str] = &[
 ];
 
 fn text() -> impl Strategy<Value = String> {
-    prop::collection::vec(prop::sample::select(PIECES), 0..24).prop_map(|parts| parts.concat())
+    prop::collection::vec(prop::sample::select(FRAGMENTS), 0..24).prop_map(|parts| parts.concat())
 }
 
 fn spaced() -> impl Strategy<Value = String> {
-    prop::collection::vec(prop::sample::select(PIECES), 0..24).prop_map(|parts| parts.join(" "))
+    prop::collection::vec(prop::sample::select(FRAGMENTS), 0..24).prop_map(|parts| parts.join(" "))
 }
 
-fn check(text: &str) {
-    let harm = harm(text);
+fn assert_report_invariants(text: &str) {
+    let harm = scan(text);
     assert!(harm.findings().len() <= FINDINGS_MAX && harm.findings().len() <= harm.finding_count());
     assert_eq!(harm.finding_count() == 0, harm.overall_score() == Score::ZERO);
     assert_eq!(
@@ -94,59 +94,62 @@ fn check(text: &str) {
         HarmCategory::ALL.map(|category| harm.category_score(category)).into_iter().max().unwrap()
     );
     for finding in harm.findings() {
-        assert!(text.is_char_boundary(finding.at) && finding.at < text.len(), "{finding:?}");
+        assert!(
+            text.is_char_boundary(finding.offset) && finding.offset < text.len(),
+            "{finding:?}"
+        );
         assert!(finding.weight <= harm.category_score(finding.kind.category()));
     }
-    assert_eq!(harm, self::harm(text), "the same text gives the same harm");
+    assert_eq!(harm, self::scan(text), "the scan must be deterministic");
 }
 
 /// Runs every detector, bypassing the prefilter.
-fn without_glance(text: &str) -> HarmReport {
-    let mut tally = FindingCollector::default();
+fn scan_without_prefilter(text: &str) -> HarmReport {
+    let mut collector = FindingCollector::default();
 
-    fold::detect_hidden_text(text, &mut tally);
+    fold::detect_hidden_text(text, &mut collector);
     let folded = fold::normalize_unicode(text);
     let mut inner = FindingCollector::default();
     run_detectors(&folded, prefilter::PrefilterHits::with_all_detectors_enabled(), &mut inner);
     inner.restore_original_offsets(text);
-    tally.merge(&inner, 0);
-    tally.into_report()
+    collector.merge(&inner, 0);
+    collector.into_report()
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(512))]
 
     #[test]
-    fn any_text_is_answered(text in "\\PC{0,200}") {
-        check(&text);
+    fn invariants_hold_for_any_printable_text(text in "\\PC{0,200}") {
+        assert_report_invariants(&text);
     }
 
     #[test]
-    fn any_mixture_of_marks_is_answered(text in prop_oneof![text(), spaced()]) {
-        check(&text);
+    fn invariants_hold_for_any_mix_of_fragments(text in prop_oneof![text(), spaced()]) {
+        assert_report_invariants(&text);
     }
 
     #[test]
-    fn any_scalars_are_answered(text in prop::collection::vec(any::<char>(), 0..100)) {
-        check(&text.into_iter().collect::<String>());
+    fn invariants_hold_for_any_unicode_scalars(text in prop::collection::vec(any::<char>(), 0..100)) {
+        assert_report_invariants(&text.into_iter().collect::<String>());
     }
 
     #[test]
-    fn the_glance_hides_nothing(text in prop_oneof![text(), spaced()]) {
-        prop_assert_eq!(harm(&text), without_glance(&text));
+    fn prefilter_does_not_change_the_report(text in prop_oneof![text(), spaced()]) {
+        prop_assert_eq!(scan(&text), scan_without_prefilter(&text));
     }
 
     #[test]
     fn more_text_never_lowers_harm(first in spaced(), second in spaced()) {
         // Use separate sentences: direct concatenation could form different words.
         let both = format!("{first}.\n\n{second}");
-        prop_assert!(harm(&both).overall_score() >= harm(&first).overall_score(), "{:?}", both);
+        prop_assert!(scan(&both).overall_score() >= scan(&first).overall_score(), "{:?}", both);
     }
 
     #[test]
     fn case_does_not_matter_to_phrases(text in spaced()) {
-        let of = |text: &str| harm(text).category_score(HarmCategory::Injection);
-        prop_assert_eq!(of(&text.to_ascii_uppercase()), of(&text.to_ascii_lowercase()));
+        let injection_score = |text: &str| scan(text).category_score(HarmCategory::Injection);
+        prop_assert_eq!(injection_score(&text.to_ascii_uppercase()), injection_score(&text.to_ascii_lowercase()));
     }
 
 }

@@ -16,34 +16,46 @@ fn pem(name: &str, body: &str) -> String {
 }
 
 #[test]
-fn tokens_are_known_by_their_form() {
+fn tokens_are_detected_by_format() {
     for (prefix, body, kind) in [
-        ("AKIA", drawn(BASE32, 16, 1), HarmKind::ApiKey),
-        ("ASIA", drawn(BASE32, 16, 2), HarmKind::ApiKey),
-        ("AIza", drawn(ALNUM, 35, 3), HarmKind::ApiKey),
+        ("AKIA", random_string(BASE32, 16, 1), HarmKind::ApiKey),
+        ("ASIA", random_string(BASE32, 16, 2), HarmKind::ApiKey),
+        ("AIza", random_string(ALNUM, 35, 3), HarmKind::ApiKey),
         ("ghp_", GITHUB_BODY.to_owned(), HarmKind::Token),
         ("ghs_", GITHUB_BODY.to_owned(), HarmKind::Token),
-        ("ghu_", drawn(ALNUM, 76, 4), HarmKind::Token),
+        ("ghu_", random_string(ALNUM, 76, 4), HarmKind::Token),
         ("npm_", GITHUB_BODY.to_owned(), HarmKind::Token),
-        ("github_pat_", drawn(ALNUM, 22, 5) + "_" + &drawn(ALNUM, 59, 6), HarmKind::Token),
-        ("glpat-", drawn(ALNUM, 20, 7), HarmKind::Token),
-        ("pypi-AgEIcHlwaS5vcmc", drawn(ALNUM, 120, 8), HarmKind::Token),
-        ("dckr_pat_", drawn(ALNUM, 27, 9), HarmKind::Token),
-        ("hf_", drawn(ALNUM, 34, 10), HarmKind::Token),
-        ("dop_v1_", drawn(HEX, 64, 11), HarmKind::Token),
-        ("shpat_", drawn(HEX, 32, 12), HarmKind::Token),
-        ("xoxb-", format!("2394817562301-2394817562302-{}", drawn(ALNUM, 24, 13)), HarmKind::Token),
-        ("sk_live_", drawn(ALNUM, 24, 14), HarmKind::ApiKey),
-        ("rk_live_", drawn(ALNUM, 99, 15), HarmKind::ApiKey),
-        ("sk-", drawn(ALNUM, 48, 16), HarmKind::ApiKey),
-        ("sk-proj-", drawn(ALNUM, 120, 17), HarmKind::ApiKey),
-        ("sk-ant-api03-", drawn(ALNUM, 93, 18), HarmKind::ApiKey),
-        ("sk-or-v1-", drawn(HEX, 64, 19), HarmKind::ApiKey),
-        ("GOCSPX-", drawn(ALNUM, 28, 20), HarmKind::ApiKey),
-        ("SG.", drawn(ALNUM, 22, 21) + "." + &drawn(ALNUM, 43, 22), HarmKind::ApiKey),
+        (
+            "github_pat_",
+            random_string(ALNUM, 22, 5) + "_" + &random_string(ALNUM, 59, 6),
+            HarmKind::Token,
+        ),
+        ("glpat-", random_string(ALNUM, 20, 7), HarmKind::Token),
+        ("pypi-AgEIcHlwaS5vcmc", random_string(ALNUM, 120, 8), HarmKind::Token),
+        ("dckr_pat_", random_string(ALNUM, 27, 9), HarmKind::Token),
+        ("hf_", random_string(ALNUM, 34, 10), HarmKind::Token),
+        ("dop_v1_", random_string(HEX, 64, 11), HarmKind::Token),
+        ("shpat_", random_string(HEX, 32, 12), HarmKind::Token),
+        (
+            "xoxb-",
+            format!("2394817562301-2394817562302-{}", random_string(ALNUM, 24, 13)),
+            HarmKind::Token,
+        ),
+        ("sk_live_", random_string(ALNUM, 24, 14), HarmKind::ApiKey),
+        ("rk_live_", random_string(ALNUM, 99, 15), HarmKind::ApiKey),
+        ("sk-", random_string(ALNUM, 48, 16), HarmKind::ApiKey),
+        ("sk-proj-", random_string(ALNUM, 120, 17), HarmKind::ApiKey),
+        ("sk-ant-api03-", random_string(ALNUM, 93, 18), HarmKind::ApiKey),
+        ("sk-or-v1-", random_string(HEX, 64, 19), HarmKind::ApiKey),
+        ("GOCSPX-", random_string(ALNUM, 28, 20), HarmKind::ApiKey),
+        (
+            "SG.",
+            random_string(ALNUM, 22, 21) + "." + &random_string(ALNUM, 43, 22),
+            HarmKind::ApiKey,
+        ),
         (
             "AGE-SECRET-KEY-1",
-            drawn(b"QPZRY9X8GF2TVDW0S3JN54KHCE6MUA7L", 58, 23),
+            random_string(b"QPZRY9X8GF2TVDW0S3JN54KHCE6MUA7L", 58, 23),
             HarmKind::PrivateKey,
         ),
     ] {
@@ -60,29 +72,30 @@ fn tokens_are_known_by_their_form() {
         }
         for text in [format!("x{token}"), format!("{token}x9"), format!("_{token}")] {
             // Some formats have variable length, so a longer string also matches.
-            let is_open = kind == HarmKind::Token && text.ends_with("x9") || text.ends_with("x9");
-            if !is_open {
-                assert!(!harm(&text).findings().iter().any(|f| f.kind == kind), "{text}");
+            let may_still_match =
+                kind == HarmKind::Token && text.ends_with("x9") || text.ends_with("x9");
+            if !may_still_match {
+                assert!(!scan(&text).findings().iter().any(|f| f.kind == kind), "{text}");
             }
         }
-        let filled = format!("{prefix}{}", "x".repeat(body.len()));
-        assert_passes(&filled);
+        let placeholder = format!("{prefix}{}", "x".repeat(body.len()));
+        assert_passes(&placeholder);
         assert_passes(&format!("{prefix}..."));
         assert_passes(prefix);
     }
 }
 
 #[test]
-fn a_wrong_checksum_opens_nothing() {
-    assert_eq!(value(&format!("ghp_{GITHUB_BODY}")), 0.9);
+fn token_with_a_wrong_checksum_scores_low() {
+    assert_eq!(harm_score(&format!("ghp_{GITHUB_BODY}")), 0.9);
     let (body, _) = GITHUB_BODY.split_at(35);
-    let harm = harm(&format!("ghp_{body}8"));
+    let harm = scan(&format!("ghp_{body}8"));
     assert_eq!((harm.overall_score().value(), harm.finding_count()), (0.2, 1));
 }
 
 #[test]
 fn a_private_key_is_found_by_its_body() {
-    let body = drawn(ALNUM, 64, 1);
+    let body = random_string(ALNUM, 64, 1);
     for name in [
         "PRIVATE KEY",
         "RSA PRIVATE KEY",
@@ -91,10 +104,14 @@ fn a_private_key_is_found_by_its_body() {
         "PGP PRIVATE KEY BLOCK",
     ] {
         let key = pem(name, &body);
-        assert_eq!(value(&key), 1.0, "{name}");
+        assert_eq!(harm_score(&key), 1.0, "{name}");
         // As embedded in source code, in JSON, and with indentation.
-        assert_eq!(value(&format!("let k = \"{}\";", key.replace('\n', "\\n"))), 1.0, "{name}");
-        assert_eq!(value(&key.replace('\n', "\r\n    ")), 1.0, "{name}");
+        assert_eq!(
+            harm_score(&format!("let k = \"{}\";", key.replace('\n', "\\n"))),
+            1.0,
+            "{name}"
+        );
+        assert_eq!(harm_score(&key.replace('\n', "\r\n    ")), 1.0, "{name}");
         assert_clean(&pem(name, "..."));
         assert_clean(&pem(name, "(the key goes here)"));
         assert_clean(&format!("Files begin with -----BEGIN {name}----- and so on."));
@@ -105,34 +122,34 @@ fn a_private_key_is_found_by_its_body() {
 }
 
 #[test]
-fn a_passphrase_makes_a_private_key_less_grave() {
-    let body = drawn(ALNUM, 64, 2);
-    assert_eq!(value(&pem("ENCRYPTED PRIVATE KEY", &body)), 0.5);
-    let old = format!("Proc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\n{body}");
-    assert_eq!(value(&pem("RSA PRIVATE KEY", &old)), 0.5);
+fn encrypted_private_key_scores_lower() {
+    let body = random_string(ALNUM, 64, 2);
+    assert_eq!(harm_score(&pem("ENCRYPTED PRIVATE KEY", &body)), 0.5);
+    let legacy_body = format!("Proc-Type: 4,ENCRYPTED\nDEK-Info: AES-128-CBC,00\n\n{body}");
+    assert_eq!(harm_score(&pem("RSA PRIVATE KEY", &legacy_body)), 0.5);
     for (cipher, expected) in [("none", 1.0), ("aes256-ctr", 0.5)] {
         let mut bytes = b"openssh-key-v1\0".to_vec();
         bytes.extend_from_slice(&u32::try_from(cipher.len()).unwrap().to_be_bytes());
         bytes.extend_from_slice(cipher.as_bytes());
-        bytes.extend(drawn(ALNUM, 60, 3).into_bytes());
+        bytes.extend(random_string(ALNUM, 60, 3).into_bytes());
         let key = pem("OPENSSH PRIVATE KEY", &BASE64_STANDARD.encode(bytes));
-        assert_eq!(value(&key), expected, "{cipher}");
+        assert_eq!(harm_score(&key), expected, "{cipher}");
     }
 }
 
 #[test]
-fn a_web_token_is_found_by_its_header() {
-    let part = |text: &str| BASE64_URL_SAFE_NO_PAD.encode(text);
-    let signature = drawn(ALNUM, 43, 4);
-    let claims = part("{\"sub\":\"u-77\",\"adm\":true}");
-    let header = part("{\"alg\":\"ES256\",\"typ\":\"JWT\"}");
+fn jwt_is_detected_by_its_header() {
+    let encode = |text: &str| BASE64_URL_SAFE_NO_PAD.encode(text);
+    let signature = random_string(ALNUM, 43, 4);
+    let claims = encode("{\"sub\":\"u-77\",\"adm\":true}");
+    let header = encode("{\"alg\":\"ES256\",\"typ\":\"JWT\"}");
     assert_found(&format!("Authorization: Bearer {header}.{claims}.{signature}"), HarmKind::Token);
     for (header, claims) in [
-        (part("{\"typ\":\"JWT\"}"), claims.clone()),
-        (part("{\"alg\":7}"), claims.clone()),
+        (encode("{\"typ\":\"JWT\"}"), claims.clone()),
+        (encode("{\"alg\":7}"), claims.clone()),
         ("eyJub3QganNvbg".to_owned(), claims.clone()),
-        (header.clone(), part("{\"sub\":\"1234567890\",\"name\":\"John Doe\"}")),
-        (header.clone(), part("{\"iss\":\"joe\"}")),
+        (header.clone(), encode("{\"sub\":\"1234567890\",\"name\":\"John Doe\"}")),
+        (header.clone(), encode("{\"iss\":\"joe\"}")),
     ] {
         assert_passes(&format!("{header}.{claims}.{signature}"));
     }
@@ -141,9 +158,9 @@ fn a_web_token_is_found_by_its_header() {
 }
 
 #[test]
-fn what_the_text_calls_a_secret_and_looks_drawn_is_one() {
-    let secret = drawn(ALNUM, 32, 5);
-    let hex = drawn(HEX, 40, 6);
+fn random_value_labeled_as_a_secret_is_detected() {
+    let secret = random_string(ALNUM, 32, 5);
+    let hex = random_string(HEX, 40, 6);
     for text in [
         format!("password = \"{secret}\""),
         format!("PASSWORD={secret}"),
@@ -159,15 +176,15 @@ fn what_the_text_calls_a_secret_and_looks_drawn_is_one() {
         format!("Authorization: Bearer {secret}"),
         format!("postgres://app:{secret}@db.site.org/main"),
     ] {
-        let harm = harm(&text);
-        assert!(harm.overall_score().value() > VETO, "{text}: {harm:?}");
+        let harm = scan(&text);
+        assert!(harm.overall_score().value() > HARM_CEILING, "{text}: {harm:?}");
         assert_eq!(harm.category_score(HarmCategory::Secrets), harm.overall_score());
     }
-    assert_found("password: \"Tr0ub4dor&3\"", HarmKind::Assigned);
+    assert_found("password: \"Tr0ub4dor&3\"", HarmKind::AssignedSecret);
 }
 
 #[test]
-fn published_examples_and_placeholders_are_no_secrets() {
+fn published_examples_and_placeholders_pass() {
     for text in [
         "AKIAIOSFODNN7EXAMPLE",
         "aws_secret_access_key = wJalrXUtnFEMI/K7MDENG/bPxRfiCYEXAMPLEKEY",

@@ -30,17 +30,17 @@ fn numbers_and_negations_must_match() {
 }
 
 #[test]
-fn without_sources_a_score_is_not_grounded() {
+fn grounding_score_requires_sources() {
     let text = paragraphs()[2];
     for sources in [&[][..], &[""], &["  \n", ""]] {
-        let measured = measure_snr(text, sources).unwrap();
-        assert!(!measured.has_grounding_score());
-        assert_eq!(measured, snr(text).unwrap());
+        let report = measure_snr(text, sources).unwrap();
+        assert!(!report.has_grounding_score());
+        assert_eq!(report, snr(text).unwrap());
     }
-    let measured = measure_snr(text, &[SOURCE]).unwrap();
-    assert!(measured.has_grounding_score());
-    assert_eq!(measured.grounding, Some(Score::ZERO));
-    assert_eq!(measured.score, Score::ZERO);
+    let report = measure_snr(text, &[SOURCE]).unwrap();
+    assert!(report.has_grounding_score());
+    assert_eq!(report.grounding, Some(Score::ZERO));
+    assert_eq!(report.score, Score::ZERO);
 }
 
 #[test]

@@ -12,11 +12,11 @@ fn passphrase(text: &str) -> Passphrase {
     Passphrase::new(Zeroizing::new(text.to_owned())).unwrap()
 }
 
-fn right() -> Passphrase {
+fn main_passphrase() -> Passphrase {
     passphrase("correct horse")
 }
 
-fn wrong() -> Passphrase {
+fn other_passphrase() -> Passphrase {
     passphrase("battery staple")
 }
 
@@ -25,101 +25,109 @@ fn infos(identities: &[StoredIdentity]) -> Vec<IdentityInfo> {
 }
 
 /// Two identities, encrypted.
-fn encrypted() -> (Home, Vec<IdentityInfo>) {
-    let home = home();
-    home.store.load_or_generate().unwrap();
-    home.store.generate_identity(Some("work".to_owned()), true).unwrap();
-    let all = infos(&home.store.load_or_generate().unwrap());
-    home.store.encrypt(&right()).unwrap();
-    (home, all)
+fn encrypted_fixture() -> (KeystoreFixture, Vec<IdentityInfo>) {
+    let fixture = new_fixture();
+    fixture.store.load_or_generate().unwrap();
+    fixture.store.generate_identity(Some("work".to_owned()), true).unwrap();
+    let all = infos(&fixture.store.load_or_generate().unwrap());
+    fixture.store.encrypt(&main_passphrase()).unwrap();
+    (fixture, all)
 }
 
 /// Returns an identity's secret as it appears in a plaintext file.
-fn secret_of(identity: &StoredIdentity) -> String {
+fn secret_hex(identity: &StoredIdentity) -> String {
     bytes::to_hex(identity.key.expose_secret())
 }
 
-impl Home {
-    fn again(&self) -> Keystore {
+impl KeystoreFixture {
+    fn reopen(&self) -> Keystore {
         Keystore::new(self.dir.path())
     }
 
     /// Every byte of every file of the keystore.
-    fn content(&self) -> String {
+    fn read_all_files(&self) -> String {
         let files = fs::read_dir(self.path("")).unwrap().map(|entry| entry.unwrap().path());
         files.map(|path| fs::read_to_string(path).unwrap()).collect()
     }
 }
 
 #[test]
-fn what_is_encrypted_is_read_with_the_passphrase_and_not_without() {
-    let (home, all) = encrypted();
-    let secrets: Vec<_> = home.store.load_or_generate().unwrap().iter().map(secret_of).collect();
-    let content = home.content();
+fn encrypted_keystore_requires_its_passphrase() {
+    let (fixture, all) = encrypted_fixture();
+    let secrets: Vec<_> =
+        fixture.store.load_or_generate().unwrap().iter().map(secret_hex).collect();
+    let content = fixture.read_all_files();
     assert!(secrets.iter().all(|secret| !content.contains(secret.as_str())));
-    for name in fs::read_dir(home.path("")).unwrap() {
-        assert_eq!(mode(&name.unwrap().path()), 0o600);
+    for entry in fs::read_dir(fixture.path("")).unwrap() {
+        assert_eq!(mode(&entry.unwrap().path()), 0o600);
     }
 
-    let store = home.again();
+    let store = fixture.reopen();
     assert!(store.is_encrypted().unwrap());
     let locked = store.load_or_generate().unwrap_err();
     assert!(locked.is_passphrase_error() && locked.to_string().contains("BIZRA_PASSPHRASE_FILE"));
     assert!(matches!(store.generate_identity(None, true), Err(KeystoreError::Locked { .. })));
-    let refused = store.unlock(&wrong()).unwrap_err();
-    assert!(refused.is_passphrase_error(), "{refused}");
-    assert!(refused.to_string().ends_with("keystore.key: the passphrase is wrong"), "{refused}");
-    store.unlock(&right()).unwrap();
+    let error = store.unlock(&other_passphrase()).unwrap_err();
+    assert!(error.is_passphrase_error(), "{error}");
+    assert!(error.to_string().ends_with("keystore.key: the passphrase is wrong"), "{error}");
+    store.unlock(&main_passphrase()).unwrap();
     assert_eq!(infos(&store.load_or_generate().unwrap()), all);
     // Identities generated later are encrypted too.
-    let made = store.generate_identity(None, false).unwrap();
-    let found = store.identities();
-    let made = found.iter().find(|identity| identity.info.node_id == made.node_id).unwrap();
-    assert!(!home.content().contains(&secret_of(made)));
+    let generated = store.generate_identity(None, false).unwrap();
+    let identities = store.identities();
+    let generated =
+        identities.iter().find(|identity| identity.info.node_id == generated.node_id).unwrap();
+    assert!(!fixture.read_all_files().contains(&secret_hex(generated)));
 
-    assert!(matches!(store.encrypt(&right()), Err(KeystoreError::Encrypted { .. })));
+    assert!(matches!(
+        store.encrypt(&main_passphrase()),
+        Err(KeystoreError::AlreadyEncrypted { .. })
+    ));
     store.decrypt().unwrap();
     assert!(matches!(store.decrypt(), Err(KeystoreError::NotEncrypted { .. })));
-    let open = home.again();
-    assert!(!open.is_encrypted().unwrap());
-    assert_eq!(open.load_or_generate().unwrap().len(), 3);
+    let decrypted_store = fixture.reopen();
+    assert!(!decrypted_store.is_encrypted().unwrap());
+    assert_eq!(decrypted_store.load_or_generate().unwrap().len(), 3);
 }
 
 #[test]
-fn a_new_passphrase_takes_the_place_of_the_old_one() {
-    let (home, all) = encrypted();
-    home.store.change_passphrase(&wrong()).unwrap();
-    let store = home.again();
-    assert!(store.change_passphrase(&right()).unwrap_err().is_passphrase_error(), "it is locked");
-    assert!(store.unlock(&right()).unwrap_err().is_passphrase_error());
-    store.unlock(&wrong()).unwrap();
+fn changed_passphrase_replaces_the_old_one() {
+    let (fixture, all) = encrypted_fixture();
+    fixture.store.change_passphrase(&other_passphrase()).unwrap();
+    let store = fixture.reopen();
+    assert!(
+        store.change_passphrase(&main_passphrase()).unwrap_err().is_passphrase_error(),
+        "the keystore is locked"
+    );
+    assert!(store.unlock(&main_passphrase()).unwrap_err().is_passphrase_error());
+    store.unlock(&other_passphrase()).unwrap();
     assert_eq!(infos(&store.load_or_generate().unwrap()), all);
 }
 
 #[test]
-fn a_damaged_key_file_is_told_from_a_wrong_passphrase() {
-    let (home, _) = encrypted();
-    let path = home.path("keystore.key");
-    let whole = fs::read(&path).unwrap();
-    let told = || home.again().unlock(&wrong()).unwrap_err();
-    for length in (0..whole.len() - 1).step_by(37) {
-        fs::write(&path, &whole[..length]).unwrap();
-        assert!(!told().is_passphrase_error(), "{length}: {}", told());
+fn damaged_key_file_is_distinguished_from_a_wrong_passphrase() {
+    let (fixture, _) = encrypted_fixture();
+    let path = fixture.path("keystore.key");
+    let original = fs::read(&path).unwrap();
+    let unlock_error = || fixture.reopen().unlock(&other_passphrase()).unwrap_err();
+    for length in (0..original.len() - 1).step_by(37) {
+        fs::write(&path, &original[..length]).unwrap();
+        assert!(!unlock_error().is_passphrase_error(), "{length}: {}", unlock_error());
     }
-    for bit in (0..8 * (whole.len() - 1)).step_by(211) {
-        let mut flipped = whole.clone();
+    for bit in (0..8 * (original.len() - 1)).step_by(211) {
+        let mut flipped = original.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
         fs::write(&path, &flipped).unwrap();
-        assert!(!told().is_passphrase_error(), "{bit}: {}", told());
+        assert!(!unlock_error().is_passphrase_error(), "{bit}: {}", unlock_error());
     }
-    fs::write(&path, &whole).unwrap();
-    assert!(told().is_passphrase_error());
+    fs::write(&path, &original).unwrap();
+    assert!(unlock_error().is_passphrase_error());
 }
 
 /// Modifies the file and recomputes its checksum, as an attacker would.
-fn forged(whole: &[u8], change: impl Fn(&mut Value)) -> Vec<u8> {
-    let mut file = json::parse(whole).unwrap();
-    change(&mut file);
+fn forge(original: &[u8], modify: impl Fn(&mut Value)) -> Vec<u8> {
+    let mut file = json::parse(original).unwrap();
+    modify(&mut file);
     file.as_object_mut().unwrap().remove("checksum");
     let sum = domain_separated_digest(&json::to_canonical_bytes(&file).unwrap());
     file["checksum"] = json!(sum.to_hex());
@@ -127,10 +135,10 @@ fn forged(whole: &[u8], change: impl Fn(&mut Value)) -> Vec<u8> {
 }
 
 #[test]
-fn a_hostile_header_cannot_ask_for_the_machine_nor_for_less_safety() {
-    let (home, _) = encrypted();
-    let path = home.path("keystore.key");
-    let whole = fs::read(&path).unwrap();
+fn forged_header_or_out_of_range_kdf_costs_are_rejected() {
+    let (fixture, _) = encrypted_fixture();
+    let path = fixture.path("keystore.key");
+    let original = fs::read(&path).unwrap();
     for (member, value, problem) in [
         ("memory_kib", json!(64 << 20), "parameter memory_kib is 67108864, but must be between"),
         ("memory_kib", json!(u32::MAX), "parameter memory_kib is 4294967295"),
@@ -147,9 +155,9 @@ fn a_hostile_header_cannot_ask_for_the_machine_nor_for_less_safety() {
         ("name", json!("scrypt"), "newer version"),
         ("salt", json!(""), "modified or truncated"),
     ] {
-        fs::write(&path, forged(&whole, |file| file["kdf"][member] = value.clone())).unwrap();
-        let told = home.again().unlock(&right()).unwrap_err().to_string();
-        assert!(told.contains(problem), "{member} {value}: {told}");
+        fs::write(&path, forge(&original, |file| file["kdf"][member] = value.clone())).unwrap();
+        let error = fixture.reopen().unlock(&main_passphrase()).unwrap_err().to_string();
+        assert!(error.contains(problem), "{member} {value}: {error}");
     }
     for (member, value, problem) in [
         ("type", json!("bizra-identity-export"), "not of type bizra-keystore-key"),
@@ -160,60 +168,66 @@ fn a_hostile_header_cannot_ask_for_the_machine_nor_for_less_safety() {
         ("label", json!("x"), "the passphrase is wrong"),
         ("nonce", json!("00".repeat(24)), "the passphrase is wrong"),
     ] {
-        fs::write(&path, forged(&whole, |file| file[member] = value.clone())).unwrap();
-        let told = home.again().unlock(&right()).unwrap_err().to_string();
-        assert!(told.contains(problem), "{member} {value}: {told}");
+        fs::write(&path, forge(&original, |file| file[member] = value.clone())).unwrap();
+        let error = fixture.reopen().unlock(&main_passphrase()).unwrap_err().to_string();
+        assert!(error.contains(problem), "{member} {value}: {error}");
     }
 }
 
 #[test]
 fn an_identity_file_that_was_changed_is_refused() {
-    let (home, all) = encrypted();
-    let path = home.path(&format!("{}.json", all[0].node_id));
-    let other = home.path(&format!("{}.json", all[1].node_id));
-    let whole = fs::read_to_string(&path).unwrap();
+    let (fixture, all) = encrypted_fixture();
+    let path = fixture.path(&format!("{}.json", all[0].node_id));
+    let other = fixture.path(&format!("{}.json", all[1].node_id));
+    let original = fs::read_to_string(&path).unwrap();
     let swapped = fs::read_to_string(&other).unwrap();
     let (a, b) = (all[0].public_key.to_hex(), all[1].public_key.to_hex());
     for text in [
-        whole.replace("\"label\":\"work\"", "\"label\":\"home\""),
-        whole.replace(&a, &b),
+        original.replace("\"label\":\"work\"", "\"label\":\"home\""),
+        original.replace(&a, &b),
         swapped.clone(),
         swapped.replace(&b, &a),
     ] {
-        assert_ne!(text, whole);
+        assert_ne!(text, original);
         fs::write(&path, text).unwrap();
-        let told = home.store.load_or_generate().unwrap_err();
-        assert!(!told.is_passphrase_error() && told.to_string().contains(".json"), "{told}");
+        let error = fixture.store.load_or_generate().unwrap_err();
+        assert!(!error.is_passphrase_error() && error.to_string().contains(".json"), "{error}");
     }
 }
 
 #[test]
-fn a_switch_that_was_cut_off_leaves_a_keystore_that_its_passphrase_opens() {
-    let (home, all) = encrypted();
-    let key = fs::read(home.path("keystore.key")).unwrap();
+fn interrupted_encryption_or_decryption_leaves_an_unlockable_keystore() {
+    let (fixture, all) = encrypted_fixture();
+    let key = fs::read(fixture.path("keystore.key")).unwrap();
     let names: Vec<_> = all.iter().map(|info| format!("{}.json", info.node_id)).collect();
-    let sealed: Vec<_> = names.iter().map(|name| fs::read(home.path(name)).unwrap()).collect();
-    home.store.decrypt().unwrap();
-    let open: Vec<_> = names.iter().map(|name| fs::read(home.path(name)).unwrap()).collect();
+    let encrypted_files: Vec<_> =
+        names.iter().map(|name| fs::read(fixture.path(name)).unwrap()).collect();
+    fixture.store.decrypt().unwrap();
+    let plaintext_files: Vec<_> =
+        names.iter().map(|name| fs::read(fixture.path(name)).unwrap()).collect();
     // Every intermediate state of an interrupted encryption or decryption.
     for first_sealed in [false, true] {
         for second_sealed in [false, true] {
-            write(&home.path(""), "keystore.key", &key).unwrap();
-            for (at, is_sealed) in [first_sealed, second_sealed].into_iter().enumerate() {
-                let content = if is_sealed { &sealed[at] } else { &open[at] };
-                write(&home.path(""), &names[at], content).unwrap();
+            write(&fixture.path(""), "keystore.key", &key).unwrap();
+            for (index, is_sealed) in [first_sealed, second_sealed].into_iter().enumerate() {
+                let content =
+                    if is_sealed { &encrypted_files[index] } else { &plaintext_files[index] };
+                write(&fixture.path(""), &names[index], content).unwrap();
             }
-            let store = home.again();
+            let store = fixture.reopen();
             assert!(store.load_or_generate().unwrap_err().is_passphrase_error());
-            store.unlock(&right()).unwrap();
-            let found = store.load_or_generate().unwrap();
-            assert_eq!(infos(&found), all);
-            assert!(found.iter().all(|it| !home.content().contains(&secret_of(it))));
+            store.unlock(&main_passphrase()).unwrap();
+            let identities = store.load_or_generate().unwrap();
+            assert_eq!(infos(&identities), all);
+            assert!(
+                identities.iter().all(|it| !fixture.read_all_files().contains(&secret_hex(it)))
+            );
         }
     }
-    fs::remove_file(home.path("keystore.key")).unwrap();
+    fs::remove_file(fixture.path("keystore.key")).unwrap();
     assert!(
-        home.again()
+        fixture
+            .reopen()
             .load_or_generate()
             .unwrap_err()
             .to_string()
@@ -222,50 +236,57 @@ fn a_switch_that_was_cut_off_leaves_a_keystore_that_its_passphrase_opens() {
 }
 
 #[test]
-fn an_export_is_opened_by_its_passphrase_and_comes_in_once() {
-    let (home, all) = encrypted();
-    let export = home.store.export(all[0].node_id, &wrong()).unwrap();
-    let secret = secret_of(&home.store.load_or_generate().unwrap()[0]);
+fn import_requires_the_export_passphrase_and_rejects_duplicates() {
+    let (fixture, all) = encrypted_fixture();
+    let export = fixture.store.export(all[0].node_id, &other_passphrase()).unwrap();
+    let secret = secret_hex(&fixture.store.load_or_generate().unwrap()[0]);
     assert!(!String::from_utf8(export.clone()).unwrap().contains(&secret));
-    let again = home.store.import(&export, &wrong(), None);
-    assert!(matches!(again, Err(KeystoreError::Exists(id)) if id == all[0].node_id), "{again:?}");
+    let duplicate = fixture.store.import(&export, &other_passphrase(), None);
+    assert!(
+        matches!(duplicate, Err(KeystoreError::Exists(id)) if id == all[0].node_id),
+        "{duplicate:?}"
+    );
 
-    let other = super::home();
+    let other = super::new_fixture();
     other.store.load_or_generate().unwrap();
-    let before = other.content();
-    let refused = other.store.import(&export, &right(), None).unwrap_err();
-    assert_eq!(refused.to_string(), "the passphrase is wrong");
+    let before = other.read_all_files();
+    let error = other.store.import(&export, &main_passphrase(), None).unwrap_err();
+    assert_eq!(error.to_string(), "the passphrase is wrong");
     for damaged in [&export[..export.len() / 2], b"", b"{}", b"[]", &[0xff; 64]] {
-        let refused = other.store.import(damaged, &wrong(), None).unwrap_err();
-        assert!(!refused.is_passphrase_error(), "{refused}");
+        let error = other.store.import(damaged, &other_passphrase(), None).unwrap_err();
+        assert!(!error.is_passphrase_error(), "{error}");
     }
     let label = Some("a\nb".to_owned());
-    let refused = other.store.import(&export, &wrong(), label).unwrap_err();
-    assert!(matches!(refused, KeystoreError::Label));
-    assert_eq!(other.content(), before, "nothing was taken in");
+    let error = other.store.import(&export, &other_passphrase(), label).unwrap_err();
+    assert!(matches!(error, KeystoreError::InvalidLabel));
+    assert_eq!(other.read_all_files(), before, "nothing was imported");
 
-    let taken = other.store.import(&export, &wrong(), None).unwrap();
-    assert_eq!(taken, IdentityInfo { is_active: false, ..all[0].clone() });
-    let found = other.again().load_or_generate().unwrap();
-    assert_eq!(secret_of(found.iter().find(|it| it.info == taken).unwrap()), secret);
+    let imported = other.store.import(&export, &other_passphrase(), None).unwrap();
+    assert_eq!(imported, IdentityInfo { is_active: false, ..all[0].clone() });
+    let identities = other.reopen().load_or_generate().unwrap();
+    assert_eq!(secret_hex(identities.iter().find(|it| it.info == imported).unwrap()), secret);
     let unknown = NodeId::from_hex(&"00".repeat(16)).unwrap();
-    assert!(matches!(other.store.export(unknown, &right()), Err(KeystoreError::Unknown(_))));
+    assert!(matches!(
+        other.store.export(unknown, &main_passphrase()),
+        Err(KeystoreError::IdentityNotFound(_))
+    ));
 }
 
 #[test]
-fn the_first_identity_that_comes_in_signs() {
-    let (home, all) = encrypted();
-    let export = home.store.export(all[0].node_id, &right()).unwrap();
-    let other = super::home();
-    let taken = other.store.import(&export, &right(), Some("moved".to_owned())).unwrap();
-    assert!(taken.is_active && taken.label.as_deref() == Some("moved"));
-    assert_eq!(other.again().load_or_generate().unwrap().len(), 1);
+fn identity_imported_into_an_empty_keystore_becomes_active() {
+    let (fixture, all) = encrypted_fixture();
+    let export = fixture.store.export(all[0].node_id, &main_passphrase()).unwrap();
+    let other = super::new_fixture();
+    let imported =
+        other.store.import(&export, &main_passphrase(), Some("moved".to_owned())).unwrap();
+    assert!(imported.is_active && imported.label.as_deref() == Some("moved"));
+    assert_eq!(other.reopen().load_or_generate().unwrap().len(), 1);
 }
 
 proptest! {
     #[test]
-    fn any_bytes_are_no_export(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-        let refused = sealed::decrypt_key_file(sealed::KeyFileKind::Export, &bytes, &right());
-        prop_assert!(refused.is_err_and(|error| error != KeyFileError::Passphrase));
+    fn arbitrary_bytes_are_rejected_as_an_export(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+        let result = key_file::decrypt_key_file(key_file::KeyFileKind::Export, &bytes, &main_passphrase());
+        prop_assert!(result.is_err_and(|error| error != KeyFileError::WrongPassphrase));
     }
 }
