@@ -285,6 +285,31 @@ async fn a_rejoined_machine_stays_a_member_despite_stale_gossip() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_reports_an_extreme_clock_is_still_probed() {
+    let (host, member) = (start_machine(231, false).await, RoguePeer::new(232));
+    let invitation = Invitation::from_base64url_line(&host.invite(1).await).unwrap();
+    let mut requests = member.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
+    let join = MembershipRequest::Join {
+        secret: invitation.secret.clone(),
+        record: member.peer_record().await,
+    };
+    member.request(&invitation, &join).await;
+    let responder = async {
+        while let Some((_, mut frames)) = requests.next().await {
+            let _: Result<MembershipRequest, _> = frames.receive_request().await;
+            let state = PeerReportedState { clock_ms: i64::MIN, ..PeerReportedState::default() };
+            let _ = frames.send(&MembershipResponse::State(state)).await;
+            let _ = frames.receive::<Value>().await;
+        }
+    };
+    let shows_skew = |peers: &[Value]| peers.iter().any(|it| it["clock_ahead_ms"] == i64::MIN);
+    tokio::select! {
+        () = responder => panic!("the member's network stopped"),
+        () = host.wait_for_peers("the clock skew", shows_skew) => {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_request_is_sent_once_whatever_happens_to_its_response() {
     let (client, server) = (RoguePeer::new(15), RoguePeer::new(16));
     let mut requests = server.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();

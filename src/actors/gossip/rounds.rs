@@ -186,7 +186,14 @@ impl GossipService {
                 (member.record.clone(), digest.clone(), relays.clone());
             probes.spawn(service.probe_member(network, peer_record, digest, relays));
         }
-        while probes.join_next().await.is_some() {}
+        while let Some(result) = probes.join_next().await {
+            // A probe that panicked leaves `is_probing` set, which only a restart of the actor clears.
+            if let Err(error) = result
+                && error.is_panic()
+            {
+                std::panic::resume_unwind(error.into_panic());
+            }
+        }
     }
 
     /// Returns the directly connected members that can act as relays, as (peer id, address). If some members are not
@@ -396,7 +403,7 @@ impl GossipService {
             let half_rtt_ms = i64::try_from(rtt.as_millis() / 2).unwrap_or_default();
             *status = MemberProbeStatus {
                 slot: status.slot,
-                clock_ahead_ms: Some(state.clock_ms + half_rtt_ms - now_ms),
+                clock_ahead_ms: Some(state.clock_ms.saturating_sub(now_ms - half_rtt_ms)),
                 last_seen_ms: clock::now_unsigned_ms(),
                 rtt: Some(rtt),
                 state: Some(state),
