@@ -923,10 +923,14 @@ pub(super) async fn pull(
                 while last_sent.as_ref() == Some(&info) {
                     tokio::time::sleep(PULL_POLL_INTERVAL).await;
                     let poll_deadline = Deadline::after(app.limits.request_timeout);
-                    // The pull continues while the actor is unavailable, so keep polling.
-                    if let Ok(Ok(latest)) = app.handles.models.find(poll_deadline, id.clone()).await
-                    {
-                        info = latest;
+                    match app.handles.models.find(poll_deadline, id.clone()).await {
+                        Ok(Ok(latest)) => info = latest,
+                        // Only recent pulls are tracked, so a slow reader can miss the end of its own.
+                        Ok(Err(error)) => {
+                            return Some((json!({ "error": error.to_string() }), (None, None)));
+                        }
+                        // The pull continues while the actor is unavailable, so keep polling.
+                        Err(_) => {}
                     }
                 }
                 let is_finished = info.ended_ms.is_some();
