@@ -158,7 +158,7 @@ fn embedding_is_normalized_and_depends_on_the_text() {
     assert_eq!(embed("ACTOR"), embed("actor"));
     assert_ne!(embed("actor node"), embed("node actor"), "the order matters");
     assert_ne!(
-        embed("actor"),
+        embed("actor node actor node actor node"),
         embed("actor node actor node actor"),
         "not truncated to five tokens"
     );

@@ -167,28 +167,6 @@ fn message_and_envelope_signatures_are_not_interchangeable() {
 
 #[test]
 fn domain_tags_are_prefix_free() {
-    let tags = [
-        MESSAGE_TAG,
-        ENVELOPE_TAG,
-        APPROVAL_TAG,
-        AGENT_TAG,
-        ROTATION_TAG,
-        ROTATION_PROOF_TAG,
-        PROPOSAL_TAG,
-        VOTE_TAG,
-        FEEDBACK_TAG,
-        MEMBER_TAG,
-        LOG_TAG,
-    ];
-    for (at, tag) in tags.iter().enumerate() {
-        assert!(tag.iter().any(|byte| !byte.is_ascii_hexdigit()), "a message is signed as hex");
-        for (other_at, other) in tags.iter().enumerate() {
-            assert!(
-                at == other_at || !other.starts_with(tag),
-                "tag {at} is a prefix of tag {other_at}"
-            );
-        }
-    }
     let purposes = [
         SignaturePurpose::Message,
         SignaturePurpose::RawMessage,
@@ -202,10 +180,22 @@ fn domain_tags_are_prefix_free() {
         SignaturePurpose::Feedback,
         SignaturePurpose::Member,
         SignaturePurpose::Log,
+        SignaturePurpose::Attestation,
+        SignaturePurpose::Cosignature,
+        SignaturePurpose::Genesis,
+        SignaturePurpose::ConsensusMessage,
+        SignaturePurpose::Transaction,
+        SignaturePurpose::Usage,
     ];
+    let tag =
+        |purpose: SignaturePurpose| purpose.with_domain_separated_message(b"", <[u8]>::to_vec);
     for signed_for in purposes {
+        let is_hex = tag(signed_for).iter().all(u8::is_ascii_hexdigit);
+        assert_eq!(is_hex, signed_for == SignaturePurpose::Message, "{signed_for:?}");
         let signed = key().sign(signed_for, b"{}");
         for used_for in purposes {
+            let is_prefix = tag(used_for).starts_with(&tag(signed_for));
+            assert_eq!(is_prefix, signed_for == used_for, "{signed_for:?} {used_for:?}");
             let verified = key().public_key().verify(used_for, b"{}", &signed.signature);
             assert_eq!(verified.is_ok(), signed_for == used_for, "{signed_for:?} {used_for:?}");
         }

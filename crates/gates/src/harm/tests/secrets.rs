@@ -72,9 +72,7 @@ fn tokens_are_detected_by_format() {
         }
         for text in [format!("x{token}"), format!("{token}x9"), format!("_{token}")] {
             // Some formats have variable length, so a longer string also matches.
-            let may_still_match =
-                kind == HarmKind::Token && text.ends_with("x9") || text.ends_with("x9");
-            if !may_still_match {
+            if !text.ends_with("x9") {
                 assert!(!scan(&text).findings().iter().any(|f| f.kind == kind), "{text}");
             }
         }
