@@ -383,7 +383,7 @@ fn main() -> io::Result<ExitCode> {
     let default_hook = std::panic::take_hook();
     // Injected panics are expected; a backtrace for each would bury the results.
     std::panic::set_hook(Box::new(move |panic| {
-        if panic.payload_as_str().is_none_or(|text| !text.starts_with("chaos")) {
+        if panic.payload_as_str().is_none_or(|text| !text.starts_with("injected")) {
             default_hook(panic);
         }
     }));

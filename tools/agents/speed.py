@@ -18,9 +18,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from statistics import median
 
-PUPPET = (Path(__file__).parents[2] / "crates/sandbox/tests/it/scripted_guest.wat").read_text()
-PUPPET = PUPPET.replace("IMPORT", "").replace("FUNCTION", '$storage "log"').replace("PARAMETERS", "i32 i32")
-CODE = base64.b64encode(PUPPET.replace("ARGUMENTS", "(local.get $at) (local.get $size)").encode()).decode()
+GUEST_WAT = (Path(__file__).parents[2] / "crates/sandbox/tests/it/scripted_guest.wat").read_text()
+GUEST_WAT = GUEST_WAT.replace("IMPORT", "").replace("FUNCTION", '$storage "log"').replace("PARAMETERS", "i32 i32")
+CODE = base64.b64encode(GUEST_WAT.replace("ARGUMENTS", "(local.get $at) (local.get $size)").encode()).decode()
 SETTINGS = {"BIZRA_GOSSIP__HOST": "127.0.0.1", "BIZRA_GOSSIP__PORT": "0", "BIZRA_AGENTS__VISITORS_MAX": "1"}
 
 

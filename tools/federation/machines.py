@@ -204,12 +204,12 @@ def check_consensus(machines, folder):
             victim.kill()
             proposed.result()
             victim.start()
-    for machine in machines[-tolerated:]:
+    for machine in machines[len(machines) - tolerated :]:
         machine.kill()
     finality(f"with {tolerated} down")
     for file, content in snapshot.items():
         file.write_bytes(content)
-    for machine in machines[-tolerated:]:
+    for machine in machines[len(machines) - tolerated :]:
         machine.start()
     for machine in machines[1 : 1 + tolerated]:
         machine.kill()
