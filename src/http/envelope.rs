@@ -386,7 +386,7 @@ fn envelope_not_found(id: EnvelopeId) -> ApiError {
     request_body = EraseEnvelopesRequest,
     responses(
         (status = 200, body = EraseEnvelopesResponse),
-        (status = 404, description = "Envelope or API key not found; nothing was erased."),
+        (status = 404, description = "Envelope or API key not found; no envelope was erased."),
         (status = 507, description = "Insufficient disk space to rewrite the store (`DISK_FULL`)."),
     ),
 )]

@@ -77,6 +77,9 @@ async fn a_crash_loop_is_detected_posted_explained_and_silenced() {
     wait_for_alert(&client, "restarts", trigger).await;
     assert!(!bizra(&["findings"]).await.contains("preferences keeps"));
     assert!(bizra(&["findings", "--all"]).await.contains("we are testing"));
+    let output =
+        bizra(&["findings", "silence", &alert["id"].to_string(), "done", "--hours", "0"]).await;
+    assert!(output.contains("no longer silenced"), "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

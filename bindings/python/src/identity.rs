@@ -92,7 +92,7 @@ impl NodeIdentity {
 
     /// Loads an identity from a file written by save() or by a node's keystore.
     ///
-    /// Raises PermissionError if the file is readable by others, is a link, or belongs to another user. Raises
+    /// Raises PermissionError if the file is readable by others or belongs to another user. Raises
     /// InvalidInput if the file is encrypted: only the node that wrote it can use it.
     #[staticmethod]
     fn load(py: Python<'_>, path: PathBuf) -> PyResult<Self> {

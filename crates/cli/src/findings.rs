@@ -47,7 +47,10 @@ pub(super) async fn run(
                 &SilenceRequest { reason, hours: Some(hours) },
             )
             .await?;
-        return output.print(&finding, |_| format!("Finding {id} is silenced for {hours} h.\n"));
+        return output.print(&finding, |_| match hours {
+            0 => format!("Finding {id} is no longer silenced.\n"),
+            _ => format!("Finding {id} is silenced for {hours} h.\n"),
+        });
     }
     let mut list = client.get(&["findings"]).await?;
     let count = list["findings"].as_array().map_or(0, Vec::len);

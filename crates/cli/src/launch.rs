@@ -106,7 +106,7 @@ pub(super) async fn run(
         .args(args.arguments)
         .envs(env)
         .envs(env_defaults.into_iter().filter(is_unset));
-    Err(CliError::Output(command.exec()))
+    Err(CliError::Usage(format!("cannot start {program}: {}", command.exec())))
 }
 
 /// Returns the requested model, or by default the first one that is suitable for a coding agent.

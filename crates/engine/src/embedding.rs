@@ -180,7 +180,7 @@ impl BertEncoderModel {
             TruncationParams { max_length: context_tokens, ..TruncationParams::default() };
         truncating_tokenizer.with_truncation(Some(truncation)).map_err(|error| invalid(&error))?;
         let bert = Bert::new(tensors, hyperparameters)
-            .map_err(|error| format!("model.safetensors: {error}"))?;
+            .map_err(|error| format!("invalid model weights: {error}"))?;
         Ok(Self { tokenizer, truncating_tokenizer, context_tokens, bert })
     }
 

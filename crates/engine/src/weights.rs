@@ -87,7 +87,7 @@ pub(super) fn read_transformer(
         for (frequency, factor) in hyperparameters
             .rope_frequencies
             .iter_mut()
-            .zip(factors.to_vec1::<f32>().map_err(to_weights_error)?)
+            .zip(factors.to_vec1::<f32>().map_err(tensor_error("rope_freqs.weight"))?)
         {
             *frequency /= f64::from(factor);
         }
@@ -103,13 +103,13 @@ pub(super) fn read_transformer(
         embeddings,
         layers: layers.collect::<Result<_, _>>()?,
         norm: source.read_dequantized("output_norm.weight")?,
-        output: LinearLayer::new(output, None).map_err(to_weights_error)?,
+        output: LinearLayer::new(output, None).map_err(tensor_error("output.weight"))?,
         hyperparameters,
     })
 }
 
-fn to_weights_error(error: candle_core::Error) -> WeightsError {
-    WeightsError::Read { tensor: "output.weight".to_owned(), error }
+fn tensor_error(tensor: &str) -> impl Fn(candle_core::Error) -> WeightsError {
+    move |error| WeightsError::Read { tensor: tensor.to_owned(), error }
 }
 
 /// Returns the value of `general.architecture`.
@@ -151,7 +151,10 @@ pub(super) fn read_hyperparameters(
     let hidden_size = required("embedding_length")?;
     let heads = required("attention.head_count")?;
     let kv_heads = optional("attention.head_count_kv")?.unwrap_or(heads);
-    if heads == 0 || hidden_size == 0 {
+    if hidden_size == 0 {
+        return Err(invalid_value("embedding_length", &hidden_size));
+    }
+    if heads == 0 {
         return Err(invalid_value("attention.head_count", &heads));
     }
     if kv_heads == 0 || !heads.is_multiple_of(kv_heads) {

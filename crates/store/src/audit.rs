@@ -226,10 +226,12 @@ fn run_writer(mut log: AuditFile, jobs: &Receiver<AuditAppendRequest>) {
                 }
             }
             Err(error) => {
-                let reason = error.to_string();
-                if !matches!(error, AuditError::WriteFailed(_)) {
-                    last_failure = Some((Instant::now(), reason.clone()));
-                }
+                let reason = if let AuditError::WriteFailed(reason) = error {
+                    reason
+                } else {
+                    last_failure = Some((Instant::now(), error.to_string()));
+                    error.to_string()
+                };
                 for job in batch {
                     let _ = job.reply.send(Err(AuditError::WriteFailed(reason.clone())));
                 }

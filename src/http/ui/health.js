@@ -31,7 +31,7 @@ export function Health({ health, findings }) {
       ["Version", status.version],
       ["Uptime", formatDuration(status.uptime_seconds)],
       ["Requests served", status.requests_served.toLocaleString()],
-      ["Free disk space", status.data_dir_free_bytes != null && formatBytes(status.data_dir_free_bytes)],
+      ["Free disk space", status.data_dir_free_bytes == null ? null : formatBytes(status.data_dir_free_bytes)],
       ["Node id", html`<code>${status.node_id}</code>`],
       ["Constitution", status.constitution_version],
     ]} />`}

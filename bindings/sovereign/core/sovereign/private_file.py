@@ -1,6 +1,6 @@
 """Reads and writes small owner-only files: the token, keys, and the node's address.
 
-Applies the node's own rules: refuses symlinks, files of other users, and files that other users
+Refuses symlinks, files of other users, and files that other users
 could have read or written.
 """
 
