@@ -1,5 +1,5 @@
-;; An agent that does what it is told: the first letter of a text is an order, the rest its argument.
-;; puppet.rs fills in the words in capitals, which give it one capability for the order "c".
+;; A scripted agent: the first letter of a message is a command, and the rest is its argument.
+;; scripted_guest.rs fills in the uppercase placeholders, which give it one capability for the command "c".
 (component
   (import "bizra:agent/storage@0.1.0" (instance $storage
     (export "get" (func (param "key" string) (result (option string))))
