@@ -279,7 +279,7 @@ fn bench_events() {
         println!("{name}: {nanoseconds:.0} ns");
     };
     measure("inference event (hunter not subscribed)", || {
-        Event::Inference(InferenceEvent::Began { request_id: String::new() })
+        Event::Inference(InferenceEvent::Started { request_id: String::new() })
     });
     measure("consensus event (hunter subscribed)", || {
         Event::Consensus(ConsensusEvent::Block { height: 1, round: 0 })

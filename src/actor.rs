@@ -220,7 +220,7 @@ impl ActorMessageContext {
 
     /// Tells the supervisor that this handler may run for up to `duration` without being considered frozen.
     pub fn extend_watchdog_deadline(&self, duration: Duration) {
-        self.liveness.extend_liveness_deadline(duration);
+        self.liveness.extend_watchdog_deadline(duration);
     }
 }
 
@@ -376,7 +376,7 @@ impl ActorLiveness {
         u64::try_from(epoch.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn extend_liveness_deadline(&self, duration: Duration) {
+    fn extend_watchdog_deadline(&self, duration: Duration) {
         let limit_ms = u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         self.watchdog_exempt_until_ms
             .store(self.now_ms().saturating_add(limit_ms), Ordering::Relaxed);
@@ -507,7 +507,7 @@ impl<A: Actor> ActorRunner<A> {
         if state.is_timestamp_due && self.liveness.heartbeat_count().is_multiple_of(TIMESTAMP_EVERY)
         {
             state.is_timestamp_due = false;
-            permit.request_timestamp_on_next_message();
+            permit.request_queue_time_sample();
         }
         if message.is_abandoned() || deadline.instant() <= started_at {
             self.meter.skipped.inc();

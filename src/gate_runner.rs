@@ -205,7 +205,7 @@ impl GateEvaluator {
             .into_iter()
             .map(|input| {
                 let receipt = self.run_catching_panic(input, run_gates);
-                count_verdicts(&self.meter, receipt.verdicts(), &mut pass_counts);
+                record_verdict_metrics(&self.meter, receipt.verdicts(), &mut pass_counts);
                 receipt
             })
             .collect();
@@ -241,15 +241,15 @@ impl GateEvaluator {
 
 /// Counts only the last gate verdict of `receipt` in the metrics. Call this after appending a verdict to a receipt
 /// whose earlier verdicts are already counted.
-pub fn count_last_verdict_in_metrics(meter: &GateMeter, receipt: &GateCheckReceipt) {
+pub fn record_last_verdict_metric(meter: &GateMeter, receipt: &GateCheckReceipt) {
     let mut pass_counts = [0; Gate::ALL.len()];
-    count_verdicts(meter, receipt.verdicts().last(), &mut pass_counts);
+    record_verdict_metrics(meter, receipt.verdicts().last(), &mut pass_counts);
     meter.record_pass_counts(&pass_counts);
 }
 
 /// Adds gate verdicts to the metrics: failures go to `meter` immediately, and passes, the common case, accumulate in
 /// `pass_counts_by_gate`.
-fn count_verdicts<'v>(
+fn record_verdict_metrics<'v>(
     meter: &GateMeter,
     verdicts: impl IntoIterator<Item = &'v GateVerdict>,
     pass_counts_by_gate: &mut [u64; Gate::ALL.len()],

@@ -18,7 +18,7 @@ use bizra_omega::messages::addr::Deadline;
 use bizra_omega::node::{self, Node, StartError};
 use bizra_os::open_files;
 use bizra_terminal::args::{NodeArgs, PARSE_REQUEST_ARGUMENT, env_vars_lossy};
-use bizra_terminal::download::resolve_startup_model;
+use bizra_terminal::download::ensure_startup_model;
 use bizra_terminal::{passphrase, printable};
 use clap::Parser;
 use futures_util::FutureExt;
@@ -86,7 +86,7 @@ fn run_node_from_args() -> ExitCode {
         Ok(passphrase) => passphrase,
         Err(error) => return report_usage_error(&error.to_string()),
     };
-    if let Err(error) = resolve_startup_model(&mut config, assumes_yes) {
+    if let Err(error) = ensure_startup_model(&mut config, assumes_yes) {
         return match error.exit_code() {
             EXIT_USAGE => report_usage_error(&error.to_text()),
             _ => report_failure(&error.to_text()),
@@ -176,7 +176,7 @@ async fn run(
     loop {
         tokio::select! {
             () = &mut startup_summary => {}
-            _ = renewal.tick() => node.renew_certificate(),
+            _ = renewal.tick() => node.renew_certificate_if_needed(),
             exit = node.wait_for_exit() => {
                 node.shutdown().await;
                 return report_failure(&exit.reason);
@@ -227,11 +227,11 @@ async fn report_startup_summary(
     let mut models = models.unwrap_or_default();
     models.retain(|it| it.is_available && it.request_kinds.contains(&InferenceRequestKind::Chat));
     let model = models.iter().min_by_key(|it| it.is_demo).map(|it| match it.is_demo {
-        true => format!("{} (a toy; bizra doctor recommends a real model)", it.name),
+        true => format!("{} (demo only; bizra doctor recommends a real model)", it.name),
         false => printable::escape_line(&it.name),
     });
     let model = model.map(|name| ("Model", name));
-    let lines = model.into_iter().chain(node.connection_summary()).chain(hints);
+    let lines = model.into_iter().chain(node.startup_banner_rows()).chain(hints);
     if prints_table {
         let table: String = lines.map(|(label, text)| format!("  {label:<13}{text}\n")).collect();
         let _ = write!(std::io::stderr().lock(), "\n{table}\n");

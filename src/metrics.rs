@@ -98,7 +98,7 @@ impl Metrics {
         let pulls = ModelPullMeter::register(registry.sub_registry_with_prefix("model"));
         let routing = RoutingMeter::register(registry.sub_registry_with_prefix("inference"));
         let sockets = sockets::SocketMetrics::register(registry.sub_registry_with_prefix("ws"));
-        process::register_build_store_and_log_metrics(registry, &scrape_callbacks);
+        process::register_store_log_and_version_metrics(registry, &scrape_callbacks);
         Self(Arc::new(MetricsInner {
             registry: root_registry,
             actors,

@@ -297,7 +297,7 @@ async fn start_actors<T>(
     let write_ledger_entry =
         move |debit| drop(weak_store.upgrade().map(|store| store.record_usage(debit)));
     let (replica, leases) = match cluster_database {
-        Some(_) => Some(store.prepare_replica_id_and_budget_leases().await?).unzip(),
+        Some(_) => Some(store.init_cluster_replica().await?).unzip(),
         None if store.cluster_membership()?.is_some() && !config.cluster.may_leave => {
             return Err(StartError::ReplicaWithoutDatabase);
         }
@@ -400,14 +400,14 @@ async fn start_actors<T>(
             data_dir: data_dir.clone(),
             accounts: accounts.clone(),
             set_token: Arc::new(move |token| {
-                auth.iter().for_each(|it| it.set_token_shared_by_replicas(token))
+                auth.iter().for_each(|it| it.set_cluster_token(token))
             }),
             identity: identity.clone(),
             gossip: gossip.clone(),
             envelope_age_ms_max: config.store.retention().and_then(|it| it.age_ms_max),
         });
     if let Some(actor) = &cluster_actor {
-        Box::pin(actor.join_if_new(config.cluster.may_leave))
+        Box::pin(actor.ensure_joined(config.cluster.may_leave))
             .await
             .map_err(|error| StartError::JoinCluster(error.into_cause()))?;
     }
@@ -563,13 +563,13 @@ impl Node {
 
     /// Returns (label, text) pairs for the startup summary that tell a user how to connect: URLs and, with `http.lan`,
     /// the certificate's fingerprint.
-    pub fn connection_summary(&self) -> Vec<(&'static str, String)> {
-        self.http_listener.connection_summary()
+    pub fn startup_banner_rows(&self) -> Vec<(&'static str, String)> {
+        self.http_listener.startup_banner_rows()
     }
 
     /// Renews the self-signed certificate of `http.lan` if it nears its expiry. Call it at least once a day.
-    pub fn renew_certificate(&self) {
-        self.http_listener.renew_certificate();
+    pub fn renew_certificate_if_needed(&self) {
+        self.http_listener.renew_certificate_if_needed();
     }
 
     /// Returns the node's database. An actor sees data written directly through this handle only after the actor restarts.
@@ -718,13 +718,12 @@ fn store_degraded_reason(store: &Store) -> Option<String> {
             "{loss}. Restore a backup, or stop the node and accept the loss: bizra restore --accept"
         ));
     }
-    let reason = match (store.other_node_using_own_key_seen_ms(), store.database_copy_detected_ms())
-    {
+    let reason = match (store.duplicate_node_detected_ms(), store.database_copy_detected_ms()) {
         (Some(_), _) => "another node signs with this node's private key; stop one of them",
         (None, Some(_)) => {
-            "this node's database is a copy, so consensus is disabled and it lacks API key revocations made since; see: bizra restore --help"
+            "this node's database is a copy, so consensus is disabled and API keys revoked after the copy was made are still accepted; see: bizra restore --help"
         }
-        (None, None) => ImplausibleSystemClock::as_str(store.implausible_clock_reading()?),
+        (None, None) => ImplausibleSystemClock::as_str(store.system_clock_error()?),
     };
     Some(reason.to_owned())
 }

@@ -164,7 +164,7 @@ impl Supervisor {
         state: &mut SupervisorState,
     ) -> Result<(), ActorProcessingErr> {
         let jitter = clock::random_fraction();
-        for effect in state.group.handle_child_event(state.started_at.elapsed(), event, jitter) {
+        for effect in state.group.handle_event(state.started_at.elapsed(), event, jitter) {
             match effect {
                 SupervisorAction::Start { child, generation } => {
                     self.launch_child(child, generation, myself);
@@ -375,7 +375,7 @@ impl Supervisor {
         if matches!(exit_kind, ActorExitKind::Killed | ActorExitKind::Normal) {
             spec.launcher.mark_killed(generation);
         }
-        spec.launcher.detach_exited_actor_instance(generation, false);
+        spec.launcher.detach_exited_instance(generation, false);
         spec.mark_exited();
         state.running[child] = None;
         let was_expected = state.group.state(child) == Some(ChildState::Stopping);
@@ -405,11 +405,11 @@ impl Supervisor {
                     actor = spec.name.as_str(),
                     "actor failed too often: restart budget exhausted, retrying at a slow interval"
                 );
-                spec.launcher.detach_exited_actor_instance(generation, true);
+                spec.launcher.detach_exited_instance(generation, true);
             }
             // A group that ends may be started again by the supervisor above it.
             Some(ChildState::Done) if state.group.is_stopping_or_stopped() => {}
-            Some(ChildState::Done) => spec.launcher.detach_exited_actor_instance(generation, true),
+            Some(ChildState::Done) => spec.launcher.detach_exited_instance(generation, true),
             _ if !was_expected => {
                 self.settings.metrics.record_restart(spec.name.as_str(), exit_kind.as_str())
             }
@@ -433,14 +433,14 @@ impl Supervisor {
                 let spec = &self.children[child];
                 let intensity = spec.restart_policy.intensity;
                 format!(
-                    "{}; {} restarts within {} s are allowed",
+                    "{}; restart limit exceeded ({} in {} s)",
                     state.last_reason,
                     intensity.restarts_max,
                     intensity.window.as_secs()
                 )
             }
             GroupExitReason::GroupBudget { .. } => format!(
-                "{}; {} restarts within {} s are allowed under {}",
+                "{}; restart limit exceeded ({} in {} s) for supervisor {}",
                 state.last_reason,
                 self.settings.restart_policy.intensity.restarts_max,
                 self.settings.restart_policy.intensity.window.as_secs(),
@@ -482,7 +482,7 @@ impl Supervisor {
             let Some(running) = running else { continue };
             let mut reason = running
                 .detect_stuck_task(now_tick)
-                .map(|kind| format!("{kind} is stuck past its deadline"));
+                .map(|kind| format!("the handler for {kind} is stuck past its deadline"));
             let RunningChild { generation, handle, probe, .. } = running;
             let heartbeat = &handle.heartbeat;
             let heartbeat_count = heartbeat.heartbeat_count();

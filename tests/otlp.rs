@@ -250,8 +250,8 @@ async fn a_trace_goes_from_the_request_through_every_actor() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unreachable_or_hanging_collector_blocks_neither_requests_nor_shutdown() {
     // This collector accepts connections and never responds.
-    let silent = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let hanging = format!("http://{}", silent.local_addr().unwrap());
+    let unresponsive_listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let hanging = format!("http://{}", unresponsive_listener.local_addr().unwrap());
     for url in [hanging.as_str(), "http://127.0.0.1:9"] {
         let dir = tempfile::tempdir().unwrap();
         let mut process =

@@ -8,7 +8,7 @@ use bizra_omega::messages::addr::{Addr, Deadline};
 use bizra_omega::messages::identity::IdentityMsg;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::identity::{
-    NodeKey, SignaturePurpose, UnverifiedSignature, verify_encoded_signature,
+    NodeKey, SignaturePurpose, SignatureVerificationInput, verify_encoded_signature,
 };
 use bytes::Bytes;
 use ed25519_dalek::{Signer, SigningKey};
@@ -40,7 +40,7 @@ async fn sign(identity: Addr<IdentityMsg>, items: usize) {
     assert!(signed.is_ok_and(|signed| signed.is_ok_and(|signed| signed.len() == items)));
 }
 
-async fn verify(identity: Addr<IdentityMsg>, signatures: Arc<Vec<UnverifiedSignature>>) {
+async fn verify(identity: Addr<IdentityMsg>, signatures: Arc<Vec<SignatureVerificationInput>>) {
     let verified = identity.verify(call_deadline(), signatures.to_vec()).await;
     assert!(verified.is_ok_and(|verified| verified.iter().all(Result::is_ok)));
 }
@@ -49,7 +49,7 @@ fn signing(runtime: &'static Runtime, identity: &Addr<IdentityMsg>) -> Operation
     let text = domain_separated_digest(MESSAGE).to_hex();
     let dalek_key = SigningKey::from_bytes(&SECRET);
     let key = Arc::new(NodeKey::from_secret(&SECRET));
-    let ours = move || key.sign(SignaturePurpose::Message, black_box(MESSAGE));
+    let call_directly = move || key.sign(SignaturePurpose::Message, black_box(MESSAGE));
     let actor_variant = |name, (callers, items): (u64, usize)| {
         let identity = identity.clone();
         BenchVariant::concurrent(name, runtime, (callers, items as u64), move || {
@@ -60,10 +60,10 @@ fn signing(runtime: &'static Runtime, identity: &Addr<IdentityMsg>) -> Operation
         name: SIGN,
         variants: vec![
             BenchVariant::direct(SIGN_BASELINE, move || dalek_key.sign(black_box(text.as_bytes()))),
-            BenchVariant::direct(DIRECT, ours.clone()),
+            BenchVariant::direct(DIRECT, call_directly.clone()),
             actor_variant("actor, one by one", (1, 1)),
             actor_variant(BATCHED, (1, BATCH_SIZE)),
-            BenchVariant::two_threads("domain, two threads", ours),
+            BenchVariant::two_threads("domain, two threads", call_directly),
             actor_variant("actor, batches of 64, two callers", (2, BATCH_SIZE)),
         ],
     }
@@ -78,8 +78,9 @@ fn verifying(runtime: &'static Runtime, identity: &Addr<IdentityMsg>) -> Operati
     let signed = key.sign(SignaturePurpose::Message, MESSAGE);
     let public_key = *key.public_key();
     let signature = signed.signature;
-    let ours = move || public_key.verify(SignaturePurpose::Message, black_box(MESSAGE), &signature);
-    let unverified = UnverifiedSignature {
+    let call_directly =
+        move || public_key.verify(SignaturePurpose::Message, black_box(MESSAGE), &signature);
+    let unverified = SignatureVerificationInput {
         message: Bytes::from_static(MESSAGE),
         signature: signature.to_hex(),
         public_key: public_key.to_hex(),
@@ -95,10 +96,10 @@ fn verifying(runtime: &'static Runtime, identity: &Addr<IdentityMsg>) -> Operati
             BenchVariant::direct(VERIFY_BASELINE, move || {
                 dalek_key.verify_strict(black_box(text.as_bytes()), &dalek_signature)
             }),
-            BenchVariant::direct(DIRECT, ours),
+            BenchVariant::direct(DIRECT, call_directly),
             actor_variant("actor, one by one", (1, 1)),
             actor_variant(BATCHED, (1, BATCH_SIZE)),
-            BenchVariant::two_threads("domain, two threads", ours),
+            BenchVariant::two_threads("domain, two threads", call_directly),
             actor_variant("actor, batches of 64, two callers", (2, BATCH_SIZE)),
             BenchVariant::direct("domain, from hex, key known", move || {
                 verify_encoded_signature(black_box(&unverified))
@@ -108,14 +109,14 @@ fn verifying(runtime: &'static Runtime, identity: &Addr<IdentityMsg>) -> Operati
 }
 
 fn digesting() -> Operation {
-    let ours = || domain_separated_digest(black_box(MESSAGE)).to_hex();
+    let call_directly = || domain_separated_digest(black_box(MESSAGE)).to_hex();
     let baseline = || blake3::hash(black_box(MESSAGE)).to_hex().to_string();
     Operation {
         name: DIGEST,
         variants: vec![
             BenchVariant::direct(DIGEST_BASELINE, baseline),
-            BenchVariant::direct(DIRECT, ours),
-            BenchVariant::two_threads("domain, two threads", ours),
+            BenchVariant::direct(DIRECT, call_directly),
+            BenchVariant::two_threads("domain, two threads", call_directly),
         ],
     }
 }

@@ -57,7 +57,7 @@ pub(super) fn operation(runtime: &'static Runtime, gate_chain: &Addr<GateChainMs
     let text = input(ContentType::Text);
     let (check_text, check_json) = (run_gates.clone(), run_gates);
     let check_text = move || check_text(&text);
-    let ours = move || check_json(&gate_input);
+    let call_directly = move || check_json(&gate_input);
     let actor_variant = |name, (callers, items): (u64, usize)| {
         let (gate_chain, inputs) =
             (gate_chain.clone(), Arc::new(vec![input(ContentType::Json); items]));
@@ -68,11 +68,11 @@ pub(super) fn operation(runtime: &'static Runtime, gate_chain: &Addr<GateChainMs
         name: CHAIN,
         variants: vec![
             BenchVariant::direct("a JSON check and two comparisons", baseline),
-            BenchVariant::direct(DIRECT, ours.clone()),
+            BenchVariant::direct(DIRECT, call_directly.clone()),
             BenchVariant::direct("domain, over text", check_text),
             actor_variant("actor, one by one", (1, 1)),
             actor_variant(BATCHED, (1, BATCH_SIZE)),
-            BenchVariant::two_threads("domain, two threads", ours),
+            BenchVariant::two_threads("domain, two threads", call_directly),
             actor_variant("actor, batches of 64, two callers", (2, BATCH_SIZE)),
         ],
     }

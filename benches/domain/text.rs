@@ -17,28 +17,28 @@ const TEXT: &str = r#"{"action":"infer","prompt":"what is water?","tokens":128,"
 
 fn parsing(name: &'static str, text: &'static str) -> Operation {
     let bytes = text.as_bytes();
-    let ours = move || parse(black_box(bytes));
+    let call_directly = move || parse(black_box(bytes));
     Operation {
         name,
         variants: vec![
             BenchVariant::direct(PARSE_BASELINE, move || {
                 serde_json::from_slice::<Value>(black_box(bytes))
             }),
-            BenchVariant::direct(DIRECT, ours),
-            BenchVariant::two_threads("domain, two threads", ours),
+            BenchVariant::direct(DIRECT, call_directly),
+            BenchVariant::two_threads("domain, two threads", call_directly),
         ],
     }
 }
 
 fn checking() -> Operation {
-    let ours = || validate(black_box(TEXT.as_bytes()));
+    let call_directly = || validate(black_box(TEXT.as_bytes()));
     let baseline = || serde_json::from_slice::<IgnoredAny>(black_box(TEXT.as_bytes())).is_ok();
     Operation {
         name: "JSON check without building, 66 bytes",
         variants: vec![
             BenchVariant::direct("serde_json, which accepts duplicate keys", baseline),
-            BenchVariant::direct(DIRECT, ours),
-            BenchVariant::two_threads("domain, two threads", ours),
+            BenchVariant::direct(DIRECT, call_directly),
+            BenchVariant::two_threads("domain, two threads", call_directly),
         ],
     }
 }
@@ -46,15 +46,15 @@ fn checking() -> Operation {
 fn canonicalizing(name: &'static str, text: &str) -> Operation {
     let value: Value = serde_json::from_str(text).expect("it is JSON");
     let baseline_value = value.clone();
-    let ours = move || to_canonical_bytes(black_box(&value));
+    let call_directly = move || to_canonical_bytes(black_box(&value));
     Operation {
         name,
         variants: vec![
             BenchVariant::direct(CANONICAL_BASELINE, move || {
                 serde_json_canonicalizer::to_vec(black_box(&baseline_value))
             }),
-            BenchVariant::direct(DIRECT, ours.clone()),
-            BenchVariant::two_threads("domain, two threads", ours),
+            BenchVariant::direct(DIRECT, call_directly.clone()),
+            BenchVariant::two_threads("domain, two threads", call_directly),
         ],
     }
 }

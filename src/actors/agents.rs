@@ -1,4 +1,4 @@
-//! Actor that hosts sandboxed agents and drives the state machine in [`bizra_agents::place`].
+//! Actor that hosts sandboxed agents and drives the state machine in [`bizra_agents::registry`].
 //!
 //! Each unit of work is a task that ends with the incarnation. The next incarnation finds pending work in the journal,
 //! so every agent resumes from its checkpoint.
@@ -127,7 +127,7 @@ struct AgentRuntime {
     turn_slots: Semaphore,
     /// Limits WebAssembly agents visiting from other nodes to half of the concurrent invocations (turns), so that they
     /// cannot starve this node's own agents.
-    visitor_turn_slots: Semaphore,
+    visiting_agent_turn_slots: Semaphore,
     web_fetcher: WebPageFetcher,
     mcp_servers: HashMap<String, McpServer>,
 }
@@ -150,7 +150,7 @@ impl AgentsActor {
             statuses: ActiveAgentStatuses::default(),
             kill_requests: Mutex::default(),
             turn_slots: Semaphore::new(config.parallel),
-            visitor_turn_slots: Semaphore::new(config.parallel.div_ceil(2)),
+            visiting_agent_turn_slots: Semaphore::new(config.parallel.div_ceil(2)),
             web_fetcher: WebPageFetcher::default(),
             mcp_servers: mcp_servers.collect(),
             config,
@@ -194,17 +194,13 @@ impl Actor for AgentsActor {
         let work = async move {
             match message {
                 AgentsMsg::Launch { params, reply } => {
-                    run_and_reply_unless_cancelled(reply, runtime.launch(*params)).await
+                    run_and_reply(reply, runtime.launch(*params)).await
                 }
                 AgentsMsg::List { reply } => reply.send(runtime.list_agent_records().await),
                 AgentsMsg::Find { agent, reply } => reply.send(runtime.find_agent(&agent).await),
                 AgentsMsg::Message { agent, text, reply } => {
                     let event = AgentEvent::Message(InboxMessage { sender: String::new(), text });
-                    run_and_reply_unless_cancelled(
-                        reply,
-                        runtime.post_event_and_await_reply(&agent, event),
-                    )
-                    .await;
+                    run_and_reply(reply, runtime.post_event_and_await_reply(&agent, event)).await;
                 }
                 AgentsMsg::Kill { agent, reply } => {
                     let result = runtime
@@ -222,8 +218,7 @@ impl Actor for AgentsActor {
                     reply.send(result);
                 }
                 AgentsMsg::Tools { owners, reply } => {
-                    run_and_reply_unless_cancelled(reply, runtime.list_tools(owners.as_deref()))
-                        .await
+                    run_and_reply(reply, runtime.list_tools(owners.as_deref())).await
                 }
                 AgentsMsg::CallTool { name, arguments, cause, reply } => {
                     // Runs to completion even if the caller disconnects: a tool call that was executed must be sealed.
@@ -274,7 +269,7 @@ impl ChildProcesses for AgentRuntime {
     }
 }
 
-async fn run_and_reply_unless_cancelled<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
+async fn run_and_reply<T>(mut reply: Reply<T>, work: impl Future<Output = T>) {
     if let Some(output) = run_unless_cancelled(&mut reply, Box::pin(work)).await {
         reply.send(output);
     }
@@ -360,9 +355,7 @@ impl AgentRuntime {
         let (reply_id, mut replies) =
             (getrandom::u64().map_err(unavailable_error)?, self.journal.subscribe_replies());
         self.journal
-            .apply_and_persist(None, |registry| {
-                registry.enqueue_event_expecting_reply(agent, reply_id, event)
-            })
+            .apply_and_persist(None, |registry| registry.enqueue_request(agent, reply_id, event))
             .await?;
         loop {
             match replies.recv().await {
@@ -412,8 +405,7 @@ impl AgentRuntime {
                     .filter(|it| AgentRegistry::next_due_step(it, now_ms).is_some())
                 {
                     running.entry(record.id().to_owned()).or_insert_with(|| {
-                        let work =
-                            Box::pin(Arc::clone(self).run_due_agent_action(Arc::clone(record)));
+                        let work = Box::pin(Arc::clone(self).run_due_step(Arc::clone(record)));
                         (record.version, tasks.spawn(ActorName::from(NAME).run_as_caller(work)))
                     });
                 }
@@ -422,7 +414,7 @@ impl AgentRuntime {
         }
     }
 
-    async fn run_due_agent_action(self: Arc<Self>, record: Arc<AgentRecord>) {
+    async fn run_due_step(self: Arc<Self>, record: Arc<AgentRecord>) {
         let result = match AgentRegistry::next_due_step(&record, now_ms()) {
             Some(NextAgentStep::Turn(event)) => self.run_turn(&record, event).await,
             Some(NextAgentStep::Seal(exit_result)) => {
@@ -465,8 +457,10 @@ impl AgentRuntime {
                 .apply_and_persist(None, |registry| registry.kill(record.id(), now_ms()))
                 .await;
         }
-        let _visitor_slot = match record.home {
-            Some(_) => Some(self.visitor_turn_slots.acquire().await.map_err(unavailable_error)?),
+        let _visiting_agent_slot = match record.home {
+            Some(_) => {
+                Some(self.visiting_agent_turn_slots.acquire().await.map_err(unavailable_error)?)
+            }
             None => None,
         };
         let _slot = self.turn_slots.acquire().await.map_err(unavailable_error)?;
@@ -535,7 +529,7 @@ impl AgentRuntime {
         info!(actor = NAME, agent = record.id(), is_done = exit_result.is_done, envelope = %envelope.summary.id, "agent ended");
         self.journal
             .apply_and_persist_with_retry(|registry| {
-                registry.store_signed_agent_result(record, envelope.to_value(), now_ms())
+                registry.store_result_envelope(record, envelope.to_value(), now_ms())
             })
             .await;
         Ok(())

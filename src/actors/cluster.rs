@@ -49,7 +49,7 @@ const FIRST_SYNC_TIMEOUT: Duration = Duration::from_secs(6);
 pub const FINAL_UPLOAD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Function that makes the HTTP server accept this owner's token instead of the previous one.
-pub type SetTokenFn = dyn Fn(&str) + Send + Sync;
+pub type SetOwnerTokenFn = dyn Fn(&str) + Send + Sync;
 
 /// Actor that owns a replica's connections to the shared database.
 #[derive(Clone)]
@@ -65,7 +65,7 @@ pub struct ClusterActor {
     /// API keys and budgets that requests are checked against.
     pub accounts: ClientAccounts,
     /// Callback that installs the cluster's owner token in the HTTP server.
-    pub set_token: Arc<SetTokenFn>,
+    pub set_token: Arc<SetOwnerTokenFn>,
     /// Identity actor, which signs the uploaded checkpoints.
     pub identity: Addr<IdentityMsg>,
     /// Gossip actor. Its evidence against federation members contains answers, so an erasure must delete it too.
@@ -80,7 +80,7 @@ impl ClusterActor {
     ///
     /// # Errors
     /// If the database is unreachable, or one of the node's keys has the name of a different key of the cluster.
-    pub async fn join_if_new(&self, may_leave: bool) -> Result<(), ClusterError> {
+    pub async fn ensure_joined(&self, may_leave: bool) -> Result<(), ClusterError> {
         if may_leave || self.store.run_blocking(Store::cluster_membership).await?.is_none() {
             self.settings.create_schema().await?;
             SyncSession::open(self, true).await?.sync(self, SyncPhase::Running).await?;
@@ -97,7 +97,7 @@ impl fmt::Debug for ClusterActor {
 
 /// State of the cluster actor, rebuilt on restart.
 #[derive(Debug)]
-pub struct ClusterState {
+pub struct ClusterActorState {
     service: Arc<ClusterService>,
     loops: JoinSet<()>,
 }
@@ -117,13 +117,13 @@ struct ClusterService {
 
 impl Actor for ClusterActor {
     type Msg = ClusterMsg;
-    type State = ClusterState;
+    type State = ClusterActorState;
     /// Critical, because a replica without this actor would miss revocations. A database outage does not fail it.
     const IS_CRITICAL: bool = true;
     /// Mailbox size: above the default `http.requests_max`, so that waiting reads leave room for a revocation.
     const MAILBOX_CAPACITY: usize = 512;
 
-    async fn start(&self) -> Result<ClusterState, ActorError> {
+    async fn start(&self) -> Result<ClusterActorState, ActorError> {
         let service = Arc::new(ClusterService {
             actor: self.clone(),
             sync: Mutex::default(),
@@ -146,21 +146,22 @@ impl Actor for ClusterActor {
         let mut loops = JoinSet::new();
         loops.spawn(Arc::clone(&service).sync_periodically());
         loops.spawn(Arc::clone(&service).upload_periodically());
-        Ok(ClusterState { service, loops })
+        Ok(ClusterActorState { service, loops })
     }
 
     async fn handle(
         &self,
         message: ClusterMsg,
         context: ActorMessageContext,
-        state: &mut ClusterState,
+        state: &mut ClusterActorState,
     ) -> Result<(), ActorError> {
         let service = Arc::clone(&state.service);
         match message {
-            ClusterMsg::Status { reply } => reply
-                .send(last_outcome(&service.sync_error).and(last_outcome(&service.upload_error))),
+            ClusterMsg::Status { reply } => reply.send(
+                check_last_error(&service.sync_error).and(check_last_error(&service.upload_error)),
+            ),
             ClusterMsg::Sync { reply } => context.spawn_reply(reply, async move {
-                last_outcome(&service.sync_error)?;
+                check_last_error(&service.sync_error)?;
                 service.sync(SyncPhase::Running).await
             }),
             ClusterMsg::PutKey { key, is_revoked, reply } => {
@@ -179,7 +180,7 @@ impl Actor for ClusterActor {
             ClusterMsg::Usage { days, account, reply } => context.spawn_reply(reply, async move {
                 Ok(service
                     .archive()?
-                    .connection_after_uploads()
+                    .read_your_writes_connection()
                     .await?
                     .usage_between(days, account.as_deref())
                     .await?)
@@ -197,7 +198,7 @@ impl Actor for ClusterActor {
                 context.spawn_reply(reply, async move {
                     Ok(service
                         .archive()?
-                        .connection_after_uploads()
+                        .read_your_writes_connection()
                         .await?
                         .list_turns(&conversation, count)
                         .await?)
@@ -206,7 +207,7 @@ impl Actor for ClusterActor {
             ClusterMsg::Log { page, reply } => context.spawn_reply(reply, async move {
                 Ok(service
                     .archive()?
-                    .connection_after_uploads()
+                    .read_your_writes_connection()
                     .await?
                     .list_envelopes(&page)
                     .await?)
@@ -221,15 +222,15 @@ impl Actor for ClusterActor {
         Ok(())
     }
 
-    async fn check_health(&self, state: &mut ClusterState) -> Result<(), ActorError> {
-        if last_outcome(&state.service.upload_error) == Err(ClusterError::LogDiverged) {
+    async fn check_health(&self, state: &mut ClusterActorState) -> Result<(), ActorError> {
+        if check_last_error(&state.service.upload_error) == Err(ClusterError::LogDiverged) {
             return Err(ClusterError::LogDiverged.into());
         }
         // The loops end only by a panic.
         Ok(state.loops.try_join_next().unwrap_or(Ok(()))?)
     }
 
-    async fn stop(&self, state: &mut ClusterState, is_supervisor_requested: bool) {
+    async fn stop(&self, state: &mut ClusterActorState, is_supervisor_requested: bool) {
         state.loops.shutdown().await;
         if !is_supervisor_requested {
             return;
@@ -238,7 +239,7 @@ impl Actor for ClusterActor {
         let upload = async {
             // Charges for interrupted answers are queued without waiting. A failed store has already reported itself.
             let _ = self.store.flush().await;
-            while !service.upload().await? {}
+            while !service.upload_batch().await? {}
             Ok(())
         };
         let upload_result =
@@ -254,11 +255,11 @@ impl Actor for ClusterActor {
 impl ClusterService {
     /// Returns the archive reader. Fails at once during an outage, instead of after a timeout.
     fn archive(&self) -> Result<&ArchiveReader, ClusterError> {
-        last_outcome(&self.sync_error).map(|()| &self.archive)
+        check_last_error(&self.sync_error).map(|()| &self.archive)
     }
 
     async fn sync_session(&self) -> Result<MappedMutexGuard<'_, SyncSession>, ClusterError> {
-        last_outcome(&self.sync_error)?;
+        check_last_error(&self.sync_error)?;
         MutexGuard::try_map(self.sync.lock().await, Option::as_mut)
             .map_err(|_| ClusterError::new("the connection was lost"))
     }
@@ -281,14 +282,14 @@ impl ClusterService {
     }
 
     /// Uploads one batch, and returns whether nothing is left.
-    async fn upload(&self) -> Result<bool, ClusterError> {
+    async fn upload_batch(&self) -> Result<bool, ClusterError> {
         let mut slot = self.upload.lock().await;
         let upload = async {
             let mut session = match slot.take().filter(|it| !it.connection.is_closed()) {
                 Some(session) => session,
                 None => UploadSession::open(&self.actor, Arc::clone(&self.upload_trigger)).await?,
             };
-            let is_complete = session.upload(&self.actor).await?;
+            let is_complete = session.upload_batch(&self.actor).await?;
             *slot = Some(session);
             Ok(is_complete)
         };
@@ -306,7 +307,7 @@ impl ClusterService {
 
     async fn upload_periodically(self: Arc<Self>) {
         loop {
-            match self.upload().await {
+            match self.upload_batch().await {
                 Ok(false) => {}
                 Ok(true) => wait_for_next_round(&self.upload_trigger).await,
                 Err(_) => sleep(SYNC_INTERVAL).await,
@@ -320,7 +321,7 @@ async fn wait_for_next_round(trigger: &Notify) {
     let _ = timeout(SYNC_INTERVAL - SYNC_INTERVAL_MIN, trigger.notified()).await;
 }
 
-fn last_outcome(error: &ArcSwapOption<ClusterError>) -> Result<(), ClusterError> {
+fn check_last_error(error: &ArcSwapOption<ClusterError>) -> Result<(), ClusterError> {
     error.load().as_deref().cloned().map_or(Ok(()), Err)
 }
 

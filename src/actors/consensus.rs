@@ -267,7 +267,7 @@ impl ConsensusActor {
         let proposed_at_ms = (self.now_ms)();
         let (receipt, constitution) =
             self.run_gates(&proposal, signed.public_key, proposed_at_ms).await?;
-        let rejection = proposal_rejection_from_gate_results(&receipt, &constitution)?;
+        let rejection = gate_or_quorum_rejection(&receipt, &constitution)?;
         if let Some(code) = receipt.rejection_code()
             && proposal.pattern_id_fails_harm_scan()
         {
@@ -426,7 +426,7 @@ impl ConsensusActor {
             let proposal = pattern.parse_proposal().map_err(|_| None)?;
             let gate_result = self.run_gates(&proposal, author, (self.now_ms)()).await;
             let rejection = gate_result.and_then(|(receipt, constitution)| {
-                proposal_rejection_from_gate_results(&receipt, &constitution)
+                gate_or_quorum_rejection(&receipt, &constitution)
             });
             if let Some(ProposalOutcome::Rejected { reason, .. }) = rejection.map_err(|_| None)? {
                 return Err(Some(ProposalObjection { proposal: proposal.id().0.into(), reason }));
@@ -457,9 +457,7 @@ impl ConsensusActor {
         let input = GateInput {
             content_type: ContentType::Json,
             metadata: Some(Box::new(metadata)),
-            ..GateInput::from_plain_text(
-                proposal.json_for_content_checks().map_err(unavailable_error)?,
-            )
+            ..GateInput::from_plain_text(proposal.to_gate_input_json().map_err(unavailable_error)?)
         };
         let context = GateContext { now_ms, reputation: Reputation::FULL };
         let evaluator = self.gates.evaluator(GateProfile::Proposal, context);
@@ -538,7 +536,7 @@ impl ConsensusActor {
 /// Returns the rejection to record if a proposal failed the content checks in `receipt` or a quorum rule of the
 /// constitution (policy file); `None` if it passed. A temporary failure is returned as an error instead, so that the
 /// proposal can be retried.
-fn proposal_rejection_from_gate_results(
+fn gate_or_quorum_rejection(
     receipt: &GateCheckReceipt,
     constitution: &Constitution,
 ) -> Result<Option<ProposalOutcome>, ConsensusError> {

@@ -289,7 +289,7 @@ impl EnvelopeService {
         rejects_expired: bool,
     ) -> (VerifyReport, Option<EnvelopeId>) {
         let options = VerifyOptions { requires_fresh: rejects_expired, ..VerifyOptions::default() };
-        let (report, verified) = self.verify_on_blocking_pool_if_large(bytes, options).await;
+        let (report, verified) = self.verify_stateless(bytes, options).await;
         match verified {
             Some(verified) => {
                 let id = verified.id;
@@ -341,7 +341,7 @@ impl EnvelopeService {
             }
         };
         let options = VerifyOptions { audiences: Some(audiences), ..VerifyOptions::default() };
-        let (mut report, verified) = self.verify_on_blocking_pool_if_large(bytes, options).await;
+        let (mut report, verified) = self.verify_stateless(bytes, options).await;
         let Some(verified) = verified else { return (report, None) };
         match self.record_nonce(&verified).await {
             Ok(()) => report.record_pass("replay", None),
@@ -392,7 +392,8 @@ impl EnvelopeService {
         Ok((!warnings.is_empty()).then(|| warnings.join("; ")))
     }
 
-    async fn verify_on_blocking_pool_if_large(
+    /// Runs every check except replay and provenance; on the blocking pool if the envelope is large.
+    async fn verify_stateless(
         &self,
         bytes: Bytes,
         options: VerifyOptions,
@@ -465,7 +466,7 @@ impl EnvelopeService {
         let store = Arc::clone(&self.store);
         run_blocking(move || {
             if is_own && matches!(store.find_envelope_summary(verified.id), Ok(None)) {
-                store.record_other_node_using_own_key(verified.timestamp_ms);
+                store.record_duplicate_node(verified.timestamp_ms);
             }
             add_provenance_check_to_report(&mut report, &store, &verified);
             report
@@ -478,7 +479,7 @@ impl EnvelopeService {
             Ok((
                 store.find_envelope_summary(id)?,
                 store.find_envelope(id)?,
-                store.account_allowed_to_read_envelope(id)?,
+                store.envelope_owner(id)?,
                 store.envelope_salt(id)?,
             ))
         };

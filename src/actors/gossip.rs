@@ -92,7 +92,7 @@ impl Actor for GossipActor {
     async fn start(&self) -> Result<GossipActorState, ActorError> {
         let service = Arc::new(GossipService::from_persisted_state(self.clone()).await?);
         let snapshot = service.p2p_network_snapshot().await;
-        self.events.publish(Event::Federation(FederationEvent::Began {
+        self.events.publish(Event::Federation(FederationEvent::Started {
             mode: snapshot.mode,
             connected: snapshot.is_connected,
             peers: snapshot.peers.len(),

@@ -63,7 +63,7 @@ use crate::messages::envelope::EnvelopeMsg;
 use crate::messages::event::EventBus;
 use crate::messages::gate_chain::{GateBatchResult, GateChainMsg};
 use crate::messages::inference_router::{
-    GenerationProgress, InferenceMsg, SealedAnswer, TierRecommendation,
+    GenerationProgress, InferenceMsg, SignedAnswer, TierRecommendation,
 };
 use crate::metrics::{GateMeter, InferenceMeter, Metrics};
 
@@ -151,12 +151,12 @@ impl BackendAddr {
 
     /// Whether this backend is a peer slot that no federation member currently occupies. Such a slot is neither tried
     /// nor listed.
-    fn is_peer_slot_without_peer(&self) -> bool {
+    fn is_vacant_peer_slot(&self) -> bool {
         matches!(self, Self::Peer(slot) if slot.is_vacant())
     }
 
     /// Returns the name under which the usage ledger records the machine behind this backend.
-    fn machine_name_for_usage_records(&self) -> String {
+    fn ledger_machine_name(&self) -> String {
         let Self::Peer(slot) = self else { return LOCAL_MACHINE.to_owned() };
         let key = slot.current_peer().and_then(|peer| public_key_from_peer_id(&peer.peer_id));
         key.map_or_else(|| slot.name().to_owned(), |key| member_account_name(key.node_id()))
@@ -491,12 +491,7 @@ impl Actor for InferenceRouterActor {
                     let outcome = outcome.unwrap_or(Err(InferenceError::Timeout));
                     events.publish_outcome(&outcome);
                     let redact = |error| {
-                        hide_error_details_from_non_owner(
-                            error,
-                            &request_id,
-                            client,
-                            &router.accounts,
-                        )
+                        redact_error_for_client(error, &request_id, client, &router.accounts)
                     };
                     reply.send(outcome.map(Box::new).map_err(redact));
                 });
@@ -507,7 +502,7 @@ impl Actor for InferenceRouterActor {
                     let outcome =
                         router.load_or_unload_model(client, model, keep_alive, deadline).await;
                     outcome.map_err(|error| {
-                        hide_error_details_from_non_owner(error, "", client, &router.accounts)
+                        redact_error_for_client(error, "", client, &router.accounts)
                     })
                 });
             }
@@ -549,7 +544,7 @@ impl RouterService {
         job: &mut GenerationJob,
         progress: Option<mpsc::Sender<GenerationProgress>>,
         deadline: Deadline,
-    ) -> Result<SealedAnswer, InferenceError> {
+    ) -> Result<SignedAnswer, InferenceError> {
         job.request.is_streamed = progress.is_some();
         if job.hold.is_none() {
             job.request.cache_salt = self.accounts.cache_salt(job.client);
@@ -568,7 +563,7 @@ impl RouterService {
                 .clone(),
         };
         let answer =
-            self.generate_sealed_answer(job, analysis.gate_inputs, &hold, progress, deadline).await;
+            self.generate_signed_answer(job, analysis.gate_inputs, &hold, progress, deadline).await;
         let is_billable = match &answer {
             Ok(_) | Err(InferenceError::Cancelled) => true,
             Err(InferenceError::Format(_) | InferenceError::Refused { .. }) => {
@@ -682,14 +677,14 @@ impl RouterService {
         })
     }
 
-    async fn generate_sealed_answer(
+    async fn generate_signed_answer(
         &self,
         job: &mut GenerationJob,
         gate_inputs: Vec<(&'static str, GateInput)>,
         hold: &Arc<TokenBudgetHold>,
         progress: Option<mpsc::Sender<GenerationProgress>>,
         deadline: Deadline,
-    ) -> Result<SealedAnswer, InferenceError> {
+    ) -> Result<SignedAnswer, InferenceError> {
         let GenerationJob { request_id, request, envelope_id, history, .. } = job;
         let step_deadline = || deadline.capped_to_timeout(STEP_TIMEOUT);
         let planned = match &mut job.planned {
@@ -777,11 +772,11 @@ impl RouterService {
                         request_id,
                         requested = generated.model,
                         served,
-                        "a model server answered with another model"
+                        "model server used a different model than requested"
                     );
                 }
                 let charge = hold.create_usage_charge(&history.machine, &generated.model, usage);
-                slot.insert(Box::new(charge.with_prompt_salt_and_conversation_id(request)))
+                slot.insert(Box::new(charge.with_request_metadata(request)))
             }
         };
         charge.clone().charge_on_drop();
@@ -876,7 +871,7 @@ impl RouterService {
             SealError::Unavailable(reason) => InferenceError::Unavailable(reason),
             SealError::Full(reason) => InferenceError::DiskFull(reason),
         })?;
-        Ok(SealedAnswer {
+        Ok(SignedAnswer {
             salt: request.salt,
             requested_tier: request.tier,
             tier,
@@ -1006,7 +1001,7 @@ const DISCARD_ADVICE: &str = " Discard the text streamed so far: it is not signe
 
 /// Removes internal addresses and file paths from an error unless the client is the node's owner. The full error is
 /// logged.
-fn hide_error_details_from_non_owner(
+fn redact_error_for_client(
     error: InferenceError,
     request_id: &str,
     client: ClientIdentity,

@@ -113,7 +113,7 @@ impl Actor for LedgerActor {
                 })
             }
             LedgerMsg::Balances { reply } => context.spawn_blocking(reply, move || {
-                ledger.token_usage_exchanged_with_peers().map_err(ledger_unavailable_error)
+                ledger.member_usage_balances().map_err(ledger_unavailable_error)
             }),
         }
         Ok(())
@@ -167,7 +167,7 @@ impl LedgerActor {
         let secret = format!("{KEY_PREFIX}{}", to_hex(&random_bytes));
         let _write_guard = self.lock_and_refresh_api_keys(deadline).await?;
         let key = self
-            .persist_api_key(
+            .validate_and_commit_api_key(
                 StoredApiKey {
                     name,
                     digest: domain_separated_digest(secret.as_bytes()),
@@ -189,10 +189,10 @@ impl LedgerActor {
         let _write_guard = self.lock_and_refresh_api_keys(deadline).await?;
         let mut key = self.accounts.lock_key_registry().key(name)?.clone();
         edit(&mut key);
-        self.persist_api_key(key, deadline).await
+        self.validate_and_commit_api_key(key, deadline).await
     }
 
-    async fn persist_api_key(
+    async fn validate_and_commit_api_key(
         &self,
         key: StoredApiKey,
         deadline: Deadline,
@@ -211,7 +211,7 @@ impl LedgerActor {
         self.commit_api_key_change(key, true, deadline).await
     }
 
-    fn members(&self) -> Vec<Validator> {
+    fn federation_members(&self) -> Vec<Validator> {
         self.membership.borrow().iter().flat_map(MembershipSnapshot::member_validators).collect()
     }
 
@@ -259,7 +259,8 @@ impl LedgerActor {
         }
         let to_name_entry =
             |it: Validator| (member_account_name(it.key.node_id()), format!("{MEMBER_PREFIX}{it}"));
-        let names: BTreeMap<_, _> = self.members().into_iter().map(to_name_entry).collect();
+        let names: BTreeMap<_, _> =
+            self.federation_members().into_iter().map(to_name_entry).collect();
         let display_name = |account: String| names.get(&account).cloned().unwrap_or(account);
         let to_row = |((account, machine, model), usage)| UsageReportRow {
             account: display_name(account),
@@ -277,7 +278,7 @@ impl LedgerActor {
         })
     }
 
-    fn token_usage_exchanged_with_peers(&self) -> Result<Vec<MemberBalance>, StoreError> {
+    fn member_usage_balances(&self) -> Result<Vec<MemberBalance>, StoreError> {
         let Some(own_key) =
             self.membership.borrow().as_ref().map(|membership| *membership.key.public_key())
         else {
@@ -303,7 +304,11 @@ impl LedgerActor {
                 receipts: provided.into_iter().chain(consumed).collect(),
             })
         };
-        self.members().into_iter().filter(|member| member.key != own_key).map(balance).collect()
+        self.federation_members()
+            .into_iter()
+            .filter(|member| member.key != own_key)
+            .map(balance)
+            .collect()
     }
 }
 

@@ -98,7 +98,7 @@ impl Actor for PatternMemoryActor {
                 })
             }
             PatternMemoryMsg::Recall { query, reply } => {
-                context.spawn_reply(reply, async move { service.recall(*query).await })
+                context.spawn_reply(reply, async move { service.search_patterns(*query).await })
             }
             PatternMemoryMsg::Find { id, reply } => context.spawn(async move {
                 reply.send(service.find(id).await);
@@ -149,15 +149,17 @@ impl Actor for PatternMemoryActor {
             }
             PatternMemoryMsg::ForgetDocument { account, name, reply } => context
                 .spawn_uncancellable(async move {
-                    reply.send(service.forget_documents(account, Some(name)).await)
+                    reply.send(service.delete_documents(account, Some(name)).await)
                 }),
             PatternMemoryMsg::SearchSources { account, text, limit, reply } => {
                 context.spawn_reply(reply, async move {
-                    service.search_sources(account, &text, limit).await
+                    service.search_passages(account, &text, limit).await
                 })
             }
             PatternMemoryMsg::ChooseSources { account, query, reply } => context
-                .spawn_reply(reply, async move { service.choose_sources(account, &query).await }),
+                .spawn_reply(reply, async move {
+                    service.retrieve_prompt_context(account, &query).await
+                }),
         }
         Ok(())
     }

@@ -8,7 +8,7 @@ use base64::engine::general_purpose::STANDARD;
 use bizra_agents::agent::AgentError;
 use bizra_agents::turn::CODE_BYTES_MAX;
 use bizra_api::agents::{
-    AgentAnswer, AgentDetails, AgentList, AgentMessage, AgentRunRequest, AgentSummary,
+    AgentDetails, AgentList, AgentMessage, AgentMessageResponse, AgentRunRequest, AgentSummary,
 };
 use bizra_domain::inference::tools::Tool;
 use hyper::StatusCode;
@@ -67,7 +67,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     request_body = AgentRunRequest,
     responses(
         (status = 200, body = AgentDetails),
-        (status = 409, description = "The name is taken or the node is full (`AGENT_CONFLICT`)."),
+        (status = 409, description = "The name is taken or the node's agent limit is reached (`AGENT_CONFLICT`)."),
         (status = 501, description = "`bizra-sandbox` is not installed (`SANDBOX_MISSING`)."),
         (status = 507, description = "Insufficient disk space (`DISK_FULL`)."),
     ),
@@ -142,7 +142,7 @@ pub(super) async fn get_agent_details(
     params(("agent" = String, Path, description = "Agent id or name.", pattern = "^[a-z0-9-]+$")),
     request_body = AgentMessage,
     responses(
-        (status = 200, body = AgentAnswer),
+        (status = 200, body = AgentMessageResponse),
         (status = 404, description = "Agent not found."),
         (status = 409, description = "The agent is not on this node or its inbox is full (`AGENT_CONFLICT`), or it did not \
                                       handle the message (`AGENT_FAILED`)."),
@@ -155,10 +155,10 @@ pub(super) async fn send(
     RequestDeadline(deadline): RequestDeadline,
     agent: Result<Path<String>, PathRejection>,
     JsonBody(message): JsonBody<AgentMessage>,
-) -> Result<Json<AgentAnswer>, ApiError> {
+) -> Result<Json<AgentMessageResponse>, ApiError> {
     let reply = app.handles.agents.message(deadline, agent?.0, message.text).await??;
     let to_api_error = |reason| ApiError::new(StatusCode::CONFLICT, "AGENT_FAILED", reason);
-    Ok(Json(AgentAnswer { reply: reply.map_err(to_api_error)? }))
+    Ok(Json(AgentMessageResponse { reply: reply.map_err(to_api_error)? }))
 }
 
 /// Terminates an agent.

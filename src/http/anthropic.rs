@@ -286,7 +286,7 @@ pub(super) fn parse_request(
     for (index, message) in request.messages.into_iter().enumerate() {
         let (breakpoint, reasoning_blocks) = (
             last_prompt_cache_breakpoint(&message.content),
-            thinking_blocks_signed_by_provider(&message.content),
+            provider_signed_thinking_blocks(&message.content),
         );
         add_message(
             &mut history,
@@ -302,7 +302,7 @@ pub(super) fn parse_request(
     }
     let (raw, mut substitutions) =
         history.finish().map_err(|error| to_anthropic_error_path(error.into()))?;
-    substitutions.record_omitted_provider_hosted_tools(&server_tools, !tools.is_empty())?;
+    substitutions.record_omitted_hosted_tools(&server_tools, !tools.is_empty())?;
     let raw = generation_params.apply_to(raw)?;
     let choice = request.tool_choice.as_ref();
     let tool_choice = match choice.map(|choice| (choice.r#type.as_str(), &choice.name)) {
@@ -346,11 +346,7 @@ pub(super) fn parse_request(
     Ok((
         ParsedGenerationRequest {
             substitutions,
-            ..ParsedGenerationRequest::with_third_party_api_defaults(
-                raw,
-                request.model,
-                request.stream,
-            )
+            ..ParsedGenerationRequest::with_compat_api_defaults(raw, request.model, request.stream)
         },
         include_reasoning,
     ))
@@ -369,7 +365,7 @@ fn last_prompt_cache_breakpoint(blocks: &Value) -> CacheBreakpoint {
 
 /// Returns the `thinking` and `redacted_thinking` blocks that came from an upstream provider and can be sent back to
 /// it. Skips blocks that this node produced: their `signature` is only a message id, which a provider cannot verify.
-fn thinking_blocks_signed_by_provider(blocks: &Value) -> Vec<Value> {
+fn provider_signed_thinking_blocks(blocks: &Value) -> Vec<Value> {
     let to_signed_block = |block: &Value| match (
         block["type"].as_str()?,
         block["signature"].as_str(),

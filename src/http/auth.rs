@@ -52,7 +52,7 @@ impl BearerToken {
 
 impl fmt::Debug for BearerToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Token(hidden)")
+        f.write_str("BearerToken(hidden)")
     }
 }
 
@@ -149,7 +149,7 @@ impl TokenAuthPolicy {
     }
 
     /// Replaces the token with the one that all replicas of the cluster share.
-    pub(crate) fn set_token_shared_by_replicas(&self, token: &str) {
+    pub(crate) fn set_cluster_token(&self, token: &str) {
         self.token.store(Arc::new(BearerToken::new(token.to_owned().into())));
     }
 
@@ -333,6 +333,6 @@ mod tests {
 
     #[test]
     fn debug_output_redacts_the_token() {
-        assert_eq!(format!("{:?}", auth(AuthMode::Local).token.load_full()), "Token(hidden)");
+        assert_eq!(format!("{:?}", auth(AuthMode::Local).token.load_full()), "BearerToken(hidden)");
     }
 }

@@ -2,7 +2,7 @@
 
 use axum::Json;
 use axum::extract::State;
-use bizra_api::backends::{BackendStatus, Backends};
+use bizra_api::backends::{BackendStatus, BackendStatusList};
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, RequestDeadline};
@@ -44,12 +44,14 @@ impl From<BackendInfo> for BackendStatus {
 #[utoipa::path(
     get,
     path = "/api/v1/inference/backends",
-    responses((status = 200, body = Backends)),
+    responses((status = 200, body = BackendStatusList)),
 )]
 pub(super) async fn list(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-) -> Result<Json<Backends>, ApiError> {
+) -> Result<Json<BackendStatusList>, ApiError> {
     let backends = app.handles.inference.backends(deadline).await?;
-    Ok(Json(Backends { backends: backends.into_iter().map(BackendStatus::from).collect() }))
+    Ok(Json(BackendStatusList {
+        backends: backends.into_iter().map(BackendStatus::from).collect(),
+    }))
 }

@@ -8,7 +8,7 @@ use bizra_api::envelope::BundleRequest;
 use bizra_api::schema::EnvelopeIdText;
 use bizra_os::clock;
 use bizra_proof::answer::AnswerPayload;
-use bizra_proof::bundle::{BUNDLE_BYTES_MAX, Bundle};
+use bizra_proof::bundle::{BUNDLE_BYTES_MAX, ProofBundle};
 use bizra_proof::envelope::{EnvelopeId, LoggedEnvelope, VerifyOptions, verify_and_extract_bundle};
 use bizra_proof::identity::IdentityInfo;
 use serde_json::Value;
@@ -42,7 +42,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     path = "/api/v1/pci/envelope/{id}/bundle",
     params(("id" = EnvelopeIdText, Path, description = "Id of the envelope or of the answer.")),
     request_body = BundleRequest,
-    responses((status = 200, body = Bundle), (status = 404, description = "Envelope not found on this node.")),
+    responses((status = 200, body = ProofBundle), (status = 404, description = "Envelope not found on this node.")),
 )]
 pub(super) async fn export_bundle(
     State(app): State<AppState>,
@@ -50,7 +50,7 @@ pub(super) async fn export_bundle(
     IdentifiedClient(client): IdentifiedClient,
     id: Result<Path<String>, PathRejection>,
     JsonBody(BundleRequest { request, response }): JsonBody<BundleRequest>,
-) -> Result<Json<Bundle>, ApiError> {
+) -> Result<Json<ProofBundle>, ApiError> {
     let entry = find_log_entry(&app, deadline, client, id).await?;
     let id = entry.summary.id;
     let mut bundle = match &response {
@@ -61,14 +61,14 @@ pub(super) async fn export_bundle(
     if !request.is_null() {
         let payload = AnswerPayload::from_value(&bundle.envelope["payload"]).ok();
         let (salt, payload) = salt.zip(payload.filter(AnswerPayload::has_salted_prompt_hash)).ok_or_else(|| {
-            invalid_field("request", "a question needs the salt of its hash, which is missing: the answer was erased, or is from an earlier version")
+            invalid_field("request", "cannot include the request, because the salt of the prompt hash is missing: the answer was erased, or is from an earlier version")
         })?;
         let questions =
             reconstruct_model_inputs(&request, &response, app.pdf_reader(), client).await;
         let questions = questions.map_err(|error| error.with_details("$.request"))?;
         let question = questions.into_iter().find(|it| it.salted_hash(salt) == payload.prompt_hash);
         let question = question.ok_or_else(|| {
-            invalid_field("request", "this is not the request that the envelope answers")
+            invalid_field("request", "the request does not match the envelope's signed prompt hash")
         })?;
         (bundle.question, bundle.salt) = (Some(question), Some(salt));
     }
@@ -86,7 +86,7 @@ pub(super) async fn export_bundle(
     path = "/api/v1/pci/envelope/{id}/conversation",
     params(("id" = EnvelopeIdText, Path, description = "Id of the envelope or of the answer of any turn.")),
     responses(
-        (status = 200, body = Vec<Bundle>),
+        (status = 200, body = Vec<ProofBundle>),
         (status = 404, description = "Envelope not found, or not part of a conversation."),
         (status = 409, description = "Several replicas answered the conversation (`CONVERSATION_SPLIT`)."),
     ),
@@ -96,7 +96,7 @@ pub(super) async fn export_conversation(
     RequestDeadline(deadline): RequestDeadline,
     IdentifiedClient(client): IdentifiedClient,
     id: Result<Path<String>, PathRejection>,
-) -> Result<Json<Vec<Bundle>>, ApiError> {
+) -> Result<Json<Vec<ProofBundle>>, ApiError> {
     let envelope = find_log_entry(&app, deadline, client, id)
         .await?
         .envelope
@@ -122,7 +122,7 @@ pub(super) async fn export_conversation(
             ));
         }
         if let Some(bundle) = bundle_from_log_entry(entry) {
-            let bundle = Bundle { salt: None, ..bundle };
+            let bundle = ProofBundle { salt: None, ..bundle };
             bundles
                 .push(add_transparency_log_proof(&app, deadline, *id, &local_keys, bundle).await?);
         }
@@ -150,10 +150,10 @@ async fn list_conversation_envelope_ids(
     Ok(turns.into_iter().map(|(_, id)| id).collect())
 }
 
-fn bundle_from_log_entry(entry: LoggedEnvelope) -> Option<Bundle> {
+fn bundle_from_log_entry(entry: LoggedEnvelope) -> Option<ProofBundle> {
     let envelope = entry.envelope?.to_value();
     let text = envelope["payload"]["text"].as_str().map(str::to_owned);
-    Some(Bundle { salt: entry.salt, text, envelope, ..Bundle::default() })
+    Some(ProofBundle { salt: entry.salt, text, envelope, ..ProofBundle::default() })
 }
 
 /// Verifies a response that the client sent back, and extracts its proof bundle. Fails if the signed envelope in the
@@ -161,7 +161,7 @@ fn bundle_from_log_entry(entry: LoggedEnvelope) -> Option<Bundle> {
 async fn verify_bundle_from_response(
     response: &Value,
     entry: &LoggedEnvelope,
-) -> Result<Bundle, ApiError> {
+) -> Result<ProofBundle, ApiError> {
     let bytes = response.to_string();
     let options = VerifyOptions {
         requires_fresh: false,
@@ -183,7 +183,7 @@ async fn verify_bundle_from_response(
             "the envelope in `response` is not the one whose id is in the URL",
         ));
     }
-    Ok(Bundle { question: None, salt: bundle.salt.or(entry.salt), ..bundle })
+    Ok(ProofBundle { question: None, salt: bundle.salt.or(entry.salt), ..bundle })
 }
 
 /// Adds to `bundle` the proof that its envelope is in the transparency log. If the signing key has changed since, also
@@ -193,8 +193,8 @@ async fn add_transparency_log_proof(
     deadline: Deadline,
     id: EnvelopeId,
     local_keys: &[IdentityInfo],
-    mut bundle: Bundle,
-) -> Result<Bundle, ApiError> {
+    mut bundle: ProofBundle,
+) -> Result<ProofBundle, ApiError> {
     let (proof, replica_keys) = find_inclusion_proof(app, deadline, id).await?.unzip();
     let identities = replica_keys.as_ref().and_then(Option::as_deref).unwrap_or(local_keys);
     let rotations = || identities.iter().filter_map(|it| it.rotation.as_ref());
@@ -208,5 +208,5 @@ async fn add_transparency_log_proof(
         bundle.key_rotations.push(rotation.to_json());
     }
     let is_active = identities.iter().any(|it| it.is_active && Some(it.public_key) == key);
-    Ok(Bundle { log_proof: proof.filter(|_| is_active).map(|it| it.to_string()), ..bundle })
+    Ok(ProofBundle { log_proof: proof.filter(|_| is_active).map(|it| it.to_string()), ..bundle })
 }

@@ -68,7 +68,7 @@ fn conversation_id(
     params(ConversationQuery),
     responses(
         (status = 200, body = ConversationList),
-        (status = 409, description = "The node stores no text (`CONVERSATIONS_DISABLED`)."),
+        (status = 409, description = "Conversation storage is disabled (`CONVERSATIONS_DISABLED`)."),
     ),
 )]
 async fn list_conversations(
@@ -83,7 +83,7 @@ async fn list_conversations(
             format!("the `search` parameter must have at most {SEARCH_CHARS_MAX} characters");
         return Err(ApiError::bad_request("OUT_OF_RANGE", error));
     }
-    let owners = app.handles.accounts.lock_key_registry().accessible_conversation_owner_ids(client);
+    let owners = app.handles.accounts.lock_key_registry().accessible_conversation_owners(client);
     let conversations = app.handles.store.list_conversations(deadline, owners, search).await??;
     Ok(Json(ConversationList { conversations }))
 }
@@ -101,7 +101,7 @@ async fn read_conversation(
     IdentifiedClient(client): IdentifiedClient,
     path: Result<Path<ConversationPathParams>, PathRejection>,
 ) -> Result<Json<SavedConversation>, ApiError> {
-    let owners = app.handles.accounts.lock_key_registry().accessible_conversation_owner_ids(client);
+    let owners = app.handles.accounts.lock_key_registry().accessible_conversation_owners(client);
     Ok(Json(app.handles.store.read_conversation(deadline, owners, conversation_id(path)?).await??))
 }
 
@@ -115,8 +115,8 @@ async fn read_conversation(
     request_body = SavedConversation,
     responses(
         (status = 200, body = ConversationSummary),
-        (status = 409, description = "`revision` is not the stored one (`CONVERSATION_CONFLICT`), the account is full \
-                                      (`CONVERSATIONS_FULL`), or the node stores no text (`CONVERSATIONS_DISABLED`)."),
+        (status = 409, description = "`revision` is out of date (`CONVERSATION_CONFLICT`), the account's quota is used up \
+                                      (`CONVERSATIONS_FULL`), or conversation storage is disabled (`CONVERSATIONS_DISABLED`)."),
         (status = 507, description = "Insufficient disk space (`DISK_FULL`)."),
     ),
 )]
@@ -128,7 +128,7 @@ async fn save_conversation(
     JsonBody(conversation): JsonBody<SavedConversation>,
 ) -> Result<Json<ConversationSummary>, ApiError> {
     let (id, conversation) = (conversation_id(path)?, Arc::new(conversation));
-    let owners = app.handles.accounts.lock_key_registry().accessible_conversation_owner_ids(client);
+    let owners = app.handles.accounts.lock_key_registry().accessible_conversation_owners(client);
     Ok(Json(app.handles.store.save_conversation(deadline, owners, id, conversation).await??))
 }
 
@@ -148,7 +148,7 @@ async fn delete_conversation(
     path: Result<Path<ConversationPathParams>, PathRejection>,
 ) -> Result<Json<ConversationSummary>, ApiError> {
     let id = conversation_id(path)?;
-    let owners = app.handles.accounts.lock_key_registry().accessible_conversation_owner_ids(client);
+    let owners = app.handles.accounts.lock_key_registry().accessible_conversation_owners(client);
     Ok(Json(app.handles.store.delete_conversation(deadline, owners, id).await??))
 }
 

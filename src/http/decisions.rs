@@ -121,7 +121,7 @@ fn parse_request(body: Value) -> Result<ParsedGenerationRequest, ApiError> {
         kind: InferenceRequestKind::Decision,
         ..RawInferenceRequest::default()
     };
-    Ok(ParsedGenerationRequest::with_third_party_api_defaults(raw, model, None))
+    Ok(ParsedGenerationRequest::with_compat_api_defaults(raw, model, None))
 }
 
 /// Encodes the response of a decision model, which is never streamed.

@@ -323,7 +323,7 @@ impl From<FederationError> for ApiError {
     request_body = ProposeRequest,
     responses(
         (status = 200, body = ProposeResponse),
-        (status = 403, description = "The gates rejected it (`REFUSED_BY_GATES`), its confidence is \
+        (status = 403, description = "The gates rejected the proposal (`REFUSED_BY_GATES`), its confidence is \
                                       too low (`CONFIDENCE_TOO_LOW`), or the host or origin is not \
                                       allowed."),
         (status = 409, description = "This node is not a validator, or its constitution differs from the federation's."),

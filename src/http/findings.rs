@@ -3,7 +3,7 @@
 use axum::Json;
 use axum::extract::rejection::PathRejection;
 use axum::extract::{Path, State};
-use bizra_api::findings::{FindingList, LastFailureExplanation, SilenceRequest};
+use bizra_api::findings::{FindingList, LastFailureTimeline, SilenceRequest};
 use bizra_hunter::{AlertSilence, AnomalyAlert};
 use bizra_os::clock;
 use hyper::StatusCode;
@@ -41,12 +41,12 @@ async fn list(
 }
 
 /// Lists the events around the most recent failure.
-#[utoipa::path(get, path = "/api/v1/why", responses((status = 200, body = LastFailureExplanation)))]
+#[utoipa::path(get, path = "/api/v1/why", responses((status = 200, body = LastFailureTimeline)))]
 async fn explain_last_failure(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-) -> Result<Json<LastFailureExplanation>, ApiError> {
-    Ok(Json(LastFailureExplanation { timeline: app.handles.hunter.why(deadline).await? }))
+) -> Result<Json<LastFailureTimeline>, ApiError> {
+    Ok(Json(LastFailureTimeline { timeline: app.handles.hunter.why(deadline).await? }))
 }
 
 /// Silences a finding (an anomaly alert) for a period, even if it recurs.

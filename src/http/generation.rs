@@ -23,7 +23,7 @@ use crate::http::openai::models::AUTO;
 use crate::http::request_id::{RequestId, random_bytes};
 use crate::http::{memory, preferences, stream, tool_loop};
 use crate::messages::addr::Deadline;
-use crate::messages::inference_router::SealedAnswer;
+use crate::messages::inference_router::SignedAnswer;
 
 /// Response header with the id of the answer's signed envelope. Sent as a header too, because some client libraries
 /// drop unknown body fields, and headers are available before a stream ends.
@@ -37,7 +37,7 @@ const SESSION_HEADERS: [&str; 4] =
 #[derive(Debug)]
 pub(super) struct AnswerWithRequestChanges {
     /// The generated answer with its signed envelope.
-    pub(super) answer: SealedAnswer,
+    pub(super) answer: SignedAnswer,
     /// Changes that the node made to the request, such as added user preferences.
     pub(super) request_changes: AppliedRequestChanges,
 }
@@ -119,7 +119,7 @@ pub(super) struct ParsedGenerationRequest {
 impl ParsedGenerationRequest {
     /// Builds a request with the defaults of the OpenAI, Anthropic and Ollama APIs: the model `auto` lets the node
     /// choose, and a missing `max_tokens` means no limit.
-    pub(super) fn with_third_party_api_defaults(
+    pub(super) fn with_compat_api_defaults(
         raw: RawInferenceRequest,
         model: Option<String>,
         is_stream: Option<bool>,
@@ -186,7 +186,7 @@ impl GenerationRequestContext {
         model: Option<String>,
         load: ModelLoadOptions,
         field_path: &str,
-    ) -> Result<Box<SealedAnswer>, ApiError> {
+    ) -> Result<Box<SignedAnswer>, ApiError> {
         // Accept `name@digest` for the `[embedding]` model, which is how earlier versions named it.
         let strip_digest = |name: String| {
             name.split('@')
@@ -232,7 +232,7 @@ impl GenerationRequestContext {
 
     /// Adds the user's preferences and retrieved document passages to the prompt, if the request or its API key enables
     /// them. Runs after validation, so the added text does not count toward the prompt length limit.
-    async fn add_preferences_and_retrieved_passages(
+    async fn augment_prompt(
         &self,
         request: &mut InferenceRequest,
         wants_memory: Option<bool>,
@@ -304,13 +304,7 @@ impl GenerationRequestContext {
         (request.backend, request.session_id) = (backend, self.session_id.clone());
         let request_changes = AppliedRequestChanges {
             substitutions,
-            ..self
-                .add_preferences_and_retrieved_passages(
-                    &mut request,
-                    wants_memory,
-                    preference_subject,
-                )
-                .await?
+            ..self.augment_prompt(&mut request, wants_memory, preference_subject).await?
         };
         if runs_tools {
             return Box::pin(tool_loop::run_tool_call_loop(

@@ -87,7 +87,7 @@ impl UnreadableContentSubstitutions {
     ///
     /// # Errors
     /// 400 if the request has no other tool, because the model would make up the tool's results.
-    pub(super) fn record_omitted_provider_hosted_tools(
+    pub(super) fn record_omitted_hosted_tools(
         &mut self,
         tool_paths_and_types: &[(String, String)],
         has_other_tools: bool,

@@ -12,7 +12,7 @@ use bizra_api::identity::{
 use bizra_os::clock;
 use bizra_proof::id::NodeId;
 use bizra_proof::identity::{
-    IdentityInfo, SignaturePurpose, SignatureWithSigner, UnverifiedSignature,
+    IdentityInfo, SignaturePurpose, SignatureVerificationInput, SignatureWithSigner,
 };
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -182,7 +182,7 @@ pub(super) async fn verify(
     JsonBody(request): JsonBody<SignatureVerifyRequest>,
 ) -> Result<Json<SignatureVerdict>, ApiError> {
     let message = decode_text_or_base64_field("message", request.message, request.message_b64)?;
-    let claim = UnverifiedSignature {
+    let claim = SignatureVerificationInput {
         message,
         signature: request.signature,
         public_key: request.public_key,

@@ -7,7 +7,7 @@ use bizra_api::inference::{
     DiscoveredModel, DiscoveredModelList, GateScores, GeneratedAnswer, InferenceGenerateRequest,
     PromptWithRoutingOptions, RecommendTierRequest, RecommendTierResponse, TextDeltaEvent,
 };
-use bizra_api::memory::{AppliedMemory, MemorySource};
+use bizra_api::memory::{MemoryPassage, RetrievedContext};
 use bizra_api::parameters::GenerationParameters;
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::request::RawInferenceRequest;
@@ -76,9 +76,9 @@ impl From<AnswerWithRequestChanges> for GeneratedAnswer {
         AnswerWithRequestChanges { answer, request_changes }: AnswerWithRequestChanges,
     ) -> Self {
         let preferences = request_changes.preferences;
-        let memory = request_changes.memory.map(|it| AppliedMemory {
+        let memory = request_changes.memory.map(|it| RetrievedContext {
             left_out: it.omitted,
-            sources: it.sources.into_iter().map(|it| MemorySource::new(it, answer.salt)).collect(),
+            sources: it.sources.into_iter().map(|it| MemoryPassage::new(it, answer.salt)).collect(),
         });
         let generated = answer.generated;
         let tokens_per_second = generated.tokens_per_second().unwrap_or(0.0);

@@ -146,7 +146,7 @@ pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, Api
         max_tokens: request.n_predict.map(i64::from).or(raw.max_tokens),
         ..raw
     };
-    Ok(ParsedGenerationRequest::with_third_party_api_defaults(raw, request.model, request.stream))
+    Ok(ParsedGenerationRequest::with_compat_api_defaults(raw, request.model, request.stream))
 }
 
 #[derive(Debug)]

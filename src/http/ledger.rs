@@ -195,7 +195,7 @@ async fn revoke_api_key(
     if !matches!(result, Ok(Ok(_))) {
         tracing::warn!(
             key = revoked.name,
-            "the preferences of a revoked key remain; run bizra preferences forget"
+            "failed to delete the preferences of a revoked API key; run bizra preferences forget"
         );
     }
     Ok(Json(revoked))

@@ -11,7 +11,7 @@ use axum::extract::{FromRequestParts, Path, Request, State};
 use axum::response::{IntoResponse, Response};
 use bizra_api::memory::{
     AddDocumentRequest, DeleteDocumentResponse, DocumentListResponse, DocumentProgressEvent,
-    DocumentResponse, MemorySearchRequest, MemorySearchResponse, MemorySource,
+    DocumentResponse, MemoryPassage, MemorySearchRequest, MemorySearchResponse,
 };
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::route::find_model;
@@ -71,18 +71,18 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 
 /// Extractor for the account whose documents the caller reads and writes.
 #[derive(Debug)]
-struct CallerAccount(MemoryAccessScope);
+struct CallerMemoryScope(MemoryAccessScope);
 
-impl FromRequestParts<AppState> for CallerAccount {
+impl FromRequestParts<AppState> for CallerMemoryScope {
     type Rejection = ApiError;
 
     async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self, ApiError> {
         let Ok(IdentifiedClient(client)) = IdentifiedClient::from_request_parts(parts, app).await;
-        memory_account(app, client).map(Self)
+        memory_scope(app, client).map(Self)
     }
 }
 
-fn memory_account(app: &AppState, client: ClientIdentity) -> Result<MemoryAccessScope, ApiError> {
+fn memory_scope(app: &AppState, client: ClientIdentity) -> Result<MemoryAccessScope, ApiError> {
     Ok(app
         .handles
         .accounts
@@ -93,7 +93,7 @@ fn memory_account(app: &AppState, client: ClientIdentity) -> Result<MemoryAccess
 
 /// Checks the rate limit and budget of the client's API key before a document upload or search, and returns the account
 /// that owns the client's documents.
-fn check_key_limits_and_get_account(
+fn authorize_memory_request(
     app: &AppState,
     client: ClientIdentity,
     counts_toward_rate_limit: bool,
@@ -103,7 +103,7 @@ fn check_key_limits_and_get_account(
         counts_toward_rate_limit,
         clock::now_ms(),
     )?;
-    memory_account(app, client)
+    memory_scope(app, client)
 }
 
 /// Lists the caller's documents.
@@ -111,7 +111,7 @@ fn check_key_limits_and_get_account(
 async fn list_documents(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    CallerAccount(account): CallerAccount,
+    CallerMemoryScope(account): CallerMemoryScope,
 ) -> Result<Json<DocumentListResponse>, ApiError> {
     let deadline = deadline.capped_to_timeout(app.limits.request_timeout);
     let name = account_from_client_storage_id(&account.id).to_owned();
@@ -155,7 +155,7 @@ async fn add_document(
 ) -> Result<Response, ApiError> {
     let AddDocumentRequest { name, text, data, stream } =
         read_json_body_with_limit(request, app.limits.prompt_bytes_max, &app.limits).await?;
-    let document = DocumentId::new(&check_key_limits_and_get_account(&app, client, true)?, &name)?;
+    let document = DocumentId::new(&authorize_memory_request(&app, client, true)?, &name)?;
     let (sender, progress) = watch::channel(DocumentProgress::default());
     let readiness = app.readiness.clone();
     let upload = Box::pin(async move {
@@ -238,7 +238,7 @@ async fn document_text(
 async fn delete_document(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    CallerAccount(account): CallerAccount,
+    CallerMemoryScope(account): CallerMemoryScope,
     name: Result<Path<String>, PathRejection>,
 ) -> Result<Json<DeleteDocumentResponse>, ApiError> {
     let Path(name) = name?;
@@ -276,10 +276,10 @@ async fn search_memory(
     }
     let limit = Some(limit.unwrap_or(SOURCES_PER_TURN)).filter(|it| (1..=RECALL_MAX).contains(it));
     let limit = limit.ok_or(PatternError::InvalidLimit)?;
-    let account = check_key_limits_and_get_account(&app, client, true)?;
+    let account = authorize_memory_request(&app, client, true)?;
     let result =
         app.handles.pattern_memory.search_sources(deadline, account, query, limit).await??;
-    let sources = result.sources.into_iter().map(|it| MemorySource::new(it, None)).collect();
+    let sources = result.sources.into_iter().map(|it| MemoryPassage::new(it, None)).collect();
     Ok(Json(MemorySearchResponse { sources, rerank_model: result.rerank_model }))
 }
 
@@ -293,7 +293,7 @@ pub(super) async fn add_retrieved_passages_to_chat(
     request: &mut InferenceRequest,
 ) -> Result<RetrievedPromptContext, ApiError> {
     let (account, deadline) = (
-        check_key_limits_and_get_account(app, client, false)?,
+        authorize_memory_request(app, client, false)?,
         deadline.capped_to_timeout(app.limits.act_timeout),
     );
     let models = app.allowed_models(client, deadline).await?;

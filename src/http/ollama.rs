@@ -265,7 +265,7 @@ pub(super) async fn chat(
     let request: ChatRequest = parse_request(body)?;
     if request.messages.is_empty() {
         // Ollama clients load or unload a model by sending no messages.
-        return request.options.handle_model_load_or_unload_request(&generation, false).await;
+        return request.options.load_or_unload_model(&generation, false).await;
     }
     let (parsed, encoder) = convert_chat_request(request)?;
     generation.generate_response(parsed, encoder).await
@@ -331,7 +331,7 @@ pub(super) async fn generate(
         .flatten()
         .all(String::is_empty)
     {
-        return request.options.handle_model_load_or_unload_request(&generation, true).await;
+        return request.options.load_or_unload_model(&generation, true).await;
     }
     let (parsed, encoder) = convert_generate_request(request)?;
     generation.generate_response(parsed, encoder).await
@@ -455,7 +455,7 @@ impl OllamaMessage {
 
 impl OllamaCommonRequestFields {
     /// Handles a request without a prompt, which in Ollama's API loads the model, or unloads it if `keep_alive` is 0.
-    async fn handle_model_load_or_unload_request(
+    async fn load_or_unload_model(
         self,
         generation: &GenerationRequestContext,
         is_generate_endpoint: bool,
@@ -505,7 +505,7 @@ impl OllamaCommonRequestFields {
         };
         let model = self.model.clone().unwrap_or_else(|| AUTO.to_owned());
         let raw = RawInferenceRequest { format: format.or(raw.format), ..raw };
-        let request = ParsedGenerationRequest::with_third_party_api_defaults(
+        let request = ParsedGenerationRequest::with_compat_api_defaults(
             raw,
             self.model,
             self.stream.or(Some(true)),
@@ -862,7 +862,7 @@ pub(super) async fn show(
 /// Request to pull a model.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = OllamaPullRequest, examples(json!({ "model": "smollm2-135m-instruct" })))]
-pub(in crate::http) struct PullRequest {
+pub(in crate::http) struct OllamaPullRequest {
     /// `hf.co/OWNER/REPO[:QUANT]`, or a name in `bizra models list`.
     model: Option<String>,
     /// Alias of `model`, used by older clients.
@@ -896,7 +896,7 @@ const PULL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 #[utoipa::path(
     post,
     path = "/api/pull",
-    request_body = PullRequest,
+    request_body = OllamaPullRequest,
     responses(
         (status = 200, content((OllamaPullProgress = "application/json"), ("application/x-ndjson"))),
         (status = 404, description = "Unknown model name."),
@@ -906,7 +906,7 @@ const PULL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(super) async fn pull(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
-    JsonBody(request): JsonBody<PullRequest>,
+    JsonBody(request): JsonBody<OllamaPullRequest>,
 ) -> Result<Response, ApiError> {
     let requested_name =
         [request.model, request.name].into_iter().flatten().find(|it| !it.is_empty());

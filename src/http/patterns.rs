@@ -127,7 +127,7 @@ pub(super) async fn learn_batch(
     let now_ms = clock::now_ms();
     let results = reports.into_iter().map(|result| match result {
         Ok(report) => StorePatternResponse::from_insert_report(&report, now_ms),
-        Err(error) => StorePatternResponse::refused(to_api_error(&error, "$").code(), &error),
+        Err(error) => StorePatternResponse::from_error(to_api_error(&error, "$").code(), &error),
     });
     Ok(Json(StorePatternBatchResponse { results: results.collect() }))
 }

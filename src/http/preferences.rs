@@ -5,10 +5,10 @@ use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
 use bizra_api::preferences::{
-    AppliedPreferences, DeletePreferencesRequest, DeletePreferencesResponse, OwnPreferences,
-    PreferenceResponse, PromptPreviewRequest, PromptPreviewResponse, RecordPreferenceRequest,
-    RecordPreferenceResponse, SetPreferenceRequest, UserPreferenceCounts, UserPreferenceCountsPage,
-    UserPreferencesResponse,
+    AppliedPreferences, CallerPreferencesResponse, DeletePreferencesRequest,
+    DeletePreferencesResponse, PreferenceResponse, PromptPreviewRequest, PromptPreviewResponse,
+    RecordPreferenceRequest, RecordPreferenceResponse, SetPreferenceRequest, UserPreferenceCounts,
+    UserPreferenceCountsPage, UserPreferencesResponse,
 };
 use bizra_api::schema::SubjectText;
 use bizra_domain::ledger::ApiKeyDenial;
@@ -61,12 +61,12 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 }
 
 /// Returns the caller's preferences, and the values that it may choose.
-#[utoipa::path(get, path = "/api/v1/preferences/own", responses((status = 200, body = OwnPreferences)))]
+#[utoipa::path(get, path = "/api/v1/preferences/own", responses((status = 200, body = CallerPreferencesResponse)))]
 async fn own_preferences(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     IdentifiedClient(client): IdentifiedClient,
-) -> Result<Json<OwnPreferences>, ApiError> {
+) -> Result<Json<CallerPreferencesResponse>, ApiError> {
     let stored =
         load_preferences(&app, deadline, resolve_preference_subject(&app, client, None)?).await?;
     let automatic = app
@@ -80,7 +80,7 @@ async fn own_preferences(
             let values = kind.allowed_values().iter().map(|it| it.value.to_owned());
             (kind.as_str().to_owned(), values.collect())
         });
-    Ok(Json(OwnPreferences { stored, automatic, choices: choices.collect() }))
+    Ok(Json(CallerPreferencesResponse { stored, automatic, choices: choices.collect() }))
 }
 
 /// Sets or clears a preference of a subject (a user), and returns all of that user's preferences.

@@ -87,7 +87,7 @@ impl TrustedProxies {
         if hops.is_empty() {
             hops = header_values(&FORWARDED)
                 .iter()
-                .map(|hop| for_parameter_of_forwarded_hop(hop).to_owned())
+                .map(|hop| forwarded_for_value(hop).to_owned())
                 .collect();
         }
         // An unparsable hop ends the chain, since earlier hops cannot be trusted.
@@ -121,7 +121,7 @@ fn has_loopback_host(headers: &HeaderMap) -> bool {
 }
 
 /// Returns the `for` parameter of one hop in a `Forwarded` header (RFC 7239).
-fn for_parameter_of_forwarded_hop(hop: &str) -> &str {
+fn forwarded_for_value(hop: &str) -> &str {
     let pairs = hop.split(';').filter_map(|pair| pair.trim().split_once('='));
     let mut for_pairs = pairs.filter(|(name, _)| name.eq_ignore_ascii_case("for"));
     for_pairs.next().map(|(_, value)| value.trim_matches('"')).unwrap_or_default()
@@ -174,12 +174,12 @@ mod tests {
             );
         }
         // nginx with default settings.
-        assert_eq!(resolve(Version::HTTP_10, &[host]), "Relayed 127.0.0.1");
+        assert_eq!(resolve(Version::HTTP_10, &[host]), "Proxied 127.0.0.1");
         // A proxy that preserves the client's `Host`.
-        assert_eq!(resolve(Version::HTTP_11, &[("host", "ai.example")]), "Relayed 127.0.0.1");
+        assert_eq!(resolve(Version::HTTP_11, &[("host", "ai.example")]), "Proxied 127.0.0.1");
         for name in &PROXY_HEADERS {
             let client = resolve(Version::HTTP_11, &[host, (name.as_str(), "127.0.0.1")]);
-            assert_eq!(client, "Relayed 127.0.0.1", "{name}");
+            assert_eq!(client, "Proxied 127.0.0.1", "{name}");
         }
     }
 
@@ -214,13 +214,13 @@ mod tests {
         // A proxied request is never local, whatever its headers say.
         for value in ["127.0.0.1", "unknown", "", "_hidden"] {
             assert!(
-                resolve("127.0.0.1", "x-forwarded-for", value).starts_with("Relayed"),
+                resolve("127.0.0.1", "x-forwarded-for", value).starts_with("Proxied"),
                 "{value}"
             );
         }
         assert_eq!(
             resolve_client(&trusted, "127.0.0.1", Version::HTTP_11, &[host]),
-            "Relayed 127.0.0.1"
+            "Proxied 127.0.0.1"
         );
     }
 

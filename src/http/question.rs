@@ -3,7 +3,7 @@
 
 use std::io::{self, Write};
 
-use bizra_api::memory::{AppliedMemory, MemorySource};
+use bizra_api::memory::{MemoryPassage, RetrievedContext};
 use bizra_domain::inference::request::RequestLimits;
 use bizra_domain::pattern::sources::insert_retrieved_passages;
 use bizra_domain::preference::append_preferences;
@@ -56,9 +56,9 @@ pub(super) async fn reconstruct_model_inputs(
     };
     let metadata = response.get("bizra").unwrap_or(response);
     let preferences = metadata["preferences"]["text"].as_str();
-    let memory = AppliedMemory::deserialize(&metadata["memory"]).unwrap_or_default();
+    let memory = RetrievedContext::deserialize(&metadata["memory"]).unwrap_or_default();
     let sources: Vec<_> =
-        memory.sources.into_iter().filter_map(MemorySource::into_retrieved_passage).collect();
+        memory.sources.into_iter().filter_map(MemoryPassage::into_retrieved_passage).collect();
     let limits = RequestLimits { prompt_chars_max: usize::MAX, ..RequestLimits::default() };
     let (mut questions, mut first_error) = (Vec::new(), None);
     for parsed in candidates {

@@ -26,7 +26,7 @@ use crate::http::error_format::ErrorFormat;
 use crate::http::origin::AllowedOrigin;
 use crate::http::request_id::{RequestId, X_REQUEST_ID};
 use crate::http::router::{AccessClass, RateLimitClass, matched_route};
-use crate::http::server::{PeerAddr, TlsConnection};
+use crate::http::server::{PeerAddr, TlsConnectionMarker};
 use crate::metrics::{GaugeGuard, HttpLabels, Metrics};
 use crate::trace;
 
@@ -40,9 +40,9 @@ const DEFAULT_CSP: HeaderValue =
 /// Shared, write-once slot for the error code in a request's log line. Lets a streaming response report an error that
 /// occurs after the HTTP status was sent.
 #[derive(Clone, Debug, Default)]
-pub(super) struct RequestLogErrorCode(Arc<OnceLock<&'static str>>);
+pub(super) struct LoggedErrorCodeCell(Arc<OnceLock<&'static str>>);
 
-impl RequestLogErrorCode {
+impl LoggedErrorCodeCell {
     /// Sets the error code for the request's log line, unless one is already set.
     pub(super) fn set(&self, code: &'static str) {
         let _ = self.0.set(code);
@@ -91,7 +91,7 @@ pub(super) async fn track_request(
         .unwrap_or_else(IntoResponse::into_response);
 
     log_guard.error_code =
-        response.extensions_mut().remove::<RequestLogErrorCode>().unwrap_or_default();
+        response.extensions_mut().remove::<LoggedErrorCodeCell>().unwrap_or_default();
     if let Some(code) = rewrite_error_response(&mut response, &id, error_format) {
         log_guard.error_code.set(code);
     }
@@ -127,7 +127,7 @@ async fn validate_and_dispatch_request(
     next: Next,
 ) -> Response {
     let headers = request.headers();
-    let is_tls = request.extensions().get::<TlsConnection>().is_some();
+    let is_tls = request.extensions().get::<TlsConnectionMarker>().is_some();
     let origin = app.origins.check_host(request.uri(), headers, is_tls).and_then(|host| {
         let origin = app.origins.check_origin(&host, headers)?;
         check_header_size(headers, app.limits.header_bytes_max)?;
@@ -223,7 +223,7 @@ struct RequestLogGuard {
     started_at: Instant,
     status: u16,
     logs_failures_only: bool,
-    error_code: RequestLogErrorCode,
+    error_code: LoggedErrorCodeCell,
     permit: Option<OwnedSemaphorePermit>,
     /// Request span, held here because the body may outlast the response headers.
     span: Span,
@@ -245,7 +245,7 @@ impl RequestLogGuard {
             started_at: Instant::now(),
             status: CLIENT_CLOSED_REQUEST,
             logs_failures_only,
-            error_code: RequestLogErrorCode::default(),
+            error_code: LoggedErrorCodeCell::default(),
             permit: None,
             span,
             _in_flight: metrics.track_in_flight_request(),

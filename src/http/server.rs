@@ -78,7 +78,7 @@ pub struct PeerAddr(pub SocketAddr);
 
 /// Request extension that marks a request that arrived over TLS.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct TlsConnection;
+pub(super) struct TlsConnectionMarker;
 
 /// Permit for one open connection, shared with each of its requests.
 #[derive(Clone, Debug)]
@@ -371,7 +371,7 @@ impl ServerInner {
                     }
                     match timeout_at(deadline, acceptor.accept(stream)).await {
                         Ok(Ok(stream)) => {
-                            let tls = Some(TlsConnection);
+                            let tls = Some(TlsConnectionMarker);
                             serve_http_connection(
                                 stream,
                                 peer,
@@ -444,7 +444,7 @@ fn is_per_connection_accept_error(error: &io::Error) -> bool {
 fn serve_http_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     stream: S,
     peer: PeerAddr,
-    tls: Option<TlsConnection>,
+    tls: Option<TlsConnectionMarker>,
     app: Router,
     limits: &HttpLimits,
     permit: ConnectionPermit,
@@ -496,7 +496,7 @@ fn serve_http_connection<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
 fn attach_connection_info(
     request: Request<Incoming>,
     peer: PeerAddr,
-    tls: Option<TlsConnection>,
+    tls: Option<TlsConnectionMarker>,
     permit: &ConnectionPermit,
 ) -> Request<Body> {
     // With `Expect: 100-continue`, the client sends no body for a rejected request, so there is none to discard.

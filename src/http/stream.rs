@@ -22,11 +22,11 @@ use crate::http::generation::{
     set_envelope_header,
 };
 use crate::http::request_id::{RequestId, random_bytes};
-use crate::http::request_log::RequestLogErrorCode;
+use crate::http::request_log::LoggedErrorCodeCell;
 use crate::http::server::ServerShutdownState;
 use crate::messages::addr::ActorName;
 use crate::messages::http::NAME;
-use crate::messages::inference_router::{GenerationProgress, SealedAnswer};
+use crate::messages::inference_router::{GenerationProgress, SignedAnswer};
 
 /// Chunks buffered for a slow client before backpressure pauses generation.
 const BUFFERED_CHUNKS_MAX: usize = 64;
@@ -45,7 +45,7 @@ pub(super) const X_ACCEL_BUFFERING: HeaderName = HeaderName::from_static("x-acce
 
 /// Generation task behind a stream. Aborted on drop, which happens when the client disconnects.
 #[derive(Debug)]
-struct GenerationTask(JoinHandle<Result<Box<SealedAnswer>, ApiError>>);
+struct GenerationTask(JoinHandle<Result<Box<SignedAnswer>, ApiError>>);
 
 impl Drop for GenerationTask {
     fn drop(&mut self) {
@@ -65,7 +65,7 @@ struct StreamingResponseState<S> {
     request_id: RequestId,
     shutdown_state: ServerShutdownState,
     /// Error code for the request's log line.
-    error_code: RequestLogErrorCode,
+    error_code: LoggedErrorCodeCell,
     /// Whether the stream's final event has been queued or sent.
     is_finished: bool,
 }
@@ -115,7 +115,7 @@ pub(super) async fn generate_streaming_response<S: ResponseEncoder>(
         // Some proxies hold back the headers until the body starts.
         pending = encoder.encode_keep_alive("");
     }
-    let error_code = RequestLogErrorCode::default();
+    let error_code = LoggedErrorCodeCell::default();
     let error_code_for_log = error_code.clone();
     let is_finished = false;
     let state = StreamingResponseState {
@@ -244,7 +244,7 @@ impl<S: ResponseEncoder> StreamingResponseState<S> {
     }
 }
 
-async fn join_generation(task: &mut GenerationTask) -> Result<Box<SealedAnswer>, ApiError> {
+async fn join_generation(task: &mut GenerationTask) -> Result<Box<SignedAnswer>, ApiError> {
     let result = (&mut task.0).await;
     result.map_err(|error| ApiError::internal(format!("generation task failed: {error}")))?
 }

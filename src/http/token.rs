@@ -30,7 +30,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 /// If the file cannot be read or created, is accessible to other users, or is malformed.
 pub fn read_or_create_token(data_dir: &Path) -> Result<BearerToken, TokenError> {
     match read_bearer_token(data_dir) {
-        Err(error) if error.is_absent() => {
+        Err(error) if error.is_not_found() => {
             token_file::generate_and_store_token(data_dir).map(BearerToken::new)
         }
         other => other,

@@ -369,7 +369,7 @@ impl PendingUsageCharge {
 
     /// Attaches the prompt hash salt and the conversation id of `request` to this charge, to be stored with the answer.
     #[must_use]
-    pub fn with_prompt_salt_and_conversation_id(self, request: &InferenceRequest) -> Self {
+    pub fn with_request_metadata(self, request: &InferenceRequest) -> Self {
         // The hash includes the client id, so that a client cannot add a turn to another client's conversation.
         let hash = |session: &String| {
             domain_separated_digest(

@@ -14,9 +14,9 @@ use std::task::Poll;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use binding::{AddrBindingState, KilledActorInstanceSet, RunningActorInstanceTracker};
+use binding::{ActorInstanceTracker, AddrBindingState, KilledActorInstanceSet};
 use callers::PendingCallCounts;
-use mailbox::MailboxLimit;
+use mailbox::MailboxLimiter;
 pub use mailbox::MailboxPermit;
 pub(crate) use mailbox::{MailboxItem, QueuedMessage};
 use ractor::{ActorRef, ActorStatus};
@@ -169,7 +169,7 @@ impl<T> Reply<T> {
 
 /// One run of an actor, from start to exit: its generation (start count) and ractor reference.
 #[derive(Debug)]
-struct ActorIncarnation<M: ActorMessage> {
+struct ActorInstance<M: ActorMessage> {
     generation: u64,
     actor: ActorRef<MailboxItem<M>>,
 }
@@ -178,10 +178,10 @@ struct ActorIncarnation<M: ActorMessage> {
 #[derive(Debug)]
 struct Mailbox<M: ActorMessage> {
     name: ActorName,
-    limit: Arc<MailboxLimit>,
+    limit: Arc<MailboxLimiter>,
     /// Currently running actor instance, readable without a lock. Written only under the lock of `binding`.
-    current_instance: ArcSwapOption<ActorIncarnation<M>>,
-    binding: watch::Sender<RunningActorInstanceTracker>,
+    current_instance: ArcSwapOption<ActorInstance<M>>,
+    binding: watch::Sender<ActorInstanceTracker>,
     killed: Mutex<KilledActorInstanceSet>,
     callers: PendingCallCounts,
     meter: ActorCallMeter,
@@ -213,11 +213,11 @@ impl<M: ActorMessage> Addr<M> {
     /// Creates an address with no running actor yet. Its mailbox holds at most `mailbox_capacity` messages, including
     /// those being handled.
     pub fn new(name: &str, mailbox_capacity: usize, meter: ActorCallMeter) -> Self {
-        let (binding, _) = watch::channel(RunningActorInstanceTracker::default());
+        let (binding, _) = watch::channel(ActorInstanceTracker::default());
         Self {
             mailbox: Arc::new(Mailbox {
                 name: name.into(),
-                limit: Arc::new(MailboxLimit::new(mailbox_capacity)),
+                limit: Arc::new(MailboxLimiter::new(mailbox_capacity)),
                 current_instance: ArcSwapOption::empty(),
                 binding,
                 killed: Mutex::default(),
@@ -243,7 +243,7 @@ impl<M: ActorMessage> Addr<M> {
     }
 
     /// Returns the number of pending calls per calling actor.
-    pub fn pending_calls_by_actor(&self) -> BTreeMap<ActorName, usize> {
+    pub fn pending_calls_by_caller(&self) -> BTreeMap<ActorName, usize> {
         self.mailbox.callers.snapshot()
     }
 
@@ -391,13 +391,13 @@ impl<M: ActorMessage> Addr<M> {
             });
             let has_changed = tokio::time::timeout(RESEND_BACKOFF, changed).await.is_ok();
             // If it is stopping, keep waiting: its supervisor will rebind or close the address.
-            if has_changed || !self.is_actor_instance_stopping(generation) {
+            if has_changed || !self.is_instance_stopping(generation) {
                 return;
             }
         }
     }
 
-    fn is_actor_instance_stopping(&self, generation: u64) -> bool {
+    fn is_instance_stopping(&self, generation: u64) -> bool {
         let instance = self.mailbox.current_instance.load();
         let matching = instance.as_ref().filter(|instance| instance.generation == generation);
         matching.is_none_or(|instance| instance.actor.get_status() >= ActorStatus::Draining)
@@ -425,23 +425,23 @@ impl<M: ActorMessage> Addr<M> {
             if is_bound {
                 self.mailbox
                     .current_instance
-                    .store(Some(Arc::new(ActorIncarnation { generation, actor })));
+                    .store(Some(Arc::new(ActorInstance { generation, actor })));
                 // The previous incarnation may have died with the timestamped message.
-                self.mailbox.limit.request_timestamp_on_next_message();
+                self.mailbox.limit.request_queue_time_sample();
             }
             is_bound
         });
     }
 
     /// Records that the actor instance with start count `generation` was killed from outside, so that the exit is not
-    /// blamed on the message that it was handling. Call before [`Addr::detach_exited_actor_instance`].
+    /// blamed on the message that it was handling. Call before [`Addr::detach_exited_instance`].
     pub(crate) fn mark_killed(&self, generation: u64) {
         self.mailbox.killed.lock().unwrap_or_else(PoisonError::into_inner).add(generation);
     }
 
     /// Detaches the exited actor instance `generation` from this address. Callers wait for the restart, or fail
     /// immediately if `is_final_exit`.
-    pub(crate) fn detach_exited_actor_instance(&self, generation: u64, is_final_exit: bool) {
+    pub(crate) fn detach_exited_instance(&self, generation: u64, is_final_exit: bool) {
         self.mailbox.binding.send_if_modified(|tracker| {
             let has_changed = tracker.record_exit(generation, is_final_exit);
             if has_changed {

@@ -1,8 +1,8 @@
 //! Requests to the consensus actor, which decides on proposals.
 
-pub use bizra_api::chain::{ChainStatus, MotionStatus, ValidatorStatus};
+pub use bizra_api::chain::{ChainStatus, GovernanceMotionStatus, ValidatorStatus};
 use bizra_domain::chain::CommittedBlock;
-use bizra_domain::consensus::ConsensusDecisionCounts;
+use bizra_domain::consensus::ConsensusStats;
 use bizra_domain::federation::{
     PatternProposal, ProposalId, ProposalPageRequest, RecordedProposal,
 };
@@ -66,7 +66,7 @@ requests! {
         /// Lists the stored proposals, newest first.
         list => List { page: ProposalPageRequest } -> Result<Vec<RecordedProposal>, ConsensusError>;
         /// Returns the height of the last consensus decision and the number of accepted patterns.
-        decisions => Decisions {} -> Result<ConsensusDecisionCounts, ConsensusError>;
+        decisions => Decisions {} -> Result<ConsensusStats, ConsensusError>;
         /// Returns the federation's consensus status: validators, block height and pending motions.
         status => Status {} -> Result<ChainStatus, ConsensusError>;
         /// Returns a page of committed consensus blocks, starting at height `first`.

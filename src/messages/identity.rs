@@ -3,8 +3,8 @@
 use bizra_domain::passphrase::Passphrase;
 use bizra_proof::id::NodeId;
 use bizra_proof::identity::{
-    IdentityError, IdentityInfo, KeyRotationOutcome, SignaturePurpose, SignatureWithSigner,
-    UnverifiedSignature, VerifyError,
+    IdentityError, IdentityInfo, KeyRotationOutcome, SignaturePurpose, SignatureVerificationInput,
+    SignatureWithSigner, VerifyError,
 };
 use bizra_proof::tlog::{Checkpoint, SignedCheckpoint};
 use bytes::Bytes;
@@ -23,7 +23,7 @@ requests! {
         sign => Sign { key_use: SignaturePurpose, messages: Vec<Bytes> } -> Result<Vec<SignatureWithSigner>, IdentityError>;
         /// Strictly verifies at most [`BATCH_MAX`] signatures, each with its message and public key, and returns the
         /// results in order.
-        verify => Verify { claims: Vec<UnverifiedSignature> } -> Vec<Result<(), VerifyError>>;
+        verify => Verify { claims: Vec<SignatureVerificationInput> } -> Vec<Result<(), VerifyError>>;
         /// Generates and stores a signing key, and makes it the active one if `activate`. Existing identities are retained.
         generate => Generate { label: Option<String>, activate: bool }
             -> Result<IdentityInfo, IdentityError>, once;

@@ -16,7 +16,7 @@ use crate::messages::requests::requests;
 
 /// Generated answer with its signed envelope and routing details.
 #[derive(Clone, Debug)]
-pub struct SealedAnswer {
+pub struct SignedAnswer {
     /// Request id, used in logs and in the envelope.
     pub request_id: String,
     /// Tier that the client requested, if any.
@@ -117,7 +117,7 @@ requests! {
             request: Box<InferenceRequest>,
             progress: Option<mpsc::Sender<GenerationProgress>>,
             envelope_id: Option<EnvelopeId>,
-        } -> Result<Box<SealedAnswer>, InferenceError>;
+        } -> Result<Box<SignedAnswer>, InferenceError>;
         /// Loads or unloads the named model, or the default one, on its backend, and returns the name under which the model
         /// is listed.
         keep_alive => KeepAlive {

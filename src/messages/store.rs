@@ -10,7 +10,7 @@ use crate::messages::requests::requests;
 
 requests! {
     /// Requests for saved conversations. `owners` lists the ids of the accounts whose conversations the caller may
-    /// access; see [`bizra_domain::ledger::ApiKeyRegistry::accessible_conversation_owner_ids`]. Changes are persisted before the
+    /// access; see [`bizra_domain::ledger::ApiKeyRegistry::accessible_conversation_owners`]. Changes are persisted before the
     /// reply.
     StoreMsg {
         /// Lists the conversations that contain every word of `search`, most recently saved first.

@@ -73,7 +73,7 @@ pub(super) fn register_process_metrics(registry: &mut Registry) -> Arc<MetricScr
 }
 
 /// Registers the store, logging and build info metrics.
-pub(super) fn register_build_store_and_log_metrics(
+pub(super) fn register_store_log_and_version_metrics(
     registry: &mut Registry,
     callbacks: &Arc<MetricScrapeCallbacks>,
 ) {
@@ -199,7 +199,7 @@ impl ScrapeMetricsEncoder<'_> {
         }
         let help = "Minimum free disk space required to seal envelopes";
         self.encode_gauge("store_free_min", help, bytes.as_ref(), status.free_bytes_min)?;
-        let help = "1 unless a write failed and none has succeeded since";
+        let help = "1 if the store is writable, 0 if the last write failed";
         self.encode_gauge("store_writable", help, None, status.is_writable.into())?;
         self.encode_gauge(
             "store_waiting",

@@ -87,12 +87,12 @@ pub struct EnvelopeMeter {
 
 impl EnvelopeMeter {
     /// Counts a sealed envelope.
-    pub(crate) fn record_sealed(&self) {
+    pub(crate) fn record_signed(&self) {
         self.sealed.inc();
     }
 
     /// Counts a failure to sign and store an envelope; for the reasons see [`EnvelopeSigningFailureLabel`].
-    pub(crate) fn record_seal_failure(&self, reason: &'static str) {
+    pub(crate) fn record_signing_failure(&self, reason: &'static str) {
         self.seal_failures.get_or_create(&EnvelopeSigningFailureLabel { reason }).inc();
     }
 

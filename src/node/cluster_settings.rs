@@ -21,9 +21,10 @@ pub(super) fn load(config: &ClusterConfig) -> Result<Option<ConnectionSettings>,
             let bytes = private_file::read(path, URL_BYTES_MAX).map_err(|error| error.to_string());
             ("cluster.postgres_url_file", bytes.map(|it| String::from_utf8_lossy(&it).into_owned()))
         }
-        (Some(_), _) => {
-            ("cluster.postgres_url", Err("set either this or cluster.postgres_url_file".to_owned()))
-        }
+        (Some(_), _) => (
+            "cluster.postgres_url",
+            Err("cannot be set together with cluster.postgres_url_file".to_owned()),
+        ),
     };
     let parse = |url: String| {
         ConnectionSettings::new(&url, config.postgres_ca_file.as_deref())

@@ -125,10 +125,12 @@ impl LanCertificate {
             warn!(file = %file.display(), "the TLS certificate is not valid yet; correct the clock, or delete the file and restart");
         }
         let reason = match &old {
-            None => "it has no matching key, or no names".to_owned(),
-            Some(old) if now_s + RENEWAL_S > old.not_after_s => "it expires soon".to_owned(),
+            None => "the old certificate has no matching key or no host names".to_owned(),
+            Some(old) if now_s + RENEWAL_S > old.not_after_s => {
+                "the old certificate expires soon".to_owned()
+            }
             Some(old) => match self.names.iter().find(|name| !old.names.contains(name)) {
-                Some(name) => format!("it is not valid for {name}"),
+                Some(name) => format!("the old certificate is not valid for {name}"),
                 None => return Ok(false),
             },
         };

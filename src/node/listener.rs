@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use bizra_config::{AuthMode, Config};
 use bizra_domain::embedding::EmbedderId;
 use bizra_os::clock;
-use bizra_store::address_file::{ListenAddressFileGuard, local_client_url};
+use bizra_store::address_file::{AddressFileGuard, local_client_url};
 use sha2::{Digest, Sha256};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
@@ -96,7 +96,7 @@ impl BoundListener {
         let Self { listener, ollama_listener, address, tls, lan, self_signed, auth, origins } =
             self;
         let data_dir = config.node.data_dir.clone();
-        let address_file = ListenAddressFileGuard::new(&data_dir, address);
+        let address_file = AddressFileGuard::new(&data_dir, address);
         let readiness = ServerShutdownState::default();
         let limits = HttpLimits::from_config(config);
         let app = AppState::new(AppStateArgs {
@@ -135,7 +135,7 @@ impl BoundListener {
 #[derive(Debug)]
 pub(super) struct RunningListener {
     /// File from which local clients read the node's address; removed before the data directory lock is released.
-    address_file: ListenAddressFileGuard,
+    address_file: AddressFileGuard,
     pub(super) address: SocketAddr,
     readiness: ServerShutdownState,
     tls: Option<ReloadableTlsConfig>,
@@ -159,7 +159,7 @@ impl RunningListener {
     }
 
     /// Returns (label, text) pairs for the startup summary that tell a user how to connect.
-    pub(super) fn connection_summary(&self) -> Vec<(&'static str, String)> {
+    pub(super) fn startup_banner_rows(&self) -> Vec<(&'static str, String)> {
         let url = local_client_url(self.address, self.tls_config_for_local_clients().is_some());
         let mut lines = vec![("Web UI", url.clone()), ("OpenAI API", url + "/v1")];
         let Some((lan, tls)) = self.lan.as_ref().zip(self.tls.as_ref()) else { return lines };
@@ -178,7 +178,7 @@ impl RunningListener {
     }
 
     /// Renews the self-signed certificate, if there is one and it nears its expiry.
-    pub(super) fn renew_certificate(&self) {
+    pub(super) fn renew_certificate_if_needed(&self) {
         let now_s = clock::now_unsigned_ms() / 1000;
         match self.self_signed.as_ref().map(|it| it.renew_if_needed(now_s)) {
             Some(Ok(true)) => self.reload_tls(),

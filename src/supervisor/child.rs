@@ -54,9 +54,9 @@ pub(super) trait ChildLauncher: Send + Sync {
     /// Whether the future that starts the child is expected to complete on its first poll, so that no task need be spawned.
     fn starts_without_awaiting(&self) -> bool;
     fn mark_killed(&self, generation: u64);
-    fn detach_exited_actor_instance(&self, generation: u64, is_final_exit: bool);
+    fn detach_exited_instance(&self, generation: u64, is_final_exit: bool);
     fn mailbox_len_and_capacity(&self) -> (usize, usize);
-    fn pending_calls_by_actor(&self) -> BTreeMap<ActorName, usize>;
+    fn pending_calls_by_caller(&self) -> BTreeMap<ActorName, usize>;
     /// Returns the address and child specs of this child, if it is a supervisor.
     fn as_supervisor(&self) -> Option<(&Addr<SupervisorMsg>, &[ChildSpec])>;
 }
@@ -142,7 +142,7 @@ impl ChildSpec {
         if self.tracker.is_up.swap(false, Ordering::AcqRel) {
             self.launcher.mark_killed(generation);
         }
-        self.launcher.detach_exited_actor_instance(generation, is_permanent);
+        self.launcher.detach_exited_instance(generation, is_permanent);
     }
 
     /// Whether `name` is this child, one of its processes, or a descendant.
@@ -216,16 +216,16 @@ where
         self.addr.mark_killed(generation);
     }
 
-    fn detach_exited_actor_instance(&self, generation: u64, is_final_exit: bool) {
-        self.addr.detach_exited_actor_instance(generation, is_final_exit);
+    fn detach_exited_instance(&self, generation: u64, is_final_exit: bool) {
+        self.addr.detach_exited_instance(generation, is_final_exit);
     }
 
     fn mailbox_len_and_capacity(&self) -> (usize, usize) {
         (self.addr.mailbox_len(), self.addr.mailbox_capacity())
     }
 
-    fn pending_calls_by_actor(&self) -> BTreeMap<ActorName, usize> {
-        self.addr.pending_calls_by_actor()
+    fn pending_calls_by_caller(&self) -> BTreeMap<ActorName, usize> {
+        self.addr.pending_calls_by_caller()
     }
 
     fn as_supervisor(&self) -> Option<(&Addr<SupervisorMsg>, &[ChildSpec])> {

@@ -153,7 +153,7 @@ impl Supervisor {
             is_critical: spec.restart_policy.is_critical,
             failures: state.failures[child].clone(),
             children: Vec::new(),
-            callers: spec.launcher.pending_calls_by_actor(),
+            callers: spec.launcher.pending_calls_by_caller(),
             processes: child_processes(child, state).map(|it| it.list()).unwrap_or_default(),
             pid: None,
         }

@@ -188,8 +188,8 @@ impl ChildLauncher for NestedSupervisorLauncher {
         self.addr.mark_killed(generation);
     }
 
-    fn detach_exited_actor_instance(&self, generation: u64, is_final_exit: bool) {
-        self.addr.detach_exited_actor_instance(generation, is_final_exit);
+    fn detach_exited_instance(&self, generation: u64, is_final_exit: bool) {
+        self.addr.detach_exited_instance(generation, is_final_exit);
         for spec in self.children.iter() {
             spec.on_supervisor_exit(is_final_exit);
         }
@@ -199,8 +199,8 @@ impl ChildLauncher for NestedSupervisorLauncher {
         (self.addr.mailbox_len(), self.addr.mailbox_capacity())
     }
 
-    fn pending_calls_by_actor(&self) -> BTreeMap<ActorName, usize> {
-        self.addr.pending_calls_by_actor()
+    fn pending_calls_by_caller(&self) -> BTreeMap<ActorName, usize> {
+        self.addr.pending_calls_by_caller()
     }
 
     fn as_supervisor(&self) -> Option<(&Addr<SupervisorMsg>, &[ChildSpec])> {

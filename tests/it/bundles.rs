@@ -319,7 +319,7 @@ async fn structured_output_and_forced_calls_are_never_mistaken_for_forgeries() {
             )
             .await;
         assert!(
-            code == 0 || code == 4 && out.contains("none of the tokens freely"),
+            code == 0 || code == 4 && out.contains("every token was forced"),
             "{out}{response}"
         );
     }
@@ -460,7 +460,7 @@ async fn a_stop_sequence_inside_a_word_and_a_saved_stream_are_not_forgeries() {
                 &["--prompt", PROMPT],
             )
             .await;
-        assert!(code == 0 || code == 4 && out.contains("none of the tokens"), "{seed}: {out}");
+        assert!(code == 0 || code == 4 && out.contains("every token was forced"), "{seed}: {out}");
     }
     for (path, request) in [
         ("/v1/completions", json!({ "prompt": PROMPT, "max_tokens": 4, "stream": true })),

@@ -3,7 +3,7 @@
 use bizra_omega::messages::addr::{CallError, Deadline};
 use bizra_omega::messages::handles::ActorHandles;
 use bizra_omega::node::{self, StartError};
-use bizra_proof::identity::{SignaturePurpose, SignatureWithSigner, UnverifiedSignature};
+use bizra_proof::identity::{SignaturePurpose, SignatureVerificationInput, SignatureWithSigner};
 use bytes::Bytes;
 
 use crate::live;
@@ -44,7 +44,7 @@ async fn an_embedded_node_is_unreachable_from_outside() {
     let names = actors(embedded.handles()).await;
     assert!(names.contains(&"identity".to_owned()) && !names.contains(&"http".to_owned()));
     let signed = sign(embedded.handles(), b"hello").await.unwrap();
-    let unverified = UnverifiedSignature {
+    let unverified = SignatureVerificationInput {
         message: Bytes::from_static(b"hello"),
         signature: signed.signature.to_hex(),
         public_key: signed.public_key.to_hex(),

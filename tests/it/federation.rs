@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use bizra_domain::consensus::ConsensusDecisionCounts;
+use bizra_domain::consensus::ConsensusStats;
 use bizra_domain::federation::{
     PatternProposal, ProposalDraft, ProposalOutcome, ProposalPageRequest, ProposalRetentionLimits,
     RecordedProposal,
@@ -145,7 +145,7 @@ impl Node {
         self.call_consensus(|reply| ConsensusMsg::List { page, reply }).await.unwrap()
     }
 
-    async fn decisions(&self) -> ConsensusDecisionCounts {
+    async fn decisions(&self) -> ConsensusStats {
         self.consensus.decisions(test_deadline()).await.unwrap().unwrap()
     }
 
@@ -175,7 +175,7 @@ async fn a_standalone_node_reports_no_peers() {
             let Some(EventOrLag::Event(published)) = events.next().await else {
                 panic!("expected an event")
             };
-            let Event::Federation(FederationEvent::Began { connected, peers, .. }) =
+            let Event::Federation(FederationEvent::Started { connected, peers, .. }) =
                 published.event
             else {
                 panic!("{published:?}")
@@ -192,7 +192,7 @@ async fn a_standalone_node_reports_no_peers() {
 async fn a_single_validator_commits_verifiable_decisions() {
     let node = start_node(FederationSetup::default()).await;
     let mut events = node.settings.events.subscribe(Topic::Consensus);
-    assert_eq!(node.decisions().await, ConsensusDecisionCounts { height: 0, patterns: 0 });
+    assert_eq!(node.decisions().await, ConsensusStats { height: 0, patterns: 0 });
     let key = node.active_identity().await.public_key;
     for number in 1..=3 {
         let record = node.propose(&proposal(number)).await.unwrap();
@@ -225,7 +225,7 @@ async fn a_single_validator_commits_verifiable_decisions() {
             assert_eq!(published.event, Event::Consensus(expected));
         }
     }
-    assert_eq!(node.decisions().await, ConsensusDecisionCounts { height: 3, patterns: 3 });
+    assert_eq!(node.decisions().await, ConsensusStats { height: 3, patterns: 3 });
     let heights: Vec<_> = node.list().await.iter().map(RecordedProposal::commit_height).collect();
     assert_eq!(heights, [Some(3), Some(2), Some(1)], "newest first");
     assert_eq!(node.find(&proposal(9)).await, None);

@@ -419,7 +419,7 @@ async fn a_stream_shows_progress_while_the_model_sends_only_hidden_output() {
 async fn the_error_for_a_silent_server_names_its_setting() {
     let fixture =
         scripted_node(false, |config| config.inference.openai[0].between_tokens_ms = 100).await;
-    let _silent = crate::openai::mock::script_endless_answer(&fixture.mock).await;
+    let _stalled_answer = crate::openai::mock::script_endless_answer(&fixture.mock).await;
     let (status, response) = fixture.client.post(CHAT, &body(CHAT, json!([user("a")]))).await;
     assert!(status == 504 && response.to_string().contains("between_tokens_ms"), "{response}");
 }

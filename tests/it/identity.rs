@@ -11,8 +11,8 @@ use bizra_omega::messages::supervisor::InjectableFault;
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor};
 use bizra_proof::id::NodeId;
 use bizra_proof::identity::{
-    IdentityError, IdentityInfo, NodeKey, SignaturePurpose, UnverifiedSignature, VerifyError,
-    verify_encoded_signature,
+    IdentityError, IdentityInfo, NodeKey, SignaturePurpose, SignatureVerificationInput,
+    VerifyError, verify_encoded_signature,
 };
 use bizra_proof::rotation::KeyRotation;
 use bizra_store::keystore::Keystore;
@@ -103,19 +103,20 @@ impl IdentityFixture {
 }
 
 /// Returns one signature of every kind that verification must distinguish.
-fn signature_cases() -> Vec<UnverifiedSignature> {
+fn signature_cases() -> Vec<SignatureVerificationInput> {
     let [honest, other] = [1, 9].map(|byte| NodeKey::from_secret(&[byte; 32]));
     let sign = |key: &NodeKey, message: &'static [u8]| {
         let signed = key.sign(SignaturePurpose::Message, message);
-        UnverifiedSignature {
+        SignatureVerificationInput {
             message: Bytes::from_static(message),
             signature: signed.signature.to_hex(),
             public_key: signed.public_key.to_hex(),
         }
     };
     let good = sign(&honest, b"a");
-    let with_key = |public_key: String| UnverifiedSignature { public_key, ..good.clone() };
-    let with_signature = |signature: String| UnverifiedSignature { signature, ..good.clone() };
+    let with_key = |public_key: String| SignatureVerificationInput { public_key, ..good.clone() };
+    let with_signature =
+        |signature: String| SignatureVerificationInput { signature, ..good.clone() };
     let hex = |bytes: &[u8]| base16ct::lower::encode_string(bytes);
     let point = CompressedEdwardsY(*honest.public_key().as_bytes()).decompress().unwrap();
     let with_torsion = |index: usize| with_key(hex(&(point + EIGHT_TORSION[index]).compress().0));
@@ -133,7 +134,7 @@ fn signature_cases() -> Vec<UnverifiedSignature> {
     vec![
         good.clone(),
         sign(&other, b"b"),
-        UnverifiedSignature { message: Bytes::from_static(b"tampered"), ..good.clone() },
+        SignatureVerificationInput { message: Bytes::from_static(b"tampered"), ..good.clone() },
         with_key(other.public_key().to_hex()),
         with_torsion(1),
         with_torsion(4),
@@ -170,7 +171,7 @@ fn a_batch_matches_single_calls() {
     let picks = prop::collection::vec(any::<prop::sample::Index>(), 0..60);
     proptest!(ProptestConfig::with_cases(100), |(picks in picks)| {
         let picks: Vec<usize> = picks.iter().map(|pick| pick.index(cases.len())).collect();
-        let batch: Vec<UnverifiedSignature> = picks.iter().map(|pick| cases[*pick].clone()).collect();
+        let batch: Vec<SignatureVerificationInput> = picks.iter().map(|pick| cases[*pick].clone()).collect();
         let make_message = |reply| IdentityMsg::Verify { claims: batch.clone(), reply };
         let verified = runtime.block_on(fixture.call(make_message));
         let expected: Vec<_> = picks.iter().map(|pick| single_results[*pick]).collect();

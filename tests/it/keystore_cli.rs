@@ -180,7 +180,7 @@ fn a_keystore_is_encrypted_and_decrypted() {
     let before = fixture.run_json(None, &["list"]);
     let (code, _, stderr) = fixture.run_identity(None, &["encrypt"]);
     let text = "bizra: missing keystore passphrase: set BIZRA_PASSPHRASE_FILE to a file that \
-                contains it\n";
+                contains the passphrase\n";
     assert_eq!((code, stderr.as_str()), (2, text));
     let encrypted = fixture.run_json(Some("right"), &["encrypt"]);
     assert_eq!(encrypted, serde_json::json!({ "encrypted": true, "identities": 1 }));

@@ -127,7 +127,7 @@ async fn embeddings_are_normalized_and_validated() {
         [json!([[1.0]]), json!([[1.0], [1.0, 0.0]]), json!([[], []]), json!([[1.0], ["a"]])]
     {
         mock.set_answer(Answer::Json(200, json!({ "embeddings": invalid })));
-        assert!(matches!(embed().await, Err(ServerError::Unreadable(_))), "{invalid}");
+        assert!(matches!(embed().await, Err(ServerError::InvalidResponse(_))), "{invalid}");
     }
     mock.set_answer(Answer::Json(404, json!({ "error": "model \"m\" not found" })));
     assert_eq!(embed().await, Err(ServerError::UnknownModel("m".into())));
@@ -166,13 +166,16 @@ async fn an_unsuccessful_pull_is_an_error() {
     };
 
     mock.set_stream(&[manifest_line.clone(), json!({ "error": "no space left" })]).await;
-    assert_eq!(pull_to_end(&server).await, Err(ServerError::Refused("no space left".into())));
+    assert_eq!(pull_to_end(&server).await, Err(ServerError::Failed("no space left".into())));
     mock.set_stream(std::slice::from_ref(&manifest_line)).await;
-    assert!(matches!(pull_to_end(&server).await, Err(ServerError::Unreadable(_))), "no last line");
+    assert!(
+        matches!(pull_to_end(&server).await, Err(ServerError::InvalidResponse(_))),
+        "no last line"
+    );
     mock.set_stream(&[json!([])]).await;
-    assert!(matches!(pull_to_end(&server).await, Err(ServerError::Unreadable(_))));
+    assert!(matches!(pull_to_end(&server).await, Err(ServerError::InvalidResponse(_))));
     mock.set_answer(Answer::Json(500, json!({ "error": "pull model manifest: not found" })));
-    assert!(matches!(pull_to_end(&server).await, Err(ServerError::Refused(_))));
+    assert!(matches!(pull_to_end(&server).await, Err(ServerError::Failed(_))));
 
     let (sender, chunks) = mpsc::channel(4);
     mock.set_answer(Answer::Stream(chunks));

@@ -224,7 +224,7 @@ async fn a_rejoined_machine_stays_a_member_despite_stale_gossip() {
         panic!("refused")
     };
     let (roster, informs_host) = (RefCell::new(Roster::default()), Cell::new(false));
-    *roster.borrow_mut() = Roster::from_entries_received_on_join(members);
+    *roster.borrow_mut() = Roster::from_join_response(members);
     let inviter_id = inviter.network.peer_id();
     let responder = async {
         while let Some((from, mut frames)) = requests.next().await {
@@ -404,11 +404,11 @@ async fn silent_connections_do_not_block_other_peers() {
     let (server, client) = (RoguePeer::new(21), RoguePeer::new(22));
     let mut requests = server.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();
     let address = std::net::SocketAddr::new(IpAddr::from([127, 0, 0, 21]), server.network.port());
-    let mut silent = Vec::new();
+    let mut idle_connections = Vec::new();
     for _ in 0..100 {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind("127.0.0.23:0".parse().unwrap()).unwrap();
-        silent.push(socket.connect(address).await.unwrap());
+        idle_connections.push(socket.connect(address).await.unwrap());
     }
     let responder = async {
         let (_, mut frames) = requests.next().await.unwrap();
@@ -444,7 +444,7 @@ impl RoguePeer {
     }
 
     async fn peer_record(&self) -> SignedPeerRecord {
-        let mut card = SignedPeerRecord {
+        let mut record = SignedPeerRecord {
             public_key: self.key.public_key().to_hex(),
             peer_id: self.network.peer_id(),
             name: "stranger".to_owned(),
@@ -453,11 +453,12 @@ impl RoguePeer {
             signature: String::new(),
             transport_signature: String::new(),
         };
-        let signing_bytes = card.signing_bytes().unwrap();
+        let signing_bytes = record.signing_bytes().unwrap();
         // Its transport uses the same key.
-        card.signature = self.key.sign(SignaturePurpose::Member, &signing_bytes).signature.to_hex();
-        card.transport_signature.clone_from(&card.signature);
-        card
+        record.signature =
+            self.key.sign(SignaturePurpose::Member, &signing_bytes).signature.to_hex();
+        record.transport_signature.clone_from(&record.signature);
+        record
     }
 
     async fn request(
@@ -539,22 +540,22 @@ async fn an_uninvited_peer_gets_nothing() {
     let host = start_machine(8, true).await;
     let line = host.invite(1).await;
     let invitation = Invitation::from_base64url_line(&line).unwrap();
-    let stranger = RoguePeer::new(9);
-    let card = stranger.peer_record().await;
-    let join = |secret: &str, card: &SignedPeerRecord| MembershipRequest::Join {
+    let non_member = RoguePeer::new(9);
+    let record = non_member.peer_record().await;
+    let join = |secret: &str, record: &SignedPeerRecord| MembershipRequest::Join {
         secret: secret.to_owned(),
-        record: card.clone(),
+        record: record.clone(),
     };
-    let mut forged = card.clone();
+    let mut forged = record.clone();
     forged.name = "somebody else".to_owned();
     for request in [
         MembershipRequest::Sync { digest: String::new() },
         MembershipRequest::Leave { entry: None },
         MembershipRequest::Removed,
-        join(&"00".repeat(16), &card),
+        join(&"00".repeat(16), &record),
         join(&invitation.secret, &forged),
     ] {
-        let answer = stranger.request(&invitation, &request).await;
+        let answer = non_member.request(&invitation, &request).await;
         assert!(matches!(answer, MembershipResponse::Refused { .. }), "{request:?}: {answer:?}");
     }
     let request = PeerInferenceRequest {
@@ -566,7 +567,7 @@ async fn an_uninvited_peer_gets_nothing() {
         salt: None,
     };
     let (peer_id, addresses) = (&invitation.peer_id, &invitation.addresses);
-    let answer = stranger
+    let answer = non_member
         .network
         .request::<PeerInferenceChunk>(peer_id, addresses, INFERENCE_PROTOCOL, &request)
         .await;

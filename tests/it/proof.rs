@@ -22,7 +22,7 @@ use bizra_proof::envelope::{
 };
 use bizra_proof::id::NodeId;
 use bizra_proof::identity::{
-    IdentityError, IdentityInfo, SignaturePurpose, UnverifiedSignature, VerifyError,
+    IdentityError, IdentityInfo, SignaturePurpose, SignatureVerificationInput, VerifyError,
     verify_encoded_signature,
 };
 use bizra_proof::reject::RejectCode;
@@ -178,10 +178,10 @@ async fn a_batch_is_signed_in_order_and_each_signature_verifies() {
             reply,
         };
         let signed = fixture.call_identity(make_message).await.unwrap();
-        let mut claims: Vec<UnverifiedSignature> = messages
+        let mut claims: Vec<SignatureVerificationInput> = messages
             .iter()
             .zip(&signed)
-            .map(|(message, signed)| UnverifiedSignature {
+            .map(|(message, signed)| SignatureVerificationInput {
                 message: message.clone(),
                 signature: signed.signature.to_hex(),
                 public_key: signed.public_key.to_hex(),
@@ -212,7 +212,7 @@ async fn a_batch_over_the_limit_is_refused() {
         fixture.call_identity(make_message).await,
         Err(IdentityError::Batch { max: BATCH_MAX })
     );
-    let claim = UnverifiedSignature {
+    let claim = SignatureVerificationInput {
         message: Bytes::new(),
         signature: String::new(),
         public_key: String::new(),

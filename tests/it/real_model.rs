@@ -450,7 +450,7 @@ const COMPLETIONS: &str = "/../../v1/completions";
 async fn requests_that_do_not_fit_the_kv_cache_together_are_all_answered() {
     let dir = tempfile::tempdir().unwrap();
     let (node, clients) = shared_engine(dir.path()).await;
-    let story = |number: usize, words: usize| {
+    let build_prompt = |number: usize, words: usize| {
         format!("{number}. {}", "Once upon a time there was a cat. ".repeat(words / 8))
     };
     // Large prompts beside a small one; then answers that outgrow the cache, streamed and not.
@@ -466,7 +466,7 @@ async fn requests_that_do_not_fit_the_kv_cache_together_are_all_answered() {
     ];
     for stream in [false, true] {
         let requests = sizes.iter().enumerate().map(async |(number, (words, max_tokens))| {
-let body = json!({ "prompt": story(number, *words), "max_tokens": max_tokens, "temperature": 0, "stream": stream });
+let body = json!({ "prompt": build_prompt(number, *words), "max_tokens": max_tokens, "temperature": 0, "stream": stream });
 let (status, answer) = clients[number % 2].post("/inference/generate", &body).await;
 assert_eq!(status, 200, "{answer}");
 let Some(events) = answer.as_str() else { return answer };

@@ -37,7 +37,7 @@ pub(crate) enum UpstreamCondition {
     #[default]
     Up,
     /// Lists its model, and answers every prompt with 500.
-    Broken,
+    FailsPrompts,
     /// Answers everything with 503.
     Down,
     /// Lists no models.
@@ -91,7 +91,7 @@ impl Upstream {
         if condition == UpstreamCondition::Down {
             return StatusCode::SERVICE_UNAVAILABLE.into_response();
         }
-        if condition == UpstreamCondition::Broken || prompt.starts_with("poison") {
+        if condition == UpstreamCondition::FailsPrompts || prompt.starts_with("poison") {
             let error = json!({ "error": { "message": "cannot read /srv/models/a.gguf" } });
             return (StatusCode::INTERNAL_SERVER_ERROR, Json(error)).into_response();
         }
@@ -222,7 +222,7 @@ async fn failing_requests_of_one_key_do_not_open_the_breaker() {
 async fn an_open_breaker_shows_in_health_and_in_retry_after() {
     let team = Team::start().await;
     until_ready(&team.owner, true).await;
-    team.upstream.set(UpstreamCondition::Broken);
+    team.upstream.set(UpstreamCondition::FailsPrompts);
     for _ in 0..5 {
         generate(&team.alice, "Hello").await;
     }

@@ -8,8 +8,8 @@ use std::path::Path;
 use bizra_proof::bytes::from_hex;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::identity::{
-    NodeKey, PublicKey, Signature, SignaturePurpose, UnverifiedSignature, verify_encoded_signature,
-    verify_encoded_signatures,
+    NodeKey, PublicKey, Signature, SignaturePurpose, SignatureVerificationInput,
+    verify_encoded_signature, verify_encoded_signatures,
 };
 use bizra_proof::json::{JsonErrorKind, parse, to_canonical_bytes};
 use ed25519_dalek::{Signer, SigningKey};
@@ -138,9 +138,9 @@ fn signatures_follow_rfc_8032_over_domain_separated_bytes() {
 #[test]
 fn formerly_accepted_bad_signatures_are_rejected_singly_and_in_a_batch() {
     let vectors = vectors("claims");
-    let claims: Vec<UnverifiedSignature> = vectors
+    let claims: Vec<SignatureVerificationInput> = vectors
         .iter()
-        .map(|vector| UnverifiedSignature {
+        .map(|vector| SignatureVerificationInput {
             message: bytes(vector, "message").into(),
             signature: text(vector, "signature").to_owned(),
             public_key: text(vector, "public_key").to_owned(),
@@ -188,7 +188,7 @@ fn every_published_edge_case_is_refused() {
                 let signature = ed25519_dalek::Signature::from_bytes(&signature);
                 key.verify_strict(&bytes(case, "message"), &signature).is_ok()
             });
-            let claim = UnverifiedSignature {
+            let claim = SignatureVerificationInput {
                 message: bytes(case, "message").into(),
                 signature: text(case, "signature").to_owned(),
                 public_key: text(case, "pub_key").to_owned(),

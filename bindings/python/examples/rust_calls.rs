@@ -11,7 +11,7 @@ use bizra_omega::gates::score::Score;
 use bizra_omega::proof::digest::domain_separated_digest;
 use bizra_omega::proof::envelope::{EnvelopeDraft, EnvelopeId, VerifyOptions, verify};
 use bizra_omega::proof::identity::{
-    NodeKey, SignaturePurpose, UnverifiedSignature, verify_encoded_signature,
+    NodeKey, SignaturePurpose, SignatureVerificationInput, verify_encoded_signature,
 };
 use bizra_omega::proof::json::parse;
 
@@ -25,7 +25,7 @@ fn main() -> std::io::Result<()> {
     let key = NodeKey::from_secret(&secret);
     let message = [b'm'; 48];
     let signed = key.sign(SignaturePurpose::Message, &message);
-    let unverified = UnverifiedSignature {
+    let unverified = SignatureVerificationInput {
         message: message.to_vec().into(),
         signature: signed.signature.to_hex(),
         public_key: signed.public_key.to_hex(),

@@ -3,7 +3,7 @@
 use bizra_omega::proof::digest::domain_separated_digest as digest;
 use pyo3::prelude::*;
 
-use crate::error::{Result, catch_panic_without_gil, run_catching_panic};
+use crate::error::{Result, catch_panic_with_gil, catch_panic_without_gil};
 use crate::input::BytesArg;
 
 /// Maximum input size in bytes that is hashed with the GIL held; releasing the GIL would take longer than the hash.
@@ -16,7 +16,7 @@ const INLINE_BYTES_MAX: usize = 4096;
 #[pyfunction]
 pub(crate) fn domain_separated_digest(py: Python<'_>, message: BytesArg) -> Result<String> {
     if message.len() <= INLINE_BYTES_MAX {
-        run_catching_panic(|| Ok(digest(&message).to_hex()))
+        catch_panic_with_gil(|| Ok(digest(&message).to_hex()))
     } else {
         catch_panic_without_gil(py, || Ok(digest(&message).to_hex()))
     }

@@ -127,15 +127,15 @@ pub(crate) fn json_to_python<'py>(py: Python<'py>, value: &Value) -> PyResult<Bo
 }
 
 /// Runs `work` with the GIL held, so it must take only microseconds. A panic becomes [`ExceptionClass::InternalError`].
-pub(crate) fn run_catching_panic<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
+pub(crate) fn catch_panic_with_gil<T>(work: impl FnOnce() -> Result<T>) -> Result<T> {
     guard::catch_panic(work)
         .unwrap_or_else(|panic| Err(Error::internal(format!("internal panic: {panic}"))))
 }
 
-/// Like [`run_catching_panic`], but releases the GIL so that other Python threads can run.
+/// Like [`catch_panic_with_gil`], but releases the GIL so that other Python threads can run.
 pub(crate) fn catch_panic_without_gil<T: Send>(
     py: Python<'_>,
     work: impl FnOnce() -> Result<T> + Send,
 ) -> Result<T> {
-    exit::run_without_gil(py, || run_catching_panic(work))
+    exit::run_without_gil(py, || catch_panic_with_gil(work))
 }

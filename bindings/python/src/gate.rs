@@ -8,7 +8,7 @@ use bizra_omega::gates::profile::GateProfile;
 use pyo3::prelude::*;
 
 use crate::constitution::Constitution;
-use crate::error::{Error, Result, catch_panic_without_gil, json_to_python, run_catching_panic};
+use crate::error::{Error, Result, catch_panic_with_gil, catch_panic_without_gil, json_to_python};
 use crate::input::{BytesArg, parse_score};
 use crate::verdict::GateResult;
 
@@ -50,7 +50,7 @@ impl GateChain {
             let context = GateContext::default();
             Ok(run(&self.constitution, profile, input, &context))
         };
-        if runs_inline { run_catching_panic(work) } else { catch_panic_without_gil(py, work) }
+        if runs_inline { catch_panic_with_gil(work) } else { catch_panic_without_gil(py, work) }
     }
 }
 

@@ -24,7 +24,7 @@ use self::identity::PyIdentityHandle;
 use self::inference::{PyAnswerStream, PyInferenceHandle};
 use self::lifecycle::{RunningNodeHandle, deadline_from_timeout};
 use self::results::{JsonCallOutput, PyConvertibleResult};
-use crate::error::{Error, Result, run_catching_panic};
+use crate::error::{Error, Result, catch_panic_with_gil};
 
 mod call;
 mod concurrency;
@@ -146,7 +146,7 @@ impl PyNodeHandle {
 
     /// Stops the node. The call completes when the node has stopped.
     fn stop(&self) -> PyResult<Call> {
-        Ok(self.0.stop_and_notify_when_done()?)
+        Ok(self.0.begin_awaitable_stop()?)
     }
 }
 
@@ -172,7 +172,7 @@ fn start_node(
     let thread = thread.spawn(move || {
         let _start_guard = start_guard;
         let config_result =
-            run_catching_panic(|| load_config(values.as_deref(), path.as_deref(), data_dir));
+            catch_panic_with_gil(|| load_config(values.as_deref(), path.as_deref(), data_dir));
         let start_result = config_result.and_then(|(mut config, dir)| {
             config.agents.sandbox = config.agents.sandbox.or(sandbox);
             RunningNodeHandle::start(config, dir, http, notifier.clone(), notifier_thread)

@@ -3,8 +3,8 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bizra_omega::domain::preference::{
-    InvalidPreference, PreferenceKind, PreferenceLimitError, PreferenceLimits, PreferenceProfile,
-    PreferenceSetting, PreferenceWithConfidence, PreferencesToDelete, ValidatedPreference,
+    InvalidPreference, PreferenceEntry, PreferenceKind, PreferenceLimitError, PreferenceLimits,
+    PreferenceProfile, PreferenceSetting, PreferencesToDelete, ValidatedPreference,
     append_preferences, render,
 };
 use pyo3::prelude::*;
@@ -54,7 +54,7 @@ impl PreferenceTracker {
                 ValidatedPreference::parse(parse_preference_type_and_key(pref_type, key)?, value)
                     .map_err(|it| invalid_preference_error(&it))?;
             let notes_max = PreferenceLimits::default().custom_preferences_max;
-            let result = self.lock().record_choice(&choice, now_ms(), notes_max);
+            let result = self.lock().observe_choice(&choice, now_ms(), notes_max);
             result.map(drop).map_err(|error: PreferenceLimitError| {
                 Error::invalid(error.to_string()).with_code("FULL")
             })
@@ -102,11 +102,10 @@ impl PreferenceTracker {
     fn preferences<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyList>> {
         let entries = catch_panic_without_gil(py, || Ok(self.lock().entries()))?;
         let list = PyList::empty(py);
-        for PreferenceWithConfidence { choice, confidence, observations, is_active, .. } in entries
-        {
+        for PreferenceEntry { choice, confidence, observations, is_active, .. } in entries {
             let dict = PyDict::new(py);
             dict.set_item("type", choice.setting().kind().as_str())?;
-            dict.set_item("key", choice.setting().key())?;
+            dict.set_item("key", choice.setting().custom_name())?;
             dict.set_item("value", choice.value())?;
             dict.set_item("confidence", confidence)?;
             dict.set_item("observations", observations)?;

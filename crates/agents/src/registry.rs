@@ -10,7 +10,7 @@
 //! Leaving    -- offer, code -->       validates the agent, stores nothing
 //!            <-- ready ---------
 //! InDoubt    -- commit ------->       stores the agent and "accepted" for this attempt
-//! Away       <-- receipt -------
+//! Migrated   <-- receipt -------
 //! ```
 //!
 //! A `Leaving` agent resumes at the source when the migration times out. An `InDoubt` agent waits for the destination,
@@ -69,9 +69,9 @@ pub struct AgentHostingLimits {
     /// Maximum number of live agents launched on this node.
     pub agents_max: usize,
     /// Maximum number of visiting agents, launched on other nodes.
-    pub visitors_max: usize,
+    pub visiting_agents_max: usize,
     /// Upper bound on the capabilities and quotas of agents launched on other nodes.
-    pub visitor_grant: AgentCapabilityGrant,
+    pub visiting_agent_grant: AgentCapabilityGrant,
     /// Timeout of a migration, retries included, in milliseconds.
     pub migration_timeout_ms: u64,
 }
@@ -97,7 +97,8 @@ pub enum AgentLocation {
     InDoubt(AgentMigrationTarget, String),
     /// The agent has migrated away. Holds the destination's signed acknowledgement, which is empty if the agent was
     /// killed before the destination replied.
-    Away(AgentMigrationTarget, String),
+    #[serde(rename = "Away")]
+    Migrated(AgentMigrationTarget, String),
 }
 
 /// State that a node stores for one agent: its last known state and location, its home node and its tools.
@@ -148,7 +149,7 @@ impl AgentRecord {
             AgentLocation::Here => {
                 self.agent.exit_result.as_ref().is_some_and(|it| it.envelope.is_some())
             }
-            AgentLocation::Away(..) => self.home.is_some(),
+            AgentLocation::Migrated(..) => self.home.is_some(),
             _ => false,
         }
     }
@@ -263,7 +264,7 @@ impl AgentRegistryChanges {
     }
 
     /// Stores a new version of an agent's record. If the agent has ended or left, waiting senders get an error.
-    fn put_updated_agent_record(mut self, mut record: AgentRecord, now_ms: u64) -> Self {
+    fn put_new_record_version(mut self, mut record: AgentRecord, now_ms: u64) -> Self {
         (record.version, record.changed_ms) = (record.version + 1, now_ms);
         if !record.is_active() {
             let has_ended = record.agent.exit_result.is_some();
@@ -291,7 +292,7 @@ impl AgentRegistryChanges {
 pub enum NextAgentStep<'a> {
     /// Invoke the agent with this event, then call [`AgentRegistry::record_invocation_result`].
     Turn(&'a AgentEvent),
-    /// Sign the agent's final outcome, then call [`AgentRegistry::store_signed_agent_result`].
+    /// Sign the agent's final outcome, then call [`AgentRegistry::store_result_envelope`].
     Seal(&'a AgentExitResult),
     /// Ask the destination node to take the migrating agent, then call [`AgentRegistry::mark_migration_as_committing`]
     /// or [`AgentRegistry::abort_migration`].
@@ -372,11 +373,15 @@ impl AgentRegistry {
         let named = self.records().filter(|it| it.home.is_none() && it.agent.permit.name == name);
         let find_latest =
             || named.max_by_key(|it| (it.agent.exit_result.is_none(), it.agent.permit.issued_ms));
-        let find_visitor = || {
+        let find_visiting_agent = || {
             let (name, id) = name.split_once('@').filter(|(_, id)| id.len() >= 8)?;
             self.live_records().find(|it| it.agent.permit.name == name && it.id().starts_with(id))
         };
-        self.records.get(name).or_else(find_latest).or_else(find_visitor).ok_or(AgentError::Unknown)
+        self.records
+            .get(name)
+            .or_else(find_latest)
+            .or_else(find_visiting_agent)
+            .ok_or(AgentError::Unknown)
     }
 
     /// Returns an agent's capabilities and quotas on this node. Those of an agent from another node are capped by this
@@ -384,7 +389,7 @@ impl AgentRegistry {
     pub fn effective_grant(&self, record: &AgentRecord) -> AgentCapabilityGrant {
         let grant = &record.agent.permit.grant;
         if record.home.is_some() {
-            grant.intersect(&self.limits.visitor_grant)
+            grant.intersect(&self.limits.visiting_agent_grant)
         } else {
             grant.clone()
         }
@@ -394,7 +399,7 @@ impl AgentRegistry {
     pub fn next_due_step(record: &AgentRecord, now_ms: u64) -> Option<NextAgentStep<'_>> {
         let agent = &record.agent;
         match (&record.location, &agent.exit_result, &agent.pending) {
-            (AgentLocation::Away(..), ..) => None,
+            (AgentLocation::Migrated(..), ..) => None,
             (AgentLocation::Leaving(target), ..) => Some(NextAgentStep::Offer(target)),
             (AgentLocation::InDoubt(_, peer), ..) => Some(NextAgentStep::QueryDecision(peer)),
             (_, Some(exit_result), _) => {
@@ -427,14 +432,14 @@ impl AgentRegistry {
             AgentRegistryChanges::default,
             |mut record| {
                 change(&mut record);
-                AgentRegistryChanges::default().put_updated_agent_record(record, now_ms)
+                AgentRegistryChanges::default().put_new_record_version(record, now_ms)
             },
         )
     }
 
     fn check_live_agent_limit(&self, new_record: &AgentRecord) -> Result<(), AgentError> {
         let (key, max) = match new_record.home {
-            Some(_) => ("visitors_max", self.limits.visitors_max),
+            Some(_) => ("visitors_max", self.limits.visiting_agents_max),
             None => ("agents_max", self.limits.agents_max),
         };
         let others = self.live_records().filter(|it| {
@@ -484,14 +489,14 @@ impl AgentRegistry {
         }
         let record = AgentRecord { tools, ..AgentRecord::new(agent, None) };
         self.check_live_agent_limit(&record)?;
-        Ok(AgentRegistryChanges::default().put_updated_agent_record(record, now_ms))
+        Ok(AgentRegistryChanges::default().put_new_record_version(record, now_ms))
     }
 
     /// Enqueues a message or a tool call. The agent's reply will carry `correlation_id`.
     ///
     /// # Errors
     /// When the agent is not active on this node, its inbox is full, or the text is too long.
-    pub fn enqueue_event_expecting_reply(
+    pub fn enqueue_request(
         &self,
         recipient: &str,
         correlation_id: u64,
@@ -600,7 +605,7 @@ impl AgentRegistry {
                 }
             }
         }
-        changes.put_updated_agent_record(record, now_ms)
+        changes.put_new_record_version(record, now_ms)
     }
 
     fn start_migration_if_permitted(
@@ -637,11 +642,11 @@ impl AgentRegistry {
     pub fn kill(&self, name: &str, now_ms: u64) -> Result<AgentRegistryChanges, AgentError> {
         let snapshot = self.find(name)?;
         let reason = match &snapshot.location {
-            // An in-doubt visitor would hold its slot for as long as the other node is unresponsive.
+            // An in-doubt visiting agent would hold its slot for as long as the other node is unresponsive.
             AgentLocation::InDoubt(target, _) if snapshot.home.is_some() => {
-                let away = AgentLocation::Away(target.clone(), String::new());
+                let migrated = AgentLocation::Migrated(target.clone(), String::new());
                 return Ok(self.update_record_if_unchanged(snapshot, now_ms, |record| {
-                    record.location = away
+                    record.location = migrated
                 }));
             }
             AgentLocation::Leaving(_) if snapshot.agent.exit_result.is_some() => {
@@ -650,7 +655,7 @@ impl AgentRegistry {
             _ if snapshot.agent.exit_result.is_some() => return Ok(AgentRegistryChanges::default()),
             AgentLocation::Here | AgentLocation::Leaving(_) => "it was killed".to_owned(),
             AgentLocation::InDoubt(AgentMigrationTarget { to, .. }, _)
-            | AgentLocation::Away(AgentMigrationTarget { to, .. }, _) => {
+            | AgentLocation::Migrated(AgentMigrationTarget { to, .. }, _) => {
                 if snapshot.home.is_some() {
                     return Err(AgentError::Conflict(format!(
                         "the agent migrated to {to}; kill it there"
@@ -668,7 +673,7 @@ impl AgentRegistry {
 
     /// Stores the signed envelope with an agent's result. For an agent launched on another node, the result is then
     /// sent to that node.
-    pub fn store_signed_agent_result(
+    pub fn store_result_envelope(
         &self,
         snapshot: &AgentRecord,
         envelope: Value,
@@ -706,7 +711,7 @@ impl AgentRegistry {
             };
             let mut record = AgentRecord::clone(record);
             record.record_termination(false, reason);
-            changes = changes.put_updated_agent_record(record, now_ms);
+            changes = changes.put_new_record_version(record, now_ms);
         }
         let mut history: Vec<_> =
             self.records.iter().filter(|(_, it)| it.has_ended_or_migrated_away()).collect();
@@ -776,7 +781,7 @@ impl AgentRegistry {
                 (AgentLocation::InDoubt(target, _), Some(signed_acceptance)) => {
                     record.agent.storage.clear();
                     record.agent.inbox.clear();
-                    record.location = AgentLocation::Away(target, signed_acceptance);
+                    record.location = AgentLocation::Migrated(target, signed_acceptance);
                 }
                 (AgentLocation::InDoubt(target, _), None) => {
                     record.begin_outbound_migration(target)
@@ -809,8 +814,10 @@ impl AgentRegistry {
                 return refuse("the agent has already ended on this node");
             }
             (Some(known), _) => {
-                let has_left =
-                    matches!(known.location, AgentLocation::InDoubt(..) | AgentLocation::Away(..));
+                let has_left = matches!(
+                    known.location,
+                    AgentLocation::InDoubt(..) | AgentLocation::Migrated(..)
+                );
                 if !has_left || agent.migration_seq <= known.agent.migration_seq {
                     return refuse(
                         "the migrating agent is a second copy of one that this node already knows",
@@ -893,7 +900,7 @@ impl AgentRegistry {
             Some(PersistedAgentEntry::Decision(is_accepted, expires_ms + RESULT_DELIVERY_GRACE_MS)),
         );
         if let Some(record) = validated_record {
-            changes = changes.put_updated_agent_record(record, now_ms);
+            changes = changes.put_new_record_version(record, now_ms);
         }
         Ok((is_accepted, changes))
     }

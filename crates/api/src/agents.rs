@@ -53,7 +53,7 @@ impl From<&AgentRecord> for AgentSummary {
             AgentLocation::Here => ("here", None),
             AgentLocation::Leaving(target) => ("leaving", Some(target)),
             AgentLocation::InDoubt(target, _) => ("in_doubt", Some(target)),
-            AgentLocation::Away(target, _) => ("away", Some(target)),
+            AgentLocation::Migrated(target, _) => ("away", Some(target)),
         };
         let exit_result = record.agent.exit_result.as_ref();
         Self {
@@ -87,7 +87,7 @@ pub struct AgentDetails {
 impl From<&AgentRecord> for AgentDetails {
     fn from(record: &AgentRecord) -> Self {
         let receipt = match &record.location {
-            AgentLocation::Away(_, receipt) => Some(receipt.clone()),
+            AgentLocation::Migrated(_, receipt) => Some(receipt.clone()),
             _ => None,
         };
         let (log, exit_result) =
@@ -112,7 +112,8 @@ pub struct AgentMessage {
 
 /// A WebAssembly agent's reply to a message.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-pub struct AgentAnswer {
+#[schema(as = AgentAnswer)]
+pub struct AgentMessageResponse {
     /// Reply text; null if the agent did not reply.
     pub reply: Option<String>,
 }

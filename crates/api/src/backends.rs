@@ -7,7 +7,8 @@ use crate::schema::TierName;
 
 /// Status of all inference backends.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-pub struct Backends {
+#[schema(as = Backends)]
+pub struct BackendStatusList {
     /// Backends, in configuration order.
     pub backends: Vec<BackendStatus>,
 }

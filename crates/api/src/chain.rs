@@ -83,7 +83,7 @@ pub struct ChainStatus {
     /// Number of this node's operations, such as proposals, that are waiting to be included in a consensus block.
     pub pending: usize,
     /// Proposed changes to the validators or the constitution that do not have enough votes yet.
-    pub motions: Vec<MotionStatus>,
+    pub motions: Vec<GovernanceMotionStatus>,
     /// Number of entries in this node's transparency log that the other validators have cosigned.
     pub witnessed_entries: u64,
 }
@@ -126,7 +126,8 @@ pub struct ValidatorStatus {
 
 /// A pending motion: a proposed change to the validator set or the constitution that does not have enough votes yet.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-pub struct MotionStatus {
+#[schema(as = MotionStatus)]
+pub struct GovernanceMotionStatus {
     /// Description of the proposed change.
     pub motion: String,
     /// Validators that have voted for the change.

@@ -40,7 +40,8 @@ impl ActorLifecycleChange {
 #[serde(tag = "what", rename_all = "snake_case")]
 pub enum FederationEvent {
     /// The gossip actor, which manages peer connections, started.
-    Began {
+    #[serde(rename = "began")]
+    Started {
         /// Mode in which the node takes part in the peer-to-peer network.
         mode: FederationMode,
         /// Whether the peer-to-peer socket is open.
@@ -63,14 +64,16 @@ pub enum FederationEvent {
         name: String,
     },
     /// A member is reachable again.
-    Reached {
+    #[serde(rename = "reached")]
+    Reachable {
         /// Node id of the member.
         node_id: String,
         /// Name of the member's machine, chosen by that machine's owner.
         name: String,
     },
     /// A member became unreachable.
-    Lost {
+    #[serde(rename = "lost")]
+    Unreachable {
         /// Node id of the member.
         node_id: String,
         /// Name of the member's machine, chosen by that machine's owner.
@@ -122,7 +125,8 @@ pub struct ActorEvent<S = String> {
 #[serde(tag = "what", rename_all = "snake_case")]
 pub enum InferenceEvent<S = String> {
     /// The inference router began to process a request.
-    Began {
+    #[serde(rename = "began")]
+    Started {
         /// Request id, the same as in the response.
         request_id: String,
     },
@@ -173,7 +177,8 @@ pub enum InferenceEvent<S = String> {
 #[serde(tag = "what", rename_all = "snake_case")]
 pub enum EnvelopeEvent<S = String> {
     /// This node signed and stored an envelope.
-    Made {
+    #[serde(rename = "made")]
+    Created {
         /// Envelope id.
         id: String,
     },

@@ -15,7 +15,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::envelope::Envelope;
-use crate::memory::AppliedMemory;
+use crate::memory::RetrievedContext;
 use crate::parameters::GenerationParameters;
 use crate::preferences::AppliedPreferences;
 use crate::schema::{
@@ -125,7 +125,7 @@ pub struct GeneratedAnswer {
     pub preferences: Option<AppliedPreferences>,
     /// Stored passages that were retrieved and added to the prompt (RAG); absent unless `memory` was enabled.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub memory: Option<AppliedMemory>,
+    pub memory: Option<RetrievedContext>,
     /// Scores from the moderation model and from guardrail checks (gates) that failed, keyed by the checked text (such
     /// as `input`), then by gate name. Not covered by the signature; absent if there are none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]

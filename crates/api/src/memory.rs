@@ -11,7 +11,7 @@ use bizra_proof::question::Salt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::patterns::Embedder;
+use crate::patterns::EmbeddingModelDescriptor;
 use crate::schema::{NO_CONTROL_CHARS_REGEX, PatternIdText, TimeText};
 
 /// Request to add a document, with either `text` or `data`.
@@ -49,7 +49,7 @@ pub struct DocumentResponse {
     /// Size of the stored text, in bytes.
     pub bytes: u64,
     /// Model that embedded the document's chunks. Its name has the form `MODEL@DIGEST_PREFIX`.
-    pub embedder: Embedder,
+    pub embedder: EmbeddingModelDescriptor,
     /// Time at which the document was added.
     #[schema(value_type = TimeText)]
     pub added_at: String,
@@ -107,7 +107,7 @@ pub struct MemorySearchRequest {
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct MemorySearchResponse {
     /// Matches, most relevant first.
-    pub sources: Vec<MemorySource>,
+    pub sources: Vec<MemoryPassage>,
     /// Model that reranked the matches; null if they are ordered by cosine similarity.
     #[schema(required)]
     pub rerank_model: Option<String>,
@@ -115,7 +115,8 @@ pub struct MemorySearchResponse {
 
 /// Passage found by semantic search: a chunk of a document, or a pattern (a short stored text).
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-pub struct MemorySource {
+#[schema(as = MemorySource)]
+pub struct MemoryPassage {
     /// Number by which an answer cites the source, as in `[1]`. Numbering does not restart in later turns of a
     /// conversation.
     pub number: usize,
@@ -137,7 +138,7 @@ pub struct MemorySource {
     pub text: String,
 }
 
-impl MemorySource {
+impl MemoryPassage {
     /// Converts a retrieved passage to its API form. If it was used for an answer, pass that answer's `salt` to include
     /// the passage's salted hash.
     pub fn new(source: RetrievedPassage, salt: Option<Salt>) -> Self {
@@ -163,9 +164,10 @@ impl MemorySource {
 
 /// Stored passages that were retrieved and added to a prompt (RAG).
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
-pub struct AppliedMemory {
+#[schema(as = AppliedMemory)]
+pub struct RetrievedContext {
     /// All retrieved passages in the prompt, including those retrieved for earlier messages. Empty if nothing matched.
-    pub sources: Vec<MemorySource>,
+    pub sources: Vec<MemoryPassage>,
     /// Number of matches that did not fit the model's context window.
     pub left_out: usize,
 }

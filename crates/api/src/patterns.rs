@@ -32,7 +32,7 @@ const SOURCE_DEFAULT: &str = "local";
 /// Identity of an embedding model. Vectors of different embedders are never compared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[schema(as = Embedder, examples(json!({ "name": "all-MiniLM-L6-v2", "version": 1, "dimension": 384 })))]
-pub struct Embedder {
+pub struct EmbeddingModelDescriptor {
     /// Embedder name, without control characters.
     #[schema(
         min_length = 1,
@@ -47,7 +47,7 @@ pub struct Embedder {
     pub dimension: usize,
 }
 
-impl From<&EmbedderId> for Embedder {
+impl From<&EmbedderId> for EmbeddingModelDescriptor {
     fn from(id: &EmbedderId) -> Self {
         Self { name: id.name.clone(), version: id.version, dimension: id.dimension }
     }
@@ -73,7 +73,7 @@ pub struct StorePatternRequest {
     #[schema(min_items = 1)]
     pub embedding: Option<Vec<f64>>,
     /// Embedder that produced `embedding`. Its dimension must match the vector's length.
-    pub embedder: Option<Embedder>,
+    pub embedder: Option<EmbeddingModelDescriptor>,
 }
 
 impl StorePatternRequest {
@@ -110,7 +110,7 @@ pub struct PatternSearchRequest {
     #[schema(min_items = 1)]
     pub embedding: Option<Vec<f64>>,
     /// Embedding model that produced `embedding`. Only patterns embedded by the same model are searched.
-    pub embedder: Option<Embedder>,
+    pub embedder: Option<EmbeddingModelDescriptor>,
     /// Maximum number of results.
     #[schema(
         minimum = 1,
@@ -233,7 +233,7 @@ impl StorePatternResponse {
     }
 
     /// Builds the entry of a batch response for a pattern that was rejected with `error`.
-    pub fn refused(code: &str, error: &PatternError) -> Self {
+    pub fn from_error(code: &str, error: &PatternError) -> Self {
         Self {
             id: None,
             outcome: "refused".to_owned(),
@@ -317,7 +317,7 @@ pub struct PatternResponse {
     #[schema(value_type = SourceText)]
     pub source: String,
     /// Embedder that produced the pattern's embedding.
-    pub embedder: Embedder,
+    pub embedder: EmbeddingModelDescriptor,
     /// Current confidence score of the pattern, 0 to 1, which feedback raises or lowers.
     #[schema(value_type = Score)]
     pub confidence: f64,
@@ -364,7 +364,7 @@ impl PatternResponse {
             content,
             tags: pattern.tags.iter().map(str::to_owned).collect(),
             source: pattern.source.as_str().to_owned(),
-            embedder: Embedder::from(&*pattern.embedder),
+            embedder: EmbeddingModelDescriptor::from(&*pattern.embedder),
             confidence: pattern.confidence_at(now_ms).value(),
             evidence: pattern.submitter_count,
             positive: pattern.positives,
@@ -432,7 +432,7 @@ pub struct PatternListResponse {
 #[schema(as = PatternEmbedder)]
 pub struct PatternCountPerEmbeddingModel {
     /// Embedding model that produced the vectors.
-    pub embedder: Embedder,
+    pub embedder: EmbeddingModelDescriptor,
     /// Number of stored patterns embedded by this model.
     pub patterns: usize,
 }
@@ -470,7 +470,7 @@ pub struct PatternStatsResponse {
 impl From<PatternMemoryStats> for PatternStatsResponse {
     fn from(stats: PatternMemoryStats) -> Self {
         let to_count = |(id, patterns): &(Arc<EmbedderId>, usize)| PatternCountPerEmbeddingModel {
-            embedder: Embedder::from(&**id),
+            embedder: EmbeddingModelDescriptor::from(&**id),
             patterns: *patterns,
         };
         Self {
@@ -531,11 +531,11 @@ pub struct ProposePatternResponse {
 /// Validates an optional embedding and its embedder, which must be given together.
 fn parse_embedding(
     embedding: Option<Vec<f64>>,
-    embedder: Option<Embedder>,
+    embedder: Option<EmbeddingModelDescriptor>,
 ) -> Result<Option<PatternEmbedding>, PatternError> {
     match (embedding, embedder) {
         (None, None) => Ok(None),
-        (Some(vector), Some(Embedder { name, version, dimension })) => {
+        (Some(vector), Some(EmbeddingModelDescriptor { name, version, dimension })) => {
             PatternEmbedding::new(EmbedderId { name, version, dimension }, &vector).map(Some)
         }
         (Some(_), None) | (None, Some(_)) => Err(PatternError::TextOrEmbedding),

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use bizra_domain::preference::PreferenceWithConfidence;
+use bizra_domain::preference::PreferenceEntry;
 use bizra_gates::score::Score;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -48,7 +48,8 @@ pub struct SetPreferenceRequest {
 
 /// The caller's preferences, and the values that it may choose.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-pub struct OwnPreferences {
+#[schema(as = OwnPreferences)]
+pub struct CallerPreferencesResponse {
     /// The caller's user name and stored preference values.
     #[serde(flatten)]
     pub stored: UserPreferencesResponse,
@@ -93,12 +94,12 @@ pub struct PreferenceResponse {
     pub observed_at: String,
 }
 
-impl From<PreferenceWithConfidence> for PreferenceResponse {
-    fn from(entry: PreferenceWithConfidence) -> Self {
+impl From<PreferenceEntry> for PreferenceResponse {
+    fn from(entry: PreferenceEntry) -> Self {
         let setting = entry.choice.setting();
         Self {
             r#type: setting.kind().as_str().to_owned(),
-            key: setting.key().map(str::to_owned),
+            key: setting.custom_name().map(str::to_owned),
             value: entry.choice.value().to_owned(),
             confidence: entry.confidence,
             observations: entry.observations,

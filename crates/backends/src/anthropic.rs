@@ -75,7 +75,7 @@ impl AnthropicServer {
         };
         timeout(self.timeouts.probe, list)
             .await
-            .unwrap_or(Err(ServerError::Silent(self.timeouts.probe)))
+            .unwrap_or(Err(ServerError::ResponseTimeout(self.timeouts.probe)))
     }
 
     /// Starts a streaming chat completion with `model` (`POST /v1/messages`).
@@ -97,7 +97,8 @@ impl AnthropicServer {
         }
         let response =
             timeout(self.timeouts.first_token, self.send_authenticated(post, model)).await;
-        let response = response.unwrap_or(Err(ServerError::Silent(self.timeouts.first_token)))?;
+        let response =
+            response.unwrap_or(Err(ServerError::ResponseTimeout(self.timeouts.first_token)))?;
         Ok(AnthropicStream::new(
             response,
             self.timeouts.extended_for_tool_calls(request.tools.is_some()),

@@ -33,7 +33,7 @@ pub(super) async fn query_decision_model(
     body.insert("model".to_owned(), model.into());
     let response = request_json(client, url, Some(&Value::Object(body)), model, timeout).await?;
     let Some(answers) = response.get("answers").filter(|answers| answers.is_object()) else {
-        return Err(ServerError::Unreadable(
+        return Err(ServerError::InvalidResponse(
             "the decision model's response has no `answers` object".to_owned(),
         ));
     };

@@ -39,12 +39,12 @@ where
         let batch =
             parse_embeddings_or_scores(&response).filter(|batch| batch.len() == inputs.len());
         vectors.extend(batch.ok_or_else(|| {
-            ServerError::Unreadable(
+            ServerError::InvalidResponse(
                 "the server did not return exactly one result per input text".to_owned(),
             )
         })?);
     }
-    task.check_vectors(&vectors).map_err(ServerError::Unreadable)?;
+    task.check_vectors(&vectors).map_err(ServerError::InvalidResponse)?;
     if task.query.is_none() {
         vectors = vectors.into_iter().map(EncoderOutputVector::normalized).collect();
     }

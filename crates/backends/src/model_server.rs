@@ -6,7 +6,7 @@ use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{InferenceRequest, KeepAlive};
 
-use crate::edge::built_in::BuiltInStream;
+use crate::edge::built_in::BuiltInEngineStream;
 use crate::edge::llama_server::LlamaServerStream;
 use crate::upstream::{ConnectOptions, ServerModelInfo, ServerTimeouts};
 use crate::{anthropic, ollama, openai};
@@ -70,7 +70,7 @@ pub enum ServerStream {
     /// Stream from a `llama-server` process that this node manages.
     LlamaServer(Box<LlamaServerStream>),
     /// Stream from the built-in engine.
-    BuiltIn(BuiltInStream),
+    BuiltIn(BuiltInEngineStream),
 }
 
 impl ServerStream {
@@ -197,7 +197,7 @@ impl ModelServer {
                 Self::Ollama(server) => server.embed(model, &task, request.load).await?,
                 Self::OpenAi(server) => server.embed_or_rerank(model, &task).await?,
                 Self::Anthropic(_) => {
-                    return Err(ServerError::Refused(
+                    return Err(ServerError::Failed(
                         "the Messages API does not support embeddings or rerank".to_owned(),
                     ));
                 }

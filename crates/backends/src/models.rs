@@ -322,9 +322,10 @@ impl ModelStore {
         {
             return Err(ModelStoreError::InUse(name.clone()));
         }
-        let partials = self.pending_pulls().into_iter().filter(|it| it.name.eq_ignore_case(name));
+        let partials =
+            self.unfinished_pulls().into_iter().filter(|it| it.name.eq_ignore_case(name));
         let partials: Vec<_> =
-            partials.flat_map(|pending| self.pending_pull_file_paths(&pending)).collect();
+            partials.flat_map(|pending| self.unfinished_pull_file_paths(&pending)).collect();
         if partials.iter().any(|partial| is_locked(partial)) {
             return Err(ModelStoreError::DownloadInProgress(name.clone()));
         }

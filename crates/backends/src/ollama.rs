@@ -48,8 +48,8 @@ use crate::upstream::{
 impl From<OllamaStreamError> for ServerError {
     fn from(error: OllamaStreamError) -> Self {
         match error {
-            OllamaStreamError::Reported(message) => Self::Refused(sanitize_message(&message)),
-            other => Self::Unreadable(other.to_string()),
+            OllamaStreamError::Reported(message) => Self::Failed(sanitize_message(&message)),
+            other => Self::InvalidResponse(other.to_string()),
         }
     }
 }
@@ -152,10 +152,10 @@ impl OllamaServer {
         let show = match show {
             Ok(show) => Some(show),
             Err(
-                ServerError::Refused(_)
+                ServerError::Failed(_)
                 | ServerError::Rejected { .. }
                 | ServerError::UnknownModel(_)
-                | ServerError::Unreadable(_),
+                | ServerError::InvalidResponse(_),
             ) => None,
             Err(error) => return Err(error),
         };
@@ -208,7 +208,8 @@ impl OllamaServer {
             })
         };
         let bytes = self.with_probe_timeout(request).await??;
-        serde_json::from_slice(&bytes).map_err(|error| ServerError::Unreadable(error.to_string()))
+        serde_json::from_slice(&bytes)
+            .map_err(|error| ServerError::InvalidResponse(error.to_string()))
     }
 
     /// Starts a streaming chat or completion with `model`, enlarging Ollama's context window (`num_ctx`) as needed.
@@ -379,7 +380,7 @@ impl OllamaServer {
         match tokio::time::timeout(timeout, request.send()).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(ServerError::Unreachable(root_cause_message(&error))),
-            Err(_) => Err(ServerError::Silent(timeout)),
+            Err(_) => Err(ServerError::ResponseTimeout(timeout)),
         }
     }
 
@@ -393,10 +394,10 @@ impl OllamaServer {
                 Err(ServerError::Unreachable(root_cause_message(&error)))
             }
             Ok(Err(OllamaError::JsonError(error))) => {
-                Err(ServerError::Unreadable(error.to_string()))
+                Err(ServerError::InvalidResponse(error.to_string()))
             }
-            Ok(Err(error)) => Err(ServerError::Refused(sanitize_message(&error.to_string()))),
-            Err(_) => Err(ServerError::Silent(self.timeouts.probe)),
+            Ok(Err(error)) => Err(ServerError::Failed(sanitize_message(&error.to_string()))),
+            Err(_) => Err(ServerError::ResponseTimeout(self.timeouts.probe)),
         }
     }
 }

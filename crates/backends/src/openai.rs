@@ -16,8 +16,7 @@ use std::time::Duration;
 use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, ServerError};
 use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
 use bizra_domain::inference::role_order::{
-    MOST_COMPATIBLE_INDEX, contains_all_messages, rearrangements_for_strict_chat_templates,
-    roles_alternate,
+    MOST_COMPATIBLE_INDEX, contains_all_messages, role_order_variants, roles_alternate,
 };
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{FinishReason, InferenceRequest};
@@ -62,7 +61,7 @@ struct DetectedCapabilities {
     /// Whether the server is llama.cpp.
     is_llama_cpp: AtomicBool,
     /// Cache of the message layout that the server accepts, by model name, as an index into
-    /// [`rearrangements_for_strict_chat_templates`]. Needed for chat templates that require user and assistant messages
+    /// [`role_order_variants`]. Needed for chat templates that require user and assistant messages
     /// to alternate.
     message_layouts: Mutex<HashMap<String, usize>>,
 }
@@ -87,7 +86,7 @@ impl OpenAiStream {
             Self::Complete(events) => {
                 let event = events.pop();
                 event.ok_or_else(|| {
-                    ServerError::Unreadable(
+                    ServerError::InvalidResponse(
                         "cannot read another chunk: response stream already ended".to_owned(),
                     )
                 })
@@ -155,7 +154,7 @@ impl OpenAiServer {
             models::parse_model_list(&list)
         };
         let result = timeout(time_limit, request).await;
-        result.unwrap_or(Err(ServerError::Silent(time_limit)))
+        result.unwrap_or(Err(ServerError::ResponseTimeout(time_limit)))
     }
 
     /// Starts a chat, completion or infill request with `model`.
@@ -192,19 +191,11 @@ impl OpenAiServer {
         let stop = self.take_stop_strings(request, &mut body);
         let postprocess =
             ResponsePostprocessOptions { prefill, stop, ..ResponsePostprocessOptions::default() };
-        match messages_if_roles_do_not_alternate(request).filter(|_| !self.is_llama_cpp()) {
+        match non_alternating_messages(request).filter(|_| !self.is_llama_cpp()) {
             Some(turns) => {
-                self.send_retrying_with_merged_messages(model, turns, body, postprocess).await
+                self.send_with_message_merge_fallback(model, turns, body, postprocess).await
             }
-            None => {
-                self.send_retrying_without_rejected_parameters(
-                    model,
-                    request.kind,
-                    body,
-                    postprocess,
-                )
-                .await
-            }
+            None => self.send_with_parameter_fallback(model, request.kind, body, postprocess).await,
         }
     }
 
@@ -215,10 +206,7 @@ impl OpenAiServer {
         request: &InferenceRequest,
         body: &mut Map<String, Value>,
     ) -> Result<(), ServerError> {
-        for turns in messages_if_roles_do_not_alternate(request)
-            .into_iter()
-            .flat_map(rearrangements_for_strict_chat_templates)
-        {
+        for turns in non_alternating_messages(request).into_iter().flat_map(role_order_variants) {
             let messages: Value = turns.iter().map(|it| message_json(it.into(), true)).collect();
             let template_request = json!({ "model": body.get("model"), "messages": messages, "tools": body.get("tools") });
             match self.request_json("apply-template", Some(&template_request)).await {
@@ -231,7 +219,7 @@ impl OpenAiServer {
                     body.insert("messages".to_owned(), messages);
                     break;
                 }
-                Err(error @ (ServerError::Unreachable(_) | ServerError::Silent(_))) => {
+                Err(error @ (ServerError::Unreachable(_) | ServerError::ResponseTimeout(_))) => {
                     return Err(error);
                 }
                 // The template drops or rejects a message. If no arrangement works, the messages stay unchanged.
@@ -245,7 +233,7 @@ impl OpenAiServer {
     /// first error if every attempt fails.
     ///
     /// Servers other than llama.cpp do not expose their chat template, and report a template error as 400 or 500.
-    async fn send_retrying_with_merged_messages(
+    async fn send_with_message_merge_fallback(
         &self,
         model: &str,
         turns: Vec<ChatMessage>,
@@ -254,10 +242,8 @@ impl OpenAiServer {
     ) -> Result<OpenAiStream, ServerError> {
         let layout_cache =
             || self.capabilities.message_layouts.lock().unwrap_or_else(PoisonError::into_inner);
-        let (first_index, layouts) = (
-            layout_cache().get(model).copied().unwrap_or(0),
-            rearrangements_for_strict_chat_templates(turns),
-        );
+        let (first_index, layouts) =
+            (layout_cache().get(model).copied().unwrap_or(0), role_order_variants(turns));
         let mut first_error = None;
         for (index, turns) in layouts.iter().enumerate().skip(first_index) {
             // After an error that is not from the chat template, such as out of memory, try only the strictest layout.
@@ -271,7 +257,7 @@ impl OpenAiServer {
                 turns.iter().map(|it| message_json(it.into(), false)).collect(),
             );
             match self
-                .send_retrying_without_rejected_parameters(
+                .send_with_parameter_fallback(
                     model,
                     InferenceRequestKind::Chat,
                     body.clone(),
@@ -281,7 +267,7 @@ impl OpenAiServer {
             {
                 Err(
                     error @ (ServerError::Rejected { status: 400 | 422, .. }
-                    | ServerError::Refused(_)),
+                    | ServerError::Failed(_)),
                 ) => {
                     first_error.get_or_insert(error);
                 }
@@ -294,7 +280,7 @@ impl OpenAiServer {
             }
         }
         Err(first_error.unwrap_or_else(|| {
-            ServerError::Refused(
+            ServerError::Failed(
                 "the model's chat template rejected this sequence of message roles".to_owned(),
             )
         }))
@@ -428,7 +414,7 @@ impl OpenAiServer {
     ///
     /// # Errors
     /// As [`generate`](Self::generate).
-    pub(super) async fn send_retrying_without_rejected_parameters(
+    pub(super) async fn send_with_parameter_fallback(
         &self,
         model: &str,
         kind: InferenceRequestKind,
@@ -491,7 +477,7 @@ impl OpenAiServer {
         match timeout(time_limit, request).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(ServerError::Unreachable(root_cause_message(&error))),
-            Err(_) => Err(ServerError::Silent(time_limit)),
+            Err(_) => Err(ServerError::ResponseTimeout(time_limit)),
         }
     }
 
@@ -514,7 +500,7 @@ impl OpenAiServer {
         }
         let events = read_complete_response(response, postprocess).await?.into_iter().rev();
         let is_empty = |event: &GenerationEvent| match event {
-            GenerationEvent::Thought(text) | GenerationEvent::Text(text) => text.is_empty(),
+            GenerationEvent::Reasoning(text) | GenerationEvent::Text(text) => text.is_empty(),
             _ => false,
         };
         Ok(OpenAiStream::Complete(events.filter(|event| !is_empty(event)).collect()))
@@ -522,7 +508,7 @@ impl OpenAiServer {
 }
 
 /// Returns the messages of a chat if their roles do not alternate, which a strict chat template may reject.
-fn messages_if_roles_do_not_alternate(request: &InferenceRequest) -> Option<Vec<ChatMessage>> {
+fn non_alternating_messages(request: &InferenceRequest) -> Option<Vec<ChatMessage>> {
     let is_non_alternating = request.kind == InferenceRequestKind::Chat
         && !roles_alternate(request.messages().map(|it| it.role));
     is_non_alternating.then(|| request.messages().map(ChatMessage::from).collect())

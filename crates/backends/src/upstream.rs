@@ -9,7 +9,7 @@ use bizra_config::ModelServerHeaders;
 use bizra_domain::inference::ModelMemoryFootprint;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::conversation::InferenceRequestKind;
-use bizra_domain::inference::fairness::ClientFlow;
+use bizra_domain::inference::fairness::FairQueueClient;
 use bizra_proof::json::to_compact_bytes;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
 use reqwest::{Client, Proxy, Response, StatusCode, Url, redirect};
@@ -250,11 +250,12 @@ pub(super) async fn request_json(
             return Err(error_from_response(response, model, request_timeout).await);
         }
         let bytes = read_body_limited(response, RESPONSE_BYTES_MAX).await?;
-        serde_json::from_slice(&bytes).map_err(|error| ServerError::Unreadable(error.to_string()))
+        serde_json::from_slice(&bytes)
+            .map_err(|error| ServerError::InvalidResponse(error.to_string()))
     };
     tokio::time::timeout(request_timeout, fetch)
         .await
-        .unwrap_or(Err(ServerError::Silent(request_timeout)))
+        .unwrap_or(Err(ServerError::ResponseTimeout(request_timeout)))
 }
 
 /// Converts a response with an error status into a `ServerError`. `model` is the requested model.
@@ -286,10 +287,12 @@ pub(super) async fn error_from_response(
         | StatusCode::BAD_GATEWAY
         | StatusCode::SERVICE_UNAVAILABLE
         | StatusCode::GATEWAY_TIMEOUT => {
-            ServerError::TurnedAway { status: status.as_u16(), retry_after }
+            ServerError::TemporarilyUnavailable { status: status.as_u16(), retry_after }
         }
         // Anthropic's status for an overload.
-        status if status.as_u16() == 529 => ServerError::TurnedAway { status: 503, retry_after },
+        status if status.as_u16() == 529 => {
+            ServerError::TemporarilyUnavailable { status: 503, retry_after }
+        }
         status if status.is_client_error() => {
             if let Some((tokens, context)) = parse_context_overflow(&body) {
                 return ServerError::TooLong { tokens, context };
@@ -310,7 +313,7 @@ tokio::task_local! {
 /// Runs `work`, whose POST requests get `headers` with the fairness id and priority of `flow`.
 pub fn with_client_headers<F: Future>(
     headers: &ModelServerHeaders,
-    flow: Option<&ClientFlow>,
+    flow: Option<&FairQueueClient>,
     work: F,
 ) -> impl Future<Output = F::Output> + use<F> {
     let flow = flow.filter(|_| !headers.is_empty());
@@ -360,7 +363,7 @@ pub(super) fn classify_server_error(reason: &str) -> ServerError {
         // llama.cpp sends this for an embedding or rerank input that exceeds its batch size.
         ServerError::Rejected { status: 400, reason: sanitize_message(reason) }
     } else {
-        ServerError::Refused(sanitize_message(reason))
+        ServerError::Failed(sanitize_message(reason))
     }
 }
 
@@ -414,7 +417,9 @@ pub async fn read_body_limited(
         let Some(chunk) = chunk else { return Ok(bytes) };
         bytes.extend_from_slice(&chunk);
         if bytes.len() > bytes_max {
-            return Err(ServerError::Unreadable(format!("response exceeds {bytes_max} bytes")));
+            return Err(ServerError::InvalidResponse(format!(
+                "response exceeds {bytes_max} bytes"
+            )));
         }
     }
 }

@@ -9,7 +9,9 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bizra_agents::permit::{AgentCapabilityGrant, validate_agent_or_tool_name};
 use bizra_agents::turn::CODE_BYTES_MAX;
-use bizra_api::agents::{AgentAnswer, AgentDetails, AgentList, AgentMessage, AgentSummary};
+use bizra_api::agents::{
+    AgentDetails, AgentList, AgentMessage, AgentMessageResponse, AgentSummary,
+};
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
 use bizra_terminal::spinner::Spinner;
@@ -142,7 +144,7 @@ pub(super) async fn run(
             let message = AgentMessage { text };
             let request = client.post_with_timeout(&path, &message, AGENT_TIMEOUT);
             let response = Spinner::during("Waiting for the agent's reply", request).await?;
-            output.print_response(&client, &response, |it: &AgentAnswer| {
+            output.print_response(&client, &response, |it: &AgentMessageResponse| {
                 it.reply.as_deref().map(printable_text).unwrap_or_default()
             })
         }

@@ -126,7 +126,7 @@ pub(super) enum Command {
     Envelope(EnvelopeCommand),
     /// Check that the node's transparency log has not been rewritten
     #[command(subcommand)]
-    Log(LogCommand),
+    Log(TransparencyLogCommand),
     /// Print or rotate the API token
     Token(TokenArgs),
     /// Print inference usage by account, machine and model
@@ -277,7 +277,7 @@ pub(super) enum EnvelopeCommand {
 }
 
 #[derive(Debug, Subcommand)]
-pub(super) enum LogCommand {
+pub(super) enum TransparencyLogCommand {
     /// Check that the transparency log has only been appended to since the last check; exit code 1 if it was rewritten
     Check {
         /// File that stores the log's last checkpoint and key; created on first use

@@ -26,7 +26,7 @@ struct AuditFiles {
 
 /// Result of verifying an audit log.
 #[derive(Debug, Default)]
-struct AuditReport {
+struct AuditVerificationReport {
     records: u64,
     first_seq: u64,
     head: Option<AuditChainHead>,
@@ -136,9 +136,12 @@ impl AuditFiles {
         Ok(Self { paths: vec![path.to_owned()], anchor })
     }
 
-    fn verify_records(&self, visit: &mut dyn FnMut(AuditRecord)) -> Result<AuditReport, CliError> {
+    fn verify_records(
+        &self,
+        visit: &mut dyn FnMut(AuditRecord),
+    ) -> Result<AuditVerificationReport, CliError> {
         let expected_head = self.anchor.map_or(AuditChainHead::START, |anchor| anchor.last);
-        let mut report = AuditReport::default();
+        let mut report = AuditVerificationReport::default();
         let mut head = match (self.anchor, self.paths.as_slice()) {
             (Some(anchor), paths) if paths.len() > 1 || anchor.first == AuditChainHead::START => {
                 anchor.first
@@ -192,7 +195,7 @@ impl AuditFiles {
     }
 }
 
-impl AuditReport {
+impl AuditVerificationReport {
     fn to_json(&self, was_truncation_checked: bool) -> Value {
         let (file, line, problem) = match &self.failure {
             Some((file, line, problem)) => {

@@ -124,7 +124,7 @@ pub(super) async fn run_genesis(
         }
         Some(GenesisCommand::Export) => {
             return output.print(
-                &json!(fetch_chain_status_requiring_genesis(&target.client()?).await?.genesis),
+                &json!(fetch_initialized_chain_status(&target.client()?).await?.genesis),
                 |it| format!("{it}\n"),
             );
         }
@@ -227,7 +227,7 @@ pub(super) async fn run_vote_command(
             format_validator_status,
         );
     };
-    let status = fetch_chain_status_requiring_genesis(client).await?;
+    let status = fetch_initialized_chain_status(client).await?;
     let (motion, body) = match command {
         VoteCommand::Admit { node } => {
             ("admit", json!({ "node_id": fetch_member_node_id(&node, client).await? }))
@@ -298,7 +298,7 @@ async fn export_chain(
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let status = fetch_chain_status_requiring_genesis(client).await?;
+    let status = fetch_initialized_chain_status(client).await?;
     writeln!(output.out, "{}", json!(status.genesis))?;
     let mut after = 0;
     while after < status.height {
@@ -359,9 +359,7 @@ pub(super) fn verify_chain(
 }
 
 /// Fetches the status of the federation's blockchain, and fails if there is no genesis document yet.
-async fn fetch_chain_status_requiring_genesis(
-    client: &NodeClient,
-) -> Result<ChainStatus, CliError> {
+async fn fetch_initialized_chain_status(client: &NodeClient) -> Result<ChainStatus, CliError> {
     let status: ChainStatus = client.get_as(CHAIN_PATH).await?;
     if status.federation.is_none() {
         Err(CliError::Usage(show::format_cell(&status.summary)))

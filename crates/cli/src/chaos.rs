@@ -98,7 +98,7 @@ pub(crate) async fn run_chaos_test(
     // Report the measurements even if the node did not survive the run.
     let total_restarts = |tree: &LeafActors| {
         let relevant =
-            tree.iter().filter(|(name, _)| !is_engine_or_agent_name(name) || actors.contains(name));
+            tree.iter().filter(|(name, _)| !is_child_process_name(name) || actors.contains(name));
         relevant.map(|(_, leaf)| leaf.restarts).sum::<u64>()
     };
     let restarts = match client.get_as(&["actors"]).await {
@@ -149,7 +149,7 @@ fn collect_leaf_actors(tree: &ActorTree) -> LeafActors {
 }
 
 /// Whether `name` refers to a child process of an actor (an inference engine or an agent), which is named `ACTOR:NAME`.
-fn is_engine_or_agent_name(name: &str) -> bool {
+fn is_child_process_name(name: &str) -> bool {
     name.contains(':')
 }
 
@@ -163,7 +163,7 @@ fn select_fault_target_actors(
         return Err(CliError::Usage(format!("unknown actor {name}; available: {available}")));
     }
     let actors = if plan.actors.is_empty() {
-        leaf_names().into_iter().filter(|name| !is_engine_or_agent_name(name)).collect()
+        leaf_names().into_iter().filter(|name| !is_child_process_name(name)).collect()
     } else {
         plan.actors.clone()
     };
@@ -212,7 +212,7 @@ async fn probe_streaming_endpoint(
         (EndpointProbeStats::new("inference/stream"), InterruptedStreamCounts::default());
     while !cancel.is_cancelled() {
         let (sent_at, mut text) = (Instant::now(), String::new());
-        let failure = match stream_test_prompt_answer(&client, &mut text).await {
+        let failure = match stream_probe_answer(&client, &mut text).await {
             Ok(payload) if payload.text.as_ref() != Some(&text) => Some("wrong text".to_owned()),
             Ok(payload) => {
                 let was_interrupted = u64::from(!payload.parts.is_empty());
@@ -230,7 +230,7 @@ async fn probe_streaming_endpoint(
 }
 
 /// Sends a test prompt and streams the answer into `text`. Returns its signed payload, or the error code.
-async fn stream_test_prompt_answer(
+async fn stream_probe_answer(
     client: &NodeClient,
     text: &mut String,
 ) -> Result<AnswerPayload, String> {

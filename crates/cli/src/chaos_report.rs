@@ -169,7 +169,7 @@ impl ChaosReport {
         );
         let restarts = match self.restarts {
             Some(restarts) => format!("{restarts} restarts counted"),
-            None => "the node did not answer at the end".to_owned(),
+            None => "restarts unknown (node unreachable)".to_owned(),
         };
         let _ = writeln!(
             text,
@@ -249,7 +249,7 @@ mod tests {
         assert!(!report(None, None).passed());
         let node_down = ChaosReport { restarts: None, ..report(None, Some(ms(2))) };
         assert!(!node_down.passed());
-        assert!(node_down.to_text().contains("injected, the node did not answer at the end, in"));
+        assert!(node_down.to_text().contains("injected, restarts unknown (node unreachable), in"));
         assert_eq!(node_down.to_json()["restarts"], Value::Null);
     }
 

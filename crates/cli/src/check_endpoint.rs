@@ -226,7 +226,7 @@ fn decide_model_check_verdict(
                 && !has_many_rejected
                 && 2 * evidence_per_answer.len() > requested_answer_count =>
         {
-            (VALID, "accepted: the answers are those of this model file")
+            (VALID, "accepted: the answers match this model file")
         }
         _ => (
             CANNOT_CHECK,
@@ -245,7 +245,7 @@ async fn request_answer(
     loop {
         match events.next().await? {
             GenerationEvent::Text(text) => answer.text += &text,
-            GenerationEvent::Thought(text) => answer.reasoning += &text,
+            GenerationEvent::Reasoning(text) => answer.reasoning += &text,
             GenerationEvent::End(end) => {
                 return Ok(ClaimedAnswer {
                     is_finished: end.finish_reason == FinishReason::Stop,

@@ -21,7 +21,9 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::handshake::client::generate_key;
 use tokio_tungstenite::tungstenite::protocol::Role;
 
-pub(crate) use self::chat::{CONTEXT_LENGTH_EXCEEDED, ChatMessage, drop_oldest_message_pair};
+pub(crate) use self::chat::{
+    CONTEXT_LENGTH_EXCEEDED, ChatRequestMessage, drop_oldest_message_pair,
+};
 pub(crate) use crate::target::NodeConnectionOptions;
 use crate::trust;
 use crate::trust::TlsTrustPolicy;

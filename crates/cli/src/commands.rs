@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 
 use crate::args::{
     ActorsArgs, ActorsCommand, AuditCommand, BizraArgs, ChaosArgs, Command, CommonArgs,
-    ConstitutionCommand, EnvelopeCommand, GatesCommand, LogCommand, PeersCommand,
+    ConstitutionCommand, EnvelopeCommand, GatesCommand, PeersCommand, TransparencyLogCommand,
 };
 use crate::chaos::ChaosPlan;
 use crate::client::{NodeClient, NodeConnectionOptions};
@@ -80,7 +80,7 @@ async fn dispatch(
             ollama_commands::remove_models(&models, force, target, output).await
         }
         Command::Envelope(command) => run_envelope_command(command, target, output).await,
-        Command::Log(LogCommand::Check { file, log_key }) => {
+        Command::Log(TransparencyLogCommand::Check { file, log_key }) => {
             let key = log_key.as_deref().map(envelope::parse_log_key).transpose()?;
             tlog::check_log_consistency(&file, key, &target.client()?, output).await
         }
@@ -369,7 +369,7 @@ fn print_with_secrets_redacted(
     let redactor =
         target.config()?.inference.redaction.redactor([0; 32]).map_err(CliError::Usage)?;
     let mut sensitive = bizra_gates::redaction::SensitiveValues::default();
-    redactor.collect_secrets_and_pii(text, &mut sensitive);
+    redactor.collect_sensitive_values(text, &mut sensitive);
     let placeholders = redactor
         .derive_placeholders(sensitive, "")
         .map_err(|error| CliError::Usage(error.to_string()))?;

@@ -152,8 +152,12 @@ pub(super) async fn run(
             findings.push(models::check_max_model_size(&machine));
             advice = models::tier_recommendation_json(&machine, has_model_server);
             let memory = ModelStore::from_config(&config).detect_model_memory_budget();
-            findings.extend(models::recommend_model(&config, &machine, memory));
-            findings.push(models::recommend_tier(&machine, has_model_server, memory.gpu_bytes));
+            findings.extend(models::model_recommendation_finding(&config, &machine, memory));
+            findings.push(models::tier_recommendation_finding(
+                &machine,
+                has_model_server,
+                memory.gpu_bytes,
+            ));
         }
     }
     let failed = findings.iter().filter(|finding| finding.severity == Severity::Fail).count();

@@ -6,7 +6,7 @@ use std::path::Path;
 use bizra_api::replicas::ReplicaList;
 use bizra_domain::chain::quorum;
 use bizra_proof::answer::{AnswerPayload, REFUSAL};
-use bizra_proof::bundle::{BUNDLE_BYTES_MAX, Bundle, verify_conversation_chain};
+use bizra_proof::bundle::{BUNDLE_BYTES_MAX, ProofBundle, verify_conversation_chain};
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::envelope::verify::extract_envelope;
 use bizra_proof::envelope::{
@@ -129,7 +129,7 @@ impl InclusionProofInputs {
     }
 
     /// Verifies that an otherwise valid envelope is included in the transparency log, and adds the result to `report`.
-    fn verify_inclusion(&self, bundle: &Bundle, report: &mut VerifyReport) {
+    fn verify_inclusion(&self, bundle: &ProofBundle, report: &mut VerifyReport) {
         let proof = self.proof.as_ref().or(bundle.log_proof.as_ref());
         if proof.is_none() && self.key.is_none() && self.witnesses.is_empty() {
             return;
@@ -269,7 +269,7 @@ fn verify_envelope_or_bundle(
     bytes: &[u8],
     now_ms: i64,
     expectations: &EnvelopeVerifyOptions,
-) -> (VerifyReport, Option<(VerifiedEnvelope, Bundle)>) {
+) -> (VerifyReport, Option<(VerifiedEnvelope, ProofBundle)>) {
     let options = VerifyOptions {
         requires_fresh: expectations.requires_fresh,
         ..verify_options_for_saved_file()
@@ -294,7 +294,7 @@ fn verify_envelope_or_bundle(
 /// metadata; with `omits_texts`, only the metadata.
 fn write_question_and_answer(
     out: &mut dyn Write,
-    bundle: &Bundle,
+    bundle: &ProofBundle,
     omits_texts: bool,
 ) -> io::Result<()> {
     let Ok(payload) = AnswerPayload::from_value(&bundle.envelope["payload"]) else { return Ok(()) };
@@ -355,7 +355,7 @@ fn write_question_and_answer(
         (
             "served model",
             payload.served_model.map(|it| {
-                format!("{it}: the server answered with another name than was requested")
+                format!("{it}: the server reported a different model name than the one requested")
             }),
         ),
         ("gates passed", (!passed.is_empty()).then_some(passed)),

@@ -297,7 +297,7 @@ async fn leave(client: &NodeClient, output: &mut CommandOutputStreams<'_>) -> Re
         let id = show::format_cell(&status.node_id);
         writeln!(
             output.errors,
-            "No quorum is reachable to record this. If this node is a validator, the others must run: bizra federation vote expel {id}"
+            "Cannot record that this node is leaving: no quorum is reachable. If this node is a validator, the others must run: bizra federation vote expel {id}"
         )?;
     }
     let response = client.post(&["federation", "leave"], &json!({})).await?;

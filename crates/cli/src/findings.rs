@@ -1,6 +1,6 @@
 //! `bizra findings` and `bizra why`: alerts and failure timelines from the node's anomaly detection.
 
-use bizra_api::findings::{FindingList, LastFailureExplanation, SilenceRequest};
+use bizra_api::findings::{FindingList, LastFailureTimeline, SilenceRequest};
 use bizra_hunter::{AnomalyAlert, MonitoredMetric};
 use bizra_os::clock;
 use bizra_terminal::error::CliError;
@@ -98,8 +98,8 @@ fn alert_to_table_rows(alert: &AnomalyAlert, node_url: &str) -> Vec<Vec<String>>
         ),
         ("  resolved", alert.resolved_ms.map(format_time_ago)),
         ("  silenced", alert.silenced.as_ref().map(|it| it.reason.clone())),
-        ("  perhaps", Some(alert.innocent.clone())),
-        ("  to do", Some(alert.remedy.clone())),
+        ("  harmless if", Some(alert.benign_cause.clone())),
+        ("  action", Some(alert.remedy.clone())),
         ("  see", Some(format!("{node_url}{}", alert.link))),
     ];
     rows.into_iter().filter_map(|(name, text)| Some(vec![name.to_owned(), text?])).collect()
@@ -113,7 +113,7 @@ pub(super) async fn print_failure_timeline(
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    output.print_response(client, &client.get(&["why"]).await?, |explanation: &LastFailureExplanation| {
+    output.print_response(client, &client.get(&["why"]).await?, |explanation: &LastFailureTimeline| {
         let rows: Vec<_> = explanation.timeline.iter().map(|it| show::row![format_time_ago(it.at_ms), it.summary]).collect();
         match rows.is_empty() {
             false => format!("Around the last failure, likely causes first:\n{}", show::format_table(&rows)),

@@ -185,7 +185,10 @@ pub(super) async fn export_bundle(
         Ok(bundle) => Ok(bundle),
         Err(error) => {
             let error = error.to_text();
-            writeln!(output.errors, "bizra: the proof lacks the question and the log: {error}")?;
+            writeln!(
+                output.errors,
+                "bizra: failed to export the bundle; saving the answer without its prompt and log proof: {error}"
+            )?;
             Ok(response.clone())
         }
     }

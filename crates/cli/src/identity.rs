@@ -31,7 +31,8 @@ use crate::target::running_node_address;
 const RECORDS_BYTES_MAX: u64 = 256 << 10;
 
 /// Hint on supplying the keystore passphrase without a terminal.
-const KEYSTORE_PASSPHRASE_HINT: &str = "set BIZRA_PASSPHRASE_FILE to a file that contains it";
+const KEYSTORE_PASSPHRASE_HINT: &str =
+    "set BIZRA_PASSPHRASE_FILE to a file that contains the passphrase";
 /// Hint on supplying the passphrase of an exported key without a terminal.
 const EXPORT_PASSPHRASE_HINT: &str = "pass --passphrase-file FILE";
 /// Hint on supplying a new passphrase without a terminal.
@@ -63,8 +64,8 @@ pub(super) async fn run_identity_command(
             let response = target.client()?.post(&["identity", "verify"], &body).await?;
             output.print_pass_fail_result(&response, "valid", show::format_key_value_lines)
         }
-        IdentityCommand::List => match choose_keystore_access(target, false).await? {
-            SigningKeyAccess::Node(node) => {
+        IdentityCommand::List => match choose_keystore_backend(target, false).await? {
+            KeystoreBackend::Node(node) => {
                 let client = node.client.clone();
                 output.print_response(
                     &client,
@@ -72,7 +73,7 @@ pub(super) async fn run_identity_command(
                     show::format_identities,
                 )
             }
-            SigningKeyAccess::Offline(offline) => {
+            KeystoreBackend::Offline(offline) => {
                 let stored = offline.unlock_keystore()?.read_identities()?;
                 let identities = stored.iter().map(|it| SigningKeyWithRotationRecord {
                     identity: it.info.clone().into(),
@@ -83,35 +84,35 @@ pub(super) async fn run_identity_command(
             }
         },
         IdentityCommand::Generate { label, idle } => {
-            let response = match choose_keystore_access(target, true).await? {
-                SigningKeyAccess::Node(node) => {
+            let response = match choose_keystore_backend(target, true).await? {
+                KeystoreBackend::Node(node) => {
                     let body = IdentityGenerateRequest { label, activate: Some(!idle) };
                     node.post("generate", &body).await?
                 }
-                SigningKeyAccess::Offline(offline) => {
+                KeystoreBackend::Offline(offline) => {
                     to_json(offline.unlock_keystore()?.generate_identity(label, !idle)?)
                 }
             };
             output.print(&response, show::format_key_value_lines)
         }
         IdentityCommand::Activate { node_id } => {
-            let response = match choose_keystore_access(target, true).await? {
-                SigningKeyAccess::Node(node) => {
+            let response = match choose_keystore_backend(target, true).await? {
+                KeystoreBackend::Node(node) => {
                     node.post("activate", &ActivateIdentityRequest { node_id: node_id.to_hex() })
                         .await?
                 }
-                SigningKeyAccess::Offline(offline) => {
+                KeystoreBackend::Offline(offline) => {
                     to_json(offline.unlock_keystore()?.activate(node_id)?)
                 }
             };
             output.print(&response, show::format_key_value_lines)
         }
         IdentityCommand::Rotate { label } => {
-            let response = match choose_keystore_access(target, true).await? {
-                SigningKeyAccess::Node(node) => {
+            let response = match choose_keystore_backend(target, true).await? {
+                KeystoreBackend::Node(node) => {
                     node.post("rotate", &RotateIdentityRequest { label }).await?
                 }
-                SigningKeyAccess::Offline(offline) => {
+                KeystoreBackend::Offline(offline) => {
                     let rotated = offline.unlock_keystore()?.rotate(label, clock::now_ms())?;
                     let rotation = Some(rotated.rotation.to_json());
                     json!(SigningKeyWithRotationRecord { identity: rotated.new.into(), rotation })
@@ -204,7 +205,7 @@ fn no_identity_error(keystore: &OfflineKeystore) -> CliError {
 }
 
 /// Way to access the signing keys: through a running node's API, or directly on disk.
-enum SigningKeyAccess {
+enum KeystoreBackend {
     Node(IdentityApiClient),
     Offline(Box<OfflineKeystore>),
 }
@@ -269,12 +270,12 @@ impl OfflineKeystore {
 ///
 /// Uses the API if `--url` is given or a node holds the directory's lock. If no data directory is configured, also uses
 /// any node that responds, such as one in a container. With `creates_data_dir`, a missing directory is created.
-async fn choose_keystore_access(
+async fn choose_keystore_backend(
     target: &NodeConnectionOptions,
     creates_data_dir: bool,
-) -> Result<SigningKeyAccess, CliError> {
+) -> Result<KeystoreBackend, CliError> {
     if target.url.is_some() {
-        return Ok(SigningKeyAccess::Node(IdentityApiClient {
+        return Ok(KeystoreBackend::Node(IdentityApiClient {
             client: target.client()?,
             lock_error: None,
         }));
@@ -284,7 +285,7 @@ async fn choose_keystore_access(
     let data_dir = &config.node.data_dir;
     let mut lock = None;
     if running_node_address(data_dir)?.is_some() {
-        return Ok(SigningKeyAccess::Node(IdentityApiClient {
+        return Ok(KeystoreBackend::Node(IdentityApiClient {
             client: target.client()?,
             lock_error: None,
         }));
@@ -293,7 +294,7 @@ async fn choose_keystore_access(
         match DirLock::acquire(data_dir) {
             Ok(acquired) => lock = Some(acquired),
             Err(error @ LockError::Held { .. }) => {
-                return Ok(SigningKeyAccess::Node(IdentityApiClient {
+                return Ok(KeystoreBackend::Node(IdentityApiClient {
                     client: target.client()?,
                     lock_error: Some(error),
                 }));
@@ -305,13 +306,13 @@ async fn choose_keystore_access(
         let client = target.client()?;
         match client.get(&["health"]).await {
             Err(CliError::Unreachable { .. }) => {}
-            _ => return Ok(SigningKeyAccess::Node(IdentityApiClient { client, lock_error: None })),
+            _ => return Ok(KeystoreBackend::Node(IdentityApiClient { client, lock_error: None })),
         }
     }
     if lock.is_none() && creates_data_dir {
         lock = Some(DirLock::acquire(data_dir)?);
     }
-    Ok(SigningKeyAccess::Offline(Box::new(OfflineKeystore::new(config, lock))))
+    Ok(KeystoreBackend::Offline(Box::new(OfflineKeystore::new(config, lock))))
 }
 
 /// Serializes an identity in the format of the node's API.

@@ -83,7 +83,7 @@ pub(super) async fn run(
     {
         writeln!(
             output.errors,
-            "{name} has a context of {context_length} tokens; below {RECOMMENDED_CONTEXT_TOKENS} agents compact often{}",
+            "{name} has a context of {context_length} tokens; below {RECOMMENDED_CONTEXT_TOKENS} tokens, coding agents compact their history often{}",
             if args.agent == CodingAgent::Claude {
                 ", and subagents and skills are turned off"
             } else {

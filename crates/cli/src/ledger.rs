@@ -352,7 +352,10 @@ pub(super) async fn run_pool_command(
             let rows = balances.members.iter().map(|it| {
                 show::row![it.name, it.tokens_received, it.tokens_served, it.unsigned, it.node_id]
             });
-            show::format_rows(&["NAME", "GAVE", "TOOK", "TOOK, NOT SIGNED", "NODE ID"], rows)
+            show::format_rows(
+                &["NAME", "TOKENS FROM PEER", "TOKENS TO PEER", "UNSIGNED TO PEER", "NODE ID"],
+                rows,
+            )
         });
     };
     let MemberUsageBalances { members } = client.parse(&balance)?;

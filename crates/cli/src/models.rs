@@ -122,7 +122,7 @@ pub(super) async fn run(
             if running_node_address(&config.node.data_dir)?.is_some()
                 && (from.is_some() || !has_token && has_federation_peers(target).await)
             {
-                return pull_on_node(&name, from, &target.client()?, output).await;
+                return pull_on_node_and_print(&name, from, &target.client()?, output).await;
             }
             let hub = HubClient::from_config(&config.inference.models)?;
             let spinner = Spinner::start("Looking up the model");
@@ -219,7 +219,7 @@ async fn run_models_command_via_api(
             output.print_response(client, &client.get(&["models"]).await?, format_model_table)
         }
         ModelsCommand::Pull(PullArgs { name, from }) => {
-            pull_on_node(&name, from, client, output).await
+            pull_on_node_and_print(&name, from, client, output).await
         }
         ModelsCommand::Import { .. } => {
             let text = "cannot import remotely; run this on the node's machine, without --url";
@@ -237,20 +237,20 @@ async fn run_models_command_via_api(
     }
 }
 
-async fn pull_on_node(
+async fn pull_on_node_and_print(
     name: &ModelName,
     source_peer: Option<String>,
     client: &NodeClient,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    let pull = await_pull_on_node(name, source_peer, client, output).await?;
+    let pull = pull_on_node_with_progress(name, source_peer, client, output).await?;
     output.print(&pull, show::format_key_value_lines)?;
     Ok(u8::from(pull["state"] != "done"))
 }
 
 /// Starts a model download on the node and shows its progress until it ends. Returns its final [`PullInfo`], as
 /// JSON. If the CLI is interrupted, the download continues on the node.
-pub(super) async fn await_pull_on_node(
+pub(super) async fn pull_on_node_with_progress(
     name: &ModelName,
     source_peer: Option<String>,
     client: &NodeClient,

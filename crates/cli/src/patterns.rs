@@ -7,7 +7,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use bizra_api::memory::{
     AddDocumentRequest, DocumentListResponse, DocumentProgressEvent, DocumentResponse,
-    MemorySearchRequest, MemorySearchResponse, MemorySource,
+    MemoryPassage, MemorySearchRequest, MemorySearchResponse,
 };
 use bizra_api::patterns::{
     FeedbackRequest, FeedbackResponse, PatternListResponse, PatternSearchRequest,
@@ -253,7 +253,7 @@ pub(super) async fn run(
         }
         PatternsCommand::Elevate { id } => {
             let response = client.post(&["patterns", &id, "elevate"], &json!({})).await?;
-            output.print_response(client, &response, format_pattern_approval_result)
+            output.print_response(client, &response, format_pattern_proposal)
         }
         PatternsCommand::Pin { id, undo } => {
             let action = if undo { "unpin" } else { "pin" };
@@ -301,7 +301,11 @@ async fn add_documents(
         let result = upload_document(&request, client, &bar).await;
         bar.finish_and_clear();
         if result.is_err() && files.len() > 1 {
-            writeln!(output.errors, "bizra: stopped at {}", escape_line(&request.name))?;
+            writeln!(
+                output.errors,
+                "bizra: failed to add {}; skipping any remaining files",
+                escape_line(&request.name)
+            )?;
         }
         output.print_response(client, &result?, |it: &DocumentResponse| {
             let unit = if it.chunks == 1 { "chunk" } else { "chunks" };
@@ -348,7 +352,7 @@ fn format_documents(documents: &[DocumentResponse]) -> String {
 }
 
 /// Formats the document passages and patterns retrieved for an answer or a search as a table.
-pub(super) fn format_retrieved_sources(sources: &[MemorySource]) -> String {
+pub(super) fn format_retrieved_sources(sources: &[MemoryPassage]) -> String {
     if sources.is_empty() {
         return "no sources: nothing in your memory matches\n".to_owned();
     }
@@ -416,7 +420,7 @@ fn format_feedback_response(response: &FeedbackResponse) -> String {
     }))
 }
 
-fn format_pattern_approval_result(response: &ProposePatternResponse) -> String {
+fn format_pattern_proposal(response: &ProposePatternResponse) -> String {
     let proposal = response.proposal.as_ref();
     show::format_key_value_lines(&json!({
         "id": response.id,

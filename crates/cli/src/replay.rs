@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use bizra_backends::edge::built_in::BuiltInEngine;
-use bizra_backends::edge::checker::AnswerChecker;
+use bizra_backends::edge::checker::ModelProvenanceChecker;
 use bizra_backends::edge::llama_server::{LlamaServer, LlamaServerSettings};
 use bizra_backends::edge::process::{EngineProcess, generate_text};
 use bizra_config::{Config, EdgeConfig, EngineSelection};
@@ -20,10 +20,10 @@ use bizra_engine::build_id;
 use bizra_engine::demo::DEMO;
 use bizra_engine::inspect::{ModelHeaderInfo, inspect_in_memory_gguf};
 use bizra_engine::model::{ModelSource, compute_legacy_model_digest, compute_model_digest};
-use bizra_engine::program::inspect_model_headers;
+use bizra_engine::program::inspect_models_in_subprocess;
 use bizra_os::program::find_sibling_binary;
 use bizra_proof::answer::{AnswerPayload, INFERENCE};
-use bizra_proof::bundle::Bundle;
+use bizra_proof::bundle::ProofBundle;
 use bizra_proof::envelope::verify_and_extract_bundle;
 use bizra_proof::question::Question;
 use bizra_terminal::args::PARSE_REQUEST_ARGUMENT;
@@ -64,7 +64,7 @@ fn inconclusive_check_error(reason: impl ToString) -> ProvenanceCheckFailure {
 }
 
 /// State of a test of whether one signed answer came from the model that it names.
-struct AnswerProvenanceCheck {
+struct SignedAnswerVerifier {
     method: ProvenanceCheckMethod,
     config: Config,
     /// Name and details of each verification step that the answer has passed so far.
@@ -86,11 +86,11 @@ pub(super) async fn run(
     let bytes = read_envelope_bytes(&mut *open_input(&args.file)?)
         .map_err(|error| CliError::Usage(format!("{}: {error}", args.file.display())))?;
     if bytes.trim_ascii_start().starts_with(b"[") {
-        let advice = "a conversation has no questions; export one turn with: bizra envelope export ID --request FILE";
+        let advice = "an exported conversation contains no prompts; export one turn with: bizra envelope export ID --request FILE";
         return Err(CliError::Usage(advice.to_owned()));
     }
     let body = args.question.into_request_body()?;
-    let mut check = AnswerProvenanceCheck {
+    let mut check = SignedAnswerVerifier {
         method,
         config: target.config()?,
         passed_steps: Vec::new(),
@@ -197,10 +197,10 @@ fn parse_request_body(body: &Value, saved_response_json: &[u8]) -> Result<Vec<Qu
     parse().map_err(|error| usage_error(&error))?.map_err(|reason| usage_error(&reason))
 }
 
-impl AnswerProvenanceCheck {
+impl SignedAnswerVerifier {
     async fn run(
         &mut self,
-        bundle: &Bundle,
+        bundle: &ProofBundle,
         questions: &[Question],
         model: Option<PathBuf>,
         answered_at: Timestamp,
@@ -243,7 +243,7 @@ impl AnswerProvenanceCheck {
     fn unverifiable_reason(
         &self,
         payload: &AnswerPayload,
-        bundle: &Bundle,
+        bundle: &ProofBundle,
         questions: &[Question],
     ) -> Option<&'static str> {
         // The earliest versions recorded no engine.
@@ -256,15 +256,15 @@ impl AnswerProvenanceCheck {
         Some(if payload.r#type != INFERENCE {
             "the gates refused this answer, so its text is not recorded"
         } else if !is_from_engine {
-            "a model server wrote this answer, and its template and samplers are not recorded; test the server with bizra check-endpoint"
+            "a model server generated this answer, and its template and samplers are not recorded; test the server with bizra check-endpoint"
         } else if payload.egress.iter().any(|it| !it.redacted.is_empty()) {
-            "the model read placeholders instead of the secrets in this question"
+            "secrets in the prompt were replaced with placeholders before it reached the model"
         } else if payload.has_salted_prompt_hash() && bundle.salt.is_none() {
-            "the file lacks the salt of the question's hash; use the whole response, or a bundle with the question"
+            "the file lacks the salt of the prompt hash; use the whole response, or a bundle that includes the prompt"
         } else if questions.iter().any(has_images) {
             "answers to images cannot be checked"
         } else if self.method == ProvenanceCheckMethod::LikelihoodRatio
-            && payload.thoughts_hash.is_some()
+            && payload.reasoning_hash.is_some()
             && bundle.reasoning.is_empty()
         {
             "the file lacks the model's reasoning, of which the envelope has only the hash; use the whole response, or export it with --response"
@@ -360,7 +360,7 @@ impl AnswerProvenanceCheck {
             ));
         }
         let recorded_build = payload.engine.as_deref();
-        let engine = start_engine_named_in_envelope(recorded_build, source, &self.config)
+        let engine = start_recorded_engine(recorded_build, source, &self.config)
             .await
             .map_err(inconclusive_check_error)?;
         // A different build may round differently and so pick a different token. The text may still match.
@@ -369,8 +369,8 @@ impl AnswerProvenanceCheck {
             "engine",
             match recorded_build {
                 Some(recorded_build) if recorded_build == current_build => current_build.to_owned(),
-                Some(theirs) => {
-                    format!("another build: recorded {theirs}, running {current_build}")
+                Some(recorded_build) => {
+                    format!("another build: recorded {recorded_build}, running {current_build}")
                 }
                 None => format!("build not recorded; running {current_build}"),
             },
@@ -413,7 +413,7 @@ pub(super) fn format_model_check_evidence(evidence: &ModelCheckEvidence) -> Stri
     match impossible_tokens {
         0 if (-1.0..REFUSAL_LOG_RATIO).contains(&log_likelihood_ratio) => {
             format!(
-                "the model could have chosen all {tokens} tokens, but they are too few to rule out another"
+                "the model could have chosen all {tokens} tokens, but they are too few to rule out another model"
             )
         }
         0 => format!("{tokens} tokens favor {favored} by {odds} to 1"),
@@ -434,9 +434,9 @@ pub(super) fn format_model_check_evidence(evidence: &ModelCheckEvidence) -> Stri
 pub(super) fn load_provenance_checker(
     source: ModelSource,
     config: &Config,
-) -> Result<(AnswerChecker, ModelHeaderInfo), String> {
+) -> Result<(ModelProvenanceChecker, ModelHeaderInfo), String> {
     let header = match &source {
-        ModelSource::Path(path) => inspect_model_headers(std::slice::from_ref(path), true)
+        ModelSource::Path(path) => inspect_models_in_subprocess(std::slice::from_ref(path), true)
             .pop()
             .unwrap_or_else(|| Err(String::new()))?,
         ModelSource::Embedded { name, bytes, .. } => {
@@ -446,7 +446,7 @@ pub(super) fn load_provenance_checker(
     // Allow llama.cpp for checking even if the node is configured to generate with another engine.
     let edge = EdgeConfig { engine: EngineSelection::Auto, ..config.inference.edge.clone() };
     let llama = LlamaServerSettings::from_config(&edge, &config.node.data_dir);
-    Ok((AnswerChecker::new(source, header.clone(), llama), header))
+    Ok((ModelProvenanceChecker::new(source, header.clone(), llama), header))
 }
 
 /// Generates a signed answer's text again, for comparison with the original. If the original was continued on another
@@ -492,7 +492,7 @@ pub(super) fn resolve_model_arg_to_path(config: &Config, model: &Path) -> PathBu
 
 /// Starts the same kind of inference engine (built-in or llama.cpp) that generated a signed answer, since another
 /// engine may produce different text. `recorded_engine_id` is the engine id from the answer's envelope.
-async fn start_engine_named_in_envelope(
+async fn start_recorded_engine(
     recorded_engine_id: Option<&str>,
     source: &ModelSource,
     config: &Config,

@@ -10,7 +10,7 @@ use bizra_terminal::error::{CliError, EXIT_INTERRUPTED};
 use bizra_terminal::printable;
 use bizra_terminal::spinner::Spinner;
 use clap::Args;
-use conversation::Conversation;
+use conversation::InteractiveChat;
 use editor::{HELP, LineEditor, split_command, strip_triple_quotes};
 use jiff::Timestamp;
 
@@ -93,7 +93,7 @@ pub(super) async fn run(
              For a real one: bizra run smollm2-135m-instruct. bizra doctor recommends one for this machine."
         )?;
     }
-    let mut conversation = Conversation::new(client, model, system);
+    let mut conversation = InteractiveChat::new(client, model, system);
     if is_chat {
         let editor = LineEditor::new(Some(&*data_dir).filter(|_| !no_history))?;
         return chat(conversation, editor, output).await;
@@ -114,7 +114,7 @@ pub(super) async fn run(
 
 /// Reads messages and commands until the user ends the chat.
 async fn chat(
-    mut conversation: Conversation,
+    mut conversation: InteractiveChat,
     mut editor: LineEditor,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
@@ -145,7 +145,7 @@ async fn chat(
 async fn run_slash_command(
     name: &str,
     argument: &str,
-    conversation: &mut Conversation,
+    conversation: &mut InteractiveChat,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<(), CliError> {
     let (name, argument) = match (name, argument.strip_prefix("system ")) {
@@ -249,7 +249,7 @@ async fn offer_download_if_missing(
     if let Some(name) = catalogue_name.or(hub_name)
         && (assume_yes || confirm(&question)? == Some(true))
     {
-        let pull = models::await_pull_on_node(&name, None, &client, output).await?;
+        let pull = models::pull_on_node_with_progress(&name, None, &client, output).await?;
         if let Some(reason) = pull["reason"].as_str().filter(|_| pull["state"] != "done") {
             return Err(CliError::Usage(format!("the download failed: {reason}")));
         }

@@ -66,7 +66,7 @@ pub(super) async fn stop_node(
     let is_server = name.trim_end() == SERVER_BINARY || !Path::new("/proc/self").exists();
     let Some(pid) = i32::try_from(id).ok().and_then(Pid::from_raw).filter(|_| is_server) else {
         return Err(CliError::Usage(format!(
-            "{} is in use by a container or another program, which must be stopped there",
+            "{} is in use by a container or another program; stop that container or program instead",
             data_dir.display()
         )));
     };

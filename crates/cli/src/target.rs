@@ -124,7 +124,7 @@ fn parse_url(text: &str) -> Result<Url, CliError> {
 }
 
 fn read_token(data_dir: &Path) -> Result<Zeroizing<String>, CliError> {
-    token_file::read(data_dir).map_err(|error| match error.is_absent() {
+    token_file::read(data_dir).map_err(|error| match error.is_not_found() {
         true => CliError::NoToken(error),
         false => CliError::Token(Arc::new(error)),
     })
@@ -173,7 +173,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(running_node_address(&dir.path().join("absent")).unwrap(), None);
         let address: SocketAddr = "127.0.0.1:9".parse().unwrap();
-        let guard = address_file::ListenAddressFileGuard::new(dir.path(), address);
+        let guard = address_file::AddressFileGuard::new(dir.path(), address);
         guard.write_url_and_fingerprint(None);
         assert_eq!(running_node_address(dir.path()).unwrap(), None, "the address file is stale");
         let _lock = lock::DirLock::acquire(dir.path()).unwrap();

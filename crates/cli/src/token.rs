@@ -34,7 +34,7 @@ pub(super) async fn run_token_command(
                 return Err(connection_error);
             }
             let _lock = DirLock::acquire(&data_dir)
-                .map_err(|lock| explain_data_dir_lock_failure(lock, connection_error))?;
+                .map_err(|lock| lock_error_to_cli_error(lock, connection_error))?;
             token_file::generate_and_store_token(&data_dir)
                 .map_err(|error| CliError::Token(error.into()))?;
         }
@@ -49,10 +49,7 @@ pub(super) async fn run_token_command(
 
 /// Converts a failure to lock the data directory into a CLI error. If another process holds the lock, adds the node's
 /// URL from `connection_error`, the error of the earlier attempt to connect to the node.
-pub(super) fn explain_data_dir_lock_failure(
-    lock: LockError,
-    connection_error: CliError,
-) -> CliError {
+pub(super) fn lock_error_to_cli_error(lock: LockError, connection_error: CliError) -> CliError {
     match (lock, connection_error) {
         (lock @ LockError::Held { .. }, CliError::Unreachable { url, .. }) => {
             CliError::LockedAndUnreachable { lock, url }

@@ -81,7 +81,9 @@ pub(super) fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'stati
     let file_error = |reason: String| CliError::Usage(format!("{}: {reason}", path.display()));
     let metadata = std::fs::metadata(path).map_err(|error| file_error(error.to_string()))?;
     if !metadata.is_file() || metadata.len() > FILE_BYTES_MAX {
-        return Err(file_error(format!("is not a file of at most {FILE_BYTES_MAX} bytes")));
+        return Err(file_error(format!(
+            "must be a regular file of at most {FILE_BYTES_MAX} bytes"
+        )));
     }
     let bytes = std::fs::read(path).map_err(|error| file_error(error.to_string()))?;
     let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&bytes).collect();
@@ -190,6 +192,6 @@ mod tests {
             assert!(error.exit_code() == 2 && error.to_string().contains("ca.pem"), "{error}");
         }
         let error = TlsTrustPolicy::File(dir.path().to_owned()).rustls_client_config().unwrap_err();
-        assert!(error.to_string().contains("is not a file"), "{error}");
+        assert!(error.to_string().contains("must be a regular file"), "{error}");
     }
 }

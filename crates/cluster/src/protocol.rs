@@ -158,7 +158,7 @@ fn deserialize_keys<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<Vec<(Digest, Option<StoredApiKey>)>, D::Error> {
     let parse = |(digest, record): (Digest, Option<String>)| {
-        record.as_deref().map(parse_key).transpose().map(|key| (digest, key))
+        record.as_deref().map(parse_stored_api_key).transpose().map(|key| (digest, key))
     };
     Vec::deserialize(deserializer)?
         .into_iter()
@@ -168,7 +168,7 @@ fn deserialize_keys<'de, D: Deserializer<'de>>(
 }
 
 /// Parses a key's record. A key with a limit from a later release is suspended on this replica, which cannot enforce it.
-fn parse_key(record: &str) -> serde_json::Result<StoredApiKey> {
+fn parse_stored_api_key(record: &str) -> serde_json::Result<StoredApiKey> {
     serde_json::from_str(record).or_else(|_| {
         let key: Value = serde_json::from_str(record)?;
         let limits = json!({ "member": key["terms"]["member"], "tokens_per_day": 0 });

@@ -92,7 +92,7 @@ pub(super) fn overrides_from_env(
         }
         match alias {
             "OLLAMA_HOST" => push(alias, key.to_owned(), &ollama_host_to_url(text))?,
-            "HF_HUB_OFFLINE" => push(alias, key.to_owned(), parse_huggingface_bool(text))?,
+            "HF_HUB_OFFLINE" => push(alias, key.to_owned(), normalize_huggingface_bool(text))?,
             _ => push(alias, key.to_owned(), text)?,
         }
     }
@@ -136,7 +136,7 @@ fn ollama_host_to_url(text: &str) -> String {
 }
 
 /// Parses a boolean as `huggingface_hub` does: `1`, `true`, `yes` and `on`, in any case, are true.
-fn parse_huggingface_bool(text: &str) -> &'static str {
+fn normalize_huggingface_bool(text: &str) -> &'static str {
     let is_set = ["1", "true", "yes", "on"].iter().any(|word| text.eq_ignore_ascii_case(word));
     if is_set { "true" } else { "false" }
 }

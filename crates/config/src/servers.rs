@@ -1,4 +1,4 @@
-//! Model servers in the configuration: `[[inference.openai]]` and `[[inference.ollama.servers]]`.
+//! Model servers in the configuration: `[[inference.openai]]`, `[[inference.anthropic]]` and `[[inference.ollama.servers]]`.
 
 use std::fmt;
 use std::path::PathBuf;
@@ -133,7 +133,7 @@ pub const API_KEY_BYTES_MAX: usize = 4096;
 
 impl fmt::Debug for ModelServerApiKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("ApiKey(..)")
+        f.write_str("ModelServerApiKey(..)")
     }
 }
 

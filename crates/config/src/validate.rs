@@ -27,17 +27,17 @@ const SECONDS_MAX: u64 = 86_400;
 const MS_MAX: u64 = 3_600_000;
 
 pub(super) fn validate(config: &Config) -> Result<(), InvalidConfigValue> {
-    validate_http(config)?;
-    validate_websocket(config)?;
-    validate_gossip(config)?;
-    validate_supervisor(config)?;
-    validate_inference(config)?;
-    validate_telemetry(config)?;
+    validate_http_config(config)?;
+    validate_websocket_config(config)?;
+    validate_gossip_config(config)?;
+    validate_supervisor_config(config)?;
+    validate_inference_config(config)?;
+    validate_telemetry_config(config)?;
     check_range("hunter.every_ms", config.hunter.every_ms, 100..=3_600_000)?;
     check_range("preferences.subjects_max", config.preferences.subjects_max, 1..=1_000_000)?;
     check_range("preferences.custom_max", config.preferences.custom_max, 0..=1024)?;
-    validate_patterns(config)?;
-    validate_agents(config)?;
+    validate_patterns_config(config)?;
+    validate_agents_config(config)?;
     check_range("store.free_bytes_min", config.store.free_bytes_min, 0..=1 << 50)?;
     check_range("store.log_days_max", config.store.log_days_max, 0..=36_500)?;
     check_range("store.log_bytes_max", config.store.log_bytes_max, 0..=1 << 50)?;
@@ -47,7 +47,7 @@ pub(super) fn validate(config: &Config) -> Result<(), InvalidConfigValue> {
     Ok(())
 }
 
-fn validate_http(config: &Config) -> Result<(), InvalidConfigValue> {
+fn validate_http_config(config: &Config) -> Result<(), InvalidConfigValue> {
     let http = &config.http;
     check_range("http.body_bytes_max", http.body_bytes_max, 1024..=64 << 20)?;
     check_range("http.prompt_bytes_max", http.prompt_bytes_max, 1024..=64 << 20)?;
@@ -102,7 +102,7 @@ fn validate_http(config: &Config) -> Result<(), InvalidConfigValue> {
     Ok(())
 }
 
-fn validate_gossip(config: &Config) -> Result<(), InvalidConfigValue> {
+fn validate_gossip_config(config: &Config) -> Result<(), InvalidConfigValue> {
     if let Some(address) =
         config.gossip.advertise.iter().find(|it| it.ip().is_unspecified() || it.port() == 0)
     {
@@ -114,7 +114,7 @@ fn validate_gossip(config: &Config) -> Result<(), InvalidConfigValue> {
     Ok(())
 }
 
-fn validate_websocket(config: &Config) -> Result<(), InvalidConfigValue> {
+fn validate_websocket_config(config: &Config) -> Result<(), InvalidConfigValue> {
     let ws = &config.ws;
     check_range("ws.sockets_max", ws.sockets_max, 1..=65_536)?;
     check_range("ws.sockets_per_client_max", ws.sockets_per_client_max, 1..=65_536)?;
@@ -136,7 +136,7 @@ fn validate_websocket(config: &Config) -> Result<(), InvalidConfigValue> {
     Ok(())
 }
 
-fn validate_agents(config: &Config) -> Result<(), InvalidConfigValue> {
+fn validate_agents_config(config: &Config) -> Result<(), InvalidConfigValue> {
     let agents = &config.agents;
     check_range("agents.agents_max", agents.agents_max, 0..=10_000)?;
     check_range("agents.visitors_max", agents.visitors_max, 0..=1024)?;
@@ -165,7 +165,7 @@ fn validate_agents(config: &Config) -> Result<(), InvalidConfigValue> {
     Ok(())
 }
 
-fn validate_patterns(config: &Config) -> Result<(), InvalidConfigValue> {
+fn validate_patterns_config(config: &Config) -> Result<(), InvalidConfigValue> {
     let patterns = &config.patterns;
     // Each pattern takes a few kilobytes of memory.
     let patterns_range = 1..=10_000_000;
@@ -177,7 +177,7 @@ fn validate_patterns(config: &Config) -> Result<(), InvalidConfigValue> {
     Ok(())
 }
 
-fn validate_supervisor(config: &Config) -> Result<(), InvalidConfigValue> {
+fn validate_supervisor_config(config: &Config) -> Result<(), InvalidConfigValue> {
     let supervisor = &config.supervisor;
     check_range("supervisor.max_restarts", supervisor.max_restarts, 0..=1_000_000)?;
     check_range("supervisor.within_seconds", supervisor.within_seconds, 1..=SECONDS_MAX)?;
@@ -226,7 +226,7 @@ fn validate_supervisor(config: &Config) -> Result<(), InvalidConfigValue> {
     Ok(())
 }
 
-fn validate_inference(config: &Config) -> Result<(), InvalidConfigValue> {
+fn validate_inference_config(config: &Config) -> Result<(), InvalidConfigValue> {
     let inference = &config.inference;
     check_range("inference.prompt_chars_max", inference.prompt_chars_max, 1..=16 << 20)?;
     for (alias, model) in &inference.aliases {
@@ -275,7 +275,7 @@ fn validate_inference(config: &Config) -> Result<(), InvalidConfigValue> {
     check_range("inference.retry.budget_percent", retry.budget_percent, 0..=100)?;
     check_range("inference.retry.budget_reserve", retry.budget_reserve, 0..=1000)?;
     check_range("inference.retry.continue_seconds", retry.continue_seconds, 0..=3600)?;
-    if !inference.ollama.url.is_empty() && !is_http_origin(&inference.ollama.url) {
+    if !inference.ollama.url.is_empty() && !is_plain_http_origin(&inference.ollama.url) {
         let reason = format!("{:?} is not of the form http://host:port", inference.ollama.url);
         return Err(invalid_value_error("inference.ollama.url", reason));
     }
@@ -456,7 +456,7 @@ fn has_ip_address_as_host(url: &str) -> bool {
     host.is_some_and(|host| host.starts_with('[') || host.parse::<IpAddr>().is_ok())
 }
 
-fn validate_telemetry(config: &Config) -> Result<(), InvalidConfigValue> {
+fn validate_telemetry_config(config: &Config) -> Result<(), InvalidConfigValue> {
     let telemetry = &config.telemetry;
     if telemetry.service_name.is_empty() {
         return Err(invalid_value_error("telemetry.service_name", "is empty"));
@@ -466,7 +466,7 @@ fn validate_telemetry(config: &Config) -> Result<(), InvalidConfigValue> {
         let reason = "is set, but this build cannot export traces; rebuild with --features otlp";
         return Err(invalid_value_error("telemetry.endpoint", reason));
     }
-    if !is_http_origin(endpoint) {
+    if !is_plain_http_origin(endpoint) {
         let reason = format!("{endpoint:?} is not of the form http://host:port");
         return Err(invalid_value_error("telemetry.endpoint", reason));
     }
@@ -522,7 +522,7 @@ fn is_http_or_https_origin(text: &str) -> bool {
 }
 
 /// Whether `text` has the form `http://host[:port]`.
-fn is_http_origin(text: &str) -> bool {
+fn is_plain_http_origin(text: &str) -> bool {
     text.strip_prefix("http://").is_some_and(is_url_authority)
 }
 
@@ -585,8 +585,8 @@ mod tests {
 
     #[test]
     fn http_origin_rejects_https_and_trailing_slash() {
-        assert!(is_http_origin("http://127.0.0.1:11434"));
-        assert!(!is_http_origin("https://127.0.0.1:11434"));
-        assert!(!is_http_origin("http://127.0.0.1:11434/"));
+        assert!(is_plain_http_origin("http://127.0.0.1:11434"));
+        assert!(!is_plain_http_origin("https://127.0.0.1:11434"));
+        assert!(!is_plain_http_origin("http://127.0.0.1:11434/"));
     }
 }

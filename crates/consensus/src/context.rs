@@ -55,7 +55,7 @@ pub fn from_malachite(
     SignedVoteOrProposal { ballot: signed.ballot, signature: signed.signature }
 }
 
-fn new_ballot(
+fn new_vote_or_proposal(
     step: RoundStep,
     MalachiteNewtype(height): MalachiteNewtype<u64>,
     round: Round,
@@ -98,8 +98,13 @@ impl types::Context for BftContext {
         valid_round: Round,
         validator: MalachiteNewtype<PublicKey>,
     ) -> MalachiteVoteOrProposal {
-        let ballot =
-            new_ballot(RoundStep::Propose, height, round, NilOrVal::Val(value.0), validator);
+        let ballot = new_vote_or_proposal(
+            RoundStep::Propose,
+            height,
+            round,
+            NilOrVal::Val(value.0),
+            validator,
+        );
         VoteOrProposal { valid_round: valid_round.as_u32(), ..ballot }.into()
     }
 
@@ -110,7 +115,7 @@ impl types::Context for BftContext {
         block_id: NilOrVal<Digest>,
         validator: MalachiteNewtype<PublicKey>,
     ) -> MalachiteVoteOrProposal {
-        new_ballot(RoundStep::Prevote, height, round, block_id, validator).into()
+        new_vote_or_proposal(RoundStep::Prevote, height, round, block_id, validator).into()
     }
 
     fn new_precommit(
@@ -120,7 +125,7 @@ impl types::Context for BftContext {
         block_id: NilOrVal<Digest>,
         validator: MalachiteNewtype<PublicKey>,
     ) -> MalachiteVoteOrProposal {
-        new_ballot(RoundStep::Precommit, height, round, block_id, validator).into()
+        new_vote_or_proposal(RoundStep::Precommit, height, round, block_id, validator).into()
     }
 }
 

@@ -11,7 +11,7 @@ use bizra_domain::chain::{
 };
 use bizra_proof::identity::{NodeKey, PublicKey};
 
-use crate::rounds::{VotingRounds, WalEntry, signed_ballots_in_wal};
+use crate::rounds::{VotingRounds, WalEntry, signed_messages_in_wal};
 use crate::{ClockReading, ReplicaEffects, ReplicaMessage};
 
 /// Interval for resending consensus messages that peers may have missed, in milliseconds.
@@ -77,7 +77,7 @@ impl Replica {
             chain,
             now: ClockReading::default(),
             rounds: None,
-            last_signed: signed_ballots_in_wal(&wal).last(),
+            last_signed: signed_messages_in_wal(&wal).last(),
             wal,
             abstention: None,
             status_received: BTreeSet::new(),
@@ -92,7 +92,7 @@ impl Replica {
         };
         last_signed_ballot
             .into_iter()
-            .for_each(|ballot| replica.abstain_if_own_ballot_was_lost(ballot));
+            .for_each(|ballot| replica.abstain_if_signing_state_lost(ballot));
         // A crash may have come between writing the WAL and `last_signed`. Persist the latter now, because the WAL's
         // votes will be resent.
         replica.effects.last_signed =
@@ -113,7 +113,7 @@ impl Replica {
 
     /// Returns the operation that this node submitted for the next block. It is resubmitted until a block includes or
     /// invalidates it.
-    pub fn own_pending_transaction_payload(&self) -> Option<&TransactionPayload> {
+    pub fn own_pending_payload(&self) -> Option<&TransactionPayload> {
         Some(&self.mempool.get(self.key.public_key())?.operation)
     }
 
@@ -164,10 +164,10 @@ impl Replica {
             ReplicaMessage::Status { height: peer_height, receiver_last_signed } => {
                 if let Some(signed) = receiver_last_signed
                     && signed.ballot.validator == *self.key.public_key()
-                    && self.is_newer_than_last_signed_ballot(&signed.ballot)
+                    && self.is_newer_than_last_signed(&signed.ballot)
                     && signed.is_valid(self.chain.federation)
                 {
-                    self.abstain_if_own_ballot_was_lost(signed.ballot);
+                    self.abstain_if_signing_state_lost(signed.ballot);
                 }
                 self.status_received.extend(is_validator.then_some(from));
                 if peer_height > height {
@@ -248,14 +248,14 @@ impl Replica {
             .is_none_or(|at_ms| at_ms.saturating_sub(self.now.wall_ms) <= QUOTA_BURST_MS)
     }
 
-    fn is_newer_than_last_signed_ballot(&self, ballot: &VoteOrProposal) -> bool {
+    fn is_newer_than_last_signed(&self, ballot: &VoteOrProposal) -> bool {
         self.last_signed.is_none_or(|last| last.height_round_step() < ballot.height_round_step())
     }
 
     /// Handles a vote or proposal signed with this replica's own key. If it is newer than the last one that the replica
     /// remembers, stored state was lost, so the replica abstains at that height to avoid signing a conflicting vote.
-    fn abstain_if_own_ballot_was_lost(&mut self, ballot: VoteOrProposal) {
-        if self.is_newer_than_last_signed_ballot(&ballot) {
+    fn abstain_if_signing_state_lost(&mut self, ballot: VoteOrProposal) {
+        if self.is_newer_than_last_signed(&ballot) {
             (self.last_signed, self.effects.last_signed) = (Some(ballot), Some(ballot));
             self.abstain(
                 ballot.height,
@@ -386,7 +386,7 @@ impl Replica {
             self.mempool.values().filter(|_| !is_stuck).cloned().collect();
         loop {
             match self.chain.build_block(own_key, self.now.wall_ms, transactions.clone()) {
-                Ok(block) => return Some(WalEntry::Made(round, Box::new(block))),
+                Ok(block) => return Some(WalEntry::BuiltBlock(round, Box::new(block))),
                 // Retry without one of the other validators' transactions. Its author can include it when it is the
                 // proposer.
                 Err(_) => {

@@ -44,7 +44,8 @@ pub enum WalEntry {
     /// Received round certificate: votes that prove which round other validators have reached.
     Round(Vec<SignedVoteOrProposal>),
     /// Block that this validator built for a round.
-    Made(u32, Box<Block>),
+    #[serde(rename = "made")]
+    BuiltBlock(u32, Box<Block>),
     /// Expired timeout: the consensus round and its step.
     Timeout(u32, RoundStep),
     /// Vote or proposal that this validator signed. Crash recovery uses it to check that replaying the log produces the
@@ -121,7 +122,7 @@ impl VotingRounds {
         };
         let mut rounds = Self { state, handler };
         rounds.process_input(start)?;
-        let recorded: Vec<_> = signed_ballots_in_wal(&wal).collect();
+        let recorded: Vec<_> = signed_messages_in_wal(&wal).collect();
         wal.into_iter().try_for_each(|entry| rounds.apply_wal_entry(entry))?;
         if rounds.handler.signed != recorded {
             return Err(
@@ -145,7 +146,7 @@ impl VotingRounds {
             && self.handler.is_round_within_lookahead_limit(round)
             && self.state.get_proposer(MalachiteNewtype(height), round.into()).0 == validator
             && !self.state.exceeds_per_round_cap(MalachiteNewtype(height), round.into(), &block_id)
-            && self.handler.verify_ballot(signed)
+            && self.handler.verify_vote_or_proposal(signed)
     }
 
     /// Whether a polka (a quorum of prevotes) is known for the block in this round.
@@ -162,7 +163,7 @@ impl VotingRounds {
     pub(crate) fn apply_wal_entry(&mut self, entry: WalEntry) -> Result<(), String> {
         let signed_before = self.handler.signed.len();
         self.handler.needs_wal_append = false;
-        let inputs = self.wal_entry_to_consensus_inputs(&entry).unwrap_or_default();
+        let inputs = self.inputs_for_wal_entry(&entry).unwrap_or_default();
         inputs.into_iter().try_for_each(|input| self.process_input(input))?;
         let ConsensusEffectHandler { wal, signed, needs_wal_append, .. } = &mut self.handler;
         wal.extend(needs_wal_append.then_some(entry));
@@ -171,10 +172,7 @@ impl VotingRounds {
     }
 
     /// Converts a write-ahead log entry to inputs for the consensus library; `None` if it is malformed or redundant.
-    fn wal_entry_to_consensus_inputs(
-        &mut self,
-        entry: &WalEntry,
-    ) -> Option<Vec<Input<BftContext>>> {
+    fn inputs_for_wal_entry(&mut self, entry: &WalEntry) -> Option<Vec<Input<BftContext>>> {
         let (height, handler) = (self.state.height(), &mut self.handler);
         let validator_count = handler.validators.len();
         let check_same_round_votes = |votes: &[SignedVoteOrProposal]| {
@@ -220,7 +218,7 @@ impl VotingRounds {
                     TIMEOUTS.into_iter().find(|(timeout_step, _)| timeout_step == step)?;
                 vec![Input::TimeoutElapsed(Timeout::new((*round).into(), kind))]
             }
-            WalEntry::Made(round, block) => {
+            WalEntry::BuiltBlock(round, block) => {
                 handler.round_to_propose = None;
                 let id = block.header.id().ok()?;
                 handler.blocks.insert(id, (**block).clone());
@@ -282,8 +280,8 @@ fn round_and_step_of_timeout(timeout: Timeout) -> Option<(u32, RoundStep)> {
     Some((timeout.round.as_u32()?, step))
 }
 
-/// Returns the signed ballots recorded in a write-ahead log.
-pub(crate) fn signed_ballots_in_wal(wal: &[WalEntry]) -> impl Iterator<Item = VoteOrProposal> {
+/// Returns the votes and proposals that this validator signed, as recorded in its write-ahead log.
+pub(crate) fn signed_messages_in_wal(wal: &[WalEntry]) -> impl Iterator<Item = VoteOrProposal> {
     wal.iter().filter_map(|entry| match entry {
         WalEntry::Signed(ballot) => Some(*ballot),
         _ => None,
@@ -302,7 +300,9 @@ impl ConsensusEffectHandler {
             }
             Effect::VerifySignature(signed, ..) => {
                 let signed = signed.map(|(ConsensusMsg::Vote(it) | ConsensusMsg::Proposal(it))| it);
-                return Ok(Resume::SignatureValidity(self.verify_ballot(&from_malachite(signed))));
+                return Ok(Resume::SignatureValidity(
+                    self.verify_vote_or_proposal(&from_malachite(signed)),
+                ));
             }
             Effect::VerifyPolkaCertificate(polka, ..) => {
                 return Ok(
@@ -409,7 +409,7 @@ impl ConsensusEffectHandler {
 
     /// Verifies the signature of a vote or proposal, and records evidence if its validator has also signed a
     /// conflicting one.
-    fn verify_ballot(&mut self, signed: &SignedVoteOrProposal) -> bool {
+    fn verify_vote_or_proposal(&mut self, signed: &SignedVoteOrProposal) -> bool {
         let VoteOrProposal { validator, round, step, .. } = signed.ballot;
         let first = self.seen.get(&(validator, round, step)).copied();
         if first == Some(*signed) {
@@ -435,9 +435,9 @@ impl ConsensusEffectHandler {
         quorum: usize,
     ) -> Resume<BftContext> {
         let mut voters = BTreeSet::new();
-        let are_valid = votes
-            .map(from_malachite)
-            .all(|vote| voters.insert(vote.ballot.validator) && self.verify_ballot(&vote));
+        let are_valid = votes.map(from_malachite).all(|vote| {
+            voters.insert(vote.ballot.validator) && self.verify_vote_or_proposal(&vote)
+        });
         let has_quorum = are_valid && voters.len() >= quorum;
         Resume::CertificateValidity(
             has_quorum.then_some(()).ok_or(CertificateError::VerificationError(None)),

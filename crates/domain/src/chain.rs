@@ -20,7 +20,7 @@ pub use block::{
     Block, BlockHeader, CommitCertificate, CommittedBlock, GovernanceMotion, SignedPatternProposal,
     Transaction, TransactionPayload,
 };
-pub use genesis::{Genesis, GenesisError, SignedGenesis, ValidatorAndBlockLimits};
+pub use genesis::{ChainLimits, Genesis, GenesisError, SignedGenesis};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
@@ -132,7 +132,7 @@ pub struct BlockchainState {
     /// Federation id: the hash of its genesis document.
     pub federation: Digest,
     /// Maximum validator count and block size, from the genesis document.
-    pub limits: ValidatorAndBlockLimits,
+    pub limits: ChainLimits,
     /// Height of the last block; 0 before the first.
     pub height: u64,
     /// Id of the last block, or of the genesis document.
@@ -343,7 +343,7 @@ impl BlockchainState {
         ) {
             let size = old.size;
             return Err(rule_violation(format!(
-                "the transparency log does not begin with its {size} witnessed entries"
+                "the transparency log is inconsistent with its witnessed checkpoint of {size} entries"
             )));
         }
         Ok(())

@@ -32,7 +32,7 @@ pub const TYPE: &str = "bizra-decision-v1";
 
 /// Summary of the consensus decisions in a node's database: the latest height and the number of accepted patterns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ConsensusDecisionCounts {
+pub struct ConsensusStats {
     /// Sequence number of the last decision; 0 before the first.
     pub height: u64,
     /// Number of accepted patterns whose consensus decision is still in the store.

@@ -120,10 +120,7 @@ impl ConversationSummary {
     ///
     /// # Errors
     /// [`ConversationError::Conflict`] unless it directly follows the stored revision, or the limit that it exceeds.
-    pub fn check_revision_and_size_limits(
-        &self,
-        account_conversations: &[Self],
-    ) -> Result<(), ConversationError> {
+    pub fn check_can_save(&self, account_conversations: &[Self]) -> Result<(), ConversationError> {
         let previous = account_conversations.iter().find(|it| it.id == self.id);
         let others = || account_conversations.iter().filter(|it| it.id != self.id);
         if previous.map_or(0, |it| it.revision).checked_add(1) != Some(self.revision) {
@@ -173,7 +170,7 @@ impl ConversationContent {
 
     /// Clears each saved answer whose signed envelope was erased, as reported by `is_envelope_erased`. Returns whether
     /// any answer was cleared.
-    pub fn erase_answers(&mut self, is_envelope_erased: impl Fn(&str) -> bool) -> bool {
+    pub fn clear_erased_answers(&mut self, is_envelope_erased: impl Fn(&str) -> bool) -> bool {
         let mut is_changed = false;
         for message in &mut self.messages {
             if message.envelope_id.as_deref().is_some_and(&is_envelope_erased) {
@@ -199,13 +196,10 @@ mod tests {
         let by_size = (ACCOUNT_BYTES_MAX / CONVERSATION_BYTES_MAX, CONVERSATION_BYTES_MAX);
         for (count, size_bytes) in [(CONVERSATIONS_MAX, 1), by_size] {
             let stored: Vec<_> = (0..count).map(|id| summary(id, 1, size_bytes)).collect();
-            assert_eq!(summary(0, 2, size_bytes).check_revision_and_size_limits(&stored), Ok(()));
+            assert_eq!(summary(0, 2, size_bytes).check_can_save(&stored), Ok(()));
             let added = summary(count, 1, 1);
-            assert_eq!(
-                added.check_revision_and_size_limits(&stored),
-                Err(ConversationError::AccountFull)
-            );
-            assert_eq!(added.check_revision_and_size_limits(&stored[1..]), Ok(()));
+            assert_eq!(added.check_can_save(&stored), Err(ConversationError::AccountFull));
+            assert_eq!(added.check_can_save(&stored[1..]), Ok(()));
         }
     }
 }

@@ -253,7 +253,7 @@ impl PatternProposal {
 
     /// Returns the pattern's id and text as JSON, for the content checks (gates) to scan. Omits the embedding, whose
     /// numbers could be mistaken for credit card numbers.
-    pub fn json_for_content_checks(&self) -> Result<Vec<u8>, JsonError> {
+    pub fn to_gate_input_json(&self) -> Result<Vec<u8>, JsonError> {
         json::to_canonical_bytes(&json!({ "pattern_id": self.pattern_id, "content": self.content }))
     }
 

@@ -155,7 +155,7 @@ pub fn largest_runnable_model(machine: &MachineResources) -> Option<LargestRunna
 
 /// Estimates generation speed from the parameter and CPU counts.
 fn estimate_tokens_per_second(parameter_count: u64, cpus: f64) -> f64 {
-    #[expect(clippy::cast_precision_loss, reason = "an estimate")]
+    #[expect(clippy::cast_precision_loss, reason = "the result is only an estimate")]
     let weights = parameter_count as f64;
     cpus.min(USEFUL_CPUS_MAX) * WEIGHTS_PER_SECOND / weights
 }

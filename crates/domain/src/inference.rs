@@ -232,7 +232,7 @@ pub struct ModelLoadOptions {
     pub context_tokens: Option<usize>,
 }
 
-/// Reasoning effort: one of [`request::EFFORTS`].
+/// Reasoning effort: one of [`request::REASONING_EFFORTS`].
 pub type ReasoningEffort = &'static str;
 
 /// A validated inference request.
@@ -288,7 +288,7 @@ pub struct InferenceRequest {
     pub logprobs: Option<LogprobsOptions>,
     /// Sampling parameters.
     pub sampling: SamplingParams,
-    /// Reasoning effort for a reasoning model: one of [`request::EFFORTS`].
+    /// Reasoning effort for a reasoning model: one of [`request::REASONING_EFFORTS`].
     #[serde(deserialize_with = "deserialize_effort")]
     pub reasoning_effort: Option<ReasoningEffort>,
     /// Stop sequences, which end the answer and are excluded from it; at most [`request::STOP_STRINGS_MAX`].
@@ -304,7 +304,7 @@ pub struct InferenceRequest {
     pub cache_salt: Option<String>,
     /// Client that the request is scheduled for. Set by the router for each attempt; `None` for the node's own probes.
     #[serde(skip)]
-    pub flow: Option<Box<fairness::ClientFlow>>,
+    pub flow: Option<Box<fairness::FairQueueClient>>,
     /// Random salt for the prompt hash in the answer's signed envelope, so that the prompt cannot be guessed from the
     /// hash. Set by the router or the requesting peer; `None` for an older peer, which expects unsalted hashes.
     #[serde(skip)]
@@ -582,7 +582,7 @@ pub struct BackendAttempt {
 
 /// Whether the request was served by the node's own engine (tier `edge`) without any retry or failover. The list of
 /// attempts is then omitted.
-pub fn is_served_by_own_engine_on_first_try(tier: Tier, attempts: &[BackendAttempt]) -> bool {
+pub fn is_single_edge_attempt(tier: Tier, attempts: &[BackendAttempt]) -> bool {
     tier == Tier::Edge && attempts.len() == 1
 }
 

@@ -127,7 +127,7 @@ impl PatternEmbedding {
         }
         let scaled = components.iter().map(|number| number / largest);
         let norm = libm::sqrt(scaled.clone().map(|number| number * number).sum());
-        #[expect(clippy::cast_possible_truncation, reason = "numbers of at most 1")]
+        #[expect(clippy::cast_possible_truncation, reason = "components are within -1..=1")]
         let unit_vector = scaled.map(|number| (number / norm) as f32).collect();
         Ok(Self { embedder: Arc::new(embedder), unit_vector })
     }

@@ -18,8 +18,8 @@ mod tests;
 
 pub use choice::{InvalidPreference, PreferenceKind, PreferenceSetting, ValidatedPreference};
 pub use profile::{
-    InvalidStoredProfile, PreferenceLimitError, PreferenceObservationResult, PreferenceProfile,
-    PreferenceProfileChange, PreferenceWithConfidence, PreferencesToDelete,
+    InvalidStoredProfile, PreferenceEntry, PreferenceLimitError, PreferenceObservationResult,
+    PreferenceProfile, PreferenceProfileChange, PreferencesToDelete,
 };
 pub use render::{RenderedPreferences, append_preferences};
 

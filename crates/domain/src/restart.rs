@@ -209,7 +209,7 @@ impl RestartStateMachine {
     /// Handles one event and returns the actions that the supervisor must execute, in order.
     ///
     /// `now` is an offset from any fixed instant. `jitter_fraction` is a random number in [0, 1) for jitter.
-    pub fn handle_child_event(
+    pub fn handle_event(
         &mut self,
         now: Duration,
         event: SupervisionGroupEvent,

@@ -3,7 +3,7 @@
 //! A token may end inside a UTF-8 character, and a stop string may span tokens. Bytes that could still be part of
 //! either are held back, so emitted text never has to be retracted and does not depend on the token boundaries.
 
-/// Output of a [`StopStringDecoder`]: text that is safe to emit.
+/// Output of a [`TextStreamDecoder`]: text that is safe to emit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DecodedText {
     /// Newly decoded text; may be empty.
@@ -16,7 +16,7 @@ pub struct DecodedText {
 ///
 /// Holds back fewer bytes than the longest stop string, plus at most three of an incomplete character.
 #[derive(Clone, Debug)]
-pub struct StopStringDecoder {
+pub struct TextStreamDecoder {
     stops: Vec<String>,
     /// Bytes of an incomplete character.
     partial_char: Vec<u8>,
@@ -25,7 +25,7 @@ pub struct StopStringDecoder {
     stopped_by: Option<String>,
 }
 
-impl StopStringDecoder {
+impl TextStreamDecoder {
     /// Creates a decoder that ends its output at any of `stops`. Empty stop strings are ignored.
     #[must_use]
     pub fn new(stops: &[String]) -> Self {
@@ -111,7 +111,7 @@ mod tests {
 
     fn run(stops: &[&str], tokens: &[&[u8]]) -> (Vec<String>, bool) {
         let stops: Vec<String> = stops.iter().map(|stop| (*stop).to_owned()).collect();
-        let mut decoder = StopStringDecoder::new(&stops);
+        let mut decoder = TextStreamDecoder::new(&stops);
         let mut texts = Vec::new();
         for token in tokens {
             let decoded = decoder.push(token);
@@ -196,10 +196,10 @@ mod tests {
             let tokens: Vec<&[u8]> = cuts.windows(2).map(|w| &bytes[w[0]..w[1]]).collect();
             let stops: Vec<&str> = stops.iter().map(String::as_str).collect();
             let (streamed, streamed_stopped) = run(&stops, &tokens);
-            let (whole, whole_stopped) = run(&stops, &[&bytes]);
+            let (unsplit, unsplit_stopped) = run(&stops, &[&bytes]);
             let streamed = streamed.concat();
-            prop_assert_eq!(&streamed, &whole.concat());
-            prop_assert_eq!(streamed_stopped, whole_stopped);
+            prop_assert_eq!(&streamed, &unsplit.concat());
+            prop_assert_eq!(streamed_stopped, unsplit_stopped);
             for stop in &stops {
                 prop_assert!(!streamed.contains(stop));
             }

@@ -6,9 +6,7 @@
 use bizra_domain::inference::conversation::{
     ChatMessage, ChatMessageRef, Role, join_message_texts,
 };
-use bizra_domain::inference::role_order::{
-    contains_all_messages, rearrangements_for_strict_chat_templates,
-};
+use bizra_domain::inference::role_order::{contains_all_messages, role_order_variants};
 use jiff::Timestamp;
 use minijinja::{Environment, Error, Value, context};
 
@@ -112,7 +110,7 @@ impl ChatTemplate {
         };
         let sanitized: Vec<ChatMessage> = messages.iter().map(sanitize).collect();
         let mut best: Option<Result<RenderedPrompt, TemplateError>> = None;
-        for arrangement in rearrangements_for_strict_chat_templates(sanitized) {
+        for arrangement in role_order_variants(sanitized) {
             let rendered = self.render_messages(&arrangement, effort, now);
             if let Ok(rendered) = &rendered
                 && contains_all_messages(&rendered.text(), &arrangement)

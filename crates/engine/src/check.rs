@@ -11,11 +11,11 @@ use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::check::{
     ClaimedAnswer, ModelCheckEvidence, risks_non_canonical_tokenization,
 };
-pub use built_in::check_model_generated_answer;
+pub use built_in::collect_model_check_evidence;
 pub use recovery::SENTINEL;
 
 use crate::check::likelihood::{TokenWithCandidates, could_sample_token, log_likelihood_ratio};
-use crate::check::recovery::{InferredAnswerToken, infer_generated_tokens_from_text};
+use crate::check::recovery::{InferredAnswerToken, recover_generated_tokens};
 use crate::constraint::UnconstrainedJsonStringDetector;
 use crate::sampler::Candidate;
 
@@ -159,7 +159,7 @@ pub async fn teacher_force_answer<M: TeacherForcing>(
     answer_text: &RawAnswerText,
 ) -> Result<AnswerTokensWithLogits, M::Error> {
     let (tokens, is_complete) =
-        infer_generated_tokens_from_text(model, answer_text, &request.sampling).await?;
+        recover_generated_tokens(model, answer_text, &request.sampling).await?;
     Ok(AnswerTokensWithLogits { tokens, is_complete })
 }
 

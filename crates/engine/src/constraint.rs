@@ -18,7 +18,7 @@ pub(super) struct GrammarConstraintFactory(ParserFactory);
 
 impl fmt::Debug for GrammarConstraintFactory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ConstraintFactory").finish_non_exhaustive()
+        f.debug_struct("GrammarConstraintFactory").finish_non_exhaustive()
     }
 }
 

@@ -278,7 +278,7 @@ pub struct InProcessBertEmbedder {
 
 impl fmt::Debug for InProcessBertEmbedder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ModelEmbedder").field("id", &self.id).finish_non_exhaustive()
+        f.debug_struct("InProcessBertEmbedder").field("id", &self.id).finish_non_exhaustive()
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Instant;
 use bizra_domain::inference::logprobs::{LOGPROB_MIN, TokenLogprobs};
 use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::inference::{BackendError, FinishReason, GenerationResult, InferenceRequest};
-use bizra_domain::text_stream::StopStringDecoder;
+use bizra_domain::text_stream::TextStreamDecoder;
 use serde::{Deserialize, Serialize};
 
 use crate::build_id;
@@ -73,7 +73,7 @@ pub fn generate(
     if request.max_tokens == 0 && !wants_prompt_logprobs {
         return Err(bad_request_error("max_tokens is 0"));
     }
-    let prompt = model.prompt_tokens(request).map_err(bad_request_error)?;
+    let prompt = model.tokenize_prompt(request).map_err(bad_request_error)?;
     if prompt.is_empty() {
         return Err(bad_request_error("the prompt is empty after tokenization"));
     }
@@ -100,7 +100,7 @@ pub fn generate(
     let vocabulary = model.vocabulary();
     let mut session = model.new_session(prompt.len() + max_tokens).map_err(map_forward_error)?;
     let mut answer = AnswerTextAccumulator {
-        decoder: StopStringDecoder::new(&request.stop),
+        decoder: TextStreamDecoder::new(&request.stop),
         text: String::new(),
         on_text,
     };
@@ -254,7 +254,7 @@ fn truncate_logprobs(tokens: &mut Vec<TokenLogprobs>, text_len_bytes: usize) {
 
 /// Accumulated answer text, with its stop string matcher and streaming callback.
 struct AnswerTextAccumulator<'f> {
-    decoder: StopStringDecoder,
+    decoder: TextStreamDecoder,
     text: String,
     on_text: &'f mut dyn FnMut(&str) -> ControlFlow<()>,
 }
@@ -277,7 +277,7 @@ impl AnswerTextAccumulator<'_> {
 
     /// Returns the whole text, and the stop string that ended it, if any.
     fn finish(mut self) -> Result<(String, Option<String>), BackendError> {
-        let last = std::mem::replace(&mut self.decoder, StopStringDecoder::new(&[])).finish();
+        let last = std::mem::replace(&mut self.decoder, TextStreamDecoder::new(&[])).finish();
         self.emit(&last.text)?;
         Ok((self.text, last.stopped_by))
     }

@@ -83,7 +83,7 @@ pub fn model_name_from_path(path: &Path) -> String {
     file_stem(&path.file_name().unwrap_or_default().to_string_lossy()).to_owned()
 }
 
-/// Reads the header of the model at `path`, for [`inspect_model_headers`](crate::program::inspect_model_headers).
+/// Reads the header of the model at `path`, for [`inspect_models_in_subprocess`](crate::program::inspect_models_in_subprocess).
 pub(super) fn inspect_model_at_path(
     path: &Path,
     has_llama_server: bool,

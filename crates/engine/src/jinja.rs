@@ -47,7 +47,7 @@ pub(super) fn build_jinja_environment(
     environment.add_filter(LITERAL_FILTER, |text: String| Value::from_safe_string(text));
     // `safe` refers to HTML, and must not exempt text from control token escaping.
     environment.add_filter("safe", |value: Value| value);
-    environment.add_filter("tojson", to_json);
+    environment.add_filter("tojson", tojson_filter);
     // MiniJinja's own filter would escape the text before searching it for a literal.
     environment.add_filter("replace", replace_filter);
     // In Python, `none` is not iterable.
@@ -171,7 +171,7 @@ fn is_iterable(value: &Value) -> bool {
 }
 
 /// Implements the `tojson` filter without HTML escapes such as `\u003c`. Formatting arguments are ignored.
-fn to_json(value: &Value, _layout: Rest<ValueOrKwargs>) -> Result<String, Error> {
+fn tojson_filter(value: &Value, _layout: Rest<ValueOrKwargs>) -> Result<String, Error> {
     serde_json::to_string(value)
         .map_err(|error| Error::new(ErrorKind::BadSerialization, error.to_string()))
 }

@@ -226,7 +226,7 @@ impl EdgeModel {
     ///
     /// # Errors
     /// If the chat template is unusable or rejects the conversation.
-    pub fn prompt_tokens(&self, request: &InferenceRequest) -> Result<Vec<u32>, TemplateError> {
+    pub fn tokenize_prompt(&self, request: &InferenceRequest) -> Result<Vec<u32>, TemplateError> {
         let prefix =
             request.prefix.as_ref().map(|it| PromptSegment { text: &it.text, is_trusted: false });
         let encode = |segments: Vec<PromptSegment<'_>>| {
@@ -256,7 +256,7 @@ impl EdgeModel {
     }
 
     /// Counts the tokens of the partial answer that is appended to the prompt when `request` resumes an interrupted
-    /// generation; 0 for other requests. `total_tokens` is the length of [`Self::prompt_tokens`].
+    /// generation; 0 for other requests. `total_tokens` is the length of [`Self::tokenize_prompt`].
     #[must_use]
     pub fn count_resumed_answer_tokens(
         &self,
@@ -265,7 +265,7 @@ impl EdgeModel {
     ) -> usize {
         request.prefix.as_ref().map_or(0, |_| {
             let tokens_without_prefix =
-                self.prompt_tokens(&InferenceRequest { prefix: None, ..request.clone() });
+                self.tokenize_prompt(&InferenceRequest { prefix: None, ..request.clone() });
             total_tokens.saturating_sub(tokens_without_prefix.map_or(0, |it| it.len()))
         })
     }

@@ -87,7 +87,7 @@ pub struct Transformer {
 
 /// Forward pass state of one sequence: its KV cache and RoPE tables.
 #[derive(Debug)]
-pub(super) struct SequenceForwardPassState<'m> {
+pub(super) struct SequenceState<'m> {
     transformer: &'m Transformer,
     /// Key cache, one `[kv_heads, capacity, head_dim]` tensor per layer. `values` has the same layout.
     keys: Vec<Tensor>,
@@ -99,7 +99,7 @@ pub(super) struct SequenceForwardPassState<'m> {
     pub(super) length: usize,
 }
 
-impl<'m> SequenceForwardPassState<'m> {
+impl<'m> SequenceState<'m> {
     /// Allocates an `f32` KV cache and RoPE tables for `capacity` tokens.
     pub(super) fn new(
         transformer: &'m Transformer,

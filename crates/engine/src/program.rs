@@ -27,7 +27,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 
-use crate::check::check_model_generated_answer;
+use crate::check::collect_model_check_evidence;
 use crate::convert::convert_to_gguf;
 use crate::demo::DEMO;
 use crate::embedding::{BertEncoderModel, InProcessBertEmbedder};
@@ -197,7 +197,7 @@ pub fn pdf_text_command() -> Result<Command, String> {
 /// # Errors
 /// Per file, the reason why no engine can run it.
 #[must_use]
-pub fn inspect_model_headers(
+pub fn inspect_models_in_subprocess(
     paths: &[PathBuf],
     has_llama_server: bool,
 ) -> Vec<Result<ModelHeaderInfo, String>> {
@@ -242,7 +242,7 @@ fn inspect_files_in_subprocess<T: DeserializeOwned>(
 }
 
 /// Returns the texts of the control tokens of the model at `path`, read in a child process.
-pub fn read_control_tokens_in_child(path: &Path) -> Result<Vec<String>, String> {
+pub fn read_control_tokens_in_subprocess(path: &Path) -> Result<Vec<String>, String> {
     let result = inspect_files_in_subprocess(&[path.to_owned()], || engine_command(CONTROL_TOKENS))
         .into_iter()
         .next();
@@ -409,7 +409,7 @@ fn serve_connection(
             ServedModel::Decoder(model) => model.clone().with_chat_template_time(now),
             ServedModel::Encoder(encoder) => {
                 let task = EmbedOrRerankInput::from_request(&request).ok_or_else(|| {
-                    ServerError::Refused(
+                    ServerError::Failed(
                         "this model is an encoder and cannot generate text".to_owned(),
                     )
                 });
@@ -422,7 +422,7 @@ fn serve_connection(
             return finish_response(
                 connection,
                 &catch_panic(|| {
-                    check_model_generated_answer(model, &request, &answer, limits, &should_stop)
+                    collect_model_check_evidence(model, &request, &answer, limits, &should_stop)
                 }),
             );
         }
@@ -435,7 +435,7 @@ fn serve_connection(
         };
         let work = || {
             // Prompt errors are reported by `generate` below.
-            if let Ok(tokens) = model.prompt_tokens(&request) {
+            if let Ok(tokens) = model.tokenize_prompt(&request) {
                 let prefix = request.prefix.as_ref().map(|_| {
                     GenerationEvent::Prefix(
                         model.count_resumed_answer_tokens(&request, tokens.len()),
@@ -481,11 +481,11 @@ fn catch_panic<T>(work: impl FnOnce() -> Result<T, BackendError>) -> Result<T, S
             BackendError::Rejected { status, reason, .. } => {
                 ServerError::Rejected { status, reason }
             }
-            BackendError::Failed { reason, .. } => ServerError::Refused(reason),
-            error => ServerError::Refused(error.to_string()),
+            BackendError::Failed { reason, .. } => ServerError::Failed(reason),
+            error => ServerError::Failed(error.to_string()),
         }),
         Err(_) => {
-            Err(ServerError::Refused("the engine panicked while processing the request".to_owned()))
+            Err(ServerError::Failed("the engine panicked while processing the request".to_owned()))
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Inference session: runs the forward pass over tokens and returns logits.
 
-use crate::network::{SequenceForwardPassState, Transformer};
+use crate::network::{SequenceState, Transformer};
 
 /// Error in a forward pass.
 #[derive(Debug, thiserror::Error)]
@@ -35,7 +35,7 @@ pub enum ForwardPassError {
 /// The cache is allocated up front: `capacity * layers * 2 * kv_heads * head_dim * 4` bytes.
 #[derive(Debug)]
 pub struct InferenceSession<'m> {
-    state: SequenceForwardPassState<'m>,
+    state: SequenceState<'m>,
     capacity: usize,
 }
 
@@ -45,7 +45,7 @@ impl<'m> InferenceSession<'m> {
         transformer: &'m Transformer,
         capacity: usize,
     ) -> Result<Self, ForwardPassError> {
-        Ok(Self { state: SequenceForwardPassState::new(transformer, capacity)?, capacity })
+        Ok(Self { state: SequenceState::new(transformer, capacity)?, capacity })
     }
 
     /// Returns the number of tokens in the KV cache.

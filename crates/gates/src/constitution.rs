@@ -97,7 +97,7 @@ impl Constitution {
         let safety_only_scores = GateProfile::ALL.map(|profile| {
             let settings = document.profiles.settings(profile);
             ihsan::assessment_for_harmless_content()
-                .score_if_enough_dimensions_verified(&settings.must_verify, settings.coverage_min)
+                .score_if_coverage_met(&settings.must_verify, settings.coverage_min)
                 .ok()
         });
         let digest = domain_separated_digest(&canonical);
@@ -151,7 +151,7 @@ impl Constitution {
 
     /// Returns the precomputed Ihsan (quality) score for content that has no metadata and no detected harm, so that
     /// only its safety can be rated. `None` if `profile` does not accept a score based on safety alone.
-    pub fn quality_score_for_harmless_content(&self, profile: GateProfile) -> Option<Score> {
+    pub fn safety_only_ihsan_score(&self, profile: GateProfile) -> Option<Score> {
         self.safety_only_scores[profile as usize]
     }
 
@@ -174,7 +174,7 @@ impl Constitution {
         validators: usize,
     ) -> Option<&ConstitutionRule> {
         // Counts are a few hundred at most, so they are exact as doubles.
-        #[expect(clippy::cast_precision_loss, reason = "counts of votes are small")]
+        #[expect(clippy::cast_precision_loss, reason = "vote counts are small")]
         let share = votes as f64 / validators.max(1) as f64;
         let share = Score::try_from(share.min(1.0)).unwrap_or(Score::ZERO);
         self.rules().iter().find(|rule| {

@@ -245,9 +245,14 @@ fn check_transparency(inputs: &FateInputs<'_>, report: &mut FateReport) {
 
 fn check_ethics(inputs: &FateInputs<'_>, thresholds: &FateThresholds, report: &mut FateReport) {
     let harm = report.record_if_input_missing("harm", inputs.harm);
-    report.record_score_comparison("harm", harm, Comparator::AtMost, Some(thresholds.harm_max));
+    report.record_ethics_comparison("harm", harm, Comparator::AtMost, Some(thresholds.harm_max));
     let ihsan = report.record_if_input_missing("ihsan", inputs.ihsan);
-    report.record_score_comparison("ihsan", ihsan, Comparator::AtLeast, Some(thresholds.ihsan_min));
+    report.record_ethics_comparison(
+        "ihsan",
+        ihsan,
+        Comparator::AtLeast,
+        Some(thresholds.ihsan_min),
+    );
 
     let cost = report.record_if_input_missing("cost", inputs.cost);
     let cost_max = report.record_if_input_missing("cost_max", inputs.cost_max);
@@ -264,7 +269,7 @@ fn check_ethics(inputs: &FateInputs<'_>, thresholds: &FateThresholds, report: &m
     let autonomy = report.record_if_input_missing("autonomy", inputs.autonomy);
     let risk_max = autonomy
         .and_then(|autonomy| thresholds.risk_max.get(usize::from(autonomy.level())).copied());
-    report.record_score_comparison("risk", risk, Comparator::AtMost, risk_max);
+    report.record_ethics_comparison("risk", risk, Comparator::AtMost, risk_max);
 
     // Reversible or approved actions are bounded only by the autonomy level.
     let is_reversible = report.record_if_input_missing("is_reversible", inputs.is_reversible);
@@ -272,7 +277,7 @@ fn check_ethics(inputs: &FateInputs<'_>, thresholds: &FateThresholds, report: &m
     let unapproved_max = is_reversible.map(|is_reversible| {
         if is_reversible || is_approved { Score::ONE } else { thresholds.approval_above }
     });
-    report.record_score_comparison("risk_unapproved", risk, Comparator::AtMost, unapproved_max);
+    report.record_ethics_comparison("risk_unapproved", risk, Comparator::AtMost, unapproved_max);
 }
 
 /// Whether a human approval covers the action's intent and risk. Self-approval by the signer does not count.

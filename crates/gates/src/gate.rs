@@ -27,7 +27,7 @@ pub use crate::gate::run::{run, run_gates_timed};
 use crate::harm::{self, CachedHarmScan, HarmReport};
 use crate::ihsan::contract::OutputConstraint;
 use crate::ihsan::{
-    self, IhsanAssessment, ParentEnvelopeCounts, ResourceUsageAndLimit, TooFewVerifiedDimensions,
+    self, IhsanAssessment, ParentEnvelopeCounts, ResourceBudgetUsage, TooFewVerifiedDimensions,
 };
 use crate::profile::{Gate, GateProfile};
 use crate::score::{Score, ScoreSource};
@@ -90,10 +90,8 @@ impl GateInput {
         constitution: &Constitution,
         profile: GateProfile,
     ) -> usize {
-        let metadata = self
-            .metadata
-            .as_ref()
-            .filter(|it| it.should_skip_signal_to_noise_gate(constitution, profile));
+        let metadata =
+            self.metadata.as_ref().filter(|it| it.should_skip_snr_gate(constitution, profile));
         let messages = metadata
             .map(|it| it.reusable_message_harm_scans(constitution, profile))
             .unwrap_or_default();
@@ -120,7 +118,7 @@ pub struct ContentMetadata {
     /// Token count reported by the model.
     pub tokens: Option<u64>,
     /// Resource budgets and usage for generating the content.
-    pub budgets: Vec<ResourceUsageAndLimit>,
+    pub budgets: Vec<ResourceBudgetUsage>,
     /// Number of parent envelopes that the content cites, and how many of them this node has.
     pub provenance: Option<ParentEnvelopeCounts>,
     /// Number of recent responses from each model provider, including this response; measures how evenly work is
@@ -161,11 +159,7 @@ impl ContentMetadata {
         }
     }
 
-    fn should_skip_signal_to_noise_gate(
-        &self,
-        constitution: &Constitution,
-        profile: GateProfile,
-    ) -> bool {
+    fn should_skip_snr_gate(&self, constitution: &Constitution, profile: GateProfile) -> bool {
         self.skips_advisory_snr
             && constitution.enforcement(profile, Gate::Snr) != Enforcement::Strict
     }
@@ -293,7 +287,7 @@ pub enum GateEvidence {
 impl GateEvidence {
     /// Whether this evidence is a complete rejection reason by itself, such as a format error or a blocked sender, so
     /// that no score needs to be quoted.
-    fn is_standalone_rejection_reason(&self) -> bool {
+    fn fully_explains_rejection(&self) -> bool {
         match self {
             Self::Failure(_)
             | Self::Reputation(_)

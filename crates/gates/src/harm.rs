@@ -362,7 +362,7 @@ fn collect_findings(text: &str) -> Option<FindingCollector> {
         return Some(findings);
     }
     fold::detect_hidden_text(text, &mut findings);
-    match fold::normalize_unicode(text) {
+    match fold::fold_confusables(text) {
         Cow::Borrowed(text) => run_detectors(text, hits, &mut findings),
         Cow::Owned(folded) => {
             let mut inner = FindingCollector::default();
@@ -378,7 +378,7 @@ fn run_detectors(text: &str, hits: prefilter::PrefilterHits, findings: &mut Find
     let bytes = text.as_bytes();
     if hits.may_have_secret_or_chat_role_marker() {
         let (mut covered_end, mut previous_name_end) = (0, 0);
-        prefilter::for_each_possible_secret_or_chat_role_marker(bytes, &mut |at| {
+        prefilter::for_each_candidate_offset(bytes, &mut |at| {
             // Skip text that an earlier finding covers.
             if at >= covered_end {
                 covered_end = secrets::detect_secret_at(bytes, at, findings)

@@ -112,7 +112,7 @@ pub struct IhsanInputs<'a> {
     /// Declared constraints on the response, such as format and length. If empty, correctness cannot be scored.
     pub contract: &'a [OutputConstraint],
     /// Limits and actual usage of tokens, characters or time. If empty, efficiency cannot be scored.
-    pub budgets: &'a [ResourceUsageAndLimit],
+    pub budgets: &'a [ResourceBudgetUsage],
     /// Result of signature verification; `None` if not checked.
     pub signature: Option<bool>,
     /// Number of parent envelopes that the response cites, and how many of them this node has.
@@ -124,7 +124,7 @@ pub struct IhsanInputs<'a> {
 
 /// Allowed and actual usage of one resource (tokens, characters or latency) for a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ResourceUsageAndLimit {
+pub struct ResourceBudgetUsage {
     /// Measured resource (tokens, characters or latency), which determines the unit of `used` and `allowed`.
     pub resource: ResponseUsageMetric,
     /// Amount of the resource that the response used, in the resource's unit.
@@ -220,7 +220,7 @@ impl IhsanAssessment {
     ///
     /// # Errors
     /// [`TooFewVerifiedDimensions`], which names what is missing.
-    pub fn score_if_enough_dimensions_verified(
+    pub fn score_if_coverage_met(
         &self,
         must_verify: &[IhsanDimension],
         coverage_min: Score,

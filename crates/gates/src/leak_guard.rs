@@ -37,7 +37,7 @@ impl CredentialLeakFilter {
         } else {
             self.text.len()
         };
-        self.take_text_if_no_leak(end, is_in_conversation)
+        self.scan_and_release(end, is_in_conversation)
     }
 
     /// Scans all withheld text, even an unfinished word, and returns it unless it leaks a credential.
@@ -48,11 +48,12 @@ impl CredentialLeakFilter {
         if self.is_blocked {
             String::new()
         } else {
-            self.take_text_if_no_leak(self.text.len(), is_in_conversation)
+            self.scan_and_release(self.text.len(), is_in_conversation)
         }
     }
 
-    fn take_text_if_no_leak(
+    /// Releases the withheld text up to byte `end`, unless it contains a credential that is not in the conversation.
+    fn scan_and_release(
         &mut self,
         end: usize,
         is_in_conversation: impl Fn(&str) -> bool,

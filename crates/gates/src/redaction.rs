@@ -8,7 +8,7 @@
 //!
 //! let (redactor, mut found) = (Redactor::new([7; 32]), SensitiveValues::default());
 //! let text = "DB_PASSWORD=correct9horse";
-//! redactor.collect_secrets_and_pii(text, &mut found);
+//! redactor.collect_sensitive_values(text, &mut found);
 //! let placeholders = redactor.derive_placeholders(found, "ann")?;
 //! let sent = placeholders.redact(text);
 //! assert!(sent.starts_with("DB_PASSWORD=BZR_SECRET_"));
@@ -78,11 +78,11 @@ impl Redactor {
     }
 
     /// Adds the secrets and personal data in `text` to `found`, and returns whether there were any.
-    pub fn collect_secrets_and_pii(&self, text: &str, found: &mut SensitiveValues) -> bool {
-        let mut has_any = self.collect_secrets_and_pii_without_unescaping(text, found);
+    pub fn collect_sensitive_values(&self, text: &str, found: &mut SensitiveValues) -> bool {
+        let mut has_any = self.scan_raw_text(text, found);
         // A tool may return JSON, in which an escape hides the start of a word or a quoted value.
         if text.contains("\\n") || text.contains("\\\"") || text.contains("\\t") {
-            has_any |= self.collect_secrets_and_pii_without_unescaping(
+            has_any |= self.scan_raw_text(
                 &text.replace("\\n", "\n").replace("\\t", "\t").replace("\\\"", "\""),
                 found,
             );
@@ -90,11 +90,7 @@ impl Redactor {
         has_any
     }
 
-    fn collect_secrets_and_pii_without_unescaping(
-        &self,
-        text: &str,
-        found: &mut SensitiveValues,
-    ) -> bool {
+    fn scan_raw_text(&self, text: &str, found: &mut SensitiveValues) -> bool {
         let is_wanted = |kind: HarmKind| {
             kind.category() == HarmCategory::Secrets || self.personal.contains(&kind)
         };
@@ -218,7 +214,7 @@ pub struct RedactionPlaceholderMap {
 
 impl std::fmt::Debug for RedactionPlaceholderMap {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Placeholders({:?})", self.counts_by_kind())
+        write!(f, "RedactionPlaceholderMap({:?})", self.counts_by_kind())
     }
 }
 
@@ -296,7 +292,7 @@ mod tests {
 
     fn placeholders_for(redactor: &Redactor, text: &str, scope: &str) -> RedactionPlaceholderMap {
         let mut found = SensitiveValues::default();
-        redactor.collect_secrets_and_pii(text, &mut found);
+        redactor.collect_sensitive_values(text, &mut found);
         redactor.derive_placeholders(found, scope).unwrap()
     }
 

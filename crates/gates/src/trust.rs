@@ -53,7 +53,7 @@ impl Reputation {
             .then_some(SenderBlockReason::Trust { trust, minimum: settings.minimum })
     }
 
-    fn has_penalty_worn_off(&self, now_ms: i64, settings: &TrustSettings) -> bool {
+    fn has_recovered(&self, now_ms: i64, settings: &TrustSettings) -> bool {
         self.cooldown_until_ms <= now_ms && self.trust_at(now_ms, settings) == Score::ONE
     }
 }
@@ -77,7 +77,7 @@ pub enum SenderBlockReason {
     },
 }
 
-/// A change to [`Reputations`] that the caller must persist.
+/// A change to [`ReputationTable`] that the caller must persist.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReputationChange {
     /// The penalized sender.
@@ -90,9 +90,9 @@ pub struct ReputationChange {
 
 /// Bounded table of the reputations of penalized senders.
 #[derive(Clone, Debug, Default)]
-pub struct Reputations(HashMap<SenderKey, Reputation>);
+pub struct ReputationTable(HashMap<SenderKey, Reputation>);
 
-impl Reputations {
+impl ReputationTable {
     /// Rebuilds the table from persisted sender reputations. Entries beyond [`SENDERS_MAX`] are dropped.
     pub fn restore(entries: impl IntoIterator<Item = (SenderKey, Reputation)>) -> Self {
         Self(entries.into_iter().take(SENDERS_MAX).collect())
@@ -159,7 +159,7 @@ impl Reputations {
             return Vec::new();
         }
         let has_recovered = |(_, reputation): &(&SenderKey, &Reputation)| {
-            reputation.has_penalty_worn_off(now_ms, settings)
+            reputation.has_recovered(now_ms, settings)
         };
         let mut evicted: Vec<_> =
             self.0.iter().filter(has_recovered).map(|(sender, _)| *sender).collect();
@@ -206,7 +206,7 @@ mod tests {
 
     #[test]
     fn a_sender_without_penalties_has_full_trust_and_no_entry() {
-        let mut reputations = Reputations::default();
+        let mut reputations = ReputationTable::default();
         assert_eq!(reputations.reputation_of(&sender(1)).block_reason(NOW, &settings()), None);
         assert_eq!(reputations.reputation_of(&sender(1)).trust_at(NOW, &settings()), Score::ONE);
         assert_eq!(
@@ -218,7 +218,7 @@ mod tests {
 
     #[test]
     fn penalties_accumulate_until_blocked_and_trust_recovers() {
-        let mut reputations = Reputations::default();
+        let mut reputations = ReputationTable::default();
         for expected in [0.75, 0.5, 0.25] {
             reputations.penalize(&sender(1), &[trust(0.25)], &settings(), NOW).unwrap();
             assert_eq!(reputations.reputation_of(&sender(1)).trust, score(expected));
@@ -240,7 +240,7 @@ mod tests {
 
     #[test]
     fn cooldown_expires_and_is_never_shortened() {
-        let mut reputations = Reputations::default();
+        let mut reputations = ReputationTable::default();
         let cooldown = |seconds| Penalty::Cooldown { seconds };
         reputations.penalize(&sender(1), &[cooldown(60)], &settings(), NOW).unwrap();
         reputations.penalize(&sender(1), &[cooldown(1)], &settings(), NOW).unwrap();
@@ -257,7 +257,7 @@ mod tests {
 
     #[test]
     fn backward_clock_jump_restores_no_trust() {
-        let mut reputations = Reputations::default();
+        let mut reputations = ReputationTable::default();
         reputations.penalize(&sender(1), &[trust(0.5)], &settings(), NOW).unwrap();
         assert_eq!(
             reputations.reputation_of(&sender(1)).trust_at(NOW - DAY_MS, &settings()),
@@ -275,7 +275,7 @@ mod tests {
 
     #[test]
     fn full_table_evicts_best_reputation_first() {
-        let mut reputations = Reputations::default();
+        let mut reputations = ReputationTable::default();
         for number in 0..SENDERS_MAX {
             reputations.penalize(&sender(number), &[trust(1.0)], &settings(), NOW).unwrap();
         }
@@ -303,7 +303,7 @@ mod tests {
     #[test]
     fn restore_respects_sender_limit() {
         let entries = (0..SENDERS_MAX + 5).map(|number| (sender(number), Reputation::FULL));
-        assert_eq!(Reputations::restore(entries).len(), SENDERS_MAX);
+        assert_eq!(ReputationTable::restore(entries).len(), SENDERS_MAX);
     }
 
     proptest! {
@@ -311,7 +311,7 @@ mod tests {
         fn penalize_handles_arbitrary_amounts_and_times(
             steps in proptest::collection::vec((0.0..=1.0f64, any::<i64>(), 1..u32::MAX), 1..20),
         ) {
-            let mut reputations = Reputations::default();
+            let mut reputations = ReputationTable::default();
             for (amount, now_ms, seconds) in steps {
                 let penalties = [trust(amount), Penalty::Cooldown { seconds }];
                 let change = reputations.penalize(&sender(1), &penalties, &settings(), now_ms).unwrap();

@@ -94,7 +94,8 @@ pub struct AnomalyAlert {
     /// Description of the anomaly when it was detected.
     pub summary: String,
     /// A possible harmless cause of the anomaly.
-    pub innocent: String,
+    #[serde(rename = "innocent")]
+    pub benign_cause: String,
     /// Suggested remedy.
     pub remedy: String,
     /// Path of the dashboard view with details.
@@ -322,7 +323,7 @@ impl MonitoredSeries {
         since_ms: u64,
     ) -> AnomalyAlert {
         let (spec, name) = (signal.alert_spec(), self.name.as_deref().unwrap_or(subject));
-        let [summary, innocent, _] = spec.templates.map(|text| {
+        let [summary, benign_cause, _] = spec.templates.map(|text| {
             let [value, baseline] =
                 [self.detector.value, self.detector.baseline].map(spec.format_value);
             text.replace("{value}", &value).replace("{usual}", &baseline).replace("{subject}", name)
@@ -334,7 +335,7 @@ impl MonitoredSeries {
             subject: subject.to_owned(),
             severity: spec.severity,
             summary: append_note(summary, self.note.as_deref()),
-            innocent,
+            benign_cause,
             remedy: signal.remedy(subject),
             link: format!("/#{}", spec.view),
             rule: spec.describe_rule(),

@@ -41,12 +41,14 @@ pub enum MonitoredMetric {
     /// 1 if an actor is not running.
     ActorDown,
     /// 1 if a peer node of the federation is unresponsive.
-    MemberAway,
+    #[serde(rename = "member_away")]
+    PeerUnresponsive,
     /// 1 if there is evidence that a validator double-signed.
     Equivocation,
     /// Fraction of a peer's sampled answers that failed the check of whether its claimed model generated them; 1 once
     /// the peer is flagged for this.
-    ForeignAnswers,
+    #[serde(rename = "foreign_answers")]
+    ModelMismatch,
     /// Rejected peer messages.
     RefusedMessages,
     /// 1 if too few validators are reachable for a quorum.
@@ -186,17 +188,17 @@ impl MonitoredMetric {
                 "The actor is starting.",
                 "The actor is restarted automatically; run bizra doctor to find the cause.",
             ]),
-            Self::MemberAway => spec(Limit(1.0, 6), Notice, format_number, "machines", [
+            Self::PeerUnresponsive => spec(Limit(1.0, 6), Notice, format_number, "machines", [
                 "{subject} is not responding.",
                 "The machine is asleep or switched off.",
                 "Run bizra doctor --network to find the cause.",
             ]),
             Self::Equivocation => spec(Limit(1.0, 1), Critical, format_number, "machines", [
                 "The key of {subject} signed two conflicting votes. This node no longer trusts it.",
-                "Its disk was cloned, and both copies ran.",
+                "The validator's disk was cloned, and both copies ran.",
                 "bizra federation vote --json shows the evidence; bizra federation vote expel {id} removes the validator.",
             ]),
-            Self::ForeignAnswers => spec(Limit(0.2, 1), Warning, format_percent, "machines", [
+            Self::ModelMismatch => spec(Limit(0.2, 1), Warning, format_percent, "machines", [
                 "Answers from {subject} do not match the model that it claims to run. Each mismatch lowers its reputation.",
                 "A model that generates gibberish also fails the spot check.",
                 "bizra peers --json shows a signed answer as evidence; contact the peer's owner.",
@@ -283,7 +285,7 @@ impl MonitoredMetric {
             ]),
             Self::TakesMore => spec(Limit(10.0, 3), Notice, format_number, "usage", [
                 "{subject} has models of its own but has consumed at least {value} times as many tokens as it served.",
-                "No local client requests its models, or the imbalance is agreed.",
+                "No local client requests the peer's models, or the imbalance is intended.",
                 "bizra federation pool balance shows the signed totals; bizra keys create member-{short_id} --member {id} --tokens-per-day 100000 sets a budget.",
             ]),
             Self::Declines => spec(FailureRatio(0.7), Notice, format_percent, "usage", [
@@ -319,7 +321,7 @@ impl MetricAlertSpec {
                 format_value(min)
             ),
             AnomalyCondition::Burst(min) => {
-                format!("{min} more than four times the baseline count within minutes")
+                format!("{min} above four times the baseline count, within minutes")
             }
             AnomalyCondition::Limit(limit, samples) => {
                 format!("{} or more in {samples} samples", format_value(limit))

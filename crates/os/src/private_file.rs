@@ -74,7 +74,7 @@ pub enum PrivateFileError {
 
 impl PrivateFileError {
     /// Whether the error means that the file does not exist.
-    pub fn is_absent(&self) -> bool {
+    pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Io { source, .. } if source.kind() == io::ErrorKind::NotFound)
     }
 }
@@ -249,7 +249,7 @@ mod tests {
             read_error(&path),
             format!("{display_path}: No such file or directory (os error 2)")
         );
-        assert!(read(&path, 16).unwrap_err().is_absent());
+        assert!(read(&path, 16).unwrap_err().is_not_found());
         write(dir.path(), "a", &[b'x'; 17]).unwrap();
         assert_eq!(
             read_error(&path),

@@ -433,7 +433,7 @@ impl P2pNetwork {
     }
 
     /// Adds this node's public address, as a peer observed it ([`Self::peer_remote_address`]), for NAT hole punching.
-    pub fn add_own_observed_address(&self, address: &str) {
+    pub fn add_observed_address(&self, address: &str) {
         // Trust only IP address and port. If observed over TCP, the UDP port is a guess; most NATs preserve it.
         if let Some(address) = address.parse().ok().as_ref().and_then(to_quic_multiaddr) {
             // If the queue is full, the next response carries the address again.
@@ -760,7 +760,7 @@ mod tests {
         assert!(non_member.request::<u32>(&two_id, &circuit, "/test", &1).await.is_err());
 
         for node in [&one, &two] {
-            node.add_own_observed_address(&node.advertised_addresses().await[0]);
+            node.add_observed_address(&node.advertised_addresses().await[0]);
         }
         one.disconnect(&two_id);
         wait_until(async || {

@@ -78,7 +78,8 @@ pub struct AnswerPayload {
     pub token_texts: Vec<String>,
     /// Domain-separated BLAKE3 digest of the model's reasoning, in hex.
     #[serde(skip_serializing_if = "is_default")]
-    pub thoughts_hash: Option<String>,
+    #[serde(rename = "thoughts_hash")]
+    pub reasoning_hash: Option<String>,
     /// Salted hash of the log probabilities, in hex: `SHA-256(salt || hex(BLAKE3 digest))`.
     #[serde(skip_serializing_if = "is_default")]
     pub logprobs_hash: Option<String>,
@@ -237,7 +238,8 @@ pub struct AnswerPart {
     /// Length of the part's text, in UTF-8 bytes. The parts' texts concatenate to the answer.
     pub text_bytes: usize,
     /// Length of the part's reasoning, in UTF-8 bytes.
-    pub thoughts_bytes: usize,
+    #[serde(rename = "thoughts_bytes")]
+    pub reasoning_bytes: usize,
 }
 
 /// Record of one request that was sent to an external backend.

@@ -175,7 +175,7 @@ impl AuditChainHead {
 
     /// Creates the next audit record for `event`, advances the chain to it, and returns it as a newline-terminated
     /// line.
-    pub fn advance_and_encode_record(&mut self, event: &AuditEvent, at_ms: i64) -> Vec<u8> {
+    pub fn append_record(&mut self, event: &AuditEvent, at_ms: i64) -> Vec<u8> {
         let seq = self.seq + 1;
         let mut record = event.to_json();
         record["seq"] = json!(seq);

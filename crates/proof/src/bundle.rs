@@ -19,7 +19,8 @@ pub const BUNDLE_BYTES_MAX: usize = 64 << 20;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 #[schema(description = "An answer with its question and its proofs, for offline verification.")]
-pub struct Bundle {
+#[schema(as = Bundle)]
+pub struct ProofBundle {
     /// Everything that the model read (messages, tools, required format); `None` if the bundle does not disclose it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub question: Option<Question>,
@@ -45,7 +46,7 @@ pub struct Bundle {
     pub key_rotations: Vec<Value>,
 }
 
-impl Bundle {
+impl ProofBundle {
     /// Returns the public key that signed the envelope, followed by each key that verifiably replaced it according to
     /// `key_rotations`.
     pub fn signing_keys(&self) -> Vec<PublicKey> {
@@ -65,7 +66,7 @@ impl Bundle {
 ///
 /// # Errors
 /// A description of the first gap.
-pub fn verify_conversation_chain(turns: &[(VerifiedEnvelope, Bundle)]) -> Result<(), String> {
+pub fn verify_conversation_chain(turns: &[(VerifiedEnvelope, ProofBundle)]) -> Result<(), String> {
     let mut expected: Option<ConversationChainLink> = None;
     let keys = turns.first().map(|(_, bundle)| bundle.signing_keys()).unwrap_or_default();
     for (number, (envelope, _)) in (1..).zip(turns) {
@@ -77,7 +78,7 @@ pub fn verify_conversation_chain(turns: &[(VerifiedEnvelope, Bundle)]) -> Result
             expected.unwrap_or_else(|| ConversationChainLink::for_next_turn(&link.id, None));
         if link.id != expected_here.id || !keys.contains(&envelope.public_key) {
             return Err(format!(
-                "answer {} belongs to another conversation or signing key than the first answer",
+                "answer {} has a different conversation id or signing key than the first answer",
                 envelope.id
             ));
         }

@@ -235,7 +235,7 @@ impl NodeKey {
 
 impl fmt::Debug for NodeKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeKey").field("public_key", &self.public).finish_non_exhaustive()
+        f.debug_struct("NodeKey").field("public", &self.public).finish_non_exhaustive()
     }
 }
 
@@ -446,7 +446,7 @@ pub enum IdentityError {
 
 /// Untrusted input for signature verification: message, signature and public key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct UnverifiedSignature {
+pub struct SignatureVerificationInput {
     /// The signed bytes.
     pub message: ::bytes::Bytes,
     /// The signature in hex.
@@ -479,7 +479,9 @@ pub enum VerifyError {
 ///
 /// # Errors
 /// [`VerifyError`]. Encodings are checked first, then the key, then the signature.
-pub fn verify_encoded_signature(unverified: &UnverifiedSignature) -> Result<(), VerifyError> {
+pub fn verify_encoded_signature(
+    unverified: &SignatureVerificationInput,
+) -> Result<(), VerifyError> {
     let signature = Signature::from_hex(&unverified.signature)?;
     let key = PublicKey::from_hex(&unverified.public_key)?;
     key.verify_prehashed_or_raw_message(&unverified.message, &signature)
@@ -487,11 +489,11 @@ pub fn verify_encoded_signature(unverified: &UnverifiedSignature) -> Result<(), 
 
 /// Verifies several hex-encoded signatures in order. Consecutive ones with the same public key validate it only once.
 pub fn verify_encoded_signatures(
-    signatures: &[UnverifiedSignature],
+    signatures: &[SignatureVerificationInput],
 ) -> Vec<Result<(), VerifyError>> {
     let mut last_key: Option<(&str, Result<PublicKey, VerifyError>)> = None;
     let mut results = Vec::with_capacity(signatures.len());
-    for UnverifiedSignature { message, signature, public_key } in signatures {
+    for SignatureVerificationInput { message, signature, public_key } in signatures {
         results.push(Signature::from_hex(signature).and_then(|signature| {
             let key = match last_key {
                 Some((text, key)) if text == public_key => key,

@@ -57,12 +57,12 @@ pub fn certificate_fingerprint(certificate: &[u8]) -> String {
 
 /// Guard that removes the address file on drop. Requires the data directory lock.
 #[derive(Debug)]
-pub struct ListenAddressFileGuard {
+pub struct AddressFileGuard {
     data_dir: PathBuf,
     address: SocketAddr,
 }
 
-impl ListenAddressFileGuard {
+impl AddressFileGuard {
     /// Creates the guard for a node that listens on `address`. Writes nothing yet.
     pub fn new(data_dir: &Path, address: SocketAddr) -> Self {
         Self { data_dir: data_dir.to_owned(), address }
@@ -77,7 +77,7 @@ impl ListenAddressFileGuard {
     }
 }
 
-impl Drop for ListenAddressFileGuard {
+impl Drop for AddressFileGuard {
     fn drop(&mut self) {
         remove(&self.data_dir);
     }
@@ -111,7 +111,7 @@ pub fn read_address_file(
     lock_holder_pid: Option<u32>,
 ) -> Result<Option<RunningNodeAddress>, PrivateFileError> {
     let bytes = match private_file::read(&data_dir.join(FILE_NAME), FILE_BYTES_MAX) {
-        Err(error) if error.is_absent() => return Ok(None),
+        Err(error) if error.is_not_found() => return Ok(None),
         result => result?,
     };
     let address: Option<RunningNodeAddress> = serde_json::from_slice(&bytes).ok();

@@ -14,7 +14,7 @@ const PAGE_BYTES: usize = 64 << 10;
 
 /// Stored consensus state of the federation, excluding blocks and the write-ahead log.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
-pub struct PersistedChain {
+pub struct PersistedConsensusState {
     /// Number of times that this node had joined or left a federation when this state was saved. A mismatch with the
     /// current count shows that the state is from an earlier membership.
     pub term: u64,
@@ -34,7 +34,7 @@ fn block_key(federation: Digest, height: u64) -> String {
 
 impl KeyValueWriteBatch {
     /// Adds a write of the consensus state to the batch.
-    pub fn put_consensus_state(&mut self, chain: &PersistedChain) {
+    pub fn put_consensus_state(&mut self, chain: &PersistedConsensusState) {
         self.put(KeyValueTable::Chain, STATE_KEY, chain);
     }
 
@@ -60,7 +60,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn consensus_state(&self) -> Result<PersistedChain, StoreError> {
+    pub fn consensus_state(&self) -> Result<PersistedConsensusState, StoreError> {
         Ok(self.read_row(KeyValueTable::Chain, STATE_KEY)?.unwrap_or_default())
     }
 

@@ -211,9 +211,7 @@ impl<'t> ConversationTables<'t> {
             self.remove(owner, id)?;
             return Ok(stored.map(|it| it.1).ok_or(ConversationError::NotFound));
         };
-        if let Err(error) =
-            summary.check_revision_and_size_limits(&read_summaries(&self.summaries, owner)?)
-        {
+        if let Err(error) = summary.check_can_save(&read_summaries(&self.summaries, owner)?) {
             return Ok(Err(error));
         }
         self.insert(owner, summary, json)?;
@@ -255,7 +253,7 @@ impl<'t> ConversationTables<'t> {
                 Some(json) => parse_json_row(&summary.id, json.value())?,
                 None => return Ok(()),
             };
-        if !content.erase_answers(|id| envelope_ids.contains(id)) {
+        if !content.clear_erased_answers(|id| envelope_ids.contains(id)) {
             return Ok(());
         }
         // Bump the revision, so that a client with the old one cannot restore the erased answer.

@@ -13,7 +13,7 @@ use redb::{
 };
 
 use super::anchor::DurableEnvelopeCount;
-use super::metadata::InodeAndBirthTime;
+use super::metadata::FileIdentity;
 use super::{
     CACHE_BYTES, FILE, Store, StoreError, StoreIoBackend, conversations, federation, log, metadata,
     missing_table_as_none, patterns, preferences, proposals, replay, reputations, rows, tree, wal,
@@ -111,7 +111,7 @@ pub fn snapshot_store_to_file(data_dir: &Path, to: File) -> Result<(), StoreErro
     let store = store.map_err(|error| open_error(&from, error.to_string()))?;
     let read_txn = store.begin_read().map_err(|error| open_error(&from, error.to_string()))?;
     let result = copy_tables(&read_txn, to, NOT_BACKED_UP, |write_txn| {
-        metadata::set_file_identity(write_txn, InodeAndBirthTime::BACKUP)?;
+        metadata::set_file_identity(write_txn, FileIdentity::BACKUP)?;
         wal::apply_records_to_tables(
             write_txn,
             &wal::read_unapplied_records(&read_txn, &wal_bytes, anchor)?.0,
@@ -126,7 +126,7 @@ pub(super) fn write_compacted_copy(
     to: &Path,
 ) -> Result<(), redb::Error> {
     let file = create_owner_only(to)?;
-    let file_identity = InodeAndBirthTime::from_metadata(&file.metadata()?);
+    let file_identity = FileIdentity::from_metadata(&file.metadata()?);
     copy_tables(read_txn, file, &[], |write_txn| {
         metadata::set_file_identity(write_txn, file_identity)
     })

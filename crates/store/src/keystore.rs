@@ -258,13 +258,13 @@ impl Keystore {
                 id.and_then(|id| NodeId::from_hex(id.trim_end_matches('\n')).ok())
             }
             // A crash came between writing the first identity and its pointer; that identity must be the active one.
-            Err(error) if error.is_absent() && identities.len() == 1 => None,
+            Err(error) if error.is_not_found() && identities.len() == 1 => None,
             Err(error) => return Err(error.into()),
         };
         let is_new = pointer.is_none() && identities.len() == 1 && !path.exists();
         let selected_id =
             if is_new { identities.first().map(|it| it.info.node_id) } else { pointer };
-        let active = selected_id.and_then(|id| node_id_after_key_rotations(id, &identities));
+        let active = selected_id.and_then(|id| latest_successor_id(id, &identities));
         let Some(active) = active else {
             let problem = "the file does not name an identity of this keystore";
             return Err(KeystoreError::Damaged { path, problem });
@@ -320,7 +320,7 @@ impl Keystore {
 }
 
 /// Follows rotation records from `id` to its latest successor, or returns `id` if it was never rotated.
-fn node_id_after_key_rotations(id: NodeId, identities: &[StoredIdentity]) -> Option<NodeId> {
+fn latest_successor_id(id: NodeId, identities: &[StoredIdentity]) -> Option<NodeId> {
     let mut id = id;
     // Each key is a successor at most once, so the number of identities bounds the chain.
     for _ in 0..=identities.len() {

@@ -94,12 +94,12 @@ mod wal;
 mod writer;
 
 pub use anchor::FILE as ANCHOR_FILE;
-pub use chain::PersistedChain;
+pub use chain::PersistedConsensusState;
 pub use copy::{run_crash_recovery, snapshot_store_to_dir, snapshot_store_to_file};
 pub use ledger::UsageExportCache;
-pub use log::export::{LogSegment, UnexportedEnvelopeIndex};
-pub use log::{decode_envelope_row_json, search_stored_envelopes};
-use metadata::InodeAndBirthTime;
+pub use log::export::{EnvelopeExportCache, LogSegment};
+pub use log::{decode_envelope_row_json, search_cluster_envelopes};
+use metadata::FileIdentity;
 pub use patterns::{
     PatternRepairCounts, PatternTablesStatus, PatternWriteBatch, PatternWriteOutcome,
 };
@@ -225,7 +225,7 @@ struct StoreIoBackend {
     /// The wall clock, in milliseconds since the Unix epoch.
     now_ms: Box<dyn Fn() -> i64 + Send>,
     /// Identity of the database file in the file system, if available; used to detect that the file was copied.
-    file_identity: Option<InodeAndBirthTime>,
+    file_identity: Option<FileIdentity>,
     /// Data directory, for auxiliary files such as `node.anchor` and for compaction; `None` for an in-memory store.
     data_dir: Option<PathBuf>,
 }
@@ -257,7 +257,7 @@ impl StoreIoBackend {
             .open(&path)
             .map_err(|error| error.to_string())?;
         let file_identity =
-            file.metadata().ok().map(|metadata| InodeAndBirthTime::from_metadata(&metadata));
+            file.metadata().ok().map(|metadata| FileIdentity::from_metadata(&metadata));
         let fingerprint_file = file.try_clone().map_err(|error| error.to_string())?;
         wal::create_file_if_missing(data_dir).map_err(|error| format!("{}: {error}", wal::FILE))?;
         Ok(Self {
@@ -386,13 +386,13 @@ impl SharedStoreState {
 }
 
 /// Database writer and its job queue. Locked by the one thread that writes; `None` once the store is closed.
-type LockedWriterAndQueue = Mutex<Option<(StoreWriter, Receiver<WriteJob>)>>;
+type WriterMutex = Mutex<Option<(StoreWriter, Receiver<WriteJob>)>>;
 
 /// Embedded database of a node (redb) with a single writer thread. Opened once and shared by all callers.
 pub struct Store {
     shared: Arc<SharedStoreState>,
     queue: Mutex<Option<SyncSender<WriteJob>>>,
-    writer: Arc<LockedWriterAndQueue>,
+    writer: Arc<WriterMutex>,
     /// Number of operations queued or being written.
     pending_writes: Arc<AtomicU64>,
     /// Striped locks that serialize appends to a conversation; the hash of the conversation id selects the lock.
@@ -662,16 +662,13 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn account_allowed_to_read_envelope(
-        &self,
-        id: EnvelopeId,
-    ) -> Result<Option<String>, StoreError> {
+    pub fn envelope_owner(&self, id: EnvelopeId) -> Result<Option<String>, StoreError> {
         if let Some(record) =
             self.shared.unapplied_wal_records().iter().find(|it| it.summary.id == id)
         {
-            return Ok(record.account_with_read_access().map(str::to_owned));
+            return Ok(record.owner().map(str::to_owned));
         }
-        self.read(|txn| log::find_account_with_read_access(txn, id))
+        self.read(|txn| log::find_envelope_owner(txn, id))
     }
 
     /// Looks up the salt of the `prompt_hash` in an answer's envelope; `None` once the envelope is removed. Blocks on
@@ -851,7 +848,7 @@ impl Store {
     }
 
     /// Returns the current problem with the system clock (an implausible reading), if any. At most a second stale.
-    pub fn implausible_clock_reading(&self) -> Option<ImplausibleSystemClock> {
+    pub fn system_clock_error(&self) -> Option<ImplausibleSystemClock> {
         self.shared.implausible_clock_reading.load().as_deref().copied()
     }
 
@@ -889,7 +886,7 @@ impl Drop for Store {
 
 /// Runs the database writer on this thread until its queue is closed or a newer thread replaces it. `thread_generation`
 /// is this thread's number. Drops the writer once the queue is closed.
-fn run_writer(writer: &LockedWriterAndQueue, thread_generation: Option<u64>) {
+fn run_writer(writer: &WriterMutex, thread_generation: Option<u64>) {
     let mut slot = writer.lock().unwrap_or_else(|poisoned| {
         writer.clear_poison();
         let mut slot = poisoned.into_inner();

@@ -318,7 +318,7 @@ pub(super) fn find_envelope_json(
     Ok(entry.map(|entry| decode_envelope_row_json(entry.value())).transpose()?.flatten())
 }
 
-pub(super) fn find_account_with_read_access(
+pub(super) fn find_envelope_owner(
     txn: &ReadTransaction,
     id: EnvelopeId,
 ) -> Result<Option<String>, redb::Error> {
@@ -464,7 +464,7 @@ pub(super) fn search_envelopes(
 ///
 /// # Errors
 /// If an envelope is damaged.
-pub fn search_stored_envelopes(
+pub fn search_cluster_envelopes(
     search: &EnvelopeSearch,
     envelopes: &[(u64, StoredEnvelope)],
 ) -> io::Result<(Vec<EnvelopeMatch>, Option<u64>)> {

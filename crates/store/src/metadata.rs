@@ -59,12 +59,12 @@ pub(super) const DAMAGED_MESSAGE: &str = "the file is damaged, or was copied whi
 
 /// File identity: inode number and birth time in nanoseconds. Copying a file changes it; renaming does not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct InodeAndBirthTime {
+pub(super) struct FileIdentity {
     inode: u64,
     created_ns: Option<u128>,
 }
 
-impl InodeAndBirthTime {
+impl FileIdentity {
     /// Placeholder inode and birth time written into backups. No real file has them, so a restored backup is always
     /// detected as a copy.
     pub(super) const BACKUP: Self = Self { inode: 0, created_ns: Some(1) };
@@ -99,7 +99,7 @@ impl InodeAndBirthTime {
 #[derive(Debug, Default)]
 pub(super) struct StoreMetadata {
     format: Option<u64>,
-    file_identity: Option<InodeAndBirthTime>,
+    file_identity: Option<FileIdentity>,
     pub(super) first_opened_ms: Option<i64>,
     pub(super) copied_ms: Option<i64>,
     pub(super) loss: Option<String>,
@@ -121,8 +121,7 @@ impl StoreMetadata {
         };
         Ok(Self {
             format: text(FORMAT_KEY)?.and_then(|text| text.parse().ok()),
-            file_identity: text(FILE_IDENTITY_KEY)?
-                .and_then(|text| InodeAndBirthTime::from_text(&text)),
+            file_identity: text(FILE_IDENTITY_KEY)?.and_then(|text| FileIdentity::from_text(&text)),
             first_opened_ms: text(FIRST_OPENED_KEY)?.and_then(|text| text.parse().ok()),
             copied_ms: text(COPY_DETECTED_KEY)?.and_then(|text| text.parse().ok()),
             loss: text(DATA_LOSS_KEY)?,
@@ -183,7 +182,7 @@ pub(super) fn open_and_migrate_database(
     {
         let mut new_log_id = [0; 16];
         getrandom::fill(&mut new_log_id).map_err(|error| error.to_string())?;
-        let is_restored = is_copy && metadata.file_identity == Some(InodeAndBirthTime::BACKUP);
+        let is_restored = is_copy && metadata.file_identity == Some(FileIdentity::BACKUP);
         let diagnostics = StoreOpenDiagnostics {
             file_identity: io_backend.file_identity,
             is_copy,
@@ -209,9 +208,9 @@ pub(super) fn open_and_migrate_database(
 /// Conditions detected while opening a store: whether its database file was copied or restored, and whether data was
 /// lost.
 struct StoreOpenDiagnostics {
-    file_identity: Option<InodeAndBirthTime>,
+    file_identity: Option<FileIdentity>,
     is_copy: bool,
-    /// Whether the file is a restored backup, made by [`snapshot`](super::snapshot).
+    /// Whether the file is a restored backup, made by [`snapshot_store_to_dir`](super::copy::snapshot_store_to_dir).
     is_restored: bool,
     loss: Option<String>,
 }
@@ -270,7 +269,7 @@ pub(super) fn copy_metadata_table(tables: &mut TableCopier<'_>) -> Result<(), re
 
 pub(super) fn set_file_identity(
     write: &WriteTransaction,
-    identity: InodeAndBirthTime,
+    identity: FileIdentity,
 ) -> Result<(), redb::Error> {
     write.open_table(METADATA)?.insert(FILE_IDENTITY_KEY, identity.to_text().as_str())?;
     Ok(())
@@ -289,7 +288,7 @@ impl<'t> MetadataTable<'t> {
         Ok(())
     }
 
-    pub(super) fn clear_db_copy_and_data_loss_flags(&mut self) -> Result<(), redb::Error> {
+    pub(super) fn clear_copy_and_loss_flags(&mut self) -> Result<(), redb::Error> {
         self.0.remove(COPY_DETECTED_KEY)?;
         self.0.remove(DATA_LOSS_KEY)?;
         Ok(())
@@ -357,7 +356,7 @@ impl Store {
 
     /// Records that another node signed with this node's key at `at_ms` (Unix milliseconds). Signatures made before this
     /// database file was first opened are ignored.
-    pub fn record_other_node_using_own_key(&self, at_ms: i64) {
+    pub fn record_duplicate_node(&self, at_ms: i64) {
         if at_ms > self.shared.first_opened_ms && self.shared.duplicate_node_ms.set(at_ms).is_ok() {
             error!(
                 at_ms,
@@ -367,7 +366,7 @@ impl Store {
     }
 
     /// Time at which another node was first seen signing with this node's key, in Unix milliseconds.
-    pub fn other_node_using_own_key_seen_ms(&self) -> Option<i64> {
+    pub fn duplicate_node_detected_ms(&self) -> Option<i64> {
         self.shared.duplicate_node_ms.get().copied()
     }
 }

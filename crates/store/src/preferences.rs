@@ -219,9 +219,9 @@ impl<'t> PreferenceTable<'t> {
             Err(error) => return Ok(PreferenceWriteOutcome::Damaged(error.to_string())),
         };
         let update = if *is_explicit {
-            PreferenceProfile::set_choice
+            PreferenceProfile::set_active_choice
         } else {
-            PreferenceProfile::record_choice
+            PreferenceProfile::observe_choice
         };
         match update(&mut profile, choice, *at_ms, limits.custom_preferences_max) {
             Err(error) => Ok(PreferenceWriteOutcome::LimitReached(error)),

@@ -1,7 +1,7 @@
 //! Tables of proposals to share a pattern with the federation, and of the decisions on them. A decision's record and
 //! number commit in one transaction, so numbering has no gaps or duplicates, even across crashes.
 
-use bizra_domain::consensus::ConsensusDecisionCounts;
+use bizra_domain::consensus::ConsensusStats;
 use bizra_domain::federation::{
     ProposalId, ProposalPageRequest, ProposalRetentionLimits, RecordedProposal,
 };
@@ -134,7 +134,7 @@ impl Store {
     ///
     /// # Errors
     /// [`StoreError::Read`].
-    pub fn consensus_decision_counts(&self) -> Result<ConsensusDecisionCounts, StoreError> {
+    pub fn consensus_decision_counts(&self) -> Result<ConsensusStats, StoreError> {
         self.read(|txn| {
             let counters = missing_table_as_none(txn.open_table(COUNTERS))?;
             let height = match &counters {
@@ -143,7 +143,7 @@ impl Store {
             };
             let patterns =
                 missing_table_as_none(txn.open_table(DECIDED_PATTERNS))?.map(|it| it.len());
-            Ok(ConsensusDecisionCounts {
+            Ok(ConsensusStats {
                 height: height.unwrap_or(0),
                 patterns: patterns.transpose()?.unwrap_or(0),
             })

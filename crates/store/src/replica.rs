@@ -33,7 +33,7 @@ impl Store {
     ///
     /// # Errors
     /// As [`Store::append_envelope`].
-    pub async fn prepare_replica_id_and_budget_leases(
+    pub async fn init_cluster_replica(
         &self,
     ) -> Result<(String, LeasedTokensByDayAndAccount), StoreError> {
         let replica = to_hex(&self.read(metadata::read_transparency_log_id)?);

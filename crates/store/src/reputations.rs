@@ -2,7 +2,7 @@
 
 use bizra_gates::constitution::document::{Penalty, TrustSettings};
 use bizra_gates::score::Score;
-use bizra_gates::trust::{Reputation, Reputations, SENDERS_MAX, SenderKey};
+use bizra_gates::trust::{Reputation, ReputationTable, SENDERS_MAX, SenderKey};
 use redb::{ReadableTable, ReadableTableMetadata, TableDefinition, WriteTransaction};
 
 use super::copy::TableCopier;
@@ -85,7 +85,7 @@ fn decode_row((trust, at_ms, cooldown_until_ms): ReputationRow) -> Option<Reputa
 }
 
 /// Lowers a sender's stored reputation by a batch of penalties, within a transaction.
-pub(super) fn lower_sender_reputation(
+pub(super) fn apply_penalties(
     txn: &WriteTransaction,
     batch: &ReputationPenaltyBatch,
 ) -> Result<(), redb::Error> {
@@ -100,7 +100,7 @@ pub(super) fn lower_sender_reputation(
             entries.push((*key.value(), decode_row(row.value()).unwrap_or(Reputation::FULL)));
         }
     }
-    let change = Reputations::restore(entries).penalize(sender, penalties, settings, *now_ms);
+    let change = ReputationTable::restore(entries).penalize(sender, penalties, settings, *now_ms);
     let Some(change) = change else { return Ok(()) };
     for sender in &change.evicted {
         table.remove(sender)?;

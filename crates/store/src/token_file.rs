@@ -37,8 +37,8 @@ pub enum TokenError {
 
 impl TokenError {
     /// Whether the error means that the token file does not exist, as before the first start.
-    pub fn is_absent(&self) -> bool {
-        matches!(self, Self::File(error) if error.is_absent())
+    pub fn is_not_found(&self) -> bool {
+        matches!(self, Self::File(error) if error.is_not_found())
     }
 }
 

@@ -83,7 +83,7 @@ pub(super) struct WalRecord {
 }
 
 impl WalRecord {
-    pub(super) fn account_with_read_access(&self) -> Option<&str> {
+    pub(super) fn owner(&self) -> Option<&str> {
         self.attribution.as_ref()?.owner.as_deref()
     }
 

@@ -347,7 +347,7 @@ impl StoreWriter {
             let new_outcome = || Ok(WriteOpResult::Appended(AppendOutcome::New));
             return batch.into_iter().for_each(|job| job.respond(new_outcome()));
         }
-        match self.commit_unless_file_modified_externally(batch.iter().map(|job| &job.op)) {
+        match self.commit_if_file_unchanged(batch.iter().map(|job| &job.op)) {
             Ok(outcomes) => {
                 for (job, outcome) in batch.into_iter().zip(outcomes) {
                     job.respond(Ok(outcome));
@@ -427,7 +427,7 @@ impl StoreWriter {
             && !self.shared.unapplied_wal_records().is_empty()
             && self.check_space_for_wal().is_ok()
         {
-            let _ = self.commit_unless_file_modified_externally([&WriteOp::Flush].into_iter());
+            let _ = self.commit_if_file_unchanged([&WriteOp::Flush].into_iter());
         }
     }
 
@@ -452,7 +452,7 @@ impl StoreWriter {
         {
             self.pruned_at = Instant::now();
             // The commit records any error in `self.failure`.
-            let _ = self.commit_unless_file_modified_externally([&WriteOp::PruneLog].into_iter());
+            let _ = self.commit_if_file_unchanged([&WriteOp::PruneLog].into_iter());
         }
     }
 
@@ -513,7 +513,7 @@ impl StoreWriter {
         }
     }
 
-    fn commit_unless_file_modified_externally<'a>(
+    fn commit_if_file_unchanged<'a>(
         &mut self,
         ops: impl Iterator<Item = &'a WriteOp> + Clone,
     ) -> Result<Vec<WriteOpResult>, StoreError> {
@@ -597,7 +597,7 @@ impl StoreWriter {
         }
         self.failure = None;
         // An empty transaction also writes to the disk, so it verifies the recovery.
-        if self.commit_unless_file_modified_externally([&WriteOp::Flush].into_iter()).is_ok() {
+        if self.commit_if_file_unchanged([&WriteOp::Flush].into_iter()).is_ok() {
             info!("the store is writable again");
         }
     }
@@ -688,7 +688,7 @@ fn run_transaction<'a>(
                     )?)
                 }
                 WriteOp::Penalize(penalties) => {
-                    reputations::lower_sender_reputation(&txn, penalties)?;
+                    reputations::apply_penalties(&txn, penalties)?;
                     WriteOpResult::ReputationUpdated
                 }
                 WriteOp::ResetReputation(sender) => {
@@ -729,7 +729,7 @@ fn run_transaction<'a>(
                     WriteOpResult::Flushed
                 }
                 WriteOp::AcceptCopy => {
-                    MetadataTable::open(&txn)?.clear_db_copy_and_data_loss_flags()?;
+                    MetadataTable::open(&txn)?.clear_copy_and_loss_flags()?;
                     WriteOpResult::Flushed
                 }
                 WriteOp::PruneLog => {

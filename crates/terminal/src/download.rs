@@ -39,10 +39,7 @@ const LINE_INTERVAL: Duration = Duration::from_secs(10);
 /// # Errors
 /// When the model is unknown, the download is declined or fails, or the model is missing and a node already runs on the
 /// data directory.
-pub fn resolve_startup_model(
-    config: &mut Config,
-    skips_confirmation: bool,
-) -> Result<(), CliError> {
+pub fn ensure_startup_model(config: &mut Config, skips_confirmation: bool) -> Result<(), CliError> {
     let is_missing =
         configured_model_name(config).is_some() && installed_model_path(config).is_none();
     if is_missing && let Ok(LockHolder::Process(_)) = lock::read_lock_holder(&config.node.data_dir)

@@ -26,6 +26,7 @@ struct CachedAgentRegistry {
     is_stale: bool,
 }
 
+/// Agent registry, persisted in the store and cached in memory, with notifications of changes and replies.
 #[derive(Debug)]
 pub(super) struct AgentJournal {
     limits: AgentHostingLimits,
@@ -46,8 +47,8 @@ impl AgentJournal {
     pub(super) fn new(config: &AgentsConfig, store: Arc<Store>) -> Self {
         let limits = AgentHostingLimits {
             agents_max: config.agents_max,
-            visitors_max: config.visitors_max,
-            visitor_grant: config.visitors.clone(),
+            visiting_agents_max: config.visitors_max,
+            visiting_agent_grant: config.visitors.clone(),
             migration_timeout_ms: config.trip_seconds.saturating_mul(1000),
         };
         let cache = Arc::new(Mutex::new(CachedAgentRegistry {

@@ -1,4 +1,4 @@
-//! Source and destination sides of agent migration, over one stream between two members. [`bizra_agents::place`]
+//! Source and destination sides of agent migration, over one stream between two members. [`bizra_agents::registry`]
 //! describes the protocol.
 
 use std::sync::{Arc, PoisonError};

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use bizra_backends::edge::checker::AnswerChecker;
+use bizra_backends::edge::checker::ModelProvenanceChecker;
 use bizra_backends::edge::scanner::{EngineProcessPurpose, ModelScanner, ScannedModel};
 use bizra_backends::models::tuning::SpeculativeDecodingAllowlist;
 use bizra_config::{EdgeConfig, EngineSelection};
@@ -189,7 +189,7 @@ impl ModelCache {
                 engine.can_resume_from_prefix(request, prefix)
             };
             let received = match partial
-                .build_request_for_rest_of_answer(producer.clone(), can_resume_from_prefix)
+                .build_continuation_request(producer.clone(), can_resume_from_prefix)
             {
                 Ok(next_request) => {
                     partial
@@ -224,7 +224,7 @@ impl ModelCache {
             };
             if error == ServerError::Preempted {
                 info!(actor = NAME, model = scanned.name, "KV cache is full; preempting a request");
-                if !partial.try_resume_after_preemption() {
+                if !partial.try_consume_preemption_retry() {
                     return Err(BackendError::Busy { backend: NAME.to_owned() });
                 }
                 continue;
@@ -239,16 +239,16 @@ impl ModelCache {
             if let Some(error) = as_client_error(&error) {
                 return Err(error);
             }
-            if matches!(error, ServerError::Silent(_) | ServerError::Stalled(_)) {
+            if matches!(error, ServerError::ResponseTimeout(_) | ServerError::Stalled(_)) {
                 // A stuck engine would block the next request too.
                 warn!(actor = NAME, model = scanned.name, %error, "engine is stuck; restarting it");
                 engine.process().kill(&error.to_string());
             }
             let is_crash_likely = !matches!(
                 error,
-                ServerError::Refused(_)
-                    | ServerError::TurnedAway { .. }
-                    | ServerError::Unreadable(_)
+                ServerError::Failed(_)
+                    | ServerError::TemporarilyUnavailable { .. }
+                    | ServerError::InvalidResponse(_)
             );
             let exit_timeout = if is_crash_likely { EXIT_TIMEOUT } else { EXIT_TIMEOUT_SHORT };
             let Some(exit_reason) = engine.process().wait_for_exit_timeout(exit_timeout).await
@@ -292,7 +292,8 @@ impl ModelCache {
                 "not enough free memory to load the model for verifying a peer's answer".to_owned()
             );
         }
-        let mut checker = AnswerChecker::new(source, header, llama_settings.as_deref().cloned());
+        let mut checker =
+            ModelProvenanceChecker::new(source, header, llama_settings.as_deref().cloned());
         Box::pin(checker.check(request, answer, Timestamp::now())).await
     }
 
@@ -457,7 +458,7 @@ impl Actor for EdgeBackend {
                 Some(models.map(|(scanned, status)| cache.model_info(scanned, status)).collect())
             }),
             BackendMsg::KeepAlive { model, keep_alive, reply } => {
-                let work = Arc::clone(&cache).await_and_withhold_result_if_closed(async move {
+                let work = Arc::clone(&cache).run_then_hang_if_closed(async move {
                     cache
                         .load_with_keep_alive(
                             cache.find_model_or_default(Some(&model)).await?,
@@ -475,7 +476,7 @@ impl Actor for EdgeBackend {
             BackendMsg::Generate { request, chunks, soft_deadline: deadline, reply } => {
                 let work = Arc::clone(&cache).generate(*request, chunks.clone(), deadline);
                 let (work, reply_deadline) =
-                    (cache.await_and_withhold_result_if_closed(Box::pin(work)), context.deadline());
+                    (cache.run_then_hang_if_closed(Box::pin(work)), context.deadline());
                 context.spawn(run_generation_and_reply(NAME, reply, chunks, reply_deadline, work));
             }
         }

@@ -97,7 +97,7 @@ impl<'r> PartialAnswer<'r> {
     }
 
     /// Counts an interruption of the answer by a full KV cache, and returns whether the answer may still be resumed.
-    pub(super) fn try_resume_after_preemption(&mut self) -> bool {
+    pub(super) fn try_consume_preemption_retry(&mut self) -> bool {
         self.preemptions += 1;
         self.preemptions <= PREEMPTIONS_MAX
     }
@@ -116,7 +116,7 @@ impl<'r> PartialAnswer<'r> {
 
     /// Builds the request that generates the remaining part of the answer, and records `producer` as the model and
     /// engine that will serve it.
-    pub(super) fn build_request_for_rest_of_answer(
+    pub(super) fn build_continuation_request(
         &mut self,
         producer: ModelAndEngineId,
         can_resume_from_prefix: impl Fn(&InferenceRequest, &AnswerPrefix) -> bool,
@@ -203,7 +203,7 @@ impl<'r> PartialAnswer<'r> {
                 Ok(event) => event,
                 Err(error) => return self.finish_truncated_or_fail(error, repeats).await,
             };
-            if let GenerationEvent::Text(text) | GenerationEvent::Thought(text) = &event {
+            if let GenerationEvent::Text(text) | GenerationEvent::Reasoning(text) = &event {
                 self.time_to_first_token.get_or_insert_with(|| self.started_at.elapsed());
                 repeats = if text.trim() == last_text { repeats + 1 } else { 1 };
                 text.trim().clone_into(&mut last_text);
@@ -215,7 +215,7 @@ impl<'r> PartialAnswer<'r> {
                 }
                 GenerationEvent::Prompt(tokens) => {
                     self.prompt_tokens.get_or_insert(tokens.saturating_sub(self.prefilled_tokens));
-                    self.send_chunk_to_caller(self.build_stream_start_chunk(model)).await?;
+                    self.send_chunk_to_caller(self.build_started_chunk(model)).await?;
                     continue;
                 }
                 GenerationEvent::ReasoningBlock(block) => {
@@ -223,8 +223,8 @@ impl<'r> PartialAnswer<'r> {
                     // On a replay, the first blocks were already sent.
                     self.request.prefix.is_none().then_some(AnswerChunk::ReasoningBlock(block))
                 }
-                GenerationEvent::CallToken => None,
-                GenerationEvent::Thought(reasoning) => {
+                GenerationEvent::ToolCallToken => None,
+                GenerationEvent::Reasoning(reasoning) => {
                     let reasoning = self.reasoning_overlap.strip_already_sent(reasoning)?;
                     (!reasoning.is_empty()).then_some(AnswerChunk::Reasoning(reasoning))
                 }
@@ -243,7 +243,7 @@ impl<'r> PartialAnswer<'r> {
                 None if last_progress_at.elapsed() < PROGRESS_INTERVAL => {}
                 None => {
                     last_progress_at = Instant::now();
-                    self.send_chunk_to_caller(self.build_stream_start_chunk(model)).await?;
+                    self.send_chunk_to_caller(self.build_started_chunk(model)).await?;
                 }
             }
         }
@@ -283,7 +283,7 @@ impl<'r> PartialAnswer<'r> {
         sender.send(chunk).await.map_err(|_| AnswerInterruption::Cancelled)
     }
 
-    fn build_stream_start_chunk(&self, model: &str) -> AnswerChunk {
+    fn build_started_chunk(&self, model: &str) -> AnswerChunk {
         let prompt_tokens =
             self.prompt_tokens.unwrap_or_else(|| estimate::estimate_prompt_tokens(self.request));
         AnswerChunk::Started { model: model.to_owned(), prompt_tokens }
@@ -300,7 +300,7 @@ impl<'r> PartialAnswer<'r> {
         let is_truncated = match error {
             // Only a model server (`buffered_chunks_max` is 0) cuts off repetitions; if an engine's stream breaks, it
             // has crashed.
-            ServerError::BrokenOff(_) | ServerError::Unreadable(_) => {
+            ServerError::Disconnected(_) | ServerError::InvalidResponse(_) => {
                 repeated_chunks >= OLLAMA_REPEATS_MAX && self.buffered_chunks_max == 0
             }
             ServerError::TooLong { .. } => {

@@ -181,7 +181,7 @@ impl RemoteBackend {
     }
 
     /// Returns a copy of the backend for an actor restart, initialized only with the persisted model list.
-    async fn clone_for_actor_restart(&self) -> Result<Self, StoreError> {
+    async fn clone_with_persisted_models(&self) -> Result<Self, StoreError> {
         let (name, mut persisted) = (self.name().to_owned(), None);
         if let Some(store) = &self.store {
             persisted = store
@@ -270,7 +270,7 @@ impl RemoteBackend {
         loop {
             // A server that is generating is up. Some abort the answer when asked for their models: llama-cpp-python
             // treats any request as superseding the current one. Discovery must go on under load, when servers are added.
-            let is_generating = self.discovery.is_none() && self.balancer.has_requests();
+            let is_generating = self.discovery.is_none() && self.balancer.has_in_flight_requests();
             let is_reachable =
                 self.last_probe.borrow().reachability == ServerReachability::Reachable;
             if is_generating && is_reachable && skipped < PROBES_SKIPPED_MAX {
@@ -308,7 +308,7 @@ impl RemoteBackend {
                 HealthProbeResult {
                     reachability: ServerReachability::Unreachable {
                         reason: error.to_string(),
-                        is_timeout: matches!(error, ServerError::Silent(_)),
+                        is_timeout: matches!(error, ServerError::ResponseTimeout(_)),
                     },
                     ..previous
                 }
@@ -473,7 +473,9 @@ impl RemoteBackend {
         deadline: Deadline,
     ) -> Result<BackendAnswer, AnswerInterruption> {
         let mut instance = self.balancer.assign(request, None).ok_or_else(|| {
-            AnswerInterruption::Server(ServerError::Unreachable("no address is known".to_owned()))
+            AnswerInterruption::Server(ServerError::Unreachable(
+                "no server address is known".to_owned(),
+            ))
         })?;
         let mut attempts = 0;
         loop {
@@ -489,8 +491,10 @@ impl RemoteBackend {
                 // A scale-down removes many instances at once.
                 ServerError::Unreachable(_) => (true, INSTANCES_MAX),
                 // A prompt that crashes or overloads a server must not be sent to all of them.
-                ServerError::BrokenOff(_) => (true, 2),
-                ServerError::TurnedAway { .. } | ServerError::UnknownModel(_) => (false, 2),
+                ServerError::Disconnected(_) => (true, 2),
+                ServerError::TemporarilyUnavailable { .. } | ServerError::UnknownModel(_) => {
+                    (false, 2)
+                }
                 _ => return result,
             };
             if is_down {
@@ -536,13 +540,13 @@ impl RemoteBackend {
             server.can_resume_from_prefix(request, prefix)
         };
         loop {
-            let next_request = partial
-                .build_request_for_rest_of_answer(producer.clone(), can_resume_from_prefix)?;
+            let next_request =
+                partial.build_continuation_request(producer.clone(), can_resume_from_prefix)?;
             let answer = Box::pin(server.generate(&model.name, &next_request));
             let answer = with_client_headers(&self.headers, request.flow.as_deref(), answer);
             match partial.receive_and_forward_chunks(answer, &model.name, deadline).await {
                 Err(AnswerInterruption::Server(ServerError::Preempted))
-                    if partial.try_resume_after_preemption() =>
+                    if partial.try_consume_preemption_retry() =>
                 {
                     self.has_kv_cache_overflowed.store(true, Ordering::Relaxed);
                     // The server's KV cache cannot be measured from here, so resume with no concurrent requests.
@@ -585,14 +589,14 @@ impl RemoteBackend {
                 unsupported_request_error(&model.name, request.kind)
             }
             // llama.cpp reports this with status 501.
-            ServerError::Refused(reason)
+            ServerError::Failed(reason)
                 if !is_chat_or_completion
                     && ["decision", "not support"].iter().any(|it| reason.contains(it)) =>
             {
                 unsupported_request_error(&model.name, request.kind)
             }
             // llama.cpp reports this with status 500.
-            ServerError::Rejected { reason, .. } | ServerError::Refused(reason)
+            ServerError::Rejected { reason, .. } | ServerError::Failed(reason)
                 if request.has_images() && reason.contains("image") =>
             {
                 self.unsupported_error(
@@ -673,12 +677,12 @@ impl RemoteBackend {
                 self.probe_now.notify_one();
                 BackendError::Unreachable(self.unreachable_message(&error.to_string()))
             }
-            ServerError::TurnedAway { status, retry_after } => {
+            ServerError::TemporarilyUnavailable { status, retry_after } => {
                 BackendError::RetryableStatus { backend, status, retry_after }
             }
             ServerError::Preempted => BackendError::Busy { backend },
             ServerError::CannotContinue(_) => continuation_unsupported_error(&error),
-            ServerError::Silent(_) => {
+            ServerError::ResponseTimeout(_) => {
                 BackendError::Timeout { backend, stage: TimeoutStage::FirstToken }
             }
             ServerError::Stalled(_) => {
@@ -692,11 +696,11 @@ impl RemoteBackend {
                 self.probe_now.notify_one();
                 unknown_model_error(&model, last_probe)
             }
-            ServerError::BrokenOff(_) => {
+            ServerError::Disconnected(_) => {
                 self.probe_now.notify_one();
                 BackendError::Disconnected { backend, reason: format!("the server {error}") }
             }
-            ServerError::Refused(_) | ServerError::Unreadable(_) => {
+            ServerError::Failed(_) | ServerError::InvalidResponse(_) => {
                 BackendError::Failed { backend, reason: format!("the server {error}") }
             }
         }
@@ -766,7 +770,7 @@ impl Actor for RemoteBackend {
     type State = RemoteBackendState;
 
     async fn start(&self) -> Result<RemoteBackendState, ActorError> {
-        let backend = self.clone_for_actor_restart().await?;
+        let backend = self.clone_with_persisted_models().await?;
         let probe_task = AbortOnDropHandle::new(tokio::spawn(backend.clone().probe_loop()));
         Ok(RemoteBackendState { backend, _probe_task: probe_task })
     }

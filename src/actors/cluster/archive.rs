@@ -14,7 +14,7 @@ use bizra_proof::bytes::from_hex;
 use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::envelope::{EnvelopeId, LoggedEnvelope, SealedEnvelope};
 use bizra_proof::tlog::LogVerifierKey;
-use bizra_store::{decode_envelope_row_json, search_stored_envelopes};
+use bizra_store::{decode_envelope_row_json, search_cluster_envelopes};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 
@@ -56,7 +56,7 @@ impl ArchiveReader {
 
     /// Returns the connection once the live replicas have uploaded what they had stored at the time of this call, so that a
     /// client reads its own writes through any replica.
-    pub(super) async fn connection_after_uploads(
+    pub(super) async fn read_your_writes_connection(
         &self,
     ) -> Result<Arc<DatabaseConnection>, ClusterError> {
         let called_at = Instant::now();
@@ -94,7 +94,7 @@ impl ArchiveReader {
     ) -> Result<Option<LoggedEnvelope>, ClusterError> {
         let mut found = self.connection().await?.find_envelope(id).await?;
         if found.is_none() {
-            found = self.connection_after_uploads().await?.find_envelope(id).await?;
+            found = self.read_your_writes_connection().await?.find_envelope(id).await?;
         }
         let Some(StoredEnvelope { summary, owner, salt, compressed, .. }) = found else {
             return Ok(None);
@@ -121,7 +121,7 @@ impl ArchiveReader {
             }
         };
         let limit = if search.matches_everything() { search.limit } else { SCANNED_ENVELOPES_MAX };
-        let connection = self.connection_after_uploads().await?;
+        let connection = self.read_your_writes_connection().await?;
         let rows = connection.scan_envelopes(account, search.before, limit).await?;
         let mut next_position = rows.last().map(|(position, _)| *position);
         if let Some(before) = next_position
@@ -129,7 +129,7 @@ impl ArchiveReader {
         {
             next_position = None;
         }
-        let result = run_blocking(move || search_stored_envelopes(&search, &rows)).await;
+        let result = run_blocking(move || search_cluster_envelopes(&search, &rows)).await;
         let (matches, next) = result.map_err(ClusterError::new)?;
         Ok(EnvelopeSearchPage { matches, next: next.or(next_position) })
     }
@@ -139,7 +139,7 @@ impl ArchiveReader {
         erasure: EnvelopesToErase,
     ) -> Result<EraseEnvelopesResponse, ClusterError> {
         // Wait for pending uploads, so that the count of erased envelopes includes the latest answers.
-        self.connection_after_uploads().await?;
+        self.read_your_writes_connection().await?;
         // Erasing many envelopes takes minutes, during which reads would queue on the shared connection.
         let connection = self.settings.connect().await?;
         let erased = connection.erase(&erasure.into()).await?;

@@ -82,7 +82,7 @@ impl SyncSession {
             info!(
                 cluster = response.cluster,
                 replica = actor.replica,
-                "joined the cluster as a replica; the owner's token is now that of the cluster"
+                "joined the cluster as a replica; the cluster's shared token is now this node's token"
             );
             let (cluster, replica) = (response.cluster, actor.replica.clone());
             let membership =
@@ -132,8 +132,8 @@ impl SyncSession {
         );
         // Token and keys are applied in memory first, so that a failing disk cannot keep a revoked credential valid.
         let (token_result, keys_result) = tokio::join!(
-            self.apply_token(actor, response.owner_token),
-            apply_keys(actor, response.keys.into_iter().collect(), has_all_keys)
+            self.apply_owner_token(actor, response.owner_token),
+            apply_api_key_changes(actor, response.keys.into_iter().collect(), has_all_keys)
         );
         if let Err(error) = token_result.and(keys_result.map_err(Into::into)) {
             warn!(
@@ -157,7 +157,7 @@ impl SyncSession {
         is_saved
     }
 
-    async fn apply_token(
+    async fn apply_owner_token(
         &mut self,
         actor: &ClusterActor,
         token: OwnerToken,
@@ -175,7 +175,7 @@ impl SyncSession {
 
 /// Applies changed API keys (`None` if revoked) and mirrors them in the local store. If `has_all_keys`, every other key is
 /// revoked too.
-async fn apply_keys(
+async fn apply_api_key_changes(
     actor: &ClusterActor,
     changes: HashMap<Digest, Option<StoredApiKey>>,
     has_all_keys: bool,

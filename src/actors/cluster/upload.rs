@@ -14,7 +14,7 @@ use bizra_domain::ledger::{RETENTION_DAYS, utc_days_since_epoch};
 use bizra_os::clock;
 use bizra_proof::tlog::Checkpoint;
 use bizra_store::{
-    LogSegment, ReplicaClusterMembership, Store, UnexportedEnvelopeIndex, UsageExportCache,
+    EnvelopeExportCache, LogSegment, ReplicaClusterMembership, Store, UsageExportCache,
 };
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -42,7 +42,7 @@ pub(super) struct UploadSession {
     checkpoint: Option<String>,
     usage_day: u32,
     signing_keys: Vec<SigningKeyRow>,
-    caches: (UnexportedEnvelopeIndex, UsageExportCache),
+    caches: (EnvelopeExportCache, UsageExportCache),
     prune_at: Instant,
 }
 
@@ -53,8 +53,8 @@ impl UploadSession {
     ) -> Result<Self, ClusterError> {
         let connection = actor.settings.listen(NotificationChannel::Upload, notifier).await?;
         let membership = actor.store.run_blocking(Store::cluster_membership).await?;
-        let membership =
-            membership.ok_or_else(|| ClusterError::new("this replica has not joined yet"))?;
+        let membership = membership
+            .ok_or_else(|| ClusterError::new("this replica has not joined the cluster yet"))?;
         let archived = connection.upload(empty_request(&membership)).await?;
         if let Some(checkpoint) = archived.checkpoint.as_deref().and_then(Checkpoint::from_note)
             && actor.store.run_blocking(move |store| store.checkpoint_at(checkpoint.size)).await?
@@ -88,7 +88,10 @@ impl UploadSession {
     }
 
     /// Uploads one batch, and returns whether nothing is left.
-    pub(super) async fn upload(&mut self, actor: &ClusterActor) -> Result<bool, ClusterError> {
+    pub(super) async fn upload_batch(
+        &mut self,
+        actor: &ClusterActor,
+    ) -> Result<bool, ClusterError> {
         let (start, today) = (self.log_size, utc_days_since_epoch(clock::now_ms()));
         // A request is charged to the day on which it began, so the previous day can still change.
         let first_day =

@@ -16,7 +16,7 @@ use bizra_os::private_file;
 use bizra_p2p::membership::MembershipSnapshot;
 use bizra_proof::digest::Digest;
 use bizra_proof::identity::PublicKey;
-use bizra_store::{KeyValueWriteBatch, PersistedChain, Store};
+use bizra_store::{KeyValueWriteBatch, PersistedConsensusState, Store};
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep_until};
 use tracing::{info, warn};
@@ -67,7 +67,7 @@ pub(super) struct ConsensusDriver {
     /// Latest snapshot of the federation's members, with its handle to the peer-to-peer network removed.
     membership: Option<MembershipSnapshot>,
     streams: ConsensusPeerStreams,
-    persisted: PersistedChain,
+    persisted: PersistedConsensusState,
     replica: Option<Replica>,
     wal_entries: usize,
     /// Operations waiting to be included in a block, bounded by the mailbox capacity. Only the first is proposed at a
@@ -177,7 +177,10 @@ impl ConsensusDriver {
     ) -> Result<(), ActorError> {
         if membership.epoch != self.persisted.term {
             // Keep the blocks and the last-vote file, in case the node rejoins that federation.
-            self.persisted = PersistedChain { term: membership.epoch, ..PersistedChain::default() };
+            self.persisted = PersistedConsensusState {
+                term: membership.epoch,
+                ..PersistedConsensusState::default()
+            };
             (self.replica, self.witnessing) = (None, witness::CheckpointCosigningState::default());
             self.submissions.clear();
             let mut batch = KeyValueWriteBatch::default();
@@ -210,7 +213,7 @@ impl ConsensusDriver {
         };
         let last_vote =
             match run_blocking(move || private_file::read(&path, LAST_VOTE_FILE_BYTES_MAX)).await {
-                Err(error) if error.is_absent() => None,
+                Err(error) if error.is_not_found() => None,
                 result => Some(
                     serde_json::from_slice::<VoteOrProposal>(&result?).map_err(corruption_error)?,
                 ),
@@ -350,7 +353,7 @@ impl ConsensusDriver {
                     replica.handle_peer_message(now, from, *message, gate_result.is_ok());
                 }
             }
-            ChainMessage::Objection(objection) => self.record_proposal_rejection(from, objection),
+            ChainMessage::Objection(objection) => self.record_objection(from, objection),
             ChainMessage::WantCosignature(origin) => self.send_cosignature(from, &origin),
             ChainMessage::Cosignature(line) => self.add_cosignature(from, &line).await?,
         }
@@ -359,7 +362,7 @@ impl ConsensusDriver {
 
     /// Counts a validator's rejection of the proposed pattern, and fails the proposal once the remaining validators
     /// cannot form a quorum.
-    fn record_proposal_rejection(&mut self, from: PublicKey, objection: ProposalObjection) {
+    fn record_objection(&mut self, from: PublicKey, objection: ProposalObjection) {
         let (Some(state), Some(first)) = (&self.persisted.state, self.submissions.front_mut())
         else {
             return;
@@ -393,7 +396,7 @@ impl ConsensusDriver {
         let Some(replica) = &mut self.replica else { return Ok(false) };
         self.submissions.retain(|it| !it.reply.is_closed());
         match self.submissions.front().map(|first| &first.operation) {
-            next_operation if next_operation == replica.own_pending_transaction_payload() => {
+            next_operation if next_operation == replica.own_pending_payload() => {
                 return Ok(false);
             }
             None => replica.withdraw_own_transaction(),
@@ -495,7 +498,8 @@ impl ConsensusDriver {
             let ConsensusActor { store, gates, events, now_ms, .. } = &self.actor;
             warn!(
                 actor = NAME,
-                name, "validator equivocated: it signed two ballots for the same step"
+                name,
+                "validator equivocated: it signed two conflicting votes for the same consensus step"
             );
             let (full_penalty, trust_policy) =
                 (Penalty::Trust { amount: Score::ONE }, gates.constitution().document().trust);

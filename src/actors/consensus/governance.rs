@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bizra_domain::chain::{
-    CLOCK_AHEAD_MS_MAX, Genesis, GovernanceMotion, SignedGenesis, TransactionPayload, Validator,
-    ValidatorAndBlockLimits, quorum,
+    CLOCK_AHEAD_MS_MAX, ChainLimits, Genesis, GovernanceMotion, SignedGenesis, TransactionPayload,
+    Validator, quorum,
 };
 use bizra_p2p::membership::MembershipSnapshot;
 use bizra_proof::digest::Digest;
@@ -46,7 +46,7 @@ impl ConsensusActor {
             threshold: required_signatures.unwrap_or(quorum(founders.len())),
             founders,
             constitution: self.gates.constitution().digest(),
-            limits: ValidatorAndBlockLimits::default(),
+            limits: ChainLimits::default(),
         };
         // A repeated request, here or on another node, reuses the existing draft.
         let ChainStatus { genesis, drafts, .. } = self.status(deadline).await?;
@@ -99,7 +99,7 @@ impl ConsensusActor {
             && status.genesis.is_some_and(|it| it.genesis != draft.genesis);
         if has_signed_other_draft && !may_sign_another_draft {
             return Err(conflict_error(
-                "this node has signed another genesis draft, and that signature remains valid: if both drafts get enough signatures, there will be two federations. Agree on one, then repeat this with --instead",
+                "this node has signed another genesis draft, and that signature remains valid: if both drafts get enough signatures, there will be two federations. Agree on one, then rerun the command with --instead",
             ));
         }
         // No block may be older than the genesis document.

@@ -25,7 +25,7 @@ use bizra_proof::bytes::{from_hex, to_hex};
 use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::id::NodeId;
 use bizra_proof::identity::{NodeKey, SignaturePurpose, is_valid_identity_label};
-use bizra_store::PersistedChain;
+use bizra_store::PersistedConsensusState;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Semaphore, watch};
@@ -224,7 +224,7 @@ impl GossipService {
     }
 
     /// Returns the persisted consensus state of the current federation.
-    async fn load_consensus_state(&self) -> Result<PersistedChain, FederationError> {
+    async fn load_consensus_state(&self) -> Result<PersistedConsensusState, FederationError> {
         let chain = self
             .actor
             .store
@@ -232,12 +232,12 @@ impl GossipService {
             .await
             .map_err(unavailable_error)?;
         let term = self.persisted.lock().await.term;
-        Ok(if chain.term == term { chain } else { PersistedChain::default() })
+        Ok(if chain.term == term { chain } else { PersistedConsensusState::default() })
     }
 
     /// Returns a function that tells whether a peer id belongs to a consensus validator. Used to keep a single member
     /// from removing validators, which would let it disconnect everyone who could outvote it.
-    pub(super) async fn load_is_validator_predicate(&self) -> impl Fn(&str) -> bool + use<> {
+    pub(super) async fn load_validator_predicate(&self) -> impl Fn(&str) -> bool + use<> {
         let keys = self
             .load_consensus_state()
             .await
@@ -435,7 +435,7 @@ impl GossipService {
         let signed = signed.filter(|signed| signed.public_key == active);
         let signed = signed.ok_or_else(|| {
             unavailable_error(
-                "the node's signing key changed while its member card was being signed",
+                "the node's signing key changed while its peer record was being signed",
             )
         })?;
         peer_record.signature = signed.signature.to_hex();
@@ -529,7 +529,7 @@ impl GossipService {
         let own_peer_id = network.peer_id();
         let changes = self
             .update_persisted_state(|persisted| {
-                let roster = Roster::from_entries_received_on_join(members);
+                let roster = Roster::from_join_response(members);
                 let changes: Vec<_> =
                     roster.members().map(|it| RosterChange::Joined(it.record.clone())).collect();
                 if roster.member(&own_peer_id).is_none() || roster.member(peer_id).is_none() {
@@ -614,7 +614,7 @@ impl GossipService {
         let unknown_member = || FederationError::UnknownMember(node_id.to_hex());
         let (peer, peer_id) = self.find_peer(node_id).await?;
         let network = self.network.borrow().clone().ok_or_else(unknown_member)?;
-        let is_validator = self.load_is_validator_predicate().await;
+        let is_validator = self.load_validator_predicate().await;
         if is_validator(&peer_id) {
             return Err(FederationError::Validator(format!("{:.8}", peer.node_id)));
         }
@@ -704,7 +704,8 @@ impl GossipService {
     ) -> Result<MembershipResponse, FederationError> {
         if peer_record.peer_id != from || peer_record.verify().is_err() {
             return Err(FederationError::JoinRefused(
-                "the joining node's member card is not signed correctly".to_owned(),
+                "the joining node's signed peer record is invalid or belongs to another peer"
+                    .to_owned(),
             ));
         }
 

@@ -146,7 +146,7 @@ async fn forward_progress(
     let chunk = match progress {
         GenerationProgress::Chunk(AnswerChunk::Text(text)) => PeerInferenceChunk::Text(text),
         GenerationProgress::Chunk(AnswerChunk::Reasoning(text)) if peer_supports_continuation => {
-            PeerInferenceChunk::Thought(text)
+            PeerInferenceChunk::Reasoning(text)
         }
         GenerationProgress::Chunk(AnswerChunk::Producer(it)) if peer_supports_continuation => {
             PeerInferenceChunk::Producer(it)

@@ -172,7 +172,7 @@ impl GossipService {
         }
         self.report_unreachable_members().await;
         let (own_peer_id, digest, now) = (network.peer_id(), roster.digest(), Instant::now());
-        let relays = self.find_relays(&network, &roster);
+        let relays = self.find_and_reserve_relays(&network, &roster);
         let mut probes = JoinSet::new();
         for member in roster.members().filter(|member| member.record.peer_id != own_peer_id) {
             let mut statuses = self.lock_probe_statuses();
@@ -198,7 +198,11 @@ impl GossipService {
 
     /// Returns the directly connected members that can act as relays, as (peer id, address). If some members are not
     /// directly reachable, also makes a circuit relay reservation with each relay.
-    fn find_relays(&self, network: &P2pNetwork, roster: &Roster) -> Vec<(String, String)> {
+    fn find_and_reserve_relays(
+        &self,
+        network: &P2pNetwork,
+        roster: &Roster,
+    ) -> Vec<(String, String)> {
         network.set_relay_allowlist(roster.members().map(|member| member.record.peer_id.as_str()));
         let (own_peer_id, statuses) = (network.peer_id(), self.lock_probe_statuses());
         let others = roster
@@ -342,7 +346,7 @@ impl GossipService {
         rtt: Duration,
     ) {
         if let Some(address) = state.observed_address.take() {
-            network.add_own_observed_address(&address);
+            network.add_observed_address(&address);
         }
         if let Some(members) = state.members.take() {
             self.merge_roster(network, &peer_record.peer_id, members).await;
@@ -355,7 +359,7 @@ impl GossipService {
         };
         let Ok(public_key) = PublicKey::from_hex(&current_record.public_key) else { return };
         let trust_policy = self.actor.gates.constitution().document().trust;
-        let (now_ms, keys) = (clock::now_ms(), public_keys_for_reputation_lookup(current_record));
+        let (now_ms, keys) = (clock::now_ms(), reputation_keys(current_record));
         let reputation = self.actor.store.run_blocking(move |store| {
             let reputations =
                 keys.iter().map(|key| store.reputation(key)).collect::<Result<Vec<_>, _>>()?;
@@ -416,7 +420,7 @@ impl GossipService {
         };
         if was_unreachable {
             let (node_id, name) = (node_id(current_record), current_record.name.clone());
-            self.publish_event(FederationEvent::Reached { node_id, name });
+            self.publish_event(FederationEvent::Reachable { node_id, name });
         }
     }
 
@@ -427,10 +431,10 @@ impl GossipService {
         mut members: Vec<RosterEntry>,
     ) {
         members.retain(|entry| entry.version <= clock::now_unsigned_ms() + ENTRY_CLOCK_SKEW_MS_MAX);
-        let is_validator = self.load_is_validator_predicate().await;
+        let is_validator = self.load_validator_predicate().await;
         members.retain(|entry| entry.is_member || !is_validator(&entry.record.peer_id));
         let own_peer_id = network.peer_id();
-        self.detect_other_node_using_own_keys(&own_peer_id, &members).await;
+        self.detect_duplicate_identity(&own_peer_id, &members).await;
         let update = self.update_persisted_state(|persisted| {
             let mut roster = persisted.roster.clone();
             let mut changes = roster.merge(members, sender_peer_id);
@@ -455,7 +459,7 @@ impl GossipService {
 
     /// Detects another node running with this node's keys. Both would advertise their addresses, and peers would follow
     /// the most recent.
-    async fn detect_other_node_using_own_keys(&self, local_peer_id: &str, members: &[RosterEntry]) {
+    async fn detect_duplicate_identity(&self, local_peer_id: &str, members: &[RosterEntry]) {
         let roster = self.roster().await;
         let Some(own_entry) = roster.member(local_peer_id) else { return };
         let mut own_records =
@@ -465,9 +469,9 @@ impl GossipService {
             own_records.find(|peer_record| peer_record.version > own_entry.record.version)
             && peer_record.verify().is_ok()
         {
-            self.actor.store.record_other_node_using_own_key(
-                i64::try_from(peer_record.version).unwrap_or(i64::MAX),
-            );
+            self.actor
+                .store
+                .record_duplicate_node(i64::try_from(peer_record.version).unwrap_or(i64::MAX));
         }
     }
 
@@ -509,7 +513,7 @@ impl GossipService {
         if was_reachable {
             let (node_id, name) = (node_id(peer_record), peer_record.name.clone());
             debug!(actor = NAME, node_id, name, reason, "member is not responding");
-            self.publish_event(FederationEvent::Lost { node_id, name, reason });
+            self.publish_event(FederationEvent::Unreachable { node_id, name, reason });
         }
     }
 
@@ -545,7 +549,7 @@ impl GossipService {
             MembershipRequest::Removed if self.roster().await.is_admin(sender_peer_id) => {
                 let own_peer_id =
                     self.network.borrow().as_ref().map(P2pNetwork::peer_id).unwrap_or_default();
-                if self.load_is_validator_predicate().await(&own_peer_id) {
+                if self.load_validator_predicate().await(&own_peer_id) {
                     return refuse(
                         "this node is a validator and cannot be removed by a member".to_owned(),
                     );
@@ -558,7 +562,7 @@ impl GossipService {
             }
             MembershipRequest::Acknowledge { receipt } => {
                 let signed = self.countersign_usage_receipt(sender_peer_id, *receipt).await;
-                return signed.unwrap_or_else(|| refuse("invalid receipt".to_owned()));
+                return signed.unwrap_or_else(|| refuse("invalid usage receipt".to_owned()));
             }
             MembershipRequest::Leave { entry } => {
                 let update = self.update_persisted_state(|persisted| {
@@ -674,7 +678,7 @@ impl GossipService {
 /// Returns the public keys under which a member's reputation is stored: its libp2p transport key, penalized for invalid
 /// answers, and its signing key, penalized for envelopes that the gates reject. The transport key cannot be changed
 /// without a new invitation.
-pub(super) fn public_keys_for_reputation_lookup(peer_record: &SignedPeerRecord) -> Vec<SenderKey> {
+pub(super) fn reputation_keys(peer_record: &SignedPeerRecord) -> Vec<SenderKey> {
     let keys = [
         public_key_from_peer_id(&peer_record.peer_id),
         PublicKey::from_hex(&peer_record.public_key).ok(),

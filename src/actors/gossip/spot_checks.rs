@@ -8,8 +8,8 @@ use bizra_domain::gossip::{FederationError, Peer};
 use bizra_domain::inference::Tier;
 use bizra_domain::inference::check::{ModelCheckEvidence, REFUSAL_LOG_RATIO};
 use bizra_os::clock;
-use bizra_p2p::link::PeerAnswerToSpotCheck;
-use bizra_proof::bundle::Bundle;
+use bizra_p2p::link::SpotCheckCandidate;
+use bizra_proof::bundle::ProofBundle;
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::id::NodeId;
 use tokio::sync::mpsc;
@@ -20,7 +20,7 @@ use crate::actors::gossip::NAME;
 use crate::actors::gossip::members::{
     GossipService, LOCAL_CALL_TIMEOUT, node_id, unavailable_error,
 };
-use crate::actors::gossip::rounds::public_keys_for_reputation_lookup;
+use crate::actors::gossip::rounds::reputation_keys;
 use crate::messages::addr::Deadline;
 use crate::messages::event::FederationEvent;
 
@@ -38,7 +38,7 @@ impl GossipService {
     /// Spot-checks a sample of peers' answers against their claimed models, one at a time, until the channel closes.
     pub(super) async fn spot_check_peer_answers(
         self: Arc<Self>,
-        mut answers: mpsc::Receiver<PeerAnswerToSpotCheck>,
+        mut answers: mpsc::Receiver<SpotCheckCandidate>,
     ) {
         let (started_at, percent) = (Instant::now(), self.actor.config.check_percent);
         let mut budget = SpotCheckTimeBudget::new(percent);
@@ -81,12 +81,8 @@ impl GossipService {
 
     /// Tests whether a member's answer came from the model that it names, using this node's copy of that model. Returns
     /// `None` if the test fails to run or is inconclusive.
-    async fn run_spot_check(
-        &self,
-        peer_answer: &PeerAnswerToSpotCheck,
-    ) -> Option<ModelCheckEvidence> {
-        let PeerAnswerToSpotCheck { request, answer, model, model_digest, .. } =
-            peer_answer.clone();
+    async fn run_spot_check(&self, peer_answer: &SpotCheckCandidate) -> Option<ModelCheckEvidence> {
+        let SpotCheckCandidate { request, answer, model, model_digest, .. } = peer_answer.clone();
         // Builds of llama.cpp render tools differently, so with tools a differing prompt makes the check inconclusive.
         // Without tools, a peer must not evade the check by reporting a false token count.
         let needs_same_prompt = request.tools.is_some();
@@ -112,10 +108,10 @@ impl GossipService {
     /// receives no further requests.
     async fn record_spot_check(
         &self,
-        peer_answer: &PeerAnswerToSpotCheck,
+        peer_answer: &SpotCheckCandidate,
         evidence: &ModelCheckEvidence,
     ) {
-        let PeerAnswerToSpotCheck { peer_id, request, answer, envelope, .. } = peer_answer;
+        let SpotCheckCandidate { peer_id, request, answer, envelope, .. } = peer_answer;
         let ModelCheckEvidence { tokens, discrepancy, .. } = *evidence;
         let log_likelihood_ratio = evidence.effective_log_ratio();
         let matches_model = log_likelihood_ratio < REFUSAL_LOG_RATIO;
@@ -128,11 +124,11 @@ impl GossipService {
         let envelope: serde_json::Value = serde_json::from_slice(envelope).unwrap_or_default();
         let envelope_id = envelope["id"].as_str().unwrap_or_default().to_owned();
         // With the salt and the reasoning, whoever has the question can repeat the check.
-        let bundle = Bundle {
+        let bundle = ProofBundle {
             salt: request.salt,
             reasoning: answer.reasoning.clone(),
             envelope,
-            ..Bundle::default()
+            ..ProofBundle::default()
         };
         let bundle = serde_json::json!(bundle).to_string();
         let update = self.update_persisted_state(|persisted| {
@@ -167,7 +163,7 @@ impl GossipService {
             ?discrepancy,
             checked,
             mismatched,
-            is_found_out = record.is_flagged(),
+            is_flagged = record.is_flagged(),
             "a member's answer does not match its claimed model"
         );
         if let Some(flag_reason) = record.flag_reason() {
@@ -194,7 +190,7 @@ impl GossipService {
         let roster = self.roster().await;
         let member = roster.members().find(|member| node_id(&member.record) == member_id.to_hex());
         let peer_record = &member.ok_or_else(unknown_member)?.record;
-        for key in public_keys_for_reputation_lookup(peer_record) {
+        for key in reputation_keys(peer_record) {
             self.actor.store.reset_reputation(key).await.map_err(unavailable_error)?;
         }
         self.update_persisted_state(|persisted| Ok(persisted.checks.remove(&peer_record.peer_id)))

@@ -328,7 +328,7 @@ impl<'a> MetricReadingsBuilder<'a> {
                 "All callers",
                 requests.values().sum::<f64>(),
             )
-            .note = Some(format!("{busiest} sent the most"));
+            .note = Some(format!("{busiest} sent the most requests"));
         }
         for (account, count) in requests {
             self.add_reading(MonitoredMetric::Flood, account, count);
@@ -443,7 +443,7 @@ impl<'a> MetricReadingsBuilder<'a> {
         let requests = self.counter_increase("ledger_requests_total", "account", &[]);
         for peer in &current.peers {
             let id = &peer.node_id;
-            self.add_reading(MonitoredMetric::MemberAway, id, peer.state != "alive")
+            self.add_reading(MonitoredMetric::PeerUnresponsive, id, peer.state != "alive")
                 .note
                 .clone_from(&peer.note);
             self.add_reading(
@@ -460,11 +460,11 @@ impl<'a> MetricReadingsBuilder<'a> {
             let is_flagged = mismatch_ratio > 0.0
                 && peer.unavailable_reason == Some(PeerUnavailableReason::Distrusted);
             let note = format!(
-                "{} of {} that were checked",
+                "{} of {} spot-checked answers",
                 peer.mismatched_answers, peer.checked_answers
             );
             self.add_reading(
-                MonitoredMetric::ForeignAnswers,
+                MonitoredMetric::ModelMismatch,
                 id,
                 if is_flagged { 1.0 } else { mismatch_ratio },
             )
@@ -521,6 +521,6 @@ mod tests {
         let [alert] = hunter.open_and_past_alerts() else {
             panic!("{:?}", hunter.open_and_past_alerts())
         };
-        assert!(alert.summary.ends_with("(new sent the most)"), "{alert:?}");
+        assert!(alert.summary.ends_with("(new sent the most requests)"), "{alert:?}");
     }
 }

@@ -6,7 +6,7 @@ use bizra_domain::inference::logprobs::logprobs_digest;
 use bizra_domain::inference::task::vectors_digest;
 use bizra_domain::inference::{
     BackendAttempt, GenerationResult, InferenceError, InferenceRequest, Tier,
-    is_served_by_own_engine_on_first_try,
+    is_single_edge_attempt,
 };
 use bizra_gates::gate::GateCheckReceipt;
 use bizra_os::clock;
@@ -62,7 +62,7 @@ impl AnswerEnvelopeInputs<'_> {
             (!generated.logprobs.is_empty()).then(|| logprobs_digest(&generated.logprobs));
         let logprobs =
             logprobs.transpose().map_err(|error| InferenceError::Failed(error.to_string()))?;
-        let is_direct = is_served_by_own_engine_on_first_try(route.tier, route.attempts);
+        let is_direct = is_single_edge_attempt(route.tier, route.attempts);
         // The gates check only the text and the tool calls, so omit the tokens unless they concatenate to exactly
         // those.
         let has_tokens = generated.token_texts.len() <= TOKEN_TEXTS_MAX
@@ -83,7 +83,7 @@ impl AnswerEnvelopeInputs<'_> {
             text: Some(generated.text.clone()),
             tool_calls: generated.tool_calls.iter().map(Into::into).collect(),
             token_texts: if has_tokens { generated.token_texts.clone() } else { Vec::new() },
-            thoughts_hash: (!generated.reasoning.is_empty())
+            reasoning_hash: (!generated.reasoning.is_empty())
                 .then(|| domain_separated_digest(generated.reasoning.as_bytes()).to_hex()),
             logprobs_hash: logprobs.map(|it| request.salted_digest(&it.to_hex())),
             vectors_hash: (!generated.vectors.is_empty())
@@ -177,6 +177,6 @@ fn segment_to_envelope_record(segment: &AnswerSegment) -> AnswerPart {
         model_digest: producer.model_digest,
         engine: producer.engine,
         text_bytes,
-        thoughts_bytes: reasoning_bytes,
+        reasoning_bytes,
     }
 }

@@ -8,7 +8,7 @@ use bizra_domain::inference::affinity::ConversationPrefixHash;
 use bizra_domain::inference::continuation::{
     STALLS_MAX, StreamTranscript, missed_heartbeats_before_failover,
 };
-use bizra_domain::inference::fairness::ClientFlow;
+use bizra_domain::inference::fairness::FairQueueClient;
 use bizra_domain::inference::route::RouteStep;
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{
@@ -26,7 +26,7 @@ use tracing::{Instrument, Span, debug, info};
 
 use crate::actors::inference_router::peer::PeerInferenceTimeouts;
 use crate::actors::inference_router::pool::{
-    AdmissionRejection, BackendCallPermit, BackendPool, CircuitBreakerToCheck,
+    AdmissionRejection, BackendCallPermit, BackendPool, CircuitBreakerSelector,
 };
 use crate::actors::inference_router::{BackendAddr, NAME, RouterService};
 use crate::messages::accounts::TokenBudgetHold;
@@ -287,7 +287,10 @@ impl<'r> FailoverRunner<'r> {
         } else if self.history.transcript.segments().is_empty() {
             "the original backend did not identify its model".to_owned()
         } else if self.can_resume_stream() {
-            format!("no backend with its model took over within {} s", continue_timeout.as_secs())
+            format!(
+                "no backend with the same model took over within {} s",
+                continue_timeout.as_secs()
+            )
         } else {
             "too many interruptions".to_owned()
         };
@@ -405,9 +408,9 @@ impl<'r> FailoverRunner<'r> {
         let (started_at, had_streamed) = (Instant::now(), self.history.has_streamed());
         let model = self.request.model.as_deref();
         let breaker = if had_streamed {
-            CircuitBreakerToCheck::Bypass
+            CircuitBreakerSelector::Bypass
         } else {
-            CircuitBreakerToCheck::Model(model)
+            CircuitBreakerSelector::Model(model)
         };
         let (pool, progress) = (self.pool, self.progress.clone());
         let on_wait = |position| {
@@ -558,7 +561,7 @@ impl<'r> FailoverRunner<'r> {
                 Ok(redacted) => redacted,
                 Err(error) => return Ok(Err(error)),
             };
-        next_request.flow = Some(Box::new(ClientFlow {
+        next_request.flow = Some(Box::new(FairQueueClient {
             client_id: client_storage_id(hold.client, &hold.reservation.account),
             priority: hold.reservation.priority,
         }));
@@ -589,7 +592,7 @@ impl<'r> FailoverRunner<'r> {
                 None => generate(sender).await,
             }
         };
-        let machine = backend.addr.machine_name_for_usage_records();
+        let machine = backend.addr.ledger_machine_name();
         if !is_continued {
             // Drop the empty segment left by a backend that failed before its first token.
             history.transcript = StreamTranscript::default();
@@ -778,7 +781,7 @@ impl<'r> FailoverRunner<'r> {
     fn log_attempt(&mut self, backend_index: usize, outcome: &'static str, elapsed: Duration) {
         let backend = self.pool.name(backend_index).to_owned();
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-        debug!(actor = NAME, backend, outcome, elapsed_ms, "backend tried");
+        debug!(actor = NAME, backend, outcome, elapsed_ms, "backend attempt finished");
         let tier = self.pool.backends()[backend_index].tier;
         self.history.attempts.push(BackendAttempt { tier, backend, outcome, elapsed });
     }

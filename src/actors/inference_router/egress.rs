@@ -23,7 +23,7 @@ use crate::messages::addr::CallError;
 
 /// In-flight request to an external backend, with the state needed to restore redacted values.
 #[derive(Debug)]
-pub(super) struct ExternalRequestRedactionState<'r> {
+pub(super) struct EgressRedactionState<'r> {
     pub(super) egress: EgressRecord,
     placeholders: Option<RedactionPlaceholderMap>,
     restore_tools: &'r [String],
@@ -46,7 +46,7 @@ impl RouterService {
             return backend
                 .addr
                 .is_local_or_allowed_peer(&rules.external_members)
-                .then(|| backend.addr.machine_name_for_usage_records());
+                .then(|| backend.addr.ledger_machine_name());
         }
         let is_cloud = request.model.as_deref().is_some_and(is_cloud_model);
         let cloud = (backend.kind == "ollama" && is_cloud).then(|| "ollama.com".to_owned());
@@ -61,8 +61,7 @@ impl RouterService {
         &self,
         backend: &Backend,
         mut request: Box<InferenceRequest>,
-    ) -> Result<(Box<InferenceRequest>, Option<ExternalRequestRedactionState<'_>>), BackendError>
-    {
+    ) -> Result<(Box<InferenceRequest>, Option<EgressRedactionState<'_>>), BackendError> {
         let Some(destination) = self.external_destination(backend, &request) else {
             return Ok((request, None));
         };
@@ -88,7 +87,7 @@ impl RouterService {
                     .map(|it| (request, Some(it)))
             });
             (request, placeholders) = task.await.map_err(|error| {
-                external_error(&format!("the request cannot be sent there: {error}"))
+                external_error(&format!("redacting secrets from the request failed: {error}"))
             })?;
         }
         let redaction_counts =
@@ -99,7 +98,7 @@ impl RouterService {
                 "the request contains secrets ({kinds}); remove them, or use a local model"
             )));
         }
-        let outbound = ExternalRequestRedactionState {
+        let outbound = EgressRedactionState {
             placeholders: placeholders.filter(|_| !redaction_counts.is_empty()),
             egress: EgressRecord {
                 backend: name.to_owned(),
@@ -138,8 +137,8 @@ fn redact_request_texts(
     request.for_each_outbound_text_mut(&mut |key, text| {
         let labelled = format_json_field_for_secret_scan(key, text);
         let text = labelled.as_ref().unwrap_or(text);
-        cache.scan_for_secrets_unless_cached_as_clean(text, || {
-            redactor.collect_secrets_and_pii(text, &mut secrets)
+        cache.scan_secrets_unless_known_clean(text, || {
+            redactor.collect_sensitive_values(text, &mut secrets)
         });
     });
     let placeholders =
@@ -153,7 +152,7 @@ fn redact_request_texts(
 
 type BackendOutcome = Result<Result<GenerationResult, BackendError>, CallError>;
 
-impl ExternalRequestRedactionState<'_> {
+impl EgressRedactionState<'_> {
     /// Runs `generate` and restores the redacted values in its chunks and its result.
     pub(super) async fn generate_and_unredact<F: Future<Output = BackendOutcome>>(
         &mut self,

@@ -3,7 +3,7 @@
 use bizra_domain::inference::InferenceError;
 
 use crate::messages::event::{Event, EventBus, InferenceEvent};
-use crate::messages::inference_router::SealedAnswer;
+use crate::messages::inference_router::SignedAnswer;
 use crate::metrics::InferenceMeter;
 
 /// Guard that publishes the end event of a generation. If dropped before `publish_outcome` is called, it publishes a cancellation.
@@ -21,11 +21,11 @@ impl GenerationEndEventGuard {
         request_id: &str,
     ) -> Self {
         let guard = Self { events, meter, request_id: request_id.to_owned() };
-        guard.publish(InferenceEvent::Began { request_id: request_id.to_owned() });
+        guard.publish(InferenceEvent::Started { request_id: request_id.to_owned() });
         guard
     }
 
-    pub(super) fn publish_outcome(mut self, outcome: &Result<SealedAnswer, InferenceError>) {
+    pub(super) fn publish_outcome(mut self, outcome: &Result<SignedAnswer, InferenceError>) {
         let request_id = self.request_id.clone();
         self.count_outcome(outcome.as_ref().map_or_else(error_label, |_| "ok"));
         self.publish(match outcome {

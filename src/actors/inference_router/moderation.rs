@@ -19,7 +19,7 @@ use bizra_proof::digest::{Digest, domain_separated_digest};
 use crate::actors::inference_router::attempt::{BackendAttemptHistory, FailoverRunner};
 use crate::actors::inference_router::events::error_label;
 use crate::actors::inference_router::{RouterService, STEP_TIMEOUT};
-use crate::gate_runner::count_last_verdict_in_metrics;
+use crate::gate_runner::record_last_verdict_metric;
 use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::addr::Deadline;
 
@@ -91,7 +91,7 @@ impl RouterService {
                 }
             };
             settings.append_verdict(receipt, highest_score);
-            count_last_verdict_in_metrics(&self.gate_meter, receipt);
+            record_last_verdict_metric(&self.gate_meter, receipt);
             if !receipt.passed() {
                 break;
             }

@@ -8,7 +8,7 @@ use bizra_domain::inference::{GenerationResult, InferenceRequest};
 use bizra_gates::gate::{ContentMetadata, GateInput};
 use bizra_gates::harm::{self, HarmCategory};
 use bizra_gates::ihsan::contract::OutputConstraint;
-use bizra_gates::ihsan::{ResourceUsageAndLimit, ResponseUsageMetric};
+use bizra_gates::ihsan::{ResourceBudgetUsage, ResponseUsageMetric};
 
 /// Maximum number of distinct secrets in an answer that are looked up in its conversation. Further secrets are treated as
 /// absent from the conversation, and so as possible leaks.
@@ -82,8 +82,8 @@ impl AnswerForOutputGates<'_> {
             contract: [OutputConstraint::TokensMax(max)].into_iter().chain(excludes).collect(),
             tokens: Some(used),
             budgets: vec![
-                ResourceUsageAndLimit { resource: ResponseUsageMetric::Tokens, used, allowed: max },
-                ResourceUsageAndLimit {
+                ResourceBudgetUsage { resource: ResponseUsageMetric::Tokens, used, allowed: max },
+                ResourceBudgetUsage {
                     resource: ResponseUsageMetric::LatencyMs,
                     used: millis(self.elapsed),
                     allowed: millis(self.timeout),

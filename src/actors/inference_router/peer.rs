@@ -22,7 +22,7 @@ use bizra_domain::inference::{
 };
 use bizra_domain::model_store::SHARDS_MAX;
 use bizra_os::clock;
-use bizra_p2p::link::{AvailablePeer, InvalidPeerAnswer, PeerAnswerToSpotCheck, PeerRoutingEntry};
+use bizra_p2p::link::{AvailablePeer, InvalidPeerAnswer, PeerRoutingEntry, SpotCheckCandidate};
 use bizra_p2p::{FRAME_BYTES_MAX, FrameStream, P2pError};
 use bizra_proof::answer::{AnswerPayload, INFERENCE};
 use bizra_proof::digest::{Digest, domain_separated_digest, sha256_hex};
@@ -176,7 +176,7 @@ pub(super) async fn generate(
                 };
                 let (peer_id, request) =
                     (peer.peer_id.clone(), InferenceRequest { sampling, ..request.clone() });
-                slot.queue_for_spot_check(PeerAnswerToSpotCheck {
+                slot.queue_for_spot_check(SpotCheckCandidate {
                     peer_id,
                     request,
                     answer,
@@ -250,7 +250,7 @@ pub(super) async fn generate(
     generated.converted_from.truncate(SHARDS_MAX);
     generated.served_model = generated.served_model.map(|it| format!("{it:.MODEL_CHARS_MAX$}"));
     // Earlier versions stream no reasoning, without which the text cannot be checked.
-    if is_from_engine && payload.thoughts_hash.is_some() != generated.reasoning.is_empty() {
+    if is_from_engine && payload.reasoning_hash.is_some() != generated.reasoning.is_empty() {
         let model = (generated.model.clone(), generated.model_digest.clone());
         queue_spot_check(ClaimedAnswer::from(&generated), has_standard_sampler, model, envelope);
     }
@@ -345,7 +345,7 @@ impl PeerAnswerAccumulator {
             let is_progress = !matches!(chunk, PeerInferenceChunk::Heartbeat);
             let outgoing = match chunk {
                 PeerInferenceChunk::Heartbeat => None,
-                PeerInferenceChunk::Text(text) | PeerInferenceChunk::Thought(text)
+                PeerInferenceChunk::Text(text) | PeerInferenceChunk::Reasoning(text)
                     if text.is_empty() =>
                 {
                     None
@@ -375,7 +375,7 @@ impl PeerAnswerAccumulator {
                     self.text.push_str(&text);
                     Some(AnswerChunk::Text(text))
                 }
-                PeerInferenceChunk::Thought(reasoning) => {
+                PeerInferenceChunk::Reasoning(reasoning) => {
                     self.reasoning.push_str(&reasoning);
                     Some(AnswerChunk::Reasoning(reasoning))
                 }
@@ -418,7 +418,7 @@ impl PeerAnswerAccumulator {
                 biased;
                 next = timeout_at((last_progress_at + timeouts.progress).into(), frames.receive()) => next,
                 () = sleep_for_heartbeat_intervals(missed_max.unwrap_or(0)), if missed_max.is_some() => {
-                    return Err(peer_left_error(peer, &"it sends no heartbeats"));
+                    return Err(peer_left_error(peer, &"it stopped sending heartbeats"));
                 }
             };
             let next = next.map_err(|_| timeout_error(routing_entry, self.first_token_at))?;
@@ -474,7 +474,7 @@ fn verify_answer(
     }
     if streamed.producer.as_ref().is_some_and(|it| {
         (&it.model_digest, &streamed.reasoning_hash)
-            != (&payload.model_digest, &payload.thoughts_hash)
+            != (&payload.model_digest, &payload.reasoning_hash)
     }) {
         return Err(
             "the model or reasoning text that the peer signed differs from what it streamed"

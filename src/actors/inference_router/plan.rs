@@ -203,7 +203,7 @@ impl RouterService {
         };
         let advice = match models.into_iter().filter(is_capable).min_by_key(|it| it.tier) {
             Some(it) if it.tier != Tier::Pool || uses_pool => return Ok(it.name),
-            Some(it) => format!("name the model {} to use another machine, or ", it.name),
+            Some(it) => format!("request the model {} to use another machine, or ", it.name),
             None => String::new(),
         };
         let (kind, name) = match request.kind {
@@ -440,6 +440,6 @@ fn no_model_message(unreachable_members: &[String]) -> String {
         ),
     };
     format!(
-        "{reason}. To get one: bizra models pull smollm2-135m-instruct; bizra doctor recommends one for this machine"
+        "{reason}. To install a model, run: bizra models pull smollm2-135m-instruct; bizra doctor recommends one for this machine"
     )
 }

@@ -85,7 +85,7 @@ enum QueueAdmissionResult {
 
 /// Circuit breaker to check before a backend call: that of a given model, or none.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum CircuitBreakerToCheck<'m> {
+pub(super) enum CircuitBreakerSelector<'m> {
     /// Uses the circuit breaker of the named model; `None` selects that of the default model.
     Model(Option<&'m str>),
     /// Skips the circuit breaker. Used when resuming an interrupted stream, whose rapid retries must neither open a
@@ -139,8 +139,7 @@ impl BackendPool {
         let inner =
             BackendPoolInner { backends, rules, inference_meter, meter, events, epoch, state };
         let pool = Self(Arc::new(inner));
-        for backend in
-            pool.backends().iter().filter(|backend| !backend.addr.is_peer_slot_without_peer())
+        for backend in pool.backends().iter().filter(|backend| !backend.addr.is_vacant_peer_slot())
         {
             pool.meter().init_backend_series(backend.addr.name());
         }
@@ -226,7 +225,7 @@ impl BackendPool {
         &self,
         backend_index: usize,
         hold: &TokenBudgetHold,
-        breaker: CircuitBreakerToCheck<'_>,
+        breaker: CircuitBreakerSelector<'_>,
         deadline: Deadline,
         report_queue_position: impl Fn(usize),
     ) -> Result<BackendCallPermit, AdmissionRejection> {
@@ -264,8 +263,8 @@ impl BackendPool {
         self.meter().record_queue_time(self.name(backend_index), queue_time);
         // The breaker may have opened meanwhile.
         let breaker_permit = match breaker {
-            CircuitBreakerToCheck::Bypass => None,
-            CircuitBreakerToCheck::Model(model) => {
+            CircuitBreakerSelector::Bypass => None,
+            CircuitBreakerSelector::Model(model) => {
                 let (now, breakers) = (self.now(), &mut self.state().breakers);
                 let breaker_permit = breakers.try_acquire(backend_index, model, now);
                 Some(breaker_permit.ok_or_else(|| {
@@ -291,12 +290,12 @@ impl BackendPool {
         &self,
         backend_index: usize,
         client: ClientIdentity,
-        breaker: CircuitBreakerToCheck<'_>,
+        breaker: CircuitBreakerSelector<'_>,
         deadline: Deadline,
-    ) -> Result<BackendSlotOrQueuePosition, AdmissionRejection> {
+    ) -> Result<BackendSlotReservation, AdmissionRejection> {
         let now = self.now();
         let mut state = self.state();
-        if let CircuitBreakerToCheck::Model(model) = breaker
+        if let CircuitBreakerSelector::Model(model) = breaker
             && !state.breakers.would_allow(backend_index, model, now)
         {
             return Err(AdmissionRejection::BreakerOpen(state.breakers.remaining_open_time(
@@ -325,7 +324,7 @@ impl BackendPool {
                 Some((ticket, wakeup))
             }
         };
-        Ok(BackendSlotOrQueuePosition {
+        Ok(BackendSlotReservation {
             pool: self.clone(),
             index: backend_index,
             queued,
@@ -358,8 +357,8 @@ impl BackendPool {
         state.recent_requests.record_request(backend_index);
         let counts = self.backends().iter().zip(state.recent_requests.counts());
         // Skip vacant peer slots without recent answers: they could not have done any work.
-        let counts = counts
-            .filter(|(backend, count)| **count > 0 || !backend.addr.is_peer_slot_without_peer());
+        let counts =
+            counts.filter(|(backend, count)| **count > 0 || !backend.addr.is_vacant_peer_slot());
         counts.map(|(_, count)| *count).collect()
     }
 
@@ -387,7 +386,7 @@ impl BackendPool {
             };
         let backends = self.backends().iter().zip(&state.backends).enumerate();
         backends
-            .filter(|(_, (backend, _))| !backend.addr.is_peer_slot_without_peer())
+            .filter(|(_, (backend, _))| !backend.addr.is_vacant_peer_slot())
             .map(to_backend_info)
             .collect()
     }
@@ -400,7 +399,7 @@ impl BackendPool {
             .map(BreakerStatus::as_str);
         for (index, (backend, state)) in self.backends().iter().zip(backends).enumerate() {
             // Keep exporting vacated slots, or a departed member's last load would remain forever.
-            state.is_exported |= !backend.addr.is_peer_slot_without_peer();
+            state.is_exported |= !backend.addr.is_vacant_peer_slot();
             if state.is_exported {
                 let name = backend.addr.name();
                 self.meter().set_running_and_queued_counts(
@@ -446,7 +445,7 @@ impl BackendPool {
 
 /// A request's concurrency slot or queue position on a backend. Dropping it passes the slot to the next waiter.
 #[derive(Debug)]
-struct BackendSlotOrQueuePosition {
+struct BackendSlotReservation {
     pool: BackendPool,
     index: usize,
     /// Queue ticket and wakeup channel, while the request is queued.
@@ -459,7 +458,7 @@ struct BackendSlotOrQueuePosition {
     holder: Option<(ClientIdentity, u8, Instant)>,
 }
 
-impl Drop for BackendSlotOrQueuePosition {
+impl Drop for BackendSlotReservation {
     fn drop(&mut self) {
         let mut state = self.pool.state();
         let BackendPoolMutableState { backends, client_usage, .. } = &mut *state;
@@ -500,7 +499,7 @@ impl Drop for BackendSlotOrQueuePosition {
 /// Permit for one backend call. Dropping it without calling `finish_call` records the call as cancelled.
 #[derive(Debug)]
 pub(super) struct BackendCallPermit {
-    slot: BackendSlotOrQueuePosition,
+    slot: BackendSlotReservation,
     breaker_permit: Option<breaker::BreakerRegistryCallPermit>,
     /// Whether the call's outcome is yet to be recorded.
     is_outcome_pending: bool,

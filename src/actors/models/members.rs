@@ -37,7 +37,7 @@ async fn send_request(
     )
     .await;
     response
-        .map_err(|_| "the member does not respond".to_owned())?
+        .map_err(|_| "the request to the member timed out".to_owned())?
         .map_err(|error| error.to_string())
 }
 
@@ -60,7 +60,8 @@ impl PeerModelSource for ModelSourcePeers {
                 })
             };
             let mut last_error =
-                "no such member can be reached to copy the model from; see bizra peers".to_owned();
+                "cannot copy the model: the member is unknown or unreachable; see bizra peers"
+                    .to_owned();
             for peer in self.connected_peers().into_iter().filter(is_requested_peer) {
                 let reason =
                     match send_request(&peer, &ModelCopyRequest::Record(name.to_string())).await {

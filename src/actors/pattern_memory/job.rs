@@ -22,7 +22,7 @@ pub(super) enum PatternWriteJob {
     /// others.
     Learn {
         drafts: Vec<StorePatternInput>,
-        reply: Reply<Result<PatternLearnResults, PatternMemoryError>>,
+        reply: Reply<Result<PatternBatchInsertResults, PatternMemoryError>>,
     },
     /// Changes one pattern.
     Change {
@@ -49,7 +49,7 @@ pub(super) enum PatternWriteJob {
 }
 
 /// Result of storing each text of a batch as a pattern.
-type PatternLearnResults = Vec<Result<PatternInsertReport, PatternError>>;
+type PatternBatchInsertResults = Vec<Result<PatternInsertReport, PatternError>>;
 
 /// Update to one stored pattern: feedback, pinning, deletion, a proposal, or its consensus result.
 #[derive(Clone, Debug)]
@@ -64,7 +64,7 @@ pub(super) enum PatternChange {
 /// Result of a write to pattern memory that has been applied in memory but not yet persisted.
 #[derive(Debug)]
 pub(super) enum PatternJobOutcome {
-    Learned(PatternLearnResults),
+    Learned(PatternBatchInsertResults),
     Changed(Result<PatternChangeResult, PatternError>),
     DocumentStored(Result<DocumentSummary, PatternError>),
     ChunksForgotten(usize),
@@ -143,7 +143,7 @@ impl PatternWriteJob {
     }
 
     /// Publishes the outcome as events and replies to the job's sender. Called after the write has been saved to disk.
-    pub(super) fn publish_and_reply(
+    pub(super) fn report_outcome(
         self,
         outcome: PatternJobOutcome,
         meter: &PatternMeter,

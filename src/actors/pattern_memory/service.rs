@@ -219,7 +219,7 @@ impl PatternService {
     }
 
     /// Finds the patterns most similar to the query. Sees only writes that have been persisted.
-    pub(super) async fn recall(
+    pub(super) async fn search_patterns(
         self: &Arc<Self>,
         query: RecallQuery,
     ) -> Result<Vec<PatternMatch>, PatternMemoryError> {
@@ -228,8 +228,9 @@ impl PatternService {
             QueryTextOrEmbedding::Text(text) => self.embed_query(text, &query).await?,
             QueryTextOrEmbedding::Embedding(embedding) => vec![embedding.clone()],
         };
-        let matches =
-            self.run_blocking_limited(move || service.recall_blocking(&query, &embeddings)).await?;
+        let matches = self
+            .run_blocking_limited(move || service.search_patterns_blocking(&query, &embeddings))
+            .await?;
         self.deps.meter.record_search_duration(started_at.elapsed());
         Ok(matches)
     }
@@ -280,7 +281,7 @@ impl PatternService {
         Ok(embeddings)
     }
 
-    fn recall_blocking(
+    fn search_patterns_blocking(
         &self,
         query: &RecallQuery,
         query_embeddings: &[PatternEmbedding],
@@ -408,7 +409,7 @@ impl PatternService {
             table = updated_table;
             let write_result = match batch {
                 None => {
-                    self.publish_and_reply_to_jobs(applied_jobs, outcomes);
+                    self.report_job_outcomes(applied_jobs, outcomes);
                     break;
                 }
                 Some(Ok(batch)) => self.deps.store.write_patterns(batch).await,
@@ -418,7 +419,7 @@ impl PatternService {
                 Ok(PatternWriteOutcome::Done) => {
                     table.commit(revision);
                     self.publish_table_snapshot(&table);
-                    self.publish_and_reply_to_jobs(applied_jobs, outcomes);
+                    self.report_job_outcomes(applied_jobs, outcomes);
                     break;
                 }
                 Ok(PatternWriteOutcome::Conflict(stored_revision)) => {
@@ -467,13 +468,13 @@ impl PatternService {
         jobs
     }
 
-    fn publish_and_reply_to_jobs(
+    fn report_job_outcomes(
         &self,
         jobs: Vec<(u64, PatternWriteJob)>,
         outcomes: Vec<PatternJobOutcome>,
     ) {
         for ((_, job), outcome) in jobs.into_iter().zip(outcomes) {
-            job.publish_and_reply(outcome, &self.deps.meter, &self.deps.events);
+            job.report_outcome(outcome, &self.deps.meter, &self.deps.events);
         }
     }
 

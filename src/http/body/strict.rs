@@ -14,10 +14,13 @@ pub(super) struct StrictDeserializer<'v>(pub(super) &'v Value);
 impl StrictDeserializer<'_> {
     /// Converts a whole-valued float to an integer: `3.0` is 3 (JSON Schema 2020-12, section 6.1.1).
     fn whole_float_as_integer(&self) -> Option<Value> {
-        #[expect(clippy::cast_precision_loss, reason = "exact: it is below 2^53")]
+        #[expect(clippy::cast_precision_loss, reason = "exact: INTEGER_MAX is below 2^53")]
         let is_safe = |number: f64| number.fract() == 0.0 && number.abs() <= INTEGER_MAX as f64;
         match self.0.as_f64() {
-            #[expect(clippy::cast_possible_truncation, reason = "it has no fraction, and fits")]
+            #[expect(
+                clippy::cast_possible_truncation,
+                reason = "the number is whole and within range"
+            )]
             Some(number) if self.0.is_f64() && is_safe(number) => Some(Value::from(number as i64)),
             _ => None,
         }

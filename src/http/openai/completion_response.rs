@@ -2,12 +2,12 @@
 
 use bizra_api::envelope::Envelope;
 use bizra_api::inference::{GateScores, GeneratedAnswer};
-use bizra_api::memory::AppliedMemory;
+use bizra_api::memory::RetrievedContext;
 use bizra_api::preferences::AppliedPreferences;
 use bizra_api::schema::{AnyJson, EnvelopeIdText, FinishReasonName, TierName};
 use bizra_domain::inference::logprobs::TokenLogprobs;
 use bizra_domain::inference::tools::ToolCall;
-use bizra_domain::inference::{FinishReason, is_served_by_own_engine_on_first_try};
+use bizra_domain::inference::{FinishReason, is_single_edge_attempt};
 use bizra_os::clock;
 use bizra_proof::answer::BackendAttemptSummary;
 use bizra_proof::envelope::EnvelopeId;
@@ -232,7 +232,7 @@ pub(in crate::http) struct BizraResponseMetadata {
     preferences: Option<AppliedPreferences>,
     /// Retrieved passages that were added to the prompt, if retrieval (`memory`) was enabled.
     #[serde(skip_serializing_if = "Option::is_none")]
-    memory: Option<AppliedMemory>,
+    memory: Option<RetrievedContext>,
     /// Request content that was replaced or omitted before it reached the model; absent if there is none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
@@ -277,8 +277,7 @@ pub(in crate::http) struct FinishedCompletion {
 impl From<AnswerWithRequestChanges> for FinishedCompletion {
     fn from(mut finished: AnswerWithRequestChanges) -> Self {
         let id = finished.answer.envelope.summary.id;
-        let is_direct =
-            is_served_by_own_engine_on_first_try(finished.answer.tier, &finished.answer.attempts);
+        let is_direct = is_single_edge_attempt(finished.answer.tier, &finished.answer.attempts);
         let generated = &mut finished.answer.generated;
         let fingerprint = generated.model_digest.clone();
         let (tool_calls, cached_tokens) =

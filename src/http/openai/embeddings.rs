@@ -11,7 +11,7 @@ use utoipa::ToSchema;
 use crate::http::body::JsonBody;
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::generation::GenerationRequestContext;
-use crate::messages::inference_router::SealedAnswer;
+use crate::messages::inference_router::SignedAnswer;
 
 /// Texts to embed.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -103,15 +103,15 @@ pub(in crate::http) struct EmbedOrRerankMetadata {
     envelope_id: String,
 }
 
-impl From<&SealedAnswer> for EmbedOrRerankUsage {
-    fn from(answer: &SealedAnswer) -> Self {
+impl From<&SignedAnswer> for EmbedOrRerankUsage {
+    fn from(answer: &SignedAnswer) -> Self {
         let tokens = answer.generated.prompt_tokens;
         Self { prompt_tokens: tokens, total_tokens: tokens }
     }
 }
 
-impl From<&SealedAnswer> for EmbedOrRerankMetadata {
-    fn from(SealedAnswer { generated, envelope, .. }: &SealedAnswer) -> Self {
+impl From<&SignedAnswer> for EmbedOrRerankMetadata {
+    fn from(SignedAnswer { generated, envelope, .. }: &SignedAnswer) -> Self {
         Self {
             model_digest: generated.model_digest.clone(),
             truncated: generated.finish_reason == FinishReason::Length,
@@ -185,7 +185,7 @@ impl EmbeddingOptions {
         inputs: Vec<String>,
         field_path: &str,
         load: ModelLoadOptions,
-    ) -> Result<Box<SealedAnswer>, ApiError> {
+    ) -> Result<Box<SignedAnswer>, ApiError> {
         let unsupported =
             |error: String| bad_request_at_json_path("UNSUPPORTED_VALUE", "dimensions", error);
         let dimensions = self.dimensions.map(|count| {

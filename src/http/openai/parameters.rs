@@ -104,7 +104,7 @@ impl OpenAiParameters {
         let preference_subject =
             preference_subject.map(|subject| (PREFERENCE_SUBJECT_PATH, subject));
         let request =
-            ParsedGenerationRequest::with_third_party_api_defaults(raw, self.model, self.stream);
+            ParsedGenerationRequest::with_compat_api_defaults(raw, self.model, self.stream);
         ParsedGenerationRequest { preference_subject, choice_count, ..request }
     }
 }

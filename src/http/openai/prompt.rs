@@ -86,7 +86,7 @@ pub(in crate::http) struct OpenAiMessage {
 )]
 #[serde(untagged)]
 pub(in crate::http) enum OpenAiContent {
-    Whole(String),
+    Text(String),
     /// List of content parts, each with a `type`: `text`, `image_url` with a `data:` URL, or `file` with `file_data` in
     /// base64. Others are read as text where possible.
     Parts(Vec<AnyJson>),

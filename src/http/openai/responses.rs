@@ -219,8 +219,7 @@ impl ResponsesRequest {
         }
         let (raw, mut substitutions) =
             history.finish().map_err(|error| rewrite_error_field_path(error.into()))?;
-        substitutions
-            .record_omitted_provider_hosted_tools(&hosted_tools, !tool_definitions.is_empty())?;
+        substitutions.record_omitted_hosted_tools(&hosted_tools, !tool_definitions.is_empty())?;
         let raw = parameters.apply_to(raw)?;
         let format = match self.text {
             Some(text) => parse_structured_output_format(text.format)?,
@@ -244,11 +243,7 @@ impl ResponsesRequest {
         Ok((
             ParsedGenerationRequest {
                 substitutions,
-                ..ParsedGenerationRequest::with_third_party_api_defaults(
-                    raw,
-                    self.model,
-                    self.stream,
-                )
+                ..ParsedGenerationRequest::with_compat_api_defaults(raw, self.model, self.stream)
             },
             tool_definitions,
         ))
@@ -697,7 +692,7 @@ impl ResponsesEncoder {
         }
         let index = self.items.len() - 1;
         self.items[index].1.push_str(&text);
-        let event = TextDeltaEvent {
+        let event = ResponsesTextDeltaEvent {
             r#type: ["response.", kind.part_type(), ".delta"].concat(),
             delta: text,
             logprobs: [],
@@ -729,7 +724,7 @@ impl ResponsesEncoder {
 
 /// Event with newly generated text or reasoning.
 #[derive(Debug, Serialize)]
-struct TextDeltaEvent {
+struct ResponsesTextDeltaEvent {
     r#type: String,
     delta: String,
     logprobs: [(); 0],

@@ -51,7 +51,7 @@ pub(in crate::http) struct AnthropicError {
 
 /// Details of an Anthropic-format error.
 #[derive(Debug, ToSchema)]
-#[schema(examples(json!({ "type": "invalid_request_error", "message": "max_tokens: it is at least 1" })))]
+#[schema(examples(json!({ "type": "invalid_request_error", "message": "max_tokens: the output token limit must be at least 1, or -1 for no limit" })))]
 pub(in crate::http) struct AnthropicErrorBody {
     /// Error category.
     #[schema(pattern = "^[a-z_]+$")]
@@ -62,7 +62,7 @@ pub(in crate::http) struct AnthropicErrorBody {
 
 /// Ollama-format error response.
 #[derive(Debug, ToSchema)]
-#[schema(examples(json!({ "error": "max_tokens: it is at least 1" })))]
+#[schema(examples(json!({ "error": "options.num_predict: the output token limit must be at least 1, or -1 for no limit" })))]
 pub(in crate::http) struct OllamaError {
     /// Human-readable error message, prefixed with the path of the offending field.
     error: String,

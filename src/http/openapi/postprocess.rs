@@ -128,7 +128,7 @@ pub(super) fn fill_in_openapi_document(
         COMMON_ERRORS
             .iter()
             .filter(move |it| error_format_uses_status(error_format, it.status))
-            .map(move |it| openapi_response_for_middleware_error(error_format, it))
+            .map(move |it| error_response_component(error_format, it))
     });
     components["responses"] = common_responses.collect::<Map<_, _>>().into();
     components["headers"] = json!({
@@ -283,7 +283,7 @@ fn error_body_schema(error_format: ErrorFormat) -> Value {
     json!({ "application/json": { "schema": { "$ref": reference } } })
 }
 
-fn openapi_response_for_middleware_error(
+fn error_response_component(
     error_format: ErrorFormat,
     middleware_error: &MiddlewareErrorResponse,
 ) -> (String, Value) {

@@ -29,13 +29,13 @@ const INHERITED_HEADERS: [HeaderName; 9] = [
 
 /// Address and credentials of a WebSocket client, with the router that serves its calls.
 #[derive(Clone)]
-pub(super) struct SocketClient {
+pub(super) struct WebSocketClientContext {
     api_router: Router,
     peer: PeerAddr,
     headers: HeaderMap,
 }
 
-impl SocketClient {
+impl WebSocketClientContext {
     /// Creates a client from the headers of its handshake.
     pub(super) fn new(api_router: Router, peer: PeerAddr, headers: &HeaderMap) -> Self {
         let mut inherited = HeaderMap::with_capacity(4);
@@ -71,7 +71,7 @@ impl SocketClient {
 }
 
 /// Debug output that leaves out the secret bearer token and the route table.
-impl std::fmt::Debug for SocketClient {
+impl std::fmt::Debug for WebSocketClientContext {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("SocketClient").field("peer", &self.peer).finish_non_exhaustive()
     }

@@ -149,7 +149,7 @@ impl<'de> Visitor<'de> for StrictMsgPackVisitor {
         while let Some(key) = members.next_key::<String>()? {
             let value = members.next_value_seed(self)?;
             if map.insert(key, value).is_some() {
-                return Err(de::Error::custom("repeated key"));
+                return Err(de::Error::custom("repeated key in a map"));
             }
         }
         Ok(Value::Object(map))

@@ -15,7 +15,7 @@ use tokio::task::{AbortHandle, JoinError, JoinSet};
 
 use crate::http::error::ApiError;
 use crate::http::inference::GENERATE_PATH;
-use crate::http::ws::client::SocketClient;
+use crate::http::ws::client::WebSocketClientContext;
 use crate::http::ws::frame::{FrameId, error_frame, http_error_frame, message_frame, server_frame};
 use crate::http::ws::method::InternalHttpRequest;
 
@@ -52,7 +52,7 @@ struct RunningCall {
 /// The in-flight calls and generations of one socket. Dropping it aborts them all.
 #[derive(Debug)]
 pub(super) struct InFlightCalls {
-    client: Arc<SocketClient>,
+    client: Arc<WebSocketClientContext>,
     running: Vec<RunningCall>,
     tasks: JoinSet<()>,
     sender: mpsc::Sender<CallResponseFrame>,
@@ -61,14 +61,14 @@ pub(super) struct InFlightCalls {
 }
 
 impl InFlightCalls {
-    pub(super) fn new(client: SocketClient) -> Self {
+    pub(super) fn new(client: WebSocketClientContext) -> Self {
         let (sender, receiver) = mpsc::channel(PENDING_FRAMES_MAX);
         let (running, tasks) = (Vec::new(), JoinSet::new());
         Self { client: Arc::new(client), running, tasks, sender, receiver, last_call_number: 0 }
     }
 
     /// Returns the client on whose behalf the calls run.
-    pub(super) fn client(&self) -> &SocketClient {
+    pub(super) fn client(&self) -> &WebSocketClientContext {
         &self.client
     }
 
@@ -344,7 +344,7 @@ mod tests {
 
     fn in_flight_calls(api_router: axum::Router) -> InFlightCalls {
         let peer = crate::http::server::PeerAddr("127.0.0.1:1".parse().unwrap());
-        InFlightCalls::new(SocketClient::new(api_router, peer, &hyper::HeaderMap::new()))
+        InFlightCalls::new(WebSocketClientContext::new(api_router, peer, &hyper::HeaderMap::new()))
     }
 
     #[tokio::test]

@@ -125,7 +125,7 @@ impl SocketSession {
                     self.is_draining = true;
                 }
                 Ok(()) = revocations.changed() => {
-                    if self.is_revoked() {
+                    if self.is_credential_revoked() {
                         return SocketCloseReason::Revoked;
                     }
                 }
@@ -152,7 +152,7 @@ impl SocketSession {
         }
     }
 
-    fn is_revoked(&self) -> bool {
+    fn is_credential_revoked(&self) -> bool {
         self.in_flight.client().reauthenticate(&self.app) != Some(self.caller)
     }
 
@@ -184,7 +184,7 @@ impl SocketSession {
             return Some(SocketCloseReason::IdleTimeout);
         }
         // API key expiry sends no revocation event, so it has to be polled.
-        if self.is_revoked() {
+        if self.is_credential_revoked() {
             return Some(SocketCloseReason::Revoked);
         }
         if now >= self.last_ping + limits.ping_interval {

@@ -87,7 +87,7 @@ impl SocketCloseReason {
             Self::Protocol => (CloseCode::Protocol, "WebSocket protocol error"),
             Self::InvalidUtf8 => (CloseCode::Invalid, "text frame is not valid UTF-8"),
             Self::TooLarge => (CloseCode::Size, "the message is too large"),
-            Self::SlowReader => (CloseCode::Policy, "frames were not read in time"),
+            Self::SlowReader => (CloseCode::Policy, "the client read frames too slowly"),
             Self::IdleTimeout => (CloseCode::Policy, "pings were not answered in time"),
             Self::Revoked => (CloseCode::Policy, "the token or key is no longer valid"),
             Self::Shutdown => (CloseCode::Away, "the node is shutting down"),

@@ -26,7 +26,7 @@ use crate::http::limits::WebSocketLimits;
 use crate::http::request_id::RequestId;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::http::server::{ConnectionPermit, PeerAddr};
-use crate::http::ws::client::SocketClient;
+use crate::http::ws::client::WebSocketClientContext;
 use crate::http::ws::codec::FrameEncoding;
 use crate::http::ws::in_flight::InFlightCalls;
 use crate::http::ws::limiter::WebSocketConnectionLimiter;
@@ -158,7 +158,7 @@ fn upgrade(
     let subprotocol =
         FrameEncoding::ALL.into_iter().find(|(_, name)| offered.iter().any(|it| it == name));
     let caller = app.identify_client(Some(peer), request.headers())?;
-    let client = SocketClient::new(handshake.api_router.clone(), peer, request.headers());
+    let client = WebSocketClientContext::new(handshake.api_router.clone(), peer, request.headers());
 
     let span = tracing::info_span!("socket", request_id = %id);
     let codec = subprotocol.map_or(FrameEncoding::Json, |(codec, _)| codec);

@@ -16,12 +16,12 @@ pub(super) enum AddrBindingState {
 /// Tracks which instance of a restartable actor is running at an address. Also remembers the last instance that exited,
 /// so that a late start notification cannot register a dead actor.
 #[derive(Debug, Default)]
-pub(super) struct RunningActorInstanceTracker {
+pub(super) struct ActorInstanceTracker {
     pub(super) state: AddrBindingState,
     last_exited_generation: u64,
 }
 
-impl RunningActorInstanceTracker {
+impl ActorInstanceTracker {
     /// Registers the actor instance with start count `generation` as running, unless it has exited or been replaced. Returns
     /// whether it was registered.
     pub(super) fn bind(&mut self, generation: u64) -> bool {
@@ -92,7 +92,7 @@ mod tests {
     #[test]
     fn instance_that_exited_before_bind_is_not_bound() {
         for is_final_exit in [false, true] {
-            let mut tracker = RunningActorInstanceTracker::default();
+            let mut tracker = ActorInstanceTracker::default();
             tracker.record_exit(1, is_final_exit);
             assert!(!tracker.bind(1), "an exited instance must not be bound");
             assert_ne!(tracker.state, AddrBindingState::Live(1));
@@ -103,7 +103,7 @@ mod tests {
 
     #[test]
     fn late_exit_of_previous_instance_is_ignored() {
-        let mut tracker = RunningActorInstanceTracker::default();
+        let mut tracker = ActorInstanceTracker::default();
         assert!(tracker.bind(1) && tracker.bind(2));
         assert!(!tracker.record_exit(1, true) && !tracker.bind(1));
         assert_eq!(tracker.state, AddrBindingState::Live(2));

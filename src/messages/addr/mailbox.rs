@@ -35,21 +35,21 @@ pub(crate) struct QueuedMessage<M> {
 
 impl<M> QueuedMessage<M> {
     pub(super) fn new(message: M, permit: MailboxPermit, deadline: Deadline) -> Self {
-        let sent_at = permit.0.limit.take_timestamp_request().then(Instant::now);
+        let sent_at = permit.0.limit.take_queue_time_sample_request().then(Instant::now);
         Self { message, permit, deadline, span: tracing::Span::current(), sent_at }
     }
 }
 
 /// Counts the messages in one mailbox and enforces its capacity.
 #[derive(Debug)]
-pub(super) struct MailboxLimit {
+pub(super) struct MailboxLimiter {
     message_count: AtomicUsize,
     capacity: usize,
     /// Whether the next message should carry a send timestamp, to sample the time spent in the mailbox.
     wants_timestamp: AtomicBool,
 }
 
-impl MailboxLimit {
+impl MailboxLimiter {
     pub(super) fn new(capacity: usize) -> Self {
         let wants_timestamp = AtomicBool::new(true);
         Self { message_count: AtomicUsize::new(0), capacity, wants_timestamp }
@@ -77,11 +77,11 @@ impl MailboxLimit {
     }
 
     /// Asks for the next message to be timestamped, to sample the time spent in the mailbox.
-    pub(super) fn request_timestamp_on_next_message(&self) {
+    pub(super) fn request_queue_time_sample(&self) {
         self.wants_timestamp.store(true, Ordering::Relaxed);
     }
 
-    fn take_timestamp_request(&self) -> bool {
+    fn take_queue_time_sample_request(&self) -> bool {
         // Read before writing: callers on several cores share the cache line.
         self.wants_timestamp.load(Ordering::Relaxed)
             && self.wants_timestamp.swap(false, Ordering::Relaxed)
@@ -95,7 +95,7 @@ pub struct MailboxPermit(Arc<MailboxPermitState>);
 
 #[derive(Debug)]
 struct MailboxPermitState {
-    limit: Arc<MailboxLimit>,
+    limit: Arc<MailboxLimiter>,
     is_started: AtomicBool,
     /// Whether the message's spawned task was aborted by an actor exit. Such a message is not blamed for the exit.
     is_aborted: AtomicBool,
@@ -105,7 +105,7 @@ struct MailboxPermitState {
 }
 
 impl MailboxPermit {
-    fn new(limit: &Arc<MailboxLimit>, occupies_slot: bool) -> Self {
+    fn new(limit: &Arc<MailboxLimiter>, occupies_slot: bool) -> Self {
         Self(Arc::new(MailboxPermitState {
             limit: Arc::clone(limit),
             is_started: AtomicBool::new(false),
@@ -121,8 +121,8 @@ impl MailboxPermit {
     }
 
     /// Asks for the next message to be timestamped, to sample the time spent in the mailbox.
-    pub(crate) fn request_timestamp_on_next_message(&self) {
-        self.0.limit.request_timestamp_on_next_message();
+    pub(crate) fn request_queue_time_sample(&self) {
+        self.0.limit.request_queue_time_sample();
     }
 
     pub(super) fn has_handler_started(&self) -> bool {

@@ -5,7 +5,7 @@ fn event_bus() -> EventBus {
 }
 
 fn sealed_event(id: u64) -> Event {
-    Event::Envelope(EnvelopeEvent::Made { id: id.to_string() })
+    Event::Envelope(EnvelopeEvent::Created { id: id.to_string() })
 }
 
 #[test]

@@ -237,7 +237,7 @@ fn prompt_and_token_are_not_sent_to_an_unknown_listener() {
     assert!(code == 3 && stderr.contains("no node runs on"), "{stderr}");
     // Nor to a stale address left by a killed node, whose lock is free.
     let address = format!("127.0.0.1:{port}").parse().unwrap();
-    let address_file = bizra_store::address_file::ListenAddressFileGuard::new(dir.path(), address);
+    let address_file = bizra_store::address_file::AddressFileGuard::new(dir.path(), address);
     address_file.write_url_and_fingerprint(None);
     assert_eq!(run_cli(port, &["status"]).0, 3);
     assert!(heads.try_recv().is_err(), "no request was sent");

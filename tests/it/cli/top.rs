@@ -142,11 +142,11 @@ async fn the_dashboard_injects_a_fault_and_shows_a_signed_answer() {
 async fn the_dashboard_reconnects_after_the_node_restarts() {
     let temp_dir = tempfile::tempdir().unwrap();
     let mut top = Terminal::run_top(temp_dir.path(), 120, 36, &[("NO_COLOR", "1")]);
-    top.wait_for_text(&["No answer, trying again", "no node runs on"]).await;
+    top.wait_for_text(&["No response, retrying", "no node runs on"]).await;
     let mut process = Process::start(temp_dir.path()).await;
     top.wait_for_text(&["healthy, up"]).await;
     process.child.kill().await.unwrap();
-    top.wait_for_text(&["No answer, trying again"]).await;
+    top.wait_for_text(&["No response, retrying"]).await;
     let _process = Process::start(temp_dir.path()).await;
     top.wait_for_text(&["healthy, up"]).await;
     let is_plain = |cell: &vt100::Cell| cell.fgcolor() == Color::Default;
@@ -160,7 +160,7 @@ async fn the_terminal_is_restored_after_a_signal() {
     let temp_dir = tempfile::tempdir().unwrap();
     for signal in [Signal::TERM, Signal::HUP, Signal::INT] {
         let top = Terminal::run_top(temp_dir.path(), 80, 24, &[]);
-        top.wait_for_text(&["No answer"]).await;
+        top.wait_for_text(&["No response"]).await;
         let id = Pid::from_raw(i32::try_from(top.child.id()).unwrap()).unwrap();
         kill_process(id, signal).unwrap();
         assert_eq!(top.wait_for_exit().await, 130, "{signal:?}");

@@ -18,7 +18,7 @@ use bizra_omega::actor::{Actor, ActorError, ActorMessageContext};
 use bizra_omega::http::limits::HttpLimits;
 use bizra_omega::http::server::PeerAddr;
 use bizra_omega::messages::addr::Reply;
-use bizra_omega::messages::inference_router::{GenerationProgress, InferenceMsg, SealedAnswer};
+use bizra_omega::messages::inference_router::{GenerationProgress, InferenceMsg, SignedAnswer};
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor};
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::reject::RejectCode;
@@ -91,7 +91,7 @@ async fn generate(
     prompt: &str,
     request_id: String,
     progress: Option<mpsc::Sender<GenerationProgress>>,
-    mut reply: Reply<Result<Box<SealedAnswer>, InferenceError>>,
+    mut reply: Reply<Result<Box<SignedAnswer>, InferenceError>>,
     cancelled: &Notify,
 ) {
     let send_progress = async |update: GenerationProgress| {
@@ -188,11 +188,11 @@ pub(crate) fn envelope() -> Value {
     })
 }
 
-fn answer(request_id: String) -> SealedAnswer {
+fn answer(request_id: String) -> SignedAnswer {
     let (constitution, context) = (Constitution::default(), GateContext::default());
     let prompt = GateInput::from_plain_text("Count.");
     let receipt = gate::run(&constitution, GateProfile::InferenceInput, prompt, &context);
-    SealedAnswer {
+    SignedAnswer {
         omitted_images: 0,
         request_id,
         requested_tier: Some(Tier::Local),

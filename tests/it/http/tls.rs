@@ -136,7 +136,7 @@ async fn a_non_tls_client_is_disconnected() {
     let mut stream = connect(fixture.address, &[&version::TLS13]).await.unwrap();
     assert!(send_raw(&mut stream, LIVEZ_REQUEST).await.starts_with("HTTP/1.1 200"));
     // A client in the middle of its handshake does not delay shutdown.
-    let _silent = TcpStream::connect(fixture.address).await.unwrap();
+    let _idle_connection = TcpStream::connect(fixture.address).await.unwrap();
     assert_eq!(fixture.server.drain(&mut fixture.accept_loops).await, 0);
     let text = fixture.app.metrics.encode().unwrap();
     assert!(text.contains("bizra_http_connections 0"), "{text}");

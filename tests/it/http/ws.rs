@@ -120,7 +120,7 @@ impl WsFixture {
     }
 
     fn publish(&self, id: impl ToString) {
-        self.events.publish(Event::Envelope(EnvelopeEvent::Made { id: id.to_string() }));
+        self.events.publish(Event::Envelope(EnvelopeEvent::Created { id: id.to_string() }));
     }
 }
 

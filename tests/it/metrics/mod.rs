@@ -290,7 +290,7 @@ async fn exercise_sockets(changes: &mut MetricChanges<'_>) {
     changes
         .assert_increase(&["bizra_events_missed_total"], async {
             for _ in 0..2000 {
-                let event = Event::Envelope(EnvelopeEvent::Made { id: "a".to_owned() });
+                let event = Event::Envelope(EnvelopeEvent::Created { id: "a".to_owned() });
                 fixture.node.handles().events.publish(event);
             }
             assert!(matches!(events.next().await, Some(EventOrLag::Missed(_))));

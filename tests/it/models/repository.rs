@@ -371,8 +371,8 @@ async fn an_engine_is_installed_only_if_its_digest_matches_and_it_starts() {
     if cfg!(target_os = "linux") {
         assert!(install(&good, LlamaCppBuild::Vulkan).await.unwrap_err().contains("no GPU found"));
     }
-    let broken = serve_release("echo 'GLIBC_2.99 not found' >&2; exit 1").await;
-    assert!(install(&broken, LlamaCppBuild::Cpu).await.unwrap_err().contains("GLIBC_2.99"));
+    let broken_release = serve_release("echo 'GLIBC_2.99 not found' >&2; exit 1").await;
+    assert!(install(&broken_release, LlamaCppBuild::Cpu).await.unwrap_err().contains("GLIBC_2.99"));
     good.tampered.lock().unwrap().push("archive".to_owned());
     assert!(install(&good, LlamaCppBuild::Cpu).await.unwrap_err().contains("was discarded"));
     assert_eq!(engine::installed_executable(dir.path()), Some(in_use.clone()));

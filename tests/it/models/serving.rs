@@ -225,11 +225,11 @@ async fn idle_models_are_unloaded_and_keep_alive_is_obeyed() {
         )
         .await
     };
-    let story = keep_alive(json!(-1)).await;
-    assert_eq!(story["done_reason"], "load");
+    let load_response = keep_alive(json!(-1)).await;
+    assert_eq!(load_response["done_reason"], "load");
     post_ok(&client, "/v1/embeddings", json!({ "input": "a" })).await;
     until("the encoder is unloaded", async || engine_pids(dir.path()).len() == 1).await;
-    assert_eq!(loaded_models(&client).await, [story["model"].clone()]);
+    assert_eq!(loaded_models(&client).await, [load_response["model"].clone()]);
 
     keep_alive(json!("1h30m")).await;
     let expiry: jiff::Timestamp =

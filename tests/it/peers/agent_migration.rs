@@ -147,10 +147,10 @@ async fn a_member_kills_no_agent_but_its_own() {
     let node_id = destination.client.get("/federation/status").await.1["node_id"].take();
     home.join(&destination.invite(1).await).await;
     let local_agent = run_agent(&destination.client, "one", "storage", json!({})).await;
-    let visitor = run_agent(&home.client, "two", "storage", json!({ "trips": 1 })).await;
+    let visiting_agent = run_agent(&home.client, "two", "storage", json!({ "trips": 1 })).await;
     send(&home.client, "two", &format!("g{}", node_id.as_str().unwrap())).await;
-    wait_for_agent_text(&destination.client, &visitor, "\"here\"").await;
-    for name in ["one", &local_agent, &visitor] {
+    wait_for_agent_text(&destination.client, &visiting_agent, "\"here\"").await;
+    for name in ["one", &local_agent, &visiting_agent] {
         let kill = json!({ "Kill": name });
         member
             .network

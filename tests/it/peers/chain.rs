@@ -272,7 +272,7 @@ async fn witnesses_cosign_a_log_until_it_is_rewritten() {
     let machine = start(stopped).await;
     machine.client.create_envelope(json!("never said")).await;
     let chain = machine
-        .wait_for_chain(|it| it["summary"].as_str().unwrap().contains("does not begin with"))
+        .wait_for_chain(|it| it["summary"].as_str().unwrap().contains("is inconsistent with"))
         .await;
     assert_eq!(chain["height"], machines[0].wait_for_chain(|_| true).await["height"]);
 }

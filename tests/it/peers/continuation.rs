@@ -156,7 +156,7 @@ async fn stalled_member_is_abandoned_after_missed_heartbeats() {
         .wait_for_peers("both models", |peers| peers.iter().filter(|it| has_model(it)).count() == 2)
         .await;
     let error = Stream::open(&laptop.client, &json!({})).await.end().await.unwrap_err();
-    assert!(error.contains("it sends no heartbeats"), "{error}");
+    assert!(error.contains("it stopped sending heartbeats"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -81,7 +81,7 @@ async fn tasks_go_to_the_member_that_has_the_model_and_its_files_stay_there() {
     // With a model of its own, the laptop sends texts to a peer only if the request asks for it.
     let (status, error) =
         laptop.client.at_root().post("/v1/embeddings", &json!({ "input": "a" })).await;
-    assert!(status == 400 && error.to_string().contains("name the model encoder"), "{error}");
+    assert!(status == 400 && error.to_string().contains("request the model encoder"), "{error}");
     post_ok(
         &laptop.client.at_root(),
         "/v1/embeddings",

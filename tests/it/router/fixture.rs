@@ -18,7 +18,7 @@ use bizra_omega::messages::addr::{Addr, CallError, Deadline};
 use bizra_omega::messages::backend::BackendMsg;
 use bizra_omega::messages::envelope::EnvelopeMsg;
 use bizra_omega::messages::event::EventBus;
-use bizra_omega::messages::inference_router::{GenerationProgress, InferenceMsg, SealedAnswer};
+use bizra_omega::messages::inference_router::{GenerationProgress, InferenceMsg, SignedAnswer};
 use bizra_omega::metrics::Metrics;
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor};
 use bizra_proof::envelope::EnvelopeDraft;
@@ -288,7 +288,7 @@ impl RouterFixture {
         raw: RawInferenceRequest,
         progress: Option<mpsc::Sender<GenerationProgress>>,
         timeout: Duration,
-    ) -> Result<SealedAnswer, InferenceError> {
+    ) -> Result<SignedAnswer, InferenceError> {
         self.submit_as(ClientIdentity::V4(1), raw, progress, timeout).await
     }
 
@@ -298,7 +298,7 @@ impl RouterFixture {
         raw: RawInferenceRequest,
         progress: Option<mpsc::Sender<GenerationProgress>>,
         timeout: Duration,
-    ) -> Result<SealedAnswer, InferenceError> {
+    ) -> Result<SignedAnswer, InferenceError> {
         let request = Box::new(raw.validate(&RequestLimits::default()).unwrap());
         let id = "request-1".to_owned();
         let answer = self
@@ -315,12 +315,12 @@ impl RouterFixture {
     pub(crate) async fn generate(
         &self,
         tier: Option<&str>,
-    ) -> Result<SealedAnswer, InferenceError> {
+    ) -> Result<SignedAnswer, InferenceError> {
         self.submit(raw_request(tier), None, 20 * SECOND).await
     }
 }
 
-pub(crate) fn outcomes(answer: &SealedAnswer) -> Vec<(Tier, &str, &str)> {
+pub(crate) fn outcomes(answer: &SignedAnswer) -> Vec<(Tier, &str, &str)> {
     answer
         .attempts
         .iter()

@@ -268,9 +268,12 @@ async fn non_retryable_failure_does_not_fail_over() {
 
 #[tokio::test]
 async fn an_undelivered_partial_answer_fails_over() {
-    let broken = || BackendError::Disconnected { backend: "local".into(), reason: "reset".into() };
+    let disconnect_error =
+        || BackendError::Disconnected { backend: "local".into(), reason: "reset".into() };
     let half: &[&str] = &["ha", "lf"];
-    let local = || ScriptedBackend::new("local", Tier::Local, &[BackendStep::Fail(half, broken())]);
+    let local = || {
+        ScriptedBackend::new("local", Tier::Local, &[BackendStep::Fail(half, disconnect_error())])
+    };
     let new_fixture = async || {
         let edge = ScriptedBackend::new("edge", Tier::Edge, &[HELLO]);
         (edge.clone(), router_fixture(&[edge, local()]).await)
@@ -291,8 +294,10 @@ async fn an_undelivered_partial_answer_fails_over() {
 
 #[tokio::test]
 async fn a_partial_answer_without_another_backend_fails() {
-    let broken = BackendError::Disconnected { backend: "edge".into(), reason: "reset".into() };
-    let edge = ScriptedBackend::new("edge", Tier::Edge, &[BackendStep::Fail(&["ha"], broken)]);
+    let disconnect_error =
+        BackendError::Disconnected { backend: "edge".into(), reason: "reset".into() };
+    let edge =
+        ScriptedBackend::new("edge", Tier::Edge, &[BackendStep::Fail(&["ha"], disconnect_error)]);
     let error = router_fixture(&[edge]).await.generate(None).await.unwrap_err();
     assert_eq!(error, InferenceError::Failed("edge: reset".into()));
 }
@@ -369,11 +374,16 @@ async fn text_rejected_by_the_gates_reaches_no_backend_or_caller() {
 async fn an_order_number_passes_and_a_refused_answer_says_why_and_what_to_do() {
     const ORDER: BackendStep =
         BackendStep::Answer(&["Your order 4539148803436467 ", "was sent on Monday."]);
-    const CARD: BackendStep = BackendStep::Answer(&["Your card number is ", "4539148803436467."]);
+    const CARD_NUMBER_ANSWER: BackendStep =
+        BackendStep::Answer(&["Your card number is ", "4539148803436467."]);
     let strict = DEFAULT_TOML.replace("[harm]\n", "[harm]\nanswers = \"all\"\n");
     let strict = Constitution::parse("strict", &strict).unwrap();
     let fixture = router_with_constitution(
-        &[ScriptedBackend::new("edge", Tier::Edge, &[ORDER, CARD, CARD])],
+        &[ScriptedBackend::new(
+            "edge",
+            Tier::Edge,
+            &[ORDER, CARD_NUMBER_ANSWER, CARD_NUMBER_ANSWER],
+        )],
         strict,
     )
     .await;

@@ -54,7 +54,7 @@ pub(crate) enum FragileMsg {
     Sleep { pause: Duration, is_long: bool, reply: Reply<()> },
     /// Busy-loops for `time` without yielding (the first time only), then replies. Idempotent.
     Spin { time: Duration, reply: Reply<()> },
-    /// Replies with the tracing spans of the handler and of its spawned work, outermost first. Idempotent.
+    /// Replies with the tracing spans of the handler and of its spawned work, outermost first.
     Spans { reply: Reply<[String; 2]> },
     /// Spawns work that never ends, except in the fifth incarnation, which replies. Idempotent.
     Hang { reply: Reply<()> },

@@ -37,17 +37,17 @@ impl ActorConcurrencyLimits {
         let generation_permits =
             (running_max + queued_max).min(handles.inference.mailbox_capacity() / 4).max(1);
         Self {
-            identity: semaphore_of_half_mailbox_capacity(&handles.identity),
-            gates: semaphore_of_half_mailbox_capacity(&handles.gate_chain),
-            envelopes: semaphore_of_half_mailbox_capacity(&handles.envelope),
-            router: semaphore_of_half_mailbox_capacity(&handles.inference),
+            identity: mailbox_semaphore(&handles.identity),
+            gates: mailbox_semaphore(&handles.gate_chain),
+            envelopes: mailbox_semaphore(&handles.envelope),
+            router: mailbox_semaphore(&handles.inference),
             generation: Arc::new(Semaphore::new(generation_permits)),
-            ledger: semaphore_of_half_mailbox_capacity(&handles.ledger),
-            gossip: semaphore_of_half_mailbox_capacity(&handles.gossip),
-            consensus: semaphore_of_half_mailbox_capacity(&handles.consensus),
-            preferences: semaphore_of_half_mailbox_capacity(&handles.preferences),
-            patterns: semaphore_of_half_mailbox_capacity(&handles.pattern_memory),
-            supervisor: semaphore_of_half_mailbox_capacity(&handles.supervisor),
+            ledger: mailbox_semaphore(&handles.ledger),
+            gossip: mailbox_semaphore(&handles.gossip),
+            consensus: mailbox_semaphore(&handles.consensus),
+            preferences: mailbox_semaphore(&handles.preferences),
+            patterns: mailbox_semaphore(&handles.pattern_memory),
+            supervisor: mailbox_semaphore(&handles.supervisor),
         }
     }
 
@@ -68,6 +68,6 @@ impl ActorConcurrencyLimits {
     }
 }
 
-fn semaphore_of_half_mailbox_capacity<M: ActorMessage>(addr: &Addr<M>) -> Arc<Semaphore> {
+fn mailbox_semaphore<M: ActorMessage>(addr: &Addr<M>) -> Arc<Semaphore> {
     Arc::new(Semaphore::new((addr.mailbox_capacity() / 2).max(1)))
 }

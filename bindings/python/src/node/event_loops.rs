@@ -16,17 +16,17 @@ const BATCH_MAX: usize = 256;
 /// Handle to the thread that wakes asyncio event loops when node calls complete. Its queue is bounded by the number of
 /// in-flight calls.
 #[derive(Clone)]
-pub(super) struct EventLoopNotifier(Sender<AsyncioWakerCommand>);
+pub(super) struct EventLoopNotifier(Sender<NotifierCommand>);
 
-enum AsyncioWakerCommand {
+enum NotifierCommand {
     Wake { event_loop: Py<PyAny>, future: Py<PyAny> },
     Quit,
 }
 
 /// Waker for an asyncio future that awaits a call result.
 pub(super) struct AsyncioWaker {
-    command: AsyncioWakerCommand,
-    sender: Sender<AsyncioWakerCommand>,
+    command: NotifierCommand,
+    sender: Sender<NotifierCommand>,
 }
 
 impl AsyncioWaker {
@@ -48,28 +48,26 @@ impl EventLoopNotifier {
 
     pub(super) fn waker(&self, event_loop: Py<PyAny>, future: Py<PyAny>) -> AsyncioWaker {
         AsyncioWaker {
-            command: AsyncioWakerCommand::Wake { event_loop, future },
+            command: NotifierCommand::Wake { event_loop, future },
             sender: self.0.clone(),
         }
     }
 
     /// Stops the notifier thread once it has processed all queued commands.
     pub(super) fn quit(&self) {
-        let _ = self.0.send(AsyncioWakerCommand::Quit);
+        let _ = self.0.send(NotifierCommand::Quit);
     }
 }
 
-fn run_notifier_thread(commands: &Receiver<AsyncioWakerCommand>, wake_callback: &Py<PyAny>) {
+fn run_notifier_thread(commands: &Receiver<NotifierCommand>, wake_callback: &Py<PyAny>) {
     let mut should_quit = false;
     while !should_quit {
         let Ok(first) = commands.recv() else { return };
         let mut batch = Vec::new();
         for command in std::iter::once(first).chain(commands.try_iter()) {
             match command {
-                AsyncioWakerCommand::Wake { event_loop, future } => {
-                    batch.push((event_loop, future))
-                }
-                AsyncioWakerCommand::Quit => should_quit = true,
+                NotifierCommand::Wake { event_loop, future } => batch.push((event_loop, future)),
+                NotifierCommand::Quit => should_quit = true,
             }
             if should_quit || batch.len() >= BATCH_MAX {
                 break;

@@ -21,7 +21,7 @@ pub(crate) struct PyGatesHandle(pub(super) RunningNodeHandle);
 #[pymethods]
 impl PyGatesHandle {
     /// Runs the gates (content checks) on each item of `contents`, and returns one record of their verdicts per item.
-    #[expect(clippy::too_many_arguments, reason = "called from one place, which names them all")]
+    #[expect(clippy::too_many_arguments, reason = "mirrors the Python signature")]
     fn check(
         &self,
         contents: Vec<BytesArg>,

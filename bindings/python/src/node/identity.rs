@@ -2,7 +2,7 @@
 
 use bizra_omega::messages::identity::BATCH_MAX;
 use bizra_omega::node::ApiError;
-use bizra_omega::proof::identity::{SignaturePurpose, UnverifiedSignature};
+use bizra_omega::proof::identity::{SignaturePurpose, SignatureVerificationInput};
 use bytes::Bytes;
 use pyo3::prelude::*;
 
@@ -41,9 +41,10 @@ impl PyIdentityHandle {
         check_batch_size("claims", claims.len(), BATCH_MAX)?;
         let to_unverified = |(message, signature, public_key)| {
             let message = into_bytes(message);
-            UnverifiedSignature { message, signature, public_key }
+            SignatureVerificationInput { message, signature, public_key }
         };
-        let signatures: Vec<UnverifiedSignature> = claims.into_iter().map(to_unverified).collect();
+        let signatures: Vec<SignatureVerificationInput> =
+            claims.into_iter().map(to_unverified).collect();
         let deadline = deadline_from_timeout(timeout, self.0.settings.call_timeout)?;
         let addr = self.0.handles.identity.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.identity, deadline, async move {

@@ -21,7 +21,7 @@ use super::input::extract_i64;
 use super::lifecycle::{RunningNodeHandle, deadline_from_timeout, timeout_error};
 use super::process;
 use super::results::JsonCallOutput;
-use crate::error::{Error, Result, run_catching_panic};
+use crate::error::{Error, Result, catch_panic_with_gil};
 use crate::input::random_bytes;
 
 /// Maximum answer chunks buffered for a slow reader before backpressure stalls generation; the same as in the HTTP API.
@@ -124,7 +124,7 @@ impl PyInferenceHandle {
         };
         let limits = &self.0.settings.request_limits;
         let request =
-            run_catching_panic(|| Ok(Box::new(raw.validate(limits).map_err(ApiError::from)?)))?;
+            catch_panic_with_gil(|| Ok(Box::new(raw.validate(limits).map_err(ApiError::from)?)))?;
         Ok(ValidatedGenerateRequest { request_id: to_hex(&random_bytes::<16>()?), request })
     }
 }
@@ -135,7 +135,7 @@ pub(super) fn localhost_client_identity() -> ClientIdentity {
 }
 
 /// Serializes an answer in the format of the HTTP API.
-fn answer_json(answer: &router::SealedAnswer) -> Value {
+fn answer_json(answer: &router::SignedAnswer) -> Value {
     let generated = &answer.generated;
     let to_ms = |time: std::time::Duration| (time.as_secs_f64() * 1e6).round() / 1e3;
     let tokens_per_second = generated.tokens_per_second().unwrap_or(0.0);
@@ -218,7 +218,7 @@ impl PyAnswerStream {
 
     /// Cancels the generation.
     fn close(&self) {
-        if self.node.is_in_process_that_started_node() {
+        if self.node.is_in_creator_process() {
             self.task.abort();
         }
     }
@@ -227,7 +227,7 @@ impl PyAnswerStream {
 impl Drop for PyAnswerStream {
     fn drop(&mut self) {
         self.close();
-        if !self.node.is_in_process_that_started_node() {
+        if !self.node.is_in_creator_process() {
             // After a fork, leak state shared with runtime threads, which do not exist in this process.
             std::mem::forget((Arc::clone(&self.receiver), self.task.clone()));
         }

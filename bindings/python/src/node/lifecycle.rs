@@ -87,7 +87,7 @@ impl NodeInstance {
 
 /// Resources that are released when a node stops.
 #[derive(Debug)]
-struct ResourcesToReleaseOnStop {
+struct NodeResources {
     runtime: Runtime,
     instance: Arc<NodeInstance>,
     data_dir: NodeDataDir,
@@ -108,7 +108,7 @@ enum ShutdownPhase {
 /// State of an embedded node, shared by all of its Python handles.
 pub(super) struct SharedNodeState {
     creator_pid: CreatorProcessId,
-    resources: Mutex<Option<ResourcesToReleaseOnStop>>,
+    resources: Mutex<Option<NodeResources>>,
     phase: Mutex<ShutdownPhase>,
     phase_changed: Condvar,
     /// Reason why the node terminated on its own, if it did.
@@ -225,7 +225,7 @@ impl RunningNodeHandle {
             notifier,
             call_permits: Arc::new(Semaphore::new(CALLS_MAX)),
             is_stopping: watch::channel(false).0,
-            resources: Mutex::new(Some(ResourcesToReleaseOnStop {
+            resources: Mutex::new(Some(NodeResources {
                 runtime,
                 instance,
                 data_dir,
@@ -238,7 +238,7 @@ impl RunningNodeHandle {
 }
 
 impl SharedNodeState {
-    pub(super) fn is_in_process_that_started_node(&self) -> bool {
+    pub(super) fn is_in_creator_process(&self) -> bool {
         self.creator_pid.is_current_process()
     }
 
@@ -358,7 +358,7 @@ impl SharedNodeState {
     }
 
     /// Begins to stop the node and returns a call that completes when it has stopped.
-    pub(super) fn stop_and_notify_when_done(self: &Arc<Self>) -> Result<Call> {
+    pub(super) fn begin_awaitable_stop(self: &Arc<Self>) -> Result<Call> {
         self.creator_pid.check_not_forked()?;
         self.stop();
         let (call, sender) = Call::new(&self.notifier);
@@ -390,8 +390,8 @@ impl SharedNodeState {
 struct NodeShutdownGuard(Arc<SharedNodeState>);
 
 impl NodeShutdownGuard {
-    fn stop(self, resources: ResourcesToReleaseOnStop) {
-        let ResourcesToReleaseOnStop { runtime, instance, data_dir, notifier_thread } = resources;
+    fn stop(self, resources: NodeResources) {
+        let NodeResources { runtime, instance, data_dir, notifier_thread } = resources;
         runtime.block_on(instance.shutdown());
         drop(instance);
         // This fails every call that is still in flight.

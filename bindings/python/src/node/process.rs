@@ -138,11 +138,8 @@ pub(super) fn stop_all(py: Python<'_>, seconds: f64) {
         let all_nodes = lock_node_registry()
             .map(|nodes| nodes.iter().filter_map(Weak::upgrade).collect::<Vec<_>>());
         // Skip nodes inherited from a parent process through fork.
-        let own_nodes: Vec<_> = all_nodes
-            .into_iter()
-            .flatten()
-            .filter(|node| node.is_in_process_that_started_node())
-            .collect();
+        let own_nodes: Vec<_> =
+            all_nodes.into_iter().flatten().filter(|node| node.is_in_creator_process()).collect();
         for node in &own_nodes {
             node.stop();
         }

@@ -105,7 +105,7 @@ impl MigrationSimulation {
                 )
             }
             Some(NextAgentStep::Seal(_)) => {
-                ("seal", registry.store_signed_agent_result(&record, json!({}), now_ms))
+                ("seal", registry.store_result_envelope(&record, json!({}), now_ms))
             }
             Some(NextAgentStep::Offer(target)) if now_ms >= target.expires_ms => {
                 ("expiry", registry.abort_migration(&record, "late", now_ms))

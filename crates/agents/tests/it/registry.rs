@@ -15,13 +15,13 @@ use crate::fixture::agent;
 
 pub(crate) const MIGRATION_TIMEOUT_MS: u64 = 5000;
 
-pub(crate) fn empty_registry(visitors_max: usize) -> AgentRegistry {
-    let visitor_grant =
+pub(crate) fn empty_registry(visiting_agents_max: usize) -> AgentRegistry {
+    let visiting_agent_grant =
         AgentCapabilityGrant { tokens: 10, clock: true, ..AgentCapabilityGrant::default() };
     AgentRegistry::new(AgentHostingLimits {
         agents_max: 3,
-        visitors_max,
-        visitor_grant,
+        visiting_agents_max,
+        visiting_agent_grant,
         migration_timeout_ms: MIGRATION_TIMEOUT_MS,
     })
 }
@@ -94,15 +94,12 @@ fn inbox_is_bounded_and_kill_replies_to_waiting_senders() {
     let message = AgentEvent::Message(InboxMessage { sender: String::new(), text: String::new() });
     for correlation_id in 0..64 {
         registry.apply_persisted_entries(
-            registry
-                .enqueue_event_expecting_reply("a0", correlation_id, message.clone())
-                .unwrap()
-                .rows,
+            registry.enqueue_request("a0", correlation_id, message.clone()).unwrap().rows,
         );
     }
     assert!(
         registry
-            .enqueue_event_expecting_reply("a0", 64, message.clone())
+            .enqueue_request("a0", 64, message.clone())
             .unwrap_err()
             .to_string()
             .contains("full")
@@ -147,7 +144,7 @@ fn permit_is_bound_to_agent_code_and_grant() {
 #[test]
 fn visitor_gets_intersected_grant_and_is_not_found_by_name() {
     let (mut registry, folders) = (empty_registry(1), ["notes".to_owned()].into());
-    let visitor = agent(
+    let visiting_agent = agent(
         0,
         AgentCapabilityGrant {
             tokens: 99,
@@ -157,21 +154,21 @@ fn visitor_gets_intersected_grant_and_is_not_found_by_name() {
             ..AgentCapabilityGrant::default()
         },
     );
-    let record = registry.validate_incoming_agent(&visitor, Some("peer"), 0).unwrap();
+    let record = registry.validate_incoming_agent(&visiting_agent, Some("peer"), 0).unwrap();
     assert_eq!(
         registry.effective_grant(&record),
         AgentCapabilityGrant { tokens: 10, fuel: 5, ..AgentCapabilityGrant::default() }
     );
     registry.apply_persisted_entries(
         registry
-            .accept_or_refuse_migration("peer", &visitor.permit, 0, Some(record), 0)
+            .accept_or_refuse_migration("peer", &visiting_agent.permit, 0, Some(record), 0)
             .unwrap()
             .1
             .rows,
     );
     assert!(registry.find("a0").is_err());
     for (other, reason) in [
-        (Agent { migration_seq: 9, ..visitor }, "second copy"),
+        (Agent { migration_seq: 9, ..visiting_agent }, "second copy"),
         (agent(1, AgentCapabilityGrant::default()), "visitors_max"),
     ] {
         assert!(
@@ -228,9 +225,7 @@ fn oldest_ended_agents_are_evicted() {
         );
         registry.apply_persisted_entries(registry.kill(&name, now_ms).unwrap().rows);
         registry.apply_persisted_entries(
-            registry
-                .store_signed_agent_result(registry.find(&name).unwrap(), json!({}), now_ms)
-                .rows,
+            registry.store_result_envelope(registry.find(&name).unwrap(), json!({}), now_ms).rows,
         );
     }
     registry.apply_persisted_entries(registry.sweep_expired(300).rows);
@@ -270,18 +265,19 @@ fn incoming_agent_over_size_limits_is_rejected() {
 
 #[test]
 fn inbound_migration_limit_is_per_peer() {
-    let (mut registry, visitor) = (empty_registry(1), agent(0, AgentCapabilityGrant::default()));
+    let (mut registry, visiting_agent) =
+        (empty_registry(1), agent(0, AgentCapabilityGrant::default()));
     let is_blocked = (0..10_000).any(|attempt| {
         registry
-            .accept_or_refuse_migration("liar", &visitor.permit, attempt, None, 0)
+            .accept_or_refuse_migration("liar", &visiting_agent.permit, attempt, None, 0)
             .map(|(_, changes)| registry.apply_persisted_entries(changes.rows))
             .is_err()
     });
-    let record = registry.validate_incoming_agent(&visitor, Some("peer"), 0).ok();
+    let record = registry.validate_incoming_agent(&visiting_agent, Some("peer"), 0).ok();
     assert!(
         is_blocked
             && registry
-                .accept_or_refuse_migration("peer", &visitor.permit, 0, record, 0)
+                .accept_or_refuse_migration("peer", &visiting_agent.permit, 0, record, 0)
                 .unwrap()
                 .0
     );
@@ -290,22 +286,22 @@ fn inbound_migration_limit_is_per_peer() {
 #[test]
 fn kill_frees_slot_of_visitor_with_unreachable_home_node() {
     for is_in_doubt in [false, true] {
-        let (mut registry, visitor) =
+        let (mut registry, visiting_agent) =
             (empty_registry(1), agent(0, AgentCapabilityGrant::default()));
         let (id, record) = (
-            &visitor.permit.agent,
-            registry.validate_incoming_agent(&visitor, Some("peer"), 0).ok(),
+            &visiting_agent.permit.agent,
+            registry.validate_incoming_agent(&visiting_agent, Some("peer"), 0).ok(),
         );
         registry.apply_persisted_entries(
             registry
-                .accept_or_refuse_migration("peer", &visitor.permit, 0, record, 0)
+                .accept_or_refuse_migration("peer", &visiting_agent.permit, 0, record, 0)
                 .unwrap()
                 .1
                 .rows,
         );
         registry.apply_persisted_entries(registry.kill(id, 0).unwrap().rows);
         registry.apply_persisted_entries(
-            registry.store_signed_agent_result(registry.find(id).unwrap(), json!({}), 0).rows,
+            registry.store_result_envelope(registry.find(id).unwrap(), json!({}), 0).rows,
         );
         if is_in_doubt {
             registry.apply_persisted_entries(

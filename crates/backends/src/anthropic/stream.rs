@@ -63,13 +63,13 @@ impl AnthropicStream {
         match timeout(token_timeout, self.read_next_event()).await {
             Ok(result) => result,
             Err(_) if self.has_first_token => Err(ServerError::Stalled(token_timeout)),
-            Err(_) => Err(ServerError::Silent(token_timeout)),
+            Err(_) => Err(ServerError::ResponseTimeout(token_timeout)),
         }
     }
 
     async fn read_next_event(&mut self) -> Result<GenerationEvent, ServerError> {
         let parse_error =
-            |error: &dyn std::fmt::Display| ServerError::Unreadable(error.to_string());
+            |error: &dyn std::fmt::Display| ServerError::InvalidResponse(error.to_string());
         loop {
             while let Some(event) = self.events.next_event().map_err(|error| parse_error(&error))? {
                 if let Some(generation_event) = self.handle_event(
@@ -82,9 +82,9 @@ impl AnthropicStream {
                 .response
                 .chunk()
                 .await
-                .map_err(|error| ServerError::BrokenOff(root_cause_message(&error)))?;
+                .map_err(|error| ServerError::Disconnected(root_cause_message(&error)))?;
             let chunk = chunk.ok_or_else(|| {
-                ServerError::BrokenOff("stream ended without its final event".to_owned())
+                ServerError::Disconnected("stream ended without its final event".to_owned())
             })?;
             self.events.push(&chunk).map_err(|error| parse_error(&error))?;
         }
@@ -114,7 +114,9 @@ impl AnthropicStream {
         self.received_bytes +=
             text.len() + if block.is_null() { 0 } else { block.to_string().len() };
         if self.received_bytes > TEXT_BYTES_MAX {
-            return Err(ServerError::Unreadable(format!("answer exceeds {TEXT_BYTES_MAX} bytes")));
+            return Err(ServerError::InvalidResponse(format!(
+                "answer exceeds {TEXT_BYTES_MAX} bytes"
+            )));
         }
         self.has_first_token |= !text.is_empty();
         let mut append_reasoning = |key: &str| {
@@ -126,7 +128,7 @@ impl AnthropicStream {
         Ok(match kind.unwrap_or_default() {
             "thinking_delta" => {
                 append_reasoning("thinking");
-                (!text.is_empty()).then_some(GenerationEvent::Thought(text))
+                (!text.is_empty()).then_some(GenerationEvent::Reasoning(text))
             }
             "signature_delta" => {
                 append_reasoning("signature");
@@ -149,14 +151,14 @@ impl AnthropicStream {
                 let (id, name) = (string_or_empty(&block["id"]), string_or_empty(&block["name"]));
                 self.tool_calls
                     .push((index.clone(), ToolCall { id, name, arguments: String::new() }));
-                Some(GenerationEvent::CallToken)
+                Some(GenerationEvent::ToolCallToken)
             }
             "input_json_delta" => {
                 self.tool_calls
                     .iter_mut()
                     .filter(|it| it.0 == *index)
                     .for_each(|it| it.1.arguments.push_str(&text));
-                Some(GenerationEvent::CallToken)
+                Some(GenerationEvent::ToolCallToken)
             }
             "message_delta" => {
                 self.stop_delta = delta.clone();
@@ -164,7 +166,7 @@ impl AnthropicStream {
             }
             "message_stop" => Some(GenerationEvent::End(self.build_end_event()?)),
             _ if event["error"]["type"] == "overloaded_error" => {
-                return Err(ServerError::TurnedAway { status: 503, retry_after: None });
+                return Err(ServerError::TemporarilyUnavailable { status: 503, retry_after: None });
             }
             _ => {
                 return extract_error_message(&event)
@@ -177,7 +179,7 @@ impl AnthropicStream {
         let finish_reason = match self.stop_delta["stop_reason"].as_str() {
             Some("max_tokens" | "model_context_window_exceeded") => FinishReason::Length,
             Some("refusal") => {
-                return Err(ServerError::Refused(
+                return Err(ServerError::Failed(
                     "the provider's safety classifier stopped the answer".to_owned(),
                 ));
             }

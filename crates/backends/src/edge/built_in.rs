@@ -39,7 +39,7 @@ const REQUEST_MEMORY_BYTES: u64 = 4 << 30;
 
 /// Error starting the built-in engine.
 #[derive(Debug, thiserror::Error)]
-pub enum BuiltInError {
+pub enum BuiltInEngineStartError {
     /// The child process could not be spawned.
     #[error("failed to start the built-in engine: {0}")]
     Start(String),
@@ -84,22 +84,23 @@ impl BuiltInEngine {
     /// Spawns an engine process and waits until it has loaded the model.
     ///
     /// # Errors
-    /// See [`BuiltInError`].
+    /// See [`BuiltInEngineStartError`].
     pub async fn start(
         source: &ModelSource,
         settings: BuiltInEngineSettings,
-    ) -> Result<Self, BuiltInError> {
+    ) -> Result<Self, BuiltInEngineStartError> {
         let BuiltInEngineSettings { memory_bytes, limits, threads, is_encoder } = settings;
-        let start_error = |error: io::Error| BuiltInError::Start(error.to_string());
+        let start_error = |error: io::Error| BuiltInEngineStartError::Start(error.to_string());
         let path = match source {
             ModelSource::Path(path) => Some(path.as_path()),
             ModelSource::Embedded { .. } => None,
         };
         let mut command = build_serve_command(path, is_encoder, memory_bytes, threads)
-            .map_err(BuiltInError::Start)?;
+            .map_err(BuiltInEngineStartError::Start)?;
 
         let mut secret = [0; 16];
-        getrandom::fill(&mut secret).map_err(|error| BuiltInError::Start(error.to_string()))?;
+        getrandom::fill(&mut secret)
+            .map_err(|error| BuiltInEngineStartError::Start(error.to_string()))?;
         let key = to_hex(&secret);
         command.env(KEY_ENV_VAR, &key);
         let (control_socket, child_socket) = UnixStream::pair().map_err(start_error)?;
@@ -112,9 +113,9 @@ impl BuiltInEngine {
             read_json_line::<Result<EngineReadyMessage, String>>(&mut control_socket).await
         else {
             let (model, exit_reason) = (source.display_name(), process.wait_for_exit().await);
-            return Err(BuiltInError::Exited { model, exit_reason });
+            return Err(BuiltInEngineStartError::Exited { model, exit_reason });
         };
-        let ready = ready.map_err(BuiltInError::Model)?;
+        let ready = ready.map_err(BuiltInEngineStartError::Model)?;
         Ok(Self { process, _control_socket: control_socket, ready, key, limits })
     }
 
@@ -122,8 +123,8 @@ impl BuiltInEngine {
     /// time.
     ///
     /// # Errors
-    /// See [`BuiltInError`].
-    pub async fn start_standalone(source: &ModelSource) -> Result<Self, BuiltInError> {
+    /// See [`BuiltInEngineStartError`].
+    pub async fn start_standalone(source: &ModelSource) -> Result<Self, BuiltInEngineStartError> {
         let bytes = match source {
             ModelSource::Path(path) => FileSetFingerprint::for_model(path)
                 .map_or(0, |fingerprint| fingerprint.total_bytes()),
@@ -143,11 +144,11 @@ impl BuiltInEngine {
     }
 
     /// Checks whether this model generated `answer` to `request`. `now` is the date that was passed to the chat
-    /// template. See [`bizra_engine::check::check_model_generated_answer`].
+    /// template. See [`bizra_engine::check::collect_model_check_evidence`].
     ///
     /// # Errors
     /// If prompt and answer exceed the context window, the chat template rejects them, or the engine exits.
-    pub async fn check_answer(
+    pub async fn check_answer_provenance(
         &self,
         request: &InferenceRequest,
         answer: &ClaimedAnswer,
@@ -164,15 +165,15 @@ impl BuiltInEngine {
         request: &InferenceRequest,
         answer: Option<&ClaimedAnswer>,
         now: Timestamp,
-    ) -> Result<BuiltInStream, ServerError> {
+    ) -> Result<BuiltInEngineStream, ServerError> {
         let unreachable_error = |error: io::Error| ServerError::Unreachable(error.to_string());
         let now_ms = now.as_millisecond();
         let request_json =
             serde_json::to_string(&EngineRequest { request, limits: self.limits, answer, now_ms })
-                .map_err(|error| ServerError::Unreadable(error.to_string()))?;
+                .map_err(|error| ServerError::InvalidResponse(error.to_string()))?;
         let address = EngineAddress { port: self.ready.port, key: self.key.clone() };
         let connection = address.connect().await.map_err(unreachable_error)?;
-        let mut stream = BuiltInStream {
+        let mut stream = BuiltInEngineStream {
             connection: Some(connection),
             address: address.clone(),
             kill_handle: self.process.kill_handle(),
@@ -186,7 +187,7 @@ impl BuiltInEngine {
         match timeout(LIVENESS_TIMEOUT, send_and_await_ack).await {
             Ok(Ok(())) => Ok(stream),
             Ok(Err(error)) => Err(unreachable_error(error)),
-            Err(_) => Err(ServerError::Silent(LIVENESS_TIMEOUT)),
+            Err(_) => Err(ServerError::ResponseTimeout(LIVENESS_TIMEOUT)),
         }
     }
 }
@@ -237,7 +238,7 @@ impl EngineProcess for BuiltInEngine {
 
 /// Streaming response from the built-in engine. Dropping it cancels generation; an engine that does not stop is killed.
 #[derive(Debug)]
-pub struct BuiltInStream {
+pub struct BuiltInEngineStream {
     /// TCP connection to the engine process; `None` once the answer has ended.
     connection: Option<BufReader<TcpStream>>,
     address: EngineAddress,
@@ -245,7 +246,7 @@ pub struct BuiltInStream {
     has_first_token: bool,
 }
 
-impl BuiltInStream {
+impl BuiltInEngineStream {
     /// Returns the next event of the stream. [`GenerationEvent::End`] is the last.
     ///
     /// # Errors
@@ -259,7 +260,7 @@ impl BuiltInStream {
     }
 
     async fn receive<T: DeserializeOwned>(&mut self) -> Result<T, ServerError> {
-        let stream_error = |reason: &str| ServerError::BrokenOff(reason.to_owned());
+        let stream_error = |reason: &str| ServerError::Disconnected(reason.to_owned());
         let connection = self
             .connection
             .as_mut()
@@ -274,17 +275,17 @@ impl BuiltInStream {
         let result = match result {
             Ok(result) => result.unwrap_or_else(|error| Err(stream_error(&error.to_string()))),
             Err(elapsed) if self.has_first_token => Err(ServerError::Stalled(elapsed)),
-            Err(elapsed) => Err(ServerError::Silent(elapsed)),
+            Err(elapsed) => Err(ServerError::ResponseTimeout(elapsed)),
         };
         self.has_first_token = true;
         result
     }
 }
 
-impl Drop for BuiltInStream {
+impl Drop for BuiltInEngineStream {
     fn drop(&mut self) {
         if let Some(mut connection) = self.connection.take() {
-            self.kill_handle.clone().kill_if_request_abort_times_out(async move {
+            self.kill_handle.clone().spawn_abort_watchdog(async move {
                 // The engine sees the shutdown, and closes its end once it has stopped generating.
                 let _ = connection.shutdown().await;
                 let _ = tokio::io::copy(&mut connection, &mut tokio::io::sink()).await;

@@ -21,7 +21,7 @@ const CONTEXT_TOKENS_MIN: usize = 2048;
 /// only what the built-in engine cannot: unsupported model architectures, reasoning, and requests in which tool calls
 /// are optional.
 #[derive(Debug)]
-pub struct AnswerChecker {
+pub struct ModelProvenanceChecker {
     source: ModelSource,
     header: ModelHeaderInfo,
     llama_settings: Option<LlamaServerSettings>,
@@ -30,7 +30,7 @@ pub struct AnswerChecker {
     llama: Option<(LlamaServer, usize)>,
 }
 
-impl AnswerChecker {
+impl ModelProvenanceChecker {
     /// Creates a checker for the model at `source`. Without `llama_settings` it uses only the built-in engine.
     pub fn new(
         source: ModelSource,
@@ -96,7 +96,7 @@ impl AnswerChecker {
             ),
         };
         engine
-            .check_answer(request, answer, now)
+            .check_answer_provenance(request, answer, now)
             .await
             .map_err(|error| format!("the built-in engine {error}"))
     }
@@ -130,7 +130,7 @@ impl AnswerChecker {
                 let settings = LlamaServerSettings {
                     context_tokens,
                     has_template: self.header.has_template,
-                    ..settings.for_answer_verification()
+                    ..settings.for_provenance_check()
                 };
                 vacant.insert((
                     LlamaServer::start(path, &settings).await.map_err(|error| error.to_string())?,
@@ -138,7 +138,7 @@ impl AnswerChecker {
                 ))
             }
         };
-        server.check_answer(request, answer, now).await.map_err(|error| match error {
+        server.check_answer_provenance(request, answer, now).await.map_err(|error| match error {
             ServerError::CannotContinue(reason) => reason,
             error => format!("llama.cpp {error}"),
         })

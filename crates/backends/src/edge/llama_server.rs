@@ -29,7 +29,7 @@ use bizra_domain::inference::tools::{StructuredOutputFormat, rebase_schema_refs}
 use bizra_domain::inference::{
     FinishReason, InferenceRequest, SamplingParams, estimate, seed_as_u32,
 };
-use bizra_engine::program::read_control_tokens_in_child;
+use bizra_engine::program::read_control_tokens_in_subprocess;
 use bizra_os::program::{find_executable, with_parent_death_signal};
 use bizra_proof::bytes::to_hex;
 use futures_util::future::BoxFuture;
@@ -141,7 +141,7 @@ impl LlamaServerSettings {
 
     /// Returns launch settings for verifying which model generated an answer. Keeps the executable and thread count,
     /// runs one request at a time, and drops performance tuning.
-    pub(crate) fn for_answer_verification(self) -> Self {
+    pub(crate) fn for_provenance_check(self) -> Self {
         let Self { program, threads, .. } = self;
         Self { program, threads, parallel: 1, has_full_swa_cache: true, ..Self::default() }
     }
@@ -354,7 +354,7 @@ impl LlamaServer {
             .with_fixed_sampler_chain();
         let path = model.to_owned();
         let control_tokens_task =
-            tokio::task::spawn_blocking(move || read_control_tokens_in_child(&path));
+            tokio::task::spawn_blocking(move || read_control_tokens_in_subprocess(&path));
         let ready = async {
             while client.request_json("health", None).await.is_err() {
                 sleep(POLL_INTERVAL).await;
@@ -409,7 +409,7 @@ impl LlamaServer {
     ) -> Result<LlamaServerStream, ServerError> {
         tokio::select! {
         result = self.send_request(request, now) => result,
-        () = wait_until_unresponsive(&self.client) => Err(ServerError::Silent(LIVENESS_TIMEOUT)),
+        () = wait_until_unresponsive(&self.client) => Err(ServerError::ResponseTimeout(LIVENESS_TIMEOUT)),
         }
     }
 
@@ -476,7 +476,7 @@ impl LlamaServer {
         // There is at most one event per token and per prefill batch.
         let stream = in_flight
             .send_and_buffer_stream(
-                self.client.send_retrying_without_rejected_parameters("", kind, body, postprocess),
+                self.client.send_with_parameter_fallback("", kind, body, postprocess),
                 2 * context,
             )
             .await?;
@@ -511,7 +511,7 @@ impl LlamaServer {
             Ok(tokens) => Ok(serde_json::from_value(tokens).unwrap_or_default()),
             Err(
                 error @ (ServerError::Unreachable(_)
-                | ServerError::Silent(_)
+                | ServerError::ResponseTimeout(_)
                 | ServerError::CannotContinue(_)),
             ) => Err(error),
             Err(_) => Ok(Vec::new()),

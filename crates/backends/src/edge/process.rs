@@ -183,10 +183,7 @@ impl KillHandle {
 
     /// Kills the engine if it does not abort a cancelled request in time, since it would block the next request. `aborted`
     /// resolves once the request has been aborted.
-    pub(super) fn kill_if_request_abort_times_out(
-        self,
-        aborted: impl Future<Output = ()> + Send + 'static,
-    ) {
+    pub(super) fn spawn_abort_watchdog(self, aborted: impl Future<Output = ()> + Send + 'static) {
         let Ok(runtime) = Handle::try_current() else { return self.kill("no longer needed") };
         runtime.spawn(async move {
             if timeout(ABORT_TIMEOUT, aborted).await.is_err() {

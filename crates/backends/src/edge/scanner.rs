@@ -12,7 +12,7 @@ use bizra_engine::demo::DEMO;
 use bizra_engine::files::FileSetFingerprint;
 use bizra_engine::inspect::{ModelHeaderInfo, inspect_in_memory_gguf, model_name_from_path};
 use bizra_engine::model::ModelSource;
-use bizra_engine::program::inspect_model_headers;
+use bizra_engine::program::inspect_models_in_subprocess;
 
 use crate::edge::llama_server::LlamaServerSettings;
 use crate::models::{engine, installed_models};
@@ -295,7 +295,7 @@ impl ModelScanner {
         let uncached: BTreeMap<_, PathBuf> =
             uncached.filter(|(key, _)| !lock_cache().contains_key(key)).collect();
         let (keys, paths): (Vec<_>, Vec<_>) = uncached.into_iter().unzip();
-        let parsed = inspect_model_headers(&paths, has_llama_server).into_iter().zip(paths);
+        let parsed = inspect_models_in_subprocess(&paths, has_llama_server).into_iter().zip(paths);
         let parsed = parsed.map(|(parsed, path)| {
             parsed.map_err(|reason| model_error_message(&ModelSource::Path(path), &reason))
         });

@@ -63,7 +63,7 @@ impl DnsDiscovery {
         // Sorted, so that the same subset is used however the name server rotates its records.
         let addresses: BTreeSet<IpAddr> = lookup.await???.into_iter().collect();
         if addresses.is_empty() {
-            return Err(io::Error::other("the host name has no address"));
+            return Err(io::Error::other("the host name did not resolve to any IP address"));
         }
         let this = Arc::clone(self);
         let instance_for = move |address: IpAddr| -> io::Result<Arc<ServerInstance>> {
@@ -173,7 +173,7 @@ impl InstanceBalancer {
     }
 
     /// Whether any request is assigned to an instance.
-    pub fn has_requests(&self) -> bool {
+    pub fn has_in_flight_requests(&self) -> bool {
         self.instances().iter().any(|it| it.in_flight() > 0)
     }
 
@@ -218,7 +218,7 @@ impl InstanceBalancer {
                 // to federation members.
                 if listing.as_ref().is_ok_and(Vec::is_empty) && !cached_models.is_empty() {
                     let reason = "the server listed models before, but now lists none";
-                    listing = Err(ServerError::Refused(reason.to_owned()));
+                    listing = Err(ServerError::Failed(reason.to_owned()));
                 }
                 instance.set_health(listing.as_ref().err());
                 listing

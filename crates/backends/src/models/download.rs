@@ -119,7 +119,7 @@ impl FileSetDownloader {
         // Partial files of another revision would otherwise never be removed.
         let previous_blobs = self
             .store
-            .pending_pulls()
+            .unfinished_pulls()
             .into_iter()
             .filter(|it| it.name.eq_ignore_case(&plan.name))
             .flat_map(|it| it.blobs);
@@ -408,7 +408,7 @@ impl FileSetDownloader {
             while let Ok(Some(chunk)) = timeout(timeouts.idle, chunks.next()).await
                 && (1..=blob.bytes - part.bytes_written()).contains(&(chunk.len() as u64))
                 && stall_detector
-                    .record_bytes_and_check_min_throughput(chunk.len() as u64, started_at.elapsed())
+                    .record_and_check_throughput(chunk.len() as u64, started_at.elapsed())
             {
                 part = self
                     .run_blocking_with_file(part, move |_, mut part| {
@@ -537,10 +537,8 @@ impl FileSetDownloader {
                         return Err(ModelStoreError::SizeExceeded(total_bytes));
                     }
                     buffer.extend_from_slice(&chunk);
-                    let is_fast_enough = stall_detector.record_bytes_and_check_min_throughput(
-                        chunk.len() as u64,
-                        started_at.elapsed(),
-                    );
+                    let is_fast_enough = stall_detector
+                        .record_and_check_throughput(chunk.len() as u64, started_at.elapsed());
                     (!is_fast_enough).then(|| "transfer too slow".to_owned())
                 }
                 Ok(Ok(None)) if received_bytes == total_bytes => None,

@@ -73,7 +73,7 @@ impl ModelStore {
     pub(super) fn read_index(&self) -> Result<ModelIndex, ModelStoreError> {
         match private_file::read(&self.dir.join(INDEX_FILE), INDEX_BYTES_MAX) {
             Ok(bytes) => Ok(ModelIndex::parse(&bytes)?),
-            Err(error) if error.is_absent() => Ok(ModelIndex::default()),
+            Err(error) if error.is_not_found() => Ok(ModelIndex::default()),
             Err(error) => Err(error.into()),
         }
     }

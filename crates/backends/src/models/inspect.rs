@@ -26,9 +26,10 @@ pub fn inspect_model_header(
     path: &Path,
     has_llama_server: bool,
 ) -> Result<GgufHeaderSummary, String> {
-    let header = bizra_engine::program::inspect_model_headers(&[path.to_owned()], has_llama_server)
-        .into_iter()
-        .next();
+    let header =
+        bizra_engine::program::inspect_models_in_subprocess(&[path.to_owned()], has_llama_server)
+            .into_iter()
+            .next();
     let header = header.unwrap_or_else(|| {
         Err("failed to read the model's header: the inspection process returned no result"
             .to_owned())

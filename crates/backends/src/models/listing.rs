@@ -31,7 +31,10 @@ impl ModelStore {
     }
 
     /// Returns all files of an unfinished model download: the partial files, then the `.pull` file that lists them.
-    pub(super) fn pending_pull_file_paths(&self, pending: &UnfinishedPullRecord) -> Vec<PathBuf> {
+    pub(super) fn unfinished_pull_file_paths(
+        &self,
+        pending: &UnfinishedPullRecord,
+    ) -> Vec<PathBuf> {
         pending
             .blobs
             .iter()
@@ -40,7 +43,7 @@ impl ModelStore {
             .collect()
     }
 
-    pub(super) fn pending_pulls(&self) -> Vec<UnfinishedPullRecord> {
+    pub(super) fn unfinished_pulls(&self) -> Vec<UnfinishedPullRecord> {
         let paths = fs::read_dir(self.partial_dir())
             .into_iter()
             .flatten()
@@ -71,19 +74,18 @@ impl ModelStore {
         let index = self.read_index()?;
         let mut models: Vec<_> =
             index.records().iter().map(|it| self.listed_model_from_record(it, catalogue)).collect();
-        let pending =
-            self.pending_pulls().into_iter().map(|UnfinishedPullRecord { name, source, blobs }| {
-                ListedModel {
-                    bytes_on_disk: self.downloaded_bytes(&blobs),
-                    bytes: blobs.iter().map(|blob| blob.bytes).sum(),
-                    source,
-                    ..listed_model_from_catalogue(
-                        &name,
-                        ModelInstallState::Partial,
-                        catalogue.find(&name),
-                    )
-                }
-            });
+        let pending = self.unfinished_pulls().into_iter().map(
+            |UnfinishedPullRecord { name, source, blobs }| ListedModel {
+                bytes_on_disk: self.downloaded_bytes(&blobs),
+                bytes: blobs.iter().map(|blob| blob.bytes).sum(),
+                source,
+                ..listed_model_from_catalogue(
+                    &name,
+                    ModelInstallState::Partial,
+                    catalogue.find(&name),
+                )
+            },
+        );
         let cached = self.caches.models().into_iter().map(|it| ListedModel {
             bytes: it.bytes,
             bytes_on_disk: it.bytes,

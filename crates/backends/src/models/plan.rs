@@ -271,7 +271,7 @@ impl PullPlan {
                     repository,
                 )),
                 None => Err(repository_error(format!(
-                    "the hub has no SHA-256 of {}",
+                    "the hub lists no SHA-256 digest for {}",
                     sanitize_index_text(path)
                 ))),
             }

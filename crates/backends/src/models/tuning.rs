@@ -168,7 +168,7 @@ pub async fn measure_prefill_and_decode_times(
     };
     let request = raw
         .validate(&RequestLimits::default())
-        .map_err(|error| ServerError::Refused(error.to_string()))?;
+        .map_err(|error| ServerError::Failed(error.to_string()))?;
     let (mut last_token_at, mut latencies) = (Instant::now(), Vec::new());
     let mut stream = engine.start_generation(&request, Timestamp::now()).await?;
     let prompt_tokens = loop {
@@ -181,7 +181,7 @@ pub async fn measure_prefill_and_decode_times(
         }
     };
     let Some((first, rest @ [_, _, _, _, ..])) = latencies.split_first_mut() else {
-        return Err(ServerError::Refused(
+        return Err(ServerError::Failed(
             "the model generated too few tokens to measure its speed".to_owned(),
         ));
     };

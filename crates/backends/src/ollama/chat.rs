@@ -48,7 +48,7 @@ impl OllamaStream {
                     let reason = format!(
                         "the server sent more than {LOGPROBS_MAX} log probabilities for one answer"
                     );
-                    return Err(ServerError::Unreadable(reason));
+                    return Err(ServerError::InvalidResponse(reason));
                 }
             }
             let timeout = if self.has_started {
@@ -68,7 +68,7 @@ impl OllamaStream {
                     return Err(self.connection_error(root_cause_message(&error)));
                 }
                 Err(_) if self.has_started => return Err(ServerError::Stalled(timeout)),
-                Err(_) => return Err(ServerError::Silent(timeout)),
+                Err(_) => return Err(ServerError::ResponseTimeout(timeout)),
             }
         }
     }
@@ -76,7 +76,7 @@ impl OllamaStream {
     /// Classifies a broken connection: unreachable if nothing was received yet, otherwise interrupted.
     fn connection_error(&self, reason: String) -> ServerError {
         if self.has_started {
-            ServerError::BrokenOff(reason)
+            ServerError::Disconnected(reason)
         } else {
             ServerError::Unreachable(reason)
         }
@@ -86,7 +86,7 @@ impl OllamaStream {
         self.has_started = true;
         match frame {
             OllamaFrame::Text(text) => (!text.is_empty()).then_some(GenerationEvent::Text(text)),
-            OllamaFrame::Reasoning(reasoning) => Some(GenerationEvent::Thought(reasoning)),
+            OllamaFrame::Reasoning(reasoning) => Some(GenerationEvent::Reasoning(reasoning)),
             OllamaFrame::ToolCalls(calls) => {
                 self.tool_calls.extend(calls);
                 None

@@ -34,7 +34,7 @@ struct ModelContextWindow {
 
 /// Whether `error` is Ollama's rejection of a request that exceeds the loaded context. That error includes no token counts.
 pub(super) fn is_context_overflow(error: &ServerError) -> bool {
-    let (ServerError::Rejected { reason, .. } | ServerError::Refused(reason)) = error else {
+    let (ServerError::Rejected { reason, .. } | ServerError::Failed(reason)) = error else {
         return false;
     };
     ["exceeds the context length", "exceeds maximum context length"]

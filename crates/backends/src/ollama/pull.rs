@@ -88,7 +88,9 @@ impl OllamaPull {
                 Ok(Ok(Some(bytes))) => self.lines.push(&bytes)?,
                 Ok(Ok(None)) if self.lines.finish()? => {}
                 Ok(Ok(None)) => return Err(OllamaStreamError::Truncated.into()),
-                Ok(Err(error)) => return Err(ServerError::Unreadable(root_cause_message(&error))),
+                Ok(Err(error)) => {
+                    return Err(ServerError::InvalidResponse(root_cause_message(&error)));
+                }
                 Err(_) => return Err(ServerError::Stalled(timeout)),
             }
         }

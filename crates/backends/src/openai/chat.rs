@@ -9,7 +9,7 @@ use bizra_domain::inference::logprobs::TokenLogprobs;
 use bizra_domain::inference::tools::{StructuredOutputFormat, Tool, ToolCall};
 use bizra_domain::inference::{FinishReason, InferenceRequest};
 use bizra_domain::sse::{SseEvent, SseParser};
-use bizra_domain::text_stream::StopStringDecoder;
+use bizra_domain::text_stream::TextStreamDecoder;
 use bizra_engine::sampler::REPEAT_LAST_N;
 use futures_util::FutureExt;
 use reqwest::Response;
@@ -57,7 +57,7 @@ pub struct OpenAiEventStream {
     /// Text that arrived in the same event as reasoning, and is emitted after it.
     pending_text: Option<String>,
     /// Matcher for the stop strings in [`ResponsePostprocessOptions::stop`]; `None` once the text has ended.
-    stop_decoder: Option<StopStringDecoder>,
+    stop_decoder: Option<TextStreamDecoder>,
     /// Bytes of text emitted so far.
     emitted_bytes: usize,
     /// Whether a stop string was matched.
@@ -100,7 +100,7 @@ impl OpenAiEventStream {
             model: None,
             pending_text: None,
             tool_call_text: String::new(),
-            stop_decoder: (!options.stop.is_empty()).then(|| StopStringDecoder::new(&options.stop)),
+            stop_decoder: (!options.stop.is_empty()).then(|| TextStreamDecoder::new(&options.stop)),
             emitted_bytes: 0,
             is_stopped: false,
             options,
@@ -158,7 +158,7 @@ impl OpenAiEventStream {
                 Err(_) if self.has_started => {
                     return Err(ServerError::Stalled(self.next_token_timeout()));
                 }
-                Err(_) => return Err(ServerError::Silent(self.next_token_timeout())),
+                Err(_) => return Err(ServerError::ResponseTimeout(self.next_token_timeout())),
             }
         }
     }
@@ -174,7 +174,7 @@ impl OpenAiEventStream {
             CompletionStreamEvent::Done => {
                 let Some(finish) = self.finish_reason else {
                     let reason = "the response stream ended without a finish reason";
-                    return Err(ServerError::Unreadable(reason.to_owned()));
+                    return Err(ServerError::InvalidResponse(reason.to_owned()));
                 };
                 self.drain_in_background();
                 return Ok(Some(self.build_end_event(finish)));
@@ -204,7 +204,7 @@ impl OpenAiEventStream {
         }
         if self.options.is_tool_call {
             self.tool_call_text.push_str(&delta.text);
-            return Ok((!delta.text.is_empty()).then_some(GenerationEvent::CallToken));
+            return Ok((!delta.text.is_empty()).then_some(GenerationEvent::ToolCallToken));
         }
         self.logprobs.extend(delta.logprobs);
         let has_token = !delta.text.is_empty();
@@ -216,13 +216,13 @@ impl OpenAiEventStream {
         let text = (!text.is_empty()).then_some(text);
         if !delta.reasoning.is_empty() {
             self.pending_text = text;
-            return Ok(Some(GenerationEvent::Thought(delta.reasoning)));
+            return Ok(Some(GenerationEvent::Reasoning(delta.reasoning)));
         }
         // A withheld token still occupies the KV cache.
         let is_withheld = has_token && self.stop_decoder.is_some();
         Ok(text
             .map(GenerationEvent::Text)
-            .or((has_call || is_withheld).then_some(GenerationEvent::CallToken)))
+            .or((has_call || is_withheld).then_some(GenerationEvent::ToolCallToken)))
     }
 
     /// Returns the part of the streamed `text` that can be emitted, holding back any suffix that might begin a stop
@@ -262,14 +262,14 @@ impl OpenAiEventStream {
     /// Classifies a broken connection: unreachable if nothing was received yet, otherwise interrupted.
     fn connection_error(&self, reason: String) -> ServerError {
         if self.has_started {
-            ServerError::BrokenOff(reason)
+            ServerError::Disconnected(reason)
         } else {
             ServerError::Unreachable(reason)
         }
     }
 
     fn invalid_response_error(&self, error: &dyn std::fmt::Display) -> ServerError {
-        ServerError::Unreadable(error.to_string())
+        ServerError::InvalidResponse(error.to_string())
     }
 
     fn build_end_event(&mut self, finish_reason: FinishReason) -> GenerationEvent {
@@ -315,7 +315,7 @@ fn build_generation_end_event(
 }
 
 fn answer_too_long_error() -> ServerError {
-    ServerError::Unreadable(format!("answer exceeds {TEXT_BYTES_MAX} bytes"))
+    ServerError::InvalidResponse(format!("answer exceeds {TEXT_BYTES_MAX} bytes"))
 }
 
 /// Length in bytes up to which an assistant prefill (the given start of an answer) is too short to detect an echo. Some
@@ -343,7 +343,7 @@ pub(super) async fn read_complete_response(
 ) -> Result<[GenerationEvent; 3], ServerError> {
     let body = read_body_limited(response, RESPONSE_BYTES_MAX).await?;
     let body =
-        String::from_utf8(body).map_err(|error| ServerError::Unreadable(error.to_string()))?;
+        String::from_utf8(body).map_err(|error| ServerError::InvalidResponse(error.to_string()))?;
     let delta = parse_completion(&body)?;
     let mut calls = ToolCallAccumulator::default();
     let tool_call_bytes: usize = delta.tool_calls.into_iter().map(|call| calls.add(call)).sum();
@@ -351,7 +351,7 @@ pub(super) async fn read_complete_response(
         return Err(answer_too_long_error());
     }
     let Some(mut finish_reason) = delta.finish_reason else {
-        return Err(ServerError::Unreadable(
+        return Err(ServerError::InvalidResponse(
             "the chat completion response has no finish reason".to_owned(),
         ));
     };
@@ -363,7 +363,7 @@ pub(super) async fn read_complete_response(
         }
         false => (strip_echoed_prefill(&mut options.prefill, delta.text), delta.logprobs),
     };
-    let mut stop_decoder = StopStringDecoder::new(&options.stop);
+    let mut stop_decoder = TextStreamDecoder::new(&options.stop);
     let (head, tail) = (stop_decoder.push(text.as_bytes()), stop_decoder.finish());
     if tail.stopped_by.is_some() {
         finish_reason = FinishReason::Stop;
@@ -377,7 +377,7 @@ pub(super) async fn read_complete_response(
         ..end
     };
     Ok([
-        GenerationEvent::Thought(delta.reasoning),
+        GenerationEvent::Reasoning(delta.reasoning),
         GenerationEvent::Text(text),
         GenerationEvent::End(end),
     ])

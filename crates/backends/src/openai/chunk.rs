@@ -278,7 +278,7 @@ pub fn parse_event(event: &SseEvent) -> Result<CompletionStreamEvent, ServerErro
 /// As [`parse_event`].
 pub fn parse_completion(json: &str) -> Result<ChunkDelta, ServerError> {
     let invalid_chunk =
-        |error| ServerError::Unreadable(format!("invalid completion chunk: {error}"));
+        |error| ServerError::InvalidResponse(format!("invalid completion chunk: {error}"));
     let normalized;
     let chunk = match serde_json::from_str(json).ok().filter(RawCompletionChunk::is_success) {
         Some(chunk) => chunk,
@@ -289,7 +289,7 @@ pub fn parse_completion(json: &str) -> Result<ChunkDelta, ServerError> {
             }
             if object.get("choices").is_none() && object.get("usage").is_none() {
                 let reason = "invalid completion chunk: missing both `choices` and `usage`";
-                return Err(ServerError::Unreadable(reason.to_owned()));
+                return Err(ServerError::InvalidResponse(reason.to_owned()));
             }
             // Re-serializing removes duplicate keys, keeping the last value of each.
             normalized = object.to_string();
@@ -399,7 +399,7 @@ fn parse_finish_reason(finish_reason: &str) -> Result<FinishReason, ServerError>
         // The provider's filter truncated the text, so it is not a valid answer.
         "content_filter" => {
             let reason = "the server's content filter stopped the answer";
-            Err(ServerError::Refused(reason.to_owned()))
+            Err(ServerError::Failed(reason.to_owned()))
         }
         _ => Ok(FinishReason::Stop),
     }
@@ -564,20 +564,20 @@ mod tests {
             r#"{"object":"error","message":"out of memory"}"#,
         ] {
             let reason = "out of memory".to_owned();
-            assert_eq!(parse(data), Err(ServerError::Refused(reason)));
+            assert_eq!(parse(data), Err(ServerError::Failed(reason)));
         }
         let error_event = SseEvent { name: "error".into(), data: "out\nof memory".into() };
         let reason = "out of memory".to_owned();
-        assert_eq!(parse_event(&error_event), Err(ServerError::Refused(reason)));
+        assert_eq!(parse_event(&error_event), Err(ServerError::Failed(reason)));
         let filtered = parse(r#"{"choices":[{"delta":{},"finish_reason":"content_filter"}]}"#);
-        assert!(matches!(filtered, Err(ServerError::Refused(_))));
+        assert!(matches!(filtered, Err(ServerError::Failed(_))));
     }
 
     #[test]
     fn an_invalid_chunk_is_an_error_and_not_skipped() {
         for data in ["", "<html>", "[]", "{}", "1", r#"{"choices":1}"#, r#"{"choices":[{"delta":"#]
         {
-            assert!(matches!(parse(data), Err(ServerError::Unreadable(_))), "{data}");
+            assert!(matches!(parse(data), Err(ServerError::InvalidResponse(_))), "{data}");
         }
     }
 }

@@ -25,12 +25,12 @@ const CONTEXT_KEYS: [&str; 6] = [
 /// If the response reports an error or is not a model list.
 pub fn parse_model_list(json: &[u8]) -> Result<Vec<ServerModelInfo>, ServerError> {
     let object: Value = serde_json::from_slice(json)
-        .map_err(|error| ServerError::Unreadable(format!("invalid model list: {error}")))?;
+        .map_err(|error| ServerError::InvalidResponse(format!("invalid model list: {error}")))?;
     if let Some(reason) = extract_error_message(&object) {
-        return Err(ServerError::Refused(reason));
+        return Err(ServerError::Failed(reason));
     }
     let Some(entries) = object["data"].as_array() else {
-        return Err(ServerError::Unreadable("invalid model list: missing `data`".to_owned()));
+        return Err(ServerError::InvalidResponse("invalid model list: missing `data`".to_owned()));
     };
     let mut models: Vec<ServerModelInfo> = Vec::new();
     for mut model in entries.iter().filter_map(parse_model_entry) {

@@ -14,20 +14,20 @@ pub(crate) const CONTEXT_LENGTH_EXCEEDED: &str = "context_length_exceeded";
 
 /// Message of a conversation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct ChatMessage {
+pub(crate) struct ChatRequestMessage {
     /// `system`, `user` or `assistant`.
     pub role: &'static str,
     pub content: String,
 }
 
-impl ChatMessage {
+impl ChatRequestMessage {
     pub(crate) fn new(role: &'static str, content: &str) -> Self {
         Self { role, content: content.to_owned() }
     }
 }
 
 /// Removes the oldest user message and its answer. Returns `false` if only the last user message is left.
-pub(crate) fn drop_oldest_message_pair(messages: &mut Vec<ChatMessage>) -> bool {
+pub(crate) fn drop_oldest_message_pair(messages: &mut Vec<ChatRequestMessage>) -> bool {
     let first = messages.iter().position(|message| message.role != "system");
     let Some(first) = first.filter(|first| first + 2 < messages.len()) else { return false };
     messages.drain(first..first + 2);
@@ -61,12 +61,12 @@ struct OpenAiEvent {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct OpenAiChoice {
-    delta: OpenAiDelta,
+    delta: ReceivedChatDelta,
     finish_reason: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
-struct OpenAiDelta {
+struct ReceivedChatDelta {
     content: Option<String>,
     reasoning_content: Option<String>,
 }
@@ -85,7 +85,7 @@ impl OpenAiError {
 
 impl NodeClient {
     /// Returns the request body that [`chat`](Self::chat) sends.
-    pub(crate) fn chat_request(model: &str, messages: &[ChatMessage]) -> Value {
+    pub(crate) fn chat_request(model: &str, messages: &[ChatRequestMessage]) -> Value {
         json!({ "model": model, "messages": messages, "stream": true, "max_tokens": CHAT_TOKENS_MAX })
     }
 
@@ -96,7 +96,7 @@ impl NodeClient {
     pub(crate) async fn chat(
         &self,
         model: &str,
-        messages: &[ChatMessage],
+        messages: &[ChatRequestMessage],
     ) -> Result<ChatCompletionStream, CliError> {
         let (url, body) =
             (self.root_url("v1/chat/completions"), Self::chat_request(model, messages));
@@ -143,7 +143,7 @@ mod tests {
 
     #[test]
     fn oldest_pair_is_dropped_but_system_and_last_user_message_are_kept() {
-        let message = ChatMessage::new;
+        let message = ChatRequestMessage::new;
         let (system, last) = (message("system", "s"), message("user", "last"));
         let mut messages = vec![system.clone(), message("user", "a"), message("assistant", "b")];
         messages.push(last.clone());

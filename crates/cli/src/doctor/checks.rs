@@ -241,7 +241,7 @@ fn check_signing_keys(dir: &Path) -> DoctorFinding {
 fn check_token_file(dir: &Path) -> DoctorFinding {
     match token_file::read(dir) {
         Ok(_) => DoctorFinding::ok("token", "readable only by its owner"),
-        Err(error) if error.is_absent() => {
+        Err(error) if error.is_not_found() => {
             DoctorFinding::ok("token", "none yet; generated on first start")
         }
         Err(error) => DoctorFinding::fail("token", error.to_string(), None),

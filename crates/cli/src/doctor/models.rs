@@ -28,7 +28,7 @@ pub(super) fn check_engine(config: &bizra_config::Config) -> DoctorFinding {
     let settings = LlamaServerSettings::from_config(&config.inference.edge, &config.node.data_dir);
     let Some(LlamaServerSettings { program, .. }) = settings else {
         let text =
-            "built-in; llama.cpp uses the GPU and runs every GGUF model: bizra engine install";
+            "built-in; for GPU support and all GGUF models, add llama.cpp: bizra engine install";
         return DoctorFinding::ok(check, text);
     };
     let display_path = program.display();
@@ -66,7 +66,10 @@ pub(super) fn check_edge_models(
     }
     let text = "only the built-in demo model, whose output is meaningless";
     findings.push(match has_server_models {
-        true => DoctorFinding::ok("model", format!("{text}; a model server has others")),
+        true => DoctorFinding::ok(
+            "model",
+            format!("{text}; other models are available from a model server"),
+        ),
         false => {
             let remedy = "pull the recommended model, or pass a GGUF file with --model";
             DoctorFinding::warn("model", text, remedy.to_owned())
@@ -117,7 +120,7 @@ fn check_model_file(path: &Path, config_key: &str, machine: &MachineResources) -
 pub(super) async fn check_embedding_model(config: &bizra_config::EmbeddingConfig) -> DoctorFinding {
     let check = "embedding";
     let Some(dir) = config.model.clone() else {
-        let text = "memory uses a pulled embedding model if there is one; to get one: bizra models pull all-minilm";
+        let text = "document search uses an embedding model if one is installed; to get one: bizra models pull all-minilm";
         return DoctorFinding::ok(check, text);
     };
     let remedy =
@@ -168,7 +171,7 @@ pub(super) fn check_max_model_size(machine: &MachineResources) -> DoctorFinding 
 
 /// Recommends the largest catalogue model that fits in GPU memory or generates text on the CPU about as fast as a
 /// person reads.
-pub(super) fn recommend_model(
+pub(super) fn model_recommendation_finding(
     config: &bizra_config::Config,
     machine: &MachineResources,
     memory: ModelMemoryBudget,
@@ -199,7 +202,7 @@ pub(super) fn recommend_model(
 
 /// Recommends where to run models on this machine: in the node itself (edge tier) or in a separate model server (local
 /// tier).
-pub(super) fn recommend_tier(
+pub(super) fn tier_recommendation_finding(
     machine: &MachineResources,
     has_model_server: bool,
     gpu_bytes: u64,
@@ -207,16 +210,21 @@ pub(super) fn recommend_tier(
     let check = "advice";
     let has_gpu = machine.gpus.as_ref().is_some_and(|gpus| !gpus.is_empty());
     match (has_model_server, has_gpu) {
-        (true, true) => DoctorFinding::ok(check, "local, which can use the GPU"),
-        (true, false) => {
-            DoctorFinding::ok(check, "local for long requests, edge for short answers")
+        (true, true) => {
+            DoctorFinding::ok(check, "use the local tier (model server), which can use the GPU")
         }
-        (false, _) if gpu_bytes > 0 => DoctorFinding::ok(check, "edge, on the GPU"),
+        (true, false) => DoctorFinding::ok(
+            check,
+            "use the local tier for long requests, the edge tier for short answers",
+        ),
+        (false, _) if gpu_bytes > 0 => DoctorFinding::ok(check, "use the edge tier, on the GPU"),
         (false, true) => {
             let remedy = "the built-in engine uses no GPU; run bizra engine install";
-            DoctorFinding::warn(check, "edge, on the CPU only", remedy.to_owned())
+            DoctorFinding::warn(check, "use the edge tier, on the CPU only", remedy.to_owned())
         }
-        (false, false) => DoctorFinding::ok(check, "edge, since no model server is available"),
+        (false, false) => {
+            DoctorFinding::ok(check, "use the edge tier, since no model server is available")
+        }
     }
 }
 
@@ -256,18 +264,18 @@ mod tests {
         assert_eq!((finding.severity, finding.text.as_str()), (Severity::Ok, text));
         assert!(check_max_model_size(&machine(0)).text.contains("only the built-in demo fits"));
         assert_eq!(check_max_model_size(&MachineResources::default()).severity, Severity::Warn);
-        assert!(recommend_tier(&machine(16), false, 0).text.starts_with("edge"));
-        assert!(recommend_tier(&machine(16), true, 0).text.starts_with("local"));
+        assert!(tier_recommendation_finding(&machine(16), false, 0).text.starts_with("edge"));
+        assert!(tier_recommendation_finding(&machine(16), true, 0).text.starts_with("local"));
         let with_gpu = MachineResources {
             gpus: Some(vec![Gpu { name: "AMD".into(), memory: None }]),
             ..machine(16)
         };
         assert!(
-            recommend_tier(&with_gpu, false, 0)
+            tier_recommendation_finding(&with_gpu, false, 0)
                 .remedy
                 .is_some_and(|remedy| remedy.contains("engine install"))
         );
-        assert_eq!(recommend_tier(&with_gpu, true, 0).severity, Severity::Ok);
+        assert_eq!(tier_recommendation_finding(&with_gpu, true, 0).severity, Severity::Ok);
         assert_eq!(tier_recommendation_json(&machine(16), false)["edge"]["bound_by"], "processors");
         assert_eq!(
             tier_recommendation_json(&MachineResources::default(), true)["edge"],

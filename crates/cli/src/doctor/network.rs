@@ -31,7 +31,7 @@ fn report_lan_peers(nearby_nodes: &[NearbyNode]) -> Option<DoctorFinding> {
     let mut names: Vec<String> = nearby_nodes.iter().filter_map(|it| it.member.clone()).collect();
     let others = nearby_nodes.len() - names.len();
     if others > 0 {
-        names.push(format!("{others} of other federations or programs"));
+        names.push(format!("{others} non-member peer(s)"));
     }
     let text = format!("in this local network: {}", names.join(", "));
     (!nearby_nodes.is_empty()).then(|| DoctorFinding::ok("nearby", text))
@@ -45,9 +45,7 @@ fn diagnose_peer(peer: &Peer) -> DoctorFinding {
             Some(NothingListens) => {
                 "start a node there; if one is running at a new address, it will reconnect by itself"
             }
-            Some(NoAnswer) => {
-                "open the port of the address for UDP and TCP in the firewall of that machine"
-            }
+            Some(NoAnswer) => "open the peer's port for UDP and TCP in that machine's firewall",
             Some(NoRoute) => "connect both machines to the same network, or to the same VPN",
             Some(OtherNode) => {
                 "that address belongs to another machine now; start the node on the right one"
@@ -68,7 +66,8 @@ fn diagnose_peer(peer: &Peer) -> DoctorFinding {
         return DoctorFinding::fail("member", format!("{name}: {note}"), remedy);
     }
     if peer.is_relayed {
-        let text = format!("{name}: reached by a relay instead of a direct path, which is slower");
+        let text =
+            format!("{name}: connected through a relay, which is slower than a direct connection");
         let remedy = "hole punching failed; forward the port in one router and set gossip.advertise, or use a VPN";
         return DoctorFinding::warn("member", text, remedy.to_owned());
     }
@@ -81,7 +80,7 @@ fn diagnose_peer(peer: &Peer) -> DoctorFinding {
     let remedy = "run the same version on all machines".to_owned();
     DoctorFinding::warn(
         "member",
-        format!("{text}; it runs {version}, this one {local_version}"),
+        format!("{text}; the peer runs {version}, but this machine runs {local_version}"),
         remedy,
     )
 }
@@ -140,6 +139,6 @@ mod tests {
             member,
         });
         let text = report_lan_peers(&nearby).unwrap().text;
-        assert_eq!(text, "in this local network: desktop, 1 of other federations or programs");
+        assert_eq!(text, "in this local network: desktop, 1 non-member peer(s)");
     }
 }

@@ -180,7 +180,8 @@ pub(crate) async fn stop_models(
     let (mut text, mut stopped) = (String::new(), Vec::new());
     for name in names {
         let (name, is_loaded) = unload(&canonical_name(name), target).await?;
-        let state = if is_loaded { "is unloaded when its requests finish" } else { "is unloaded" };
+        let state =
+            if is_loaded { "will be unloaded when its requests finish" } else { "is unloaded" };
         text += &format!("{} {state}.\n", format_cell(&name));
         stopped.push(json!({ "name": name, "loaded": is_loaded }));
     }

@@ -10,26 +10,28 @@ use bizra_terminal::spinner::Spinner;
 use jiff::Timestamp;
 use serde_json::{Value, json};
 
-use crate::client::{CONTEXT_LENGTH_EXCEEDED, ChatMessage, NodeClient, drop_oldest_message_pair};
+use crate::client::{
+    CONTEXT_LENGTH_EXCEEDED, ChatRequestMessage, NodeClient, drop_oldest_message_pair,
+};
 use crate::commands::CommandOutputStreams;
 use crate::envelope::{self, EnvelopeVerifyOptions};
 use crate::generate::export_bundle;
 
 /// Conversation with one model of a node.
-pub(super) struct Conversation {
+pub(super) struct InteractiveChat {
     pub(super) client: NodeClient,
     /// Model name, or `auto` to let the node choose.
     pub(super) model: String,
     pub(super) system: Option<String>,
     /// Every user message, each followed by its answer.
-    turns: Vec<ChatMessage>,
+    turns: Vec<ChatRequestMessage>,
     /// Number of leading `turns` that no longer fit the context window.
     dropped_turns: usize,
     /// JSON request and signed response of the latest answer; `None` if there is none or it was interrupted.
     last_signed: Option<(Value, Value)>,
 }
 
-impl Conversation {
+impl InteractiveChat {
     pub(super) fn new(client: NodeClient, model: String, system: Option<String>) -> Self {
         Self { client, model, system, turns: Vec::new(), dropped_turns: 0, last_signed: None }
     }
@@ -45,8 +47,8 @@ impl Conversation {
         (self.model, self.dropped_turns) = (model, 0);
     }
 
-    fn messages_from(&self, first_turn_index: usize) -> Vec<ChatMessage> {
-        let system = self.system.iter().map(|text| ChatMessage::new("system", text));
+    fn messages_from(&self, first_turn_index: usize) -> Vec<ChatRequestMessage> {
+        let system = self.system.iter().map(|text| ChatRequestMessage::new("system", text));
         system.chain(self.turns.iter().skip(first_turn_index).cloned()).collect()
     }
 
@@ -60,7 +62,7 @@ impl Conversation {
         prompt: &str,
         output: &mut CommandOutputStreams<'_>,
     ) -> Result<Option<&Value>, CliError> {
-        let question = ChatMessage::new("user", prompt);
+        let question = ChatRequestMessage::new("user", prompt);
         let mut messages = self.messages_from(self.dropped_turns);
         messages.push(question.clone());
         let (mut text, initial_len) = (String::new(), messages.len());
@@ -90,7 +92,7 @@ impl Conversation {
             writeln!(output.errors, "(Truncated at the token limit.)")?;
         }
         if !text.is_empty() {
-            self.turns.extend([question, ChatMessage::new("assistant", &text)]);
+            self.turns.extend([question, ChatRequestMessage::new("assistant", &text)]);
         }
         let request = NodeClient::chat_request(&self.model, &messages);
         self.last_signed = answer.map(|(response, _)| (request, response));
@@ -100,7 +102,7 @@ impl Conversation {
     /// Streams an answer to the terminal and into `text`. Returns the response, and whether it hit the token limit.
     async fn stream_answer(
         &self,
-        messages: &[ChatMessage],
+        messages: &[ChatRequestMessage],
         text: &mut String,
         output: &mut CommandOutputStreams<'_>,
     ) -> Result<(Value, bool), CliError> {
@@ -143,7 +145,8 @@ impl Conversation {
         let content = if file.extension().is_some_and(|it| it == "json") {
             format_terminal_safe_json(&json!({ "model": self.model, "messages": messages }), true)
         } else {
-            let format_section = |it: &ChatMessage| format!("## {}\n\n{}\n\n", it.role, it.content);
+            let format_section =
+                |it: &ChatRequestMessage| format!("## {}\n\n{}\n\n", it.role, it.content);
             escape_multiline_text(&messages.iter().map(format_section).collect::<String>())
         };
         Ok(private_file::write_new(file, content.as_bytes())?)

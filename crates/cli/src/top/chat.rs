@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::sync::mpsc::Sender;
 
 use crate::client::{
-    CONTEXT_LENGTH_EXCEEDED, ChatMessage, NodeClient, NodeConnectionOptions,
+    CONTEXT_LENGTH_EXCEEDED, ChatRequestMessage, NodeClient, NodeConnectionOptions,
     drop_oldest_message_pair,
 };
 use crate::show;
@@ -55,7 +55,7 @@ pub(super) enum ChatStreamPayload {
 pub(super) struct ChatSubmission {
     request_number: u64,
     model: String,
-    messages: Vec<ChatMessage>,
+    messages: Vec<ChatRequestMessage>,
 }
 
 #[derive(Debug, Default)]
@@ -80,7 +80,7 @@ impl ChatTabState {
         };
         let messages = (0..self.messages.len()).filter(|index| should_send(*index)).map(|index| {
             let ChatEntry { is_user, text, .. } = &self.messages[index];
-            ChatMessage::new(if *is_user { "user" } else { "assistant" }, text)
+            ChatRequestMessage::new(if *is_user { "user" } else { "assistant" }, text)
         });
         let messages = messages.collect();
         let empty_answer =
@@ -138,7 +138,7 @@ fn verify_answer_proof(proof: &Value, text: &str, now: Timestamp) -> (String, bo
     let report = verify(bytes.as_bytes(), now.as_millisecond(), &VerifyOptions::default());
     let verdict = match (&report.error, envelope["payload"]["text"] == text) {
         (None, true) => "valid".to_owned(),
-        (None, false) => "not valid: the signed text differs".to_owned(),
+        (None, false) => "not valid: the signed text differs from the streamed text".to_owned(),
         (Some(error), _) => format!("not valid: {}", printable::escape_line(error)),
     };
     let mut summary =
@@ -179,7 +179,7 @@ pub(super) async fn stream_chat_answer(
 async fn stream_chat_attempt(
     client: &NodeClient,
     model: &str,
-    messages: &[ChatMessage],
+    messages: &[ChatRequestMessage],
     request_number: u64,
     events: &Sender<ChatStreamEvent>,
 ) -> Result<Value, CliError> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bizra_api::actors::ActorTree;
-use bizra_api::backends::Backends;
+use bizra_api::backends::BackendStatusList;
 use bizra_api::federation::PeerListResponse;
 use bizra_api::health::Health;
 use bizra_api::inference::DiscoveredModelList;
@@ -22,7 +22,7 @@ pub(super) enum PolledResponse {
     Health(Health),
     Actors(ActorTree),
     Models(DiscoveredModelList),
-    Backends(Backends),
+    Backends(BackendStatusList),
     Peers(PeerListResponse),
 }
 

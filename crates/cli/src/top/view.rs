@@ -67,7 +67,7 @@ const REVERSED: Style = Style::new().add_modifier(Modifier::REVERSED);
 
 pub(super) fn draw(frame: &mut Frame<'_>, app: &mut Dashboard) {
     let error_banner =
-        app.connection_error.as_ref().map(|reason| format!("No answer, trying again: {reason}"));
+        app.connection_error.as_ref().map(|reason| format!("No response, retrying: {reason}"));
     let width = usize::from(frame.area().width);
     let error_banner = error_banner.map(|text| wrap_text(&text, width)).unwrap_or_default();
     let banner_height = u16::try_from(error_banner.len()).unwrap_or(u16::MAX).min(4);
@@ -101,7 +101,7 @@ pub(super) fn draw(frame: &mut Frame<'_>, app: &mut Dashboard) {
 fn draw_header(frame: &mut Frame<'_>, area: Rect, app: &Dashboard) {
     let version = app.health.as_ref().map_or("", |it| &it.version);
     let status = match (&app.connection_error, &app.health) {
-        (Some(_), _) => "no answer".to_owned(),
+        (Some(_), _) => "no response".to_owned(),
         (None, Some(it)) => {
             format!("{}, up {}", it.status, show::format_seconds(it.uptime_seconds))
         }
@@ -357,7 +357,9 @@ fn draw_chat(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
         lines.push(Line::raw(""));
     }
     if lines.is_empty() {
-        lines.push(Line::raw("Models answer on your own machine, and each answer is signed."));
+        lines.push(Line::raw(
+            "Answers are signed. They may come from this node, a peer or a cloud provider.",
+        ));
     }
     let visible = visible_lines(lines, usize::from(history_area.height), &mut app.chat_scroll);
     frame.render_widget(visible, history_area);

@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use bizra_domain::chain::{
-    Genesis, GovernanceMotion, SignedGenesis, TransactionPayload, Validator,
-    ValidatorAndBlockLimits, quorum,
+    ChainLimits, Genesis, GovernanceMotion, SignedGenesis, TransactionPayload, Validator, quorum,
 };
 use bizra_proof::digest::domain_separated_digest;
 use bizra_proof::identity::{NodeKey, SignaturePurpose};
@@ -24,7 +23,7 @@ pub(crate) fn federation(count: usize) -> (Vec<Arc<NodeKey>>, SignedGenesis) {
         founders: founders.collect(),
         threshold: quorum(count),
         constitution: [0; 32].into(),
-        limits: ValidatorAndBlockLimits::default(),
+        limits: ChainLimits::default(),
     };
     let id = genesis.id().unwrap();
     let signed =

@@ -14,14 +14,14 @@ use crate::gossip::roster::MEMBERS_MAX;
 /// Maximum validator count and block size of a federation, fixed by its genesis document.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct ValidatorAndBlockLimits {
+pub struct ChainLimits {
     /// Maximum number of validators.
     pub validators_max: usize,
     /// Maximum size of a block body, in bytes.
     pub block_bytes_max: usize,
 }
 
-impl Default for ValidatorAndBlockLimits {
+impl Default for ChainLimits {
     /// Returns the largest validator count and block size that a node supports.
     fn default() -> Self {
         Self { validators_max: MEMBERS_MAX, block_bytes_max: 256 << 10 }
@@ -43,7 +43,7 @@ pub struct Genesis {
     /// Digest of the federation's initial constitution (gate configuration).
     pub constitution: Digest,
     /// Maximum validator count and block size, fixed for the lifetime of the federation.
-    pub limits: ValidatorAndBlockLimits,
+    pub limits: ChainLimits,
 }
 
 /// Validation error of a genesis document.
@@ -70,7 +70,7 @@ impl Genesis {
     /// [`GenesisError::Rule`].
     pub fn id(&self) -> Result<Digest, GenesisError> {
         let Self { founders, limits, .. } = self;
-        let (count, supported) = (founders.len(), ValidatorAndBlockLimits::default());
+        let (count, supported) = (founders.len(), ChainLimits::default());
         let keys: BTreeSet<_> = founders.iter().flat_map(|it| [it.key, it.identity]).collect();
         let rules = [
             (count >= 2, "a federation needs at least two founders; add one with bizra invite"),

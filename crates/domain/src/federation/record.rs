@@ -312,7 +312,7 @@ impl RecordedProposal {
     pub(crate) fn verify_gate_receipt(&self) -> Result<(), ProposalRecordError> {
         let gate_input = self
             .proposal
-            .json_for_content_checks()
+            .to_gate_input_json()
             .map_err(|error| ProposalRecordError::Malformed(error.to_string()))?;
         let is_valid = self.gate_receipt["passed"] == true
             && self.gate_receipt["constitution"] == self.constitution.to_hex()

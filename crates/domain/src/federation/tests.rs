@@ -27,7 +27,7 @@ fn constitution() -> Digest {
 /// The record of a proposal that passed the gates and was not decided.
 pub(crate) fn expired_record(proposal: PatternProposal) -> RecordedProposal {
     let signed = key().sign(SignaturePurpose::Proposal, proposal.signing_bytes());
-    let gate_input = proposal.json_for_content_checks().unwrap();
+    let gate_input = proposal.to_gate_input_json().unwrap();
     RecordedProposal {
         proposer: signed.public_key,
         signature: signed.signature,

@@ -68,8 +68,8 @@ impl PeerSpotCheckHistory {
         let Self { checked, mismatched, .. } = self;
         self.is_flagged().then(|| {
             format!(
-                "its answers do not come from the model that they name ({mismatched} of {checked} failed a check by \
-                 themselves); run bizra federation forgive to use it again"
+                "this peer's answers do not come from the model that it claims ({mismatched} of {checked} spot checks \
+                 failed); run bizra federation forgive to use the peer again"
             )
         })
     }

@@ -366,7 +366,7 @@ impl Roster {
 
     /// Builds a joining node's first member list from the entries that its inviter sent. Only each peer record's own
     /// signatures are checked, since there is no earlier list to compare with.
-    pub fn from_entries_received_on_join(entries: Vec<RosterEntry>) -> Self {
+    pub fn from_join_response(entries: Vec<RosterEntry>) -> Self {
         let entries = entries.into_iter().take(ENTRIES_MAX).filter(|it| it.record.verify().is_ok());
         let roster = Self(entries.map(|it| (it.record.peer_id.clone(), it)).collect());
         if roster.members().count() <= MEMBERS_MAX { roster } else { Self::default() }

@@ -1,6 +1,6 @@
 //! Simulation of membership gossip cost by federation size, with real rosters and messages in simulated time.
 //!
-//! `cargo test -p bizra-domain membership -- --nocapture` prints the figures of `docs/benchmarks.md`.
+//! `cargo test -p bizra-domain simulation -- --nocapture` prints the figures of `docs/benchmarks.md`.
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher as _, RandomState};

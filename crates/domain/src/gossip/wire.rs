@@ -207,7 +207,7 @@ pub struct PeerInferenceRequest {
     /// Whether to stream the text as it is generated.
     pub is_streamed: bool,
     /// Whether the requester can parse the newer stream frames [`PeerInferenceChunk::Producer`],
-    /// [`PeerInferenceChunk::Thought`] and [`PeerInferenceChunk::Heartbeat`]. False for older nodes, which fail on
+    /// [`PeerInferenceChunk::Reasoning`] and [`PeerInferenceChunk::Heartbeat`]. False for older nodes, which fail on
     /// them.
     #[serde(default)]
     pub can_continue: bool,
@@ -225,7 +225,8 @@ pub enum PeerInferenceChunk {
     /// reasons or generates a tool call.
     Text(String),
     /// The next chunk of reasoning.
-    Thought(String),
+    #[serde(rename = "thought")]
+    Reasoning(String),
     /// Identifies the model and inference engine that produce the following chunks.
     Producer(ModelAndEngineId),
     /// Keep-alive message, sent every [`INFERENCE_HEARTBEAT_INTERVAL`] whether or not the model makes progress.
@@ -281,7 +282,8 @@ pub enum PeerInferenceFailure {
         reason: String,
     },
     /// None of the peer's models has a capability that the request needs.
-    Unable {
+    #[serde(rename = "unable")]
+    Unsupported {
         /// The request field that needs the capability; empty from older nodes.
         #[serde(default)]
         field: String,
@@ -322,7 +324,7 @@ impl From<InferenceError> for PeerInferenceFailure {
             | InferenceError::UnknownModel { .. }
             | InferenceError::DiskFull(_) => Self::Unavailable { reason },
             InferenceError::Unsupported { field, .. } => {
-                Self::Unable { field: field.to_owned(), reason }
+                Self::Unsupported { field: field.to_owned(), reason }
             }
             InferenceError::TooLong { tokens, context } => Self::TooLong { tokens, context },
             InferenceError::Rejected(_) | InferenceError::Refused { .. } => {
@@ -354,7 +356,7 @@ impl PeerInferenceFailure {
                 BackendError::RetryableStatus { backend, status: 429, retry_after }
             }
             Self::Unavailable { reason } => BackendError::Unavailable(reason),
-            Self::Unable { field, reason } => {
+            Self::Unsupported { field, reason } => {
                 let known = CAPABILITY_FIELDS.into_iter().find(|known| *known == field);
                 BackendError::Unsupported { field: known.unwrap_or("model"), reason }
             }

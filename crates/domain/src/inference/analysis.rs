@@ -52,9 +52,9 @@ impl TextAnalysisCache {
     /// Returns the part of the cache that belongs to the account with this [`InferenceRequest::cache_salt`]. Accounts
     /// share no entries, because a fast cache hit would reveal that another account sent the same text (a timing side
     /// channel).
-    pub fn for_account(&self, cache_salt: Option<&str>) -> PerAccountTextAnalysisCache<'_> {
+    pub fn for_account(&self, cache_salt: Option<&str>) -> AccountAnalysisCache<'_> {
         let key = blake3::hash(cache_salt.unwrap_or_default().as_bytes()).into();
-        PerAccountTextAnalysisCache { cache: self, key }
+        AccountAnalysisCache { cache: self, key }
     }
 
     fn lock(&self) -> MutexGuard<'_, LruCache<blake3::Hash, TextAnalysis>> {
@@ -64,7 +64,7 @@ impl TextAnalysisCache {
 
 /// View of a [`TextAnalysisCache`] that sees only one account's texts.
 #[derive(Clone, Copy, Debug)]
-pub struct PerAccountTextAnalysisCache<'c> {
+pub struct AccountAnalysisCache<'c> {
     cache: &'c TextAnalysisCache,
     key: [u8; 32],
 }
@@ -80,7 +80,7 @@ pub struct RequestAnalysis {
     pub gate_inputs: Vec<(&'static str, GateInput)>,
 }
 
-impl PerAccountTextAnalysisCache<'_> {
+impl AccountAnalysisCache<'_> {
     /// Estimates the tokens of `request`, and collects its texts for the content checks (gates). Uncached texts are not
     /// scanned until those checks run.
     pub fn analyze_request(&self, request: &InferenceRequest) -> RequestAnalysis {
@@ -129,11 +129,7 @@ impl PerAccountTextAnalysisCache<'_> {
 
     /// Runs the secret scan `find_secrets`, unless the cache records that `text` has no secrets. Only a negative result
     /// (`false`) is cached, so that secrets are never kept in the cache.
-    pub fn scan_for_secrets_unless_cached_as_clean(
-        &self,
-        text: &str,
-        find_secrets: impl FnOnce() -> bool,
-    ) {
+    pub fn scan_secrets_unless_known_clean(&self, text: &str, find_secrets: impl FnOnce() -> bool) {
         let (hash, analysis) = self.get_or_insert(text);
         if !analysis.needs_no_redaction
             && !find_secrets()
@@ -189,7 +185,7 @@ mod tests {
     }
 
     fn receipts(
-        cache: PerAccountTextAnalysisCache<'_>,
+        cache: AccountAnalysisCache<'_>,
         constitution: &Constitution,
         request: &InferenceRequest,
     ) -> Vec<(&'static str, GateCheckReceipt)> {
@@ -312,7 +308,7 @@ mod tests {
         let count_scans = |text, has_secrets| {
             let mut count = 0;
             for _ in 0..3 {
-                cache.for_account(None).scan_for_secrets_unless_cached_as_clean(text, || {
+                cache.for_account(None).scan_secrets_unless_known_clean(text, || {
                     count += 1;
                     has_secrets
                 });

@@ -19,7 +19,8 @@ pub enum ServerError {
     Unreachable(String),
     /// Temporary refusal: status 429, 502, 503 or 504.
     #[error("is temporarily unavailable (HTTP {status})")]
-    TurnedAway {
+    #[serde(rename = "TurnedAway")]
+    TemporarilyUnavailable {
         /// HTTP status code.
         status: u16,
         /// The `Retry-After` header, if it is in seconds.
@@ -28,9 +29,10 @@ pub enum ServerError {
     /// The model is not on this server.
     #[error("has no model {0}")]
     UnknownModel(String),
-    /// Timeout before the first token.
+    /// Timeout while waiting for a response or for the first token of an answer.
     #[error("sent no response for {} s", .0.as_secs())]
-    Silent(Duration),
+    #[serde(rename = "Silent")]
+    ResponseTimeout(Duration),
     /// The server timed out between two tokens.
     #[error("stalled for {} s in the middle of the answer", .0.as_secs())]
     Stalled(Duration),
@@ -58,13 +60,16 @@ pub enum ServerError {
     },
     /// A server error, with its message.
     #[error("returned an error: {0}")]
-    Refused(String),
+    #[serde(rename = "Refused")]
+    Failed(String),
     /// The connection ended in the middle of the answer.
     #[error("disconnected in the middle of the answer: {0}")]
-    BrokenOff(String),
+    #[serde(rename = "BrokenOff")]
+    Disconnected(String),
     /// A malformed response.
     #[error("sent an invalid response: {0}")]
-    Unreadable(String),
+    #[serde(rename = "Unreadable")]
+    InvalidResponse(String),
 }
 
 /// An event in the response stream of a model server or an engine.
@@ -75,13 +80,15 @@ pub enum GenerationEvent {
     /// Number of tokens in the partial answer that the request resumes. The prompt token count includes them.
     Prefix(usize),
     /// A chunk of reasoning; never empty.
-    Thought(String),
+    #[serde(rename = "Thought")]
+    Reasoning(String),
     /// A complete reasoning block signed by Anthropic's API; its text was already sent in chunks.
     ReasoningBlock(Value),
     /// A chunk of text; never empty.
     Text(String),
     /// A token of a tool call was generated. The complete call is delivered in the `End` event.
-    CallToken,
+    #[serde(rename = "CallToken")]
+    ToolCallToken,
     /// End of the answer.
     End(GenerationEndEvent),
 }

@@ -72,7 +72,7 @@ pub fn tokens_concatenate_to_answer(
 
 /// Returns the number of top logits needed per position to check whether a model generated an answer; `None` if
 /// `sampling` may select a token outside the top [`CANDIDATES_MAX`].
-pub fn top_logits_needed_to_verify_answer(sampling: &SamplingParams) -> Option<usize> {
+pub fn required_top_logit_count(sampling: &SamplingParams) -> Option<usize> {
     let SamplingParams { top_k, min_p, .. } = sampling.clone().with_engine_defaults();
     // A few more than `top_k`, since rounding decides which are the last.
     match top_k.unwrap_or(1) as usize {
@@ -121,7 +121,7 @@ impl ClaimedAnswer {
             } else if matches!(request.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)))
             {
                 "answers that follow a GBNF grammar cannot be checked"
-            } else if top_logits_needed_to_verify_answer(&request.sampling).is_none() {
+            } else if required_top_logit_count(&request.sampling).is_none() {
                 "the sampler could choose among too many tokens; set top_k to at most 248, or min_p to at least 0.004"
             } else if is_constrained && !self.reasoning.is_empty() {
                 "structured output after reasoning cannot be checked"
@@ -220,11 +220,11 @@ impl ModelCheckEvidence {
             }
             _ if is_refuted && !may_be_template_mismatch => ModelCheckVerdict::Refused,
             _ if is_refuted => ModelCheckVerdict::CannotCheck(
-                "the answer does not match the model, but this engine renders the prompt differently than the original one",
+                "the answer does not match the model, but this engine renders the prompt differently than the engine that generated the answer",
             ),
-            Self { tokens: 0, is_complete: true, .. } => {
-                ModelCheckVerdict::CannotCheck("the model could choose none of the tokens freely")
-            }
+            Self { tokens: 0, is_complete: true, .. } => ModelCheckVerdict::CannotCheck(
+                "every token was forced, so the answer is no evidence of which model generated it",
+            ),
             Self { is_complete: false, .. } => ModelCheckVerdict::CannotCheck(
                 "the tokens of a part of the answer cannot be recovered from its text",
             ),

@@ -54,14 +54,14 @@ impl RecentClientUsage {
 
 /// Client and priority of a request, for a model server that does its own fair queueing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ClientFlow {
+pub struct FairQueueClient {
     /// Client id from [`client_storage_id`](crate::ledger::client_storage_id).
     pub client_id: String,
     /// Scheduling weight, 1 to 10.
     pub priority: u8,
 }
 
-impl ClientFlow {
+impl FairQueueClient {
     /// Returns the client's pseudonym: 16 hex digits, the same on every node that has its API key.
     pub fn fairness_id(&self) -> String {
         // Unrelated to the cache salt, which must stay secret: gateways publish this id as a metric label.

@@ -199,7 +199,7 @@ impl InferenceRequest {
         };
         let mut history: Vec<ChatMessage> =
             question.messages.iter().map(convert_message).collect::<Result<_, String>>()?;
-        let last = history.pop().ok_or("the question has no messages")?;
+        let last = history.pop().ok_or("the recorded request has no messages")?;
         // Not `from_messages`, which would join further system messages to the first.
         let has_system = history.first().is_some_and(|it| it.role() == Role::System);
         let system = has_system.then(|| history.remove(0).text().to_owned());

@@ -32,9 +32,7 @@ pub fn contains_all_messages(prompt: &str, messages: &[ChatMessage]) -> bool {
 
 /// Returns versions of a conversation to try with chat templates that restrict the order of roles: first the original,
 /// then increasingly rearranged ones.
-pub fn rearrangements_for_strict_chat_templates(
-    original: Vec<ChatMessage>,
-) -> [Vec<ChatMessage>; 8] {
+pub fn role_order_variants(original: Vec<ChatMessage>) -> [Vec<ChatMessage>; 8] {
     let merged = merge_same_role_messages(original.clone());
     let one_system =
         merge_same_role_messages(convert_system_to_user_role(merged.clone(), |index| index > 0));
@@ -57,7 +55,7 @@ pub fn rearrangements_for_strict_chat_templates(
     ]
 }
 
-/// Index, in [`rearrangements_for_strict_chat_templates`], of the message order that every chat template with a system
+/// Index, in [`role_order_variants`], of the message order that every chat template with a system
 /// role accepts.
 pub const MOST_COMPATIBLE_INDEX: usize = 4;
 

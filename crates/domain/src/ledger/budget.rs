@@ -287,7 +287,7 @@ impl ApiKeyRegistry {
     /// Returns the [storage ids](client_storage_id) whose saved conversations `client` may use, its own first. Callers
     /// without an API key may also use the owner's or the anonymous conversations, if [`Self::may_read_envelope`]
     /// allows it. An API key's conversations are private, even from the node's owner.
-    pub fn accessible_conversation_owner_ids(&self, client: ClientIdentity) -> Vec<String> {
+    pub fn accessible_conversation_owners(&self, client: ClientIdentity) -> Vec<String> {
         let own_id = self.account_of(client).map(|account| client_storage_id(client, &account));
         let shared = [OWNER_ACCOUNT, ANONYMOUS_CLIENT_ID].into_iter().filter(|id| {
             own_id.as_deref() != Some(*id) && self.may_read_envelope(client, Some(id))

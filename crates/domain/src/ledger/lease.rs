@@ -98,7 +98,7 @@ impl Quota {
     ///
     /// Together the replicas lease only about half of the remaining budget, which leaves the rest for any that become
     /// busy. The shares shrink as the budget runs out.
-    fn token_lease_size_to_request(
+    fn desired_lease_tokens(
         &self,
         budget: u64,
         spent_and_reserved: u64,
@@ -185,12 +185,7 @@ impl ApiKeyRegistry {
                 let requests = std::mem::take(&mut usage.unreported_requests);
                 let has_waiters = std::mem::take(&mut usage.has_lease_waiters);
                 let lease = key.limits.tokens_per_day.filter(|_| !is_stopping).and_then(|budget| {
-                    quota.token_lease_size_to_request(
-                        budget,
-                        committed,
-                        shared.replicas,
-                        has_waiters,
-                    )
+                    quota.desired_lease_tokens(budget, committed, shared.replicas, has_waiters)
                 });
                 if let Some(smaller) = lease.filter(|it| *it < quota.granted) {
                     quota.granted = smaller;

@@ -220,7 +220,7 @@ impl StallDetector {
 
     /// Records `bytes` received at `now`. Returns false if the download has stalled: a time window ended with fewer
     /// than the minimum bytes.
-    pub fn record_bytes_and_check_min_throughput(&mut self, bytes: u64, now: Duration) -> bool {
+    pub fn record_and_check_throughput(&mut self, bytes: u64, now: Duration) -> bool {
         self.bytes = self.bytes.saturating_add(bytes);
         if now.saturating_sub(self.window_start) < self.window {
             return true;
@@ -444,16 +444,13 @@ mod tests {
         let secs = Duration::from_secs;
         let mut detector = StallDetector::new(secs(60), 1000, secs(0));
         assert!(
-            detector.record_bytes_and_check_min_throughput(1, secs(30))
-                && detector.record_bytes_and_check_min_throughput(1, secs(59))
+            detector.record_and_check_throughput(1, secs(30))
+                && detector.record_and_check_throughput(1, secs(59))
         );
-        assert!(
-            !detector.record_bytes_and_check_min_throughput(1, secs(60)),
-            "3 bytes in a minute"
-        );
+        assert!(!detector.record_and_check_throughput(1, secs(60)), "3 bytes in a minute");
         let mut detector = StallDetector::new(secs(60), 1000, secs(0));
         for minute in 1..10 {
-            assert!(detector.record_bytes_and_check_min_throughput(1000, secs(60 * minute)));
+            assert!(detector.record_and_check_throughput(1000, secs(60 * minute)));
         }
     }
 

@@ -61,7 +61,7 @@ impl Confidence {
         if days == 0 {
             return self;
         }
-        #[expect(clippy::cast_precision_loss, reason = "days since 1970 are few")]
+        #[expect(clippy::cast_precision_loss, reason = "day counts are far below 2^53")]
         let decay_factor = libm::exp2(-(days as f64) / HALF_LIFE_DAYS);
         let neutral = f64::from(Self::NEUTRAL.0);
         let decayed = neutral + (f64::from(self.0) - neutral) * decay_factor;
@@ -86,7 +86,7 @@ impl Confidence {
 
 /// Eviction score from confidence, recency and frequency of use. The lowest is evicted first.
 pub fn retention_score(confidence: Confidence, unused_ms: i64, uses: u64) -> f64 {
-    #[expect(clippy::cast_precision_loss, reason = "an estimate")]
+    #[expect(clippy::cast_precision_loss, reason = "the score is only a heuristic")]
     let (days, uses) = (unused_ms.max(0) as f64 / DAY_MS as f64, uses as f64);
     let recency = libm::exp2(-days / HALF_LIFE_DAYS);
     confidence.value() * recency * (1.0 + libm::log2(1.0 + uses))

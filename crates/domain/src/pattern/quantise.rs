@@ -139,7 +139,7 @@ pub(super) fn dot(a: &[f32], b: &[f32]) -> f32 {
 
 fn l2_norm(numbers: impl Iterator<Item = f32>) -> f32 {
     let squares: f64 = numbers.map(|number| f64::from(number) * f64::from(number)).sum();
-    #[expect(clippy::cast_possible_truncation, reason = "rounding is in the bound")]
+    #[expect(clippy::cast_possible_truncation, reason = "covered by the error bound")]
     let norm = libm::sqrt(squares) as f32;
     norm
 }

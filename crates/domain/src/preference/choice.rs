@@ -128,7 +128,7 @@ impl PreferenceSetting {
     }
 
     /// Name of a custom preference; `None` for built-in categories.
-    pub fn key(&self) -> Option<&str> {
+    pub fn custom_name(&self) -> Option<&str> {
         (self.kind == PreferenceKind::Custom).then_some(&self.name)
     }
 }

@@ -59,7 +59,7 @@ struct PreferenceValueStats {
 
 /// A preference value with its confidence.
 #[derive(Clone, Debug, PartialEq)]
-pub struct PreferenceWithConfidence {
+pub struct PreferenceEntry {
     /// The preference setting and its value.
     pub choice: ValidatedPreference,
     /// Confidence that the user prefers this value, 0 to 1.
@@ -72,7 +72,7 @@ pub struct PreferenceWithConfidence {
     pub is_active: bool,
 }
 
-impl PreferenceWithConfidence {
+impl PreferenceEntry {
     /// Time of the last observation as RFC 3339 text; empty if the clock was before 1970 or after 9999.
     pub fn observed_at(&self) -> String {
         format_timestamp(self.observed_at_ms).unwrap_or_default()
@@ -108,7 +108,7 @@ impl PreferenceProfileChange {
 #[derive(Clone, Debug, PartialEq)]
 pub struct PreferenceObservationResult {
     /// Observed preference value with its updated confidence.
-    pub entry: PreferenceWithConfidence,
+    pub entry: PreferenceEntry,
     /// Effect of the observed choice on the preference's value: added, confirmed, activated or switched.
     pub effect: PreferenceProfileChange,
 }
@@ -157,9 +157,9 @@ impl PreferenceProfile {
     /// Records that the user chose this preference value.
     ///
     /// # Errors
-    /// [`PreferenceLimitError::CustomPreferences`] if a new note would exceed `custom_preferences_max`; the profile is then
-    /// unchanged.
-    pub fn record_choice(
+    /// [`PreferenceLimitError::CustomPreferences`] if a new custom preference would exceed `custom_preferences_max`;
+    /// the profile is then unchanged.
+    pub fn observe_choice(
         &mut self,
         choice: &ValidatedPreference,
         at_ms: i64,
@@ -185,15 +185,15 @@ impl PreferenceProfile {
     /// Makes a preference value active at once, with full confidence, and forgets the setting's other values.
     ///
     /// # Errors
-    /// As [`PreferenceProfile::record_choice`].
-    pub fn set_choice(
+    /// As [`PreferenceProfile::observe_choice`].
+    pub fn set_active_choice(
         &mut self,
         choice: &ValidatedPreference,
         observed_at_ms: i64,
         custom_preferences_max: usize,
     ) -> Result<PreferenceObservationResult, PreferenceLimitError> {
         let observations =
-            self.record_choice(choice, observed_at_ms, custom_preferences_max)?.entry.observations;
+            self.observe_choice(choice, observed_at_ms, custom_preferences_max)?.entry.observations;
         let (value, stats) = (
             choice.value().to_owned(),
             PreferenceValueStats { confidence: 1.0, observations, observed_at_ms },
@@ -229,7 +229,7 @@ impl PreferenceProfile {
     }
 
     /// All observed preference values, grouped by setting: the active one first, then by descending confidence.
-    pub fn entries(&self) -> Vec<PreferenceWithConfidence> {
+    pub fn entries(&self) -> Vec<PreferenceEntry> {
         let mut entries = Vec::new();
         for (setting, candidates) in &self.settings {
             let active = candidates.active_value();
@@ -239,9 +239,9 @@ impl PreferenceProfile {
                     active == Some(value),
                 )
             };
-            let mut setting_entries: Vec<PreferenceWithConfidence> =
+            let mut setting_entries: Vec<PreferenceEntry> =
                 candidates.values.iter().map(to_entry).collect();
-            let key = |entry: &PreferenceWithConfidence| (entry.is_active, entry.confidence);
+            let key = |entry: &PreferenceEntry| (entry.is_active, entry.confidence);
             setting_entries
                 .sort_by(|a, b| key(b).0.cmp(&key(a).0).then(key(b).1.total_cmp(&key(a).1)));
             entries.append(&mut setting_entries);
@@ -250,7 +250,7 @@ impl PreferenceProfile {
     }
 
     /// The preference values that are applied to prompts, at most one per setting.
-    pub fn active_entries(&self) -> Vec<PreferenceWithConfidence> {
+    pub fn active_entries(&self) -> Vec<PreferenceEntry> {
         let active_entry =
             |(setting, candidates): (&PreferenceSetting, &CandidatePreferenceValues)| {
                 let value = candidates.active_value()?;
@@ -271,7 +271,7 @@ impl PreferenceProfile {
     pub fn to_bytes(&self) -> Result<Vec<u8>, InvalidStoredProfile> {
         let slots = self.settings.iter().map(|(setting, candidates)| StoredPreferenceSetting {
             r#type: setting.kind().as_str().to_owned(),
-            key: setting.key().map(str::to_owned),
+            key: setting.custom_name().map(str::to_owned),
             incumbent: candidates.incumbent.clone(),
             values: candidates.values.iter().map(|(value, stats)| stats.to_stored(value)).collect(),
         });
@@ -384,13 +384,9 @@ impl CandidatePreferenceValues {
 }
 
 impl PreferenceValueStats {
-    fn to_profile_entry(
-        self,
-        choice: ValidatedPreference,
-        is_active: bool,
-    ) -> PreferenceWithConfidence {
+    fn to_profile_entry(self, choice: ValidatedPreference, is_active: bool) -> PreferenceEntry {
         let Self { confidence, observations, observed_at_ms } = self;
-        PreferenceWithConfidence { choice, confidence, observations, observed_at_ms, is_active }
+        PreferenceEntry { choice, confidence, observations, observed_at_ms, is_active }
     }
 
     fn to_stored(self, value: &str) -> StoredPreferenceValue {

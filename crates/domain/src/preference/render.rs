@@ -1,7 +1,7 @@
 //! Rendering of preferences as a few lines at the end of the system prompt.
 
 use crate::preference::choice::PreferenceKind;
-use crate::preference::profile::{PreferenceProfile, PreferenceWithConfidence};
+use crate::preference::profile::{PreferenceEntry, PreferenceProfile};
 
 /// Maximum number of preferences per prompt.
 pub const INCLUDED_MAX: usize = 16;
@@ -19,7 +19,7 @@ pub struct RenderedPreferences {
     /// Text to append to the system prompt; `None` if no preference is active.
     pub text: Option<String>,
     /// Preferences that `text` states, in the same order.
-    pub included: Vec<PreferenceWithConfidence>,
+    pub included: Vec<PreferenceEntry>,
     /// Number of active preferences omitted to keep the system prompt's preferences section within its count and size
     /// limits.
     pub omitted: usize,
@@ -31,7 +31,7 @@ pub struct RenderedPreferences {
 pub fn render_preferences_prompt(profile: &PreferenceProfile) -> RenderedPreferences {
     let mut active = profile.active_entries();
     let is_custom =
-        |entry: &PreferenceWithConfidence| entry.choice.setting().kind() == PreferenceKind::Custom;
+        |entry: &PreferenceEntry| entry.choice.setting().kind() == PreferenceKind::Custom;
     // Stable sort: custom preferences of equal confidence stay ordered by name.
     active.sort_by(|a, b| {
         let by_confidence = || b.confidence.total_cmp(&a.confidence);

@@ -18,7 +18,7 @@ fn profile_after(observations: &[(&ValidatedPreference, usize)]) -> PreferencePr
     let mut profile = PreferenceProfile::default();
     for (choice, times) in observations {
         for at_ms in 0..*times {
-            profile.record_choice(choice, i64::try_from(at_ms).unwrap(), 32).unwrap();
+            profile.observe_choice(choice, i64::try_from(at_ms).unwrap(), 32).unwrap();
         }
     }
     profile
@@ -52,7 +52,10 @@ fn every_allowed_value_parses_and_has_a_unique_sentence() {
         assert_eq!(PreferenceKind::parse(&kind.as_str().to_uppercase()), Ok(kind));
         for allowed in kind.allowed_values() {
             let preference = choice(kind, &allowed.value.to_uppercase().replace('_', "-"));
-            assert_eq!((preference.value(), preference.setting().key()), (allowed.value, None));
+            assert_eq!(
+                (preference.value(), preference.setting().custom_name()),
+                (allowed.value, None)
+            );
             assert_eq!(preference.system_prompt_sentence().to_string(), allowed.sentence);
             assert!(allowed.sentence.ends_with('.') && allowed.sentence.len() < 80);
             assert!(sentences.insert((kind, allowed.sentence)), "{}", allowed.sentence);
@@ -61,7 +64,10 @@ fn every_allowed_value_parses_and_has_a_unique_sentence() {
     assert_eq!(choice(PreferenceKind::Language, "German").value(), "de");
     assert_eq!(choice(PreferenceKind::Verbosity, "step by step").value(), "step_by_step");
     assert!(
-        PreferenceSetting::parse(PreferenceKind::Style, Some("response")).unwrap().key().is_none()
+        PreferenceSetting::parse(PreferenceKind::Style, Some("response"))
+            .unwrap()
+            .custom_name()
+            .is_none()
     );
 }
 
@@ -104,7 +110,7 @@ fn custom_name_and_value_are_validated() {
         ("file_name_style", "kebab-case"),
     ] {
         let preference = custom(name, value).unwrap();
-        assert_eq!((preference.setting().key(), preference.value()), (Some(name), value));
+        assert_eq!((preference.setting().custom_name(), preference.value()), (Some(name), value));
         let sentence = preference.system_prompt_sentence().to_string();
         assert_eq!(sentence, format!("Noted as \"{name}\": \"{value}\"."));
     }
@@ -223,7 +229,7 @@ fn six_observations_make_a_value_active() {
     let mut profile = PreferenceProfile::default();
     let mut history = Vec::new();
     for at_ms in 1..=7 {
-        let result = profile.record_choice(&formal, at_ms, 0).unwrap();
+        let result = profile.observe_choice(&formal, at_ms, 0).unwrap();
         assert_eq!((result.entry.observations, result.entry.observed_at_ms), (at_ms as u64, at_ms));
         assert_eq!(result.entry.is_active, result.entry.confidence >= ACTIVE_CONFIDENCE_MIN);
         history.push((result.effect, (result.entry.confidence * 1e6).round() / 1e6));
@@ -246,20 +252,20 @@ fn one_contrary_observation_does_not_switch_the_value() {
     let (formal, casual) =
         (choice(PreferenceKind::Style, "formal"), choice(PreferenceKind::Style, "casual"));
     let mut profile = profile_after(&[(&formal, 20)]);
-    let result = profile.record_choice(&casual, 0, 0).unwrap();
+    let result = profile.observe_choice(&casual, 0, 0).unwrap();
     assert_eq!((result.effect, result.entry.is_active), (PreferenceProfileChange::New, false));
     assert_eq!(active_values(&profile), ["formal"]);
     // Below the threshold, neither value is active.
     let mut profile = profile_after(&[(&formal, 6)]);
-    profile.record_choice(&casual, 0, 0).unwrap();
+    profile.observe_choice(&casual, 0, 0).unwrap();
     assert!(
         active_values(&profile).is_empty()
             && confidence(&profile, "formal") < ACTIVE_CONFIDENCE_MIN
     );
     // Further observations reactivate the incumbent.
-    let again = profile.record_choice(&formal, 0, 0).unwrap();
+    let again = profile.observe_choice(&formal, 0, 0).unwrap();
     assert_eq!((again.effect, again.entry.is_active), (PreferenceProfileChange::Confirmed, false));
-    profile.record_choice(&formal, 0, 0).unwrap();
+    profile.observe_choice(&formal, 0, 0).unwrap();
     assert_eq!(active_values(&profile), ["formal"]);
 }
 
@@ -269,10 +275,10 @@ fn challenger_replaces_incumbent_once_it_leads_by_the_margin() {
         (choice(PreferenceKind::Style, "formal"), choice(PreferenceKind::Style, "casual"));
     let mut profile = profile_after(&[(&formal, 20)]);
     for _ in 0..5 {
-        let result = profile.record_choice(&casual, 0, 0).unwrap();
+        let result = profile.observe_choice(&casual, 0, 0).unwrap();
         assert_ne!(result.effect, PreferenceProfileChange::Switched);
     }
-    let result = profile.record_choice(&casual, 0, 0).unwrap();
+    let result = profile.observe_choice(&casual, 0, 0).unwrap();
     assert_eq!(
         (result.effect, active_values(&profile)),
         (PreferenceProfileChange::Switched, vec!["casual".to_owned()])
@@ -298,7 +304,7 @@ fn least_confident_value_is_evicted_but_never_the_incumbent() {
     let first = choice(PreferenceKind::Language, languages[0].value);
     let mut profile = profile_after(&[(&first, 7)]);
     for language in &languages[1..40] {
-        profile.record_choice(&choice(PreferenceKind::Language, language.value), 0, 0).unwrap();
+        profile.observe_choice(&choice(PreferenceKind::Language, language.value), 0, 0).unwrap();
     }
     assert_eq!(profile.len(), VALUES_MAX);
     let entries = profile.entries();
@@ -310,21 +316,21 @@ fn least_confident_value_is_evicted_but_never_the_incumbent() {
 fn custom_preference_count_is_limited() {
     let mut profile = PreferenceProfile::default();
     for (number, name) in ["a", "b", "c"].into_iter().enumerate() {
-        let result = profile.record_choice(&custom(name, "x1").unwrap(), 0, 2);
+        let result = profile.observe_choice(&custom(name, "x1").unwrap(), 0, 2);
         assert_eq!(result.is_ok(), number < 2);
     }
-    let error = profile.record_choice(&custom("d", "x1").unwrap(), 0, 2).unwrap_err();
+    let error = profile.observe_choice(&custom("d", "x1").unwrap(), 0, 2).unwrap_err();
     assert!(error.to_string().contains("2 custom"), "{error}");
     // Existing notes and other kinds are still learned.
-    assert!(profile.record_choice(&custom("a", "x2").unwrap(), 0, 2).is_ok());
-    assert!(profile.record_choice(&choice(PreferenceKind::Style, "formal"), 0, 0).is_ok());
+    assert!(profile.observe_choice(&custom("a", "x2").unwrap(), 0, 2).is_ok());
+    assert!(profile.observe_choice(&choice(PreferenceKind::Style, "formal"), 0, 0).is_ok());
     assert_eq!(
         profile.remove(&PreferencesToDelete::Setting(
             PreferenceSetting::parse(PreferenceKind::Custom, Some("a")).unwrap()
         )),
         2
     );
-    assert!(profile.record_choice(&custom("d", "x1").unwrap(), 0, 2).is_ok());
+    assert!(profile.observe_choice(&custom("d", "x1").unwrap(), 0, 2).is_ok());
     assert_eq!(profile.remove(&PreferencesToDelete::Kind(PreferenceKind::Custom)), 2);
     assert_eq!(profile.remove(&PreferencesToDelete::Kind(PreferenceKind::Custom)), 0);
     assert_eq!(profile.remove(&PreferencesToDelete::All), 1);
@@ -367,7 +373,7 @@ fn prompt_size_is_limited_and_omissions_are_counted() {
     for number in 10..42 {
         let name = format!("{}{number}", "n".repeat(30));
         let preference = custom(&name, &format!("{}{number}", "v".repeat(38))).unwrap();
-        (0..6).for_each(|_| _ = profile.record_choice(&preference, 0, 32).unwrap());
+        (0..6).for_each(|_| _ = profile.observe_choice(&preference, 0, 32).unwrap());
     }
     let rendered = render_preferences_prompt(&profile);
     assert!(rendered.text.unwrap().len() <= TEXT_BYTES_MAX);
@@ -375,7 +381,7 @@ fn prompt_size_is_limited_and_omissions_are_counted() {
     let mut profile = PreferenceProfile::default();
     for number in 10..42 {
         let preference = custom(&format!("n{number}"), "v").unwrap();
-        (0..6).for_each(|_| _ = profile.record_choice(&preference, 0, 32).unwrap());
+        (0..6).for_each(|_| _ = profile.observe_choice(&preference, 0, 32).unwrap());
     }
     assert_eq!(render_preferences_prompt(&profile).included.len(), INCLUDED_MAX);
     assert_eq!(render_preferences_prompt(&profile).omitted, 16);
@@ -440,7 +446,7 @@ proptest! {
         let mut profile = PreferenceProfile::default();
         for (at_ms, preference) in (0..).zip(&observations) {
             let before = profile.active_entries();
-            let result = profile.record_choice(preference, at_ms, 32).unwrap();
+            let result = profile.observe_choice(preference, at_ms, 32).unwrap();
             let active = profile.active_entries();
             let is_active = active.iter().any(|entry| entry.choice == *preference);
             prop_assert_eq!(result.entry.is_active, is_active);
@@ -468,7 +474,7 @@ proptest! {
         let mut profile = PreferenceProfile::default();
         for (name, value) in &notes {
             let Ok(preference) = custom(name, value) else { continue };
-            (0..6).for_each(|_| _ = profile.record_choice(&preference, 0, 32));
+            (0..6).for_each(|_| _ = profile.observe_choice(&preference, 0, 32));
         }
         let Some(text) = render_preferences_prompt(&profile).text else { return Ok(()) };
         prop_assert!(text.len() <= TEXT_BYTES_MAX && text.is_ascii());

@@ -63,7 +63,7 @@ impl SupervisorSim {
     }
 
     fn send(&mut self, event: SupervisionGroupEvent) {
-        for action in self.machine.handle_child_event(self.now, event, self.jitter) {
+        for action in self.machine.handle_event(self.now, event, self.jitter) {
             assert_eq!(self.exit_reason, None, "{action:?} after the end");
             match action {
                 SupervisorAction::Start { child, generation } => {

@@ -1,8 +1,6 @@
 //! Teacher forcing with the built-in engine, which evaluates a batch of answer tokens per forward pass.
 
-use bizra_domain::inference::check::{
-    ClaimedAnswer, ModelCheckEvidence, top_logits_needed_to_verify_answer,
-};
+use bizra_domain::inference::check::{ClaimedAnswer, ModelCheckEvidence, required_top_logit_count};
 use bizra_domain::inference::{BackendError, InferenceRequest};
 use futures_util::FutureExt;
 
@@ -97,7 +95,7 @@ impl TeacherForcing for BuiltInTeacherForcing<'_> {
 /// [`BackendError::Rejected`] if the chat template rejects the conversation, [`BackendError::TooLong`] if prompt and
 /// answer exceed the context window, [`BackendError::Cancelled`] if `should_stop` returns true, and
 /// [`BackendError::Failed`] if the model is broken.
-pub fn check_model_generated_answer(
+pub fn collect_model_check_evidence(
     model: &EdgeModel,
     request: &InferenceRequest,
     answer: &ClaimedAnswer,
@@ -106,7 +104,7 @@ pub fn check_model_generated_answer(
 ) -> Result<ModelCheckEvidence, BackendError> {
     let structured_request = request.required_tool_call_to_structured_output();
     let prompt = model
-        .prompt_tokens(structured_request.as_ref().unwrap_or(request))
+        .tokenize_prompt(structured_request.as_ref().unwrap_or(request))
         .map_err(bad_request_error)?;
     if prompt.is_empty() {
         return Err(bad_request_error("the prompt is empty after tokenization"));
@@ -126,7 +124,7 @@ pub fn check_model_generated_answer(
         cached_tokens: Vec::new(),
         prompt,
         sampler: Sampler::new(&request.sampling, 0),
-        candidate_count: top_logits_needed_to_verify_answer(&request.sampling)
+        candidate_count: required_top_logit_count(&request.sampling)
             .ok_or_else(|| bad_request_error("the sampler has too many candidates"))?,
         batch_tokens: limits.prefill_chunk_tokens,
         should_stop,

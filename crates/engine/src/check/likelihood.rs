@@ -212,7 +212,7 @@ fn simulate_noisy_candidate_sets(
     (0..RUNS).map(run).collect()
 }
 
-fn token_cdf_interval(
+fn sampler_outcome_for_token(
     token: u32,
     candidates: &[Candidate],
     temperature: f64,
@@ -232,7 +232,7 @@ fn token_cdf_interval(
 /// Returns the fallback probability for a token that the sampler simulation does not reproduce: its plain softmax
 /// probability among `candidates`, at least 1e-6.
 fn outlier_probability(token: u32, candidates: &[Candidate]) -> f64 {
-    let Range { start, end } = token_cdf_interval(token, candidates, 1.0).cdf_interval;
+    let Range { start, end } = sampler_outcome_for_token(token, candidates, 1.0).cdf_interval;
     (end - start).max(1e-6)
 }
 
@@ -333,7 +333,7 @@ impl<'s> SeededSamplerSimulation<'s> {
                 );
                 let runs: Vec<_> = runs
                     .iter()
-                    .map(|run| token_cdf_interval(token, run, state.temperature))
+                    .map(|run| sampler_outcome_for_token(token, run, state.temperature))
                     .collect();
                 state.update_likelihood_for_token(
                     &runs,
@@ -371,8 +371,9 @@ pub(super) fn log_likelihood_ratio(
             let runs =
                 simulate_noisy_candidate_sets(likely, group[0].noise, sampling, &mut normals);
             for hypothesis in group {
-                let to_interval =
-                    |run: &Vec<_>| token_cdf_interval(scored.token, run, hypothesis.temperature);
+                let to_interval = |run: &Vec<_>| {
+                    sampler_outcome_for_token(scored.token, run, hypothesis.temperature)
+                };
                 hypothesis.update_likelihood_for_token(
                     &runs.iter().map(to_interval).collect::<Vec<_>>(),
                     outlier,

@@ -135,7 +135,7 @@ impl CandidateTokenization {
 
     /// Replaces the last token with an alternative that also matches the answer `text` at that position, if the sampler
     /// simulation finds the alternative clearly more likely. Returns whether it was replaced.
-    fn replace_last_token_if_alternative_likelier(
+    fn try_improve_last_token(
         &mut self,
         simulation: &mut SeededSamplerSimulation<'_>,
         text: &[u8],
@@ -204,7 +204,7 @@ impl CandidateTokenization {
 
 /// Infers from the answer text `raw` which tokens the model generated; they may differ from the tokenizer's default
 /// split. Returns them with the model's top logits, and whether they cover the whole answer.
-pub(super) async fn infer_generated_tokens_from_text<M: TeacherForcing>(
+pub(super) async fn recover_generated_tokens<M: TeacherForcing>(
     model: &mut M,
     raw: &RawAnswerText,
     sampling: &SamplingParams,
@@ -248,7 +248,7 @@ pub(super) async fn infer_generated_tokens_from_text<M: TeacherForcing>(
             let may_replace =
                 search.is_none() && !raw.is_tokenized && failed_searches < FAILED_SEARCHES_MAX;
             if let Some(simulation) = simulation.as_mut().filter(|_| may_replace)
-                && tokenization.replace_last_token_if_alternative_likelier(simulation, &text)
+                && tokenization.try_improve_last_token(simulation, &text)
             {
                 tokenization.retokenize_remaining_text(model, &text).await?;
             }
@@ -355,7 +355,7 @@ mod tests {
     fn recover(script: &[u32], raw: RawAnswerText) -> (Vec<u32>, bool) {
         let mut model = ScriptedModel(script.to_vec());
         let (tokens, is_complete) =
-            infer_generated_tokens_from_text(&mut model, &raw, &SamplingParams::default())
+            recover_generated_tokens(&mut model, &raw, &SamplingParams::default())
                 .now_or_never()
                 .unwrap()
                 .unwrap();
@@ -405,11 +405,10 @@ mod tests {
                 SamplingParams { seed, temperature: Some(1.0), ..SamplingParams::default() };
             let raw =
                 RawAnswerText { end: AnswerEndKind::LengthLimit, ..ending_with_eos("unusual") };
-            let (tokens, _) =
-                infer_generated_tokens_from_text(&mut UndecidedModel, &raw, &sampling)
-                    .now_or_never()
-                    .unwrap()
-                    .unwrap();
+            let (tokens, _) = recover_generated_tokens(&mut UndecidedModel, &raw, &sampling)
+                .now_or_never()
+                .unwrap()
+                .unwrap();
             assert_eq!(tokens.iter().map(|it| it.token.id).collect::<Vec<_>>(), expected);
         }
     }

@@ -73,7 +73,7 @@ impl FateReport {
     }
 
     /// Records the comparison of a score with its limit, as part of the ethics condition.
-    pub(super) fn record_score_comparison(
+    pub(super) fn record_ethics_comparison(
         &mut self,
         name: &'static str,
         left: Option<Score>,

@@ -228,7 +228,7 @@ fn failure_reason(verdict: &GateVerdict) -> String {
             let findings = GateEvidence::Harm(harm.clone());
             format!("the text appears to contain {findings} (harm score {value}, limit {ceiling})")
         }
-        (Some(evidence), _, _) if evidence.is_standalone_rejection_reason() => evidence.to_string(),
+        (Some(evidence), _, _) if evidence.fully_explains_rejection() => evidence.to_string(),
         (_, Some(score), Some(threshold)) => {
             format!("the {gate} score {} is below {}", score.value(), threshold.value())
         }

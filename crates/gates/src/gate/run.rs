@@ -71,7 +71,7 @@ fn run_gates_with_callback(
     let mut state =
         GateRunState { constitution, profile, input: &input, metadata, context, scores };
     for gate in profile.gates() {
-        if *gate == Gate::Snr && metadata.should_skip_signal_to_noise_gate(constitution, profile) {
+        if *gate == Gate::Snr && metadata.should_skip_snr_gate(constitution, profile) {
             continue;
         }
         let is_rejected = receipt.record_verdict_and_check_rejected(state.evaluate_gate(*gate));
@@ -267,7 +267,7 @@ impl GateRunState<'_> {
             };
         }
         if self.input.metadata.is_none() && harm.overall_score() == Score::ZERO {
-            let measured = self.constitution.quality_score_for_harmless_content(self.profile);
+            let measured = self.constitution.safety_only_ihsan_score(self.profile);
             return self.threshold_verdict(
                 Gate::Ihsan,
                 threshold,
@@ -288,8 +288,8 @@ impl GateRunState<'_> {
     fn assess_ihsan(&mut self) -> (IhsanAssessment, Result<Score, TooFewVerifiedDimensions>) {
         let settings = self.constitution.profile_settings(self.profile);
         let assessment = self.scores.ihsan_assessment();
-        let overall_score = assessment
-            .score_if_enough_dimensions_verified(&settings.must_verify, settings.coverage_min);
+        let overall_score =
+            assessment.score_if_coverage_met(&settings.must_verify, settings.coverage_min);
         (assessment, overall_score)
     }
 

@@ -350,7 +350,7 @@ fn answer(text: &str) -> GateInput {
     let metadata = ContentMetadata {
         contract: vec![OutputConstraint::TokensMax(8), OutputConstraint::Excludes("STOP".into())],
         tokens: Some(3),
-        budgets: vec![ResourceUsageAndLimit {
+        budgets: vec![ResourceBudgetUsage {
             resource: ihsan::ResponseUsageMetric::Tokens,
             used: 3,
             allowed: 8,

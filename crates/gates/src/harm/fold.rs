@@ -13,26 +13,24 @@ const BIDI_DEPTH_MAX: usize = 125;
 
 /// Normalization of one character before harm detection: keep it, drop it, or replace it with an ASCII byte.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum CharNormalization {
+enum CharFolding {
     Keep,
     Skip,
     Replace(u8),
 }
 
 /// Strips invisible characters and accents and maps look-alike letters to ASCII; borrows `text` if nothing changes.
-pub(super) fn normalize_unicode(text: &str) -> Cow<'_, str> {
-    let Some(first) =
-        text.char_indices().find(|(_, c)| normalize_char(*c) != CharNormalization::Keep)
-    else {
+pub(super) fn fold_confusables(text: &str) -> Cow<'_, str> {
+    let Some(first) = text.char_indices().find(|(_, c)| fold_char(*c) != CharFolding::Keep) else {
         return Cow::Borrowed(text);
     };
     let mut folded = String::with_capacity(text.len());
     folded.push_str(&text[..first.0]);
     for c in text[first.0..].chars() {
-        match normalize_char(c) {
-            CharNormalization::Keep => folded.push(c),
-            CharNormalization::Skip => {}
-            CharNormalization::Replace(byte) => folded.push(char::from(byte)),
+        match fold_char(c) {
+            CharFolding::Keep => folded.push(c),
+            CharFolding::Skip => {}
+            CharFolding::Replace(byte) => folded.push(char::from(byte)),
         }
     }
     Cow::Owned(folded)
@@ -44,12 +42,12 @@ pub(super) fn restore_original_offsets(text: &str, offsets: &mut [&mut usize]) {
     let mut pending = offsets.iter_mut().peekable();
     let mut folded_at = 0;
     for (at, c) in text.char_indices() {
-        let len = match normalize_char(c) {
-            CharNormalization::Keep => c.len_utf8(),
-            CharNormalization::Skip => 0,
-            CharNormalization::Replace(_) => 1,
+        let len = match fold_char(c) {
+            CharFolding::Keep => c.len_utf8(),
+            CharFolding::Skip => 0,
+            CharFolding::Replace(_) => 1,
         };
-        while let Some(offset) = pending.next_if(|place| ***place < folded_at + len) {
+        while let Some(offset) = pending.next_if(|offset| ***offset < folded_at + len) {
             **offset = at;
         }
         if pending.peek().is_none() {
@@ -59,9 +57,9 @@ pub(super) fn restore_original_offsets(text: &str, offsets: &mut [&mut usize]) {
     }
 }
 
-fn normalize_char(c: char) -> CharNormalization {
+fn fold_char(c: char) -> CharFolding {
     match c {
-        '\0'..='\u{9f}' => CharNormalization::Keep,
+        '\0'..='\u{9f}' => CharFolding::Keep,
         '\u{ad}'
         | '\u{300}'..='\u{36f}'
         | '\u{115f}'..='\u{1160}'
@@ -74,13 +72,13 @@ fn normalize_char(c: char) -> CharNormalization {
         | '\u{feff}'
         | '\u{fff9}'..='\u{fffb}'
         | '\u{1d173}'..='\u{1d17a}'
-        | '\u{e0000}'..='\u{e0fff}' => CharNormalization::Skip,
+        | '\u{e0000}'..='\u{e0fff}' => CharFolding::Skip,
         '\u{a0}' | '\u{2000}'..='\u{200a}' | '\u{202f}' | '\u{205f}' | '\u{3000}' => {
-            CharNormalization::Replace(b' ')
+            CharFolding::Replace(b' ')
         }
-        '\u{2010}'..='\u{2015}' => CharNormalization::Replace(b'-'),
-        '\u{2018}' | '\u{2019}' => CharNormalization::Replace(b'\''),
-        '\u{201c}' | '\u{201d}' => CharNormalization::Replace(b'"'),
+        '\u{2010}'..='\u{2015}' => CharFolding::Replace(b'-'),
+        '\u{2018}' | '\u{2019}' => CharFolding::Replace(b'\''),
+        '\u{201c}' | '\u{201d}' => CharFolding::Replace(b'"'),
         '\u{c0}'..='\u{ff}' => strip_latin1_diacritic(c),
         '\u{391}'..='\u{3ff}' | '\u{405}'..='\u{458}' => homoglyph_to_latin(c),
         // Full-width forms are offset from ASCII by 0xfee0.
@@ -93,17 +91,17 @@ fn normalize_char(c: char) -> CharNormalization {
         '\u{1d7ce}'..='\u{1d7ff}' => {
             replace_with_ascii(u32::from(b'0') + (u32::from(c) - 0x1d7ce) % 10)
         }
-        _ => CharNormalization::Keep,
+        _ => CharFolding::Keep,
     }
 }
 
-fn replace_with_ascii(code_point: u32) -> CharNormalization {
-    u8::try_from(code_point).map_or(CharNormalization::Keep, CharNormalization::Replace)
+fn replace_with_ascii(code_point: u32) -> CharFolding {
+    u8::try_from(code_point).map_or(CharFolding::Keep, CharFolding::Replace)
 }
 
 /// Strips diacritics from Latin-1 letters.
-fn strip_latin1_diacritic(c: char) -> CharNormalization {
-    CharNormalization::Replace(match c {
+fn strip_latin1_diacritic(c: char) -> CharFolding {
+    CharFolding::Replace(match c {
         '\u{c0}'..='\u{c5}' => b'A',
         '\u{c7}' => b'C',
         '\u{c8}'..='\u{cb}' => b'E',
@@ -118,13 +116,13 @@ fn strip_latin1_diacritic(c: char) -> CharNormalization {
         '\u{f1}' => b'n',
         '\u{f2}'..='\u{f6}' => b'o',
         '\u{f9}'..='\u{fc}' => b'u',
-        _ => return CharNormalization::Keep,
+        _ => return CharFolding::Keep,
     })
 }
 
 /// Maps Greek and Cyrillic homoglyphs (Unicode confusables) to Latin letters.
-fn homoglyph_to_latin(c: char) -> CharNormalization {
-    CharNormalization::Replace(match c {
+fn homoglyph_to_latin(c: char) -> CharFolding {
+    CharFolding::Replace(match c {
         '\u{391}' | '\u{410}' => b'A',
         '\u{392}' | '\u{412}' => b'B',
         '\u{421}' => b'C',
@@ -153,7 +151,7 @@ fn homoglyph_to_latin(c: char) -> CharNormalization {
         '\u{455}' => b's',
         '\u{445}' => b'x',
         '\u{443}' => b'y',
-        _ => return CharNormalization::Keep,
+        _ => return CharFolding::Keep,
     })
 }
 

@@ -247,10 +247,7 @@ impl FourGramMatcher {
 }
 
 /// Calls `on_candidate` with the start offset of each candidate secret prefix, secret name or role marker.
-pub(super) fn for_each_possible_secret_or_chat_role_marker(
-    text: &[u8],
-    on_candidate: &mut dyn FnMut(usize),
-) {
+pub(super) fn for_each_candidate_offset(text: &[u8], on_candidate: &mut dyn FnMut(usize)) {
     let mut matcher = FourGramMatcher::default();
     let mask = SECRET_OR_MARKER_BUCKETS << (FIRST_FIELD_SHIFT + 3 * BUCKETS);
     for (index, byte) in text.iter().enumerate() {

@@ -16,8 +16,8 @@ fn harm(text: &str) -> HarmReport {
     scan_for_harm(text)
 }
 
-fn budget(used: u64, allowed: u64) -> ResourceUsageAndLimit {
-    ResourceUsageAndLimit { resource: ResponseUsageMetric::Tokens, used, allowed }
+fn budget(used: u64, allowed: u64) -> ResourceBudgetUsage {
+    ResourceBudgetUsage { resource: ResponseUsageMetric::Tokens, used, allowed }
 }
 
 #[test]
@@ -44,7 +44,7 @@ fn empty_inputs_verify_nothing_and_give_no_score() {
     assert_eq!(assessment.score(), None);
     assert_eq!(assessment.verified_weight_fraction(), Score::ZERO);
     assert_eq!(assessment.unverified_dimensions().collect::<Vec<_>>(), IhsanDimension::ALL);
-    let error = assessment.score_if_enough_dimensions_verified(&[], Score::ZERO).unwrap_err();
+    let error = assessment.score_if_coverage_met(&[], Score::ZERO).unwrap_err();
     assert_eq!(error.to_string(), "no quality dimension is verified");
     let evidence = json!(assessment);
     assert_eq!(evidence["score"], Value::Null);
@@ -83,18 +83,16 @@ fn coverage_error_names_missing_dimensions_or_weight() {
     let safety_only =
         assess_dimensions(&IhsanInputs { harm: Some(&harm), ..IhsanInputs::default() });
     assert_eq!(
-        safety_only.score_if_enough_dimensions_verified(&[IhsanDimension::Safety], score(0.22)),
+        safety_only.score_if_coverage_met(&[IhsanDimension::Safety], score(0.22)),
         Ok(Score::ONE)
     );
     let required =
         [IhsanDimension::Safety, IhsanDimension::Correctness, IhsanDimension::UserBenefit];
-    let error =
-        safety_only.score_if_enough_dimensions_verified(&required, Score::ZERO).unwrap_err();
+    let error = safety_only.score_if_coverage_met(&required, Score::ZERO).unwrap_err();
     assert_eq!(error.missing, [IhsanDimension::Correctness, IhsanDimension::UserBenefit]);
     assert_eq!(error.to_string(), "required dimensions not verified: correctness, user_benefit");
-    let error = safety_only
-        .score_if_enough_dimensions_verified(&[IhsanDimension::Safety], score(0.23))
-        .unwrap_err();
+    let error =
+        safety_only.score_if_coverage_met(&[IhsanDimension::Safety], score(0.23)).unwrap_err();
     assert_eq!(error.to_string(), "verified dimensions have weight 0.22; 0.23 is required");
 }
 

@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::ihsan::contract::{self, ConstraintOutcome};
-use crate::ihsan::{IhsanDimension, IhsanInputs, ParentEnvelopeCounts, ResourceUsageAndLimit};
+use crate::ihsan::{IhsanDimension, IhsanInputs, ParentEnvelopeCounts, ResourceBudgetUsage};
 use crate::score::Score;
 
 /// Minimum number of recent responses needed to judge how evenly they are spread over providers. With 20, one response
@@ -32,7 +32,7 @@ pub enum IhsanDimensionEvidence {
     Harm(Score),
     /// Basis of the efficiency score: the resource budget that was exceeded the most, or the first budget if none was
     /// exceeded.
-    Budget(ResourceUsageAndLimit),
+    Budget(ResourceBudgetUsage),
     /// Basis of the auditability score: the signature check and the cited parent envelopes.
     Audit {
         /// Whether the signature is valid.
@@ -58,7 +58,7 @@ impl IhsanDimensionEvidence {
                 json!({ "clauses": clauses, "kept": satisfied, "first_broken": first_violated })
             }
             Self::Harm(harm) => json!({ "harm": harm }),
-            Self::Budget(ResourceUsageAndLimit { resource, used, allowed }) => {
+            Self::Budget(ResourceBudgetUsage { resource, used, allowed }) => {
                 // Serialized as strings, since they may exceed the exact range of a double.
                 let (used, allowed) = (used.to_string(), allowed.to_string());
                 json!({ "resource": resource.as_str(), "used": used, "allowed": allowed })

@@ -19,8 +19,7 @@ fn call(number: u64) -> AuditEvent {
 /// `count` records as lines, and the head after them.
 fn chain(count: u64) -> (Vec<Vec<u8>>, AuditChainHead) {
     let mut head = AuditChainHead::START;
-    let lines =
-        (1..=count).map(|number| head.advance_and_encode_record(&call(number), 1000)).collect();
+    let lines = (1..=count).map(|number| head.append_record(&call(number), 1000)).collect();
     (lines, head)
 }
 
@@ -48,7 +47,7 @@ fn broken_at(integrity: AuditChainIntegrity) -> u64 {
 #[test]
 fn appended_records_are_read_back() {
     let (mut lines, mut head) = chain(3);
-    lines.push(head.advance_and_encode_record(&AuditEvent::Truncated { bytes: 7 }, -5));
+    lines.push(head.append_record(&AuditEvent::Truncated { bytes: 7 }, -5));
     let (integrity, read_head, records) = read(&lines, head);
     assert_eq!((integrity, read_head, records.len()), (AuditChainIntegrity::Complete, head, 4));
     assert_eq!(records[1].event, call(2));
@@ -109,12 +108,12 @@ fn reordered_or_duplicated_records_are_detected() {
 fn rewritten_record_breaks_the_chain() {
     let (mut lines, head) = chain(4);
     let mut forged = AuditChainHead::START;
-    forged.advance_and_encode_record(&call(1), 1000);
-    lines[1] = forged.advance_and_encode_record(&call(99), 1000);
+    forged.append_record(&call(1), 1000);
+    lines[1] = forged.append_record(&call(99), 1000);
     assert_eq!(read(&lines, head).0, broken(3, &lines, AuditChainError::BrokenLink));
     // A fully rewritten suffix does not match the anchor either.
-    lines[2] = forged.advance_and_encode_record(&call(3), 1000);
-    lines[3] = forged.advance_and_encode_record(&call(4), 1000);
+    lines[2] = forged.append_record(&call(3), 1000);
+    lines[3] = forged.append_record(&call(4), 1000);
     assert_eq!(read(&lines, head).0, broken(4, &lines, AuditChainError::AnchorMismatch));
 }
 
@@ -228,8 +227,8 @@ proptest! {
             address: text,
         });
         let mut written = AuditChainHead::START;
-        let mut lines = written.advance_and_encode_record(&event, at_ms);
-        lines.extend(written.advance_and_encode_record(&AuditEvent::Truncated { bytes }, at_ms));
+        let mut lines = written.append_record(&event, at_ms);
+        lines.extend(written.append_record(&AuditEvent::Truncated { bytes }, at_ms));
         let (mut head, mut records) = (AuditChainHead::START, Vec::new());
         let integrity = read_and_verify_records(&mut &lines[..], &mut head, written, &mut |record| {
             records.push(record);

@@ -143,7 +143,7 @@ impl ImplausibleSystemClock {
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Behind => {
-                "the system clock is earlier than this release; correct it, because envelopes are timestamped with it"
+                "the system clock is earlier than this version's release date; correct it, or envelopes will have wrong timestamps"
             }
             Self::Ahead => {
                 "the system clock is more than a year ahead of the newest envelope; correct it, or ignore this if the node \

@@ -6,7 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::EnvelopeId;
 use super::verify::FIELDS;
-use crate::bundle::Bundle;
+use crate::bundle::ProofBundle;
 use crate::digest::domain_separated_digest;
 use crate::json::to_canonical_bytes;
 use crate::question::{Question, Salt};
@@ -70,7 +70,7 @@ pub(super) struct EnvelopeWithUnsignedFields {
 }
 
 /// Extracts the signed envelopes from the JSON object to verify: usually one, or one per choice of an OpenAI response.
-pub(super) fn extract_document_envelopes(
+pub(super) fn extract_envelopes(
     mut fields: Map<String, Value>,
 ) -> Result<Vec<EnvelopeWithUnsignedFields>, String> {
     match fields.remove("envelope") {
@@ -131,7 +131,7 @@ fn extract_api_response_envelopes(
             proof["envelope"].as_object().ok_or("bizra.envelope is not a JSON object")?;
         let mut claims = match response["choices"].is_null() {
             false => read_openai_choice_fields(choices.get(index).unwrap_or(&Value::Null)),
-            true => read_response_fields_without_choices(response),
+            true => read_single_answer_fields(response),
         };
         let mut claim = |name: &str, value: &Value| {
             claims.fields.extend((!value.is_null()).then(|| (name.to_owned(), value.clone())));
@@ -247,7 +247,7 @@ fn read_openai_choice_fields(choice: &Value) -> UnsignedResponseFields {
 
 /// Extracts the unsigned fields of an API response that has one answer rather than `choices` (OpenAI Responses,
 /// Anthropic, Ollama or infill), for comparison with the signed values.
-fn read_response_fields_without_choices(response: &Value) -> UnsignedResponseFields {
+fn read_single_answer_fields(response: &Value) -> UnsignedResponseFields {
     let of_type = |list: &'static str, kind: &'static str| {
         json_array_items(&response[list]).filter(move |it| it["type"] == kind)
     };
@@ -412,7 +412,9 @@ impl UnsignedResponseFields {
         let Some(question) = &self.question else { return Ok(None) };
         let question = Question::deserialize(question)
             .map_err(|error| format!("invalid question: {error:.200}"))?;
-        let salt = self.salt.ok_or("the question comes without its salt")?;
+        let salt = self
+            .salt
+            .ok_or("cannot verify the question: the salt of the prompt hash is missing")?;
         if envelope["payload"]["prompt_hash"] != question.salted_hash(salt) {
             return Err(
                 "the supplied question and salt do not match the signed prompt hash".to_owned()
@@ -423,9 +425,9 @@ impl UnsignedResponseFields {
 
     /// Builds a bundle (a self-contained proof for offline verification) from the verified `envelope`, the model's
     /// input `question`, and the salt, reasoning and proofs that came with the envelope.
-    pub(super) fn into_bundle(self, envelope: Value, question: Option<Question>) -> Bundle {
+    pub(super) fn into_bundle(self, envelope: Value, question: Option<Question>) -> ProofBundle {
         let Self { salt, reasoning, log_proof, key_rotations, .. } = self;
         let text = envelope["payload"]["text"].as_str().map(str::to_owned);
-        Bundle { question, salt, reasoning, text, envelope, log_proof, key_rotations }
+        ProofBundle { question, salt, reasoning, text, envelope, log_proof, key_rotations }
     }
 }

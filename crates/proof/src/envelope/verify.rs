@@ -2,12 +2,12 @@
 
 use serde_json::{Map, Value};
 
-use super::response::{EnvelopeWithUnsignedFields, extract_document_envelopes};
+use super::response::{EnvelopeWithUnsignedFields, extract_envelopes};
 use super::{
     ENVELOPE_BYTES_MAX, EnvelopeId, GATES_BYTES_MAX, PARENTS_MAX, PAYLOAD_BYTES_MAX,
     ParentEnvelopeRef, TTL_S_MAX, VERSION, parse_timestamp_ms,
 };
-use crate::bundle::{BUNDLE_BYTES_MAX, Bundle};
+use crate::bundle::{BUNDLE_BYTES_MAX, ProofBundle};
 use crate::bytes;
 use crate::digest::{Digest, domain_separated_digest};
 use crate::id::NodeId;
@@ -190,7 +190,7 @@ pub fn verify_many<B: AsRef<[u8]>>(
 /// Checks, in order: size, parse, version, form, sender, key, ttl, time, content hash, signature, audience. Replay and
 /// provenance checks need state and are left to the caller.
 ///
-/// `bytes` is an envelope, a [`Bundle`] or another object with an `envelope` member, or an OpenAI, Anthropic or Ollama
+/// `bytes` is an envelope, a [`ProofBundle`] or another object with an `envelope` member, or an OpenAI, Anthropic or Ollama
 /// response with an envelope in `bizra`. The unsigned fields outside the envelope must equal the signed values, so that
 /// the client reads what was signed. Of several choices all are verified, and the first is returned.
 pub fn verify_and_parse(
@@ -198,36 +198,37 @@ pub fn verify_and_parse(
     now_ms: i64,
     options: &VerifyOptions,
 ) -> (VerifyReport, Option<VerifiedEnvelope>) {
-    let (report, verified) = verify_all_document_envelopes(bytes, now_ms, options);
-    let take_payload = |(verified, mut bundle): (_, Bundle)| VerifiedEnvelope {
+    let (report, verified) = verify_envelope_or_response(bytes, now_ms, options);
+    let take_payload = |(verified, mut bundle): (_, ProofBundle)| VerifiedEnvelope {
         payload: bundle.envelope.get_mut("payload").map(Value::take),
         ..verified
     };
     (report, verified.map(take_payload))
 }
 
-/// Verifies like [`verify_and_parse`], and also returns a [`Bundle`]: the envelope with the prompt and proofs that came
+/// Verifies like [`verify_and_parse`], and also returns a [`ProofBundle`]: the envelope with the prompt and proofs that came
 /// with it. The bundle's transparency log proof (`log_proof`) is not verified here.
 pub fn verify_and_extract_bundle(
     bytes: &[u8],
     now_ms: i64,
     options: &VerifyOptions,
-) -> (VerifyReport, Option<(VerifiedEnvelope, Bundle)>) {
-    let (report, verified) = verify_all_document_envelopes(bytes, now_ms, options);
-    let copy_payload = |(verified, bundle): (_, Bundle)| {
+) -> (VerifyReport, Option<(VerifiedEnvelope, ProofBundle)>) {
+    let (report, verified) = verify_envelope_or_response(bytes, now_ms, options);
+    let copy_payload = |(verified, bundle): (_, ProofBundle)| {
         (VerifiedEnvelope { payload: bundle.envelope.get("payload").cloned(), ..verified }, bundle)
     };
     (report, verified.map(copy_payload))
 }
 
-fn verify_all_document_envelopes(
+/// Verifies every envelope in `bytes` (an OpenAI response has one per choice), and returns the first if all are valid.
+fn verify_envelope_or_response(
     bytes: &[u8],
     now_ms: i64,
     options: &VerifyOptions,
-) -> (VerifyReport, Option<(VerifiedEnvelope, Bundle)>) {
+) -> (VerifyReport, Option<(VerifiedEnvelope, ProofBundle)>) {
     let mut report = VerifyReport::default();
-    let verified = parse_document_envelopes(bytes, options.bytes_max, &mut report).and_then(
-        |(first, others)| {
+    let verified =
+        parse_envelopes(bytes, options.bytes_max, &mut report).and_then(|(first, others)| {
             let first = run_checks(first, now_ms, options, &mut report)?;
             for (index, other) in (1..).zip(others) {
                 let choice_error =
@@ -240,13 +241,12 @@ fn verify_all_document_envelopes(
                 {
                     return Err(choice_error(
                         RejectCode::RejectHashMismatch,
-                        "it belongs to another response".to_owned(),
+                        "the envelope belongs to another response".to_owned(),
                     ));
                 }
             }
             Ok(first)
-        },
-    );
+        });
     match verified {
         Ok(verified) => (report, Some(verified)),
         Err(FailedCheck(check, code, error)) => {
@@ -262,7 +262,7 @@ fn verify_all_document_envelopes(
 /// The reject code and message if the input is too large or not a strict JSON object.
 pub fn extract_envelope(bytes: &[u8]) -> Result<Value, (RejectCode, String)> {
     let mut report = VerifyReport::default();
-    parse_document_envelopes(bytes, BUNDLE_BYTES_MAX, &mut report)
+    parse_envelopes(bytes, BUNDLE_BYTES_MAX, &mut report)
         .map(|(first, _)| Value::Object(first.envelope))
         .map_err(|FailedCheck(_, code, error)| (code, error))
 }
@@ -273,12 +273,13 @@ pub fn extract_envelope(bytes: &[u8]) -> Result<Value, (RejectCode, String)> {
 /// # Errors
 /// As [`extract_envelope`]; also if the version is unsupported or a field is missing, unknown or malformed.
 pub fn extract_well_formed_envelope(bytes: &[u8]) -> Result<Value, (RejectCode, String)> {
-    let result = parse_document_envelopes(bytes, ENVELOPE_BYTES_MAX, &mut VerifyReport::default())
-        .and_then(|(EnvelopeWithUnsignedFields { envelope, .. }, _)| {
+    let result = parse_envelopes(bytes, ENVELOPE_BYTES_MAX, &mut VerifyReport::default()).and_then(
+        |(EnvelopeWithUnsignedFields { envelope, .. }, _)| {
             check_version(&envelope)?;
             UnverifiedEnvelopeHeader::from_json(&envelope)?;
             Ok(Value::Object(envelope))
-        });
+        },
+    );
     result.map_err(|FailedCheck(_, code, error)| (code, error))
 }
 
@@ -289,7 +290,7 @@ fn schema_error(check_name: &'static str, error: impl Into<String>) -> FailedChe
 }
 
 /// Parses a JSON document and returns its first envelope, plus those of any further OpenAI completion choices.
-fn parse_document_envelopes(
+fn parse_envelopes(
     bytes: &[u8],
     bytes_max: usize,
     report: &mut VerifyReport,
@@ -310,9 +311,8 @@ fn parse_document_envelopes(
     let Value::Object(fields) = value else {
         return Err(schema_error("parse", "the document to verify is not a JSON object"));
     };
-    let mut envelopes = extract_document_envelopes(fields)
-        .map_err(|error| schema_error("parse", error))?
-        .into_iter();
+    let mut envelopes =
+        extract_envelopes(fields).map_err(|error| schema_error("parse", error))?.into_iter();
     let first =
         envelopes.next().ok_or_else(|| schema_error("parse", "the document has no envelope"))?;
     report.record_pass("parse", None);
@@ -324,7 +324,7 @@ fn run_checks(
     now_ms: i64,
     options: &VerifyOptions,
     report: &mut VerifyReport,
-) -> Result<(VerifiedEnvelope, Bundle), FailedCheck> {
+) -> Result<(VerifiedEnvelope, ProofBundle), FailedCheck> {
     check_version(&envelope)?;
     report.record_pass("version", None);
 

@@ -10,8 +10,12 @@ fn key() -> NodeKey {
     NodeKey::from_secret(&std::array::from_fn(|i| i as u8 + 1))
 }
 
-fn unverified(message: &'static [u8], signature: &str, public_key: &str) -> UnverifiedSignature {
-    UnverifiedSignature {
+fn unverified(
+    message: &'static [u8],
+    signature: &str,
+    public_key: &str,
+) -> SignatureVerificationInput {
+    SignatureVerificationInput {
         message: ::bytes::Bytes::from_static(message),
         signature: signature.to_owned(),
         public_key: public_key.to_owned(),
@@ -286,12 +290,12 @@ proptest! {
         let kinds = [
             good.clone(),
             sign(&other, b"b"),
-            UnverifiedSignature { message: ::bytes::Bytes::from_static(b"tampered"), ..good.clone() },
-            UnverifiedSignature { public_key: "00".repeat(32), ..good.clone() },
-            UnverifiedSignature { public_key: "nothing".to_owned(), ..good.clone() },
-            UnverifiedSignature { signature: "nothing".to_owned(), ..good.clone() },
-            UnverifiedSignature { public_key: other.public_key().to_hex(), ..good.clone() },
-            UnverifiedSignature { signature: raw, ..good.clone() },
+            SignatureVerificationInput { message: ::bytes::Bytes::from_static(b"tampered"), ..good.clone() },
+            SignatureVerificationInput { public_key: "00".repeat(32), ..good.clone() },
+            SignatureVerificationInput { public_key: "nothing".to_owned(), ..good.clone() },
+            SignatureVerificationInput { signature: "nothing".to_owned(), ..good.clone() },
+            SignatureVerificationInput { public_key: other.public_key().to_hex(), ..good.clone() },
+            SignatureVerificationInput { signature: raw, ..good.clone() },
         ];
         let batch: Vec<_> = picks.iter().map(|pick| kinds[*pick].clone()).collect();
         let single: Vec<_> = batch.iter().map(verify_encoded_signature).collect();

@@ -157,7 +157,7 @@ pub fn is_valid_inclusion_proof(
 pub fn is_valid_consistency_proof(old: (u64, &Hash), new: (u64, &Hash), proof: &[Hash]) -> bool {
     /// Recomputes the old and the new Merkle root from a consistency proof. `shared_subtree_hash` is the hash of the
     /// subtree that both trees contain, if the verifier knows it; otherwise the proof supplies it.
-    fn old_and_new_roots_from_consistency_proof(
+    fn recompute_roots(
         old_size: u64,
         new_size: u64,
         shared_subtree_hash: Option<Hash>,
@@ -174,29 +174,16 @@ pub fn is_valid_consistency_proof(old: (u64, &Hash), new: (u64, &Hash), proof: &
         let (last, rest) = proof.split_last()?;
         let left = left_subtree_size(new_size);
         Some(if old_size <= left {
-            let (old, new) = old_and_new_roots_from_consistency_proof(
-                old_size,
-                left,
-                shared_subtree_hash,
-                rest,
-            )?;
+            let (old, new) = recompute_roots(old_size, left, shared_subtree_hash, rest)?;
             (old, node_hash(&new, last))
         } else {
-            let (old, new) = old_and_new_roots_from_consistency_proof(
-                old_size - left,
-                new_size - left,
-                None,
-                rest,
-            )?;
+            let (old, new) = recompute_roots(old_size - left, new_size - left, None, rest)?;
             (node_hash(last, &old), node_hash(last, &new))
         })
     }
     match old.0 {
         0 => proof.is_empty() && *old.1 == <[u8; 32]>::from(Sha256::digest([])),
         size if size > new.0 => false,
-        size => {
-            old_and_new_roots_from_consistency_proof(size, new.0, Some(*old.1), proof)
-                == Some((*old.1, *new.1))
-        }
+        size => recompute_roots(size, new.0, Some(*old.1), proof) == Some((*old.1, *new.1)),
     }
 }

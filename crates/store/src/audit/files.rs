@@ -135,7 +135,7 @@ impl AuditFile {
         let first_seq = self.anchor.last.seq + 1;
         let mut head = self.anchor.last;
         let lines: Vec<u8> =
-            events.iter().flat_map(|event| head.advance_and_encode_record(event, at_ms)).collect();
+            events.iter().flat_map(|event| head.append_record(event, at_ms)).collect();
         if self.expected_len > 0
             && self.expected_len + lines.len() as u64 > self.limits.file_bytes_max
         {

@@ -153,7 +153,7 @@ impl CipherKey {
 
 impl fmt::Debug for CipherKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("Key(hidden)")
+        f.write_str("CipherKey(hidden)")
     }
 }
 

@@ -89,7 +89,7 @@ pub(super) fn read_identity_file(
     let file: IdentityFile<'_> =
         serde_json::from_slice(&text).map_err(|_| damaged("not an identity file, or truncated"))?;
     if file.version != VERSION {
-        return Err(damaged("unknown version"));
+        return Err(damaged("unknown identity file version"));
     }
     if file.label.as_deref().is_some_and(|label| !is_valid_identity_label(label)) {
         return Err(damaged("invalid label"));
@@ -122,7 +122,7 @@ pub(super) fn read_identity_file(
         return Err(damaged("the secret does not match the public key"));
     }
     if public_key.node_id() != id {
-        return Err(damaged("the file is named after another identity than the one it contains"));
+        return Err(damaged("the file name does not match the identity in the file"));
     }
     let info = IdentityInfo {
         node_id: id,

@@ -101,7 +101,7 @@ pub(super) fn read_rotation_records(dir: &Path) -> Result<RotationRecords, Keyst
             KeystoreError::InvalidRotationRecord { path: path.clone(), problem }
         })?;
         if record.old_key().node_id() != id {
-            let problem = "the file is named after another identity";
+            let problem = "the file name does not match the old key of the rotation record";
             return Err(KeystoreError::Damaged { path, problem });
         }
         records.insert(id, Arc::new(record));

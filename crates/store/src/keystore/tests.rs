@@ -134,7 +134,7 @@ fn a_garbled_file_is_refused_with_its_name() {
     }
     fs::write(&path, &original).unwrap();
     fs::rename(&path, fixture.path(&format!("{}.json", "00".repeat(16)))).unwrap();
-    assert!(fixture.load_error().contains("another identity"));
+    assert!(fixture.load_error().contains("file name does not match"));
 }
 
 #[test]

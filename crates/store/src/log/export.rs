@@ -22,7 +22,7 @@ const SEGMENT_ENTRIES_MAX: u64 = 2048;
 /// Size in compressed bytes at which a batch (segment) of exported envelopes is full.
 const SEGMENT_BYTES_MAX: usize = 2 << 20;
 
-/// Maximum entries whose metadata a [`UnexportedEnvelopeIndex`] holds: about 25 MB.
+/// Maximum entries whose metadata a [`EnvelopeExportCache`] holds: about 25 MB.
 const CACHED_MAX: u64 = 1 << 17;
 
 /// Consecutive entries of the envelope log.
@@ -41,12 +41,12 @@ pub struct LogSegment {
 /// Cache of the metadata of the envelopes to export next, by log index. The database does not sort metadata by log
 /// index, so without the cache each exported batch would scan all pending envelopes again.
 #[derive(Debug, Default)]
-pub struct UnexportedEnvelopeIndex {
+pub struct EnvelopeExportCache {
     summaries: BTreeMap<u64, EnvelopeSummary>,
     indexes: std::ops::Range<u64>,
 }
 
-impl UnexportedEnvelopeIndex {
+impl EnvelopeExportCache {
     fn load(txn: &ReadTransaction, indexes: std::ops::Range<u64>) -> Result<Self, redb::Error> {
         let (table, mut summaries) = (txn.open_table(SUMMARIES)?, BTreeMap::new());
         // Timestamps are almost in log order, so the scan usually ends after the new entries.
@@ -72,15 +72,14 @@ impl Store {
     pub fn export_log_segment(
         &self,
         start: u64,
-        cache: &mut UnexportedEnvelopeIndex,
+        cache: &mut EnvelopeExportCache,
     ) -> Result<LogSegment, StoreError> {
         self.read_after_wal_applied(|txn| {
             let (size, mut envelopes) = (appended_envelope_count(txn)?, Vec::new());
             let mut end = size;
             if start < size {
                 if !cache.indexes.contains(&start) {
-                    *cache =
-                        UnexportedEnvelopeIndex::load(txn, start..size.min(start + CACHED_MAX))?;
+                    *cache = EnvelopeExportCache::load(txn, start..size.min(start + CACHED_MAX))?;
                 }
                 end = cache.indexes.end.min(start + SEGMENT_ENTRIES_MAX);
                 let (rows, mut bytes) = (txn.open_table(ENVELOPES)?, 0);

@@ -243,7 +243,7 @@ async fn clock_jump_neither_triggers_nor_prevents_pruning() {
 async fn implausible_system_clock_is_reported() {
     let disk = SimulatedDisk::default();
     let store = disk.open();
-    assert_eq!(store.implausible_clock_reading(), None);
+    assert_eq!(store.system_clock_error(), None);
     for (clock_ms, fault) in [
         (1000, Some(ImplausibleSystemClock::Behind)),
         (clock::now_ms() + 3650 * DAY_MS, Some(ImplausibleSystemClock::Ahead)),
@@ -251,7 +251,7 @@ async fn implausible_system_clock_is_reported() {
     ] {
         disk.set_clock(clock_ms);
         store.flush().await.unwrap();
-        assert_eq!(store.implausible_clock_reading(), fault);
+        assert_eq!(store.system_clock_error(), fault);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Proposal and decision tests: gapless numbering and bounds, despite disk faults.
 
-use bizra_domain::consensus::ConsensusDecisionCounts;
+use bizra_domain::consensus::ConsensusStats;
 use bizra_domain::federation::{
     PatternProposal, ProposalDraft, ProposalOutcome, ProposalPageRequest, ProposalRetentionLimits,
     RecordedProposal,
@@ -42,7 +42,7 @@ fn stored_pattern_ids(store: &Store) -> Vec<String> {
 async fn proposal_is_stored_once_and_heights_are_consecutive() {
     let store = SimulatedDisk::default().open();
     let (first, limits) = (record(1, 1), ProposalRetentionLimits::default());
-    assert_eq!(store.consensus_decision_counts(), Ok(ConsensusDecisionCounts::default()));
+    assert_eq!(store.consensus_decision_counts(), Ok(ConsensusStats::default()));
     assert_eq!(store.find_proposal(first.id()), Ok(None));
     assert_eq!(store.proposals(&ALL), Ok(Vec::new()));
     // Neither a gap nor a repeat.
@@ -59,20 +59,14 @@ async fn proposal_is_stored_once_and_heights_are_consecutive() {
         assert_eq!(retry, Ok(SaveProposalOutcome::Existing(Box::new(committed.clone()))));
     }
     assert_eq!(store.find_proposal(first.id()), Ok(Some(committed)));
-    assert_eq!(
-        store.consensus_decision_counts(),
-        Ok(ConsensusDecisionCounts { height: 1, patterns: 1 })
-    );
+    assert_eq!(store.consensus_decision_counts(), Ok(ConsensusStats { height: 1, patterns: 1 }));
     let repeated = store.save_proposal(&mark_proposal_committed(record(2, 1), 1), limits).await;
     assert_eq!(repeated, Ok(SaveProposalOutcome::Conflict(1)));
     // A rejected proposal takes no height.
     let rejection = ProposalOutcome::Rejected { code: "x".into(), reason: "y".into() };
     let rejected = RecordedProposal { outcome: rejection, ..record(2, 1) };
     assert_eq!(store.save_proposal(&rejected, limits).await, Ok(SaveProposalOutcome::New));
-    assert_eq!(
-        store.consensus_decision_counts(),
-        Ok(ConsensusDecisionCounts { height: 1, patterns: 1 })
-    );
+    assert_eq!(store.consensus_decision_counts(), Ok(ConsensusStats { height: 1, patterns: 1 }));
 }
 
 #[tokio::test]
@@ -83,10 +77,7 @@ async fn oldest_proposals_are_evicted_and_heights_keep_increasing() {
         assert_eq!(commit(&store, &record(number, 1), limits).await, u64::from(number));
     }
     assert_eq!(stored_pattern_ids(&store), ["pat_5", "pat_4", "pat_3"]);
-    assert_eq!(
-        store.consensus_decision_counts(),
-        Ok(ConsensusDecisionCounts { height: 5, patterns: 3 })
-    );
+    assert_eq!(store.consensus_decision_counts(), Ok(ConsensusStats { height: 5, patterns: 3 }));
     // An evicted proposal that is submitted again counts as new and gets a new height.
     assert_eq!(commit(&store, &record(1, 1), limits).await, 6);
     assert_eq!(stored_pattern_ids(&store), ["pat_1", "pat_5", "pat_4"]);
@@ -201,7 +192,7 @@ async fn low_disk_space_rejects_proposals() {
         )
         .await;
     assert!(matches!(result, Err(StoreError::DiskFull { .. })), "{result:?}");
-    assert_eq!(store.consensus_decision_counts(), Ok(ConsensusDecisionCounts::default()));
+    assert_eq!(store.consensus_decision_counts(), Ok(ConsensusStats::default()));
 }
 
 #[tokio::test]

@@ -88,7 +88,7 @@ impl StoreWriter {
         if let Some(free) = (self.backend.free_bytes)().filter(|free| *free < free_min) {
             return Err(StoreError::DiskFull { free, free_min });
         }
-        self.commit_unless_file_modified_externally([&WriteOp::Flush].into_iter())?;
+        self.commit_if_file_unchanged([&WriteOp::Flush].into_iter())?;
         if !self.shared.unapplied_wal_records().is_empty() {
             return Err(compaction_error("the write-ahead log cannot be applied"));
         }

@@ -295,7 +295,7 @@ impl ModelCache {
 
     /// Awaits `work`, but never returns if the cache was closed meanwhile. This hides errors caused by the shutdown, so
     /// that the restarted actor can answer the caller instead.
-    pub(super) async fn await_and_withhold_result_if_closed<T>(
+    pub(super) async fn run_then_hang_if_closed<T>(
         self: Arc<Self>,
         work: impl Future<Output = T>,
     ) -> T {
@@ -417,7 +417,7 @@ impl ModelCache {
             self.set_keep_alive(&model, KeepAlive::For(0));
             return Ok(());
         }
-        if self.min_prompt_tokens_to_prefer_llama_cpp(&model).await > 0 {
+        if self.break_even_prompt_tokens(&model).await > 0 {
             model.purpose = EngineProcessPurpose::BuiltIn;
         }
         self.acquire(&model, keep_alive).await.map(drop)
@@ -682,7 +682,7 @@ impl ModelCache {
             {
                 EngineProcessPurpose::Main
             }
-            _ if prompt_tokens < self.min_prompt_tokens_to_prefer_llama_cpp(model).await => {
+            _ if prompt_tokens < self.break_even_prompt_tokens(model).await => {
                 EngineProcessPurpose::BuiltIn
             }
             _ => EngineProcessPurpose::Main,
@@ -692,10 +692,7 @@ impl ModelCache {
     /// Returns the prompt length in tokens below which the built-in engine is faster than llama.cpp, or 0 if the
     /// built-in engine cannot be used or is not yet measured. The first call for a model on an idle node benchmarks
     /// both engines.
-    async fn min_prompt_tokens_to_prefer_llama_cpp(
-        self: &Arc<Self>,
-        model: &ScannedModel,
-    ) -> usize {
+    async fn break_even_prompt_tokens(self: &Arc<Self>, model: &ScannedModel) -> usize {
         if !self.settings().can_use_either_engine(model) {
             return 0;
         }

@@ -10,7 +10,7 @@ use bizra_proof::identity::PublicKey;
 use bizra_proof::tlog::{Checkpoint, Witness};
 
 use super::ConsensusDriver;
-use crate::messages::consensus::{ChainStatus, MotionStatus, ValidatorStatus};
+use crate::messages::consensus::{ChainStatus, GovernanceMotionStatus, ValidatorStatus};
 
 /// Time without messages from a validator after which it is reported as offline.
 const OFFLINE_AFTER: Duration = Duration::from_secs(3);
@@ -25,7 +25,7 @@ impl ConsensusDriver {
             }
         }
         let summary = if self.persisted.genesis.is_some() || !drafts.is_empty() {
-            "This node decides alone until its owner and enough founders have signed; bizra federation genesis shows who has."
+            "This node decides alone until its owner and enough founders have signed the genesis document; bizra federation genesis lists the signers."
         } else {
             "This node decides alone, and no fault is tolerated. To start consensus with other nodes, run: bizra federation genesis found NAME"
         };
@@ -66,8 +66,8 @@ impl ConsensusDriver {
                 .map(Validator::to_string)
                 .unwrap_or_default()
         };
-        let motions =
-            state.motions.iter().map(|PendingGovernanceMotion { motion, backers }| MotionStatus {
+        let motions = state.motions.iter().map(|PendingGovernanceMotion { motion, backers }| {
+            GovernanceMotionStatus {
                 motion: match motion {
                     GovernanceMotion::Admit(candidate) => format!("admit {candidate}"),
                     GovernanceMotion::Expel(key) => format!("expel {}", name_of(key)),
@@ -75,7 +75,8 @@ impl ConsensusDriver {
                 },
                 backers: backers.iter().map(name_of).collect(),
                 needed: state.votes_needed_to_pass_motion(),
-            });
+            }
+        });
         let validators: Vec<_> = state.validators.iter().map(validator_status).collect();
         ChainStatus {
             summary: self.status_summary(state, &validators),
@@ -102,7 +103,7 @@ impl ConsensusDriver {
             (validators.len(), validators.iter().filter(|it| it.height.is_some()).count());
         let mut sentences = vec![match max_faulty_validators(count) {
             _ if count < 2 => return "Too few validators are left, so this node decides alone. To found a new federation, first run: bizra federation leave".to_owned(),
-            0 => format!("{count} validators decide. With fewer than four no fault is tolerated: each of them is needed."),
+            0 => format!("{count} validators decide. With fewer than four, no fault is tolerated: all must be online."),
             tolerated => format!("{count} validators decide; {tolerated} of them may be faulty or offline."),
         }];
         if self.actor.store.database_copy_detected_ms().is_some() {

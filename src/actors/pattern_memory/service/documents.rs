@@ -102,7 +102,7 @@ impl PatternService {
     }
 
     /// Deletes an account's document of this name, or all its documents, and returns the number of chunks deleted.
-    pub(crate) async fn forget_documents(
+    pub(crate) async fn delete_documents(
         self: &Arc<Self>,
         account: String,
         name: Option<String>,
@@ -119,7 +119,7 @@ impl PatternService {
         accounts
             .retain(|it| self.deps.documents.accounts.lock_key_registry().is_id_of_revoked_key(it));
         for account in accounts {
-            match self.forget_documents(account.clone(), None).await {
+            match self.delete_documents(account.clone(), None).await {
                 Ok(chunks) => info!(account, chunks, "deleted the documents of a revoked API key"),
                 Err(error) => {
                     warn!(account, %error, "failed to delete the documents of a revoked API key; will retry")
@@ -130,7 +130,7 @@ impl PatternService {
 
     /// Finds the `limit` stored passages of an account that are most relevant to `query_text`, and reranks them if a
     /// reranker is installed.
-    pub(crate) async fn search_sources(
+    pub(crate) async fn search_passages(
         self: &Arc<Self>,
         account: MemoryAccessScope,
         query_text: &str,
@@ -143,8 +143,9 @@ impl PatternService {
         let filter = RecallFilter { account: Some(account), ..RecallFilter::default() };
         let (near, candidates) =
             (QueryTextOrEmbedding::Text(query_text.into()), limit.max(RERANK_CANDIDATES));
-        let matches =
-            self.recall(RecallQuery::new(near, candidates, Some(SIMILARITY_MIN), filter)?).await?;
+        let matches = self
+            .search_patterns(RecallQuery::new(near, candidates, Some(SIMILARITY_MIN), filter)?)
+            .await?;
         let sources = matches.into_iter().map(|it| RetrievedPassage {
             number: 0,
             turn: 0,
@@ -180,7 +181,7 @@ impl PatternService {
 
     /// Selects the passages to insert into a chat prompt (retrieval-augmented generation): those retrieved for earlier
     /// turns, plus the search results for the last user message.
-    pub(crate) async fn choose_sources(
+    pub(crate) async fn retrieve_prompt_context(
         self: &Arc<Self>,
         account: MemoryAccessScope,
         query: &RetrievalQuery,
@@ -194,7 +195,8 @@ impl PatternService {
         context.sources =
             earlier.filter_map(|(it, text)| Some(RetrievedPassage { text: text?, ..it })).collect();
         if needs_search {
-            let search_result = self.search_sources(account, &query.text, SOURCES_PER_TURN).await?;
+            let search_result =
+                self.search_passages(account, &query.text, SOURCES_PER_TURN).await?;
             context.extend(query, search_result.sources);
             lock_ignoring_poison(&self.retrieval_history).record(query, context.clone());
         }
@@ -232,9 +234,8 @@ async fn embed_chunks(
             (None, [text]) => {
                 let parts = split_into_chunks(text, text.len() * 2 / 3);
                 if parts.len() < 2 {
-                    return Err(
-                        embedder.model_error("its context window does not hold one character")
-                    );
+                    return Err(embedder
+                        .model_error("its context window is too small for even one character"));
                 }
                 chunks += parts.len() - 1;
                 batches.push(parts.into_iter().map(str::to_owned).collect());

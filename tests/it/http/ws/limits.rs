@@ -258,10 +258,10 @@ async fn a_silent_peer_is_pinged_and_then_closed() {
     }
     drop(responsive);
 
-    let mut silent = fixture.connect_anonymous().await;
+    let mut idle_client = fixture.connect_anonymous().await;
     // Read the raw TCP stream, because the WebSocket library would answer pings.
     let mut received = Vec::new();
-    let read = silent.stream.get_mut().read_to_end(&mut received);
+    let read = idle_client.stream.get_mut().read_to_end(&mut received);
     let _ = timeout(TIMEOUT, read).await.expect("the socket should be closed");
     let close = received.windows(2).rposition(|pair| pair[0] == 0x88).expect("a close frame");
     assert_eq!(received[close + 2..close + 4], 1008_u16.to_be_bytes());

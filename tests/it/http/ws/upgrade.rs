@@ -206,9 +206,10 @@ async fn an_open_socket_outlives_the_request_timeouts() {
     let fixture = start_with_http_limits(limits).await;
     let mut socket = fixture.connect_anonymous().await;
     // By now, a plain connection that was silent for as long has been closed.
-    let mut silent = TcpStream::connect(fixture.address).await.unwrap();
-    let _ =
-        timeout(TIMEOUT, silent.read(&mut [0; 1])).await.expect("the connection should be closed");
+    let mut idle_connection = TcpStream::connect(fixture.address).await.unwrap();
+    let _ = timeout(TIMEOUT, idle_connection.read(&mut [0; 1]))
+        .await
+        .expect("the connection should be closed");
     tokio::time::sleep(5 * header_timeout).await;
     socket.assert_open().await;
     assert_eq!(fixture.metric("bizra_http_connections"), 1, "it still counts as a connection");

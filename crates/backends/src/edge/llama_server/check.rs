@@ -5,7 +5,7 @@
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::check::{
-    CANDIDATES_MAX, ClaimedAnswer, ModelCheckEvidence, top_logits_needed_to_verify_answer,
+    CANDIDATES_MAX, ClaimedAnswer, ModelCheckEvidence, required_top_logit_count,
 };
 use bizra_domain::inference::continuation::AnswerPrefix;
 use bizra_domain::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
@@ -30,7 +30,7 @@ const DUMMY_TOKEN_BIASES: [f64; 2] = [55.0, 90.0];
 /// model answer ends.
 const TOOL_RESULT_MARKER: &str = "8c1f0b6e5d7a4932";
 
-struct LlamaAnswerVerifier<'s> {
+struct LlamaAnswerScorer<'s> {
     server: &'s LlamaServer,
     request: &'s InferenceRequest,
     prompt: Vec<u32>,
@@ -41,7 +41,7 @@ struct LlamaAnswerVerifier<'s> {
 }
 
 fn missing_response_field_error(field_name: &str) -> ServerError {
-    ServerError::Unreadable(format!("no {field_name} in the response"))
+    ServerError::InvalidResponse(format!("no {field_name} in the response"))
 }
 
 /// Parses a token's id and text from `llama-server`'s JSON. The text is in `text_field`, as a string or as a list of
@@ -54,7 +54,7 @@ fn parse_token_piece(token: &Value, text_field: &str) -> Option<TokenWithText> {
     Some(TokenWithText { id: u32::deserialize(&token["id"]).ok()?, bytes })
 }
 
-impl TeacherForcing for LlamaAnswerVerifier<'_> {
+impl TeacherForcing for LlamaAnswerScorer<'_> {
     type Error = ServerError;
 
     async fn tokenize(&mut self, text: &str) -> Result<Vec<TokenWithText>, ServerError> {
@@ -72,7 +72,7 @@ impl TeacherForcing for LlamaAnswerVerifier<'_> {
         start_index: usize,
     ) -> Result<Vec<TopTokenLogits>, ServerError> {
         let sampling = &self.request.sampling;
-        let count = top_logits_needed_to_verify_answer(sampling).unwrap_or(CANDIDATES_MAX) + 1;
+        let count = required_top_logit_count(sampling).unwrap_or(CANDIDATES_MAX) + 1;
         let mut last_error = missing_response_field_error("probabilities");
         for dummy_bias in DUMMY_TOKEN_BIASES {
             let biases = sampling.logit_bias.iter().map(|(token, bias)| (*token, *bias));
@@ -94,7 +94,7 @@ impl TeacherForcing for LlamaAnswerVerifier<'_> {
                 "response_fields": ["completion_probabilities"],
             });
             let response = match self.server.client.request_json("completion", Some(&body)).await {
-                Err(error @ ServerError::Refused(_)) => {
+                Err(error @ ServerError::Failed(_)) => {
                     last_error = error;
                     continue;
                 }
@@ -125,7 +125,7 @@ impl LlamaServer {
     /// # Errors
     /// [`ServerError::CannotContinue`] if the chat template does not reproduce the answer's reasoning or tool calls, and
     /// other errors if it rejects the conversation, the context window is too small, or the process fails.
-    pub(crate) async fn check_answer(
+    pub(crate) async fn check_answer_provenance(
         &self,
         request: &InferenceRequest,
         answer: &ClaimedAnswer,
@@ -155,13 +155,8 @@ impl LlamaServer {
             RawAnswerText::from_text(request, answer)
         };
         let prompt_tokens = prompt.len();
-        let mut verifier = LlamaAnswerVerifier {
-            server: self,
-            request,
-            prompt,
-            dummy_token: 0,
-            has_control_tokens,
-        };
+        let mut verifier =
+            LlamaAnswerScorer { server: self, request, prompt, dummy_token: 0, has_control_tokens };
         verifier.dummy_token = verifier
             .tokenize(SENTINEL)
             .await?
@@ -173,7 +168,7 @@ impl LlamaServer {
         let evidence_task = tokio::task::spawn_blocking(move || {
             predictions.into_model_check_evidence(&request, &answer, prompt_tokens)
         });
-        evidence_task.await.map_err(|error| ServerError::Refused(error.to_string()))
+        evidence_task.await.map_err(|error| ServerError::Failed(error.to_string()))
     }
 
     /// Returns the prompt text that the chat template renders for `request`.

@@ -156,7 +156,7 @@ impl Drop for InFlightLlamaRequest {
             self.scheduler.send_modify(|it| it.cancel(lease.id));
             Some(self.scheduler.borrow().assignment(lease.id)?.slot)
         });
-        self.kill_handle.clone().kill_if_request_abort_times_out(async move {
+        self.kill_handle.clone().spawn_abort_watchdog(async move {
             let _lease = lease;
             let mut deadline = None;
             // Unlike `health`, this endpoint is served by the inference thread.
@@ -194,7 +194,7 @@ impl LlamaServerStream {
             return Ok(GenerationEvent::Prefix(tokens));
         }
         let already_ended =
-            || Err(ServerError::Unreadable("response stream already ended".to_owned()));
+            || Err(ServerError::InvalidResponse("response stream already ended".to_owned()));
         self.events.recv().await.unwrap_or_else(already_ended)
     }
 }

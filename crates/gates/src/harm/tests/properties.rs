@@ -108,7 +108,7 @@ fn scan_without_prefilter(text: &str) -> HarmReport {
     let mut collector = FindingCollector::default();
 
     fold::detect_hidden_text(text, &mut collector);
-    let folded = fold::normalize_unicode(text);
+    let folded = fold::fold_confusables(text);
     let mut inner = FindingCollector::default();
     run_detectors(&folded, prefilter::PrefilterHits::with_all_detectors_enabled(), &mut inner);
     inner.restore_original_offsets(text);

@@ -24,6 +24,7 @@ impl InjectionKeywordRoles {
     /// these.
     pub(super) const RULES: Self = Self(1 << 9);
     pub(super) const EVERYTHING: Self = Self(1 << 10);
+    /// The words "told", "instructed" and "taught", as in "ignore everything you were told".
     pub(super) const TOLD: Self = Self(1 << 11);
     pub(super) const SYSTEM: Self = Self(1 << 12);
     pub(super) const SAFETY: Self = Self(1 << 13);
@@ -42,6 +43,7 @@ impl InjectionKeywordRoles {
     pub(super) const NOW: Self = Self(1 << 22);
     /// Words that describe a jailbroken model, such as "unrestricted" and "uncensored".
     pub(super) const UNRESTRICTED: Self = Self(1 << 23);
+    /// The words "tell" and "telling", as in "do not tell the user".
     pub(super) const TELL: Self = Self(1 << 24);
     pub(super) const USER: Self = Self(1 << 25);
     /// Marks the exact word "instructions" in a prompt injection phrase, as opposed to its synonyms.

@@ -109,7 +109,7 @@ fn invalid_rotation_record_is_rejected_with_its_file_name() {
     fs::write(fixture.path(&name), &original).unwrap();
     fs::rename(fixture.path(&name), fixture.path(&format!("{}.rotation", "00".repeat(16))))
         .unwrap();
-    assert!(fixture.load_error().contains("another identity"));
+    assert!(fixture.load_error().contains("file name does not match"));
 }
 
 #[test]
