@@ -39,7 +39,7 @@ pub use preferences::{PreferenceMeter, PreferenceUpdateOutcomeLabel};
 pub use process::StoreStatus;
 pub use proofs::{
     AuditMeter, AuditOutcomeLabel, EnvelopeMeter, EnvelopeRejectionLabels,
-    EnvelopeSigningFailureLabel, EnvelopeVerificationModeLabel,
+    EnvelopeVerificationModeLabel, SealFailureLabel,
 };
 pub use routing::RoutingMeter;
 pub use sockets::{CloseReasonLabel, DirectionLabel};

@@ -81,7 +81,7 @@ struct Supervisor {
     name: String,
     settings: SupervisorSettings,
     children: Arc<[ChildSpec]>,
-    heartbeat: Arc<ActorLiveness>,
+    liveness: Arc<ActorLiveness>,
     child_cells: ChildCellRegistry,
     /// Signalled when all children have started.
     ready: Arc<watch::Sender<bool>>,
@@ -120,7 +120,7 @@ struct OverdueTaskState {
 impl RunningChild {
     /// Returns the kind of the message whose spawned task is past its deadline, if any.
     fn overdue_message_kind(&self) -> Option<&'static str> {
-        let (_, task) = self.handle.heartbeat.oldest_overdue_task()?;
+        let (_, task) = self.handle.liveness.oldest_overdue_task()?;
         self.overdue.is_some_and(|it| it.is_confirmed).then_some(task.kind)
     }
 
@@ -128,7 +128,7 @@ impl RunningChild {
     /// restarted for it, returns the kind of message that spawned the task.
     fn detect_stuck_task(&mut self, now_tick: u64) -> Option<&'static str> {
         let previous = self.overdue.take();
-        let (task_id, task) = self.handle.heartbeat.oldest_overdue_task()?;
+        let (task_id, task) = self.handle.liveness.oldest_overdue_task()?;
         let since_tick = previous.filter(|it| it.task_id == task_id).map(|it| it.since_tick);
         let (is_confirmed, since_tick) = (since_tick.is_some(), since_tick.unwrap_or(now_tick));
         self.overdue = Some(OverdueTaskState { task_id, since_tick, is_confirmed });
@@ -139,7 +139,7 @@ impl RunningChild {
 impl Drop for RunningChild {
     fn drop(&mut self) {
         // Dropping the actor's state normally aborts its tasks, but a handler that loops forever prevents that drop.
-        self.handle.heartbeat.abort_spawned_tasks();
+        self.handle.liveness.abort_spawned_tasks();
     }
 }
 
@@ -258,7 +258,7 @@ impl Supervisor {
                 watchdog::watch_actor(
                     &self.children[child].name,
                     &self.settings.metrics,
-                    &handle.heartbeat,
+                    &handle.liveness,
                     &state.clock,
                 );
                 let started_at = Instant::now();
@@ -450,7 +450,7 @@ impl Supervisor {
         if let Some(exit) = &self.exit {
             exit.send_replace(Some(RootSupervisorExit { outcome, reason }));
         } else if outcome != GroupExitReason::Shutdown {
-            self.heartbeat.mark_exited_with_error();
+            self.liveness.mark_exited_with_error();
             return Err(reason.into());
         }
         myself.stop(None);
@@ -484,12 +484,12 @@ impl Supervisor {
                 .detect_stuck_task(now_tick)
                 .map(|kind| format!("the handler for {kind} is stuck past its deadline"));
             let RunningChild { generation, handle, probe, .. } = running;
-            let heartbeat = &handle.heartbeat;
-            let heartbeat_count = heartbeat.heartbeat_count();
+            let liveness = &handle.liveness;
+            let heartbeat_count = liveness.heartbeat_count();
             match *probe {
                 Some((sent_tick, previous_count)) if previous_count == heartbeat_count => {
                     if now_tick - sent_tick >= u64::from(FROZEN_TICKS) - 1
-                        && !heartbeat.is_exempt_from_watchdog()
+                        && !liveness.is_exempt_from_watchdog()
                     {
                         let timeout_ms = self.settings.liveness.heartbeat_timeout.as_millis();
                         reason = Some(format!("no heartbeat response for {timeout_ms} ms"));
@@ -571,7 +571,7 @@ impl ractor::Actor for Supervisor {
         item: MailboxItem<SupervisorMsg>,
         state: &mut SupervisorState,
     ) -> Result<(), ActorProcessingErr> {
-        self.heartbeat.record_heartbeat();
+        self.liveness.record_heartbeat();
         let event = match item {
             MailboxItem::Work(request) => {
                 self.handle_request(request, &myself, state);
@@ -619,7 +619,7 @@ impl ractor::Actor for Supervisor {
         let (exit_kind, text) = match (failure, reason) {
             (Some(failure), _) => {
                 let running = state.running[child].as_ref();
-                let is_error = running.is_some_and(|p| p.handle.heartbeat.has_exited_with_error());
+                let is_error = running.is_some_and(|p| p.handle.liveness.has_exited_with_error());
                 let exit_kind = if is_error { ActorExitKind::Error } else { ActorExitKind::Panic };
                 (exit_kind, root::error_message(&*failure))
             }

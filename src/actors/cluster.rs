@@ -276,7 +276,7 @@ impl ClusterService {
             Ok(())
         };
         let outcome = Box::pin(sync).await;
-        // Wake them after a failed sync too, since that may also end a request's wait for a lease.
+        // Wake the budget waiters after a failed sync too, since that may also end their wait for a lease.
         self.actor.accounts.wake_budget_waiters();
         record_outcome(&self.sync_error, "keys and budgets", outcome)
     }

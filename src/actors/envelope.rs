@@ -105,7 +105,7 @@ impl Actor for EnvelopeActor {
         let replay =
             self.store.run_blocking(move |store| store.load_replay_window(nonces_max)).await?;
         let mut window =
-            ReplayWindow::new(self.limits, replay.eviction_cutoff_ms, replay.unknown_until_ms);
+            ReplayWindow::new(self.limits, replay.eviction_cutoff_ms, replay.history_start_ms);
         for (nonce, expires_ms) in replay.nonces {
             window.restore_persisted_nonce(nonce, expires_ms);
         }
@@ -409,13 +409,13 @@ impl EnvelopeService {
         let nonce = Nonce { public_key: *verified.public_key.as_bytes(), id: verified.id };
         let expires_ms = verified.expires_ms();
         let recovered = self.lock_replay_window().recover_from_clock_jump((self.now_ms)());
-        if let Some(unknown_until_ms) = recovered {
+        if let Some(history_start_ms) = recovered {
             warn!(
                 "the system clock was ahead and has been corrected; resetting envelope replay protection"
             );
             let internal_error =
                 |error: StoreError| (RejectCode::RejectInternal, error.to_string());
-            self.store.reset_replay_window(unknown_until_ms).await.map_err(internal_error)?;
+            self.store.reset_replay_window(history_start_ms).await.map_err(internal_error)?;
         }
         let closed_until_ms = {
             let mut window = self.lock_replay_window();

@@ -293,8 +293,8 @@ impl LedgerActor {
             Ok(MemberBalance {
                 name,
                 node_id: identity.node_id().to_hex(),
-                tokens_received: tokens(&provided),
-                tokens_served: tokens(&consumed),
+                tokens_served_by_member: tokens(&provided),
+                tokens_served_to_member: tokens(&consumed),
                 unsigned: self
                     .store
                     .usage_provided_and_consumed(key)?

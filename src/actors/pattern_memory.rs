@@ -83,15 +83,15 @@ impl Actor for PatternMemoryActor {
     ) -> Result<(), ActorError> {
         let service = Arc::clone(&self.service);
         match message {
-            PatternMemoryMsg::Learn { new_patterns: drafts, reply } if drafts.len() > BATCH_MAX => {
+            PatternMemoryMsg::Learn { new_patterns, reply } if new_patterns.len() > BATCH_MAX => {
                 let error = format!("a batch may have at most {BATCH_MAX} patterns");
                 reply.send(Err(unavailable_error(error)));
             }
-            PatternMemoryMsg::Learn { new_patterns: drafts, reply } => {
+            PatternMemoryMsg::Learn { new_patterns, reply } => {
                 context.spawn_uncancellable(async move {
-                    match service.compute_missing_embeddings(drafts).await {
-                        Ok(drafts) => {
-                            service.submit(PatternWriteJob::Learn { drafts, reply }).await
+                    match service.compute_missing_embeddings(new_patterns).await {
+                        Ok(new_patterns) => {
+                            service.submit(PatternWriteJob::Learn { new_patterns, reply }).await
                         }
                         Err(error) => reply.send(Err(error)),
                     }

@@ -387,7 +387,7 @@ fn envelope_not_found(id: EnvelopeId) -> ApiError {
     responses(
         (status = 200, body = EraseEnvelopesResponse),
         (status = 404, description = "Envelope or API key not found; no envelope was erased."),
-        (status = 507, description = "Insufficient disk space to rewrite the store (`DISK_FULL`)."),
+        (status = 507, description = "Insufficient disk space to compact the store (`DISK_FULL`)."),
     ),
 )]
 pub(super) async fn erase_envelopes(

@@ -9,7 +9,7 @@ use crate::metrics::Metrics;
 
 /// Label: reason why sealing an envelope failed.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
-pub struct EnvelopeSigningFailureLabel {
+pub struct SealFailureLabel {
     /// Reason why an envelope could not be sealed: `invalid`, `unavailable` or `disk_full`.
     pub reason: &'static str,
 }
@@ -80,20 +80,20 @@ impl Metrics {
 #[derive(Clone, Debug)]
 pub struct EnvelopeMeter {
     sealed: Counter,
-    seal_failures: Family<EnvelopeSigningFailureLabel, Counter>,
+    seal_failures: Family<SealFailureLabel, Counter>,
     verified: Family<EnvelopeVerificationModeLabel, Counter>,
     rejected: Family<EnvelopeRejectionLabels, Counter>,
 }
 
 impl EnvelopeMeter {
     /// Counts a sealed envelope.
-    pub(crate) fn record_signed(&self) {
+    pub(crate) fn record_sealed(&self) {
         self.sealed.inc();
     }
 
-    /// Counts a failure to sign and store an envelope; for the reasons see [`EnvelopeSigningFailureLabel`].
-    pub(crate) fn record_signing_failure(&self, reason: &'static str) {
-        self.seal_failures.get_or_create(&EnvelopeSigningFailureLabel { reason }).inc();
+    /// Counts a failure to sign and store an envelope; for the reasons see [`SealFailureLabel`].
+    pub(crate) fn record_seal_failure(&self, reason: &'static str) {
+        self.seal_failures.get_or_create(&SealFailureLabel { reason }).inc();
     }
 
     /// Counts a verification, with the reject code if it failed.

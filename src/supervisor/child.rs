@@ -33,7 +33,7 @@ pub(super) enum ChildCommand {
 /// Handle to a running child actor.
 pub(super) struct ChildHandle {
     pub(super) cell: ActorCell,
-    pub(super) heartbeat: Arc<ActorLiveness>,
+    pub(super) liveness: Arc<ActorLiveness>,
     pub(super) send_command: ChildCommandSender,
 }
 
@@ -173,13 +173,13 @@ where
         register_cell: RegisterActorCellFn,
     ) -> LaunchFuture {
         let addr = self.addr.clone();
-        let heartbeat = Arc::new(ActorLiveness::default());
+        let liveness = Arc::new(ActorLiveness::default());
         let runner = ActorRunner {
             actor: (self.make_actor)(),
             name: addr.name().clone(),
             metrics: self.metrics.clone(),
             meter: self.metrics.actor_call_meter(addr.name().as_str()),
-            liveness: heartbeat.clone(),
+            liveness: liveness.clone(),
         };
         Box::pin(async move {
             let spawn_future = <ActorRunner<A> as ractor::Actor>::spawn_linked(
@@ -191,10 +191,10 @@ where
             let (actor, _) = spawn_future.await?;
             addr.bind(generation, actor.clone());
             let cell = actor.get_cell();
-            let liveness = heartbeat.clone();
+            let command_liveness = liveness.clone();
             let send_command = move |command| match command {
                 ChildCommand::Drain => {
-                    liveness.request_stop();
+                    command_liveness.request_stop();
                     actor.drain().is_ok()
                 }
                 ChildCommand::Probe => actor.send_message(MailboxItem::Probe).is_ok(),
@@ -204,7 +204,7 @@ where
                 }
                 ChildCommand::Fault(fault) => actor.send_message(MailboxItem::Fault(fault)).is_ok(),
             };
-            Ok(ChildHandle { cell, heartbeat, send_command: Box::new(send_command) })
+            Ok(ChildHandle { cell, liveness, send_command: Box::new(send_command) })
         })
     }
 

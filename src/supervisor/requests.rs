@@ -139,7 +139,7 @@ impl Supervisor {
             Some(ChildState::Done) => ActorState::Stopped,
         };
         let (handling, handler_totals) =
-            running.map(|running| running.handle.heartbeat.message_stats()).unwrap_or_default();
+            running.map(|running| running.handle.liveness.message_stats()).unwrap_or_default();
         ActorInfo {
             name: spec.name.clone(),
             state: actor_state,
@@ -184,7 +184,7 @@ impl Supervisor {
 }
 
 fn child_processes(child: usize, state: &SupervisorState) -> Option<Arc<dyn ChildProcesses>> {
-    state.running[child].as_ref()?.handle.heartbeat.processes()
+    state.running[child].as_ref()?.handle.liveness.processes()
 }
 
 /// Kills an OS process that the actor `child` owns. Used for fault injection, where killing is the only action

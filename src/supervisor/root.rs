@@ -60,7 +60,7 @@ impl RootSupervisor {
             name: "supervisor".to_owned(),
             settings,
             children: children.into(),
-            heartbeat: Arc::default(),
+            liveness: Arc::default(),
             child_cells: ChildCellRegistry::default(),
             ready: Arc::new(ready),
             exit: Some(Arc::new(exit)),
@@ -140,12 +140,12 @@ impl ChildLauncher for NestedSupervisorLauncher {
     ) -> std::pin::Pin<Box<dyn Future<Output = Result<ChildHandle, ActorError>> + Send>> {
         let (ready, mut ready_rx) = watch::channel(false);
         let addr = self.addr.clone();
-        let heartbeat = Arc::new(ActorLiveness::default());
+        let liveness = Arc::new(ActorLiveness::default());
         let supervisor = Supervisor {
             name: addr.name().as_str().to_owned(),
             settings: self.settings.clone(),
             children: self.children.clone(),
-            heartbeat: heartbeat.clone(),
+            liveness: liveness.clone(),
             child_cells: ChildCellRegistry::default(),
             ready: Arc::new(ready),
             exit: None,
@@ -176,7 +176,7 @@ impl ChildLauncher for NestedSupervisorLauncher {
                     myself.send_message(MailboxItem::Fault(fault)).is_ok()
                 }
             };
-            Ok(ChildHandle { cell, heartbeat, send_command: Box::new(send_command) })
+            Ok(ChildHandle { cell, liveness, send_command: Box::new(send_command) })
         })
     }
 

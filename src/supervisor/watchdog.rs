@@ -33,7 +33,7 @@ const PENDING_MAX: usize = 4096;
 struct WatchedChild {
     name: ActorName,
     metrics: Metrics,
-    heartbeat: Weak<ActorLiveness>,
+    liveness: Weak<ActorLiveness>,
     clock: PeriodicTickCounter,
     /// Message handler that was running at the last poll.
     running_handler: Option<RunningMessageHandler>,
@@ -52,7 +52,7 @@ struct RunningMessageHandler {
 pub(super) fn watch_actor(
     name: &ActorName,
     metrics: &Metrics,
-    heartbeat: &Arc<ActorLiveness>,
+    liveness: &Arc<ActorLiveness>,
     clock: &PeriodicTickCounter,
 ) {
     static THREAD: OnceLock<Option<SyncSender<WatchedChild>>> = OnceLock::new();
@@ -60,7 +60,7 @@ pub(super) fn watch_actor(
     let watched = WatchedChild {
         name: name.clone(),
         metrics: metrics.clone(),
-        heartbeat: Arc::downgrade(heartbeat),
+        liveness: Arc::downgrade(liveness),
         clock: clock.clone(),
         running_handler: None,
     };
@@ -94,12 +94,12 @@ fn start_watchdog_thread() -> Option<SyncSender<WatchedChild>> {
 impl WatchedChild {
     /// Checks once whether the actor's handler is stuck. Returns false when the actor no longer exists.
     fn poll_heartbeat(&mut self) -> bool {
-        let Some(heartbeat) = self.heartbeat.upgrade() else {
+        let Some(liveness) = self.liveness.upgrade() else {
             self.reset_stuck_handler_state();
             return false;
         };
         let message_number =
-            heartbeat.current_message_number().filter(|_| !heartbeat.is_exempt_from_watchdog());
+            liveness.current_message_number().filter(|_| !liveness.is_exempt_from_watchdog());
         match (message_number, &mut self.running_handler) {
             (Some(current), Some(running)) if current == running.message_number => {
                 running.polls = running.polls.saturating_add(1);

@@ -285,7 +285,7 @@ async fn a_rejoined_machine_stays_a_member_despite_stale_gossip() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_reports_an_extreme_clock_is_still_probed() {
+async fn an_extreme_clock_reading_saturates_the_reported_skew() {
     let (host, member) = (start_machine(231, false).await, RoguePeer::new(232));
     let invitation = Invitation::from_base64url_line(&host.invite(1).await).unwrap();
     let mut requests = member.network.accept_protocol_streams(MEMBERSHIP_PROTOCOL).unwrap();

@@ -16,8 +16,8 @@
 //! #     agent: "0".repeat(32), name: "greeter".into(), code: String::new(), grant: AgentCapabilityGrant::default(),
 //! #     issued_ms: 0, issuer: String::new(), signature: String::new(),
 //! # };
-//! let visitor_grant = AgentCapabilityGrant::default();
-//! let limits = AgentHostingLimits { agents_max: 8, visitors_max: 0, visitor_grant, migration_timeout_ms: 5000 };
+//! let visiting_agent_grant = AgentCapabilityGrant::default();
+//! let limits = AgentHostingLimits { agents_max: 8, visiting_agents_max: 0, visiting_agent_grant, migration_timeout_ms: 5000 };
 //! let (mut registry, now_ms) = (AgentRegistry::new(limits), 0);
 //!
 //! // `permit` names the agent "greeter". A node persists the changes before it applies them.

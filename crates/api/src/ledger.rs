@@ -101,10 +101,10 @@ pub struct MemberBalance {
     pub node_id: String,
     /// Tokens that the peer served to this node, according to usage receipts signed by both nodes.
     #[serde(rename = "gave")]
-    pub tokens_received: u64,
+    pub tokens_served_by_member: u64,
     /// Tokens that this node served to the peer, according to usage receipts signed by both nodes.
     #[serde(rename = "took")]
-    pub tokens_served: u64,
+    pub tokens_served_to_member: u64,
     /// Tokens that this node generated for the peer and that are not in a signed usage receipt yet, because the answers
     /// were very recent or were interrupted.
     pub unsigned: u64,

@@ -246,7 +246,7 @@ impl OpenAiServer {
             (layout_cache().get(model).copied().unwrap_or(0), role_order_variants(turns));
         let mut first_error = None;
         for (index, turns) in layouts.iter().enumerate().skip(first_index) {
-            // After an error that is not from the chat template, such as out of memory, try only the strictest layout.
+            // After an error that is not from the chat template, such as out of memory, try only the most compatible layout.
             let should_skip = first_error.as_ref().is_some_and(|it| !is_template_error(it))
                 && *turns != layouts[MOST_COMPATIBLE_INDEX];
             if should_skip || layouts[first_index..index].contains(turns) {

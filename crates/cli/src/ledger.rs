@@ -350,7 +350,13 @@ pub(super) async fn run_pool_command(
     let PoolCommand::Levies { assess } = command else {
         return output.print_response(client, &balance, |balances: &MemberUsageBalances| {
             let rows = balances.members.iter().map(|it| {
-                show::row![it.name, it.tokens_received, it.tokens_served, it.unsigned, it.node_id]
+                show::row![
+                    it.name,
+                    it.tokens_served_by_member,
+                    it.tokens_served_to_member,
+                    it.unsigned,
+                    it.node_id
+                ]
             });
             show::format_rows(
                 &["NAME", "TOKENS FROM PEER", "TOKENS TO PEER", "UNSIGNED TO PEER", "NODE ID"],
@@ -360,8 +366,9 @@ pub(super) async fn run_pool_command(
     };
     let MemberUsageBalances { members } = client.parse(&balance)?;
     let to_i64 = |tokens: u64| i64::try_from(tokens).unwrap_or_default();
-    let net_balance =
-        |it: &MemberBalance| to_i64(it.tokens_received).saturating_sub(to_i64(it.tokens_served));
+    let net_balance = |it: &MemberBalance| {
+        to_i64(it.tokens_served_by_member).saturating_sub(to_i64(it.tokens_served_to_member))
+    };
     let mut accounts: Vec<(i64, u64)> = members.iter().map(|it| (net_balance(it), 0)).collect();
     for text in assess {
         let parts =

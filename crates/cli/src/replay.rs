@@ -64,7 +64,7 @@ fn inconclusive_check_error(reason: impl ToString) -> ProvenanceCheckFailure {
 }
 
 /// State of a test of whether one signed answer came from the model that it names.
-struct SignedAnswerVerifier {
+struct ProvenanceChecker {
     method: ProvenanceCheckMethod,
     config: Config,
     /// Name and details of each verification step that the answer has passed so far.
@@ -90,7 +90,7 @@ pub(super) async fn run(
         return Err(CliError::Usage(advice.to_owned()));
     }
     let body = args.question.into_request_body()?;
-    let mut check = SignedAnswerVerifier {
+    let mut check = ProvenanceChecker {
         method,
         config: target.config()?,
         passed_steps: Vec::new(),
@@ -197,7 +197,7 @@ fn parse_request_body(body: &Value, saved_response_json: &[u8]) -> Result<Vec<Qu
     parse().map_err(|error| usage_error(&error))?.map_err(|reason| usage_error(&reason))
 }
 
-impl SignedAnswerVerifier {
+impl ProvenanceChecker {
     async fn run(
         &mut self,
         bundle: &ProofBundle,

@@ -408,7 +408,7 @@ impl BlockchainState {
                 GovernanceMotion::Admit(candidate) => self.validators.push(candidate.clone()),
                 GovernanceMotion::Constitution(digest) => self.constitution = *digest,
                 GovernanceMotion::Expel(expelled) => {
-                    // Drop the expelled validator's logs. This is the remedy when a validator has lost entries or
+                    // Drop the validator's logs, unless it is leaving by its own vote. This is the remedy when a validator has lost entries or
                     // claimed the name of another's log.
                     if *expelled != voter {
                         self.logs.retain(|_, log| log.author != *expelled);

@@ -274,7 +274,7 @@ pub struct InferenceRequest {
     pub system: Option<String>,
     /// Messages between the system prompt and the prompt, oldest first; at most [`request::HISTORY_TURNS_MAX`].
     pub history: Vec<ChatMessage>,
-    /// Kind of request. Only a [`InferenceRequestKind::Chat`] has a system prompt and a history.
+    /// Kind of request. Only an [`InferenceRequestKind::Chat`] has a system prompt and a history.
     #[serde(rename = "form")]
     pub kind: InferenceRequestKind,
     /// The tools that the model may call.

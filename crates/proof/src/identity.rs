@@ -235,7 +235,7 @@ impl NodeKey {
 
 impl fmt::Debug for NodeKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("NodeKey").field("public", &self.public).finish_non_exhaustive()
+        f.debug_struct("NodeKey").field("public_key", &self.public).finish_non_exhaustive()
     }
 }
 

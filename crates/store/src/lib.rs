@@ -25,12 +25,12 @@
 //! let dir = tempfile::tempdir()?;
 //! let store = Store::open(dir.path(), 0)?;
 //! let entry = bizra_proof::tlog::envelope_entry_hash(&envelope.to_value())?;
-//! let outcome = store.append_envelope(envelope.head, entry, envelope.to_bytes(), None).await?;
+//! let outcome = store.append_envelope(envelope.summary, entry, envelope.to_bytes(), None).await?;
 //! assert_eq!(outcome, AppendOutcome::New);
 //! drop(store);
 //!
 //! let store = Store::open(dir.path(), 0)?;
-//! assert_eq!(store.find_envelope(envelope.head.id)?, Some(envelope.to_bytes()));
+//! assert_eq!(store.find_envelope(envelope.summary.id)?, Some(envelope.to_bytes()));
 //! # Ok(()) }
 //! ```
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
@@ -206,7 +206,7 @@ pub struct StoredReplayWindow {
     pub eviction_cutoff_ms: i64,
     /// Time in Unix milliseconds up to which nonces may be missing from the store, so that older envelopes cannot be
     /// checked for replay.
-    pub unknown_until_ms: i64,
+    pub history_start_ms: i64,
 }
 
 /// Database file, disk and clock operations that the store depends on; replaceable in tests.

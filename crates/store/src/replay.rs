@@ -24,7 +24,7 @@ const CONTENT_HASHES: TableDefinition<'_, &[u8; 48], &[u8; 32]> =
     TableDefinition::new("nonce_contents");
 const META: TableDefinition<'_, &str, i64> = TableDefinition::new("meta");
 const EVICTION_CUTOFF_KEY: &str = "replay_closed_until_ms";
-const UNKNOWN_UNTIL_KEY: &str = "replay_unknown_until_ms";
+const HISTORY_START_KEY: &str = "replay_unknown_until_ms";
 
 /// Replay protection tables (nonces of accepted envelopes), open for writing.
 pub(super) struct ReplayProtectionTables<'t> {
@@ -67,7 +67,7 @@ impl<'t> ReplayProtectionTables<'t> {
         until_ms: i64,
     ) -> Result<(), redb::Error> {
         self.meta.remove(EVICTION_CUTOFF_KEY)?;
-        self.meta.insert(UNKNOWN_UNTIL_KEY, until_ms)?;
+        self.meta.insert(HISTORY_START_KEY, until_ms)?;
         Ok(())
     }
 
@@ -102,14 +102,14 @@ pub(super) fn load_replay_window(
     let mut window = StoredReplayWindow {
         nonces: Vec::new(),
         eviction_cutoff_ms: i64::MIN,
-        unknown_until_ms: i64::MIN,
+        history_start_ms: i64::MIN,
     };
     if let Some(table) = missing_table_as_none(txn.open_table(META))? {
         let read_time_ms = |key| -> Result<i64, redb::Error> {
             Ok(table.get(key)?.map_or(i64::MIN, |row| row.value()))
         };
         window.eviction_cutoff_ms = read_time_ms(EVICTION_CUTOFF_KEY)?;
-        window.unknown_until_ms = read_time_ms(UNKNOWN_UNTIL_KEY)?;
+        window.history_start_ms = read_time_ms(HISTORY_START_KEY)?;
     }
     let Some(table) = missing_table_as_none(txn.open_table(EXPIRIES))? else { return Ok(window) };
     for entry in table.iter()?.rev() {

@@ -108,8 +108,8 @@ async fn an_id_is_logged_once() {
 #[tokio::test]
 async fn expired_nonces_are_removed_and_the_cutoff_never_decreases() {
     let store = SimulatedDisk::default().open();
-    let (eviction_cutoff_ms, unknown_until_ms) = (i64::MIN, i64::MIN);
-    let empty = StoredReplayWindow { nonces: Vec::new(), eviction_cutoff_ms, unknown_until_ms };
+    let (eviction_cutoff_ms, history_start_ms) = (i64::MIN, i64::MIN);
+    let empty = StoredReplayWindow { nonces: Vec::new(), eviction_cutoff_ms, history_start_ms };
     assert_eq!(store.load_replay_window(1000), Ok(empty));
     store.record_nonce(nonce(1), [7; 32], 100, i64::MIN).await.unwrap();
     store.record_nonce(nonce(2), [7; 32], 200, i64::MIN).await.unwrap();

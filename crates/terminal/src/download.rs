@@ -107,7 +107,7 @@ pub async fn offer_llama_cpp_install(
     let lacks_llama_cpp = edge.engine == EngineSelection::Auto
         && LlamaServerSettings::from_config(edge, &config.node.data_dir).is_none();
     let Some(reason) = lacks_llama_cpp
-        .then(|| inspect_model_header(path, false).ok()?.builtin_unsupported_reason)
+        .then(|| inspect_model_header(path, false).ok()?.built_in_unsupported_reason)
         .flatten()
     else {
         return Ok(());

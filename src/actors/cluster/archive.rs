@@ -23,10 +23,10 @@ use crate::actor::run_blocking;
 use crate::messages::cluster::ClusterError;
 
 /// Longest wait of a read for the live replicas' uploads.
-const READ_TIMEOUT: Duration = Duration::from_secs(2);
+const UPLOAD_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// Longest wait of an erasure for the live replicas to rewrite their stores.
-const ERASE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Longest wait of an erasure for the live replicas to compact their stores.
+const COMPACTION_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Maximum envelopes that one search reads.
 const SCANNED_ENVELOPES_MAX: usize = 2000;
@@ -64,7 +64,7 @@ impl ArchiveReader {
         let connection = self.connection().await?;
         if *requested_at < Some(called_at) {
             let now = Instant::now();
-            wait_for_uploads(&connection, READ_TIMEOUT).await?;
+            wait_for_uploads(&connection, UPLOAD_WAIT_MAX).await?;
             *requested_at = Some(now);
         }
         Ok(connection)
@@ -143,7 +143,7 @@ impl ArchiveReader {
         // Erasing many envelopes takes minutes, during which reads would queue on the shared connection.
         let connection = self.settings.connect().await?;
         let erased = connection.erase(&erasure.into()).await?;
-        wait_for_uploads(&connection, ERASE_TIMEOUT).await?;
+        wait_for_uploads(&connection, COMPACTION_WAIT_MAX).await?;
         let pending =
             connection.list_replicas().await?.into_iter().filter(|it| it.has_pending_erasure);
         let pending_replicas = pending.map(|it| format!("{} ({:.8})", it.name, it.log)).collect();

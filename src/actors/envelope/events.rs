@@ -13,10 +13,10 @@ impl EnvelopeService {
     ) {
         match outcome {
             Ok(sealed) => {
-                self.meter.record_signed();
+                self.meter.record_sealed();
                 self.publish(EnvelopeEvent::Created { id: sealed.summary.id.to_string() });
             }
-            Err(error) => self.meter.record_signing_failure(match error {
+            Err(error) => self.meter.record_seal_failure(match error {
                 SealError::Invalid(_) => "invalid",
                 SealError::Unavailable(_) => "unavailable",
                 SealError::Full(_) => "disk_full",

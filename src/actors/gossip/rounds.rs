@@ -312,7 +312,7 @@ impl GossipService {
             ),
             Ok(MembershipResponse::Done { members }) => {
                 self.merge_roster(&network, &peer_record.peer_id, members).await;
-                // The probed member will learn of it from the member that readmitted this node.
+                // The probed member will learn of the rejoin from the member that readmitted this node.
                 let reason =
                     "the member does not know yet that this node has rejoined the federation"
                         .to_owned();

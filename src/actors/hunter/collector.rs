@@ -483,13 +483,13 @@ impl<'a> MetricReadingsBuilder<'a> {
             if let Some(it) =
                 balances.iter().find(|it| it.node_id == peer.node_id && !peer.models.is_empty())
             {
-                let consumed = it.tokens_served + it.unsigned;
+                let consumed = it.tokens_served_to_member + it.unsigned;
                 self.add_reading(
                     MonitoredMetric::TakesMore,
                     id,
-                    consumed as f64 / it.tokens_received.max(CONTRIBUTED_TOKENS_MIN) as f64,
+                    consumed as f64 / it.tokens_served_by_member.max(CONTRIBUTED_TOKENS_MIN) as f64,
                 )
-                .note = Some(format!("{consumed} taken, {} given", it.tokens_received));
+                .note = Some(format!("{consumed} taken, {} given", it.tokens_served_by_member));
             }
         }
     }

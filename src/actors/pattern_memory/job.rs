@@ -21,8 +21,8 @@ pub(super) enum PatternWriteJob {
     /// Stores each text as a new pattern or merges it into a similar one. A failure of one text does not affect the
     /// others.
     Learn {
-        drafts: Vec<StorePatternInput>,
-        reply: Reply<Result<PatternBatchInsertResults, PatternMemoryError>>,
+        new_patterns: Vec<StorePatternInput>,
+        reply: Reply<Result<PatternInsertResults, PatternMemoryError>>,
     },
     /// Changes one pattern.
     Change {
@@ -49,7 +49,7 @@ pub(super) enum PatternWriteJob {
 }
 
 /// Result of storing each text of a batch as a pattern.
-type PatternBatchInsertResults = Vec<Result<PatternInsertReport, PatternError>>;
+type PatternInsertResults = Vec<Result<PatternInsertReport, PatternError>>;
 
 /// Update to one stored pattern: feedback, pinning, deletion, a proposal, or its consensus result.
 #[derive(Clone, Debug)]
@@ -64,7 +64,7 @@ pub(super) enum PatternChange {
 /// Result of a write to pattern memory that has been applied in memory but not yet persisted.
 #[derive(Debug)]
 pub(super) enum PatternJobOutcome {
-    Learned(PatternBatchInsertResults),
+    Learned(PatternInsertResults),
     Changed(Result<PatternChangeResult, PatternError>),
     DocumentStored(Result<DocumentSummary, PatternError>),
     ChunksForgotten(usize),
@@ -75,9 +75,8 @@ impl PatternWriteJob {
     /// Returns the number of texts that this write job is to store as patterns.
     pub(super) fn count_texts_to_insert(&self) -> usize {
         match self {
-            Self::Learn { drafts, .. } | Self::ReplaceDocument { chunks: drafts, .. } => {
-                drafts.len()
-            }
+            Self::Learn { new_patterns, .. }
+            | Self::ReplaceDocument { chunks: new_patterns, .. } => new_patterns.len(),
             Self::Change { .. } | Self::ForgetDocuments { .. } | Self::RecordUses(_) => 0,
         }
     }
@@ -90,9 +89,9 @@ impl PatternWriteJob {
     /// Applies the job to the in-memory pattern table.
     pub(super) fn apply(&self, table: &mut PatternTable, now_ms: i64) -> PatternJobOutcome {
         match self {
-            Self::Learn { drafts, .. } => {
+            Self::Learn { new_patterns, .. } => {
                 let learn = |draft| table.insert_or_merge(draft, now_ms);
-                PatternJobOutcome::Learned(drafts.iter().map(learn).collect())
+                PatternJobOutcome::Learned(new_patterns.iter().map(learn).collect())
             }
             Self::ReplaceDocument { document, chunks, chunks_max, .. } => {
                 PatternJobOutcome::DocumentStored(table.replace_document(
@@ -174,8 +173,8 @@ impl PatternWriteJob {
     /// Replies with `error` and counts the failure.
     pub(super) fn reply_with_error(self, error: PatternMemoryError, meter: &PatternMeter) {
         match self {
-            Self::Learn { drafts, reply } => {
-                drafts.iter().for_each(|_| meter.record_insert_outcome("failed"));
+            Self::Learn { new_patterns, reply } => {
+                new_patterns.iter().for_each(|_| meter.record_insert_outcome("failed"));
                 reply.send(Err(error));
             }
             Self::Change { change, reply, .. } => {

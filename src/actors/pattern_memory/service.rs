@@ -161,10 +161,10 @@ impl PatternService {
     /// embedded.
     pub(super) async fn compute_missing_embeddings(
         self: &Arc<Self>,
-        drafts: Vec<StorePatternInput>,
+        inputs: Vec<StorePatternInput>,
     ) -> Result<Vec<StorePatternInput>, PatternMemoryError> {
-        if drafts.iter().all(|draft| draft.embedding().is_some()) {
-            return Ok(drafts);
+        if inputs.iter().all(|draft| draft.embedding().is_some()) {
+            return Ok(inputs);
         }
         // A pattern's id depends on its embedder, so switching embedders would store a known text a second time.
         let default_embedder = self.deps.embedder.id();
@@ -178,7 +178,7 @@ impl PatternService {
             && !is_in_use
             && let Some(model) = self.choose_embedder(&self.installed_encoders().await?)
         {
-            let missing = drafts.iter().filter(|it| it.embedding().is_none());
+            let missing = inputs.iter().filter(|it| it.embedding().is_none());
             let texts = missing.map(|it| it.content().to_string()).collect();
             let mut embeddings = model.embed_truncated(texts).await?.into_iter();
             let fill_embedding = |draft: StorePatternInput| match draft
@@ -189,7 +189,7 @@ impl PatternService {
                 Some(Some(embedding)) => draft.with_embedding(embedding),
                 _ => draft,
             };
-            return Ok(drafts.into_iter().map(fill_embedding).collect());
+            return Ok(inputs.into_iter().map(fill_embedding).collect());
         }
         let embedder = Arc::clone(&self.deps.embedder);
         self.run_blocking_limited(move || {
@@ -200,7 +200,7 @@ impl PatternService {
                     Ok(draft.with_embedding(embedding))
                 }
             };
-            drafts.into_iter().map(fill_embedding).collect()
+            inputs.into_iter().map(fill_embedding).collect()
         })
         .await
     }

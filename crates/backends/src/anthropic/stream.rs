@@ -17,7 +17,7 @@ use crate::upstream::{
 #[derive(Debug)]
 pub struct AnthropicStream {
     response: Response,
-    events: SseParser,
+    parser: SseParser,
     timeouts: ServerTimeouts,
     has_first_token: bool,
     /// Bytes of text, reasoning and tool calls received so far.
@@ -35,10 +35,10 @@ pub struct AnthropicStream {
 
 impl AnthropicStream {
     pub(super) fn new(response: Response, timeouts: ServerTimeouts) -> Self {
-        let (events, tool_calls) = (SseParser::new(TEXT_BYTES_MAX), Vec::new());
+        let (parser, tool_calls) = (SseParser::new(TEXT_BYTES_MAX), Vec::new());
         Self {
             response,
-            events,
+            parser,
             timeouts,
             has_first_token: false,
             received_bytes: 0,
@@ -71,7 +71,7 @@ impl AnthropicStream {
         let parse_error =
             |error: &dyn std::fmt::Display| ServerError::InvalidResponse(error.to_string());
         loop {
-            while let Some(event) = self.events.next_event().map_err(|error| parse_error(&error))? {
+            while let Some(event) = self.parser.next_event().map_err(|error| parse_error(&error))? {
                 if let Some(generation_event) = self.handle_event(
                     serde_json::from_str(&event.data).map_err(|error| parse_error(&error))?,
                 )? {
@@ -86,7 +86,7 @@ impl AnthropicStream {
             let chunk = chunk.ok_or_else(|| {
                 ServerError::Disconnected("stream ended without its final event".to_owned())
             })?;
-            self.events.push(&chunk).map_err(|error| parse_error(&error))?;
+            self.parser.push(&chunk).map_err(|error| parse_error(&error))?;
         }
     }
 

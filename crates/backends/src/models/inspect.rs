@@ -14,7 +14,7 @@ pub struct GgufHeaderSummary {
     /// Training context length, in tokens.
     pub context_length: u32,
     /// Reason why the built-in engine cannot run the model, if it requires llama.cpp.
-    pub builtin_unsupported_reason: Option<String>,
+    pub built_in_unsupported_reason: Option<String>,
 }
 
 /// Reads and validates the header of the model at `path` in a child process, with the same checks as loading. If
@@ -39,6 +39,6 @@ pub fn inspect_model_header(
         quantization: header.quantization.unwrap_or_else(|| "unknown".to_owned()),
         parameters: header.parameters.unwrap_or(0),
         context_length: u32::try_from(header.context_length).unwrap_or(u32::MAX),
-        builtin_unsupported_reason: header.needs_server,
+        built_in_unsupported_reason: header.needs_server,
     })
 }

@@ -427,11 +427,11 @@ const OPTIONAL_FIELDS: [(&str, &[&str]); 9] = [
 /// changed.
 pub(super) fn remove_rejected_fields(body: &mut Map<String, Value>, server_error: &str) -> bool {
     // Name of `max_tokens` for OpenAI's newer models.
-    const MAX_COMPLETION_TOKENS: &str = "max_completion_tokens";
-    if server_error.contains(MAX_COMPLETION_TOKENS)
+    const MAX_COMPLETION_TOKENS_FIELD: &str = "max_completion_tokens";
+    if server_error.contains(MAX_COMPLETION_TOKENS_FIELD)
         && let Some(max_tokens) = body.remove("max_tokens")
     {
-        body.insert(MAX_COMPLETION_TOKENS.to_owned(), max_tokens);
+        body.insert(MAX_COMPLETION_TOKENS_FIELD.to_owned(), max_tokens);
         return true;
     }
     let rejected = OPTIONAL_FIELDS.iter().filter(|(needle, _)| server_error.contains(needle));

@@ -22,7 +22,7 @@ const SEGMENT_ENTRIES_MAX: u64 = 2048;
 /// Size in compressed bytes at which a batch (segment) of exported envelopes is full.
 const SEGMENT_BYTES_MAX: usize = 2 << 20;
 
-/// Maximum entries whose metadata a [`EnvelopeExportCache`] holds: about 25 MB.
+/// Maximum entries whose metadata an [`EnvelopeExportCache`] holds: about 25 MB.
 const CACHED_MAX: u64 = 1 << 17;
 
 /// Consecutive entries of the envelope log.

@@ -212,18 +212,18 @@ async fn embed_chunks(
     progress: &watch::Sender<DocumentProgress>,
 ) -> Result<Vec<StorePatternInput>, PatternMemoryError> {
     let source = PatternSubmitterName::new("document")?;
-    let mut drafts = Vec::with_capacity(texts.len());
+    let mut inputs = Vec::with_capacity(texts.len());
     // A stack, with the next batch on top.
     let mut batches: Vec<_> =
         texts.chunks(CHUNKS_PER_BATCH).rev().map(<[String]>::to_vec).collect();
     let mut chunks = texts.len();
     while let Some(mut batch) = batches.pop() {
-        progress.send_replace(DocumentProgress { embedded: drafts.len(), chunks });
+        progress.send_replace(DocumentProgress { embedded: inputs.len(), chunks });
         let _permit = concurrency_limit.acquire().await;
         match (embedder.embed(batch.clone(), false).await?, batch.as_slice()) {
             (Some(embeddings), _) => {
                 for (text, embedding) in batch.iter().zip(embeddings) {
-                    drafts.push(StorePatternInput::new(
+                    inputs.push(StorePatternInput::new(
                         text,
                         PatternTags::default(),
                         source.clone(),
@@ -247,5 +247,5 @@ async fn embed_chunks(
         }
     }
     progress.send_replace(DocumentProgress { embedded: chunks, chunks });
-    Ok(drafts)
+    Ok(inputs)
 }
