@@ -70,7 +70,13 @@ pub(super) struct CommonArgs {
     #[arg(long, global = true, value_name = "DIR")]
     pub(super) data_dir: Option<PathBuf>,
     /// API token [default: read from the data directory]
-    #[arg(long, global = true, env = "BIZRA_TOKEN", hide_env_values = true)]
+    #[arg(
+        long,
+        global = true,
+        env = "BIZRA_TOKEN",
+        hide_env_values = true,
+        allow_hyphen_values = true
+    )]
     pub(super) token: Option<String>,
     /// Print JSON instead of text; the node's responses are printed unchanged
     #[arg(long, global = true)]

@@ -67,7 +67,13 @@ pub(super) struct CheckEndpointArgs {
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// API key of the server
-    #[arg(long, value_name = "KEY", env = "BIZRA_ENDPOINT_KEY", hide_env_values = true)]
+    #[arg(
+        long,
+        value_name = "KEY",
+        env = "BIZRA_ENDPOINT_KEY",
+        hide_env_values = true,
+        allow_hyphen_values = true
+    )]
     api_key: Option<String>,
     /// Number of answers to request, up to 1000
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=1000))]

@@ -80,6 +80,17 @@ mod tests {
     }
 
     #[test]
+    fn a_credential_may_start_with_a_hyphen() {
+        for line in [
+            "bizra --token -aB3 status",
+            "bizra status --token -aB3",
+            "bizra check-endpoint http://localhost/v1 --model m --api-key -aB3",
+        ] {
+            assert!(parse_line(line).unwrap().contains("-aB3"), "{line}");
+        }
+    }
+
+    #[test]
     fn the_overview_fits_one_screen_and_lists_exactly_the_commands() {
         let help = parse_line("bizra --help").unwrap_err();
         assert!(help.lines().count() < 24 && help.lines().all(|it| it.len() < 80), "{help}");
