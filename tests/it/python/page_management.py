@@ -238,6 +238,10 @@ def manage_members(page: Page, other: Page) -> None:
     page.unroute_all(behavior="wait")
     confirm(page, "Remove", "laptop")
     expect(page.locator("main")).to_contain_text("No other members yet")
+    # Without members, the node leaves by itself at its next gossip round, unless an invitation is open.
+    click(page, "Invite a machine")
+    click(page, "Create invitation")
+    click(page, "Done")
     confirm(page, "Leave", "the federation")
     expect(page.get_by_role("button", name="Join a federation")).to_be_visible()
 
