@@ -331,10 +331,10 @@ pub(super) struct AnswerVerificationArgs {
 #[derive(Debug, Args)]
 pub(super) struct OriginalPromptArgs {
     /// Original prompt; - reads standard input
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     pub(super) prompt: Option<String>,
     /// Original system prompt
-    #[arg(long, value_name = "TEXT", requires = "prompt")]
+    #[arg(long, value_name = "TEXT", requires = "prompt", allow_hyphen_values = true)]
     pub(super) system: Option<String>,
     /// File with the original JSON request body of any API, instead of --prompt and --system
     #[arg(long, value_name = "FILE", conflicts_with = "prompt")]

@@ -31,7 +31,7 @@ pub(super) struct GenerateArgs {
     #[arg(required = true)]
     prompt: Vec<String>,
     /// System prompt
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     system: Option<String>,
     /// Apply the learned answer preferences of this subject (user name); see `bizra preferences`
     #[arg(long, value_name = "SUBJECT")]
@@ -50,19 +50,19 @@ pub(super) struct GenerateArgs {
     #[arg(long, value_name = "COUNT", allow_negative_numbers = true)]
     max_tokens: Option<i64>,
     /// Sampling temperature, 0 (greedy) to 2 [default: 0.7]
-    #[arg(long)]
+    #[arg(long, allow_negative_numbers = true)]
     temperature: Option<f64>,
     /// Nucleus sampling: keep the most likely tokens up to this cumulative probability [default: 0.95]
-    #[arg(long, value_name = "PROBABILITY")]
+    #[arg(long, value_name = "PROBABILITY", allow_negative_numbers = true)]
     top_p: Option<f64>,
     /// Sample only from this many of the most likely tokens [default: 40]
     #[arg(long, value_name = "COUNT", allow_negative_numbers = true)]
     top_k: Option<i64>,
     /// Drop tokens whose probability is below this fraction of the top token's [default: 0.05]
-    #[arg(long, value_name = "SHARE")]
+    #[arg(long, value_name = "SHARE", allow_negative_numbers = true)]
     min_p: Option<f64>,
     /// Repetition penalty factor for the last 64 tokens [default: 1]
-    #[arg(long, value_name = "FACTOR")]
+    #[arg(long, value_name = "FACTOR", allow_negative_numbers = true)]
     repeat_penalty: Option<f64>,
     /// Penalty for each occurrence of a token among the last 64, -2 to 2 [default: 0]
     #[arg(long, value_name = "NUMBER", allow_negative_numbers = true)]
@@ -74,7 +74,7 @@ pub(super) struct GenerateArgs {
     #[arg(long, allow_negative_numbers = true)]
     seed: Option<i64>,
     /// Stop sequence; repeatable
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     stop: Vec<String>,
     /// Save the question, the answer and their proofs to this file (a bundle), which must not exist
     #[arg(long, value_name = "FILE")]

@@ -80,10 +80,12 @@ mod tests {
     }
 
     #[test]
-    fn a_credential_may_start_with_a_hyphen() {
+    fn credentials_and_texts_may_start_with_a_hyphen() {
         for line in [
             "bizra --token -aB3 status",
             "bizra status --token -aB3",
+            "bizra generate hi --stop -aB3",
+            "bizra run m --system -aB3",
             "bizra check-endpoint http://localhost/v1 --model m --api-key -aB3",
         ] {
             assert!(parse_line(line).unwrap().contains("-aB3"), "{line}");

@@ -42,7 +42,7 @@ pub(super) struct RunArgs {
     /// Prompt to answer instead of starting a chat; an empty one only loads the model
     prompt: Vec<String>,
     /// System prompt
-    #[arg(long, value_name = "TEXT")]
+    #[arg(long, value_name = "TEXT", allow_hyphen_values = true)]
     system: Option<String>,
     /// Download the model without asking
     #[arg(long, short)]
