@@ -507,7 +507,7 @@ impl<A: Actor> ActorRunner<A> {
         if state.is_timestamp_due && self.liveness.heartbeat_count().is_multiple_of(TIMESTAMP_EVERY)
         {
             state.is_timestamp_due = false;
-            permit.request_queue_time_sample();
+            permit.sample_next_queue_time();
         }
         if message.is_abandoned() || deadline.instant() <= started_at {
             self.meter.skipped.inc();

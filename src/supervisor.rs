@@ -103,12 +103,12 @@ struct RunningChild {
     started_at: Instant,
     /// Unanswered liveness probe: the clock tick at which it was sent, and the child's heartbeat count at that time.
     probe: Option<(u64, u64)>,
-    overdue: Option<OverdueTaskState>,
+    overdue: Option<ChildTaskPastDeadline>,
 }
 
 /// Record of a child actor's background task that is still running after its deadline.
 #[derive(Clone, Copy, Debug)]
-struct OverdueTaskState {
+struct ChildTaskPastDeadline {
     task_id: u64,
     /// Clock tick at which the task was first found past its deadline.
     since_tick: u64,
@@ -131,7 +131,7 @@ impl RunningChild {
         let (task_id, task) = self.handle.liveness.oldest_overdue_task()?;
         let since_tick = previous.filter(|it| it.task_id == task_id).map(|it| it.since_tick);
         let (is_confirmed, since_tick) = (since_tick.is_some(), since_tick.unwrap_or(now_tick));
-        self.overdue = Some(OverdueTaskState { task_id, since_tick, is_confirmed });
+        self.overdue = Some(ChildTaskPastDeadline { task_id, since_tick, is_confirmed });
         (!task.is_uncancellable && now_tick - since_tick >= OVERDUE_TICKS).then_some(task.kind)
     }
 }

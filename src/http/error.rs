@@ -167,8 +167,8 @@ impl ApiError {
             StatusCode::NOT_FOUND => Self::new(
                 status,
                 "NOT_FOUND",
-                "path not found; OpenAI clients need a base URL that ends in /v1, and /docs on this \
-                 node lists all paths",
+                "path not found; OpenAI clients need a base URL that ends in /v1, Anthropic and Ollama \
+                 clients one without it; /docs on this node lists all paths",
             ),
             StatusCode::METHOD_NOT_ALLOWED => {
                 Self::new(status, "METHOD_NOT_ALLOWED", "method not allowed for this path")

@@ -156,7 +156,7 @@ impl FromRequestParts<AppState> for GenerationRequestContext {
         if external.is_some_and(|it| it != "never") {
             return Err(ApiError::bad_request(
                 "INVALID_FIELD",
-                "invalid x-bizra-external header: the only allowed value is never",
+                "invalid x-bizra-external header: the only allowed value is `never`",
             ));
         }
         Ok(Self {

@@ -427,7 +427,7 @@ impl<M: ActorMessage> Addr<M> {
                     .current_instance
                     .store(Some(Arc::new(ActorInstance { generation, actor })));
                 // The previous incarnation may have died with the timestamped message.
-                self.mailbox.limit.request_queue_time_sample();
+                self.mailbox.limit.sample_next_queue_time();
             }
             is_bound
         });

@@ -53,7 +53,8 @@ impl From<CallError> for ClusterError {
 }
 
 requests! {
-    /// Requests to the cluster actor. Reads of envelopes and usage wait up to 2 s for the live replicas to upload theirs.
+    /// Requests to the cluster actor. A read of envelopes or usage first waits up to 2 s for the live replicas to upload
+    /// their pending records to the database.
     ClusterMsg {
         /// Returns the outcome of the latest sync and upload, without calling the database.
         status => Status {} -> Result<(), ClusterError>;

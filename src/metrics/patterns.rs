@@ -81,7 +81,7 @@ impl PatternMeter {
     }
 
     /// Counts a pattern that the federation voted to elevate (endorse).
-    pub(crate) fn record_pattern_endorsed(&self) {
+    pub(crate) fn record_pattern_elevated(&self) {
         self.elevated.inc();
     }
 

@@ -43,7 +43,8 @@ store.
 With --json, every command except serve, top, completions, man and federation block export prints
 one JSON value. Errors are printed as {error, code}.
 
-Exit codes: 0 success, 1 rejected or failed, 2 usage error, 3 node unreachable, 130 interrupted.";
+Exit codes: 0 success, 1 rejected or failed, 2 usage error, 3 node unreachable,
+4 the answer cannot be checked, 130 interrupted.";
 
 /// Runs language models on your own machines, with a signed record of each answer.
 #[derive(Debug, Parser)]

@@ -422,6 +422,8 @@ impl NodeClient {
         }
         if self.url.scheme() == "http" && reason.contains("invalid HTTP version") {
             reason.push_str("; if the node uses TLS, use an https:// URL");
+        } else if reason.contains("InvalidContentType") {
+            reason = "the server does not use TLS; use an http:// URL".to_owned();
         }
         CliError::Unreachable { url: self.base_url(), reason }
     }

@@ -165,7 +165,8 @@ pub(super) fn format_json_array_as_table(items: &Value, header: &[&str], keys: &
 
 /// Formats the models of all backends as a table.
 pub(crate) fn format_models(list: &DiscoveredModelList) -> String {
-    let header = ["MODEL", "TIER", "BACKEND", "WEIGHTS", "FORMAT", "CONTEXT", "AVAILABLE", "NOTE"];
+    let header =
+        ["MODEL", "TIER", "BACKEND", "PARAMETERS", "QUANTIZATION", "CONTEXT", "AVAILABLE", "NOTE"];
     let rows = list.models.iter().map(|it| {
         row![
             it.name,

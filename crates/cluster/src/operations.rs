@@ -121,7 +121,7 @@ impl DatabaseConnection {
         id: EnvelopeId,
     ) -> Result<Option<(InclusionProof, Vec<IdentityInfo>)>, DatabaseError> {
         #[derive(Deserialize)]
-        struct ProofParts {
+        struct InclusionProofRows {
             index: u64,
             size: u64,
             checkpoint: String,
@@ -129,7 +129,7 @@ impl DatabaseConnection {
             tiles: Vec<TileRow>,
         }
         let parts = self.call("find_proof", &Bytea(id.0), BULK_TIMEOUT).await?;
-        let Some(ProofParts { index, size, checkpoint, keys, tiles }) = parts else {
+        let Some(InclusionProofRows { index, size, checkpoint, keys, tiles }) = parts else {
             return Ok(None);
         };
         let read_tile = |tile: Tile| {

@@ -10,7 +10,7 @@ use clap::{Parser, ValueEnum};
 const EXAMPLES: &str = "\
 Examples:
   bizra serve                                   serve the installed models on 127.0.0.1:3001
-  bizra serve --model smollm2-135m-instruct     download a small model from the catalogue and serve it
+  bizra serve --model smollm2-135m-instruct     download and serve a small catalogue model
   bizra serve --model hf.co/OWNER/REPO[:QUANT]  the same for any model on Hugging Face
   bizra serve --model my-model.gguf             serve a GGUF model of your own
   bizra serve --lan                             also serve the local network, with TLS and API keys

@@ -170,6 +170,9 @@ fn sample_from_event(event: Event) -> Option<MetricSample> {
     Some(match event {
         Event::Actor(it) if it.change == ActorLifecycleChange::Failed => {
             let note = it.reason.map(|it| {
+                if it.contains("injected") {
+                    return it;
+                }
                 it.replace("(SIGKILL)", "(SIGKILL, which the system sends when memory runs out)")
             });
             MetricSample {

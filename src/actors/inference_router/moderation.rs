@@ -82,7 +82,7 @@ impl RouterService {
                         // Report only the error label: the server's message may quote the withheld text.
                         Err(error) => {
                             return Err(InferenceError::Unavailable(format!(
-                                "the constitution's meaning gate got no verdict from {} ({}); bizra models must list it as a working decision model.{error_hint}",
+                                "moderation (the meaning gate) got no verdict from {} ({}); check that `bizra models` lists it as an available decision model.{error_hint}",
                                 settings.model,
                                 error_label(&error)
                             )));

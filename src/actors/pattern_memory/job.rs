@@ -243,7 +243,7 @@ fn publish_change_outcome(
             PatternChange::Decided { elevation: Some(elevation), .. },
             Ok(PatternChangeResult { pattern, has_changed: true }),
         ) => {
-            meter.record_pattern_endorsed();
+            meter.record_pattern_elevated();
             publish(PatternEvent::Elevated {
                 id: pattern.id.to_string(),
                 proposal_id: elevation.proposal.to_string(),

@@ -77,7 +77,7 @@ impl MailboxLimiter {
     }
 
     /// Asks for the next message to be timestamped, to sample the time spent in the mailbox.
-    pub(super) fn request_queue_time_sample(&self) {
+    pub(super) fn sample_next_queue_time(&self) {
         self.wants_timestamp.store(true, Ordering::Relaxed);
     }
 
@@ -121,8 +121,8 @@ impl MailboxPermit {
     }
 
     /// Asks for the next message to be timestamped, to sample the time spent in the mailbox.
-    pub(crate) fn request_queue_time_sample(&self) {
-        self.0.limit.request_queue_time_sample();
+    pub(crate) fn sample_next_queue_time(&self) {
+        self.0.limit.sample_next_queue_time();
     }
 
     pub(super) fn has_handler_started(&self) -> bool {

@@ -38,6 +38,9 @@ async fn a_running_node_is_discovered_through_its_data_directory() {
     assert_eq!(run_cli(dir, &["health"]).await.0, 3);
     let mut process = Process::start(dir).await;
     assert_eq!(run_cli(dir, &["health"]).await.0, 0);
+    let https_url = format!("https://{}", process.address);
+    let (_, _, stderr) = run_cli(dir, &["health", "--url", &https_url]).await;
+    assert!(stderr.contains("use an http:// URL"), "{stderr}");
     // The token is read from the directory too.
     assert!(json(dir, &["identity", "sign", "x"]).await["signature"].is_string());
     assert_eq!(json(dir, &["token", "rotate"]).await["rotated"], true);

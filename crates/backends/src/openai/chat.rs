@@ -17,7 +17,7 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use crate::openai::chunk::{
-    ChunkUsage, CompletionStreamEvent, ToolCallAccumulator, parse_completion, parse_event,
+    ChunkUsage, CompletionStreamEvent, ToolCallAccumulator, parse_chunk_or_response, parse_event,
 };
 use crate::upstream::{
     LOGPROBS_MAX, RESPONSE_BYTES_MAX, ServerTimeouts, TEXT_BYTES_MAX, read_body_limited,
@@ -344,7 +344,7 @@ pub(super) async fn read_complete_response(
     let body = read_body_limited(response, RESPONSE_BYTES_MAX).await?;
     let body =
         String::from_utf8(body).map_err(|error| ServerError::InvalidResponse(error.to_string()))?;
-    let delta = parse_completion(&body)?;
+    let delta = parse_chunk_or_response(&body)?;
     let mut calls = ToolCallAccumulator::default();
     let tool_call_bytes: usize = delta.tool_calls.into_iter().map(|call| calls.add(call)).sum();
     if delta.text.len() + delta.reasoning.len() + tool_call_bytes > TEXT_BYTES_MAX {

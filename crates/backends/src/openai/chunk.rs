@@ -269,14 +269,14 @@ pub fn parse_event(event: &SseEvent) -> Result<CompletionStreamEvent, ServerErro
             object.as_ref().and_then(extract_error_message).unwrap_or_else(|| data.to_owned());
         return Err(classify_server_error(&reason));
     }
-    parse_completion(data).map(CompletionStreamEvent::Delta)
+    parse_chunk_or_response(data).map(CompletionStreamEvent::Delta)
 }
 
 /// Parses the JSON of a streamed chunk or a complete response.
 ///
 /// # Errors
 /// As [`parse_event`].
-pub fn parse_completion(json: &str) -> Result<ChunkDelta, ServerError> {
+pub fn parse_chunk_or_response(json: &str) -> Result<ChunkDelta, ServerError> {
     let invalid_chunk =
         |error| ServerError::InvalidResponse(format!("invalid completion chunk: {error}"));
     let normalized;

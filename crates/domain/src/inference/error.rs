@@ -263,7 +263,7 @@ pub enum InferenceError {
     #[error("the answer does not match the requested format: {0}; retry or use another model")]
     Format(String),
     /// The model does not exist, or not in the requested tier.
-    #[error("model not found: {model}{}; available: {}{}", format_tier_for_error_message(*tier), if available.is_empty() { "none".to_owned() } else { available.join(", ") }, tier.map_or(ALIAS_ADVICE, |_| ""))]
+    #[error("model not found: {model}{}; available: {}{}", format_tier_for_error_message(*tier), if available.is_empty() { "none".to_owned() } else { available.join(", ") }, tier.map_or(UNKNOWN_MODEL_ADVICE, |_| ""))]
     UnknownModel {
         /// Requested model.
         model: String,
@@ -360,7 +360,8 @@ fn prompt_too_long_message(prompt_tokens: usize, context_tokens: usize) -> Strin
     )
 }
 
-const ALIAS_ADVICE: &str = ". The owner can add names in inference.aliases";
+const UNKNOWN_MODEL_ADVICE: &str =
+    ". The owner can add a model with `bizra pull`, or a name in inference.aliases";
 
 fn format_tier_for_error_message(tier: Option<Tier>) -> String {
     tier.map(|tier| format!(" in tier {tier}")).unwrap_or_default()

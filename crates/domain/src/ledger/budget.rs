@@ -121,7 +121,7 @@ impl ApiKeyDenial {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct DailyTokenUsage {
+pub(super) struct AccountQuotaState {
     pub(super) spent: u64,
     pub(super) reserved: u64,
     /// Rate limiter state: the time, in Unix microseconds, at which the account may again send a full burst of requests
@@ -145,9 +145,9 @@ pub struct ApiKeyRegistry {
     /// Whether any client API key has existed since the node started, even one that is now revoked.
     has_had_client_keys: bool,
     day: u32,
-    pub(super) today: HashMap<String, DailyTokenUsage>,
+    pub(super) today: HashMap<String, AccountQuotaState>,
     /// Day and spending that `today` replaced, for a clock that jumps to another day and is then corrected.
-    previous: (u32, HashMap<String, DailyTokenUsage>),
+    previous: (u32, HashMap<String, AccountQuotaState>),
     /// Default limits for federation members that have no API key of their own.
     default_peer_limits: ApiKeyLimits,
     /// This replica's shares of the token budgets, and the other replicas' token usage; `None` unless this node is a
@@ -415,7 +415,7 @@ pub(super) fn request_interval_us(requests_per_minute: u32) -> i64 {
 fn enforce_api_key_limits(
     limits: &ApiKeyLimits,
     shared: Option<&SharedQuotas>,
-    daily_usage: &mut DailyTokenUsage,
+    daily_usage: &mut AccountQuotaState,
     reservation: &mut TokenReservation,
     now_ms: i64,
 ) -> Result<(), ApiKeyDenial> {

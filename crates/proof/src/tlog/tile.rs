@@ -11,7 +11,7 @@ const LEVELS: u8 = 8;
 /// Level 0 holds leaf hashes; each higher level holds the roots of full tiles of the level below.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tile {
-    /// Tile level, 0 to 7.
+    /// Height of the tile in units of 8 tree levels, from 0 (leaf hashes) to 7.
     pub level: u8,
     /// Index within the level.
     pub index: u64,
