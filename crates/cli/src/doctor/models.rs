@@ -264,8 +264,12 @@ mod tests {
         assert_eq!((finding.severity, finding.text.as_str()), (Severity::Ok, text));
         assert!(check_max_model_size(&machine(0)).text.contains("only the built-in demo fits"));
         assert_eq!(check_max_model_size(&MachineResources::default()).severity, Severity::Warn);
-        assert!(tier_recommendation_finding(&machine(16), false, 0).text.starts_with("edge"));
-        assert!(tier_recommendation_finding(&machine(16), true, 0).text.starts_with("local"));
+        assert!(
+            tier_recommendation_finding(&machine(16), false, 0).text.starts_with("use the edge")
+        );
+        assert!(
+            tier_recommendation_finding(&machine(16), true, 0).text.starts_with("use the local")
+        );
         let with_gpu = MachineResources {
             gpus: Some(vec![Gpu { name: "AMD".into(), memory: None }]),
             ..machine(16)
