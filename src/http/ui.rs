@@ -1,6 +1,6 @@
 //! Web UI at `GET /`. It uses the same API as every other client.
 //!
-//! Its files are embedded in the binary and served unchanged, without a build step. `tools/ui/vendor.sh`
+//! Its files in `web` are embedded in the binary and served unchanged, without a build step. `web/vendor/update.sh`
 //! copies the libraries for Markdown from Debian's packages.
 
 use axum::extract::Path;
@@ -25,51 +25,55 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 }
 
 macro_rules! files {
-    ($($name:literal)+) => {
-        &[$(($name, include_str!(concat!("ui/", $name)))),+]
+    ($($dir:literal: [$($name:literal)+])+) => {
+        &[$($(($name, include_str!(concat!("../../", $dir, "/", $name)))),+),+]
     };
 }
 
-const INDEX: &str = include_str!("ui/index.html");
+const INDEX: &str = include_str!("../../web/index.html");
 
-/// Static assets of the UI, as name and content.
+/// Static assets of the UI, as name and content. All are served from `/ui/`, whatever their directory.
 pub(super) const FILES: &[(&str, &str)] = files![
-    "account.js"
-    "actors.js"
-    "app.js"
-    "chat-settings.js"
-    "chat.css"
-    "composer.js"
-    "controls.js"
-    "conversation.js"
-    "direction.js"
-    "envelopes.js"
-    "findings.js"
-    "generation.js"
-    "health.js"
-    "icon.svg"
-    "icons.js"
-    "katex.js"
-    "keys.js"
-    "licences.txt"
-    "machines.js"
-    "manage.css"
-    "markdown-worker.js"
-    "markdown.js"
-    "marked.js"
-    "memory.js"
-    "message.js"
-    "models.js"
-    "node.js"
-    "preact.js"
-    "prism.js"
-    "proof.js"
-    "purify.js"
-    "sidebar.js"
-    "style.css"
-    "talk.js"
-    "usage.js"
-    "words.js"
+    "web": [
+        "account.js"
+        "actors.js"
+        "app.js"
+        "chat-settings.js"
+        "chat.css"
+        "composer.js"
+        "controls.js"
+        "conversation.js"
+        "direction.js"
+        "envelopes.js"
+        "findings.js"
+        "generation.js"
+        "health.js"
+        "icon.svg"
+        "icons.js"
+        "keys.js"
+        "machines.js"
+        "manage.css"
+        "markdown-worker.js"
+        "markdown.js"
+        "memory.js"
+        "message.js"
+        "models.js"
+        "node.js"
+        "proof.js"
+        "sidebar.js"
+        "style.css"
+        "talk.js"
+        "usage.js"
+        "words.js"
+    ]
+    "web/vendor": [
+        "katex.js"
+        "licences.txt"
+        "marked.js"
+        "preact.js"
+        "prism.js"
+        "purify.js"
+    ]
 ];
 
 /// Content Security Policy: same-origin resources only, no inline code, and Trusted Types, so that model output becomes
@@ -105,7 +109,10 @@ pub(super) async fn serve_index(headers: HeaderMap) -> Response {
 #[utoipa::path(get, path = "/verify", responses((status = 200, body = String, content_type = "text/html")))]
 pub(super) async fn serve_verify_page() -> Response {
     // The rest of the policy is inside the file, so that it also applies to saved copies.
-    ([(CONTENT_SECURITY_POLICY, "frame-ancestors 'none'")], Html(include_str!("ui/verify.html")))
+    (
+        [(CONTENT_SECURITY_POLICY, "frame-ancestors 'none'")],
+        Html(include_str!("../../web/verify.html")),
+    )
         .into_response()
 }
 
