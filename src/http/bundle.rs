@@ -11,6 +11,7 @@ use bizra_proof::answer::AnswerPayload;
 use bizra_proof::bundle::{BUNDLE_BYTES_MAX, ProofBundle};
 use bizra_proof::envelope::{EnvelopeId, LoggedEnvelope, VerifyOptions, verify_and_extract_bundle};
 use bizra_proof::identity::IdentityInfo;
+use bizra_proof::tlog::{InclusionProof, SignedCheckpoint};
 use serde_json::Value;
 use utoipa_axum::routes;
 
@@ -72,8 +73,9 @@ pub(super) async fn export_bundle(
         })?;
         (bundle.question, bundle.salt) = (Some(question), Some(salt));
     }
+    let proof = find_inclusion_proof(&app, deadline, id).await?;
     let local_keys = app.handles.identity.list(deadline).await?;
-    Ok(Json(add_transparency_log_proof(&app, deadline, id, &local_keys, bundle).await?))
+    Ok(Json(add_transparency_log_proof(bundle, proof, &local_keys)))
 }
 
 /// Exports every turn of a conversation.
@@ -109,8 +111,7 @@ pub(super) async fn export_conversation(
         ApiError::new(StatusCode::NOT_FOUND, "NO_CONVERSATION", error)
     })?;
     let ids = list_conversation_envelope_ids(&app, deadline, link.id).await?;
-    let local_keys = app.handles.identity.list(deadline).await?;
-    let (mut bundles, mut bytes) = (Vec::new(), 0);
+    let (mut turns, mut bytes) = (Vec::new(), 0);
     for id in ids.iter().rev() {
         let entry = find_log_entry(&app, deadline, client, Ok(Path(id.to_string()))).await?;
         bytes += entry.envelope.as_ref().map_or(0, |it| it.json.as_str().len());
@@ -123,11 +124,16 @@ pub(super) async fn export_conversation(
         }
         if let Some(bundle) = bundle_from_log_entry(entry) {
             let bundle = ProofBundle { salt: None, ..bundle };
-            bundles
-                .push(add_transparency_log_proof(&app, deadline, *id, &local_keys, bundle).await?);
+            turns.push((bundle, find_inclusion_proof(&app, deadline, *id).await?));
         }
     }
-    Ok(Json(bundles))
+    let local_keys = app.handles.identity.list(deadline).await?;
+    // Verifies one signature per turn.
+    let bundles = tokio::task::spawn_blocking(move || {
+        let add_proof = |(bundle, proof)| add_transparency_log_proof(bundle, proof, &local_keys);
+        turns.into_iter().map(add_proof).collect()
+    });
+    bundles.await.map(Json).map_err(|error| ApiError::internal(error.to_string()))
 }
 
 /// Lists the envelope ids of a conversation's answers, newest first. Returns at most [`TURNS_MAX`] + 1 ids, so that the
@@ -186,27 +192,32 @@ async fn verify_bundle_from_response(
     Ok(ProofBundle { question: None, salt: bundle.salt.or(entry.salt), ..bundle })
 }
 
-/// Adds to `bundle` the proof that its envelope is in the transparency log. If the signing key has changed since, also
-/// adds the rotation records that link the old key to the current one; if there are none, the proof is left out.
-async fn add_transparency_log_proof(
-    app: &AppState,
-    deadline: Deadline,
-    id: EnvelopeId,
-    local_keys: &[IdentityInfo],
+/// Adds to `bundle` the proof that its envelope is in the transparency log, with the rotation records that lead from the
+/// envelope's key to the key that signed the proof. If no records lead there, the proof is left out.
+///
+/// `local_keys` must have been listed after `proof` was signed, or they may lack the latest rotation.
+fn add_transparency_log_proof(
     mut bundle: ProofBundle,
-) -> Result<ProofBundle, ApiError> {
-    let (proof, replica_keys) = find_inclusion_proof(app, deadline, id).await?.unzip();
+    proof: Option<(InclusionProof, Option<Vec<IdentityInfo>>)>,
+    local_keys: &[IdentityInfo],
+) -> ProofBundle {
+    let (proof, replica_keys) = proof.unzip();
     let identities = replica_keys.as_ref().and_then(Option::as_deref).unwrap_or(local_keys);
-    let rotations = || identities.iter().filter_map(|it| it.rotation.as_ref());
-    let mut key = bundle.signing_keys().first().copied();
+    let mut next_key = bundle.signing_keys().first().copied();
     bundle.key_rotations.clear();
-    while let Some(rotation) = rotations()
-        .find(|it| Some(*it.old_key()) == key)
-        .filter(|_| bundle.key_rotations.len() < identities.len())
-    {
-        key = Some(*rotation.new_key());
-        bundle.key_rotations.push(rotation.to_json());
+    bundle.log_proof = None;
+    while let Some(key) = next_key.filter(|_| bundle.key_rotations.len() <= identities.len()) {
+        // Verifiers check the proof with the last key, so later rotations must not be included.
+        if let Some(proof) = &proof
+            && SignedCheckpoint::parse_and_verify(&proof.checkpoint, &key).is_ok()
+        {
+            bundle.log_proof = Some(proof.to_string());
+            break;
+        }
+        let mut rotations = identities.iter().filter_map(|it| it.rotation.as_ref());
+        let rotation = rotations.find(|it| *it.old_key() == key);
+        bundle.key_rotations.extend(rotation.map(|it| it.to_json()));
+        next_key = rotation.map(|it| *it.new_key());
     }
-    let is_active = identities.iter().any(|it| it.is_active && Some(it.public_key) == key);
-    Ok(ProofBundle { log_proof: proof.filter(|_| is_active).map(|it| it.to_string()), ..bundle })
+    bundle
 }

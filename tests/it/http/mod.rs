@@ -3,6 +3,7 @@
 mod access_matrix;
 mod admission;
 mod bodies;
+mod bundles;
 mod connections;
 mod docs;
 mod early_errors;
