@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bizra_hunter::{AnomalyAlert, Hunter};
 use bizra_os::clock;
-use bizra_store::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
+use bizra_store::{KeyValueTable, Store, StoreError};
 pub use collector::AnomalyDataSources;
 use collector::MetricCollector;
 use serde_json::json;
@@ -66,10 +66,9 @@ struct AnomalyDetectionState {
 impl AnomalyDetectionState {
     async fn persist_alerts_if_changed(&mut self, store: &Store) -> Result<(), StoreError> {
         if self.persisted_alerts != self.hunter.open_and_past_alerts() {
-            let mut batch = KeyValueWriteBatch::default();
-            batch.put(KeyValueTable::Findings, ALERTS_ROW_KEY, &self.hunter.open_and_past_alerts());
-            store.write_rows(batch).await?;
-            self.persisted_alerts = self.hunter.open_and_past_alerts().to_vec();
+            let alerts = self.hunter.open_and_past_alerts().to_vec();
+            store.write_row(KeyValueTable::Findings, ALERTS_ROW_KEY, &alerts).await?;
+            self.persisted_alerts = alerts;
         }
         Ok(())
     }

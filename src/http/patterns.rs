@@ -16,7 +16,6 @@ use bizra_api::patterns::{
 use bizra_api::schema::PatternIdText;
 use bizra_domain::pattern::feedback::{PatternFeedback, feedback_signing_bytes};
 use bizra_domain::pattern::snapshot::{RecallFilter, RecallQuery as Wanted};
-use bizra_domain::pattern::table::PatternInsertReport;
 use bizra_domain::pattern::{
     BATCH_MAX, CONTENT_BYTES_MAX, PAGE_MAX, PatternError, PatternId, PatternPagination,
     PatternSubmitterName, PatternTags, StorePatternInput,
@@ -37,7 +36,7 @@ use crate::http::pagination::{next_cursor, validate_page_size};
 use crate::http::patterns::error::to_api_error;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
-use crate::messages::pattern_memory::PatternChangeResult;
+use crate::messages::pattern_memory::{PatternChangeResult, PatternInsertResults};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![
@@ -131,8 +130,6 @@ pub(super) async fn learn_batch(
     });
     Ok(Json(StorePatternBatchResponse { results: results.collect() }))
 }
-
-type PatternInsertResults = Vec<Result<PatternInsertReport, PatternError>>;
 
 async fn store_patterns(
     app: &AppState,

@@ -16,13 +16,16 @@ use tokio::sync::watch;
 use crate::messages::consensus::ConsensusError;
 use crate::messages::requests::requests;
 
+/// Result of storing each text of a batch as a pattern.
+pub type PatternInsertResults = Vec<Result<PatternInsertReport, PatternError>>;
+
 requests! {
     /// Requests to the pattern-memory actor.
     PatternMemoryMsg {
         /// Stores at most [`BATCH_MAX`](bizra_domain::pattern::BATCH_MAX) patterns (texts with tags), in order and
         /// independently. Replies once the results are persisted.
         learn => Learn { new_patterns: Vec<StorePatternInput> }
-            -> Result<Vec<Result<PatternInsertReport, PatternError>>, PatternMemoryError>;
+            -> Result<PatternInsertResults, PatternMemoryError>;
         /// Returns the persisted patterns most similar to a query, most similar first.
         recall => Recall { query: Box<RecallQuery> } -> Result<Vec<PatternMatch>, PatternMemoryError>;
         /// Looks up a pattern by id.

@@ -24,7 +24,7 @@ use bizra_domain::inference::{
     TimeoutStage,
 };
 use bizra_os::clock;
-use bizra_store::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
+use bizra_store::{KeyValueTable, Store, StoreError};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Notify, mpsc, watch};
@@ -224,16 +224,11 @@ impl RemoteBackend {
         else {
             return;
         };
-        let mut batch = KeyValueWriteBatch::default();
-        batch.put(
-            KeyValueTable::Servers,
-            self.name(),
-            &PersistedServerModels {
-                url: self.server.url().to_owned(),
-                names: chat_model_names(current),
-            },
-        );
-        if let Err(error) = store.write_rows(batch).await {
+        let row = PersistedServerModels {
+            url: self.server.url().to_owned(),
+            names: chat_model_names(current),
+        };
+        if let Err(error) = store.write_row(KeyValueTable::Servers, self.name(), &row).await {
             warn!(actor = self.name(), %error, "failed to store the model list");
         }
     }

@@ -12,7 +12,9 @@ use bizra_domain::pattern::{
 
 use crate::messages::addr::Reply;
 use crate::messages::event::{Event, EventBus, PatternEvent};
-use crate::messages::pattern_memory::{PatternChangeResult, PatternMemoryError};
+use crate::messages::pattern_memory::{
+    PatternChangeResult, PatternInsertResults, PatternMemoryError,
+};
 use crate::metrics::PatternMeter;
 
 /// Queued write to pattern memory.
@@ -47,9 +49,6 @@ pub(super) enum PatternWriteJob {
     /// Records how often searches returned each pattern, as (pattern id, hits, time of the last hit in Unix milliseconds).
     RecordUses(Vec<(PatternId, u64, i64)>),
 }
-
-/// Result of storing each text of a batch as a pattern.
-type PatternInsertResults = Vec<Result<PatternInsertReport, PatternError>>;
 
 /// Update to one stored pattern: feedback, pinning, deletion, a proposal, or its consensus result.
 #[derive(Clone, Debug)]

@@ -5,8 +5,8 @@
 use std::time::Duration;
 
 use bizra_domain::chain::{TransactionPayload, quorum};
-use bizra_proof::identity::{PublicKey, SignaturePurpose};
-use bizra_proof::tlog::{Checkpoint, Witness};
+use bizra_proof::identity::PublicKey;
+use bizra_proof::tlog::{Checkpoint, SignedCheckpoint, Witness};
 use bizra_store::{KeyValueWriteBatch, Store};
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::oneshot::{self};
@@ -86,17 +86,14 @@ impl ConsensusDriver {
             .store
             .run_blocking(move |store| store.prove_consistency(sizes.0, sizes.1))
             .await?;
-        let signed = self
-            .actor
-            .sign(SignaturePurpose::Log, &checkpoint.signing_bytes(), Deadline::after(SIGN_TIMEOUT))
-            .await;
+        let deadline = Deadline::after(SIGN_TIMEOUT);
+        let signed = self.actor.identity.sign_checkpoint(deadline, checkpoint).await;
         // On failure, retry at the next heartbeat.
-        if let Ok(signed) = signed {
+        if let Ok(SignedCheckpoint { note, key, .. }) = signed {
             let (reply, receiver) = oneshot::channel();
             (self.witnessing.submitted_at, self.witnessing.submission_result) =
                 (Some(Instant::now()), Some(receiver));
             let consistency = proof.into_iter().map(Into::into).collect();
-            let (note, key) = (checkpoint.attach_signature(&signed).note, signed.public_key);
             self.submit(TransactionPayload::Checkpoint { note, key, consistency }, reply);
         }
         Ok(())
