@@ -294,6 +294,7 @@ async fn monitor_process(mut child: Child, sandbox: Arc<SandboxInner>) {
         () = sandbox.kill.notified() => false,
         Ok(()) = wait_until_unresponsive(&sandbox.control) => true,
     };
+    let is_killed_by_us = matches!(child.try_wait(), Ok(None));
     let _ = child.start_kill();
     let status = child.wait().await;
     let mut stderr = Vec::new();
@@ -304,7 +305,7 @@ async fn monitor_process(mut child: Child, sandbox: Arc<SandboxInner>) {
     let code = status.as_ref().ok().and_then(std::process::ExitStatus::code);
     let status = match status {
         _ if is_frozen => format!("no response to a ping for {HANG_TIMEOUT:?}"),
-        Ok(status) => status.to_string(),
+        Ok(status) => program::describe_exit(status, is_killed_by_us),
         Err(error) => error.to_string(),
     };
     let reason = format!("{status} {}", String::from_utf8_lossy(&stderr)).trim().to_owned();

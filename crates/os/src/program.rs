@@ -1,10 +1,12 @@
 //! Executable lookup, and child processes that exit with their parent.
 
 use std::ffi::OsStr;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, ExitStatus};
 
 use rustix::fs::{Access, access};
+use rustix::process::Signal;
 
 /// Resolves an executable, given as a path or as a name in `PATH`.
 pub fn find_executable(program: &Path) -> Option<PathBuf> {
@@ -42,6 +44,14 @@ pub fn with_parent_death_signal(command: Command, signal: &str) -> Command {
     let env_vars = command.get_envs().filter_map(|(name, value)| Some((name, value?)));
     wrapped.envs(env_vars.collect::<Vec<(&OsStr, &OsStr)>>());
     wrapped
+}
+
+/// Describes a child's exit `status`. A `SIGKILL` that this process did not send gets a hint at its usual cause.
+pub fn describe_exit(status: ExitStatus, is_killed_by_us: bool) -> String {
+    if status.signal() == Some(Signal::KILL.as_raw()) && !is_killed_by_us {
+        return format!("{status}, which the system sends when memory runs out");
+    }
+    status.to_string()
 }
 
 #[cfg(test)]

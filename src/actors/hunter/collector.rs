@@ -168,18 +168,10 @@ impl MetricCollector {
 
 fn sample_from_event(event: Event) -> Option<MetricSample> {
     Some(match event {
-        Event::Actor(it) if it.change == ActorLifecycleChange::Failed => {
-            let note = it.reason.map(|it| {
-                if it.contains("injected") {
-                    return it;
-                }
-                it.replace("(SIGKILL)", "(SIGKILL, which the system sends when memory runs out)")
-            });
-            MetricSample {
-                note,
-                ..MetricSample::new(MonitoredMetric::Restarts, it.actor.as_str(), 1.0)
-            }
-        }
+        Event::Actor(it) if it.change == ActorLifecycleChange::Failed => MetricSample {
+            note: it.reason,
+            ..MetricSample::new(MonitoredMetric::Restarts, it.actor.as_str(), 1.0)
+        },
         Event::Consensus(ConsensusEvent::Block { round, .. }) => {
             MetricSample::new(MonitoredMetric::LateRounds, "", (round > 0).into())
         }

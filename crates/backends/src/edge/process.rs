@@ -11,6 +11,7 @@ use std::time::Duration;
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::{GenerationEvent, ServerError};
 use bizra_domain::inference::continuation::AnswerPrefix;
+use bizra_os::program::describe_exit;
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
@@ -219,7 +220,10 @@ fn drain_stderr_and_reap_child(
         let _ = waitid(WaitId::Pid(id), WaitIdOptions::EXITED | WaitIdOptions::NOWAIT);
     }
     let status = lock(child).wait();
-    let status = status.map_or_else(|error| error.to_string(), |status| status.to_string());
+    let status = status.map_or_else(
+        |error| error.to_string(),
+        |status| describe_exit(status, reason.get().is_some()),
+    );
     let summary: String =
         reason.get().unwrap_or(&last_error_line).chars().take(REASON_CHARS_MAX).collect();
     if summary.is_empty() { status } else { format!("{summary} ({status})") }
@@ -245,7 +249,7 @@ mod tests {
         let reason = process.wait_for_exit().await;
         assert!(reason.contains("no such layer") && reason.contains('3'), "{reason}");
         let killed = spawn_script("kill -9 $$").unwrap().wait_for_exit().await;
-        assert!(killed.contains("signal: 9"), "{killed}");
+        assert!(killed.contains("signal: 9") && killed.contains("memory runs out"), "{killed}");
     }
 
     #[tokio::test]
@@ -254,6 +258,7 @@ mod tests {
         let mut exit_rx = process.exit_reason.clone();
         drop(process);
         let exit_reason = timeout(Duration::from_secs(10), exit_rx.wait_for(Option::is_some)).await;
-        assert!(exit_reason.unwrap().unwrap().as_ref().unwrap().contains("signal: 9"));
+        let reason = exit_reason.unwrap().unwrap().clone().unwrap();
+        assert!(reason.contains("signal: 9") && !reason.contains("memory"), "{reason}");
     }
 }
