@@ -173,6 +173,10 @@ impl Actor for EnvelopeActor {
                     service.store.search_envelopes(&search).map_err(unavailable_error)?;
                 Ok(EnvelopeSearchPage { matches, next })
             }),
+            EnvelopeMsg::HasAnswered { account, reply } => context
+                .spawn_blocking(reply, move || {
+                    service.store.has_answered(&account).map_err(unavailable_error)
+                }),
             EnvelopeMsg::Erase { erasure, reply } => context.spawn_uncancellable(async move {
                 reply.send(
                     service

@@ -423,9 +423,17 @@ pub(super) async fn erase_envelopes(
     let response = if let Some(cluster) = &app.handles.cluster {
         cluster.erase(deadline, erasure).await??
     } else {
+        let is_mistyped = match &erasure {
+            EnvelopesToErase::Owner(account) if unknown_key.is_some() => {
+                !app.handles.envelope.has_answered(deadline, account.clone()).await??
+            }
+            _ => false,
+        };
         // Evidence of peer misbehavior contains copies of answers. Delete it first, so that the compaction after the
         // erasure also removes it from disk.
-        app.handles.gossip.forget_evidence(deadline).await??;
+        if !is_mistyped {
+            app.handles.gossip.forget_evidence(deadline).await??;
+        }
         let erased = app.handles.envelope.erase(deadline, erasure).await??;
         EraseEnvelopesResponse { erased, pending_replicas: Vec::new() }
     };

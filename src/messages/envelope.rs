@@ -43,6 +43,8 @@ requests! {
         /// Permanently deletes the selected envelopes from all database files, and returns how many were deleted. Their
         /// hashes stay in the transparency log.
         erase => Erase { erasure: EnvelopesToErase } -> Result<u64, SealError>;
+        /// Checks whether `account` has ever had an answer from this node, even if it was erased since.
+        has_answered => HasAnswered { account: String } -> Result<bool, SealError>;
         /// Lists the envelopes of the latest `count` answers in a conversation, newest first.
         turns => Turns { conversation: String, count: usize } -> Result<Vec<EnvelopeId>, SealError>;
         /// Signs a checkpoint of the current transparency log.

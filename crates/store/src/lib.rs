@@ -685,6 +685,14 @@ impl Store {
         self.read(|txn| log::find_salt(txn, id))
     }
 
+    /// Whether `account` has ever had an answer from this node, even if it was erased since. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn has_answered(&self, account: &str) -> Result<bool, StoreError> {
+        self.read_after_wal_applied(|txn| log::owns_any_envelope(txn, account))
+    }
+
     /// Lists the latest `count` turns of a conversation with their numbers, newest first. Blocks on disk I/O.
     ///
     /// # Errors

@@ -342,6 +342,17 @@ pub(super) fn find_salt(
     Ok(salts.get(seq)?.map(|salt| Salt(*salt.value())))
 }
 
+/// Whether `account` owns any envelope, including erased and pruned ones.
+pub(super) fn owns_any_envelope(txn: &ReadTransaction, account: &str) -> Result<bool, redb::Error> {
+    let Some(owners) = missing_table_as_none(txn.open_table(OWNERS))? else { return Ok(false) };
+    for row in owners.iter()? {
+        if account_from_client_storage_id(row?.1.value()) == account {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Lists the latest `count` turns of a conversation, newest first.
 pub(super) fn latest_conversation_turns(
     txn: &ReadTransaction,

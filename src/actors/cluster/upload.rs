@@ -12,6 +12,7 @@ use bizra_cluster::protocol::{
 use bizra_cluster::{DatabaseConnection, NotificationChannel};
 use bizra_domain::ledger::{RETENTION_DAYS, utc_days_since_epoch};
 use bizra_os::clock;
+use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::tlog::Checkpoint;
 use bizra_store::{
     EnvelopeExportCache, LogSegment, ReplicaClusterMembership, Store, UsageExportCache,
@@ -183,12 +184,20 @@ impl UploadSession {
     ) -> Result<(), ClusterError> {
         // A replica that was cut off keeps the answers that it gave after the erasure was requested.
         let until_ms = clock::now_ms() - erasure.age_ms;
-        actor
-            .gossip
-            .forget_evidence(Deadline::after(CALL_TIMEOUT))
-            .await?
-            .map_err(ClusterError::new)?;
-        actor.store.erase_envelopes(erasure.selection.into(), until_ms).await?;
+        let selection: EnvelopesToErase = erasure.selection.into();
+        // The key's name may be mistyped, and evidence cannot be collected again.
+        let may_be_in_evidence = match &selection {
+            EnvelopesToErase::Owner(account) => {
+                let account = account.clone();
+                actor.store.run_blocking(move |store| store.has_answered(&account)).await?
+            }
+            _ => true,
+        };
+        if may_be_in_evidence {
+            let deadline = Deadline::after(CALL_TIMEOUT);
+            actor.gossip.forget_evidence(deadline).await?.map_err(ClusterError::new)?;
+        }
+        actor.store.erase_envelopes(selection, until_ms).await?;
         self.membership.last_erasure = erasure.id;
         // Save before compacting: the store retries a failed compaction by itself.
         actor.store.save_cluster_membership(&self.membership).await?;

@@ -235,6 +235,18 @@ async fn malicious_members_are_detected_within_twenty_answers_without_penalizing
     let metrics = metrics.as_str().unwrap();
     assert!(metrics.contains("answer_checks_total{found=\"foreign\"}"), "{metrics}");
 
+    // Erasing by a revoked key's name deletes the evidence, which may quote its answers. A mistyped name does not.
+    let (_, key) = host.client.post("/keys/alice", &json!({})).await;
+    let alice = Client::with_token(host.node.address(), key["secret"].as_str().unwrap());
+    let prompt = json!({ "prompt": "Once upon a time", "max_tokens": 1, "tier": "edge" });
+    assert_eq!(alice.post("/inference/generate", &prompt).await.0, 200);
+    assert_eq!(host.client.delete("/keys/alice").await.unwrap().0, 200);
+    for (name, status, has_evidence) in [("alcie", 404, true), ("alice", 200, false)] {
+        let erased = host.client.post("/pci/envelopes/erase", &json!({ "key": name })).await;
+        let evidence = find(&ids[2]).await["evidence"].take();
+        assert_eq!((erased.0, evidence.is_object()), (status, has_evidence), "{name}");
+    }
+
     for id in &ids {
         let (status, peer) =
             host.client.post(&format!("/federation/peers/{id}/forgive"), &json!({})).await;
