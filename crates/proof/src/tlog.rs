@@ -29,8 +29,8 @@ use crate::json::{JsonError, to_canonical_bytes};
 /// A SHA-256 hash.
 pub type Hash = [u8; 32];
 
-/// Placeholder entry (all zeros) in the transparency log. Used when an older database is migrated, for envelopes that
-/// were already deleted and so cannot be hashed.
+/// Placeholder entry (all zeros) in the transparency log. Development builds stored it for envelopes that were deleted
+/// before the log existed.
 pub const UNKNOWN_ENTRY: Hash = [0; 32];
 
 /// Computes an envelope's log entry: the SHA-256 of its signed bytes, including the domain separation tag.

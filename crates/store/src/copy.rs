@@ -57,21 +57,19 @@ impl TableCopier<'_> {
 /// Runs crash recovery on the store in `data_dir`, so that [`snapshot_store_to_dir`] can read it. No node may be
 /// running on it.
 ///
-/// Avoids migration where possible: the disk may be full, and an earlier version may be started on the store again.
+/// Writes as little as possible, since the disk may be full.
 ///
 /// # Errors
 /// As [`Store::open`].
 pub fn run_crash_recovery(data_dir: &Path) -> Result<(), StoreError> {
     let open = || {
         let db = (StoreIoBackend::on_disk(data_dir, 0).ok()?.open)(false).ok()?;
-        metadata::StoreMetadata::read(&db)
-            .ok()
-            .filter(metadata::StoreMetadata::has_current_table_layout)
+        metadata::StoreMetadata::read(&db).ok().filter(metadata::StoreMetadata::has_current_format)
     };
     // redb panics on some corrupt pages.
     match catch_unwind(open) {
         Ok(Some(_)) => Ok(()),
-        // Migrates the store, or reports the error.
+        // Initializes a new store, or reports the error.
         _ => Store::open(data_dir, 0).map(drop),
     }
 }

@@ -248,6 +248,7 @@ const HEADER_BYTES: usize = 320;
 impl StoreIoBackend {
     fn on_disk(data_dir: &Path, free_bytes_min: u64) -> Result<Self, String> {
         let (path, dir) = (data_dir.join(FILE), data_dir.to_owned());
+        metadata::check_format_read_only(&path)?;
         let file = OpenOptions::new()
             .read(true)
             .write(true)
@@ -436,13 +437,12 @@ impl Drop for WriterThread {
 impl Store {
     /// Opens or creates `node.redb` and `node.wal` (mode 0600) in the data directory.
     ///
-    /// Envelopes are rejected while the file system has less than `free_bytes_min` free. A store of an earlier format
-    /// is migrated on first open. A copied file gets a one-time integrity check and is marked as a copy: see
-    /// [`Store::database_copy_detected_ms`].
+    /// Envelopes are rejected while the file system has less than `free_bytes_min` free. A copied file gets a one-time
+    /// integrity check and is marked as a copy: see [`Store::database_copy_detected_ms`].
     ///
     /// # Errors
     /// [`StoreError::Open`] with the file's name, also if another process has it open, if it is damaged or
-    /// torn, or if a later version wrote it.
+    /// torn, or if it has another format version.
     pub fn open(data_dir: &Path, free_bytes_min: u64) -> Result<Self, StoreError> {
         let path = data_dir.join(FILE);
         let open_error =
@@ -461,8 +461,7 @@ impl Store {
 
     fn start(backend: StoreIoBackend) -> Result<Self, String> {
         // redb may panic on a corrupt page that it did not check while opening.
-        let result =
-            catch_unwind(AssertUnwindSafe(|| metadata::open_and_migrate_database(&backend)));
+        let result = catch_unwind(AssertUnwindSafe(|| metadata::open_database(&backend)));
         let (db, metadata, unapplied) =
             result.unwrap_or_else(|_| Err(metadata::DAMAGED_MESSAGE.to_owned()))?;
         let shared = Arc::new(SharedStoreState {

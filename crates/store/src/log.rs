@@ -13,30 +13,24 @@ use std::io::{self, Read};
 use bizra_domain::envelope_search::{EnvelopeMatch, EnvelopeSearch};
 use bizra_domain::ledger::{PrivateAnswerMetadata, account_from_client_storage_id};
 use bizra_domain::replica::StoredEnvelope;
-use bizra_os::clock;
 use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::envelope::{
     ENVELOPE_BYTES_MAX, EnvelopeId, EnvelopeLogPageQuery, EnvelopeRetentionPolicy, EnvelopeSummary,
-    SealedEnvelope,
 };
 use bizra_proof::question::Salt;
-use bizra_proof::tlog::{Hash, UNKNOWN_ENTRY, envelope_entry_hash};
+use bizra_proof::tlog::Hash;
 use flate2::bufread::ZlibDecoder;
 use flate2::{Compress, Compression, Decompress, FlushCompress, Status};
 use redb::{
-    Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, TableError,
-    WriteTransaction,
+    Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction,
 };
 
 use super::copy::TableCopier;
 use super::tree::MerkleTreeTable;
-use super::{
-    AppendOutcome, BATCH_BYTES_MAX, BATCH_MAX, begin_durable_write, missing_table_as_none, wal,
-};
+use super::{AppendOutcome, BATCH_MAX, missing_table_as_none, wal};
 
 /// Main table of the envelope log: sequence number to append time (big-endian Unix milliseconds, from the
-/// [`EnvelopeRetentionClock`]) and compressed envelope JSON. Store format 1 used this table name with other types,
-/// which makes older releases reject the file.
+/// [`EnvelopeRetentionClock`]) and compressed envelope JSON.
 const ENVELOPES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("envelopes");
 /// Table from envelope id to sequence number and metadata, so that listing and parent lookups read no payloads.
 const SUMMARIES: TableDefinition<'_, &[u8; 16], (u64, &[u8; EnvelopeSummary::BYTES])> =
@@ -530,168 +524,6 @@ pub(super) fn copy_log_tables(tables: &mut TableCopier<'_>) -> Result<(), redb::
     tables.copy(STATE)?;
     tables.write_txn.open_table(STATE)?.remove(NEEDS_COMPACTION_KEY)?;
     Ok(())
-}
-
-/// Log table of format 1: envelope id to uncompressed JSON.
-const V1_ENVELOPES: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new("envelopes");
-/// Envelope table of store format 1, under the temporary name that it has while it is being migrated.
-const V1_MIGRATING: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new("envelopes_1");
-/// Envelope metadata table of store format 1; its rows are rebuilt during migration.
-const V1_SUMMARIES: TableDefinition<'_, &[u8; 16], &[u8; EnvelopeSummary::BYTES]> =
-    TableDefinition::new("envelope_heads");
-
-/// Migrates a format 1 log to the current tables, in transactions of bounded size. Resumes after an interruption.
-///
-/// # Errors
-/// A database error, or a message that names the corrupt entry.
-pub(super) fn migrate_from_v1(db: &Database) -> Result<(), String> {
-    let to_message = |error: redb::Error| error.to_string();
-    begin_v1_migration(db).map_err(to_message)?;
-    let unmigrated = list_unmigrated_envelopes(db).map_err(to_message)??;
-    if !unmigrated.is_empty() {
-        tracing::info!(
-            envelopes = unmigrated.len(),
-            "migrating the envelope log to the new format (one time)"
-        );
-    }
-    let mut unmigrated = unmigrated.as_slice();
-    while !unmigrated.is_empty() {
-        let migrated = migrate_envelope_batch(db, unmigrated).map_err(to_message)??;
-        unmigrated = &unmigrated[migrated..];
-    }
-    let finish = || -> Result<(), redb::Error> {
-        let txn = begin_durable_write(db)?;
-        txn.delete_table(V1_MIGRATING)?;
-        txn.delete_table(V1_SUMMARIES)?;
-        Ok(txn.commit()?)
-    };
-    finish().map_err(to_message)
-}
-
-/// Starts the migration from store format 1 by renaming its envelope table, whose name the new format reuses.
-fn begin_v1_migration(db: &Database) -> Result<(), redb::Error> {
-    match db.begin_read()?.open_table(V1_ENVELOPES) {
-        Ok(_) => {}
-        Err(TableError::TableDoesNotExist(_) | TableError::TableTypeMismatch { .. }) => {
-            return Ok(());
-        }
-        Err(error) => return Err(error.into()),
-    }
-    let txn = begin_durable_write(db)?;
-    txn.rename_table(V1_ENVELOPES, V1_MIGRATING)?;
-    Ok(txn.commit()?)
-}
-
-type EnvelopeTimesAndIdsResult = Result<Vec<(i64, EnvelopeId)>, String>;
-
-/// Lists the envelopes that still have to be migrated from the version 1 table, oldest first.
-fn list_unmigrated_envelopes(db: &Database) -> Result<EnvelopeTimesAndIdsResult, redb::Error> {
-    let txn = db.begin_read()?;
-    let Some(table) = missing_table_as_none(txn.open_table(V1_MIGRATING))? else {
-        return Ok(Ok(Vec::new()));
-    };
-    let mut unmigrated = Vec::new();
-    for entry in table.iter()? {
-        let (key, json) = entry?;
-        match parse_envelope_summary(EnvelopeId(*key.value()), json.value()) {
-            Ok(summary) => unmigrated.push((summary.at_ms, summary.id)),
-            Err(error) => return Ok(Err(error)),
-        }
-    }
-    unmigrated.sort_unstable();
-    Ok(Ok(unmigrated))
-}
-
-fn parse_envelope_summary(id: EnvelopeId, json: &[u8]) -> Result<EnvelopeSummary, String> {
-    match SealedEnvelope::from_trusted_bytes(json).map(|sealed| sealed.summary) {
-        Ok(summary) if summary.id == id => Ok(summary),
-        Ok(summary) => Err(format!(
-            "the log entry for envelope {id} holds a different envelope, {}",
-            summary.id
-        )),
-        Err(error) => Err(format!("envelope log entry {id} is damaged: {error}")),
-    }
-}
-
-/// Migrates one transaction's worth of envelopes, taken from the start of `unmigrated_oldest_first`, to the current
-/// storage format. Returns the number migrated.
-fn migrate_envelope_batch(
-    db: &Database,
-    unmigrated_oldest_first: &[(i64, EnvelopeId)],
-) -> Result<Result<usize, String>, redb::Error> {
-    let txn = begin_durable_write(db)?;
-    let (mut migrated, mut bytes, now_ms) = (0, 0, clock::now_ms());
-    {
-        let (mut from, mut to) = (txn.open_table(V1_MIGRATING)?, EnvelopeLogTables::open(&txn)?);
-        for (_, id) in unmigrated_oldest_first.iter().take(BATCH_MAX) {
-            if bytes > BATCH_BYTES_MAX {
-                break;
-            }
-            migrated += 1;
-            let Some(json) = from.remove(&id.0)?.map(|json| json.value().to_vec()) else {
-                continue;
-            };
-            bytes += json.len();
-            match parse_envelope_summary(*id, &json)
-                .and_then(|summary| Ok((summary, transparency_log_entry_hash(&json)?)))
-            {
-                Ok((summary, entry)) => {
-                    _ = to.append(&summary, &entry, &json, None, summary.at_ms.min(now_ms))?
-                }
-                Err(error) => return Ok(Err(error)),
-            }
-        }
-    }
-    txn.commit()?;
-    Ok(Ok(migrated))
-}
-
-fn transparency_log_entry_hash(json: &[u8]) -> Result<Hash, String> {
-    let sealed = SealedEnvelope::from_trusted_bytes(json)?;
-    envelope_entry_hash(&sealed.to_value()).map_err(|error| error.to_string())
-}
-
-/// Maximum transparency log entries per transaction of [`backfill_transparency_log`].
-const BACKFILL_BATCH_MAX: usize = 4096;
-
-/// Adds the existing envelopes of an older store (format 2) to the transparency log, in batches. Resumes after an
-/// interruption. An envelope that was already deleted gets the placeholder [`UNKNOWN_ENTRY`].
-///
-/// # Errors
-/// A database error, or a message that names the corrupt entry.
-pub(super) fn backfill_transparency_log(db: &Database) -> Result<(), String> {
-    let to_message = |error: redb::Error| error.to_string();
-    while backfill_transparency_log_batch(db).map_err(to_message)?? {}
-    Ok(())
-}
-
-/// Adds one batch of existing envelopes to the transparency log; returns `false` if none was left.
-fn backfill_transparency_log_batch(db: &Database) -> Result<Result<bool, String>, redb::Error> {
-    let txn = begin_durable_write(db)?;
-    {
-        let mut log = EnvelopeLogTables::open(&txn)?;
-        let first = log.tree.size()?;
-        let end = log.envelope_count()?;
-        if first >= end {
-            return Ok(Ok(false));
-        }
-        tracing::info!(first, end, "backfilling the transparency log (one time)");
-        for seq in (first..end).take(BACKFILL_BATCH_MAX) {
-            let entry = match log.envelopes.get(seq)? {
-                None => Ok(UNKNOWN_ENTRY),
-                Some(encoded) => decode_envelope_row_json(encoded.value())?
-                    .map_or(Ok(UNKNOWN_ENTRY), |json| transparency_log_entry_hash(&json)),
-            };
-            match entry {
-                Ok(entry) => log.tree.append_leaf(seq, &entry)?,
-                Err(error) => {
-                    return Ok(Err(format!("envelope log entry {seq} is damaged: {error}")));
-                }
-            }
-        }
-    }
-    txn.commit()?;
-    Ok(Ok(true))
 }
 
 #[cfg(test)]

@@ -7,6 +7,8 @@
 use std::fs::Metadata;
 use std::mem::take;
 use std::os::unix::fs::MetadataExt;
+use std::panic::catch_unwind;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::UNIX_EPOCH;
@@ -16,7 +18,8 @@ use bizra_proof::bytes::{from_hex, to_hex};
 use bizra_proof::envelope::verify::FUTURE_MS_MAX;
 use bizra_proof::id::NodeId;
 use redb::{
-    Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition, WriteTransaction,
+    ConcurrencyMode, Database, ReadTransaction, ReadableDatabase, ReadableTable, TableDefinition,
+    WriteTransaction,
 };
 use tracing::{error, warn};
 
@@ -30,7 +33,7 @@ use super::{
 };
 
 const METADATA: TableDefinition<'_, &str, &str> = TableDefinition::new("about");
-/// Metadata key for the format version of the tables. Absent in version 1.
+/// Metadata key for the format version of the tables.
 const FORMAT_KEY: &str = "format";
 /// Metadata key for the id of the node that this database belongs to, as of the node's last start.
 const OWNER_KEY: &str = "owner";
@@ -48,9 +51,7 @@ const DATA_LOSS_KEY: &str = "loss";
 /// Metadata key for the id of the transparency log: 128 random bits in hex.
 const LOG_ID_KEY: &str = "log";
 
-/// Current version of the database format. Version 2 added compression and pruning of envelopes, version 3 the
-/// transparency log, version 4 the write-ahead log, and version 5 private documents. Older releases must refuse the
-/// last two: they would ignore the write-ahead log, and show private documents to every caller.
+/// Version of the database format. Stores of any other version are refused.
 const FORMAT_CURRENT: u64 = 5;
 
 /// Error text for an unreadable store file.
@@ -98,6 +99,7 @@ impl FileIdentity {
 /// Metadata of the database file: format version, file identity, and any detected copy or data loss.
 #[derive(Debug, Default)]
 pub(super) struct StoreMetadata {
+    /// Format version; `None` for a new store.
     format: Option<u64>,
     file_identity: Option<FileIdentity>,
     pub(super) first_opened_ms: Option<i64>,
@@ -106,21 +108,39 @@ pub(super) struct StoreMetadata {
 }
 
 impl StoreMetadata {
-    /// Whether the database tables have the current layout, which has not changed since format version 3.
-    pub(super) fn has_current_table_layout(&self) -> bool {
-        matches!(self.format, Some(3..=FORMAT_CURRENT))
+    pub(super) fn has_current_format(&self) -> bool {
+        self.format == Some(FORMAT_CURRENT)
     }
 
-    pub(super) fn read(db: &Database) -> Result<Self, redb::Error> {
+    /// Checks that the store is new or has the current format.
+    pub(super) fn check_format(&self) -> Result<(), String> {
+        let Some(format) = self.format else { return Ok(()) };
+        match format.cmp(&FORMAT_CURRENT) {
+            std::cmp::Ordering::Equal => Ok(()),
+            std::cmp::Ordering::Greater => Err(format!(
+                "written by a newer version of the node (format {format}; this version reads format \
+                 {FORMAT_CURRENT}); reinstall that version, or restore an earlier backup"
+            )),
+            std::cmp::Ordering::Less => Err(format!(
+                "written by an early development build (format {format}; this version reads format \
+                 {FORMAT_CURRENT}); to upgrade it, start a build of commit 3f3f64db on it once, or use another \
+                 data directory to start empty"
+            )),
+        }
+    }
+
+    pub(super) fn read(db: &impl ReadableDatabase) -> Result<Self, redb::Error> {
         let read = db.begin_read()?;
+        // Format 1 had tables, but no version number.
+        let unnumbered_format = read.list_tables()?.next().map(|_| 1);
         let Some(table) = missing_table_as_none(read.open_table(METADATA))? else {
-            return Ok(Self::default());
+            return Ok(Self { format: unnumbered_format, ..Self::default() });
         };
         let text = |key| -> Result<Option<String>, redb::Error> {
             Ok(table.get(key)?.map(|text| text.value().to_owned()))
         };
         Ok(Self {
-            format: text(FORMAT_KEY)?.and_then(|text| text.parse().ok()),
+            format: text(FORMAT_KEY)?.and_then(|text| text.parse().ok()).or(unnumbered_format),
             file_identity: text(FILE_IDENTITY_KEY)?.and_then(|text| FileIdentity::from_text(&text)),
             first_opened_ms: text(FIRST_OPENED_KEY)?.and_then(|text| text.parse().ok()),
             copied_ms: text(COPY_DETECTED_KEY)?.and_then(|text| text.parse().ok()),
@@ -129,14 +149,27 @@ impl StoreMetadata {
     }
 }
 
-/// Opens a store of any supported format and migrates it to the current one. Also returns the write-ahead log records
-/// that are not yet in the tables.
-pub(super) fn open_and_migrate_database(
+/// Checks the format of the database at `path` without opening it for writing, which would change its bytes.
+///
+/// A file that is missing, damaged or in need of crash recovery passes; [`open_database`] checks again.
+pub(super) fn check_format_read_only(path: &Path) -> Result<(), String> {
+    let read = || {
+        let mut builder = Database::builder();
+        builder.set_concurrency_mode(ConcurrencyMode::SingleWriter);
+        StoreMetadata::read(&builder.open_read_only(path).ok()?).ok()
+    };
+    // redb panics on some corrupt pages.
+    catch_unwind(read).ok().flatten().map_or(Ok(()), |metadata| metadata.check_format())
+}
+
+/// Opens or initializes the database. Also returns the write-ahead log records that are not yet in the tables.
+pub(super) fn open_database(
     io_backend: &StoreIoBackend,
 ) -> Result<(Database, StoreMetadata, Vec<WalRecord>), String> {
     let to_message = |error: redb::Error| error.to_string();
     let mut db = (io_backend.open)(false)?;
     let mut metadata = StoreMetadata::read(&db).map_err(to_message)?;
+    metadata.check_format()?;
     let is_copy = match (io_backend.file_identity, metadata.file_identity) {
         (Some(current), Some(before)) => current.differs_from(before),
         _ => false,
@@ -148,23 +181,11 @@ pub(super) fn open_and_migrate_database(
     }
     let durable_count = io_backend.data_dir.as_deref().and_then(DurableEnvelopeCount::read);
     let (mut unapplied, mut lost) = (Vec::new(), 0);
-    match metadata.format {
-        Some(format) if format > FORMAT_CURRENT => {
-            return Err(format!(
-                "written by a newer version of the node (format {format}; this version supports up to \
-                 {FORMAT_CURRENT}); reinstall that version, or restore an earlier backup"
-            ));
-        }
-        Some(4..) => {
-            let bytes =
-                (io_backend.read_wal)().map_err(|error| format!("{}: {error}", wal::FILE))?;
-            let read = db.begin_read().map_err(|error| error.to_string())?;
-            (unapplied, lost) =
-                wal::read_unapplied_records(&read, &bytes, durable_count).map_err(to_message)?;
-        }
-        Some(3) => {}
-        Some(2) => log::backfill_transparency_log(&db)?,
-        _ => log::migrate_from_v1(&db)?,
+    if metadata.format.is_some() {
+        let bytes = (io_backend.read_wal)().map_err(|error| format!("{}: {error}", wal::FILE))?;
+        let read = db.begin_read().map_err(|error| error.to_string())?;
+        (unapplied, lost) =
+            wal::read_unapplied_records(&read, &bytes, durable_count).map_err(to_message)?;
     }
     let loss = match durable_count {
         Some(DurableEnvelopeCount { envelopes, .. }) if metadata.format.is_none() => Some(format!(
@@ -177,7 +198,7 @@ pub(super) fn open_and_migrate_database(
     };
     if is_copy
         || loss.is_some()
-        || metadata.format != Some(FORMAT_CURRENT)
+        || metadata.format.is_none()
         || (metadata.file_identity.is_none() && io_backend.file_identity.is_some())
     {
         let mut new_log_id = [0; 16];

@@ -27,10 +27,6 @@ impl<'t> MerkleTreeTable<'t> {
         Ok(Self(txn.open_table(TREE)?))
     }
 
-    pub(super) fn size(&self) -> Result<u64, redb::Error> {
-        leaf_count(&self.0)
-    }
-
     /// Appends a leaf to the Merkle tree; `index` must be the current number of leaves.
     pub(super) fn append_leaf(&mut self, index: u64, entry: &Hash) -> Result<(), redb::Error> {
         self.0.insert((0, index), entry)?;

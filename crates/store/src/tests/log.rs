@@ -7,15 +7,12 @@ use bizra_os::clock;
 use bizra_proof::envelope::{EnvelopeDraft, SealedEnvelope};
 use bizra_proof::tlog::envelope_entry_hash;
 use proptest::prelude::*;
-use redb::{Database, ReadableTable, TableDefinition};
+use redb::{Database, TableDefinition};
 use serde_json::json;
 
 use super::super::*;
 use super::disk::SimulatedDisk;
 use super::nonce;
-
-/// Log table of format 1.
-const V1_ENVELOPES: TableDefinition<'_, &[u8; 16], &[u8]> = TableDefinition::new("envelopes");
 
 pub(super) fn numbered_envelope(id: u16, at_ms: i64) -> SealedEnvelope {
     let mut bytes = [0; 16];
@@ -86,94 +83,34 @@ async fn the_log_is_listed_newest_first_in_pages() {
     assert_eq!(store.find_envelope_summary(EnvelopeId([9; 16])), Ok(None));
 }
 
-/// Gzipped `node.redb` of version 0.1.0 (format 1), with two answers, a document, a recorded nonce, a proposal, a
-/// pattern and a preference.
-pub(super) const V1_STORE_GZ: &[u8] = include_bytes!("first_format.redb.gz");
-
 #[tokio::test]
-async fn format_1_store_is_migrated() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut bytes = Vec::new();
-    io::copy(&mut flate2::read::GzDecoder::new(V1_STORE_GZ), &mut bytes).unwrap();
-    fs::write(dir.path().join(FILE), bytes).unwrap();
-    let mut before = BTreeMap::new();
-    {
-        let db = Database::open(dir.path().join(FILE)).unwrap();
-        for entry in db.begin_read().unwrap().open_table(V1_ENVELOPES).unwrap().iter().unwrap() {
-            let (id, json) = entry.unwrap();
-            before.insert(EnvelopeId(*id.value()), json.value().to_vec());
-        }
-    }
-    assert_eq!(before.len(), 3);
-    for _ in 0..2 {
-        let store = Store::open(dir.path(), 0).unwrap();
-        for (id, json) in &before {
-            assert_eq!(store.find_envelope(*id), Ok(Some(json.clone())));
-            let envelope = SealedEnvelope::from_trusted_bytes(json).unwrap();
-            assert_eq!(store.find_envelope_summary(*id), Ok(Some(envelope.summary)));
-        }
-        assert_eq!(store.list_envelopes(&query_all()).unwrap().len(), 3);
-        assert_eq!(store.load_replay_window(9).unwrap().nonces.len(), 1);
-        assert_eq!(store.consensus_decision_counts().unwrap().height, 1);
-        assert!(
-            store.owner_node_id().unwrap().is_some(),
-            "the owner is derived from the stored envelopes"
-        );
-        assert_eq!(store.database_copy_detected_ms(), None);
-    }
-}
+async fn store_of_another_format_is_refused_and_left_unchanged() {
+    for (format, reason) in [
+        (None, "early development build (format 1"),
+        (Some("2"), "early development build (format 2"),
+        (Some("4"), "early development build (format 4"),
+        (Some("6"), "newer version of the node (format 6"),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let db = Database::create(dir.path().join(FILE)).unwrap();
+        let txn = db.begin_write().unwrap();
+        let (table, key) = format.map_or(("envelopes", "id"), |_| ("about", "format"));
+        let table: TableDefinition<'_, &str, &str> = TableDefinition::new(table);
+        txn.open_table(table).unwrap().insert(key, format.unwrap_or_default()).unwrap();
+        txn.commit().unwrap();
+        let crashed = tempfile::tempdir().unwrap();
+        fs::copy(dir.path().join(FILE), crashed.path().join(FILE)).unwrap();
+        drop(db);
 
-#[tokio::test]
-async fn interrupted_migration_resumes() {
-    let disk = SimulatedDisk::default();
-    let db = Database::builder().create_with_backend(disk.clone()).unwrap();
-    let txn = db.begin_write().unwrap();
-    {
-        let mut table = txn.open_table(V1_ENVELOPES).unwrap();
-        for id in 0..300 {
-            let envelope = numbered_envelope(id, i64::from(id % 7));
-            table.insert(&envelope.summary.id.0, envelope.to_bytes().as_slice()).unwrap();
+        let before = fs::read(dir.path().join(FILE)).unwrap();
+        for dir in [dir.path(), crashed.path()] {
+            for error in [Store::open(dir, 0).unwrap_err(), run_crash_recovery(dir).unwrap_err()] {
+                assert!(error.to_string().contains(reason), "{error}");
+            }
         }
+        assert!(fs::read(dir.path().join(FILE)).unwrap() == before, "{reason}");
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 1, "{reason}");
     }
-    txn.commit().unwrap();
-    db.close().unwrap();
-    disk.record_crash_images(true);
-    drop(disk.open());
-    disk.record_crash_images(false);
-    for crash_image in disk.take_crash_images().into_iter().step_by(9) {
-        let store = crash_image.open();
-        assert_eq!(store.list_envelopes(&query_all()).unwrap().len(), 300);
-        for id in [0, 150, 299] {
-            let envelope = numbered_envelope(id, i64::from(id % 7));
-            assert_eq!(store.find_envelope(envelope.summary.id), Ok(Some(envelope.to_bytes())));
-        }
-    }
-}
-
-#[tokio::test]
-async fn migration_error_names_the_damaged_entry() {
-    let dir = tempfile::tempdir().unwrap();
-    let db = Database::create(dir.path().join(FILE)).unwrap();
-    let txn = db.begin_write().unwrap();
-    txn.open_table(V1_ENVELOPES).unwrap().insert(&[5; 16], &b"{\"id\":"[..]).unwrap();
-    txn.commit().unwrap();
-    drop(db);
-    let error = Store::open(dir.path(), 0).unwrap_err().to_string();
-    assert!(error.contains(&format!("log entry {} is damaged", EnvelopeId([5; 16]))), "{error}");
-}
-
-#[tokio::test]
-async fn store_of_a_newer_format_is_rejected() {
-    let dir = tempfile::tempdir().unwrap();
-    drop(Store::open(dir.path(), 0).unwrap());
-    let db = Database::create(dir.path().join(FILE)).unwrap();
-    let txn = db.begin_write().unwrap();
-    let metadata: TableDefinition<'_, &str, &str> = TableDefinition::new("about");
-    txn.open_table(metadata).unwrap().insert("format", "6").unwrap();
-    txn.commit().unwrap();
-    drop(db);
-    let error = Store::open(dir.path(), 0).unwrap_err().to_string();
-    assert!(error.contains("written by a newer version of the node (format 6"), "{error}");
 }
 
 #[tokio::test]

@@ -1,17 +1,14 @@
 //! Transparency log tests: crash safety and consistency with earlier checkpoints.
 
-use std::path::Path;
-
 use bizra_proof::envelope::SealedEnvelope;
 use bizra_proof::tlog::{
-    Checkpoint, MerkleTree, Tile, UNKNOWN_ENTRY, envelope_entry_hash, is_valid_consistency_proof,
+    Checkpoint, MerkleTree, envelope_entry_hash, is_valid_consistency_proof,
     is_valid_inclusion_proof, leaf_hash,
 };
-use redb::{Database, TableDefinition};
 
 use super::super::*;
 use super::disk::SimulatedDisk;
-use super::log::{V1_STORE_GZ, append, numbered_envelope};
+use super::log::{append, numbered_envelope};
 
 fn has_valid_inclusion_proof(store: &Store, envelope: &SealedEnvelope) -> bool {
     let Some((index, hashes, current)) = store.prove_inclusion(envelope.summary.id).unwrap() else {
@@ -122,71 +119,4 @@ async fn copied_store_gets_a_new_log_id_and_moved_store_keeps_its_id() {
     drop(copied_store);
     let reopened = Store::open(copy.path(), 0).unwrap();
     assert_eq!(reopened.checkpoint().unwrap(), other, "the copy keeps its log id");
-}
-
-/// Downgrades a current store to format 2.
-fn downgrade(dir: &Path) {
-    let db = Database::create(dir.join(FILE)).unwrap();
-    let txn = db.begin_write().unwrap();
-    let tree: TableDefinition<'_, (u8, u64), &Hash> = TableDefinition::new("log_tree");
-    assert!(txn.delete_table(tree).unwrap());
-    {
-        let metadata: TableDefinition<'_, &str, &str> = TableDefinition::new("about");
-        let mut metadata = txn.open_table(metadata).unwrap();
-        metadata.insert("format", "2").unwrap();
-        assert!(metadata.remove("log").unwrap().is_some());
-    }
-    txn.commit().unwrap();
-}
-
-#[tokio::test]
-async fn format_2_migration_backfills_the_transparency_log() {
-    let dir = tempfile::tempdir().unwrap();
-    let store = Store::open(dir.path(), 0).unwrap();
-    for id in 0..300 {
-        append(&store, &numbered_envelope(id, 0)).await;
-    }
-    let original = store.checkpoint().unwrap();
-    drop(store);
-    downgrade(dir.path());
-    let store = Store::open(dir.path(), 0).unwrap();
-    let backfilled = store.checkpoint().unwrap();
-    assert_eq!((backfilled.size, backfilled.root), (original.size, original.root));
-    assert!(
-        has_valid_inclusion_proof(&store, &numbered_envelope(0, 0))
-            && has_valid_inclusion_proof(&store, &numbered_envelope(299, 0))
-    );
-
-    // Envelopes pruned before the migration cannot be proven.
-    store.set_retention(EnvelopeRetentionPolicy { age_ms_max: None, bytes_max: Some(20_000) });
-    let new = numbered_envelope(300, 0);
-    append(&store, &new).await;
-    drop(store);
-    downgrade(dir.path());
-    let store = Store::open(dir.path(), 0).unwrap();
-    assert_eq!(store.checkpoint().unwrap().size, 301);
-    assert!(
-        has_valid_inclusion_proof(&store, &new)
-            && !has_valid_inclusion_proof(&store, &numbered_envelope(0, 0))
-    );
-    let tile = Tile { level: 0, index: 0, width: 3 };
-    assert_eq!(store.read_merkle_tile(tile, true), Ok(Some(vec![UNKNOWN_ENTRY; 3])));
-}
-
-#[tokio::test]
-async fn format_1_migration_backfills_the_transparency_log() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut bytes = Vec::new();
-    io::copy(&mut flate2::read::GzDecoder::new(V1_STORE_GZ), &mut bytes).unwrap();
-    fs::write(dir.path().join(FILE), bytes).unwrap();
-    let store = Store::open(dir.path(), 0).unwrap();
-    assert_eq!(store.checkpoint().unwrap().size, 3);
-    let all = EnvelopeLogPageQuery { limit: 9, since_ms: i64::MIN, after: None };
-    for summary in store.list_envelopes(&all).unwrap() {
-        let json = store.find_envelope(summary.id).unwrap().unwrap();
-        assert!(has_valid_inclusion_proof(
-            &store,
-            &SealedEnvelope::from_trusted_bytes(&json).unwrap()
-        ));
-    }
 }

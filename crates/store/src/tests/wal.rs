@@ -217,26 +217,6 @@ async fn wal_records_stay_readable_on_a_full_disk() {
     assert_stored_and_charged(&disk.after_power_cut().open(), 2);
 }
 
-#[test]
-fn backup_does_not_migrate_the_store_format() {
-    let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    drop(Store::open(dir.path(), 0).unwrap());
-    let replace_format = |dir: &Path| {
-        let db = Database::open(dir.join(FILE)).unwrap();
-        let txn = db.begin_write().unwrap();
-        let mut metadata =
-            txn.open_table(redb::TableDefinition::<&str, &str>::new("about")).unwrap();
-        let before = metadata.insert("format", "3").unwrap().unwrap().value().to_owned();
-        drop(metadata);
-        txn.commit().unwrap();
-        before
-    };
-    replace_format(dir.path());
-    run_crash_recovery(dir.path()).unwrap();
-    snapshot_store_to_dir(dir.path(), copy.path()).unwrap();
-    assert_eq!([dir.path(), copy.path()].map(replace_format), ["3", "3"]);
-}
-
 #[tokio::test]
 async fn failed_append_does_not_reappear_after_reopening() {
     let disk = SimulatedDisk::default();
