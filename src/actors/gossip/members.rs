@@ -181,10 +181,11 @@ impl GossipService {
     /// Loads the persisted state, and opens the network if there are members or open invitations.
     pub(super) async fn from_persisted_state(actor: GossipActor) -> Result<Self, ActorError> {
         let stored = actor.store.run_blocking(|store| store.federation_state()).await?;
-        let persisted: PersistedFederation = match stored {
+        let mut persisted: PersistedFederation = match stored {
             Some(json) => serde_json::from_slice(&json)?,
             None => PersistedFederation::default(),
         };
+        persisted.roster.upgrade_stored_entries();
         let service = Self {
             inference_permits: Semaphore::new(actor.config.parallel),
             actor,
@@ -854,7 +855,7 @@ pub(super) fn node_id(peer_record: &SignedPeerRecord) -> String {
 }
 
 fn role(member: &RosterEntry) -> MemberRole {
-    member.role.unwrap_or(MemberRole::Admin)
+    member.role.unwrap_or_default()
 }
 
 /// Returns the hostname, or the short node id if the hostname is not a valid label.

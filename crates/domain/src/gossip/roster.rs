@@ -162,11 +162,11 @@ pub struct RosterEntry {
     /// Peer id of the member that admitted or removed the node.
     #[serde(rename = "by")]
     pub signer_id: String,
-    /// The member's role; `None` in entries of earlier releases, in which every member was an admin.
+    /// The member's role. In a [`Roster`], `None` only for members that left before roles existed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub role: Option<MemberRole>,
     /// Signature over this entry by the member that admitted or removed the node (`signer_id`), made with its libp2p
-    /// key. `None` in entries of earlier releases, and for members removed together with their inviter.
+    /// key. `None` in entries from before roles existed, and for members removed together with their inviter.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<Signature>,
 }
@@ -174,7 +174,12 @@ pub struct RosterEntry {
 impl RosterEntry {
     /// Whether this is a current member that may invite and remove other members.
     pub fn is_admin(&self) -> bool {
-        self.is_member && self.role != Some(MemberRole::Member)
+        self.is_member && self.role == Some(MemberRole::Admin)
+    }
+
+    /// Gives `role` to a current member that has none.
+    fn set_missing_role(&mut self, role: MemberRole) {
+        self.role = self.role.or(self.is_member.then_some(role));
     }
 
     /// The bytes that an admin signs for this entry. They are not JSON, so they cannot be confused with a signed peer
@@ -199,9 +204,9 @@ impl RosterEntry {
     }
 
     /// Returns the key that resolves a conflict between two entries for the same peer; the greater key wins. A higher
-    /// version wins first, then a removal, then an entry with a role (older releases omit the role).
+    /// version wins first, then a removal, then a signed entry.
     fn conflict_resolution_key(&self) -> (u64, bool, bool) {
-        (self.version, !self.is_member, self.role.is_some())
+        (self.version, !self.is_member, self.signature.is_some())
     }
 }
 
@@ -224,6 +229,12 @@ pub struct Roster(BTreeMap<String, RosterEntry>);
 pub struct RosterFull;
 
 impl Roster {
+    /// Makes admins of the members that joined before roles existed, when every member was one. Call it only on the
+    /// roster that this node stored: a received entry without a role is an ordinary member, and is stored as such.
+    pub fn upgrade_stored_entries(&mut self) {
+        self.0.values_mut().for_each(|entry| entry.set_missing_role(MemberRole::Admin));
+    }
+
     /// Iterates over the current members.
     pub fn members(&self) -> impl Iterator<Item = &RosterEntry> {
         self.0.values().filter(|member| member.is_member)
@@ -327,7 +338,7 @@ impl Roster {
         loop {
             let orphan = self.members().find_map(|member| {
                 let (id, inviter) = (&member.record.peer_id, self.0.get(&member.signer_id)?);
-                // Voluntary leaves do not cascade, nor do removals by earlier versions.
+                // Voluntary leaves do not cascade, nor do removals from before roles existed.
                 let was_removed = !inviter.is_member
                     && inviter.role.is_some()
                     && inviter.signer_id != member.signer_id;
@@ -368,7 +379,8 @@ impl Roster {
     /// signatures are checked, since there is no earlier list to compare with.
     pub fn from_join_response(entries: Vec<RosterEntry>) -> Self {
         let entries = entries.into_iter().take(ENTRIES_MAX).filter(|it| it.record.verify().is_ok());
-        let roster = Self(entries.map(|it| (it.record.peer_id.clone(), it)).collect());
+        let mut roster = Self(entries.map(|it| (it.record.peer_id.clone(), it)).collect());
+        roster.0.values_mut().for_each(|entry| entry.set_missing_role(MemberRole::Member));
         if roster.members().count() <= MEMBERS_MAX { roster } else { Self::default() }
     }
 
@@ -386,6 +398,7 @@ impl Roster {
         // An admin's admission comes before the entries that it signed.
         entries.sort_by_key(|entry| entry.version);
         for mut entry in entries {
+            entry.set_missing_role(MemberRole::Member);
             let peer_id = entry.record.peer_id.clone();
             if self.update_peer_record(entry.record.clone()).is_err() {
                 continue;
@@ -535,7 +548,7 @@ mod tests {
             .admit(peer_record(3, 1), MemberRole::Admin, &key(3), 30)
             .unwrap()));
         assert!(!is_accepted(&|it| drop(it.remove(&peer(2), &key(3), 30))));
-        // An admin-signed entry with its role altered, or stripped as in an earlier version.
+        // An admin-signed entry with its role altered, or stripped.
         for role in [Some(MemberRole::Admin), None] {
             assert!(!is_accepted(&|it| {
                 let entry = it.0.get_mut(&peer(3)).unwrap();
@@ -574,10 +587,29 @@ mod tests {
         assert_eq!(stale.digest(), current.digest());
     }
 
+    fn entry_without_role(number: u8) -> serde_json::Value {
+        serde_json::json!({ "card": peer_record(number, 1), "is_member": true, "version": 30, "by": peer(1) })
+    }
+
     #[test]
-    fn members_of_an_earlier_version_are_admins() {
-        let entry = serde_json::json!({ "card": peer_record(1, 1), "is_member": true, "version": 1, "by": peer(1) });
-        assert!(serde_json::from_value::<RosterEntry>(entry).unwrap().is_admin());
+    fn stored_member_without_a_role_stays_an_admin() {
+        let stored = serde_json::json!({ peer(4): entry_without_role(4) });
+        let mut roster: Roster = serde_json::from_value(stored).unwrap();
+        roster.upgrade_stored_entries();
+        assert!(roster.is_admin(&peer(4)));
+    }
+
+    #[test]
+    fn received_member_without_a_role_is_no_admin_even_after_a_restart() {
+        let entry: RosterEntry = serde_json::from_value(entry_without_role(4)).unwrap();
+        assert!(!entry.is_admin());
+        let mut merged = team();
+        merged.merge(vec![entry.clone()], &peer(1));
+        for roster in [merged, Roster::from_join_response(vec![entry])] {
+            let mut reloaded: Roster = serde_json::from_value(serde_json::json!(roster)).unwrap();
+            reloaded.upgrade_stored_entries();
+            assert_eq!(reloaded.member(&peer(4)).unwrap().role, Some(MemberRole::Member));
+        }
     }
 
     #[test]

@@ -8,7 +8,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use bizra_proof::identity::{NodeKey, SignaturePurpose};
 use serde_json::json;
 
-use super::roster::{Roster, RosterEntry, SignedPeerRecord};
+use super::roster::{MemberRole, Roster, RosterEntry, SignedPeerRecord};
 use super::wire::{MembershipRequest, MembershipResponse, PeerReportedState, SharedModel};
 
 const SIMULATED_SECONDS: usize = 10;
@@ -104,7 +104,7 @@ fn simulate_gossip(members: usize, fanout: usize, random: &mut Random) -> Gossip
                 is_member: true,
                 version: 1,
                 signer_id,
-                role: None,
+                role: Some(MemberRole::Member),
                 signature: None,
             },
         )
