@@ -194,7 +194,7 @@ impl BackendAddr {
     async fn generate(
         &self,
         deadline: Deadline,
-        request: Box<InferenceRequest>,
+        mut request: Box<InferenceRequest>,
         chunks: Option<mpsc::Sender<AnswerChunk>>,
         generation_deadline: Deadline,
         timeouts: PeerInferenceTimeouts,
@@ -204,7 +204,7 @@ impl BackendAddr {
                 addr.generate(deadline, request, chunks, generation_deadline).await
             }
             Self::Peer(slot) => {
-                Ok(peer::generate(slot, &request, chunks, generation_deadline, timeouts).await)
+                Ok(peer::generate(slot, &mut request, chunks, generation_deadline, timeouts).await)
             }
         }
     }
@@ -690,7 +690,7 @@ impl RouterService {
         let planned = match &mut job.planned {
             Some(planned) => planned,
             slot => {
-                // A member sends its own salt, or none if it cannot verify a salted hash.
+                // A member sends its own salt.
                 if !request.is_from_peer {
                     request.salt = Some(Salt(random_bytes()?));
                 }

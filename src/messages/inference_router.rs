@@ -37,7 +37,7 @@ pub struct SignedAnswer {
     pub elapsed: Duration,
     /// Signed envelope of the answer.
     pub envelope: SealedEnvelope,
-    /// Salt of the envelope's `prompt_hash`; `None` only if a peer that runs an earlier software version answered.
+    /// Salt of the envelope's `prompt_hash`.
     pub salt: Option<Salt>,
     /// Results of the gate checks, each with the name under which the envelope records it.
     pub receipts: Vec<(&'static str, GateCheckReceipt)>,

@@ -21,6 +21,7 @@ use bizra_proof::bytes::from_hex;
 use bizra_proof::digest::Digest;
 use bizra_proof::envelope::{EnvelopeDraft, EnvelopeId};
 use bizra_proof::identity::{NodeKey, SignaturePurpose};
+use bizra_proof::question::Salt;
 use bizra_store::Store;
 use serde_json::{Value, json};
 use tempfile::TempDir;
@@ -326,7 +327,7 @@ async fn a_request_is_sent_once_whatever_happens_to_its_response() {
         &peer_id,
         &addresses,
         MEMBERSHIP_PROTOCOL,
-        &MembershipRequest::Leave { entry: None },
+        &MembershipRequest::Removed,
     );
     let answer = tokio::select! {
         () = drop_requests => panic!("the network ended"),
@@ -422,7 +423,7 @@ async fn silent_connections_do_not_block_other_peers() {
         &peer_id,
         &addresses,
         MEMBERSHIP_PROTOCOL,
-        &MembershipRequest::Leave { entry: None },
+        &MembershipRequest::Removed,
     );
     tokio::select! {
         () = responder => {}
@@ -548,9 +549,12 @@ async fn an_uninvited_peer_gets_nothing() {
     };
     let mut forged = record.clone();
     forged.name = "somebody else".to_owned();
+    let mut own_roster = Roster::default();
+    own_roster.admit(record.clone(), MemberRole::Admin, &non_member.key, 1).unwrap();
+    let departure = own_roster.remove(&record.peer_id, &non_member.key, 2).unwrap();
     for request in [
         MembershipRequest::Sync { digest: String::new() },
-        MembershipRequest::Leave { entry: None },
+        MembershipRequest::Leave { entry: Box::new(departure) },
         MembershipRequest::Removed,
         join(&"00".repeat(16), &record),
         join(&invitation.secret, &forged),
@@ -563,8 +567,7 @@ async fn an_uninvited_peer_gets_nothing() {
         request: RawInferenceRequest { prompt: "hi".to_owned(), ..RawInferenceRequest::default() },
         wait_ms: 1000,
         is_streamed: true,
-        can_continue: true,
-        salt: None,
+        salt: Salt([0; 16]),
     };
     let (peer_id, addresses) = (&invitation.peer_id, &invitation.addresses);
     let answer = non_member

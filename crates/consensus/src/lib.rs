@@ -62,7 +62,6 @@ pub enum ReplicaMessage {
         height: u64,
         /// The receiver's own latest vote or proposal, echoed back so that the receiver can detect that it has lost
         /// data.
-        #[serde(rename = "yours")]
         receiver_last_signed: Option<SignedVoteOrProposal>,
     },
     /// Request for the committed blocks from this height on.

@@ -275,7 +275,6 @@ pub struct InferenceRequest {
     /// Messages between the system prompt and the prompt, oldest first; at most [`request::HISTORY_TURNS_MAX`].
     pub history: Vec<ChatMessage>,
     /// Kind of request. Only an [`InferenceRequestKind::Chat`] has a system prompt and a history.
-    #[serde(rename = "form")]
     pub kind: InferenceRequestKind,
     /// The tools that the model may call.
     pub tools: Option<Arc<ToolCallingOptions>>,
@@ -306,7 +305,7 @@ pub struct InferenceRequest {
     #[serde(skip)]
     pub flow: Option<Box<fairness::FairQueueClient>>,
     /// Random salt for the prompt hash in the answer's signed envelope, so that the prompt cannot be guessed from the
-    /// hash. Set by the router or the requesting peer; `None` for an older peer, which expects unsalted hashes.
+    /// hash. Set by the router or the requesting peer; `None` in health checks and for old, unsalted envelopes.
     #[serde(skip)]
     pub salt: Option<Salt>,
     /// Conversation id chosen by the client. The signed envelopes of answers with the same id are linked to each other.

@@ -44,22 +44,17 @@ pub struct ModelHeaderInfo {
     /// Size of the weights in bytes, which is also their memory use.
     pub weights_bytes: u64,
     /// KV cache size per token of context in `llama-server` (f16), in bytes.
-    #[serde(rename = "token_bytes")]
     pub kv_bytes_per_token: u64,
     /// Reason why the model supports only text completion, if its chat template is unusable.
-    #[serde(rename = "no_chat")]
     pub no_chat_reason: Option<String>,
     /// Whether the chat template mentions `tools`, which indicates tool call support.
-    #[serde(rename = "knows_tools")]
     pub supports_tools: bool,
     /// Whether the chat template mentions `think`, which indicates a reasoning model.
-    #[serde(rename = "reasons")]
     pub supports_reasoning: bool,
     /// Whether the file contains a chat template. llama.cpp's `/props` cannot tell, since it reports a template for
     /// every file.
     pub has_template: bool,
     /// Kind of request that the model is trained for: chat, decision, embedding or rerank.
-    #[serde(rename = "form")]
     pub kind: InferenceRequestKind,
     /// Prefix, suffix and middle tokens, if the model supports fill-in-the-middle.
     pub infill_tokens: Option<[String; 3]>,

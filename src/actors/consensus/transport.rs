@@ -19,7 +19,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::actors::consensus::{ConsensusActor, ProposalObjection};
 
 /// libp2p protocol id. Each frame is a list of [`ChainMessageWithFederationId`]s and is acknowledged.
-const PROTOCOL: &str = "/bizra/consensus/1";
+const PROTOCOL: &str = "/bizra/consensus/2";
 /// Maximum messages per frame, chosen so that messages of the maximum size still fit.
 const FRAME_MESSAGES_MAX: usize = 8;
 /// Maximum queued outbound messages per member.

@@ -557,9 +557,10 @@ impl GossipService {
             let (own_peer_id, mut persisted) =
                 (network.peer_id(), self.persisted.lock().await.clone());
             let key = persisted.transport_key()?;
-            let leave = MembershipRequest::Leave {
-                entry: persisted.roster.remove(&own_peer_id, &key, now_ms()).map(Box::new),
+            let Some(entry) = persisted.roster.remove(&own_peer_id, &key, now_ms()) else {
+                return self.reset_federation().await;
             };
+            let leave = MembershipRequest::Leave { entry: Box::new(entry) };
             let notifications = persisted.roster.members().map(async |member| {
                 // Offline members learn of it from the others.
                 let peer_record = &member.record;

@@ -72,7 +72,8 @@ impl GossipService {
         let id = id.map_err(|error| rejected(format!("envelope_id: {error}")))?;
         let request = peer_request.request.validate(&self.actor.limits);
         let request = request.map_err(|error| rejected(error.to_string()))?;
-        let request = InferenceRequest { is_from_peer: true, salt: peer_request.salt, ..request };
+        let request =
+            InferenceRequest { is_from_peer: true, salt: Some(peer_request.salt), ..request };
         if self.actor.config.parallel == 0 {
             let reason =
                 "the member does not serve requests from other nodes (gossip.parallel is 0)"
@@ -109,9 +110,9 @@ impl GossipService {
         let answer = loop {
             tokio::select! {
                 biased;
-                Some(progress) = progress_receiver.recv() => forward_progress(progress, peer_request.can_continue, frames, &mut last_sent_at).await?,
+                Some(progress) = progress_receiver.recv() => forward_progress(progress, frames, &mut last_sent_at).await?,
                 answer = &mut generated => break answer,
-                _ = heartbeats.tick(), if peer_request.can_continue => {
+                _ = heartbeats.tick() => {
                     frames.send(&PeerInferenceChunk::Heartbeat).await.map_err(|_| peer_disconnected_error())?;
                 }
                 // The requester sends nothing more, so any frame or a close means that it cancelled.
@@ -119,8 +120,7 @@ impl GossipService {
             }
         };
         while let Ok(progress) = progress_receiver.try_recv() {
-            forward_progress(progress, peer_request.can_continue, frames, &mut last_sent_at)
-                .await?;
+            forward_progress(progress, frames, &mut last_sent_at).await?;
         }
         let failed = |reason: String| PeerInferenceFailure::Failed { reason };
         let answer = answer.map_err(|error| failed(error.to_string()))??;
@@ -135,22 +135,19 @@ impl GossipService {
     }
 }
 
-/// Forwards a generated chunk to the requesting peer. A chunk of a kind that the peer does not support becomes an empty
+/// Forwards a generated chunk to the requesting peer. A chunk of a kind that the protocol lacks becomes an empty
 /// keep-alive chunk, at most once per `PROGRESS_INTERVAL`.
 async fn forward_progress(
     progress: GenerationProgress,
-    peer_supports_continuation: bool,
     frames: &mut FrameStream,
     last_sent_at: &mut Instant,
 ) -> Result<(), PeerInferenceFailure> {
     let chunk = match progress {
         GenerationProgress::Chunk(AnswerChunk::Text(text)) => PeerInferenceChunk::Text(text),
-        GenerationProgress::Chunk(AnswerChunk::Reasoning(text)) if peer_supports_continuation => {
+        GenerationProgress::Chunk(AnswerChunk::Reasoning(text)) => {
             PeerInferenceChunk::Reasoning(text)
         }
-        GenerationProgress::Chunk(AnswerChunk::Producer(it)) if peer_supports_continuation => {
-            PeerInferenceChunk::Producer(it)
-        }
+        GenerationProgress::Chunk(AnswerChunk::Producer(it)) => PeerInferenceChunk::Producer(it),
         GenerationProgress::Chunk(_) if last_sent_at.elapsed() >= PROGRESS_INTERVAL => {
             PeerInferenceChunk::Text(String::new())
         }

@@ -566,24 +566,12 @@ impl GossipService {
             }
             MembershipRequest::Leave { entry } => {
                 let update = self.update_persisted_state(|persisted| {
-                    let Some(current_entry) = persisted.roster.member(sender_peer_id).cloned()
-                    else {
-                        return Ok(Vec::new());
-                    };
-                    // Older versions send no signed entry. Their members are all admins, whose own statement suffices.
-                    let unsigned_entry = || RosterEntry {
-                        is_member: false,
-                        version: current_entry.version + 1,
-                        signer_id: sender_peer_id.to_owned(),
-                        signature: None,
-                        ..current_entry
-                    };
-                    let entry = entry.map_or_else(unsigned_entry, |entry| *entry);
-                    let is_valid_self_removal = entry.record.peer_id == sender_peer_id
+                    let is_valid_self_removal = persisted.roster.member(sender_peer_id).is_some()
+                        && entry.record.peer_id == sender_peer_id
                         && !entry.is_member
                         && entry.version <= clock::now_unsigned_ms() + ENTRY_CLOCK_SKEW_MS_MAX;
                     Ok(if is_valid_self_removal {
-                        persisted.roster.merge(vec![entry], sender_peer_id)
+                        persisted.roster.merge(vec![*entry], sender_peer_id)
                     } else {
                         Vec::new()
                     })

@@ -31,6 +31,7 @@ use bizra_proof::envelope::{
     verify_and_parse,
 };
 use bizra_proof::identity::PublicKey;
+use bizra_proof::question::Salt;
 use serde_json::Value;
 use tokio::sync::mpsc;
 use tokio::time::{timeout, timeout_at};
@@ -101,7 +102,7 @@ pub(super) fn peer_models(slot: &PeerRoutingEntry) -> Vec<ModelInfo> {
 /// cancels the remote work.
 pub(super) async fn generate(
     slot: &PeerRoutingEntry,
-    request: &InferenceRequest,
+    request: &mut InferenceRequest,
     chunk_sender: Option<mpsc::Sender<AnswerChunk>>,
     deadline: Deadline,
     timeouts: PeerInferenceTimeouts,
@@ -122,6 +123,11 @@ pub(super) async fn generate(
     }
     let id =
         random_bytes().map(EnvelopeId).map_err(|error| backend_error(slot, error.to_string()))?;
+    let new_salt =
+        random_bytes().map(Salt).map_err(|error| backend_error(slot, error.to_string()))?;
+    // A health check has no salt yet.
+    let salt = *request.salt.get_or_insert(new_salt);
+    let request = &*request;
     let remaining = deadline.remaining();
     let peer_request = PeerInferenceRequest {
         envelope_id: id.to_hex(),
@@ -132,8 +138,7 @@ pub(super) async fn generate(
         wait_ms: u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX),
         // Even if the caller does not stream: nothing else distinguishes a working member from a hung one.
         is_streamed: true,
-        can_continue: true,
-        salt: request.salt,
+        salt,
     };
     let frame = serde_json::to_vec(&peer_request).unwrap_or_default();
     let (frame_bytes, sent_sha256) = (frame.len(), request.is_outbound.then(|| sha256_hex(&frame)));
@@ -193,7 +198,7 @@ pub(super) async fn generate(
             // before it sends its envelope.
             if let Some(producer) = producer.filter(|_| request.is_streamed && !text.is_empty()) {
                 let answer = ClaimedAnswer { text, reasoning, ..ClaimedAnswer::default() };
-                // Without an envelope it is unknown whether the member's version samples as llama.cpp does.
+                // Without an envelope it is unknown whether the member's engine used the seed.
                 queue_spot_check(
                     answer,
                     false,
@@ -227,15 +232,12 @@ pub(super) async fn generate(
     })?;
     let duration = started_at.elapsed();
     let is_from_engine = payload.tier.as_deref() == Some(Tier::Edge.as_str());
-    // Older versions sample with a different RNG, so their answers must not be signed with explicit sampling
-    // parameters.
-    let has_standard_sampler = is_from_engine && payload.has_salted_prompt_hash();
     let is_sampled = !request.kind.is_embedding_or_rerank();
     let mut generated = GenerationResult {
         reasoning,
         vectors,
         sent_sha256,
-        sampling: (has_standard_sampler && is_sampled)
+        sampling: (is_from_engine && is_sampled)
             .then(|| Box::new(request.sampling.clone().with_engine_defaults())),
         parent: Some(ParentEnvelopeRef {
             id: verified.id,
@@ -249,10 +251,10 @@ pub(super) async fn generate(
     generated.converted_from.retain(|it| Digest::from_hex(it).is_ok());
     generated.converted_from.truncate(SHARDS_MAX);
     generated.served_model = generated.served_model.map(|it| format!("{it:.MODEL_CHARS_MAX$}"));
-    // Earlier versions stream no reasoning, without which the text cannot be checked.
+    // The text cannot be checked without the reasoning that preceded it.
     if is_from_engine && payload.reasoning_hash.is_some() != generated.reasoning.is_empty() {
         let model = (generated.model.clone(), generated.model_digest.clone());
-        queue_spot_check(ClaimedAnswer::from(&generated), has_standard_sampler, model, envelope);
+        queue_spot_check(ClaimedAnswer::from(&generated), true, model, envelope);
     }
     // Cap the token counts: they are only the member's claim, and are charged to the caller.
     let prefix_bytes = request.prefix.as_ref().map_or(0, |it| it.len());
@@ -320,7 +322,7 @@ fn backend_error(slot: &PeerRoutingEntry, reason: String) -> BackendError {
 struct PeerAnswerAccumulator {
     text: String,
     reasoning: String,
-    /// Model that the member last announced. Older versions announce none.
+    /// Model that the member last announced.
     producer: Option<ModelAndEngineId>,
     /// Arrival time of the first text or reasoning chunk.
     first_token_at: Option<Instant>,
@@ -363,10 +365,10 @@ impl PeerAnswerAccumulator {
                     };
                     Some(AnswerChunk::Producer(self.producer.insert(producer).clone()))
                 }
-                // Older versions ignore the prefix and start over.
+                // The router must see that the same model continues the answer.
                 _ if request.prefix.is_some() && self.producer.is_none() => {
                     let reason = format!(
-                        "{} runs an older version that cannot resume an interrupted answer",
+                        "{} did not name the model that resumes the interrupted answer",
                         peer.name
                     );
                     return Err(BackendError::Unsupported { field: "prefix", reason });
@@ -434,8 +436,7 @@ struct StreamedPeerAnswerContent {
     text: Option<String>,
     reasoning_hash: Option<String>,
     vectors_hash: Option<String>,
-    /// Model and engine that the member announced. Members on earlier versions send neither these nor the model's
-    /// reasoning.
+    /// Model and engine that the member announced.
     producer: Option<ModelAndEngineId>,
 }
 
@@ -467,7 +468,11 @@ fn verify_answer(
     let payload =
         verified.payload.take().ok_or("the peer's envelope does not include its payload")?;
     let payload = AnswerPayload::from_value(&payload)?;
-    if payload.r#type != INFERENCE || !request.matches_answer_payload(&payload) {
+    // An unsalted hash would match too, but marks an answer that is checked without its seed.
+    if payload.r#type != INFERENCE
+        || !payload.has_salted_prompt_hash()
+        || !request.matches_answer_payload(&payload)
+    {
         return Err(
             "the peer's signed envelope does not match the request that was sent".to_owned()
         );
@@ -481,14 +486,7 @@ fn verify_answer(
                 .to_owned(),
         );
     }
-    let salted = |digest: &String| {
-        if payload.has_salted_prompt_hash() {
-            request.salted_digest(digest)
-        } else {
-            digest.clone()
-        }
-    };
-    if payload.vectors_hash != streamed.vectors_hash.as_ref().map(salted) {
+    if payload.vectors_hash != streamed.vectors_hash.as_ref().map(|it| request.salted_digest(it)) {
         return Err("the embeddings received differ from those signed in the envelope".to_owned());
     }
     if streamed.text.is_some() && payload.text != streamed.text {
@@ -501,7 +499,6 @@ fn verify_answer(
 mod tests {
     use bizra_proof::envelope::EnvelopeDraft;
     use bizra_proof::identity::{NodeKey, SignaturePurpose};
-    use bizra_proof::question::Salt;
     use serde_json::json;
 
     use super::*;
@@ -567,7 +564,11 @@ mod tests {
         without_payload.as_object_mut().unwrap().remove("payload");
         let mut other_prompt_payload = payload.clone();
         other_prompt_payload["prompt_hash"] = "bb".into();
+        let unsalted = InferenceRequest { salt: None, ..request.clone() }.to_answer_payload();
+        let mut unsalted_payload = payload.clone();
+        unsalted_payload["prompt_hash"] = unsalted.prompt_hash.into();
         for (attack, envelope) in [
+            ("unsalted", seal_envelope(&member, ID, now, &unsalted_payload)),
             ("altered", altered),
             ("withheld", without_payload),
             ("wrong signer", seal_envelope(&other, ID, now, &payload)),

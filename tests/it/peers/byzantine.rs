@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use bizra_domain::gossip::wire::PeerInferenceFailure;
 use bizra_domain::inference::continuation::ModelAndEngineId;
+use bizra_domain::inference::request::RequestLimits;
 use bizra_engine::model::{ModelSource, compute_model_digest};
-use bizra_proof::digest::domain_separated_digest;
 
 use super::*;
 
@@ -75,6 +75,8 @@ impl RoguePeer {
             _ => EnvelopeId(from_hex(&request.envelope_id).unwrap()),
         };
         let tokens = if misbehavior == PeerMisbehavior::InflatedTokens { 100_000 } else { 24 };
+        let question =
+            request.request.clone().validate(&RequestLimits::default()).unwrap().to_question();
         let draft = EnvelopeDraft {
             id,
             timestamp_ms: clock::now_ms(),
@@ -88,8 +90,7 @@ impl RoguePeer {
                 "tier": "Edge",
                 "model": MODEL,
                 "model_digest": compute_model_digest(&model, None).unwrap().digest,
-                "prompt_hash": domain_separated_digest(request.request.prompt.as_bytes()).to_hex(),
-                "system_hash": null,
+                "prompt_hash": question.salted_hash(request.salt),
                 "parameters": { "max_tokens": 24, "temperature": 0.0, "stop": [] },
                 "finish_reason": "length",
                 "prompt_tokens": tokens,

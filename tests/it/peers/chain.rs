@@ -305,7 +305,7 @@ async fn a_byzantine_validator_is_detected_and_can_neither_stop_nor_remove_the_o
         [victim["listen_addrs"][0].as_str().unwrap().to_owned()],
     );
     network
-        .request::<()>(peer_id, &addresses, "/bizra/consensus/1", &conflicting_votes)
+        .request::<()>(peer_id, &addresses, "/bizra/consensus/2", &conflicting_votes)
         .await
         .unwrap();
     let (answer, _) = network

@@ -12,7 +12,6 @@ use serde_json::Value;
 
 use crate::gossip::roster::{RosterEntry, SignedPeerRecord};
 use crate::inference::continuation::ModelAndEngineId;
-use crate::inference::conversation::InferenceRequestKind;
 use crate::inference::request::RawInferenceRequest;
 use crate::inference::task::EncoderOutputVector;
 use crate::inference::{BackendError, CAPABILITY_FIELDS, InferenceError, ModelInfo, TimeoutStage};
@@ -21,10 +20,10 @@ use crate::model_store::Sha256;
 use crate::model_store::index::ModelRecord;
 
 /// Protocol id for joining and roster synchronization: one request, one response.
-pub const MEMBERSHIP_PROTOCOL: &str = "/bizra/membership/1";
+pub const MEMBERSHIP_PROTOCOL: &str = "/bizra/membership/2";
 
 /// Protocol id for inference on a peer: one request, then a stream of chunks.
-pub const INFERENCE_PROTOCOL: &str = "/bizra/work/1";
+pub const INFERENCE_PROTOCOL: &str = "/bizra/inference/2";
 
 /// Heartbeat interval while a node serves a peer's request.
 pub const INFERENCE_HEARTBEAT_INTERVAL: Duration = Duration::from_millis(100);
@@ -79,7 +78,6 @@ pub enum MembershipRequest {
         /// Secret from the invitation.
         secret: String,
         /// Peer record of the joining node.
-        #[serde(rename = "card")]
         record: SignedPeerRecord,
     },
     /// Asks for the peer's state, and for its roster if that differs.
@@ -89,10 +87,8 @@ pub enum MembershipRequest {
     },
     /// Announces that the sender leaves the federation.
     Leave {
-        /// Signed record of the sender's departure, which the receiver can forward to other members. `None` from older
-        /// nodes.
-        #[serde(default)]
-        entry: Option<Box<RosterEntry>>,
+        /// Signed record of the sender's departure, which the receiver can forward to other members.
+        entry: Box<RosterEntry>,
     },
     /// Notifies the receiver that it was removed from the federation.
     Removed,
@@ -141,7 +137,6 @@ pub struct PeerReportedState {
     /// Models that the peer serves to others.
     pub models: Vec<SharedModel>,
     /// The requester's address as the peer observes it, as a multiaddr; `None` over a relay.
-    #[serde(default)]
     pub observed_address: Option<String>,
 }
 
@@ -159,21 +154,10 @@ pub struct SharedModel {
     /// Whether the model is loaded in memory.
     pub is_loaded: bool,
     /// Whether the model supports tool calls.
-    #[serde(rename = "calls_tools")]
     pub supports_tools: bool,
-    /// Request kinds that the model supports, such as `chat` or `embedding`. Kept as strings, so that an older node can
-    /// parse a list that contains kinds it does not know.
-    #[serde(default = "default_request_kinds")]
-    #[serde(rename = "forms")]
+    /// Request kinds that the model supports, such as `chat` or `embedding`. Kept as strings, so that a new kind
+    /// needs no new protocol version.
     pub request_kinds: Vec<String>,
-}
-
-/// Returns the default request kinds for a model advertised by an older node, which does not list the kinds that it
-/// supports.
-fn default_request_kinds() -> Vec<String> {
-    [InferenceRequestKind::Chat, InferenceRequestKind::Completion]
-        .map(|kind| kind.as_str().to_owned())
-        .into()
 }
 
 impl From<ModelInfo> for SharedModel {
@@ -206,26 +190,18 @@ pub struct PeerInferenceRequest {
     pub wait_ms: u64,
     /// Whether to stream the text as it is generated.
     pub is_streamed: bool,
-    /// Whether the requester can parse the newer stream frames [`PeerInferenceChunk::Producer`],
-    /// [`PeerInferenceChunk::Reasoning`] and [`PeerInferenceChunk::Heartbeat`]. False for older nodes, which fail on
-    /// them.
-    #[serde(default)]
-    pub can_continue: bool,
-    /// Random salt that the peer uses when hashing the prompt for the answer's signed envelope (`prompt_hash`). Older
-    /// nodes neither send nor use it.
-    #[serde(default)]
-    pub salt: Option<Salt>,
+    /// Random salt that the peer uses when hashing the prompt for the answer's signed envelope (`prompt_hash`).
+    pub salt: Salt,
 }
 
 /// A frame of the response stream to a [`PeerInferenceRequest`].
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PeerInferenceChunk {
-    /// The next chunk of answer text. An empty string only signals progress, while the model processes the prompt,
-    /// reasons or generates a tool call.
+    /// The next chunk of answer text. An empty string only signals progress, while the model processes the prompt
+    /// or generates a tool call.
     Text(String),
     /// The next chunk of reasoning.
-    #[serde(rename = "thought")]
     Reasoning(String),
     /// Identifies the model and inference engine that produce the following chunks.
     Producer(ModelAndEngineId),
@@ -282,10 +258,8 @@ pub enum PeerInferenceFailure {
         reason: String,
     },
     /// None of the peer's models has a capability that the request needs.
-    #[serde(rename = "unable")]
     Unsupported {
-        /// The request field that needs the capability; empty from older nodes.
-        #[serde(default)]
+        /// The request field that needs the capability.
         field: String,
         /// Human-readable reason.
         reason: String,

@@ -19,7 +19,6 @@ pub enum ServerError {
     Unreachable(String),
     /// Temporary refusal: status 429, 502, 503 or 504.
     #[error("is temporarily unavailable (HTTP {status})")]
-    #[serde(rename = "TurnedAway")]
     TemporarilyUnavailable {
         /// HTTP status code.
         status: u16,
@@ -31,7 +30,6 @@ pub enum ServerError {
     UnknownModel(String),
     /// Timeout while waiting for a response or for the first token of an answer.
     #[error("sent no response for {} s", .0.as_secs())]
-    #[serde(rename = "Silent")]
     ResponseTimeout(Duration),
     /// The server timed out between two tokens.
     #[error("stalled for {} s in the middle of the answer", .0.as_secs())]
@@ -60,15 +58,12 @@ pub enum ServerError {
     },
     /// A server error, with its message.
     #[error("returned an error: {0}")]
-    #[serde(rename = "Refused")]
     Failed(String),
     /// The connection ended in the middle of the answer.
     #[error("disconnected in the middle of the answer: {0}")]
-    #[serde(rename = "BrokenOff")]
     Disconnected(String),
     /// A malformed response.
     #[error("sent an invalid response: {0}")]
-    #[serde(rename = "Unreadable")]
     InvalidResponse(String),
 }
 
@@ -80,14 +75,12 @@ pub enum GenerationEvent {
     /// Number of tokens in the partial answer that the request resumes. The prompt token count includes them.
     Prefix(usize),
     /// A chunk of reasoning; never empty.
-    #[serde(rename = "Thought")]
     Reasoning(String),
     /// A complete reasoning block signed by Anthropic's API; its text was already sent in chunks.
     ReasoningBlock(Value),
     /// A chunk of text; never empty.
     Text(String),
     /// A token of a tool call was generated. The complete call is delivered in the `End` event.
-    #[serde(rename = "CallToken")]
     ToolCallToken,
     /// End of the answer.
     End(GenerationEndEvent),
@@ -105,7 +98,6 @@ pub struct GenerationEndEvent {
     /// Reason for the end of generation.
     pub finish_reason: FinishReason,
     /// Tool calls; their ids may be empty.
-    #[serde(rename = "calls")]
     pub tool_calls: Vec<ToolCall>,
     /// Log probabilities of the text, if requested.
     pub logprobs: Vec<TokenLogprobs>,

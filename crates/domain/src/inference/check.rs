@@ -26,13 +26,11 @@ pub struct ClaimedAnswer {
     /// Reasoning before the text, if the engine returned it separately.
     pub reasoning: String,
     /// Tool calls after the text.
-    #[serde(rename = "calls")]
     pub tool_calls: Vec<ToolCall>,
     /// The answer split into the tokens that were generated; only for structured output or a forced tool call. Needed
     /// because constrained decoding can split text differently than the tokenizer would.
     pub token_texts: Vec<String>,
     /// Whether the model or a stop sequence ended the answer, as opposed to a token or time limit.
-    #[serde(rename = "is_ended")]
     pub is_finished: bool,
     /// Number of prompt tokens that the backend reported with the answer; `None` if the count was only estimated.
     pub prompt_tokens: Option<usize>,

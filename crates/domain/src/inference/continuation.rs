@@ -48,7 +48,6 @@ pub struct AnswerPrefix {
     /// Answer text generated so far.
     pub text: String,
     /// Reasoning text generated so far.
-    #[serde(rename = "thoughts")]
     pub reasoning: String,
     /// Number of tokens in the text and the reasoning, estimated as one per chunk.
     pub tokens: usize,
@@ -87,8 +86,8 @@ impl AnswerPrefix {
         }
     }
 
-    /// Hashes the partial answer's text and reasoning, without a salt. Needed for compatibility with older nodes, which
-    /// put this hash in the signed envelope of a resumed answer.
+    /// Hashes the partial answer's text and reasoning, without a salt. Needed to check old envelopes of resumed
+    /// answers, which contain this hash.
     pub fn digest(&self) -> Digest {
         let Self { text, reasoning, .. } = self;
         let preimage = format!("inference-prefix-v1:{}:{reasoning}{text}", reasoning.len());

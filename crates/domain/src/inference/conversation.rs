@@ -97,7 +97,6 @@ pub struct ChatMessage {
     role: Role,
     /// Text of the message. Reference-counted, because the request is cloned several times so that it can be retried.
     text: Arc<String>,
-    #[serde(rename = "calls")]
     tool_calls: Vec<ToolCall>,
     call_id: Option<String>,
     images: Vec<Image>,

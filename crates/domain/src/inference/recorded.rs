@@ -13,7 +13,7 @@ use crate::inference::request::{RawInferenceRequest, RequestLimits};
 use crate::inference::tools::{StructuredOutputFormat, Tool, ToolCall, ToolChoice};
 use crate::inference::{FinishReason, GenerationResult, InferenceRequest, SamplingParams};
 
-/// Names of the fields in which older nodes store unsalted hashes of a request's parts, in an answer's signed envelope.
+/// Names of the fields in which old envelopes have unsalted hashes of a request's parts.
 /// Excludes `prompt_hash`, which all versions use.
 const UNSALTED_FIELDS: [&str; 6] =
     ["system_hash", "history_hash", "tools_hash", "format_hash", "suffix_hash", "prefix_hash"];
@@ -126,8 +126,7 @@ impl InferenceRequest {
         (self.kind != InferenceRequestKind::Chat).then(|| self.kind.as_str().to_owned())
     }
 
-    /// Returns the unsalted `prompt_hash` and the other unsalted hashes of this request, as nodes that run an earlier
-    /// bizra version record and expect them in envelopes.
+    /// Returns the unsalted `prompt_hash` and the other unsalted hashes of this request, as old envelopes record them.
     fn legacy_unsalted_request_hashes(&self) -> (String, Map<String, Value>) {
         let hash = |text: &str| domain_separated_digest(text.as_bytes());
         let digests = [

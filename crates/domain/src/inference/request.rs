@@ -109,7 +109,6 @@ pub struct RawInferenceRequest {
     /// Messages between the system prompt and the prompt, oldest first.
     pub history: Vec<ChatMessage>,
     /// Kind of request, such as chat, fill-in-the-middle, embedding or rerank.
-    #[serde(rename = "form")]
     pub kind: InferenceRequestKind,
     /// Tools that the model may call.
     pub tools: Vec<Tool>,

@@ -122,8 +122,8 @@ impl ToolCallingOptions {
         text
     }
 
-    /// Hashes the tool definitions and tool calling options, without a salt. Needed for compatibility with older nodes,
-    /// which put this hash in an answer's signed envelope.
+    /// Hashes the tool definitions and tool calling options, without a salt. Needed to check old envelopes, which
+    /// contain this hash.
     pub fn digest(&self) -> Digest {
         let tool = |tool: &Tool| {
             json!({
