@@ -91,13 +91,13 @@ function Search() {
   const { isOwner } = account.get();
   const [query, setQuery] = useState("");
   const [requester, setRequester] = useState("");
-  const keys = usePolling(isOwner ? "/api/v1/keys" : null, 60).data?.keys.filter((it) => !it.terms.member) ?? [];
+  const keys = usePolling(isOwner ? "/api/v1/keys" : null, 60).data?.keys.filter((it) => !it.limits.member) ?? [];
   const parameters = new URLSearchParams(Object.entries({ limit: PAGE_SIZE, q: query, account: requester }).filter(([, value]) => value));
   const path = `/api/v1/${isOwner ? "pci/envelopes/search" : "key/envelopes"}?${parameters}`;
   const { matches, next, isBusy, error, more, restart, markErased } = useSearch(path);
   // The list does not reload by itself: rows would move under the pointer, and each search is audited.
   const [hasNewer, setHasNewer] = useState(false);
-  useEffect(() => subscribe(({ topic, data }) => topic === "envelopes" && data.what === "made" && setHasNewer(true)), []);
+  useEffect(() => subscribe(({ topic, data }) => topic === "envelopes" && data.what === "created" && setHasNewer(true)), []);
   useEffect(() => setHasNewer(false), [path]);
   const refresh = (event) => {
     event.preventDefault();

@@ -21,7 +21,7 @@ export const Alert = (it) => html`<li class="row" key=${it.id}>
   <div>
     <strong><${StatusDot} state=${COLOURS[it.severity]} />${it.summary}</strong>
     <p>${it.remedy} ${it.link !== "/#health" && html`<a href=${it.link}>View</a>`}</p>
-    <p class="quiet">Alert ${it.id}, ${it.severity}, since ${formatTime(it.since_ms)}. Possible benign cause: ${it.innocent}</p>
+    <p class="quiet">Alert ${it.id}, ${it.severity}, since ${formatTime(it.since_ms)}. Possible benign cause: ${it.benign_cause}</p>
   </div>
   <${SampleChart} ...${it} />
 </li>`;

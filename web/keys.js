@@ -2,7 +2,7 @@
 import { html, useState } from "./preact.js";
 import { ActionButton, Checkbox, Copyable, Field, FormDialog, Modal } from "./controls.js";
 import { sendInteractive, refetch, usePolling } from "./node.js";
-import { Budget, limits } from "./usage.js";
+import { Budget, describeLimits } from "./usage.js";
 import { StatusDot, ErrorMessage } from "./words.js";
 
 /** Maximum number of rows; the filter finds the other keys. */
@@ -27,24 +27,24 @@ const toggled = (list, item) => (list.includes(item) ? list.filter((it) => it !=
 
 /** Form for a new key, or for the limits of the key `existing`. */
 function KeyForm({ existing, onCreated, onClose }) {
-  const terms = existing?.terms ?? { models: [] };
-  const [models, setModels] = useState(terms.models);
-  const [members, setMembers] = useState(terms.allowed_members ?? null);
+  const limits = existing?.limits ?? { models: [] };
+  const [models, setModels] = useState(limits.models);
+  const [members, setMembers] = useState(limits.allowed_members ?? null);
   const available = usePolling("/api/v1/inference/models", 60).data?.models.map((it) => it.name) ?? [];
   const peers = usePolling("/api/v1/federation/peers", 60).data?.peers ?? [];
   // A key may name models and members that are gone, or not here yet.
-  const modelNames = [...new Set([...terms.models, terms.fallback_model, ...available])].filter(Boolean);
-  const listedId = (peer) => (terms.allowed_members?.includes(peer.peer_id) ? peer.peer_id : peer.node_id);
-  const memberNames = new Map([...(terms.allowed_members ?? []).map((id) => [id, id]), ...peers.map((it) => [listedId(it), it.name])]);
-  const [fallback, setFallback] = useState(terms.fallback_model ?? "");
-  const expiryDate = terms.expires ? localDate(terms.expires) : "";
+  const modelNames = [...new Set([...limits.models, limits.fallback_model, ...available])].filter(Boolean);
+  const listedId = (peer) => (limits.allowed_members?.includes(peer.peer_id) ? peer.peer_id : peer.node_id);
+  const memberNames = new Map([...(limits.allowed_members ?? []).map((id) => [id, id]), ...peers.map((it) => [listedId(it), it.name])]);
+  const [fallback, setFallback] = useState(limits.fallback_model ?? "");
+  const expiryDate = limits.expires ? localDate(limits.expires) : "";
 
   const submit = async (form) => {
     const number = (name) => (form.get(name) === "" ? null : Number(form.get(name)));
     const date = form.get("expires");
     // The API replaces all limits, so those that this form lacks are sent back unchanged.
     const next = {
-      ...terms,
+      ...limits,
       models,
       tokens_per_day: number("tokens_per_day"),
       requests_per_minute: number("requests_per_minute"),
@@ -56,7 +56,7 @@ function KeyForm({ existing, onCreated, onClose }) {
       preferences: form.has("preferences"),
     };
     if (date !== expiryDate) next.expires = date ? new Date(`${date}T23:59:59`).toISOString() : null;
-    if (existing) await change("POST", `${existing.name}/terms`, next).then(onClose);
+    if (existing) await change("POST", `${existing.name}/limits`, next).then(onClose);
     else onCreated(await change("POST", form.get("name"), next));
   };
   return html`<${FormDialog} title=${existing ? `Limits of ${existing.name}` : "New API key"} verb=${existing ? "Save" : "Create"} onSubmit=${submit} onClose=${onClose}>
@@ -65,10 +65,10 @@ function KeyForm({ existing, onCreated, onClose }) {
     <//>`}
     <div class="fields">
       <${Field} label="Budget" hint="Tokens per day (UTC)">
-        <input name="tokens_per_day" type="number" min="0" max="1000000000000" placeholder="No limit" defaultValue=${terms.tokens_per_day ?? ""} />
+        <input name="tokens_per_day" type="number" min="0" max="1000000000000" placeholder="No limit" defaultValue=${limits.tokens_per_day ?? ""} />
       <//>
       <${Field} label="Rate limit" hint="Requests per minute">
-        <input name="requests_per_minute" type="number" min="1" max="1000000" placeholder="No limit" defaultValue=${terms.requests_per_minute ?? ""} />
+        <input name="requests_per_minute" type="number" min="1" max="1000000" placeholder="No limit" defaultValue=${limits.requests_per_minute ?? ""} />
       <//>
       <${Field} label="Last valid day" hint="Empty: never expires">
         <input name="expires" type="date" min=${existing ? null : localDate(Date.now())} max="9998-12-31" defaultValue=${expiryDate} />
@@ -91,12 +91,12 @@ function KeyForm({ existing, onCreated, onClose }) {
           </select>
         <//>
         <${Field} label="Priority" hint="Weight in the queue, 1 to 10">
-          <input name="priority" type="number" min="1" max="10" placeholder="1" defaultValue=${terms.priority ?? ""} />
+          <input name="priority" type="number" min="1" max="10" placeholder="1" defaultValue=${limits.priority ?? ""} />
         <//>
       </div>
-      <${Checkbox} name="memory" defaultChecked=${terms.memory}>Answer every chat from its documents and preferences<//>
-      <${Checkbox} name="preferences" defaultChecked=${terms.preferences}>Apply its preferences to every chat<//>
-      <${Checkbox} name="never_external" defaultChecked=${terms.never_external}>Never send its prompts to an external backend, such as a cloud provider<//>
+      <${Checkbox} name="memory" defaultChecked=${limits.memory}>Answer every chat from its documents and preferences<//>
+      <${Checkbox} name="preferences" defaultChecked=${limits.preferences}>Apply its preferences to every chat<//>
+      <${Checkbox} name="never_external" defaultChecked=${limits.never_external}>Never send its prompts to an external backend, such as a cloud provider<//>
       <${Checkbox} checked=${members !== null} onChange=${() => setMembers(members ? null : [])}>Send its prompts only to selected members of the federation<//>
       ${members && html`<div class="choices nested">
         ${[...memberNames].map(([id, name]) => html`<${Checkbox} key=${id} checked=${members.includes(id)} onChange=${() => setMembers(toggled(members, id))}>${name}<//>`)}
@@ -137,7 +137,7 @@ function Secret({ created: { key, secret }, onClose }) {
   <//>`;
 }
 
-function Revoke({ apiKey: { name, terms }, onClose }) {
+function Revoke({ apiKey: { name, limits }, onClose }) {
   // Lets the user retry a failed erasure, and erase the answers of a key that has none.
   const ignoreUnknown = (error) => error.code === "KEY_UNKNOWN" || Promise.reject(error);
   const submit = async (form) => {
@@ -146,7 +146,7 @@ function Revoke({ apiKey: { name, terms }, onClose }) {
     onClose();
   };
   return html`<${FormDialog} title="Revoke ${name}?" verb="Revoke" isDestructive onSubmit=${submit} onClose=${onClose}>
-    ${terms.member
+    ${limits.member
       ? html`<p>The default limits for members then apply to this member again.</p>`
       : html`<p>Clients that use this key are rejected at once, and its documents and preferences are deleted. This cannot be undone.</p>
         <${Checkbox} name="erase">Also erase the envelopes of its answers, and its conversations<//>`}
@@ -154,12 +154,12 @@ function Revoke({ apiKey: { name, terms }, onClose }) {
 }
 
 function KeyRow({ apiKey, onEdit, onRevoke }) {
-  const { name, terms, expired, suspended } = apiKey;
-  const facts = limits(terms).filter(([, value]) => value).map(([label, value]) => `${label}: ${value}`);
+  const { name, limits, expired, suspended } = apiKey;
+  const facts = describeLimits(limits).filter(([, value]) => value).map(([label, value]) => `${label}: ${value}`);
   return html`<li class="row key">
     <div>
       <strong><${StatusDot} state=${expired ? "bad" : suspended ? "warn" : "good"} />${name}</strong>
-      ${[expired && "expired", suspended && "suspended", terms.member && "member"].filter(Boolean).map((it) => html` <span class="badge">${it}</span>`)}
+      ${[expired && "expired", suspended && "suspended", limits.member && "member"].filter(Boolean).map((it) => html` <span class="badge">${it}</span>`)}
       <p class="quiet">${facts.join(" \u00b7 ")}</p>
       ${suspended && html`<p class="quiet">Restored from a backup. Reactivate it unless you revoked it after the backup was made.</p>`}
     </div>

@@ -18,7 +18,7 @@ async function change(method, path, body) {
 function Member({ peer, isAdmin }) {
   const { name, node_id: id, blocked, score, checked_answers: checked } = peer;
   const [colour, state] = blocked ? ["bad", "blocked"] : STATES[peer.state] ?? ["", peer.state];
-  const isDistrusted = peer.trouble === "distrusted" || peer.foreign_answers > 0 || (score ?? 1) < 1;
+  const isDistrusted = peer.unavailable_reason === "distrusted" || peer.mismatched_answers > 0 || (score ?? 1) < 1;
   return html`<li class="row member">
     <div>
       <strong><${StatusDot} state=${colour} />${name}</strong> <span class="badge">${state}</span> ${peer.role === "admin" && html`<span class="badge">admin</span>`}
@@ -26,7 +26,7 @@ function Member({ peer, isAdmin }) {
       <${DefinitionList} of=${[
         ["Models", peer.models.join(", ")],
         ["Reputation", score == null ? null : `${Math.round(score * 100)} %`],
-        ["Spot checks", checked > 0 ? `${checked - peer.foreign_answers} of ${checked} passed` : null],
+        ["Spot checks", checked > 0 ? `${checked - peer.mismatched_answers} of ${checked} passed` : null],
         ["Round-trip time", peer.rtt_ms == null ? null : `${peer.rtt_ms.toFixed(1)} ms${peer.relayed ? ", relayed" : ""}`],
         ["Last seen", peer.state !== "alive" && peer.last_seen > 0 ? dateAndTime(peer.last_seen) : null],
         ["Invited by", peer.invited_by],

@@ -24,7 +24,7 @@ const Row = ({ name, about, facts, error, children }) => html`<li class="row mod
 </li>`;
 
 /** Confirms and removes a model's files. `model` is an entry of the model store. */
-function Remove({ model: { name, state, bytes_here: bytes } }) {
+function Remove({ model: { name, state, bytes_on_disk: bytes } }) {
   // Forced, because the user has confirmed, and the model may have been loaded since the last poll.
   const remove = () => post("/api/v1/models/remove", { name, force: true });
   return html`<${ConfirmButton} verb="Remove" subject=${name} action=${remove}>
@@ -74,7 +74,7 @@ function Pullable({ model, latest }) {
     model.capabilities?.join(", "),
     model.tried === false && "not tested by this project",
     latest?.state === "cancelled" && "cancelled",
-    !isPulling && { partial: `${formatBytes(model.bytes_here)} downloaded`, damaged: "its file is damaged", missing: "its file is missing" }[state],
+    !isPulling && { partial: `${formatBytes(model.bytes_on_disk)} downloaded`, damaged: "its file is damaged", missing: "its file is missing" }[state],
   ]}>
     ${isPulling ? html`<${Progress} pull=${latest} />` : html`<${ActionButton} verb=${verb} subject=${name} action=${() => pull(name)} />`}
     ${latest?.state === "failed" && html`<button aria-label="Dismiss the error of ${name}" onClick=${() => dismissed.set([...dismissed.get(), latest.id])}>Dismiss</button>`}

@@ -70,8 +70,8 @@ export function promptSignIn(title = "Sign in", reason = null) {
 /** Returns the account of `secret`, which may be null. Throws the node's reason if it grants no access. */
 async function identify(secret) {
   const response = await request(secret, "GET", isApiKey(secret) ? "/api/v1/key" : "/api/v1/status");
-  const { name, terms } = isApiKey(secret) ? await response.json() : { name: "owner" };
-  return { isOwner: !isApiKey(secret), name, isSignedIn: Boolean(secret), usesMemory: Boolean(terms?.memory) };
+  const { name, limits } = isApiKey(secret) ? await response.json() : { name: "owner" };
+  return { isOwner: !isApiKey(secret), name, isSignedIn: Boolean(secret), usesMemory: Boolean(limits?.memory) };
 }
 
 /** Removes the credential and everything else that the page stored for its user, such as the last model. */

@@ -27,18 +27,18 @@ export function accountName(name) {
 }
 
 /** Returns the limits of a key, apart from its budget, as pairs of label and value; null where it has none. */
-export const limits = (terms) => [
-  ["Models", terms.models.join(", ") || "all"],
-  ["Rate limit", terms.requests_per_minute && `${formatCount(terms.requests_per_minute)} per minute`],
-  ["Valid until", terms.expires && new Date(terms.expires).toLocaleString([], { dateStyle: "medium", timeStyle: "short" })],
-  ["Fallback model", terms.fallback_model],
-  ["Priority", terms.priority],
-  ["External backends", terms.never_external ? "never" : null],
-  ["Allowed members", terms.allowed_members && (terms.allowed_members.length || "none")],
+export const describeLimits = (limits) => [
+  ["Models", limits.models.join(", ") || "all"],
+  ["Rate limit", limits.requests_per_minute && `${formatCount(limits.requests_per_minute)} per minute`],
+  ["Valid until", limits.expires && new Date(limits.expires).toLocaleString([], { dateStyle: "medium", timeStyle: "short" })],
+  ["Fallback model", limits.fallback_model],
+  ["Priority", limits.priority],
+  ["External backends", limits.never_external ? "never" : null],
+  ["Allowed members", limits.allowed_members && (limits.allowed_members.length || "none")],
 ];
 
 /** Tokens that a key has used today, and the rest of its budget. */
-export function Budget({ apiKey: { name, tokens_today: spent, terms: { tokens_per_day: budget } } }) {
+export function Budget({ apiKey: { name, tokens_today: spent, limits: { tokens_per_day: budget } } }) {
   if (budget == null) return html`<div class="budget"><p>${formatCount(spent)} tokens today</p><p class="quiet">No budget limit</p></div>`;
   const share = spent >= budget ? 1 : spent / budget;
   return html`<div class="budget">
@@ -98,8 +98,8 @@ function Totals({ usage }) {
 /** Budget and limits of the signed-in key. */
 function OwnKey() {
   const { data: key } = usePolling("/api/v1/key", 5);
-  const reset = key?.terms.tokens_per_day == null ? null : `in ${formatDuration((DAY_MS - Date.now() % DAY_MS) / 1000)}, at midnight UTC`;
-  return key && html`<div class="card"><${Budget} apiKey=${key} /><${DefinitionList} of=${[["Budget resets", reset], ...limits(key.terms)]} /></div>`;
+  const reset = key?.limits.tokens_per_day == null ? null : `in ${formatDuration((DAY_MS - Date.now() % DAY_MS) / 1000)}, at midnight UTC`;
+  return key && html`<div class="card"><${Budget} apiKey=${key} /><${DefinitionList} of=${[["Budget resets", reset], ...describeLimits(key.limits)]} /></div>`;
 }
 
 /** Tokens that this node and each member have served for each other. */
@@ -108,7 +108,7 @@ function Balances() {
   return members?.length > 0 && html`<h2>Between members, all time</h2>
     <table class="balances">
       <thead><tr><th scope="col">Member</th>${["Tokens it served", "Tokens it used", "Not signed yet"].map((name) => html`<th scope="col" class="number">${name}</th>`)}</tr></thead>
-      <tbody>${members.map((it) => html`<tr><td>${it.name}</td>${[it.gave, it.took, it.unsigned].map((cell) => html`<td class="number">${formatCount(cell)}</td>`)}</tr>`)}</tbody>
+      <tbody>${members.map((it) => html`<tr><td>${it.name}</td>${[it.tokens_served_by_member, it.tokens_served_to_member, it.unsigned].map((cell) => html`<td class="number">${formatCount(cell)}</td>`)}</tr>`)}</tbody>
     </table>`;
 }
 

@@ -134,7 +134,7 @@ async fn create_api_key(
 /// All limits are replaced: an omitted one becomes unlimited.
 #[utoipa::path(
     post,
-    path = "/api/v1/keys/{name}/terms",
+    path = "/api/v1/keys/{name}/limits",
     params(ApiKeyPathParams),
     request_body = ApiKeyLimits,
     responses(

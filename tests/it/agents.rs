@@ -103,7 +103,7 @@ pub(crate) async fn wait_for_agent_text(client: &Client, agent: &str, text: &str
 
 /// Fetches and verifies the envelope that records an agent's termination.
 async fn exit_envelope(client: &Client, agent: &str) -> Value {
-    let mut ending = wait_for_agent_text(client, agent, "agent-ending").await["ending"].take();
+    let mut ending = wait_for_agent_text(client, agent, "agent-ending").await["exit_result"].take();
     let verdict =
         post(client, "/pci/envelope/verify", json!({ "envelope": ending["envelope"] })).await;
     assert_eq!(verdict["valid"], true, "{verdict}");

@@ -163,7 +163,7 @@ async fn a_laptop_uses_the_model_of_a_desktop_and_proves_whose_answer_it_is() {
     let (status, answer) = laptop.generate(json!({ "tier": "pool" })).await;
     assert_eq!(status, 503, "{answer}");
     laptop.wait_for_peers("the loss of the desktop", |peers| peers[0]["state"] != "alive").await;
-    assert_eq!(laptop.peers().await[0]["trouble"], "nothing_listens");
+    assert_eq!(laptop.peers().await[0]["unavailable_reason"], "nothing_listens");
     // The demo model is not used as a fallback, but answers when requested by name.
     for body in [json!({}), json!({ "tier": "pool" }), json!({ "tier": "local" })] {
         let (status, answer) = laptop.generate(body.clone()).await;
@@ -653,10 +653,16 @@ async fn members_sign_their_mutual_usage_and_budgets_hold_on_both_sides() {
     let tokens =
         crate::ledger::total_tokens(&ann.post("/inference/generate", &body).await.1["envelope"]);
     assert_eq!(ann.post("/inference/generate", &body).await.0, 429);
-    let laptop_balance =
-        laptop.wait_for_response("/pool/balance", |it| it["members"][0]["gave"] == tokens).await;
-    let desktop_balance =
-        desktop.wait_for_response("/pool/balance", |it| it["members"][0]["took"] == tokens).await;
+    let laptop_balance = laptop
+        .wait_for_response("/pool/balance", |it| {
+            it["members"][0]["tokens_served_by_member"] == tokens
+        })
+        .await;
+    let desktop_balance = desktop
+        .wait_for_response("/pool/balance", |it| {
+            it["members"][0]["tokens_served_to_member"] == tokens
+        })
+        .await;
     assert_eq!(laptop_balance["members"][0]["receipts"], desktop_balance["members"][0]["receipts"]);
     assert_eq!(desktop_balance["members"][0]["unsigned"], 0);
     assert!(desktop.bizra(0, &["pool", "levies"]).await.contains(&format!("-{tokens}")));

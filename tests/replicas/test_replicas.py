@@ -40,7 +40,7 @@ class Keys(ServiceTest):
         a, b = replicas = self.service.replicas(2)
         self.assertEqual(a.token, b.token)
         secret = self.shared_key(replicas, "alice")
-        b.owner("/keys/alice/terms", {"models": ["other\0"]})
+        b.owner("/keys/alice/limits", {"models": ["other\0"]})
         eventually(lambda: a.chat(secret)[0] == "MODEL_NOT_ALLOWED")
         b.owner("/actors/cluster/stop", {})
         a.owner("/keys/alice", method="DELETE")

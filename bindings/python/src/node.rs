@@ -130,10 +130,10 @@ impl PyNodeHandle {
         })?)
     }
 
-    /// Creates an API key and returns its secret. `terms` holds the key's limits as JSON; malformed limits raise
+    /// Creates an API key and returns its secret. `limits` holds the key's limits as JSON; malformed limits raise
     /// InvalidInput with the code `INVALID_KEY_TERMS`.
-    fn create_key(&self, name: String, terms: &str) -> PyResult<Call> {
-        let limits = serde_json::from_str(terms)
+    fn create_key(&self, name: String, limits: &str) -> PyResult<Call> {
+        let limits = serde_json::from_str(limits)
             .map_err(|error| Error::invalid(error.to_string()).with_code("INVALID_KEY_TERMS"))?;
         let deadline = deadline_from_timeout(None, self.0.settings.call_timeout)?;
         let ledger = self.0.handles.ledger.clone();

@@ -211,7 +211,7 @@ fn pattern_error(error: &PatternError) -> Error {
 }
 
 /// Result of a pattern search. Unpacks and compares as the triple (content, confidence, tags).
-#[pyclass(module = "bizra", name = "Recollection", frozen, sequence)]
+#[pyclass(module = "bizra", frozen, sequence)]
 pub(crate) struct PatternSearchResult {
     id: String,
     content: String,
@@ -291,6 +291,8 @@ impl PatternSearchResult {
 
     fn __repr__(&self) -> String {
         let Self { id, similarity, confidence, .. } = self;
-        format!("Recollection(id='{id}', similarity={similarity:.3}, confidence={confidence:.3})")
+        format!(
+            "PatternSearchResult(id='{id}', similarity={similarity:.3}, confidence={confidence:.3})"
+        )
     }
 }

@@ -150,7 +150,6 @@ pub fn storage_entry_bytes(key: &str, value: &str) -> u64 {
 
 /// Final outcome of an agent: its result, or the reason for its termination.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
-#[schema(as = AgentEnding)]
 pub struct AgentExitResult {
     /// True if the agent finished and returned a result; false if it was terminated.
     pub is_done: bool,

@@ -80,7 +80,6 @@ pub struct AgentDetails {
     /// Signature with which the destination node confirmed that it received the migrating agent.
     pub receipt: Option<String>,
     /// Result of the agent, or the reason it was terminated.
-    #[serde(rename = "ending")]
     pub exit_result: Option<AgentExitResult>,
 }
 

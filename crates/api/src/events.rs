@@ -40,7 +40,6 @@ impl ActorLifecycleChange {
 #[serde(tag = "what", rename_all = "snake_case")]
 pub enum FederationEvent {
     /// The gossip actor, which manages peer connections, started.
-    #[serde(rename = "began")]
     Started {
         /// Mode in which the node takes part in the peer-to-peer network.
         mode: FederationMode,
@@ -64,7 +63,6 @@ pub enum FederationEvent {
         name: String,
     },
     /// A member is reachable again.
-    #[serde(rename = "reached")]
     Reachable {
         /// Node id of the member.
         node_id: String,
@@ -72,7 +70,6 @@ pub enum FederationEvent {
         name: String,
     },
     /// A member became unreachable.
-    #[serde(rename = "lost")]
     Unreachable {
         /// Node id of the member.
         node_id: String,
@@ -125,7 +122,6 @@ pub struct ActorEvent<S = String> {
 #[serde(tag = "what", rename_all = "snake_case")]
 pub enum InferenceEvent<S = String> {
     /// The inference router began to process a request.
-    #[serde(rename = "began")]
     Started {
         /// Request id, the same as in the response.
         request_id: String,
@@ -177,7 +173,6 @@ pub enum InferenceEvent<S = String> {
 #[serde(tag = "what", rename_all = "snake_case")]
 pub enum EnvelopeEvent<S = String> {
     /// This node signed and stored an envelope.
-    #[serde(rename = "made")]
     Created {
         /// Envelope id.
         id: String,

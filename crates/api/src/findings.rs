@@ -6,10 +6,9 @@ use utoipa::ToSchema;
 
 /// Events that occurred shortly before or after the node's most recent failure, to help find the cause.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
-#[schema(as = Explanation, examples(json!({ "chain": [] })))]
+#[schema(examples(json!({ "timeline": [] })))]
 pub struct LastFailureTimeline {
     /// Events close in time to the failure, likely causes first; empty if nothing has failed.
-    #[serde(rename = "chain")]
     pub timeline: Vec<IncidentTimelineEntry>,
 }
 

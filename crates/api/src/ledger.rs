@@ -13,7 +13,6 @@ pub struct ApiKeyStatus {
     pub name: String,
     /// Limits and permissions of the key.
     #[serde(deserialize_with = "deserialize_limits_ignoring_unknown")]
-    #[serde(rename = "terms")]
     pub limits: ApiKeyLimits,
     /// Whether the key has expired.
     pub expired: bool,
@@ -27,7 +26,6 @@ pub struct ApiKeyStatus {
 
 /// A newly created API key, with its secret.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
-#[schema(as = MadeKey)]
 pub struct CreatedApiKey {
     /// Secret that clients send as their API key. The node does not store it. Null if the key only sets the limits of a
     /// federation peer, which needs no secret.
@@ -100,10 +98,8 @@ pub struct MemberBalance {
     /// Node id of the member, in hex.
     pub node_id: String,
     /// Tokens that the peer served to this node, according to usage receipts signed by both nodes.
-    #[serde(rename = "gave")]
     pub tokens_served_by_member: u64,
     /// Tokens that this node served to the peer, according to usage receipts signed by both nodes.
-    #[serde(rename = "took")]
     pub tokens_served_to_member: u64,
     /// Tokens that this node generated for the peer and that are not in a signed usage receipt yet, because the answers
     /// were very recent or were interrupted.

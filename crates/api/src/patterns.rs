@@ -55,7 +55,7 @@ impl From<&EmbedderId> for EmbeddingModelDescriptor {
 
 /// Request to store a pattern: a short text with tags and an embedding, which can later be found by similarity.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, ToSchema)]
-#[schema(as = PatternLesson, examples(json!({
+#[schema(examples(json!({
     "content": "Ask before you delete.", "tags": ["style"], "source": "laptop",
 })))]
 pub struct StorePatternRequest {

@@ -131,7 +131,7 @@ pub(super) async fn run(
             }
             let id = show::format_cell(&agent["id"]);
             let spinner = Spinner::start(&format!("Running; see bizra agent logs {id}"));
-            while agent["ending"]["envelope"].is_null() {
+            while agent["exit_result"]["envelope"].is_null() {
                 tokio::time::sleep(POLL_INTERVAL).await;
                 agent = client.get(&["agents", &id, "logs"]).await?;
             }

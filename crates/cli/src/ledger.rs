@@ -24,7 +24,7 @@ pub(super) enum KeysCommand {
         /// Key name: letters, digits, _ and -
         name: String,
         #[command(flatten)]
-        terms: KeyLimitsArgs,
+        limits: KeyLimitsArgs,
         /// Apply the limits to requests from this federation member (name or node id) instead of creating a secret API
         /// key
         #[arg(long, value_name = "NODE")]
@@ -42,7 +42,7 @@ pub(super) enum KeysCommand {
         /// Key name
         name: String,
         #[command(flatten)]
-        terms: KeyLimitsArgs,
+        limits: KeyLimitsArgs,
     },
     /// Re-enable API keys that were suspended after restoring a backup
     Confirm {
@@ -196,7 +196,7 @@ pub(super) async fn run_api_keys_command(
         KeysCommand::List => {
             output.print_response(client, &client.get(&["keys"]).await?, format_key_list)
         }
-        KeysCommand::Create { name, terms: limits, member } => {
+        KeysCommand::Create { name, limits, member } => {
             let mut limits = limits.merge_into(json!({}), client, output).await?;
             if let Some(member) = member {
                 limits["member"] =
@@ -234,10 +234,10 @@ pub(super) async fn run_api_keys_command(
                 },
             )
         }
-        KeysCommand::Change { name, terms: limits } => {
+        KeysCommand::Change { name, limits } => {
             let limits =
-                limits.merge_into(find_key(&name).await?["terms"].clone(), client, output).await?;
-            let response = client.post(&["keys", &name, "terms"], &limits).await?;
+                limits.merge_into(find_key(&name).await?["limits"].clone(), client, output).await?;
+            let response = client.post(&["keys", &name, "limits"], &limits).await?;
             output.print_response(client, &response, format_key)
         }
         KeysCommand::Confirm { names } => {

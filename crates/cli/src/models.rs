@@ -387,7 +387,7 @@ mod tests {
     #[test]
     fn model_table_shows_partial_download_percentage() {
         let listing = json!({ "free_bytes": 1_000_000_000_u64, "pulls": [], "models": [{
-            "name": "a", "state": "partial", "bytes": 200, "bytes_here": 50, "converted_from": [], "source": "",
+            "name": "a", "state": "partial", "bytes": 200, "bytes_on_disk": 50, "converted_from": [], "source": "",
             "quantization": "Q4_K_M", "context_length": 8192, "capabilities": ["tools"], "tried": false,
             "licence": "MIT", "description": "small" }] });
         let expected = "\

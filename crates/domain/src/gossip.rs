@@ -36,7 +36,6 @@ impl FederationMode {
 /// Reason why a member cannot serve requests, for operators. Variants are ordered most informative first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = PeerTrouble)]
 pub enum PeerUnavailableReason {
     /// The host is reachable, but no node listens at the address.
     NothingListens,
@@ -105,7 +104,6 @@ pub struct Peer {
     /// Number of the peer's answers spot-checked against the same model on this node.
     pub checked_answers: u64,
     /// Number of the peer's spot-checked answers that did not come from the model that they name.
-    #[serde(rename = "foreign_answers")]
     pub mismatched_answers: u64,
     /// The peer's last signed answer that did not match the model it claimed, with its proofs but without the prompt;
     /// null unless the caller has the owner's token.
@@ -125,7 +123,6 @@ pub struct Peer {
     pub note: Option<String>,
     /// Machine-readable reason why no requests are routed to the peer; null while they are.
     #[schema(required)]
-    #[serde(rename = "trouble")]
     pub unavailable_reason: Option<PeerUnavailableReason>,
     /// Whether the connection is relayed through another member, because there is no direct route.
     #[serde(rename = "relayed")]

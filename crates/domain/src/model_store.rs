@@ -222,7 +222,6 @@ pub struct Blob {
 /// Installation state of a model on this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]
-#[schema(as = Presence)]
 pub enum ModelInstallState {
     /// Installed and in use by a process.
     Loaded,

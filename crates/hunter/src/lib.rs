@@ -94,7 +94,8 @@ pub struct AnomalyAlert {
     /// Description of the anomaly when it was detected.
     pub summary: String,
     /// A possible harmless cause of the anomaly.
-    #[serde(rename = "innocent")]
+    // Alerts are stored, and older rows have the former name.
+    #[serde(alias = "innocent")]
     pub benign_cause: String,
     /// Suggested remedy.
     pub remedy: String,

@@ -13,7 +13,6 @@ const GAP_TICKS: u64 = 6;
 
 /// A failure or alert in the timeline of an incident, as shown by `bizra why`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[schema(as = Symptom)]
 pub struct IncidentTimelineEntry {
     /// Time of the first occurrence, in Unix milliseconds.
     pub at_ms: u64,

@@ -186,7 +186,7 @@ fn add_one_of_field_constraints(document: &mut Value) {
     let without_embedding = json!({
         "properties": { "embedding": { "type": "null" }, "embedder": { "type": "null" } },
     });
-    schemas["PatternLesson"]["oneOf"] = json!([with_embedding, without_embedding]);
+    schemas["StorePatternRequest"]["oneOf"] = json!([with_embedding, without_embedding]);
     let (mut by_embedding, mut by_text) = (with_embedding, without_embedding);
     by_embedding["properties"]["query"] = json!({ "type": "null" });
     by_text["required"] = json!(["query"]);
@@ -414,7 +414,7 @@ fn allow_unknown_keys(document: &mut Value, mut schemas: Vec<Value>) {
                 }
                 seen.push(name.to_owned());
                 let schema = &mut document["components"]["schemas"][name];
-                if name == "KeyTerms" {
+                if name == "ApiKeyLimits" {
                     // A misspelled limit must be rejected, not treated as unlimited.
                     schema["additionalProperties"] = json!(false);
                 } else if schema.get("properties").is_some() {

@@ -165,13 +165,13 @@ fn errors_cannot_inject_terminal_escapes() {
 #[test]
 fn json_output_preserves_unknown_fields() {
     let key = json!({
-        "name": "alice", "terms": { "added_later": 1 }, "expired": false, "suspended": false,
+        "name": "alice", "limits": { "added_later": 1 }, "expired": false, "suspended": false,
         "tokens_today": 0, "tokens_reserved": 0,
     });
     let body = json!({
         "keys": [key], "usage": [{ "account": "key:alice", "added_later": 1 }], "balanced": true,
         "findings": [{ "signal": "added_later" }], "id": "1", "state": "done", "stage": "added_later",
-        "ending": { "envelope": {} },
+        "exit_result": { "envelope": {} },
     });
     let (port, _heads) =
         start_fixed_response_server("200 OK", "application/json", body.to_string());

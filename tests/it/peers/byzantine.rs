@@ -228,7 +228,7 @@ async fn malicious_members_are_detected_within_twenty_answers_without_penalizing
     let honest_id = status["node_id"].as_str().unwrap().to_owned();
     let is_checked = |peers: &[Value]| {
         let peer = peers.iter().find(|peer| peer["node_id"] == *honest_id).unwrap();
-        assert_eq!((&peer["foreign_answers"], &peer["bad_answers"]), (&json!(0), &json!(0)));
+        assert_eq!((&peer["mismatched_answers"], &peer["bad_answers"]), (&json!(0), &json!(0)));
         peer["checked_answers"].as_u64() > Some(0) && peer["backend"] != Value::Null
     };
     host.wait_for_peers("a check of the honest one", is_checked).await;
@@ -269,7 +269,7 @@ async fn text_without_an_envelope_is_spot_checked() {
         let (_, stream) =
             host.generate(json!({ "backend": backend, "temperature": 0, "stream": true })).await;
         assert!(stream.as_str().unwrap().contains(OTHER_TEXT), "{stream}");
-        host.wait_for_peers("the check", |peers| peers[0]["foreign_answers"] == 1).await;
+        host.wait_for_peers("the check", |peers| peers[0]["mismatched_answers"] == 1).await;
     };
     tokio::select! {
         () = rogue.serve_maliciously(PeerMisbehavior::MissingEnvelope) => panic!("its network ended"),

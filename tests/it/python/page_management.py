@@ -59,7 +59,7 @@ def generate(page: Page, secret: str, prompt: str, model: str = "echo") -> int:
 
 
 def key_limits(page: Page, name: str) -> dict:
-    return next(it["terms"] for it in page.request.get("/api/v1/keys").json()["keys"] if it["name"] == name)
+    return next(it["limits"] for it in page.request.get("/api/v1/keys").json()["keys"] if it["name"] == name)
 
 
 def create_keys(page: Page, url: str, token: str) -> tuple[str, str]:
@@ -230,7 +230,7 @@ def manage_members(page: Page, other: Page) -> None:
     expect(members).not_to_contain_text("blocked")
     # An honest node cannot lose reputation, so mock the status response.
     status = page.request.get("/api/v1/federation/status").json()
-    status["peer_list"][0] |= {"score": 0.25, "trouble": "distrusted"}
+    status["peer_list"][0] |= {"score": 0.25, "unavailable_reason": "distrusted"}
     page.route("**/federation/status", lambda it: it.fulfill(json=status))
     with page.expect_response("**/forgive") as response:
         confirm(page, "Trust", "laptop again")

@@ -232,7 +232,7 @@ async fn memory_is_requested_in_every_api_or_by_the_key() {
         (json!({ "memory": true }), Some(false), (false, false)),
         (json!({ "preferences": true }), None, (false, true)),
     ] {
-        post_ok(&team.owner, "/keys/alice/terms", limits.clone()).await;
+        post_ok(&team.owner, "/keys/alice/limits", limits.clone()).await;
         post_ok(&team.alice, GENERATE, json!({ "prompt": "When?", "memory": memory })).await;
         assert_eq!(applied(), expected, "{limits} {memory:?}");
     }
@@ -246,7 +246,7 @@ async fn retrieved_sources_follow_the_egress_rules_of_the_prompt() {
     let request = json!({ "prompt": "Which token?", "model": "small", "memory": true });
     post_ok(&team.alice, GENERATE, request.clone()).await;
     assert!(team.last_prompt_has("[1] ci.md") && !team.last_prompt_has(&secret));
-    post_ok(&team.owner, "/keys/alice/terms", json!({ "never_external": true })).await;
+    post_ok(&team.owner, "/keys/alice/limits", json!({ "never_external": true })).await;
     assert_eq!(team.alice.post(GENERATE, &request).await.0, 400);
     assert_eq!(team.upstream.requests().len(), 1);
 }

@@ -39,8 +39,8 @@ from bizra._native import (
     NodeIdentity,
     PCIEnvelope,
     PatternMemory,
+    PatternSearchResult,
     PreferenceTracker,
-    Recollection,
     TaskComplexity,
     Verification,
     __version__,
@@ -55,7 +55,7 @@ from bizra.node import Node
 
 # Results that used to be tuples: they unpack, and match patterns, as tuples do.
 collections.abc.Sequence.register(GateResult)
-collections.abc.Sequence.register(Recollection)
+collections.abc.Sequence.register(PatternSearchResult)
 
 __all__ = [
     "IHSAN_THRESHOLD",
@@ -80,8 +80,8 @@ __all__ = [
     "NotFound",
     "PCIEnvelope",
     "PatternMemory",
+    "PatternSearchResult",
     "PreferenceTracker",
-    "Recollection",
     "StorageError",
     "TaskComplexity",
     "Timeout",

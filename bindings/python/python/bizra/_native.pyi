@@ -38,8 +38,8 @@ __all__ = [
     "NodePort",
     "PCIEnvelope",
     "PatternMemory",
+    "PatternSearchResult",
     "PreferenceTracker",
-    "Recollection",
     "SNR_THRESHOLD",
     "StreamPort",
     "TaskComplexity",
@@ -565,7 +565,7 @@ class NodePort:
     @property
     def is_running(self) -> bool: ...
     def call(self, method: str, path: str, body: str, timeout: Optional[float]) -> Call[Any]: ...
-    def create_key(self, name: str, terms: str) -> Call[Optional[str]]: ...
+    def create_key(self, name: str, limits: str) -> Call[Optional[str]]: ...
     def stop(self) -> Call[None]: ...
 
 @final
@@ -686,7 +686,7 @@ class PatternMemory:
         *,
         min_similarity: Optional[float] = None,
         tags: Optional[Sequence[str]] = None,
-    ) -> List[Recollection]:
+    ) -> List[PatternSearchResult]:
         """Returns the patterns most similar to an embedding, best first."""
 
     def feedback(self, id: str, positive: bool = True) -> float:
@@ -702,7 +702,7 @@ class PatternMemory:
     def __bool__(self) -> bool: ...
 
 @final
-class Recollection(Sequence[Any]):
+class PatternSearchResult(Sequence[Any]):
     """Result of a pattern search. Unpacks and compares as the triple (content, confidence, tags).
     """
 

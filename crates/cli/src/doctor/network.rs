@@ -97,7 +97,7 @@ mod tests {
         let diagnose = |fields: Value| {
             let mut peer = json!({
                 "name": "attic", "role": "member", "node_id": "", "address": "", "models": [], "blocked": false,
-                "relayed": false, "last_seen": 0, "bad_answers": 0, "checked_answers": 0, "foreign_answers": 0,
+                "relayed": false, "last_seen": 0, "bad_answers": 0, "checked_answers": 0, "mismatched_answers": 0,
             });
             peer.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
             let finding = diagnose_peer(&serde_json::from_value(peer).unwrap());
@@ -116,8 +116,7 @@ mod tests {
         let mut outdated = alive;
         outdated["agent_version"] = json!("bizra-omega/0.0.1");
         assert_eq!(diagnose(outdated).0, Severity::Warn);
-        let dead_peer =
-            |reason: PeerUnavailableReason| json!({ "state": "dead", "trouble": reason });
+        let dead_peer = |reason: PeerUnavailableReason| json!({ "state": "dead", "unavailable_reason": reason });
         for (peer, expected) in [
             (skewed, "clock"),
             (dead_peer(PeerUnavailableReason::NothingListens), "start a node"),

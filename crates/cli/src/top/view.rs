@@ -395,7 +395,7 @@ fn draw_event_log(frame: &mut Frame<'_>, area: Rect, app: &mut Dashboard) {
     }
     let lines = app.events.iter().rev().map(|event| {
         let status_color = match event.data["what"].as_str() {
-            Some("failed" | "refused" | "lost" | "bad_answer") => StatusColor::Bad,
+            Some("failed" | "refused" | "unreachable" | "bad_answer") => StatusColor::Bad,
             _ => return Line::raw(format_event(event)),
         };
         Line::styled(format_event(event), status_style(app, status_color))
@@ -531,7 +531,7 @@ mod tests {
         let peer = json!({
             "name": "attic", "state": "alive", "rtt_ms": 1.5, "models": [MODEL], "role": "admin",
             "node_id": "", "address": "", "blocked": false, "relayed": false, "last_seen": 0,
-            "bad_answers": 0, "checked_answers": 0, "foreign_answers": 0,
+            "bad_answers": 0, "checked_answers": 0, "mismatched_answers": 0,
         });
         let event = json!({ "topic": "actors", "seq": 1, "at": 1_767_225_600_123_i64,
             "data": { "name": "edge", "what": "failed", "incarnation": 1, "reason": "no\r more" } });

@@ -22,7 +22,7 @@ pub fn ledger_account_name(name: &str) -> String {
 /// Limits of an API key. An omitted field means no limit.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = KeyTerms, examples(json!({ "tokens_per_day": 100_000, "requests_per_minute": 60 })))]
+#[schema(examples(json!({ "tokens_per_day": 100_000, "requests_per_minute": 60 })))]
 pub struct ApiKeyLimits {
     /// Allowed models; the first is the default for requests that name none.
     #[serde(default)]

@@ -13,12 +13,10 @@ pub struct ListedModel {
     /// Model name.
     pub name: ModelName,
     /// Installation state.
-    #[serde(rename = "state")]
     pub state: ModelInstallState,
     /// Total size of the model's files, in bytes; approximate until the model is downloaded from Hugging Face.
     pub bytes: u64,
     /// Bytes already on disk.
-    #[serde(rename = "bytes_here")]
     pub bytes_on_disk: u64,
     /// Digest of the file or the first shard; unknown before a pull from the hub.
     #[schema(required)]

@@ -72,7 +72,6 @@ pub struct PullInfo {
     #[schema(required)]
     pub reason: Option<String>,
     /// Time at which the pull was requested, in Unix milliseconds.
-    #[serde(rename = "began_ms")]
     pub started_ms: u64,
     /// End time, in Unix milliseconds.
     #[schema(required)]

@@ -274,7 +274,6 @@ pub struct SettingsByGateProfile {
 /// Settings of one gate profile, the set of checks for one kind of content such as prompts.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = ProfileTerms)]
 pub struct GateProfileSettings {
     /// Enforcement mode per gate. Must list exactly the gates of the profile.
     pub gates: BTreeMap<Gate, Enforcement>,

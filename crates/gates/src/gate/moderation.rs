@@ -25,7 +25,6 @@ const TEXT_BYTES_MAX: usize = 64_000;
 /// Settings for moderating prompts and completions with a decision model, a classifier that answers yes/no questions.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-#[schema(as = MeaningTerms)]
 pub struct ModerationSettings {
     /// Name of the decision model, on this node or one of its model servers.
     pub model: String,

@@ -60,7 +60,10 @@ async fn events_have_a_sequence_number_and_timestamp() {
     fixture.events.publish(Event::Envelope(EnvelopeEvent::Refused { code: "RejectReplay" }));
     let first = socket.recv_frame().await;
     assert_eq!((&first["type"], &first["topic"]), (&json!("event"), &json!("envelopes")));
-    assert_eq!((&first["seq"], &first["data"]), (&json!(2), &json!({ "what": "made", "id": "a" })));
+    assert_eq!(
+        (&first["seq"], &first["data"]),
+        (&json!(2), &json!({ "what": "created", "id": "a" }))
+    );
     assert!(first["at"].as_u64().unwrap() > 1_600_000_000_000);
     let second = socket.recv_frame().await;
     assert_eq!(second["seq"], 3);

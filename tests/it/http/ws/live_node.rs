@@ -103,7 +103,7 @@ async fn a_generation_is_streamed_proven_and_published() {
         events.iter().filter(|(it, _)| it == topic).map(|(_, data)| data).collect()
     };
     let inference = events_for("inference");
-    assert_eq!(inference[0]["what"], "began");
+    assert_eq!(inference[0]["what"], "started");
     assert_eq!(inference[1]["what"], "finished");
     assert_eq!(inference[1]["request_id"], done["request_id"]);
     for key in ["tier", "model"] {
@@ -112,7 +112,7 @@ async fn a_generation_is_streamed_proven_and_published() {
     assert_eq!(inference[1]["tokens"], done["completion_tokens"]);
     let id = &done["envelope"]["id"];
     let expected = [
-        json!({ "what": "made", "id": id }),
+        json!({ "what": "created", "id": id }),
         json!({ "what": "verified", "id": id, "consumed": false }),
         json!({ "what": "verified", "id": id, "consumed": true }),
         json!({ "what": "refused", "code": "RejectReplay" }),
@@ -148,7 +148,7 @@ async fn a_proposal_and_its_decision_are_published() {
     socket.call("actors.stop", params).await.unwrap();
     let event = watcher.recv_frame().await;
     assert_eq!(event["topic"], "federation");
-    let expected = json!({ "what": "began", "mode": "solo", "connected": false, "peers": 0 });
+    let expected = json!({ "what": "started", "mode": "solo", "connected": false, "peers": 0 });
     assert_eq!(event["data"], expected);
 }
 

@@ -14,23 +14,23 @@ class Keys:
         self._api = Api(node)
         self._port = node
 
-    def create(self, name: str, **terms: Any) -> str:
+    def create(self, name: str, **limits: Any) -> str:
         """Creates an API key and returns its secret, which the node does not store.
 
         The limits are ``models``, ``tokens_per_day``, ``requests_per_minute``, ``expires`` (RFC
         3339), ``fallback_model``, ``priority`` (1 to 10) and ``allowed_members`` (node ids). An
         omitted limit does not apply.
         """
-        return str(self._port.create_key(name, json.dumps(terms)).wait())
+        return str(self._port.create_key(name, json.dumps(limits)).wait())
 
-    async def acreate(self, name: str, **terms: Any) -> str:
+    async def acreate(self, name: str, **limits: Any) -> str:
         """Async version of ``create``."""
-        return str(await answer(self._port.create_key(name, json.dumps(terms))))
+        return str(await answer(self._port.create_key(name, json.dumps(limits))))
 
     def list(self) -> List[Dict[str, Any]]:
         """Lists the API keys.
 
-        Each has ``name``, ``terms``, ``expired``, ``suspended``, ``tokens_today`` and
+        Each has ``name``, ``limits``, ``expired``, ``suspended``, ``tokens_today`` and
         ``tokens_reserved``.
         """
         return self._api.get("keys", None).wait()["keys"]
