@@ -69,7 +69,7 @@ impl ActorMetrics {
         let busy = Family::default();
         registry.register("busy", "Messages rejected because the mailbox was full", busy.clone());
         let timeouts = Family::default();
-        registry.register("late", "Calls that timed out before the reply", timeouts.clone());
+        registry.register("timeouts", "Calls that timed out before the reply", timeouts.clone());
         let down = Family::default();
         registry.register("down", "Calls that failed because the actor was down", down.clone());
         let retries = Family::default();
@@ -96,7 +96,7 @@ impl ActorMetrics {
         );
         let backoff_seconds = Family::default();
         registry.register_with_unit(
-            "paused",
+            "backoff",
             "Backoff before the next restart, 0 if none is pending",
             Unit::Seconds,
             backoff_seconds.clone(),

@@ -43,11 +43,11 @@ impl PatternMeter {
             // 50 microseconds to 1.6 seconds in steps of two.
             recall_seconds: Histogram::new(exponential_buckets(0.000_05, 2.0, 16)),
         };
-        registry.register("held", "Number of stored patterns", meter.stored.clone());
+        registry.register("stored", "Number of stored patterns", meter.stored.clone());
         let help = "Size of stored patterns, as counted against their limit";
-        registry.register_with_unit("held", help, Unit::Bytes, meter.stored_bytes.clone());
+        registry.register_with_unit("stored", help, Unit::Bytes, meter.stored_bytes.clone());
         let help = "Submitted patterns by outcome";
-        registry.register("lessons", help, meter.inserts.clone());
+        registry.register("submissions", help, meter.inserts.clone());
         let help = "Pattern feedback by polarity, or by the reason it was not counted";
         registry.register("feedbacks", help, meter.feedbacks.clone());
         registry.register("removed", "Removed patterns by reason", meter.removed.clone());

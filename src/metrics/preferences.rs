@@ -33,9 +33,13 @@ pub(super) fn register(registry: &mut Registry) -> PreferenceMeter {
     let help = "Preference observations by effect";
     registry.register("observations", help, meter.observations.clone());
     registry.register("forgotten", "Deleted preference values", meter.deleted.clone());
-    registry.register("told", "Preferences that were rendered for a model", meter.rendered.clone());
+    registry.register(
+        "rendered",
+        "Preferences that were rendered for a model",
+        meter.rendered.clone(),
+    );
     let help = "Active preferences omitted from rendering for lack of space";
-    registry.register("left_out", help, meter.omitted.clone());
+    registry.register("omitted", help, meter.omitted.clone());
     meter
 }
 

@@ -47,9 +47,13 @@ impl EnvelopeAndAuditMetrics {
     pub(super) fn register(registry: &mut Registry) -> Self {
         let envelope = registry.sub_registry_with_prefix("envelope");
         let sealed = Counter::default();
-        envelope.register("made", "Envelopes sealed and logged", sealed.clone());
+        envelope.register("sealed", "Envelopes sealed and logged", sealed.clone());
         let seal_failures = Family::default();
-        envelope.register("not_made", "Envelopes that could not be sealed", seal_failures.clone());
+        envelope.register(
+            "seal_failures",
+            "Envelopes that could not be sealed",
+            seal_failures.clone(),
+        );
         let verified = Family::default();
         envelope.register("verified", "Envelopes found valid", verified.clone());
         let rejected = Family::default();

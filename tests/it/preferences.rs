@@ -152,7 +152,7 @@ async fn observations_are_learned_applied_and_forgotten() {
         "bizra_preference_observations_total{effect=\"confirmed\"} 4",
         "bizra_preference_observations_total{effect=\"activated\"} 1",
         "bizra_preference_forgotten_total 2",
-        "bizra_preference_told_total 1",
+        "bizra_preference_rendered_total 1",
     ] {
         assert!(metrics.contains(line), "{line}: {metrics}");
     }

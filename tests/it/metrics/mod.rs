@@ -69,7 +69,7 @@ async fn every_metric_family_changes_with_its_events() {
     let (actor_series, actor_scrape) = exercise_fragile_actor().await;
     seen.extend(actor_series);
     let full_disk_scrape = exercise_full_disk().await;
-    seen.insert("bizra_envelope_not_made_total".to_owned());
+    seen.insert("bizra_envelope_seal_failures_total".to_owned());
 
     let text = fixture.scrape_text(OPEN_METRICS).await.1;
     assert_dashboard_and_alert_metrics_exist(&[&text, &actor_scrape, &full_disk_scrape]);
@@ -173,7 +173,7 @@ async fn exercise_requests(changes: &mut MetricChanges<'_>) {
         "bizra_actor_handle_seconds_count{actor=\"inference-router\",message=\"generate\"}",
         "bizra_actor_handle_seconds_count{actor=\"identity\",message=\"sign\"}",
         "bizra_actor_wait_seconds_count{actor=\"envelope\"}",
-        "bizra_envelope_made_total",
+        "bizra_envelope_sealed_total",
     ];
     assert_eq!(changes.assert_increase(&generated, answer).await.0, 200);
     let absent = fixture.generate(json!({ "prompt": "Once", "tier": "pool", "max_tokens": 2 }));
@@ -189,7 +189,8 @@ async fn exercise_requests(changes: &mut MetricChanges<'_>) {
     );
 
     let create = client.create_envelope(json!({ "a": 1 }));
-    let recorded = ["bizra_audit_records_total{outcome=\"recorded\"}", "bizra_envelope_made_total"];
+    let recorded =
+        ["bizra_audit_records_total{outcome=\"recorded\"}", "bizra_envelope_sealed_total"];
     let (status, envelope) = changes.assert_increase(&recorded, create).await;
     assert_eq!(status, 200);
     let verify = client.post("/pci/envelope/verify", &envelope["envelope"]);
@@ -336,7 +337,7 @@ async fn exercise_failures(changes: &mut MetricChanges<'_>) {
     ];
     changes.assert_increase(&restarted, fixture.inject_fault("gate-chain", "error")).await;
     let frozen = [
-        "bizra_actor_late_total{actor=\"identity\"}",
+        "bizra_actor_timeouts_total{actor=\"identity\"}",
         "bizra_actor_missed_probes_total{actor=\"identity\"}",
         "bizra_actor_restarts_total{actor=\"identity\",reason=\"frozen\"}",
         "bizra_actor_retries_total{actor=\"identity\"}",
@@ -358,8 +359,8 @@ async fn exercise_failures(changes: &mut MetricChanges<'_>) {
         }
     }
     fixture.until("bizra_actor_up{actor=\"edge\"}", |up| up == 0.0).await;
-    fixture.until("bizra_actor_paused_seconds{actor=\"edge\"}", |pause| pause > 1.0).await;
-    changes.seen.extend(["bizra_actor_up", "bizra_actor_paused_seconds"].map(str::to_owned));
+    fixture.until("bizra_actor_backoff_seconds{actor=\"edge\"}", |pause| pause > 1.0).await;
+    changes.seen.extend(["bizra_actor_up", "bizra_actor_backoff_seconds"].map(str::to_owned));
     let down = [
         "bizra_actor_down_total{actor=\"edge\"}",
         "bizra_inference_attempts_total{backend=\"edge\",outcome=\"unavailable\"}",
@@ -384,7 +385,7 @@ async fn exercise_full_disk() -> String {
     assert_eq!(fixture.client.create_envelope(json!({ "a": 1 })).await.0, 507);
     let text = fixture.scrape_text(OPEN_METRICS).await.1;
     assert_eq!(
-        Scrape::parse(&text).sum("bizra_envelope_not_made_total{reason=\"disk_full\"}"),
+        Scrape::parse(&text).sum("bizra_envelope_seal_failures_total{reason=\"disk_full\"}"),
         1.0
     );
     text

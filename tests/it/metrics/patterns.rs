@@ -8,9 +8,9 @@ pub(super) async fn exercise_patterns(changes: &mut MetricChanges<'_>) {
     let client = &changes.fixture.client;
     let request = json!({ "content": "Ask before you act." });
     let learned = [
-        "bizra_pattern_held",
-        "bizra_pattern_held_bytes",
-        "bizra_pattern_lessons_total{outcome=\"new\"}",
+        "bizra_pattern_stored",
+        "bizra_pattern_stored_bytes",
+        "bizra_pattern_submissions_total{outcome=\"new\"}",
         "bizra_actor_handle_seconds_count{actor=\"pattern-memory\",message=\"learn\"}",
     ];
     let (status, created) =
@@ -63,7 +63,7 @@ pub(super) async fn exercise_preferences(changes: &mut MetricChanges<'_>) {
     };
     changes.assert_increase(&learned, observed).await;
     let ann = json!({ "subject": "ann" });
-    let applied = ["bizra_preference_told_total", "bizra_preference_left_out_total"];
+    let applied = ["bizra_preference_rendered_total", "bizra_preference_omitted_total"];
     changes.assert_increase(&applied, client.post("/preferences/apply", &ann)).await;
     changes
         .assert_increase(

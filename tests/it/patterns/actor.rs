@@ -98,9 +98,9 @@ async fn a_pattern_is_recalled_by_similarity_until_forgotten() {
     assert_eq!(events[4], PatternEvent::Forgotten { id });
     let metrics = fixture.metrics();
     for line in [
-        "bizra_pattern_held 1",
-        "bizra_pattern_lessons_total{outcome=\"new\"} 2",
-        "bizra_pattern_lessons_total{outcome=\"merged\"} 1",
+        "bizra_pattern_stored 1",
+        "bizra_pattern_submissions_total{outcome=\"new\"} 2",
+        "bizra_pattern_submissions_total{outcome=\"merged\"} 1",
         "bizra_pattern_feedbacks_total{outcome=\"positive\"} 1",
         "bizra_pattern_removed_total{reason=\"forgotten\"} 1",
     ] {
