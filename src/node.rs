@@ -476,7 +476,7 @@ async fn start_actors<T>(
             consensus: consensus.clone(),
             ledger: ledger.clone(),
         },
-        interval_ms: config.hunter.every_ms,
+        interval_ms: config.hunter.interval_ms,
         store: Arc::clone(&store),
         webhook: webhook.map_err(StartError::Webhook)?,
     };

@@ -161,7 +161,7 @@ impl WebSocketLimits {
             queue_frames_max: ws.queue_frames_max,
             send_timeout: Duration::from_secs(ws.send_seconds),
             ping_interval: Duration::from_secs(ws.ping_seconds),
-            idle_timeout: Duration::from_secs(ws.silent_seconds),
+            idle_timeout: Duration::from_secs(ws.idle_seconds),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use bizra_config::{AuthMode, CliConfigOverrides, Config, LogFormat};
+use bizra_config::{AuthMode, CliConfigOverrides, Config, LogFormat, RENAMED_KEYS};
 use toml::{Table, Value};
 
 const DOCUMENTED: &str = include_str!("../../config/node.toml");
@@ -285,7 +285,7 @@ fn a_bad_variable_is_refused_with_its_name_and_its_key() {
         ("BIZRA_TELEMETRY__SAMPLING_RATIO", "nan", "telemetry.sampling_ratio", "0..=1"),
         ("BIZRA_TELEMETRY__SERVICE_NAME", "", "telemetry.service_name", "is empty"),
         ("BIZRA_TELEMETRY__ENDPOINT", "https://box", "telemetry.endpoint", "telemetry"),
-        ("BIZRA_WS__SILENT_SECONDS", "20", "ws.silent_seconds", "ping_seconds is 20"),
+        ("BIZRA_WS__IDLE_SECONDS", "20", "ws.idle_seconds", "ping_seconds is 20"),
         ("BIZRA_WS__MESSAGE_BYTES_MAX", "10", "ws.message_bytes_max", "not within"),
         ("BIZRA_SUPERVISOR__ACTORS__A__WAITING_MAX", "0", "actors.a.waiting_max", "is 0"),
         ("BIZRA_LOG__FILTER", "a\u{fffd}", "log.filter", "is not UTF-8"),
@@ -315,6 +315,19 @@ fn a_bad_file_is_refused_with_its_path_its_line_and_its_key() {
         ),
     ] {
         assert_rejected(load_text(text), parts);
+    }
+}
+
+#[test]
+fn a_renamed_key_is_refused_with_its_new_name() {
+    let documented = keys(&toml::from_str(DOCUMENTED).unwrap(), "");
+    let variable = |key: &str| format!("BIZRA_{}", key.replace('.', "__").to_uppercase());
+    for (old, new) in RENAMED_KEYS {
+        assert!(documented.iter().any(|key| key == new), "{new}");
+        let advice = format!("{old}: was renamed to {new}");
+        assert_rejected(load_text(&format!("{old} = 1")), &["DIR/node.toml:1: ", &advice]);
+        let from_env = load(&[(&variable(old), "1")], &CliConfigOverrides::default());
+        assert_rejected(from_env, &[&variable(old), &advice, &variable(new)]);
     }
 }
 

@@ -45,7 +45,7 @@ async fn a_crash_loop_is_detected_posted_explained_and_silenced() {
     tokio::spawn(axum::serve(listener, Router::new().route("/hook", post(hook))).into_future());
     private_file::write(dir.path(), "hook", url.as_bytes()).unwrap();
     let mut config = live::config(dir.path());
-    (config.hunter.every_ms, config.hunter.webhook_file) = (250, Some(dir.path().join("hook")));
+    (config.hunter.interval_ms, config.hunter.webhook_file) = (250, Some(dir.path().join("hook")));
     let node = node::start(config).await.unwrap();
     let client = Client::new(node.address(), dir.path());
     let bizra = async |args: &[&str]| live::bizra(dir.path(), None, args).await.1;
@@ -86,7 +86,7 @@ async fn a_crash_loop_is_detected_posted_explained_and_silenced() {
 async fn a_full_disk_is_detected_although_nothing_can_be_sealed() {
     let dir = tempfile::tempdir().unwrap();
     let mut config = live::config(dir.path());
-    (config.hunter.every_ms, config.store.free_bytes_min) = (100, 1 << 60);
+    (config.hunter.interval_ms, config.store.free_bytes_min) = (100, 1 << 60);
     let node = node::start(config).await.unwrap();
     assert_eq!(
         wait_for_alert(&Client::new(node.address(), dir.path()), "disk_full", async || ()).await["severity"],

@@ -47,7 +47,7 @@ fn config(dir: &Path, host: IpAddr) -> Config {
     let mut config = live::config(dir);
     config.gossip.host = host;
     config.gossip.port = 0;
-    config.hunter.every_ms = 1000;
+    config.hunter.interval_ms = 1000;
     config
 }
 

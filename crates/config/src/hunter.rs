@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[serde(default, deny_unknown_fields)]
 pub struct HunterConfig {
     /// Interval at which the anomaly detector samples the node's metrics, in milliseconds.
-    pub every_ms: u64,
+    pub interval_ms: u64,
     /// File that contains the URL of the webhook for anomaly alerts. The URL is a secret, so it is kept out of the
     /// configuration file.
     #[serde(with = "super::empty_is_none")]
@@ -16,6 +16,6 @@ pub struct HunterConfig {
 
 impl Default for HunterConfig {
     fn default() -> Self {
-        Self { every_ms: 10_000, webhook_file: None }
+        Self { interval_ms: 10_000, webhook_file: None }
     }
 }

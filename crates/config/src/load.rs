@@ -8,6 +8,7 @@ use serde::Serialize;
 use toml::{Table, Value};
 
 use super::environment::overrides_from_env;
+use super::renamed::renamed_key_reason;
 use super::{Config, LogFormat, validate};
 
 /// Name of the configuration file in the data directory.
@@ -348,7 +349,8 @@ fn config_error_from_toml(
         }
         key.push_str(field);
     }
-    ConfigError::Value { from, key, reason: reason.to_owned() }
+    let reason = renamed_key_reason(&key).unwrap_or_else(|| reason.to_owned());
+    ConfigError::Value { from, key, reason }
 }
 
 pub(super) fn not_utf8_error(from: ValueSource, key: String) -> ConfigError {

@@ -55,7 +55,7 @@ pub struct BreakerConfig {
     /// Length of the sliding window over which the failure rate is measured, in seconds.
     pub window_seconds: u64,
     /// Consecutive failures that open the breaker regardless of the rate.
-    pub in_a_row: u32,
+    pub consecutive_failures: u32,
     /// Initial time for which the breaker stays open, in seconds. Doubles each time the backend still fails.
     pub open_seconds: u64,
     /// Maximum time for which the breaker stays open, in seconds.
@@ -68,7 +68,7 @@ impl Default for BreakerConfig {
             failed_percent: 50,
             calls_min: 20,
             window_seconds: 30,
-            in_a_row: 5,
+            consecutive_failures: 5,
             open_seconds: 30,
             open_seconds_max: 300,
         }
@@ -80,11 +80,11 @@ impl Default for BreakerConfig {
 #[serde(default, deny_unknown_fields)]
 pub struct RetryConfig {
     /// Maximum retries per request and tier.
-    pub repeats_max: u32,
+    pub retries_max: u32,
     /// Base of the exponential backoff with full jitter, in milliseconds.
-    pub pause_ms: u64,
+    pub backoff_base_ms: u64,
     /// Maximum backoff, in milliseconds. Also limits the delay that a server may request.
-    pub pause_ms_max: u64,
+    pub backoff_max_ms: u64,
     /// Retry budget: retries allowed per 100 requests.
     pub budget_percent: u32,
     /// Maximum unused retries that accumulate in the retry budget.
@@ -96,9 +96,9 @@ pub struct RetryConfig {
 impl Default for RetryConfig {
     fn default() -> Self {
         Self {
-            repeats_max: 2,
-            pause_ms: 100,
-            pause_ms_max: 5000,
+            retries_max: 2,
+            backoff_base_ms: 100,
+            backoff_max_ms: 5000,
             budget_percent: 10,
             budget_reserve: 10,
             continue_seconds: 10,

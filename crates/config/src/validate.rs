@@ -33,7 +33,7 @@ pub(super) fn validate(config: &Config) -> Result<(), InvalidConfigValue> {
     validate_supervisor_config(config)?;
     validate_inference_config(config)?;
     validate_telemetry_config(config)?;
-    check_range("hunter.every_ms", config.hunter.every_ms, 100..=3_600_000)?;
+    check_range("hunter.interval_ms", config.hunter.interval_ms, 100..=3_600_000)?;
     check_range("preferences.subjects_max", config.preferences.subjects_max, 1..=1_000_000)?;
     check_range("preferences.custom_max", config.preferences.custom_max, 0..=1024)?;
     validate_patterns_config(config)?;
@@ -125,13 +125,13 @@ fn validate_websocket_config(config: &Config) -> Result<(), InvalidConfigValue> 
     check_range("ws.queue_frames_max", ws.queue_frames_max, 1..=65_536)?;
     check_range("ws.send_seconds", ws.send_seconds, 1..=SECONDS_MAX)?;
     check_range("ws.ping_seconds", ws.ping_seconds, 1..=SECONDS_MAX)?;
-    check_range("ws.silent_seconds", ws.silent_seconds, 1..=SECONDS_MAX)?;
-    if ws.silent_seconds <= ws.ping_seconds {
+    check_range("ws.idle_seconds", ws.idle_seconds, 1..=SECONDS_MAX)?;
+    if ws.idle_seconds <= ws.ping_seconds {
         let reason = format!(
             "the idle timeout is {} s, but must exceed the ping interval (ping_seconds is {})",
-            ws.silent_seconds, ws.ping_seconds
+            ws.idle_seconds, ws.ping_seconds
         );
-        return Err(invalid_value_error("ws.silent_seconds", reason));
+        return Err(invalid_value_error("ws.idle_seconds", reason));
     }
     Ok(())
 }
@@ -264,14 +264,22 @@ fn validate_inference_config(config: &Config) -> Result<(), InvalidConfigValue> 
     check_range("inference.breaker.failed_percent", breaker.failed_percent, 1..=100)?;
     check_range("inference.breaker.calls_min", breaker.calls_min, 1..=256)?;
     check_range("inference.breaker.window_seconds", breaker.window_seconds, 1..=3600)?;
-    check_range("inference.breaker.in_a_row", breaker.in_a_row, 1..=1_000_000)?;
+    check_range(
+        "inference.breaker.consecutive_failures",
+        breaker.consecutive_failures,
+        1..=1_000_000,
+    )?;
     check_range("inference.breaker.open_seconds", breaker.open_seconds, 1..=SECONDS_MAX)?;
     let open_max_range = breaker.open_seconds..=SECONDS_MAX;
     check_range("inference.breaker.open_seconds_max", breaker.open_seconds_max, open_max_range)?;
     let retry = &inference.retry;
-    check_range("inference.retry.repeats_max", retry.repeats_max, 0..=10)?;
-    check_range("inference.retry.pause_ms", retry.pause_ms, 1..=MS_MAX)?;
-    check_range("inference.retry.pause_ms_max", retry.pause_ms_max, retry.pause_ms..=MS_MAX)?;
+    check_range("inference.retry.retries_max", retry.retries_max, 0..=10)?;
+    check_range("inference.retry.backoff_base_ms", retry.backoff_base_ms, 1..=MS_MAX)?;
+    check_range(
+        "inference.retry.backoff_max_ms",
+        retry.backoff_max_ms,
+        retry.backoff_base_ms..=MS_MAX,
+    )?;
     check_range("inference.retry.budget_percent", retry.budget_percent, 0..=100)?;
     check_range("inference.retry.budget_reserve", retry.budget_reserve, 0..=1000)?;
     check_range("inference.retry.continue_seconds", retry.continue_seconds, 0..=3600)?;

@@ -25,7 +25,7 @@ pub struct WsConfig {
     /// Ping interval, in seconds.
     pub ping_seconds: u64,
     /// Idle timeout, in seconds: the maximum time without any frame from the client, including pongs.
-    pub silent_seconds: u64,
+    pub idle_seconds: u64,
 }
 
 impl Default for WsConfig {
@@ -40,7 +40,7 @@ impl Default for WsConfig {
             queue_frames_max: 256,
             send_seconds: 20,
             ping_seconds: 20,
-            silent_seconds: 45,
+            idle_seconds: 45,
         }
     }
 }

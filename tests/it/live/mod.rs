@@ -26,7 +26,7 @@ pub(crate) fn config(data_dir: &Path) -> Config {
     config.log.format = LogFormat::Text;
     config.chaos.enabled = true;
     // The hunter's polling would add to the messages that tests count.
-    config.hunter.every_ms = 3_600_000;
+    config.hunter.interval_ms = 3_600_000;
     config.supervisor.max_restarts = 1_000_000;
     config.supervisor.group_max_restarts = 1_000_000;
     config.supervisor.backoff_max_ms = 50;
