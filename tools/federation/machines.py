@@ -160,7 +160,7 @@ exec {shlex.quote(str(server))} "${{words[@]}}"
     print(f"dishonest member detected after {substituted} answers: {time.monotonic() - started:.1f} s", flush=True)
     wait_until("an honest answer is checked", 120, lambda: peer(honest)["checked_answers"] > 0)
     honest_peer = peer(honest)
-    if honest_peer["foreign_answers"] or not honest_peer["backend"]:
+    if honest_peer["mismatched_answers"] or not honest_peer["backend"]:
         raise SystemExit(f"the honest member was penalized: {honest_peer}")
     print(f"honest member: {honest_peer['checked_answers']} answers checked, all passed", flush=True)
 

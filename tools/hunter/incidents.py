@@ -160,7 +160,7 @@ class Incident:
         home.mkdir(mode=0o700)
         (home / "node.toml").write_text(f"""
             auth.mode = "trust-loopback"
-            hunter.every_ms = {round(TICK * 1000)}
+            hunter.interval_ms = {round(TICK * 1000)}
             gates.constitution = "{folder}/constitution.toml"
             supervisor = {{ max_restarts = 1000, group_max_restarts = 1000, backoff_max_ms = 50 }}
             inference.breaker = {{ open_seconds = 1, open_seconds_max = 1 }}

@@ -18,7 +18,7 @@ pub(crate) fn measure(out: &mut impl Write, count: usize) -> io::Result<()> {
         ("BIZRA_HTTP__CONNECTIONS_MAX", &sockets_max),
         ("BIZRA_WS__SOCKETS_MAX", &sockets_max),
         ("BIZRA_WS__SOCKETS_PER_CLIENT_MAX", &sockets_max),
-        ("BIZRA_WS__SILENT_SECONDS", "3600"),
+        ("BIZRA_WS__IDLE_SECONDS", "3600"),
     ])?;
     let open = |count: usize| -> io::Result<Vec<TcpStream>> {
         (0..count).map(|_| open_websocket(node.address())).collect()
