@@ -62,8 +62,7 @@ pub(super) async fn stop_node(
         return Err(CliError::NotRunning(data_dir));
     };
     // If the node runs in a container, its process id refers to an unrelated process in this PID namespace.
-    let name = std::fs::read_to_string(format!("/proc/{id}/comm")).unwrap_or_default();
-    let is_server = name.trim_end() == SERVER_BINARY || !Path::new("/proc/self").exists();
+    let is_server = bizra_os::process::name_of(id).is_some_and(|name| name == SERVER_BINARY);
     let Some(pid) = i32::try_from(id).ok().and_then(Pid::from_raw).filter(|_| is_server) else {
         return Err(CliError::Usage(format!(
             "{} is in use by a container or another program; stop that container or program instead",

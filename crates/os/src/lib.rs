@@ -1,5 +1,5 @@
 //! Operating system services: clock, private files, resource limits, hardware and process statistics.
-//! Linux-only sources such as `/proc` yield `None` on other systems.
+//! Cgroup limits and GPUs are detected only on Linux.
 //!
 //! # Example
 //!
@@ -22,6 +22,7 @@
 //! ```
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
+mod cgroup;
 pub mod clock;
 pub mod machine;
 pub mod open_files;

@@ -7,8 +7,8 @@ use std::time::{Duration, SystemTime};
 use bizra_config::Config;
 use bizra_domain::hardware::MachineResources;
 use bizra_gates::constitution::{Constitution, DOCUMENT_BYTES_MAX};
-use bizra_os::machine;
 use bizra_os::private_file::check_permissions;
+use bizra_os::{machine, process};
 use bizra_proof::envelope::CLOCK_MIN_MS;
 use bizra_store::keystore::Keystore;
 use bizra_store::lock::LockHolder;
@@ -329,7 +329,7 @@ fn check_port(config: &Config) -> DoctorFinding {
 pub(super) fn check_open_file_limit(config: &Config, pid: Option<u32>) -> DoctorFinding {
     let (check, connections) = ("open files", config.http.connections_max as u64);
     let needed = connections.saturating_add(RESERVED_FDS);
-    match machine::open_files_limit(pid) {
+    match process::open_files_limit(pid) {
         None => DoctorFinding::warn(check, "the open file limit is unknown", None),
         Some(u64::MAX) => DoctorFinding::ok(check, "unlimited"),
         Some(limit) if limit >= needed => {
