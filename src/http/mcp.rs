@@ -1,13 +1,26 @@
-//! Model Context Protocol server (<https://modelcontextprotocol.io>). Serves tools over Streamable HTTP without
+//! Model Context Protocol server (<https://modelcontextprotocol.io>). rmcp serves the tools over Streamable HTTP without
 //! sessions, so each request is one POST that passes the node's usual checks.
 
+use std::sync::Arc;
+
+use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
 use bizra_api::schema::AnyJson;
 use bizra_domain::inference::request::RawInferenceRequest;
-use hyper::{HeaderMap, StatusCode};
+use hyper::header::{ACCEPT, CONTENT_TYPE, HOST};
+use hyper::{HeaderMap, Request, StatusCode};
+use rmcp::model::{
+    CallToolRequestParams, CallToolResponse, CallToolResult, ContentBlock, Implementation,
+    JsonObject, JsonRpcError, JsonRpcVersion2_0, ListToolsResult, PaginatedRequestParams,
+    ProtocolVersion, RequestId, ServerCapabilities, ServerConfig, Tool,
+};
+use rmcp::service::RequestContext;
+use rmcp::transport::streamable_http_server::session::never::NeverSessionManager;
+use rmcp::transport::{StreamableHttpServerConfig, StreamableHttpService};
+use rmcp::{ErrorData, RoleServer, ServerHandler, object};
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
@@ -15,18 +28,10 @@ use crate::http::body::{JsonBody, deserialize_value};
 use crate::http::error::ApiError;
 use crate::http::generation::GenerationRequestContext;
 use crate::http::request_log::PreserveErrorBody;
-use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
+use crate::http::router::{
+    AccessClass, CALLER, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group,
+};
 use crate::messages::agents::ToolResult;
-
-/// Supported MCP protocol versions, newest first. The newest has no `initialize` handshake; each request states its
-/// version instead.
-const VERSIONS: [&str; 4] = ["2026-07-28", "2025-11-25", "2025-06-18", "2025-03-26"];
-
-/// JSON-RPC error code of MCP for an HTTP header that contradicts the request body.
-const HEADER_MISMATCH: i32 = -32020;
-const UNSUPPORTED_VERSION: i32 = -32022;
-const METHOD_NOT_FOUND: i32 = -32601;
-const INVALID_PARAMS: i32 = -32602;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![route_group(
@@ -38,21 +43,26 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 }
 
 /// A JSON-RPC 2.0 request or notification.
-#[derive(Debug, Deserialize, ToSchema)]
+#[derive(Debug, Deserialize, Serialize, ToSchema)]
 #[schema(examples(json!({ "jsonrpc": "2.0", "id": 1, "method": "tools/list" })))]
 pub(super) struct McpRequest {
-    /// Request id, echoed in the response; absent in a notification.
+    #[serde(skip_deserializing)]
+    jsonrpc: JsonRpcVersion2_0,
+    /// Request id, a string or an integer that is echoed in the response; absent in a notification.
+    #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<AnyJson>)]
-    id: Option<Value>,
+    id: Option<RequestId>,
     /// `server/discover`, `initialize`, `ping`, `tools/list` or `tools/call`.
     method: String,
-    /// Parameters of the method.
+    /// Parameters of the method, as an object.
+    #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<AnyJson>)]
-    params: Option<Value>,
+    params: Option<JsonObject>,
 }
 
 /// A JSON-RPC 2.0 response.
-#[derive(Debug, Serialize, ToSchema)]
+#[derive(Debug, ToSchema)]
+#[expect(dead_code, reason = "schema-only type for the JSON that rmcp builds")]
 #[schema(as = McpAnswer)]
 pub(super) struct McpResponse {
     /// Always `2.0`.
@@ -61,11 +71,9 @@ pub(super) struct McpResponse {
     #[schema(value_type = AnyJson)]
     id: Value,
     /// Result of the method, on success.
-    #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
     result: Option<Value>,
     /// Error with `code` and `message`, on failure.
-    #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
     error: Option<Value>,
 }
@@ -82,100 +90,90 @@ pub(super) struct McpResponse {
 pub(super) async fn mcp(
     generation: GenerationRequestContext,
     headers: HeaderMap,
-    JsonBody(request): JsonBody<McpRequest>,
+    JsonBody(message): JsonBody<McpRequest>,
 ) -> Result<Response, ApiError> {
-    let is_stateless = match uses_stateless_mcp_version(&headers, &request) {
-        Ok(is_stateless) => is_stateless,
-        Err(error) => {
-            let response = McpResponse {
-                jsonrpc: "2.0",
-                id: request.id.unwrap_or_default(),
-                result: None,
-                error: Some(error),
-            };
-            return Ok((StatusCode::BAD_REQUEST, Extension(PreserveErrorBody), Json(response))
-                .into_response());
-        }
-    };
-    let Some(id) = request.id else { return Ok(StatusCode::ACCEPTED.into_response()) };
-    let params = request.params.unwrap_or_default();
-    let text_content = |text: &str| json!([{ "type": "text", "text": text }]);
-    let (server, capabilities) =
-        (json!({ "name": "bizra", "version": env!("CARGO_PKG_VERSION") }), json!({ "tools": {} }));
-    let mut outcome = match request.method.as_str() {
-        "server/discover" if is_stateless => Ok(json!({
-            "supportedVersions": VERSIONS, "capabilities": capabilities,
-            "_meta": { "io.modelcontextprotocol/serverInfo": server },
-        })),
-        "initialize" => Ok(json!({
-            "protocolVersion": VERSIONS[1..].iter().find(|it| params["protocolVersion"] == **it).unwrap_or(&VERSIONS[1]),
-            "capabilities": capabilities,
-            "serverInfo": server,
-        })),
-        "ping" => Ok(json!({})),
-        "tools/list" => Ok(json!({ "tools": list_tools(&generation).await? })),
-        "tools/call" => match call_tool(generation, &params).await {
-            Ok(ToolResult { text, is_error, envelope }) => Ok(json!({
-                "content": text_content(&text), "isError": is_error,
-                "_meta": { "bizra/envelope": envelope.to_string() },
-            })),
-            Err(error) if error.code() == "AGENT_NOT_FOUND" => {
-                Err((INVALID_PARAMS, "no such tool"))
-            }
-            // Returned as a tool result, so that the model sees the reason.
-            Err(error) => Ok(
-                json!({ "content": text_content(error.message_and_extra_body_fields().0), "isError": true }),
-            ),
-        },
-        _ => Err((METHOD_NOT_FOUND, "method not found; this server supports only tools")),
-    };
-    if let (true, Ok(result)) = (is_stateless, &mut outcome) {
-        result["resultType"] = "complete".into();
-        if request.method != "tools/call" {
-            // The tool list changes as agents start and stop, so it must not be cached.
-            (result["ttlMs"], result["cacheScope"]) = (0.into(), "private".into());
-        }
+    // rmcp rejects an unknown version in plain text, unless the body states it too.
+    let version = headers.get("mcp-protocol-version").and_then(|it| it.to_str().ok());
+    let version = version.and_then(|it| ProtocolVersion::deserialize(Value::from(it)).ok());
+    if let Some(version) = version.filter(|it| !ProtocolVersion::KNOWN_VERSIONS.contains(it)) {
+        let error =
+            ErrorData::unsupported_protocol_version(version, ProtocolVersion::KNOWN_VERSIONS);
+        let error = Json(JsonRpcError::new(message.id, error));
+        return Ok((StatusCode::BAD_REQUEST, Extension(PreserveErrorBody), error).into_response());
     }
-    let error = outcome.as_ref().err().map(|(code, text)| json!({ "code": code, "message": text }));
-    Ok(Json(McpResponse { jsonrpc: "2.0", id, result: outcome.ok(), error }).into_response())
+    // The node has checked the host, the content type and the body's size. rmcp would check them again and require an
+    // `Accept` header, which would exclude curl and WebSocket calls.
+    let mut request = Request::post("/")
+        .header(HOST, "localhost")
+        .header(CONTENT_TYPE, "application/json")
+        .header(ACCEPT, "application/json, text/event-stream");
+    for (name, value) in headers.iter().filter(|(name, _)| name.as_str().starts_with("mcp-")) {
+        request = request.header(name, value);
+    }
+    let body = Json(message).into_response().into_body();
+    let request = request.body(body).map_err(|error| ApiError::internal(error.to_string()))?;
+    let config = StreamableHttpServerConfig::default()
+        .with_legacy_session_mode(false)
+        .with_json_response(true)
+        .with_max_request_body_bytes(usize::MAX);
+    let handler = Arc::new(McpHandler(generation));
+    let sessions = Arc::new(NeverSessionManager::default());
+    let service = StreamableHttpService::new(move || Ok(Arc::clone(&handler)), sessions, config);
+    let response = Box::pin(service.handle(request)).await;
+    Ok((Extension(PreserveErrorBody), response.map(Body::new)).into_response())
 }
 
-/// Returns whether a request uses the newest, stateless revision of MCP. Its headers must then match its body, since
-/// proxies route by them.
-///
-/// # Errors
-/// A JSON-RPC error for an unknown revision or a mismatched header.
-fn uses_stateless_mcp_version(headers: &HeaderMap, request: &McpRequest) -> Result<bool, Value> {
-    let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or_default());
-    let param = |pointer: &str| request.params.as_ref()?.pointer(pointer)?.as_str();
-    let body_version = param("/_meta/io.modelcontextprotocol~1protocolVersion");
-    let Some(version) = header("mcp-protocol-version").or(body_version) else { return Ok(false) };
-    if !VERSIONS.contains(&version) {
-        let data = json!({ "supported": VERSIONS, "requested": version });
-        return Err(
-            json!({ "code": UNSUPPORTED_VERSION, "message": "unsupported protocol version", "data": data }),
-        );
+/// MCP methods for one HTTP request, with its client and deadline.
+struct McpHandler(GenerationRequestContext);
+
+impl ServerHandler for McpHandler {
+    fn get_info(&self) -> ServerConfig {
+        ServerConfig::new(ServerCapabilities::builder().enable_tools().build())
+            .with_server_info(Implementation::new("bizra", env!("CARGO_PKG_VERSION")))
     }
-    if version != VERSIONS[0] && body_version.is_none()
-        || request.id.is_none()
-        || request.method == "initialize"
-    {
-        return Ok(false);
+
+    async fn list_tools(
+        &self,
+        _page: Option<PaginatedRequestParams>,
+        context: RequestContext<RoleServer>,
+    ) -> Result<ListToolsResult, ErrorData> {
+        let tools = run_for_request(&context, list_tools(&self.0)).await.map_err(|error| {
+            ErrorData::internal_error(error.message_and_extra_body_fields().0.to_owned(), None)
+        })?;
+        Ok(ListToolsResult::with_all_items(tools))
     }
-    // A non-ASCII name is encoded in the header, and no tool here has one.
-    let name = param("/name").filter(|name| request.method == "tools/call" && name.is_ascii());
-    let expected_headers =
-        [("mcp-protocol-version", body_version), ("mcp-method", Some(request.method.as_str()))];
-    match expected_headers
-        .into_iter()
-        .chain(name.map(|it| ("mcp-name", Some(it))))
-        .find(|(key, value)| header(key) != *value)
-    {
-        Some((key, _)) => Err(
-            json!({ "code": HEADER_MISMATCH, "message": format!("the header {key} does not match the body") }),
-        ),
-        None => Ok(version == VERSIONS[0]),
+
+    async fn call_tool(
+        &self,
+        params: CallToolRequestParams,
+        context: RequestContext<RoleServer>,
+    ) -> Result<CallToolResponse, ErrorData> {
+        let result = match run_for_request(&context, call_tool(&self.0, params)).await {
+            Ok(ToolResult { text, is_error, envelope }) => {
+                let result = if is_error { CallToolResult::error } else { CallToolResult::success };
+                let meta = object!({ "bizra/envelope": envelope.to_string() });
+                result(vec![ContentBlock::text(text)]).with_meta(Some(meta.into()))
+            }
+            Err(error) if error.code() == "AGENT_NOT_FOUND" => {
+                return Err(ErrorData::invalid_params("no such tool", None));
+            }
+            // Returned as a tool result, so that the model sees the reason.
+            Err(error) => CallToolResult::error(vec![ContentBlock::text(
+                error.message_and_extra_body_fields().0,
+            )]),
+        };
+        Ok(result.into())
     }
+}
+
+/// Runs `work` as part of its HTTP request. rmcp calls handlers in a task of their own, which would otherwise go on after
+/// the client has disconnected, and whose calls would be missing from the supervision tree.
+async fn run_for_request<T>(
+    context: &RequestContext<RoleServer>,
+    work: impl Future<Output = Result<T, ApiError>>,
+) -> Result<T, ApiError> {
+    let work = CALLER.clone().run_as_caller(work);
+    context.ct.run_until_cancelled(work).await.unwrap_or_else(|| Err(ApiError::timeout()))
 }
 
 /// The arguments of the tool `generate`.
@@ -186,31 +184,32 @@ struct GenerateToolArguments {
     max_tokens: Option<i64>,
 }
 
-async fn list_tools(generation: &GenerationRequestContext) -> Result<Vec<Value>, ApiError> {
-    let properties = json!({
+async fn list_tools(generation: &GenerationRequestContext) -> Result<Vec<Tool>, ApiError> {
+    let properties = object!({
         "prompt": { "type": "string" }, "model": { "type": "string" }, "max_tokens": { "type": "integer" },
     });
-    let generate = json!({
-        "name": "generate",
-        "description": "Has a model of this node answer a prompt. The node signs the answer.",
-        "inputSchema": { "type": "object", "properties": properties, "required": ["prompt"] },
-    });
+    let generate = Tool::new(
+        "generate",
+        "Has a model of this node answer a prompt. The node signs the answer.",
+        object!({ "type": "object", "properties": properties, "required": ["prompt"] }),
+    );
     let agent_tools = generation.app.handles.agents.tools(generation.deadline, None).await?;
     let agent_tools = agent_tools.into_iter().map(|tool| {
-        let description = tool.description.unwrap_or_default();
-        json!({ "name": tool.name, "description": description, "inputSchema": tool.parameters })
+        let schema = tool.parameters.as_object().cloned().unwrap_or_default();
+        Tool::new(tool.name, tool.description.unwrap_or_default(), schema)
     });
     Ok([generate].into_iter().chain(agent_tools).collect())
 }
 
 async fn call_tool(
-    generation: GenerationRequestContext,
-    params: &Value,
+    generation: &GenerationRequestContext,
+    params: CallToolRequestParams,
 ) -> Result<ToolResult, ApiError> {
-    let GenerationRequestContext { app, deadline, client, request_id, never_external, .. } =
-        generation;
-    let name = params["name"].as_str().unwrap_or_default().to_owned();
-    let arguments = Value::Object(params["arguments"].as_object().cloned().unwrap_or_default());
+    let GenerationRequestContext {
+        ref app, deadline, client, ref request_id, never_external, ..
+    } = *generation;
+    let name = params.name.into_owned();
+    let arguments = Value::Object(params.arguments.unwrap_or_default());
     if name != "generate" {
         return Ok(app.handles.agents.call_tool(deadline, name, arguments, None).await??);
     }

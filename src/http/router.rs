@@ -43,7 +43,7 @@ use crate::messages::http::NAME;
 const DEADLINE_GRACE: Duration = Duration::from_millis(250);
 
 /// Name under which calls from HTTP handlers to actors appear in the supervision tree.
-static CALLER: LazyLock<ActorName> = LazyLock::new(|| NAME.into());
+pub(super) static CALLER: LazyLock<ActorName> = LazyLock::new(|| NAME.into());
 
 /// One method and path, with its access class and limits.
 #[derive(Clone, Debug)]

@@ -114,6 +114,7 @@ async fn send_canaries(address: &str, data_dir: &Path) -> usize {
         ("/pci/envelope/create", json!({ "payload": { CANARY: prompt } }), 200),
         ("/pci/envelope/verify", json!({ "envelope": { CANARY: prompt } }), 200),
         ("/pci/gates/check", json!({ "content": prompt, "sender_id": CANARY }), 200),
+        ("/mcp", json!({ "id": CANARY, "method": CANARY }), 200),
     ] {
         let (status, answer) = client.post(path, &body).await;
         assert_eq!(status, expected, "{path} {body}: {answer}");

@@ -3,7 +3,9 @@
 use std::process::Stdio;
 
 use super::*;
-use crate::openai::mock::{MockOpenAi, Script, done, event, finish, text_chunk};
+use crate::openai::mock::{
+    MockOpenAi, Script, done, event, finish, script_endless_answer, text_chunk,
+};
 use crate::python;
 use bizra_config::McpServerConfig;
 use bizra_omega::adapters::mcp::McpServer;
@@ -111,6 +113,51 @@ async fn the_mcp_sdk_works_as_client_and_server_of_the_node() {
     let output = tokio::process::Command::new(python).arg(script).arg(url).env_clear().output();
     let (code, _, stderr) = live::exit_and_output(output.await.unwrap());
     assert_eq!(code, 0, "{stderr}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mcp_works_over_plain_http_and_a_disconnect_cancels_the_call() {
+    let model = MockOpenAi::new(&["m"]);
+    let server = json!({ "name": "double", "url": model.serve().await, "api_key": "sk-right" });
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = live::config(dir.path());
+    config.inference.openai = vec![serde_json::from_value(server).unwrap()];
+    let node = node::start(config).await.unwrap();
+    let client = Client::new(node.address(), dir.path());
+    let request = |method: &str, params: Value| json!({ "jsonrpc": "2.0", "id": "a", "method": method, "params": params });
+
+    for (requested, negotiated) in [
+        ("2025-03-26", "2025-03-26"),
+        ("2025-06-18", "2025-06-18"),
+        ("2025-11-25", "2025-11-25"),
+        ("2099-01-01", "2025-11-25"),
+    ] {
+        let info = json!({ "name": "test", "version": "1" });
+        let params =
+            json!({ "protocolVersion": requested, "capabilities": {}, "clientInfo": info });
+        let response = post(&client, "/mcp", request("initialize", params)).await;
+        assert_eq!(response["result"]["protocolVersion"], negotiated, "{response}");
+    }
+    for (body, status) in [
+        (json!({ "jsonrpc": "2.0", "method": "notifications/initialized" }), 202),
+        (request("ping", json!([])), 422),
+        (request("ping", json!({ "padding": "x".repeat(2 << 20) })), 413),
+    ] {
+        assert_eq!(client.post("/mcp", &body).await.0, status);
+    }
+    let response = post(&client, "/mcp", request("tools/call", json!({ "name": "a__b" }))).await;
+    assert_eq!((&response["id"], &response["error"]["code"]), (&json!("a"), &json!(-32602)));
+
+    let upstream = script_endless_answer(&model).await;
+    let arguments = json!({ "prompt": "Once upon a time", "model": "m" });
+    let call = request("tools/call", json!({ "name": "generate", "arguments": arguments }));
+    tokio::select! {
+        response = client.post("/mcp", &call) => panic!("{response:?}"),
+        // The whole channel is free once the model server has sent its first chunk.
+        permits = upstream.reserve_many(upstream.max_capacity()) => drop(permits.unwrap()),
+    }
+    let closed = tokio::time::timeout(Duration::from_secs(10), upstream.closed());
+    closed.await.expect("the generation is cancelled");
 }
 
 #[tokio::test]
