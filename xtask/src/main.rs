@@ -6,6 +6,7 @@ use std::io::Write as _;
 use std::path::Path;
 use std::process::ExitCode;
 
+mod bench;
 mod check;
 mod coding_agents;
 mod docs;
@@ -38,8 +39,7 @@ Tasks:
   test-docs   builds the book, checks the links of all Markdown files, and runs the guides' commands
   docs        builds the documentation as a searchable site in target/book; downloads mdBook with micromamba
   lint        formatting, clippy and documentation, with warnings as errors
-  bench       every benchmark; ARGUMENTS go to cargo bench
-  bench-http  compares the HTTP layer with a bare axum server, using wrk; --help lists the options
+  bench       runs the benchmark that ARGUMENTS name, or lists the benchmarks
   wheel       builds the optimised Python wheel, with the three binaries, in target/wheels; then installs
               it in a clean environment and runs a smoke test; needs Python 3
   screenshots regenerates the README screenshots; needs Python 3 and Chromium
@@ -86,8 +86,7 @@ fn main() -> ExitCode {
         Some(&"docs") if rest.is_empty() => return report(docs::build()),
         Some(&"wheel") if rest.is_empty() => return report(python::wheel()),
         Some(&"test-images") if rest.is_empty() => return run_script("deploy/test-images.sh", &[]),
-        Some(&"bench") => vec![cargo_step(&["bench", "--workspace", "--locked"], rest)],
-        Some(&"bench-http") => bench_http(rest),
+        Some(&"bench") => return report(bench::run(rest)),
         Some(&"eval-snr") => vec![snr_tool_step("eval", rest)],
         Some(&"eval-harm") => vec![snr_tool_step("harm", rest)],
         Some(&"snr-tables") => vec![snr_tool_step("tables", rest)],
@@ -150,18 +149,6 @@ fn snr_tool_step<'a>(command: &'a str, rest: &[&'a str]) -> CargoStep<'a> {
     let run =
         ["run", "--quiet", "--profile", "dist", "--locked", "--package", "snr-tool", "--", command];
     cargo_step(&run, rest)
-}
-
-/// Returns the steps that build both servers and run the load generator, which finds them in its own directory.
-fn bench_http<'a>(rest: &[&'a str]) -> Vec<CargoStep<'a>> {
-    // Select both packages in each command. Otherwise the crate is built twice: once with their unified features and
-    // once with those of the load generator alone.
-    let package_flags =
-        ["--profile", "dist", "--locked", "--package", "bizra-omega", "--package", "http-bench"];
-    let build =
-        [&["build"], &package_flags[..], &["--bin", "bizra-api", "--bin", "http-bench"]].concat();
-    let run = [&["run"], &package_flags[..], &["--bin", "http-bench", "--"]].concat();
-    vec![CargoStep::new(&build), cargo_step(&run, rest)]
 }
 
 /// Returns the step that regenerates `docs/openapi.json`: the test that compares the committed copy rewrites it when

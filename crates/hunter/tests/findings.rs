@@ -1,4 +1,4 @@
-//! Tests with days of synthetic readings. `tools/hunter/incidents.py` does the same with real nodes.
+//! Tests with days of synthetic readings.
 
 use std::f64::consts::TAU;
 

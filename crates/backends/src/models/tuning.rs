@@ -194,7 +194,7 @@ pub async fn measure_prefill_and_decode_times(
 
 /// Builds a benchmark prompt that makes the model repeat a Python file with one change. The file has one four-line
 /// function per index in `function_indices`.
-pub fn code_edit_benchmark_prompt(function_indices: std::ops::Range<usize>) -> String {
+fn code_edit_benchmark_prompt(function_indices: std::ops::Range<usize>) -> String {
     let verbs = ["count", "sort", "load", "check", "merge"];
     let nouns = [
         "rows", "users", "files", "keys", "jobs", "pages", "tags", "links", "notes", "days", "maps",
