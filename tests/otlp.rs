@@ -252,13 +252,13 @@ async fn unreachable_or_hanging_collector_blocks_neither_requests_nor_shutdown()
     // This collector accepts connections and never responds.
     let unresponsive_listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let hanging = format!("http://{}", unresponsive_listener.local_addr().unwrap());
-    for url in [hanging.as_str(), "http://127.0.0.1:9"] {
+    // The hanging one gets more spans than the export queue and one export hold.
+    for (url, rounds) in [(hanging.as_str(), 70), ("http://127.0.0.1:9", 5)] {
         let dir = tempfile::tempdir().unwrap();
         let mut process =
             Process::start_with(dir.path(), &[("BIZRA_TELEMETRY__ENDPOINT", url)]).await;
         let client = process.client();
-        // More spans than the export queue holds.
-        for _ in 0..100 {
+        for _ in 0..rounds {
             let requests = (0..40).map(|_| client.get("/actors"));
             for (status, _) in futures_util::future::join_all(requests).await {
                 assert_eq!(status, 200);

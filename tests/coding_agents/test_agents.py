@@ -1,4 +1,4 @@
-"""Real coding agents against a node. `Short` is part of `cargo xtask test`; `cargo xtask test-agents` runs all."""
+"""Real coding agents against a node. `Short` is part of `cargo xtask test`; `cargo xtask test-long coding_agents` runs all."""
 
 import json
 import pathlib

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use bizra_fixtures::soak_size;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::supervisor::{ActorInfo, ActorState, InjectableFault};
 use bizra_omega::node::Node;
@@ -141,7 +142,7 @@ async fn a_node_under_load_survives_every_way_its_actors_can_fail() {
     let names: Vec<_> = all_actors(&node).await.into_iter().map(|info| info.name).collect();
     assert!(names.len() >= 10, "{names:?}");
     let mut faults = 0_u64;
-    for _ in 0..2 {
+    for _ in 0..soak_size(1, 4) {
         for name in &names {
             for fault in InjectableFault::ALL {
                 tokio::time::sleep(Duration::from_millis(random.below(40))).await;

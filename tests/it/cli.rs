@@ -18,7 +18,12 @@ use crate::live::programs::BIZRA;
 /// Runs a binary with only `HOME` in its environment and with standard input closed.
 fn run(program: &str, home: &Path, args: &[&str]) -> Output {
     let mut command = Command::new(program);
-    command.args(args).env_clear().env("HOME", home).stdin(Stdio::null());
+    command
+        .args(args)
+        .env_clear()
+        .envs(crate::live::ONE_THREAD)
+        .env("HOME", home)
+        .stdin(Stdio::null());
     command.output().unwrap()
 }
 

@@ -12,9 +12,7 @@ const CLIENT_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(300);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_openai_sdk_works_against_a_node() {
-    let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
-        return;
-    };
+    let python = python::interpreter();
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     tiny_bert::install(dirs[0].path(), "encoder");
     let local_auth_node = live::start(dirs[0].path()).await;
@@ -74,9 +72,7 @@ async fn start_tool_calling_server() -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn tool_calls_work_on_every_api() {
-    let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
-        return;
-    };
+    let python = python::interpreter();
     let dir = tempfile::tempdir().unwrap();
     let mut config = live::config(dir.path());
     let server = ModelServerConfig {
@@ -99,9 +95,7 @@ async fn tool_calls_work_on_every_api() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_openai_client_example_runs() {
-    let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
-        return;
-    };
+    let python = python::interpreter();
     let dir = tempfile::tempdir().unwrap();
     let node = live::start(dir.path()).await;
     let example = concat!(env!("CARGO_MANIFEST_DIR"), "/examples/openai_client.py");

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use bizra_config::{Config, ModelServerApiKey, ModelServerConfig};
 use bizra_domain::sse::SseParser;
+use bizra_fixtures::soak_size;
 use bizra_omega::node::{self, Node};
 use rustix::process::Signal;
 use serde_json::{Value, json};
@@ -130,7 +131,7 @@ async fn start_node_with_engine(dir: &Path) -> (Node, Client) {
 async fn structured_output_survives_its_engine_and_its_actors() {
     let dir = tempfile::tempdir().unwrap();
     let (node, client) = start_node_with_engine(dir.path()).await;
-    for bytes in [1, 4, 13, 16, 20] {
+    for &bytes in soak_size(&[4, 16][..], &[1, 4, 13, 16, 20]) {
         stream_with_fault(&client, &forced_text_request(), bytes, async || {
             send_signal(Signal::KILL, &engine_pids(dir.path()))
         })

@@ -2,6 +2,8 @@
 
 use std::process::Stdio;
 
+use bizra_fixtures::soak_size;
+
 use crate::live::Process;
 use crate::{live, python};
 
@@ -23,7 +25,7 @@ const SETTINGS: [(&str, &str); 8] = [
 
 #[tokio::test]
 async fn the_node_conforms_to_its_openapi_document() {
-    let Some(python) = python::interpreter() else { return };
+    let python = python::interpreter();
     let dir = tempfile::tempdir().unwrap();
     let node = Process::start_with(dir.path(), &SETTINGS).await;
     let token = std::fs::read_to_string(dir.path().join("api-token")).unwrap();
@@ -31,6 +33,7 @@ async fn the_node_conforms_to_its_openapi_document() {
         .args(["-m", "schemathesis.cli", "--config-file"])
         .arg(python::script("schemathesis.toml"))
         .args(["run", "--no-color", &format!("http://{}/openapi.json", node.address)])
+        .args(soak_size(&["--phases=examples,fuzzing", "--max-examples=1"][..], &[]))
         .env("BIZRA_TOKEN", token.trim())
         .env("BIZRA_HOOKS", python::script("contract_hooks.py"))
         .current_dir(dir.path())
@@ -45,7 +48,7 @@ async fn the_node_conforms_to_its_openapi_document() {
 
 #[tokio::test]
 async fn streams_conform_to_the_openapi_document() {
-    let Some(python) = python::interpreter() else { return };
+    let python = python::interpreter();
     let dir = tempfile::tempdir().unwrap();
     let node = Process::start(dir.path()).await;
     let script = python::script("check_streams.py");
@@ -57,7 +60,7 @@ async fn streams_conform_to_the_openapi_document() {
 
 #[tokio::test]
 async fn the_document_is_valid_openapi_with_valid_examples() {
-    let Some(python) = python::interpreter() else { return };
+    let python = python::interpreter();
     let document = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/openapi.json");
     let script = python::script("check_openapi.py");
     let output = tokio::process::Command::new(python).arg(script).arg(document).output();

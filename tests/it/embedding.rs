@@ -1,16 +1,20 @@
 //! Tests of all-MiniLM-L6-v2: compared in-process with a reference implementation, and served by a node.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use bizra_domain::embedding::Embed;
 use bizra_engine::embedding::InProcessBertEmbedder;
 use bizra_omega::node::{self, StartError};
 use serde_json::{Value, json};
 
-use crate::{live, python};
+use crate::{live, tools};
 
 /// Texts with their reference vectors; the file describes how they were generated.
 const GOLDEN: &str = include_str!("golden/minilm.json");
+
+fn minilm() -> PathBuf {
+    tools::path("hub/all-MiniLM-L6-v2").into()
+}
 
 fn cosine(a: &[f32], b: &[f32]) -> f32 {
     a.iter().zip(b).map(|(a, b)| a * b).sum()
@@ -18,7 +22,7 @@ fn cosine(a: &[f32], b: &[f32]) -> f32 {
 
 #[test]
 fn vectors_match_the_reference_implementation() {
-    let Some(model_dir) = python::minilm() else { return };
+    let model_dir = minilm();
     let embedder = InProcessBertEmbedder::load(&model_dir).unwrap();
     assert_eq!((embedder.id().version, embedder.id().dimension), (1, 384));
     let golden: Value = serde_json::from_str(GOLDEN).unwrap();
@@ -39,7 +43,7 @@ fn vectors_match_the_reference_implementation() {
 
 #[test]
 fn similarities_match_the_models_documentation() {
-    let Some(model_dir) = python::minilm() else { return };
+    let model_dir = minilm();
     let embedder = InProcessBertEmbedder::load(&model_dir).unwrap();
     let embed = |text: &str| embedder.embed(text).unwrap();
     // Sentence Transformers, Quickstart: all-MiniLM-L6-v2.
@@ -70,9 +74,7 @@ async fn embeddings(address: impl std::fmt::Display, body: Value) -> (u16, Value
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_serves_the_configured_embedding_model() {
-    let Some(model_dir) = tokio::task::spawn_blocking(python::minilm).await.unwrap() else {
-        return;
-    };
+    let model_dir = minilm();
     let dir = tempfile::tempdir().unwrap();
     let mut config = live::config(dir.path());
     let name = &*InProcessBertEmbedder::load(&model_dir).unwrap().id().name.clone();
@@ -86,8 +88,10 @@ async fn a_node_serves_the_configured_embedding_model() {
         serde_json::from_value(response["data"][0]["embedding"].clone()).unwrap();
     let expected: Vec<f32> = serde_json::from_value(case["vector"].clone()).unwrap();
     assert!(cosine(&vector, &expected) > 0.9999);
-    assert_eq!(response["model"], "model");
-    for (model, status) in [(name, 200), ("model", 200), ("auto", 200), ("bizra-ngram", 404)] {
+    assert_eq!(response["model"], "all-MiniLM-L6-v2");
+    for (model, status) in
+        [(name, 200), ("all-MiniLM-L6-v2", 200), ("auto", 200), ("bizra-ngram", 404)]
+    {
         let body = json!({ "input": "a", "model": model });
         assert_eq!(embeddings(node.address(), body).await.0, status, "{model}");
     }

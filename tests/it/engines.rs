@@ -11,7 +11,7 @@ use candle_core::quantized::gguf_file::Value;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::json;
 
-use crate::live::{self, Client, SECOND, config};
+use crate::live::{self, Client, ONE_THREAD, Process, SECOND, config};
 use crate::python;
 use crate::support::random::Random;
 use crate::support::tiny_gguf::{TinyGguf, tokens};
@@ -202,9 +202,6 @@ async fn the_built_in_engine_is_replaced_when_it_is_killed_or_stuck() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_is_lost_with_a_connection_that_llama_cpp_closes_late() {
-    if tokio::task::spawn_blocking(python::interpreter).await.unwrap().is_none() {
-        return;
-    }
     let dir = tempfile::tempdir().unwrap();
     let model = TinyGguf::new("llama").with("general.name", Value::String("model".into()));
     install_model(dir.path(), "model", &model.bytes());
@@ -218,6 +215,21 @@ async fn no_request_is_lost_with_a_connection_that_llama_cpp_closes_late() {
         assert_eq!((status, &answer["text"]), (200, &json!("It falls.")), "{answer}");
     }
     node.shutdown().await;
+}
+
+/// The other tests use one thread.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn several_threads_compute_the_same_answer_as_one() {
+    let mut texts = Vec::new();
+    for count in ["1", "2"] {
+        let dir = tempfile::tempdir().unwrap();
+        let variables = ONE_THREAD.map(|(name, _)| (name, count));
+        let node = Process::start_with(dir.path(), &variables).await;
+        let (status, mut answer) = generate(&node.client(), "bizra-demo", 4).await;
+        assert_eq!(status, 200, "{answer}");
+        texts.push(answer["text"].take());
+    }
+    assert_eq!(texts[0], texts[1]);
 }
 
 /// Waits until `predicate` is true of the edge actor; returns its entry and the router's from the actor tree.

@@ -1,5 +1,5 @@
-//! All integration tests, in one binary that is linked once. `cargo xtask test --test it NAME` runs the tests with NAME
-//! in their path, such as `http::stream`.
+//! All integration tests, in one binary that is linked once. `cargo xtask test NAME` runs the tests with NAME in their
+//! path, such as `http::stream`.
 
 mod addr;
 mod agents;
@@ -54,6 +54,8 @@ mod router;
 mod schedules;
 mod sharing;
 mod stress;
+mod suites;
 mod supervision;
 mod support;
+mod tools;
 mod vectors;

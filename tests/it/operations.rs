@@ -4,6 +4,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
+use bizra_fixtures::soak_size;
 use rustix::process::{Pid, Resource, Rlimit, prlimit};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -149,7 +150,7 @@ async fn a_live_backup_is_consistent_and_a_restore_allows_no_replay() {
         }
     });
     let copies: Vec<_> =
-        (0..5).map(|number| other.path().join(format!("backup-{number}"))).collect();
+        (0..soak_size(2, 5)).map(|number| other.path().join(format!("backup-{number}"))).collect();
     for copy in &copies {
         let (code, _, stderr) = backup(dir.path(), copy).await;
         assert_eq!(code, 0, "{stderr}");

@@ -1,6 +1,6 @@
-//! Tests of the web UI at `/`, in a locally installed browser.
+//! Tests of the web UI at `/`, in a browser.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Stdio;
 
 use bizra_config::{Config, McpServerConfig, ModelServerConfig};
@@ -9,20 +9,9 @@ use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
 
 use crate::live::{self, SECOND};
-use crate::python;
 use crate::real_model::config_with_engine;
 use crate::support::tiny_bert;
-
-/// Finds an installed browser that the tests can drive.
-pub(crate) fn browser() -> Result<PathBuf, String> {
-    let names = ["chromium", "chromium-browser", "google-chrome"];
-    let path = std::env::var_os("PATH").unwrap_or_default();
-    let mut candidates =
-        std::env::split_paths(&path).flat_map(|dir| names.map(|name| dir.join(name)));
-    candidates
-        .find(|candidate| candidate.exists())
-        .ok_or_else(|| format!("none of {}", names.join(", ")))
-}
+use crate::{python, tools};
 
 /// Starts a Python server and waits for the URL that it prints. Dropping the child kills the server.
 async fn serve(python: &Path, name: &str, args: &[&str]) -> (Child, String) {
@@ -33,12 +22,10 @@ async fn serve(python: &Path, name: &str, args: &[&str]) -> (Child, String) {
     (server, url.unwrap())
 }
 
-/// Runs a Python script against a node with this configuration; skips if there is no browser.
+/// Runs a Python script against a node with this configuration.
 async fn run(name: &str, config: Config, args: &[&str]) {
-    let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
-        return;
-    };
-    let Some(browser) = python::require_or_skip("browsers", browser()) else { return };
+    let python = python::interpreter();
+    let browser = tools::browser();
     let data_dir = config.node.data_dir.clone();
     let node = node::start(config).await.unwrap();
     let token = std::fs::read_to_string(data_dir.join("api-token")).unwrap();
@@ -60,9 +47,7 @@ async fn the_page_chats_and_shows_an_actor_restart() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_chat_works_for_the_owner_and_for_a_key() {
-    let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
-        return;
-    };
+    let (python, _) = (python::interpreter(), tools::browser());
     let (_model, model_url) = serve(&python, "scripted_model.py", &[]).await;
     // Over stdio, the SDK's imports would have to finish within the timeout of the MCP handshake.
     let (_tools, url) = serve(&python, "mcp_peer.py", &["--http"]).await;
@@ -84,5 +69,6 @@ async fn the_chat_works_for_the_owner_and_for_a_key() {
 async fn the_readme_shows_the_page_as_it_is() {
     let dir = tempfile::tempdir().unwrap();
     let images = concat!(env!("CARGO_MANIFEST_DIR"), "/docs/images");
-    run("page.py", config_with_engine(dir.path()), &["--save", images]).await;
+    run("page.py", config_with_engine(dir.path(), tools::llama_server()), &["--save", images])
+        .await;
 }

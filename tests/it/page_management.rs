@@ -9,7 +9,7 @@ use bizra_omega::node::{self, Node};
 use crate::live::{self, Client, SECOND};
 use crate::models::hub::{HubReply, MODEL, MockHub, catalogue_toml};
 use crate::sharing::Upstream;
-use crate::{page, python};
+use crate::{python, tools};
 
 /// Starts a node that pulls from `hub` and whose peer-to-peer port is on loopback.
 async fn start(dir: &Path, hub: &MockHub, upstream: Option<&Upstream>) -> Node {
@@ -31,10 +31,8 @@ async fn start(dir: &Path, hub: &MockHub, upstream: Option<&Upstream>) -> Node {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_owner_manages_the_node_and_a_key_sees_only_its_own_data() {
-    let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
-        return;
-    };
-    let Some(browser) = python::require_or_skip("browsers", page::browser()) else { return };
+    let python = python::interpreter();
+    let browser = tools::browser();
     // The first pull fails, the second stalls until it is cancelled, and the third resumes it.
     let hub = MockHub::serve(MODEL, [HubReply::Status(404, Vec::new()), HubReply::Hang(2_000_000)]);
     let upstream = Upstream::start("echo").await;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bizra_fixtures::soak_size;
 use serde_json::{Value, json};
 
 use crate::live;
@@ -16,7 +17,7 @@ async fn acknowledged_writes_survive_a_kill() {
     let mut sealed: Vec<Value> = Vec::new();
     let mut consumed: Vec<Value> = Vec::new();
     let mut keys = std::collections::BTreeSet::new();
-    for cycle in 0..20_u64 {
+    for cycle in 0..soak_size(7_u64, 20) {
         let mut process = Process::start(dir.path()).await;
         let client = process.client();
         let (_, status) = client.get("/status").await;

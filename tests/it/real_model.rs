@@ -1,7 +1,5 @@
 //! Compares a public model in the node with the same file in llama.cpp's server: greedy tokens and token counts must
 //! match.
-//!
-//! `cargo xtask test` downloads both and runs these tests.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,13 +9,16 @@ use bizra_backends::edge::scanner::ModelScanner;
 use bizra_backends::models::tuning::SpeculativeDecodingAllowlist;
 use bizra_config::{Config, EngineSelection, SpeculativeDecoding};
 use bizra_engine::model::ModelSource;
+use bizra_fixtures::soak_size;
 use bizra_omega::node::Node;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use crate::engines::{engine_pids, send_signal};
 use crate::live::{self, SECOND, config};
-use crate::python;
+use crate::{python, tools};
 
 mod checks;
 mod continuation;
@@ -37,18 +38,13 @@ impl Drop for LlamaCpp {
     }
 }
 
-/// Returns the path of a file that `cargo xtask test` downloaded, from an environment variable.
-pub(crate) fn downloaded_path(variable: &str) -> String {
-    std::env::var(variable).expect("cargo xtask test sets it")
-}
-
 impl LlamaCpp {
-    async fn start() -> Self {
-        let model = downloaded_path("BIZRA_TEST_MODEL");
+    async fn start(engine: String) -> Self {
+        let model = tools::smollm2();
         let port = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        let mut server = Command::new(downloaded_path("BIZRA_TEST_LLAMA_SERVER"));
+        let mut server = Command::new(engine);
         server.args(["--model", &model, "--host", "127.0.0.1", "--port", &port.to_string()]);
-        server.args(["--ctx-size", "2048", "--parallel", "1", "--no-warmup"]);
+        server.args(["--ctx-size", "2048", "--parallel", "1", "--threads", "1", "--no-warmup"]);
         let child = server.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let llama_cpp =
             Self { child: child.unwrap(), model, url: format!("http://127.0.0.1:{port}") };
@@ -102,10 +98,23 @@ fn compare(actual: &Value, reference: &Value) -> usize {
     comparable.len()
 }
 
-/// Returns the configuration of a node that runs models in llama.cpp processes.
-pub(crate) fn config_with_engine(dir: &Path) -> Config {
+/// Returns the path of a `llama-server` that is newer than conda-forge's.
+fn newer_engine() -> String {
+    // The script imports its library from there.
+    tools::path("gguf");
+    python::script("llama_server.py").display().to_string()
+}
+
+/// Returns the `llama-server` for tests that generate many tokens. conda-forge's build decodes several times slower, so
+/// it runs these tests only in `cargo xtask test-long`.
+fn long_answer_engine() -> String {
+    soak_size(newer_engine as fn() -> _, tools::llama_server)()
+}
+
+/// Returns the configuration of a node that runs models in processes of `engine`, through a link in `dir`.
+pub(crate) fn config_with_engine(dir: &Path, engine: String) -> Config {
     let program = dir.join("llama-server");
-    std::os::unix::fs::symlink(downloaded_path("BIZRA_TEST_LLAMA_SERVER"), &program).unwrap();
+    std::os::unix::fs::symlink(engine, &program).unwrap();
     let mut config = config(dir);
     config.inference.edge.engine = EngineSelection::LlamaServer;
     config.inference.edge.llama_server = Some(program);
@@ -116,15 +125,14 @@ pub(crate) fn config_with_engine(dir: &Path) -> Config {
 async fn node_with_engine(dir: &Path, model: &str) -> (Node, PathBuf) {
     let link = dir.join("smol.gguf");
     std::os::unix::fs::symlink(model, &link).unwrap();
-    let mut config = config_with_engine(dir);
+    let mut config = config_with_engine(dir, long_answer_engine());
     config.inference.edge.model = Some(link.clone());
     (bizra_omega::node::start(config).await.unwrap(), link)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn requests_survive_a_killed_or_frozen_engine() {
-    let llama_cpp = LlamaCpp::start().await;
+    let llama_cpp = LlamaCpp::start(long_answer_engine()).await;
     let dir = tempfile::tempdir().unwrap();
     let (node, link) = node_with_engine(dir.path(), &llama_cpp.model).await;
     let node_url = format!("http://{}", node.address());
@@ -132,9 +140,12 @@ async fn requests_survive_a_killed_or_frozen_engine() {
         (format!("{node_url}/v1/chat/completions"), format!("{node_url}/v1/completions"));
 
     // The output matches llama.cpp's, and control tokens in user text are not parsed.
-    let request = json!({
-        "messages": chat(&["What is the capital of France?"]), "max_tokens": 16, "temperature": 0,
-    });
+    let messages = json!([
+        // Replaces the template's long default, which each new engine would compute again.
+        { "role": "system", "content": "Answer." },
+        { "role": "user", "content": "What is the capital of France?" },
+    ]);
+    let request = json!({ "messages": messages, "max_tokens": 4, "temperature": 0 });
     let answer = post(&chat_url, &request).await;
     let reference = post(&format!("{}/v1/chat/completions", llama_cpp.url), &request).await;
     let content = |answer: &Value| answer["choices"][0]["message"]["content"].clone();
@@ -152,17 +163,15 @@ async fn requests_survive_a_killed_or_frozen_engine() {
     );
 
     // Killed with eight requests in flight: each is answered.
-    let long = json!({ "prompt": "Once upon a time", "max_tokens": 20, "temperature": 0 });
-    let requests = futures_util::future::join_all((0..8).map(|_| post(&completions_url, &long)));
-    let kill_engine = async {
-        tokio::time::sleep(SECOND / 4).await;
-        let pids = engine_pids(&link);
-        assert_eq!(pids.len(), 1, "one process for the model");
-        send_signal(Signal::KILL, &pids);
-    };
-    let (answers, ()) = tokio::join!(requests, kill_engine);
-    for answer in answers {
-        assert_eq!(answer["usage"]["completion_tokens"], 20, "{answer}");
+    let long = json!({ "prompt": "Once upon a time", "max_tokens": 4, "temperature": 0 });
+    let mut requests: FuturesUnordered<_> = (0..9).map(|_| post(&completions_url, &long)).collect();
+    // The engine has four slots, so the others are running or queued when the first one ends.
+    let first = requests.next().await;
+    let pids = engine_pids(&link);
+    assert_eq!(pids.len(), 1, "one process for the model");
+    send_signal(Signal::KILL, &pids);
+    for answer in requests.collect::<Vec<_>>().await.into_iter().chain(first) {
+        assert_eq!(answer["usage"]["completion_tokens"], 4, "{answer}");
     }
     // Killed while idle: the next request is answered.
     send_signal(Signal::KILL, &engine_pids(&link));
@@ -172,7 +181,7 @@ async fn requests_survive_a_killed_or_frozen_engine() {
     assert_eq!(content(&post(&chat_url, &request).await), content(&reference));
     // Frozen mid-stream: the stream continues in the next process.
     let long =
-        json!({ "prompt": "1, 2, 3, 4,", "max_tokens": 200, "temperature": 0, "stream": true });
+        json!({ "prompt": "1, 2, 3, 4,", "max_tokens": 30, "temperature": 0, "stream": true });
     let client = live::Client::new(node.address(), dir.path());
     let mut stream = client.try_post("/../../v1/completions", &long).await.unwrap();
     while !String::from_utf8_lossy(&stream.chunk().await.unwrap().unwrap()).contains("\"text\":\",")
@@ -209,14 +218,11 @@ async fn requests_survive_a_killed_or_frozen_engine() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn python_clients_work_with_a_public_model() {
-    let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
-        return;
-    };
+    let python = python::interpreter();
     let dir = tempfile::tempdir().unwrap();
-    let mut config = config_with_newer_engine(dir.path());
-    config.inference.edge.model = Some(downloaded_path("BIZRA_TEST_MODEL").into());
+    let mut config = config_with_engine(dir.path(), newer_engine());
+    config.inference.edge.model = Some(tools::smollm2().into());
     let node = bizra_omega::node::start(config).await.unwrap();
     let mut clients = tokio::process::Command::new(python);
     clients.args(["-I", "-W", "error"]).arg(python::script("clients.py"));
@@ -229,10 +235,9 @@ async fn python_clients_work_with_a_public_model() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn typed_questions_are_answered_with_probabilities() {
-    let (dir, model) = (tempfile::tempdir().unwrap(), downloaded_path("BIZRA_TEST_MODEL"));
-    let mut config = config_with_newer_engine(dir.path());
+    let (dir, model) = (tempfile::tempdir().unwrap(), tools::smollm2());
+    let mut config = config_with_engine(dir.path(), newer_engine());
     let decision_model = dir.path().join("decider.gguf");
     let script = "tests/it/python/decision_model.py";
     let status =
@@ -273,9 +278,8 @@ fn chat(turns: &[&str]) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn a_public_model_answers_as_in_llama_cpp() {
-    let llama_cpp = LlamaCpp::start().await;
+    let llama_cpp = LlamaCpp::start(long_answer_engine()).await;
     let dir = tempfile::tempdir().unwrap();
     let mut config = config(dir.path());
     config.inference.edge.model = Some(llama_cpp.model.clone().into());
@@ -344,9 +348,9 @@ async fn a_public_model_answers_as_in_llama_cpp() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn llama_cpp_serves_as_an_anthropic_backend() {
-    let (llama_cpp, dir) = (LlamaCpp::start().await, tempfile::tempdir().unwrap());
+    let (llama_cpp, dir) =
+        (LlamaCpp::start(tools::llama_server()).await, tempfile::tempdir().unwrap());
     let mut config = config(dir.path());
     config.inference.anthropic = vec![bizra_config::ModelServerConfig {
         name: "cpp".into(),
@@ -367,25 +371,13 @@ async fn llama_cpp_serves_as_an_anthropic_backend() {
     node.shutdown().await;
 }
 
-/// Returns the configuration of a node that uses a newer llama.cpp than conda-forge has.
-fn config_with_newer_engine(dir: &Path) -> Config {
-    let mut config = config_with_engine(dir);
-    config.inference.edge.llama_server =
-        Some(downloaded_path("BIZRA_TEST_NEWER_LLAMA_SERVER").into());
-    config
-}
-
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn speculation_changes_neither_text_nor_probabilities() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = config_with_newer_engine(dir.path());
-    config.inference.edge.model = Some(downloaded_path("BIZRA_TEST_MODEL").into());
-    let model = ModelScanner::new(
-        vec![ModelSource::Path(downloaded_path("BIZRA_TEST_MODEL").into())],
-        None,
-    )
-    .scan(Some(&Default::default()));
+    let mut config = config_with_engine(dir.path(), newer_engine());
+    config.inference.edge.model = Some(tools::smollm2().into());
+    let model = ModelScanner::new(vec![ModelSource::Path(tools::smollm2().into())], None)
+        .scan(Some(&Default::default()));
     for (speedup, chosen) in [
         (2.0, SpeculativeDecoding::NgramMod),
         (1.05, SpeculativeDecoding::None),
@@ -427,8 +419,8 @@ async fn speculation_changes_neither_text_nor_probabilities() {
 }
 
 /// Starts a node that runs the demo model (512-token context) in llama.cpp; also returns clients for two API keys.
-async fn shared_engine(dir: &Path) -> (Node, [live::Client; 2]) {
-    let mut config = config_with_engine(dir);
+async fn shared_engine(dir: &Path, engine: String) -> (Node, [live::Client; 2]) {
+    let mut config = config_with_engine(dir, engine);
     config.inference.edge.model =
         Some(concat!(env!("CARGO_MANIFEST_DIR"), "/models/bizra-demo.gguf").into());
     let node = bizra_omega::node::start(config).await.unwrap();
@@ -446,10 +438,9 @@ async fn shared_engine(dir: &Path) -> (Node, [live::Client; 2]) {
 const COMPLETIONS: &str = "/../../v1/completions";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn requests_that_do_not_fit_the_kv_cache_together_are_all_answered() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, clients) = shared_engine(dir.path()).await;
+    let (node, clients) = shared_engine(dir.path(), long_answer_engine()).await;
     let build_prompt = |number: usize, words: usize| {
         format!("{number}. {}", "Once upon a time there was a cat. ".repeat(words / 8))
     };
@@ -489,10 +480,9 @@ answer
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn the_prompt_cache_is_reused_only_within_an_account() {
     let dir = tempfile::tempdir().unwrap();
-    let (node, [alice, bob]) = shared_engine(dir.path()).await;
+    let (node, [alice, bob]) = shared_engine(dir.path(), tools::llama_server()).await;
     let cached = async |client: &live::Client| {
         let body = json!({ "prompt": "Once upon a time there was a cat who had a secret", "max_tokens": 2 });
         let (status, answer) = client.post(COMPLETIONS, &body).await;

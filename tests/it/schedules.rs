@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use bizra_domain::restart::{Backoff, GroupExitReason};
+use bizra_fixtures::soak_size;
 use bizra_gates::constitution::Constitution;
 use bizra_gates::gate::GateInput;
 use bizra_gates::profile::GateProfile;
@@ -20,8 +21,6 @@ use bizra_store::Store;
 
 use crate::support::random::Random;
 use crate::support::*;
-
-const SCHEDULES: u64 = 250;
 
 /// Injects faults into a random tree at random times while its actors handle reads and writes.
 async fn run_schedule(seed: u64) {
@@ -111,7 +110,7 @@ async fn run_schedule(seed: u64) {
 
 #[test]
 fn random_schedules_keep_every_invariant() {
-    for seed in 1..=SCHEDULES {
+    for seed in 1..=soak_size(60, 1000) {
         let run = || {
             let mut builder = tokio::runtime::Builder::new_current_thread();
             builder.enable_all().start_paused(true).build().unwrap().block_on(run_schedule(seed));
@@ -133,8 +132,8 @@ async fn passes(addr: &Addr<GateChainMsg>, input: GateInput) -> Result<bool, Cal
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_passes_ungated_in_ten_thousand_kills_of_the_gates() {
-    const KILLS: u64 = 10_000;
+async fn nothing_passes_ungated_while_the_gates_are_killed_again_and_again() {
+    let kills = soak_size(500, 10_000);
     let mut settings = settings();
     let zero = Duration::ZERO;
     settings.restart_policy.intensity = restart_intensity(u32::MAX, 1);
@@ -170,7 +169,7 @@ async fn nothing_passes_ungated_in_ten_thousand_kills_of_the_gates() {
             })
         })
         .collect();
-    while info(&root, gate_chain::NAME).await.restarts < KILLS {
+    while info(&root, gate_chain::NAME).await.restarts < kills {
         // Fails while the actor is restarting.
         let _ = root
             .addr()
@@ -188,5 +187,5 @@ async fn nothing_passes_ungated_in_ten_thousand_kills_of_the_gates() {
     }
     let check_counts =
         [&check_counts[0], &check_counts[1]].map(|count| count.load(Ordering::Relaxed));
-    assert!(check_counts.iter().all(|count| *count > KILLS / 10), "{check_counts:?}");
+    assert!(check_counts.iter().all(|count| *count > kills / 10), "{check_counts:?}");
 }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::time::Duration;
 
+use bizra_fixtures::soak_size;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -88,8 +89,8 @@ async fn is_healthy(address: &str) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_node_stays_responsive_with_ten_thousand_idle_connections() {
-    let count = cap_to_file_limit(10_000);
+async fn the_node_stays_responsive_with_thousands_of_idle_connections() {
+    let count = cap_to_file_limit(soak_size(2000, 10_000));
     let dir = tempfile::tempdir().unwrap();
     let connections_max = (count + 100).to_string();
     let mut process = Process::start_with(

@@ -1,5 +1,6 @@
 """Replicas on a real PostgreSQL behind a real nginx, with a simulated engine and links that can be cut."""
 
+import atexit
 import collections
 import contextlib
 import functools
@@ -23,7 +24,7 @@ import time
 CHECKOUT = pathlib.Path(__file__).resolve().parents[2]
 PROGRAMS = pathlib.Path(os.environ["BIZRA_TEST_PROGRAMS"]).resolve()
 POSTGRES, NGINX = (
-    pathlib.Path(os.environ.get(f"BIZRA_TEST_{name.upper()}", CHECKOUT / f"target/real-model/{name}/bin/{name}"))
+    pathlib.Path(os.environ.get(f"BIZRA_TEST_{name.upper()}", CHECKOUT / f"target/tools/replicas/bin/{name}"))
     for name in ("postgres", "nginx")
 )
 PROMPT_TOKENS, COMPLETION_TOKENS = 6, 64
@@ -48,7 +49,7 @@ def eventually(condition, seconds=60):
             if result := condition():
                 return result
         assert time.monotonic() < deadline, f"condition not met within {seconds} s"
-        time.sleep(0.02)
+        time.sleep(0.05)
 
 
 class Engine(http.server.BaseHTTPRequestHandler):
@@ -114,25 +115,37 @@ class Server(socketserver.ThreadingTCPServer):
         """Broken connections are the point of these tests."""
 
 
+# PostgreSQL refuses to run as root, and another user may be unable to read its installation.
+AS_POSTGRES = []
+if os.geteuid() == 0 and all(it.stat().st_mode & 1 for it in POSTGRES.parents):
+    AS_POSTGRES = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
+elif os.geteuid() == 0:
+    AS_POSTGRES = ["unshare", "--map-user=65534", "--map-group=65534"]
+
+
+@functools.cache
+def empty_database():
+    """Returns a directory whose `data` is a new database cluster. Copying it is much faster than initdb."""
+    root = pathlib.Path(tempfile.mkdtemp())
+    atexit.register(shutil.rmtree, root)
+    if "setpriv" in AS_POSTGRES:
+        os.chown(root, 65534, 65534)
+    (root / "password").write_text("hunter2")
+    initdb = [POSTGRES.with_name("initdb"), *"data -U bizra -A scram-sha-256 --pwfile password -E UTF8 --no-locale -N".split()]
+    certificate = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout data/server.key -out data/server.crt"
+    certificate += " -subj /CN=db -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE"
+    for command in initdb, certificate.split():
+        result = subprocess.run(AS_POSTGRES + command, cwd=root, capture_output=True)
+        assert result.returncode == 0, result.stderr
+    return root
+
+
 class Postgres:
     """A server with a password and a certificate for localhost."""
 
     def __init__(self, stack):
         self.root, self.port = pathlib.Path(stack.enter_context(tempfile.TemporaryDirectory())), free_port()
-        self.prefix = []
-        # PostgreSQL refuses to run as root, and another user may be unable to read its installation.
-        if os.geteuid() == 0 and all(it.stat().st_mode & 1 for it in POSTGRES.parents):
-            self.prefix = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
-            os.chown(self.root, 65534, 65534)
-        elif os.geteuid() == 0:
-            self.prefix = ["unshare", "--map-user=65534", "--map-group=65534"]
-        (self.root / "password").write_text("hunter2")
-        initdb = [POSTGRES.with_name("initdb"), *"data -U bizra -A scram-sha-256 --pwfile password -E UTF8 --no-locale -N".split()]
-        certificate = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout data/server.key -out data/server.crt"
-        certificate += " -subj /CN=db -addext subjectAltName=DNS:localhost -addext basicConstraints=CA:FALSE"
-        for command in initdb, certificate.split():
-            result = subprocess.run(self.prefix + command, cwd=self.root, capture_output=True)
-            assert result.returncode == 0, result.stderr
+        subprocess.run(["cp", "-a", f"{empty_database()}/.", self.root], check=True)
         self.start()
         stack.callback(self.stop)
 
@@ -142,7 +155,7 @@ class Postgres:
     def start(self):
         command = [POSTGRES, "-D", "data", "-p", str(self.port), "-h", "127.0.0.1", "-k", "", "-l"]
         with (self.root / "log").open("a") as log:
-            self.process = subprocess.Popen(self.prefix + command, cwd=self.root, stderr=log)
+            self.process = subprocess.Popen(AS_POSTGRES + command, cwd=self.root, stderr=log)
         eventually(lambda: subprocess.run([POSTGRES.with_name("pg_isready"), "-qd", self.url()]).returncode == 0)
 
     def stop(self):

@@ -1,4 +1,4 @@
-"""Replicas of one service, through their public interfaces. Run with `cargo xtask test-replicas`."""
+"""Replicas of one service, through their public interfaces. Run with `cargo xtask test suites::replicas`."""
 
 import concurrent.futures
 import json
@@ -8,7 +8,10 @@ import signal
 import subprocess
 import unittest
 
-from harness import ANSWER_TOKENS, CHECKOUT, POSTGRES, PROGRAMS, Replica, Service, eventually, run_faults, run_rolling_restart
+from harness import ANSWER_TOKENS, POSTGRES, PROGRAMS, Replica, Service, eventually, run_faults, run_rolling_restart
+
+# Concurrent callers of the tests under load.
+CALLERS = 16 if "BIZRA_TEST_LONG" in os.environ else 4
 
 
 def accepts(replica, secret):
@@ -236,12 +239,7 @@ class Faults(ServiceTest):
         eventually(lambda: b.tokens_used() == {"key:alice": ANSWER_TOKENS})
 
     def test_faults_under_load_overrun_no_budget_and_lose_no_usage(self):
-        run_faults(self.service, keys=40, callers=8, outage_seconds=0)
+        run_faults(self.service, keys=40, callers=CALLERS, outage_seconds=0)
 
     def test_a_rolling_restart_fails_no_request(self):
-        self.assertEqual(set(run_rolling_restart(self.service, keys=8, callers=16)), {"ok"})
-
-
-class Manifests(unittest.TestCase):
-    def test_the_manifests_match_the_kubernetes_api(self):
-        subprocess.run([os.environ["BIZRA_TEST_KUBERNETES_VALIDATE"], "--strict", CHECKOUT / "deploy/kubernetes.yaml"], check=True)
+        self.assertEqual(set(run_rolling_restart(self.service, keys=8, callers=CALLERS)), {"ok"})

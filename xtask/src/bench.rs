@@ -2,11 +2,10 @@
 
 use std::env;
 use std::io::{self, Write as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use crate::program::{self, ensure_venv};
-use crate::real_model::{OLLAMA, install_conda_binary, install_model_and_server};
-use crate::replicas;
+use crate::program;
+use crate::tools::{self, Source, Tool};
 
 const USAGE: &str = "\
 Usage: cargo xtask bench NAME [--profile PROFILE | --programs DIR] [OPTIONS]
@@ -19,32 +18,35 @@ set its path in BIZRA_TEST_OLLAMA, BIZRA_TEST_LLAMA_SERVER, BIZRA_TEST_LITELLM a
 /// Name, description and implementation of each benchmark.
 #[rustfmt::skip]
 const BENCHMARKS: &[(&str, &str, Kind)] = &[
-    ("ollama", "cold starts, decoding and embeddings, beside Ollama", Kind::Script(&[Peer::Conda("ollama", OLLAMA), Peer::LlamaCpp])),
-    ("llama-cpp", "prefill and decoding of both engines, beside llama.cpp alone", Kind::Script(&[Peer::LlamaCpp, XLLAMACPP])),
+    ("ollama", "cold starts, decoding and embeddings, beside Ollama", Kind::Script(&[OLLAMA, LLAMA_CPP])),
+    ("llama-cpp", "prefill and decoding of both engines, beside llama.cpp alone", Kind::Script(&[LLAMA_CPP, XLLAMACPP])),
     ("router", "CPU time, latency and memory, beside vLLM's router", Kind::Script(&[VLLM_ROUTER])),
     ("litellm", "the same, beside LiteLLM's proxy", Kind::Script(&[LITELLM])),
     ("retrieval", "search quality, beside sentence-transformers", Kind::Script(&[SENTENCE_TRANSFORMERS])),
-    ("redaction", "detection of secrets, beside gitleaks", Kind::Script(&[GITLEAKS])),
-    ("checks", "error rates of checking which model generated an answer", Kind::Script(&[Peer::LlamaCpp])),
+    ("redaction", "detection of secrets, beside the gitleaks in your PATH", Kind::Script(&[])),
+    ("checks", "error rates of checking which model generated an answer", Kind::Script(&[LLAMA_CPP])),
     ("federation", "cost of inference on another member", Kind::Script(&[])),
-    ("replicas", "cost, scaling and faults of replicas on PostgreSQL", Kind::Script(&[Peer::Replicas])),
+    ("replicas", "cost, scaling and faults of replicas on PostgreSQL", Kind::Script(&[POSTGRES, NGINX])),
     ("streams", "test: streams survive kills of engines, actors and members", Kind::Script(&[])),
     ("soak", "test: no answer is lost or charged twice under random faults", Kind::Script(&[])),
-    ("sharing", "test: eight API keys share one llama.cpp engine", Kind::Script(&[Peer::LlamaCpp])),
-    ("machines", "test: partitions, NAT and consensus in network namespaces", Kind::Script(&[Peer::LlamaCpp])),
-    ("clients", "test: the quick starts of 15 Python clients", Kind::Script(&[Peer::LlamaCpp])),
+    ("sharing", "test: eight API keys share one llama.cpp engine", Kind::Script(&[LLAMA_CPP])),
+    ("machines", "test: partitions, NAT and consensus in network namespaces", Kind::Script(&[LLAMA_CPP])),
+    ("clients", "test: the quick starts of 15 Python clients", Kind::Script(&[LLAMA_CPP])),
     ("actors", "Rust: Addr::call, beside ractor's call", Kind::Cargo("bizra-omega")),
     ("gates", "Rust: signatures and the gate chain, beside ed25519-dalek", Kind::Cargo("bizra-omega")),
     ("heights", "Rust: consensus throughput, beside Malachite alone", Kind::Cargo("bizra-consensus")),
     ("hunter", "Rust: cost and accuracy of anomaly detection", Kind::Cargo("bizra-hunter")),
 ];
 
-const XLLAMACPP: Peer = Peer::Pip("xllamacpp", "xllamacpp==2026.10.11549");
-const VLLM_ROUTER: Peer = Peer::Pip("vllm-router", "vllm-router==0.1.17");
-const LITELLM: Peer = Peer::Pip("litellm", "litellm[proxy]==1.114.1");
+const OLLAMA: Peer = Peer::new(tools::OLLAMA, "ollama");
+const LLAMA_CPP: Peer = Peer::new(tools::LLAMA_CPP, "llama-server");
+const POSTGRES: Peer = Peer::new(tools::REPLICAS, "postgres");
+const NGINX: Peer = Peer::new(tools::REPLICAS, "nginx");
+const XLLAMACPP: Peer = Peer::only_here("xllamacpp", Source::Venv(&["xllamacpp==2026.10.11549"]));
+const VLLM_ROUTER: Peer = Peer::only_here("vllm-router", Source::Venv(&["vllm-router==0.1.17"]));
+const LITELLM: Peer = Peer::only_here("litellm", Source::Venv(&["litellm[proxy]==1.108.7"]));
 const SENTENCE_TRANSFORMERS: Peer =
-    Peer::Pip("sentence-transformers", "sentence-transformers==5.3.0");
-const GITLEAKS: Peer = Peer::Conda("gitleaks", "gitleaks=8");
+    Peer::only_here("sentence-transformers", Source::Venv(&["sentence-transformers==5.3.0"]));
 
 enum Kind {
     /// The script `benches/NAME.py`, and the programs that it needs.
@@ -54,46 +56,31 @@ enum Kind {
 }
 
 /// A program that a script finds through the variable `BIZRA_TEST_NAME`.
-enum Peer {
-    /// Name and PyPI requirement. For a library, the program is the interpreter of its environment.
-    Pip(&'static str, &'static str),
-    /// Name and conda-forge package.
-    Conda(&'static str, &'static str),
-    /// The `llama-server` of the tests.
-    LlamaCpp,
-    /// PostgreSQL and nginx.
-    Replicas,
+struct Peer {
+    tool: Tool,
+    /// Name of the program. For a library, the variable names the interpreter of its environment.
+    name: &'static str,
 }
 
 impl Peer {
-    /// Installs the peer, unless its variable is already set. Returns the variables to add.
-    fn install(&self) -> Result<Vec<(String, PathBuf)>, String> {
-        match *self {
-            Self::Pip(name, requirement) => unless_set(name, || {
-                let venv_dir = format!("target/bench/{name}");
-                let python = ensure_venv(&venv_dir, requirement, &["--quiet", requirement])?;
-                let script = python.with_file_name(name);
-                Ok(if script.exists() { script } else { python })
-            }),
-            Self::Conda(name, package) => {
-                unless_set(name, || Ok(install_conda_binary(name, package)?.into()))
-            }
-            Self::LlamaCpp => {
-                unless_set("llama-server", || Ok(install_model_and_server()?.1.into()))
-            }
-            Self::Replicas => {
-                Ok(replicas::install()?.map(|(variable, path)| (variable.to_owned(), path)).into())
-            }
-        }
+    const fn new(tool: Tool, name: &'static str) -> Self {
+        Self { tool, name }
     }
-}
 
-fn unless_set(
-    name: &str,
-    install: impl FnOnce() -> Result<PathBuf, String>,
-) -> Result<Vec<(String, PathBuf)>, String> {
-    let variable = format!("BIZRA_TEST_{}", name.to_uppercase().replace('-', "_"));
-    Ok(if env::var_os(&variable).is_some() { Vec::new() } else { vec![(variable, install()?)] })
+    /// Declares a peer that no test uses.
+    const fn only_here(name: &'static str, source: Source) -> Self {
+        Self::new(Tool { name, suite: name, source }, name)
+    }
+
+    /// Returns the peer's variable and its value. Installs the peer unless the variable is already set.
+    fn variable(&self) -> Result<(String, PathBuf), String> {
+        let variable = format!("BIZRA_TEST_{}", self.name.to_uppercase().replace('-', "_"));
+        if let Some(path) = env::var_os(&variable) {
+            return Ok((variable, path.into()));
+        }
+        let path = self.tool.program(self.name)?;
+        Ok((variable, if path.exists() { path } else { path.with_file_name("python") }))
+    }
 }
 
 /// Runs the benchmark that the first argument names, or lists the benchmarks.
@@ -110,7 +97,7 @@ pub(crate) fn run(arguments: &[&str]) -> Result<(), String> {
         Kind::Script(peers) => run_script(name, peers, options.to_vec()),
         Kind::Cargo(package) => {
             let bench = ["bench", "--locked", "--package", package, "--bench", name];
-            program::run(&program::cargo(), &[&bench, options].concat(), Path::new("."))
+            program::run(program::cargo(&bench).args(options))
         }
     }
 }
@@ -122,21 +109,17 @@ fn run_script(name: &str, peers: &[Peer], mut options: Vec<&str>) -> Result<(), 
     if !options.iter().any(|option| is_help(option)) {
         // Peers first: a failed download should not wait for a long build.
         for peer in peers {
-            python.envs(peer.install()?);
+            python.envs([peer.variable()?]);
         }
         if built_programs.is_none() {
             let build = ["build", "--locked", "--profile", profile];
-            program::run(&program::cargo(), &build, Path::new("."))?;
+            program::run(&mut program::cargo(&build))?;
         }
     }
     let target_dir = PathBuf::from(env::var_os("CARGO_TARGET_DIR").unwrap_or("target".into()));
     let profile_dir = target_dir.join(if profile == "dev" { "debug" } else { profile });
     python.env("BIZRA_TEST_PROGRAMS", built_programs.map_or(profile_dir, PathBuf::from));
-    match python.args(["-B", &format!("benches/{name}.py")]).args(options).status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("bench {name} failed with {status}")),
-        Err(error) => Err(format!("failed to start python3: {error}")),
-    }
+    program::run(python.args(["-B", &format!("benches/{name}.py")]).args(options))
 }
 
 fn is_help(argument: &str) -> bool {

@@ -1,11 +1,13 @@
 //! Helpers for running external commands.
 
+use std::env;
 use std::ffi::OsStr;
-use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
-use std::{env, fs};
+use std::io::{self, Write as _};
+use std::path::Path;
+use std::process::Command;
 
-use crate::print_stderr;
+/// Cargo flags shared by every dev build. Other flags would change dependency features and force a rebuild.
+pub(crate) const WORKSPACE_FLAGS: [&str; 3] = ["--workspace", "--all-features", "--locked"];
 
 /// Creates a command without the package variables that cargo sets for xtask. Some build scripts track them and would
 /// rerun whenever cargo is started in a different way.
@@ -21,58 +23,34 @@ pub(crate) fn command(program: impl AsRef<OsStr>) -> Command {
     command
 }
 
-/// Returns the path of the cargo that started xtask.
-pub(crate) fn cargo() -> PathBuf {
-    env::var_os("CARGO").unwrap_or_else(|| "cargo".into()).into()
+/// Creates a command of the cargo that started xtask.
+pub(crate) fn cargo(arguments: &[&str]) -> Command {
+    let mut cargo = command(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
+    cargo.args(arguments);
+    cargo
 }
 
-/// Prints the command and runs it in `dir`.
-pub(crate) fn run(program: &Path, arguments: &[&str], dir: &Path) -> Result<(), String> {
-    let name = program.display();
-    print_stderr(&format!("$ {name} {}", arguments.join(" ")), ExitCode::SUCCESS);
-    match command(program).args(arguments).current_dir(dir).status() {
+/// Creates the command `cargo SUBCOMMAND` for the whole workspace.
+pub(crate) fn workspace(subcommand: &str, arguments: &[&str]) -> Command {
+    cargo(&[&[subcommand], &WORKSPACE_FLAGS[..], arguments].concat())
+}
+
+/// Prints the command and runs it.
+///
+/// # Errors
+/// If it cannot be started, or exits with a status other than 0.
+pub(crate) fn run(command: &mut Command) -> Result<(), String> {
+    let name = Path::new(command.get_program()).file_name().unwrap_or_default().to_owned();
+    let words = [&*name].into_iter().chain(command.get_args()).map(OsStr::to_string_lossy);
+    note(&format!("$ {}", words.collect::<Vec<_>>().join(" ")));
+    match command.status() {
         Ok(status) if status.success() => Ok(()),
-        Ok(status) => Err(format!("{name} failed with {status}")),
-        Err(error) => Err(format!("failed to start {name}: {error}")),
+        Ok(status) => Err(format!("{} failed with {status}", name.display())),
+        Err(error) => Err(format!("failed to start {}: {error}", name.display())),
     }
 }
 
-/// Returns the interpreter of the virtual environment at `venv_dir`. Recreates the environment and installs `packages`
-/// unless it was built with the same `cache_key`.
-pub(crate) fn ensure_venv(
-    venv_dir: &str,
-    cache_key: &str,
-    packages: &[&str],
-) -> Result<PathBuf, String> {
-    let venv_dir = env::current_dir().map_err(|error| error.to_string())?.join(venv_dir);
-    let (python, stamp_file) = (venv_dir.join("bin/python"), venv_dir.join("ready"));
-    if fs::read_to_string(&stamp_file).is_ok_and(|stored_key| stored_key == cache_key) {
-        return Ok(python);
-    }
-    let cwd = Path::new(".");
-    run(Path::new("python3"), &["-m", "venv", "--clear", &venv_dir.display().to_string()], cwd)?;
-    // Most installed modules are never imported, and compiling them all takes minutes.
-    let pip = ["-m", "pip", "--disable-pip-version-check", "install", "--no-input", "--no-compile"];
-    run(&python, &[&pip[..], packages].concat(), cwd)?;
-    fs::write(&stamp_file, cache_key).map_err(|error| error.to_string())?;
-    Ok(python)
-}
-
-/// Runs the Python unittest cases `names` (all if empty) in `dir` against the built binaries, with extra environment
-/// `variables`.
-pub(crate) fn unittest(
-    dir: &str,
-    names: &[&str],
-    variables: &[(&str, &Path)],
-) -> Result<(), String> {
-    // The xtask binary is in the same directory as the node's binaries.
-    let xtask_exe = env::current_exe().map_err(|error| error.to_string())?;
-    let mut python = command("python3");
-    python.args(["-B", "-m", "unittest", "--verbose"]).args(names).current_dir(dir);
-    python.envs(variables.iter().copied()).env("BIZRA_TEST_PROGRAMS", xtask_exe.with_file_name(""));
-    match python.status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err(format!("the tests in {dir} failed")),
-        Err(error) => Err(format!("failed to start python3: {error}")),
-    }
+/// Prints a line to standard error, like cargo.
+pub(crate) fn note(text: &str) {
+    let _ = writeln!(io::stderr().lock(), "{text}");
 }

@@ -26,6 +26,11 @@ LONG = {"prompt": "Once upon a time", "max_tokens": 400, "temperature": 1.0, "se
 LONG |= {"top_k": 0, "top_p": 1.0, "min_p": 0.0}
 
 
+def soak_size(small, full):
+    """Returns the size of a soak test: ``full`` under ``cargo xtask test-long``."""
+    return full if "BIZRA_TEST_LONG" in os.environ else small
+
+
 def start(data_dir=None, **sections):
     """Starts a node with the test configuration, overridden by ``sections``."""
     return bizra.Node(data_dir, config(**sections))

@@ -4,17 +4,15 @@ import os
 import re
 import subprocess
 import sys
+import zipfile
 from pathlib import Path
-
-import pytest
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 GUIDE = REPOSITORY / "docs/rust-integration-guide.md"
-#: The wheel that ``cargo xtask test-python`` built for these tests.
-WHEELS = REPOSITORY / "target/python/wheels"
 
 #: Shell stubs for the two builds, which take many minutes. Each checks that it is run in the right
-#: package, and the maturin stub copies the prebuilt wheel to where maturin would write it.
+#: package, and the maturin stub writes an empty wheel where maturin would. ``cargo xtask wheel``
+#: tests the real one.
 BUILD_STUBS = r"""
 set -euo pipefail
 package() { command cargo metadata --format-version 1 --no-deps --offline | "$PYTHON" -c '
@@ -32,15 +30,19 @@ maturin() {
     read -r name target <<< "$(package)"
     test "$name" = bizra-python
     mkdir -p "$target/wheels"
-    cp "$WHEELS"/bizra-*.whl "$target/wheels"
+    cp "$WHEEL" "$target/wheels"
 }
 pip() { "$PYTHON" -m pip "$@" --no-deps --no-index --target "$INSTALLED"; }
 """
 
 
 def test_guide_build_commands_run_verbatim(tmp_path):
-    if not list(WHEELS.glob("bizra-*.whl")):
-        pytest.skip(f"there is no wheel in {WHEELS}; cargo xtask test-python builds it")
+    wheel = tmp_path / "bizra-0-py3-none-any.whl"
+    with zipfile.ZipFile(wheel, "w") as archive:
+        archive.writestr("bizra/__init__.py", "")
+        archive.writestr("bizra-0.dist-info/METADATA", "Metadata-Version: 2.1\nName: bizra\nVersion: 0\n")
+        archive.writestr("bizra-0.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
+        archive.writestr("bizra-0.dist-info/RECORD", "")
     text = GUIDE.read_text(encoding="utf-8")
     block = re.search(r"### 1\. Build Rust Binaries\s+```bash\n(.*?)```", text, re.S).group(1)
     clone = ["git", "clone", "--quiet", "--shared", str(REPOSITORY), "bizra-omega"]
@@ -49,7 +51,7 @@ def test_guide_build_commands_run_verbatim(tmp_path):
     environment = {
         **{name: value for name, value in os.environ.items() if name != "CARGO_TARGET_DIR"},
         "PYTHON": sys.executable,
-        "WHEELS": str(WHEELS),
+        "WHEEL": str(wheel),
         "INSTALLED": str(installed),
     }
     subprocess.run(["bash", "-c", BUILD_STUBS + block], cwd=tmp_path, env=environment, check=True)

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import bizra
-from nodes import LONG, actor, start, until
+from nodes import LONG, actor, soak_size, start, until
 
 SHORT = {"prompt": "The function returns", "max_tokens": 8, "temperature": 0.0}
 
@@ -237,9 +237,11 @@ def test_agenerate_does_not_block_the_event_loop(node):
 
 
 def test_requests_beyond_backend_capacity_are_queued(node):
+    count = soak_size(30, 150)
+
     async def run():
-        requests = [node.inference.agenerate("Count", max_tokens=1) for _ in range(150)]
+        requests = [node.inference.agenerate("Count", max_tokens=1) for _ in range(count)]
         return await asyncio.gather(*requests)
 
     answers = asyncio.run(run())
-    assert len({answer.request_id for answer in answers}) == 150
+    assert len({answer.request_id for answer in answers}) == count

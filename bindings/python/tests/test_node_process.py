@@ -10,7 +10,7 @@ import time
 import pytest
 
 import bizra
-from nodes import LONG, actor, python, start, until
+from nodes import LONG, actor, python, soak_size, start, until
 
 
 # Shells start background jobs with SIGINT ignored, and Python would inherit that.
@@ -151,7 +151,7 @@ scenario = sys.argv[1]
 node = nodes.start()
 print(node.data_dir, flush=True)
 if scenario == "thread":
-    for _ in range(8):
+    for _ in range(nodes.soak_size(3, 8)):
         threading.Thread(target=lambda: node.inference.generate(**nodes.LONG), daemon=True).start()
     nodes.until(lambda: nodes.actor(node, "edge").queue_depth > 0)
 elif scenario == "stream":
@@ -253,7 +253,9 @@ def resident_bytes():
 
 @pytest.mark.skipif(not os.path.exists("/proc/self/statm"), reason="requires /proc")
 def test_calls_do_not_leak_memory():
-    message, long = b"x" * 100, b"x" * 10_000
+    # The fewer the calls, the longer their messages, so that a leak is as visible.
+    rounds = soak_size(4, 143)
+    message, long = b"x" * (15_000 // rounds), b"x" * 10_000
 
     async def tasks(node, count):
         await asyncio.gather(*(node.identity.asign(message) for _ in range(count)))
@@ -267,13 +269,13 @@ def test_calls_do_not_leak_memory():
             asyncio.run(tasks(node, 500))
 
     with start() as node:
-        work(node, 20)
+        work(node, soak_size(4, 20))
         gc.collect()
         before = resident_bytes()
-        work(node, 143)
+        work(node, rounds)
         gc.collect()
         growth = resident_bytes() - before
-    # About 100,000 calls. Leaking every message would add 10 MB, plus 400 MB for the batches.
+    # Leaking every message would add 9 MB, and the batches 3 MB in each round.
     assert growth < 6_000_000, f"{growth} bytes"
 
 

@@ -76,7 +76,7 @@ def test_package_is_namespaced_and_typed() -> None:
 def test_mypy_passes() -> None:
     pytest.importorskip("mypy")
     subprocess.run(
-        [sys.executable, "-m", "mypy", "-p", "core.sovereign", "--cache-dir", "/dev/null"],
+        [sys.executable, "-m", "mypy", "-p", "core.sovereign"],
         cwd=PACKAGE,
         check=True,
         timeout=300,

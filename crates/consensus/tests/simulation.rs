@@ -1,5 +1,5 @@
 //! Deterministic simulation of four and seven validators, with seeded fault injection.
-//! `SCHEDULES=10000 cargo test --profile dist -p bizra-consensus --test simulation -- --nocapture` runs more of them.
+//! `cargo xtask test-long safety_and_liveness --no-capture` runs more of them.
 //!
 //! A Byzantine validator is two replicas with one key, each visible to some of the others (Bano et al.: Twins, 2021).
 //! They also alter their votes and proposals at random.
@@ -15,6 +15,7 @@ use bizra_consensus::{ClockReading, Replica, ReplicaMessage, WalEntry};
 use bizra_domain::chain::{
     BlockchainState, CommittedBlock, RoundStep, VoteOrProposal, max_faulty_validators,
 };
+use bizra_fixtures::soak_size;
 use bizra_proof::digest::Digest;
 use bizra_proof::identity::{NodeKey, PublicKey};
 use common::{federation, sample_operation};
@@ -274,7 +275,7 @@ impl ConsensusSimulation {
 
 #[test]
 fn safety_and_liveness_hold_with_fewer_than_a_third_faulty() {
-    let schedules = std::env::var("SCHEDULES").map_or(30, |it| it.parse().unwrap());
+    let schedules = soak_size(8, 1000);
     let (mut recoveries, mut blocks, mut equivocation_reports) = (Vec::new(), 0, 0);
     for seed in 0..schedules {
         let count = [4, 7][seed as usize % 2];

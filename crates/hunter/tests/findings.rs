@@ -2,6 +2,7 @@
 
 use std::f64::consts::TAU;
 
+use bizra_fixtures::soak_size;
 use bizra_hunter::{AlertSilence, AnomalyAlert, Hunter, MetricSample, MonitoredMetric};
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -83,7 +84,7 @@ fn simulate(
 
 #[test]
 fn normal_day_raises_at_most_one_false_alert() {
-    for seed in (0..24).step_by(3) {
+    for seed in (0..24).step_by(soak_size(12, 3)) {
         let alerts = simulate(seed, seed * HOUR..seed * HOUR + DAY, |_, _| {});
         let found: Vec<_> =
             alerts.iter().filter(|it| !it.is_closed).map(|it| &it.summary).collect();

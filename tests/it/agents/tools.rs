@@ -94,7 +94,7 @@ async fn the_node_runs_and_seals_a_models_tool_calls() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_mcp_sdk_works_as_client_and_server_of_the_node() {
-    let Some(python) = python::interpreter() else { return };
+    let python = python::interpreter();
     let script = python::script("mcp_peer.py");
     let server = [&python, &script].map(|path| path.display().to_string()).to_vec();
     let mut web = tokio::process::Command::new(&python);
@@ -162,7 +162,7 @@ async fn mcp_works_over_plain_http_and_a_disconnect_cancels_the_call() {
 
 #[tokio::test]
 async fn an_mcp_server_that_starts_slowly_is_connected() {
-    let Some(python) = python::interpreter() else { return };
+    let python = python::interpreter();
     let dir = tempfile::tempdir().unwrap();
     // The first process reads its input only after the client has given up on the first handshake and sent the second.
     let script = r#"mkdir "$0" || exec "$@"; { head -n 2 > "$0/input"; cat "$0/input" -; } | "$@""#;

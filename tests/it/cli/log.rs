@@ -7,13 +7,15 @@ use redb::{Database, TableDefinition};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 
-use super::signatures::{is_tool_missing, run_shell, shell_blocks};
+use super::signatures::{run_shell, shell_blocks};
 use crate::live::{Process, bizra};
+use crate::{python, tools};
 
 const PAGE: &str = include_str!("../../../docs/log.md");
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn third_parties_verify_inclusion_with_the_documented_commands() {
+    let _ = (python::interpreter(), tools::shell_path());
     let (data_dir, work_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (data_dir, work_dir) = (data_dir.path(), work_dir.path());
     let node = Process::start(data_dir).await;
@@ -23,9 +25,6 @@ async fn third_parties_verify_inclusion_with_the_documented_commands() {
     }
     let mut output = String::new();
     for block in shell_blocks(PAGE) {
-        if is_tool_missing(block, work_dir, data_dir).await {
-            return;
-        }
         let (code, stdout, stderr) = run_shell(block, work_dir, data_dir).await;
         assert_eq!(code, 0, "{block}\n{stdout}{stderr}");
         output.push_str(&stdout);

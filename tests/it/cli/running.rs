@@ -20,7 +20,12 @@ const OTHER_CERT_AND_KEY: [&str; 2] =
 /// Runs `bizra` on a data directory, with no node address configured.
 pub(super) async fn run_cli(data_dir: &Path, args: &[&str]) -> (i32, String, String) {
     let mut command = Command::new(BIZRA.as_str());
-    command.env_clear().env("BIZRA_DATA_DIR", data_dir).env("BIZRA_HTTP__PORT", "9").args(args);
+    command
+        .env_clear()
+        .envs(crate::live::ONE_THREAD)
+        .env("BIZRA_DATA_DIR", data_dir)
+        .env("BIZRA_HTTP__PORT", "9")
+        .args(args);
     command.env("OLLAMA_HOST", "http://127.0.0.1:9").stdin(std::process::Stdio::null());
     exit_and_output(command.output().await.unwrap())
 }
@@ -257,7 +262,12 @@ async fn preferences_are_learned_shown_and_applied() {
 /// Runs `bizra run` with `lines` as standard input.
 pub(super) async fn run_chat(data_dir: &Path, args: &[&str], lines: &str) -> (i32, String, String) {
     let mut command = Command::new(BIZRA.as_str());
-    command.env_clear().env("BIZRA_DATA_DIR", data_dir).arg("run").args(args);
+    command
+        .env_clear()
+        .envs(crate::live::ONE_THREAD)
+        .env("BIZRA_DATA_DIR", data_dir)
+        .arg("run")
+        .args(args);
     command.env("OLLAMA_HOST", "http://127.0.0.1:9").stdin(std::process::Stdio::piped());
     command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped());
     let mut child = command.spawn().unwrap();
@@ -270,7 +280,11 @@ async fn a_node_started_for_a_chat_stops_however_the_chat_ends() {
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path();
     let mut command = Command::new(BIZRA.as_str());
-    command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("BIZRA_DATA_DIR", dir);
+    command
+        .env_clear()
+        .envs(crate::live::ONE_THREAD)
+        .env("PATH", std::env::var_os("PATH").unwrap())
+        .env("BIZRA_DATA_DIR", dir);
     command.env("OLLAMA_HOST", "http://127.0.0.1:9").arg("run");
     let mut child = command.stdin(std::process::Stdio::piped()).spawn().unwrap();
     let wait_for_health_code = async |code: i32| {

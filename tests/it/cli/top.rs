@@ -180,7 +180,7 @@ async fn the_readme_shows_the_dashboard_as_it_is() {
     const MODEL: &str = "smollm2-135m-instruct";
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path();
-    let node = node::start(config_with_engine(dir)).await.unwrap();
+    let node = node::start(config_with_engine(dir, crate::tools::llama_server())).await.unwrap();
     let client = Client::new(node.address(), dir);
     assert_eq!(client.post("/models/pull", &json!({ "name": MODEL })).await.0, 200);
     let mut top = Terminal::run_top(dir, 100, 26, &[]);

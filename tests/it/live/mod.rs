@@ -16,6 +16,11 @@ pub(crate) mod programs;
 
 pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
+/// Environment that gives the built-in engine one thread, as `cargo xtask test` does for the test process. Several
+/// threads spin while they wait for each other, which is wasted when other tests use the cores too.
+pub(crate) const ONE_THREAD: [(&str, &str); 2] =
+    [("RAYON_NUM_THREADS", "1"), ("CANDLE_NUM_THREADS", "1")];
+
 /// Returns a test configuration: its own directory, any free port, short supervision intervals, and restart budgets
 /// that injected faults do not exhaust.
 pub(crate) fn config(data_dir: &Path) -> Config {
@@ -34,6 +39,8 @@ pub(crate) fn config(data_dir: &Path) -> Config {
     config.supervisor.heartbeat_deadline_ms = 400;
     // Use the built-in engine even if llama.cpp is installed.
     config.inference.edge.engine = EngineSelection::BuiltIn;
+    // llama.cpp's threads spin too; see `ONE_THREAD`.
+    config.inference.edge.threads = 1;
     // Nothing listens on this port, so the tier is absent even if Ollama runs on this machine.
     config.inference.ollama.url = "http://127.0.0.1:9".to_owned();
     config
@@ -215,6 +222,7 @@ impl Process {
             .arg(data_dir)
             .args(args)
             .env_clear()
+            .envs(ONE_THREAD)
             .env("BIZRA_INFERENCE__OLLAMA__URL", "http://127.0.0.1:9")
             .env("BIZRA_HTTP__DRAIN_SECONDS", "0")
             .envs(environment.iter().copied())
@@ -305,7 +313,7 @@ pub(crate) async fn bizra(
     args: &[&str],
 ) -> (i32, String, String) {
     let mut command = tokio::process::Command::new(BIZRA.as_str());
-    command.env_clear().env("BIZRA_DATA_DIR", data_dir).args(args);
+    command.env_clear().envs(ONE_THREAD).env("BIZRA_DATA_DIR", data_dir).args(args);
     if let Some(url) = url {
         command.args(["--url", url]);
     }

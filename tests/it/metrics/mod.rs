@@ -8,6 +8,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
+use bizra_fixtures::soak_size;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::messages::event::{EnvelopeEvent, Event, EventOrLag, Topic};
 use bizra_omega::messages::supervisor::InjectableFault;
@@ -427,7 +428,7 @@ async fn exercise_fragile_actor() -> (Vec<String>, String) {
 /// Asserts that the shipped dashboard and alert rules use only metrics that a node exposes after all counted events
 /// have occurred.
 fn assert_dashboard_and_alert_metrics_exist(scrapes: &[&str]) {
-    let Some(python) = python::interpreter() else { return };
+    let python = python::interpreter();
     let dir = tempfile::tempdir().unwrap();
     let paths: Vec<_> = (0..scrapes.len()).map(|it| dir.path().join(it.to_string())).collect();
     for (path, scrape) in paths.iter().zip(scrapes) {
@@ -460,7 +461,7 @@ async fn strict_parsers_read_both_formats() {
         assert!(help.ends_with('.') && help.len() > 10, "{name}: {help}");
         assert!(!name.ends_with("_ms") && !name.ends_with("_total"), "{name}");
     }
-    let Some(python) = python::interpreter() else { return };
+    let python = python::interpreter();
     let dir = tempfile::tempdir().unwrap();
     let (openmetrics_path, prometheus_path) = (dir.path().join("open"), dir.path().join("older"));
     std::fs::write(&openmetrics_path, openmetrics).unwrap();
@@ -480,7 +481,7 @@ async fn callers_cannot_increase_the_cardinality() {
         ["/health", "/status", "/inference/tier", "/identity/verify", "/nothing", "/actors"];
     let methods = ["GET", "POST", "PUT", "DELETE", "PATCH", "OPTIONS", "HEAD", "ZQ9XMETHOD"];
     let mut sent = 0;
-    while sent < 10_000 {
+    while sent < soak_size(1000, 10_000) {
         let requests = (0..50).map(|_| {
             let pick = |random: &mut Random, choices: &[&str]| {
                 choices[usize::try_from(random.below(choices.len() as u64)).unwrap()].to_owned()

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use bizra_fixtures::soak_size;
 use bizra_store::Store;
 use serde_json::{Value, json};
 
@@ -89,7 +90,7 @@ async fn write(client: Client, writer: u64, done: Arc<AtomicU64>) -> AckedReques
 async fn learning_forgetting_and_feedback_survive_a_kill() {
     let dir = tempfile::tempdir().unwrap();
     let mut acked: Vec<AckedRequests> = Vec::new();
-    for cycle in 0..8_u64 {
+    for cycle in 0..soak_size(4_u64, 8) {
         let mut process = Process::start(dir.path()).await;
         let client = process.client();
         let done = Arc::new(AtomicU64::new(0));
@@ -123,7 +124,7 @@ async fn learning_forgetting_and_feedback_survive_a_kill() {
             assert_eq!(recalled["patterns"][0]["id"], json!(id), "{recalled}");
         }
     }
-    assert!(stored_count > 40, "{stored_count}");
+    assert!(stored_count > soak_size(20, 40), "{stored_count}");
     let (_, stats) = client.get("/patterns/stats").await;
     assert!(stats["patterns"].as_u64().unwrap() >= stored_count, "{stats}");
     let (_, status) = client.get("/federation/status").await;

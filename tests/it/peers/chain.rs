@@ -8,7 +8,7 @@ use bizra_store::Store;
 use futures_util::future::join_all;
 
 use super::*;
-use crate::{page, python};
+use crate::{python, tools};
 
 impl Machine {
     /// Waits until the response at `path` satisfies `predicate`.
@@ -326,10 +326,8 @@ async fn a_byzantine_validator_is_detected_and_can_neither_stop_nor_remove_the_o
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_browser_verifies_an_answer_its_inclusion_and_the_witnesses_offline() {
-    let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
-        return;
-    };
-    let Some(browser) = python::require_or_skip("browsers", page::browser()) else { return };
+    let python = python::interpreter();
+    let browser = tools::browser();
     let machines = start_federation(55..57).await;
     let machine = &machines[0];
     join_all([1, 2].map(|it| machine.client.create_envelope(json!(it)))).await;

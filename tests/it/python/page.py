@@ -5,6 +5,7 @@ page.py BROWSER URL TOKEN --save DIR  takes the screenshots for the README inste
 """
 
 import json
+import os
 import sys
 from base64 import b64decode
 from io import BytesIO
@@ -22,6 +23,8 @@ VIEWS = {
 }
 # Generous, so that a busy machine does not fail the tests.
 WAIT_MS = 60_000
+# Length of the long lists, and the frames for which each is scrolled.
+ACTORS, MESSAGES, FRAMES = (2000, 10_000, 180) if "BIZRA_TEST_LONG" in os.environ else (200, 1000, 10)
 MODEL = "smollm2-135m-instruct"
 WIDE, PHONE = {"width": 1400, "height": 900}, {"width": 390, "height": 844}
 
@@ -131,11 +134,11 @@ def engine_restart(page: Page, url: str) -> None:
     expect(page.get_by_role("log")).to_contain_text("failed: injected (signal: 9")
 
 
-# Scrolls for 180 frames. Returns the sorted frame times in milliseconds, or null if the element ends up at its top.
-SCROLL = """async (box) => {
+# Scrolls for some frames. Returns the sorted frame times in milliseconds, or null if the element ends up at its top.
+SCROLL = """async (box, frames) => {
   const times = [];
   const frame = () => new Promise(requestAnimationFrame);
-  for (let before = await frame(); times.length < 180;) {
+  for (let before = await frame(); times.length < frames;) {
     box.scrollBy(0, box.matches(".scroller") ? -30 : 300);
     const now = await frame();
     times.push(now - before);
@@ -146,19 +149,19 @@ SCROLL = """async (box) => {
 
 
 def long_lists(browser: Browser, url: str, errors: list[str]) -> None:
-    """2,000 actors and 10,000 messages can be scrolled. Frame times depend on the machine, so they are only printed."""
+    """Long lists of actors and messages can be scrolled. Frame times depend on the machine, so they are only printed."""
     page = open_page(browser, url, errors, viewport=WIDE)
     template = page.request.get(f"{url}/api/v1/actors").json()["actors"][0]
-    tree = [template | {"name": f"actor-{index}", "callers": {"actor-1999": 3} if index == 7 else {}} for index in range(2000)]
+    tree = [template | {"name": f"actor-{index}", "callers": {f"actor-{ACTORS - 1}": 3} if index == 7 else {}} for index in range(ACTORS)]
     body = json.dumps({"actors": tree})
     page.route("**/api/v1/actors", lambda it: it.fulfill(content_type="application/json", body=body))
-    messages = [{"role": ["user", "assistant"][index % 2], "text": f"Message {index}"} for index in range(10_000)]
+    messages = [{"role": ["user", "assistant"][index % 2], "text": f"Message {index}"} for index in range(MESSAGES)]
     assert page.request.post(f"{url}/api/v1/conversations/long", data={"revision": 0, "content": {"title": "Long", "messages": messages}}).ok
-    for view, selector, last in [("talk/long", ".scroller", "Message 9999"), ("actors", "main", "actor-1999")]:
+    for view, selector, last in [("talk/long", ".scroller", f"Message {MESSAGES - 1}"), ("actors", "main", f"actor-{ACTORS - 1}")]:
         page.goto(f"{url}/#{view}")
         expect(page.locator("main")).to_contain_text(last)
-        times = page.locator(selector).evaluate(SCROLL)
-        print(f"{view}: frame time median {times[90]:.0f} ms, p95 {times[171]:.0f}, max {times[-1]:.0f}")
+        times = page.locator(selector).evaluate(SCROLL, FRAMES)
+        print(f"{view}: frame time median {times[FRAMES // 2]:.0f} ms, p95 {times[FRAMES * 95 // 100]:.0f}, max {times[-1]:.0f}")
     page.locator("summary").last.dispatch_event("click")
     expect(page.locator(".tree .facts")).to_contain_text("Waits foractor-7 (3)")
     page.unroute_all(behavior="ignoreErrors")

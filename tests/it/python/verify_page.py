@@ -15,6 +15,13 @@ browser, url, folder = sys.argv[1], sys.argv[2], Path(sys.argv[3])
 answer, proof, genesis = ((folder / name).read_text() for name in ["answer", "proof", "genesis"])
 expect.set_options(timeout=60_000)
 
+# Verifies one more answer without a reload, which would take most of the time. Returns the verdict and its class.
+VERIFY = """async (text) => {
+  inputs = {};
+  await loadFiles([new File([text], "file")]);
+  return [document.querySelector("section").textContent, document.querySelector("h2").className];
+}"""
+
 
 def upload_and_expect(texts: list[str], *expected: str) -> None:
     page.reload()
@@ -45,8 +52,8 @@ with sync_playwright() as playwright:
     upload_and_expect([json.dumps({**response, "text": ""})], "Not proven", "text in the file")
     upload_and_expect([answer, proof, genesis.replace('"home"', '"bank"')], "Not proven", "its founders")
     for document, is_valid in json.loads((folder / "responses").read_text()):
-        upload_and_expect([json.dumps(document)], "signed" if is_valid else "Not proven")
-        assert page.locator("h2").first.get_attribute("class") == ("good" if is_valid else "bad"), document
+        verdict, style = page.evaluate(VERIFY, json.dumps(document))
+        assert ("signed" in verdict and style == "good") if is_valid else ("Not proven" in verdict and style == "bad"), document
     upload_and_expect(["hello"], "Not proven")
     for length, digest in json.loads((folder / "digests").read_text()):
         assert page.evaluate("(length) => digest('\u00e4bc'.repeat(length).slice(0, length))", length) == digest, length

@@ -5,8 +5,9 @@ use std::fs;
 use serde_json::{Value, json};
 
 use super::continuation::TEMPLATE;
-use super::{config_with_newer_engine, downloaded_path, post};
+use super::{config_with_engine, newer_engine, post};
 use crate::live;
+use crate::tools;
 
 /// Returns the GGUF file `model` with another chat template, padded to the old one's length so that nothing moves.
 fn with_template(mut model: Vec<u8>, template: &str) -> Vec<u8> {
@@ -20,18 +21,21 @@ fn with_template(mut model: Vec<u8>, template: &str) -> Vec<u8> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn sampled_answers_of_every_kind_are_checked() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
-    let model = fs::read(downloaded_path("BIZRA_TEST_MODEL")).unwrap();
-    fs::write(path("smol.gguf"), &model).unwrap();
+    let model = fs::read(tools::smollm2()).unwrap();
+    std::os::unix::fs::symlink(tools::smollm2(), path("smol.gguf")).unwrap();
     fs::write(path("thinker.gguf"), with_template(model, TEMPLATE)).unwrap();
-    let mut config = config_with_newer_engine(dir.path());
+    let mut config = config_with_engine(dir.path(), newer_engine());
     config.inference.edge.model = Some(path("smol.gguf").into());
     config.inference.edge.models = vec![path("thinker.gguf").into()];
     let server = config.inference.edge.llama_server.clone().unwrap();
-    fs::write(path("node.toml"), format!("[inference.edge]\nllama_server = {server:?}")).unwrap();
+    fs::write(
+        path("node.toml"),
+        format!("[inference.edge]\nllama_server = {server:?}\nthreads = 1"),
+    )
+    .unwrap();
     let node = bizra_omega::node::start(config).await.unwrap();
     let url = format!("http://{}/v1/chat/completions", node.address());
 

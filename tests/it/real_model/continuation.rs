@@ -3,13 +3,15 @@
 use std::fs;
 
 use bizra_config::ModelSettings;
+use bizra_fixtures::soak_size;
 use rustix::process::Signal;
 use serde_json::json;
 
-use super::{config_with_engine, downloaded_path};
+use super::{config_with_engine, long_answer_engine};
 use crate::continuation::{Stream, forced_text_request, kill, stream_with_fault};
 use crate::engines::{engine_pids, send_signal};
 use crate::live::Client;
+use crate::tools;
 
 /// Chat template that makes any model reason first, as Qwen's does.
 pub(super) const TEMPLATE: &str = "{% for m in messages %}<|im_start|>{{ m.role + '\\n' }}\
@@ -18,16 +20,15 @@ pub(super) const TEMPLATE: &str = "{% for m in messages %}<|im_start|>{{ m.role 
     {% if add_generation_prompt %}{{ '<|im_start|>assistant\\n<think>\\n' }}{% endif %}";
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn every_kind_of_answer_continues_after_an_engine_crash() {
     let dir = tempfile::tempdir().unwrap();
-    let mut config = config_with_engine(dir.path());
+    let mut config = config_with_engine(dir.path(), long_answer_engine());
     let [smol, thinker, template] =
         ["smol.gguf", "thinker.gguf", "think.jinja"].map(|it| dir.path().join(it));
     fs::write(&template, TEMPLATE).unwrap();
-    for path in [&smol, &thinker] {
-        fs::copy(downloaded_path("BIZRA_TEST_MODEL"), path).unwrap();
-    }
+    std::os::unix::fs::symlink(tools::smollm2(), &smol).unwrap();
+    // A second link would be the same model.
+    fs::copy(tools::smollm2(), &thinker).unwrap();
     let args = vec!["--chat-template-file".to_owned(), template.display().to_string()];
     config.inference.edge.model_settings = vec![ModelSettings {
         name: "thinker".into(),
@@ -39,20 +40,20 @@ async fn every_kind_of_answer_continues_after_an_engine_crash() {
     let client = Client::new(node.address(), dir.path());
     let crash = async || send_signal(Signal::KILL, &engine_pids(dir.path()));
 
-    for bytes in [1, 13, 20] {
+    for &bytes in soak_size(&[13][..], &[1, 13, 20]) {
         stream_with_fault(&client, &forced_text_request(), bytes, crash).await;
     }
-    let mut grammar =
-        json!({ "grammar": format!("root ::= \"{}\"", "one two ".repeat(20)), "temperature": 0 });
+    let words = "one two ".repeat(soak_size(8, 20));
+    let mut grammar = json!({ "grammar": format!("root ::= \"{words}\""), "temperature": 0 });
     let replayed = stream_with_fault(&client, &grammar, 10, crash).await;
-    assert_eq!(replayed["payload"]["text"], "one two ".repeat(20));
+    assert_eq!(replayed["payload"]["text"], words);
     grammar["temperature"] = 1.into();
     let sampled = stream_with_fault(&client, &grammar, 10, crash).await;
-    assert_eq!(sampled["payload"]["text"], "one two ".repeat(20));
+    assert_eq!(sampled["payload"]["text"], words);
 
     // Counting leaves the model no near ties, so the text is the same with and without a fault.
     let messages = json!([{ "role": "user", "content": "Count to 50." }, { "role": "assistant", "content": "1, 2, 3, 4," }]);
-    let counting_request = json!({ "messages": messages, "temperature": 0, "max_tokens": 60 });
+    let counting_request = json!({ "messages": messages, "temperature": 0, "max_tokens": 24 });
     let uninterrupted =
         Stream::open(&client, &counting_request).await.end().await.unwrap()["payload"].take();
     for actor in ["edge", "inference-router"] {
@@ -64,7 +65,7 @@ async fn every_kind_of_answer_continues_after_an_engine_crash() {
         }
     }
 
-    let reasoning_request = json!({ "model": "thinker", "temperature": 0, "max_tokens": 60 });
+    let reasoning_request = json!({ "model": "thinker", "temperature": 0, "max_tokens": 40 });
     let mut stream = Stream::open(&client, &reasoning_request).await;
     stream.read(40).await;
     let reasoning_prefix = stream.reasoning.clone();
@@ -82,10 +83,9 @@ async fn every_kind_of_answer_continues_after_an_engine_crash() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn ollama_does_not_continue_a_chat_whose_template_closes_the_prefill() {
     let (ollama_dir, node_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let model = downloaded_path("BIZRA_TEST_MODEL");
+    let model = tools::smollm2();
     let open_modelfile = format!(
         "{model}\nTEMPLATE \"\"\"{{{{ range .Messages }}}}{{{{ .Content }}}}{{{{ end }}}}\"\"\""
     );

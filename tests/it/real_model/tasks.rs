@@ -12,22 +12,24 @@ use candle_core::quantized::gguf_file;
 use serde_json::{Value, json};
 use tokio::process::{Child, Command};
 
-use super::{LlamaCpp, config_with_engine, downloaded_path};
+use super::{LlamaCpp, config_with_engine};
 use crate::engines::engine_pids;
 use crate::live::programs::BIZRA;
 use crate::live::{self, Client, SECOND};
 use crate::models::repository::serve_release;
 use crate::models::serving::{dot, fim_model, parse_vector, post_ok, start, until, write_model};
 use crate::support::tiny_gguf::TinyGguf;
+use crate::tools;
 
 const SIMILAR: [&str; 2] = ["How do I refill my car?", "The automobile needs fuel."];
 
-/// Pulls a model from the hub, and returns the path of its file.
+/// Pulls a model from the hub, and returns the path of its file. Weights that xtask has downloaded are reused.
 async fn pull(dir: &Path, name: &str) -> String {
     // Inherit the environment, which may name a mirror.
     let output = Command::new(BIZRA.as_str())
         .args(["models", "pull", name, "--json"])
         .env("BIZRA_DATA_DIR", dir)
+        .env("HF_HUB_CACHE", tools::path("hub"))
         .output()
         .await;
     let (code, stdout, stderr) = live::exit_and_output(output.unwrap());
@@ -54,14 +56,13 @@ fn engine_of(answer: &Value) -> &str {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn a_converted_model_computes_what_transformers_does() {
     // transformers 5.17 in float32, at revision 12fd25f.
     const LOGPROBS: [f64; 6] = [-10.6386, -5.5258, -8.6533, -0.6339, -2.3865, -0.0481];
     const TEXT: &str = " orange, and yellow. These colors are the most common and";
     let dir = tempfile::tempdir().unwrap();
     pull(dir.path(), "hf.co/HuggingFaceTB/SmolLM2-135M-Instruct:F16").await;
-    let (node, client) = start(config_with_engine(dir.path())).await;
+    let (node, client) = start(config_with_engine(dir.path(), tools::llama_server())).await;
     let prompt = "The three primary colours are red,";
     let greedy = post_ok(
         &client,
@@ -90,7 +91,6 @@ async fn a_converted_model_computes_what_transformers_does() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn encoders_match_their_references_in_both_engines() {
     let dir = tempfile::tempdir().unwrap();
     let embedder = pull(dir.path(), "all-minilm").await;
@@ -106,7 +106,7 @@ async fn encoders_match_their_references_in_both_engines() {
         "foreign-reranker.gguf",
         &without_metadata_key(&reranker, "tokenizer.huggingface.json"),
     );
-    let (node, client) = start(config_with_engine(dir.path())).await;
+    let (node, client) = start(config_with_engine(dir.path(), tools::llama_server())).await;
     let long = "many words here ".repeat(100);
     for model in ["all-minilm", "foreign"] {
         let response =
@@ -154,19 +154,13 @@ async fn encoders_match_their_references_in_both_engines() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn both_engines_read_the_same_prompt_from_shards_without_a_template() {
     let dir = tempfile::tempdir().unwrap();
     let base = dir.path().join("base.gguf");
-    fs::write(
-        &base,
-        without_metadata_key(&downloaded_path("BIZRA_TEST_MODEL"), "tokenizer.chat_template"),
-    )
-    .unwrap();
+    fs::write(&base, without_metadata_key(&tools::smollm2(), "tokenizer.chat_template")).unwrap();
     write_model(dir.path(), "coder.gguf", &fim_model());
-    let mut split = quiet_command(
-        Path::new(&downloaded_path("BIZRA_TEST_LLAMA_SERVER")).with_file_name("llama-gguf-split"),
-    );
+    let mut split =
+        quiet_command(Path::new(&tools::llama_server()).with_file_name("llama-gguf-split"));
     assert!(
         split
             .args(["--split-max-tensors", "100"])
@@ -178,7 +172,8 @@ async fn both_engines_read_the_same_prompt_from_shards_without_a_template() {
             .success()
     );
     let mut results = Vec::new();
-    for config in [live::config(dir.path()), config_with_engine(dir.path())] {
+    for config in [live::config(dir.path()), config_with_engine(dir.path(), tools::llama_server())]
+    {
         let (node, client) = start(config).await;
         let answer = post_ok(&client, "/v1/chat/completions", json!({ "messages": [{ "role": "user", "content": "one, two, three," }], "max_tokens": 2, "temperature": 0 })).await;
         let infill = post_ok(
@@ -203,10 +198,10 @@ async fn both_engines_read_the_same_prompt_from_shards_without_a_template() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn the_start_of_a_stop_string_is_not_lost() {
-    let (llama_cpp, dir) = (LlamaCpp::start().await, tempfile::tempdir().unwrap());
-    let mut config = config_with_engine(dir.path());
+    let (llama_cpp, dir) =
+        (LlamaCpp::start(tools::llama_server()).await, tempfile::tempdir().unwrap());
+    let mut config = config_with_engine(dir.path(), tools::llama_server());
     config.inference.edge.model = Some(llama_cpp.model.clone().into());
     config.inference.openai = vec![ModelServerConfig {
         name: "peer".into(),
@@ -239,8 +234,8 @@ async fn the_start_of_a_stop_string_is_not_lost() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn a_new_engine_is_used_without_a_restart() {
+    let engine = tools::llama_server();
     let dir = tempfile::tempdir().unwrap();
     // A pre-tokenizer that llama.cpp knows and the built-in engine does not.
     write_model(
@@ -258,8 +253,7 @@ async fn a_new_engine_is_used_without_a_restart() {
     let body = json!({ "model": "foreign", "prompt": "a", "max_tokens": 1, "grammar": grammar });
     let (status, error) = client.post("/v1/completions", &body).await;
     assert!(status == 503 && error.to_string().contains("run bizra engine install"), "{error}");
-    let server =
-        serve_release(&format!("exec {} \"$@\"", downloaded_path("BIZRA_TEST_LLAMA_SERVER"))).await;
+    let server = serve_release(&format!("exec {engine} \"$@\"")).await;
     let mut config = live::config(dir.path());
     config.inference.models.engine_releases = format!("{}/files/releases", server.url);
     engine::install_llama_cpp(&config, Some(LlamaCppBuild::Cpu), Arc::new(|_| {})).await.unwrap();
@@ -275,7 +269,7 @@ pub(super) async fn start_ollama(dir: &Path, models: &[(&str, &str)]) -> (Child,
     let address =
         std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string();
     let command = || {
-        let mut command = quiet_command(downloaded_path("BIZRA_TEST_OLLAMA"));
+        let mut command = quiet_command(tools::path("ollama/bin/ollama"));
         command
             .env("OLLAMA_HOST", &address)
             .env("HOME", dir)
@@ -290,7 +284,8 @@ pub(super) async fn start_ollama(dir: &Path, models: &[(&str, &str)]) -> (Child,
     };
     tokio::time::timeout(60 * SECOND, ready).await.expect("Ollama becomes ready");
     for (name, file) in models {
-        fs::write(dir.join("Modelfile"), format!("FROM {file}")).unwrap();
+        // Several threads spin while they wait for each other, and crawl beside other programs.
+        fs::write(dir.join("Modelfile"), format!("FROM {file}\nPARAMETER num_thread 1")).unwrap();
         assert!(
             command().args(["create", name]).current_dir(dir).status().await.unwrap().success(),
             "{name}"
@@ -300,14 +295,13 @@ pub(super) async fn start_ollama(dir: &Path, models: &[(&str, &str)]) -> (Child,
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "cargo xtask test runs it, with a model and a server that it fetches"]
 async fn ollama_gets_the_context_that_a_prompt_needs_and_embeds() {
     let (ollama_dir, node_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let embedder = pull(ollama_dir.path(), "all-minilm").await;
     let long = ollama_dir.path().join("long.gguf");
     fs::write(
         &long,
-        TinyGguf { head_width: 32, ..TinyGguf::new("llama") }
+        TinyGguf { head_width: 32, heads: 1, kv_heads: 1, blocks: 1, ..TinyGguf::new("llama") }
             .with("llama.context_length", gguf_file::Value::U32(16_384))
             .bytes(),
     )
@@ -328,7 +322,7 @@ async fn ollama_gets_the_context_that_a_prompt_needs_and_embeds() {
         let body = json!({ "model": "long", "prompt": prompt, "max_tokens": 1, "temperature": 0 });
         client.post("/v1/completions", &body).await
     };
-    for (tokens, context) in [(5000, 8192), (10, 8192), (9000, 16_384)] {
+    for (tokens, context) in [(4200, 8192), (10, 8192), (8300, 16_384)] {
         let (status, answer) = complete(tokens).await;
         assert_eq!(
             (status, answer["usage"]["prompt_tokens"].as_u64()),

@@ -6,7 +6,7 @@ use bizra_proof::question::Salt;
 use super::*;
 use crate::live::programs::BIZRA;
 use crate::support::tiny_bert;
-use crate::{page, python};
+use crate::{python, tools};
 
 const DOCUMENTS: &str = "/memory/documents";
 const BOILER: &str = "The boiler is serviced in May.";
@@ -332,10 +332,8 @@ async fn the_command_line_adds_a_pdf_and_lists_an_answers_sources() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_memory_view_works_for_a_key_and_for_the_owner() {
-    let Some(python) = tokio::task::spawn_blocking(python::interpreter).await.unwrap() else {
-        return;
-    };
-    let Some(browser) = python::require_or_skip("browsers", page::browser()) else { return };
+    let python = python::interpreter();
+    let browser = tools::browser();
     let team = start(|_| {}).await;
     let mut script = tokio::process::Command::new(python);
     script

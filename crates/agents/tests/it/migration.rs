@@ -12,6 +12,7 @@ use bizra_agents::registry::{
     AgentLocation, AgentRecord, AgentRegistry, AgentRegistryChanges, NextAgentStep,
 };
 use bizra_agents::turn::AgentInvocationEffects;
+use bizra_fixtures::soak_size;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
 use serde_json::json;
@@ -232,7 +233,7 @@ impl MigrationSimulation {
 #[test]
 fn agent_is_never_duplicated_and_exit_result_reaches_home_node() {
     let mut crash_points = BTreeSet::new();
-    for seed in 0..200 {
+    for seed in 0..soak_size(40, 1000) {
         let mut sim = MigrationSimulation {
             seed,
             rng: StdRng::seed_from_u64(seed),

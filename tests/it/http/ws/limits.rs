@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use axum::http::Method;
+use bizra_fixtures::soak_size;
 use bizra_omega::http::limits::{HttpLimits, WebSocketLimits};
 use futures_util::SinkExt;
 use serde_json::json;
@@ -231,7 +232,7 @@ async fn no_response_is_lost_with_a_queue_of_one_frame() {
     let sockets = WebSocketLimits { queue_frames_max: 1, ping_interval, idle_timeout, ..limits() };
     let fixture = start_with_ws_limits(sockets).await;
     let mut socket = fixture.connect_anonymous().await;
-    for round in 0..20 {
+    for round in 0..soak_size(4, 20) {
         for id in 0..8 {
             socket.send_frame(json!({ "type": "call", "id": id, "method": "metrics" })).await;
         }

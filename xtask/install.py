@@ -1,0 +1,106 @@
+"""Installs one tool in an empty directory, without root. xtask/src/tools.rs lists the tools and calls this script.
+
+    install.py venv|wheels|conda|hub|browser DIRECTORY [PACKAGE...]
+    install.py bindings LIBRARY
+"""
+
+import asyncio
+import importlib.util
+import pathlib
+import platform
+import shlex
+import shutil
+import subprocess
+import sys
+import sysconfig
+import tempfile
+
+
+def run(*command, **options):
+    subprocess.run(command, check=True, stdin=subprocess.DEVNULL, **options)
+
+
+def pip_install(python, *arguments):
+    # Most installed modules are never imported, and compiling them all takes minutes.
+    run(python, "-m", "pip", "--disable-pip-version-check", "install", "--no-compile", *arguments)
+
+
+def venv(directory, *packages):
+    if not importlib.util.find_spec("ensurepip"):
+        sys.exit("this Python cannot create virtual environments; on Debian and Ubuntu, install python3-venv")
+    run(sys.executable, "-m", "venv", directory)
+    pip_install(directory / "bin/python", *packages)
+
+
+def wheels(directory, *packages):
+    pip_install(sys.executable, "--no-deps", "--target", directory, *packages)
+
+
+def conda(directory, *packages):
+    import rattler
+
+    async def install():
+        cache = directory.with_name("cache")
+        gateway = rattler.Gateway(cache_dir=cache / "index")
+        machine = rattler.VirtualPackage.detect()
+        records = await rattler.solve(["conda-forge"], packages, gateway=gateway, virtual_packages=machine)
+        await rattler.install(records, directory, cache_dir=cache / "packages", show_progress=False)
+
+    asyncio.run(install())
+
+
+def hub(directory, *repositories):
+    from huggingface_hub import snapshot_download
+
+    for name in repositories:
+        snapshot = snapshot_download(name, cache_dir=directory, allow_patterns=["*.json", "*.txt", "model.safetensors"])
+        (directory / name.split("/")[1]).symlink_to(snapshot)
+
+
+def browser(directory):
+    """Provides `chromium`: the machine's own, Debian's or Playwright's. conda-forge has none."""
+    variables = {}
+    names = "chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"
+    if program := next(filter(None, map(shutil.which, names)), None):
+        pass
+    elif shutil.which("apt-get") and platform.freedesktop_os_release()["ID"] == "debian":
+        unpack_debian_packages(directory, "chromium-headless-shell", "fonts-dejavu-core")
+        program = directory / "usr/lib/chromium/chromium-headless-shell"
+        libraries = {it.parent for it in directory.rglob("lib*.so*")}
+        fonts = directory / "fonts.conf"
+        fonts.write_text(f"<fontconfig><dir>/usr/share/fonts</dir><dir>{directory}/usr/share/fonts</dir></fontconfig>")
+        variables = {"LD_LIBRARY_PATH": ":".join(map(str, sorted(libraries))), "FONTCONFIG_FILE": fonts}
+    else:
+        run("env", f"PLAYWRIGHT_BROWSERS_PATH={directory}", sys.executable, "-m", "playwright", "install", "--only-shell", "chromium")
+        program = next(it for it in directory.rglob("*headless[-_]shell") if it.is_file())
+    command = shlex.join(["env", *(f"{name}={value}" for name, value in variables.items()), str(program)])
+    launcher = directory / "chromium"
+    launcher.write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+    launcher.chmod(0o755)
+    run(launcher, "--version")
+
+
+def unpack_debian_packages(directory, *packages):
+    """Unpacks the packages, and those of their dependencies that the machine lacks."""
+    with tempfile.TemporaryDirectory() as state:
+        settings = f"Dir::State::Lists={state}", f"Dir::Cache={state}", f"Dir::Cache::Archives={state}", "Debug::NoLocking=1"
+        apt = ["apt-get", "--yes", *(f"-o{it}" for it in settings)]
+        pathlib.Path(state, "partial").mkdir()
+        run(*apt, "update")
+        run(*apt, "install", "--download-only", "--no-install-recommends", *packages)
+        for archive in pathlib.Path(state).glob("*.deb"):
+            run("dpkg-deb", "--extract", archive, directory)
+
+
+def bindings(library):
+    """Installs this checkout's Python packages, with `library` as the extension module, in the running environment."""
+    package = pathlib.Path(sysconfig.get_path("platlib"), "bizra")
+    shutil.rmtree(package, ignore_errors=True)
+    shutil.copytree("bindings/python/python/bizra", package)
+    (package / "_native.abi3.so").symlink_to(library)
+    pip_install(sys.executable, "--quiet", "--no-index", "--no-deps", "--no-build-isolation", "./bindings/sovereign")
+
+
+if __name__ == "__main__":
+    _, kind, directory, *packages = sys.argv
+    globals()[kind](pathlib.Path(directory), *packages)
