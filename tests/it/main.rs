@@ -32,6 +32,7 @@ mod metrics;
 mod model_cache;
 mod models;
 mod moderation;
+mod old_data_dir;
 mod ollama;
 mod ollama_models;
 mod openai;
