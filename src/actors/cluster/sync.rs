@@ -26,6 +26,10 @@ use crate::messages::cluster::ClusterError;
 /// Longest wait for a write to the local store, which stays queued afterwards. A slow disk must not delay revocations.
 const LOCAL_WRITE_TIMEOUT: Duration = Duration::from_millis(400);
 
+/// Longest wait for that write when the replica stops. No later sync follows, so without the write its leases would stay
+/// reserved until it returns.
+const FINAL_WRITE_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// Point in a replica's life at which it syncs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SyncPhase {
@@ -110,7 +114,8 @@ impl SyncSession {
         }
         let (now_ms, is_stopping) = (clock::now_ms(), phase != SyncPhase::Running);
         let reports = actor.accounts.lock_key_registry().take_quota_reports(now_ms, is_stopping);
-        let may_release = self.save_budget_leases(actor).await;
+        let write_timeout = if is_stopping { FINAL_WRITE_TIMEOUT } else { LOCAL_WRITE_TIMEOUT };
+        let may_release = self.save_budget_leases(actor, write_timeout).await;
         let request = SyncRequest {
             replica: &actor.replica,
             epoch: self.epoch,
@@ -146,13 +151,12 @@ impl SyncSession {
     }
 
     /// Writes the leases to the local store if they have changed, and returns whether they are on disk.
-    async fn save_budget_leases(&mut self, actor: &ClusterActor) -> bool {
+    async fn save_budget_leases(&mut self, actor: &ClusterActor, wait_max: Duration) -> bool {
         let changed =
             actor.accounts.lock_key_registry().leases_if_changed(self.saved_lease_version);
         let Some((version, leases)) = changed else { return true };
         let is_saved = actor.store.current_write_error().is_none()
-            && timeout(LOCAL_WRITE_TIMEOUT, actor.store.save_budget_leases(&leases)).await
-                == Ok(Ok(()));
+            && timeout(wait_max, actor.store.save_budget_leases(&leases)).await == Ok(Ok(()));
         self.saved_lease_version = is_saved.then_some(version);
         is_saved
     }
