@@ -11,9 +11,10 @@ use bizra_domain::inference::request::RawInferenceRequest;
 use hyper::header::{ACCEPT, CONTENT_TYPE, HOST};
 use hyper::{HeaderMap, Request, StatusCode};
 use rmcp::model::{
-    CallToolRequestParams, CallToolResponse, CallToolResult, ContentBlock, Implementation,
-    JsonObject, JsonRpcError, JsonRpcVersion2_0, ListToolsResult, PaginatedRequestParams,
-    ProtocolVersion, RequestId, ServerCapabilities, ServerConfig, Tool,
+    CallToolRequestParams, CallToolResponse, CallToolResult, ContentBlock, CustomRequest,
+    CustomResult, ErrorCode, Implementation, JsonObject, JsonRpcError, JsonRpcVersion2_0,
+    ListToolsResult, PaginatedRequestParams, ProtocolVersion, RequestId, ServerCapabilities,
+    ServerConfig, Tool,
 };
 use rmcp::service::RequestContext;
 use rmcp::transport::streamable_http_server::session::never::NeverSessionManager;
@@ -163,6 +164,22 @@ impl ServerHandler for McpHandler {
             )]),
         };
         Ok(result.into())
+    }
+
+    /// Answers an unknown method, and a known one whose parameters rmcp could not parse.
+    async fn on_custom_request(
+        &self,
+        request: CustomRequest,
+        _context: RequestContext<RoleServer>,
+    ) -> Result<CustomResult, ErrorData> {
+        let message = "method not found; this server supports only tools";
+        Err(match request.method.as_str() {
+            "initialize" => ErrorData::invalid_params(
+                "initialize needs protocolVersion, capabilities and clientInfo",
+                None,
+            ),
+            _ => ErrorData::new(ErrorCode::METHOD_NOT_FOUND, message, None),
+        })
     }
 }
 

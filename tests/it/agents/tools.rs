@@ -145,8 +145,10 @@ async fn mcp_works_over_plain_http_and_a_disconnect_cancels_the_call() {
     ] {
         assert_eq!(client.post("/mcp", &body).await.0, status);
     }
-    let response = post(&client, "/mcp", request("tools/call", json!({ "name": "a__b" }))).await;
-    assert_eq!((&response["id"], &response["error"]["code"]), (&json!("a"), &json!(-32602)));
+    for (method, code) in [("tools/call", -32602), ("initialize", -32602), ("other", -32601)] {
+        let response = post(&client, "/mcp", request(method, json!({ "name": "a__b" }))).await;
+        assert_eq!((&response["id"], &response["error"]["code"]), (&json!("a"), &json!(code)));
+    }
 
     let upstream = script_endless_answer(&model).await;
     let arguments = json!({ "prompt": "Once upon a time", "model": "m" });
