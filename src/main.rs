@@ -42,6 +42,9 @@ const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// Timeout for listing the models at startup. On timeout, the startup summary omits the default model.
 const MODEL_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// Time that a start gets to finish after a shutdown signal. A longer start, such as a store's recovery, is abandoned.
+const INTERRUPTED_START_TIMEOUT: Duration = Duration::from_secs(5);
+
 fn main() -> ExitCode {
     if let Some(code) = bizra_engine::program::run_as_engine_if_requested(std::env::args_os()) {
         return ExitCode::from(code);
@@ -158,9 +161,24 @@ async fn run(
     let prints_table = std::io::stderr().is_terminal()
         && config.log.format != LogFormat::Json
         && tracing::enabled!(tracing::Level::INFO);
+    let mut start = node::start_with_passphrase(config, passphrase);
     let start_result = tokio::select! {
-        start_result = node::start_with_passphrase(config, passphrase) => start_result,
-        _ = wait_for_shutdown_signal(&mut interrupt, &mut terminate) => return ExitCode::SUCCESS,
+        start_result = &mut start => start_result,
+        name = wait_for_shutdown_signal(&mut interrupt, &mut terminate) => {
+            info!(signal = name, "stopping");
+            // Actors that have started may already serve requests or hold a replica's leases, and must stop cleanly.
+            let stop = async {
+                if let Ok(Ok(node)) = tokio::time::timeout(INTERRUPTED_START_TIMEOUT, start).await {
+                    let exit = node.shutdown().await;
+                    info!(reason = exit.reason, "stopped");
+                }
+            };
+            tokio::select! {
+                () = stop => {}
+                _ = wait_for_shutdown_signal(&mut interrupt, &mut terminate) => {}
+            }
+            return ExitCode::SUCCESS;
+        }
     };
     let node = match start_result {
         Ok(node) => node,

@@ -460,3 +460,19 @@ async fn node_exits_and_keeps_acknowledged_writes_when_the_root_supervisor_dies(
         assert_eq!(process.wait_for_exit().await.0, Some(0));
     }
 }
+
+#[tokio::test]
+async fn a_signal_during_the_start_stops_the_actors_cleanly() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = tokio::process::Command::new(env!("CARGO_BIN_EXE_bizra-api"));
+    command.args(["--port", "0", "--log-format", "json", "--data-dir"]).arg(dir.path());
+    command.env_clear().env("BIZRA_INFERENCE__OLLAMA__URL", "http://127.0.0.1:9");
+    command.env("BIZRA_HTTP__DRAIN_SECONDS", "0");
+    let node = command.stderr(std::process::Stdio::piped()).kill_on_drop(true).spawn().unwrap();
+    // The token is written after the signal handlers are installed, and before the actors start.
+    crate::support::until(|| dir.path().join("api-token").exists()).await;
+    let pid = node.id().unwrap().try_into().unwrap();
+    crate::engines::send_signal(rustix::process::Signal::TERM, &[pid]);
+    let (code, _, log) = crate::live::exit_and_output(node.wait_with_output().await.unwrap());
+    assert!(code == 0 && log.contains(r#""message":"stopped""#), "{code}: {log}");
+}
