@@ -6,6 +6,8 @@ mod patterns;
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bizra_fixtures::soak_size;
@@ -242,9 +244,16 @@ async fn exercise_requests(changes: &mut MetricChanges<'_>) {
     ];
     let requests = futures_util::future::join_all((0..6).map(|_| fixture.generate(long.clone())));
     changes.assert_increase(&busy, requests).await;
+    let keeps_generating = Arc::new(AtomicBool::new(true));
     let generating = tokio::spawn({
         let (client, long) = (client.clone(), long.clone());
-        async move { client.post("/inference/generate", &long).await }
+        let keeps_generating = Arc::clone(&keeps_generating);
+        // One answer can end between two scrapes.
+        async move {
+            while keeps_generating.load(Ordering::Relaxed) {
+                assert_eq!(client.post("/inference/generate", &long).await.0, 200);
+            }
+        }
     });
     fixture
         .until("bizra_actor_waiting{actor=\"inference-router\"}", |waiting| waiting >= 1.0)
@@ -256,7 +265,8 @@ async fn exercise_requests(changes: &mut MetricChanges<'_>) {
     changes
         .seen
         .extend(["bizra_actor_waiting", "bizra_http_requests_in_flight"].map(str::to_owned));
-    assert_eq!(generating.await.unwrap().0, 200);
+    keeps_generating.store(false, Ordering::Relaxed);
+    generating.await.unwrap();
 }
 
 #[expect(clippy::print_stderr, reason = "reports a skipped check")]
