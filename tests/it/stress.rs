@@ -117,7 +117,8 @@ async fn the_node_stays_responsive_with_thousands_of_idle_connections() {
             assert!(is_healthy(&address).await);
         }
     }
-    process.until_open_files(|open| open >= files_before + count).await;
+    // `files_before` may include files that the start has closed since.
+    process.until_open_files(|open| open >= count).await;
     let per_connection_kib = (process.resident_kib() - rss_before_kib) / count as u64;
     assert!(per_connection_kib < 32, "{per_connection_kib} KiB for each idle connection");
     for _ in 0..100 {
