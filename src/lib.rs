@@ -152,6 +152,7 @@ pub mod http {
     mod rerank;
     pub mod router;
     pub mod server;
+    pub(crate) mod sign_in;
     mod single_flight;
     mod status;
     mod stream;

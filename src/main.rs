@@ -229,7 +229,7 @@ fn usage_hints(config: &Config) -> Vec<(&'static str, String)> {
     };
     let mut hints = vec![("Chat", format!("{bizra} run"))];
     if config.http.lan {
-        hints.push(("API keys", format!("other machines need one: {bizra} keys create alice")));
+        hints.push(("API keys", format!("other devices need one: {bizra} keys invite alice")));
     }
     hints
 }
@@ -249,7 +249,11 @@ async fn report_startup_summary(
         false => printable::escape_line(&it.name),
     });
     let model = model.map(|name| ("Model", name));
-    let lines = model.into_iter().chain(node.startup_banner_rows()).chain(hints);
+    // The link is a credential, so it goes only to a terminal.
+    let link = if prints_table { node.owner_sign_in_link() } else { None };
+    let link =
+        link.map(|link| ("Sign in", format!("{link} (works once; for another: bizra open)")));
+    let lines = model.into_iter().chain(node.startup_banner_rows()).chain(link).chain(hints);
     if prints_table {
         let table: String = lines.map(|(label, text)| format!("  {label:<13}{text}\n")).collect();
         let _ = write!(std::io::stderr().lock(), "\n{table}\n");

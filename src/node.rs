@@ -567,6 +567,11 @@ impl Node {
         self.http_listener.startup_banner_rows()
     }
 
+    /// Returns a new link that signs its first user in to the web UI as the owner, within 15 minutes. Keep it out of logs.
+    pub fn owner_sign_in_link(&self) -> Option<String> {
+        self.http_listener.owner_sign_in_link()
+    }
+
     /// Renews the self-signed certificate of `http.lan` if it nears its expiry. Call it at least once a day.
     pub fn renew_certificate_if_needed(&self) {
         self.http_listener.renew_certificate_if_needed();

@@ -45,10 +45,10 @@ impl Actor for AuditActor {
         (): &mut (),
     ) -> Result<(), ActorError> {
         match message {
-            AuditMsg::Record { call, reply } => {
+            AuditMsg::Record { event, reply } => {
                 let (log, meter) = (Arc::clone(&self.log), self.meter.clone());
                 context.spawn_uncancellable(async move {
-                    let result = log.append(call).await;
+                    let result = log.append(event).await;
                     meter.record_write(result.is_ok());
                     reply.send(result.map_err(|error| AuditWriteError(error.to_string())));
                 });

@@ -164,9 +164,9 @@ impl Actor for ClusterActor {
                 check_last_error(&service.sync_error)?;
                 service.sync(SyncPhase::Running).await
             }),
-            ClusterMsg::PutKey { key, is_revoked, reply } => {
+            ClusterMsg::PutKey { account, is_removed, reply } => {
                 context.spawn_reply(reply, async move {
-                    let row = ApiKeyRow::new(&key, is_revoked);
+                    let row = ApiKeyRow::new(&account, is_removed);
                     let outcome = service.sync_session().await?.connection.put_key(&row).await?;
                     service.sync(SyncPhase::Running).await.map(|()| outcome)
                 })

@@ -480,6 +480,7 @@ impl Actor for InferenceRouterActor {
                         approved: None,
                     });
                     let work = Box::pin(router.generate(job, progress, deadline));
+                    let work = router.accounts.run_until_revoked(client, work);
                     let work = tokio::time::timeout_at(deadline.instant(), work);
                     let outcome = run_unless_cancelled(&mut reply, work).await;
                     // Drops the token hold, which settles the budget before the caller can send another request.
@@ -616,11 +617,7 @@ impl RouterService {
             output_max: request.max_tokens,
         };
         let hold = self.accounts.reserve_token_budget(client, upper_bound).await?;
-        request.never_external |= self
-            .accounts
-            .lock_key_registry()
-            .key_for_client(client)
-            .is_some_and(|key| key.limits.never_external);
+        request.never_external |= self.accounts.permissions(client).never_external;
         (request.model, request.max_tokens) =
             (hold.reservation.model.clone(), hold.reservation.output_max);
 

@@ -7,27 +7,32 @@ use std::sync::Arc;
 
 use bizra_domain::chain::Validator;
 use bizra_domain::ledger::{
-    ApiKeyLimits, KEY_PREFIX, LedgerEntry, MEMBER_PREFIX, RETENTION_DAYS, SUPPLY_ACCOUNT,
-    StoredApiKey, UsageCounters, UsageReceipt, member_account_name, utc_days_since_epoch,
+    Account, ApiKeyManagementError, INVITATION_PREFIX, KEY_PREFIX, KeyChange, KeyName, LedgerEntry,
+    MEMBER_PREFIX, RETENTION_DAYS, SUPPLY_ACCOUNT, UsageCounters, UsageReceipt,
+    member_account_name, utc_days_since_epoch,
 };
+use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
 use bizra_p2p::membership::{MembershipSnapshot, MembershipWatchSender};
 use bizra_proof::bytes::to_hex;
 use bizra_proof::digest::domain_separated_digest;
-use bizra_store::{KeyValueTable, Store, StoreError};
-use tokio::sync::{Mutex, MutexGuard};
+use bizra_store::{KeyValueTable, KeyValueWriteBatch, Store, StoreError};
+use tokio::sync::Mutex;
 
 use crate::actor::{Actor, ActorError, ActorMessageContext, run_blocking};
 use crate::messages::accounts::ClientAccounts;
 use crate::messages::addr::{Addr, Deadline};
 use crate::messages::cluster::{ClusterError, ClusterMsg};
 use crate::messages::ledger::{
-    ApiKeyStatus, CreatedApiKey, DailyUsage, KeyUsageReport, LedgerMsg, MemberBalance,
-    UsageLedgerError, UsageReport, UsageReportRow,
+    CreatedApiKey, DailyUsage, KeyUsageReport, LedgerMsg, MemberBalance, UsageLedgerError,
+    UsageReport, UsageReportRow,
 };
 
 /// Actor name in the supervision tree.
 pub const NAME: &str = "ledger";
+
+/// Maximum attempts at a change that other replicas' changes of the same account keep overtaking.
+const CHANGE_ATTEMPTS_MAX: usize = 16;
 
 /// Actor that manages API keys and reads the stored token usage records.
 #[derive(Clone, Debug)]
@@ -58,7 +63,7 @@ impl Actor for LedgerActor {
         let _write_guard = self.write_lock.lock().await;
         let stored =
             self.store.run_blocking(|store| store.load_api_key_registry(clock::now_ms())).await?;
-        self.accounts.lock_key_registry().replace_keys(stored);
+        self.accounts.lock_key_registry().replace_accounts(stored);
         Ok(())
     }
 
@@ -70,29 +75,17 @@ impl Actor for LedgerActor {
     ) -> Result<(), ActorError> {
         let (ledger, deadline) = (self.clone(), context.deadline());
         match message {
-            LedgerMsg::CreateKey { name, limits, reply } => {
+            LedgerMsg::ChangeKey { caller, name, change, reply } => {
                 context.spawn_uncancellable(async move {
-                    reply.send(ledger.generate_and_persist_api_key(name, limits, deadline).await)
+                    reply.send(ledger.change_key(caller, &name, &change, deadline).await)
                 })
             }
-            LedgerMsg::ChangeKey { name, limits, reply } => {
-                context.spawn_uncancellable(async move {
-                    reply.send(
-                        ledger.update_api_key(&name, deadline, |key| key.limits = limits).await,
-                    )
-                })
-            }
-            LedgerMsg::ConfirmKey { name, reply } => context.spawn_uncancellable(async move {
-                reply.send(
-                    ledger.update_api_key(&name, deadline, |key| key.is_suspended = false).await,
-                )
-            }),
-            LedgerMsg::RevokeKey { name, reply } => context.spawn_uncancellable(async move {
-                reply.send(ledger.revoke_api_key_by_name(&name, deadline).await)
+            LedgerMsg::RemoveAccount { name, reply } => context.spawn_uncancellable(async move {
+                reply.send(ledger.remove_account(&name, deadline).await)
             }),
             LedgerMsg::Keys { reply } => context.spawn_blocking(reply, move || {
-                let keys: Vec<_> = ledger.accounts.lock_key_registry().keys().cloned().collect();
-                keys.into_iter().map(|key| ledger.accounts.key_status(key)).collect()
+                let all: Vec<_> = ledger.accounts.lock_key_registry().accounts().cloned().collect();
+                all.iter().map(|account| ledger.accounts.account_status(account)).collect()
             }),
             LedgerMsg::Pay { charge, reply } => context.spawn_uncancellable(async move {
                 let result = ledger.store.record_usage(charge.debit.clone()).await;
@@ -121,94 +114,87 @@ impl Actor for LedgerActor {
 }
 
 impl LedgerActor {
-    /// Takes the lock for modifying API keys. In a cluster, also loads the key changes that other nodes have made.
-    async fn lock_and_refresh_api_keys(
-        &self,
-        deadline: Deadline,
-    ) -> Result<MutexGuard<'_, ()>, ClusterError> {
-        let write_guard = self.write_lock.lock().await;
+    /// Loads the changes that other replicas have made to the accounts, if there are replicas.
+    async fn refresh_accounts(&self, deadline: Deadline) -> Result<(), ClusterError> {
         if let Some(cluster) = &self.cluster {
             cluster.sync(deadline).await??;
         }
-        Ok(write_guard)
+        Ok(())
     }
 
-    /// Persists the creation, update or revocation of an API key, and applies it to subsequent requests.
-    async fn commit_api_key_change(
+    async fn change_key(
         &self,
-        key: StoredApiKey,
-        is_revoked: bool,
-        deadline: Deadline,
-    ) -> Result<ApiKeyStatus, UsageLedgerError> {
-        if let Some(cluster) = &self.cluster {
-            let outcome = cluster.put_key(deadline, Box::new(key.clone()), is_revoked).await;
-            outcome.map_err(ClusterError::from).flatten()??;
-        } else if is_revoked {
-            self.store.persist_api_key_revocation(&key).await.map_err(ledger_unavailable_error)?;
-            self.accounts.remove_key(&key);
-        } else {
-            self.store
-                .write_row(KeyValueTable::Keys, &key.name, &key)
-                .await
-                .map_err(ledger_unavailable_error)?;
-            self.accounts.lock_key_registry().insert(key.clone());
-        }
-        Ok(self.accounts.key_status(key))
-    }
-
-    async fn generate_and_persist_api_key(
-        &self,
-        name: String,
-        limits: ApiKeyLimits,
+        caller: ClientIdentity,
+        name: &KeyName,
+        change: &KeyChange,
         deadline: Deadline,
     ) -> Result<CreatedApiKey, UsageLedgerError> {
         let mut random_bytes = [0; 24];
         getrandom::fill(&mut random_bytes).map_err(ledger_unavailable_error)?;
-        let secret = format!("{KEY_PREFIX}{}", to_hex(&random_bytes));
-        let _write_guard = self.lock_and_refresh_api_keys(deadline).await?;
-        let key = self
-            .validate_and_commit_api_key(
-                StoredApiKey {
-                    name,
-                    digest: domain_separated_digest(secret.as_bytes()),
-                    limits,
-                    is_suspended: false,
-                },
-                deadline,
-            )
-            .await?;
-        Ok(CreatedApiKey { secret: key.limits.member.is_none().then_some(secret), key })
+        let prefix = if *change == KeyChange::Invite { INVITATION_PREFIX } else { KEY_PREFIX };
+        let secret = format!("{prefix}{}", to_hex(&random_bytes));
+        let digest = domain_separated_digest(secret.as_bytes());
+        let _write_guard = self.write_lock.lock().await;
+        for _ in 0..CHANGE_ATTEMPTS_MAX {
+            self.refresh_accounts(deadline).await?;
+            let (before, after, admitted_guests) = {
+                let registry = self.accounts.lock_key_registry();
+                let after = registry.plan_change(caller, name, change, digest, clock::now_ms())?;
+                (registry.account(&name.account).ok().cloned(), after, registry.admits_guests())
+            };
+            let revoked = before.filter(|_| *change == KeyChange::Revoke);
+            match self.commit_account(&after, revoked.as_ref(), deadline).await {
+                Err(UsageLedgerError::Key(ApiKeyManagementError::Conflict)) => continue,
+                result => result?,
+            }
+            let is_client = after.limits.member.is_none();
+            return Ok(CreatedApiKey {
+                secret: (is_client && change.issues_secret()).then_some(secret),
+                key: self.accounts.account_status(&after),
+                is_first_account: is_client && admitted_guests,
+            });
+        }
+        Err(ApiKeyManagementError::Conflict.into())
     }
 
-    async fn update_api_key(
+    /// Persists an account and applies it to requests. If the change only revokes keys, `before_revocation` is the account
+    /// with them.
+    async fn commit_account(
         &self,
-        name: &str,
+        account: &Account,
+        before_revocation: Option<&Account>,
         deadline: Deadline,
-        edit: impl FnOnce(&mut StoredApiKey),
-    ) -> Result<ApiKeyStatus, UsageLedgerError> {
-        let _write_guard = self.lock_and_refresh_api_keys(deadline).await?;
-        let mut key = self.accounts.lock_key_registry().key(name)?.clone();
-        edit(&mut key);
-        self.validate_and_commit_api_key(key, deadline).await
+    ) -> Result<(), UsageLedgerError> {
+        if let Some(cluster) = &self.cluster {
+            let outcome =
+                cluster.put_key(deadline, Box::new(account.clone()), account.is_obsolete());
+            return Ok(outcome.await.map_err(ClusterError::from).flatten()??);
+        }
+        let written = match before_revocation {
+            Some(before) => {
+                let digests = before.revoked_digests(Some(account));
+                self.store.persist_api_key_revocation(digests, account).await
+            }
+            None => self.store.write_account(account).await,
+        };
+        written.map_err(ledger_unavailable_error)?;
+        self.accounts.insert_account(account.clone());
+        Ok(())
     }
 
-    async fn validate_and_commit_api_key(
-        &self,
-        key: StoredApiKey,
-        deadline: Deadline,
-    ) -> Result<ApiKeyStatus, UsageLedgerError> {
-        self.accounts.lock_key_registry().validate_key(&key)?;
-        self.commit_api_key_change(key, false, deadline).await
-    }
-
-    async fn revoke_api_key_by_name(
-        &self,
-        name: &str,
-        deadline: Deadline,
-    ) -> Result<ApiKeyStatus, UsageLedgerError> {
-        let _write_guard = self.lock_and_refresh_api_keys(deadline).await?;
-        let key = self.accounts.lock_key_registry().key(name)?.clone();
-        self.commit_api_key_change(key, true, deadline).await
+    async fn remove_account(&self, name: &str, deadline: Deadline) -> Result<(), UsageLedgerError> {
+        let _write_guard = self.write_lock.lock().await;
+        self.refresh_accounts(deadline).await?;
+        let account = self.accounts.lock_key_registry().account(name)?.clone();
+        if let Some(cluster) = &self.cluster {
+            let outcome = cluster.put_key(deadline, Box::new(account), true).await;
+            return Ok(outcome.map_err(ClusterError::from).flatten()??);
+        }
+        let mut batch = KeyValueWriteBatch::default();
+        batch.remove(KeyValueTable::Keys, name);
+        self.store.write_rows(batch).await.map_err(ledger_unavailable_error)?;
+        self.accounts.remove_account(&account);
+        Ok(())
     }
 
     fn federation_members(&self) -> Vec<Validator> {

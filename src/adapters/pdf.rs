@@ -64,7 +64,7 @@ impl PdfReader {
             return text;
         }
         let extract = async {
-            let semaphore = self.client_semaphore(client);
+            let semaphore = self.client_semaphore(client.without_key());
             let _permits = (semaphore.acquire().await, self.permits.acquire().await);
             // Another request may have extracted the same file in the meantime.
             if let Some(text) = self.cached_extraction(key) {

@@ -23,7 +23,8 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RateLimitClass::Read,
             RouteTimeoutKind::Request,
             [routes!(list)],
-        ),
+        )
+        .allow_guests(),
         route_group(
             AccessClass::Privileged,
             RateLimitClass::Privileged,

@@ -43,6 +43,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RouteTimeoutKind::Generate,
             [routes!(create)],
         )
+        .allow_guests()
         .allow_api_keys(),
         route_group(
             AccessClass::Act,
@@ -50,6 +51,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RouteTimeoutKind::Act,
             [routes!(count_tokens)],
         )
+        .allow_guests()
         .allow_api_keys(),
     ]
 }

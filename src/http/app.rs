@@ -11,6 +11,7 @@ use axum::extract::FromRequestParts;
 use bizra_domain::embedding::EmbedderId;
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::rate::ClientIdentity;
+use bizra_os::clock;
 use hyper::HeaderMap;
 use hyper::header::AUTHORIZATION;
 use hyper::http::request::Parts;
@@ -18,7 +19,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
 use crate::adapters::pdf::PdfReader;
-use crate::http::auth::{AccessClass, TokenAuthPolicy, extract_api_key};
+use crate::http::auth::{
+    AccessClass, CallerNetworkLocation, TokenAuthPolicy, classify_caller_location, extract_api_key,
+};
 use crate::http::body::budget::BodyMemoryLimiter;
 use crate::http::docs::CachedOpenApiJson;
 use crate::http::error::ApiError;
@@ -26,6 +29,7 @@ use crate::http::health::HealthCache;
 use crate::http::limits::HttpLimits;
 use crate::http::metrics::MetricsScrapeCache;
 use crate::http::origin::OriginAllowlist;
+use crate::http::proxies::origin_address;
 use crate::http::rate_limit::HttpRateLimiter;
 use crate::http::server::{PeerAddr, ServerShutdownState};
 use crate::messages::addr::Deadline;
@@ -116,42 +120,49 @@ impl AppState {
         &self.0.pdf_reader
     }
 
-    /// Checks that the caller may use an endpoint of the given access class, and counts invalid tokens.
+    /// Resolves a request's credentials to a client. In this order, it is the holder of an API key, the owner (identified
+    /// by IP address), the key that its network is mapped to, or a [guest](ClientIdentity::Anonymous).
     ///
     /// # Errors
-    /// 401 if a required token is missing or invalid, 429 after too many invalid tokens.
-    pub(super) fn authorize(
-        &self,
-        class: AccessClass,
-        peer: Option<PeerAddr>,
-        headers: &HeaderMap,
-    ) -> Result<(), ApiError> {
-        // A token is ignored where none is needed, because OpenAI clients always send a key. A valid token is accepted
-        // even after invalid attempts: all callers behind a proxy may count as one client, and 32 random bytes cannot
-        // be guessed.
-        let result = self.auth.authorize_caller(class, peer, headers);
-        if result.is_err() && headers.contains_key(AUTHORIZATION) {
-            self.0.rate_limiter.enforce_invalid_token_limit(peer, headers)?;
-        }
-        result
-    }
-
-    /// Resolves credentials to a client: an API key holder, the owner (identified by IP address), or
-    /// [`ClientIdentity::Anonymous`].
-    ///
-    /// # Errors
-    /// 401 for an invalid API key.
+    /// 401 if the caller is none of them, 429 after too many invalid tokens.
     pub(super) fn identify_client(
         &self,
         peer: Option<PeerAddr>,
         headers: &HeaderMap,
     ) -> Result<ClientIdentity, ApiError> {
-        Ok(match extract_api_key(headers) {
-            Some(secret) => self.handles.accounts.authenticate(secret)?,
-            None if self.auth.authorize_caller(AccessClass::Privileged, peer, headers).is_err() => {
-                ClientIdentity::Anonymous
+        if let Some(secret) = extract_api_key(headers) {
+            return Ok(self.handles.accounts.authenticate(secret)?);
+        }
+        let location = classify_caller_location(peer, headers);
+        // A valid token is accepted even after invalid attempts: all callers behind a proxy may count as one client, and
+        // 32 random bytes cannot be guessed.
+        let error = match self.auth.verify_owner_token(headers) {
+            Err(error) if !self.auth.trusts_as_owner(location) => error,
+            _ => return Ok(peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |it| it.0.ip()).into()),
+        };
+        // An invalid token is ignored where none is needed, because OpenAI clients always send a key.
+        {
+            let registry = self.handles.accounts.lock_key_registry();
+            let address = origin_address(peer, headers);
+            let mapped = address.and_then(|it| registry.authenticate_address(it, clock::now_ms()));
+            if let Some(client) = mapped {
+                return Ok(client?);
             }
-            None => peer.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |peer| peer.0.ip()).into(),
+            if self.auth.admits_as_guest(location) && registry.admits_guests() {
+                return Ok(ClientIdentity::Anonymous);
+            }
+        }
+        if headers.contains_key(AUTHORIZATION) {
+            self.0.rate_limiter.enforce_invalid_token_limit(peer, headers)?;
+        }
+        Err(match location {
+            CallerNetworkLocation::Proxied => error.with_details(
+                "the request came through a proxy on this machine, so it does not count as local",
+            ),
+            _ if self.auth.admits_as_guest(location) => error.with_details(
+                "this node has accounts, so programs on its own machine need an API key too",
+            ),
+            _ => error,
         })
     }
 
@@ -260,7 +271,7 @@ impl FromRequestParts<AppState> for IdentifiedClient {
 }
 
 /// Extractor that is true if the caller may see internal diagnostics, such as the reason for a failed health check.
-/// That requires access to the read-only endpoints; callers with an API key never qualify.
+/// The owner and guests may; callers with an API key may not.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MaySeeDiagnostics(pub(super) bool);
 
@@ -269,7 +280,7 @@ impl FromRequestParts<AppState> for MaySeeDiagnostics {
 
     async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self, Infallible> {
         let peer = parts.extensions.get::<PeerAddr>().copied();
-        let has_key = extract_api_key(&parts.headers).is_some();
-        Ok(Self(!has_key && app.authorize(AccessClass::Read, peer, &parts.headers).is_ok()))
+        let client = app.identify_client(peer, &parts.headers);
+        Ok(Self(client.is_ok_and(|it| !it.is_api_key_or_federation_peer())))
     }
 }

@@ -1,8 +1,17 @@
-//! Writes privileged calls to the audit log before they take effect.
+//! Writes privileged calls to the audit log: once before they take effect, and again with their outcome.
 
-use axum::extract::{MatchedPath, Request};
-use bizra_proof::audit::AuditedApiCall;
-use hyper::HeaderMap;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use axum::response::Response;
+use bizra_domain::ledger::KEY_PREFIX;
+use bizra_domain::rate::ClientIdentity;
+use bizra_proof::audit::{AuditEvent, AuditedApiCall};
+use hyper::StatusCode;
+use hyper::http::request::Parts;
+use serde_json::{Map, Value, json};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
 
 use crate::http::app::AppState;
 use crate::http::auth::classify_caller_location;
@@ -12,57 +21,153 @@ use crate::http::server::PeerAddr;
 use crate::messages::addr::Deadline;
 
 /// Timeout for writing an audit record. The caller can retry.
-const RECORD_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(5);
+const RECORD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Builds the audit log entry for a request. Records the route template, such as `/api/v1/keys/{name}`, not the URL.
-pub(super) fn audit_entry_from_request(request: &Request) -> AuditedApiCall {
-    let extensions = request.extensions();
-    let route = extensions.get::<MatchedPath>().map_or("none", MatchedPath::as_str);
-    let id = extensions.get::<RequestId>().map(RequestId::as_str).unwrap_or_default();
-    let peer = extensions.get::<PeerAddr>().copied();
-    new_audit_entry(id, request.method().as_str(), route, peer, request.headers())
-}
+/// Longest time that a response waits for the record of its outcome, which is still written afterwards.
+const OUTCOME_WAIT_MAX: Duration = Duration::from_millis(250);
 
-/// Builds an audit log entry for an API call. `method` and `route` are logged verbatim, so they must not be free text
-/// from the client.
-pub(super) fn new_audit_entry(
-    request_id: &str,
-    method: &str,
-    route: &str,
-    peer: Option<PeerAddr>,
-    headers: &HeaderMap,
-) -> AuditedApiCall {
-    let address = peer.map(|PeerAddr(address)| address.ip().to_canonical().to_string());
-    AuditedApiCall {
-        request_id: request_id.to_owned(),
-        method: method.to_owned(),
-        route: route.to_owned(),
-        peer: classify_caller_location(peer, headers).as_str().to_owned(),
-        address: address.unwrap_or_else(|| "unknown".to_owned()),
+/// Maximum lengths of the path and the change in a record, which keep it below the audit log's limit per line.
+const PATH_CHARS_MAX: usize = 300;
+const CHANGE_CHARS_MAX: usize = 1200;
+
+/// Request fields that name a target or a change. Others are not recorded: they may hold a secret or a user's text, and
+/// nothing can be erased from the audit log.
+const RECORDED_FIELDS: &[&str] = &[
+    "all",
+    "allowed_members",
+    "expires",
+    "fallback_model",
+    "fault",
+    "id",
+    "ids",
+    "key",
+    "kind",
+    "member",
+    "memory",
+    "model",
+    "models",
+    "name",
+    "networks",
+    "never_external",
+    "node_id",
+    "preferences",
+    "priority",
+    "requests_per_minute",
+    "tokens_per_day",
+];
+
+/// Request extension in which the JSON extractor leaves the [`RECORDED_FIELDS`] of an audited call.
+#[derive(Clone, Debug, Default)]
+pub(super) struct AuditedChange(Arc<OnceLock<String>>);
+
+impl AuditedChange {
+    pub(super) fn record_body(&self, body: &[u8]) {
+        let Ok(mut fields) = serde_json::from_slice::<Map<String, Value>>(body) else { return };
+        // A URL may hold a password or a signed query.
+        let is_url = |value: &Value| value.as_str().is_some_and(|it| it.contains("://"));
+        fields.retain(|name, value| RECORDED_FIELDS.contains(&name.as_str()) && !is_url(value));
+        if !fields.is_empty() {
+            let _ = self.0.set(to_loggable(&Value::Object(fields).to_string(), CHANGE_CHARS_MAX));
+        }
     }
 }
 
-/// HTTP method and route that revoke an API key. Revocation proceeds even if a full disk prevents writing its audit record.
-const REVOCATION: (&str, &str) = ("DELETE", "/api/v1/keys/{name}");
+/// Returns client input as printable ASCII, cut before an API key that was passed in place of its name.
+fn to_loggable(text: &str, chars_max: usize) -> String {
+    let text = text.split(KEY_PREFIX).next().unwrap_or_default();
+    let printable = |it: char| if it == ' ' || it.is_ascii_graphic() { it } else { '?' };
+    text.chars().take(chars_max).map(printable).collect()
+}
 
-/// Writes the call to the audit log. The call may proceed only if this succeeds.
-///
-/// # Errors
-/// 503 if the record cannot be written, unless the call revokes an API key.
-pub(super) async fn write_audit_record(
-    app: &AppState,
-    call: AuditedApiCall,
-) -> Result<(), ApiError> {
-    let is_revocation = (call.method.as_str(), call.route.as_str()) == REVOCATION;
-    let reason = match app.handles.audit.record(Deadline::after(RECORD_TIMEOUT), call).await {
-        Ok(Ok(_)) => return Ok(()),
-        Ok(Err(error)) => error.to_string(),
-        Err(error) => error.to_string(),
-    };
-    if is_revocation {
-        tracing::warn!(reason, "revoking an API key without an audit record");
-        return Ok(());
+/// A call that is in the audit log. If dropped without [`finish`](Self::finish), its outcome is recorded as unknown.
+#[derive(Debug)]
+pub(super) struct AuditedCall {
+    change: AuditedChange,
+    outcome: oneshot::Sender<String>,
+    outcome_write: JoinHandle<()>,
+}
+
+impl AuditedCall {
+    /// Writes the call to the audit log. The call may proceed only if this succeeds.
+    ///
+    /// # Errors
+    /// 503 if the record cannot be written, unless the call revokes an API key, which must work on a full disk.
+    pub(super) async fn begin(
+        app: &AppState,
+        client: ClientIdentity,
+        request: &mut Parts,
+    ) -> Result<Self, ApiError> {
+        let peer = request.extensions.get::<PeerAddr>().copied();
+        let address = peer.map(|PeerAddr(address)| address.ip().to_canonical().to_string());
+        let request_id = request.extensions.get::<RequestId>().map(RequestId::as_str);
+        let call = AuditedApiCall {
+            request_id: request_id.unwrap_or_default().to_owned(),
+            method: request.method.to_string(),
+            route: to_loggable(request.uri.path(), PATH_CHARS_MAX),
+            peer: classify_caller_location(peer, &request.headers).as_str().to_owned(),
+            address: address.unwrap_or_else(|| "unknown".to_owned()),
+            caller: caller_name(app, client),
+        };
+        if let Err(reason) = record(app, AuditEvent::Call(call.clone())).await {
+            if call.method != "DELETE" || !call.route.starts_with("/api/v1/keys/") {
+                let error =
+                    "failed to write the audit log, so the privileged call was not executed";
+                return Err(
+                    ApiError::unavailable("AUDIT_UNAVAILABLE", error).with_log_reason(reason)
+                );
+            }
+            tracing::warn!(reason, "revoking an API key without an audit record");
+        }
+        let change = AuditedChange::default();
+        request.extensions.insert(change.clone());
+        let (outcome, ended) = oneshot::channel();
+        let app = app.clone();
+        let recorded = change.clone();
+        let outcome_write = tokio::spawn(async move {
+            let outcome = ended.await.unwrap_or_else(|_| "unknown: interrupted".to_owned());
+            let change = recorded.0.get().cloned().unwrap_or_default();
+            if let Err(reason) = record(&app, AuditEvent::Outcome { call, change, outcome }).await {
+                tracing::warn!(reason, "failed to write the outcome of a call to the audit log");
+            }
+        });
+        Ok(Self { change, outcome, outcome_write })
     }
-    let error = "failed to write the audit log, so the privileged call was not executed";
-    Err(ApiError::unavailable("AUDIT_UNAVAILABLE", error).with_log_reason(reason))
+
+    /// Names the target of a call whose path and body do not.
+    pub(super) fn set_target(&self, name: &str) {
+        let _ = self.change.0.set(json!({ "name": name }).to_string());
+    }
+
+    /// Records the outcome of the call: the status of its response, or its error.
+    pub(super) async fn finish(self, outcome: Result<StatusCode, &ApiError>) {
+        let _ = self.outcome.send(match outcome {
+            Ok(status) => status.as_str().to_owned(),
+            Err(error) => format!("{} {}", error.status().as_str(), error.code()),
+        });
+        let _ = tokio::time::timeout(OUTCOME_WAIT_MAX, self.outcome_write).await;
+    }
+
+    /// Like [`finish`](Self::finish), for the response of a handler.
+    pub(super) async fn finish_with_response(self, response: Response) -> Response {
+        let error = response.extensions().get::<ApiError>().cloned();
+        let status = response.status();
+        self.finish(error.as_ref().map_or(Ok(status), Err)).await;
+        response
+    }
+}
+
+fn caller_name(app: &AppState, client: ClientIdentity) -> String {
+    match app.handles.accounts.lock_key_registry().key_for_client(client) {
+        Some((account, key)) => format!("{}:{}", account.name, key.label),
+        None if client.is_owner() => "owner".to_owned(),
+        None => "anonymous".to_owned(),
+    }
+}
+
+async fn record(app: &AppState, event: AuditEvent) -> Result<(), String> {
+    match app.handles.audit.record(Deadline::after(RECORD_TIMEOUT), event).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(error)) => Err(error.to_string()),
+        Err(error) => Err(error.to_string()),
+    }
 }

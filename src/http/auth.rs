@@ -1,23 +1,39 @@
 //! Authentication and authorization: endpoint access classes, caller locality and the bearer token.
 
+use std::collections::VecDeque;
 use std::fmt;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use bizra_config::AuthMode;
 use bizra_domain::ledger::KEY_PREFIX;
+use bizra_domain::rate::ClientIdentity;
+use bizra_proof::bytes::to_hex;
+use bizra_proof::digest::{Digest, domain_separated_digest};
 use hyper::header::{AUTHORIZATION, HeaderName};
 use hyper::{HeaderMap, StatusCode};
 use subtle::ConstantTimeEq;
+use tokio::time::Instant;
 use zeroize::Zeroizing;
 
 use crate::http::error::ApiError;
 use crate::http::proxies::has_proxy_header;
+use crate::http::request_id::random_bytes;
 use crate::http::server::PeerAddr;
 
 const X_API_KEY: HeaderName = HeaderName::from_static("x-api-key");
 
-/// Access class of an endpoint, which determines when a caller needs the node's bearer token.
+/// Prefix of the code in the owner's sign-in link, by which the web UI tells it from an invitation.
+const SIGN_IN_CODE_PREFIX: &str = "bizra-owner-";
+
+/// Time for which the owner's sign-in link is valid.
+pub(super) const SIGN_IN_LINK_VALID: Duration = Duration::from_secs(15 * 60);
+
+/// Maximum number of the owner's unused sign-in links. A further one replaces the oldest.
+const SIGN_IN_LINKS_MAX: usize = 16;
+
+/// Kind of work that an endpoint does. Who may call it is its [`Audience`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum AccessClass {
     /// Health checks, open to everyone.
@@ -28,6 +44,51 @@ pub enum AccessClass {
     Act,
     /// Administrative endpoints, such as signing and fault injection. Each call is written to the audit log first.
     Privileged,
+}
+
+/// Callers that may use an endpoint besides the node's owner; by default none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Audience {
+    /// Every caller, whose credentials are then not read.
+    pub everyone: bool,
+    /// Clients with an API key.
+    pub api_keys: bool,
+    /// Guests. A tunnel or proxy makes any caller look local, so a guest must be assumed to be a stranger.
+    pub guests: bool,
+}
+
+impl Audience {
+    /// Checks that `client` belongs to this audience.
+    ///
+    /// # Errors
+    /// As [`require_owner`].
+    pub(super) fn authorize(self, client: ClientIdentity) -> Result<(), ApiError> {
+        match client {
+            ClientIdentity::Key(_) if self.api_keys => Ok(()),
+            ClientIdentity::Anonymous if self.guests => Ok(()),
+            _ => require_owner(client),
+        }
+    }
+}
+
+/// Checks that `client` is the node's owner.
+///
+/// # Errors
+/// 403 for an API key, 401 for a guest.
+pub(super) fn require_owner(client: ClientIdentity) -> Result<(), ApiError> {
+    match client {
+        _ if client.is_owner() => Ok(()),
+        ClientIdentity::Anonymous => Err(guest_not_allowed_error()),
+        _ => Err(ApiError::forbidden(
+            "NOT_FOR_KEYS",
+            "API keys are only valid for inference; this operation requires the node's token",
+        )),
+    }
+}
+
+pub(super) fn guest_not_allowed_error() -> ApiError {
+    let error = "missing or invalid token: this operation is closed to guests. `bizra token` prints the token, and `bizra open` signs in to the web UI";
+    ApiError::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", error)
 }
 
 /// The node's bearer token: 32 random bytes as 43 base64url characters. Redacted in `Debug` output.
@@ -63,48 +124,64 @@ pub struct TokenAuthPolicy {
     token: Arc<ArcSwap<BearerToken>>,
     /// Serializes token replacement, so that the token in memory is the last one written to disk.
     replace_lock: Arc<Mutex<()>>,
+    sign_in_links: Arc<Mutex<VecDeque<PendingSignInLink>>>,
+}
+
+/// A sign-in link of the owner that has not been used yet.
+#[derive(Debug)]
+struct PendingSignInLink {
+    code_digest: Digest,
+    expires_at: Instant,
+    /// Token at the time of issue. Its rotation revokes the link.
+    token: Arc<BearerToken>,
 }
 
 impl TokenAuthPolicy {
     /// Creates a policy with the given mode and token.
     pub fn new(mode: AuthMode, token: BearerToken) -> Self {
-        Self { mode, token: Arc::new(ArcSwap::from_pointee(token)), replace_lock: Arc::default() }
+        Self {
+            mode,
+            token: Arc::new(ArcSwap::from_pointee(token)),
+            replace_lock: Arc::default(),
+            sign_in_links: Arc::default(),
+        }
     }
 
-    /// Checks that the caller may use an endpoint of the given access class.
+    /// Whether the configuration treats this caller as the owner without the token.
+    pub(super) fn trusts_as_owner(&self, location: CallerNetworkLocation) -> bool {
+        self.mode == AuthMode::TrustLoopback && location == CallerNetworkLocation::Loopback
+    }
+
+    /// Whether the configuration lets this caller be a guest.
+    pub(super) fn admits_as_guest(&self, location: CallerNetworkLocation) -> bool {
+        self.mode == AuthMode::Local && location == CallerNetworkLocation::Loopback
+    }
+
+    /// Returns a new code that [`Self::redeem_sign_in_code`] exchanges for the token once, within 15 minutes.
     ///
     /// # Errors
-    /// 401 if a required token is missing or invalid.
-    pub fn authorize_caller(
-        &self,
-        class: AccessClass,
-        peer: Option<PeerAddr>,
-        headers: &HeaderMap,
-    ) -> Result<(), ApiError> {
-        if !self.caller_needs_token(class, peer, headers) {
-            return Ok(());
+    /// 500 if the random generator fails.
+    pub(crate) fn issue_sign_in_code(&self) -> Result<String, ApiError> {
+        let code = format!("{SIGN_IN_CODE_PREFIX}{}", to_hex(&random_bytes::<24>()?));
+        let mut links = self.sign_in_links.lock().unwrap_or_else(PoisonError::into_inner);
+        if links.len() == SIGN_IN_LINKS_MAX {
+            links.pop_front();
         }
-        self.verify_owner_token(headers).map_err(|error| {
-            match classify_caller_location(peer, headers) {
-            CallerNetworkLocation::Proxied => error.with_details(
-                "the request came through a proxy on this machine, so it does not count as local",
-            ),
-            _ => error,
-        }
-        })
+        links.push_back(PendingSignInLink {
+            code_digest: domain_separated_digest(code.as_bytes()),
+            expires_at: Instant::now() + SIGN_IN_LINK_VALID,
+            token: self.token.load_full(),
+        });
+        Ok(code)
     }
 
-    /// Whether this caller needs the node's bearer token for an endpoint of the given access class.
-    pub(super) fn caller_needs_token(
-        &self,
-        class: AccessClass,
-        peer: Option<PeerAddr>,
-        headers: &HeaderMap,
-    ) -> bool {
-        self.is_token_needed(
-            class,
-            classify_caller_location(peer, headers) == CallerNetworkLocation::Loopback,
-        )
+    /// Uses up the sign-in code with this digest, and returns the token if the code was valid.
+    pub(super) fn redeem_sign_in_code(&self, code_digest: &Digest) -> Option<Arc<BearerToken>> {
+        let mut links = self.sign_in_links.lock().unwrap_or_else(PoisonError::into_inner);
+        let index = links.iter().position(|link| link.code_digest == *code_digest)?;
+        let link = links.remove(index)?;
+        let is_current = self.token.load().matches(link.token.expose().as_bytes());
+        (is_current && Instant::now() < link.expires_at).then_some(link.token)
     }
 
     /// Checks that the request has the node's bearer token, even if the caller is on this machine.
@@ -126,7 +203,7 @@ impl TokenAuthPolicy {
             (Some(Some(token)), None) if self.token.load().matches(token) => Ok(()),
             (Some(Some(_)), None) => unauthorized("invalid token for this node"),
             (None, _) => unauthorized(
-                "missing token; `bizra token` prints it. Inference endpoints also accept an API key",
+                "missing API key or token. The node's owner creates a key with `bizra keys create NAME`, and `bizra token` prints the token",
             ),
             _ => unauthorized(
                 "expected exactly one Authorization header of the form: Bearer <token>",
@@ -152,16 +229,6 @@ impl TokenAuthPolicy {
     pub(crate) fn set_cluster_token(&self, token: &str) {
         self.token.store(Arc::new(BearerToken::new(token.to_owned().into())));
     }
-
-    fn is_token_needed(&self, class: AccessClass, is_local: bool) -> bool {
-        match (class, self.mode, is_local) {
-            (AccessClass::Open, _, _) => false,
-            (_, _, false) | (_, AuthMode::Token, true) => true,
-            (AccessClass::Read | AccessClass::Act, AuthMode::Local, true) => false,
-            (AccessClass::Privileged, AuthMode::Local, true) => true,
-            (_, AuthMode::TrustLoopback, true) => false,
-        }
-    }
 }
 
 /// Extracts the API key from `Authorization: Bearer` (OpenAI style) or `x-api-key` (Anthropic style).
@@ -173,13 +240,6 @@ pub(super) fn extract_api_key(headers: &HeaderMap) -> Option<&[u8]> {
     bearers
         .chain(headers.get(X_API_KEY).map(AsRef::as_ref))
         .find(|it| it.starts_with(KEY_PREFIX.as_bytes()))
-}
-
-pub(super) fn api_key_not_allowed_error() -> ApiError {
-    ApiError::forbidden(
-        "NOT_FOR_KEYS",
-        "API keys are only valid for inference; this operation requires the node's token",
-    )
 }
 
 /// Extracts the token from an `Authorization: Bearer` value (RFC 6750). The scheme is case-insensitive.
@@ -248,51 +308,43 @@ mod tests {
     }
 
     #[test]
-    fn token_requirement_depends_on_class_mode_and_caller_location() {
-        use AccessClass::{Act, Open, Privileged, Read};
+    fn only_loopback_callers_are_served_without_credentials() {
         use AuthMode::{Local, Token, TrustLoopback};
-        // Columns: access class, auth mode, allowed without a token from loopback, and from a remote address.
-        let table = [
-            (Open, Token, true, true),
-            (Open, Local, true, true),
-            (Open, TrustLoopback, true, true),
-            (Read, Token, false, false),
-            (Read, Local, true, false),
-            (Read, TrustLoopback, true, false),
-            (Act, Token, false, false),
-            (Act, Local, true, false),
-            (Act, TrustLoopback, true, false),
-            (Privileged, Token, false, false),
-            (Privileged, Local, false, false),
-            (Privileged, TrustLoopback, true, false),
-        ];
         let local = ["127.0.0.1:5", "127.9.9.9:5", "[::1]:5", "[::ffff:127.0.0.1]:5"];
         let remote = ["192.0.2.1:5", "0.0.0.0:5", "[2001:db8::1]:5", "[::ffff:192.0.2.1]:5"];
-        let bearer = authorization_headers(&format!("Bearer {TOKEN}"));
-        for (class, mode, is_local_allowed, is_remote_allowed) in table {
+        for (mode, as_guest_and_owner) in
+            [(Token, (false, false)), (Local, (true, false)), (TrustLoopback, (false, true))]
+        {
             let auth = auth(mode);
-            for (peers, is_allowed) in [(local, is_local_allowed), (remote, is_remote_allowed)] {
-                for peer in peers.map(peer_addr) {
-                    let without_token = auth.authorize_caller(class, peer, &HeaderMap::new());
-                    assert_eq!(without_token.is_ok(), is_allowed, "{class:?} {mode:?} {peer:?}");
-                    assert!(auth.authorize_caller(class, peer, &bearer).is_ok());
-                }
-            }
-            let without_token = auth.authorize_caller(class, None, &HeaderMap::new());
-            assert_eq!(
-                without_token.is_ok(),
-                class == Open,
-                "a caller without an address counts as remote"
-            );
+            let access = |peer| {
+                let location = classify_caller_location(peer, &HeaderMap::new());
+                (auth.admits_as_guest(location), auth.trusts_as_owner(location))
+            };
+            assert_eq!(local.map(peer_addr).map(access), [as_guest_and_owner; 4], "{mode:?}");
+            assert_eq!(remote.map(peer_addr).map(access), [(false, false); 4], "{mode:?}");
+            assert_eq!(access(None), (false, false), "a caller without an address is remote");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sign_in_code_ends_with_its_use_its_time_or_the_token() {
+        let auth = auth(AuthMode::Token);
+        let issue = || domain_separated_digest(auth.issue_sign_in_code().unwrap().as_bytes());
+        let used = issue();
+        let late = issue();
+        assert_eq!(auth.redeem_sign_in_code(&used).unwrap().expose(), TOKEN);
+        assert!(auth.redeem_sign_in_code(&used).is_none());
+        tokio::time::advance(SIGN_IN_LINK_VALID).await;
+        assert!(auth.redeem_sign_in_code(&late).is_none());
+        let outdated = issue();
+        auth.set_cluster_token("another");
+        assert!(auth.redeem_sign_in_code(&outdated).is_none());
     }
 
     #[test]
     fn only_the_exact_bearer_token_is_accepted() {
         let auth = auth(AuthMode::Token);
-        let is_authorized = |headers: &HeaderMap| {
-            auth.authorize_caller(AccessClass::Read, peer_addr("[::1]:1"), headers).is_ok()
-        };
+        let is_authorized = |headers: &HeaderMap| auth.verify_owner_token(headers).is_ok();
         for scheme in ["Bearer", "bearer", "BEARER"] {
             assert!(is_authorized(&authorization_headers(&format!("{scheme} {TOKEN}"))));
         }
@@ -324,10 +376,8 @@ mod tests {
         for name in ["x-forwarded-for", "forwarded", "via", "x-real-ip"] {
             let mut headers = HeaderMap::new();
             headers.insert(name, HeaderValue::from_static("127.0.0.1"));
-            assert!(
-                auth.authorize_caller(AccessClass::Privileged, peer_addr("127.0.0.1:1"), &headers)
-                    .is_err()
-            );
+            let location = classify_caller_location(peer_addr("127.0.0.1:1"), &headers);
+            assert!(!auth.trusts_as_owner(location));
         }
     }
 

@@ -11,12 +11,15 @@ use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutK
 use crate::messages::inference_router::BackendInfo;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
-    vec![route_group(
-        AccessClass::Read,
-        RateLimitClass::Read,
-        RouteTimeoutKind::Request,
-        [routes!(list)],
-    )]
+    vec![
+        route_group(
+            AccessClass::Read,
+            RateLimitClass::Read,
+            RouteTimeoutKind::Request,
+            [routes!(list)],
+        )
+        .allow_guests(),
+    ]
 }
 
 impl From<BackendInfo> for BackendStatus {

@@ -21,6 +21,7 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use crate::http::app::AppState;
+use crate::http::audit::AuditedChange;
 use crate::http::body::budget::BodyMemoryPermit;
 use crate::http::body::strict::StrictDeserializer;
 use crate::http::error::ApiError;
@@ -97,6 +98,7 @@ async fn read_and_parse<T: Send + 'static>(
         None => read_body(&parts.headers, body, bytes_max, limits, None).await?,
     };
     if bytes.len() <= LARGE_BODY_BYTES {
+        parts.extensions.get::<AuditedChange>().inspect(|change| change.record_body(&bytes));
         return parse(error_format, &bytes);
     }
     let values_max = limits.body_values_max;

@@ -30,6 +30,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     let routes = [routes!(export_bundle), routes!(export_conversation)];
     vec![
         route_group(AccessClass::Act, RateLimitClass::Act, RouteTimeoutKind::Generate, routes)
+            .allow_guests()
             .allow_api_keys(),
     ]
 }

@@ -22,7 +22,8 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RateLimitClass::Read,
             RouteTimeoutKind::Request,
             [routes!(get_constitution), routes!(check_rule_compliance)],
-        ),
+        )
+        .allow_guests(),
         route_group(
             AccessClass::Privileged,
             RateLimitClass::Privileged,

@@ -31,6 +31,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RouteTimeoutKind::Generate,
             [routes!(answer_decision_request)],
         )
+        .allow_guests()
         .allow_api_keys(),
     ]
 }

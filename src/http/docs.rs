@@ -20,12 +20,15 @@ use crate::http::openapi::file_names::DocsFileName;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
-    vec![route_group(
-        AccessClass::Read,
-        RateLimitClass::Read,
-        RouteTimeoutKind::Request,
-        [routes!(serve_openapi_json), routes!(serve_swagger_ui), routes!(serve_asset)],
-    )]
+    vec![
+        route_group(
+            AccessClass::Read,
+            RateLimitClass::Read,
+            RouteTimeoutKind::Request,
+            [routes!(serve_openapi_json), routes!(serve_swagger_ui), routes!(serve_asset)],
+        )
+        .allow_everyone(),
+    ]
 }
 
 const INDEX_HTML: &str = include_str!("docs/index.html");

@@ -1,18 +1,18 @@
 //! Endpoints to create, verify, look up and erase envelopes.
 
+use axum::Json;
 use axum::extract::rejection::{PathRejection, QueryRejection};
 use axum::extract::{Path, Query, State};
+use axum::http::StatusCode;
 use axum::http::header::CONTENT_TYPE;
-use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
-use axum::{Extension, Json};
 use bizra_api::envelope::{
     Attestation, CreatedEnvelope, EnvelopeCreateRequest, EnvelopeLogPage, EnvelopeLookupResponse,
     EraseEnvelopesRequest, EraseEnvelopesResponse, UnvalidatedParentEnvelopeRef,
     VerifyEnvelopeResponse,
 };
 use bizra_api::schema::{EnvelopeIdText, TimeText, UnverifiedEnvelopeJson};
-use bizra_domain::ledger::ledger_account_name;
+use bizra_domain::ledger::{Account, ledger_account_name};
 use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
 use bizra_proof::attestation::InTotoStatement;
@@ -32,16 +32,18 @@ use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
+use crate::http::audit::AuditedCall;
+use crate::http::auth::require_owner;
+use crate::http::body;
 use crate::http::body::{JsonBody, RawBody};
 use crate::http::error::{ApiError, deserialize_as_api_response, invalid_hex};
 use crate::http::openai::CHOICES_MAX;
 use crate::http::pagination::{next_cursor, validate_page_size};
-use crate::http::request_id::{RequestId, random_bytes};
+use crate::http::request_id::random_bytes;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
-use crate::http::server::PeerAddr;
 use crate::http::tlog::TEXT_CONTENT_TYPE;
-use crate::http::{audit, body};
 use crate::messages::addr::Deadline;
+use hyper::http::request::Parts;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![
@@ -56,6 +58,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
                 routes!(inclusion_proof),
             ],
         )
+        .allow_guests()
         .allow_api_keys(),
         route_group(
             AccessClass::Privileged,
@@ -184,20 +187,19 @@ pub(super) async fn verify(
     State(app): State<AppState>,
     RequestDeadline(deadline): RequestDeadline,
     query: Result<Query<VerifyEnvelopeQuery>, QueryRejection>,
-    peer: Option<Extension<PeerAddr>>,
-    id: RequestId,
-    headers: HeaderMap,
+    IdentifiedClient(client): IdentifiedClient,
+    mut request: Parts,
     RawBody(body): RawBody,
 ) -> Result<Json<VerifyEnvelopeResponse>, ApiError> {
     let Query(VerifyEnvelopeQuery { consume, fresh }) = query?;
     let report = if consume.unwrap_or(false) {
         // Verifying is read-only, but recording the nonce uses up space in the replay window.
-        let peer = peer.map(|Extension(peer)| peer);
-        app.authorize(AccessClass::Privileged, peer, &headers)?;
-        let route = "/api/v1/pci/envelope/verify?consume=true";
-        let call = audit::new_audit_entry(id.as_str(), "POST", route, peer, &headers);
-        audit::write_audit_record(&app, call).await?;
-        app.handles.envelope.consume(deadline, body.clone()).await?
+        require_owner(client)?;
+        let audited = AuditedCall::begin(&app, client, &mut request).await?;
+        let report = app.handles.envelope.consume(deadline, body.clone()).await;
+        let report = report.map_err(ApiError::from);
+        audited.finish(report.as_ref().map(|_| StatusCode::OK)).await;
+        report?
     } else {
         app.handles.envelope.verify(deadline, body.clone(), fresh.unwrap_or(true)).await?
     };
@@ -407,8 +409,12 @@ pub(super) async fn erase_envelopes(
             EnvelopesToErase::Ids(ids)
         }
         (None, Some(name), None) => {
-            let account =
-                app.handles.accounts.lock_key_registry().key(&name).map(|key| key.ledger_account());
+            let account = app
+                .handles
+                .accounts
+                .lock_key_registry()
+                .account(&name)
+                .map(Account::ledger_account);
             unknown_key = account.is_err().then(|| name.clone());
             EnvelopesToErase::Owner(account.unwrap_or_else(|_| ledger_account_name(&name)))
         }

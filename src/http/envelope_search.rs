@@ -9,7 +9,7 @@ use bizra_api::envelope::EnvelopeSearchPage;
 use bizra_domain::envelope_search::{EnvelopeSearch, QUERY_CHARS_MAX, SearchScope};
 use bizra_domain::gossip::Peer;
 use bizra_domain::gossip::roster::public_key_from_peer_id;
-use bizra_domain::ledger::{MEMBER_PREFIX, client_storage_id, member_account_name};
+use bizra_domain::ledger::{MEMBER_PREFIX, member_account_name};
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::envelope::log::PAGE_MAX;
 use serde::Deserialize;
@@ -18,7 +18,7 @@ use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::error::ApiError;
-use crate::http::ledger::api_key_of_client;
+use crate::http::ledger::account_of_client;
 use crate::http::pagination::validate_page_size;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
@@ -148,7 +148,7 @@ async fn search_own(
     query: Result<Query<SearchQuery>, QueryRejection>,
 ) -> Result<Json<EnvelopeSearchPage>, ApiError> {
     let Query(query) = query?;
-    let owner = client_storage_id(client, &api_key_of_client(&app, client)?.ledger_account());
+    let owner = account_of_client(&app, client)?.storage_id();
     let search = query.into_search(SearchScope::Client(owner))?;
     Ok(Json(run_search(&app, deadline, search).await?))
 }

@@ -37,7 +37,8 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RateLimitClass::Read,
             RouteTimeoutKind::Request,
             [routes!(status), routes!(peers), routes!(list_proposals), routes!(find_proposal)],
-        ),
+        )
+        .allow_guests(),
         route_group(
             AccessClass::Privileged,
             RateLimitClass::Privileged,

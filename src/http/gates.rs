@@ -15,12 +15,15 @@ use crate::http::identity::decode_text_or_base64_field;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
-    vec![route_group(
-        AccessClass::Read,
-        RateLimitClass::Read,
-        RouteTimeoutKind::Request,
-        [routes!(check)],
-    )]
+    vec![
+        route_group(
+            AccessClass::Read,
+            RateLimitClass::Read,
+            RouteTimeoutKind::Request,
+            [routes!(check)],
+        )
+        .allow_guests(),
+    ]
 }
 
 /// Runs the gates on the given content.

@@ -246,10 +246,8 @@ impl GenerationRequestContext {
         }
         let (key_has_memory, key_has_preferences) = match client {
             ClientIdentity::Key(_) if is_chat => {
-                let keys = app.handles.accounts.lock_key_registry();
-                keys.key_for_client(*client)
-                    .map(|key| (key.limits.memory, key.limits.preferences))
-                    .unwrap_or_default()
+                let permissions = app.handles.accounts.permissions(*client);
+                (permissions.memory, permissions.preferences)
             }
             _ => (false, false),
         };

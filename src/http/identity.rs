@@ -31,7 +31,8 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RateLimitClass::Read,
             RouteTimeoutKind::Request,
             [routes!(list), routes!(verify)],
-        ),
+        )
+        .allow_guests(),
         route_group(
             AccessClass::Privileged,
             RateLimitClass::Privileged,

@@ -42,6 +42,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RouteTimeoutKind::Request,
             [routes!(models), routes!(recommend_tier)],
         )
+        .allow_guests()
         .allow_api_keys(),
         route_group(
             AccessClass::Act,
@@ -49,6 +50,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RouteTimeoutKind::Generate,
             [routes!(generate)],
         )
+        .allow_guests()
         .allow_api_keys(),
     ]
 }

@@ -35,6 +35,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RouteTimeoutKind::Generate,
             [routes!(infill)],
         )
+        .allow_guests()
         .allow_api_keys(),
     ]
 }

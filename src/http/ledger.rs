@@ -1,25 +1,27 @@
-//! Endpoints for API keys and usage reports.
+//! Endpoints for accounts, API keys and usage reports.
 
 use axum::Json;
-use axum::extract::rejection::{PathRejection, QueryRejection};
-use axum::extract::{Path, Query, State};
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{FromRequestParts, Path, Query, State};
 use bizra_api::ledger::{
     ApiKeyList, ApiKeyStatus, CreatedApiKey, KeyUsageReport, MemberUsageBalances, UsageReport,
 };
 use bizra_domain::ledger::{
-    ApiKeyDenial, ApiKeyLimits, ApiKeyManagementError, RETENTION_DAYS, StoredApiKey,
+    Account, ApiKeyDenial, ApiKeyLimits, ApiKeyManagementError, KeyChange, KeyName, RETENTION_DAYS,
 };
-use bizra_domain::preference::{PreferenceSubjectId, PreferencesToDelete};
 use bizra_domain::rate::ClientIdentity;
 use hyper::StatusCode;
+use hyper::http::request::Parts;
 use serde::Deserialize;
+use serde_json::{Map, Value};
 use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
-use crate::http::body::JsonBody;
+use crate::http::body::{JsonBody, JsonObjectBody, deserialize_value};
 use crate::http::error::ApiError;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
+use crate::messages::addr::Deadline;
 use crate::messages::ledger::UsageLedgerError;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -43,14 +45,22 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RouteTimeoutKind::Request,
             [
                 routes!(create_api_key, revoke_api_key),
+                routes!(rotate_api_key),
+                routes!(change_key_limits),
                 routes!(replace_key_limits),
-                routes!(reactivate_key),
             ],
+        )
+        .allow_api_keys(),
+        route_group(
+            AccessClass::Privileged,
+            RateLimitClass::Privileged,
+            RouteTimeoutKind::Request,
+            [routes!(reactivate_key)],
         ),
     ]
 }
 
-/// Lists the API keys, without their secrets.
+/// Lists the accounts with their API keys, without the secrets.
 #[utoipa::path(get, path = "/api/v1/keys", responses((status = 200, body = ApiKeyList)))]
 async fn list_api_keys(
     State(app): State<AppState>,
@@ -59,7 +69,7 @@ async fn list_api_keys(
     Ok(Json(ApiKeyList { keys: app.handles.ledger.keys(deadline).await? }))
 }
 
-/// Returns the limits and usage of the calling API key.
+/// Returns the limits, usage and keys of the caller's account.
 #[utoipa::path(
     get,
     path = "/api/v1/key",
@@ -69,22 +79,38 @@ async fn current_key(
     State(app): State<AppState>,
     IdentifiedClient(client): IdentifiedClient,
 ) -> Result<Json<ApiKeyStatus>, ApiError> {
-    Ok(Json(app.handles.accounts.key_status(api_key_of_client(&app, client)?)))
+    Ok(Json(app.handles.accounts.account_status(&account_of_client(&app, client)?)))
 }
 
-/// Returns the API key that authenticated `client`.
+/// Returns the account of the API key that authenticated `client`.
 ///
 /// # Errors
 /// 404 if the request has no API key.
-pub(super) fn api_key_of_client(
+pub(super) fn account_of_client(
     app: &AppState,
     client: ClientIdentity,
-) -> Result<StoredApiKey, ApiError> {
-    let key = app.handles.accounts.lock_key_registry().key_for_client(client).cloned();
-    Ok(key.ok_or(UsageLedgerError::Key(ApiKeyManagementError::Unknown))?)
+) -> Result<Account, ApiError> {
+    let account = app.handles.accounts.lock_key_registry().account_for_client(client).cloned();
+    Ok(account.ok_or(ApiKeyManagementError::Unknown)?)
 }
 
-/// Returns the token usage of the calling API key, by model and by day.
+/// Returns the account called `name`.
+///
+/// # Errors
+/// 403 unless `client` is the owner or may manage that account, 404 if it does not exist.
+pub(super) fn managed_account(
+    app: &AppState,
+    client: ClientIdentity,
+    name: &str,
+) -> Result<Account, ApiError> {
+    let registry = app.handles.accounts.lock_key_registry();
+    if !registry.may_manage_account(client, name) {
+        return Err(ApiKeyManagementError::Forbidden.into());
+    }
+    Ok(registry.account(name)?.clone())
+}
+
+/// Returns the token usage of the caller's account, by key, model and day.
 #[utoipa::path(
     get,
     path = "/api/v1/key/usage",
@@ -98,21 +124,50 @@ async fn current_key_usage(
     query: Result<Query<UsageQuery>, QueryRejection>,
 ) -> Result<Json<KeyUsageReport>, ApiError> {
     let days = query?.validated_days()?;
-    let account = api_key_of_client(&app, client)?.ledger_account();
+    let account = account_of_client(&app, client)?.ledger_account();
     Ok(Json(app.handles.ledger.account_usage(deadline, account, days).await??))
 }
 
-/// Path parameter that names an API key.
+/// Path parameter that names an account or one of its keys.
 #[derive(Debug, Deserialize, IntoParams)]
-struct ApiKeyPathParams {
-    /// Name of the API key.
-    #[param(pattern = "^[A-Za-z0-9_-]{1,64}$", example = "alice")]
+pub(super) struct ApiKeyPathParams {
+    /// Name of an account, or `ACCOUNT:LABEL` for one of its keys. An API key can only name keys of its own account.
+    #[param(pattern = "^[A-Za-z0-9_-]{1,64}(:[A-Za-z0-9_-]{1,64})?$", example = "alice")]
     name: String,
+}
+
+/// Extractor for the account or key in the path, which it changes on behalf of the caller.
+#[derive(Debug)]
+pub(super) struct NamedKey {
+    app: AppState,
+    deadline: Deadline,
+    caller: ClientIdentity,
+    name: KeyName,
+}
+
+impl FromRequestParts<AppState> for NamedKey {
+    type Rejection = ApiError;
+
+    async fn from_request_parts(parts: &mut Parts, app: &AppState) -> Result<Self, ApiError> {
+        let Path(path) = Path::<ApiKeyPathParams>::from_request_parts(parts, app).await?;
+        let RequestDeadline(deadline) = RequestDeadline::from_request_parts(parts, app).await?;
+        let Ok(IdentifiedClient(caller)) = IdentifiedClient::from_request_parts(parts, app).await;
+        Ok(Self { app: app.clone(), deadline, caller, name: KeyName::parse(&path.name)? })
+    }
+}
+
+impl NamedKey {
+    pub(super) async fn change(self, change: KeyChange) -> Result<CreatedApiKey, ApiError> {
+        let Self { app, deadline, caller, name } = self;
+        Ok(app.handles.ledger.change_key(deadline, caller, name, change).await??)
+    }
 }
 
 /// Creates an API key.
 ///
-/// The key grants access only to inference and to the envelopes of its answers. The secret is returned only once.
+/// `alice` creates that account with these limits and its first key; an account whose keys are all revoked gets a key
+/// again, with its data. `alice:phone` adds a key, whose limits apply in addition to the account's. A key grants access
+/// only to inference and to its account's data. The secret is returned only once.
 #[utoipa::path(
     post,
     path = "/api/v1/keys/{name}",
@@ -121,15 +176,56 @@ struct ApiKeyPathParams {
     responses((status = 200, body = CreatedApiKey), (status = 409, description = "The name is taken, or there are too many keys.")),
 )]
 async fn create_api_key(
-    State(app): State<AppState>,
-    RequestDeadline(deadline): RequestDeadline,
-    path: Result<Path<ApiKeyPathParams>, PathRejection>,
+    key: NamedKey,
     JsonBody(limits): JsonBody<ApiKeyLimits>,
 ) -> Result<Json<CreatedApiKey>, ApiError> {
-    Ok(Json(app.handles.ledger.create_key(deadline, path?.0.name, limits).await??))
+    key.change(KeyChange::Create(Box::new(limits))).await.map(Json)
 }
 
-/// Replaces the limits of an API key.
+/// Replaces the secret of an API key.
+///
+/// The old secret stops working, and its running requests end. Limits, usage and data stay. The name of an account stands
+/// for its key `default`.
+#[utoipa::path(
+    post,
+    path = "/api/v1/keys/{name}/rotate",
+    params(ApiKeyPathParams),
+    responses(
+        (status = 200, body = CreatedApiKey),
+        (status = 404, description = "API key not found."),
+        (status = 409, description = "There are too many keys."),
+    ),
+)]
+async fn rotate_api_key(key: NamedKey) -> Result<Json<CreatedApiKey>, ApiError> {
+    key.change(KeyChange::Rotate).await.map(Json)
+}
+
+/// Changes some limits of an account or key.
+///
+/// Omitted limits stay as they are, also under concurrent changes, and null removes one.
+#[utoipa::path(
+    post,
+    path = "/api/v1/keys/{name}/change",
+    params(ApiKeyPathParams),
+    request_body = ApiKeyLimits,
+    responses(
+        (status = 200, body = ApiKeyStatus),
+        (status = 404, description = "API key not found."),
+        (status = 409, description = "The network already has another key."),
+    ),
+)]
+async fn change_key_limits(
+    key: NamedKey,
+    JsonObjectBody(body): JsonObjectBody,
+) -> Result<Json<ApiKeyStatus>, ApiError> {
+    let patch: Map<String, Value> = body.as_object().cloned().unwrap_or_default();
+    // Parsed only for the error, which names the field.
+    let values = patch.clone().into_iter().filter(|(_, value)| !value.is_null());
+    deserialize_value::<ApiKeyLimits>(&Value::Object(values.collect()))?;
+    Ok(Json(key.change(KeyChange::MergeLimits(patch)).await?.key))
+}
+
+/// Replaces the limits of an account or key.
 ///
 /// All limits are replaced: an omitted one becomes unlimited.
 #[utoipa::path(
@@ -140,19 +236,17 @@ async fn create_api_key(
     responses(
         (status = 200, body = ApiKeyStatus),
         (status = 404, description = "API key not found."),
-        (status = 409, description = "The member already has another key."),
+        (status = 409, description = "The network already has another key."),
     ),
 )]
 async fn replace_key_limits(
-    State(app): State<AppState>,
-    RequestDeadline(deadline): RequestDeadline,
-    path: Result<Path<ApiKeyPathParams>, PathRejection>,
+    key: NamedKey,
     JsonBody(limits): JsonBody<ApiKeyLimits>,
 ) -> Result<Json<ApiKeyStatus>, ApiError> {
-    Ok(Json(app.handles.ledger.change_key(deadline, path?.0.name, limits).await??))
+    Ok(Json(key.change(KeyChange::ReplaceLimits(Box::new(limits))).await?.key))
 }
 
-/// Reactivates an API key that was restored from a backup.
+/// Reactivates an API key, or all of an account's, after a restore from a backup.
 ///
 /// Such keys are suspended, because they may have been revoked after the backup was made.
 #[utoipa::path(
@@ -161,44 +255,22 @@ async fn replace_key_limits(
     params(ApiKeyPathParams),
     responses((status = 200, body = ApiKeyStatus), (status = 404, description = "API key not found.")),
 )]
-async fn reactivate_key(
-    State(app): State<AppState>,
-    RequestDeadline(deadline): RequestDeadline,
-    path: Result<Path<ApiKeyPathParams>, PathRejection>,
-) -> Result<Json<ApiKeyStatus>, ApiError> {
-    Ok(Json(app.handles.ledger.confirm_key(deadline, path?.0.name).await??))
+async fn reactivate_key(key: NamedKey) -> Result<Json<ApiKeyStatus>, ApiError> {
+    Ok(Json(key.change(KeyChange::Confirm).await?.key))
 }
 
-/// Revokes an API key.
+/// Revokes an API key, or all keys of an account.
 ///
-/// WebSockets opened with the key are closed, and its documents and preferences are deleted. Revocation works even if
-/// the disk is full.
+/// Running requests and WebSockets of the key end. The account and its data stay. Revocation works even if the disk is
+/// full.
 #[utoipa::path(
     delete,
     path = "/api/v1/keys/{name}",
     params(ApiKeyPathParams),
     responses((status = 200, body = ApiKeyStatus), (status = 404, description = "API key not found.")),
 )]
-async fn revoke_api_key(
-    State(app): State<AppState>,
-    RequestDeadline(deadline): RequestDeadline,
-    path: Result<Path<ApiKeyPathParams>, PathRejection>,
-) -> Result<Json<ApiKeyStatus>, ApiError> {
-    let revoked = app.handles.ledger.revoke_key(deadline, path?.0.name).await??;
-    if revoked.limits.member.is_some() {
-        return Ok(Json(revoked));
-    }
-    // A later key of the same name may belong to another person. A replica's sync deletes the
-    // preferences too, but neither waits for a slow disk nor updates the metrics.
-    let subject = PreferenceSubjectId::from_api_key_name(Some(&revoked.name));
-    let result = app.handles.preferences.forget(deadline, subject, PreferencesToDelete::All).await;
-    if !matches!(result, Ok(Ok(_))) {
-        tracing::warn!(
-            key = revoked.name,
-            "failed to delete the preferences of a revoked API key; run bizra preferences forget"
-        );
-    }
-    Ok(Json(revoked))
+async fn revoke_api_key(key: NamedKey) -> Result<Json<ApiKeyStatus>, ApiError> {
+    Ok(Json(key.change(KeyChange::Revoke).await?.key))
 }
 
 /// Query parameters of the usage report.
@@ -239,6 +311,12 @@ async fn peer_usage_balances(
     Ok(Json(MemberUsageBalances { members: app.handles.ledger.balances(deadline).await?? }))
 }
 
+impl From<ApiKeyManagementError> for ApiError {
+    fn from(error: ApiKeyManagementError) -> Self {
+        UsageLedgerError::Key(error).into()
+    }
+}
+
 impl From<UsageLedgerError> for ApiError {
     fn from(error: UsageLedgerError) -> Self {
         let (code, text) = (error.code(), error.to_string());
@@ -249,6 +327,7 @@ impl From<UsageLedgerError> for ApiError {
             UsageLedgerError::Key(ApiKeyManagementError::Unknown) => {
                 Self::new(StatusCode::NOT_FOUND, code, text)
             }
+            UsageLedgerError::Key(ApiKeyManagementError::Forbidden) => Self::forbidden(code, text),
             UsageLedgerError::Key(_) => Self::new(StatusCode::CONFLICT, code, text),
             UsageLedgerError::Cluster(error) => error.into(),
             UsageLedgerError::Unavailable(_) => Self::unavailable(

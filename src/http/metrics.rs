@@ -18,12 +18,15 @@ use crate::http::single_flight::SingleFlight;
 use crate::messages::addr::Deadline;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
-    vec![route_group(
-        AccessClass::Read,
-        RateLimitClass::Read,
-        RouteTimeoutKind::Request,
-        [routes!(metrics)],
-    )]
+    vec![
+        route_group(
+            AccessClass::Read,
+            RateLimitClass::Read,
+            RouteTimeoutKind::Request,
+            [routes!(metrics)],
+        )
+        .allow_guests(),
+    ]
 }
 
 const OPEN_METRICS_CONTENT_TYPE: &str =

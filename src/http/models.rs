@@ -24,7 +24,8 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RateLimitClass::Read,
             RouteTimeoutKind::Request,
             [routes!(list), routes!(pull_status)],
-        ),
+        )
+        .allow_guests(),
         route_group(
             AccessClass::Privileged,
             RateLimitClass::Privileged,

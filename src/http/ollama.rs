@@ -63,6 +63,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RouteTimeoutKind::Request,
             [routes!(version), routes!(tags), routes!(list_loaded_models), routes!(show)],
         )
+        .allow_guests()
         .allow_api_keys(),
         route_group(
             AccessClass::Act,
@@ -70,6 +71,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RouteTimeoutKind::Generate,
             [routes!(chat), routes!(generate), routes!(embed_texts), routes!(embed_text)],
         )
+        .allow_guests()
         .allow_api_keys(),
         route_group(
             AccessClass::Privileged,
@@ -81,13 +83,23 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 }
 
 /// Turns a 401 for the `ollama` CLI into a 403 with advice. The CLI sends no token and hides the body of a 401.
-pub(super) fn rewrite_401_for_ollama_cli(error: ApiError, headers: &HeaderMap) -> ApiError {
+pub(super) fn rewrite_401_for_ollama_cli(
+    error: ApiError,
+    class: AccessClass,
+    headers: &HeaderMap,
+) -> ApiError {
     let is_cli = headers.get(USER_AGENT).is_some_and(|it| it.as_bytes().starts_with(b"ollama/"));
     if !is_cli || error.status() != StatusCode::UNAUTHORIZED {
         return error;
     }
-    let advice = "this operation needs the node's token, which the ollama CLI cannot send. Use the bizra CLI (bizra models pull, bizra \
-models rm), or set auth.mode = \"trust-loopback\" in node.toml and run ollama on the node's machine";
+    let advice = match class {
+        AccessClass::Privileged => {
+            "this operation needs the node's token, which the ollama CLI cannot send. Use the bizra CLI: bizra models pull, bizra models rm"
+        }
+        _ => {
+            "this node needs an API key, which the ollama CLI cannot send. The node's owner can map this machine's address to an account: bizra keys create NAME:ollama --networks ADDRESS"
+        }
+    };
     ApiError::forbidden("UNAUTHORIZED", advice)
 }
 

@@ -47,6 +47,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RouteTimeoutKind::Request,
             [routes!(models::list), routes!(models::find)],
         )
+        .allow_guests()
         .allow_api_keys(),
         route_group(
             AccessClass::Act,
@@ -59,6 +60,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
                 routes!(embeddings::create),
             ],
         )
+        .allow_guests()
         .allow_api_keys(),
     ]
 }

@@ -25,6 +25,7 @@ use utoipa::IntoParams;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
+use crate::http::auth::guest_not_allowed_error;
 use crate::http::body::JsonBody;
 use crate::http::error::ApiError;
 use crate::http::pagination::{next_cursor, validate_page_size};
@@ -69,12 +70,8 @@ async fn own_preferences(
 ) -> Result<Json<CallerPreferencesResponse>, ApiError> {
     let stored =
         load_preferences(&app, deadline, resolve_preference_subject(&app, client, None)?).await?;
-    let automatic = app
-        .handles
-        .accounts
-        .lock_key_registry()
-        .key_for_client(client)
-        .is_some_and(|key| key.limits.preferences || key.limits.memory);
+    let permissions = app.handles.accounts.permissions(client);
+    let automatic = permissions.preferences || permissions.memory;
     let choices =
         PreferenceKind::ALL.into_iter().filter(|it| *it != PreferenceKind::Custom).map(|kind| {
             let values = kind.allowed_values().iter().map(|it| it.value.to_owned());
@@ -299,14 +296,21 @@ pub(super) async fn add_preferences_to_system_prompt(
 /// `requested_path_and_name` holds the JSON path of the request field, for errors, and the user name.
 ///
 /// # Errors
-/// 400 for an invalid name, 403 if an API key names another subject than its own.
+/// 400 for an invalid name, 401 for a guest, 403 if an API key names another subject than its own.
 pub(super) fn resolve_preference_subject(
     app: &AppState,
     client: ClientIdentity,
     requested_path_and_name: Option<(&str, &str)>,
 ) -> Result<PreferenceSubjectId, ApiError> {
-    let key =
-        app.handles.accounts.lock_key_registry().key_for_client(client).map(|key| key.name.clone());
+    let key = app
+        .handles
+        .accounts
+        .lock_key_registry()
+        .account_for_client(client)
+        .map(|it| it.name.clone());
+    if client == ClientIdentity::Anonymous {
+        return Err(guest_not_allowed_error());
+    }
     if key.is_none() && client.is_api_key_or_federation_peer() {
         return Err(ApiKeyDenial::UnknownKey.into());
     }

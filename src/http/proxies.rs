@@ -103,6 +103,14 @@ impl TrustedProxies {
     }
 }
 
+/// Returns the address that a request comes from; `None` if only the address of a proxy is known.
+pub(super) fn origin_address(peer: Option<PeerAddr>, headers: &HeaderMap) -> Option<IpAddr> {
+    let PeerAddr(address) = peer?;
+    // Only an address that a trusted proxy reported has no port.
+    let is_reported = address.port() == 0 && !address.ip().to_canonical().is_loopback();
+    (is_reported || !has_proxy_header(headers)).then(|| address.ip())
+}
+
 /// Whether the request has a header that only proxies add.
 pub(super) fn has_proxy_header(headers: &HeaderMap) -> bool {
     headers.keys().any(|name| PROXY_HEADERS.contains(name))

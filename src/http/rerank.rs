@@ -21,6 +21,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RouteTimeoutKind::Generate,
             [routes!(rerank), routes!(rerank_v2)],
         )
+        .allow_guests()
         .allow_api_keys(),
     ]
 }

@@ -11,7 +11,7 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{MatchedPath, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
-use axum::response::{Redirect, Response};
+use axum::response::{IntoResponse, Redirect, Response};
 use bizra_domain::rate::ClientIdentity;
 use http_body_util::BodyExt;
 use hyper::{Method, StatusCode, Uri};
@@ -22,18 +22,18 @@ use utoipa::openapi::{OpenApi, PathItem};
 use utoipa_axum::router::{OpenApiRouter, UtoipaMethodRouter};
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
-pub use crate::http::auth::AccessClass;
-use crate::http::auth::api_key_not_allowed_error;
+use crate::http::audit::AuditedCall;
+pub use crate::http::auth::{AccessClass, Audience};
 use crate::http::error::ApiError;
 pub use crate::http::limits::RouteTimeoutKind;
 pub use crate::http::rate_limit::RateLimitClass;
 use crate::http::request_log::track_request;
 use crate::http::server::PeerAddr;
 use crate::http::{
-    actors, agents, anthropic, audit, backends, body, bundle, chain, constitution, conversations,
+    actors, agents, anthropic, backends, body, bundle, chain, constitution, conversations,
     decisions, docs, envelope, envelope_search, federation, findings, gates, health, identity,
     inference, infill, ledger, mcp, memory, metrics, models, ollama, openai, patterns, preferences,
-    rerank, status, tlog, token, ui, ws,
+    rerank, sign_in, status, tlog, token, ui, ws,
 };
 use crate::messages::addr::{ActorName, Deadline};
 use crate::messages::http::NAME;
@@ -54,8 +54,10 @@ pub struct Route {
     pub path: String,
     /// WebSocket method name and OpenAPI `operationId`, such as `actors.stop`.
     pub name: String,
-    /// Access class, which determines when the route requires the node's bearer token.
+    /// Kind of work that the route does.
     pub class: AccessClass,
+    /// Callers that may use the route besides the node's owner.
+    pub audience: Audience,
     /// Rate limit that a request counts against.
     pub rate_limit_class: RateLimitClass,
     /// Time limit of a request.
@@ -69,14 +71,14 @@ pub(super) struct RouteGroup {
     class: AccessClass,
     rate_limit_class: RateLimitClass,
     timeout_kind: RouteTimeoutKind,
-    allows_api_keys: bool,
+    audience: Audience,
     is_probe: bool,
     router: Router<AppState>,
     openapi: OpenApi,
 }
 
 /// Creates a group of routes that share an access class, rate limit and timeout. Each element of `paths` is the result
-/// of utoipa's `routes!` macro for the handlers of one URL path.
+/// of utoipa's `routes!` macro for the handlers of one URL path. Unless they are open, only the owner may call them.
 pub(super) fn route_group<const N: usize>(
     class: AccessClass,
     rate_limit_class: RateLimitClass,
@@ -89,7 +91,7 @@ pub(super) fn route_group<const N: usize>(
         class,
         rate_limit_class,
         timeout_kind,
-        allows_api_keys: false,
+        audience: Audience { everyone: class == AccessClass::Open, ..Audience::default() },
         is_probe: false,
         router,
         openapi,
@@ -138,6 +140,7 @@ static ROUTE_TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
         federation::routes(),
         chain::routes(),
         ledger::routes(),
+        sign_in::routes(),
         findings::routes(),
     ]
     .into_iter()
@@ -193,7 +196,18 @@ pub(super) fn router_without_middleware(app: AppState) -> Router {
 impl RouteGroup {
     /// Lets clients call this group's routes with an API key. Such routes must reveal nothing about other clients.
     pub(super) fn allow_api_keys(self) -> Self {
-        Self { allows_api_keys: true, ..self }
+        Self { audience: Audience { api_keys: true, ..self.audience }, ..self }
+    }
+
+    /// Lets guests call this group's routes. Such routes must not run tools, reveal the owner's data, or store anything
+    /// that enters a prompt.
+    pub(super) fn allow_guests(self) -> Self {
+        Self { audience: Audience { guests: true, ..self.audience }, ..self }
+    }
+
+    /// Lets everyone call this group's routes, subject to the limits of its access class.
+    pub(super) fn allow_everyone(self) -> Self {
+        Self { audience: Audience { everyone: true, ..self.audience }, ..self }
     }
 
     /// Keeps calls of these routes out of the log and the traces, unless they fail.
@@ -202,11 +216,20 @@ impl RouteGroup {
     }
 
     fn routes(&self) -> impl Iterator<Item = Route> {
-        let Self { class, rate_limit_class, timeout_kind, is_probe, .. } = *self;
+        let Self { class, audience, rate_limit_class, timeout_kind, is_probe, .. } = *self;
         self.openapi.paths.paths.iter().flat_map(move |(path, item)| {
             methods_of_path(item).map(move |method| {
                 let (path, name) = (path.clone(), path_to_dotted_name(path));
-                Route { method, path, name, class, rate_limit_class, timeout_kind, is_probe }
+                Route {
+                    method,
+                    path,
+                    name,
+                    class,
+                    audience,
+                    rate_limit_class,
+                    timeout_kind,
+                    is_probe,
+                }
             })
         })
     }
@@ -299,7 +322,7 @@ fn router_with_auth_and_timeouts(app: &AppState, groups: &[RouteGroup]) -> Route
         }
         let timeout = group.timeout_kind.timeout(&app.limits);
         let middleware = from_fn_with_state(
-            (app.clone(), group.class, group.allows_api_keys, timeout),
+            (app.clone(), group.class, group.audience, timeout),
             authorize_and_enforce_deadline,
         );
         let router = group.router.clone().route_layer(middleware);
@@ -313,10 +336,10 @@ fn router_with_auth_and_timeouts(app: &AppState, groups: &[RouteGroup]) -> Route
 
 /// Middleware that authorizes a request and enforces its deadline.
 async fn authorize_and_enforce_deadline(
-    State((app, class, allows_api_keys, route_timeout)): State<(
+    State((app, class, audience, route_timeout)): State<(
         AppState,
         AccessClass,
-        bool,
+        Audience,
         Duration,
     )>,
     mut request: Request,
@@ -325,23 +348,22 @@ async fn authorize_and_enforce_deadline(
     let peer = request.extensions().get::<PeerAddr>().copied();
     // A request with an API key is subject to that key's restrictions, even where no key is required.
     let mut client = ClientIdentity::Anonymous;
-    if class != AccessClass::Open {
-        client = app.identify_client(peer, request.headers())?;
-        match client {
-            ClientIdentity::Key(_) if !allows_api_keys => return Err(api_key_not_allowed_error()),
-            ClientIdentity::Anonymous => app
-                .authorize(class, peer, request.headers())
-                .map_err(|error| ollama::rewrite_401_for_ollama_cli(error, request.headers()))?,
-            _ => {}
-        }
+    if !audience.everyone {
+        client = app
+            .identify_client(peer, request.headers())
+            .and_then(|client| audience.authorize(client).map(|()| client))
+            .map_err(|error| ollama::rewrite_401_for_ollama_cli(error, class, request.headers()))?;
         request.extensions_mut().insert(IdentifiedClient(client));
     }
-    let mut permit = app.body_memory_limiter().empty_permit(client);
+    let mut permit = app.body_memory_limiter().empty_permit(client.without_key());
     let response_future = async {
+        let mut audited = None;
         match class {
             AccessClass::Open | AccessClass::Read => {}
             AccessClass::Privileged => {
-                audit::write_audit_record(&app, audit::audit_entry_from_request(&request)).await?
+                let (mut parts, body) = request.into_parts();
+                audited = Some(AuditedCall::begin(&app, client, &mut parts).await?);
+                request = Request::from_parts(parts, body);
             }
             // Receive the body first, so that a slow upload does not consume the generation deadline.
             AccessClass::Act => {
@@ -352,7 +374,11 @@ async fn authorize_and_enforce_deadline(
         request.extensions_mut().insert(RequestDeadline(deadline));
         let handler = CALLER.clone().run_as_caller(next.run(request));
         let handler = tokio::time::timeout_at(deadline.instant() + DEADLINE_GRACE, handler);
-        handler.await.map_err(|_| ApiError::timeout())
+        let response = handler.await.unwrap_or_else(|_| ApiError::timeout().into_response());
+        Ok::<_, ApiError>(match audited {
+            Some(call) => call.finish_with_response(response).await,
+            None => response,
+        })
     };
     let response = tokio::select! {
         result = response_future => result?,

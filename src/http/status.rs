@@ -17,12 +17,15 @@ use crate::http::health::InferenceHealth;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
-    vec![route_group(
-        AccessClass::Read,
-        RateLimitClass::Read,
-        RouteTimeoutKind::Request,
-        [routes!(status)],
-    )]
+    vec![
+        route_group(
+            AccessClass::Read,
+            RateLimitClass::Read,
+            RouteTimeoutKind::Request,
+            [routes!(status)],
+        )
+        .allow_guests(),
+    ]
 }
 
 /// Timeout for the status endpoint's queries to the node's subsystems. A value that arrives too late is reported as null.

@@ -9,10 +9,9 @@ use bizra_domain::inference::conversation::{ChatMessage, ChatMessageRef, Role};
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::tools::Tool;
 use bizra_domain::inference::{InferenceError, InferenceRequest};
-use bizra_domain::rate::ClientIdentity;
 use hyper::header::HeaderValue;
 
-use crate::http::auth::api_key_not_allowed_error;
+use crate::http::auth::require_owner;
 use crate::http::error::{ApiError, bad_request_at_json_path};
 use crate::http::generation::{
     AnswerWithRequestChanges, AppliedRequestChanges, GenerationRequestContext, ResponseEncoder,
@@ -38,9 +37,7 @@ pub(super) async fn expand_server_side_tools(
         return Ok(false);
     }
     // Tools run with the owner's privileges and outside any API key's budget.
-    if matches!(generation.client, ClientIdentity::Key(_)) {
-        return Err(api_key_not_allowed_error().with_details("$.tools"));
-    }
+    require_owner(generation.client).map_err(|error| error.with_details("$.tools"))?;
     if choice_count > 1 {
         return Err(bad_request_at_json_path(
             "UNSUPPORTED_PARAMETER",

@@ -13,8 +13,9 @@ use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::ModelInfo;
 use bizra_domain::inference::route::{find_model, is_same_model};
 use bizra_domain::ledger::{
-    ApiKeyDenial, ApiKeyRegistry, LedgerEntry, OWNER_ACCOUNT, PrivateAnswerMetadata,
-    RequestTokenUpperBound, StoredApiKey, TokenReservation, UsageCounters, client_storage_id,
+    Account, ApiKey, ApiKeyDenial, ApiKeyRegistry, ClientPermissions, LedgerEntry,
+    PrivateAnswerMetadata, RequestTokenUpperBound, TokenReservation, UsageCounters,
+    client_storage_id,
 };
 use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
@@ -23,7 +24,7 @@ use bizra_proof::question::Salt;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
-use crate::messages::ledger::ApiKeyStatus;
+use crate::messages::ledger::{ApiKeyStatus, LabeledKeyStatus};
 use crate::metrics::UsageLedgerMeter;
 
 /// Maximum number of requests per client that may queue while the client's token budget is fully reserved.
@@ -98,11 +99,44 @@ impl ClientAccounts {
         self.lock_key_registry().authenticate(secret, clock::now_ms())
     }
 
-    /// Stops accepting a revoked key, closes its WebSockets and drops its metrics.
-    pub(crate) fn remove_key(&self, key: &StoredApiKey) {
-        self.lock_key_registry().remove(key);
-        self.0.meter.remove_account(&key.ledger_account());
+    /// Adds or replaces an account. Requests and WebSockets of the keys that it no longer has end.
+    pub(crate) fn insert_account(&self, account: Account) {
+        if account.is_obsolete() {
+            return self.remove_account(&account);
+        }
+        self.lock_key_registry().insert(account);
         self.notify_revocation();
+        // A budget may have grown.
+        self.wake_budget_waiters();
+    }
+
+    /// Removes an account, ends the requests and WebSockets of its keys, and drops its metrics.
+    pub(crate) fn remove_account(&self, account: &Account) {
+        self.lock_key_registry().remove(account);
+        self.0.meter.remove_account(&account.ledger_account());
+        self.notify_revocation();
+    }
+
+    /// Runs `work`, and drops it as soon as the API key of `client` is revoked or rotated.
+    ///
+    /// # Errors
+    /// The error of `work`, or [`ApiKeyDenial::UnknownKey`].
+    pub(crate) async fn run_until_revoked<T, E: From<ApiKeyDenial>>(
+        &self,
+        client: ClientIdentity,
+        work: impl Future<Output = Result<T, E>>,
+    ) -> Result<T, E> {
+        if !matches!(client, ClientIdentity::Key(_)) {
+            return work.await;
+        }
+        let mut revocations = self.subscribe_to_revocations();
+        let is_revoked = || self.lock_key_registry().key_for_client(client).is_none();
+        let revoked = async { while !is_revoked() && revocations.changed().await.is_ok() {} };
+        tokio::select! {
+            biased;
+            () = revoked => Err(ApiKeyDenial::UnknownKey.into()),
+            result = work => result,
+        }
     }
 
     /// Returns the notifier that makes this replica synchronize its API keys and budget shares with the shared database
@@ -121,7 +155,7 @@ impl ClientAccounts {
         self.0.budget_released.notify_waiters();
     }
 
-    /// Makes open WebSockets check their credentials again.
+    /// Makes running requests and open WebSockets check their credentials again.
     pub(crate) fn notify_revocation(&self) {
         self.0.revocations.send_replace(());
     }
@@ -134,38 +168,58 @@ impl ClientAccounts {
     /// Returns the salt that isolates a client's prompt cache from other clients' ([`InferenceRequest::cache_salt`]);
     /// `None` for the node's owner.
     pub fn cache_salt(&self, client: ClientIdentity) -> Option<String> {
-        let key_registry = self.lock_key_registry();
-        if key_registry.may_read_envelope(client, Some(OWNER_ACCOUNT)) {
+        if client.is_owner() {
             return None;
         }
-        let id = client_storage_id(client, &key_registry.account_of(client).unwrap_or_default());
+        let id = self.lock_key_registry().storage_id(client).unwrap_or_default();
         // Hashed, because it is sent to model servers.
         Some(domain_separated_digest(id.as_bytes()).to_hex())
     }
 
-    /// Returns the status of a key, including its usage today.
-    pub(crate) fn key_status(&self, key: StoredApiKey) -> ApiKeyStatus {
+    /// Returns the status of an account and its keys, including their usage today.
+    pub(crate) fn account_status(&self, account: &Account) -> ApiKeyStatus {
         let now_ms = clock::now_ms();
+        let registry = self.lock_key_registry();
         let (tokens_today, tokens_reserved) =
-            self.lock_key_registry().spent_and_reserved_tokens(&key.ledger_account(), now_ms);
-        ApiKeyStatus {
-            expired: key.limits.is_expired(now_ms),
+            registry.spent_and_reserved_tokens(&account.ledger_account(), now_ms);
+        let own_tokens = |key: &ApiKey| {
+            let subaccount = account.ledger_subaccount(key)?;
+            Some(registry.spent_and_reserved_tokens(&subaccount, now_ms).0)
+        };
+        let key_status = |key: &ApiKey| LabeledKeyStatus {
+            label: key.label.clone(),
+            limits: key.limits.clone(),
+            expired: key.is_expired(now_ms),
             suspended: key.is_suspended,
-            name: key.name,
-            limits: key.limits,
+            invited: key.invited_until_ms.is_some(),
+            tokens_today: own_tokens(key).unwrap_or_else(|| {
+                tokens_today.saturating_sub(account.keys.iter().filter_map(own_tokens).sum())
+            }),
+        };
+        ApiKeyStatus {
+            name: account.name.clone(),
+            limits: account.limits.clone(),
+            expired: account.limits.is_expired(now_ms),
+            suspended: account.keys.iter().any(|key| key.is_suspended),
             tokens_today,
             tokens_reserved,
+            keys: account.keys.iter().map(key_status).collect(),
         }
+    }
+
+    /// Returns what the limits of a client's account and key allow.
+    pub fn permissions(&self, client: ClientIdentity) -> ClientPermissions {
+        self.lock_key_registry().permissions(client)
     }
 
     /// Returns the models that a client may use; `None` means all.
     pub fn allowed_models(&self, client: ClientIdentity) -> Option<Vec<String>> {
-        self.lock_key_registry().key_for_client(client)?.limits.allowed_models()
+        self.permissions(client).allowed_models
     }
 
     /// Returns the federation peers that may serve a client's requests; `None` means all.
     pub fn allowed_peers(&self, client: ClientIdentity) -> Option<Vec<String>> {
-        self.lock_key_registry().key_for_client(client)?.limits.allowed_members.clone()
+        self.permissions(client).allowed_members
     }
 
     /// Removes the models that `client` may not use. An allowlist entry is matched against model aliases only if no model
@@ -233,7 +287,7 @@ impl ClientAccounts {
     fn new_waiter_guard(&self, client: ClientIdentity) -> Arc<()> {
         let mut waiters = self.0.waiters.lock().unwrap_or_else(PoisonError::into_inner);
         waiters.retain(|_, guard| Arc::strong_count(guard) > 1);
-        Arc::clone(waiters.entry(client).or_default())
+        Arc::clone(waiters.entry(client.without_key()).or_default())
     }
 }
 
@@ -275,7 +329,8 @@ impl TokenBudgetHold {
         model: &str,
         usage: UsageCounters,
     ) -> PendingUsageCharge {
-        let TokenReservation { day, account, .. } = &self.reservation;
+        let TokenReservation { day, account, subaccount, .. } = &self.reservation;
+        let account = subaccount.as_ref().unwrap_or(account);
         // Truncated, because a peer chooses the name of its model.
         let (machine, model) = (machine.to_owned(), format!("{model:.128}"));
         PendingUsageCharge {
@@ -290,10 +345,11 @@ impl TokenBudgetHold {
     /// node itself makes for the request, which are still queued under the client's identity.
     pub fn clone_without_billing(&self) -> Arc<Self> {
         Arc::new(Self {
-            accounts: ClientAccounts::default(),
+            accounts: self.accounts.clone(),
             client: self.client,
             reservation: self.reservation.clone(),
-            state: Mutex::default(),
+            // Nothing is settled or written for a request that counts as charged.
+            state: Mutex::new(ReservationBillingState { is_charged: true, ..Default::default() }),
         })
     }
 
@@ -382,7 +438,7 @@ impl PendingUsageCharge {
     }
 
     fn requesting_client_id(&self) -> String {
-        client_storage_id(self.hold.client, &self.debit.account)
+        client_storage_id(self.hold.client, &self.hold.reservation.account)
     }
 
     /// Returns the metadata to store with a signed answer: the client that it belongs to, the usage charge, the prompt

@@ -1,6 +1,6 @@
 //! Requests to the audit actor, which writes the audit log of privileged calls.
 
-use bizra_proof::audit::AuditedApiCall;
+use bizra_proof::audit::AuditEvent;
 
 use crate::messages::requests::requests;
 
@@ -12,8 +12,8 @@ pub struct AuditWriteError(pub String);
 requests! {
     /// Requests to the audit actor.
     AuditMsg {
-        /// Records a privileged call before it takes effect, and returns the record's number once it is persisted.
+        /// Records a privileged call or its outcome, and returns the record's number once it is persisted.
         /// Duplicate records of one call have the same request id.
-        record => Record { call: AuditedApiCall } -> Result<u64, AuditWriteError>;
+        record => Record { event: AuditEvent } -> Result<u64, AuditWriteError>;
     }
 }

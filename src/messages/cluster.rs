@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use bizra_api::envelope::{EnvelopeSearchPage, EraseEnvelopesResponse};
 use bizra_api::replicas::ReplicaList;
 use bizra_domain::envelope_search::EnvelopeSearch;
-use bizra_domain::ledger::{ApiKeyManagementError, LedgerEntry, StoredApiKey};
+use bizra_domain::ledger::{Account, ApiKeyManagementError, LedgerEntry};
 use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::envelope::{EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, LoggedEnvelope};
 use bizra_proof::identity::IdentityInfo;
@@ -60,8 +60,8 @@ requests! {
         status => Status {} -> Result<(), ClusterError>;
         /// Brings this replica's API keys up to date.
         sync => Sync {} -> Result<(), ClusterError>;
-        /// Creates, changes or revokes an API key for all replicas. Replies once the change is in force on this one.
-        put_key => PutKey { key: Box<StoredApiKey>, is_revoked: bool } -> Result<Result<(), ApiKeyManagementError>, ClusterError>, once if *is_revoked;
+        /// Creates, changes or removes an account for all replicas. Replies once the change is in force on this one.
+        put_key => PutKey { account: Box<Account>, is_removed: bool } -> Result<Result<(), ApiKeyManagementError>, ClusterError>, once if *is_removed;
         /// Replaces the owner's token on all replicas.
         rotate_token => RotateToken {} -> Result<(), ClusterError>;
         /// Returns the daily usage of one account, or of all, summed over the replicas.

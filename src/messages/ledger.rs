@@ -1,10 +1,11 @@
 //! Requests to the ledger actor, which manages API keys and reports usage.
 
 pub use bizra_api::ledger::{
-    ApiKeyStatus, CreatedApiKey, DailyUsage, KeyUsageReport, MemberBalance, UsageReport,
-    UsageReportRow,
+    ApiKeyStatus, CreatedApiKey, DailyUsage, KeyUsageReport, LabeledKeyStatus, MemberBalance,
+    UsageReport, UsageReportRow,
 };
-use bizra_domain::ledger::{ApiKeyLimits, ApiKeyManagementError};
+use bizra_domain::ledger::{ApiKeyManagementError, KeyChange, KeyName};
+use bizra_domain::rate::ClientIdentity;
 
 use crate::messages::accounts::PendingUsageCharge;
 use crate::messages::cluster::ClusterError;
@@ -32,6 +33,8 @@ impl UsageLedgerError {
             Self::Key(ApiKeyManagementError::Exists(_)) => "KEY_EXISTS",
             Self::Key(ApiKeyManagementError::Unknown) => "KEY_UNKNOWN",
             Self::Key(ApiKeyManagementError::Full) => "TOO_MANY_KEYS",
+            Self::Key(ApiKeyManagementError::Forbidden) => "NOT_FOR_KEYS",
+            Self::Key(ApiKeyManagementError::Conflict) => "KEY_CONFLICT",
             Self::Unavailable(_) => "LEDGER_UNAVAILABLE",
             Self::Cluster(_) => ClusterError::CODE,
         }
@@ -41,15 +44,12 @@ impl UsageLedgerError {
 requests! {
     /// Requests to the ledger actor, which manages API keys and usage accounting. Changes are persisted before the reply.
     LedgerMsg {
-        /// Creates an API key.
-        create_key => CreateKey { name: String, limits: ApiKeyLimits } -> Result<CreatedApiKey, UsageLedgerError>, once;
-        /// Replaces the limits and permissions of an API key.
-        change_key => ChangeKey { name: String, limits: ApiKeyLimits } -> Result<ApiKeyStatus, UsageLedgerError>;
-        /// Re-enables an API key that was suspended because it was restored from a backup.
-        confirm_key => ConfirmKey { name: String } -> Result<ApiKeyStatus, UsageLedgerError>;
-        /// Revokes an API key. The records of its past usage are kept.
-        revoke_key => RevokeKey { name: String } -> Result<ApiKeyStatus, UsageLedgerError>, once;
-        /// Lists all API keys.
+        /// Makes `change` to an account or key on behalf of `caller`, atomically. The reply has a secret, or the code of an
+        /// invitation, if the change issues one.
+        change_key => ChangeKey { caller: ClientIdentity, name: KeyName, change: KeyChange } -> Result<CreatedApiKey, UsageLedgerError>, once if change.issues_secret() || *change == KeyChange::Revoke;
+        /// Removes an account with its keys. Its usage is kept, and the caller must delete its data.
+        remove_account => RemoveAccount { name: String } -> Result<(), UsageLedgerError>, once;
+        /// Lists all accounts with their keys.
         keys => Keys {} -> Vec<ApiKeyStatus>;
         /// Charges the token usage of a request that produced no signed envelope.
         pay => Pay { charge: PendingUsageCharge } -> Result<(), UsageLedgerError>, once;

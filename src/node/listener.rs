@@ -19,7 +19,7 @@ use crate::http::origin::OriginAllowlist;
 use crate::http::router::router;
 use crate::http::server::{HttpServer, PlainHttpPolicy, ServerShutdownState};
 use crate::http::tls::ReloadableTlsConfig;
-use crate::http::token;
+use crate::http::{sign_in, token};
 use crate::messages::handles::ActorHandles;
 use crate::metrics::Metrics;
 use crate::node::StartError;
@@ -96,13 +96,16 @@ impl BoundListener {
         let Self { listener, ollama_listener, address, tls, lan, self_signed, auth, origins } =
             self;
         let data_dir = config.node.data_dir.clone();
-        let address_file = AddressFileGuard::new(&data_dir, address);
+        let mut address_file = AddressFileGuard::new(&data_dir, address);
+        let lan_ip = lan.as_ref().and_then(|it| it.addresses.first());
+        address_file.network_url =
+            lan_ip.map(|ip| local_client_url((*ip, address.port()).into(), true));
         let readiness = ServerShutdownState::default();
         let limits = HttpLimits::from_config(config);
         let app = AppState::new(AppStateArgs {
             handles: handles.clone(),
             metrics: metrics.clone(),
-            auth,
+            auth: auth.clone(),
             origins,
             limits: limits.clone(),
             readiness: readiness.clone(),
@@ -127,7 +130,7 @@ impl BoundListener {
         }
         let (child, _) =
             spec_builder.actor_spec(http::NAME, move || http::HttpActor { server: server.clone() });
-        (child, RunningListener { address_file, address, readiness, tls, lan, self_signed })
+        (child, RunningListener { address_file, address, auth, readiness, tls, lan, self_signed })
     }
 }
 
@@ -137,6 +140,7 @@ pub(super) struct RunningListener {
     /// File from which local clients read the node's address; removed before the data directory lock is released.
     address_file: AddressFileGuard,
     pub(super) address: SocketAddr,
+    auth: TokenAuthPolicy,
     readiness: ServerShutdownState,
     tls: Option<ReloadableTlsConfig>,
     /// Names of this machine, if `http.lan` is set.
@@ -156,6 +160,12 @@ impl RunningListener {
     /// a self-signed certificate.
     fn tls_config_for_local_clients(&self) -> Option<&ReloadableTlsConfig> {
         self.tls.as_ref().filter(|_| self.lan.is_none() || !self.address.ip().is_unspecified())
+    }
+
+    /// Returns a new link that signs the owner in to the web UI; `None` if the random generator fails.
+    pub(super) fn owner_sign_in_link(&self) -> Option<String> {
+        let url = local_client_url(self.address, self.tls_config_for_local_clients().is_some());
+        Some(sign_in::link_with_code(&(url + "/"), &self.auth.issue_sign_in_code().ok()?))
     }
 
     /// Returns (label, text) pairs for the startup summary that tell a user how to connect.
@@ -192,7 +202,9 @@ impl RunningListener {
         let (data_dir, tls) = (config.node.data_dir.display(), self.tls.is_some());
         info!(address = %self.address, tls, node, %data_dir, "the node is up");
         if config.auth.mode == AuthMode::TrustLoopback {
-            warn!("auth.mode is trust-loopback: every user of this machine can sign as this node");
+            warn!(
+                "auth.mode is trust-loopback: every user of this machine, and of any proxy or tunnel to it, acts as the owner"
+            );
         }
     }
 

@@ -6,6 +6,7 @@
 //! Most operations go through the handlers of the HTTP API. Signing, verifying, sealing, gate checks and generation call
 //! their actors directly, which allows batches, binary input and streaming without JSON.
 
+use bizra_domain::ledger::{KeyChange, KeyName};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
@@ -138,8 +139,10 @@ impl PyNodeHandle {
         let deadline = deadline_from_timeout(None, self.0.settings.call_timeout)?;
         let ledger = self.0.handles.ledger.clone();
         Ok(self.0.spawn_with_permit(&self.0.limiters.ledger, deadline, async move {
-            let created =
-                ledger.create_key(deadline, name, limits).await?.map_err(ApiError::from)?;
+            let name = KeyName::parse(&name).map_err(ApiError::from)?;
+            let owner = inference::localhost_client_identity();
+            let created = ledger.change_key(deadline, owner, name, KeyChange::Create(limits));
+            let created = created.await?.map_err(ApiError::from)?;
             Ok(PyConvertibleResult(created.secret))
         })?)
     }

@@ -1,44 +1,141 @@
-//! API keys and usage: `/api/v1/keys`, `/api/v1/usage` and `/api/v1/pool/balance`.
+//! Accounts, API keys and usage: `/api/v1/keys`, `/api/v1/session`, `/api/v1/sign-in`, `/api/v1/usage` and
+//! `/api/v1/pool/balance`.
 
 use bizra_domain::ledger::{ApiKeyLimits, UsageCounters, UsageReceipt};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
-/// Status of an API key, without its secret.
+/// Status of an account and its API keys, without their secrets.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = KeyStatus)]
 pub struct ApiKeyStatus {
     /// Name chosen by the node's owner.
     pub name: String,
-    /// Limits and permissions of the key.
+    /// Limits and permissions that all keys of the account share.
     #[serde(deserialize_with = "deserialize_limits_ignoring_unknown")]
     pub limits: ApiKeyLimits,
-    /// Whether the key has expired.
+    /// Whether the account has expired.
     pub expired: bool,
-    /// Whether the key was restored from a backup and is disabled until the owner runs `bizra keys confirm`.
+    /// Whether a key was restored from a backup and is disabled until the owner runs `bizra keys confirm`.
     pub suspended: bool,
     /// Tokens used since midnight UTC.
     pub tokens_today: u64,
-    /// Tokens reserved by the key's running requests.
+    /// Tokens reserved by the account's running requests.
     pub tokens_reserved: u64,
+    /// Keys of the account, at most 32; empty if all are revoked.
+    #[serde(default)]
+    pub keys: Vec<LabeledKeyStatus>,
 }
 
-/// A newly created API key, with its secret.
+/// Status of one key of an account.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct LabeledKeyStatus {
+    /// Name of the key within its account; the first is `default`.
+    pub label: String,
+    /// Limits that apply in addition to those of the account.
+    #[serde(deserialize_with = "deserialize_limits_ignoring_unknown")]
+    pub limits: ApiKeyLimits,
+    /// Whether the key or its invitation has expired.
+    pub expired: bool,
+    /// Whether the key was restored from a backup and is disabled until the owner runs `bizra keys confirm`.
+    pub suspended: bool,
+    /// Whether the key is an invitation that nobody has accepted yet.
+    pub invited: bool,
+    /// Tokens that this key has used since midnight UTC.
+    pub tokens_today: u64,
+}
+
+/// The caller, as the node sees it.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+pub struct Session {
+    /// Kind of caller.
+    pub role: SessionRole,
+    /// Account of the caller's API key.
+    #[schema(required)]
+    pub account: Option<ApiKeyStatus>,
+    /// Label of the caller's API key.
+    #[schema(required)]
+    pub key: Option<String>,
+    /// Whether the caller may manage keys: the owner all, and an API key without limits of its own those of its account.
+    pub may_manage_keys: bool,
+}
+
+/// Kind of caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum SessionRole {
+    /// Has the node's token.
+    Owner,
+    /// Has an API key, or calls from a network that is mapped to one.
+    Account,
+    /// Calls from the node's machine without credentials, while the node has no accounts.
+    Guest,
+}
+
+/// Request for a one-time sign-in link.
+#[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
+#[schema(examples(json!({ "url": "https://ai.example.com/" })))]
+pub struct SignInLinkRequest {
+    /// Address of the web UI, as the recipient reaches it: `http` or `https`, without a fragment.
+    #[schema(max_length = 512)]
+    pub url: String,
+}
+
+/// A link that signs its first user in to the web UI.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+pub struct SignInLink {
+    /// The requested URL, followed by `#sign-in=CODE`.
+    pub link: String,
+    /// Expiry time (RFC 3339).
+    #[schema(format = DateTime)]
+    pub expires: String,
+    /// The link as a QR code: rows of modules, `1` for dark and `0` for light, without the quiet zone.
+    pub qr: Vec<String>,
+    /// Whether this created the node's first account, which ends access without a key.
+    pub is_first_account: bool,
+}
+
+/// Request to exchange the code of a sign-in link.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[schema(examples(json!({ "code": "bizra-link-00" })))]
+pub struct SignInRequest {
+    /// The part of the link after `#sign-in=`.
+    pub code: String,
+}
+
+/// Credential that the code of a sign-in link was exchanged for.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+pub struct SignInResponse {
+    /// An API key, or the node's token if the link was the owner's.
+    pub secret: String,
+}
+
+/// Implements `Debug` without the fields, which hold a secret.
+macro_rules! opaque_debug {
+    ($($name:ident),*) => {$(
+        impl std::fmt::Debug for $name {
+            fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+                f.debug_struct(stringify!($name)).finish_non_exhaustive()
+            }
+        }
+    )*};
+}
+
+opaque_debug!(CreatedApiKey, SignInLink, SignInRequest, SignInResponse);
+
+/// An account with the secret of its new or rotated key.
 #[derive(Clone, Serialize, Deserialize, ToSchema)]
 pub struct CreatedApiKey {
     /// Secret that clients send as their API key. The node does not store it. Null if the key only sets the limits of a
     /// federation peer, which needs no secret.
     #[schema(required)]
     pub secret: Option<String>,
-    /// Status of the key.
+    /// Status of the account.
     pub key: ApiKeyStatus,
-}
-
-impl std::fmt::Debug for CreatedApiKey {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        self.key.fmt(f)
-    }
+    /// Whether this created the node's first account, which ends access without a key.
+    #[serde(default)]
+    pub is_first_account: bool,
 }
 
 /// Token usage by account, machine and model.
@@ -54,11 +151,11 @@ pub struct UsageReport {
     pub balanced: bool,
 }
 
-/// Token usage of the calling API key.
+/// Token usage of the caller's account.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(examples(json!({ "usage": [], "daily": [] })))]
 pub struct KeyUsageReport {
-    /// Token usage, with one row per combination of machine and model.
+    /// Token usage, with one row per combination of key, machine and model.
     pub usage: Vec<UsageReportRow>,
     /// Totals of each day that has usage, newest first.
     pub daily: Vec<DailyUsage>,
@@ -78,8 +175,8 @@ pub struct DailyUsage {
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = UsageLine)]
 pub struct UsageReportRow {
-    /// Account: `owner` for requests without a key, `key:NAME`, `agent:NAME`, or `member:` followed by a federation
-    /// member.
+    /// Account: `owner` for requests without a key, `key:NAME`, `key:NAME/LABEL` for a further key of that
+    /// account, `agent:NAME`, or `member:` followed by a federation member.
     pub account: String,
     /// Machine that served the requests: `local`, or `member:` followed by a federation member.
     pub machine: String,
@@ -109,11 +206,11 @@ pub struct MemberBalance {
     pub receipts: Vec<UsageReceipt>,
 }
 
-/// The API keys of a node.
+/// The accounts of a node.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = KeyList, examples(json!({ "keys": [] })))]
 pub struct ApiKeyList {
-    /// API keys, at most 4,096.
+    /// Accounts with their keys, at most 4,096.
     pub keys: Vec<ApiKeyStatus>,
 }
 

@@ -123,7 +123,9 @@ pub(super) enum Command {
     },
     /// Launch a coding agent (claude, codex, opencode) that uses the node's models
     Launch(LaunchArgs),
-    /// Manage API keys and their quotas; lists them by default
+    /// Open the web UI, signed in as the owner
+    Open,
+    /// Manage the API keys and quotas of accounts; lists them by default
     Keys {
         #[command(subcommand)]
         command: Option<KeysCommand>,

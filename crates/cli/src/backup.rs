@@ -246,8 +246,13 @@ pub(super) async fn restore(
     }
     let owner = store.owner_node_id()?.map(|owner| owner.to_hex());
     let registry = store.load_api_key_registry(clock::now_ms())?;
-    let suspended: Vec<_> =
-        registry.keys().filter(|key| key.is_suspended).map(|key| key.name.as_str()).collect();
+    let suspended = registry.accounts().flat_map(|account| {
+        account.keys.iter().filter(|key| key.is_suspended).map(|key| match account.keys.len() {
+            1 => account.name.clone(),
+            _ => format!("{}:{}", account.name, key.label),
+        })
+    });
+    let suspended: Vec<_> = suspended.collect();
     if !suspended.is_empty() && !output.is_json {
         writeln!(
             output.errors,

@@ -26,7 +26,7 @@ use crate::models::{ModelsArgs, ModelsCommand, ollama_commands};
 use crate::{
     agent, audit, backup, chaos, constitution, doctor, engine, envelope, federation, findings,
     generate, identity, launch, ledger, manual, models, patterns, preferences, replay,
-    run as conversation, serve, show, tlog, token, top,
+    run as conversation, serve, show, sign_in, tlog, token, top,
 };
 
 /// Maximum size of an input file or standard input, in bytes. The node itself accepts 1 MiB by default.
@@ -101,11 +101,12 @@ async fn dispatch(
         Command::Keys { command } => {
             ledger::run_api_keys_command(
                 command.unwrap_or(ledger::KeysCommand::List),
-                &target.client()?,
+                target,
                 output,
             )
             .await
         }
+        Command::Open => sign_in::open(target, output).await,
         Command::Usage { days } => {
             ledger::print_usage_report(days, &target.client()?, output).await
         }

@@ -4,24 +4,27 @@ use bizra_api::ledger::{
     ApiKeyList, ApiKeyStatus, CreatedApiKey, MemberBalance, MemberUsageBalances, UsageReport,
     UsageReportRow,
 };
-use bizra_domain::ledger::ApiKeyManagementError;
 use bizra_domain::ledger::tax::yearly_tax_transfers;
+use bizra_domain::ledger::{
+    ApiKeyLimits, ApiKeyManagementError, DEFAULT_LABEL, ledger_account_name, parent_account,
+};
 use bizra_terminal::error::CliError;
 use clap::{Args, Subcommand};
 use jiff::tz::TimeZone;
 use jiff::{Span, Timestamp, civil};
 use serde_json::{Value, json};
 
-use crate::client::NodeClient;
+use crate::client::{NodeClient, NodeConnectionOptions};
 use crate::commands::{CommandOutputStreams, json_object_omitting_none};
 use crate::federation::{fetch_peers, resolve_member, resolve_peer};
-use crate::show;
+use crate::{show, sign_in};
 
 #[derive(Debug, Subcommand)]
 pub(super) enum KeysCommand {
-    /// Create an API key and print it; it is not shown again
+    /// Create an API key and print it; it is not shown again. The first account ends access without a key
     Create {
-        /// Key name: letters, digits, _ and -
+        /// An account (alice), which is created with these limits, or a further key of one (alice:phone), with
+        /// narrower limits. Letters, digits, _ and -
         name: String,
         #[command(flatten)]
         limits: KeyLimitsArgs,
@@ -30,29 +33,42 @@ pub(super) enum KeysCommand {
         #[arg(long, value_name = "NODE")]
         member: Option<String>,
     },
-    /// List the API keys with their limits and today's usage
-    List,
-    /// Print an API key's limits and its usage over the last 30 days
-    Show {
-        /// Key name
+    /// Print a link and a QR code that sign a phone or browser in to an account, once, within 7 days
+    Invite {
+        /// Account, which is created if needed, or ACCOUNT:LABEL to name the device's key
+        name: String,
+        /// Address of the web UI as the device reaches it [default: the node's address on the network]
+        #[arg(long, value_name = "URL")]
+        link_url: Option<String>,
+    },
+    /// Replace the secret of an API key and print the new one; data, limits and usage stay
+    Rotate {
+        /// ACCOUNT for its first key, or ACCOUNT:LABEL
         name: String,
     },
-    /// Change the given limits of an API key; the value none removes a limit
+    /// List the accounts and their API keys, with limits and today's usage
+    List,
+    /// Print an account's keys, limits and usage over the last 30 days
+    Show {
+        /// Account
+        name: String,
+    },
+    /// Change the given limits of an account or key; the value none removes a limit
     Change {
-        /// Key name
+        /// ACCOUNT or ACCOUNT:LABEL
         name: String,
         #[command(flatten)]
         limits: KeyLimitsArgs,
     },
     /// Re-enable API keys that were suspended after restoring a backup
     Confirm {
-        /// Key names
+        /// ACCOUNT:LABEL, or ACCOUNT for all its keys
         #[arg(required = true)]
         names: Vec<String>,
     },
-    /// Revoke an API key immediately, and delete its documents and preferences; its usage is kept
+    /// Revoke API keys and end their running requests; no data is deleted
     Revoke {
-        /// Key name
+        /// ACCOUNT:LABEL, or ACCOUNT for all its keys
         name: String,
     },
 }
@@ -89,6 +105,10 @@ pub(super) struct KeyLimitsArgs {
     /// Add the answer preferences stored for this key to every chat's system prompt [default: false]
     #[arg(long, value_name = "BOOL", num_args = 0..=1, default_missing_value = "true", require_equals = true)]
     preferences: Option<bool>,
+    /// Addresses or networks whose callers use this key without sending it, for programs such as the ollama CLI;
+    /// comma-separated
+    #[arg(long, value_name = "NETWORKS", value_delimiter = ',')]
+    networks: Option<Vec<String>>,
 }
 
 const NONE: &str = "none";
@@ -121,11 +141,9 @@ fn parse_expiry(text: &str) -> Result<Value, &'static str> {
 }
 
 impl KeyLimitsArgs {
-    /// Merges the given command-line options into `limits`, an API key's limits as JSON, and warns about models that the
-    /// node does not know.
-    async fn merge_into(
+    /// Returns the given options as JSON, and warns about models that the node does not know.
+    async fn into_json(
         self,
-        mut limits: Value,
         client: &NodeClient,
         output: &mut CommandOutputStreams<'_>,
     ) -> Result<Value, CliError> {
@@ -152,11 +170,17 @@ impl KeyLimitsArgs {
                 Some(peer_ids.collect::<Result<Value, CliError>>()?)
             }
         };
-        let overrides = json_object_omitting_none([
-            (
-                "models",
-                self.models.map(|models| models.into_iter().filter(|it| it != NONE).collect()),
-            ),
+        if self.networks.iter().flatten().any(|it| it != NONE) {
+            writeln!(
+                output.errors,
+                "Everybody who calls from these addresses acts as this account, also through a proxy or tunnel that runs there."
+            )?;
+        }
+        let list =
+            |items: Vec<String>| items.into_iter().filter(|it| it != NONE).collect::<Value>();
+        Ok(json_object_omitting_none([
+            ("models", self.models.map(list)),
+            ("networks", self.networks.map(list)),
             ("tokens_per_day", self.tokens_per_day),
             ("requests_per_minute", self.requests_per_minute),
             ("expires", self.expires),
@@ -166,11 +190,7 @@ impl KeyLimitsArgs {
             ("never_external", self.never_external.map(Value::from)),
             ("memory", self.memory.map(Value::from)),
             ("preferences", self.preferences.map(Value::from)),
-        ]);
-        if let (Some(fields), Value::Object(overrides)) = (limits.as_object_mut(), overrides) {
-            fields.extend(overrides);
-        }
-        Ok(limits)
+        ]))
     }
 }
 
@@ -183,49 +203,53 @@ struct KeyWithUsage {
 
 pub(super) async fn run_api_keys_command(
     command: KeysCommand,
-    client: &NodeClient,
+    target: &NodeConnectionOptions,
     output: &mut CommandOutputStreams<'_>,
 ) -> Result<u8, CliError> {
-    // Keep the key as raw JSON, so that `change` preserves limits that only a newer node knows.
-    let find_key = async |name: &str| {
-        let response = client.get(&["keys"]).await?;
-        let key = response["keys"].as_array().into_iter().flatten().find(|key| key["name"] == name);
-        key.cloned().ok_or_else(|| CliError::Usage(ApiKeyManagementError::Unknown.to_string()))
-    };
+    let client = &target.client()?;
     match command {
         KeysCommand::List => {
             output.print_response(client, &client.get(&["keys"]).await?, format_key_list)
         }
         KeysCommand::Create { name, limits, member } => {
-            let mut limits = limits.merge_into(json!({}), client, output).await?;
+            let mut limits = limits.into_json(client, output).await?;
             if let Some(member) = member {
                 limits["member"] =
                     json!(resolve_peer(&member, &fetch_peers(client).await?)?.peer_id);
             }
+            let is_returning = !name.contains(':') && find_account(client, &name).await.is_ok();
             let response = client.post(&["keys", &name], &limits).await?;
-            // Read the secret separately: it is sent only once, and must be shown even if the rest does not parse.
-            let secret = response["secret"].as_str();
-            if secret.is_some() && client.inference_credential().await == NONE {
+            if is_returning {
                 writeln!(
                     output.errors,
-                    "Programs on this machine need no key, so local clients can bypass a key's limits. To require one, set auth.mode = \"token\" in node.toml (or BIZRA_AUTH__MODE=token) and restart the node."
+                    "The account {name} already existed, so this key reads its data. For another person, first run: bizra accounts remove {name}"
                 )?;
             }
-            if secret.is_none() || output.is_json {
-                return output
-                    .print_response(client, &response, |it: &CreatedApiKey| format_key(&it.key));
+            explain_keyless_access(&response, client, output).await?;
+            print_secret(&response, client, output)
+        }
+        KeysCommand::Invite { name, link_url } => {
+            sign_in::invite(&name, link_url, target, output).await
+        }
+        KeysCommand::Rotate { name } => {
+            let response = client.post(&["keys", &name, "rotate"], &json!({})).await?;
+            if response["key"]["keys"].as_array().is_some_and(|keys| keys.len() > 1) {
+                let account = show::format_cell(&response["key"]["name"].as_str());
+                writeln!(
+                    output.errors,
+                    "The account's other keys stay valid. If this one was stolen, check them: bizra keys show {account}"
+                )?;
             }
-            writeln!(
-                output.errors,
-                "Give this to the client as its API key. It is not shown again."
-            )?;
-            output.print(&response, |_| show::format_cell(&secret) + "\n")
+            print_secret(&response, client, output)
         }
         KeysCommand::Show { name } => {
-            let key = find_key(&name).await?;
+            let name = name.split(':').next().unwrap_or_default();
+            let key = find_account(client, name).await?;
             let response = client.get_with_query(&["usage"], &[("days", "30".to_owned())]).await?;
+            let account = ledger_account_name(name);
+            let is_own = |it: &str| parent_account(it).unwrap_or(it) == account;
             let rows = response["usage"].as_array().into_iter().flatten();
-            let usage: Vec<_> = rows.filter(|it| it["account"] == format!("key:{name}")).collect();
+            let usage: Vec<_> = rows.filter(|it| it["account"].as_str().is_some_and(is_own)).collect();
             output.print_response(
                 client,
                 &json!({ "key": key, "usage": usage }),
@@ -235,9 +259,8 @@ pub(super) async fn run_api_keys_command(
             )
         }
         KeysCommand::Change { name, limits } => {
-            let limits =
-                limits.merge_into(find_key(&name).await?["limits"].clone(), client, output).await?;
-            let response = client.post(&["keys", &name, "limits"], &limits).await?;
+            let limits = limits.into_json(client, output).await?;
+            let response = client.post(&["keys", &name, "change"], &limits).await?;
             output.print_response(client, &response, format_key)
         }
         KeysCommand::Confirm { names } => {
@@ -247,9 +270,58 @@ pub(super) async fn run_api_keys_command(
             }
             output.print_response(client, &json!({ "keys": keys }), format_key_list)
         }
-        KeysCommand::Revoke { name } => output
-            .print(&client.delete(&["keys", &name]).await?, |_| format!("{name} is revoked.\n")),
+        KeysCommand::Revoke { name } => {
+            output.print(&client.delete(&["keys", &name]).await?, |account| {
+                if name.contains(':') || !account["limits"]["member"].is_null() {
+                    return format!("{name} is revoked.\n");
+                }
+                format!(
+                    "All keys of {name} are revoked. The data stays: `bizra keys create {name}` gives access again, and `bizra accounts remove {name}` deletes it.\n"
+                )
+            })
+        }
     }
+}
+
+/// Returns an account as raw JSON, which preserves fields that only a newer node knows.
+async fn find_account(client: &NodeClient, name: &str) -> Result<Value, CliError> {
+    let response = client.get(&["keys"]).await?;
+    let account = response["keys"].as_array().into_iter().flatten().find(|it| it["name"] == name);
+    account.cloned().ok_or_else(|| CliError::Usage(ApiKeyManagementError::Unknown.to_string()))
+}
+
+/// If `response` reports the node's first account, says what that means for callers without a key.
+pub(super) async fn explain_keyless_access(
+    response: &Value,
+    client: &NodeClient,
+    output: &mut CommandOutputStreams<'_>,
+) -> Result<(), CliError> {
+    if response["is_first_account"] != true {
+        return Ok(());
+    }
+    let text = match client.inference_credential().await == NONE {
+        true => {
+            "This is the first account. Programs on this machine still need no key, because of --networks or auth.mode = \"trust-loopback\"."
+        }
+        false => {
+            "This is the first account, so access without a key has ended, also on this machine. The bizra command keeps working, and `bizra open` signs you in to the web UI. For programs that cannot send a key, see --networks."
+        }
+    };
+    Ok(writeln!(output.errors, "{text}")?)
+}
+
+fn print_secret(
+    response: &Value,
+    client: &NodeClient,
+    output: &mut CommandOutputStreams<'_>,
+) -> Result<u8, CliError> {
+    // Read the secret separately: it is sent only once, and must be shown even if the rest does not parse.
+    let secret = response["secret"].as_str();
+    if secret.is_none() || output.is_json {
+        return output.print_response(client, response, |it: &CreatedApiKey| format_key(&it.key));
+    }
+    writeln!(output.errors, "Give this to the client as its API key. It is not shown again.")?;
+    output.print(response, |_| show::format_cell(&secret) + "\n")
 }
 
 fn format_key(key: &ApiKeyStatus) -> String {
@@ -258,6 +330,10 @@ fn format_key(key: &ApiKeyStatus) -> String {
 
 fn format_key_list(list: &ApiKeyList) -> String {
     format_key_table(&list.keys)
+}
+
+fn first_state(states: [(bool, &str); 3]) -> Option<&str> {
+    states.into_iter().find_map(|(applies, name)| applies.then_some(name))
 }
 
 fn format_key_table(keys: &[ApiKeyStatus]) -> String {
@@ -273,26 +349,46 @@ fn format_key_table(keys: &[ApiKeyStatus]) -> String {
         "EXPIRES",
         "MODELS",
         "FALLBACK",
+        "NETWORKS",
     ];
-    let rows = keys.iter().map(|key| {
-        let limits = &key.limits;
-        let expires = match (key.expired, key.suspended) {
-            (true, _) => Some("expired"),
-            (_, true) => Some("suspended"),
-            _ => limits.expires.as_deref(),
-        };
+    let row = |name: String, tokens_today: u64, limits: &ApiKeyLimits, state: Option<&str>| {
         let cells = show::row![
-            key.name,
-            key.tokens_today,
+            name,
+            tokens_today,
             limits.tokens_per_day,
             limits.requests_per_minute,
             limits.priority,
-            expires,
+            state.or(limits.expires.as_deref()),
             limits.models,
-            limits.fallback_model
+            limits.fallback_model,
+            limits.networks
         ];
         cells.into_iter().map(|cell| if cell.is_empty() { "-".to_owned() } else { cell }).collect()
-    });
+    };
+    let mut rows = Vec::new();
+    for account in keys {
+        let state = first_state([
+            (account.keys.is_empty(), "revoked"),
+            (account.expired, "expired"),
+            (account.suspended, "suspended"),
+        ]);
+        rows.push(row(account.name.clone(), account.tokens_today, &account.limits, state));
+        // A lone default key would only repeat its account's row.
+        if let [key] = &account.keys[..]
+            && key.label == DEFAULT_LABEL
+            && key.limits == ApiKeyLimits::default()
+        {
+            continue;
+        }
+        rows.extend(account.keys.iter().map(|key| {
+            let state = first_state([
+                (key.expired, "expired"),
+                (key.suspended, "suspended"),
+                (key.invited, "invited"),
+            ]);
+            row(format!("{}:{}", account.name, key.label), key.tokens_today, &key.limits, state)
+        }));
+    }
     show::format_rows(&header, rows)
 }
 

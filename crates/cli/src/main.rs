@@ -31,6 +31,7 @@ mod replay;
 mod run;
 mod serve;
 mod show;
+mod sign_in;
 mod target;
 mod tlog;
 mod token;

@@ -40,7 +40,8 @@ impl DatabaseConnection {
         self.call("sync", request, SHORT_TIMEOUT).await
     }
 
-    /// Creates, changes or revokes an API key, unless its name is taken or it is already revoked.
+    /// Creates, changes or removes an account, unless its name is taken, it is already removed, or the stored version
+    /// is not the one before that of `key`.
     pub async fn put_key(
         &self,
         key: &ApiKeyRow,
@@ -50,11 +51,13 @@ impl DatabaseConnection {
         enum PutKeyOutcome {
             Stored,
             Revoked,
+            Conflict,
             Exists(String),
         }
         Ok(match self.call("put_key", key, SHORT_TIMEOUT).await? {
             PutKeyOutcome::Stored => Ok(()),
             PutKeyOutcome::Revoked => Err(ApiKeyManagementError::Unknown),
+            PutKeyOutcome::Conflict => Err(ApiKeyManagementError::Conflict),
             PutKeyOutcome::Exists(name) => Err(ApiKeyManagementError::Exists(name)),
         })
     }

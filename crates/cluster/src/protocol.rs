@@ -1,9 +1,10 @@
 //! Arguments and results of the schema's SQL functions.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
-use bizra_domain::ledger::{LedgerEntry, QuotaUpdate, ReplicaUsageReport, StoredApiKey};
+use bizra_domain::ledger::{Account, ApiKey, LedgerEntry, QuotaUpdate, ReplicaUsageReport};
 use bizra_domain::replica::{ReplicaState, StoredEnvelope};
 use bizra_proof::digest::Digest;
 use bizra_proof::envelope::log::EnvelopesToErase;
@@ -47,26 +48,33 @@ impl fmt::Debug for OwnerToken {
     }
 }
 
-/// Row of the `api_keys` table.
+/// Row of the `api_keys` table, which holds one account with all its keys.
 #[derive(Debug, Serialize)]
 pub struct ApiKeyRow {
     digest: Digest,
     name: String,
     account: String,
     tokens_per_day: Option<u64>,
-    /// The key as JSON text, because `jsonb` rejects NUL characters.
+    /// Daily budgets of the keys that have their own, by subaccount.
+    key_budgets: BTreeMap<String, u64>,
+    version: u64,
+    /// The account as JSON text, because `jsonb` rejects NUL characters.
     record: Option<String>,
 }
 
 impl ApiKeyRow {
-    /// Creates the row of a valid or a revoked key.
-    pub fn new(key: &StoredApiKey, is_revoked: bool) -> Self {
+    /// Creates the row of an existing or a removed account.
+    pub fn new(account: &Account, is_removed: bool) -> Self {
+        let budget =
+            |key: &ApiKey| Some((account.ledger_subaccount(key)?, key.limits.tokens_per_day?));
         Self {
-            digest: key.digest,
-            name: key.name.clone(),
-            account: key.ledger_account(),
-            tokens_per_day: key.limits.tokens_per_day,
-            record: (!is_revoked).then(|| json!(key).to_string()),
+            digest: account.id,
+            name: account.name.clone(),
+            account: account.ledger_account(),
+            tokens_per_day: account.limits.tokens_per_day,
+            key_budgets: account.keys.iter().filter_map(budget).collect(),
+            version: account.version,
+            record: (!is_removed).then(|| json!(account).to_string()),
         }
     }
 }
@@ -146,19 +154,19 @@ pub struct SyncResponse {
     pub cursor: SyncCursor,
     /// Current token of the cluster.
     pub owner_token: OwnerToken,
-    /// Changed API keys by digest, with `None` for a revoked one. If the request's cursor was at revision 0, lists
-    /// every valid key.
+    /// Changed accounts by id, with `None` for a removed one. If the request's cursor was at revision 0, lists every
+    /// account.
     #[serde(deserialize_with = "deserialize_keys")]
-    pub keys: Vec<(Digest, Option<StoredApiKey>)>,
+    pub keys: Vec<(Digest, Option<Account>)>,
     /// Changed leases and totals.
     pub updates: Vec<QuotaUpdate>,
 }
 
 fn deserialize_keys<'de, D: Deserializer<'de>>(
     deserializer: D,
-) -> Result<Vec<(Digest, Option<StoredApiKey>)>, D::Error> {
+) -> Result<Vec<(Digest, Option<Account>)>, D::Error> {
     let parse = |(digest, record): (Digest, Option<String>)| {
-        record.as_deref().map(parse_stored_api_key).transpose().map(|key| (digest, key))
+        record.as_deref().map(parse_account).transpose().map(|key| (digest, key))
     };
     Vec::deserialize(deserializer)?
         .into_iter()
@@ -167,12 +175,21 @@ fn deserialize_keys<'de, D: Deserializer<'de>>(
         .map_err(D::Error::custom)
 }
 
-/// Parses a key's record. A key with a limit from a later release is suspended on this replica, which cannot enforce it.
-fn parse_stored_api_key(record: &str) -> serde_json::Result<StoredApiKey> {
+/// Parses an account's record. An account with a limit from a later release is suspended on this replica, which cannot
+/// enforce it.
+fn parse_account(record: &str) -> serde_json::Result<Account> {
     serde_json::from_str(record).or_else(|_| {
-        let key: Value = serde_json::from_str(record)?;
-        let limits = json!({ "member": key["terms"]["member"], "tokens_per_day": 0 });
-        serde_json::from_value(json!({ "name": key["name"], "digest": key["digest"], "terms": limits, "is_suspended": true }))
+        let mut record: Value = serde_json::from_str(record)?;
+        let Some(fields) = record.as_object_mut() else { return serde_json::from_value(record) };
+        let member = fields.get("terms").map(|limits| limits["member"].clone());
+        fields.insert("terms".into(), json!({ "member": member, "tokens_per_day": 0 }));
+        // The database rejects a write with this version, which would discard the unknown limit.
+        fields.insert("version".into(), json!(i64::MAX - 1));
+        let keys = fields.get_mut("keys").and_then(Value::as_array_mut).into_iter().flatten();
+        keys.filter_map(|key| key.get_mut("limits")).for_each(|limits| *limits = json!({}));
+        let mut account: Account = serde_json::from_value(record)?;
+        account.suspend_keys();
+        Ok(account)
     })
 }
 

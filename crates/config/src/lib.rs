@@ -140,13 +140,12 @@ pub struct AuthConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum AuthMode {
-    /// The token is required for all requests except those to the health endpoint.
+    /// There are no guests: every caller needs the token or an API key.
     Token,
-    /// The token is required for all remote requests, and for loopback requests that use signing keys or change the
-    /// node.
+    /// Until the node has an account, loopback callers without credentials are guests, who can run inference.
     #[default]
     Local,
-    /// The token is required only for remote requests, so every local user can sign as this node.
+    /// Every loopback caller acts as the owner, even one behind a proxy or tunnel on this machine.
     TrustLoopback,
 }
 

@@ -2,6 +2,8 @@
 //!
 //! Each charge debits the client and credits the serving machine, so the postings of every day sum to zero.
 
+mod access;
+mod account;
 mod budget;
 mod key;
 mod lease;
@@ -10,12 +12,15 @@ pub mod tax;
 
 use std::ops::{Add, AddAssign, Neg};
 
+pub use access::ClientPermissions;
+pub use account::{Account, INVITATION_VALID_MS, KeyChange};
 use bizra_proof::bytes::to_hex;
 use bizra_proof::id::NodeId;
 use bizra_proof::question::Salt;
 pub use budget::{ApiKeyDenial, ApiKeyRegistry, RequestTokenUpperBound, TokenReservation};
 pub use key::{
-    ApiKeyLimits, ApiKeyManagementError, KEY_PREFIX, KEYS_MAX, StoredApiKey, ledger_account_name,
+    ApiKey, ApiKeyLimits, ApiKeyManagementError, DEFAULT_LABEL, INVITATION_PREFIX, KEY_PREFIX,
+    KEYS_MAX, KEYS_PER_ACCOUNT_MAX, KeyName, ledger_account_name,
 };
 pub use lease::{LeasedTokensByDayAndAccount, QuotaUpdate, ReplicaUsageReport};
 pub use receipt::UsageReceipt;
@@ -27,7 +32,7 @@ use crate::rate::ClientIdentity;
 /// Usage ledger account of the node's owner, charged for clients without an API key.
 pub const OWNER_ACCOUNT: &str = "owner";
 
-/// Client id under which signed answers are stored for local callers that send neither a token nor an API key. Their
+/// Client id under which signed answers are stored for guests: local callers without a token or an API key. Their
 /// usage is charged to the [`OWNER_ACCOUNT`] account.
 const ANONYMOUS_CLIENT_ID: &str = "anonymous";
 
@@ -146,7 +151,8 @@ impl Neg for UsageCounters {
 pub struct LedgerEntry {
     /// Day on which the request started (see [`utc_days_since_epoch`]), or [`ALL_TIME`].
     pub day: u32,
-    /// Account name: [`OWNER_ACCOUNT`], `key:NAME`, `agent:NAME`, a [member](member_account_name), or [`SUPPLY_ACCOUNT`].
+    /// Account name: [`OWNER_ACCOUNT`], `key:NAME`, a [subaccount](Account::ledger_subaccount), `agent:NAME`, a
+    /// [member](member_account_name), or [`SUPPLY_ACCOUNT`].
     pub account: String,
     /// Machine that served the request: [`LOCAL_MACHINE`] for this node, or the ledger name of a federation member.
     pub machine: String,
@@ -159,14 +165,19 @@ pub struct LedgerEntry {
 /// Returns the id that marks stored answers and cached prompts as belonging to `client`, whose usage is charged to
 /// `account`.
 ///
-/// For an API key, the id includes part of the key's digest: a key that replaces a revoked one of the same name
-/// inherits the account, but may belong to another person.
+/// For an API key, the id includes part of its account's [id](Account::id): an account with the name of a removed one
+/// may belong to another person.
 pub fn client_storage_id(client: ClientIdentity, account: &str) -> String {
     match client {
         ClientIdentity::Anonymous => ANONYMOUS_CLIENT_ID.to_owned(),
-        ClientIdentity::Key(digest) => format!("{account}#{}", to_hex(&digest[..8])),
+        ClientIdentity::Key(id) => format!("{account}#{}", to_hex(&id[..8])),
         _ => account.to_owned(),
     }
+}
+
+/// Returns the account that a [subaccount](Account::ledger_subaccount) belongs to; `None` for any other name.
+pub fn parent_account(name: &str) -> Option<&str> {
+    name.split_once('/').map(|(account, _)| account)
 }
 
 /// Extracts the usage ledger account from an owner id made by [`client_storage_id`].

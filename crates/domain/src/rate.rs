@@ -11,10 +11,10 @@ pub enum ClientIdentity {
     V4(u32),
     /// The first 64 bits of an IPv6 address.
     V6(u64),
-    /// A local client that sent no credentials: neither the node owner's token nor an API key.
+    /// A guest: a local client without credentials, on a node without accounts.
     Anonymous,
-    /// A client authenticated by an API key, identified by the first 16 bytes of the key's hash, whatever its IP
-    /// address.
+    /// A client authenticated by an API key, whatever its IP address: bytes 0 to 7 of its account's id, and bytes 8
+    /// to 15 of the key's digest.
     Key([u8; 16]),
     /// Another node in the federation, identified by its node id.
     Member(bizra_proof::id::NodeId),
@@ -23,6 +23,21 @@ pub enum ClientIdentity {
 }
 
 impl ClientIdentity {
+    /// Whether the client is the node's owner, who is identified by address once the token is verified.
+    pub fn is_owner(self) -> bool {
+        matches!(self, Self::V4(_) | Self::V6(_))
+    }
+
+    /// Returns the identity that all keys of an account have in common. Shared resources are divided by it, so that more
+    /// keys do not get a larger share.
+    #[must_use]
+    pub fn without_key(mut self) -> Self {
+        if let Self::Key(id) = &mut self {
+            id[8..].fill(0);
+        }
+        self
+    }
+
     /// Whether the client is an API key holder or a federation member, who must not learn the node's addresses and file
     /// paths.
     pub fn is_api_key_or_federation_peer(self) -> bool {

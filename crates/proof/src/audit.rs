@@ -42,26 +42,38 @@ pub fn parse_archive_name(name: &str) -> Option<u64> {
     is_number.then(|| digits.parse().ok()).flatten()
 }
 
-/// Metadata of a privileged API call, as recorded in the audit log. Never includes the request body or token.
+/// Metadata of a privileged API call, as recorded in the audit log. Never includes a secret or a prompt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AuditedApiCall {
-    /// Request id, under which the node logs the outcome.
+    /// Request id, which the records of the call and of its outcome have in common.
     pub request_id: String,
     /// The HTTP method.
     pub method: String,
-    /// Route pattern, never the concrete path.
+    /// Path of the request, which names its target. Older records have the route pattern.
     pub route: String,
     /// Network location of the client: `loopback` (this machine), `relayed` (through a proxy) or `distant` (remote).
     pub peer: String,
     /// Client address without the port.
     pub address: String,
+    /// `owner`, or the name of the caller's API key; empty in older records.
+    pub caller: String,
 }
 
-/// Event in the audit log: an authorized API call, or the truncation of a torn write.
+/// Event in the audit log: an authorized API call, its outcome, or the truncation of a torn write.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AuditEvent {
-    /// A call was authorized and is about to take effect. Its outcome is not recorded here.
+    /// A call was authorized and is about to take effect. An [`Outcome`](Self::Outcome) follows, unless the node
+    /// stops first.
     Call(AuditedApiCall),
+    /// A call has ended.
+    Outcome {
+        /// The call, as in its first record.
+        call: AuditedApiCall,
+        /// Fields of the request that say what was to change, as JSON text; may be empty or cut short.
+        change: String,
+        /// HTTP status, followed by the error code if the call failed.
+        outcome: String,
+    },
     /// An incomplete record, left by a crash or a full disk, was removed from the end of the log. Its write had never
     /// been acknowledged.
     Truncated {
@@ -163,7 +175,15 @@ impl AuditEvent {
                 "route": call.route,
                 "peer": call.peer,
                 "address": call.address,
+                "caller": call.caller,
             }),
+            Self::Outcome { call, change, outcome } => {
+                let mut fields = Self::Call(call.clone()).to_json();
+                fields["event"] = json!("outcome");
+                fields["change"] = json!(change);
+                fields["outcome"] = json!(outcome);
+                fields
+            }
             Self::Truncated { bytes } => json!({ "event": "cut", "bytes": bytes }),
         }
     }
@@ -242,14 +262,23 @@ impl AuditRecord {
 
     fn from_object(object: &Map<String, Value>, hash: Digest) -> Option<Self> {
         let text = |key: &str| object.get(key).and_then(Value::as_str).map(str::to_owned);
-        let event = match text("event")?.as_str() {
-            "call" => AuditEvent::Call(AuditedApiCall {
+        let call = || {
+            Some(AuditedApiCall {
                 request_id: text("request_id")?,
                 method: text("method")?,
                 route: text("route")?,
                 peer: text("peer")?,
                 address: text("address")?,
-            }),
+                caller: text("caller").unwrap_or_default(),
+            })
+        };
+        let event = match text("event")?.as_str() {
+            "call" => AuditEvent::Call(call()?),
+            "outcome" => AuditEvent::Outcome {
+                call: call()?,
+                change: text("change")?,
+                outcome: text("outcome")?,
+            },
             "cut" => AuditEvent::Truncated { bytes: object.get("bytes")?.as_u64()? },
             _ => return None,
         };
@@ -347,8 +376,17 @@ fn record_hash(record_without_hash: &[u8]) -> [u8; 32] {
 impl fmt::Display for AuditEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Call(AuditedApiCall { request_id, method, route, peer, address }) => {
-                write!(f, "{method} {route} from {address} ({peer}), request {request_id}")
+            Self::Call(AuditedApiCall { request_id, method, route, peer, address, caller }) => {
+                let by = if caller.is_empty() { "" } else { " by " };
+                write!(
+                    f,
+                    "{method} {route}{by}{caller} from {address} ({peer}), request {request_id}"
+                )
+            }
+            Self::Outcome { call, change, outcome } => {
+                let AuditedApiCall { request_id, method, route, .. } = call;
+                let space = if change.is_empty() { "" } else { " " };
+                write!(f, "{method} {route}{space}{change}: {outcome}, request {request_id}")
             }
             Self::Truncated { bytes } => {
                 write!(f, "truncated {bytes} bytes of an incomplete write")

@@ -26,6 +26,9 @@ pub struct RunningNodeAddress {
     pub url: String,
     /// [`certificate_fingerprint`] of the node's TLS certificate.
     pub certificate: Option<String>,
+    /// Base URL for other machines, if the node serves the local network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network_url: Option<String>,
 }
 
 impl RunningNodeAddress {
@@ -35,6 +38,7 @@ impl RunningNodeAddress {
             pid: std::process::id(),
             url: local_client_url(address, tls_fingerprint.is_some()),
             certificate: tls_fingerprint,
+            network_url: None,
         }
     }
 }
@@ -60,17 +64,22 @@ pub fn certificate_fingerprint(certificate: &[u8]) -> String {
 pub struct AddressFileGuard {
     data_dir: PathBuf,
     address: SocketAddr,
+    /// See [`RunningNodeAddress::network_url`].
+    pub network_url: Option<String>,
 }
 
 impl AddressFileGuard {
     /// Creates the guard for a node that listens on `address`. Writes nothing yet.
     pub fn new(data_dir: &Path, address: SocketAddr) -> Self {
-        Self { data_dir: data_dir.to_owned(), address }
+        Self { data_dir: data_dir.to_owned(), address, network_url: None }
     }
 
     /// Writes the node's URL and current certificate fingerprint. A failure is only logged.
     pub fn write_url_and_fingerprint(&self, tls_fingerprint: Option<String>) {
-        let address = RunningNodeAddress::for_current_process(self.address, tls_fingerprint);
+        let address = RunningNodeAddress {
+            network_url: self.network_url.clone(),
+            ..RunningNodeAddress::for_current_process(self.address, tls_fingerprint)
+        };
         if let Err(error) = write(&self.data_dir, &address) {
             warn!(%error, "failed to write the address file; CLI commands need --url to reach this node");
         }

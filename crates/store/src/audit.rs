@@ -16,7 +16,7 @@ use std::sync::{Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use bizra_proof::audit::{AuditChainError, AuditEvent, AuditedApiCall};
+use bizra_proof::audit::{AuditChainError, AuditEvent};
 use files::AuditFile;
 use tokio::sync::oneshot;
 
@@ -114,7 +114,7 @@ impl Default for AuditLogRotationLimits {
 }
 
 struct AuditAppendRequest {
-    call: AuditedApiCall,
+    event: AuditEvent,
     reply: oneshot::Sender<Result<u64, AuditError>>,
 }
 
@@ -158,16 +158,16 @@ impl AuditLog {
         Ok(())
     }
 
-    /// Appends the record of a privileged API call, and returns its sequence number once it is durable.
+    /// Appends the record of an event, and returns its sequence number once it is durable.
     ///
     /// # Errors
-    /// [`AuditError`]; the call is then not recorded.
-    pub async fn append(&self, call: AuditedApiCall) -> Result<u64, AuditError> {
+    /// [`AuditError`]; the event is then not recorded.
+    pub async fn append(&self, event: AuditEvent) -> Result<u64, AuditError> {
         let (reply, reply_rx) = oneshot::channel();
         {
             let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner);
             let writer = writer.as_ref().ok_or(AuditError::WriterStopped)?;
-            writer.queue.try_send(AuditAppendRequest { call, reply }).map_err(
+            writer.queue.try_send(AuditAppendRequest { event, reply }).map_err(
                 |error| match error {
                     TrySendError::Full(_) => AuditError::Busy,
                     TrySendError::Disconnected(_) => AuditError::WriterStopped,
@@ -242,8 +242,7 @@ fn run_writer(mut log: AuditFile, jobs: &Receiver<AuditAppendRequest>) {
 
 /// Writes the batch and returns the sequence number of its first record.
 fn write_batch(log: &mut AuditFile, batch: &[AuditAppendRequest]) -> Result<u64, AuditError> {
-    let events: Vec<AuditEvent> =
-        batch.iter().map(|job| AuditEvent::Call(job.call.clone())).collect();
+    let events: Vec<AuditEvent> = batch.iter().map(|job| job.event.clone()).collect();
     log.append(&events)
 }
 

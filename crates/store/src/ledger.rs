@@ -7,12 +7,14 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 
 use bizra_domain::ledger::{
-    ALL_TIME, ApiKeyRegistry, LOCAL_MACHINE, LedgerEntry, OWNER_ACCOUNT, RETENTION_DAYS,
-    StoredApiKey, UsageCounters, UsageReceipt, member_account_name, utc_days_since_epoch,
+    ALL_TIME, Account, ApiKeyRegistry, LOCAL_MACHINE, LedgerEntry, OWNER_ACCOUNT, RETENTION_DAYS,
+    UsageCounters, UsageReceipt, member_account_name, utc_days_since_epoch,
 };
+use bizra_proof::digest::Digest;
 use bizra_proof::identity::PublicKey;
 use redb::{ReadableTable, WriteTransaction};
 
+use super::revoked::append_revoked_key;
 use super::rows::{parse_json_row, prefix_upper_bound};
 use super::writer::WriteOp;
 use super::{
@@ -72,10 +74,12 @@ pub(super) fn add_to_daily_totals(
     Ok(())
 }
 
-fn api_key_removal_batch(keys: &[StoredApiKey]) -> KeyValueWriteBatch {
-    let mut batch = KeyValueWriteBatch::default();
-    keys.iter().for_each(|key| batch.remove(KeyValueTable::Keys, &key.name));
-    batch
+/// Adds the write of `account` to `batch`, or its deletion if it is obsolete.
+fn put_account(batch: &mut KeyValueWriteBatch, account: &Account) {
+    match account.is_obsolete() {
+        true => batch.remove(KeyValueTable::Keys, &account.name),
+        false => batch.put(KeyValueTable::Keys, &account.name, account),
+    }
 }
 
 /// Suspends all client API keys after a backup is restored. The accounts of federation peers stay active.
@@ -83,12 +87,9 @@ pub(super) fn suspend_all_api_keys(txn: &WriteTransaction) -> Result<(), redb::E
     let mut batch = KeyValueWriteBatch::default();
     for row in txn.open_table(KeyValueTable::Keys.redb_definition())?.iter()? {
         let (name, json) = row?;
-        let key: StoredApiKey = parse_json_row(name.value(), json.value())?;
-        batch.put(
-            KeyValueTable::Keys,
-            name.value(),
-            &StoredApiKey { is_suspended: key.limits.member.is_none(), ..key },
-        );
+        let mut account: Account = parse_json_row(name.value(), json.value())?;
+        account.suspend_keys();
+        put_account(&mut batch, &account);
     }
     batch.write(txn)
 }
@@ -107,42 +108,63 @@ impl Store {
         async { queued?.await.map_err(|_| StoreError::Closed)?.map(drop) }
     }
 
-    /// Reads the API keys and today's usage. Blocks on disk I/O.
+    /// Reads the accounts and today's usage. Blocks on disk I/O.
     ///
     /// # Errors
     /// [`StoreError::Read`].
     pub fn load_api_key_registry(&self, now_ms: i64) -> Result<ApiKeyRegistry, StoreError> {
-        let mut keys = self.rows_with_prefix(KeyValueTable::Keys, "")?;
+        let mut accounts = self.rows_with_prefix(KeyValueTable::Keys, "")?;
         if let Some(dir) = &self.shared.data_dir {
-            let revoked = revoked::take_revoked_api_keys(dir, &mut keys)
+            let changed = revoked::remove_revoked_keys(dir, &mut accounts)
                 .map_err(|error| StoreError::Read(error.to_string()))?;
-            if !revoked.is_empty() && self.current_write_error().is_none() {
-                // They were revoked on a full disk. If this fails too, the next start tries again.
-                drop(self.enqueue(WriteOp::Rows(api_key_removal_batch(&revoked))));
+            // They were revoked on a full disk. If this fails too, the next start tries again.
+            for account in &changed {
+                self.enqueue_account_write(account);
             }
         }
-        Ok(ApiKeyRegistry::new(keys, &self.usage_totals(utc_days_since_epoch(now_ms))?, now_ms))
+        let usage = self.usage_totals(utc_days_since_epoch(now_ms))?;
+        Ok(ApiKeyRegistry::new(accounts, &usage, now_ms))
     }
 
-    /// Revokes an API key. Returns once the revocation is durable; needs no free disk space.
+    /// Queues the write of an account without waiting for it, since a compaction would delay it. Does nothing on a full
+    /// disk, where the write would fail and leave the store unreadable.
+    fn enqueue_account_write(&self, account: &Account) {
+        if self.current_write_error().is_none() {
+            let mut batch = KeyValueWriteBatch::default();
+            put_account(&mut batch, account);
+            drop(self.enqueue(WriteOp::Rows(batch)));
+        }
+    }
+
+    /// Stores a new or changed account, and returns once it is durable.
     ///
     /// # Errors
-    /// As [`Store::append_envelope`], if `revoked-keys` cannot be written either.
-    pub async fn persist_api_key_revocation(&self, key: &StoredApiKey) -> Result<(), StoreError> {
-        let (dir, revoked) = (self.shared.data_dir.clone(), key.clone());
+    /// As [`Store::write_rows`].
+    pub async fn write_account(&self, account: &Account) -> Result<(), StoreError> {
+        let mut batch = KeyValueWriteBatch::default();
+        put_account(&mut batch, account);
+        self.write_rows(batch).await
+    }
+
+    /// Revokes the API keys with these digests; `remaining` is their account without them. Returns once the revocation
+    /// is durable; needs no free disk space.
+    ///
+    /// # Errors
+    /// As [`Store::write_rows`], if `revoked-keys` cannot be written either.
+    pub async fn persist_api_key_revocation(
+        &self,
+        digests: Vec<Digest>,
+        remaining: &Account,
+    ) -> Result<(), StoreError> {
+        let dir = self.shared.data_dir.clone();
         let append_task = tokio::task::spawn_blocking(move || {
-            dir.is_some_and(|dir| revoked::append_revoked_key(&dir, &revoked).is_ok())
+            let append_all = |dir| digests.iter().try_for_each(|it| append_revoked_key(dir, it));
+            dir.as_deref().is_some_and(|dir| append_all(dir).is_ok())
         });
-        let is_in_revocation_file = append_task.await.unwrap_or(false);
-        let removal = api_key_removal_batch(std::slice::from_ref(key));
-        if !is_in_revocation_file {
-            return self.write_rows(removal).await;
+        if !append_task.await.unwrap_or(false) {
+            return self.write_account(remaining).await;
         }
-        // Not awaited, since a compaction would delay the removal. Skipped on a full disk, where the write would fail
-        // and leave the store unreadable.
-        if self.current_write_error().is_none() {
-            drop(self.enqueue(WriteOp::Rows(removal)));
-        }
+        self.enqueue_account_write(remaining);
         Ok(())
     }
 
@@ -154,7 +176,7 @@ impl Store {
         self.usage_totals_with_key_prefix(day, &daily_usage_key_prefix(day))
     }
 
-    /// Like [`Store::usage_totals`], but reads only the rows of one account.
+    /// Like [`Store::usage_totals`], but reads only the rows of one account and its subaccounts.
     ///
     /// # Errors
     /// [`StoreError::Read`].

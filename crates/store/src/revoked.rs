@@ -2,12 +2,14 @@
 //!
 //! A transaction needs free pages. This file is overwritten in place, so a revocation is durable on a full disk too.
 
+use std::collections::HashSet;
 use std::fs::{self, OpenOptions};
 use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-use bizra_domain::ledger::{KEYS_MAX, StoredApiKey};
+use bizra_domain::ledger::{Account, KEYS_MAX};
+use bizra_proof::digest::Digest;
 
 const FILE: &str = "revoked-keys";
 const ENTRY_BYTES: usize = 16;
@@ -34,27 +36,30 @@ pub(super) fn preallocate_revoked_keys_file(data_dir: &Path) -> io::Result<()> {
 }
 
 /// Appends an API key's digest prefix to the `revoked-keys` ring buffer and syncs the file.
-pub(super) fn append_revoked_key(data_dir: &Path, key: &StoredApiKey) -> io::Result<()> {
+pub(super) fn append_revoked_key(data_dir: &Path, digest: &Digest) -> io::Result<()> {
     let path = data_dir.join(FILE);
     let next = fs::read(&path)?.chunks(ENTRY_BYTES).position(|it| it == EMPTY).unwrap_or(0);
     let file = OpenOptions::new().write(true).open(path)?;
     let offset = |entry: usize| (entry % ENTRIES * ENTRY_BYTES) as u64;
     file.write_all_at(&EMPTY, offset(next + 1))?;
-    file.write_all_at(&key.digest.as_bytes()[..ENTRY_BYTES], offset(next))?;
+    file.write_all_at(&digest.as_bytes()[..ENTRY_BYTES], offset(next))?;
     file.sync_data()
 }
 
-/// Removes the revoked keys from `keys` and returns them.
-pub(super) fn take_revoked_api_keys(
+/// Removes the revoked keys from `accounts`, and returns the accounts that changed.
+pub(super) fn remove_revoked_keys(
     data_dir: &Path,
-    keys: &mut Vec<StoredApiKey>,
-) -> io::Result<Vec<StoredApiKey>> {
+    accounts: &mut [Account],
+) -> io::Result<Vec<Account>> {
     let bytes = match fs::read(data_dir.join(FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         result => result?,
     };
-    let is_revoked = |key: &mut StoredApiKey| {
-        bytes.chunks_exact(ENTRY_BYTES).any(|it| key.digest.as_bytes().starts_with(it))
-    };
-    Ok(keys.extract_if(.., is_revoked).collect())
+    let revoked: HashSet<_> = bytes.chunks_exact(ENTRY_BYTES).collect();
+    let changed = accounts.iter_mut().filter_map(|account| {
+        let count = account.keys.len();
+        account.keys.retain(|key| !revoked.contains(&key.digest.as_bytes()[..ENTRY_BYTES]));
+        (account.keys.len() < count).then(|| account.clone())
+    });
+    Ok(changed.collect())
 }

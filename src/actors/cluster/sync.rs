@@ -8,7 +8,7 @@ use bizra_cluster::protocol::{
     ApiKeyRow, Bytea, OwnerToken, RegisterRequest, SyncCursor, SyncRequest,
 };
 use bizra_cluster::{DatabaseConnection, NotificationChannel};
-use bizra_domain::ledger::{StoredApiKey, utc_days_since_epoch};
+use bizra_domain::ledger::{Account, utc_days_since_epoch};
 use bizra_domain::preference::{PreferenceSubjectId, PreferencesToDelete};
 use bizra_os::{clock, machine};
 use bizra_proof::digest::Digest;
@@ -60,11 +60,13 @@ impl SyncSession {
         let token = run_blocking(move || token_file::read(&dir).ok()).await;
         let proposed_token =
             token.clone().map_or_else(token_file::generate, Ok).map_err(ClusterError::new)?;
-        let keys: Vec<_> = actor.accounts.lock_key_registry().keys().cloned().collect();
-        let to_row = |mut key: StoredApiKey| {
-            // If the database lacks a replica's key, it was replaced or restored, and the key may have been revoked since.
-            key.is_suspended |= membership.is_some() && key.limits.member.is_none();
-            ApiKeyRow::new(&key, false)
+        let accounts: Vec<_> = actor.accounts.lock_key_registry().accounts().cloned().collect();
+        let to_row = |mut account: Account| {
+            // If the database lacks a replica's account, it was replaced or restored, and keys may have been revoked since.
+            if membership.is_some() {
+                account.suspend_keys();
+            }
+            ApiKeyRow::new(&account, false)
         };
         let first_envelope = match membership {
             Some(_) => None,
@@ -79,7 +81,7 @@ impl SyncSession {
             name: machine::hostname(),
             cluster: membership.as_ref().map(|it| it.cluster.as_str()),
             owner_token: OwnerToken(proposed_token.to_string()),
-            keys: keys.into_iter().map(to_row).collect(),
+            keys: accounts.into_iter().map(to_row).collect(),
         };
         let response = connection.register(&request).await?;
         if request.cluster != Some(response.cluster.as_str()) {
@@ -177,44 +179,52 @@ impl SyncSession {
     }
 }
 
-/// Applies changed API keys (`None` if revoked) and mirrors them in the local store. If `has_all_keys`, every other key is
-/// revoked too.
+/// Applies changed accounts (`None` if removed) and mirrors them in the local store. If `has_all_keys`, every other account
+/// is removed too.
 async fn apply_api_key_changes(
     actor: &ClusterActor,
-    changes: HashMap<Digest, Option<StoredApiKey>>,
+    changes: HashMap<Digest, Option<Account>>,
     has_all_keys: bool,
 ) -> Result<(), StoreError> {
     if changes.is_empty() && !has_all_keys {
         return Ok(());
     }
-    let (ClusterActor { accounts, store, .. }, mut batch) = (actor, KeyValueWriteBatch::default());
-    let is_revoked =
-        |key: &&StoredApiKey| changes.get(&key.digest).map_or(has_all_keys, Option::is_none);
-    let mut revoked: Vec<_> =
-        accounts.lock_key_registry().keys().filter(is_revoked).cloned().collect();
-    revoked.iter().for_each(|key| accounts.remove_key(key));
-    for key in changes.values().flatten() {
-        batch.put(KeyValueTable::Keys, &key.name, key);
-        accounts.lock_key_registry().insert(key.clone());
-        // The key may need a lease.
+    let ClusterActor { accounts, store, .. } = actor;
+    let is_affected = |account: &&Account| has_all_keys || changes.contains_key(&account.id);
+    let latest = |account: &Account| changes.get(&account.id).and_then(Option::as_ref);
+    let mut before: Vec<_> =
+        accounts.lock_key_registry().accounts().filter(is_affected).cloned().collect();
+    before.iter().filter(|it| latest(it).is_none()).for_each(|it| accounts.remove_account(it));
+    for account in changes.values().flatten() {
+        accounts.insert_account(account.clone());
+        // The account may need a lease.
         accounts.cluster_sync_notifier().notify_one();
     }
     if has_all_keys {
-        // An earlier attempt may have removed a key only from memory.
-        let stored =
+        // An earlier attempt may have revoked a key only in memory.
+        before =
             store.run_blocking(|store| store.rows_with_prefix(KeyValueTable::Keys, "")).await?;
-        revoked = stored.iter().filter(is_revoked).cloned().collect();
     }
-    for key in &revoked {
-        store.persist_api_key_revocation(key).await?;
+    for account in &before {
+        let digests = account.revoked_digests(latest(account));
+        if !digests.is_empty() {
+            let without_keys = Account { keys: Vec::new(), ..account.clone() };
+            let remaining = latest(account).unwrap_or(&without_keys);
+            store.persist_api_key_revocation(digests, remaining).await?;
+        }
     }
-    // A later key of the same name may belong to another person.
-    let preference_deletes = revoked.iter().filter(|key| key.limits.member.is_none()).map(|key| {
+    let removed: Vec<_> = before.iter().filter(|it| latest(it).is_none()).collect();
+    let mut batch = KeyValueWriteBatch::default();
+    removed.iter().for_each(|it| batch.remove(KeyValueTable::Keys, &it.name));
+    changes.values().flatten().for_each(|it| batch.put(KeyValueTable::Keys, &it.name, it));
+    // A later account of the same name may belong to another person.
+    let preference_deletes = removed.iter().filter(|it| it.limits.member.is_none()).map(|it| {
         store.forget_preferences(
-            PreferenceSubjectId::from_api_key_name(Some(&key.name)),
+            PreferenceSubjectId::from_api_key_name(Some(&it.name)),
             PreferencesToDelete::All,
         )
     });
+    let preference_deletes: Vec<_> = preference_deletes.collect();
     let writes = async {
         tokio::try_join!(store.write_rows(batch), try_join_all(preference_deletes)).map(drop)
     };

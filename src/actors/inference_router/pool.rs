@@ -229,7 +229,7 @@ impl BackendPool {
         deadline: Deadline,
         report_queue_position: impl Fn(usize),
     ) -> Result<BackendCallPermit, AdmissionRejection> {
-        let (arrived_at, client) = (Instant::now(), hold.client);
+        let (arrived_at, client) = (Instant::now(), hold.client.without_key());
         let mut slot = self.try_acquire(backend_index, client, breaker, deadline)?;
         if let Some((ticket, wakeup)) = &mut slot.queued {
             let wait_for_admission = async {

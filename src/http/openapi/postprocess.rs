@@ -4,7 +4,7 @@
 use serde_json::{Map, Value, json};
 
 use crate::http::error_format::ErrorFormat;
-use crate::http::router::{AccessClass, Route};
+use crate::http::router::{AccessClass, Audience, Route};
 
 /// OpenAPI `$ref` to the schema that accepts any JSON value, used for unknown keys in requests.
 const ANY_JSON_REF: &str = "#/components/schemas/AnyJson";
@@ -151,7 +151,7 @@ pub(super) fn fill_in_openapi_document(
     components["securitySchemes"] = json!({ "token": {
         "type": "http",
         "scheme": "bearer",
-        "description": "The token of the node; `bizra token` prints it.",
+        "description": "The token of the node, which `bizra token` prints, or for inference and an account's own data an API key.",
     }});
 }
 
@@ -308,11 +308,16 @@ fn fill_in_openapi_operation(operation: &mut Value, route: &Route) -> Option<Val
     let error_format = ErrorFormat::for_path(&route.path);
     operation["operationId"] = route.name.as_str().into();
     let token = json!({ "token": [] });
-    let (class_name, security) = match route.class {
-        AccessClass::Open => ("open", json!([])),
-        AccessClass::Read => ("read", json!([{}, token])),
-        AccessClass::Act => ("act", json!([{}, token])),
-        AccessClass::Privileged => ("privileged", json!([token])),
+    let class_name = match route.class {
+        AccessClass::Open => "open",
+        AccessClass::Read => "read",
+        AccessClass::Act => "act",
+        AccessClass::Privileged => "privileged",
+    };
+    let security = match route.audience {
+        Audience { everyone: true, .. } => json!([]),
+        Audience { guests: true, .. } => json!([{}, token]),
+        _ => json!([token]),
     };
     operation["x-class"] = class_name.into();
     operation["security"] = security;
@@ -327,7 +332,7 @@ fn fill_in_openapi_operation(operation: &mut Value, route: &Route) -> Option<Val
     });
     let is_in_scope = |scope: &MiddlewareErrorScope| match scope {
         MiddlewareErrorScope::Always => true,
-        MiddlewareErrorScope::Token => route.class != AccessClass::Open,
+        MiddlewareErrorScope::Token => !route.audience.everyone,
         MiddlewareErrorScope::Body => body.is_some(),
     };
     if let Some(responses) = operation["responses"].as_object_mut() {

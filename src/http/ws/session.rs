@@ -6,13 +6,12 @@ use bizra_api::ws::{EventFrame, ServerMessage};
 use bizra_domain::rate::ClientIdentity;
 use bizra_os::clock;
 use futures_util::future::select_all;
-use hyper::StatusCode;
 use serde_json::Value;
 use tokio::time::Instant;
 use tokio_tungstenite::tungstenite::Message;
 
 use crate::http::app::AppState;
-use crate::http::auth::api_key_not_allowed_error;
+use crate::http::auth::Audience;
 use crate::http::error::ApiError;
 use crate::http::server::UpgradedConnectionGuard;
 use crate::http::ws::frame::{ClientFrame, FrameCommand, FrameId, error_frame, message_frame};
@@ -273,15 +272,10 @@ impl SocketSession {
             let error = format!("too many subscriptions on this socket (limit {max})");
             return Err(ApiError::bad_request("TOO_MANY_SUBSCRIPTIONS", error));
         }
-        // Access is restricted because events describe other callers' requests.
-        match self.caller {
-            ClientIdentity::Key(_) => return Err(api_key_not_allowed_error()),
-            ClientIdentity::Anonymous if topic == Topic::Envelopes => {
-                let error = "subscribing to this topic requires the node's token, because it covers every user's envelopes";
-                return Err(ApiError::new(StatusCode::UNAUTHORIZED, "UNAUTHORIZED", error));
-            }
-            _ => {}
-        }
+        // Other events describe the requests and texts of the owner and other callers.
+        let guests =
+            matches!(topic, Topic::Actors | Topic::Models | Topic::Federation | Topic::Findings);
+        Audience { guests, ..Audience::default() }.authorize(self.caller)?;
         let Some(events) = self.app.handles.events.try_subscribe(topic) else {
             let error =
                 "cannot subscribe: no subsystem of this node publishes events on this topic";

@@ -44,6 +44,7 @@ pub(in crate::http) fn routes() -> Vec<RouteGroup> {
             RouteTimeoutKind::Act,
             [routes!(open_websocket)],
         )
+        .allow_guests()
         .allow_api_keys(),
     ]
 }

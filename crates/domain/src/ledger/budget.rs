@@ -1,4 +1,4 @@
-//! Enforces the quotas and rate limits of API keys.
+//! Enforces the quotas and rate limits of accounts and their keys.
 //!
 //! Tokens are reserved before a request and settled after it. A request is admitted while spent plus reserved tokens
 //! are below the budget, so a budget is overrun by less than one reservation.
@@ -6,15 +6,12 @@
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-use bizra_proof::digest::{Digest, domain_separated_digest};
+use bizra_proof::digest::Digest;
 use bizra_proof::envelope::format_timestamp;
+use ipnet::IpNet;
 
 use super::lease::SharedQuotas;
-use super::{
-    ANONYMOUS_CLIENT_ID, ApiKeyLimits, ApiKeyManagementError, DAY_MS, KEYS_MAX, LedgerEntry,
-    OWNER_ACCOUNT, StoredApiKey, client_storage_id, member_account_name, utc_days_since_epoch,
-};
-use crate::pattern::document::MemoryAccessScope;
+use super::{Account, ApiKeyLimits, DAY_MS, LedgerEntry, parent_account, utc_days_since_epoch};
 use crate::rate::ClientIdentity;
 
 const MINUTE_US: i64 = 60_000_000;
@@ -35,6 +32,8 @@ pub struct RequestTokenUpperBound<'a> {
 pub struct TokenReservation {
     /// Account to charge.
     pub account: String,
+    /// [Subaccount](Account::ledger_subaccount) of the client's key, which is charged too.
+    pub subaccount: Option<String>,
     /// Day whose budget is charged; see [`utc_days_since_epoch`].
     pub day: u32,
     /// Model to use: the requested one, or the API key's default or fallback model.
@@ -134,16 +133,19 @@ pub(super) struct AccountQuotaState {
     pub(super) has_lease_waiters: bool,
 }
 
-/// API keys, and each account's spending for the current day.
+/// Accounts with their API keys, and their spending for the current day.
 #[derive(Debug, Default)]
 pub struct ApiKeyRegistry {
-    /// API keys, indexed by the name of their usage ledger account.
-    pub(super) keys: BTreeMap<String, StoredApiKey>,
-    /// Usage ledger account of each client that authenticates with an API key. Keys that only limit a federation member
-    /// are excluded.
-    accounts_by_client: HashMap<ClientIdentity, String>,
-    /// Whether any client API key has existed since the node started, even one that is now revoked.
-    has_had_client_keys: bool,
+    /// Accounts by their name in the usage ledger.
+    pub(super) accounts: BTreeMap<String, Account>,
+    /// Index into `accounts` by [`ClientIdentity::without_key`]. Like the next two, it omits federation members.
+    pub(super) names: HashMap<ClientIdentity, String>,
+    /// Index into `accounts` by the digest of each key.
+    pub(super) clients: HashMap<Digest, String>,
+    /// Networks that are mapped to a key, with its digest.
+    pub(super) networks: Vec<(IpNet, Digest)>,
+    /// Whether a client's account has existed since the node started, even one that is now removed.
+    pub(super) has_had_accounts: bool,
     day: u32,
     pub(super) today: HashMap<String, AccountQuotaState>,
     /// Day and spending that `today` replaced, for a clock that jumps to another day and is then corrected.
@@ -155,19 +157,17 @@ pub struct ApiKeyRegistry {
     pub(super) shared: Option<SharedQuotas>,
 }
 
-fn client_id_from_key_digest(digest: &Digest) -> ClientIdentity {
-    ClientIdentity::Key(std::array::from_fn(|index| digest.as_bytes()[index]))
-}
-
 impl ApiKeyRegistry {
-    /// Restores budgets from stored API keys and today's usage ledger entries. Token reservations are not restored,
+    /// Restores budgets from stored accounts and today's usage ledger entries. Token reservations are not restored,
     /// since in-flight requests do not survive a restart.
-    pub fn new(keys: Vec<StoredApiKey>, ledger_entries: &[LedgerEntry], now_ms: i64) -> Self {
+    pub fn new(accounts: Vec<Account>, ledger_entries: &[LedgerEntry], now_ms: i64) -> Self {
         let mut registry = Self { day: utc_days_since_epoch(now_ms), ..Self::default() };
-        keys.into_iter().for_each(|key| registry.insert(key));
+        accounts.into_iter().for_each(|account| registry.insert(account));
         for entry in ledger_entries.iter().filter(|it| it.day == utc_days_since_epoch(now_ms)) {
-            registry.today.entry(entry.account.clone()).or_default().spent +=
-                entry.usage.total_tokens();
+            for name in parent_account(&entry.account).into_iter().chain([&*entry.account]) {
+                registry.today.entry(name.to_owned()).or_default().spent +=
+                    entry.usage.total_tokens();
+            }
         }
         registry
     }
@@ -176,123 +176,6 @@ impl ApiKeyRegistry {
     #[must_use]
     pub fn with_default_peer_limits(self, limits: ApiKeyLimits) -> Self {
         Self { default_peer_limits: limits, ..self }
-    }
-
-    /// Replaces the API keys with those of `stored`. Keeps the current token usage, because it includes in-flight
-    /// requests.
-    pub fn replace_keys(&mut self, stored: Self) {
-        (self.keys, self.accounts_by_client) = (stored.keys, stored.accounts_by_client);
-        self.has_had_client_keys |= stored.has_had_client_keys;
-    }
-
-    /// Iterates over all keys.
-    pub fn keys(&self) -> impl Iterator<Item = &StoredApiKey> {
-        self.keys.values()
-    }
-
-    /// Looks up a key by name.
-    ///
-    /// # Errors
-    /// [`ApiKeyManagementError::Unknown`].
-    pub fn key(&self, name: &str) -> Result<&StoredApiKey, ApiKeyManagementError> {
-        self.keys().find(|key| key.name == name).ok_or(ApiKeyManagementError::Unknown)
-    }
-
-    /// Returns the API key whose limits apply to a client, if any.
-    pub fn key_for_client(&self, client: ClientIdentity) -> Option<&StoredApiKey> {
-        self.keys.get(&self.account_of(client)?)
-    }
-
-    /// Validates a new or updated key.
-    ///
-    /// # Errors
-    /// [`ApiKeyManagementError`].
-    pub fn validate_key(&self, key: &StoredApiKey) -> Result<(), ApiKeyManagementError> {
-        key.validate()?;
-        let (same_name, same_account) =
-            (self.key(&key.name).ok(), self.keys.get(&key.ledger_account()));
-        match same_name.into_iter().chain(same_account).find(|other| other.digest != key.digest) {
-            Some(other) => Err(ApiKeyManagementError::Exists(other.name.clone())),
-            None if same_name.is_none() && self.keys.len() >= KEYS_MAX => {
-                Err(ApiKeyManagementError::Full)
-            }
-            None if same_name != same_account => {
-                Err(ApiKeyManagementError::Invalid("member", "cannot be changed"))
-            }
-            None => Ok(()),
-        }
-    }
-
-    /// Adds or replaces a key that has passed [`ApiKeyRegistry::validate_key`].
-    pub fn insert(&mut self, key: StoredApiKey) {
-        if key.limits.member.is_none() {
-            self.has_had_client_keys = true;
-            self.accounts_by_client
-                .insert(client_id_from_key_digest(&key.digest), key.ledger_account());
-        }
-        self.keys.insert(key.ledger_account(), key);
-    }
-
-    /// Revokes a key. Its in-flight requests continue and are charged.
-    pub fn remove(&mut self, key: &StoredApiKey) {
-        self.accounts_by_client.remove(&client_id_from_key_digest(&key.digest));
-        self.keys.remove(&key.ledger_account());
-    }
-
-    /// Authenticates a client by its key secret.
-    ///
-    /// # Errors
-    /// [`ApiKeyDenial::UnknownKey`], [`ApiKeyDenial::Expired`] or [`ApiKeyDenial::Suspended`].
-    pub fn authenticate(&self, secret: &[u8], now_ms: i64) -> Result<ClientIdentity, ApiKeyDenial> {
-        let client = client_id_from_key_digest(&domain_separated_digest(secret));
-        let key = self.key_for_client(client).ok_or(ApiKeyDenial::UnknownKey)?;
-        if key.limits.is_expired(now_ms) {
-            return Err(ApiKeyDenial::Expired);
-        }
-        if key.is_suspended { Err(ApiKeyDenial::Suspended) } else { Ok(client) }
-    }
-
-    /// Whether `client` may read a stored signed answer. [`owner`](super::PrivateAnswerMetadata::owner) is the id of
-    /// the client that the answer was generated for.
-    pub fn may_read_envelope(&self, client: ClientIdentity, owner: Option<&str>) -> bool {
-        match (client, owner) {
-            (ClientIdentity::V4(_) | ClientIdentity::V6(_), _) => true,
-            // A node without API keys has a single user, who does not always send the token. After its last key is
-            // revoked, a node counts as multi-user until it restarts, since that key is usually about to be replaced.
-            (ClientIdentity::Anonymous, None | Some(OWNER_ACCOUNT)) => !self.has_had_client_keys,
-            (_, owner) => self
-                .account_of(client)
-                .is_some_and(|it| Some(&*client_storage_id(client, &it)) == owner),
-        }
-    }
-
-    /// Returns the account whose documents `client` reads and writes; `None` for a revoked API key. A client that may
-    /// read the node owner's signed answers uses the owner's documents.
-    pub fn memory_access_scope(&self, client: ClientIdentity) -> Option<MemoryAccessScope> {
-        let id = match self.may_read_envelope(client, Some(OWNER_ACCOUNT)) {
-            true => OWNER_ACCOUNT.to_owned(),
-            false => client_storage_id(client, &self.account_of(client)?),
-        };
-        Some(MemoryAccessScope { id, can_read_patterns: !client.is_api_key_or_federation_peer() })
-    }
-
-    /// Whether `id`, made by [`client_storage_id`], belongs to an API key that no longer exists.
-    pub fn is_id_of_revoked_key(&self, id: &str) -> bool {
-        let Some((account, _)) = id.split_once('#') else { return false };
-        let id_of =
-            |key: &StoredApiKey| client_storage_id(client_id_from_key_digest(&key.digest), account);
-        self.keys.get(account).is_none_or(|key| id_of(key) != id)
-    }
-
-    /// Returns the [storage ids](client_storage_id) whose saved conversations `client` may use, its own first. Callers
-    /// without an API key may also use the owner's or the anonymous conversations, if [`Self::may_read_envelope`]
-    /// allows it. An API key's conversations are private, even from the node's owner.
-    pub fn accessible_conversation_owners(&self, client: ClientIdentity) -> Vec<String> {
-        let own_id = self.account_of(client).map(|account| client_storage_id(client, &account));
-        let shared = [OWNER_ACCOUNT, ANONYMOUS_CLIENT_ID].into_iter().filter(|id| {
-            own_id.as_deref() != Some(*id) && self.may_read_envelope(client, Some(id))
-        });
-        own_id.clone().into_iter().chain(shared.map(str::to_owned)).collect()
     }
 
     /// Tokens that an account has spent today on all replicas and has currently reserved on this one, in that order.
@@ -316,20 +199,6 @@ impl ApiKeyRegistry {
         day
     }
 
-    /// Usage ledger account that a client's requests are charged to; `None` for a revoked API key.
-    pub fn account_of(&self, client: ClientIdentity) -> Option<String> {
-        match client {
-            ClientIdentity::Key(_) => self.accounts_by_client.get(&client).cloned(),
-            ClientIdentity::Member(id) => Some(member_account_name(id)),
-            ClientIdentity::Agent(name) => {
-                Some(format!("agent:{}", name.trim_ascii_end().escape_ascii()))
-            }
-            ClientIdentity::V4(_) | ClientIdentity::V6(_) | ClientIdentity::Anonymous => {
-                Some(OWNER_ACCOUNT.to_owned())
-            }
-        }
-    }
-
     /// Reserves tokens for a request; [`ApiKeyRegistry::settle_reservation`] must follow.
     ///
     /// # Errors
@@ -340,26 +209,57 @@ impl ApiKeyRegistry {
         estimate: RequestTokenUpperBound<'_>,
         now_ms: i64,
     ) -> Result<TokenReservation, ApiKeyDenial> {
-        let (account, day) =
-            (self.account_of(client).ok_or(ApiKeyDenial::UnknownKey)?, self.roll_over_day(now_ms));
-        let usage = self.today.entry(account.clone()).or_default();
-        let RequestTokenUpperBound { model, input_max, output_max } = estimate;
-        let model = model.map(str::to_owned);
-        let mut reservation =
-            TokenReservation { account, day, model, input_max, output_max, priority: 1 };
+        self.reserve_and_count(client, estimate, true, now_ms)
+    }
+
+    fn reserve_and_count(
+        &mut self,
+        client: ClientIdentity,
+        RequestTokenUpperBound { model, input_max, output_max }: RequestTokenUpperBound<'_>,
+        counts_toward_rate_limit: bool,
+        now_ms: i64,
+    ) -> Result<TokenReservation, ApiKeyDenial> {
+        let account = self.account_of(client).ok_or(ApiKeyDenial::UnknownKey)?;
+        let day = self.roll_over_day(now_ms);
+        let key_quota = self
+            .key_for_client(client)
+            .and_then(|(account, key)| Some((account.ledger_subaccount(key)?, key.limits.clone())));
+        let stored_limits = self.accounts.get(&account).map(|it| &it.limits);
+        let shared = stored_limits.and(self.shared.as_ref());
         let peer_limits =
             matches!(client, ClientIdentity::Member(_)).then_some(&self.default_peer_limits);
-        let key = self.keys.get(&reservation.account);
-        if let Some(limits) = key.map(|key| &key.limits).or(peer_limits) {
-            enforce_api_key_limits(
-                limits,
-                key.and(self.shared.as_ref()),
-                usage,
-                &mut reservation,
-                now_ms,
-            )?;
+        let account_limits = stored_limits.or(peer_limits);
+        let priority = account_limits.and_then(|it| it.priority).unwrap_or(1);
+        let key_priority = key_quota.as_ref().and_then(|(_, limits)| limits.priority);
+        let mut reservation = TokenReservation {
+            account: account.clone(),
+            subaccount: key_quota.as_ref().map(|(name, _)| name.clone()),
+            day,
+            model: model.map(str::to_owned),
+            input_max,
+            output_max,
+            priority: key_priority.map_or(priority, |it| it.min(priority)),
+        };
+        // The account comes last, so that it also checks the key's default or fallback model.
+        let key_quota = key_quota.as_ref().map(|(name, limits)| (name, Some(limits)));
+        let mut admitted = Vec::new();
+        for (name, limits) in key_quota.into_iter().chain([(&account, account_limits)]) {
+            let usage = self.today.entry(name.clone()).or_default();
+            let mut full_at_us = None;
+            if let Some(limits) = limits {
+                enforce_models_and_budget(limits, shared, name, usage, &mut reservation, now_ms)?;
+                full_at_us = check_rate_limit(limits, shared, usage, now_ms)?;
+            }
+            admitted.push((name, full_at_us));
         }
-        usage.reserved += reservation.reserved_tokens();
+        for (name, full_at_us) in admitted {
+            let Some(usage) = self.today.get_mut(name) else { continue };
+            usage.reserved += reservation.reserved_tokens();
+            if let Some(full_at_us) = full_at_us.filter(|_| counts_toward_rate_limit) {
+                usage.full_at_us = full_at_us;
+                usage.unreported_requests += 1;
+            }
+        }
         Ok(reservation)
     }
 
@@ -374,20 +274,11 @@ impl ApiKeyRegistry {
         counts_toward_rate_limit: bool,
         now_ms: i64,
     ) -> Result<(), ApiKeyDenial> {
-        let account = self.account_of(client).ok_or(ApiKeyDenial::UnknownKey)?;
-        let before = self.today.get(&account).copied().unwrap_or_default();
-        match self.reserve(
-            client,
-            RequestTokenUpperBound { model: None, input_max: 0, output_max: 1 },
-            now_ms,
-        ) {
+        let estimate = RequestTokenUpperBound { model: None, input_max: 0, output_max: 1 };
+        match self.reserve_and_count(client, estimate, counts_toward_rate_limit, now_ms) {
             Ok(reservation) => self.settle_reservation(&reservation, 0),
             Err(ApiKeyDenial::BudgetReserved | ApiKeyDenial::LeasePending) => {}
             Err(denial) => return Err(denial),
-        }
-        if let Some(usage) = self.today.get_mut(&account).filter(|_| !counts_toward_rate_limit) {
-            usage.full_at_us = before.full_at_us;
-            usage.unreported_requests = before.unreported_requests;
         }
         Ok(())
     }
@@ -399,7 +290,8 @@ impl ApiKeyRegistry {
             day if day == self.previous.0 => &mut self.previous.1,
             _ => return,
         };
-        if let Some(usage) = accounts.get_mut(&reservation.account) {
+        for name in reservation.subaccount.iter().chain([&reservation.account]) {
+            let Some(usage) = accounts.get_mut(name) else { continue };
             usage.reserved = usage.reserved.saturating_sub(reservation.reserved_tokens());
             usage.spent += used_tokens;
         }
@@ -411,10 +303,11 @@ pub(super) fn request_interval_us(requests_per_minute: u32) -> i64 {
     MINUTE_US / i64::from(requests_per_minute.max(1))
 }
 
-/// Applies a key's limits to a reservation, and counts the request against the rate limit.
-fn enforce_api_key_limits(
+/// Applies the expiry, allowed models and daily budget of the account or subaccount `name` to a reservation.
+fn enforce_models_and_budget(
     limits: &ApiKeyLimits,
     shared: Option<&SharedQuotas>,
+    name: &str,
     daily_usage: &mut AccountQuotaState,
     reservation: &mut TokenReservation,
     now_ms: i64,
@@ -429,7 +322,7 @@ fn enforce_api_key_limits(
     }
     let budget = limits.tokens_per_day.unwrap_or(u64::MAX);
     let leased = limits.tokens_per_day.and(shared);
-    let quota = leased.map(|it| it.get(reservation.day, &reservation.account)).unwrap_or_default();
+    let quota = leased.map(|it| it.get(reservation.day, name)).unwrap_or_default();
     let unspent = budget.saturating_sub(daily_usage.spent + quota.spent_elsewhere);
     match unspent.saturating_sub(quota.stranded) {
         // No fallback for models that generate no tokens, such as embedders.
@@ -459,23 +352,28 @@ fn enforce_api_key_limits(
                 reservation.output_max.min(remaining.try_into().unwrap_or(usize::MAX))
         }
     }
-    if let Some(count) = limits.requests_per_minute {
-        let now_us = now_ms.saturating_mul(1000);
-        let latest_us = now_us.saturating_add(MINUTE_US);
-        // Each replica can admit a full burst before it learns of the others'. A longer wait means that the clock has
-        // stepped back.
-        let debt_us_max = MINUTE_US * i64::from(shared.map_or(1, |it| it.replicas.max(1)));
-        daily_usage.full_at_us =
-            daily_usage.full_at_us.clamp(now_us, now_us.saturating_add(debt_us_max));
-        let next_full_at_us = daily_usage.full_at_us.saturating_add(request_interval_us(count));
-        if next_full_at_us > latest_us {
-            return Err(ApiKeyDenial::RateLimited(Duration::from_micros(
-                next_full_at_us.abs_diff(latest_us),
-            )));
-        }
-        daily_usage.full_at_us = next_full_at_us;
-        daily_usage.unreported_requests += 1;
-    }
-    reservation.priority = limits.priority.unwrap_or(1);
     Ok(())
+}
+
+/// Returns the rate limiter's state after one more request, without counting it; `None` if there is no rate limit.
+fn check_rate_limit(
+    limits: &ApiKeyLimits,
+    shared: Option<&SharedQuotas>,
+    daily_usage: &mut AccountQuotaState,
+    now_ms: i64,
+) -> Result<Option<i64>, ApiKeyDenial> {
+    let Some(count) = limits.requests_per_minute else { return Ok(None) };
+    let now_us = now_ms.saturating_mul(1000);
+    let latest_us = now_us.saturating_add(MINUTE_US);
+    // Each replica can admit a full burst before it learns of the others'. A longer wait means that the clock has
+    // stepped back.
+    let debt_us_max = MINUTE_US * i64::from(shared.map_or(1, |it| it.replicas.max(1)));
+    daily_usage.full_at_us =
+        daily_usage.full_at_us.clamp(now_us, now_us.saturating_add(debt_us_max));
+    let next_full_at_us = daily_usage.full_at_us.saturating_add(request_interval_us(count));
+    if next_full_at_us > latest_us {
+        let wait = Duration::from_micros(next_full_at_us.abs_diff(latest_us));
+        return Err(ApiKeyDenial::RateLimited(wait));
+    }
+    Ok(Some(next_full_at_us))
 }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, HashMap};
 use serde::{Deserialize, Serialize};
 
 use super::budget::request_interval_us;
-use super::{ApiKeyRegistry, utc_days_since_epoch};
+use super::{ApiKeyLimits, ApiKeyRegistry, utc_days_since_epoch};
 
 /// Time before midnight UTC from which the next day's budgets are leased too, in milliseconds.
 const PREFETCH_MS: i64 = 3_600_000;
@@ -117,7 +117,26 @@ impl Quota {
     }
 }
 
+/// The limits of an account or key that replicas must share.
+struct SharedLimits {
+    tokens_per_day: Option<u64>,
+    requests_per_minute: Option<u32>,
+}
+
 impl ApiKeyRegistry {
+    /// Returns the limits of every account and subaccount, by its name in the usage ledger.
+    fn limits_by_quota(&self) -> BTreeMap<String, SharedLimits> {
+        let quotas = self.accounts.iter().flat_map(|(name, account)| {
+            let keys = account.keys.iter();
+            let keys = keys.filter_map(|key| Some((account.ledger_subaccount(key)?, &key.limits)));
+            keys.chain([(name.clone(), &account.limits)])
+        });
+        let shared = |&ApiKeyLimits { tokens_per_day, requests_per_minute, .. }: &ApiKeyLimits| {
+            SharedLimits { tokens_per_day, requests_per_minute }
+        };
+        quotas.map(|(name, limits)| (name, shared(limits))).collect()
+    }
+
     /// Enables cluster mode, in which API keys can spend only this replica's shares (`leases`) of their daily token
     /// budgets.
     #[must_use]
@@ -165,6 +184,7 @@ impl ApiKeyRegistry {
     ) -> Vec<ReplicaUsageReport> {
         let today = self.roll_over_day(now_ms);
         let mut reports = Vec::new();
+        let all_limits = self.limits_by_quota();
         let Some(shared) = &mut self.shared else { return reports };
         shared.days.retain(|day, _| *day >= today);
         if is_stopping {
@@ -173,7 +193,7 @@ impl ApiKeyRegistry {
         }
         for day in today..=utc_days_since_epoch(now_ms + PREFETCH_MS) {
             let quotas = shared.days.entry(day).or_default();
-            for (account, key) in &self.keys {
+            for (account, limits) in &all_limits {
                 let quota = match quotas.get_mut(account) {
                     Some(quota) => quota,
                     None => quotas.entry(account.clone()).or_default(),
@@ -184,7 +204,7 @@ impl ApiKeyRegistry {
                 let (spent, committed) = (usage.spent, usage.spent + usage.reserved);
                 let requests = std::mem::take(&mut usage.unreported_requests);
                 let has_waiters = std::mem::take(&mut usage.has_lease_waiters);
-                let lease = key.limits.tokens_per_day.filter(|_| !is_stopping).and_then(|budget| {
+                let lease = limits.tokens_per_day.filter(|_| !is_stopping).and_then(|budget| {
                     quota.desired_lease_tokens(budget, committed, shared.replicas, has_waiters)
                 });
                 if let Some(smaller) = lease.filter(|it| *it < quota.granted) {
@@ -204,6 +224,7 @@ impl ApiKeyRegistry {
     /// Stores the token allowances and the other replicas' usage that the cluster database returned. `replicas` is the
     /// number of live replicas.
     pub fn apply_quota_updates(&mut self, updates: Vec<QuotaUpdate>, replicas: u32, now_ms: i64) {
+        let all_limits = if updates.is_empty() { BTreeMap::new() } else { self.limits_by_quota() };
         let Some(shared) = &mut self.shared else { return };
         for update in updates {
             let QuotaUpdate {
@@ -218,8 +239,7 @@ impl ApiKeyRegistry {
             let requests = requests_elsewhere.saturating_sub(before.requests_elsewhere);
             if requests > 0
                 && !shared.is_reconnecting
-                && let Some(limit) =
-                    self.keys.get(&account).and_then(|it| it.limits.requests_per_minute)
+                && let Some(limit) = all_limits.get(&account).and_then(|it| it.requests_per_minute)
             {
                 let cost_us = request_interval_us(limit).saturating_mul(requests.cast_signed());
                 let usage = self.today.entry(account.clone()).or_default();

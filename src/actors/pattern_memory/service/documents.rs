@@ -112,17 +112,18 @@ impl PatternService {
         result.await.map_err(unavailable_error)?
     }
 
-    /// Deletes the documents of revoked API keys. Runs periodically rather than at revocation, so that no documents are
-    /// left behind if the node crashes after a revocation, or if an upload finishes after it.
+    /// Deletes the documents of removed accounts. Runs periodically, so that none are left behind on a replica, or by an
+    /// upload that finishes after the removal.
     pub(crate) async fn delete_documents_of_revoked_keys(self: &Arc<Self>) {
         let mut accounts: Vec<_> = self.snapshot.load().account_chunks.keys().cloned().collect();
-        accounts
-            .retain(|it| self.deps.documents.accounts.lock_key_registry().is_id_of_revoked_key(it));
+        accounts.retain(|it| {
+            self.deps.documents.accounts.lock_key_registry().is_id_of_removed_account(it)
+        });
         for account in accounts {
             match self.delete_documents(account.clone(), None).await {
-                Ok(chunks) => info!(account, chunks, "deleted the documents of a revoked API key"),
+                Ok(chunks) => info!(account, chunks, "deleted the documents of a removed account"),
                 Err(error) => {
-                    warn!(account, %error, "failed to delete the documents of a revoked API key; will retry")
+                    warn!(account, %error, "failed to delete the documents of a removed account; will retry")
                 }
             }
         }

@@ -17,6 +17,7 @@ class Keys:
     def create(self, name: str, **limits: Any) -> str:
         """Creates an API key and returns its secret, which the node does not store.
 
+        ``name`` is a new account (``alice``), or a further key of one (``alice:agent``).
         The limits are ``models``, ``tokens_per_day``, ``requests_per_minute``, ``expires`` (RFC
         3339), ``fallback_model``, ``priority`` (1 to 10) and ``allowed_members`` (node ids). An
         omitted limit does not apply.
@@ -28,10 +29,10 @@ class Keys:
         return str(await answer(self._port.create_key(name, json.dumps(limits))))
 
     def list(self) -> List[Dict[str, Any]]:
-        """Lists the API keys.
+        """Lists the accounts.
 
-        Each has ``name``, ``limits``, ``expired``, ``suspended``, ``tokens_today`` and
-        ``tokens_reserved``.
+        Each has ``name``, ``limits``, ``expired``, ``suspended``, ``tokens_today``,
+        ``tokens_reserved`` and ``keys``, which is empty if all are revoked.
         """
         return self._api.get("keys", None).wait()["keys"]
 
@@ -39,8 +40,16 @@ class Keys:
         """Async version of ``list``."""
         return (await answer(self._api.get("keys", None)))["keys"]
 
+    def rotate(self, name: str) -> str:
+        """Replaces the secret of a key and returns the new one. Data, limits and usage stay."""
+        return str(self._api.post(f"keys/{segment(name)}/rotate", {}, None).wait()["secret"])
+
+    async def arotate(self, name: str) -> str:
+        """Async version of ``rotate``."""
+        return str((await answer(self._api.post(f"keys/{segment(name)}/rotate", {}, None)))["secret"])
+
     def revoke(self, name: str) -> None:
-        """Revokes a key with immediate effect."""
+        """Revokes a key, or all keys of an account, with immediate effect. No data is deleted."""
         self._api.delete(f"keys/{segment(name)}", None).wait()
 
     async def arevoke(self, name: str) -> None:
