@@ -42,13 +42,20 @@ async fn all_data_is_read_and_its_proofs_verify() {
     let expected = unpack(dir.path());
     let (node, owner) = start(dir.path()).await;
     assert_eq!(node.store().data_loss_message(), None);
-    let alice = Client::with_token(node.address(), expected["api_key"].as_str().unwrap());
-    for response in expected["responses"].as_array().unwrap() {
-        let text = |name: &str| response[name].as_str().unwrap();
-        let client = if text("client") == "alice" { &alice } else { &owner };
-        let (_, body) = client.get(text("path")).await;
-        assert_eq!(body.pointer(text("pointer")), Some(&response["value"]), "{response}: {body}");
-    }
+    let old_key = Client::with_token(node.address(), expected["api_key"].as_str().unwrap());
+    let check_responses = async |alice: &Client| {
+        for response in expected["responses"].as_array().unwrap() {
+            let text = |name: &str| response[name].as_str().unwrap();
+            let client = if text("client") == "alice" { alice } else { &owner };
+            let (_, body) = client.get(text("path")).await;
+            let value = body.pointer(text("pointer"));
+            assert_eq!(value, Some(&response["value"]), "{response}: {body}");
+        }
+    };
+    check_responses(&old_key).await;
+    let (_, rotated) = owner.post("/keys/alice/rotate", &json!({})).await;
+    let alice = Client::with_token(node.address(), rotated["secret"].as_str().unwrap());
+    check_responses(&alice).await;
     assert_eq!(owner.get("/keys").await.1["keys"][0]["limits"]["tokens_per_day"], 100_000);
     let (_, found) = alice.post("/memory/search", &json!({ "query": "boiler" })).await;
     assert_eq!(found["sources"][0]["text"], "The boiler is serviced in May.", "{found}");

@@ -24,6 +24,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::CloseCode;
 use crate::ledger::create_key;
 use crate::live::{self, Client, SECOND};
 
+mod accounts;
 mod conversations;
 mod data;
 mod matrix;
@@ -84,6 +85,9 @@ impl Upstream {
         let prompt = request["messages"][0]["content"].as_str().unwrap().to_owned();
         this.requests.lock().unwrap().push(request);
         let condition = *this.condition.borrow();
+        if prompt == "endless" {
+            return std::future::pending().await;
+        }
         if prompt == "invalid" {
             let error = json!({ "error": { "message": format!("bad field in /srv/models/a.py at {}", this.url) } });
             return (StatusCode::BAD_REQUEST, Json(error)).into_response();
@@ -154,14 +158,24 @@ impl Team {
     }
 
     async fn socket(&self, headers: &[(&'static str, String)]) -> Option<Socket> {
-        let address = self.node.address();
-        let mut request = format!("ws://{address}/api/v1/ws").into_client_request().unwrap();
-        for (name, value) in headers {
-            request.headers_mut().insert(*name, value.parse().unwrap());
-        }
-        let stream = TcpStream::connect(address).await.unwrap();
-        Some(tokio_tungstenite::client_async(request, stream).await.ok()?.0)
+        open_socket(self.node.address(), headers).await
     }
+
+    fn client(&self, secret: &str) -> Client {
+        Client::with_token(self.node.address(), secret)
+    }
+}
+
+async fn open_socket(
+    address: std::net::SocketAddr,
+    headers: &[(&'static str, String)],
+) -> Option<Socket> {
+    let mut request = format!("ws://{address}/api/v1/ws").into_client_request().unwrap();
+    for (name, value) in headers {
+        request.headers_mut().insert(*name, value.parse().unwrap());
+    }
+    let stream = TcpStream::connect(address).await.unwrap();
+    Some(tokio_tungstenite::client_async(request, stream).await.ok()?.0)
 }
 
 type Socket = WebSocketStream<TcpStream>;

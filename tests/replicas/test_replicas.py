@@ -3,12 +3,13 @@
 import concurrent.futures
 import json
 import os
+import re
 import shutil
 import signal
 import subprocess
 import unittest
 
-from harness import ANSWER_TOKENS, POSTGRES, PROGRAMS, Replica, Service, eventually, run_faults, run_rolling_restart
+from harness import ANSWER_TOKENS, CHECKOUT, POSTGRES, PROGRAMS, Replica, Service, eventually, run_faults, run_rolling_restart
 
 # Concurrent callers of the tests under load.
 CALLERS = 16 if "BIZRA_TEST_LONG" in os.environ else 4
@@ -88,6 +89,43 @@ class Keys(ServiceTest):
         c.spawn().ready()
         eventually(lambda: spend_all(a, secret)[1] == "BUDGET_SPENT")
         eventually(lambda: a.tokens_used()["key:alice"] // ANSWER_TOKENS == 60)
+
+
+class Accounts(ServiceTest):
+    def test_replicas_share_the_keys_of_an_account_and_their_budgets(self):
+        a, b = replicas = self.service.replicas(2)
+        laptop = self.shared_key(replicas, "alice", tokens_per_day=10 * ANSWER_TOKENS)
+        agent = self.shared_key(replicas, "alice:agent", tokens_per_day=4 * ANSWER_TOKENS)
+        self.assertEqual(spend_all(a, agent), (4, "BUDGET_SPENT"))
+        eventually(lambda: b.request("/api/v1/key", laptop)[1]["tokens_today"] == 4 * ANSWER_TOKENS)
+        self.assertEqual([spend_all(b, it) for it in (agent, laptop)], [(0, "BUDGET_SPENT"), (6, "BUDGET_SPENT")])
+        self.assertEqual([it["requests"] for it in a.request("/api/v1/key/usage", laptop)[1]["usage"]], [6, 4])
+
+        with concurrent.futures.ThreadPoolExecutor() as pool:
+            for value in range(1, 11):
+                changes = [{"requests_per_minute": value}, {"priority": value}]
+                list(pool.map(lambda it, change: it.owner("/keys/alice/change", change), replicas, changes))
+                limits = a.owner("/keys/alice/change", {})["limits"]
+                self.assertEqual([limits["requests_per_minute"], limits["priority"]], [value, value])
+
+        rotated = a.owner("/keys/alice/rotate", {})["secret"]
+        eventually(lambda: accepts(b, rotated))
+        self.postgres.stop()
+        b.stop().spawn().ready()
+        self.assertEqual([accepts(b, it) for it in (laptop, agent, rotated)], [False, True, True])
+
+    def test_a_database_of_3f3f64db_upgrades_without_loss(self):
+        schema = (CHECKOUT / "crates/cluster/migrations/0001_initial.sql").read_text()
+        rows = (CHECKOUT / "tests/fixtures/postgres-3f3f64db.sql").read_text()
+        migrations = "CREATE TABLE migrations (version integer PRIMARY KEY, applied_at timestamptz DEFAULT now())"
+        self.postgres.query(f"CREATE SCHEMA bizra; SET search_path = bizra; {migrations}; {schema} {rows}")
+        secret, envelope = re.findall(r"^-- (?:API key|Envelope): (.*)", rows, re.MULTILINE)
+        (replica,) = self.service.replicas(1)
+        self.assertEqual(replica.request("/api/v1/key", secret)[1]["limits"]["tokens_per_day"], 1000)
+        rotated = replica.owner("/keys/alice/rotate", {})["secret"]
+        statuses = [replica.request(f"/api/v1/pci/envelope/{envelope}", it)[0] for it in (secret, rotated)]
+        self.assertEqual(statuses, [401, 200])
+        self.assertEqual(replica.chat(rotated)[0], "ok")
 
 
 class Envelopes(ServiceTest):

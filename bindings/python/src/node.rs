@@ -6,11 +6,11 @@
 //! Most operations go through the handlers of the HTTP API. Signing, verifying, sealing, gate checks and generation call
 //! their actors directly, which allows batches, binary input and streaming without JSON.
 
-use bizra_domain::ledger::{KeyChange, KeyName};
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 
 use bizra_omega::config::{CliConfigOverrides, Config, ValueSource};
+use bizra_omega::domain::ledger::{KeyChange, KeyName};
 use bizra_omega::engine_program;
 use bizra_omega::node::ApiError;
 use pyo3::prelude::*;

@@ -9,13 +9,8 @@ use crate::rate::ClientIdentity;
 
 const NOON_MS: i64 = 20_000 * DAY_MS + DAY_MS / 2;
 
-fn key(name: &str, limits: ApiKeyLimits) -> StoredApiKey {
-    StoredApiKey {
-        name: name.to_owned(),
-        digest: domain_separated_digest(name.as_bytes()),
-        limits,
-        is_suspended: false,
-    }
+fn key(name: &str, limits: ApiKeyLimits) -> Account {
+    Account::new(name, domain_separated_digest(name.as_bytes()), limits)
 }
 
 fn registry_with_key(limits: ApiKeyLimits) -> (ApiKeyRegistry, ClientIdentity) {
@@ -104,7 +99,7 @@ fn expiry_and_revocation_apply_to_authenticated_clients() {
     let (mut registry, client) = registry_with_key(limits.clone());
     assert_eq!(registry.reserve(client, SMALL_REQUEST, NOON_MS + 1), Err(ApiKeyDenial::Expired));
     registry.remove(&key("a", limits));
-    registry.insert(StoredApiKey { digest: [1; 32].into(), ..key("a", ApiKeyLimits::default()) });
+    registry.insert(Account::new("a", [1; 32].into(), ApiKeyLimits::default()));
     assert_eq!(registry.reserve(client, SMALL_REQUEST, NOON_MS), Err(ApiKeyDenial::UnknownKey));
 }
 

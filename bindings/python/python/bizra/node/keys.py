@@ -42,11 +42,12 @@ class Keys:
 
     def rotate(self, name: str) -> str:
         """Replaces the secret of a key and returns the new one. Data, limits and usage stay."""
-        return str(self._api.post(f"keys/{segment(name)}/rotate", {}, None).wait()["secret"])
+        return str(self._api.post(f"keys/{segment(name)}/rotate", None).wait()["secret"])
 
     async def arotate(self, name: str) -> str:
         """Async version of ``rotate``."""
-        return str((await answer(self._api.post(f"keys/{segment(name)}/rotate", {}, None)))["secret"])
+        rotated = await answer(self._api.post(f"keys/{segment(name)}/rotate", None))
+        return str(rotated["secret"])
 
     def revoke(self, name: str) -> None:
         """Revokes a key, or all keys of an account, with immediate effect. No data is deleted."""

@@ -5,7 +5,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::ledger::{
-    ApiKeyDenial, ApiKeyLimits, DAY_MS, RequestTokenUpperBound, StoredApiKey, TokenReservation,
+    Account, ApiKeyDenial, ApiKeyLimits, DAY_MS, RequestTokenUpperBound, TokenReservation,
 };
 
 #[derive(Clone, Copy, Default)]
@@ -30,7 +30,7 @@ impl SimulatedCluster {
             ..Default::default()
         };
         let (digest, now_ms) = (domain_separated_digest(b"secret"), 20_000 * DAY_MS);
-        let key = StoredApiKey { name: "a".into(), digest, limits, is_suspended: false };
+        let key = Account::new("a", digest, limits);
         let replica = |_| {
             ApiKeyRegistry::new(vec![key.clone()], &[], now_ms)
                 .with_leases(LeasedTokensByDayAndAccount::new())
