@@ -338,7 +338,7 @@ async fn start_actors<T>(
     let mut inference_children = vec![edge_child];
     for server in remote_backends {
         let server = server.with_store(&store);
-        let is_shared = server.is_shared_with_peers() && server.tier() != Tier::Pool;
+        let is_shared = server.is_shared_with_peers();
         let (kind, tier, parallel) =
             (server.server_kind(), server.tier(), server.concurrency_max());
         let name = server.name().to_owned();

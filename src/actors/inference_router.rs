@@ -1,6 +1,6 @@
 //! Actor that turns a prompt into a sealed answer: input gates, backends in order, output gates, envelope.
 //!
-//! Tier selection and backend order are decided in `bizra_domain::inference::route`.
+//! `bizra_domain::inference::eligibility` decides which backends may see a request, and `route` their order.
 
 mod answer_envelope;
 mod attempt;
@@ -25,9 +25,10 @@ use bizra_domain::inference::affinity::ConversationPrefixHash;
 use bizra_domain::inference::analysis::TextAnalysisCache;
 use bizra_domain::inference::continuation::{AnswerSegment, ModelAndEngineId};
 use bizra_domain::inference::conversation::InferenceRequestKind;
+use bizra_domain::inference::egress::is_cloud_model;
 use bizra_domain::inference::{
-    AnswerChunk, BackendError, GenerationResult, InferenceError, InferenceRequest, ModelInfo, Tier,
-    breaker, estimate, retry, route,
+    AUTO_MODEL_NAME, AnswerChunk, BackendError, GenerationResult, InferenceError, InferenceRequest,
+    ModelInfo, Tier, breaker, estimate, retry, route,
 };
 use bizra_domain::ledger::{
     LOCAL_MACHINE, RequestTokenUpperBound, UsageCounters, member_account_name,
@@ -87,7 +88,7 @@ const REQUEUE_DELAY: Duration = Duration::from_millis(5);
 pub struct Backend {
     /// Backend kind, such as `edge` or `ollama`.
     pub kind: &'static str,
-    /// Tier of this backend: edge, local or pool.
+    /// Tier of this backend: edge, local or pool. An external server is in the pool tier.
     pub tier: Tier,
     /// Maximum number of concurrent requests. Further requests queue in the router.
     pub parallel: usize,
@@ -98,16 +99,31 @@ pub struct Backend {
 }
 
 impl Backend {
+    /// Whether this backend is an Ollama that forwards requests for `model` to Ollama's cloud service.
+    fn forwards_to_cloud(&self, model: &str) -> bool {
+        self.kind == "ollama" && is_cloud_model(model)
+    }
+
+    /// Returns the tier in which this backend serves `model`.
+    fn tier_of_model(&self, model: &str) -> Tier {
+        if self.forwards_to_cloud(model) { Tier::Pool } else { self.tier }
+    }
+
+    /// Returns the tier in which this backend serves `request`.
+    fn serving_tier(&self, request: &InferenceRequest) -> Tier {
+        request.model.as_deref().map_or(self.tier, |model| self.tier_of_model(model))
+    }
+
     /// Starts the record of the part of an answer that this backend generates, with the model and engine `producer`. An
     /// answer has several such parts after a mid-stream failover.
-    fn new_answer_segment(&self, producer: ModelAndEngineId) -> AnswerSegment {
+    fn new_answer_segment(&self, tier: Tier, producer: ModelAndEngineId) -> AnswerSegment {
         let node_id = match &self.addr {
             BackendAddr::Peer(slot) => {
                 slot.current_peer().map(|it| it.public_key.node_id().to_hex())
             }
             BackendAddr::Actor(_) => None,
         };
-        let (tier, backend) = (self.tier, self.addr.name().to_owned());
+        let backend = self.addr.name().to_owned();
         AnswerSegment { tier, backend, node_id, producer, text_bytes: 0, reasoning_bytes: 0 }
     }
 }
@@ -160,18 +176,6 @@ impl BackendAddr {
         let Self::Peer(slot) = self else { return LOCAL_MACHINE.to_owned() };
         let key = slot.current_peer().and_then(|peer| public_key_from_peer_id(&peer.peer_id));
         key.map_or_else(|| slot.name().to_owned(), |key| member_account_name(key.node_id()))
-    }
-
-    /// Whether the request, the routing rules and the API key's allow-list `allowed_peer_ids` all permit this backend.
-    fn is_allowed_for_request(
-        &self,
-        request: &InferenceRequest,
-        rules: &RoutingRules,
-        allowed_peer_ids: Option<&[String]>,
-    ) -> bool {
-        request.backend.as_ref().is_none_or(|it| self.has_name(it))
-            && self.is_local_or_allowed_peer(&rules.members)
-            && allowed_peer_ids.is_none_or(|ids| self.is_local_or_allowed_peer(ids))
     }
 
     /// Whether this backend is not another federation member, or is a member whose id is in `allowed_peer_ids`.
@@ -585,6 +589,9 @@ impl RouterService {
         client: ClientIdentity,
         deadline: Deadline,
     ) -> Result<Arc<TokenBudgetHold>, InferenceError> {
+        // Any spelling of `auto` counts, or a wildcard alias or a provider's model of that name would attract it.
+        request.is_default_model |=
+            request.model.as_deref().is_none_or(|it| route::is_same_model(AUTO_MODEL_NAME, it));
         if request.model.is_none()
             && (request.kind.is_embedding_or_rerank()
                 || request.kind == InferenceRequestKind::Infill)
@@ -601,9 +608,8 @@ impl RouterService {
         {
             let models =
                 self.model_lists.refresh(deadline.capped_to_timeout(STEP_TIMEOUT)).await.concat();
-            let resolve = |name: &str| {
-                Self::resolve_model_name(&models, name, false).map(|model| &model.name)
-            };
+            let resolve =
+                |name: &str| self.resolve_model_name(&models, name, false).map(|model| &model.name);
             if let Some(allowed_name) = allowed
                 .into_iter()
                 .find(|it| resolve(it).is_some() && resolve(it) == resolve(requested))
@@ -618,6 +624,7 @@ impl RouterService {
         };
         let hold = self.accounts.reserve_token_budget(client, upper_bound).await?;
         request.never_external |= self.accounts.permissions(client).never_external;
+        request.is_default_model |= request.model != hold.reservation.model;
         (request.model, request.max_tokens) =
             (hold.reservation.model.clone(), hold.reservation.output_max);
 

@@ -66,6 +66,8 @@ fn request(prompt: &str, max_tokens: usize) -> InferenceRequest {
         tier: None,
         model: None,
         is_from_peer: false,
+        is_default_model: false,
+        tier_max: None,
         flow: None,
         suffix: None,
         load: Default::default(),

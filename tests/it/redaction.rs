@@ -254,6 +254,10 @@ async fn external_request_is_blocked_by_mode_key_or_header() {
             assert!(status == 400 && text.contains(reason), "{path}: {status} {text}");
         }
     }
+    // A node that has only a provider is ready, and tells a client to name the model.
+    let (status, error) = setup.client.post(CHAT, &json!({ "messages": [user("Hello.")] })).await;
+    assert!(status == 400 && error.to_string().contains("name its model"), "{error}");
+    assert_eq!(setup.client.get("/readyz").await.0, 200);
     assert!(setup.mock.requests.lock().unwrap().is_empty());
     setup.round_trip(CHAT, &simple_request(CHAT, "Hello.")).await;
     setup.node.shutdown().await;

@@ -49,7 +49,7 @@ pub struct PromptWithRoutingOptions {
     /// Whether to add relevant passages of the caller's stored documents (RAG) and the caller's preferences to the
     /// prompt. Default: the API key's `memory` setting, otherwise false.
     pub memory: Option<bool>,
-    /// Backend tier to run on (`edge`, `local` or `pool`), case-insensitive. Default: chosen from the prompt's
+    /// Highest backend tier to run on (`edge`, `local` or `pool`), case-insensitive. Default: chosen from the prompt's
     /// estimated complexity.
     #[schema(pattern = "^([Ee][Dd][Gg][Ee]|[Nn][Aa][Nn][Oo]|[Ll][Oo][Cc][Aa][Ll]|\
                         [Mm][Ee][Dd][Ii][Uu][Mm]|[Pp][Oo][Oo][Ll]|[Ll][Aa][Rr][Gg][Ee])$")]
@@ -172,7 +172,8 @@ pub struct DiscoveredModelList {
 pub struct DiscoveredModel {
     /// Model name.
     pub name: String,
-    /// Tier that the model runs on: `edge` (this node), `local` (a model server) or `pool` (another machine).
+    /// Tier that the model runs on: `edge` (this node), `local` (a model server) or `pool` (another machine or a
+    /// cloud provider).
     #[schema(value_type = TierName)]
     pub tier: String,
     /// Name of the backend that serves the model.

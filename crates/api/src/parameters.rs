@@ -135,7 +135,7 @@ pub struct BizraRequestExtensions {
     /// Whether to add relevant passages of the caller's stored documents (RAG) and the caller's preferences to the
     /// prompt. Chat requests only. Default: the API key's `memory` setting, otherwise false.
     pub memory: Option<bool>,
-    /// Backend tier (`edge`, `local` or `pool`), case-insensitive. Default: chosen from the prompt's estimated complexity.
+    /// Highest backend tier (`edge`, `local` or `pool`), case-insensitive. Default: chosen from the prompt's estimated complexity.
     #[schema(pattern = "^([Ee][Dd][Gg][Ee]|[Nn][Aa][Nn][Oo]|[Ll][Oo][Cc][Aa][Ll]|\
                         [Mm][Ee][Dd][Ii][Uu][Mm]|[Pp][Oo][Oo][Ll]|[Ll][Aa][Rr][Gg][Ee])$")]
     pub tier: Option<String>,

@@ -72,7 +72,7 @@ pub(crate) async fn run_chaos_test(
     let mut probes = JoinSet::new();
     let sign_body = json!({ "message": "chaos" });
     let verify_body = json!({ "envelope": created["envelope"] });
-    let generate_body = json!({ "prompt": "The", "max_tokens": 3, "tier": "edge" });
+    let generate_body = json!({ "prompt": "The", "max_tokens": 3 });
     for (name, path, body) in [
         ("health", &["health"][..], None),
         ("identity/sign", &["identity", "sign"], Some(sign_body)),
@@ -234,8 +234,7 @@ async fn stream_probe_answer(
     client: &NodeClient,
     text: &mut String,
 ) -> Result<AnswerPayload, String> {
-    let body =
-        json!({ "prompt": "Tell a story.", "max_tokens": 32, "tier": "edge", "stream": true });
+    let body = json!({ "prompt": "Tell a story.", "max_tokens": 32, "stream": true });
     let append = |chunk: &str| {
         text.push_str(chunk);
         Ok(())

@@ -501,7 +501,7 @@ pub struct OllamaConfig {
     pub first_token_ms: u64,
     /// Timeout between chunks of an answer, in milliseconds.
     pub between_tokens_ms: u64,
-    /// Whether secrets are redacted from requests to this server; see [`ModelServerConfig::external`].
+    /// Whether this server is external; see [`ModelServerConfig::external`].
     #[serde(skip_serializing_if = "Option::is_none")]
     pub external: Option<bool>,
     /// Additional Ollama servers.

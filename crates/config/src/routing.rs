@@ -11,8 +11,8 @@ pub struct PoolConfig {
     pub overflow: bool,
     /// Peer ids or node ids of the members that may answer prompts; `*` is every member.
     pub members: Vec<String>,
-    /// Federation members that must not see secrets, by peer id or node id; `*` is every member. Secrets are redacted
-    /// from the requests sent to them.
+    /// Federation members that must not see secrets, by peer id or node id; `*` is every member. They get only requests
+    /// that name one of their models, with secrets redacted.
     pub external: Vec<String>,
     /// Maximum time to wait for a federation member to make progress on a request, both before and after its first
     /// token, in milliseconds.

@@ -40,11 +40,11 @@ pub struct ModelServerConfig {
     /// Routing tier (local or pool) of the server's models.
     pub tier: ServerTier,
     /// Whether other federation members may use this server's models; `None` means yes unless it has an API key
-    /// or headers.
+    /// or headers, or is external.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub share: Option<bool>,
-    /// Whether secrets are redacted from requests to this server; `None` means yes unless its address is loopback or
-    /// private.
+    /// Whether the server gets only requests that name one of its models, with secrets redacted; `None` means yes unless
+    /// its address is loopback or private.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub external: Option<bool>,
     /// Default model for requests that name none; `None` (an empty string) selects the first that the server lists.
@@ -103,7 +103,8 @@ impl Default for ModelServerConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ServerTier {
-    /// The server is an ordinary backend of this node. This is the default, even for a cloud provider.
+    /// The server is an ordinary backend of this node. This is the default, but an external server is always in the
+    /// pool tier.
     #[default]
     Local,
     /// The router treats the server as a remote machine, in the same tier as other federation members.

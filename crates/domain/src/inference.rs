@@ -10,6 +10,7 @@ pub mod check;
 pub mod continuation;
 pub mod conversation;
 pub mod egress;
+pub mod eligibility;
 pub mod estimate;
 pub mod fairness;
 
@@ -62,7 +63,7 @@ pub enum Tier {
     Edge,
     /// A separate model server, such as Ollama or vLLM.
     Local,
-    /// Another node of the federation.
+    /// Another node of the federation, or an external backend such as a cloud provider.
     Pool,
 }
 
@@ -118,6 +119,9 @@ impl FromStr for Tier {
 
 /// Name of the demo model that every node has.
 pub const DEMO_MODEL_NAME: &str = "bizra-demo";
+
+/// Model name with which a client leaves the choice to the node.
+pub const AUTO_MODEL_NAME: &str = "auto";
 
 /// Default sampling temperature for models that the node runs itself.
 pub const TEMPERATURE_DEFAULT: f64 = 0.7;
@@ -292,10 +296,17 @@ pub struct InferenceRequest {
     pub reasoning_effort: Option<ReasoningEffort>,
     /// Stop sequences, which end the answer and are excluded from it; at most [`request::STOP_STRINGS_MAX`].
     pub stop: Vec<String>,
-    /// Requested tier.
+    /// Requested tier, which is also the highest that may see the request.
     pub tier: Option<Tier>,
+    /// Highest tier that may see a request which the node makes on behalf of another, such as for moderation.
+    #[serde(skip)]
+    pub tier_max: Option<Tier>,
     /// Requested model.
     pub model: Option<String>,
+    /// Whether the client left the choice of the model to the node, or its API key replaced the model. Set by the
+    /// router, which then uses no external backend.
+    #[serde(skip)]
+    pub is_default_model: bool,
     /// Whether the request comes from a peer. Such requests are not forwarded, which prevents routing loops.
     pub is_from_peer: bool,
     /// Key that keeps clients' prompt caches apart: a cached prompt is reused only by requests with the same value. Set

@@ -156,15 +156,14 @@ impl RemoteBackend {
             .config
             .dns_discovery
             .then(|| Arc::new(DnsDiscovery { server: configured.clone(), resolver }));
+        let tier = configured.tier();
+        let is_shared = configured.is_shared_with_peers();
         let ConfiguredServer { name, section, config, .. } = configured;
         let settings = RemoteBackendSettings {
             is_configured: !config.name.is_empty() || config.model.is_some(),
-            is_shared: config.is_shared_with_peers(),
+            is_shared,
             name,
-            tier: match config.tier {
-                bizra_config::ServerTier::Local => Tier::Local,
-                bizra_config::ServerTier::Pool => Tier::Pool,
-            },
+            tier,
             model: config.model,
             parallel: config.parallel,
             probe_interval: Duration::from_secs(config.probe_seconds),
@@ -367,7 +366,7 @@ impl RemoteBackend {
             }
             Some(configured) if !allows_cloud_models && is_cloud_model(configured) => Err(format!(
                 "would send the prompt to the cloud model {configured}; to allow that, request this model \
-                 by name or set {section}.external"
+                 by name"
             )),
             Some(configured) => find_by_name(configured)
                 .ok_or_else(|| format!("has no model {configured} ({section}.model); pull it")),
@@ -711,12 +710,13 @@ impl RemoteBackend {
             return None;
         }
         let backend_parallel = self.discovery.as_ref().map(|_| self.balancer.concurrency_limit());
+        let is_ollama = self.server.kind() == ServerKind::Ollama;
         let to_model_info = |model: &ServerModelInfo| ModelInfo {
             backend_parallel,
             is_demo: false,
             name: model.name.clone(),
             aliases: Vec::new(),
-            tier: self.tier(),
+            tier: if is_ollama && is_cloud_model(&model.name) { Tier::Pool } else { self.tier() },
             backend: self.name().to_owned(),
             parameters: model.parameters,
             quantization: model.quantization.clone(),

@@ -190,6 +190,11 @@ impl<'r> FailoverRunner<'r> {
         outcome
     }
 
+    /// Returns the tier in which the backend at `backend_index` serves this request.
+    fn tier(&self, backend_index: usize) -> Tier {
+        self.pool.backends()[backend_index].serving_tier(self.request)
+    }
+
     fn can_resume_stream(&self) -> bool {
         !self.pool.rules().continue_timeout.is_zero() && self.history.transcript.can_resume_again()
     }
@@ -259,7 +264,8 @@ impl<'r> FailoverRunner<'r> {
         steps: &[RouteStep],
         deadline: Deadline,
     ) -> Vec<usize> {
-        let is_member = |index: &usize| self.pool.backends()[*index].tier == Tier::Pool;
+        let is_member =
+            |index: &usize| matches!(self.pool.backends()[*index].addr, BackendAddr::Peer(_));
         let mut candidates: Vec<usize> = backend_indices(steps).collect();
         if candidates.iter().any(is_member) {
             let (mut request, client) = (self.request.clone(), self.hold.client);
@@ -438,7 +444,7 @@ impl<'r> FailoverRunner<'r> {
             outcome = self.call_backend(backend_index, permit) => outcome,
         };
         match outcome {
-            Ok(generated) => Ok(Some((pool.backends()[backend_index].tier, generated))),
+            Ok(generated) => Ok(Some((self.tier(backend_index), generated))),
             Err(error) if self.history.has_streamed() => {
                 // On the first interruption, return an error to stop `run_tiers`, which would make the next backend
                 // start over.
@@ -464,12 +470,8 @@ impl<'r> FailoverRunner<'r> {
         let (pool, request) = (self.pool, self.request);
         let backend = &pool.backends()[backend_index];
         // While the request was queued, the peer slot may have been reassigned to another member.
-        if matches!(&backend.addr, BackendAddr::Peer(peer_slot) if peer_slot.current_peer().is_some())
-            && !backend.addr.is_allowed_for_request(
-                request,
-                pool.rules(),
-                self.hold.allowed_peers().as_deref(),
-            )
+        if !backend.addr.is_vacant_peer_slot()
+            && !self.router.is_still_eligible(backend, request, self.hold)
         {
             return Err(BackendError::Unavailable(
                 "the selected member left while the request was queued".to_owned(),
@@ -536,6 +538,7 @@ impl<'r> FailoverRunner<'r> {
         backend_index: usize,
         span: &Span,
     ) -> Result<Result<GenerationResult, BackendError>, CallError> {
+        let tier = self.tier(backend_index);
         let Self {
             router,
             pool,
@@ -655,7 +658,7 @@ impl<'r> FailoverRunner<'r> {
                         (history.backend_index, history.machine) = (backend_index, machine.clone());
                         if history
                             .transcript
-                            .begin_segment(backend.new_answer_segment(producer.clone()))
+                            .begin_segment(backend.new_answer_segment(tier, producer.clone()))
                         {
                             info!(actor = NAME, backend = name, "continuing an interrupted answer");
                             meter.record_stream_interruption("continued");
@@ -763,7 +766,7 @@ impl<'r> FailoverRunner<'r> {
             AdmissionRejection::Shed(_) => ("busy", "too busy to answer before the deadline"),
             AdmissionRejection::TimedOut => ("timeout", "timed out in the queue"),
         };
-        self.failures.push((self.pool.backends()[backend_index].tier, format!("{name}: {reason}")));
+        self.failures.push((self.tier(backend_index), format!("{name}: {reason}")));
         if let AdmissionRejection::Shed(wait) = rejection {
             self.keep_shortest_retry_after(wait.unwrap_or(BUSY_RETRY_AFTER));
         }
@@ -782,7 +785,7 @@ impl<'r> FailoverRunner<'r> {
         let backend = self.pool.name(backend_index).to_owned();
         let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
         debug!(actor = NAME, backend, outcome, elapsed_ms, "backend attempt finished");
-        let tier = self.pool.backends()[backend_index].tier;
+        let tier = self.tier(backend_index);
         self.history.attempts.push(BackendAttempt { tier, backend, outcome, elapsed });
     }
 
@@ -797,7 +800,7 @@ impl<'r> FailoverRunner<'r> {
         error: BackendError,
     ) -> Result<(), InferenceError> {
         let message = format!("{}: {error}", self.pool.name(backend_index));
-        self.failures.push((self.pool.backends()[backend_index].tier, message));
+        self.failures.push((self.tier(backend_index), message));
         if error.is_transient() {
             self.retryable.push((backend_index, error.clone()));
         }
@@ -868,7 +871,7 @@ impl<'r> FailoverRunner<'r> {
         if let Some(wait) = self.retry_after {
             return InferenceError::Busy { wait };
         }
-        // An external backend being disallowed as a fallback does not explain why the primary one failed.
+        // An external fallback that was refused the request's secrets does not explain why the primary one failed.
         let has_failed =
             self.history.attempts.iter().any(|it| it.outcome != "unable" && it.backend != "none");
         // Prefer the image error, since the router can retry without images.

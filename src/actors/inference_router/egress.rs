@@ -8,8 +8,7 @@ use bizra_config::RedactionMode;
 use bizra_domain::inference::analysis::TextAnalysisCache;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::egress::{
-    edit_strings_in_serialized_json, format_json_field_for_secret_scan, is_cloud_model,
-    may_unredact_tool_arguments,
+    edit_strings_in_serialized_json, format_json_field_for_secret_scan, may_unredact_tool_arguments,
 };
 use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::inference::{AnswerChunk, BackendError, GenerationResult, InferenceRequest};
@@ -36,7 +35,7 @@ pub(super) struct EgressRedactionState<'r> {
 impl RouterService {
     /// Returns the name of the host or member that the request would go to if `backend` counts as external; otherwise
     /// `None`.
-    fn external_destination(
+    pub(super) fn external_destination(
         &self,
         backend: &Backend,
         request: &InferenceRequest,
@@ -48,15 +47,15 @@ impl RouterService {
                 .is_local_or_allowed_peer(&rules.external_members)
                 .then(|| backend.addr.ledger_machine_name());
         }
-        let is_cloud = request.model.as_deref().is_some_and(is_cloud_model);
-        let cloud = (backend.kind == "ollama" && is_cloud).then(|| "ollama.com".to_owned());
+        let is_cloud = request.model.as_deref().is_some_and(|it| backend.forwards_to_cloud(it));
+        let cloud = is_cloud.then(|| "ollama.com".to_owned());
         rules.external_servers.get(backend.addr.name()).cloned().or(cloud)
     }
 
     /// Redacts a request if `backend` is external.
     ///
     /// # Errors
-    /// If the request forbids external backends, contains secrets in mode `refuse`, or cannot be redacted.
+    /// If the request contains secrets in mode `refuse`, or cannot be redacted.
     pub(super) async fn redact_if_external(
         &self,
         backend: &Backend,
@@ -70,9 +69,6 @@ impl RouterService {
             field: "external",
             reason: format!("{name} is external, and {reason}"),
         };
-        if request.never_external {
-            return Err(external_error("the request or its API key forbids external backends"));
-        }
         request.is_outbound = true;
         let mut placeholders = None;
         if config.mode != RedactionMode::Allow {

@@ -154,6 +154,7 @@ impl RouterService {
         let mut request = raw
             .validate(&RequestLimits::default())
             .map_err(|error| InferenceError::Failed(error.to_string()))?;
+        request.tier_max = caller.0.tier;
         let (conversation, hold) =
             (ConversationPrefixHash::from_request(&request), caller.1.clone_without_billing());
         let plan = self

@@ -133,6 +133,8 @@ pub(super) async fn generate(
         envelope_id: id.to_hex(),
         request: RawInferenceRequest {
             model: request.model.clone(),
+            // The member cannot tell whether the client named the model.
+            never_external: request.never_external || request.is_default_model,
             ..RawInferenceRequest::from(request)
         },
         wait_ms: u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX),

@@ -1,9 +1,13 @@
-//! Route planning: the backends that a request may use, in order. The rules are in [`bizra_domain::inference::route`].
+//! Route planning: the backends that a request may use, in order. The rules are in
+//! [`bizra_domain::inference::eligibility`] and [`bizra_domain::inference::route`].
 
 use std::sync::Arc;
 
 use bizra_domain::inference::affinity::ConversationPrefixHash;
 use bizra_domain::inference::conversation::InferenceRequestKind;
+use bizra_domain::inference::eligibility::{
+    BackendScope, Exclusion, ModelChoice, ModelPresence, RequestScope, eligible_backends,
+};
 use bizra_domain::inference::route::{self, ModelAvailability, RouteCandidate, RouteStep};
 use bizra_domain::inference::{
     BackendError, InferenceError, InferenceRequest, KeepAlive, ModelInfo, Tier,
@@ -14,6 +18,7 @@ use bizra_domain::rate::ClientIdentity;
 use crate::actors::inference_router::{
     Backend, BackendAddr, RouterService, is_node_id, map_call_error,
 };
+use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::addr::Deadline;
 
 /// Error hint for a request that failed without being sent to a federation member (pool tier) that could have served
@@ -29,12 +34,19 @@ pub(super) struct RoutePlan {
     only_demo: Option<Arc<Vec<String>>>,
     /// Whether another federation member has a model for the request, but the prompt may not be sent there.
     is_kept_local: bool,
+    /// Set if only external backends have models: the error that says why the request may not use them.
+    only_external: Option<InferenceError>,
 }
 
 impl RoutePlan {
     /// Adds a hint to the error of a request that no backend answered: that no usable model is available, or how to
-    /// allow the pool tier.
+    /// allow the pool tier or an external backend.
     pub(super) fn add_hint_to_error(&self, mut error: InferenceError) -> InferenceError {
+        if let (InferenceError::Unavailable(_) | InferenceError::PoolUnavailable(_), Some(hint)) =
+            (&error, &self.only_external)
+        {
+            return hint.clone();
+        }
         match (&mut error, &self.only_demo) {
             (InferenceError::Unavailable(_), Some(unreachable)) if unreachable.is_empty() => {
                 return InferenceError::OutOfService {
@@ -71,20 +83,18 @@ impl RouterService {
         round_robin_counter: usize,
         deadline: Deadline,
     ) -> Result<RoutePlan, InferenceError> {
-        let (backends, rules) = (self.pool.backends(), self.pool.rules());
+        let backends = self.pool.backends();
         let wants_pool = request.tier == Some(Tier::Pool) || request.backend.is_some();
         let (models, availabilities) = match &mut request.model {
             Some(model) => (
                 self.resolve_model_per_backend(model, wants_pool, deadline).await,
                 vec![ModelAvailability::Available; backends.len()],
             ),
-            None => (
-                vec![Vec::new(); backends.len()],
-                self.model_lists.default_model_availability(deadline).await,
-            ),
+            None => (Vec::new(), self.model_lists.default_model_availability(deadline).await),
         };
-        let (unreachable, allowed_peers) =
-            (self.unreachable_members(), self.accounts.allowed_peers(client));
+        let request = &*request;
+        let model = request.model.as_deref();
+        let unreachable = self.unreachable_members();
         let is_standalone = unreachable.is_empty() && !request.is_from_peer;
         let is_disallowed_demo = |index: usize| {
             availabilities[index] == ModelAvailability::Demo
@@ -95,114 +105,128 @@ impl RouterService {
                     is_standalone,
                 )
         };
-        let is_allowed =
-            |backend| self.is_backend_allowed(backend, request, client, allowed_peers.as_deref());
-        let (has_models, model) =
-            (availabilities.contains(&ModelAvailability::Available), request.model.as_deref());
+        let has_models = availabilities.contains(&ModelAvailability::Available);
+        let presence = |index: usize| match model {
+            Some(model) if !models[index].iter().any(|it| route::is_same_model(it, model)) => {
+                ModelPresence::Absent
+            }
+            Some(_) if !self.model_lists.has_listed_models(index) => ModelPresence::Unknown,
+            None if is_disallowed_demo(index) => ModelPresence::Absent,
+            None if has_models && availabilities[index] == ModelAvailability::NoModels => {
+                ModelPresence::Empty
+            }
+            _ => ModelPresence::Listed,
+        };
+        let (scopes, verdicts) = self.check_eligibility(request, client, presence);
+        let tier = self.requested_tier(request, &verdicts)?;
+        let indices: Vec<usize> = (0..backends.len()).filter(|it| verdicts[*it].is_ok()).collect();
+        let external_error = || {
+            let mut verdicts = backends.iter().zip(&verdicts);
+            verdicts.find_map(|(backend, verdict)| explain_external(backend, verdict.err()?))
+        };
+        if model.is_some() && indices.is_empty() {
+            return Err(external_error()
+                .unwrap_or_else(|| self.unknown_model_error(request, &models, &verdicts)));
+        }
         // No affinity for a first turn: it goes to any free backend, however often it was sent before.
         let conversation = Some(conversation).filter(|_| !request.history.is_empty());
-        let candidates =
-            self.pool.backend_loads(model, conversation).into_iter().zip(models).enumerate();
-        let candidates = candidates
-            .filter(|(index, _)| is_allowed(&backends[*index]) && !is_disallowed_demo(*index));
-        let (indices, candidates): (Vec<usize>, Vec<RouteCandidate>) = candidates
-            .map(|(index, (load, models))| {
-                let is_last_resort =
-                    has_models && availabilities[index] == ModelAvailability::NoModels;
-                (
-                    index,
-                    RouteCandidate {
-                        tier: backends[index].tier,
-                        models,
-                        status: load,
-                        is_last_resort,
-                    },
-                )
-            })
-            .unzip();
-        let tier = self.requested_tier(request, &indices)?;
-        let plan = |overflow| {
-            route::plan_route(
-                tier,
-                model,
-                request.complexity,
-                &candidates,
-                round_robin_counter,
-                overflow,
-            )
+        let loads = self.pool.backend_loads(model, conversation);
+        let to_candidate = |index: &usize| RouteCandidate {
+            tier: scopes[*index].tier,
+            status: loads[*index],
+            is_last_resort: scopes[*index].model == ModelPresence::Empty,
         };
-        let steps = plan(rules.overflow).map_err(|missing| InferenceError::UnknownModel {
-            model: model.unwrap_or_default().to_owned(),
-            tier: request.tier,
-            available: missing
-                .available
-                .into_iter()
-                .chain(
-                    rules
-                        .aliases
-                        .iter()
-                        .map(|(alias, model)| format!("{alias} (alias of {model})")),
-                )
-                .collect(),
-        })?;
-        let is_kept_local = candidates.iter().any(|it| it.tier == Tier::Pool)
-            && plan(true).is_ok_and(|overflow_steps| overflow_steps.len() > steps.len());
+        let candidates: Vec<_> = indices.iter().map(to_candidate).collect();
+        let overflow = self.pool.rules().overflow;
+        let steps =
+            route::plan_route(tier, request.complexity, &candidates, round_robin_counter, overflow);
         let to_backend_step = |step| match step {
             RouteStep::Try(candidate_index) => RouteStep::Try(indices[candidate_index]),
             absent @ RouteStep::Absent(_) => absent,
         };
+        let is_kept_local = scopes
+            .iter()
+            .zip(&verdicts)
+            .any(|(scope, verdict)| !scope.is_external && *verdict == Err(Exclusion::KeptLocal));
         // Any other backend reports its own failure reason.
-        let has_non_demo_backend = indices.iter().any(|it| {
-            matches!(
-                availabilities[*it],
-                ModelAvailability::Available | ModelAvailability::Unavailable
-            )
+        let has_non_demo_backend = (0..backends.len()).any(|it| {
+            matches!(verdicts[it], Ok(()) | Err(Exclusion::KeptLocal))
+                && matches!(
+                    availabilities[it],
+                    ModelAvailability::Available | ModelAvailability::Unavailable
+                )
         });
+        let only_external =
+            if !has_non_demo_backend && unreachable.is_empty() { external_error() } else { None };
         let only_demo = (!has_non_demo_backend && (0..backends.len()).any(is_disallowed_demo))
             .then_some(unreachable);
         Ok(RoutePlan {
             steps: steps.into_iter().map(to_backend_step).collect(),
             only_demo,
             is_kept_local,
+            only_external,
         })
     }
 
+    /// Returns the error for a model that no backend has, or none in the requested tier. `models` and `verdicts` have
+    /// one entry per backend.
+    fn unknown_model_error(
+        &self,
+        request: &InferenceRequest,
+        models: &[Vec<String>],
+        verdicts: &[Result<(), Exclusion>],
+    ) -> InferenceError {
+        let mut available = Vec::new();
+        for ((backend, names), verdict) in self.pool.backends().iter().zip(models).zip(verdicts) {
+            if *verdict != Err(Exclusion::NotAllowed) {
+                available.extend(names.iter().map(|name| match request.tier {
+                    Some(_) => format!("{name} ({})", backend.tier_of_model(name)),
+                    None => name.clone(),
+                }));
+            }
+        }
+        available.sort();
+        available.dedup();
+        let aliases = self.pool.rules().aliases.iter();
+        available.extend(aliases.map(|(alias, model)| format!("{alias} (alias of {model})")));
+        let model = request.model.clone().unwrap_or_default();
+        InferenceError::UnknownModel { model, tier: request.tier, available }
+    }
+
     /// Selects the model for an embedding, rerank or infill request that names none: the first capable one, lowest tier
-    /// first. Load is ignored, since vectors of different models are not comparable. A pool-tier model is chosen only
-    /// if text generation would also be allowed to use that tier.
+    /// first. Load is ignored, since vectors of different models are not comparable. Only a backend that text
+    /// generation without a model could use is considered.
     pub(super) async fn default_model(
         &self,
         request: &InferenceRequest,
         client: ClientIdentity,
         deadline: Deadline,
     ) -> Result<String, InferenceError> {
-        let (backends, allowed_peers) = (self.pool.backends(), self.accounts.allowed_peers(client));
-        let (lists, availabilities) = (
-            self.model_lists.refresh(deadline).await,
-            self.model_lists.default_model_availability(deadline).await,
-        );
-        let has_local_model = backends.iter().zip(availabilities).any(|(backend, availability)| {
-            backend.tier != Tier::Pool
-                && matches!(
-                    availability,
-                    ModelAvailability::Available | ModelAvailability::Unavailable
-                )
+        let lists = self.model_lists.refresh(deadline).await;
+        let availabilities = self.model_lists.default_model_availability(deadline).await;
+        let presence = |index: usize| match availabilities[index] {
+            ModelAvailability::Available | ModelAvailability::Unavailable => ModelPresence::Listed,
+            ModelAvailability::Demo | ModelAvailability::NoModels => ModelPresence::Empty,
+        };
+        let (scopes, verdicts) = self.check_eligibility(request, client, presence);
+        let offers = lists.into_iter().zip(&verdicts).filter(|(_, verdict)| {
+            matches!(verdict, Ok(()) | Err(Exclusion::KeptLocal | Exclusion::ModelNotNamed))
         });
-        let uses_pool = !has_local_model
-            || self.pool.rules().overflow
-            || request.tier.is_some()
-            || request.backend.is_some();
-        let allowed = backends.iter().zip(lists).filter(|(it, _)| {
-            self.is_backend_allowed(it, request, client, allowed_peers.as_deref())
-        });
-        let mut models = allowed.flat_map(|(_, models)| models).collect();
+        let mut models: Vec<ModelInfo> = offers.flat_map(|(models, _)| models).collect();
         self.accounts.retain_allowed_models(client, &mut models);
-        let is_capable = |it: &ModelInfo| {
+        models.retain(|it| {
             it.request_kinds.contains(&request.kind)
                 && request.tier.is_none_or(|tier| tier == it.tier)
+        });
+        let is_eligible = |model: &&ModelInfo| {
+            let index = self.pool.backends().iter().position(|it| it.addr.name() == model.backend);
+            // An Ollama cloud model has another tier than its backend.
+            index.is_some_and(|it| verdicts[it].is_ok() && scopes[it].tier == model.tier)
         };
-        let advice = match models.into_iter().filter(is_capable).min_by_key(|it| it.tier) {
-            Some(it) if it.tier != Tier::Pool || uses_pool => return Ok(it.name),
+        if let Some(model) = models.iter().filter(is_eligible).min_by_key(|it| it.tier) {
+            return Ok(model.name.clone());
+        }
+        let advice = match models.first() {
             Some(it) => format!("request the model {} to use another machine, or ", it.name),
             None => String::new(),
         };
@@ -217,18 +241,72 @@ impl RouterService {
         Err(InferenceError::Unsupported { field: "model", reason })
     }
 
-    /// Whether `backend` may serve this request. `allowed_peer_ids` lists the peers that the client's API key may use;
-    /// `None` means all.
-    fn is_backend_allowed(
+    /// Returns the properties of each backend, and whether it may see `request`. `presence` tells whether the backend
+    /// at an index has a model for it.
+    fn check_eligibility(
+        &self,
+        request: &InferenceRequest,
+        client: ClientIdentity,
+        presence: impl Fn(usize) -> ModelPresence,
+    ) -> (Vec<BackendScope>, Vec<Result<(), Exclusion>>) {
+        let allowed_peers = self.accounts.allowed_peers(client);
+        let to_scope = |(index, backend): (usize, &Backend)| {
+            self.backend_scope(backend, request, allowed_peers.as_deref(), presence(index))
+        };
+        let scopes: Vec<_> = self.pool.backends().iter().enumerate().map(to_scope).collect();
+        let verdicts = eligible_backends(&self.request_scope(request, client), &scopes);
+        (scopes, verdicts)
+    }
+
+    /// Whether `backend`, which is in the plan of `request`, may still see it.
+    pub(super) fn is_still_eligible(
         &self,
         backend: &Backend,
         request: &InferenceRequest,
-        client: ClientIdentity,
-        allowed_peer_ids: Option<&[String]>,
+        hold: &TokenBudgetHold,
     ) -> bool {
-        backend.addr.is_allowed_for_request(request, self.pool.rules(), allowed_peer_ids)
-            && !(request.is_from_peer && backend.tier == Tier::Pool)
-            && (backend.is_shared || !matches!(client, ClientIdentity::Member(_)))
+        let allowed_peers = hold.allowed_peers();
+        let scope =
+            self.backend_scope(backend, request, allowed_peers.as_deref(), ModelPresence::Listed);
+        eligible_backends(&self.request_scope(request, hold.client), &[scope]) == [Ok(())]
+    }
+
+    fn request_scope(&self, request: &InferenceRequest, client: ClientIdentity) -> RequestScope {
+        RequestScope {
+            tier: request.tier,
+            tier_max: request.tier_max,
+            model: match request.model {
+                None => ModelChoice::Any,
+                Some(_) if request.is_default_model => ModelChoice::Default,
+                Some(_) => ModelChoice::Named,
+            },
+            names_backend: request.backend.is_some(),
+            never_external: request.never_external,
+            is_from_peer: request.is_from_peer,
+            is_member_client: matches!(client, ClientIdentity::Member(_)),
+            may_overflow: self.pool.rules().overflow,
+        }
+    }
+
+    /// `allowed_peer_ids` lists the members that the client's API key may use; `None` means all.
+    fn backend_scope(
+        &self,
+        backend: &Backend,
+        request: &InferenceRequest,
+        allowed_peer_ids: Option<&[String]>,
+        model: ModelPresence,
+    ) -> BackendScope {
+        let addr = &backend.addr;
+        BackendScope {
+            tier: backend.serving_tier(request),
+            is_external: self.external_destination(backend, request).is_some(),
+            is_member: matches!(addr, BackendAddr::Peer(_)),
+            is_allowed: request.backend.as_ref().is_none_or(|it| addr.has_name(it))
+                && addr.is_local_or_allowed_peer(&self.pool.rules().members)
+                && allowed_peer_ids.is_none_or(|ids| addr.is_local_or_allowed_peer(ids)),
+            is_shared: backend.is_shared,
+            model,
+        }
     }
 
     /// Loads a model into memory on the first backend that has it, or unloads it if `keep_alive` is zero. Returns the
@@ -290,19 +368,27 @@ impl RouterService {
         })
     }
 
-    /// Finds the model called `name`, preferring this node's own backends, then pool-tier models with an
-    /// owner-configured alias.
+    /// Finds the model called `name`, preferring this node's own backends, then the servers of the pool tier and
+    /// members' models with an owner-configured alias.
     ///
-    /// The order keeps a federation member from attracting prompts by listing the same name.
+    /// The order keeps a provider or a federation member from attracting prompts by listing the same name.
     pub(super) fn resolve_model_name<'m>(
+        &self,
         models: &'m [ModelInfo],
         name: &str,
         is_pool_tier_requested: bool,
     ) -> Option<&'m ModelInfo> {
+        let is_on_server = |model: &ModelInfo| {
+            self.pool.backends().iter().any(|it| {
+                matches!(it.addr, BackendAddr::Actor(_)) && it.addr.name() == model.backend
+            })
+        };
         let local = models.iter().filter(|it| !is_pool_tier_requested && it.tier != Tier::Pool);
-        let aliased = models.iter().filter(|it| it.tier == Tier::Pool && !it.aliases.is_empty());
+        let configured = models
+            .iter()
+            .filter(|it| it.tier == Tier::Pool && (!it.aliases.is_empty() || is_on_server(it)));
         route::find_model(local, name)
-            .or_else(|| route::find_model(aliased, name))
+            .or_else(|| route::find_model(configured, name))
             .or_else(|| route::find_model(models, name))
     }
 
@@ -320,7 +406,7 @@ impl RouterService {
         };
         let backends = self.pool.backends();
         let found =
-            Self::resolve_model_name(&lists.concat(), model, is_pool_tier_requested).cloned();
+            self.resolve_model_name(&lists.concat(), model, is_pool_tier_requested).cloned();
         let resolved_tier = found.map(|found| {
             model.clone_from(&found.name);
             found.tier
@@ -336,11 +422,12 @@ impl RouterService {
         lists.iter().enumerate().map(names).collect()
     }
 
-    /// Returns the tier that a request asks for, directly or by naming one of the `allowed_backend_indices` backends.
+    /// Returns the tier that a request asks for, directly or by naming a backend. `verdicts` has one entry per
+    /// backend.
     fn requested_tier(
         &self,
         request: &InferenceRequest,
-        allowed_backend_indices: &[usize],
+        verdicts: &[Result<(), Exclusion>],
     ) -> Result<Option<Tier>, InferenceError> {
         let Some(name) = &request.backend else { return Ok(request.tier) };
         let unsupported =
@@ -354,16 +441,18 @@ impl RouterService {
                     .to_owned(),
             ),
             Some((index, it))
-                if it.tier == Tier::Pool && !allowed_backend_indices.contains(&index) =>
+                if it.tier == Tier::Pool && verdicts[index] == Err(Exclusion::NotAllowed) =>
             {
                 unsupported(format!(
                     "{name} is not among the members that the node and the API key allow"
                 ))
             }
-            Some((_, it)) if request.tier.is_some_and(|tier| tier != it.tier) => {
-                unsupported(format!("{name} serves the tier {}; omit tier or backend", it.tier))
-            }
-            Some((_, it)) => Ok(Some(it.tier)),
+            Some((_, it)) => match it.serving_tier(request) {
+                tier if request.tier.is_some_and(|requested| requested != tier) => {
+                    unsupported(format!("{name} serves the tier {tier}; omit tier or backend"))
+                }
+                tier => Ok(Some(tier)),
+            },
         }
     }
 
@@ -406,11 +495,21 @@ impl RouterService {
     }
 
     /// Readiness check: succeeds if a prompt that names no model would be answered, and otherwise returns the reason.
+    /// A node that is only a proxy for external backends is ready while one of them is.
     pub(super) async fn check_ready(&self, deadline: Deadline) -> Result<(), String> {
         let (healthy, plan) =
             self.healthy_backends(deadline).await.map_err(|error| error.to_string())?;
         if !healthy.is_empty() {
             return Ok(());
+        }
+        if plan.only_external.is_some() {
+            let models = self.model_lists.refresh(deadline).await.concat();
+            let external_servers = &self.pool.rules().external_servers;
+            if models.iter().any(|it| it.is_available && external_servers.contains_key(&it.backend))
+            {
+                return Ok(());
+            }
+            return Err("this node has only external backends, and none of them is reachable; run bizra doctor for details".to_owned());
         }
         let reason = "no backend can answer a prompt: each is down, lacks a usable model, or has an open circuit \
 breaker; run bizra doctor for details";
@@ -427,6 +526,24 @@ breaker; run bizra doctor for details";
         tiers.dedup();
         tiers
     }
+}
+
+/// Returns the error that tells a client why the external `backend` was not used, or `None` if `exclusion` has another
+/// cause.
+fn explain_external(backend: &Backend, exclusion: Exclusion) -> Option<InferenceError> {
+    let (field, reason) = match exclusion {
+        Exclusion::ExternalForbidden => {
+            ("external", "the request or its API key forbids external backends")
+        }
+        Exclusion::ModelNotNamed => (
+            "model",
+            "serves only requests that name its model; set model to a name from `bizra models`. The owner can \
+             pull a local model, or set external = false if the server is on their own network",
+        ),
+        _ => return None,
+    };
+    let reason = format!("{} is external, and {reason}", backend.addr.name());
+    Some(InferenceError::Unsupported { field, reason })
 }
 
 /// Builds the error message for a node whose only available model is the embedded demo model. `unreachable_members`

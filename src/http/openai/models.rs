@@ -17,7 +17,7 @@ use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::error::ApiError;
 
 /// Pseudo-model name that lets the node choose. It is listed first, so that clients offer it in their model pickers.
-pub(in crate::http) const AUTO: &str = "auto";
+pub(in crate::http) const AUTO: &str = bizra_domain::inference::AUTO_MODEL_NAME;
 
 /// Maximum characters of an unknown model name echoed in an error.
 const NAME_ECHO_CHARS_MAX: usize = 64;

@@ -5,4 +5,5 @@ mod failover;
 pub(crate) mod fixture;
 pub(crate) mod mock;
 mod order;
+mod provider;
 mod queue;

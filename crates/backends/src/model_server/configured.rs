@@ -3,6 +3,8 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use bizra_config::ServerTier;
+use bizra_domain::inference::Tier;
 use bizra_os::private_file;
 
 use crate::model_server::{ModelServer, ServerKind};
@@ -79,6 +81,22 @@ impl ConfiguredServer {
         let is_private =
             host.as_deref().is_some_and(bizra_domain::inference::egress::is_private_host);
         self.config.external.unwrap_or(!is_private).then(|| host.unwrap_or_default())
+    }
+
+    /// Returns the server's routing tier. An external server is in the pool tier, whatever is configured.
+    pub fn tier(&self) -> Tier {
+        match self.config.tier {
+            ServerTier::Local if self.external_host().is_none() => Tier::Local,
+            ServerTier::Local | ServerTier::Pool => Tier::Pool,
+        }
+    }
+
+    /// Whether federation members may use the server. An external one needs `share = true`, and one with
+    /// `tier = "pool"` is never shared.
+    pub fn is_shared_with_peers(&self) -> bool {
+        self.config.tier == ServerTier::Local
+            && self.config.is_shared_with_peers()
+            && (self.config.share.is_some() || self.external_host().is_none())
     }
 
     /// Creates a client for the server, reading the configured API key and CA files. Does not connect yet.

@@ -2,7 +2,8 @@
 
 use bizra_backends::model_server::ServerKind;
 use bizra_backends::model_server::configured::{ConfiguredServer, ServerConfigError};
-use bizra_config::{InferenceConfig, ServerTier};
+use bizra_config::InferenceConfig;
+use bizra_domain::inference::Tier;
 use futures_util::future::join_all;
 
 use super::DoctorFinding;
@@ -48,7 +49,7 @@ pub(super) fn any_local_tier_server_has_models(servers: &[ProbedModelServer]) ->
 
 impl ProbedModelServer {
     fn is_local_tier(&self) -> bool {
-        self.configured.config.tier == ServerTier::Local
+        self.configured.tier() == Tier::Local
     }
 
     pub(super) fn to_finding(&self) -> DoctorFinding {
@@ -100,7 +101,7 @@ mod tests {
     use std::net::TcpListener;
     use std::thread::JoinHandle;
 
-    use bizra_config::ModelServerConfig;
+    use bizra_config::{ModelServerConfig, ServerTier};
 
     use super::*;
     use crate::doctor::Severity;

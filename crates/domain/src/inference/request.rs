@@ -451,6 +451,8 @@ impl RawInferenceRequest {
             prefix: self.prefix.filter(|it| !it.is_empty()).map(Box::new),
             load: self.load,
             is_from_peer: false,
+            is_default_model: false,
+            tier_max: None,
             cache_salt: None,
             flow: None,
             salt: None,

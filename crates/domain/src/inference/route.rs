@@ -144,8 +144,6 @@ fn tier_fallback_rank(preferred: Tier, tier: Tier) -> (bool, u8) {
 pub struct RouteCandidate {
     /// Tier of the backend.
     pub tier: Tier,
-    /// Names of the backend's models. Only needed when the request names a model.
-    pub models: Vec<String>,
     /// Current health, load and latency.
     pub status: BackendLoad,
     /// Whether to try this backend last, because it has no model or only the demo model while others have real ones.
@@ -237,72 +235,28 @@ pub enum RouteStep {
     Absent(Tier),
 }
 
-/// No backend has the model, or none in the requested tier.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NoSuchModel {
-    /// Available models, sorted; each with its tier if a tier was requested.
-    pub available: Vec<String>,
-}
-
-/// Plans the order in which backends are tried for a request.
+/// Plans the order in which `candidates` are tried for a request. They must be the backends that
+/// [`eligible_backends`](super::eligibility::eligible_backends) admits.
 ///
 /// The requested tier comes first, or else the one that `complexity` calls for; then lower tiers, nearest first; then
-/// whichever of `edge` and `local` remains, as a fallback. If a model is named, only backends that have it are tried;
-/// if a tier is named too, only those of that tier.
-///
-/// A prompt goes to the pool only if that tier is requested, no backend here has the model (or any model), or
-/// `may_overflow_to_pool` is enabled; never because of its complexity or a local failure. With `may_overflow_to_pool`,
-/// backends with a free slot come before full ones, whatever their tier.
+/// higher ones. With `may_overflow_to_pool` and no requested tier, backends with a free slot come before full ones,
+/// whatever their tier.
 ///
 /// A backend marked `is_last_resort` comes after all others, unless its tier was requested.
 ///
 /// Within a tier, healthy and fast backends with a free slot come first. Equal ones rotate by `round_robin_counter`, a
 /// per-request counter. Latency is occasionally ignored, so that a slow backend can show that it has recovered.
-///
-/// # Errors
-/// When no candidate has the named model, or none in the requested tier.
 pub fn plan_route(
     requested: Option<Tier>,
-    model: Option<&str>,
     complexity: PromptComplexity,
     candidates: &[RouteCandidate],
     round_robin_counter: usize,
     may_overflow_to_pool: bool,
-) -> Result<Vec<RouteStep>, NoSuchModel> {
+) -> Vec<RouteStep> {
     let preferred = requested.unwrap_or(complexity.tier());
-    let has_model = |candidate: &RouteCandidate| {
-        model.is_none_or(|model| {
-            candidate.models.iter().any(|name| is_same_model(name, model))
-                && requested.is_none_or(|tier| candidate.tier == tier)
-        })
-    };
     let mut steps = Vec::with_capacity(candidates.len() + 1);
-    let can_serve_locally = |candidate: &RouteCandidate| {
-        candidate.tier != Tier::Pool && !candidate.is_last_resort && has_model(candidate)
-    };
     let may_overflow_to_pool = may_overflow_to_pool && requested.is_none();
-    let uses_pool = may_overflow_to_pool
-        || requested
-            .map_or_else(|| !candidates.iter().any(can_serve_locally), |it| it == Tier::Pool);
-    let mut order: Vec<usize> = (0..candidates.len())
-        .filter(|index| has_model(&candidates[*index]))
-        .filter(|index| candidates[*index].tier != Tier::Pool || uses_pool)
-        .collect();
-    if order.is_empty() && model.is_some() && !candidates.iter().any(has_model) {
-        let display_name = |tier: Tier, name: &String| match requested {
-            Some(_) => format!("{name} ({tier})"),
-            None => name.clone(),
-        };
-        let mut available: Vec<_> = candidates
-            .iter()
-            .flat_map(|candidate| {
-                candidate.models.iter().map(|name| display_name(candidate.tier, name))
-            })
-            .collect();
-        available.sort();
-        available.dedup();
-        return Err(NoSuchModel { available });
-    }
+    let mut order: Vec<usize> = (0..candidates.len()).collect();
     let is_exploring = round_robin_counter % EXPLORE_EVERY == EXPLORE_EVERY - 1;
     let rotation =
         if is_exploring { round_robin_counter / EXPLORE_EVERY } else { round_robin_counter };
@@ -333,7 +287,7 @@ pub fn plan_route(
         steps.push(RouteStep::Absent(preferred));
     }
     steps.extend(order.into_iter().map(RouteStep::Try));
-    Ok(steps)
+    steps
 }
 
 /// Round-robin position of each candidate within its tier; 0 is first.

@@ -9,23 +9,21 @@ fn words(count: usize) -> String {
     vec!["word"; count].join(" ")
 }
 
-fn candidate(tier: Tier, models: &[&str]) -> RouteCandidate {
-    let models = models.iter().map(|name| (*name).to_owned()).collect();
-    RouteCandidate { tier, models, status: BackendLoad::default(), is_last_resort: false }
+fn candidate(tier: Tier) -> RouteCandidate {
+    RouteCandidate { tier, status: BackendLoad::default(), is_last_resort: false }
 }
 
 fn default_candidates() -> Vec<RouteCandidate> {
-    vec![candidate(Tier::Edge, &["demo"]), candidate(Tier::Local, &["llama3.2:latest", "demo"])]
+    vec![candidate(Tier::Edge), candidate(Tier::Local)]
 }
 
 /// Plans the route as for the first request.
 fn plan(
     requested: Option<Tier>,
-    model: Option<&str>,
     complexity: PromptComplexity,
     candidates: &[RouteCandidate],
-) -> Result<Vec<RouteStep>, NoSuchModel> {
-    super::plan_route(requested, model, complexity, candidates, 0, false)
+) -> Vec<RouteStep> {
+    super::plan_route(requested, complexity, candidates, 0, false)
 }
 
 #[test]
@@ -75,15 +73,10 @@ fn a_latency_sensitive_request_takes_a_lower_tier() {
 }
 
 #[test]
-fn requested_tier_comes_first_and_the_other_is_the_fallback() {
-    let simple = PromptComplexity::Simple;
+fn requested_tier_comes_first_and_a_lower_one_is_the_fallback() {
     assert_eq!(
-        plan(Some(Tier::Local), None, simple, &default_candidates()),
-        Ok(vec![RouteStep::Try(1), RouteStep::Try(0)])
-    );
-    assert_eq!(
-        plan(Some(Tier::Edge), None, PromptComplexity::Expert, &default_candidates()),
-        Ok(vec![RouteStep::Try(0), RouteStep::Try(1)])
+        plan(Some(Tier::Local), PromptComplexity::Simple, &default_candidates()),
+        [RouteStep::Try(1), RouteStep::Try(0)]
     );
 }
 
@@ -92,11 +85,11 @@ fn a_last_resort_is_tried_last_unless_its_tier_is_asked_for() {
     let mut candidates = default_candidates();
     candidates[0].is_last_resort = true;
     for complexity in [PromptComplexity::Simple, PromptComplexity::Expert] {
-        let steps = plan(None, None, complexity, &candidates);
-        assert_eq!(steps, Ok(vec![RouteStep::Try(1), RouteStep::Try(0)]));
+        let steps = plan(None, complexity, &candidates);
+        assert_eq!(steps, [RouteStep::Try(1), RouteStep::Try(0)]);
     }
-    let steps = plan(Some(Tier::Edge), None, PromptComplexity::Simple, &candidates);
-    assert_eq!(steps, Ok(vec![RouteStep::Try(0), RouteStep::Try(1)]));
+    let steps = plan(Some(Tier::Edge), PromptComplexity::Simple, &candidates);
+    assert_eq!(steps, [RouteStep::Try(0), RouteStep::Try(1)]);
 }
 
 #[test]
@@ -120,64 +113,13 @@ fn demo_model_is_used_only_when_no_real_model_is_known() {
 fn an_absent_tier_is_recorded_when_it_was_asked_for() {
     let absent = RouteStep::Absent(Tier::Pool);
     assert_eq!(
-        plan(Some(Tier::Pool), None, PromptComplexity::Simple, &default_candidates()),
-        Ok(vec![absent, RouteStep::Try(1), RouteStep::Try(0)])
+        plan(Some(Tier::Pool), PromptComplexity::Simple, &default_candidates()),
+        [absent, RouteStep::Try(1), RouteStep::Try(0)]
     );
     assert_eq!(
-        plan(None, None, PromptComplexity::Expert, &default_candidates()),
-        Ok(vec![RouteStep::Try(1), RouteStep::Try(0)])
+        plan(None, PromptComplexity::Expert, &default_candidates()),
+        [RouteStep::Try(1), RouteStep::Try(0)]
     );
-}
-
-#[test]
-fn a_prompt_goes_to_the_pool_only_when_the_pool_is_wanted() {
-    let mut candidates = default_candidates();
-    candidates.push(candidate(Tier::Pool, &["demo"]));
-    for requested in [Some(Tier::Edge), Some(Tier::Local), None] {
-        let steps = plan(requested, None, PromptComplexity::Complex, &candidates).unwrap();
-        assert!(!steps.contains(&RouteStep::Try(2)), "{requested:?}");
-    }
-    let steps = plan(Some(Tier::Pool), None, PromptComplexity::Simple, &candidates).unwrap();
-    assert_eq!(steps, [RouteStep::Try(2), RouteStep::Try(1), RouteStep::Try(0)]);
-}
-
-#[test]
-fn pool_serves_models_that_no_local_backend_has() {
-    let mut candidates = default_candidates();
-    candidates.push(candidate(Tier::Pool, &["large"]));
-    let steps = plan(None, Some("large"), PromptComplexity::Simple, &candidates);
-    assert_eq!(steps, Ok(vec![RouteStep::Try(2)]));
-    // This node has only the demo model.
-    candidates[0].is_last_resort = true;
-    candidates[1].is_last_resort = true;
-    let steps = plan(None, None, PromptComplexity::Simple, &candidates).unwrap();
-    assert_eq!(steps[0], RouteStep::Try(2));
-    let steps = plan(Some(Tier::Edge), None, PromptComplexity::Simple, &candidates).unwrap();
-    assert!(!steps.contains(&RouteStep::Try(2)), "requesting the edge tier excludes the pool");
-}
-
-#[test]
-fn named_model_is_routed_only_to_backends_that_have_it() {
-    let steps = |model| plan(None, Some(model), PromptComplexity::Simple, &default_candidates());
-    assert_eq!(steps("llama3.2"), Ok(vec![RouteStep::Try(1)]));
-    assert_eq!(steps("llama3.2:latest"), Ok(vec![RouteStep::Try(1)]));
-    assert_eq!(steps("demo"), Ok(vec![RouteStep::Try(0), RouteStep::Try(1)]));
-    let error = steps("llama3").unwrap_err();
-    assert_eq!(error.available, ["demo", "llama3.2:latest"]);
-}
-
-#[test]
-fn model_with_a_tier_is_routed_only_within_that_tier() {
-    let steps = |tier, model| {
-        plan(Some(tier), Some(model), PromptComplexity::Simple, &default_candidates())
-    };
-    assert_eq!(steps(Tier::Local, "llama3.2"), Ok(vec![RouteStep::Try(1)]));
-    assert_eq!(steps(Tier::Local, "demo"), Ok(vec![RouteStep::Try(1)]));
-    assert_eq!(steps(Tier::Edge, "demo"), Ok(vec![RouteStep::Try(0)]));
-    for (tier, model) in [(Tier::Edge, "llama3.2"), (Tier::Pool, "demo")] {
-        let error = steps(tier, model).unwrap_err();
-        assert_eq!(error.available, ["demo (Edge)", "demo (Local)", "llama3.2:latest (Local)"]);
-    }
 }
 
 #[test]
@@ -201,14 +143,9 @@ fn within_a_tier_healthy_idle_and_fast_backends_come_first() {
         has_cached_prefix: false,
     };
     let first_choice = |a: BackendLoad, b: BackendLoad| {
-        let with_status = |status| RouteCandidate { status, ..candidate(Tier::Local, &[]) };
-        let steps = plan(
-            Some(Tier::Local),
-            None,
-            PromptComplexity::Simple,
-            &[with_status(a), with_status(b)],
-        )
-        .unwrap();
+        let with_status = |status| RouteCandidate { status, ..candidate(Tier::Local) };
+        let steps =
+            plan(Some(Tier::Local), PromptComplexity::Simple, &[with_status(a), with_status(b)]);
         let RouteStep::Try(first) = steps[0] else { panic!("{steps:?}") };
         assert_eq!(steps.len(), 2, "the other backend is the fallback");
         first
@@ -236,18 +173,16 @@ fn within_a_tier_healthy_idle_and_fast_backends_come_first() {
 
 #[test]
 fn equal_backends_rotate_round_robin() {
-    let candidates =
-        [Tier::Local, Tier::Edge, Tier::Local, Tier::Local].map(|tier| candidate(tier, &[]));
+    let candidates = [Tier::Local, Tier::Edge, Tier::Local, Tier::Local].map(candidate);
     let firsts = (0..6).map(|counter| {
         let steps = super::plan_route(
             Some(Tier::Local),
-            None,
             PromptComplexity::Simple,
             &candidates,
             counter,
             false,
         );
-        steps.unwrap()[0]
+        steps[0]
     });
     assert_eq!(firsts.collect::<Vec<_>>(), [0, 2, 3, 0, 2, 3].map(RouteStep::Try));
 }
@@ -257,20 +192,19 @@ fn a_slow_backend_is_tried_occasionally() {
     let with_latency = |ms| {
         let time_to_first_token = Some(Duration::from_millis(ms));
         let status = BackendLoad { time_to_first_token, ..BackendLoad::default() };
-        RouteCandidate { status, ..candidate(Tier::Local, &[]) }
+        RouteCandidate { status, ..candidate(Tier::Local) }
     };
     let candidates = [with_latency(1000), with_latency(10)];
     let slow_picks: Vec<_> = (0..64)
         .filter(|counter| {
             let steps = super::plan_route(
                 Some(Tier::Local),
-                None,
                 PromptComplexity::Simple,
                 &candidates,
                 *counter,
                 false,
             );
-            steps.unwrap()[0] == RouteStep::Try(0)
+            steps[0] == RouteStep::Try(0)
         })
         .collect();
     assert_eq!(slow_picks, [15, 47]);
@@ -285,8 +219,8 @@ proptest! {
     ) {
         let complexity = PromptComplexity::estimate("hi", max_tokens);
         let candidates: Vec<_> =
-            tiers.iter().map(|tier| candidate(*tier, &[])).collect();
-        let steps = plan(requested, None, complexity, &candidates).unwrap();
+            tiers.iter().map(|tier| candidate(*tier)).collect();
+        let steps = plan(requested, complexity, &candidates);
         let preferred = requested.unwrap_or(complexity.tier());
         let mut seen = Vec::new();
         for step in &steps {
@@ -303,10 +237,7 @@ proptest! {
         }
         let ranks: Vec<_> = seen.iter().map(|index| tier_fallback_rank(preferred, tiers[*index])).collect();
         prop_assert!(ranks.is_sorted());
-        let has_local = tiers.iter().any(|tier| *tier != Tier::Pool);
-        let uses_pool = requested == Some(Tier::Pool) || requested.is_none() && !has_local;
-        let tried = tiers.iter().filter(|tier| **tier != Tier::Pool || uses_pool).count();
-        prop_assert_eq!(seen.len(), tried);
+        prop_assert_eq!(seen.len(), tiers.len());
     }
 
     #[test]
@@ -317,26 +248,17 @@ proptest! {
 }
 
 #[test]
-fn pool_is_used_only_for_its_own_models_or_with_overflow() {
-    let mut candidates =
-        vec![candidate(Tier::Local, &["both"]), candidate(Tier::Pool, &["both", "theirs"])];
-    let (local, pool) = (RouteStep::Try(0), RouteStep::Try(1));
-    let steps = |tier, model, complexity, overflow, candidates: &[RouteCandidate]| {
-        super::plan_route(tier, model, complexity, candidates, 0, overflow).unwrap()
+fn with_overflow_a_complex_prompt_or_a_full_backend_puts_the_pool_first() {
+    let mut candidates = vec![candidate(Tier::Local), candidate(Tier::Pool)];
+    let local = RouteStep::Try(0);
+    let pool = RouteStep::Try(1);
+    let steps = |complexity, candidates: &[RouteCandidate]| {
+        super::plan_route(None, complexity, candidates, 0, true)
     };
-    for model in [None, Some("both")] {
-        assert_eq!(steps(None, model, PromptComplexity::Expert, false, &candidates), [local]);
-        assert_eq!(steps(None, model, PromptComplexity::Expert, true, &candidates), [pool, local]);
-        assert_eq!(steps(None, model, PromptComplexity::Simple, true, &candidates), [local, pool]);
-        assert_eq!(
-            steps(Some(Tier::Local), model, PromptComplexity::Expert, true, &candidates),
-            [local]
-        );
-    }
-    assert_eq!(steps(None, Some("theirs"), PromptComplexity::Simple, false, &candidates), [pool]);
+    assert_eq!(steps(PromptComplexity::Expert, &candidates), [pool, local]);
+    assert_eq!(steps(PromptComplexity::Simple, &candidates), [local, pool]);
     candidates[0].status.load = 1.0;
-    assert_eq!(steps(None, None, PromptComplexity::Simple, false, &candidates), [local]);
-    assert_eq!(steps(None, None, PromptComplexity::Simple, true, &candidates), [pool, local]);
+    assert_eq!(steps(PromptComplexity::Simple, &candidates), [pool, local]);
 }
 
 #[test]
