@@ -114,9 +114,19 @@ def test_a_server_answers_with_its_own_model(gateway, server):
     answer = gateway.infer("hello", "be brief", 16, 0.5, "local")
     assert (answer.text, answer.model, answer.tier) == ("as you wish", "double", "Local")
     assert [message["role"] for message in server.requests[0]["messages"]] == ["system", "user"]
-    # Falling back to a higher tier does not count as degraded.
-    lower = gateway.infer("hello", tier="edge", max_tokens=16)
-    assert (lower.tier, lower.degraded) == ("Local", False)
+    # A requested tier is an upper limit.
+    with pytest.raises(bizra.Unavailable, match="No backend for tier Edge"):
+        gateway.infer("hello", tier="edge", max_tokens=16)
+    assert len(server.requests) == 1
+
+
+def test_the_pool_is_no_fallback(gateway, server):
+    gateway.register_ollama("none", base_url="http://127.0.0.1:9")
+    gateway.register_lmstudio("pool", port=server.server_port, model="double")
+    with pytest.raises(bizra.Unavailable):
+        gateway.infer("hello", max_tokens=4000)
+    assert not server.requests
+    assert gateway.infer("hello", tier="pool", max_tokens=16).tier == "Pool"
 
 
 def test_rejected_answer_is_not_leaked(gateway, server):

@@ -27,7 +27,7 @@ const CLAUDE_LARGE_TOOLS: &str = ",Agent,ListAgents,ReportFindings,ScheduleWakeu
 pub(super) struct LaunchArgs {
     /// Coding agent to launch; must be installed
     agent: CodingAgent,
-    /// Model name, as shown by `bizra models` [default: the first that supports tool calls]
+    /// Model name, as shown by `bizra models` [default: the first that supports tool calls, except at a provider]
     #[arg(long, value_name = "NAME")]
     model: Option<String>,
     /// Arguments to pass to the agent, after --
@@ -132,10 +132,12 @@ fn choose_model<'m>(
 }
 
 /// Whether a model can drive a coding agent: it is available, supports tool calls and has a context of at least 16,384
-/// tokens. An agent's system prompt alone takes 10,000.
+/// tokens. An agent's system prompt alone takes 10,000. A server of the pool tier may be a cloud provider, so the user
+/// has to name its models.
 fn can_run_coding_agent(model: &DiscoveredModel) -> bool {
     let has_enough_context = model.context_length.is_none_or(|tokens| tokens >= 16_384);
-    model.calls_tools && model.available && has_enough_context
+    let is_on_pool_server = model.tier == "Pool" && !model.backend.starts_with("peer-");
+    model.calls_tools && model.available && has_enough_context && !is_on_pool_server
 }
 
 /// Returns the tokens to reserve for output: an eighth of `context_tokens`, capped at the coding agents' default of 32,000.
@@ -246,6 +248,12 @@ mod tests {
         assert_eq!(choose(Some("a")), Some("a".into()));
         assert_eq!(choose(Some("d")), None);
         assert!(choose_model(&[model("a", false, true)], None).is_err());
+        let cloud = DiscoveredModel {
+            tier: "Pool".into(),
+            backend: "anthropic-claude".into(),
+            ..model("d", true, true)
+        };
+        assert!(choose_model(&[cloud], None).is_err());
     }
 
     #[test]

@@ -128,11 +128,12 @@ class InferenceGateway:
     ) -> InferenceResponse:
         """Generates an answer to a prompt, without holding the GIL.
 
-        ``tier`` is edge, local or pool; by default the prompt's estimated complexity decides. A
-        tier without a backend falls back to the next lower one that has one, or else to the next
-        higher. The answer is limited to ``max_tokens`` tokens, to 4096, and by the model's context
-        window. ``temperature`` is 0 to 2. ``timeout`` is in seconds, by default
-        unlimited.
+        ``tier`` is edge, local or pool, and is an upper limit; by default the prompt's estimated
+        complexity decides. A tier without a backend falls back to the next lower one that has one.
+        The pool tier, which includes every server outside your network, is used only if it is
+        requested or nothing else is registered. The answer is limited to ``max_tokens`` tokens, to
+        4096, and by the model's context window. ``temperature`` is 0 to 2. ``timeout`` is in
+        seconds, by default unlimited.
 
         Raises Unavailable (a RuntimeError) if no backend is registered or none can serve,
         GateRejected if the gates reject, InvalidInput for a value out of range, and Timeout.
@@ -141,10 +142,12 @@ class InferenceGateway:
         complexity = TaskComplexity.estimate(prompt, 512 if max_tokens is None else max_tokens)
         preferred = requested or ModelSelector().select_tier(complexity).name
         node, backends = self._ensure_node(preferred)
-        last_error: Optional[Unavailable] = None
-        for index in sorted(
-            range(len(backends)), key=lambda index: _failover_rank(preferred, backends[index].tier)
-        ):
+        tiers = [_serving_tier(node, index, backend) for index, backend in enumerate(backends)]
+        limit = requested or ("pool" if set(tiers) == {"pool"} else "local")
+        eligible = [index for index, it in enumerate(tiers) if not _is_lower_tier(limit, it)]
+        message = f"No backend for tier {limit.capitalize()}; register one"
+        last_error = Unavailable(message, "BACKEND_UNAVAILABLE")
+        for index in sorted(eligible, key=lambda index: _failover_rank(preferred, tiers[index])):
             backend = backends[index]
             try:
                 answer = node.inference.generate(
@@ -152,8 +155,8 @@ class InferenceGateway:
                     system=system,
                     max_tokens=max_tokens,
                     temperature=temperature,
-                    tier=backend.tier,
-                    model=_model_to_request(node, index, backend),
+                    tier=tiers[index],
+                    model=_model_to_request(node, index, backend, tiers[index]),
                     timeout=timeout,
                 )
             except Unavailable as error:
@@ -170,17 +173,17 @@ class InferenceGateway:
                 answer.tier.lower(), requested
             )
             return InferenceResponse(**values)
-        assert last_error is not None
         raise last_error
 
     def health_check(self, tier: str) -> bool:
         """Whether a backend of the tier is available, by a probe at most five seconds old."""
         name = ModelTier(tier).name
-        if not any(backend.tier == name for backend in self._backends or self._fallbacks):
+        if not (self._backends or self._fallbacks):
             return False
         node, backends = self._ensure_node(name)
         return any(
-            backend.tier == name and bool(_available_models(node, index, backend))
+            _serving_tier(node, index, backend) == name
+            and bool(_available_models(node, index, backend))
             for index, backend in enumerate(backends)
         )
 
@@ -294,21 +297,35 @@ def _is_lower_tier(tier: str, than: str) -> bool:
     return _TIERS.index(tier) < _TIERS.index(than)
 
 
-def _available_models(node: Node, index: int, backend: _Backend) -> List[str]:
-    """Returns the currently available models of a backend."""
+def _listed_models(node: Node, index: int, backend: _Backend) -> List[Any]:
+    """Returns the node's entries for the model of a backend, or for all if it names none."""
     name = "edge" if backend.kind == "edge" else f"{backend.kind}-{index}"
-    models = [model.name for model in node.inference.models() if model.backend == name and model.available]
+    models = [model for model in node.inference.models() if model.backend == name]
     if backend.model is None:
         return models
-    return [model for model in models if model.split(":latest")[0] == backend.model.split(":latest")[0]]
+    return [it for it in models if it.name.split(":latest")[0] == backend.model.split(":latest")[0]]
 
 
-def _model_to_request(node: Node, index: int, backend: _Backend) -> Optional[str]:
+def _available_models(node: Node, index: int, backend: _Backend) -> List[str]:
+    """Returns the currently available models of a backend."""
+    return [model.name for model in _listed_models(node, index, backend) if model.available]
+
+
+def _serving_tier(node: Node, index: int, backend: _Backend) -> str:
+    """Returns the tier of a backend in the node, which moves an external one to the pool."""
+    if backend.tier != "local":
+        return backend.tier
+    tiers = {model.tier for model in _listed_models(node, index, backend)}
+    return "pool" if tiers == {"Pool"} else "local"
+
+
+def _model_to_request(node: Node, index: int, backend: _Backend, tier: str) -> Optional[str]:
     """Returns the model name to request, so that no other backend of the tier answers."""
     if backend.kind == "edge":
         # The node uses the demo model in place of an unavailable server only if it is named.
         return None if backend.location else "bizra-demo"
-    if backend.model is not None:
+    # The gateway must not name a provider's model on the user's behalf.
+    if backend.model is not None or tier == "pool":
         return backend.model
     models = _available_models(node, index, backend)
     if not models:
