@@ -304,7 +304,7 @@ pub struct GatesConfig {
 pub struct StoreConfig {
     /// Minimum free disk space, in bytes. Below it, the node stops signing and storing envelopes.
     pub free_bytes_min: u64,
-    /// Time for which signed envelopes are kept in the envelope log, in days; 0 means forever.
+    /// Time for which signed envelopes, and saved conversations after their last change, are kept, in days; 0 means forever.
     pub log_days_max: u32,
     /// Maximum size of the envelope log, in bytes; 0 means unlimited.
     pub log_bytes_max: u64,

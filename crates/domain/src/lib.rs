@@ -36,6 +36,7 @@ pub mod model_store;
 pub mod name;
 pub mod passphrase;
 pub mod pattern;
+pub mod personal_data;
 pub mod preference;
 pub mod rate;
 pub mod replica;

@@ -4,7 +4,7 @@
 use std::collections::HashSet;
 
 use bizra_domain::conversation::{ConversationContent, ConversationError, ConversationSummary};
-use bizra_domain::ledger::account_from_client_storage_id;
+use bizra_domain::personal_data::selects_owner;
 use bizra_proof::envelope::log::EnvelopesToErase;
 use redb::{ReadTransaction, ReadableTable, Table, TableDefinition, WriteTransaction};
 use serde::Serialize;
@@ -21,6 +21,9 @@ const SUMMARIES: TableDefinition<'_, OwnerAndConversationId, JsonBytes> =
     TableDefinition::new("conversation_summaries");
 const CONTENTS: TableDefinition<'_, OwnerAndConversationId, JsonBytes> =
     TableDefinition::new("conversation_contents");
+
+/// Maximum number of expired conversations deleted per transaction, to keep the transaction short.
+const PRUNED_MAX: usize = 1000;
 
 /// Change of one conversation, queued for the writer thread.
 #[derive(Debug)]
@@ -77,6 +80,33 @@ impl Store {
         })?;
         summaries
             .ok_or_else(|| ConversationError::Unavailable("the search was cancelled".to_owned()))
+    }
+
+    /// Lists the conversations of a ledger account or storage id (see [`selects_owner`]), even if no new ones may be
+    /// saved. Blocks on disk I/O.
+    ///
+    /// # Errors
+    /// [`StoreError::Read`].
+    pub fn account_conversations(
+        &self,
+        account: &str,
+    ) -> Result<Vec<ConversationSummary>, StoreError> {
+        self.read(|txn| {
+            let mut summaries = Vec::new();
+            let Some(table) = missing_table_as_none(txn.open_table(SUMMARIES))? else {
+                return Ok(summaries);
+            };
+            // `$` is the character after `#`, which separates an account from the rest of a storage id.
+            let end = format!("{account}$");
+            for row in table.range((account, "")..(end.as_str(), ""))? {
+                let (key, json) = row?;
+                let (owner, id) = key.value();
+                if selects_owner(account, owner) {
+                    summaries.push(parse_json_row(id, json.value())?);
+                }
+            }
+            Ok(summaries)
+        })
     }
 
     /// Returns the revision and content of a conversation. Blocks on disk I/O.
@@ -234,12 +264,32 @@ impl<'t> ConversationTables<'t> {
             }
             EnvelopesToErase::Owner(account) => rows
                 .iter()
-                .filter(|(owner, _)| account_from_client_storage_id(owner) == account)
+                .filter(|(owner, _)| selects_owner(account, owner))
                 .try_for_each(|(owner, it)| self.remove(owner, &it.id)),
             EnvelopesToErase::All => {
                 rows.iter().try_for_each(|(owner, it)| self.remove(owner, &it.id))
             }
         }
+    }
+
+    /// Deletes conversations that were last saved before `since_ms` (Unix milliseconds), at most [`PRUNED_MAX`].
+    /// Returns whether there were any.
+    pub(super) fn prune(&mut self, since_ms: i64) -> Result<bool, redb::Error> {
+        let mut expired = Vec::new();
+        for row in self.summaries.iter()? {
+            let (key, json) = row?;
+            let (owner, id) = key.value();
+            // An error here would make the store read-only every minute, so a damaged row is skipped.
+            let summary = parse_json_row::<ConversationSummary>(id, json.value());
+            if summary.is_ok_and(|it| it.updated_ms < since_ms) {
+                expired.push((owner.to_owned(), id.to_owned()));
+            }
+            if expired.len() == PRUNED_MAX {
+                break;
+            }
+        }
+        expired.iter().try_for_each(|(owner, id)| self.remove(owner, id))?;
+        Ok(!expired.is_empty())
     }
 
     fn erase_answers(

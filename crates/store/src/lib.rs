@@ -511,7 +511,8 @@ impl Store {
         since.map_or(Duration::ZERO, |since| since.elapsed())
     }
 
-    /// Sets the envelope log's retention limits by age and size. Only the first call takes effect.
+    /// Sets the envelope log's retention limits by age and size. The age limit also applies to saved conversations.
+    /// Only the first call takes effect.
     pub fn set_retention(&self, retention: EnvelopeRetentionPolicy) {
         let _ = self.shared.retention.set(retention);
     }

@@ -12,6 +12,7 @@ use std::io::{self, Read};
 
 use bizra_domain::envelope_search::{EnvelopeMatch, EnvelopeSearch};
 use bizra_domain::ledger::{PrivateAnswerMetadata, account_from_client_storage_id};
+use bizra_domain::personal_data::selects_owner;
 use bizra_domain::replica::StoredEnvelope;
 use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::envelope::{
@@ -166,10 +167,7 @@ impl<'t> EnvelopeLogTables<'t> {
             EnvelopesToErase::Owner(account) => {
                 for row in self.owners.iter()? {
                     let (seq, owner) = row?;
-                    seqs.extend(
-                        (account_from_client_storage_id(owner.value()) == account)
-                            .then(|| seq.value()),
-                    );
+                    seqs.extend(selects_owner(account, owner.value()).then(|| seq.value()));
                 }
             }
             EnvelopesToErase::All => seqs.extend(0..self.envelope_count()?),
@@ -194,8 +192,14 @@ impl<'t> EnvelopeLogTables<'t> {
         }
         self.state.insert(SIZE_BYTES_KEY, bytes)?;
         // Set even if nothing was erased: an earlier version may have pruned without compacting.
-        self.state.insert(NEEDS_COMPACTION_KEY, 1)?;
+        self.request_compaction()?;
         Ok(erased)
+    }
+
+    /// Records that free pages hold removed text, so that the database is compacted in the background.
+    pub(super) fn request_compaction(&mut self) -> Result<(), redb::Error> {
+        self.state.insert(NEEDS_COMPACTION_KEY, 1)?;
+        Ok(())
     }
 
     /// Removes the oldest envelopes until the log is within its size and age limits. Their metadata is kept.
@@ -221,7 +225,7 @@ impl<'t> EnvelopeLogTables<'t> {
             }
             self.envelopes.remove(seq)?;
             self.salts.remove(seq)?;
-            self.state.insert(NEEDS_COMPACTION_KEY, 1)?;
+            self.request_compaction()?;
             bytes = bytes.saturating_sub(entry_bytes as u64 + ENTRY_OVERHEAD_BYTES);
             self.state.insert(SIZE_BYTES_KEY, bytes)?;
         }

@@ -48,7 +48,7 @@ const FILE_MOVED_MESSAGE: &str = "node.redb was moved or removed while the node 
                      restore a backup";
 const FILE_OVERWRITTEN_MESSAGE: &str = "another program wrote to node.redb while the node was running; stop the node and restore a backup";
 
-/// Interval for pruning envelopes that exceed the log's age or size limit.
+/// Interval for pruning envelopes that exceed the log's age or size limit, and conversations that exceed the age limit.
 const PRUNE_INTERVAL: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
@@ -164,8 +164,8 @@ pub(super) struct StoreWriter {
     retention_clock: (EnvelopeRetentionClock, Instant),
     /// Time of the last disk health check.
     checked_at: Instant,
-    /// Time at which old envelopes were last pruned.
-    pruned_at: Instant,
+    /// Earliest time for the next pruning of old envelopes and conversations.
+    next_pruning_at: Instant,
     anchor_file: Option<File>,
     /// Write jobs deferred while the database file is compacted; bounded by the queue's capacity.
     deferred: VecDeque<WriteJob>,
@@ -202,7 +202,7 @@ impl StoreWriter {
             is_wal_dirty: false,
             retention_clock,
             checked_at: now,
-            pruned_at: now,
+            next_pruning_at: now,
         };
         let envelopes = writer.shared.unapplied_wal_records().len();
         if envelopes > 0 {
@@ -448,9 +448,9 @@ impl StoreWriter {
         self.publish_write_error();
         if self.shared.retention.get().is_some()
             && self.failure.is_none()
-            && self.pruned_at.elapsed() >= PRUNE_INTERVAL
+            && Instant::now() >= self.next_pruning_at
         {
-            self.pruned_at = Instant::now();
+            self.next_pruning_at = Instant::now() + PRUNE_INTERVAL;
             // The commit records any error in `self.failure`.
             let _ = self.commit_if_file_unchanged([&WriteOp::PruneLog].into_iter());
         }
@@ -733,7 +733,12 @@ fn run_transaction<'a>(
                     WriteOpResult::Flushed
                 }
                 WriteOp::PruneLog => {
-                    get_or_open_table(&mut log, || EnvelopeLogTables::open(&txn))?;
+                    let log = get_or_open_table(&mut log, || EnvelopeLogTables::open(&txn))?;
+                    if let Some(age_ms) = retention.and_then(|it| it.age_ms_max)
+                        && ConversationTables::open(&txn)?.prune(now_ms.saturating_sub(age_ms))?
+                    {
+                        log.request_compaction()?;
+                    }
                     WriteOpResult::Flushed
                 }
                 WriteOp::Federation(state) => {

@@ -109,7 +109,7 @@ pub struct LoggedEnvelope {
 pub enum EnvelopesToErase {
     /// Envelopes with these ids.
     Ids(Vec<EnvelopeId>),
-    /// Envelopes of the answers that the named account requested.
+    /// Envelopes of the answers that the named account requested, under any of its storage ids or under the given one.
     Owner(String),
     /// All envelopes.
     All,

@@ -281,3 +281,32 @@ proptest! {
         });
     }
 }
+
+#[tokio::test]
+async fn an_expired_conversation_leaves_the_file() {
+    use bizra_domain::conversation::ConversationContent;
+
+    let dir = tempfile::tempdir().unwrap();
+    let store = Store::open(dir.path(), 0).unwrap();
+    for (title, age_days) in [("swordfish", 31), ("marlin", 29)] {
+        let content = ConversationContent {
+            title: title.to_owned(),
+            messages: Vec::new(),
+            metadata: serde_json::Value::Null,
+        };
+        let owners = vec!["key:alice#01".to_owned()];
+        let saved_ms = clock::now_ms() - age_days * DAY_MS;
+        store.save_conversation(owners, title.to_owned(), 0, &content, saved_ms).await.unwrap();
+    }
+    store.set_retention(EnvelopeRetentionPolicy { age_ms_max: Some(30 * DAY_MS), bytes_max: None });
+    let pruned = async {
+        while store.account_conversations("key:alice").unwrap().len() == 2 {
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(30), pruned).await.unwrap();
+    drop(store);
+    let file = fs::read(dir.path().join(FILE)).unwrap();
+    let is_in_file = |text: &[u8]| file.windows(text.len()).any(|it| it == text);
+    assert!(is_in_file(b"marlin") && !is_in_file(b"swordfish"));
+}
