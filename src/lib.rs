@@ -59,6 +59,7 @@ pub mod messages {
     pub mod ledger;
     pub mod models;
     pub mod pattern_memory;
+    pub(crate) mod personal_data;
     pub mod preferences;
     pub(crate) mod requests;
     pub mod store;
@@ -143,6 +144,7 @@ pub mod http {
     mod pagination;
     mod parameters;
     mod patterns;
+    mod personal_data;
     mod preferences;
     pub mod proxies;
     pub mod question;

@@ -392,36 +392,6 @@ async fn start_actors<T>(
     };
     let (gossip_child, gossip) = specs.actor_spec(gossip::NAME, move || gossip_actor.clone());
 
-    let cluster_actor =
-        cluster_database.zip(replica).map(|(settings, replica)| cluster::ClusterActor {
-            settings,
-            replica,
-            store: Arc::clone(&store),
-            data_dir: data_dir.clone(),
-            accounts: accounts.clone(),
-            set_token: Arc::new(move |token| {
-                auth.iter().for_each(|it| it.set_cluster_token(token))
-            }),
-            identity: identity.clone(),
-            gossip: gossip.clone(),
-            envelope_age_ms_max: config.store.retention().and_then(|it| it.age_ms_max),
-        });
-    if let Some(actor) = &cluster_actor {
-        Box::pin(actor.ensure_joined(config.cluster.may_leave))
-            .await
-            .map_err(|error| StartError::JoinCluster(error.into_cause()))?;
-    }
-    let (cluster_child, cluster) =
-        cluster_actor.map(|actor| specs.actor_spec(cluster::NAME, move || actor.clone())).unzip();
-    let ledger_actor = ledger::LedgerActor {
-        accounts: accounts.clone(),
-        store: Arc::clone(&store),
-        membership: membership.clone(),
-        cluster: cluster.clone(),
-        write_lock: Arc::default(),
-    };
-    let (ledger_child, ledger) = specs.actor_spec(ledger::NAME, move || ledger_actor.clone());
-
     let witness_interval = Duration::from_secs(config.gossip.witness_seconds);
     let consensus_actor = consensus::ConsensusActor {
         shared: consensus::ConsensusSharedState::new(
@@ -454,6 +424,38 @@ async fn start_actors<T>(
     };
     let (memory_child, pattern_memory) =
         specs.actor_spec(pattern_memory::NAME, move || memory_actor.clone());
+
+    let cluster_actor =
+        cluster_database.zip(replica).map(|(settings, replica)| cluster::ClusterActor {
+            settings,
+            replica,
+            store: Arc::clone(&store),
+            data_dir: data_dir.clone(),
+            accounts: accounts.clone(),
+            set_token: Arc::new(move |token| {
+                auth.iter().for_each(|it| it.set_cluster_token(token))
+            }),
+            identity: identity.clone(),
+            gossip: gossip.clone(),
+            pattern_memory: pattern_memory.clone(),
+            envelope_age_ms_max: config.store.retention().and_then(|it| it.age_ms_max),
+        });
+    if let Some(actor) = &cluster_actor {
+        Box::pin(actor.ensure_joined(config.cluster.may_leave))
+            .await
+            .map_err(|error| StartError::JoinCluster(error.into_cause()))?;
+    }
+    let (cluster_child, cluster) =
+        cluster_actor.map(|actor| specs.actor_spec(cluster::NAME, move || actor.clone())).unzip();
+    let ledger_actor = ledger::LedgerActor {
+        accounts: accounts.clone(),
+        store: Arc::clone(&store),
+        membership: membership.clone(),
+        cluster: cluster.clone(),
+        write_lock: Arc::default(),
+    };
+    let (ledger_child, ledger) = specs.actor_spec(ledger::NAME, move || ledger_actor.clone());
+
     let models_actor = models::ModelsActor::from_config(
         config,
         peer_slots,

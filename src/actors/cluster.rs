@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use bizra_cluster::protocol::{ApiKeyRow, OwnerToken};
+use bizra_cluster::protocol::{ApiKeyRow, ErasureSelection, OwnerToken};
 use bizra_cluster::{ConnectionSettings, DatabaseError};
 use bizra_store::{Store, StoreError, token_file};
 use tokio::sync::{MappedMutexGuard, Mutex, MutexGuard, Notify};
@@ -24,6 +24,7 @@ use crate::messages::addr::Addr;
 use crate::messages::cluster::{ClusterError, ClusterMsg};
 use crate::messages::gossip::GossipMsg;
 use crate::messages::identity::IdentityMsg;
+use crate::messages::pattern_memory::PatternMemoryMsg;
 
 mod archive;
 mod sync;
@@ -70,6 +71,8 @@ pub struct ClusterActor {
     pub identity: Addr<IdentityMsg>,
     /// Gossip actor. Its evidence against federation members contains answers, so an erasure must delete it too.
     pub gossip: Addr<GossipMsg>,
+    /// Pattern-memory actor, which deletes the documents of a removed account.
+    pub pattern_memory: Addr<PatternMemoryMsg>,
     /// Maximum age of archived envelopes in milliseconds; `None` for no limit.
     pub envelope_age_ms_max: Option<i64>,
 }
@@ -215,9 +218,11 @@ impl Actor for ClusterActor {
             ClusterMsg::Search { search, reply } => {
                 context.spawn_reply(reply, async move { service.archive()?.search(search).await })
             }
-            ClusterMsg::Erase { erasure, reply } => {
-                context.spawn_reply(reply, async move { service.archive()?.erase(erasure).await })
-            }
+            ClusterMsg::Erase { erasure, reply } => context
+                .spawn_reply(reply, async move { service.archive()?.erase(erasure.into()).await }),
+            ClusterMsg::EraseAccount { removed, reply } => context.spawn_reply(reply, async move {
+                service.archive()?.erase(ErasureSelection::RemovedAccount(removed)).await
+            }),
         }
         Ok(())
     }
@@ -289,7 +294,7 @@ impl ClusterService {
                 Some(session) => session,
                 None => UploadSession::open(&self.actor, Arc::clone(&self.upload_trigger)).await?,
             };
-            let is_complete = session.upload_batch(&self.actor).await?;
+            let is_complete = session.upload_batch(self).await?;
             *slot = Some(session);
             Ok(is_complete)
         };

@@ -147,6 +147,13 @@ impl Actor for PatternMemoryActor {
             PatternMemoryMsg::ListDocuments { account, reply } => {
                 context.spawn_reply(reply, async move { service.list_documents(account).await })
             }
+            PatternMemoryMsg::ReadDocument { account, name, reply } => context
+                .spawn_reply(reply, async move { service.read_document(account, name).await }),
+            PatternMemoryMsg::ForgetAllDocuments { account, reply } => {
+                context.spawn_uncancellable(async move {
+                    reply.send(service.delete_documents(account, None).await.map(drop))
+                })
+            }
             PatternMemoryMsg::ForgetDocument { account, name, reply } => context
                 .spawn_uncancellable(async move {
                     reply.send(service.delete_documents(account, Some(name)).await)

@@ -95,6 +95,12 @@ impl Actor for StoreActor {
                     store.run_blocking(list).await?
                 })
             }
+            StoreMsg::AccountConversations { account, reply } => {
+                context.spawn_reply(reply, async move {
+                    let list = move |store: &Store| store.account_conversations(&account);
+                    Ok(store.run_blocking(list).await?)
+                })
+            }
             StoreMsg::ReadConversation { owners, id, reply } => {
                 context.spawn_reply(reply, async move {
                     let read = move |store: &Store| Ok(store.read_conversation(&owners, &id));

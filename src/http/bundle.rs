@@ -74,9 +74,19 @@ pub(super) async fn export_bundle(
         })?;
         (bundle.question, bundle.salt) = (Some(question), Some(salt));
     }
-    let proof = find_inclusion_proof(&app, deadline, id).await?;
+    Ok(Json(with_inclusion_proof(&app, deadline, id, bundle).await?))
+}
+
+/// Adds the transparency log's proof for the envelope `id` to its bundle.
+pub(super) async fn with_inclusion_proof(
+    app: &AppState,
+    deadline: Deadline,
+    id: EnvelopeId,
+    bundle: ProofBundle,
+) -> Result<ProofBundle, ApiError> {
+    let proof = find_inclusion_proof(app, deadline, id).await?;
     let local_keys = app.handles.identity.list(deadline).await?;
-    Ok(Json(add_transparency_log_proof(bundle, proof, &local_keys)))
+    Ok(add_transparency_log_proof(bundle, proof, &local_keys))
 }
 
 /// Exports every turn of a conversation.
@@ -157,7 +167,7 @@ async fn list_conversation_envelope_ids(
     Ok(turns.into_iter().map(|(_, id)| id).collect())
 }
 
-fn bundle_from_log_entry(entry: LoggedEnvelope) -> Option<ProofBundle> {
+pub(super) fn bundle_from_log_entry(entry: LoggedEnvelope) -> Option<ProofBundle> {
     let envelope = entry.envelope?.to_value();
     let text = envelope["payload"]["text"].as_str().map(str::to_owned);
     Some(ProofBundle { salt: entry.salt, text, envelope, ..ProofBundle::default() })

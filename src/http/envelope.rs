@@ -435,13 +435,7 @@ pub(super) async fn erase_envelopes(
             }
             _ => false,
         };
-        // Evidence of peer misbehavior contains copies of answers. Delete it first, so that the compaction after the
-        // erasure also removes it from disk.
-        if !is_mistyped {
-            app.handles.gossip.forget_evidence(deadline).await??;
-        }
-        let erased = app.handles.envelope.erase(deadline, erasure).await??;
-        EraseEnvelopesResponse { erased, pending_replicas: Vec::new() }
+        erase_from_store(&app, deadline, erasure, !is_mistyped).await?
     };
     if let Some(name) =
         unknown_key.filter(|_| response.erased == 0 && response.pending_replicas.is_empty())
@@ -452,6 +446,23 @@ pub(super) async fn erase_envelopes(
         return Err(ApiError::new(StatusCode::NOT_FOUND, "KEY_UNKNOWN", error));
     }
     Ok(Json(response))
+}
+
+/// Erases envelopes and their saved conversations on a node that is not a replica, and compacts its store.
+///
+/// Evidence of peer misbehavior contains copies of answers. If `may_be_in_evidence`, it is deleted first, so that the
+/// compaction also removes it from disk.
+pub(super) async fn erase_from_store(
+    app: &AppState,
+    deadline: Deadline,
+    erasure: EnvelopesToErase,
+    may_be_in_evidence: bool,
+) -> Result<EraseEnvelopesResponse, ApiError> {
+    if may_be_in_evidence {
+        app.handles.gossip.forget_evidence(deadline).await??;
+    }
+    let erased = app.handles.envelope.erase(deadline, erasure).await??;
+    Ok(EraseEnvelopesResponse { erased, pending_replicas: Vec::new() })
 }
 
 /// Query parameters of `GET /pci/envelopes`.

@@ -47,7 +47,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 const RESPONSE_ID_PREFIXES: [&str; 4] = ["chatcmpl-", "cmpl-", "resp_", "msg_"];
 
 /// Maximum value of the pagination cursor: the largest integer that every JSON parser reads exactly.
-const CURSOR_MAX: u64 = (1 << 53) - 1;
+pub(super) const CURSOR_MAX: u64 = (1 << 53) - 1;
 
 /// Query parameters for searching the stored envelopes (signed answers).
 #[derive(Debug, Deserialize, IntoParams)]
@@ -153,7 +153,7 @@ async fn search_own(
     Ok(Json(run_search(&app, deadline, search).await?))
 }
 
-async fn run_search(
+pub(super) async fn run_search(
     app: &AppState,
     deadline: Deadline,
     search: EnvelopeSearch,

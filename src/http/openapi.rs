@@ -53,6 +53,7 @@ struct BaseOpenApiDocument;
 /// path segment after `/api/v1`, or else the first tag.
 const TAGS: &[(&str, &str)] = &[
     ("node", "Health, status and capabilities of the node."),
+    ("accounts", "Export and removal of a person's data."),
     ("actors", "Supervision tree and fault injection."),
     ("constitution", "The policy that the gates enforce."),
     ("conversations", "Saved conversations of the web UI."),

@@ -172,7 +172,7 @@ pub(super) async fn list_subject_preferences(
     load_preferences(&app, deadline, subject).await.map(Json)
 }
 
-async fn load_preferences(
+pub(super) async fn load_preferences(
     app: &AppState,
     deadline: Deadline,
     subject: PreferenceSubjectId,

@@ -32,8 +32,8 @@ use crate::http::server::PeerAddr;
 use crate::http::{
     actors, agents, anthropic, backends, body, bundle, chain, constitution, conversations,
     decisions, docs, envelope, envelope_search, federation, findings, gates, health, identity,
-    inference, infill, ledger, mcp, memory, metrics, models, ollama, openai, patterns, preferences,
-    rerank, sign_in, status, tlog, token, ui, ws,
+    inference, infill, ledger, mcp, memory, metrics, models, ollama, openai, patterns,
+    personal_data, preferences, rerank, sign_in, status, tlog, token, ui, ws,
 };
 use crate::messages::addr::{ActorName, Deadline};
 use crate::messages::http::NAME;
@@ -133,6 +133,7 @@ static ROUTE_TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
         models::routes(),
         preferences::routes(),
         conversations::routes(),
+        personal_data::routes(),
         agents::routes(),
         mcp::routes(),
         patterns::routes(),

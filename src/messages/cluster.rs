@@ -6,6 +6,7 @@ use bizra_api::envelope::{EnvelopeSearchPage, EraseEnvelopesResponse};
 use bizra_api::replicas::ReplicaList;
 use bizra_domain::envelope_search::EnvelopeSearch;
 use bizra_domain::ledger::{Account, ApiKeyManagementError, LedgerEntry};
+use bizra_domain::personal_data::RemovedAccount;
 use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::envelope::{EnvelopeId, EnvelopeLogPageQuery, EnvelopeSummary, LoggedEnvelope};
 use bizra_proof::identity::IdentityInfo;
@@ -80,5 +81,7 @@ requests! {
         search => Search { search: EnvelopeSearch } -> Result<EnvelopeSearchPage, ClusterError>;
         /// Erases envelopes from the database, and makes every replica erase its own copies.
         erase => Erase { erasure: EnvelopesToErase } -> Result<EraseEnvelopesResponse, ClusterError>, once;
+        /// Like `erase` for an account whose keys are revoked, and also makes every replica delete its documents and preferences.
+        erase_account => EraseAccount { removed: RemovedAccount } -> Result<EraseEnvelopesResponse, ClusterError>, once;
     }
 }

@@ -51,6 +51,10 @@ requests! {
             -> Result<DocumentSummary, PatternMemoryError>;
         /// Lists the documents of an account.
         list_documents => ListDocuments { account: String } -> Result<DocumentListing, PatternMemoryError>;
+        /// Returns the text of a document: its chunks in order, separated by blank lines.
+        read_document => ReadDocument { account: String, name: String } -> Result<Option<String>, PatternMemoryError>;
+        /// Deletes all documents of an account.
+        forget_all_documents => ForgetAllDocuments { account: String } -> Result<(), PatternMemoryError>;
         /// Deletes a document, and returns its number of chunks; 0 if there is no such document.
         forget_document => ForgetDocument { account: String, name: String } -> Result<usize, PatternMemoryError>, once;
         /// Returns up to `limit` patterns that an account may read, most relevant to `text` first.

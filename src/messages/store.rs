@@ -15,6 +15,8 @@ requests! {
     StoreMsg {
         /// Lists the conversations that contain every word of `search`, most recently saved first.
         list_conversations => ListConversations { owners: Vec<String>, search: String } -> Result<Vec<ConversationSummary>, ConversationError>;
+        /// Lists the conversations of a ledger account or storage id, even if no new ones may be saved.
+        account_conversations => AccountConversations { account: String } -> Result<Vec<ConversationSummary>, ConversationError>;
         /// Returns the latest revision of a conversation.
         read_conversation => ReadConversation { owners: Vec<String>, id: String } -> Result<SavedConversation, ConversationError>;
         /// Creates a conversation, or replaces its latest revision.

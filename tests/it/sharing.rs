@@ -29,6 +29,7 @@ mod conversations;
 mod data;
 mod matrix;
 mod memory;
+mod personal_data;
 mod search;
 
 const GENERATE: &str = "/inference/generate";

@@ -180,7 +180,7 @@ class Endpoint:
             connection.request(method or ("GET" if body is None else "POST"), path, None if body is None else json.dumps(body), headers)
             response = connection.getresponse()
             text = response.read().decode()
-            return response.status, json.loads(text) if "json" in response.getheader("content-type", "") else text
+            return response.status, json.loads(text) if "application/json" in response.getheader("content-type", "") else text
 
     def chat(self, secret, **headers):
         """Streams an answer. Returns "ok" and its id, or else the error code and None."""

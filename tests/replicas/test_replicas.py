@@ -178,6 +178,35 @@ class Envelopes(ServiceTest):
         self.assertEqual(a.owner("/pci/envelopes/erase", {"all": True}), {"erased": 1})
         self.assertEqual(self.postgres.query("SELECT count(body) + count(salt) FROM bizra.envelopes"), "0")
 
+    def test_removing_an_account_reaches_the_database_and_a_replica_that_was_cut_off(self):
+        a, b, c = replicas = self.service.replicas(3)
+        alice, bob = (self.shared_key(replicas, it) for it in ("alice", "bob"))
+
+        def store_data(replica, secret, phrase):
+            conversation = {"revision": 0, "content": {"title": phrase, "messages": []}}
+            self.assertEqual(replica.request(f"/api/v1/conversations/{phrase}", secret, conversation)[0], 200)
+            self.assertEqual(replica.chat(secret)[0], "ok")
+
+        def holders(phrase):
+            return [it for it in replicas if phrase.encode() in (it.data / "node.redb").read_bytes()]
+
+        store_data(a, alice, "swordfish"), store_data(b, alice, "swordfish"), store_data(b, bob, "marlin")
+        export = [json.loads(it) for it in a.owner("/accounts/alice/export").splitlines()]
+        self.assertEqual([it["type"] for it in export[3:]], ["conversation", "envelope", "envelope", "end"])
+        file_query = "SELECT pg_relation_filenode('bizra.envelopes')"
+        old_file = self.postgres.query(file_query)
+        c.link.is_up.clear()
+        response = a.owner("/accounts/alice", method="DELETE")
+        self.assertEqual((response["erased"], len(response["pending_replicas"])), (2, 1))
+        self.assertEqual(holders("swordfish"), [])
+        self.assertNotEqual(self.postgres.query(file_query), old_file)
+
+        store_data(c, alice, "swordfish")
+        c.link.is_up.set()
+        eventually(lambda: self.postgres.query("SELECT count(*) FROM bizra.envelopes") == "4")
+        self.assertEqual((holders("swordfish"), holders("marlin"), accepts(c, alice)), ([], [b], False))
+        self.assertEqual(self.postgres.query("SELECT account FROM bizra.envelopes WHERE body IS NOT NULL"), "key:bob")
+
     def test_retention_reaches_the_envelopes_of_a_removed_replica(self):
         a = Replica(self.service).ready()
         ids = [a.chat(a.token)[1] for _ in range(2)]

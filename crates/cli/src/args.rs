@@ -9,6 +9,7 @@ use bizra_terminal::args::{NodeArgs, parse_duration};
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 use clap::{Arg, ArgAction, Args, Parser, Subcommand};
 
+use crate::accounts::AccountsCommand;
 use crate::agent::AgentCommand;
 use crate::backup::{BackupArgs, RestoreArgs};
 use crate::chain::{BlockCommand, GenesisCommand, VoteCommand};
@@ -40,8 +41,8 @@ The address, token and certificate of a local node are read from its data direct
 any other node; its certificate is then verified against --ca or, by default, the system trust
 store.
 
-With --json, every command except serve, top, completions, man and federation block export prints
-one JSON value. Errors are printed as {error, code}.
+With --json, every command except serve, top, completions, man, accounts export and federation block
+export prints one JSON value. Errors are printed as {error, code}.
 
 Exit codes: 0 success, 1 rejected or failed, 2 usage error, 3 node unreachable,
 4 the answer cannot be checked, 130 interrupted.";
@@ -130,6 +131,9 @@ pub(super) enum Command {
         #[command(subcommand)]
         command: Option<KeysCommand>,
     },
+    /// Export a person's data, or remove the account with all its data
+    #[command(subcommand)]
+    Accounts(AccountsCommand),
     /// Verify or inspect envelopes (signed records of answers) offline, or look them up on a node
     #[command(subcommand)]
     Envelope(EnvelopeCommand),

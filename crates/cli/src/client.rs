@@ -186,7 +186,42 @@ impl NodeClient {
     /// # Errors
     /// Fails if the node is unreachable or the status is not 200.
     pub(crate) async fn delete(&self, path: &[&str]) -> Result<Value, CliError> {
-        require_ok(self.send(Method::DELETE, path, None, REQUEST_TIMEOUT).await?)
+        self.delete_with_timeout(path, REQUEST_TIMEOUT).await
+    }
+
+    /// Sends a DELETE request with the timeout `timeout`.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable or the status is not 200.
+    pub(crate) async fn delete_with_timeout(
+        &self,
+        path: &[&str],
+        timeout: Duration,
+    ) -> Result<Value, CliError> {
+        require_ok(self.send(Method::DELETE, path, None, timeout).await?)
+    }
+
+    /// Sends a GET request, and passes the body, which may have any size, to `write` as it arrives.
+    ///
+    /// # Errors
+    /// Fails if the node is unreachable, the status is not 200, the download stalls or breaks, or `write` fails.
+    pub(crate) async fn download(
+        &self,
+        path: &[&str],
+        mut write: impl FnMut(&[u8]) -> std::io::Result<()>,
+    ) -> Result<(), CliError> {
+        let request = self.build_request(Method::GET, self.api_url(path, &[]), None);
+        let mut response = self.open_stream(request, REQUEST_TIMEOUT).await?;
+        loop {
+            match tokio::time::timeout(STREAM_IDLE_TIMEOUT, response.chunk()).await {
+                Ok(Ok(Some(chunk))) => write(&chunk)?,
+                Ok(Ok(None)) => return Ok(()),
+                Ok(Err(_)) | Err(_) => {
+                    let reason = "the download was interrupted; see the node's log, and try again";
+                    return Err(self.protocol_error(reason.to_owned()));
+                }
+            }
+        }
     }
 
     /// Sends a request and returns the response regardless of its status.
@@ -363,6 +398,19 @@ impl NodeClient {
         response_timeout: Duration,
     ) -> Result<NodeSseStream, CliError> {
         let request = self.build_request(Method::POST, url, Some(body));
+        Ok(NodeSseStream {
+            response: self.open_stream(request, response_timeout).await?,
+            parser: SseParser::new(EVENT_BYTES_MAX),
+            client: self.clone(),
+        })
+    }
+
+    /// Sends a request, and returns its response once the headers have arrived with the status 200.
+    async fn open_stream(
+        &self,
+        request: RequestBuilder,
+        response_timeout: Duration,
+    ) -> Result<Response, CliError> {
         let Ok(response) = tokio::time::timeout(response_timeout, self.execute(request)).await
         else {
             let reason = "the request timed out".to_owned();
@@ -376,11 +424,7 @@ impl NodeClient {
             let NodeResponse { status, body } = error_response.map_err(|_| timeout_error())??;
             return Err(CliError::ErrorResponse { status, body });
         }
-        Ok(NodeSseStream {
-            response,
-            parser: SseParser::new(EVENT_BYTES_MAX),
-            client: self.clone(),
-        })
+        Ok(response)
     }
 
     /// Returns the bearer credential that a launched program, such as a coding agent, should use for inference

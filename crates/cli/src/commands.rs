@@ -24,8 +24,8 @@ use crate::client::{NodeClient, NodeConnectionOptions};
 use crate::envelope::{EnvelopeVerifyOptions, InclusionProofInputs};
 use crate::models::{ModelsArgs, ModelsCommand, ollama_commands};
 use crate::{
-    agent, audit, backup, chaos, constitution, doctor, engine, envelope, federation, findings,
-    generate, identity, launch, ledger, manual, models, patterns, preferences, replay,
+    accounts, agent, audit, backup, chaos, constitution, doctor, engine, envelope, federation,
+    findings, generate, identity, launch, ledger, manual, models, patterns, preferences, replay,
     run as conversation, serve, show, sign_in, tlog, token, top,
 };
 
@@ -107,6 +107,7 @@ async fn dispatch(
             .await
         }
         Command::Open => sign_in::open(target, output).await,
+        Command::Accounts(command) => accounts::run(command, &target.client()?, output).await,
         Command::Usage { days } => {
             ledger::print_usage_report(days, &target.client()?, output).await
         }
@@ -277,7 +278,7 @@ async fn run_envelope_command(
 }
 
 /// Timeout for erasing stored answers, which rewrites the node's whole database.
-const ERASE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3600);
+pub(super) const ERASE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(3600);
 
 async fn run_health(
     client: &NodeClient,

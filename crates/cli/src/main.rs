@@ -1,6 +1,7 @@
 //! The `bizra` command-line client. Most commands call a running node over HTTP.
 #![cfg_attr(not(test), deny(clippy::unwrap_used, clippy::expect_used))]
 
+mod accounts;
 mod agent;
 mod args;
 mod audit;

@@ -26,7 +26,7 @@ More commands:
   Inference   generate, models, engine, patterns, preferences, agent
   Monitoring  status, health, top, doctor, usage, findings, why, actors, chaos
   Proofs      envelope, log, audit, identity, check-endpoint
-  Machines    invite, join, peers, federation
+  Sharing     accounts, invite, join, peers, federation
   Setup       token, gates, constitution, backup, restore, completions, man
 
 bizra COMMAND --help explains a command. bizra --help-all describes all of

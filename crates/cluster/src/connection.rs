@@ -283,12 +283,22 @@ impl DatabaseConnection {
         let row =
             timeout(time_limit, self.client.query_typed_one(&sql, &[(&argument, Type::TEXT)]))
                 .await;
-        let row = row.map_err(|_| {
-            // Later calls would queue behind this one.
-            self.driver.abort();
-            timeout_error(time_limit)
-        })??;
+        let row = row.map_err(|_| self.close_after_timeout(time_limit))??;
         Ok(serde_json::from_str(row.try_get(0)?)?)
+    }
+
+    /// Rewrites the table of envelopes, so that erased rows leave its files. Other users of the table wait meanwhile.
+    pub async fn vacuum_envelopes(&self) -> Result<(), DatabaseError> {
+        // Not an SQL function like the other operations, because a function cannot run VACUUM.
+        let vacuum = self.client.batch_execute("VACUUM FULL envelopes");
+        let result = timeout(TABLE_TIMEOUT, vacuum).await;
+        Ok(result.map_err(|_| self.close_after_timeout(TABLE_TIMEOUT))??)
+    }
+
+    /// Closes the connection, because later calls would queue behind the one that timed out.
+    fn close_after_timeout(&self, time_limit: Duration) -> DatabaseError {
+        self.driver.abort();
+        timeout_error(time_limit)
     }
 }
 

@@ -5,6 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use bizra_domain::ledger::{Account, ApiKey, LedgerEntry, QuotaUpdate, ReplicaUsageReport};
+use bizra_domain::personal_data::RemovedAccount;
 use bizra_domain::replica::{ReplicaState, StoredEnvelope};
 use bizra_proof::digest::Digest;
 use bizra_proof::envelope::log::EnvelopesToErase;
@@ -255,7 +256,7 @@ pub struct PendingErasure {
     pub age_ms: i64,
 }
 
-/// Stored form of [`EnvelopesToErase`].
+/// Stored form of [`EnvelopesToErase`], or of the removal of an account.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum ErasureSelection {
@@ -265,6 +266,10 @@ pub enum ErasureSelection {
     Account(String),
     /// All envelopes.
     All,
+    /// Answers, documents and preferences of this account. Untagged, so that SQL reads its `account` as that of
+    /// [`Self::Account`]. A replica of an earlier release cannot parse it, and so stays pending until it is upgraded.
+    #[serde(untagged)]
+    RemovedAccount(RemovedAccount),
 }
 
 impl From<EnvelopesToErase> for ErasureSelection {
@@ -285,6 +290,7 @@ impl From<ErasureSelection> for EnvelopesToErase {
             }
             ErasureSelection::Account(account) => Self::Owner(account),
             ErasureSelection::All => Self::All,
+            ErasureSelection::RemovedAccount(removed) => Self::Owner(removed.account),
         }
     }
 }

@@ -5,13 +5,12 @@ use std::time::Duration;
 
 use bizra_api::envelope::{EnvelopeSearchPage, EraseEnvelopesResponse};
 use bizra_api::replicas::{ReplicaInfo, ReplicaList};
-use bizra_cluster::protocol::ReplicaRow;
+use bizra_cluster::protocol::{ErasureSelection, ReplicaRow};
 use bizra_cluster::{ConnectionSettings, DatabaseConnection};
 use bizra_domain::envelope_search::{EnvelopeSearch, SearchScope};
 use bizra_domain::ledger::account_from_client_storage_id;
 use bizra_domain::replica::StoredEnvelope;
 use bizra_proof::bytes::from_hex;
-use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::envelope::{EnvelopeId, LoggedEnvelope, SealedEnvelope};
 use bizra_proof::tlog::LogVerifierKey;
 use bizra_store::{decode_envelope_row_json, search_cluster_envelopes};
@@ -136,14 +135,18 @@ impl ArchiveReader {
 
     pub(super) async fn erase(
         &self,
-        erasure: EnvelopesToErase,
+        selection: ErasureSelection,
     ) -> Result<EraseEnvelopesResponse, ClusterError> {
         // Wait for pending uploads, so that the count of erased envelopes includes the latest answers.
         self.read_your_writes_connection().await?;
         // Erasing many envelopes takes minutes, during which reads would queue on the shared connection.
         let connection = self.settings.connect().await?;
-        let erased = connection.erase(&erasure.into()).await?;
+        let erased = connection.erase(&selection).await?;
         wait_for_uploads(&connection, COMPACTION_WAIT_MAX).await?;
+        // After the wait, because PostgreSQL keeps the rows that an older transaction can still see.
+        if matches!(selection, ErasureSelection::RemovedAccount(_)) {
+            connection.vacuum_envelopes().await?;
+        }
         let pending =
             connection.list_replicas().await?.into_iter().filter(|it| it.has_pending_erasure);
         let pending_replicas = pending.map(|it| format!("{} ({:.8})", it.name, it.log)).collect();

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_cluster::protocol::{
-    LogSegmentUpload, PendingErasure, PruneRequest, SigningKeyRow, UploadRequest,
+    ErasureSelection, LogSegmentUpload, PendingErasure, PruneRequest, SigningKeyRow, UploadRequest,
 };
 use bizra_cluster::{DatabaseConnection, NotificationChannel};
 use bizra_domain::ledger::{RETENTION_DAYS, utc_days_since_epoch};
+use bizra_domain::personal_data::RemovedAccount;
+use bizra_domain::preference::PreferencesToDelete;
 use bizra_os::clock;
 use bizra_proof::envelope::log::EnvelopesToErase;
 use bizra_proof::tlog::Checkpoint;
@@ -20,9 +22,11 @@ use bizra_store::{
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::ClusterActor;
+use super::sync::SyncPhase;
+use super::{ClusterActor, ClusterService};
 use crate::messages::addr::Deadline;
 use crate::messages::cluster::ClusterError;
+use crate::messages::personal_data::wait_for_running_requests;
 
 /// Timeout of calls to other actors.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -91,8 +95,9 @@ impl UploadSession {
     /// Uploads one batch, and returns whether nothing is left.
     pub(super) async fn upload_batch(
         &mut self,
-        actor: &ClusterActor,
+        service: &ClusterService,
     ) -> Result<bool, ClusterError> {
+        let actor = &service.actor;
         let (start, today) = (self.log_size, utc_days_since_epoch(clock::now_ms()));
         // A request is charged to the day on which it began, so the previous day can still change.
         let first_day =
@@ -136,7 +141,7 @@ impl UploadSession {
         if let Some(erasure) = response.erasure {
             // The database has ignored the segment, and with it the keys.
             self.signing_keys.clear();
-            return self.apply_erasure(actor, erasure).await.map(|()| false);
+            return self.apply_erasure(service, erasure).await.map(|()| false);
         }
         if Instant::now() >= self.prune_at {
             self.prune_at = Instant::now() + PRUNE_INTERVAL;
@@ -179,11 +184,15 @@ impl UploadSession {
 
     async fn apply_erasure(
         &mut self,
-        actor: &ClusterActor,
+        service: &ClusterService,
         erasure: PendingErasure,
     ) -> Result<(), ClusterError> {
+        let actor = &service.actor;
         // A replica that was cut off keeps the answers that it gave after the erasure was requested.
         let until_ms = clock::now_ms() - erasure.age_ms;
+        if let ErasureSelection::RemovedAccount(removed) = &erasure.selection {
+            delete_account_data(service, removed).await?;
+        }
         let selection: EnvelopesToErase = erasure.selection.into();
         // The key's name may be mistyped, and evidence cannot be collected again.
         let may_be_in_evidence = match &selection {
@@ -208,6 +217,27 @@ impl UploadSession {
             .await?;
         Ok(())
     }
+}
+
+/// Deletes the data of a removed account that an erasure of its envelopes would leave on this replica.
+async fn delete_account_data(
+    service: &ClusterService,
+    removed: &RemovedAccount,
+) -> Result<(), ClusterError> {
+    let actor = &service.actor;
+    // The revocation arrives on another connection. Until it is in force, the account can store more.
+    service.sync(SyncPhase::Running).await?;
+    wait_for_running_requests(&actor.accounts, &removed.account).await;
+    if let Some(subject) = removed.preference_subject() {
+        actor.store.forget_preferences(subject, PreferencesToDelete::All).await?;
+    }
+    let Some(storage_id) = &removed.storage_id else { return Ok(()) };
+    let deadline = Deadline::after(CALL_TIMEOUT);
+    let result = actor.pattern_memory.forget_all_documents(deadline, storage_id.clone()).await?;
+    result.map_err(ClusterError::new)?;
+    // No time limit: a replica that was cut off has gone on answering, and no later account has this id.
+    actor.store.erase_envelopes(EnvelopesToErase::Owner(storage_id.clone()), i64::MAX).await?;
+    Ok(())
 }
 
 fn empty_request(membership: &ReplicaClusterMembership) -> UploadRequest {

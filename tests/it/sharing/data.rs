@@ -19,7 +19,7 @@ pub(super) fn is_in_files(dir: &Path, bytes: &[u8]) -> bool {
 
 /// Returns the stored bytes of the only envelope in `node.wal`. They are compressed, so a search for the text would
 /// find nothing.
-fn stored_bytes(dir: &Path) -> Vec<u8> {
+pub(super) fn stored_bytes(dir: &Path) -> Vec<u8> {
     let wal = fs::read(dir.join("node.wal")).unwrap();
     let end = 4 + u32::from_be_bytes(*wal.first_chunk().unwrap()) as usize;
     wal[end - 100..end - 50].to_vec()

@@ -230,6 +230,13 @@ impl PatternTableSnapshot {
         by_name.into_values().collect()
     }
 
+    /// Returns the ids of the chunks of an account's document, in the order of its text.
+    pub fn document_chunk_ids(&self, account: &str, name: &str) -> Vec<PatternId> {
+        let chunks = self.document_chunks_of_account(account).filter(|(it, _)| it.name == name);
+        let by_sequence: BTreeMap<_, _> = chunks.map(|(_, it)| (it.sequence, it.id)).collect();
+        by_sequence.into_values().collect()
+    }
+
     /// Checks that storing `document` as `chunks` chunks stays within the account's quota (`account_chunks_max`) and
     /// the node-wide limit, which is sixteen times that quota.
     ///

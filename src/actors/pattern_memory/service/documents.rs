@@ -101,6 +101,25 @@ impl PatternService {
         })
     }
 
+    /// Returns the chunks of a document in order, separated by blank lines; `None` if there is no such document.
+    pub(crate) async fn read_document(
+        &self,
+        account: String,
+        name: String,
+    ) -> Result<Option<String>, PatternMemoryError> {
+        let snapshot = self.snapshot.load_full();
+        let store = Arc::clone(&self.deps.store);
+        self.run_blocking_limited(move || {
+            let ids = snapshot.document_chunk_ids(&account, &name);
+            let texts = store.pattern_texts(&ids).map_err(map_store_error)?;
+            let chunks: Option<Vec<String>> = texts.into_iter().collect();
+            let chunks = chunks
+                .ok_or_else(|| unavailable_error("the document changed while it was read"))?;
+            Ok((!chunks.is_empty()).then(|| chunks.join("\n\n")))
+        })
+        .await
+    }
+
     /// Deletes an account's document of this name, or all its documents, and returns the number of chunks deleted.
     pub(crate) async fn delete_documents(
         self: &Arc<Self>,
