@@ -1,8 +1,9 @@
 // App shell: shows one view at a time, selected by the URL fragment.
 import { html, render, useEffect, useState } from "./preact.js";
-import { account, restoreSession, usePolling } from "./node.js";
-import { AccountButton, SignInDialog, SignedOut } from "./account.js";
+import { account, startSession, usePolling } from "./node.js";
+import { AccountButton, LinkDialog, SignInDialog, SignInOffer, SignedOut } from "./account.js";
 import { Actors } from "./actors.js";
+import { saveUnsaved } from "./conversation.js";
 import { Envelopes } from "./envelopes.js";
 import { useAlerts } from "./findings.js";
 import { COLOURS, Health } from "./health.js";
@@ -10,22 +11,24 @@ import { Keys } from "./keys.js";
 import { Federation } from "./machines.js";
 import { Memory } from "./memory.js";
 import { Models } from "./models.js";
+import { OwnAccount } from "./own-account.js";
 import { ProofDialog } from "./proof.js";
 import { Chat } from "./talk.js";
 import { Usage } from "./usage.js";
 import { StatusDot } from "./words.js";
 
-/** Views by URL fragment, in the order of the navigation. Users with an API key see only those `isForKeys`. */
+/** Views by URL fragment, in the order of the navigation, with the roles that can use them. */
 const VIEWS = {
-  talk: { title: "Chat", component: Chat, isForKeys: true },
-  memory: { title: "Memory", component: Memory, isForKeys: true },
-  models: { title: "Models", component: Models },
-  keys: { title: "API keys", component: Keys },
-  usage: { title: "Usage", component: Usage, isForKeys: true },
-  envelopes: { title: "Envelopes", component: Envelopes, isForKeys: true },
-  machines: { title: "Federation", component: Federation },
-  actors: { title: "Actors", component: Actors },
-  health: { title: "Health", component: Health },
+  talk: { title: "Chat", component: Chat, roles: ["owner", "account", "guest"] },
+  memory: { title: "Memory", component: Memory, roles: ["owner", "account"] },
+  models: { title: "Models", component: Models, roles: ["owner"] },
+  keys: { title: "API keys", component: Keys, roles: ["owner"] },
+  usage: { title: "Usage", component: Usage, roles: ["owner", "account"] },
+  envelopes: { title: "Envelopes", component: Envelopes, roles: ["owner", "account"] },
+  account: { title: "Account", component: OwnAccount, roles: ["account"] },
+  machines: { title: "Federation", component: Federation, roles: ["owner"] },
+  actors: { title: "Actors", component: Actors, roles: ["owner", "guest"] },
+  health: { title: "Health", component: Health, roles: ["owner", "guest"] },
 };
 
 /** Returns the segments of the URL fragment: the view, and optionally an item within it. */
@@ -41,16 +44,18 @@ function useFragment() {
 function App() {
   const [requested, item] = useFragment();
   const user = account.use();
-  const allowed = Object.keys(VIEWS).filter((it) => user && (user.isOwner || VIEWS[it].isForKeys));
-  const view = allowed.includes(requested) ? requested : "talk";
-  const { title, component } = VIEWS[view];
+  const allowed = Object.keys(VIEWS).filter((it) => VIEWS[it].roles.includes(user?.role));
+  // A guest who follows a link to another view is most likely the owner.
+  const view = allowed.includes(requested) || (user?.isGuest && Object.hasOwn(VIEWS, requested)) ? requested : "talk";
+  const { title } = VIEWS[view];
+  const component = allowed.includes(view) ? VIEWS[view].component : SignInOffer;
   // The 503 body of an unhealthy node has the same keys as a healthy response.
   const { data, error } = usePolling("/api/v1/health", 2, "actors");
   const findings = useAlerts();
   const health = error ? error.body : data;
   useEffect(() => {
-    restoreSession();
-  }, []);
+    if (user && !user.isGuest) saveUnsaved();
+  }, [user]);
   useEffect(() => {
     document.title = `${title} \u00b7 bizra`;
   }, [title]);
@@ -62,7 +67,7 @@ function App() {
       <nav aria-label="Views">
         ${allowed.filter((it) => it !== "health").map((it) => html`<a href="./#${it}" aria-current=${it === view ? "page" : null}>${VIEWS[it].title}</a>`)}
       </nav>
-      ${user?.isOwner
+      ${allowed.includes("health")
         ? html`<a class="status" href="#health" aria-current=${view === "health" ? "page" : null}>${status}</a>`
         : html`<span class="status">${status}</span>`}
       <${AccountButton} />
@@ -71,7 +76,10 @@ function App() {
       ${user ? html`<${component} health=${health} findings=${findings} item=${item} />` : html`<${SignedOut} />`}
     </main>
     <${ProofDialog} />
+    <${LinkDialog} />
     <${SignInDialog} />`;
 }
 
+// First, so that no view sees the code of a sign-in link in the address.
+startSession();
 render(html`<${App} />`, document.body);

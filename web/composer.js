@@ -6,6 +6,7 @@ import { direction } from "./direction.js";
 import { sendMessage } from "./generation.js";
 import { Icon, IconButton } from "./icons.js";
 import { isSendKey } from "./message.js";
+import { account } from "./node.js";
 import { ErrorMessage } from "./words.js";
 
 const IMAGES_MAX = 4;
@@ -89,8 +90,8 @@ export function Composer({ chat, models, payload }) {
           <input ref=${filePicker} type="file" accept="image/*" multiple hidden aria-label="Images" onChange=${pick} />
           <${IconButton} icon="image" label="Add images" onClick=${() => filePicker.current.click()} />`}
         <${IconButton} icon="settings" label="Settings" class=${isCustomized ? "active" : ""} onClick=${() => setShowsSettings(true)} />
-        <button type="button" role="switch" aria-checked=${String(usesMemory(settings))} title="Answer from your documents, with sources"
-          onClick=${() => changeSettings(chat, { usesMemory: !usesMemory(settings) })}><${Icon} name="memory" />Memory</button>
+        ${!account.get()?.isGuest && html`<button type="button" role="switch" aria-checked=${String(usesMemory(settings))} title="Answer from your documents, with sources"
+          onClick=${() => changeSettings(chat, { usesMemory: !usesMemory(settings) })}><${Icon} name="memory" />Memory</button>`}
         <select aria-label="Model" value=${settings.model} onChange=${(event) => changeSettings(chat, { model: event.target.value })}>
           <option value="auto">Any model</option>
           ${names.map((name) => html`<option value=${name}>${name}</option>`)}

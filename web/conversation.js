@@ -24,6 +24,7 @@ const chats = new Set();
 let lastOpened = null;
 
 const pathOf = (id) => `/api/v1/conversations/${encodeURIComponent(id)}`;
+const isGuest = () => account.get()?.isGuest;
 // `crypto.randomUUID` is missing on pages that are served over plain HTTP.
 const randomId = () => [...crypto.getRandomValues(new Uint8Array(12))].map((it) => it.toString(16).padStart(2, "0")).join("");
 
@@ -44,8 +45,11 @@ const isBusy = (chat) => chat.get().running || chat.get().savesPending > 0;
 /** Whether `chat` is fully saved and no answer is running. */
 export const isSettled = (chat) => !isBusy(chat) && !chat.get().saveError;
 
-/** Whether leaving the page would lose messages, other than on a node that stores none. */
-export const hasUnsavedWork = () => [...chats].some((chat) => isBusy(chat) || (!isSettled(chat) && chat.get().saveError.code !== "CONVERSATIONS_DISABLED"));
+/** Whether saving `chat` failed, although the node stores the user's conversations. */
+export const hasFailedToSave = (chat) => Boolean(chat.get().saveError) && chat.get().saveError.code !== "CONVERSATIONS_DISABLED";
+
+/** Whether leaving the page would lose messages that the user expects to be saved. */
+export const hasUnsavedWork = () => [...chats].some((chat) => isBusy(chat) || hasFailedToSave(chat));
 
 addEventListener("beforeunload", (event) => !hasSignedOut && hasUnsavedWork() && event.preventDefault());
 
@@ -73,6 +77,8 @@ async function load(chat) {
 function find(id) {
   const cached = [...chats].find((it) => it.get().id === id && !it.get().loadError);
   if (cached) return cached;
+  // A guest's conversation ends with a reload, but its id stays in the address.
+  if (isGuest()) return create({ id: randomId() });
   const chat = create({ id, isLoading: true });
   chat.saved = load(chat);
   return chat;
@@ -112,6 +118,7 @@ async function detach(chat) {
 async function write(chat, isCopy) {
   const state = chat.get();
   if (state.isDeleted || state.messages.length === 0) return;
+  if (isGuest()) return update(chat, { saveError: new NodeError(401, { error: "Sign in to save conversations.", code: "CONVERSATIONS_DISABLED" }) });
   try {
     const { revision } = await (await sendInteractive("POST", pathOf(state.id), { revision: state.revision, content: contentOf(state) })).json();
     update(chat, { revision, saveError: null });
@@ -130,6 +137,9 @@ export function save(chat) {
   chat.saved = chat.saved.then(() => write(chat)).finally(() => count(-1));
   return chat.saved;
 }
+
+/** Saves what could not be saved before the user signed in. */
+export const saveUnsaved = () => unsavedChats.get().forEach(save);
 
 /** Saves `chat`, which was deleted elsewhere, as a new conversation. */
 export function saveAsNew(chat) {
@@ -186,15 +196,13 @@ export async function rename(id, title) {
   const chat = await loaded(id);
   update(chat, { title });
   await save(chat);
-  if (chat.get().saveError) throw chat.get().saveError;
+  if (hasFailedToSave(chat)) throw chat.get().saveError;
 }
 
 export async function remove(id) {
   const chat = [...chats].find((it) => it.get().id === id);
   await chat?.saved;
-  await sendInteractive("DELETE", pathOf(id)).catch((error) => {
-    if (error.status !== 404) throw error;
-  });
+  if (!isGuest()) await sendInteractive("DELETE", pathOf(id)).catch((error) => error.status === 404 || Promise.reject(error));
   listVersion.set(listVersion.get() + 1);
   if (!chat) return;
   update(chat, { isDeleted: true, saveError: null });

@@ -128,14 +128,10 @@ function Search() {
 }
 
 export function Envelopes() {
-  const { isOwner, isSignedIn } = account.use() ?? {};
-  // A visitor on the node's machine may need the token, and should not get its dialog just for opening the view.
-  const [isRequested, setRequested] = useState(false);
+  const { isOwner } = account.get();
   return html`<section>
     <h1>Envelopes</h1>
     <p>The node signs each ${isOwner ? "answer" : "of your answers"} in an envelope, which proves what the model said. An envelope holds the answer, and only a hash of the question.</p>
-    ${isSignedIn || isRequested
-      ? html`<${Search} />`
-      : html`<div class="placeholder"><p>The list has the answers of all users.</p><button class="main" onClick=${() => setRequested(true)}>Show envelopes</button></div>`}
+    <${Search} />
   </section>`;
 }

@@ -7,7 +7,7 @@ const COLOURS = { notice: "", warning: "warn", critical: "bad" };
 
 /** Returns the findings that are neither resolved nor silenced. */
 export function useAlerts() {
-  const { data } = usePolling(account.use()?.isOwner ? "/api/v1/findings" : null, 10, "findings");
+  const { data } = usePolling(["owner", "guest"].includes(account.use()?.role) ? "/api/v1/findings" : null, 10, "findings");
   return data?.findings.filter((it) => it.resolved_ms == null && !it.silenced) ?? [];
 }
 

@@ -1,6 +1,6 @@
 // Memory view: the user's documents, a test search, and preferences.
 import { html, useEffect, useLayoutEffect, useState } from "./preact.js";
-import { NodeError, sendInteractive, readSseEvents, promptSignIn, createStore, usePolling } from "./node.js";
+import { NodeError, sendInteractive, readSseEvents, createStore, usePolling } from "./node.js";
 import { ErrorMessage } from "./words.js";
 
 const DOCUMENTS = "/api/v1/memory/documents";
@@ -103,10 +103,6 @@ function Documents() {
   return html`
     <h2>Documents</h2>
     <${ErrorMessage} error=${error} />
-    ${data?.account === "anonymous" && html`<p class="actions">
-      Everybody who uses this machine without signing in shares these documents.
-      <button onClick=${() => promptSignIn().then(() => revision.set(revision.get() + 1))}>Sign in to see yours</button>
-    </p>`}
     ${data?.embedding_model === null && html`
       <p>Documents need an embedding model. The node's owner can install one with:</p>
       <code class="line">bizra models pull all-minilm</code>`}

@@ -36,13 +36,15 @@ export class NodeError extends Error {
 /** Storage key of the credential: the node's token or an API key. */
 const STORAGE_KEY = "bizra-token";
 const API_KEY_PREFIX = "bizra-key-";
+/** Prefix of the codes in the owner's sign-in links. */
+const OWNER_LINK_PREFIX = "bizra-owner-";
 let credential = sessionStorage.getItem(STORAGE_KEY) ?? localStorage.getItem(STORAGE_KEY);
 
 const isApiKey = (secret) => Boolean(secret?.startsWith(API_KEY_PREFIX));
 
 /**
- * The current user: `{ isOwner, name, isSignedIn }`, or null without access. `name` is the API key's name or "owner".
- * A visitor on the node's machine counts as the owner without signing in, and is asked for the token when needed.
+ * The current user: `{ role, isOwner, isGuest, name, keyLabel, mayManageKeys, isSignedIn, usesMemory }`, or null without
+ * access. `role` is "owner", "account" or "guest", and `name` is the account's name, or else the role.
  */
 export const account = createStore(null);
 
@@ -62,16 +64,27 @@ export function promptSignIn(title = "Sign in", reason = null) {
       signInPrompt.set(null);
       resolve(isSignedIn);
     };
-    signInPrompt.set({ title, reason, close });
+    signInPrompt.set({ title, close });
   });
+  if (reason) signInPrompt.set({ ...signInPrompt.get(), reason });
   return pendingSignIn;
 }
 
-/** Returns the account of `secret`, which may be null. Throws the node's reason if it grants no access. */
+/** Returns the user of `secret`, which may be null. Throws the node's reason if it grants no access. */
 async function identify(secret) {
-  const response = await request(secret, "GET", isApiKey(secret) ? "/api/v1/key" : "/api/v1/status");
-  const { name, limits } = isApiKey(secret) ? await response.json() : { name: "owner" };
-  return { isOwner: !isApiKey(secret), name, isSignedIn: Boolean(secret), usesMemory: Boolean(limits?.memory) };
+  const { role, account: status, key, may_manage_keys: mayManageKeys } = await (await request(secret, "GET", "/api/v1/session")).json();
+  // A node that serves this address without a credential may ignore a wrong one.
+  if (secret && role !== (isApiKey(secret) ? "account" : "owner")) throw new NodeError(401, { error: "invalid token or API key; copy it again" });
+  return {
+    role,
+    isOwner: role === "owner",
+    isGuest: role === "guest",
+    name: status?.name ?? role,
+    keyLabel: key,
+    mayManageKeys,
+    isSignedIn: Boolean(secret),
+    usesMemory: Boolean(status?.limits.memory),
+  };
 }
 
 /** Removes the credential and everything else that the page stored for its user, such as the last model. */
@@ -80,20 +93,97 @@ function forgetCredential() {
   localStorage.clear();
 }
 
+function storeCredential(secret, isRemembered) {
+  forgetCredential();
+  (isRemembered ? localStorage : sessionStorage).setItem(STORAGE_KEY, secret);
+}
+
+/** Continues as `user` with `secret`. */
+async function switchTo(secret, user) {
+  // The views hold data of the previous user. A guest's chat goes to whoever signs in.
+  const isSameUser = secret === credential || (shownUser?.isOwner && user.isOwner);
+  if (shownUser && !shownUser.isGuest && !isSameUser) return location.reload();
+  credential = secret;
+  await grantAccess(user);
+  signInPrompt.get()?.close(true);
+}
+
 /** Signs in, until the tab is closed unless `isRemembered`. Throws the node's reason if `secret` is not accepted. */
 export async function signIn(secret, isRemembered) {
   if (!/^[!-~]+$/.test(secret)) throw new NodeError(401, { error: "This is neither an API key nor a token. Copy it again." });
-  // On the node's machine, most endpoints ignore a wrong token. This one does not.
-  if (!isApiKey(secret)) await request(secret, "GET", "/api/v1/pci/envelopes?limit=1");
-  const next = await identify(secret);
-  forgetCredential();
-  (isRemembered ? localStorage : sessionStorage).setItem(STORAGE_KEY, secret);
-  // The views hold data of the previous user.
-  if (hasShownData && secret !== credential && (isApiKey(credential) || isApiKey(secret))) return location.reload();
-  credential = secret;
-  await grantAccess(next);
-  signInPrompt.get()?.close(true);
+  const user = await identify(secret);
+  storeCredential(secret, isRemembered);
+  await switchTo(secret, user);
 }
+
+/** Exchanges the code of a sign-in link, and stays signed in on this device. Throws if it is used or expired. */
+export async function redeemLink(code) {
+  const response = await request(null, "POST", "/api/v1/sign-in", { code }).catch((error) => {
+    const advice = "This sign-in link was already used or has expired. Ask for a new one. If you are the owner, run: bizra open";
+    throw error.code === "SIGN_IN_LINK_INVALID" ? new NodeError(401, { error: advice }) : error;
+  });
+  const { secret } = await response.json();
+  // The code is spent, so keep the secret even if the next request fails.
+  storeCredential(secret, true);
+  await switchTo(secret, await identify(secret));
+}
+
+/** Code of a sign-in link that would replace the current sign-in, until the user has decided; or null. */
+export const pendingLink = createStore(null);
+
+/** Returns the code of a sign-in link in the address, if any, and replaces that history entry with `nextUrl`. */
+function takeLinkCode(nextUrl) {
+  const code = location.hash.match(/^#sign-in=(.*)/)?.[1];
+  if (code !== undefined) history.replaceState(null, "", nextUrl);
+  return code;
+}
+
+async function followLink(code) {
+  const { isSignedIn, isOwner } = account.get() ?? {};
+  // Ask before the exchange, so that a declined link still works for the person it was meant for.
+  if (isSignedIn && !(isOwner && code.startsWith(OWNER_LINK_PREFIX))) return pendingLink.set(code);
+  try {
+    await redeemLink(code);
+  } catch (error) {
+    if (!account.get()) await restoreSession();
+    // An owner who reloads a used link is where it would have led.
+    if (!isSignedIn) promptSignIn("Sign in", error);
+  }
+}
+
+/** Identifies the user, and follows the sign-in link in the address and any that is opened in this tab later. */
+export function startSession() {
+  const code = takeLinkCode(location.pathname + location.search);
+  const restored = code === undefined || credential ? restoreSession() : Promise.resolve();
+  const started = restored.then(() => code === undefined || followLink(code));
+  addEventListener("hashchange", ({ oldURL }) => {
+    const code = takeLinkCode(oldURL);
+    if (code !== undefined) started.then(() => followLink(code));
+  });
+}
+
+/** Settles when the page has the new secret of its own key, if that is being rotated. */
+let rotation = Promise.resolve();
+
+/** Runs `rotate`, which resolves to `{ secret }` for the page's own key, and stays signed in with that secret. */
+export function rotateCredential(rotate) {
+  const rotated = rotate().then((created) => {
+    for (const storage of [sessionStorage, localStorage]) {
+      if (storage.getItem(STORAGE_KEY) === credential) storage.setItem(STORAGE_KEY, created.secret);
+    }
+    credential = created.secret;
+    return created;
+  });
+  rotation = rotated.catch(() => {});
+  return rotated;
+}
+
+// Follow another tab that rotates this tab's key, or that signs in while this one has not: `bizra open` opens a new tab.
+addEventListener("storage", ({ key, oldValue, newValue: secret }) => {
+  if (key !== STORAGE_KEY || !secret || oldValue !== credential) return;
+  if (credential) credential = secret;
+  identify(secret).then((user) => switchTo(secret, user), () => {});
+});
 
 /** Whether the page is unloading after a sign-out, in which case no unsaved-work warning is shown. */
 export let hasSignedOut = false;
@@ -114,26 +204,50 @@ export function signOut() {
   endSession();
 }
 
-let hasShownData = false;
+/** The last user who had access, whose data the views may still hold. */
+let shownUser = null;
 
 async function grantAccess(user) {
-  hasShownData = true;
+  shownUser = user;
   accessError.set(null);
   account.set(user);
-  // API keys cannot subscribe to events. Some topics need the token, and a retried call may emit events: reconnect first.
-  if (user.isOwner) await connect();
+  // API keys cannot subscribe to events. A retried call may emit events, so reconnect first.
+  if (user.role === "account") disconnect();
+  else await connect();
 }
 
 function denyAccess(error) {
   account.set(null);
   accessError.set(error);
+  disconnect();
   if (error.status !== 401) return;
-  forgetCredential();
+  // Another tab may have stored a credential that works.
+  if ([null, credential].includes(localStorage.getItem(STORAGE_KEY))) localStorage.clear();
+  sessionStorage.clear();
   promptSignIn("Sign in", credential && error);
 }
 
 /** Identifies the user by the stored credential, and asks for one if the node requires it. */
-export const restoreSession = () => identify(credential).then(grantAccess, denyAccess);
+export async function restoreSession() {
+  try {
+    await grantAccess(await identify(credential));
+  } catch (error) {
+    // The credential may be that of an earlier node at this address, which must not lock out a guest.
+    const visitor = error.status === 401 && credential && !shownUser && await identify(null).catch(() => null);
+    if (!visitor?.isGuest) return denyAccess(error);
+    credential = null;
+    forgetCredential();
+    await grantAccess(visitor);
+  }
+}
+
+/** Ends access if the node no longer accepts the user: the key was revoked or has expired, or guests are no longer served. */
+async function checkAccess() {
+  const secret = credential;
+  const error = await identify(secret).then(() => null, (error) => error);
+  await rotation;
+  if (error?.status === 401 && secret === credential && account.get()) denyAccess(error);
+}
 
 async function request(secret, method, path, body, signal) {
   const headers = {};
@@ -152,23 +266,25 @@ async function request(secret, method, path, body, signal) {
 
 /** Sends a request in the background: unlike `sendInteractive`, it never asks for the token. */
 export async function send(method, path, body, signal) {
+  const secret = credential;
   try {
-    return await request(credential, method, path, body, signal);
+    return await request(secret, method, path, body, signal);
   } catch (error) {
-    // The key was revoked or has expired since the user signed in.
-    if (error.status === 401 && account.get()?.isOwner === false) denyAccess(error);
+    if (error.status === 401 && secret !== credential) return send(method, path, body, signal);
+    // Not awaited, because the check waits for a rotation, which may be this request.
+    if (error.status === 401 && account.get()) checkAccess();
     throw error;
   }
 }
 
-/** Sends a user-initiated request. If it needs the node's token, asks the owner for it and retries. */
+/** Sends a user-initiated request. If it needs a sign-in, asks for one and retries. */
 export async function sendInteractive(method, path, body, signal) {
   for (;;) {
     try {
       return await send(method, path, body, signal);
     } catch (error) {
       const needsToken = error.status === 401 && !isApiKey(credential);
-      if (!needsToken || !(await promptSignIn("This needs the node's token", credential && error))) throw error;
+      if (!needsToken || !(await promptSignIn("Sign in to continue", credential && error))) throw error;
     }
   }
 }
@@ -204,18 +320,21 @@ export const refetch = (topic) => listeners.forEach((listener) => listener({ top
 let socket = null;
 let reconnectTimer;
 
+function disconnect() {
+  clearTimeout(reconnectTimer);
+  if (!socket) return;
+  socket.onclose = null;
+  socket.close();
+}
+
 /** Opens the socket, replacing any previous one. Resolves when it has subscribed, or has failed. */
 function connect() {
-  clearTimeout(reconnectTimer);
-  if (socket) {
-    socket.onclose = null;
-    socket.close();
-  }
+  disconnect();
   const protocols = ["bizra.json"];
   if (credential) protocols.push(`bizra.bearer.${credential}`);
   socket = new WebSocket(`${location.origin.replace("http", "ws")}/api/v1/ws`, protocols);
   socket.onopen = () => {
-    for (const topic of ["actors", "envelopes", "models", "federation", "consensus", "findings"]) {
+    for (const topic of ["actors", "models", "findings", ...shownUser.isOwner ? ["envelopes", "federation", "consensus"] : []]) {
       socket.send(JSON.stringify({ type: "subscribe", topic }));
     }
   };

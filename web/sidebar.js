@@ -4,7 +4,7 @@ import { ConfirmButton, Modal } from "./controls.js";
 import { TITLE_CHARS_MAX, exportChat, listVersion, refresh, remove, rename, unsavedChats } from "./conversation.js";
 import { direction } from "./direction.js";
 import { Icon, IconButton } from "./icons.js";
-import { send } from "./node.js";
+import { account, send } from "./node.js";
 import { ErrorMessage } from "./words.js";
 
 /** Debounce delay of the search field. */
@@ -12,10 +12,11 @@ const SEARCH_DELAY_MS = 200;
 const DAY_MS = 86_400_000;
 
 /** Returns `{ conversations, error }`, fetched again after each change and when the user returns to the page. */
-function useConversations(search) {
+function useConversations(search, isGuest) {
   const version = listVersion.use();
   const [list, setList] = useState({});
   useEffect(() => {
+    if (isGuest) return;
     const controller = new AbortController();
     const { signal } = controller;
     const fetchList = () => send("GET", `/api/v1/conversations?search=${encodeURIComponent(search)}`, undefined, signal)
@@ -27,7 +28,7 @@ function useConversations(search) {
       clearTimeout(timer);
       controller.abort();
     };
-  }, [search, version]);
+  }, [search, version, isGuest]);
   return list;
 }
 
@@ -65,7 +66,8 @@ function ConversationDialog({ summary: { id, title }, close }) {
 export function Sidebar({ chat, openId, isOpen, close }) {
   const [search, setSearch] = useState("");
   const [selected, setSelected] = useState(null);
-  const { conversations, error } = useConversations(search.trim());
+  const isGuest = account.use()?.isGuest;
+  const { conversations, error } = useConversations(search.trim(), isGuest);
   useEffect(() => {
     if (conversations) refresh(chat, conversations);
   }, [conversations, chat]);
@@ -79,7 +81,7 @@ export function Sidebar({ chat, openId, isOpen, close }) {
       <a class="new-chat" href="#talk/new"><${Icon} name="plus" />New chat</a>
       <${IconButton} icon="close" label="Close the list" onClick=${close} />
     </div>
-    ${!isDisabled && html`<input type="search" aria-label="Search conversations" placeholder="Search" maxlength="200" dir="auto" value=${search} onInput=${(event) => setSearch(event.target.value)} />`}
+    ${!isDisabled && !isGuest && html`<input type="search" aria-label="Search conversations" placeholder="Search" maxlength="200" dir="auto" value=${search} onInput=${(event) => setSearch(event.target.value)} />`}
     <div class="sidebar-list">
       ${isDisabled ? html`<p class="quiet">This node stores no conversations. They end when you leave the page.</p>` : html`<${ErrorMessage} error=${error} />`}
       ${conversations && groups.length === 0 && html`<p class="quiet">${search.trim() ? "No conversation has these words." : "Your conversations will appear here."}</p>`}

@@ -2,7 +2,7 @@
 import { html, useEffect, useLayoutEffect, useMemo, useRef, useState } from "./preact.js";
 import { Composer } from "./composer.js";
 import { ActionButton } from "./controls.js";
-import { branch, changeSettings, exportChat, isSettled, openChat, remove, save, saveAsNew } from "./conversation.js";
+import { branch, changeSettings, exportChat, hasFailedToSave, isSettled, openChat, remove, save, saveAsNew } from "./conversation.js";
 import { sendMessage } from "./generation.js";
 import { IconButton } from "./icons.js";
 import { Message } from "./message.js";
@@ -23,7 +23,7 @@ function Welcome({ chat, models }) {
     <h1>Talk with this node</h1>
     <p>Each answer comes with a signed proof that anybody can check.</p>
     ${isDemo && html`<p class="quiet">${models.length > 0 ? "There is only a demo model here, which knows nothing." : "No model is available."}${" "}
-      ${account.get().isOwner ? html`<a href="#models">Pull a real one</a>.` : "Ask the node's owner for a real one."}</p>`}
+      ${account.get().role === "account" ? "Ask the node's owner for a real one." : html`<a href="#models">Pull a real one</a>.`}</p>`}
     <p class="ideas">${EXAMPLE_PROMPTS.map((text) => html`<button onClick=${() => sendMessage(chat, { text })}>${text}</button>`)}</p>
   </div>`;
 }
@@ -98,8 +98,9 @@ function Conversation({ chat, models, openList }) {
       : isLoading ? html`<div class="empty"><p class="waiting">Loading</p></div>`
       : html`<${Welcome} chat=${chat} models=${models} />`}
     <div class="bottom">
+      ${account.get()?.isGuest && html`<p class="guest quiet">You are a guest, so this chat is not saved. To sign in, run <code>bizra open</code>.</p>`}
       ${notice && html`<p class="notice" role="status">${notice}</p>`}
-      ${saveError && saveError.code !== "CONVERSATIONS_DISABLED" && html`<p class="notice actions" role="alert">
+      ${hasFailedToSave(chat) && html`<p class="notice actions" role="alert">
         <span class="problem">Not saved: ${saveError.message}</span>
         ${saveError.code === "CONVERSATION_DELETED"
           ? html`<button onClick=${() => saveAsNew(chat)}>Save as a new conversation</button><${ActionButton} verb="Discard" action=${() => remove(id)} />`

@@ -18,11 +18,11 @@ function total(rows) {
   return Object.fromEntries(["requests", "input_tokens", "cached_tokens", "output_tokens"].map(sum));
 }
 
-/** Formats a ledger account, such as `key:alice`, for display. */
+/** Formats a ledger account, such as `key:alice`, for display. `key:alice/phone` is the same account. */
 export function accountName(name) {
   const [, kind, rest] = name.match(/^(?:(\w+):)?(.*)$/s);
-  if (!kind) return name === "anonymous" ? "local client" : name;
-  if (kind === "key") return `key ${rest}`;
+  if (!kind) return name === "anonymous" ? "guest" : name;
+  if (kind === "key") return `key ${rest.split("/")[0]}`;
   return `${kind} ${/^[0-9a-f]{32}$/.test(rest) ? rest.slice(0, 8) : rest}`;
 }
 
@@ -35,6 +35,7 @@ export const describeLimits = (limits) => [
   ["Priority", limits.priority],
   ["External backends", limits.never_external ? "never" : null],
   ["Allowed members", limits.allowed_members && (limits.allowed_members.length || "none")],
+  ["Needs no secret from", limits.networks?.join(", ") || null],
 ];
 
 /** Tokens that a key has used today, and the rest of its budget. */
@@ -95,7 +96,7 @@ function Totals({ usage }) {
   return html`<dl class="tiles">${figures.map(([name, value]) => html`<div><dt>${name}</dt><dd title=${formatCount(value)}>${compact(value)}</dd></div>`)}</dl>`;
 }
 
-/** Budget and limits of the signed-in key. */
+/** Budget and limits of the signed-in account. */
 function OwnKey() {
   const { data: key } = usePolling("/api/v1/key", 5);
   const reset = key?.limits.tokens_per_day == null ? null : `in ${formatDuration((DAY_MS - Date.now() % DAY_MS) / 1000)}, at midnight UTC`;

@@ -49,7 +49,7 @@ export async function copyText(text, button) {
   setTimeout(() => button.classList.remove("copied"), 1500);
 }
 
-/** Offers `text` as a file download. */
+/** Offers `text`, a string or `Blob`, as a file download. */
 export function download(name, type, text) {
   const link = document.createElement("a");
   link.href = URL.createObjectURL(new Blob([text], { type }));
