@@ -65,6 +65,12 @@ async fn the_chat_works_for_the_owner_and_for_a_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn guests_chat_links_sign_in_and_people_manage_their_own_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    run("page_accounts.py", live::config(dir.path()), &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "cargo xtask screenshots runs it, which writes to docs/images"]
 async fn the_readme_shows_the_page_as_it_is() {
     let dir = tempfile::tempdir().unwrap();

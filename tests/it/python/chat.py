@@ -349,25 +349,24 @@ def test(browser: Browser, url: str, token: str) -> None:
         headers = {"authorization": f"Bearer {token}"}
         return page.request.fetch(f"{url}/api/v1{path}", method=method, headers=headers, data=None if method == "GET" else body).json()
 
-    markdown(page)
-    assert_accessible(page)
-    hostile_output(page)
-    failed_answers(page)
-    redaction(page)
     button(page, "Sign in").click()
     sign_in(page, "wrong")
     expect(page.get_by_role("alert")).to_contain_text("invalid token")
     sign_in(page, token)
     expect(page.locator(".account")).to_contain_text("owner")
+    markdown(page)
+    assert_accessible(page)
+    hostile_output(page)
+    failed_answers(page)
+    redaction(page)
     erased_and_deleted(page, as_owner)
     tools(page)
     assert_accessible(page)
     owner_conversation_url = page.url
 
-    # Behind a proxy, a browser on this machine counts as remote.
-    phone = open_page(browser, url, errors, viewport=PHONE, color_scheme="dark", extra_http_headers={"x-forwarded-for": "203.0.113.7"})
     alice = as_owner("POST", "/keys/alice")["secret"]
     expired = as_owner("POST", "/keys/old", expires="2020-01-01T00:00:00Z")["secret"]
+    phone = open_page(browser, url, errors, viewport=PHONE, color_scheme="dark")
     for secret, reason in [(alice + "0", "unknown or revoked"), (expired, "has expired")]:
         sign_in(phone, secret)
         expect(phone.get_by_role("alert")).to_contain_text(reason)
@@ -388,12 +387,11 @@ def test(browser: Browser, url: str, token: str) -> None:
     expect(popup.value.locator(".account")).to_contain_text("owner")
     button(page, "Sign out").click()
     for tab in [popup.value, page]:
-        expect(button(tab, "Sign in")).to_be_visible()
+        expect(tab.get_by_label("API key or token")).to_be_visible()
         assert tab.evaluate("localStorage.length + sessionStorage.length") == 0
     popup.value.close()
-    button(page, "Sign in").click()
-    with page.expect_event("load"):
-        sign_in(page, alice)
+    sign_in(page, alice)
+    expect(page.locator(".account")).to_contain_text("alice")
     page.goto(owner_conversation_url)
     expect(page.get_by_role("alert")).to_contain_text("conversation not found")
     settings_and_versions(page)

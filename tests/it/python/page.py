@@ -29,14 +29,20 @@ MODEL = "smollm2-135m-instruct"
 WIDE, PHONE = {"width": 1400, "height": 900}, {"width": 390, "height": 844}
 
 
-def open_page(browser: Browser, url: str, errors: list[str], **context) -> Page:
-    """Opens `url` in a new context, and appends page and console errors to `errors`."""
+def open_page(browser: Browser, url: str, errors: list[str], secret: str | None = None, **context) -> Page:
+    """Opens `url` in a new context, signed in with `secret` if given, and appends page and console errors to `errors`."""
     page = browser.new_context(**context).new_page()
+    if secret:
+        page.add_init_script(f"sessionStorage.setItem('bizra-token', '{secret}')")
     page.context.set_default_timeout(WAIT_MS)
     page.on("pageerror", lambda error: errors.append(str(error)))
     page.on("console", lambda message: errors.append(message.text) if message.type == "error" else None)
     page.goto(url)
     return page
+
+
+def bearer(secret: str) -> dict[str, str]:
+    return {"authorization": f"Bearer {secret}"}
 
 
 def send_message(page: Page, text: str) -> None:
@@ -50,7 +56,7 @@ def inject_fault(page: Page, actor: str) -> None:
 
 
 def chat_and_proof(page: Page) -> None:
-    """An answer has a valid proof that can be downloaded and verified, and can be regenerated."""
+    """A guest's answer has a valid proof that can be downloaded and verified, and can be regenerated."""
     send_message(page, "What is gravity?")
     proof = page.locator(".proof")
     expect(proof).to_contain_text("Valid proof")
@@ -75,6 +81,12 @@ def chat_and_proof(page: Page) -> None:
     page.keyboard.press("Escape")
     page.get_by_role("button", name="Regenerate").click()
     expect(page.locator(".versions")).to_have_text("2/2")
+    expect(proof).to_contain_text("Valid proof")
+
+
+def guest_chat_is_saved(page: Page) -> None:
+    """The chat of a guest who has signed in since survives a reload."""
+    page.get_by_role("link", name="Chat", exact=True).click()
     expect(page.locator(".conversation")).to_have_attribute("data-saved", "true")
     expect(page.locator(".answered")).to_have_count(1)
     page.reload()
@@ -148,15 +160,16 @@ SCROLL = """async (box, frames) => {
 }"""
 
 
-def long_lists(browser: Browser, url: str, errors: list[str]) -> None:
+def long_lists(browser: Browser, url: str, token: str, errors: list[str]) -> None:
     """Long lists of actors and messages can be scrolled. Frame times depend on the machine, so they are only printed."""
-    page = open_page(browser, url, errors, viewport=WIDE)
+    page = open_page(browser, url, errors, token, viewport=WIDE)
     template = page.request.get(f"{url}/api/v1/actors").json()["actors"][0]
     tree = [template | {"name": f"actor-{index}", "callers": {f"actor-{ACTORS - 1}": 3} if index == 7 else {}} for index in range(ACTORS)]
     body = json.dumps({"actors": tree})
     page.route("**/api/v1/actors", lambda it: it.fulfill(content_type="application/json", body=body))
     messages = [{"role": ["user", "assistant"][index % 2], "text": f"Message {index}"} for index in range(MESSAGES)]
-    assert page.request.post(f"{url}/api/v1/conversations/long", data={"revision": 0, "content": {"title": "Long", "messages": messages}}).ok
+    conversation = {"revision": 0, "content": {"title": "Long", "messages": messages}}
+    assert page.request.post(f"{url}/api/v1/conversations/long", headers=bearer(token), data=conversation).ok
     for view, selector, last in [("talk/long", ".scroller", f"Message {MESSAGES - 1}"), ("actors", "main", f"actor-{ACTORS - 1}")]:
         page.goto(f"{url}/#{view}")
         expect(page.locator("main")).to_contain_text(last)
@@ -169,7 +182,7 @@ def long_lists(browser: Browser, url: str, errors: list[str]) -> None:
 
 
 def layout_and_accessibility(browser: Browser, url: str, errors: list[str]) -> None:
-    """No view overflows a desktop or phone viewport, and axe reports no violations."""
+    """No view of a guest overflows a desktop or phone viewport, and axe reports no violations."""
     for scheme, size in [("light", WIDE), ("dark", PHONE)]:
         page = open_page(browser, url, errors, color_scheme=scheme, viewport=size)
         for view, content in VIEWS.items():
@@ -186,20 +199,21 @@ def test(browser: Browser, url: str, token: str) -> None:
     page = open_page(browser, url, errors, viewport=WIDE)
     chat_and_proof(page)
     assert not errors, errors
-    image_attachment(page)
     actor_restart(page, token)
     engine_restart(page, url)
+    guest_chat_is_saved(page)
+    image_attachment(page)
     # The browser logs every error response to the console.
     assert all("401" in error or "400" in error for error in errors), errors
     page.close()
-    long_lists(browser, url, errors := [])
+    long_lists(browser, url, token, errors := [])
     layout_and_accessibility(browser, url, errors)
     assert not errors, errors
 
 
 def save_screenshots(browser: Browser, url: str, token: str, folder: Path) -> None:
     """Takes screenshots of a chat with a small model, which the node pulls, and of two actor restarts."""
-    page = open_page(browser, url, [], viewport={"width": 1200, "height": 700})
+    page = open_page(browser, url, [], token, viewport={"width": 1200, "height": 700})
 
     def screenshot(name: str) -> None:
         for scheme in ["light", "dark"]:
@@ -208,9 +222,7 @@ def save_screenshots(browser: Browser, url: str, token: str, folder: Path) -> No
             # A palette cuts the file to a third with no visible loss, since the page has few colours.
             image.quantize(128, dither=Image.Dither.NONE).save(folder / f"{name}-{scheme}.png", optimize=True)
 
-    page.evaluate("token => sessionStorage.setItem('bizra-token', token)", token)
-    page.reload()
-    page.request.post(f"{url}/api/v1/models/pull", headers={"authorization": f"Bearer {token}"}, data={"name": MODEL})
+    page.request.post(f"{url}/api/v1/models/pull", headers=bearer(token), data={"name": MODEL})
     expect(page.locator(f"option[value='{MODEL}']")).to_be_attached(timeout=300_000)
     page.get_by_label("Model").select_option(MODEL)
     for text in ["Write a haiku about the sea.", "Explain what a hash is.", "Print the numbers 1 to 10 in Python."]:

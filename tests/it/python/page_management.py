@@ -9,7 +9,7 @@ import re
 import sys
 
 from axe_playwright_python.sync_playwright import Axe
-from page import PHONE, WIDE, open_page
+from page import PHONE, WIDE, bearer, open_page
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 MARKUP = "<img src=x onerror=alert(1)>"
@@ -37,33 +37,18 @@ def confirm(page: Page, verb: str, subject: str) -> None:
     expect(dialog).to_have_count(0)
 
 
-def sign_in(page: Page, secret: str) -> None:
-    field = page.locator("dialog input[type=password]")
-    field.fill(secret)
-    field.press("Enter")
-    expect(field).to_have_count(0)
-
-
-def signed_in(browser: Browser, url: str, secret: str, errors: list[str], **context) -> Page:
-    page = open_page(browser, url, errors, **context)
-    click(page.get_by_role("banner"), "Sign in")
-    sign_in(page, secret)
-    expect(page.get_by_role("button", name="Sign out")).to_be_visible()
-    return page
-
-
 def generate(page: Page, secret: str, prompt: str, model: str = "echo") -> int:
     """Requests an answer and returns the status. The model "echo" repeats the prompt, for 26 tokens."""
     body = {"model": model, "prompt": prompt, "max_tokens": 3}
-    return page.request.post("/api/v1/inference/generate", headers={"authorization": f"Bearer {secret}"}, data=body).status
+    return page.request.post("/api/v1/inference/generate", headers=bearer(secret), data=body).status
 
 
-def key_limits(page: Page, name: str) -> dict:
-    return next(it["limits"] for it in page.request.get("/api/v1/keys").json()["keys"] if it["name"] == name)
+def key_limits(page: Page, token: str, name: str) -> dict:
+    return next(it["limits"] for it in page.request.get("/api/v1/keys", headers=bearer(token)).json()["keys"] if it["name"] == name)
 
 
 def create_keys(page: Page, url: str, token: str) -> tuple[str, str]:
-    """Creates keys with and without limits, changes one, and returns their secrets."""
+    """Creates accounts with and without limits, changes one, and returns the secrets of their keys."""
     open_view(page, "API keys")
     dialog = page.get_by_role("dialog", name=re.compile("API key|Limits"))
     click(page, "Create a key")
@@ -76,7 +61,7 @@ def create_keys(page: Page, url: str, token: str) -> tuple[str, str]:
     dialog.get_by_label("Never send").check()
     check_layout_and_accessibility(page)
     click(dialog, "Create")
-    sign_in(page, token)  # The form keeps its input while the page asks for the token.
+    expect(dialog).to_contain_text("access without a key has ended")
     click(dialog, "Copy the key")
     alice = page.evaluate("navigator.clipboard.readText()")
     click(dialog, "Copy the settings")
@@ -86,25 +71,27 @@ def create_keys(page: Page, url: str, token: str) -> tuple[str, str]:
     check_layout_and_accessibility(page)
     click(dialog, "Done")
     expect(page.locator("body")).not_to_contain_text(alice)
-    created = key_limits(page, "alice")
+    created = key_limits(page, token, "alice")
     assert created["expires"] == "2999-12-31T22:59:59.000Z", created  # The end of the day in Berlin.
     assert (created["models"], created["requests_per_minute"], created["never_external"]) == (["echo"], 600, True)
 
     click(page, "Edit alice")
     dialog.get_by_label("Tokens per day").fill("1000")
+    # A change that is made elsewhere while the form is open survives.
+    assert page.request.post("/api/v1/keys/alice/change", headers=bearer(token), data={"requests_per_minute": 700}).ok
     click(dialog, "Save")
-    expect(page.locator(".key")).to_contain_text("1,000 tokens left today")
-    assert key_limits(page, "alice") == created | {"tokens_per_day": 1000}
+    expect(page.locator(".account-row")).to_contain_text("1,000 tokens left today")
+    assert key_limits(page, token, "alice") == created | {"tokens_per_day": 1000, "requests_per_minute": 700}
 
     click(page, "Create a key")
     dialog.get_by_label("Name").fill("alice")
-    click(dialog, "Create")
-    expect(dialog.get_by_role("alert")).to_contain_text("already exists")
+    assert "already exists" in dialog.get_by_label("Name").evaluate("it => it.validationMessage")
     dialog.get_by_label("Name").fill("bob")
     click(dialog, "Create")
     bob = dialog.locator("code").first.inner_text()
+    expect(dialog).not_to_contain_text("first account")
     page.keyboard.press("Escape")
-    expect(page.locator(".key")).to_have_count(2)
+    expect(page.locator(".account-row")).to_have_count(2)
     return alice, bob
 
 
@@ -135,9 +122,9 @@ def search_envelopes(page: Page, bob: str) -> None:
 
 def check_key_holder_views(page: Page) -> None:
     """Alice sees her budget, usage and envelopes, and nothing of Bob's."""
+    open_view(page, "Usage")
     for view in ["API keys", "Models", "Federation"]:
         expect(page.get_by_role("link", name=view)).to_have_count(0)
-    open_view(page, "Usage")
     expect(page.locator(".card")).to_contain_text("948 tokens left today")
     expect(page.get_by_role("list", name="By model")).to_have_text(re.compile("^echo52 tokens, 2 requests$"))
     check_layout_and_accessibility(page)
@@ -152,19 +139,32 @@ def check_key_holder_views(page: Page) -> None:
     expect(page.locator("main").get_by_role("status")).to_have_text("No envelope matches.")
 
 
-def revoke_key(page: Page, bob: str) -> None:
-    """Revocation needs a confirmation, and can erase the key's answers."""
-    open_view(page, "API keys")
-    click(page, "Revoke bob")
+def revoke_and_remove(page: Page, bob: str) -> None:
+    """Rotation and revocation need a confirmation and delete no data. Removal needs the name, and erases the answers."""
+    dialog = page.get_by_role("dialog")
+    click(page, "Revoke bob:default")
     page.keyboard.press("Enter")  # Cancel has the focus.
-    expect(page.get_by_role("button", name="Revoke bob")).to_be_focused()
-    assert generate(page, bob, "Bob is still here") == 200
-    click(page, "Revoke bob")
-    page.get_by_label("Also erase").check()
-    click(page.get_by_role("dialog"), "Revoke")
-    expect(page.get_by_role("dialog")).to_have_count(0)
-    expect(page.locator(".key")).to_have_count(1)
-    assert generate(page, bob, "Bob is gone") == 401
+    expect(page.get_by_role("button", name="Revoke bob:default")).to_be_focused()
+    click(page, "Rotate bob:default")
+    click(dialog, "Rotate")
+    rotated = dialog.locator("code").first.inner_text()
+    click(dialog, "Done")
+    assert [generate(page, it, "Bob is still here") for it in [bob, rotated]] == [401, 200]
+    confirm(page, "Revoke", "bob:default")
+    expect(page.locator(".account-row").last).to_contain_text("no keys")
+    assert generate(page, rotated, "Bob is gone") == 401
+    with page.expect_download() as download:
+        click(page, "Export bob")
+    assert b"Bob is still here" in download.value.path().read_bytes()
+
+    click(page, "Remove bob")
+    dialog.get_by_label("to confirm").fill("alice")
+    click(dialog, "Remove")
+    expect(dialog.get_by_role("alert")).to_contain_text("Type bob")
+    dialog.get_by_label("to confirm").fill("bob")
+    click(dialog, "Remove")
+    expect(dialog).to_have_count(0)
+    expect(page.locator(".account-row")).to_have_count(1)
     open_view(page, "Envelopes")
     expect(page.locator(".envelope .absent")).to_have_count(25)
 
@@ -194,7 +194,7 @@ def manage_models(page: Page, token: str) -> None:
     expect(page.get_by_role("button", name="Pull demo")).to_be_visible()
 
 
-def manage_members(page: Page, other: Page) -> None:
+def manage_members(page: Page, token: str, other: Page, other_token: str) -> None:
     """Another node is renamed, joins, and is blocked, trusted again and removed. Then this node leaves."""
     for it in [page, other]:
         open_view(it, "Federation")
@@ -218,7 +218,7 @@ def manage_members(page: Page, other: Page) -> None:
     expect(other.get_by_role("button", name=re.compile("Remove|Invite"))).to_have_count(0)
     check_layout_and_accessibility(other)
     expect(other.get_by_role("list", name="Other members")).to_contain_text("echo")
-    assert other.request.post("/api/v1/inference/generate", data={"model": "echo", "prompt": "Hello"}).ok
+    assert generate(other, other_token, "Hello") == 200
     open_view(page, "Envelopes")
     expect(page.locator(".envelope").first).to_contain_text("member laptop")
     open_view(page, "Federation")
@@ -229,7 +229,7 @@ def manage_members(page: Page, other: Page) -> None:
     click(page, "Unblock laptop")
     expect(members).not_to_contain_text("blocked")
     # An honest node cannot lose reputation, so mock the status response.
-    status = page.request.get("/api/v1/federation/status").json()
+    status = page.request.get("/api/v1/federation/status", headers=bearer(token)).json()
     status["peer_list"][0] |= {"score": 0.25, "unavailable_reason": "distrusted"}
     page.route("**/federation/status", lambda it: it.fulfill(json=status))
     with page.expect_response("**/forgive") as response:
@@ -250,7 +250,7 @@ def test(browser: Browser, url: str, token: str, other_url: str, other_token: st
     errors: list[str] = []
     phone = {"viewport": PHONE, "color_scheme": "dark", "locale": "en-US"}
     desktop = {"viewport": WIDE, "locale": "en-US", "timezone_id": "Europe/Berlin"}
-    page = open_page(browser, url, errors, base_url=url, permissions=["clipboard-read", "clipboard-write"], **desktop)
+    page = open_page(browser, url, errors, token, base_url=url, permissions=["clipboard-read", "clipboard-write"], **desktop)
     alice, bob = create_keys(page, url, token)
     for secret, prompt in [(alice, "Alice likes (red) apples"), (alice, "Alice likes pears")] + [(bob, "Bob likes apples")] * 25:
         assert generate(page, secret, prompt) == 200
@@ -260,19 +260,20 @@ def test(browser: Browser, url: str, token: str, other_url: str, other_token: st
     )
     check_layout_and_accessibility(page)
     search_envelopes(page, bob)
-    check_key_holder_views(alice_page := signed_in(browser, url, alice, errors, **phone))
+    check_key_holder_views(alice_page := open_page(browser, url, errors, alice, **phone))
     alice_page.close()
     page.set_viewport_size(PHONE)
     open_view(page, "API keys")
     expect(page.locator(".key")).to_have_count(2)
     check_layout_and_accessibility(page)
-    revoke_key(page, bob)
+    revoke_and_remove(page, bob)
     manage_models(page, token)
-    manage_members(page, signed_in(browser, other_url, other_token, errors, base_url=other_url, **phone))
-    # The browser logs each error response: the missing token, the taken name, the wrong model and invitation.
+    manage_members(page, token, open_page(browser, other_url, errors, other_token, base_url=other_url, **phone), other_token)
+    # The browser logs each error response: the wrong model and invitation.
     assert all(re.search("status of 40[0149]", it) for it in errors), errors
 
 
-with sync_playwright() as playwright:
-    program, *arguments = sys.argv[1:]
-    test(playwright.chromium.launch(executable_path=program), *arguments)
+if __name__ == "__main__":
+    with sync_playwright() as playwright:
+        program, *arguments = sys.argv[1:]
+        test(playwright.chromium.launch(executable_path=program), *arguments)
