@@ -40,7 +40,7 @@ export async function changeKeys(method, path, body) {
 export async function exportAccount(name) {
   const response = await sendInteractive("GET", `/api/v1/accounts/${name}/export`);
   const data = await response.blob();
-  download(response.headers.get("content-disposition")?.match(/filename="?([^";]+)/)?.[1] ?? `${name}.json`, data.type, data);
+  download(response.headers.get("content-disposition")?.match(/filename="?([^";]+)/)?.[1] ?? `${name}.jsonl`, data.type, data);
 }
 
 /** Formats a timestamp as the local date of an `<input type="date">`. */

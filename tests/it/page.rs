@@ -46,6 +46,12 @@ async fn the_page_chats_and_shows_an_actor_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn guests_chat_links_sign_in_and_people_manage_their_own_keys() {
+    let dir = tempfile::tempdir().unwrap();
+    run("page_accounts.py", live::config(dir.path()), &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_chat_works_for_the_owner_and_for_a_key() {
     let (python, _) = (python::interpreter(), tools::browser());
     let (_model, model_url) = serve(&python, "scripted_model.py", &[]).await;
@@ -62,12 +68,6 @@ async fn the_chat_works_for_the_owner_and_for_a_key() {
     }];
     config.agents.mcp = [("sdk".into(), McpServerConfig::Http { url, api_key_file: None })].into();
     run("chat.py", config, &[]).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn guests_chat_links_sign_in_and_people_manage_their_own_keys() {
-    let dir = tempfile::tempdir().unwrap();
-    run("page_accounts.py", live::config(dir.path()), &[]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
