@@ -23,7 +23,7 @@ Everyday commands:
   keys    Manage API keys and their quotas
 
 More commands:
-  Inference   generate, models, engine, patterns, preferences, agent
+  Inference   open, generate, models, engine, patterns, preferences, agent
   Monitoring  status, health, top, doctor, usage, findings, why, actors, chaos
   Proofs      envelope, log, audit, identity, check-endpoint
   Sharing     accounts, invite, join, peers, federation
