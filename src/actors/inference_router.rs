@@ -449,6 +449,10 @@ impl Actor for InferenceRouterActor {
             router.pool.set_concurrency_limit(0, *parallel.borrow());
         }
         let router = Arc::clone(router);
+        let hold = match &message {
+            InferenceMsg::GenerateChoice { hold, .. } => Some(Arc::clone(hold)),
+            _ => None,
+        };
         match message {
             InferenceMsg::Generate {
                 request_id,
@@ -457,6 +461,15 @@ impl Actor for InferenceRouterActor {
                 progress,
                 envelope_id,
                 mut reply,
+            }
+            | InferenceMsg::GenerateChoice {
+                request_id,
+                client,
+                request,
+                progress,
+                envelope_id,
+                mut reply,
+                ..
             } => {
                 let (deadline, events) = (context.deadline(), self.events.clone());
                 let job_slot =
@@ -476,7 +489,7 @@ impl Actor for InferenceRouterActor {
                         client,
                         request,
                         envelope_id,
-                        hold: None,
+                        hold,
                         planned: None,
                         history: BackendAttemptHistory::default(),
                         generated: None,
@@ -499,6 +512,18 @@ impl Actor for InferenceRouterActor {
                         redact_error_for_client(error, &request_id, client, &router.accounts)
                     };
                     reply.send(outcome.map(Box::new).map_err(redact));
+                });
+            }
+            InferenceMsg::AdmitChoices { client, mut request, choice_count, reply } => {
+                let deadline = context.deadline();
+                context.spawn_reply(reply, async move {
+                    request.cache_salt = router.accounts.cache_salt(client);
+                    let hold = router
+                        .reserve_client_token_budget(&mut request, client, choice_count, deadline)
+                        .await;
+                    hold.map(|hold| (request, hold.split(choice_count))).map_err(|error| {
+                        redact_error_for_client(error, "", client, &router.accounts)
+                    })
                 });
             }
             InferenceMsg::KeepAlive { client, model, keep_alive, reply } => {
@@ -562,7 +587,7 @@ impl RouterService {
             None => job
                 .hold
                 .insert(
-                    self.reserve_client_token_budget(&mut job.request, job.client, deadline)
+                    self.reserve_client_token_budget(&mut job.request, job.client, 1, deadline)
                         .await?,
                 )
                 .clone(),
@@ -582,11 +607,13 @@ impl RouterService {
         answer
     }
 
-    /// Reserves tokens from the client's budget, and applies its API key's limits to the request.
+    /// Reserves tokens for `choice_count` answers from the client's budget, and applies its API key's limits to the
+    /// request.
     async fn reserve_client_token_budget(
         &self,
         request: &mut InferenceRequest,
         client: ClientIdentity,
+        choice_count: usize,
         deadline: Deadline,
     ) -> Result<Arc<TokenBudgetHold>, InferenceError> {
         // Any spelling of `auto` counts, or a wildcard alias or a provider's model of that name would attract it.
@@ -619,14 +646,15 @@ impl RouterService {
         }
         let upper_bound = RequestTokenUpperBound {
             model: request.model.as_deref(),
-            input_max: estimate::prompt_tokens_upper_bound(request),
-            output_max: request.max_tokens,
+            input_max: estimate::prompt_tokens_upper_bound(request).saturating_mul(choice_count),
+            output_max: request.max_tokens.saturating_mul(choice_count),
         };
         let hold = self.accounts.reserve_token_budget(client, upper_bound).await?;
         request.never_external |= self.accounts.permissions(client).never_external;
         request.is_default_model |= request.model != hold.reservation.model;
-        (request.model, request.max_tokens) =
-            (hold.reservation.model.clone(), hold.reservation.output_max);
+        request.model.clone_from(&hold.reservation.model);
+        // Rounded up, so that each choice gets a token even from the last of a budget.
+        request.max_tokens = hold.reservation.output_max.div_ceil(choice_count.max(1));
 
         Ok(hold)
     }

@@ -1,5 +1,8 @@
 //! Generation pipeline shared by all APIs: the caller's context, the parsed request, and the response encoder.
 
+use std::sync::Arc;
+use std::time::Duration;
+
 use axum::extract::FromRequestParts;
 use axum::response::{IntoResponse, Response};
 use bizra_api::preferences::AppliedPreferences;
@@ -22,6 +25,7 @@ use crate::http::history::UnreadableContentSubstitutions;
 use crate::http::openai::models::AUTO;
 use crate::http::request_id::{RequestId, random_bytes};
 use crate::http::{memory, preferences, stream, tool_loop};
+use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::addr::Deadline;
 use crate::messages::inference_router::SignedAnswer;
 
@@ -32,6 +36,12 @@ const X_BIZRA_ENVELOPE: HeaderName = HeaderName::from_static("x-bizra-envelope")
 /// Request headers that carry a conversation id: Claude Code's, Codex's (two spellings), and a generic one.
 const SESSION_HEADERS: [&str; 4] =
     ["x-claude-code-session-id", "session-id", "session_id", "x-session-id"];
+
+/// Time for which a choice is retried on busy backends, once other choices of its request have been charged.
+const BUSY_CHOICE_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Minimum delay between the retries of a choice.
+const BUSY_CHOICE_DELAY_MIN: Duration = Duration::from_millis(100);
 
 /// A completed, signed answer, with the changes that the node made to the request before generating it.
 #[derive(Debug)]
@@ -318,30 +328,22 @@ impl GenerationRequestContext {
             return stream::generate_streaming_response(self, request, request_changes, encoder)
                 .await;
         }
-        let Self { app, deadline, client, request_id, .. } = self;
-        let first_envelope_id =
-            if choice_count > 1 { Some(EnvelopeId(random_bytes()?)) } else { None };
-        let answers = (0..).take(choice_count).map(async |index: u64| {
-            let mut request = request.clone();
-            // With the same seed, all answers would be identical.
-            request.sampling.seed =
-                request.sampling.seed.map(|seed| (seed + index) % (SEED_MAX + 1));
-            let (request_id, inference) = (request_id.as_str().to_owned(), &app.handles.inference);
-            let answer = inference.generate(
-                deadline,
-                request_id,
-                client,
-                request,
-                None,
-                first_envelope_id.map(|it| it.for_completion_choice(index)),
-            );
-            Ok::<_, ApiError>(answer.await??)
-        });
-        let answers = try_join_all(answers).await.map_err(|error| encoder.map_error(error))?;
+        let answers = match choice_count {
+            2.. => Box::pin(self.generate_choices(request, choice_count)).await,
+            _ => {
+                let Self { app, deadline, client, request_id, .. } = &self;
+                let request_id = request_id.as_str().to_owned();
+                let inference = &app.handles.inference;
+                let answer =
+                    inference.generate(*deadline, request_id, *client, request, None, None);
+                answer.await?.map(|answer| vec![*answer]).map_err(ApiError::from)
+            }
+        };
+        let answers = answers.map_err(|error| encoder.map_error(error))?;
         let envelope_id = answers.first().map(|answer| answer.envelope.summary.id);
         let answers = answers.into_iter().map(|answer| {
             encoder.encode(AnswerWithRequestChanges {
-                answer: *answer,
+                answer,
                 request_changes: request_changes.clone(),
             })
         });
@@ -350,6 +352,65 @@ impl GenerationRequestContext {
             set_envelope_header(response.headers_mut(), envelope_id);
         }
         Ok(response)
+    }
+
+    /// Generates `count` answers to one request. The request must not fail because its own choices compete with each
+    /// other, since it would then fail on every retry, and be charged each time.
+    async fn generate_choices(
+        &self,
+        request: Box<InferenceRequest>,
+        count: usize,
+    ) -> Result<Vec<SignedAnswer>, ApiError> {
+        let inference = &self.app.handles.inference;
+        let first_envelope_id = EnvelopeId(random_bytes()?);
+        let (request, holds) =
+            inference.admit_choices(self.deadline, self.client, request, count).await??;
+        let generate = |index: u64, hold: &Arc<TokenBudgetHold>| {
+            let mut request = request.clone();
+            // With the same seed, all answers would be identical.
+            request.sampling.seed =
+                request.sampling.seed.map(|seed| (seed + index) % (SEED_MAX + 1));
+            inference.generate_choice(
+                self.deadline,
+                self.request_id.as_str().to_owned(),
+                self.client,
+                request,
+                None,
+                Some(first_envelope_id.for_completion_choice(index)),
+                Arc::clone(hold),
+            )
+        };
+        let mut attempts = Vec::new();
+        for (index, hold) in (0..).zip(&holds) {
+            let attempt = generate(index, hold);
+            attempts.push(async move {
+                match attempt.await? {
+                    outcome @ (Ok(_) | Err(InferenceError::Busy { .. })) => Ok(outcome),
+                    Err(error) => Err(ApiError::from(error)),
+                }
+            });
+        }
+        let outcomes = try_join_all(attempts).await?;
+        // Choices that found the queues full run now, one at a time. If all did, nothing has been charged, and the
+        // client can retry.
+        let is_charged = outcomes.iter().any(Result::is_ok);
+        let mut answers = Vec::new();
+        for ((index, hold), mut outcome) in (0..).zip(&holds).zip(outcomes) {
+            let retry_deadline = self.deadline.capped_to_timeout(BUSY_CHOICE_TIMEOUT);
+            let mut delay = Duration::ZERO;
+            while is_charged
+                && matches!(outcome, Err(InferenceError::Busy { .. }))
+                && delay < retry_deadline.remaining()
+            {
+                tokio::time::sleep(delay).await;
+                outcome = generate(index, hold).await?;
+                if let Err(InferenceError::Busy { wait }) = &outcome {
+                    delay = BUSY_CHOICE_DELAY_MIN.max(*wait);
+                }
+            }
+            answers.push(*outcome?);
+        }
+        Ok(answers)
     }
 }
 

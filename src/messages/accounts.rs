@@ -353,6 +353,24 @@ impl TokenBudgetHold {
         })
     }
 
+    /// Divides this unused hold into `count` holds (at least 1), which are charged and released separately.
+    pub fn split(&self, count: usize) -> Vec<Arc<Self>> {
+        // The parts take over the reservation, so dropping this hold must not release it.
+        self.state().is_charged = true;
+        let part = |index| {
+            // These shares add up to exactly `total`.
+            let share = |total: usize| total.saturating_add(index) / count;
+            let reservation = TokenReservation {
+                input_max: share(self.reservation.input_max),
+                output_max: share(self.reservation.output_max),
+                ..self.reservation.clone()
+            };
+            let accounts = self.accounts.clone();
+            Arc::new(Self { accounts, client: self.client, reservation, state: Mutex::default() })
+        };
+        (0..count).map(part).collect()
+    }
+
     /// Whether a model has done billable work for the request.
     pub fn has_billable_usage(&self) -> bool {
         self.state().pending_debit.is_some()

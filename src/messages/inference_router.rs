@@ -1,5 +1,6 @@
 //! Requests to the inference router, which routes prompts to backends and seals the answers.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_domain::inference::{
@@ -12,6 +13,7 @@ use bizra_proof::envelope::{EnvelopeId, SealedEnvelope};
 use bizra_proof::question::Salt;
 use tokio::sync::mpsc;
 
+use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::requests::requests;
 
 /// Generated answer with its signed envelope and routing details.
@@ -117,6 +119,23 @@ requests! {
             request: Box<InferenceRequest>,
             progress: Option<mpsc::Sender<GenerationProgress>>,
             envelope_id: Option<EnvelopeId>,
+        } -> Result<Box<SignedAnswer>, InferenceError>;
+        /// Admits a request for `choice_count` answers (at least 1) as one request: the client's limits are checked
+        /// once, so that either all choices may run or none. Returns the request as the limits changed it, and each
+        /// choice's part of the reservation.
+        admit_choices => AdmitChoices {
+            client: ClientIdentity,
+            request: Box<InferenceRequest>,
+            choice_count: usize,
+        } -> Result<(Box<InferenceRequest>, Vec<Arc<TokenBudgetHold>>), InferenceError>;
+        /// Like `generate`, for one choice of a request that `admit_choices` returned.
+        generate_choice => GenerateChoice {
+            request_id: String,
+            client: ClientIdentity,
+            request: Box<InferenceRequest>,
+            progress: Option<mpsc::Sender<GenerationProgress>>,
+            envelope_id: Option<EnvelopeId>,
+            hold: Arc<TokenBudgetHold>,
         } -> Result<Box<SignedAnswer>, InferenceError>;
         /// Loads or unloads the named model, or the default one, on its backend, and returns the name under which the model
         /// is listed.

@@ -106,6 +106,42 @@ impl Gateway {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn all_choices_of_a_request_are_served_or_none_is_charged() {
+    wait_if_near_midnight().await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = live::config(dir.path());
+    // The choices compete for one slot, without a queue.
+    config.inference.edge.parallel = 1;
+    config.inference.queue.waiting_max = 0;
+    let node = node::start(config).await.unwrap();
+    let owner = Client::new(node.address(), dir.path());
+    let cases = [
+        (json!({ "requests_per_minute": 1 }), 3),
+        (json!({ "requests_per_minute": 1, "tokens_per_day": 100_000 }), 8),
+        (json!({ "tokens_per_day": 1 }), 3),
+        (json!({ "tokens_per_day": 10 }), 7),
+    ];
+    for (number, (limits, n)) in cases.into_iter().enumerate() {
+        let key = create_key(&owner, &number.to_string(), limits.clone()).await;
+        let client = Client::with_token(node.address(), &key);
+        let body = generate_request(json!({ "model": DEMO, "n": n }));
+        let (status, answer) = client.at_root().post("/v1/completions", &body).await;
+        assert_eq!(status, 200, "{limits}: {answer}");
+        assert_eq!(answer["choices"].as_array().unwrap().len(), n, "{limits}");
+        let output_max = limits["tokens_per_day"].as_u64().unwrap_or(100) + n as u64;
+        assert!(answer["usage"]["completion_tokens"].as_u64().unwrap() < output_max, "{answer}");
+
+        let charged = usage_by_account(&owner).await[&format!("key:{number}")];
+        assert_eq!(charged.0, n as u64, "{limits}");
+        assert_eq!(client.at_root().post("/v1/completions", &body).await.0, 429, "{limits}");
+        let (_, key) = client.get("/key").await;
+        assert_eq!(key["tokens_today"], charged.1, "{limits}");
+        assert_eq!(key["tokens_reserved"], 0, "{limits}");
+    }
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_budget_is_enforced_on_every_api() {
     let gateway = start_gateway(AuthMode::Local).await;
     tiny_bert::install(gateway.dir.path(), "encoder");

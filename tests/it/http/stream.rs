@@ -72,7 +72,10 @@ impl Actor for PromptScriptedActor {
                 reply.send(Ok(()));
                 return Ok(());
             }
-            InferenceMsg::Recommend { .. } | InferenceMsg::Backends { .. } => return Ok(()),
+            InferenceMsg::Recommend { .. }
+            | InferenceMsg::Backends { .. }
+            | InferenceMsg::AdmitChoices { .. }
+            | InferenceMsg::GenerateChoice { .. } => return Ok(()),
         };
         self.requests.lock().unwrap().push((*request).clone());
         if let Some(model) = request.model.clone().filter(|model| model != "scripted") {
