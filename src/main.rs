@@ -16,7 +16,7 @@ use bizra_omega::http::question::print_reconstructed_model_inputs;
 use bizra_omega::logging;
 use bizra_omega::messages::addr::Deadline;
 use bizra_omega::node::{self, Node, StartError};
-use bizra_os::open_files;
+use bizra_os::{open_files, program};
 use bizra_terminal::args::{NodeArgs, PARSE_REQUEST_ARGUMENT, env_vars_lossy};
 use bizra_terminal::download::ensure_startup_model;
 use bizra_terminal::{passphrase, printable};
@@ -46,6 +46,9 @@ const MODEL_LIST_TIMEOUT: Duration = Duration::from_secs(3);
 const INTERRUPTED_START_TIMEOUT: Duration = Duration::from_secs(5);
 
 fn main() -> ExitCode {
+    // SIGHUP must end neither a starting node, which may prompt, download and re-execute itself before `run` handles
+    // signals, nor an engine, which `pkill -HUP bizra-api` also reaches.
+    program::block_sighup();
     if let Some(code) = bizra_engine::program::run_as_engine_if_requested(std::env::args_os()) {
         return ExitCode::from(code);
     }
@@ -146,16 +149,14 @@ async fn run(
     passphrase: Option<Passphrase>,
     sources: &ConfigValueSources,
 ) -> ExitCode {
-    // With nothing to reload, SIGHUP keeps its default action: closing the terminal ends the node.
-    let can_reload = config.http.tls_cert.is_some() || config.gates.constitution.is_some();
     let signals = signal(SignalKind::interrupt()).and_then(|interrupt| {
-        let hangup = can_reload.then(|| signal(SignalKind::hangup())).transpose()?;
-        Ok((interrupt, signal(SignalKind::terminate())?, hangup))
+        Ok((interrupt, signal(SignalKind::terminate())?, signal(SignalKind::hangup())?))
     });
     let (mut interrupt, mut terminate, mut hangup) = match signals {
         Ok(signals) => signals,
         Err(error) => return report_failure(&error.to_string()),
     };
+    program::unblock_sighup();
     let hints = usage_hints(&config);
     // A log filter that hides INFO also hides the startup summary table.
     let prints_table = std::io::stderr().is_terminal()
@@ -205,7 +206,10 @@ async fn run(
                 break;
             }
             () = next_watchdog_tick(watchdog.as_mut()) => notify_systemd(NotifyState::Watchdog),
-            () = next_sighup(hangup.as_mut()) => node.reload_tls_and_constitution().await,
+            _ = hangup.recv() => {
+                node.reload_tls_and_constitution().await;
+                info!(signal = "SIGHUP", "reload finished; changes to node.toml need a restart");
+            }
         }
     }
     tokio::select! {
@@ -274,14 +278,6 @@ fn notify_systemd(state: NotifyState<'_>) {
 async fn next_watchdog_tick(watchdog: Option<&mut Interval>) {
     match watchdog {
         Some(watchdog) => _ = watchdog.tick().await,
-        None => std::future::pending().await,
-    }
-}
-
-/// Waits for the next SIGHUP; forever if it is not handled.
-async fn next_sighup(hangup: Option<&mut Signal>) {
-    match hangup {
-        Some(hangup) => _ = hangup.recv().await,
         None => std::future::pending().await,
     }
 }

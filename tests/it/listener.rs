@@ -1,9 +1,10 @@
 //! Tests of a running node's listener: token rotation, shutdown, and misbehaving clients.
 
+use std::process::Stdio;
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::process::Command;
 
@@ -341,4 +342,43 @@ async fn a_failed_certificate_reload_on_sighup_is_logged_and_not_fatal() {
     tokio::time::timeout(30 * SECOND, wait_for_log).await.unwrap();
     process.terminate();
     assert_eq!(process.wait_for_exit().await.0, Some(0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sighup_reloads_a_starting_or_running_node_and_never_ends_it() {
+    use rustix::process::{Pid, Signal, kill_process};
+
+    let cases: [(&str, &[&str]); 2] =
+        [(env!("CARGO_BIN_EXE_bizra-api"), &[]), (BIZRA.as_str(), &["serve", "--lan"])];
+    for (program, args) in cases {
+        let dir = tempfile::tempdir().unwrap();
+        // A FIFO holds the node at the very start, where it reads its configuration.
+        let fifo = dir.path().join("node.toml");
+        assert!(Command::new("mkfifo").arg(&fifo).status().await.unwrap().success());
+        let mut command = Command::new(program);
+        command.args(args).args(["--port", "0"]).env_clear().env("BIZRA_DATA_DIR", dir.path());
+        // With several cores, the node re-executes itself to apply this.
+        command.env("BIZRA_INFERENCE__EDGE__THREADS", "1").env("BIZRA_HTTP__DRAIN_SECONDS", "0");
+        command.stdin(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
+        let mut child = command.spawn().unwrap();
+        let pid = Pid::from_raw(child.id().unwrap().try_into().unwrap()).unwrap();
+        let mut log = BufReader::new(child.stderr.take().unwrap()).lines();
+        let scenario = async {
+            let writer = tokio::fs::OpenOptions::new().write(true).open(&fifo).await.unwrap();
+            kill_process(pid, Signal::HUP).unwrap();
+            std::fs::remove_file(&fifo).unwrap();
+            drop(writer);
+            for next_signal in [Signal::HUP, Signal::TERM] {
+                let mut text = String::new();
+                while !text.contains("reload finished") {
+                    let line = log.next_line().await.unwrap();
+                    text += &line.unwrap_or_else(|| panic!("{args:?}: the node ended: {text}"));
+                }
+                assert_eq!(text.contains("reloaded the TLS certificate"), args.contains(&"--lan"));
+                kill_process(pid, next_signal).unwrap();
+            }
+            child.wait().await.unwrap()
+        };
+        assert_eq!(tokio::time::timeout(60 * SECOND, scenario).await.unwrap().code(), Some(0));
+    }
 }

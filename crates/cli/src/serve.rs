@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use bizra_os::program::{find_sibling_binary, with_parent_death_signal};
+use bizra_os::program::{block_sighup, find_sibling_binary, with_parent_death_signal};
 use bizra_store::lock::{LockHolder, read_lock_holder};
 use bizra_terminal::error::CliError;
 use bizra_terminal::spinner::Spinner;
@@ -37,6 +37,8 @@ fn find_server_binary() -> Result<PathBuf, CliError> {
 
 /// Runs `bizra serve`: replaces this process with the server, and passes on all options. Returns only on failure.
 pub(super) fn exec_server() -> Result<u8, CliError> {
+    // The server unblocks it once it can reload.
+    block_sighup();
     let mut args: Vec<_> = std::env::args_os().collect();
     if let Some(index) = subcommand_position(&args) {
         args.remove(index);

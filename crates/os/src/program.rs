@@ -1,10 +1,11 @@
-//! Executable lookup, and child processes that exit with their parent.
+//! Executable lookup, signal masks, and child processes that exit with their parent.
 
 use std::ffi::OsStr;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
 
+use nix::sys::signal::{SIGHUP, SigSet};
 use rustix::fs::{Access, access};
 use rustix::process::Signal;
 
@@ -44,6 +45,18 @@ pub fn with_parent_death_signal(command: Command, signal: &str) -> Command {
     let env_vars = command.get_envs().filter_map(|(name, value)| Some((name, value?)));
     wrapped.envs(env_vars.collect::<Vec<(&OsStr, &OsStr)>>());
     wrapped
+}
+
+/// Blocks SIGHUP in this thread, and in the threads and programs that it starts. Unlike a handler, this outlasts `exec`.
+/// A signal that arrives stays pending until [`unblock_sighup`].
+pub fn block_sighup() {
+    // `pthread_sigmask` fails only for an unknown operation.
+    let _ = SigSet::from(SIGHUP).thread_block();
+}
+
+/// Lets this thread receive SIGHUP again. Install a handler first.
+pub fn unblock_sighup() {
+    let _ = SigSet::from(SIGHUP).thread_unblock();
 }
 
 /// Describes a child's exit `status`. A `SIGKILL` that this process did not send gets a hint at its usual cause.
