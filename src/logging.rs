@@ -54,9 +54,8 @@ pub fn start(log: &LoggingConfig, telemetry: &TelemetryConfig) -> Result<(), Log
     };
     // Silence noisy dependencies: ractor identifies actors only by number (our own log lines name them), mDNS warns
     // repeatedly about every network without multicast, Malachite logs each vote, and rmcp logs several lines per
-    // request, with the client's text.
-    let default_directives = "ractor=warn,libp2p_mdns=off,arc_malachitebft=off,rmcp::service=off,\
-                              rmcp::transport::streamable_http_server=off";
+    // request, with the client's text or an MCP server's URL.
+    let default_directives = "ractor=warn,libp2p_mdns=off,arc_malachitebft=off,rmcp=off";
     let filter =
         EnvFilter::builder().parse(format!("{default_directives},{}{span_directive}", log.filter));
     let filter = filter

@@ -9,6 +9,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use bizra_agents::agent::TEXT_BYTES_MAX;
 use bizra_backends::upstream::{ConnectOptions, build_tls_config, sanitize_message};
+use bizra_config::secrets::register_secret;
 use bizra_config::{API_KEY_BYTES_MAX, McpServerConfig};
 use bizra_domain::inference::tools::Tool;
 use bizra_os::private_file;
@@ -193,7 +194,16 @@ fn http_transport(
     let mut config = StreamableHttpClientTransportConfig::with_uri(url);
     if let Some(path) = api_key_file {
         let key = private_file::read(path, API_KEY_BYTES_MAX + 2).map_err(Error::other)?;
-        config = config.auth_header(String::from_utf8_lossy(&key).trim());
+        let key = String::from_utf8_lossy(&key);
+        register_secret(&key);
+        config = config.auth_header(key.trim());
+    }
+    // Hosted servers take their token in any of these parts, and the SDK's errors quote the URL.
+    if let Ok(url) = reqwest::Url::parse(url) {
+        for part in [url.username(), url.password().unwrap_or_default(), url.path()] {
+            register_secret(part);
+        }
+        url.query_pairs().for_each(|(_, value)| register_secret(&value));
     }
     // No redirects or proxies: only the configured address may receive the tool arguments and the API key.
     let client = reqwest_mcp::Client::builder()

@@ -13,10 +13,6 @@ pub(super) fn load(config: &ClusterConfig) -> Result<Option<ConnectionSettings>,
     let (key, url) = match (&config.postgres_url_file, config.postgres_url.expose()) {
         (None, "") => return Ok(None),
         (None, url) => ("cluster.postgres_url", Ok(url.to_owned())),
-        (Some(path), _) if path.to_string_lossy().contains("://") => (
-            "cluster.postgres_url_file",
-            Err("expected a path; a URL belongs in cluster.postgres_url".to_owned()),
-        ),
         (Some(path), "") => {
             let bytes = private_file::read(path, URL_BYTES_MAX).map_err(|error| error.to_string());
             ("cluster.postgres_url_file", bytes.map(|it| String::from_utf8_lossy(&it).into_owned()))

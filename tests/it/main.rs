@@ -53,6 +53,7 @@ mod replay;
 mod restarts;
 mod router;
 mod schedules;
+mod secrets;
 mod sharing;
 mod stress;
 mod suites;

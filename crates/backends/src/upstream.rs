@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_config::ModelServerHeaders;
+use bizra_config::secrets::{redact_message, redact_value};
 use bizra_domain::inference::ModelMemoryFootprint;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::conversation::InferenceRequestKind;
@@ -103,7 +104,7 @@ impl std::fmt::Debug for ConnectOptions {
         f.debug_struct("ConnectOptions")
             .field("has_key", &self.api_key.is_some())
             .field("ca_file", &self.ca_file)
-            .field("proxy", &self.proxy)
+            .field("proxy", &self.proxy.as_deref().map(redact_value))
             .field("closes_connections", &self.closes_connections)
             .field("headers", &self.headers)
             .field("pinned_address", &self.pinned_address)
@@ -433,8 +434,9 @@ pub fn root_cause_message(error: &reqwest::Error) -> String {
     sanitize_message(&cause.to_string())
 }
 
-/// Truncates an untrusted message to 300 characters and replaces control characters with spaces.
+/// Masks the secrets in an untrusted message, truncates it to 300 characters and replaces control characters with spaces.
 pub fn sanitize_message(text: &str) -> String {
+    let text = redact_message(text);
     text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(ERROR_CHARS_MAX).collect()
 }
 

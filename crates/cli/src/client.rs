@@ -443,7 +443,9 @@ impl NodeClient {
 
     /// Returns the node's base URL without a trailing slash.
     pub(super) fn base_url(&self) -> String {
-        self.url.as_str().trim_end_matches('/').to_owned()
+        // Without userinfo and query, because errors quote it.
+        let origin = self.url.origin().ascii_serialization();
+        origin + self.url.path().trim_end_matches('/')
     }
 
     pub(super) fn protocol_error(&self, reason: String) -> CliError {

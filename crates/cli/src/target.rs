@@ -7,6 +7,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use bizra_config::secrets::redact_value;
 use bizra_config::{CliConfigOverrides, Config, ConfigValueSources};
 use bizra_store::address_file::RunningNodeAddress;
 use bizra_store::lock::LockHolder;
@@ -118,7 +119,10 @@ fn parse_url(text: &str) -> Result<Url, CliError> {
         Ok(url) if matches!(url.scheme(), "http" | "https") && url.has_host() => Ok(url),
         _ => {
             let form = "http://host:port or https://host:port";
-            Err(CliError::Usage(format!("--url {text:?} is not of the form {form}")))
+            Err(CliError::Usage(format!(
+                "--url {:?} is not of the form {form}",
+                redact_value(text)
+            )))
         }
     }
 }

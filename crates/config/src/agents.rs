@@ -1,10 +1,13 @@
 //! The `[agents]` section: sandboxed agents and MCP servers.
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::path::PathBuf;
 
 use bizra_agents::permit::AgentCapabilityGrant;
 use serde::{Deserialize, Serialize};
+
+use crate::secrets::redact_value;
 
 /// Settings for sandboxed WebAssembly agents and for the tools offered to models.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -32,7 +35,7 @@ pub struct AgentsConfig {
 }
 
 /// Connection settings of an MCP server: a local command (stdio) or an HTTP URL.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(
     untagged,
     deny_unknown_fields,
@@ -49,6 +52,16 @@ pub enum McpServerConfig {
         #[serde(default, skip_serializing_if = "Option::is_none")]
         api_key_file: Option<PathBuf>,
     },
+}
+
+impl fmt::Debug for McpServerConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            // Arguments often hold tokens.
+            Self::Command(command) => f.debug_tuple("Command").field(&command.first()).finish(),
+            Self::Http { url, .. } => f.debug_tuple("Http").field(&redact_value(url)).finish(),
+        }
+    }
 }
 
 impl Default for AgentsConfig {

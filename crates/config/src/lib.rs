@@ -46,6 +46,7 @@ mod preferences;
 mod redaction;
 mod renamed;
 mod routing;
+pub mod secrets;
 mod servers;
 mod telemetry;
 mod validate;

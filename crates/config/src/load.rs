@@ -9,6 +9,7 @@ use toml::{Table, Value};
 
 use super::environment::overrides_from_env;
 use super::renamed::renamed_key_reason;
+use super::secrets::redact_quoted_values;
 use super::{Config, LogFormat, validate};
 
 /// Name of the configuration file in the data directory.
@@ -169,8 +170,13 @@ impl Config {
 }
 
 /// Sources of the loaded configuration values.
-#[derive(Debug)]
 pub struct ConfigValueSources(ConfigLayers);
+
+impl fmt::Debug for ConfigValueSources {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ConfigValueSources").field("base", &self.0.base).finish_non_exhaustive()
+    }
+}
 
 impl ConfigValueSources {
     /// Returns the file, environment variable or flag that set `key` (such as `http.port`) or a key nested under it.
@@ -180,7 +186,6 @@ impl ConfigValueSources {
 }
 
 /// Override of one configuration value by an environment variable or command-line flag.
-#[derive(Debug)]
 pub(super) struct ConfigOverride {
     /// Dotted key, such as `http.port`.
     pub(super) key: String,
@@ -189,7 +194,7 @@ pub(super) struct ConfigOverride {
 }
 
 /// Configuration values merged so far from the file, environment and flags, with the source of each.
-#[derive(Debug, Default)]
+#[derive(Default)]
 struct ConfigLayers {
     table: Table,
     /// Origin of the settings before environment variables and flags are applied: a configuration file, or the program
@@ -252,29 +257,29 @@ impl ConfigLayers {
             .map_err(|error| config_error_from_toml(self.source(""), &self.table, &error))?;
         validate::validate(&config).map_err(|invalid| {
             let from = self.source(&invalid.key);
-            ConfigError::Value { from, key: invalid.key, reason: invalid.reason }
+            value_error(from, &invalid.key, &invalid.reason, &self.table)
         })?;
-        config.node.data_dir = expand_home("node.data_dir", &config.node.data_dir, home)?;
+        config.node.data_dir = self.resolve_path("node.data_dir", &config.node.data_dir, home)?;
         if let Some(file) = &mut config.hunter.webhook_file {
-            *file = expand_home("hunter.webhook_file", file, home)?;
+            *file = self.resolve_path("hunter.webhook_file", file, home)?;
         }
         if let Some(file) = &mut config.cluster.postgres_url_file {
-            *file = expand_home("cluster.postgres_url_file", file, home)?;
+            *file = self.resolve_path("cluster.postgres_url_file", file, home)?;
         }
         if let Some(file) = &mut config.cluster.postgres_ca_file {
-            *file = expand_home("cluster.postgres_ca_file", file, home)?;
+            *file = self.resolve_path("cluster.postgres_ca_file", file, home)?;
         }
         if let Some(program) = &mut config.agents.sandbox {
-            *program = expand_home("agents.sandbox", program, home)?;
+            *program = self.resolve_path("agents.sandbox", program, home)?;
         }
         if let Some(file) = &mut config.node.passphrase_file {
-            *file = expand_home("node.passphrase_file", file, home)?;
+            *file = self.resolve_path("node.passphrase_file", file, home)?;
         }
         if let Some(certificate) = &mut config.http.tls_cert {
-            *certificate = expand_home("http.tls_cert", certificate, home)?;
+            *certificate = self.resolve_path("http.tls_cert", certificate, home)?;
         }
         if let Some(key) = &mut config.http.tls_key {
-            *key = expand_home("http.tls_key", key, home)?;
+            *key = self.resolve_path("http.tls_key", key, home)?;
         }
         if let Some(model) = &mut config.inference.edge.model {
             *model = expand_home("inference.edge.model", model, home)?;
@@ -290,24 +295,38 @@ impl ConfigLayers {
         ] {
             for server in servers {
                 for file in [&mut server.api_key_file, &mut server.ca_file].into_iter().flatten() {
-                    *file = expand_home(section, file, home)?;
+                    *file = self.resolve_path(section, file, home)?;
                 }
             }
         }
         let redaction = &mut inference.redaction;
         for file in redaction.rule_files.iter_mut().chain(&mut redaction.literals_file) {
-            *file = expand_home("inference.redaction", file, home)?;
+            *file = self.resolve_path("inference.redaction", file, home)?;
         }
         if let Some(catalogue) = &mut config.inference.models.catalogue {
-            *catalogue = expand_home("inference.models.catalogue", catalogue, home)?;
+            *catalogue = self.resolve_path("inference.models.catalogue", catalogue, home)?;
         }
         if let Some(constitution) = &mut config.gates.constitution {
-            *constitution = expand_home("gates.constitution", constitution, home)?;
+            *constitution = self.resolve_path("gates.constitution", constitution, home)?;
         }
         if let Some(model) = &mut config.embedding.model {
-            *model = expand_home("embedding.model", model, home)?;
+            *model = self.resolve_path("embedding.model", model, home)?;
         }
         Ok(config)
+    }
+
+    /// Expands `~` in the path of a local file. Rejects a URL, because later errors would quote it as a path.
+    fn resolve_path(
+        &self,
+        key: &'static str,
+        path: &Path,
+        home: Option<&Path>,
+    ) -> Result<PathBuf, ConfigError> {
+        if path.to_string_lossy().contains("://") {
+            let reason = "expected the path of a local file, not a URL";
+            return Err(value_error(self.source(key), key, reason, &self.table));
+        }
+        expand_home(key, path, home)
     }
 
     /// Returns the source that last set `key` or a key nested under it.
@@ -350,7 +369,13 @@ fn config_error_from_toml(
         key.push_str(field);
     }
     let reason = renamed_key_reason(&key).unwrap_or_else(|| reason.to_owned());
-    ConfigError::Value { from, key, reason }
+    value_error(from, &key, &reason, table)
+}
+
+/// Builds the error for a key of `table`. Every error that can quote a value must be built here, which masks secrets.
+fn value_error(from: ValueSource, key: &str, reason: &str, table: &Table) -> ConfigError {
+    let redact = |text| redact_quoted_values(text, table);
+    ConfigError::Value { from, key: redact(key), reason: redact(reason) }
 }
 
 pub(super) fn not_utf8_error(from: ValueSource, key: String) -> ConfigError {

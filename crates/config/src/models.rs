@@ -3,10 +3,12 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize};
+
+use crate::secrets::redact_value;
 
 /// Settings for downloading models and llama.cpp (`[inference.models]`).
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ModelsConfig {
     /// Path of the model catalogue; `None` (an empty string) selects the built-in one.
@@ -23,6 +25,17 @@ pub struct ModelsConfig {
     pub python_index: Option<RedactedString>,
     /// Whether downloads are disabled.
     pub offline: bool,
+}
+
+impl fmt::Debug for ModelsConfig {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ModelsConfig")
+            .field("catalogue", &self.catalogue)
+            .field("endpoint", &redact_value(&self.endpoint))
+            .field("engine_releases", &redact_value(&self.engine_releases))
+            .field("offline", &self.offline)
+            .finish_non_exhaustive()
+    }
 }
 
 impl Default for ModelsConfig {
@@ -97,8 +110,8 @@ impl KvCacheType {
     }
 }
 
-/// Secret string that is redacted in `Debug` output.
-#[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// Secret string that is redacted in `Debug` output and in parse errors.
+#[derive(Clone, Default, PartialEq, Eq, Serialize)]
 #[serde(transparent)]
 pub struct RedactedString(String);
 
@@ -106,6 +119,13 @@ impl RedactedString {
     /// Returns the secret value.
     pub fn expose(&self) -> &str {
         &self.0
+    }
+}
+
+impl<'de> Deserialize<'de> for RedactedString {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer);
+        text.map(Self).map_err(|_| serde::de::Error::custom("is not a string"))
     }
 }
 

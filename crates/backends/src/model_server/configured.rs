@@ -4,6 +4,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bizra_config::ServerTier;
+use bizra_config::secrets::register_secret;
 use bizra_domain::inference::Tier;
 use bizra_os::private_file;
 
@@ -136,6 +137,12 @@ impl ConfiguredServer {
             }
             None => config.api_key.clone(),
         };
+        if let Some(key) = &api_key {
+            register_secret(key.reveal());
+        }
+        for (_, value) in config.headers.render("node", 1) {
+            register_secret(&value);
+        }
         let options = ConnectOptions {
             api_key: api_key.map(|key| key.reveal().into()),
             ca_file: config.ca_file.clone(),

@@ -8,6 +8,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use bizra_config::secrets::redact_value;
 use bizra_domain::model_store::transfer::{
     BACKOFF_INITIAL, DownloadResponseHead, NextDownloadAction, PermanentDownloadError,
     REDIRECTS_MAX, RangeRequest, may_follow_redirect, next_download_action, retry_backoff,
@@ -64,7 +65,7 @@ impl Default for HubTimeouts {
 
 /// Client for the Hugging Face Hub (or a mirror), which can try to copy model files from peer nodes first. Cheap to
 /// clone.
-#[derive(Clone, Debug)]
+#[derive(Clone)]
 pub struct HubClient {
     pub(super) endpoint: Url,
     pub(super) peers: Option<Arc<dyn PeerModelSource>>,
@@ -73,6 +74,13 @@ pub struct HubClient {
     is_offline: bool,
     pub(super) timeouts: HubTimeouts,
     client: Arc<OnceLock<Result<HubHttpClient, String>>>,
+}
+
+impl std::fmt::Debug for HubClient {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        let endpoint = redact_value(self.endpoint.as_str());
+        f.debug_struct("HubClient").field("endpoint", &endpoint).finish_non_exhaustive()
+    }
 }
 
 /// HTTP client, with a flag for whether any root certificates were found.
@@ -127,8 +135,9 @@ impl HubClient {
             .filter(|url| url.username().is_empty() && url.password().is_none());
         let endpoint = url.ok_or_else(|| {
             ModelStoreError::Address(format!(
-                "inference.models.endpoint {endpoint:?} is not an https URL (http is allowed for \
-                 loopback only)"
+                "inference.models.endpoint {:?} is not an https URL without a user name (http is \
+                 allowed for loopback only)",
+                redact_value(endpoint)
             ))
         })?;
         let token = Some(token.trim()).filter(|token| !token.is_empty()).map(|token| {

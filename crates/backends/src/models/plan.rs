@@ -401,7 +401,10 @@ pub(super) fn add_hint_to_hub_access_error(
     hub: &HubClient,
     repository: &str,
 ) -> ModelStoreError {
-    let page_url = join_url(&hub.endpoint, &[repository]);
+    let mut page_url = join_url(&hub.endpoint, &[repository]);
+    // A mirror's URL may hold a token.
+    page_url.set_query(None);
+    page_url.set_fragment(None);
     let reason = match error {
         ModelStoreError::Transfer(PermanentDownloadError::TokenMissing(status)) => format!(
             "access denied (HTTP {status}): the repository is gated, private or misspelled. Open {page_url}, accept the license if asked, and set HF_TOKEN to a token from your account's settings"
