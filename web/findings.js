@@ -1,6 +1,6 @@
 // Findings (anomaly alerts), each with the samples that triggered it.
 import { html } from "./preact.js";
-import { account, usePolling } from "./node.js";
+import { account, nodeUrl, usePolling } from "./node.js";
 import { StatusDot, formatTime } from "./words.js";
 
 const COLOURS = { notice: "", warning: "warn", critical: "bad" };
@@ -20,7 +20,7 @@ function SampleChart({ evidence, rule }) {
 export const Alert = (it) => html`<li class="row" key=${it.id}>
   <div>
     <strong><${StatusDot} state=${COLOURS[it.severity]} />${it.summary}</strong>
-    <p>${it.remedy} ${it.link !== "/#health" && html`<a href=${it.link}>View</a>`}</p>
+    <p>${it.remedy} ${it.link !== "/#health" && html`<a href=${nodeUrl(it.link)}>View</a>`}</p>
     <p class="quiet">Alert ${it.id}, ${it.severity}, since ${formatTime(it.since_ms)}. Possible benign cause: ${it.benign_cause}</p>
   </div>
   <${SampleChart} ...${it} />

@@ -35,6 +35,6 @@ export function Health({ health, findings }) {
       ["Node id", html`<code>${status.node_id}</code>`],
       ["Constitution", status.constitution_version],
     ]} />`}
-    <p class="quiet"><a href="/docs">API reference</a></p>
+    <p class="quiet"><a href="docs">API reference</a></p>
   </section>`;
 }

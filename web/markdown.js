@@ -2,7 +2,7 @@
 import { html, useLayoutEffect, useRef } from "./preact.js";
 import { copyText } from "./words.js";
 
-const WORKER_URL = "/ui/markdown-worker.js";
+const WORKER_URL = new URL("markdown-worker.js", import.meta.url).href;
 /** Time after which the worker is replaced and the text is shown unformatted. */
 const PARSE_TIMEOUT_MS = 20_000;
 /** Time for which DOM updates may run before the browser gets to draw. */

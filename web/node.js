@@ -1,6 +1,9 @@
 // Client for the node's public API: requests, streams, events and sign-in.
 import { useEffect, useLayoutEffect, useState } from "./preact.js";
 
+/** Returns the URL of a path of the node, such as `/docs`. A reverse proxy may serve the node below a prefix. */
+export const nodeUrl = (path = "") => new URL("..", import.meta.url).href.slice(0, -1) + path;
+
 /** Creates shared state. Components that call `use` re-render when it is set. */
 export function createStore(value) {
   const subscribers = new Set();
@@ -192,7 +195,7 @@ function endSession() {
   hasSignedOut = true;
   credential = null;
   forgetCredential();
-  location.replace("/");
+  location.replace(nodeUrl("/"));
 }
 
 const signOuts = new BroadcastChannel("bizra-sign-out");
@@ -255,7 +258,7 @@ async function request(secret, method, path, body, signal) {
   if (body !== undefined) headers["content-type"] = "application/json";
   let response;
   try {
-    response = await fetch(path, { method, headers, signal, body: JSON.stringify(body) });
+    response = await fetch(nodeUrl(path), { method, headers, signal, body: JSON.stringify(body) });
   } catch (error) {
     if (signal?.aborted) throw error;
     throw new NodeError(0, { error: "The node is not responding." });
@@ -332,7 +335,7 @@ function connect() {
   disconnect();
   const protocols = ["bizra.json"];
   if (credential) protocols.push(`bizra.bearer.${credential}`);
-  socket = new WebSocket(`${location.origin.replace("http", "ws")}/api/v1/ws`, protocols);
+  socket = new WebSocket(nodeUrl("/api/v1/ws").replace("http", "ws"), protocols);
   socket.onopen = () => {
     for (const topic of ["actors", "models", "findings", ...shownUser.isOwner ? ["envelopes", "federation", "consensus"] : []]) {
       socket.send(JSON.stringify({ type: "subscribe", topic }));

@@ -61,7 +61,7 @@ function Proof({ envelope, text }) {
       ["Text", envelope.payload?.text],
     ]} />
     ${gates.length > 0 && html`<table>${gates.map(([content, receipt]) => html`<${Receipt} content=${content} receipt=${receipt} />`)}</table>`}
-    <p class="quiet">A proof does not show that the answer is true. Anybody can check the saved file, without this node: <a href="/verify" target="_blank">in a browser</a>, or with <code>bizra envelope verify FILE</code></p>`;
+    <p class="quiet">A proof does not show that the answer is true. Anybody can check the saved file, without this node: <a href="verify" target="_blank">in a browser</a>, or with <code>bizra envelope verify FILE</code></p>`;
 }
 
 export function ProofDialog() {

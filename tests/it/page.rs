@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::process::Stdio;
 
-use bizra_config::{Config, McpServerConfig, ModelServerConfig};
+use bizra_config::{Config, HttpConfig, McpServerConfig, ModelServerConfig};
 use bizra_omega::node;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::Child;
@@ -68,6 +68,24 @@ async fn the_chat_works_for_the_owner_and_for_a_key() {
     }];
     config.agents.mcp = [("sdk".into(), McpServerConfig::Http { url, api_key_file: None })].into();
     run("chat.py", config, &[]).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_documented_reverse_proxies_work() {
+    let nginx = tools::path("replicas/bin/nginx");
+    let (python, _) = (python::interpreter(), tools::browser());
+    let (_model, url) = serve(&python, "scripted_model.py", &[]).await;
+    let page = include_str!("../../docs/operations.md");
+    let (_, section) = page.split_once("## Run behind a reverse proxy").unwrap();
+    let (_, block) = section.split_once("```toml").unwrap();
+    let documented: Config = toml::from_str(block.split_once("```").unwrap().0).unwrap();
+    assert_eq!(documented.http.generate_seconds, 0, "a limit would cut long streams");
+    let dir = tempfile::tempdir().unwrap();
+    let mut config = live::config(dir.path());
+    config.http = HttpConfig { port: 0, drain_seconds: 0, ..documented.http };
+    config.inference.openai =
+        vec![ModelServerConfig { name: "scripted".into(), url, ..ModelServerConfig::default() }];
+    run("reverse_proxy.py", config, &[&nginx]).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
