@@ -80,8 +80,12 @@ async fn session(
 )]
 async fn create_owner_link(
     State(app): State<AppState>,
-    JsonBody(request): JsonBody<SignInLinkRequest>,
+    request: Request,
 ) -> Result<Json<SignInLink>, ApiError> {
+    // Required in every auth mode, because the link is exchanged for the token, which works from anywhere.
+    app.auth.verify_owner_token(request.headers())?;
+    let request: SignInLinkRequest =
+        read_json_body_with_limit(request, SIGN_IN_BYTES_MAX, &app.limits).await?;
     validate_url(&request.url)?;
     let valid_ms = i64::try_from(SIGN_IN_LINK_VALID.as_millis()).unwrap_or_default();
     build_link(&request.url, &app.auth.issue_sign_in_code()?, valid_ms, false).map(Json)
