@@ -179,7 +179,7 @@ class Long(Case):
         self.assert_clean(workspace)
 
     def test_ollama_cli(self):
-        for mode, exit_code, expected in ("local", 1, "trust-loopback"), ("trust-loopback", 0, "deleted"):
+        for mode, exit_code, expected in ("local", 1, "bizra models"), ("trust-loopback", 0, "deleted"):
             workspace = self.workspace(settings=f'[auth]\nmode = "{mode}"')
             ollama = lambda *args, **options: workspace.run("ollama", *args, OLLAMA_HOST=workspace.url, **options)
             workspace.run("bizra", "--data-dir", workspace.data, "models", "import", HERE.parents[1] / "models/bizra-demo.gguf", "--name", "story")

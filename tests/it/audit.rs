@@ -16,6 +16,17 @@ async fn records(data_dir: &Path) -> Vec<Value> {
     output["records"].as_array().unwrap().clone()
 }
 
+/// Waits until the log has `count` records. On a slow disk, a response can precede the record of its outcome.
+async fn wait_for_records(data_dir: &Path, count: usize) {
+    let read = || std::fs::read_to_string(data_dir.join("audit.log")).unwrap();
+    let written = async {
+        while read().matches('\n').count() < count {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(30 * SECOND, written).await.unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn exactly_the_privileged_calls_are_audited() {
     let dir = tempfile::tempdir().unwrap();
@@ -39,32 +50,39 @@ async fn exactly_the_privileged_calls_are_audited() {
     let unauthorized = Client::with_token(node.address(), "wrong");
     assert_eq!(unauthorized.post("/identity/sign", &json!({ "message": "x" })).await.0, 401);
 
+    wait_for_records(dir.path(), 14).await;
     let records = records(dir.path()).await;
-    let routes: Vec<&str> = records.iter().map(|it| it["route"].as_str().unwrap()).collect();
+    let calls = records.iter().filter(|it| it["event"] == "call").map(|call| {
+        let is_outcome =
+            |it: &&Value| it["event"] == "outcome" && it["request_id"] == call["request_id"];
+        let outcome = records.iter().find(is_outcome).unwrap();
+        (call["route"].as_str().unwrap(), outcome["outcome"].as_str().unwrap())
+    });
     assert_eq!(
-        routes,
+        calls.collect::<Vec<_>>(),
         [
-            "/api/v1/identity/sign",
-            "/api/v1/identity/sign",
-            "/api/v1/pci/envelope/create",
-            "/api/v1/actors/{name}/stop",
-            "/api/v1/identity/generate",
-            "/api/v1/pci/envelope/create",
-            "/api/v1/pci/envelope/verify?consume=true",
+            ("/api/v1/identity/sign", "200"),
+            ("/api/v1/identity/sign", "422 INVALID_FIELD"),
+            ("/api/v1/pci/envelope/create", "200"),
+            ("/api/v1/actors/nobody/stop", "404 ACTOR_UNKNOWN"),
+            ("/api/v1/identity/generate", "200"),
+            ("/api/v1/pci/envelope/create", "200"),
+            ("/api/v1/pci/envelope/verify", "200"),
         ]
     );
     for record in &records {
         assert_eq!((&record["method"], &record["peer"]), (&json!("POST"), &json!("loopback")));
         assert_eq!(record["address"], "127.0.0.1");
+        assert_eq!(record["caller"], "owner");
         assert_eq!(record["request_id"].as_str().unwrap().len(), 32);
     }
     let text = std::fs::read_to_string(dir.path().join("audit.log")).unwrap();
     let token = std::fs::read_to_string(dir.path().join("api-token")).unwrap();
-    for sensitive in [secret, token.trim(), "nobody"] {
+    for sensitive in [secret, token.trim()] {
         assert!(!text.contains(sensitive), "{sensitive} is in the audit log");
     }
     let (code, stdout, _) = bizra(dir.path(), None, &["audit", "verify"]).await;
-    assert!(code == 0 && stdout.starts_with("valid: records 1 to 7"), "{stdout}");
+    assert!(code == 0 && stdout.starts_with("valid: records 1 to 14"), "{stdout}");
     node.shutdown().await;
 }
 
@@ -75,6 +93,7 @@ async fn a_call_that_cannot_be_audited_is_not_executed() {
     let client = Client::new(node.address(), dir.path());
     let sign = json!({ "message": "x" });
     assert_eq!(client.post("/identity/sign", &sign).await.0, 200);
+    wait_for_records(dir.path(), 2).await;
     let log = dir.path().join("audit.log");
     let backup = std::fs::read(&log).unwrap();
     std::fs::remove_file(&log).unwrap();
@@ -161,9 +180,10 @@ async fn a_tampered_record_is_detected_and_located() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path()).await;
     let client = Client::new(node.address(), dir.path());
-    for _ in 0..5 {
+    for _ in 0..3 {
         client.post("/identity/sign", &json!({ "message": "x" })).await;
     }
+    wait_for_records(dir.path(), 6).await;
     node.shutdown().await;
     drop(node);
     let path = dir.path().join("audit.log");
@@ -176,14 +196,14 @@ async fn a_tampered_record_is_detected_and_located() {
         rest.remove(index);
         join_lines(&rest)
     };
-    let swapped = join_lines(&[lines[0], lines[2], lines[1], lines[3], lines[4]]);
+    let swapped = join_lines(&[lines[0], lines[2], lines[1], lines[3], lines[4], lines[5]]);
     for (text, expected) in [
         (original.replacen("127.0.0.1", "127.0.0.2", 1), "audit.log:1: the record was modified"),
         (without_line(0), "audit.log:1: expected record 1, found record 2"),
         (without_line(2), "audit.log:3: expected record 3, found record 4"),
-        (without_line(4), "audit.log:5: log is truncated: expected records up to 5"),
+        (without_line(5), "audit.log:6: log is truncated: expected records up to 6"),
         (swapped, "audit.log:2: expected record 2, found record 3"),
-        (original[..original.len() - 20].to_owned(), "audit.log:5: log is truncated"),
+        (original[..original.len() - 20].to_owned(), "audit.log:6: log is truncated"),
         (original.replacen('{', "{ ", 1), "audit.log:1: not a valid audit record"),
         (String::new(), "audit.log:1: log is truncated"),
     ] {
@@ -205,7 +225,7 @@ async fn a_tampered_record_is_detected_and_located() {
     let (code, stdout, _) =
         bizra(dir.path(), None, &["audit", "verify", copy.to_str().unwrap()]).await;
     assert!(
-        code == 0 && stdout.contains("records 3 to 5") && stdout.contains("not checked"),
+        code == 0 && stdout.contains("records 3 to 6") && stdout.contains("not checked"),
         "{stdout}"
     );
     std::fs::remove_file(dir.path().join("audit.head")).unwrap();

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use bizra_omega::http::auth::AccessClass;
+use bizra_omega::http::auth::Audience;
 use bizra_omega::http::limits::HttpLimits;
 use bizra_omega::http::openapi::build_document;
 use bizra_omega::http::router::routes;
@@ -30,18 +30,19 @@ fn operations(document: &Value) -> impl Iterator<Item = (&String, &String, &Valu
 }
 
 #[test]
-fn operation_security_matches_the_access_class() {
+fn operation_security_matches_the_audience() {
     let document = generate_document();
     for route in routes() {
-        let security = match route.class {
-            AccessClass::Open => "[]",
-            AccessClass::Read | AccessClass::Act => "[{},{\"token\":[]}]",
-            AccessClass::Privileged => "[{\"token\":[]}]",
+        let security = match route.audience {
+            Audience { everyone: true, .. } => "[]",
+            Audience { guests: true, .. } => "[{},{\"token\":[]}]",
+            _ => "[{\"token\":[]}]",
         };
         let operation = &document["paths"][&route.path][route.method.as_str().to_lowercase()];
         assert_eq!(operation["security"].to_string(), security, "{route:?}");
-        let is_open = route.class == AccessClass::Open;
-        assert_eq!(operation["responses"].get("401").is_none(), is_open, "{route:?}");
+        // Signing in takes its credential in the body.
+        let checks_credential = !route.audience.everyone || route.path == "/api/v1/sign-in";
+        assert_eq!(operation["responses"].get("401").is_some(), checks_credential, "{route:?}");
     }
 }
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::sync::Arc;
 
-use bizra_domain::ledger::{ApiKeyLimits, StoredApiKey};
+use bizra_domain::ledger::{Account, ApiKeyLimits};
 use bizra_domain::pattern::PatternId;
 use bizra_domain::pattern::table::PendingPatternWrite;
 use bizra_gates::constitution::DEFAULT_TOML;
@@ -102,11 +102,7 @@ async fn a_restart_of_the_ledger_reads_the_keys_again() {
     let root = support::root(&settings, vec![spec]).await;
     let (digest, limits) = (domain_separated_digest(b"secret"), ApiKeyLimits::default());
     let mut batch = KeyValueWriteBatch::default();
-    batch.put(
-        KeyValueTable::Keys,
-        "ann",
-        &StoredApiKey { name: "ann".into(), digest, limits, is_suspended: false },
-    );
+    batch.put(KeyValueTable::Keys, "ann", &Account::new("ann", digest, limits));
     store.write_rows(batch).await.unwrap();
     accounts.authenticate(b"secret").unwrap_err();
     inject_fault(&root, "ledger", InjectableFault::Error).await;

@@ -339,9 +339,7 @@ async fn a_key_holder_learns_no_address_or_path() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_prompt_cache_of_a_model_server_is_salted_and_not_reported_to_keys() {
     let team = Team::start().await;
-    let local = team.without_key();
-    for (client, cached) in
-        [(&team.alice, 0), (&team.bob, 0), (&team.alice, 0), (&local, 0), (&team.owner, 22)]
+    for (client, cached) in [(&team.alice, 0), (&team.bob, 0), (&team.alice, 0), (&team.owner, 22)]
     {
         let body = json!({ "model": "small", "messages": [{ "role": "user", "content": "Hi" }] });
         let (_, answer) = client.post("/../../v1/chat/completions", &body).await;
@@ -382,13 +380,24 @@ async fn a_socket_is_closed_when_its_credential_stops_working() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_first_key_comes_with_a_warning_about_local_callers() {
-    for (mode, is_warned) in
-        [(bizra_config::AuthMode::Local, true), (bizra_config::AuthMode::Token, false)]
-    {
-        let team = Team::start_with(Upstream::start("small").await, |it| it.auth.mode = mode).await;
-        let (code, _, stderr) =
-            live::bizra(team.dir.path(), None, &["keys", "create", "carol"]).await;
-        assert_eq!((code, stderr.contains("auth.mode = \"token\"")), (0, is_warned), "{stderr}");
+async fn the_first_account_ends_keyless_access_and_the_command_says_so() {
+    use bizra_config::AuthMode;
+
+    for (mode, notice, status) in [
+        (AuthMode::Local, "access without a key has ended", 401),
+        (AuthMode::TrustLoopback, "still need no key", 200),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let mut config = live::config(dir.path());
+        config.auth.mode = mode;
+        let node = node::start(config).await.unwrap();
+        let local = Client::with_token(node.address(), "none");
+        assert_eq!(local.get("/status").await.0, 200);
+        for (name, is_first) in [("alice", true), ("bob", false)] {
+            let (code, _, stderr) = live::bizra(dir.path(), None, &["keys", "create", name]).await;
+            assert_eq!((code, stderr.contains(notice)), (0, is_first), "{stderr}");
+            assert_eq!(local.get("/status").await.0, status);
+        }
+        node.shutdown().await;
     }
 }

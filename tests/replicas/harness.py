@@ -224,7 +224,9 @@ class Replica(Endpoint):
     def ready(self):
         def has_model():
             assert self.process.poll() is None, self.log.read_text()[-2000:]
-            return any(it["id"] == "m" for it in self.request("/v1/models", "")[1].get("data", []))
+            # The token file exists once the node responds.
+            self.request("/livez", "")
+            return any(it["id"] == "m" for it in self.request("/v1/models", self.token)[1].get("data", []))
 
         eventually(has_model)
         return self

@@ -79,6 +79,10 @@ async fn the_node_runs_and_seals_a_models_tool_calls() {
     assert_eq!(chat(ECHO, false).await.0, "", "a tool that the request does not name is not run");
     assert!(chat("bizra__nobody__echo", false).await.1.contains("no such tool"));
 
+    let guest = Client::with_token(node.node.address(), "none");
+    for path in [CHAT, "/mcp", "/agents/parrot/send"] {
+        assert_eq!(guest.post(path, &chat_body(ECHO, false)).await.0, 401, "{path}");
+    }
     assert!(
         !node.dir.path().join("started").exists(),
         "a server that no request names is not started"
@@ -110,7 +114,8 @@ async fn the_mcp_sdk_works_as_client_and_server_of_the_node() {
     let node = start_agent_node(|config| config.agents.mcp = servers.into()).await;
     run_agent(&node, "parrot", "storage", json!({})).await;
     let url = format!("http://{}/api/v1/mcp", node.node.address());
-    let output = tokio::process::Command::new(python).arg(script).arg(url).env_clear().output();
+    let mut check = tokio::process::Command::new(python);
+    let output = check.arg(script).arg(url).arg(node.token()).env_clear().output();
     let (code, _, stderr) = live::exit_and_output(output.await.unwrap());
     assert_eq!(code, 0, "{stderr}");
 }

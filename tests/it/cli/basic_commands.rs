@@ -92,12 +92,11 @@ async fn lan_clients_need_tls_and_a_key_but_loopback_clients_do_not() {
 
     let temp_dir = tempfile::tempdir().unwrap();
     let dir = temp_dir.path();
-    let (_node, messages) = serve(dir, &["--lan"], "keys create").await;
+    let (_node, messages) = serve(dir, &["--lan"], "keys invite").await;
     let pem = std::fs::read(summary_value(&messages, "Certificate")).unwrap();
     let digest = Sha256::digest(CertificateDer::from_pem_slice(&pem).unwrap());
     let fingerprint = summary_value(&messages, "SHA-256");
     assert_eq!(fingerprint.replace(':', ""), base16ct::upper::encode_string(&digest));
-    let key = run_cli(dir, &["keys", "create", "alice"]).await.1;
 
     let name = format!("{}.local", bizra_os::machine::hostname().split('.').next().unwrap());
     let client = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
@@ -112,17 +111,22 @@ async fn lan_clients_need_tls_and_a_key_but_loopback_clients_do_not() {
     assert!(local.starts_with("http://127.0.0.1:"), "{local}");
     assert_eq!(status(format!("{local}/models"), "").await, 200);
     let by_name = local.replace("http://127.0.0.1", &format!("https://{name}"));
-    assert_eq!(status(format!("{by_name}/models"), &key).await, 200);
-    let rebound = by_name.replace("https:", "http:");
-    assert_eq!(status(format!("{rebound}/models"), &key).await, 403);
     let forwarded = client.get(format!("{by_name}/models")).header("x-forwarded-for", "192.0.2.7");
     assert_eq!(forwarded.send().await.unwrap().status().as_u16(), 401);
-
-    // A connection to the machine's own network address does not come from loopback. Without a network there is none,
-    // so the unit test `plain_http_is_served_only_to_loopback` checks the same rule with made-up peers.
+    // Before the first account, after which every caller needs a key.
     let remote = summary_value(&messages, "Network");
     if !remote.contains(".local") {
         assert_eq!(status(format!("{remote}/v1/models"), "").await, 401);
+    }
+    let key = run_cli(dir, &["keys", "create", "alice"]).await.1;
+    assert_eq!(status(format!("{local}/models"), &key).await, 200);
+    assert_eq!(status(format!("{by_name}/models"), &key).await, 200);
+    let rebound = by_name.replace("https:", "http:");
+    assert_eq!(status(format!("{rebound}/models"), &key).await, 403);
+
+    // A connection to the machine's own network address does not come from loopback. Without a network there is none,
+    // so the unit test `plain_http_is_served_only_to_loopback` checks the same rule with made-up peers.
+    if !remote.contains(".local") {
         assert_eq!(status(format!("{remote}/v1/models"), &key).await, 200);
         let plain = remote.replace("https:", "http:");
         assert_eq!(status(format!("{plain}/v1/models"), &key).await, 400);
@@ -130,7 +134,7 @@ async fn lan_clients_need_tls_and_a_key_but_loopback_clients_do_not() {
     }
 
     json(dir, &["stop", "--node"]).await;
-    let (_node, messages) = serve(dir, &["--lan"], "keys create").await;
+    let (_node, messages) = serve(dir, &["--lan"], "keys invite").await;
     assert_eq!(summary_value(&messages, "SHA-256"), fingerprint, "the certificate is kept");
 }
 

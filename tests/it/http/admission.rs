@@ -4,9 +4,11 @@ use axum::body::Body;
 use axum::http::{Method, header};
 use bizra_config::AuthMode;
 use bizra_omega::http::auth::AccessClass;
+use bizra_omega::http::limits::HttpLimits;
+use bizra_omega::http::rate_limit::RequestRateLimits;
 use bizra_omega::http::router::{Route, routes};
 
-use crate::http::fixture::{LOCAL, REMOTE, test_app};
+use crate::http::fixture::{LOCAL, REMOTE, short_timeouts, test_app, test_app_with};
 
 /// Returns a concrete path that matches the route.
 fn path_of(route: &Route) -> String {
@@ -17,9 +19,13 @@ fn path_of(route: &Route) -> String {
 #[tokio::test(start_paused = true)]
 async fn every_route_enforces_its_access_class() {
     for mode in [AuthMode::Token, AuthMode::Local, AuthMode::TrustLoopback] {
-        let app = test_app(mode);
+        // Together the requests would exceed the rate limits.
+        let rates = RequestRateLimits { read: 0, act: 0, privileged: 0, ..Default::default() };
+        let app = test_app_with(mode, HttpLimits { rates, ..short_timeouts() });
         for route in routes() {
             let path = &path_of(route);
+            let is_documentation = path.starts_with("/docs") || path == "/openapi.json";
+            let reveals_token = path.ends_with("/token/rotate") || path.ends_with("/sign-in/link");
             for peer in [LOCAL, REMOTE] {
                 for has_token in [false, true] {
                     // An empty body is rejected after authorization, without reaching any actor.
@@ -35,12 +41,10 @@ async fn every_route_enforces_its_access_class() {
                     let is_authorized = has_token
                         || match (route.class, mode, peer == LOCAL) {
                             (AccessClass::Open, _, _) => true,
-                            // Rotating the token requires knowing it.
-                            (_, AuthMode::TrustLoopback, is_local) => {
-                                is_local && !path.ends_with("/token/rotate")
-                            }
+                            (AccessClass::Read, _, _) if is_documentation => true,
+                            (_, AuthMode::TrustLoopback, is_local) => is_local && !reveals_token,
                             (AccessClass::Read | AccessClass::Act, AuthMode::Local, is_local) => {
-                                is_local
+                                is_local && route.audience.guests
                             }
                             (_, AuthMode::Local | AuthMode::Token, _) => false,
                         };

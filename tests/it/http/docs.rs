@@ -29,11 +29,13 @@ async fn the_served_document_has_the_nodes_limits() {
 }
 
 #[tokio::test]
-async fn remote_clients_need_the_token_to_read_the_docs() {
-    let app = test_app(AuthMode::Local);
-    let mut request = app.request(Method::GET, "/openapi.json").body(Body::empty()).unwrap();
-    request.headers_mut().remove(header::AUTHORIZATION);
-    app.send(request, REMOTE).await.assert_error(401, "UNAUTHORIZED");
+async fn the_docs_need_no_token() {
+    let app = test_app(AuthMode::Token);
+    for path in ["/openapi.json", "/docs"] {
+        let mut request = app.request(Method::GET, path).body(Body::empty()).unwrap();
+        request.headers_mut().remove(header::AUTHORIZATION);
+        assert_eq!(app.send(request, REMOTE).await.status, 200, "{path}");
+    }
 }
 
 /// Returns the values of all HTML attributes called `name`.

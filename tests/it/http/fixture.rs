@@ -46,10 +46,18 @@ pub(crate) fn unserved_addr<M: ActorMessage>(name: &str, metrics: &Metrics) -> A
 }
 
 pub(crate) fn test_app(mode: AuthMode) -> TestApp {
-    let limits =
-        HttpLimits { request_timeout: Duration::from_millis(200), ..HttpLimits::default() };
+    test_app_with(mode, short_timeouts())
+}
+
+/// Returns limits under which a call to an actor that is down fails quickly.
+pub(crate) fn short_timeouts() -> HttpLimits {
     let timeout = Duration::from_millis(200);
-    test_app_with(mode, HttpLimits { act_timeout: timeout, generate_timeout: timeout, ..limits })
+    HttpLimits {
+        request_timeout: timeout,
+        act_timeout: timeout,
+        generate_timeout: timeout,
+        ..HttpLimits::default()
+    }
 }
 
 pub(crate) fn test_app_with(mode: AuthMode, limits: HttpLimits) -> TestApp {

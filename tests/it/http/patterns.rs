@@ -386,23 +386,23 @@ async fn patterns_are_listed_in_bounded_pages_newest_first() {
 }
 
 #[tokio::test]
-async fn local_callers_need_the_token_only_for_signing_operations() {
+async fn even_local_callers_need_the_token() {
     let node = start_node().await;
     let id = learn(&node, &learn_request("Ask before you act.")).await;
-    for (method, path, local_status, remote_status) in [
-        (Method::GET, "patterns".to_owned(), 200, 401),
-        (Method::GET, format!("patterns/{id}"), 200, 401),
-        (Method::GET, "patterns/stats".to_owned(), 200, 401),
-        (Method::POST, format!("patterns/{id}/pin"), 200, 401),
-        (Method::POST, format!("patterns/{id}/elevate"), 401, 401),
-        (Method::POST, format!("patterns/{id}/feedback/sign"), 401, 401),
-        (Method::DELETE, format!("patterns/{id}"), 200, 401),
+    for (method, path) in [
+        (Method::GET, "patterns".to_owned()),
+        (Method::GET, format!("patterns/{id}")),
+        (Method::GET, "patterns/stats".to_owned()),
+        (Method::POST, format!("patterns/{id}/pin")),
+        (Method::POST, format!("patterns/{id}/elevate")),
+        (Method::POST, format!("patterns/{id}/feedback/sign")),
+        (Method::DELETE, format!("patterns/{id}")),
     ] {
-        for (peer, status) in [(REMOTE, remote_status), (LOCAL, local_status)] {
+        for peer in [REMOTE, LOCAL] {
             let mut request = node.app.request(method.clone(), &format!("/api/v1/{path}"));
             request.headers_mut().unwrap().remove(header::AUTHORIZATION);
             let request = request.body(Body::empty()).unwrap();
-            assert_eq!(node.app.send(request, peer).await.status, status, "{method} {path} {peer}");
+            assert_eq!(node.app.send(request, peer).await.status, 401, "{method} {path} {peer}");
         }
     }
 }

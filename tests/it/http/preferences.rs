@@ -178,12 +178,15 @@ async fn preferences_apply_to_streams_and_openai_clients() {
         let url = format!("http://{}/v1/{path}", fixture.node.address());
         let http = reqwest::Client::builder().no_proxy().build().unwrap();
         let request = http.post(url).header("content-type", "application/json");
+        let request = request.bearer_auth(fixture.client.token());
         let response = request.body(body.to_string()).send().await.unwrap();
         (response.status().as_u16(), response.text().await.unwrap())
     };
     let extension = json!({ "preferences_of": "ann" });
     let messages = json!([{ "role": "user", "content": "Once" }]);
     let chat = json!({ "messages": messages, "max_tokens": 2, "bizra": extension });
+    let guest = Client::with_token(fixture.node.address(), "none").at_root();
+    assert_eq!(guest.post("/v1/chat/completions", &chat).await.0, 401);
     let (status, answer) = post_openai("chat/completions", chat.clone()).await;
     assert_eq!(status, 200, "{answer}");
     let answer: Value = serde_json::from_str(&answer).unwrap();

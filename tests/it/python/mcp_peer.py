@@ -1,6 +1,6 @@
 """MCP peer built on the official SDK.
 
-mcp_peer.py URL       tests the node's MCP endpoint as a client
+mcp_peer.py URL TOKEN tests the node's MCP endpoint as a client
 mcp_peer.py           serves tools over stdio
 mcp_peer.py --http    serves tools over streamable HTTP, and prints its URL
 """
@@ -10,9 +10,10 @@ import os
 import socket
 import sys
 
-import httpx
+import httpx2
 import uvicorn
 from mcp import Client
+from mcp.client.streamable_http import streamable_http_client
 from mcp.server import MCPServer
 from mcp_types import CallToolResult
 
@@ -44,8 +45,11 @@ def leave() -> None:
     os._exit(0)
 
 
-async def check(url, mode):
-    async with Client(url, mode=mode) as client:
+async def check(url, headers, mode):
+    async with (
+        httpx2.AsyncClient(headers=headers, timeout=120) as http,
+        Client(streamable_http_client(url, http_client=http), mode=mode) as client,
+    ):
         names = [tool.name for tool in (await client.list_tools()).tools]
         served = [f"{owner}__{tool}" for owner in ("sdk", "web") for tool in ("add", "give", "leave")]
         assert names == ["generate", "parrot__echo", *served], names
@@ -72,11 +76,13 @@ if sys.argv[1:] == ["--http"]:
     print(f"http://127.0.0.1:{listener.getsockname()[1]}/mcp", flush=True)
     uvicorn.Server(uvicorn.Config(server.streamable_http_app(), log_level="error")).run([listener])
 elif sys.argv[1:]:
+    url, token = sys.argv[1:]
+    headers = {"authorization": f"Bearer {token}"}
     for mode in "2026-07-28", "legacy", "auto":
-        asyncio.run(asyncio.wait_for(check(sys.argv[1], mode), 120))
+        asyncio.run(asyncio.wait_for(check(url, headers, mode), 120))
     for version, code in ("2099-01-01", -32022), ("2026-07-28", -32020):
         ping = {"jsonrpc": "2.0", "id": 1, "method": "tools/list"}
-        response = httpx.post(sys.argv[1], json=ping, headers={"mcp-protocol-version": version})
+        response = httpx2.post(url, json=ping, headers=headers | {"mcp-protocol-version": version})
         assert (response.status_code, response.json()["error"]["code"]) == (400, code), response.text
 else:
     server.run()

@@ -25,25 +25,22 @@ async fn ids(client: &Client, search: &str) -> Vec<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_conversation_is_private_to_its_account() {
     let team = Team::start().await;
-    let local = team.without_key();
-    let clients =
-        [("alice", &team.alice), ("bob", &team.bob), ("local", &local), ("owner", &team.owner)];
+    let clients = [("alice", &team.alice), ("bob", &team.bob), ("owner", &team.owner)];
     for (name, client) in clients {
         create(client, name, "A secret").await;
     }
     for (name, client) in clients {
-        // The owner token can also read the conversations of keyless local callers.
-        let readable = if name == "owner" { vec!["local", "owner"] } else { vec![name] };
-        assert_eq!(ids(client, "").await, readable);
-        assert_eq!(ids(client, "secret").await, readable);
-        for (other, _) in clients.iter().filter(|it| !readable.contains(&it.0)) {
+        assert_eq!(ids(client, "").await, [name]);
+        assert_eq!(ids(client, "secret").await, [name]);
+        for (other, _) in clients.iter().filter(|it| it.0 != name) {
             let path = format!("/conversations/{other}");
             assert_eq!(client.get(&path).await.0, 404, "{name} reads {other}");
             assert_eq!(client.delete(&path).await.unwrap().0, 404, "{name} deletes {other}");
             assert_eq!(save(client, other, 1, json!([])).await.0, 409, "{name} changes {other}");
         }
     }
-    assert_eq!(team.owner.delete("/keys/alice").await.unwrap().0, 200);
+    assert_eq!(team.without_key().get("/conversations").await.0, 401);
+    assert_eq!(team.owner.delete("/accounts/alice").await.unwrap().0, 200);
     let secret = create_key(&team.owner, "alice", json!({})).await;
     assert!(ids(&Client::with_token(team.node.address(), &secret), "").await.is_empty());
 }

@@ -119,7 +119,7 @@ async fn documents_are_private_to_their_account() {
     let id = bizra_domain::pattern::PatternId::from_text(chunk.trim_start_matches("/patterns/"))
         .unwrap();
     post_ok(&alice, "/preferences/set", json!({ "type": "style", "value": "formal" })).await;
-    owner.delete("/keys/alice").await.unwrap();
+    assert_eq!(owner.delete("/accounts/alice").await.unwrap().0, 200);
     let successor =
         Client::with_token(node.address(), &create_key(&owner, "alice", json!({})).await);
     assert_eq!(search(&successor).await, json!([]));
@@ -129,18 +129,19 @@ async fn documents_are_private_to_their_account() {
             tokio::time::sleep(SECOND / 10).await;
         }
     };
-    tokio::time::timeout(60 * SECOND, erased).await.expect("a revoked key's documents are deleted");
+    tokio::time::timeout(60 * SECOND, erased).await.expect("the documents are deleted");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_owners_documents_stay_private_while_the_last_key_is_replaced() {
+async fn the_owners_documents_stay_private_while_the_last_account_is_replaced() {
     let team = start(|_| {}).await;
     add_document(&team.owner, "house.md", BOILER).await;
     for name in ["alice", "bob"] {
-        team.owner.delete(&format!("/keys/{name}")).await.unwrap();
+        assert_eq!(team.owner.delete(&format!("/accounts/{name}")).await.unwrap().0, 200);
     }
-    assert!(document_names(&team.without_key()).await.is_empty());
-    assert_eq!(team.without_key().get("/patterns/stats").await.1["embedders"], json!([]));
+    for path in [DOCUMENTS, "/patterns/stats"] {
+        assert_eq!(team.without_key().get(path).await.0, 401, "{path}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

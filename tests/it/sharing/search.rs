@@ -19,13 +19,11 @@ async fn a_key_finds_only_its_own_envelopes_and_usage() {
     // One name is a prefix of the other.
     let secret = create_key(&team.owner, "alice2", json!({})).await;
     let alice2 = Client::with_token(team.node.address(), &secret);
-    let keyless = team.without_key();
     let mut paths = Vec::new();
     for (client, text) in [
         (&team.alice, "Red apples"),
         (&alice2, "Green apples"),
         (&team.owner, "Old apples"),
-        (&keyless, "Sour apples"),
         (&team.alice, "Pears"),
     ] {
         paths.push(generate_envelope(client, text).await);
@@ -47,7 +45,7 @@ async fn a_key_finds_only_its_own_envelopes_and_usage() {
         search(&team.owner, &format!("{SEARCH_ALL}?account=key:alice")).await.0,
         alice_previews
     );
-    assert_eq!(search(&team.owner, SEARCH_ALL).await.0.as_array().unwrap().len(), 5);
+    assert_eq!(search(&team.owner, SEARCH_ALL).await.0.as_array().unwrap().len(), 4);
 
     for query in ["", "?account=key:alice2", "?q=small"] {
         assert_eq!(
@@ -69,13 +67,14 @@ async fn a_key_finds_only_its_own_envelopes_and_usage() {
         report["daily"].as_array().unwrap().iter().filter_map(|it| it["requests"].as_i64()).sum()
     };
     assert_eq!(requests(&report), 2);
-    assert_eq!(requests(&team.owner.get("/usage?days=30").await.1), 5);
+    assert_eq!(requests(&team.owner.get("/usage?days=30").await.1), 4);
     assert_eq!(team.bob.get("/key/usage").await.1, json!({ "usage": [], "daily": [] }));
     for path in [SEARCH_OWN, "/key/usage"] {
-        assert_eq!(keyless.get(path).await.0, 404, "{path}");
+        assert_eq!(team.owner.get(path).await.0, 404, "{path}");
+        assert_eq!(team.without_key().get(path).await.0, 401, "{path}");
     }
 
-    assert_eq!(team.owner.delete("/keys/alice").await.unwrap().0, 200);
+    assert_eq!(team.owner.delete("/accounts/alice").await.unwrap().0, 200);
     let successor =
         Client::with_token(team.node.address(), &create_key(&team.owner, "alice", json!({})).await);
     assert_eq!(search(&successor, SEARCH_OWN).await.0, json!([]));

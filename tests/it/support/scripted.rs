@@ -2,6 +2,7 @@
 
 use bizra_config::{Config, ModelServerApiKey, ModelServerConfig};
 use bizra_omega::node::{self, Node};
+use reqwest::header::{AUTHORIZATION, HeaderMap};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -63,8 +64,11 @@ impl ScriptedNode {
         (response, self.mock.requests.lock().unwrap().last().unwrap().0.clone())
     }
 
+    /// Starts a POST request, which has the node's token unless the caller sets another.
     pub(crate) fn request(&self, path: &str) -> reqwest::RequestBuilder {
-        let http = reqwest::Client::builder().no_proxy().build().unwrap();
+        let mut headers = HeaderMap::new();
+        headers.insert(AUTHORIZATION, format!("Bearer {}", self.client.token()).parse().unwrap());
+        let http = reqwest::Client::builder().no_proxy().default_headers(headers).build().unwrap();
         http.post(format!("http://{}{path}", self.node.address()))
             .header("content-type", "application/json")
     }

@@ -13,6 +13,7 @@ fn call(number: u64) -> AuditEvent {
         route: "/api/v1/identity/sign".to_owned(),
         peer: "loopback".to_owned(),
         address: "127.0.0.1".to_owned(),
+        caller: "owner".to_owned(),
     })
 }
 
@@ -61,7 +62,7 @@ fn record_encoding_matches_documented_format() {
     let (lines, _) = chain(1);
     let zeros = "0".repeat(64);
     let unhashed = format!(
-        "{{\"address\":\"127.0.0.1\",\"at_ms\":1000,\"event\":\"call\",\"method\":\"POST\",\
+        "{{\"address\":\"127.0.0.1\",\"at_ms\":1000,\"caller\":\"owner\",\"event\":\"call\",\"method\":\"POST\",\
          \"peer\":\"loopback\",\"prev\":\"{zeros}\",\"request_id\":\"id-1\",\
          \"route\":\"/api/v1/identity/sign\",\"seq\":1}}"
     );
@@ -219,16 +220,20 @@ proptest! {
     fn arbitrary_records_round_trip(
         text in ".{0,60}", at_ms in -1_000_000_000_000_i64..4_000_000_000_000, bytes in 0..1_u64 << 50
     ) {
-        let event = AuditEvent::Call(AuditedApiCall {
+        let call = AuditedApiCall {
             request_id: text.clone(),
             method: text.clone(),
             route: text.clone(),
             peer: text.clone(),
-            address: text,
-        });
+            address: text.clone(),
+            caller: text.clone(),
+        };
+        let event = AuditEvent::Call(call.clone());
+        let outcome = AuditEvent::Outcome { call, change: text.clone(), outcome: text };
         let mut written = AuditChainHead::START;
         let mut lines = written.append_record(&event, at_ms);
         lines.extend(written.append_record(&AuditEvent::Truncated { bytes }, at_ms));
+        lines.extend(written.append_record(&outcome, at_ms));
         let (mut head, mut records) = (AuditChainHead::START, Vec::new());
         let integrity = read_and_verify_records(&mut &lines[..], &mut head, written, &mut |record| {
             records.push(record);
@@ -236,5 +241,6 @@ proptest! {
         prop_assert_eq!(integrity.unwrap(), AuditChainIntegrity::Complete);
         prop_assert_eq!(&records[0].event, &event);
         prop_assert_eq!(&records[1].event, &AuditEvent::Truncated { bytes });
+        prop_assert_eq!(&records[2].event, &outcome);
     }
 }

@@ -6,20 +6,21 @@ use std::os::unix::fs::PermissionsExt;
 use std::sync::Arc;
 
 use bizra_proof::audit::{
-    ANCHOR_NAME, AuditChainBounds, AuditChainHead, AuditChainIntegrity, FILE_NAME,
+    ANCHOR_NAME, AuditChainBounds, AuditChainHead, AuditChainIntegrity, AuditedApiCall, FILE_NAME,
     parse_archive_name, read_and_verify_records,
 };
 
 use super::*;
 
-fn call(number: usize) -> AuditedApiCall {
-    AuditedApiCall {
+fn call(number: usize) -> AuditEvent {
+    AuditEvent::Call(AuditedApiCall {
         request_id: format!("id-{number}"),
         method: "POST".to_owned(),
         route: "/r".to_owned(),
         peer: "loopback".to_owned(),
         address: "127.0.0.1".to_owned(),
-    }
+        caller: "owner".to_owned(),
+    })
 }
 
 fn new_log(dir: &Path, limits: AuditLogRotationLimits) -> AuditLog {

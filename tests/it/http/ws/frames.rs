@@ -79,7 +79,7 @@ async fn events_have_a_sequence_number_and_timestamp() {
 #[tokio::test]
 async fn a_topic_without_a_publisher_is_refused() {
     let fixture = start_fixture().await;
-    let mut socket = fixture.connect_anonymous().await;
+    let mut socket = fixture.connect_as_owner().await;
     for (topic, code) in
         [("patterns", "TOPIC_UNAVAILABLE"), ("weather", "UNKNOWN_TOPIC"), ("", "UNKNOWN_TOPIC")]
     {

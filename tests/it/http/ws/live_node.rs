@@ -178,30 +178,31 @@ async fn every_operation_is_a_method_and_keeps_its_access_class() {
     let mut owner = fixture.connect_as_owner().await;
     let mut anonymous = WsTestClient::open(fixture.node.address(), &[]).await;
     anonymous.recv_frame().await;
-    let mut count = 0;
     let is_callable = |route: &&Route| route.path.starts_with("/api/v1/") && route.name != "ws";
-    for route in routes().iter().filter(is_callable) {
-        let (name, path) = (&route.name, &route.path);
-        let params = match path.split(['{', '}']).nth(1) {
-            Some(path_param) => json!({ path_param: "none" }),
-            None => json!({}),
-        };
-        // Skip rotation: it would invalidate the token that this test uses.
-        if name != "token.rotate" {
-            let result = owner.call(name, params.clone()).await;
-            let unexpected_codes =
-                ["UNKNOWN_METHOD", "METHOD_NOT_ALLOWED", "NOT_FOUND", "UNAUTHORIZED"];
-            assert!(
-                !result.as_ref().is_err_and(|code| unexpected_codes.contains(&code.as_str())),
-                "{path}: {result:?}"
-            );
-        }
-        let result = anonymous.call(name, params).await;
+    let callable: Vec<_> = routes().iter().filter(is_callable).collect();
+    assert!(callable.len() > 10);
+    let params = |route: &Route| match route.path.split(['{', '}']).nth(1) {
+        Some(path_param) => json!({ path_param: "none" }),
+        None => json!({}),
+    };
+    // The guest goes first, because the owner's calls create an account.
+    for &route in &callable {
+        let result = anonymous.call(&route.name, params(route)).await;
         let is_unauthorized = result.is_err_and(|code| code == "UNAUTHORIZED");
-        assert_eq!(is_unauthorized, route.class == AccessClass::Privileged, "{path}");
-        count += 1;
+        let is_allowed = route.class == AccessClass::Open || route.audience.guests;
+        assert_eq!(is_unauthorized, !is_allowed, "{}", route.path);
     }
-    assert!(count > 10);
+    // Skip rotation: it would invalidate the token that this test uses.
+    for route in callable.into_iter().filter(|route| route.name != "token.rotate") {
+        let result = owner.call(&route.name, params(route)).await;
+        let unexpected_codes =
+            ["UNKNOWN_METHOD", "METHOD_NOT_ALLOWED", "NOT_FOUND", "UNAUTHORIZED"];
+        assert!(
+            !result.as_ref().is_err_and(|code| unexpected_codes.contains(&code.as_str())),
+            "{}: {result:?}",
+            route.path
+        );
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
