@@ -30,8 +30,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             RateLimitClass::Read,
             RouteTimeoutKind::Request,
             [routes!(status), routes!(list_blocks)],
-        )
-        .allow_guests(),
+        ),
         route_group(
             AccessClass::Privileged,
             RateLimitClass::Privileged,

@@ -36,9 +36,16 @@ pub(super) fn routes() -> Vec<RouteGroup> {
             AccessClass::Read,
             RateLimitClass::Read,
             RouteTimeoutKind::Request,
-            [routes!(status), routes!(peers), routes!(list_proposals), routes!(find_proposal)],
+            [routes!(status), routes!(peers)],
         )
         .allow_guests(),
+        // A proposal holds the text of the owner's pattern.
+        route_group(
+            AccessClass::Read,
+            RateLimitClass::Read,
+            RouteTimeoutKind::Request,
+            [routes!(list_proposals), routes!(find_proposal)],
+        ),
         route_group(
             AccessClass::Privileged,
             RateLimitClass::Privileged,
