@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::response::Response;
-use bizra_domain::ledger::KEY_PREFIX;
+use bizra_domain::ledger::{INVITATION_PREFIX, KEY_PREFIX};
 use bizra_domain::rate::ClientIdentity;
 use bizra_proof::audit::{AuditEvent, AuditedApiCall};
 use hyper::StatusCode;
@@ -72,9 +72,10 @@ impl AuditedChange {
     }
 }
 
-/// Returns client input as printable ASCII, cut before an API key that was passed in place of its name.
+/// Returns client input as printable ASCII, cut before a secret that was passed in place of a name.
 fn to_loggable(text: &str, chars_max: usize) -> String {
-    let text = text.split(KEY_PREFIX).next().unwrap_or_default();
+    let start = [KEY_PREFIX, INVITATION_PREFIX].iter().filter_map(|it| text.find(it)).min();
+    let text = &text[..start.unwrap_or(text.len())];
     let printable = |it: char| if it == ' ' || it.is_ascii_graphic() { it } else { '?' };
     text.chars().take(chars_max).map(printable).collect()
 }

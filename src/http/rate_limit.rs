@@ -69,6 +69,13 @@ impl Default for RequestRateLimits {
 /// Index of the rate limit bucket for failed authentication attempts; 0 to 3 belong to the route classes.
 const BAD_TOKEN_BUCKET: usize = 4;
 
+/// Index of the bucket for an account's audited calls.
+const ACCOUNT_CHANGE_BUCKET: usize = 5;
+
+/// Audited calls per account and hour, also as a burst. More would let a key holder push older records out of the audit
+/// log, or fill the ledger with the labels of short-lived keys.
+const ACCOUNT_CHANGES_PER_HOUR: u32 = 100;
+
 /// Per-client token bucket rate limiter; cheap to clone. Uses a mutex rather than an actor, because it is on the path
 /// of every remote request and is held for one in-memory lookup.
 #[derive(Clone, Debug)]
@@ -76,7 +83,7 @@ pub(super) struct HttpRateLimiter(Arc<HttpRateLimiterInner>);
 
 #[derive(Debug)]
 struct HttpRateLimiterInner {
-    buckets: Mutex<ClientTokenBuckets<5>>,
+    buckets: Mutex<ClientTokenBuckets<6>>,
     started_at: Instant,
     is_loopback_limited: bool,
 }
@@ -94,6 +101,11 @@ impl HttpRateLimiter {
             per_second(rates.act),
             per_second(rates.privileged),
             TokenBucketParams::new(bad_tokens, 60 * second, bad_tokens),
+            TokenBucketParams::new(
+                ACCOUNT_CHANGES_PER_HOUR,
+                3600 * second,
+                ACCOUNT_CHANGES_PER_HOUR,
+            ),
         ];
         Self(Arc::new(HttpRateLimiterInner {
             buckets: Mutex::new(ClientTokenBuckets::new(bucket_params, CLIENTS_MAX)),
@@ -143,12 +155,34 @@ impl HttpRateLimiter {
         })
     }
 
+    /// Counts an audited call against the limit of the caller's account, wherever it calls from. The owner has no limit.
+    ///
+    /// # Errors
+    /// 429 if the limit is exceeded.
+    pub(super) fn enforce_account_change_limit(
+        &self,
+        client: ClientIdentity,
+    ) -> Result<(), ApiError> {
+        if client.is_owner() {
+            return Ok(());
+        }
+        let mut buckets = self.0.buckets.lock().unwrap_or_else(PoisonError::into_inner);
+        let taken =
+            buckets.try_take_token(client.without_key(), ACCOUNT_CHANGE_BUCKET, self.now_ns());
+        let error = "this account has made too many changes; retry later, or ask the node's owner";
+        taken.map_err(|retry_after| ApiError::too_many_requests("RATE_LIMITED", error, retry_after))
+    }
+
+    fn now_ns(&self) -> u64 {
+        u64::try_from(self.0.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX)
+    }
+
     fn apply_limit_unless_exempt(
         &self,
         peer: Option<PeerAddr>,
         headers: &HeaderMap,
         take_from_bucket: impl FnOnce(
-            &mut ClientTokenBuckets<5>,
+            &mut ClientTokenBuckets<6>,
             ClientIdentity,
             u64,
         ) -> Result<(), Duration>,
@@ -161,8 +195,7 @@ impl HttpRateLimiter {
         let unknown_address = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
         let client =
             ClientIdentity::from(peer.map_or(unknown_address, |PeerAddr(address)| address.ip()));
-        let now_ns = u64::try_from(self.0.started_at.elapsed().as_nanos()).unwrap_or(u64::MAX);
         let mut buckets = self.0.buckets.lock().unwrap_or_else(PoisonError::into_inner);
-        take_from_bucket(&mut buckets, client, now_ns)
+        take_from_bucket(&mut buckets, client, self.now_ns())
     }
 }

@@ -362,6 +362,7 @@ async fn authorize_and_enforce_deadline(
         match class {
             AccessClass::Open | AccessClass::Read => {}
             AccessClass::Privileged => {
+                app.rate_limiter().enforce_account_change_limit(client)?;
                 let (mut parts, body) = request.into_parts();
                 audited = Some(AuditedCall::begin(&app, client, &mut parts).await?);
                 request = Request::from_parts(parts, body);

@@ -164,3 +164,12 @@ async fn the_audit_log_names_caller_target_change_and_outcome_but_no_secret() {
         assert!(outcomes.iter().any(|it| it == expected), "{outcomes:#?}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_holder_cannot_flood_the_audit_log() {
+    let team = Team::start().await;
+    let revoke = async |client: &Client| client.delete("/keys/nobody").await.unwrap().0;
+    let statuses = futures_util::future::join_all((0..110).map(|_| revoke(&team.alice))).await;
+    assert!(statuses.contains(&429));
+    assert_eq!([revoke(&team.bob).await, revoke(&team.owner).await], [403, 404]);
+}
