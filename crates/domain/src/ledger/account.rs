@@ -4,7 +4,7 @@
 
 use bizra_proof::digest::Digest;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 
 use super::key::{DEFAULT_LABEL, KEYS_PER_ACCOUNT_MAX};
 use super::{
@@ -199,21 +199,26 @@ impl Account {
                 return Err(ApiKeyManagementError::Exists(account.name));
             }
             KeyChange::Create(limits) => {
-                let mut limits = (**limits).clone();
-                let networks = std::mem::take(&mut limits.networks);
-                // A person who gets a key again must not lose the budget by omission.
-                if limits != ApiKeyLimits::default() {
-                    account.limits = limits;
-                }
+                let networks = limits.networks.clone();
+                // A person who gets a key again must not lose a limit by omission.
+                let mut given = json!(limits).as_object().cloned().unwrap_or_default();
+                given.retain(|name, value| match name.as_str() {
+                    "networks" => false,
+                    "models" => !limits.models.is_empty(),
+                    _ => !value.is_null(),
+                });
+                account.limits = account.limits.merged(&given)?;
                 let limits = ApiKeyLimits { networks, ..ApiKeyLimits::default() };
                 account.add_key(ApiKey { limits, ..new_key })?
             }
             KeyChange::Invite => {
+                let limits = label.and_then(|it| account.key(it)).map(|it| it.limits.clone());
                 account.keys.retain(|key| key.invited_until_ms.is_none_or(|end| now_ms < end));
                 let mut labels = (1..=KEYS_PER_ACCOUNT_MAX + 1).map(|it| format!("device-{it}"));
                 let unused = labels.find(|it| account.key(it).is_none());
                 account.add_key(ApiKey {
                     label: name.label.clone().or(unused).unwrap_or_default(),
+                    limits: limits.unwrap_or_default(),
                     invited_until_ms: Some(now_ms + INVITATION_VALID_MS),
                     ..new_key
                 })?

@@ -1,6 +1,5 @@
 use bizra_proof::digest::domain_separated_digest;
 use proptest::prelude::*;
-use serde_json::json;
 
 use super::*;
 use crate::ledger::{
@@ -183,4 +182,14 @@ fn a_key_from_before_accounts_keeps_its_storage_id_and_suspension() {
     assert_eq!(account.storage_id(), format!("key:a#{}", &digest.to_hex()[..16]));
     let registry = ApiKeyRegistry::new(vec![account], &[], NOW_MS);
     assert_eq!(registry.authenticate(b"a", NOW_MS), Err(ApiKeyDenial::Suspended));
+}
+
+#[test]
+fn a_new_key_for_a_revoked_account_removes_no_limit() {
+    let mut node = Node::default();
+    node.add("a", json!({ "tokens_per_day": 2, "models": ["small"] }));
+    node.change(OWNER, "a", &KeyChange::Revoke, "").unwrap();
+    node.add("a", json!({ "memory": true }));
+    let expected = json!({ "tokens_per_day": 2, "models": ["small"], "memory": true });
+    assert_eq!(node.0.account("a").unwrap().limits, serde_json::from_value(expected).unwrap());
 }
