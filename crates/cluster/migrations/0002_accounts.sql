@@ -123,3 +123,38 @@ BEGIN
             AND (request ->> 'account' IS NULL OR split_part(account, '/', 1) = request ->> 'account')
         GROUP BY day, account, machine, model));
 END $$;
+
+-- Only the advice changes: a revoked account keeps its name.
+CREATE OR REPLACE FUNCTION register(request jsonb) RETURNS jsonb LANGUAGE plpgsql AS $$
+DECLARE
+    me text := request ->> 'replica';
+    cluster_id text;
+    my_epoch bigint;
+    key jsonb;
+BEGIN
+    IF getdatabaseencoding() NOT IN ('UTF8', 'SQL_ASCII') THEN
+        RAISE 'the database has the encoding %; create it with UTF8', getdatabaseencoding();
+    END IF;
+    INSERT INTO cluster_info (owner_token) VALUES (request ->> 'owner_token') ON CONFLICT DO NOTHING;
+    SELECT id INTO cluster_id FROM cluster_info FOR UPDATE;
+    IF cluster_id <> request ->> 'cluster' AND NOT (request ->> 'is_joining')::boolean THEN
+        RAISE 'the database belongs to another cluster; correct the URL, or restart with cluster.may_leave = true to join it';
+    END IF;
+    IF EXISTS (SELECT FROM envelopes WHERE id = (request ->> 'first_envelope')::bytea AND replica <> me) THEN
+        RAISE 'this data directory is a copy of another replica from before it joined, so its usage would count twice; use an empty one';
+    END IF;
+    FOR key IN SELECT jsonb_array_elements(request -> 'keys') LOOP
+        CONTINUE WHEN EXISTS (SELECT FROM api_keys WHERE digest = key ->> 'digest');
+        CONTINUE WHEN put_key(key) = '"stored"';
+        IF cluster_id IS DISTINCT FROM request ->> 'cluster' THEN
+            RAISE 'this node and the other replicas have different API keys named %; run bizra accounts remove on them, or on this node while it runs alone',
+                key ->> 'name';
+        END IF;
+    END LOOP;
+    INSERT INTO replicas AS old (id, name) VALUES (me, request ->> 'name')
+    ON CONFLICT (id) DO UPDATE SET (name, epoch) = (excluded.name, old.epoch + 1)
+    RETURNING epoch INTO my_epoch;
+    INSERT INTO logs (replica, last_erasure) SELECT me, coalesce(max(id), 0) FROM erasures ON CONFLICT DO NOTHING;
+    RETURN jsonb_build_object(
+        'cluster', cluster_id, 'epoch', my_epoch, 'last_erasure', (SELECT last_erasure FROM logs WHERE replica = me));
+END $$;

@@ -117,13 +117,13 @@ fn path_param_name(pattern: &str) -> Option<&str> {
 fn take_path_param(params: Option<&mut Value>, key: &str) -> Result<String, ApiError> {
     let value = params.and_then(Value::as_object_mut).and_then(|params| params.remove(key));
     let is_valid_segment = |text: &str| {
-        is_ascii_identifier(text, b"._-", PATH_PARAM_CHARS_MAX) && !text.starts_with('.')
+        is_ascii_identifier(text, b"._-:", PATH_PARAM_CHARS_MAX) && !text.starts_with('.')
     };
     match value {
         Some(Value::String(value)) if is_valid_segment(&value) => Ok(value),
         _ => {
             let error = format!(
-                "{key} must be 1 to {PATH_PARAM_CHARS_MAX} characters from: letters, digits, . _ -"
+                "{key} must be 1 to {PATH_PARAM_CHARS_MAX} characters from: letters, digits, . _ - :"
             );
             Err(ApiError::bad_request("INVALID_PARAMS", error)
                 .with_details(format!("$.params.{key}")))
