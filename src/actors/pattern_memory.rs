@@ -271,10 +271,16 @@ impl PatternMemoryActor {
         let mut ticks = interval(MAINTENANCE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut missing_since = HashMap::new();
+        let mut has_warned = false;
         loop {
             ticks.tick().await;
             self.service.flush_search_hit_counts().await;
             self.service.delete_documents_of_revoked_keys().await;
+            if let Err(error) = self.service.move_guest_documents_to_owner().await
+                && !std::mem::replace(&mut has_warned, true)
+            {
+                tracing::warn!(%error, "failed to move the documents of keyless callers to the owner; will retry");
+            }
             self.poll_proposals(&mut missing_since).await;
         }
     }

@@ -34,7 +34,7 @@ pub const OWNER_ACCOUNT: &str = "owner";
 
 /// Client id under which signed answers are stored for guests: local callers without a token or an API key. Their
 /// usage is charged to the [`OWNER_ACCOUNT`] account.
-const ANONYMOUS_CLIENT_ID: &str = "anonymous";
+pub const ANONYMOUS_CLIENT_ID: &str = "anonymous";
 
 /// Name of the account that balances the double-entry usage ledger: all usage debited to a client is credited here.
 pub const SUPPLY_ACCOUNT: &str = "supply";

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use bizra_domain::ledger::{ANONYMOUS_CLIENT_ID, OWNER_ACCOUNT};
 use bizra_domain::pattern::document::{
     DocumentId, DocumentSummary, MemoryAccessScope, TEXT_BYTES_MAX, chunk_bytes_max,
     split_into_chunks,
@@ -146,6 +147,28 @@ impl PatternService {
                 }
             }
         }
+    }
+
+    /// Moves the documents that earlier versions stored for local callers without a token to the owner, since guests have
+    /// no documents. Runs periodically, because it needs the embedding model and room in the owner's quota.
+    pub(crate) async fn move_guest_documents_to_owner(
+        self: &Arc<Self>,
+    ) -> Result<(), PatternMemoryError> {
+        let snapshot = self.snapshot.load_full();
+        if !snapshot.account_chunks.contains_key(ANONYMOUS_CLIENT_ID) {
+            return Ok(());
+        }
+        let guest = || ANONYMOUS_CLIENT_ID.to_owned();
+        for DocumentSummary { name, .. } in snapshot.documents(ANONYMOUS_CLIENT_ID) {
+            let Some(text) = self.read_document(guest(), name.clone()).await? else { continue };
+            let mut moved = DocumentId { account: OWNER_ACCOUNT.to_owned(), name: name.clone() };
+            if !snapshot.document_chunk_ids(OWNER_ACCOUNT, &name).is_empty() {
+                moved.name = format!("{name:.100} (guest)");
+            }
+            self.add_document(moved, text.into(), &watch::Sender::default()).await?;
+            self.delete_documents(guest(), Some(name)).await?;
+        }
+        Ok(())
     }
 
     /// Finds the `limit` stored passages of an account that are most relevant to `query_text`, and reranks them if a
