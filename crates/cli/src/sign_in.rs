@@ -1,9 +1,11 @@
 //! `bizra open` and `bizra keys invite`: one-time links that sign in to the web UI.
 
 use std::io::IsTerminal;
+use std::path::Path;
 use std::process::{Command, Stdio};
 
 use bizra_api::ledger::SignInLink;
+use bizra_os::private_file;
 use bizra_terminal::error::CliError;
 use bizra_terminal::printable;
 use serde_json::json;
@@ -12,6 +14,9 @@ use crate::client::NodeConnectionOptions;
 use crate::commands::CommandOutputStreams;
 use crate::ledger::explain_keyless_access;
 use crate::target::running_node_address;
+
+/// Name of the file in the data directory through which `bizra open` passes the link to the browser.
+const REDIRECT_FILE: &str = "open.html";
 
 /// Width of the light border that scanners need around a QR code, in modules (ISO/IEC 18004).
 const QUIET_ZONE: usize = 4;
@@ -28,15 +33,18 @@ pub(super) async fn open(
     if !output.is_json {
         writeln!(output.errors, "This link signs you in as the owner, once, within 15 minutes.")?;
         // Only a link to the node itself is passed to another program.
-        if std::io::stdout().is_terminal() && link.starts_with(&(client.base_url() + "/#")) {
-            open_in_browser(&link);
+        if std::io::stdout().is_terminal()
+            && link.starts_with(&(client.base_url() + "/#"))
+            && let Ok(config) = target.config()
+        {
+            open_in_browser(&link, &config.node.data_dir);
         }
     }
     output.print(&response, |_| printable::escape_line(&link) + "\n")
 }
 
 /// Failures are ignored, because the link is printed too.
-fn open_in_browser(link: &str) {
+fn open_in_browser(link: &str, data_dir: &Path) {
     let has_display =
         ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|it| std::env::var_os(it).is_some());
     let program = match cfg!(target_os = "macos") {
@@ -44,8 +52,18 @@ fn open_in_browser(link: &str) {
         false if has_display => "xdg-open",
         false => return,
     };
+    // Other users can read a program's arguments, so the browser gets a private file that redirects to the link.
+    let link = link.replace('&', "&amp;").replace('"', "&quot;");
+    let page = format!("<!doctype html><meta http-equiv=\"refresh\" content=\"0;url={link}\">");
+    if private_file::write(data_dir, REDIRECT_FILE, page.as_bytes()).is_err() {
+        return;
+    }
     let mut command = Command::new(program);
-    command.arg(link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    command
+        .arg(data_dir.join(REDIRECT_FILE))
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
     drop(command.spawn());
 }
 
