@@ -90,10 +90,15 @@ async function identify(secret) {
   };
 }
 
+/** Removes this page's entries. Behind a proxy, other applications may share the origin. */
+function clearOwnEntries(storage) {
+  for (const key of Object.keys(storage)) if (key.startsWith("bizra-")) storage.removeItem(key);
+}
+
 /** Removes the credential and everything else that the page stored for its user, such as the last model. */
 function forgetCredential() {
-  sessionStorage.clear();
-  localStorage.clear();
+  clearOwnEntries(sessionStorage);
+  clearOwnEntries(localStorage);
 }
 
 function storeCredential(secret, isRemembered) {
@@ -225,8 +230,8 @@ function denyAccess(error) {
   disconnect();
   if (error.status !== 401) return;
   // Another tab may have stored a credential that works.
-  if ([null, credential].includes(localStorage.getItem(STORAGE_KEY))) localStorage.clear();
-  sessionStorage.clear();
+  if ([null, credential].includes(localStorage.getItem(STORAGE_KEY))) clearOwnEntries(localStorage);
+  clearOwnEntries(sessionStorage);
   promptSignIn("Sign in", credential && error);
 }
 
