@@ -64,7 +64,7 @@ use crate::messages::envelope::EnvelopeMsg;
 use crate::messages::event::EventBus;
 use crate::messages::gate_chain::{GateBatchResult, GateChainMsg};
 use crate::messages::inference_router::{
-    GenerationProgress, InferenceMsg, SignedAnswer, TierRecommendation,
+    AdmittedChoice, GenerationProgress, InferenceMsg, SignedAnswer, TierRecommendation,
 };
 use crate::metrics::{GateMeter, InferenceMeter, Metrics};
 
@@ -450,7 +450,7 @@ impl Actor for InferenceRouterActor {
         }
         let router = Arc::clone(router);
         let hold = match &message {
-            InferenceMsg::GenerateChoice { hold, .. } => Some(Arc::clone(hold)),
+            InferenceMsg::GenerateChoice { choice, .. } => Some(Arc::clone(&choice.hold)),
             _ => None,
         };
         match message {
@@ -467,9 +467,8 @@ impl Actor for InferenceRouterActor {
                 client,
                 request,
                 progress,
-                envelope_id,
+                choice: AdmittedChoice { envelope_id, .. },
                 mut reply,
-                ..
             } => {
                 let (deadline, events) = (context.deadline(), self.events.clone());
                 let job_slot =

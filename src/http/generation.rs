@@ -27,7 +27,7 @@ use crate::http::request_id::{RequestId, random_bytes};
 use crate::http::{memory, preferences, stream, tool_loop};
 use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::addr::Deadline;
-use crate::messages::inference_router::SignedAnswer;
+use crate::messages::inference_router::{AdmittedChoice, SignedAnswer};
 
 /// Response header with the id of the answer's signed envelope. Sent as a header too, because some client libraries
 /// drop unknown body fields, and headers are available before a stream ends.
@@ -376,8 +376,10 @@ impl GenerationRequestContext {
                 self.client,
                 request,
                 None,
-                Some(first_envelope_id.for_completion_choice(index)),
-                Arc::clone(hold),
+                AdmittedChoice {
+                    envelope_id: Some(first_envelope_id.for_completion_choice(index)),
+                    hold: Arc::clone(hold),
+                },
             )
         };
         let mut attempts = Vec::new();

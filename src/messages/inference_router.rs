@@ -16,6 +16,15 @@ use tokio::sync::mpsc;
 use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::requests::requests;
 
+/// One of several answers to a request that has been admitted as a whole.
+#[derive(Clone, Debug)]
+pub struct AdmittedChoice {
+    /// Id of the answer's envelope; `None` for a random one.
+    pub envelope_id: Option<EnvelopeId>,
+    /// This answer's part of the request's token reservation.
+    pub hold: Arc<TokenBudgetHold>,
+}
+
 /// Generated answer with its signed envelope and routing details.
 #[derive(Clone, Debug)]
 pub struct SignedAnswer {
@@ -134,8 +143,7 @@ requests! {
             client: ClientIdentity,
             request: Box<InferenceRequest>,
             progress: Option<mpsc::Sender<GenerationProgress>>,
-            envelope_id: Option<EnvelopeId>,
-            hold: Arc<TokenBudgetHold>,
+            choice: AdmittedChoice,
         } -> Result<Box<SignedAnswer>, InferenceError>;
         /// Loads or unloads the named model, or the default one, on its backend, and returns the name under which the model
         /// is listed.
