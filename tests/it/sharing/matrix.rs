@@ -52,6 +52,7 @@ const GUEST_PATHS: &[&str] = &[
     "/inference/tier",
     "/metrics",
     "/models",
+    "/models/pulls/{id}",
     "/pci/envelope/verify",
     "/pci/envelope/{id}",
     "/pci/envelope/{id}/attestation",
@@ -61,6 +62,7 @@ const GUEST_PATHS: &[&str] = &[
     "/pci/gates/check",
     "/session",
     "/status",
+    "/why",
     "/ws",
 ];
 
@@ -151,7 +153,9 @@ async fn mismatches(
         if caller == Caller::Forwarded { start_forwarder(address).await } else { address };
     let http = reqwest::Client::builder().no_proxy().build().unwrap();
     // Use the committed copy, so that a route that is opened to everyone fails here.
-    let document: Value = serde_json::from_str(include_str!("../../../docs/openapi.json")).unwrap();
+    let document =
+        std::fs::read(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/openapi.json")).unwrap();
+    let document: Value = serde_json::from_slice(&document).unwrap();
     let paths = document["paths"].as_object().unwrap();
     assert!(paths.len() > 100);
     let mut mismatches = Vec::new();
