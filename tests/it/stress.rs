@@ -117,8 +117,9 @@ async fn the_node_stays_responsive_with_thousands_of_idle_connections() {
             assert!(is_healthy(&address).await);
         }
     }
-    // `files_before` may include files that the start has closed since.
-    process.until_open_files(|open| open >= count).await;
+    // Connections are accepted in order, so the node holds all earlier ones once it has answered this one.
+    assert!(is_healthy(&address).await);
+    assert!(process.open_files() >= count);
     let per_connection_kib = (process.resident_kib() - rss_before_kib) / count as u64;
     assert!(per_connection_kib < 32, "{per_connection_kib} KiB for each idle connection");
     for _ in 0..100 {
