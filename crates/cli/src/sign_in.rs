@@ -112,9 +112,9 @@ fn format_qr_code(rows: &[String]) -> String {
     let size = rows.len() + 2 * QUIET_ZONE;
     let line = |y: usize| {
         let cells = (0..size).map(|x| match (is_dark(x, y), is_dark(x, y + 1)) {
-            (true, true) => '█',
-            (true, false) => '▀',
-            (false, true) => '▄',
+            (true, true) => '\u{2588}',  // Full block.
+            (true, false) => '\u{2580}', // Upper half block.
+            (false, true) => '\u{2584}', // Lower half block.
             (false, false) => ' ',
         });
         format!("\x1b[30;107m{}\x1b[0m\n", cells.collect::<String>())

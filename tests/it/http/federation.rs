@@ -176,13 +176,13 @@ async fn each_invalid_value_is_rejected_with_its_field() {
 }
 
 #[tokio::test]
-async fn proposing_requires_the_token_and_reading_does_not() {
+async fn a_guest_reads_the_status_but_neither_reads_nor_makes_proposals() {
     let node = start_node().await;
     for (method, path, status) in [
         (Method::POST, "federation/propose", 401),
         (Method::GET, "federation/status", 200),
         (Method::GET, "federation/peers", 200),
-        (Method::GET, "federation/proposals", 200),
+        (Method::GET, "federation/proposals", 401),
     ] {
         let mut request = node.app.request(method, &format!("/api/v1/{path}"));
         request.headers_mut().unwrap().remove(header::AUTHORIZATION);
