@@ -123,6 +123,7 @@ pub mod http {
     mod error_format;
     mod federation;
     mod findings;
+    mod forward;
     mod gates;
     mod generation;
     mod health;

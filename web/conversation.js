@@ -5,7 +5,7 @@
 //
 // Messages form a tree, so that an edit loses nothing: each has the index of its `parent`, and `leaf` is the index of the
 // last one shown. A message is `{ role, text, parent }`. A user's may have `images`. An answer may have `reasoning`,
-// `calls`, `proof`, `error`, `isRejected`, `isRunning` or `isStopped`, and has the `system` prompt and `tools` of its request.
+// `calls`, `proof`, `error`, `isRejected`, `isRunning` or `isStopped`, and has the `system` prompt, `tools` and `options` of its request.
 // Messages are replaced, never mutated, so that the others do not re-render.
 import { NodeError, account, sendInteractive, hasSignedOut, createStore } from "./node.js";
 import { download } from "./words.js";

@@ -36,9 +36,9 @@ function toRequestMessages({ role, text, images, calls, reasoning }) {
   return [{ role, content: text ? [{ type: "text", text }, ...parts] : parts }];
 }
 
-/** Returns the messages and tools that the model gets for the answer `at`. A proof covers exactly these. */
+/** Returns the request for the answer `at`. A proof covers exactly this. */
 export function promptOf(messages, at) {
-  const { parent, system, tools } = messages[at];
+  const { parent, system, tools, options } = messages[at];
   const history = branch(messages, parent).map((index) => messages[index]);
   // A rejected message would be rejected again as part of the next request's history.
   const accepted = history.filter(({ role, error }, index) => !error && !(role === "user" && history[index + 1]?.isRejected));
@@ -48,13 +48,14 @@ export function promptOf(messages, at) {
     const parts = message.role === "user" && turns.at(-1)?.role === "user" && [turns.pop(), message];
     turns.push(parts ? { role: "user", text: parts.map((it) => it.text).filter(Boolean).join("\n\n"), images: parts.flatMap((it) => it.images ?? []) } : message);
   }
-  return { messages: [...(system ? [{ role: "system", content: system }] : []), ...turns.flatMap(toRequestMessages)], tools };
+  return { ...options, messages: [...(system ? [{ role: "system", content: system }] : []), ...turns.flatMap(toRequestMessages)], tools };
 }
 
 /** Streams a completion into the message `at`. */
 async function stream(chat, at, signal) {
-  const { messages, settings } = chat.get();
-  const request = { model: settings.model, ...settings.sampling, ...promptOf(messages, at), stream: true, bizra: { memory: usesMemory(settings) } };
+  const { settings } = chat.get();
+  changeMessage(chat, at, { options: { model: settings.model, ...settings.sampling, bizra: { memory: usesMemory(settings) } } });
+  const request = { ...promptOf(chat.get().messages, at), stream: true };
   const response = await sendInteractive("POST", "/v1/chat/completions", request, signal);
   const answer = { text: "" };
   let timer = null;

@@ -32,7 +32,9 @@ export class NodeError extends Error {
     // The OpenAI and Anthropic formats nest the fields under `error`.
     const { error, message, code, details } = typeof body.error === "object" ? body.error : body;
     super(message ?? error ?? `The node responded with status ${status}.`);
-    Object.assign(this, { status, code, details, body });
+    // A provider's 401 is about the node's key there, and no reason to sign in again.
+    const isFromProvider = [code, body.error?.bizra?.code].includes("PROVIDER_ERROR");
+    Object.assign(this, { status: isFromProvider && status === 401 ? 502 : status, code, details, body });
   }
 }
 

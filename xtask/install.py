@@ -1,19 +1,24 @@
 """Installs one tool in an empty directory, without root. xtask/src/tools.rs lists the tools and calls this script.
 
-    install.py venv|wheels|conda|hub|browser DIRECTORY [PACKAGE...]
+    install.py venv|wheels|conda|hub|cassettes|browser DIRECTORY [PACKAGE...]
     install.py bindings LIBRARY
 """
 
 import asyncio
 import importlib.util
+import os
 import pathlib
 import platform
+import re
 import shlex
 import shutil
 import subprocess
 import sys
 import sysconfig
+import tarfile
 import tempfile
+import urllib.parse
+import urllib.request
 
 
 def run(*command, **options):
@@ -55,6 +60,21 @@ def hub(directory, *repositories):
     for name in repositories:
         snapshot = snapshot_download(name, cache_dir=directory, allow_patterns=["*.json", "*.txt", "model.safetensors"])
         (directory / name.split("/")[1]).symlink_to(snapshot)
+
+
+def cassettes(directory, *packages):
+    # Not with pip, which would run the build backend of each package to read its metadata.
+    index = os.environ.get("PIP_INDEX_URL", "https://pypi.org/simple").rstrip("/")
+    for package in packages:
+        name, version = package.split("==")
+        with urllib.request.urlopen(f"{index}/{name}/", timeout=180) as page:
+            link = re.search(rf'href="([^"]*-{re.escape(version)}\.tar\.gz)', page.read().decode())[1]
+        with urllib.request.urlopen(urllib.parse.urljoin(page.url, link), timeout=180) as download:
+            with tarfile.open(fileobj=download, mode="r|gz") as archive:
+                for member in archive:
+                    if member.isfile() and "/cassettes/" in member.name:
+                        file = directory / "-".join([name, *member.name.split("/cassettes/")[1].split("/")])
+                        file.write_bytes(archive.extractfile(member).read())
 
 
 def browser(directory):

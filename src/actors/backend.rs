@@ -4,6 +4,7 @@ pub mod edge;
 mod partial;
 pub mod remote;
 
+use std::collections::HashSet;
 use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Duration;
 
@@ -105,7 +106,6 @@ async fn run_generation_and_reply(
 struct BackendAnswer {
     text: String,
     reasoning: String,
-    reasoning_blocks: Vec<serde_json::Value>,
     /// Estimated token count of the whole answer, including any text generated before it was resumed. Used if the
     /// server reports no count.
     estimated_tokens: usize,
@@ -137,9 +137,10 @@ async fn send_started_chunk(
     sender.send(chunk).await.map_err(|_| BackendError::Cancelled)
 }
 
-/// Assigns random ids to tool calls that have none, since tool results refer to calls by id.
+/// Assigns random ids to tool calls that have none of their own, since tool results refer to calls by id.
 fn assign_missing_tool_call_ids(calls: &mut [ToolCall]) {
-    for call in calls.iter_mut().filter(|call| call.id.is_empty()) {
+    let mut ids = HashSet::new();
+    for call in calls.iter_mut().filter(|call| call.id.is_empty() || !ids.insert(call.id.clone())) {
         let mut random_bytes = [0; 12];
         // If the RNG fails, a non-unique id is better than none.
         let _ = getrandom::fill(&mut random_bytes);
@@ -167,8 +168,12 @@ impl BackendAnswer {
             vectors,
             token_texts,
             model: served_model,
+            forwarded,
+            omitted_parameters,
         } = self.end;
-        assign_missing_tool_call_ids(&mut tool_calls);
+        if forwarded.as_ref().is_none_or(|it| it.withheld.is_none()) {
+            assign_missing_tool_call_ids(&mut tool_calls);
+        }
         // The server may have been asked for more top logprobs than the client requested.
         let top = request.logprobs.map_or(0, |options| options.top as usize);
         logprobs.iter_mut().for_each(|token| token.top.truncate(top));
@@ -181,7 +186,8 @@ impl BackendAnswer {
                 .unwrap_or(self.estimated_tokens.min(request.max_tokens)),
             text: self.text,
             reasoning: self.reasoning,
-            reasoning_blocks: self.reasoning_blocks,
+            forwarded,
+            omitted_parameters,
             sent_sha256: None,
             stop_sequence,
             tool_calls,

@@ -28,7 +28,7 @@ use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::egress::is_cloud_model;
 use bizra_domain::inference::{
     AUTO_MODEL_NAME, AnswerChunk, BackendError, GenerationResult, InferenceError, InferenceRequest,
-    ModelInfo, Tier, breaker, estimate, retry, route,
+    ModelInfo, Tier, UNTRANSLATABLE_FIELD, breaker, estimate, retry, route,
 };
 use bizra_domain::ledger::{
     LOCAL_MACHINE, RequestTokenUpperBound, UsageCounters, member_account_name,
@@ -42,6 +42,7 @@ use bizra_p2p::link::PeerRoutingEntry;
 use bizra_proof::envelope::{EnvelopeDraft, EnvelopeId, SealError};
 use bizra_proof::question::Salt;
 use bizra_proof::reject::RejectCode;
+use bizra_protocol::Api;
 use bizra_store::{Store, StoreError};
 use tokio::sync::{Mutex, mpsc, watch};
 use tracing::warn;
@@ -245,6 +246,8 @@ pub struct RoutingRules {
     pub aliases: BTreeMap<String, String>,
     /// Host of each external model server, by backend name.
     pub external_servers: BTreeMap<String, String>,
+    /// The APIs in which each model server gets requests as the client sent them, by backend name.
+    pub forwarded_apis: BTreeMap<String, &'static [Api]>,
     /// Peer ids or node ids of the members that count as external, so that secrets are redacted from their requests;
     /// `*` means all.
     pub external_members: Vec<String>,
@@ -287,6 +290,10 @@ impl RoutingRules {
             external_servers: ConfiguredServer::all_from_config(config)
                 .iter()
                 .filter_map(|it| Some((it.name.clone(), it.external_host()?)))
+                .collect(),
+            forwarded_apis: ConfiguredServer::all_from_config(config)
+                .iter()
+                .map(|it| (it.name.clone(), it.forwarded_apis()))
                 .collect(),
             external_members: config.pool.external.clone(),
             redaction: config.redaction.clone(),
@@ -654,8 +661,15 @@ impl RouterService {
         request.model.clone_from(&hold.reservation.model);
         // Rounded up, so that each choice gets a token even from the last of a budget.
         request.max_tokens = hold.reservation.output_max.div_ceil(choice_count.max(1));
+        request.is_max_tokens_implicit &= !hold.reservation.is_budget_tight;
 
         Ok(hold)
+    }
+
+    /// Whether `backend` gets `request` as the client sent it.
+    fn forwards(&self, backend: &Backend, request: &InferenceRequest) -> bool {
+        let apis = self.pool.rules().forwarded_apis.get(backend.addr.name());
+        request.original.as_ref().zip(apis).is_some_and(|(it, apis)| apis.contains(&it.api()))
     }
 
     /// Runs the input gates and plans the route.
@@ -677,14 +691,14 @@ impl RouterService {
             });
         }
 
-        let (input_receipts, has_moderation_gate) = self
+        let (mut input_receipts, has_moderation_gate) = self
             .run_gates(GateProfile::InferenceInput, gate_inputs, "", (request, hold), deadline)
             .await?;
         let (conversation, step_deadline) = (
             ConversationPrefixHash::from_request(request),
             deadline.capped_to_timeout(STEP_TIMEOUT),
         );
-        let plan = self
+        let mut plan = self
             .build_route_plan(
                 request,
                 hold.client,
@@ -693,6 +707,24 @@ impl RouterService {
                 step_deadline,
             )
             .await?;
+        let is_forwarded = |step: &route::RouteStep| matches!(step, route::RouteStep::Try(index) if self.forwards(&self.pool.backends()[*index], request));
+        if request.original.as_ref().is_some_and(|it| !it.is_translatable) {
+            plan.steps.retain(is_forwarded);
+            if plan.steps.is_empty() {
+                let reason = "no backend for this model accepts the request as it is".to_owned();
+                return Err(InferenceError::Unsupported { field: UNTRANSLATABLE_FIELD, reason });
+            }
+        }
+        if !plan.steps.iter().any(is_forwarded) {
+            request.original = None;
+        }
+        let cache = self.analysis_cache.for_account(request.cache_salt.as_deref());
+        if let Some(input) = cache.unread_texts_gate_input(request) {
+            let inputs = vec![("other_input", input)];
+            let check =
+                self.run_gates(GateProfile::InferenceInput, inputs, "", (request, hold), deadline);
+            input_receipts.append(&mut Box::pin(check).await?.0);
+        }
         let generation_deadline = deadline.earlier_by(match has_moderation_gate {
             // The moderation model may have to read the whole answer.
             true => deadline.remaining() / 4,
@@ -818,10 +850,20 @@ impl RouterService {
         if let Some(effective_sampling) = generated.sampling.take() {
             request.sampling = *effective_sampling;
         }
-        generated.drop_truncated_and_excess_tool_calls(request);
-        // With a prefix, only the member that has the whole answer can validate its format.
-        if request.prefix.is_none() {
-            generated.check_output_constraints(request).map_err(InferenceError::Format)?;
+        if generated.forwarded.is_none() {
+            request.original = None;
+        }
+        if generated.omitted_parameters.iter().any(|it| it == "max_tokens") {
+            // The gates must not hold the answer to a limit that the backend was not given.
+            request.max_tokens = request.max_tokens.max(generated.completion_tokens);
+        }
+        // A provider's own answer is for the client to judge: it may be a refusal, or a pause for a hosted tool.
+        if !generated.is_passed_through() {
+            generated.drop_truncated_and_excess_tool_calls(request);
+            // With a prefix, only the member that has the whole answer can validate its format.
+            if request.prefix.is_none() {
+                generated.check_output_constraints(request).map_err(InferenceError::Format)?;
+            }
         }
 
         let approved = match &mut job.approved {
@@ -883,13 +925,12 @@ impl RouterService {
                 slot.insert(GateApprovedAnswer { draft, output_receipts })
             }
         };
-        if let Some(progress) = &progress
+        history.withhold_remaining_text();
+        while let Some(progress) = &progress
             && let Ok(permit) = progress.reserve().await
+            && let Some(chunk) = history.withheld.pop_front()
         {
-            let remaining_text = history.leak_guard.take_remaining_unscanned();
-            if !remaining_text.is_empty() {
-                permit.send(GenerationProgress::Chunk(AnswerChunk::Text(remaining_text)));
-            }
+            permit.send(GenerationProgress::Chunk(chunk));
         }
         let create = |reply| EnvelopeMsg::Create {
             draft: approved.draft.clone(),
@@ -1009,6 +1050,8 @@ impl RouterService {
             "tools" => "the tool definitions",
             "calls" => "a tool call",
             "tool_results" => "a tool result",
+            "other_input" => "a field of the request",
+            "other_output" => "a field of the answer",
             "thoughts" => "the model's reasoning",
             _ => "the answer",
         };

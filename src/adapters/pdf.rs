@@ -28,6 +28,9 @@ const PROCESSES_MAX: usize = 2;
 /// Extracted text of a PDF, or the reason why extraction failed.
 pub type PdfExtractionResult = Result<Arc<str>, &'static str>;
 
+/// Error for a PDF that holds only images.
+pub const NO_TEXT_LAYER: &str = "the PDF has no text layer; send its pages as images";
+
 /// Extracts text from PDFs, and caches the latest results by content.
 #[derive(Debug)]
 pub struct PdfReader {
@@ -121,7 +124,7 @@ async fn extract_in_child_process(pdf: &[u8]) -> std::io::Result<PdfExtractionRe
     Ok(match text.trim() {
         text if bytes.len() == TEXT_BYTES_MAX => Ok(format!("{text}\n{TRUNCATION_NOTE}").into()),
         _ if !child.wait().await?.success() => Err("the PDF is damaged, encrypted or too complex"),
-        "" => Err("the PDF has no text layer; send its pages as images"),
+        "" => Err(NO_TEXT_LAYER),
         text => Ok(text.into()),
     })
 }

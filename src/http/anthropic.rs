@@ -4,13 +4,13 @@ use axum::Json;
 use axum::response::Response;
 use bizra_api::parameters::GenerationParameters;
 use bizra_api::schema::AnyJson;
-use bizra_domain::inference::anthropic::{AnthropicRequestOptions, CacheBreakpoint};
 use bizra_domain::inference::conversation::{ChatMessage, Role};
 use bizra_domain::inference::estimate;
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::tools::{StructuredOutputFormat, Tool, ToolCall, ToolChoice};
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
+use bizra_protocol::Api;
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
 use serde::{Deserialize, Serialize};
@@ -22,6 +22,7 @@ use crate::http::body::{JsonObjectBody, deserialize_value};
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, invalid_field};
 use crate::http::error_format::ErrorFormat;
+use crate::http::forward::ForwardableRequest;
 use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
     sse_event,
@@ -83,6 +84,10 @@ pub(in crate::http) struct MessagesRequest {
     /// off.
     #[serde(default)]
     #[schema(value_type = Option<AnyJson>)]
+    #[expect(
+        dead_code,
+        reason = "for the schema; the encoder and the shared parameters read it from the body"
+    )]
     thinking: Value,
     /// Reasoning effort (`effort`) and structured output format (`format`).
     #[serde(default)]
@@ -170,6 +175,8 @@ pub(in crate::http) struct MessageObject {
 ///
 /// The response has a signed proof in `bizra`. With `"stream": true` it is a stream of Anthropic events, from
 /// `message_start` to `message_stop`. Each tool call is sent complete, after the text, once it has passed the gates.
+///
+/// A backend with this API gets the request as it is, and its answer is returned as it came.
 #[utoipa::path(
     post,
     path = "/v1/messages",
@@ -188,10 +195,18 @@ pub(super) async fn create(
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
-    let (request, include_reasoning) = parse_request(body, &headers, &documents)?;
-    let model = request.raw.model.clone().unwrap_or_else(|| AUTO.to_owned());
-    let encoder = AnthropicEncoder { model, include_reasoning, ..AnthropicEncoder::default() };
-    generation.generate_response(request, encoder).await
+    let parsed = parse_request(&body, &headers, &documents);
+    let encoder = Box::new(AnthropicEncoder {
+        model: body["model"].as_str().unwrap_or(AUTO).to_owned(),
+        include_reasoning: ["enabled", "adaptive"].iter().any(|it| body["thinking"]["type"] == *it),
+        ..AnthropicEncoder::default()
+    });
+    let betas: Vec<_> =
+        headers.get_all("anthropic-beta").iter().filter_map(|it| it.to_str().ok()).collect();
+    let betas = Some(betas.join(",")).filter(|it| !it.is_empty());
+    let request =
+        ForwardableRequest { api: Api::Messages, body, betas, documents, parsed, encoder };
+    request.generate_response(generation).await
 }
 
 /// Estimated token count of a request.
@@ -218,7 +233,7 @@ pub(super) async fn count_tokens(
 ) -> Result<Json<TokenCount>, ApiError> {
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
     let request =
-        parse_request(body, &headers, &documents)?.0.raw.validate(&generation.app.limits.prompts);
+        parse_request(&body, &headers, &documents)?.raw.validate(&generation.app.limits.prompts);
     let request = request.map_err(|error| to_anthropic_error_path(error.into()))?;
     Ok(Json(TokenCount { input_tokens: estimate::estimate_prompt_tokens(&request) }))
 }
@@ -235,26 +250,15 @@ pub(super) const X_CLAUDE_CODE_SESSION_ID: HeaderName =
 /// request, so passing it to the model would prevent prompt cache hits.
 const BILLING_HEADER: &str = "x-anthropic-billing-header:";
 
-/// Parses a request body. Also returns whether the client wants the reasoning in the response.
+/// Parses a request body.
 pub(super) fn parse_request(
-    body: Value,
+    body: &Value,
     headers: &HeaderMap,
     documents: &ExtractedPdfTexts,
-) -> Result<(ParsedGenerationRequest, bool), ApiError> {
+) -> Result<ParsedGenerationRequest, ApiError> {
     let fields_parsed_here = ["tools", "tool_choice", "stop_sequences", "thinking"];
-    let generation_params = GenerationParameters::from_request_body(&body, &fields_parsed_here)?;
-    let request: MessagesRequest = deserialize_value(&body)?;
-    let betas: Vec<_> =
-        headers.get_all("anthropic-beta").iter().filter_map(|it| it.to_str().ok()).collect();
-    let mut options = AnthropicRequestOptions {
-        betas: Some(betas.join(",")).filter(|it| !it.is_empty()),
-        thinking: request.thinking.clone(),
-        effort: request.output_config["effort"].clone(),
-        cache_control: body["cache_control"].clone(),
-        system_breakpoint: last_prompt_cache_breakpoint(&body["system"]),
-        tools_breakpoint: last_prompt_cache_breakpoint(&body["tools"]),
-        ..AnthropicRequestOptions::default()
-    };
+    let generation_params = GenerationParameters::from_request_body(body, &fields_parsed_here)?;
+    let request: MessagesRequest = deserialize_value(body)?;
     let (mut tools, mut server_tools) = (Vec::new(), Vec::new());
     for (index, tool) in request.tools.into_iter().flatten().enumerate() {
         let AnthropicTool { name, description, input_schema, r#type } = tool;
@@ -286,21 +290,12 @@ pub(super) fn parse_request(
     let new_input = trailing_user_message_index(request.messages.iter().map(|it| it.role.as_str()))
         .filter(|_| !headers.contains_key(X_CLAUDE_CODE_SESSION_ID));
     for (index, message) in request.messages.into_iter().enumerate() {
-        let (breakpoint, reasoning_blocks) = (
-            last_prompt_cache_breakpoint(&message.content),
-            provider_signed_thinking_blocks(&message.content),
-        );
         add_message(
             &mut history,
             message,
             &format!("messages[{index}]"),
             new_input == Some(index),
         )?;
-        if !breakpoint.control.is_null() || !reasoning_blocks.is_empty() {
-            let turn = options.messages.entry(history.message_count()).or_default();
-            turn.breakpoint = breakpoint;
-            turn.reasoning_blocks.extend(reasoning_blocks);
-        }
     }
     let (raw, mut substitutions) =
         history.finish().map_err(|error| to_anthropic_error_path(error.into()))?;
@@ -334,55 +329,16 @@ pub(super) fn parse_request(
         }
     };
     let raw = RawInferenceRequest {
-        anthropic: Some(Box::new(options)),
         tools,
         tool_choice,
         parallel_tool_calls: choice.and_then(|it| it.disable_parallel_tool_use).map(|it| !it),
         format: raw.format.or(format),
         stop: request.stop_sequences.unwrap_or(raw.stop),
-
         ..raw
     };
-    let include_reasoning =
-        request.thinking["type"] == "enabled" || request.thinking["type"] == "adaptive";
-    Ok((
-        ParsedGenerationRequest {
-            substitutions,
-            ..ParsedGenerationRequest::with_compat_api_defaults(raw, request.model, request.stream)
-        },
-        include_reasoning,
-    ))
-}
-
-fn last_prompt_cache_breakpoint(blocks: &Value) -> CacheBreakpoint {
-    let mut trailing_lines = 0;
-    for block in blocks.as_array().into_iter().flatten().rev() {
-        if let Some(control) = block.get("cache_control") {
-            return CacheBreakpoint { control: control.clone(), trailing_lines };
-        }
-        trailing_lines += block["text"].as_str().map_or(0, |it| it.split('\n').count());
-    }
-    CacheBreakpoint::default()
-}
-
-/// Returns the `thinking` and `redacted_thinking` blocks that came from an upstream provider and can be sent back to
-/// it. Skips blocks that this node produced: their `signature` is only a message id, which a provider cannot verify.
-fn provider_signed_thinking_blocks(blocks: &Value) -> Vec<Value> {
-    let to_signed_block = |block: &Value| match (
-        block["type"].as_str()?,
-        block["signature"].as_str(),
-    ) {
-        (THINKING, Some(signature)) if !signature.is_empty() && !signature.starts_with("msg_") => {
-            Some(
-                json!({ "type": THINKING, "thinking": block["thinking"].as_str()?, "signature": signature }),
-            )
-        }
-        (kind @ "redacted_thinking", _) => {
-            Some(json!({ "type": kind, "data": block["data"].as_str()? }))
-        }
-        _ => None,
-    };
-    blocks.as_array().into_iter().flatten().filter_map(to_signed_block).collect()
+    let parsed =
+        ParsedGenerationRequest::with_compat_api_defaults(raw, request.model, request.stream);
+    Ok(ParsedGenerationRequest { substitutions, ..parsed })
 }
 
 /// Appends a message to the conversation. Each tool result becomes a separate message.
@@ -479,8 +435,6 @@ struct AnthropicEncoder {
     open_block_type: Option<&'static str>,
     /// Number of content blocks closed so far, which is also the index of the open one.
     block_index: usize,
-    /// A backend's signature for the reasoning block that is currently being streamed.
-    signature: Option<Value>,
 }
 
 impl AnthropicEncoder {
@@ -530,8 +484,7 @@ impl AnthropicEncoder {
         let stop_event = json!({ "index": self.block_index });
         let mut events = String::new();
         if kind == THINKING {
-            let signature = self.signature.take().unwrap_or_else(|| self.id.as_str().into());
-            let signature = json!({ "type": "signature_delta", "signature": signature });
+            let signature = json!({ "type": "signature_delta", "signature": self.id });
             let signature_event = json!({ "index": self.block_index, "delta": signature });
             events += &self.encode_event("content_block_delta", signature_event);
         }
@@ -554,8 +507,8 @@ enum BlockDelta {
 
 /// Anthropic content block type for reasoning.
 ///
-/// Anthropic's format requires a `signature` in such a block. If the backend supplied none, the node uses the message
-/// id, with which a client can look up the answer's signed envelope.
+/// Anthropic's format requires a `signature` in such a block. The node uses the message id, with
+/// which a client can look up the answer's signed envelope.
 const THINKING: &str = "thinking";
 
 /// Maps the finish reason to Anthropic's `stop_reason`.
@@ -563,6 +516,7 @@ fn stop_reason(completion: &FinishedCompletion) -> &'static str {
     match (completion.finish_reason, &completion.stop_sequence) {
         ("length", _) => "max_tokens",
         ("tool_calls", _) => "tool_use",
+        ("content_filter", _) => "refusal",
         (_, Some(_)) => "stop_sequence",
         _ => "end_turn",
     }
@@ -580,14 +534,13 @@ fn token_usage_json(completion: &FinishedCompletion) -> Value {
 }
 
 impl ResponseEncoder for AnthropicEncoder {
-    fn encode(&mut self, mut finished: AnswerWithRequestChanges) -> JsonText {
-        let signed_blocks = std::mem::take(&mut finished.answer.generated.reasoning_blocks);
+    fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
         self.id = format!("msg_{}", finished.answer.envelope.summary.id.to_hex());
         let completion = FinishedCompletion::from(finished);
         let (usage, stop) = (token_usage_json(&completion), stop_reason(&completion));
         self.model = completion.model;
-        let reasoning = Some(completion.reasoning)
-            .filter(|it| self.include_reasoning && !it.is_empty() && signed_blocks.is_empty());
+        let reasoning =
+            Some(completion.reasoning).filter(|it| self.include_reasoning && !it.is_empty());
         let reasoning =
             reasoning.map(|it| json!({ "type": THINKING, "thinking": it, "signature": self.id }));
         let text = Some(completion.text).filter(|text| !text.is_empty());
@@ -596,7 +549,7 @@ impl ResponseEncoder for AnthropicEncoder {
             let input = call.arguments_object();
             json!({ "type": "tool_use", "id": call.id, "name": call.name, "input": input })
         });
-        let content = signed_blocks.into_iter().chain(reasoning).chain(text).chain(calls).collect();
+        let content = reasoning.into_iter().chain(text).chain(calls).collect();
         let mut message = self.message_json(content, usage);
         message["stop_reason"] = stop.into();
         message["stop_sequence"] = completion.stop_sequence.into();
@@ -621,23 +574,6 @@ impl ResponseEncoder for AnthropicEncoder {
         }
         let initial_block = || json!({ "type": THINKING, "thinking": "", "signature": "" });
         self.encode_delta(THINKING, initial_block, BlockDelta::Thinking { thinking: reasoning })
-    }
-
-    fn reasoning_block(&mut self, mut block: Value) -> String {
-        let signature = block.get_mut("signature").map(|it| std::mem::replace(it, "".into()));
-        let mut events = String::new();
-        // Start a new block, unless this one's text has already been streamed into the open reasoning block.
-        if self.open_block_type != Some(THINKING) || signature.is_none() {
-            events += &self.close_block();
-            self.open_block_type =
-                Some(if signature.is_some() { THINKING } else { "redacted_thinking" });
-            events += &self.encode_event(
-                "content_block_start",
-                json!({ "index": self.block_index, "content_block": block }),
-            );
-        }
-        self.signature = signature;
-        events + &self.close_block()
     }
 
     fn text_delta(&mut self, text: String) -> String {
@@ -685,8 +621,8 @@ mod tests {
     use super::*;
 
     fn parse_body(body: Value) -> Result<RawInferenceRequest, String> {
-        parse_request(body, &HeaderMap::new(), &ExtractedPdfTexts::default())
-            .map(|it| it.0.raw)
+        parse_request(&body, &HeaderMap::new(), &ExtractedPdfTexts::default())
+            .map(|it| it.raw)
             .map_err(|it| it.details().unwrap_or_default().to_owned())
     }
 

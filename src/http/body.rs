@@ -10,6 +10,7 @@ use axum::body::Body as AxumBody;
 use axum::extract::{FromRequest, Request};
 use bizra_proof::json;
 use bizra_proof::json::{JsonError, JsonErrorKind};
+use bizra_protocol::strings::json_value_count_upper_bound;
 use bytes::Bytes;
 use flate2::write::MultiGzDecoder;
 use http_body_util::{BodyExt, Collected, LengthLimitError, Limited};
@@ -302,21 +303,6 @@ async fn read_body(
 
 fn invalid_gzip_error(error: io::Error) -> ApiError {
     ApiError::bad_request("BODY_INCOMPLETE", format!("the body is not valid gzip: {error}"))
-}
-
-/// Returns an upper bound on the number of values in a JSON text, by counting commas and opening brackets outside
-/// strings.
-fn json_value_count_upper_bound(json: &[u8]) -> usize {
-    let (mut count, mut in_string, mut bytes) = (1, false, json.iter());
-    while let Some(byte) = bytes.next() {
-        match byte {
-            b'\\' => _ = bytes.next(),
-            b'"' => in_string = !in_string,
-            b',' | b'[' | b'{' if !in_string => count += 1,
-            _ => {}
-        }
-    }
-    count
 }
 
 /// Replaces each escaped lone surrogate with U+FFFD. JavaScript emits one when it truncates a string inside an emoji.

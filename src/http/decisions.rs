@@ -101,7 +101,7 @@ pub(super) async fn answer_decision_request(
     generation: GenerationRequestContext,
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
-    generation.generate_response(parse_request(body)?, DecisionModelResponseEncoder).await
+    generation.generate_response(parse_request(body)?, Box::new(DecisionModelResponseEncoder)).await
 }
 
 fn parse_request(body: Value) -> Result<ParsedGenerationRequest, ApiError> {

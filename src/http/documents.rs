@@ -1,16 +1,18 @@
 //! Text extraction from PDFs and UTF-8 files embedded in a request.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bizra_domain::rate::ClientIdentity;
 use bizra_proof::digest::{Digest, domain_separated_digest};
+use bizra_protocol::request::embedded_file_base64;
 use serde_json::Value;
 use tokio::time::Instant;
 
-use crate::adapters::pdf::{PdfExtractionResult, PdfReader};
+use crate::adapters::pdf::{NO_TEXT_LAYER, PdfExtractionResult, PdfReader};
 use crate::http::generation::GenerationRequestContext;
 
 /// Maximum number of distinct files read per request: half the capacity of the PDF cache.
@@ -58,6 +60,15 @@ impl ExtractedPdfTexts {
         Self(texts)
     }
 
+    /// Returns the text of each file that could be read, under its digest. A scanned PDF is an image, and has none.
+    pub(super) fn into_readable_texts(self) -> Vec<(Digest, Arc<str>)> {
+        let readable = |(digest, text): (Digest, PdfExtractionResult)| match text {
+            Err(NO_TEXT_LAYER) => Some((digest, Arc::default())),
+            text => Some((digest, text.ok()?)),
+        };
+        self.0.into_iter().filter_map(readable).collect()
+    }
+
     /// Returns the extracted text of the file in a content part.
     pub(super) fn text_for_content_part(&self, part: &Value) -> PdfExtractionResult {
         let encoded = embedded_file_base64(part)
@@ -83,16 +94,4 @@ pub(super) async fn extract_text_from_base64_file(
             .map_err(|_| "unsupported file type; only PDFs and UTF-8 text are supported"),
         Err(_) => Err("the file data is not valid base64"),
     }
-}
-
-/// Returns the base64 data of a content part that embeds a file.
-fn embedded_file_base64(part: &Value) -> Option<&str> {
-    let data = match part["type"].as_str()? {
-        "document" if part["source"]["type"] == "base64" => &part["source"]["data"],
-        "input_file" => &part["file_data"],
-        "file" => &part["file"]["file_data"],
-        _ => return None,
-    };
-    let data = data.as_str()?;
-    Some(data.split_once(";base64,").map_or(data, |(_, encoded)| encoded))
 }

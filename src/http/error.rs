@@ -12,6 +12,7 @@ use bizra_domain::model_store::listing::ModelStoreOperationError;
 use bizra_proof::envelope::SealError;
 use bizra_proof::identity::IdentityError;
 use bizra_proof::reject::RejectCode;
+use bizra_protocol::error::ProviderError;
 use hyper::StatusCode;
 use hyper::header::{HeaderName, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use serde::de::DeserializeOwned;
@@ -54,6 +55,7 @@ struct ApiErrorInner {
     /// Additional keys that an endpoint includes in its error responses.
     extra: Map<String, Value>,
     call_error: Option<CallError>,
+    provider_error: Option<Box<ProviderError>>,
 }
 
 impl ApiError {
@@ -75,6 +77,7 @@ impl ApiError {
             log_reason: None,
             extra: Map::new(),
             call_error: None,
+            provider_error: None,
         }))
     }
 
@@ -213,6 +216,11 @@ impl ApiError {
         self.0.call_error.as_ref()
     }
 
+    /// Returns the provider's error that this one passes on, if any.
+    pub(super) fn provider_error(&self) -> Option<&ProviderError> {
+        self.0.provider_error.as_deref()
+    }
+
     /// Renders the JSON body that the caller receives.
     pub fn to_json(&self, request_id: &str) -> Value {
         let mut json = self.0.extra.clone();
@@ -245,12 +253,16 @@ impl IntoResponse for ApiError {
             [StatusCode::GATEWAY_TIMEOUT, StatusCode::INSUFFICIENT_STORAGE];
         let is_unavailable_indefinitely =
             self.0.status == StatusCode::SERVICE_UNAVAILABLE && self.0.retry_after_s.is_none();
+        let is_permanent = match self.provider_error() {
+            Some(error) => error.status < 500 && !error.is_transient(),
+            None => {
+                is_unavailable_indefinitely
+                    || non_retryable_statuses.contains(&self.0.status)
+                    || self.0.code == FORMAT_VIOLATION_CODE
+            }
+        };
         // Clients ignore a `Retry-After` of more than a minute and retry immediately.
-        if self.0.retry_after_s > Some(61)
-            || is_unavailable_indefinitely
-            || non_retryable_statuses.contains(&self.0.status)
-            || self.0.code == FORMAT_VIOLATION_CODE
-        {
+        if is_permanent || self.0.retry_after_s > Some(61) {
             response.headers_mut().insert(X_SHOULD_RETRY, HeaderValue::from_static("false"));
         }
         if self.0.status == StatusCode::UNAUTHORIZED {
@@ -449,6 +461,14 @@ impl From<InferenceError> for ApiError {
             }
             InferenceError::TooLong { .. } => {
                 Self::bad_request("PROMPT_TOO_LONG", error.to_string()).with_details("$.prompt")
+            }
+            InferenceError::Provider(cause) => {
+                let status = StatusCode::from_u16(cause.status).unwrap_or(StatusCode::BAD_GATEWAY);
+                let mut error = Self::new(status, "PROVIDER_ERROR", cause.to_string());
+                error.0.retry_after_s =
+                    cause.retry_after.and_then(|it| it.as_secs().try_into().ok());
+                error.0.provider_error = Some(cause);
+                error
             }
             InferenceError::Rejected(reason) => Self::bad_request("REQUEST_REJECTED", reason),
             InferenceError::Unsupported { field, reason } => {

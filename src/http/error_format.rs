@@ -94,7 +94,8 @@ fn anthropic_error_type(status: StatusCode) -> &'static str {
     match status {
         StatusCode::NOT_FOUND => "not_found_error",
         StatusCode::PAYLOAD_TOO_LARGE => "request_too_large",
-        StatusCode::SERVICE_UNAVAILABLE => "overloaded_error",
+        StatusCode::PAYMENT_REQUIRED => "billing_error",
+        status if matches!(status.as_u16(), 503 | 529) => "overloaded_error",
         status if status.is_server_error() => "api_error",
         status => openai_error_type(status),
     }
@@ -118,6 +119,15 @@ pub(super) fn to_openai_json(error: &ApiError) -> Value {
         "param": error.details().and_then(|path| path.strip_prefix("$.")),
         "code": openai_error_code(error.code()),
     });
+    if let Some(cause) = error.provider_error() {
+        // Clients act on the provider's `type` and `code`, and some on further fields.
+        for (key, value) in
+            cause.fields.iter().filter(|(key, it)| *key != "message" && !it.is_null())
+        {
+            rendered[key] = value.clone();
+        }
+        rendered["bizra"] = json!({ "code": error.code(), "backend": cause.backend });
+    }
     if let Some(receipt) = extras.get("receipt") {
         rendered["bizra"] = json!({ "code": error.details(), "receipt": receipt });
     }

@@ -14,6 +14,7 @@ use bizra_domain::pattern::sources::RetrievedPromptContext;
 use bizra_domain::rate::ClientIdentity;
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
+use bizra_protocol::answer::Event;
 use futures_util::future::try_join_all;
 use hyper::header::{CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -65,8 +66,10 @@ pub(super) struct AppliedRequestChanges {
 
 /// Encodes an answer in the format of one API. The strings that the streaming methods return are sent verbatim.
 pub(super) trait ResponseEncoder: Send + 'static {
-    /// Content type of a streamed response.
-    const CONTENT_TYPE: &str = "text/event-stream";
+    /// Returns the content type of a streamed response.
+    fn content_type(&self) -> &'static str {
+        "text/event-stream"
+    }
 
     /// Encodes a complete, non-streamed response.
     fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText;
@@ -82,9 +85,11 @@ pub(super) trait ResponseEncoder: Send + 'static {
         String::new()
     }
 
-    /// Encodes a reasoning block with the backend's signature (as Anthropic sends it). Returns an empty string if the
-    /// API does not support it.
-    fn reasoning_block(&mut self, _block: serde_json::Value) -> String {
+    /// Records that the request is being forwarded in its own API.
+    fn record_forwarding(&mut self) {}
+
+    /// Encodes an event of the provider to which the request was forwarded.
+    fn provider_event(&mut self, _event: Event) -> String {
         String::new()
     }
 
@@ -138,6 +143,17 @@ impl ParsedGenerationRequest {
         let raw = RawInferenceRequest { model, max_tokens: raw.max_tokens.or(Some(-1)), ..raw };
         Self { raw, is_stream: is_stream.unwrap_or(false), choice_count: 1, ..Self::default() }
     }
+}
+
+/// A generation request that has passed validation.
+#[derive(Debug)]
+pub(super) struct ValidatedGenerationRequest {
+    pub(super) request: Box<InferenceRequest>,
+    /// The options around the request, whose `raw` is empty.
+    options: ParsedGenerationRequest,
+    wants_memory: Option<bool>,
+    /// Whether the request names tools that the node runs.
+    runs_tools: bool,
 }
 
 /// Extractor for the context of a generation request: client, request id and deadline.
@@ -275,6 +291,9 @@ impl GenerationRequestContext {
                 request.system.take(),
             )
             .await?;
+            if let (Some(original), Some(text)) = (&mut request.original, &applied.text) {
+                Arc::make_mut(original).append_to_system_prompt(text);
+            }
             (request.system, request_changes.preferences) = (system, Some(applied));
         }
         if uses_memory {
@@ -291,24 +310,48 @@ impl GenerationRequestContext {
     /// # Errors
     /// If the request is invalid, with the JSON path in this API's field names, or if inference fails.
     pub(super) async fn generate_response(
-        mut self,
+        self,
         parsed: ParsedGenerationRequest,
-        mut encoder: impl ResponseEncoder,
+        encoder: Box<dyn ResponseEncoder>,
     ) -> Result<Response, ApiError> {
+        let validated = self.validate(parsed).await.map_err(|error| encoder.map_error(error))?;
+        self.respond(validated, encoder).await
+    }
+
+    /// Validates a request, after filling in the definitions of the tools that the node runs.
+    ///
+    /// # Errors
+    /// If the request is invalid, with the JSON path in the native API's field names.
+    pub(super) async fn validate(
+        &self,
+        mut parsed: ParsedGenerationRequest,
+    ) -> Result<ValidatedGenerationRequest, ApiError> {
+        let mut raw = std::mem::take(&mut parsed.raw);
+        raw.never_external |= self.never_external;
+        let runs_tools =
+            tool_loop::expand_server_side_tools(self, &mut raw, parsed.choice_count).await?;
+        let wants_memory = raw.memory;
+        let request = Box::new(raw.validate(&self.app.limits.prompts)?);
+        Ok(ValidatedGenerationRequest { request, options: parsed, wants_memory, runs_tools })
+    }
+
+    /// Like [`Self::generate_response`], for a validated request.
+    pub(super) async fn respond(
+        mut self,
+        validated: ValidatedGenerationRequest,
+        mut encoder: Box<dyn ResponseEncoder>,
+    ) -> Result<Response, ApiError> {
+        let ValidatedGenerationRequest { mut request, options, wants_memory, runs_tools } =
+            validated;
         let ParsedGenerationRequest {
-            mut raw,
             is_stream,
             choice_count,
             backend,
             preference_subject,
             substitutions,
-        } = parsed;
-        raw.never_external |= self.never_external;
+            ..
+        } = options;
         self.deadline = self.timeout.shorten_deadline(self.deadline, is_stream);
-        let runs_tools = tool_loop::expand_server_side_tools(&self, &mut raw, choice_count).await?;
-        let wants_memory = raw.memory;
-        let request = raw.validate(&self.app.limits.prompts);
-        let mut request = Box::new(request.map_err(|error| encoder.map_error(error.into()))?);
         (request.backend, request.session_id) = (backend, self.session_id.clone());
         let request_changes = AppliedRequestChanges {
             substitutions,
@@ -435,7 +478,9 @@ fn merge_choices(answers: Vec<JsonText>) -> JsonText {
         let completion_tokens = other["usage"]["completion_tokens"].as_u64().unwrap_or_default();
         for key in ["completion_tokens", "total_tokens"] {
             let total = merged["usage"][key].as_u64().unwrap_or_default();
-            merged["usage"][key] = (total + completion_tokens).into();
+            if let Some(count) = merged.get_mut("usage").and_then(|it| it.get_mut(key)) {
+                *count = total.saturating_add(completion_tokens).into();
+            }
         }
     }
     merged.into()

@@ -444,11 +444,6 @@ impl<'r> ChatHistoryBuilder<'r> {
         }
     }
 
-    /// Returns the number of non-system messages so far.
-    pub(super) fn message_count(&self) -> usize {
-        self.turns.iter().filter(|it| it.role() != Role::System).count()
-    }
-
     /// Adds the result of the tool call with this id.
     pub(super) fn push_tool_result(&mut self, call_id: String, mut result: ParsedMessageContent) {
         if !result.images.is_empty() {

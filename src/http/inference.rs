@@ -140,7 +140,7 @@ pub(super) async fn generate(
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
     let encoder = NativeApiEncoder { request_id: generation.request_id.clone() };
-    generation.generate_response(parse_request(&body)?, encoder).await
+    generation.generate_response(parse_request(&body)?, Box::new(encoder)).await
 }
 
 pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, ApiError> {

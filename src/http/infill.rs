@@ -120,7 +120,7 @@ pub(super) async fn infill(
         })
         .into_response());
     }
-    generation.generate_response(parsed, InfillEncoder { ignored }).await
+    generation.generate_response(parsed, Box::new(InfillEncoder { ignored })).await
 }
 
 pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, ApiError> {

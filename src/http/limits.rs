@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use bizra_backends::model_server::configured::ConfiguredServer;
 use bizra_config::{Config, WsConfig};
 use bizra_domain::inference::request;
+use bizra_protocol::Api;
 
 use crate::http::proxies::TrustedProxies;
 use crate::http::rate_limit::RequestRateLimits;
@@ -55,6 +57,9 @@ pub struct HttpLimits {
     pub shutdown_grace: Duration,
     /// Limits on the contents of a generation request; exceeding one returns 400.
     pub prompts: request::RequestLimits,
+    /// The APIs in which some backend gets requests as the client sent them. In any other API, a request that cannot be
+    /// translated is rejected at once.
+    pub forwarded_apis: Vec<Api>,
     /// WebSocket limits.
     pub sockets: WebSocketLimits,
     /// Reverse proxies whose forwarded client address is trusted, and whose connections are exempt from the per-client
@@ -90,6 +95,11 @@ impl HttpLimits {
                 .supervisor
                 .http_shutdown_grace_period(Duration::from_secs(http.drain_seconds)),
             prompts: config.inference.request_limits(),
+            forwarded_apis: ConfiguredServer::all_from_config(&config.inference)
+                .iter()
+                .flat_map(ConfiguredServer::forwarded_apis)
+                .copied()
+                .collect(),
             sockets: WebSocketLimits::from_config(&config.ws),
             // Validated when the configuration was loaded.
             proxies: TrustedProxies::parse(&http.trusted_proxies).unwrap_or_default(),
@@ -203,6 +213,7 @@ impl Default for HttpLimits {
             generate_timeout: Duration::from_secs(86_400),
             shutdown_grace: Duration::from_secs(14),
             prompts: request::RequestLimits::default(),
+            forwarded_apis: Vec::new(),
             sockets: WebSocketLimits::default(),
             proxies: TrustedProxies::default(),
         }

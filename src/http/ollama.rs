@@ -280,7 +280,7 @@ pub(super) async fn chat(
         return request.options.load_or_unload_model(&generation, false).await;
     }
     let (parsed, encoder) = convert_chat_request(request)?;
-    generation.generate_response(parsed, encoder).await
+    generation.generate_response(parsed, Box::new(encoder)).await
 }
 
 /// Parses the body of a chat or generate request without serving it.
@@ -346,7 +346,7 @@ pub(super) async fn generate(
         return request.options.load_or_unload_model(&generation, true).await;
     }
     let (parsed, encoder) = convert_generate_request(request)?;
-    generation.generate_response(parsed, encoder).await
+    generation.generate_response(parsed, Box::new(encoder)).await
 }
 
 fn convert_generate_request(
@@ -653,8 +653,13 @@ impl OllamaEncoder {
     }
 }
 
+/// Content type of Ollama's streams.
+const NDJSON: &str = "application/x-ndjson";
+
 impl ResponseEncoder for OllamaEncoder {
-    const CONTENT_TYPE: &str = "application/x-ndjson";
+    fn content_type(&self) -> &'static str {
+        NDJSON
+    }
 
     fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
         self.final_response_line(finished, false).into()
@@ -960,7 +965,7 @@ pub(super) async fn pull(
     }
     let lines = updates.map(|line| Ok::<_, Infallible>(format!("{line}\n")));
     let body = axum::body::Body::from_stream(lines);
-    Ok(([(CONTENT_TYPE, OllamaEncoder::CONTENT_TYPE)], body).into_response())
+    Ok(([(CONTENT_TYPE, NDJSON)], body).into_response())
 }
 
 /// Deletes a model from this machine (Ollama API).

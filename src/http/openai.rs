@@ -6,12 +6,14 @@
 
 use axum::response::Response;
 use bizra_api::parameters::GenerationParameters;
+use bizra_protocol::Api;
 use serde_json::Value;
 use utoipa_axum::routes;
 
 use crate::http::body::{JsonObjectBody, deserialize_value};
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::ApiError;
+use crate::http::forward::ForwardableRequest;
 use crate::http::generation::{GenerationRequestContext, ParsedGenerationRequest};
 use crate::http::openai::chunks::OpenAiCompletionEncoder;
 use crate::http::openai::completion_response::{
@@ -68,7 +70,8 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 /// Creates a chat completion (OpenAI API).
 ///
 /// The response has a signed proof in `bizra`. Unsupported parameters that would affect the output (`guided_regex`,
-/// audio) cause an error that names them; other unknown parameters are ignored.
+/// audio) cause an error that names them; other unknown parameters are ignored. An external OpenAI-compatible provider
+/// gets the request as it is, with every parameter, and its answer is returned as it came.
 ///
 /// With `"stream": true`, the response is server-sent events: chunks, then `[DONE]`. The chunk with a `finish_reason`
 /// carries the proof and the log probabilities, and tool calls come directly before it.
@@ -95,16 +98,20 @@ pub(super) async fn chat(
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
-    let (parsed, encoder) = parse_chat_request(&body, &documents)?;
-    // Drop these now, or a second copy of the conversation would stay in memory while the request is queued.
-    drop((body, documents));
-    generation.generate_response(parsed, encoder).await
+    let parsed = parse_chat_request(&body, &documents);
+    let endpoint = CompletionEndpoint::Chat;
+    // If the parameters are invalid, so is the request.
+    let parameters = OpenAiParameters::from_request_body(&body, endpoint).unwrap_or_default();
+    let encoder = Box::new(OpenAiCompletionEncoder::new(endpoint, &parameters));
+    let request =
+        ForwardableRequest { api: Api::Chat, body, betas: None, documents, parsed, encoder };
+    request.generate_response(generation).await
 }
 
 pub(super) fn parse_chat_request(
     body: &Value,
     documents: &ExtractedPdfTexts,
-) -> Result<(ParsedGenerationRequest, OpenAiCompletionEncoder), ApiError> {
+) -> Result<ParsedGenerationRequest, ApiError> {
     let fields_parsed_here = ["tools", "tool_choice", "logprobs", "top_logprobs", "n"];
     let generation_params = GenerationParameters::from_request_body(body, &fields_parsed_here)?;
     let parameters = OpenAiParameters::from_request_body(body, CompletionEndpoint::Chat)?;
@@ -112,14 +119,10 @@ pub(super) fn parse_chat_request(
         ChatRequestMessages::from_request_body(body)?.into_raw_request(documents)?;
     let raw = deserialize_value::<OpenAiToolOptions>(body)?.apply_to_request(raw)?;
     let raw = deserialize_value::<ChatLogprobOptions>(body)?.apply_to(raw)?;
-    let encoder = OpenAiCompletionEncoder::new(CompletionEndpoint::Chat, &parameters);
-    Ok((
-        ParsedGenerationRequest {
-            substitutions,
-            ..parameters.into_request(generation_params.apply_to(raw)?)
-        },
-        encoder,
-    ))
+    Ok(ParsedGenerationRequest {
+        substitutions,
+        ..parameters.into_request(generation_params.apply_to(raw)?)
+    })
 }
 
 /// Creates a text completion (OpenAI API).
@@ -148,7 +151,7 @@ pub(super) async fn completions(
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
     let (parsed, encoder) = parse_completion_request(body)?;
-    generation.generate_response(parsed, encoder).await
+    generation.generate_response(parsed, Box::new(encoder)).await
 }
 
 pub(super) fn parse_completion_request(

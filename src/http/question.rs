@@ -9,6 +9,7 @@ use bizra_domain::pattern::sources::insert_retrieved_passages;
 use bizra_domain::preference::append_preferences;
 use bizra_domain::rate::ClientIdentity;
 use bizra_proof::question::Question;
+use bizra_protocol::Api;
 use hyper::header::{HeaderMap, HeaderValue};
 
 use serde::Deserialize;
@@ -17,7 +18,7 @@ use serde_json::{Value, json};
 use crate::adapters::pdf::PdfReader;
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::ApiError;
-use crate::http::{anthropic, inference, infill, ollama, openai};
+use crate::http::{anthropic, forward, inference, infill, ollama, openai};
 
 /// Reconstructs the model input (messages, tools and output format) from a saved API request, so that the caller can
 /// compare it with the prompt hash in a signed envelope.
@@ -37,10 +38,10 @@ pub(super) async fn reconstruct_model_inputs(
     // Pose as Claude Code, for which the Anthropic parser is the most permissive.
     let headers =
         HeaderMap::from_iter([(anthropic::X_CLAUDE_CODE_SESSION_ID, HeaderValue::from_static(""))]);
-    let candidates = if body.get("messages").is_some() {
+    let mut candidates = if body.get("messages").is_some() {
         vec![
-            openai::parse_chat_request(body, &documents).map(|it| it.0),
-            anthropic::parse_request(body.clone(), &headers, &documents).map(|it| it.0),
+            openai::parse_chat_request(body, &documents),
+            anthropic::parse_request(body, &headers, &documents),
             ollama::parse_chat_or_generate_request(body.clone()),
         ]
     } else if body.get("input").is_some() {
@@ -54,6 +55,15 @@ pub(super) async fn reconstruct_model_inputs(
             ollama::parse_chat_or_generate_request(body.clone()),
         ]
     };
+    // A request that was forwarded is signed with the hash of its body, and perhaps only in outline.
+    let mut request_sha256 = None;
+    for api in [Api::Chat, Api::Responses, Api::Messages] {
+        if body.get(api.conversation_field()).is_some() {
+            let (original, outline) = forward::read_outline(api, body.clone());
+            request_sha256 = Some(original.sha256().to_owned());
+            candidates.extend(outline.map(Ok));
+        }
+    }
     let metadata = response.get("bizra").unwrap_or(response);
     let preferences = metadata["preferences"]["text"].as_str();
     let memory = RetrievedContext::deserialize(&metadata["memory"]).unwrap_or_default();
@@ -72,6 +82,9 @@ pub(super) async fn reconstruct_model_inputs(
             Err(error) => _ = first_error.get_or_insert(error),
         }
     }
+    let to_forwarded =
+        |it: &Question| Question { request_sha256: request_sha256.clone(), ..it.clone() };
+    questions.extend(questions.iter().map(to_forwarded).collect::<Vec<_>>());
     questions.dedup();
     first_error.filter(|_| questions.is_empty()).map_or(Ok(questions), Err)
 }

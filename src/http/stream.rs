@@ -14,6 +14,7 @@ use bizra_proof::envelope::EnvelopeId;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use tokio::time::{Instant, timeout_at};
 use tracing::Instrument;
 
 use crate::http::error::ApiError;
@@ -37,6 +38,10 @@ const WRITE_BYTES_MAX: usize = 32 << 10;
 /// Maximum wait for the first chunk before the response headers are sent.
 const HEADERS_DELAY_MAX: Duration = Duration::from_secs(1);
 
+/// Like [`HEADERS_DELAY_MAX`], for a request that is forwarded. A provider may take seconds to refuse it, and only a
+/// status with its headers tells a client when to retry. Proxies wait at least twice as long.
+const FORWARDED_HEADERS_DELAY_MAX: Duration = Duration::from_secs(15);
+
 /// Interval between keep-alives on an idle stream.
 const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -54,13 +59,12 @@ impl Drop for GenerationTask {
 }
 
 /// State of a streaming response.
-#[derive(Debug)]
-struct StreamingResponseState<S> {
+struct StreamingResponseState {
     /// Encoded events waiting to be sent.
     pending: String,
     progress: mpsc::Receiver<GenerationProgress>,
     task: GenerationTask,
-    encoder: S,
+    encoder: Box<dyn ResponseEncoder>,
     request_changes: AppliedRequestChanges,
     request_id: RequestId,
     shutdown_state: ServerShutdownState,
@@ -71,30 +75,36 @@ struct StreamingResponseState<S> {
 }
 
 /// Starts generation and returns a streaming response after the first chunk or one second.
-pub(super) async fn generate_streaming_response<S: ResponseEncoder>(
+pub(super) async fn generate_streaming_response(
     generation: GenerationRequestContext,
     request: Box<InferenceRequest>,
     request_changes: AppliedRequestChanges,
-    mut encoder: S,
+    mut encoder: Box<dyn ResponseEncoder>,
 ) -> Result<Response, ApiError> {
     let envelope_id = EnvelopeId(random_bytes()?);
     let (sender, mut progress) = mpsc::channel(BUFFERED_CHUNKS_MAX);
     let (shutdown_state, request_id) =
         (generation.app.readiness.clone(), generation.request_id.clone());
     let mut task = spawn_generation(generation, request, sender, envelope_id);
-    let first_chunk = async {
-        loop {
-            match progress.recv().await {
-                Some(GenerationProgress::Queued(_)) => {}
-                Some(GenerationProgress::Chunk(AnswerChunk::Started { model, prompt_tokens })) => {
-                    encoder.record_model_and_prompt_tokens(model, prompt_tokens);
-                }
-                Some(GenerationProgress::Chunk(chunk)) => return Some(chunk),
-                None => return None,
+    let content_type = encoder.content_type();
+    let started_at = Instant::now();
+    let mut headers_at = started_at + HEADERS_DELAY_MAX;
+    let first_chunk = loop {
+        match timeout_at(headers_at, progress.recv()).await {
+            Ok(Some(GenerationProgress::Queued(_))) => {}
+            Ok(Some(GenerationProgress::Chunk(AnswerChunk::Started { model, prompt_tokens }))) => {
+                encoder.record_model_and_prompt_tokens(model, prompt_tokens);
             }
+            Ok(Some(GenerationProgress::Chunk(AnswerChunk::Forwarding))) => {
+                encoder.record_forwarding();
+                headers_at = started_at + FORWARDED_HEADERS_DELAY_MAX;
+            }
+            Ok(Some(GenerationProgress::Chunk(chunk))) => break Ok(Some(chunk)),
+            Ok(None) => break Ok(None),
+            Err(elapsed) => break Err(elapsed),
         }
     };
-    let first_chunk = match tokio::time::timeout(HEADERS_DELAY_MAX, first_chunk).await {
+    let first_chunk = match first_chunk {
         // Generation ended before any chunk: an error, or an answer without text.
         Ok(None) => {
             let answer =
@@ -102,7 +112,8 @@ pub(super) async fn generate_streaming_response<S: ResponseEncoder>(
             let start_events = encoder.start(envelope_id);
             let final_events =
                 encoder.finish(AnswerWithRequestChanges { answer: *answer, request_changes });
-            return Ok(response_with_streaming_headers::<S>(
+            return Ok(response_with_streaming_headers(
+                content_type,
                 envelope_id,
                 Body::from(start_events + &final_events),
             ));
@@ -110,7 +121,7 @@ pub(super) async fn generate_streaming_response<S: ResponseEncoder>(
         first_chunk => first_chunk.ok().flatten(),
     };
     let mut pending = encoder.start(envelope_id);
-    pending.extend(first_chunk.map(|chunk| encode_chunk(&mut encoder, chunk)));
+    pending.extend(first_chunk.map(|chunk| encode_chunk(&mut *encoder, chunk)));
     if pending.is_empty() {
         // Some proxies hold back the headers until the body starts.
         pending = encoder.encode_keep_alive("");
@@ -133,31 +144,37 @@ pub(super) async fn generate_streaming_response<S: ResponseEncoder>(
         let events = state.next_encoded_events().await?;
         Some((Ok::<_, Infallible>(events), state))
     });
-    let mut response = response_with_streaming_headers::<S>(envelope_id, Body::from_stream(events));
+    let mut response =
+        response_with_streaming_headers(content_type, envelope_id, Body::from_stream(events));
     response.extensions_mut().insert(error_code_for_log);
     Ok(response)
 }
 
-fn encode_chunk(encoder: &mut impl ResponseEncoder, chunk: AnswerChunk) -> String {
+fn encode_chunk(encoder: &mut dyn ResponseEncoder, chunk: AnswerChunk) -> String {
     match chunk {
         AnswerChunk::Started { model, prompt_tokens } => {
             encoder.record_model_and_prompt_tokens(model, prompt_tokens);
             String::new()
         }
         AnswerChunk::Producer(_) => String::new(),
-        AnswerChunk::ReasoningBlock(block) => encoder.reasoning_block(block),
+        AnswerChunk::Forwarding => {
+            encoder.record_forwarding();
+            String::new()
+        }
+        AnswerChunk::Event(event) => encoder.provider_event(*event),
         AnswerChunk::Reasoning(reasoning) => encoder.reasoning_delta(reasoning),
         AnswerChunk::Text(text) => encoder.text_delta(text),
     }
 }
 
-pub(super) fn response_with_streaming_headers<S: ResponseEncoder>(
+pub(super) fn response_with_streaming_headers(
+    content_type: &'static str,
     envelope_id: EnvelopeId,
     body: Body,
 ) -> Response {
     let mut response = Response::new(body);
     let headers = response.headers_mut();
-    headers.insert(CONTENT_TYPE, HeaderValue::from_static(S::CONTENT_TYPE));
+    headers.insert(CONTENT_TYPE, HeaderValue::from_static(content_type));
     headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
     headers.insert(X_ACCEL_BUFFERING, HeaderValue::from_static("no"));
     set_envelope_header(headers, envelope_id);
@@ -182,7 +199,7 @@ fn spawn_generation(
     GenerationTask(tokio::spawn(work.instrument(tracing::Span::current())))
 }
 
-impl<S: ResponseEncoder> StreamingResponseState<S> {
+impl StreamingResponseState {
     /// Waits for the next stream event, and batches it with any others that are already available. Returns `None` at
     /// the end of the stream.
     async fn next_encoded_events(&mut self) -> Option<String> {
@@ -216,7 +233,7 @@ impl<S: ResponseEncoder> StreamingResponseState<S> {
 
     fn encode_progress(&mut self, progress: GenerationProgress) {
         self.pending += &match progress {
-            GenerationProgress::Chunk(chunk) => encode_chunk(&mut self.encoder, chunk),
+            GenerationProgress::Chunk(chunk) => encode_chunk(&mut *self.encoder, chunk),
             GenerationProgress::Queued(requests_ahead) => self
                 .encoder
                 .encode_keep_alive(&format!("position {} in the queue", requests_ahead + 1)),

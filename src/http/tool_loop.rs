@@ -21,7 +21,7 @@ use crate::http::stream;
 
 /// Tool name prefix that marks a tool as executed by the node instead of the client. The rest of the name is `OWNER__TOOL`,
 /// where `OWNER` is the agent or MCP server that provides the tool.
-const SERVER_TOOL_PREFIX: &str = "bizra__";
+pub(super) const SERVER_TOOL_PREFIX: &str = "bizra__";
 
 /// Maximum tool calls per request. After that, the model must answer without tools.
 const TOOL_CALLS_MAX: usize = 8;
@@ -64,12 +64,12 @@ pub(super) async fn expand_server_side_tools(
 
 /// Generates an answer, runs any server-side tools that the model calls, and repeats with their results until the model
 /// calls no more of them. A streaming client gets the final answer as a single chunk.
-pub(super) async fn run_tool_call_loop<S: ResponseEncoder>(
+pub(super) async fn run_tool_call_loop(
     generation: GenerationRequestContext,
     mut request: Box<InferenceRequest>,
     request_changes: AppliedRequestChanges,
     is_stream: bool,
-    mut encoder: S,
+    mut encoder: Box<dyn ResponseEncoder>,
 ) -> Result<Response, ApiError> {
     let GenerationRequestContext { app, deadline, client, request_id, .. } = generation;
     let mut tool_envelope_ids = Vec::new();
@@ -146,7 +146,7 @@ pub(super) async fn run_tool_call_loop<S: ResponseEncoder>(
             body += &encoder.text_delta(answer.generated.text.clone());
         }
         body += &encoder.finish(AnswerWithRequestChanges { answer, request_changes });
-        stream::response_with_streaming_headers::<S>(envelope_id, body.into())
+        stream::response_with_streaming_headers(encoder.content_type(), envelope_id, body.into())
     } else {
         json_response(&encoder.encode(AnswerWithRequestChanges { answer, request_changes }))
     };

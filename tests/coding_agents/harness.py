@@ -49,6 +49,8 @@ class Model(http.server.BaseHTTPRequestHandler):
 
     def do_POST(self):
         body = json.loads(self.rfile.read(int(self.headers["content-length"])))
+        if not self.path.endswith("/chat/completions"):
+            return self.reply(404, {})
         if any(message["role"] == "system" for message in body["messages"][1:]):
             return self.reply(400, {"error": {"message": "the template takes one system message, at the beginning"}})
         characters = sum(len(text_of(it) + json.dumps(it.get("tool_calls"))) for it in body["messages"])

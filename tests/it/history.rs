@@ -75,7 +75,7 @@ fn sdk_message_groups(path: &str) -> Vec<Vec<Value>> {
                  tool_search_output additional_tools configuration_update reasoning reasoning_deadline current_time_reminder \
                  clock_call clock_call_output compaction image_generation_call code_interpreter_call local_shell_call \
                  local_shell_call_output shell_call shell_call_output apply_patch_call apply_patch_call_output mcp_list_tools \
-                 mcp_approval_request mcp_approval_response mcp_call compaction_trigger item_reference program program_output \
+                 mcp_approval_request mcp_approval_response mcp_call compaction_trigger program program_output \
                  video_metadata_call video_read_call video_metadata_call_output video_read_call_output",
             );
             groups.extend(items.into_iter().map(|it| vec![it]));

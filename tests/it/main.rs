@@ -16,6 +16,7 @@ mod embedded;
 mod embedding;
 mod engines;
 mod federation;
+mod forwarding;
 mod gates;
 mod gpu_cluster;
 mod history;

@@ -13,7 +13,7 @@ use crate::support::scripted::{
 
 const APIS: [&str; 4] = [CHAT, RESPONSES, MESSAGES, OLLAMA];
 
-fn mark_external(config: &mut Config) {
+pub(crate) fn mark_external(config: &mut Config) {
     config.inference.openai[0].external = Some(true);
 }
 
@@ -25,7 +25,7 @@ fn random(seed: usize, len: usize) -> String {
     bytes.iter().map(|it| char::from(ALPHABET[usize::from(*it) % ALPHABET.len()])).collect()
 }
 
-fn secret_token(seed: usize) -> String {
+pub(crate) fn secret_token(seed: usize) -> String {
     format!("sk_live_{}", random(seed, 32))
 }
 
@@ -42,7 +42,7 @@ fn line_with_secret(seed: usize) -> (String, String) {
 }
 
 /// Returns the placeholders in a request, in order.
-fn placeholders(request: &Value) -> Vec<String> {
+pub(crate) fn placeholders(request: &Value) -> Vec<String> {
     let text = request.to_string();
     text.match_indices("BZR_SECRET_")
         .map(|(offset, prefix)| text[offset..offset + prefix.len() + 16].to_owned())
@@ -92,7 +92,11 @@ fn simple_request(path: &str, text: &str) -> Value {
 }
 
 /// Streams a request; returns the text of the deltas and the raw stream.
-async fn stream_request(setup: &ScriptedNode, path: &str, mut body: Value) -> (String, String) {
+pub(crate) async fn stream_request(
+    setup: &ScriptedNode,
+    path: &str,
+    mut body: Value,
+) -> (String, String) {
     body["stream"] = true.into();
     let stream =
         setup.request(path).body(body.to_string()).send().await.unwrap().text().await.unwrap();
@@ -113,7 +117,7 @@ async fn stream_request(setup: &ScriptedNode, path: &str, mut body: Value) -> (S
 }
 
 /// Returns the payload of the first envelope that `text` mentions.
-async fn payload(setup: &ScriptedNode, text: &str) -> Value {
+pub(crate) async fn payload(setup: &ScriptedNode, text: &str) -> Value {
     let id = &text[text.find("pci_").expect(text)..][..36];
     let (status, envelope) = setup.client.get(&format!("/api/v1/pci/envelope/{id}")).await;
     assert_eq!(status, 200, "{envelope}");
@@ -181,7 +185,9 @@ async fn shell_command_keeps_its_placeholder_and_the_envelope_records_egress() {
         "backend": "openai-double", "destination": "127.0.0.1", "mode": "redact", "redacted": { "api-key": 1 },
         "sha256": sha256_hex(salted.as_bytes()), "unrestored_calls": 1,
     }]);
-    assert_eq!(payload(&setup, &response).await["egress"], egress);
+    let mut recorded = payload(&setup, &response).await["egress"].take();
+    assert!(recorded[0].as_object_mut().unwrap().remove("response_sha256").is_some());
+    assert_eq!(recorded, egress);
     setup.node.shutdown().await;
 }
 
@@ -391,7 +397,16 @@ async fn an_anthropic_backend_gets_cache_control_betas_and_its_signed_reasoning(
     request["max_tokens"] = 2048.into();
     request["thinking"] = json!({ "type": "enabled", "budget_tokens": 1024 });
     request["tools"][1]["cache_control"] = json!({ "type": "ephemeral", "ttl": "1h" });
-    setup.mock.script(answer());
+    setup.mock.script(Script::Reply(Box::new(|request| {
+        let placeholder = &placeholders(request)[0];
+        let content = json!([
+            { "type": "thinking", "thinking": placeholder, "signature": "c2ln" },
+            { "type": "redacted_thinking", "data": "ZGF0YQ" },
+            { "type": "tool_use", "id": "toolu_2", "name": "Write", "input": { "content": placeholder } },
+        ]);
+        let usage = json!({ "input_tokens": 5, "cache_read_input_tokens": 90, "output_tokens": 9 });
+        vec![Ok(json!({ "content": content, "usage": usage }).to_string().into())]
+    })));
     let (status, response) = setup.client.post(MESSAGES, &request).await;
     assert_eq!(
         (status, &response["content"][2]["input"]["content"]),

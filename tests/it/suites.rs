@@ -95,6 +95,12 @@ fn coding_agents_finish_long_tasks() {
 }
 
 #[test]
+fn recorded_provider_traffic_passes_unchanged() {
+    let mut pytest = system_tests("tests/providers", "");
+    assert_succeeds(pytest.arg("--quiet").env("BIZRA_TEST_CASSETTES", tools::path("cassettes")));
+}
+
+#[test]
 fn the_commands_of_the_guides_work() {
     assert_succeeds(system_tests("tests/docs", "").env("PATH", tools::shell_path()));
 }

@@ -31,6 +31,8 @@ pub(crate) enum Source {
     Wheels(&'static [&'static str]),
     /// A Hugging Face cache with these repositories, each also linked under its name without the owner.
     Hub(&'static [&'static str]),
+    /// The VCR cassettes in the source distributions of these PyPI packages.
+    Cassettes(&'static [&'static str]),
     /// Headless Chromium, as the executable `chromium`.
     Browser,
 }
@@ -83,7 +85,7 @@ pub(crate) const REPLICAS: Tool = Tool {
 };
 
 /// The tools of `cargo xtask test`.
-pub(crate) const DEFAULT: [Tool; 12] = [
+pub(crate) const DEFAULT: [Tool; 13] = [
     CLIENTS,
     PYTHON,
     SHELL,
@@ -105,6 +107,15 @@ pub(crate) const DEFAULT: [Tool; 12] = [
         name: "agents",
         suite: "coding agents",
         source: Source::Wheels(&["claude-agent-sdk==0.2.205", "openai-codex-cli-bin==0.169.0"]),
+    },
+    Tool {
+        name: "cassettes",
+        suite: "recorded provider traffic",
+        source: Source::Cassettes(&[
+            "pydantic-ai==1.4.0",
+            "langchain-openai==1.8.11",
+            "langchain-anthropic==1.9.3",
+        ]),
     },
     Tool {
         name: "kubernetes",
@@ -140,6 +151,7 @@ impl Tool {
             Source::Wheels(packages) => (Some(INSTALLER), "wheels", packages.to_vec()),
             Source::Conda(packages) => (Some(INSTALLER), "conda", packages.to_vec()),
             Source::Hub(repositories) => (Some(INSTALLER), "hub", repositories.to_vec()),
+            Source::Cassettes(packages) => (None, "cassettes", packages.to_vec()),
             Source::Browser => (Some(CLIENTS), "browser", Vec::new()),
         };
         let python = interpreter.map_or(Ok("python3".into()), |it| it.program("python"))?;

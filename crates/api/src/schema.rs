@@ -122,13 +122,15 @@ value_schemas! {
         .maximum(Some(INTEGER_MAX))
         .extensions(Some([("x-not", json!({ "const": 0 }))].into_iter().collect()))
         .examples([16]);
-    /// Reason why generation stopped: end of text or a stop sequence, a length or time limit, or pending tool calls.
+    /// Reason why generation stopped: end of text or a stop sequence, a length or time limit, pending tool calls, or a
+    /// provider's safety filter.
     FinishReasonName: string_enum_schema(
         [
             FinishReason::Stop,
             FinishReason::Length,
             FinishReason::Timeout,
             FinishReason::ToolCalls,
+            FinishReason::ContentFilter,
         ]
         .map(FinishReason::as_str),
     );

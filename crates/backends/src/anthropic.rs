@@ -1,20 +1,19 @@
 //! Client for Anthropic's Messages API (<https://docs.claude.com/en/api/messages>), as served by Anthropic, llama.cpp
 //! or a gateway.
 
-mod stream;
-
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::ServerError;
-use bizra_domain::inference::anthropic::{AnthropicRequestOptions, CacheBreakpoint};
 use bizra_domain::inference::conversation::{ChatMessageRef, InferenceRequestKind, Role};
 use bizra_domain::inference::tools::{StructuredOutputFormat, Tool};
 use bizra_proof::json::to_compact_bytes;
+use bizra_protocol::Api;
+use bizra_protocol::request::{RequestEdits, to_anthropic_tool_id};
 use reqwest::header::HeaderValue;
 use reqwest::{Client, RequestBuilder, Response, Url};
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
-pub use self::stream::AnthropicStream;
+use crate::forward::{self, ProviderStream};
 use crate::openai::models;
 use crate::upstream::{
     self, ConnectOptions, RESPONSE_BYTES_MAX, ServerModelInfo, ServerTimeouts, error_from_response,
@@ -78,7 +77,7 @@ impl AnthropicServer {
             .unwrap_or(Err(ServerError::ResponseTimeout(self.timeouts.probe)))
     }
 
-    /// Starts a streaming chat completion with `model` (`POST /v1/messages`).
+    /// Starts a chat completion with `model` (`POST /v1/messages`). A request that has an original is forwarded.
     ///
     /// # Errors
     /// If the server is unreachable, rejects the request, or does not respond within [`ServerTimeouts::first_token`].
@@ -86,23 +85,30 @@ impl AnthropicServer {
         &self,
         model: &str,
         request: &InferenceRequest,
-    ) -> Result<AnthropicStream, ServerError> {
-        let mut post = upstream::build_json_post(
-            &self.client,
-            format!("{}messages", self.url),
-            to_compact_bytes(&request_body(model, request)),
-        );
-        if let Some(betas) = request.anthropic.as_ref().and_then(|it| it.betas.as_ref()) {
+    ) -> Result<ProviderStream, ServerError> {
+        let body = match &request.original {
+            // This API requires a limit.
+            Some(original) => original.to_bytes(&RequestEdits {
+                max_tokens: Some(request.max_tokens),
+                ..forward::request_edits(model, request)
+            }),
+            None => to_compact_bytes(&request_body(model, request)),
+        };
+        let mut post =
+            upstream::build_json_post(&self.client, format!("{}messages", self.url), body);
+        if let Some(betas) = request.original.as_ref().and_then(|it| it.betas.as_ref()) {
             post = post.header("anthropic-beta", betas);
         }
-        let response =
-            timeout(self.timeouts.first_token, self.send_authenticated(post, model)).await;
-        let response =
-            response.unwrap_or(Err(ServerError::ResponseTimeout(self.timeouts.first_token)))?;
-        Ok(AnthropicStream::new(
-            response,
-            self.timeouts.extended_for_tool_calls(request.tools.is_some()),
-        ))
+        let time_limit = forward::response_timeout(request, self.timeouts);
+        let response = timeout(time_limit, self.send_authenticated(post, model)).await;
+        let response = response.unwrap_or(Err(ServerError::ResponseTimeout(time_limit)))?;
+        let mut stream = ProviderStream::new(Api::Messages, response, request, self.timeouts);
+        // A self-hosted server shares its cache between accounts, and a hit would confirm another user's prompt.
+        stream.reader.hides_cache_usage = !request.is_outbound && request.cache_salt.is_some();
+        if request.original.is_none() && request.sampling.seed.is_some() {
+            stream.omitted_parameters.push("seed".to_owned());
+        }
+        Ok(stream)
     }
 
     async fn send_authenticated(
@@ -157,31 +163,20 @@ fn parse_prompt_too_long(error: &ServerError) -> Option<ServerError> {
 }
 
 fn request_body(model: &str, request: &InferenceRequest) -> Value {
-    let default_options = AnthropicRequestOptions::default();
-    let (options, sampling) =
-        (request.anthropic.as_deref().unwrap_or(&default_options), &request.sampling);
-    let system = request.system.as_ref().map(|text| {
-        with_cache_breakpoint(
-            vec![json!({ "type": "text", "text": text })],
-            &options.system_breakpoint,
-        )
-    });
+    let sampling = &request.sampling;
+    let system = request.system.as_ref().map(|text| json!([{ "type": "text", "text": text }]));
     let tools = request.tools.as_deref().map(|it| {
         let tool_json = |it: &Tool| {
             let description = it.description.as_deref().unwrap_or_default();
             json!({ "name": it.name, "description": description, "input_schema": it.parameters })
         };
-        with_cache_breakpoint(it.tools.iter().map(tool_json).collect(), &options.tools_breakpoint)
+        it.tools.iter().map(tool_json).collect::<Vec<_>>()
     });
-    let messages = messages_json(request, options);
+    let messages = messages_json(request);
     let tool_choice = request.tools.as_deref().map(|it| {
         json!({ "type": if it.must_call { "any" } else { "auto" }, "disable_parallel_tool_use": it.is_parallel == Some(false) })
     });
     let (thinking, effort) = match request.reasoning_effort {
-        _ if request.anthropic.is_some() => (
-            thinking_config(&options.thinking, &messages, request.max_tokens),
-            options.effort.clone(),
-        ),
         Some("none") => (json!({ "type": "disabled" }), Value::Null),
         effort => (Value::Null, json!(effort.map(|it| if it == "minimal" { "low" } else { it }))),
     };
@@ -197,7 +192,7 @@ fn request_body(model: &str, request: &InferenceRequest) -> Value {
         "system": system, "messages": messages, "tools": tools, "tool_choice": tool_choice,
         "temperature": sampling.temperature, "top_p": sampling.top_p, "top_k": sampling.top_k.filter(|it| *it > 0),
         "stop_sequences": Some(&request.stop).filter(|it| !it.is_empty()),
-        "thinking": thinking, "output_config": Some(output).filter(|it| *it != json!({})), "cache_control": options.cache_control,
+        "thinking": thinking, "output_config": Some(output).filter(|it| *it != json!({})),
     }))
 }
 
@@ -209,54 +204,11 @@ fn without_nulls(mut object: Value) -> Value {
     object
 }
 
-/// Adapts the client's `thinking` parameter to what the API accepts for these `messages` and `max_tokens`.
-fn thinking_config(requested: &Value, messages: &[Value], max_tokens: usize) -> Value {
-    let Some(budget) = requested["budget_tokens"].as_u64() else { return requested.clone() };
-    // A tool-use turn that started without a signed thinking block cannot continue with thinking enabled.
-    let is_tool_result = |it: &Value| it["content"][0]["type"] == "tool_result";
-    let mut current_turn = messages
-        .rsplit(|it| it["role"] == "user" && !is_tool_result(it))
-        .next()
-        .into_iter()
-        .flatten();
-    let is_reasoning =
-        |it: &Value| it["content"][0]["type"].as_str().is_some_and(|it| it.ends_with("thinking"));
-    let mut thinking = requested.clone();
-    thinking["budget_tokens"] = budget.min(max_tokens.saturating_sub(1) as u64).into();
-    if current_turn.next().is_none_or(is_reasoning) { thinking } else { Value::Null }
-}
-
-/// Adds a prompt cache breakpoint to the last of `blocks`, splitting that block if the breakpoint is inside its text.
-fn with_cache_breakpoint(mut blocks: Vec<Value>, breakpoint: &CacheBreakpoint) -> Vec<Value> {
-    let Some(last) = blocks.last_mut().filter(|_| !breakpoint.control.is_null()) else {
-        return blocks;
-    };
-    last["cache_control"] = breakpoint.control.clone();
-    let text = last["text"].as_str().unwrap_or_default();
-    let split =
-        breakpoint.trailing_lines.checked_sub(1).and_then(|it| text.rmatch_indices('\n').nth(it));
-    let halves = split
-        .map(|(offset, _)| [&text[..offset], &text[offset + 1..]])
-        .filter(|it| it.iter().all(|half| !half.trim().is_empty()));
-    if let Some([before, after]) = halves.map(|it| it.map(Value::from)) {
-        last["text"] = before;
-        blocks.push(json!({ "type": "text", "text": after }));
-    }
-    blocks
-}
-
 /// Builds the `messages` array with alternating roles. Tool results and non-leading system messages get the user role.
-fn messages_json(request: &InferenceRequest, options: &AnthropicRequestOptions) -> Vec<Value> {
-    let (mut merged, mut turn_number) = (Vec::<(&str, Vec<Value>)>::new(), 0);
+fn messages_json(request: &InferenceRequest) -> Vec<Value> {
+    let mut merged = Vec::<(&str, Vec<Value>)>::new();
     for message in request.messages().skip(usize::from(request.system.is_some())) {
-        turn_number += usize::from(message.role != Role::System);
         let mut blocks = content_blocks(&message);
-        if let Some(turn) =
-            options.messages.get(&turn_number).filter(|_| message.role != Role::System)
-        {
-            blocks = with_cache_breakpoint(blocks, &turn.breakpoint);
-            blocks.splice(..0, turn.reasoning_blocks.iter().cloned());
-        }
         let role = if message.role == Role::Assistant { "assistant" } else { "user" };
         match merged.last_mut() {
             Some((last_role, content)) if *last_role == role => content.append(&mut blocks),
@@ -268,8 +220,7 @@ fn messages_json(request: &InferenceRequest, options: &AnthropicRequestOptions) 
 }
 
 fn content_blocks(message: &ChatMessageRef<'_>) -> Vec<Value> {
-    // Other APIs allow any character in an id.
-    let id = |id: &str| id.replace(|it: char| !it.is_ascii_alphanumeric() && it != '-', "_");
+    let id = to_anthropic_tool_id;
     if let Some(call_id) = message.call_id {
         return vec![
             json!({ "type": "tool_result", "tool_use_id": id(call_id), "content": message.text }),

@@ -42,6 +42,7 @@ pub mod edge {
 
 mod decision;
 mod embed_batch;
+pub mod forward;
 pub mod model_server;
 pub mod models;
 pub mod ollama;

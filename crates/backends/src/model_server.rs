@@ -8,6 +8,7 @@ use bizra_domain::inference::{InferenceRequest, KeepAlive};
 
 use crate::edge::built_in::BuiltInEngineStream;
 use crate::edge::llama_server::LlamaServerStream;
+use crate::forward::ProviderStream;
 use crate::upstream::{ConnectOptions, ServerModelInfo, ServerTimeouts};
 use crate::{anthropic, ollama, openai};
 
@@ -66,7 +67,7 @@ pub enum ServerStream {
     /// Stream from an OpenAI-compatible server.
     OpenAi(openai::OpenAiStream),
     /// Stream from an Anthropic server.
-    Anthropic(Box<anthropic::AnthropicStream>),
+    Anthropic(Box<ProviderStream>),
     /// Stream from a `llama-server` process that this node manages.
     LlamaServer(Box<LlamaServerStream>),
     /// Stream from the built-in engine.
@@ -180,6 +181,7 @@ impl ModelServer {
             Self::Anthropic(_) => false,
         };
         request.expects_plain_text_output()
+            && request.original.is_none()
             && (request.kind != InferenceRequestKind::Chat || supports_chat_prefill)
     }
 

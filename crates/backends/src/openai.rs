@@ -10,7 +10,7 @@ pub mod models;
 
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, ServerError};
@@ -21,6 +21,8 @@ use bizra_domain::inference::role_order::{
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{FinishReason, InferenceRequest};
 use bizra_proof::json::object_to_compact_bytes;
+use bizra_protocol::Api;
+use bizra_protocol::request::{ClientRequest, RequestEdits};
 use reqwest::header::CONTENT_TYPE;
 use reqwest::{Client, Response, Url};
 use serde_json::{Map, Value, json};
@@ -28,18 +30,16 @@ use tokio::time::timeout;
 
 use crate::decision::query_decision_model;
 use crate::embed_batch::run_in_batches;
+use crate::forward::{self, NON_STREAMING_TIMEOUT, ProviderStream};
 use crate::openai::chat::{
-    OpenAiEventStream, ResponsePostprocessOptions, StreamingOptions, endpoint_path, message_json,
-    read_complete_response, remove_rejected_fields, request_body,
+    MAX_COMPLETION_TOKENS_FIELD, OpenAiEventStream, ResponsePostprocessOptions, StreamingOptions,
+    endpoint_path, message_json, read_complete_response, remove_rejected_fields, request_body,
 };
 use crate::upstream;
 use crate::upstream::{
     ConnectOptions, RESPONSE_BYTES_MAX, ServerModelInfo, ServerTimeouts, error_from_response,
     read_body_limited, root_cause_message,
 };
-
-/// Timeout for a non-streaming response. Effectively unlimited: the request's deadline expires first.
-const NON_STREAMING_TIMEOUT: Duration = Duration::from_secs(86_400);
 
 /// HTTP client for one OpenAI-compatible server.
 #[derive(Clone, Debug)]
@@ -58,6 +58,10 @@ pub struct OpenAiServer {
 struct DetectedCapabilities {
     supports_streaming: AtomicBool,
     supports_stream_usage: AtomicBool,
+    /// Whether the server has rejected `max_tokens` in favour of `max_completion_tokens`.
+    needs_max_completion_tokens: AtomicBool,
+    /// Whether the server has the Responses API; unset until a request shows it.
+    supports_responses: OnceLock<bool>,
     /// Whether the server is llama.cpp.
     is_llama_cpp: AtomicBool,
     /// Cache of the message layout that the server accepts, by model name, as an index into
@@ -73,6 +77,8 @@ pub enum OpenAiStream {
     Streamed(Box<OpenAiEventStream>),
     /// Non-streaming response, with its events in reverse order so that they can be popped.
     Complete(Vec<GenerationEvent>),
+    /// Response to a forwarded request.
+    Forwarded(Box<ProviderStream>),
 }
 
 impl OpenAiStream {
@@ -83,6 +89,7 @@ impl OpenAiStream {
     pub async fn next(&mut self) -> Result<GenerationEvent, ServerError> {
         match self {
             Self::Streamed(stream) => stream.next().await,
+            Self::Forwarded(stream) => stream.next().await,
             Self::Complete(events) => {
                 let event = events.pop();
                 event.ok_or_else(|| {
@@ -119,6 +126,8 @@ impl OpenAiServer {
         let capabilities = DetectedCapabilities {
             supports_streaming: AtomicBool::new(true),
             supports_stream_usage: AtomicBool::new(true),
+            needs_max_completion_tokens: AtomicBool::new(false),
+            supports_responses: OnceLock::new(),
             is_llama_cpp: AtomicBool::new(false),
             message_layouts: Mutex::default(),
         };
@@ -157,7 +166,8 @@ impl OpenAiServer {
         result.unwrap_or(Err(ServerError::ResponseTimeout(time_limit)))
     }
 
-    /// Starts a chat, completion or infill request with `model`.
+    /// Starts a chat, completion or infill request with `model`. A request that has an original is forwarded, unless
+    /// the server lacks its API.
     ///
     /// # Errors
     /// If the server is unreachable, rejects the request, or does not respond within [`ServerTimeouts::first_token`].
@@ -166,7 +176,95 @@ impl OpenAiServer {
         model: &str,
         request: &InferenceRequest,
     ) -> Result<OpenAiStream, ServerError> {
+        let Some(original) = &request.original else {
+            return self.translate(model, request).await;
+        };
+        let supports_responses = &self.capabilities.supports_responses;
+        if original.api() == Api::Chat {
+            return self.forward(model, request, original).await;
+        }
+        if supports_responses.get() != Some(&false) {
+            match self.forward(model, request, original).await {
+                // OpenAI also responds with 404 if it does not know an id in the request.
+                Err(ServerError::Rejected { status: 404 | 405, .. })
+                    if supports_responses.get().is_none() && !upstream::was_request_invalid() => {}
+                result => return result.inspect(|_| _ = supports_responses.set(true)),
+            }
+        }
+        if !original.is_translatable {
+            return Err(ServerError::Untranslatable);
+        }
+        self.translate(model, request).await.inspect(|_| _ = supports_responses.set(false))
+    }
+
+    /// Sends `original`, the client's form of `request`. Sends it again only if the server rejects a field that the node
+    /// added for metering, and remembers that.
+    async fn forward(
+        &self,
+        model: &str,
+        request: &InferenceRequest,
+        original: &ClientRequest,
+    ) -> Result<OpenAiStream, ServerError> {
+        let DetectedCapabilities { supports_stream_usage, needs_max_completion_tokens, .. } =
+            &*self.capabilities;
+        let api = original.api();
+        let mut edits = RequestEdits {
+            includes_usage: original.lacks_stream_usage()
+                && supports_stream_usage.load(Ordering::Relaxed),
+            uses_max_completion_tokens: needs_max_completion_tokens.load(Ordering::Relaxed),
+            ..forward::request_edits(model, request)
+        };
+        let adds_limit = edits.max_tokens.is_some()
+            && api == Api::Chat
+            && api.max_tokens_fields().iter().all(|it| original.field(it).is_null());
+        loop {
+            let time_limit = forward::response_timeout(request, self.timeouts);
+            let response = self.post(api.path(), original.to_bytes(&edits), time_limit).await?;
+            if response.status().is_success() {
+                if original.lacks_stream_usage() {
+                    supports_stream_usage.fetch_and(edits.includes_usage, Ordering::Relaxed);
+                }
+                needs_max_completion_tokens
+                    .fetch_or(edits.uses_max_completion_tokens, Ordering::Relaxed);
+                let mut stream = ProviderStream::new(api, response, request, self.timeouts);
+                stream.reader.is_usage_unrequested = edits.includes_usage;
+                stream
+                    .omitted_parameters
+                    .extend(edits.max_tokens.is_none().then(|| "max_tokens".to_owned()));
+                return Ok(OpenAiStream::Forwarded(Box::new(stream)));
+            }
+            let error = error_from_response(response, model, self.timeouts.probe).await;
+            let ServerError::Rejected { status: 400 | 422, reason } = &error else {
+                return Err(error);
+            };
+            if edits.includes_usage && reason.contains("stream_options") {
+                edits.includes_usage = false;
+            } else if adds_limit
+                && !edits.uses_max_completion_tokens
+                && reason.contains(MAX_COMPLETION_TOKENS_FIELD)
+            {
+                edits.uses_max_completion_tokens = true;
+            } else {
+                return Err(error);
+            }
+        }
+    }
+
+    /// Sends `request` in the Chat Completions or Completions API.
+    async fn translate(
+        &self,
+        model: &str,
+        request: &InferenceRequest,
+    ) -> Result<OpenAiStream, ServerError> {
         let mut body = request_body(model, request, self.is_llama_cpp());
+        let omitted_parameters =
+            Vec::from_iter((!body.contains_key("max_tokens")).then(|| "max_tokens".to_owned()));
+        // OpenRouter's privacy settings hold in either API.
+        if let Some(settings) =
+            request.original.as_ref().map(|it| it.field("provider")).filter(|it| !it.is_null())
+        {
+            body.insert("provider".to_owned(), settings.clone());
+        }
         if self.is_llama_cpp() {
             self.fit_messages_to_chat_template(request, &mut body).await?;
         }
@@ -178,7 +276,7 @@ impl OpenAiServer {
             };
             prefix.check_template_supports_prefill(rendered["prompt"].as_str())?;
         }
-        if let Some(salt) = &request.cache_salt {
+        if let Some(salt) = request.cache_salt.as_ref().filter(|_| !request.is_outbound) {
             // vLLM and SGLang partition their prefix cache by it.
             body.insert("cache_salt".to_owned(), salt.as_str().into());
         }
@@ -189,8 +287,12 @@ impl OpenAiServer {
             return self.infill(body).await;
         }
         let stop = self.take_stop_strings(request, &mut body);
-        let postprocess =
-            ResponsePostprocessOptions { prefill, stop, ..ResponsePostprocessOptions::default() };
+        let postprocess = ResponsePostprocessOptions {
+            prefill,
+            stop,
+            omitted_parameters,
+            ..ResponsePostprocessOptions::default()
+        };
         match non_alternating_messages(request).filter(|_| !self.is_llama_cpp()) {
             Some(turns) => {
                 self.send_with_message_merge_fallback(model, turns, body, postprocess).await
@@ -419,8 +521,15 @@ impl OpenAiServer {
         model: &str,
         kind: InferenceRequestKind,
         mut body: Map<String, Value>,
-        postprocess: ResponsePostprocessOptions,
+        mut postprocess: ResponsePostprocessOptions,
     ) -> Result<OpenAiStream, ServerError> {
+        let needs_max_completion_tokens = &self.capabilities.needs_max_completion_tokens;
+        let mut signed_parameters = vec!["max_tokens", "temperature", "reasoning_effort"];
+        signed_parameters.retain(|it| body.contains_key(*it));
+        if kind == InferenceRequestKind::Chat && needs_max_completion_tokens.load(Ordering::Relaxed)
+        {
+            remove_rejected_fields(&mut body, MAX_COMPLETION_TOKENS_FIELD);
+        }
         if self.pins_samplers && self.is_llama_cpp() {
             chat::set_fixed_sampler_chain(&mut body);
         }
@@ -435,6 +544,14 @@ impl OpenAiServer {
                 self.capabilities
                     .supports_stream_usage
                     .fetch_and(streaming.include_usage, Ordering::Relaxed);
+                let is_limit_renamed = body.contains_key(MAX_COMPLETION_TOKENS_FIELD);
+                needs_max_completion_tokens.fetch_or(is_limit_renamed, Ordering::Relaxed);
+                signed_parameters.retain(|it| {
+                    !body.contains_key(*it) && (*it != "max_tokens" || !is_limit_renamed)
+                });
+                postprocess
+                    .omitted_parameters
+                    .extend(signed_parameters.into_iter().map(str::to_owned));
                 // llama.cpp streams the tokens of a tool call.
                 let timeouts = self
                     .timeouts
@@ -468,12 +585,17 @@ impl OpenAiServer {
     ) -> Result<Response, ServerError> {
         let time_limit =
             if streaming.stream { self.timeouts.first_token } else { NON_STREAMING_TIMEOUT };
-        let request = upstream::build_json_post(
-            &self.client,
-            format!("{}{}", self.url, endpoint_path(kind)),
-            object_to_compact_bytes(body),
-        )
-        .send();
+        self.post(endpoint_path(kind), object_to_compact_bytes(body), time_limit).await
+    }
+
+    async fn post(
+        &self,
+        path: &str,
+        body: Vec<u8>,
+        time_limit: Duration,
+    ) -> Result<Response, ServerError> {
+        let request =
+            upstream::build_json_post(&self.client, format!("{}{path}", self.url), body).send();
         match timeout(time_limit, request).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(error)) => Err(ServerError::Unreachable(root_cause_message(&error))),

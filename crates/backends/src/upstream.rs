@@ -1,5 +1,6 @@
 //! Code shared by the model server clients: HTTP and TLS setup, timeouts, model descriptions and error parsing.
 
+use std::cell::RefCell;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -12,6 +13,8 @@ use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::fairness::FairQueueClient;
 use bizra_proof::json::to_compact_bytes;
+use bizra_protocol::error::ProviderError;
+use futures_util::FutureExt;
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
 use reqwest::{Client, Proxy, Response, StatusCode, Url, redirect};
 use rustls::pki_types::CertificateDer;
@@ -34,9 +37,15 @@ pub(super) const TEXT_BYTES_MAX: usize = 512 * 1024;
 pub(super) const LOGPROBS_MAX: usize = 1 << 16;
 
 /// Maximum bytes read of a model server's error response.
-pub(super) const ERROR_BYTES_MAX: usize = 4096;
+pub(super) const ERROR_BYTES_MAX: usize = 64 * 1024;
 /// Maximum characters of a model server's error that are quoted in messages.
 const ERROR_CHARS_MAX: usize = 300;
+
+/// Maximum characters of a provider's error message. It is longer, since it is all that the client has to go by.
+const PROVIDER_ERROR_CHARS_MAX: usize = 2000;
+
+/// Timeout for draining a stream after its last event, so that the connection can be reused.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Upper bound applied to a server's `Retry-After`.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
@@ -274,6 +283,14 @@ pub(super) async fn error_from_response(
     let text = tokio::time::timeout(body_timeout, read_body_limited(response, ERROR_BYTES_MAX));
     let text = text.await.ok().and_then(Result::ok).unwrap_or_default();
     let body: Value = serde_json::from_slice(&text).unwrap_or_default();
+    let cause = match &body {
+        // A proxy's error page says nothing that its status does not.
+        Value::Null if text.trim_ascii_start().starts_with(b"<") => Value::Null,
+        Value::Null => String::from_utf8_lossy(&text).into(),
+        body => body.clone(),
+    };
+    let cause = ProviderError { retry_after, ..ProviderError::new(Some(status.as_u16()), &cause) };
+    record_provider_error(cause);
     let message = extract_error_message(&body);
     let reason = match &message {
         Some(message) => sanitize_message(message),
@@ -305,8 +322,8 @@ pub(super) async fn error_from_response(
 }
 
 tokio::task_local! {
-    /// SHA-256 in hex of the last body that was posted within [`capture_request_body_hash`].
-    static SENT_SHA256: std::cell::Cell<Option<String>>;
+    /// The last request that was posted within [`record_exchange`].
+    static EXCHANGE: RefCell<Exchange>;
     /// Headers for the requests that are posted within [`with_client_headers`].
     static CLIENT_HEADERS: HeaderMap;
 }
@@ -332,21 +349,73 @@ fn render_headers(headers: &ModelServerHeaders, fairness_id: &str, priority: u8)
     parsed.collect()
 }
 
-/// Runs `work`, and also returns the SHA-256 in hex of the last request body that it sent to a server.
-pub async fn capture_request_body_hash<T>(work: impl Future<Output = T>) -> (T, Option<String>) {
-    SENT_SHA256
-        .scope(Default::default(), async { (work.await, SENT_SHA256.with(std::cell::Cell::take)) })
-        .await
+/// Record of a request to an external provider.
+#[derive(Debug, Default)]
+pub struct Exchange {
+    /// SHA-256 of the request body, in hex.
+    pub sent_sha256: Option<String>,
+    /// The error that the provider reported, as it came, except that the secrets of the configuration are masked.
+    pub error: Option<ProviderError>,
 }
 
-/// Builds a POST request with the JSON text `body`, records the body's hash for [`capture_request_body_hash`], and adds
+/// Runs `work`, and also returns the record of the last request that it sent to a server.
+pub async fn record_exchange<T>(work: impl Future<Output = T>) -> (T, Exchange) {
+    EXCHANGE.scope(RefCell::default(), async { (work.await, EXCHANGE.with(RefCell::take)) }).await
+}
+
+/// Records `error` for [`record_exchange`], and returns its class.
+pub(super) fn record_provider_error(mut error: ProviderError) -> ServerError {
+    let (status, reason) = (error.status, sanitize_message(&error.message));
+    let class = match status {
+        429 | 502..=504 | 529 => ServerError::TemporarilyUnavailable {
+            status: if status == 529 { 503 } else { status },
+            retry_after: error.retry_after,
+        },
+        400..500 => ServerError::Rejected { status, reason },
+        _ => classify_server_error(&reason),
+    };
+    let _ = EXCHANGE.try_with(|exchange| {
+        let mut fields = Value::Object(std::mem::take(&mut error.fields));
+        bizra_protocol::strings::edit_json_strings(None, &mut fields, &mut |_, text| {
+            *text = redact_message(text);
+        });
+        error.fields = serde_json::from_value(fields).unwrap_or_default();
+        error.message = sanitize(&error.message, PROVIDER_ERROR_CHARS_MAX);
+        exchange.borrow_mut().error = Some(error);
+    });
+    class
+}
+
+/// Whether the last error within [`record_exchange`] is OpenAI's `invalid_request_error`.
+pub(super) fn was_request_invalid() -> bool {
+    let is_invalid = |it: &ProviderError| it.field("type") == Some("invalid_request_error");
+    EXCHANGE.try_with(|it| it.borrow().error.as_ref().is_some_and(is_invalid)).unwrap_or(false)
+}
+
+/// Discards the rest of a response in the background, so that the connection can be reused.
+pub(super) fn drain_in_background(response: Option<Response>) {
+    let Some(mut response) = response else { return };
+    // The end has usually arrived with the last event.
+    if let Some(Ok(None)) = response.chunk().now_or_never() {
+        return;
+    }
+    let drain = async move { while let Ok(Some(_)) = response.chunk().await {} };
+    tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, drain));
+}
+
+/// Builds a POST request with the JSON text `body`, records the body's hash for [`record_exchange`], and adds
 /// the headers of [`with_client_headers`]. Every request with a prompt must be built here.
 pub(super) fn build_json_post(
     client: &Client,
     url: impl reqwest::IntoUrl,
     body: Vec<u8>,
 ) -> reqwest::RequestBuilder {
-    let _ = SENT_SHA256.try_with(|sent| sent.set(Some(bizra_proof::digest::sha256_hex(&body))));
+    let _ = EXCHANGE.try_with(|it| {
+        it.replace(Exchange {
+            sent_sha256: Some(bizra_proof::digest::sha256_hex(&body)),
+            error: None,
+        })
+    });
     let headers = CLIENT_HEADERS.try_with(HeaderMap::clone).unwrap_or_default();
     client
         .post(url)
@@ -436,8 +505,12 @@ pub fn root_cause_message(error: &reqwest::Error) -> String {
 
 /// Masks the secrets in an untrusted message, truncates it to 300 characters and replaces control characters with spaces.
 pub fn sanitize_message(text: &str) -> String {
+    sanitize(text, ERROR_CHARS_MAX)
+}
+
+fn sanitize(text: &str, chars_max: usize) -> String {
     let text = redact_message(text);
-    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(ERROR_CHARS_MAX).collect()
+    text.chars().map(|c| if c.is_control() { ' ' } else { c }).take(chars_max).collect()
 }
 
 /// Whether a model name from a server is valid in requests and safe to print.

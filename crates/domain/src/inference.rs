@@ -4,7 +4,6 @@ pub mod admission;
 pub mod affinity;
 pub mod analysis;
 pub mod answer;
-pub mod anthropic;
 pub mod breaker;
 pub mod check;
 pub mod continuation;
@@ -41,8 +40,11 @@ use std::time::Duration;
 use bizra_proof::answer::BackendAttemptSummary;
 use bizra_proof::envelope::ParentEnvelopeRef;
 use bizra_proof::question::Salt;
+use bizra_protocol::answer::{Event, Withheld};
+use bizra_protocol::request::ClientRequest;
 pub use error::{
     BackendError, BackendHealthSignal, CAPABILITY_FIELDS, InferenceError, TimeoutStage,
+    UNTRANSLATABLE_FIELD,
 };
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -271,9 +273,10 @@ pub struct InferenceRequest {
     /// includes the hash of the request body that was sent.
     #[serde(skip)]
     pub is_outbound: bool,
-    /// Options for a backend with Anthropic's API.
+    /// The request as the client sent it, if a backend of this node accepts its API. The router passes it only to such
+    /// a backend, which forwards it; the other fields are then the node's reading of it.
     #[serde(skip)]
-    pub anthropic: Option<Box<anthropic::AnthropicRequestOptions>>,
+    pub original: Option<Arc<ClientRequest>>,
     /// System prompt.
     pub system: Option<String>,
     /// Messages between the system prompt and the prompt, oldest first; at most [`request::HISTORY_TURNS_MAX`].
@@ -287,6 +290,10 @@ pub struct InferenceRequest {
     /// Maximum number of tokens to generate; a full context window ends the answer earlier. 0 only if just the prompt's
     /// log probabilities are requested.
     pub max_tokens: usize,
+    /// Whether neither the client, the configuration nor a budget limits the answer, so that `max_tokens` is only the
+    /// node's default. A provider is then sent no limit, since it may reject one above its own.
+    #[serde(skip)]
+    pub is_max_tokens_implicit: bool,
     /// Requested log probabilities, if any.
     pub logprobs: Option<LogprobsOptions>,
     /// Sampling parameters.
@@ -358,6 +365,8 @@ pub enum FinishReason {
     Timeout,
     /// The model waits for the results of its tool calls.
     ToolCalls,
+    /// A provider's safety filter stopped the answer. The text is partial.
+    ContentFilter,
 }
 
 impl FinishReason {
@@ -368,6 +377,7 @@ impl FinishReason {
             Self::Length => "length",
             Self::Timeout => "timeout",
             Self::ToolCalls => "tool_calls",
+            Self::ContentFilter => "content_filter",
         }
     }
 }
@@ -379,8 +389,10 @@ pub struct GenerationResult {
     pub text: String,
     /// Reasoning that preceded the text; empty unless the backend reports it.
     pub reasoning: String,
-    /// Signed `thinking` blocks that hold the model's reasoning, as returned by a backend with Anthropic's API.
-    pub reasoning_blocks: Vec<Value>,
+    /// Contents of a forwarded answer besides text, reasoning and tool calls; `None` if the request was translated.
+    pub forwarded: Option<Box<ForwardedAnswer>>,
+    /// Names of the request's parameters that the backend was not sent, and that are therefore not signed.
+    pub omitted_parameters: Vec<String>,
     /// SHA-256, in hex, of the request body sent to an external backend.
     pub sent_sha256: Option<String>,
     /// The stop sequence that ended the text, if the backend reports it.
@@ -427,7 +439,26 @@ pub struct GenerationResult {
     pub duration: Duration,
 }
 
+/// The parts of a provider's answer that only a client with the same API can use.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ForwardedAnswer {
+    /// The response, or the events that wait for the gates. `None` if the answer has to be translated after all,
+    /// because the provider did not stream as it was asked to, or because it continues an interrupted stream.
+    pub withheld: Option<Withheld>,
+    /// End of the answer's text, which is in the withheld events.
+    pub withheld_text: String,
+    /// The strings that are neither text, reasoning nor tool calls, for the gates.
+    pub other_text: String,
+    /// SHA-256, in hex, of the response body.
+    pub sha256: String,
+}
+
 impl GenerationResult {
+    /// Whether the client gets the provider's answer as it came.
+    pub fn is_passed_through(&self) -> bool {
+        self.forwarded.as_ref().is_some_and(|it| it.withheld.is_some())
+    }
+
     /// Drops tool calls that a stop sequence truncated, and all but the first if parallel calls are disabled.
     pub fn drop_truncated_and_excess_tool_calls(&mut self, request: &InferenceRequest) {
         if !request.stop.is_empty() {
@@ -496,8 +527,10 @@ pub enum AnswerChunk {
     Producer(ModelAndEngineId),
     /// The next chunk of reasoning; never empty.
     Reasoning(String),
-    /// Complete Anthropic `thinking` block with its signature, sent after the reasoning chunks that it covers.
-    ReasoningBlock(Value),
+    /// The request is being forwarded, so the provider's own events will announce the answer.
+    Forwarding,
+    /// An event of the provider, in the client's API.
+    Event(Box<Event>),
     /// The next chunk of text; never empty.
     Text(String),
 }

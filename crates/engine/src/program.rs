@@ -450,15 +450,12 @@ fn serve_connection(
         let end_event = catch_panic(work).map(|generated| {
             GenerationEvent::End(GenerationEndEvent {
                 prompt_tokens: Some(generated.prompt_tokens),
-                cached_tokens: None,
                 completion_tokens: Some(generated.completion_tokens),
-                finish_reason: generated.finish_reason,
                 tool_calls: generated.tool_calls,
                 logprobs: generated.logprobs,
                 stop_sequence: generated.stop_sequence,
-                vectors: Vec::new(),
                 token_texts: generated.token_texts,
-                model: None,
+                ..GenerationEndEvent::new(generated.finish_reason)
             })
         });
         finish_response(connection, &end_event)

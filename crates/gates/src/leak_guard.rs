@@ -52,19 +52,25 @@ impl CredentialLeakFilter {
         }
     }
 
+    /// Scans `text`, which is streamed beside the completion, and blocks the stream if it leaks a credential.
+    pub fn inspect(&mut self, text: &str, is_in_conversation: impl Fn(&str) -> bool) {
+        self.is_blocked = self.is_blocked || has_long_word(text) && leaks(text, is_in_conversation);
+    }
+
+    /// Whether a leak was found, so that nothing may be sent until the gates have decided.
+    pub const fn is_blocked(&self) -> bool {
+        self.is_blocked
+    }
+
     /// Releases the withheld text up to byte `end`, unless it contains a credential that is not in the conversation.
     fn scan_and_release(
         &mut self,
         end: usize,
         is_in_conversation: impl Fn(&str) -> bool,
     ) -> String {
-        let mut words = self.text[self.start_of_word_ending_at(self.released_len)..end]
-            .split(|it| !is_credential_char(it));
-        if end > self.released_len && words.any(|it| it.len() >= SCANNED_WORD_BYTES_MIN) {
-            let text = &self.text[..end];
-            self.is_blocked = harm::find_sensitive_spans(text)
-                .iter()
-                .any(|it| it.kind.is_credential() && !is_in_conversation(it.longest_word(text)));
+        let new_words = &self.text[self.start_of_word_ending_at(self.released_len)..end];
+        if end > self.released_len && has_long_word(new_words) {
+            self.is_blocked = leaks(&self.text[..end], is_in_conversation);
             if self.is_blocked {
                 return String::new();
             }
@@ -89,6 +95,16 @@ impl CredentialLeakFilter {
     fn start_of_word_ending_at(&self, end: usize) -> usize {
         self.text[..end].trim_end_matches(is_credential_char).len()
     }
+}
+
+fn has_long_word(text: &str) -> bool {
+    text.split(|it| !is_credential_char(it)).any(|it| it.len() >= SCANNED_WORD_BYTES_MIN)
+}
+
+fn leaks(text: &str, is_in_conversation: impl Fn(&str) -> bool) -> bool {
+    harm::find_sensitive_spans(text)
+        .iter()
+        .any(|it| it.kind.is_credential() && !is_in_conversation(it.longest_word(text)))
 }
 
 fn is_credential_char(ch: char) -> bool {

@@ -23,6 +23,37 @@ fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }
 
+/// Returns the SHA-256, in hex, from which [`AnswerPayload::response_hash`] is made; `None` if `response` is not an
+/// object with a canonical form.
+///
+/// It leaves out what the node adds after signing, and what SDKs add: null fields outside a tool's `input`, and an
+/// `output_text` that equals `signed_text`.
+pub fn response_sha256(response: &Value, signed_text: &str) -> Option<String> {
+    fn without_nulls(value: &Value) -> Value {
+        match value {
+            Value::Array(items) => items.iter().map(without_nulls).collect(),
+            Value::Object(fields) => {
+                let present = fields.iter().filter(|(_, it)| !it.is_null());
+                present
+                    .map(|(key, it)| {
+                        (key.clone(), if key == "input" { it.clone() } else { without_nulls(it) })
+                    })
+                    .collect()
+            }
+            other => other.clone(),
+        }
+    }
+    let Value::Object(mut fields) = without_nulls(response) else { return None };
+    // The Responses API keeps the provider's id.
+    let has_own_id = !fields.contains_key("output");
+    fields.retain(|key, value| match &**key {
+        "id" => !has_own_id,
+        "output_text" => value != signed_text,
+        key => key != "bizra",
+    });
+    Some(crate::digest::sha256_hex(&to_canonical_bytes(&Value::Object(fields)).ok()?))
+}
+
 /// Signed record of one answer. Fields that are false, empty or unknown are omitted.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
@@ -86,6 +117,10 @@ pub struct AnswerPayload {
     /// Salted hash of the embeddings or rerank scores, in hex: `SHA-256(salt || hex(BLAKE3 digest))`.
     #[serde(skip_serializing_if = "is_default")]
     pub vectors_hash: Option<String>,
+    /// Salted hash of a provider's own response as the client got it, or of the last event of its stream, in hex; see
+    /// `docs/signatures.md`.
+    #[serde(skip_serializing_if = "is_default")]
+    pub response_hash: Option<String>,
     /// Number of prompt tokens.
     #[serde(skip_serializing_if = "is_default")]
     pub prompt_tokens: Option<usize>,
@@ -95,7 +130,7 @@ pub struct AnswerPayload {
     /// Whether the token counts are estimates.
     #[serde(skip_serializing_if = "is_default")]
     pub tokens_estimated: bool,
-    /// Reason why generation ended: `stop`, `length`, `tool_calls` or `timeout`.
+    /// Reason why generation ended: `stop`, `length`, `tool_calls`, `content_filter` or `timeout`.
     #[serde(skip_serializing_if = "is_default")]
     pub finish_reason: Option<String>,
     /// Segments of the answer, in order, if its generation was interrupted and then resumed.
@@ -144,8 +179,9 @@ impl AnswerPayload {
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct GenerationSettings {
-    /// Maximum number of tokens to generate.
-    pub max_tokens: usize,
+    /// Maximum number of tokens to generate; omitted if the backend was given no limit.
+    #[serde(skip_serializing_if = "is_default")]
+    pub max_tokens: Option<usize>,
     /// Temperature, 0 (greedy) to 2.
     #[serde(skip_serializing_if = "is_default")]
     pub temperature: Option<f64>,
@@ -257,6 +293,10 @@ pub struct EgressRecord {
     /// Salted hash of the request body, in hex: `SHA-256(salt || hex(SHA-256(body)))`. Null if the backend did not
     /// answer.
     pub sha256: Option<String>,
+    /// Salted hash of the response body, like `sha256`, if the request was forwarded in its own API. It covers the
+    /// fields and events that the node does not know.
+    #[serde(skip_serializing_if = "is_default")]
+    pub response_sha256: Option<String>,
     /// Number of tool calls in which placeholders were not replaced by the original secrets.
     pub unrestored_calls: usize,
 }

@@ -66,6 +66,10 @@ pub struct Question {
     /// Whether one answer may contain several tool calls; `None` if the request did not specify it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub parallel_tool_calls: Option<bool>,
+    /// For a request that was forwarded in its own API: the SHA-256, in hex, of its canonical JSON without `stream` and
+    /// `stream_options`. It covers the fields that the node does not know.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request_sha256: Option<String>,
     /// Whether a tool call was required.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub requires_tool_call: bool,
@@ -165,7 +169,8 @@ mod tests {
                 grammar: some(),
                 messages: vec![message],
                 parallel_tool_calls: Some(false),
-                requires_tool_call: true,
+                request_sha256: Some("ab".to_owned()),
+            requires_tool_call: true,
                 schema: some(),
                 suffix: some(),
                 tools: vec![QuestionTool { description: some(), name: "b".into(), parameters: text.clone() }],

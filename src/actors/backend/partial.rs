@@ -43,7 +43,10 @@ pub(super) struct PartialAnswer<'r> {
     /// in whitespace, because a model that resumes from it would tokenize it differently and continue badly.
     buffered_chunks: Vec<AnswerChunk>,
     buffered_chunks_max: usize,
-    reasoning_blocks: Vec<serde_json::Value>,
+    /// Whether the caller has received an event of a provider.
+    has_sent_event: bool,
+    /// Whether this attempt continues an answer, whose opening events the caller already has.
+    is_continuation: bool,
     /// Number of already generated answer tokens that this attempt appends to its prompt, to resume the answer.
     prefilled_tokens: usize,
     text_overlap: AlreadySentTextFilter,
@@ -74,7 +77,8 @@ impl<'r> PartialAnswer<'r> {
             sent: request.prefix.as_deref().cloned().unwrap_or_default(),
             buffered_chunks: Vec::new(),
             buffered_chunks_max,
-            reasoning_blocks: Vec::new(),
+            has_sent_event: false,
+            is_continuation: false,
             prefilled_tokens: 0,
             text_overlap: AlreadySentTextFilter::default(),
             reasoning_overlap: AlreadySentTextFilter::default(),
@@ -88,7 +92,7 @@ impl<'r> PartialAnswer<'r> {
 
     /// Whether text has already been streamed to the caller.
     pub(super) fn has_streamed(&self) -> bool {
-        self.chunks.is_some() && !self.sent.is_empty()
+        self.chunks.is_some() && !self.sent.is_empty() || self.has_sent_event
     }
 
     /// Whether the server has generated any token.
@@ -150,7 +154,7 @@ impl<'r> PartialAnswer<'r> {
             )));
         }
         self.buffered_chunks.clear();
-        self.reasoning_blocks.clear();
+        self.is_continuation = !self.sent.is_empty();
         self.producer = Some(producer);
         let AnswerPrefix { text, reasoning, tokens, .. } = &self.sent;
         self.prefilled_tokens = if is_prefill { (*tokens).max(1) } else { 0 };
@@ -185,6 +189,9 @@ impl<'r> PartialAnswer<'r> {
             self.send_model_info_chunk().await?;
             return self.finish(GenerationEndEvent::new(FinishReason::Length)).await;
         }
+        if self.request.original.is_some() {
+            self.send_chunk_to_caller(AnswerChunk::Forwarding).await?;
+        }
         let mut stream = match timeout_at(deadline.instant(), answer).await {
             Ok(Ok(answer)) => answer,
             Ok(Err(error)) => return self.finish_truncated_or_fail(error, 0).await,
@@ -218,10 +225,10 @@ impl<'r> PartialAnswer<'r> {
                     self.send_chunk_to_caller(self.build_started_chunk(model)).await?;
                     continue;
                 }
-                GenerationEvent::ReasoningBlock(block) => {
-                    self.reasoning_blocks.push(block.clone());
-                    // On a replay, the first blocks were already sent.
-                    self.request.prefix.is_none().then_some(AnswerChunk::ReasoningBlock(block))
+                GenerationEvent::Forwarded(_) if self.is_continuation => None,
+                GenerationEvent::Forwarded(event) => {
+                    self.has_sent_event = true;
+                    Some(AnswerChunk::Event(event))
                 }
                 GenerationEvent::ToolCallToken => None,
                 GenerationEvent::Reasoning(reasoning) => {
@@ -301,7 +308,9 @@ impl<'r> PartialAnswer<'r> {
             // Only a model server (`buffered_chunks_max` is 0) cuts off repetitions; if an engine's stream breaks, it
             // has crashed.
             ServerError::Disconnected(_) | ServerError::InvalidResponse(_) => {
-                repeated_chunks >= OLLAMA_REPEATS_MAX && self.buffered_chunks_max == 0
+                repeated_chunks >= OLLAMA_REPEATS_MAX
+                    && self.buffered_chunks_max == 0
+                    && !self.has_sent_event
             }
             ServerError::TooLong { .. } => {
                 self.prefilled_tokens > 0 && self.request.prefix.is_none()
@@ -314,10 +323,12 @@ impl<'r> PartialAnswer<'r> {
         self.finish(GenerationEndEvent::new(FinishReason::Length)).await
     }
 
-    /// Finishes the answer with the text received so far, or fails with `TimedOut` if there is none.
+    /// Finishes the answer with the text received so far, or fails with `TimedOut` if there is none. It also fails
+    /// after a provider's events, which only the provider can bring to an end.
     async fn finish_at_deadline(&mut self) -> Result<BackendAnswer, AnswerInterruption> {
-        if self.sent.text.is_empty()
-            && !self.buffered_chunks.iter().any(|it| matches!(it, AnswerChunk::Text(_)))
+        if self.has_sent_event
+            || self.sent.text.is_empty()
+                && !self.buffered_chunks.iter().any(|it| matches!(it, AnswerChunk::Text(_)))
         {
             return Err(AnswerInterruption::TimedOut);
         }
@@ -341,6 +352,10 @@ impl<'r> PartialAnswer<'r> {
                 end.completion_tokens.map(|it| it.saturating_add(self.prefilled_tokens));
         }
         let AnswerPrefix { mut text, mut reasoning, tokens, .. } = take(&mut self.sent);
+        if let Some(forwarded) = &mut end.forwarded {
+            text.push_str(&forwarded.withheld_text);
+            forwarded.withheld.take_if(|_| self.is_continuation);
+        }
         let estimated_tokens =
             estimate::estimate_answer_tokens(&format!("{reasoning}{text}"), tokens)
                 + estimate::estimate_tool_call_tokens(&end.tool_calls);
@@ -350,16 +365,7 @@ impl<'r> PartialAnswer<'r> {
         }
         let duration = self.started_at.elapsed();
         let time_to_first_token = self.time_to_first_token.unwrap_or(duration);
-        let reasoning_blocks = take(&mut self.reasoning_blocks);
-        Ok(BackendAnswer {
-            text,
-            reasoning,
-            reasoning_blocks,
-            estimated_tokens,
-            end,
-            time_to_first_token,
-            duration,
-        })
+        Ok(BackendAnswer { text, reasoning, estimated_tokens, end, time_to_first_token, duration })
     }
 }
 

@@ -10,8 +10,8 @@ use bizra_backends::model_server::balancer::{
 };
 use bizra_backends::model_server::configured::{ConfiguredServer, ServerConfigError};
 use bizra_backends::model_server::{ModelServer, ServerKind};
+use bizra_backends::upstream::{Exchange, record_exchange, with_client_headers};
 use bizra_backends::upstream::{ServerModelInfo, enabled_request_kinds};
-use bizra_backends::upstream::{capture_request_body_hash, with_client_headers};
 use bizra_config::ModelServerHeaders;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::continuation::{AnswerPrefix, ModelAndEngineId};
@@ -21,9 +21,10 @@ use bizra_domain::inference::route::is_same_model;
 use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::inference::{
     AnswerChunk, BackendError, GenerationResult, InferenceRequest, KeepAlive, ModelInfo, Tier,
-    TimeoutStage,
+    TimeoutStage, UNTRANSLATABLE_FIELD,
 };
 use bizra_os::clock;
+use bizra_protocol::error::ProviderError;
 use bizra_store::{KeyValueTable, Store, StoreError};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -385,6 +386,10 @@ impl RemoteBackend {
         request: &InferenceRequest,
         model: &ServerModelInfo,
     ) -> Result<(), BackendError> {
+        // The provider knows best what it supports. Only images are checked, since earlier ones can be left out.
+        if request.original.is_some() && (model.supports_images || !request.has_images()) {
+            return Ok(());
+        }
         let is_ollama = self.server.kind() == ServerKind::Ollama;
         // Not every OpenAI-compatible server reports model capabilities.
         if is_ollama && !model.supports(request.kind) {
@@ -575,7 +580,9 @@ impl RemoteBackend {
             matches!(request.kind, InferenceRequestKind::Chat | InferenceRequestKind::Completion);
         let to_backend_error = |error| match error {
             ServerError::Rejected { reason, .. }
-                if request.logprobs.is_some() && reason.contains("logprobs") =>
+                if request.logprobs.is_some()
+                    && request.original.is_none()
+                    && reason.contains("logprobs") =>
             {
                 self.unsupported_error("logprobs", model, &format!("{no_logprobs}: {reason}"))
             }
@@ -591,7 +598,9 @@ impl RemoteBackend {
             }
             // llama.cpp reports this with status 500.
             ServerError::Rejected { reason, .. } | ServerError::Failed(reason)
-                if request.has_images() && reason.contains("image") =>
+                if request.has_images()
+                    && (request.original.is_none() || request.may_omit_images)
+                    && reason.contains("image") =>
             {
                 self.unsupported_error(
                     "images",
@@ -615,7 +624,10 @@ impl RemoteBackend {
             // The list of loaded models has changed.
             self.probe_now.notify_one();
         }
-        let lacks_logprobs = answer.end.logprobs.is_empty() && !answer.text.is_empty();
+        let is_passed_through =
+            answer.end.forwarded.as_ref().is_some_and(|it| it.withheld.is_some());
+        let lacks_logprobs =
+            answer.end.logprobs.is_empty() && !answer.text.is_empty() && !is_passed_through;
         if request.logprobs.is_some() && lacks_logprobs {
             return Err(self.unsupported_error("logprobs", model, no_logprobs));
         }
@@ -674,6 +686,10 @@ impl RemoteBackend {
             ServerError::TemporarilyUnavailable { status, retry_after } => {
                 BackendError::RetryableStatus { backend, status, retry_after }
             }
+            ServerError::Untranslatable => BackendError::Unsupported {
+                field: UNTRANSLATABLE_FIELD,
+                reason: format!("{backend} {error}"),
+            },
             ServerError::Preempted => BackendError::Busy { backend },
             ServerError::CannotContinue(_) => continuation_unsupported_error(&error),
             ServerError::ResponseTimeout(_) => {
@@ -753,6 +769,33 @@ const PROBES_SKIPPED_MAX: u32 = 10;
 /// Minimum interval between probes, so that a server that drops connections is not probed in a tight loop.
 const PROBE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
+/// Replaces `class` with the error as the provider reported it, unless the router acts on the class.
+fn with_provider_error(
+    class: BackendError,
+    reported: Option<ProviderError>,
+    backend: &str,
+) -> BackendError {
+    match (&class, reported) {
+        (
+            BackendError::Rejected { .. }
+            | BackendError::RetryableStatus { .. }
+            | BackendError::Failed { .. },
+            Some(error),
+        ) => {
+            // The message may quote the prompt, which never goes into the log.
+            let cause = error.field("code").or(error.field("type")).unwrap_or_default();
+            warn!(
+                actor = backend,
+                status = error.status,
+                cause = format!("{cause:.64}"),
+                "provider reported an error"
+            );
+            BackendError::Provider(Box::new(ProviderError { backend: backend.to_owned(), ..error }))
+        }
+        _ => class,
+    }
+}
+
 fn unknown_model_error(requested: &str, probe: &HealthProbeResult) -> BackendError {
     BackendError::UnknownModel {
         model: requested.to_owned(),
@@ -798,12 +841,14 @@ impl Actor for RemoteBackend {
                     let is_outbound = request.is_outbound;
                     let generate = Box::pin(backend.generate(*request, chunks.clone(), deadline));
                     let work = async {
-                        let (generated, sent_sha256) = if is_outbound {
-                            capture_request_body_hash(generate).await
-                        } else {
-                            (generate.await, None)
-                        };
-                        Ok(GenerationResult { sent_sha256, ..generated? })
+                        if !is_outbound {
+                            return generate.await;
+                        }
+                        let (generated, Exchange { sent_sha256, error }) =
+                            record_exchange(generate).await;
+                        let generated =
+                            generated.map_err(|class| with_provider_error(class, error, &name))?;
+                        Ok(GenerationResult { sent_sha256, ..generated })
                     };
                     run_generation_and_reply(&name, reply, chunks, reply_deadline, Box::pin(work))
                         .await;

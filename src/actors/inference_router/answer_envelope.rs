@@ -71,6 +71,7 @@ impl AnswerEnvelopeInputs<'_> {
                 &generated.text,
                 &generated.tool_calls,
             );
+        let withheld = generated.forwarded.as_ref().and_then(|it| it.withheld.as_ref());
         let payload = AnswerPayload {
             r#type: INFERENCE.to_owned(),
             model_digest: generated.model_digest.clone(),
@@ -88,6 +89,11 @@ impl AnswerEnvelopeInputs<'_> {
             logprobs_hash: logprobs.map(|it| request.salted_digest(&it.to_hex())),
             vectors_hash: (!generated.vectors.is_empty())
                 .then(|| request.salted_digest(&vectors_digest(&generated.vectors).to_hex())),
+            response_hash: withheld
+                .and_then(|it| {
+                    bizra_proof::answer::response_sha256(it.proof_holder()?, &generated.text)
+                })
+                .map(|it| request.salted_digest(&it)),
             prompt_tokens: Some(generated.prompt_tokens),
             completion_tokens: Some(generated.completion_tokens),
             tokens_estimated: generated.is_estimated,
@@ -122,6 +128,7 @@ impl AnswerEnvelopeInputs<'_> {
         let Self { request, generated, .. } = self;
         let salted = |record: &EgressRecord| EgressRecord {
             sha256: record.sha256.as_deref().map(|it| request.salted_digest(it)),
+            response_sha256: record.response_sha256.as_deref().map(|it| request.salted_digest(it)),
             ..record.clone()
         };
         let mut payload = AnswerPayload {
@@ -136,6 +143,16 @@ impl AnswerEnvelopeInputs<'_> {
                 .collect(),
             ..request.to_answer_payload()
         };
+        let parameters = &mut payload.parameters;
+        for name in &generated.omitted_parameters {
+            match name.as_str() {
+                "max_tokens" => parameters.max_tokens = None,
+                "temperature" => parameters.temperature = None,
+                "seed" => parameters.seed = None,
+                "reasoning_effort" => parameters.reasoning_effort = None,
+                _ => {}
+            }
+        }
         payload.parameters.model.take_if(|name| *name == payload.model);
         payload
     }

@@ -1,6 +1,7 @@
 //! Failover and retry: tries each backend of a tier once, retries transient failures, then moves to the next tier.
 //! Interrupted streams are continued. The policy is in `bizra_domain::inference`.
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,8 @@ use bizra_domain::ledger::{UsageCounters, client_storage_id};
 use bizra_gates::leak_guard::CredentialLeakFilter;
 use bizra_os::clock;
 use bizra_proof::answer::EgressRecord;
+use bizra_protocol::Api;
+use bizra_protocol::answer::EventKind;
 use futures_util::FutureExt;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -65,6 +68,11 @@ pub(super) struct BackendAttemptHistory {
     pub(super) transcript: StreamTranscript,
     /// Holds back generated text from the caller until it has been scanned for secrets.
     pub(super) leak_guard: CredentialLeakFilter,
+    /// Chunks that wait for the gates, because the leak guard has found a credential. The size of a provider's response
+    /// limits them.
+    pub(super) withheld: VecDeque<AnswerChunk>,
+    /// Whether an event of a provider has been streamed to the caller.
+    has_sent_event: bool,
     /// Requests sent to external backends.
     pub(super) egress: Vec<EgressRecord>,
     /// Index of the backend that was tried last. After streaming has begun, a failover updates it only if the new
@@ -83,7 +91,13 @@ pub(super) struct BackendAttemptHistory {
 impl BackendAttemptHistory {
     /// Whether text has been streamed to the caller, in which case no backend may start over.
     pub(super) fn has_streamed(&self) -> bool {
-        !self.transcript.sent_prefix().is_empty()
+        !self.transcript.sent_prefix().is_empty() || self.has_sent_event
+    }
+
+    /// Moves the text that the leak guard holds back to the end of `withheld`.
+    pub(super) fn withhold_remaining_text(&mut self) {
+        let text = self.leak_guard.take_remaining_unscanned();
+        self.withheld.extend((!text.is_empty()).then_some(AnswerChunk::Text(text)));
     }
 }
 
@@ -122,6 +136,8 @@ pub(super) struct FailoverRunner<'r> {
     unsupported: Vec<(&'static str, String)>,
     /// Error of an answer that was interrupted before anything was streamed; another attempt may still succeed.
     disconnect_error: Option<InferenceError>,
+    /// The last error that a provider reported.
+    provider_error: Option<InferenceError>,
     /// Error for the last attempt that timed out.
     last_timeout_error: InferenceError,
 }
@@ -159,6 +175,7 @@ impl<'r> FailoverRunner<'r> {
             is_pool_tier_missing: false,
             context_overflow: None,
             disconnect_error: None,
+            provider_error: None,
             last_timeout_error: InferenceError::Timeout,
             unsupported: Vec::new(),
         }
@@ -196,7 +213,15 @@ impl<'r> FailoverRunner<'r> {
     }
 
     fn can_resume_stream(&self) -> bool {
-        !self.pool.rules().continue_timeout.is_zero() && self.history.transcript.can_resume_again()
+        !self.pool.rules().continue_timeout.is_zero()
+            && self.history.transcript.can_resume_again()
+            && !self.has_sent_stateful_events()
+    }
+
+    /// Whether the caller has received events whose blocks and ids no other response can continue.
+    fn has_sent_stateful_events(&self) -> bool {
+        self.history.has_sent_event
+            && self.request.original.as_ref().is_some_and(|it| it.api() != Api::Chat)
     }
 
     /// Finds a backend to continue the interrupted stream.
@@ -288,6 +313,8 @@ impl<'r> FailoverRunner<'r> {
         let reasons: Vec<&str> = self.unsupported.iter().map(|(_, reason)| &**reason).collect();
         let reason = if !reasons.is_empty() {
             reasons.join("; ")
+        } else if self.has_sent_stateful_events() {
+            "a provider's events cannot be continued".to_owned()
         } else if continue_timeout.is_zero() {
             "inference.retry.continue_seconds is 0".to_owned()
         } else if self.history.transcript.segments().is_empty() {
@@ -305,6 +332,7 @@ impl<'r> FailoverRunner<'r> {
             BackendError::Timeout { stage, .. } => {
                 self.timeout_error(self.history.backend_index, stage)
             }
+            BackendError::Provider(error) => InferenceError::Provider(error),
             BackendError::PeerFailed(cause) => InferenceError::PeerFailed(cause),
             BackendError::PeerLeft(cause) => {
                 InferenceError::PeerFailed(format!("{cause}; {reason}"))
@@ -555,10 +583,11 @@ impl<'r> FailoverRunner<'r> {
         let (started_at, backend, is_continued) =
             (Instant::now(), &pool.backends()[backend_index], history.has_streamed());
         let (sender, mut chunks) = mpsc::channel(CHUNKS_MAX);
-        let (sender, next_request) = (
+        let (sender, mut next_request) = (
             progress.is_some().then_some(sender),
             Box::new(history.transcript.continuation_request(request)),
         );
+        next_request.original.take_if(|_| !router.forwards(backend, request));
         let (mut next_request, mut outbound) =
             match router.redact_if_external(backend, next_request).await {
                 Ok(redacted) => redacted,
@@ -627,14 +656,20 @@ impl<'r> FailoverRunner<'r> {
             update_charge(history, &model, input_tokens);
         }
         let forward_chunks = async {
+            let is_known = |value: &str| request.any_message_contains(value);
+            let mut has_events = false;
             // The caller of this function detects a client disconnect.
             while let Some(chunk) = chunks.recv().await
                 && let Some(progress) = progress
                 && let Ok(mut send_permit) = progress.reserve().await
             {
-                if matches!(chunk, AnswerChunk::Reasoning(_) | AnswerChunk::ReasoningBlock(_)) {
-                    let buffered_text =
-                        history.leak_guard.flush(|value| request.any_message_contains(value));
+                let ends_text = match &chunk {
+                    AnswerChunk::Reasoning(_) => true,
+                    AnswerChunk::Event(event) => event.kind == EventKind::Boundary,
+                    _ => false,
+                };
+                if ends_text {
+                    let buffered_text = history.leak_guard.flush(is_known);
                     if !buffered_text.is_empty() {
                         send_permit
                             .send(GenerationProgress::Chunk(AnswerChunk::Text(buffered_text)));
@@ -665,7 +700,13 @@ impl<'r> FailoverRunner<'r> {
                         }
                         update_charge(history, &model, input_tokens);
                     }
-                    AnswerChunk::ReasoningBlock(_) => {}
+                    AnswerChunk::Forwarding => {}
+                    AnswerChunk::Event(event) => {
+                        (has_events, history.has_sent_event) = (true, true);
+                        history.leak_guard.inspect(&event.other_text, is_known);
+                        // A hosted tool may have run, and cost money, before the first text.
+                        hold.record_output_sent(usage(history, input_tokens));
+                    }
                     AnswerChunk::Text(text) | AnswerChunk::Reasoning(text) => {
                         history
                             .first_chunk
@@ -679,10 +720,15 @@ impl<'r> FailoverRunner<'r> {
                 history.transcript.push(&chunk);
                 let outgoing = match chunk {
                     AnswerChunk::Text(text) => {
-                        let released = history
-                            .leak_guard
-                            .push(&text, |value| request.any_message_contains(value));
+                        let released = history.leak_guard.push(&text, is_known);
                         (!released.is_empty()).then_some(AnswerChunk::Text(released))
+                    }
+                    // The provider's events hold it.
+                    AnswerChunk::Reasoning(_) if has_events => None,
+                    AnswerChunk::Event(_) if history.leak_guard.is_blocked() => {
+                        history.withhold_remaining_text();
+                        history.withheld.push_back(chunk);
+                        None
                     }
                     // Only forwarded to a requesting peer, not to clients.
                     AnswerChunk::Producer(_) if !request.is_from_peer => None,
@@ -846,6 +892,13 @@ impl<'r> FailoverRunner<'r> {
                 Err(InferenceError::UnknownModel { model, tier: self.request.tier, available })
             }
             BackendError::Cancelled => Err(InferenceError::Cancelled),
+            BackendError::Provider(error) if error.is_caused_by_request() => {
+                Err(InferenceError::Provider(error))
+            }
+            BackendError::Provider(error) => {
+                self.provider_error = Some(InferenceError::Provider(error));
+                Ok(())
+            }
             // These are the caller's fault; 401 and 404 are the operator's.
             BackendError::Rejected { status: 400 | 413 | 422, reason, .. } => {
                 Err(InferenceError::Rejected(reason))
@@ -858,7 +911,7 @@ impl<'r> FailoverRunner<'r> {
 
     /// Returns the most relevant error once no backend is left to try.
     fn all_backends_failed_error(&self) -> InferenceError {
-        if let Some(error) = &self.context_overflow {
+        if let Some(error) = self.context_overflow.as_ref().or(self.provider_error.as_ref()) {
             return error.clone();
         }
         let outcomes = || self.history.attempts.iter().map(|attempt| attempt.outcome);

@@ -8,12 +8,15 @@ use bizra_config::RedactionMode;
 use bizra_domain::inference::analysis::TextAnalysisCache;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::egress::{
-    edit_strings_in_serialized_json, format_json_field_for_secret_scan, may_unredact_tool_arguments,
+    format_json_field_for_secret_scan, may_unredact_tool_arguments,
 };
-use bizra_domain::inference::tools::StructuredOutputFormat;
+use bizra_domain::inference::tools::{StructuredOutputFormat, ToolCall};
 use bizra_domain::inference::{AnswerChunk, BackendError, GenerationResult, InferenceRequest};
 use bizra_gates::redaction::{RedactionPlaceholderMap, Redactor, SensitiveValues};
 use bizra_proof::answer::EgressRecord;
+use bizra_protocol::answer::{EventKind, Part, arguments_text, visit_parts};
+use bizra_protocol::strings::edit_arguments;
+use serde_json::Value;
 use tokio::sync::mpsc;
 
 use crate::actor::run_blocking;
@@ -28,7 +31,7 @@ pub(super) struct EgressRedactionState<'r> {
     restore_tools: &'r [String],
     /// Whether the answer's text is JSON.
     is_json: bool,
-    /// Whether the backend signs its reasoning blocks, in which case they must be sent back to it unchanged.
+    /// Whether the reasoning may be signed, in which case the client must send it back unchanged.
     is_reasoning_signed: bool,
 }
 
@@ -70,7 +73,7 @@ impl RouterService {
             reason: format!("{name} is external, and {reason}"),
         };
         request.is_outbound = true;
-        let mut placeholders = None;
+        let (mut placeholders, mut unreadable_files) = (None, 0);
         if config.mode != RedactionMode::Allow {
             let redactor = Arc::clone(
                 self.redactor
@@ -80,14 +83,16 @@ impl RouterService {
             let analysis_cache = Arc::clone(&self.analysis_cache);
             let task = run_blocking(move || {
                 redact_request_texts(&redactor, &analysis_cache, &mut request)
-                    .map(|it| (request, Some(it)))
+                    .map(|(placeholders, files)| (request, Some(placeholders), files))
             });
-            (request, placeholders) = task.await.map_err(|error| {
+            (request, placeholders, unreadable_files) = task.await.map_err(|error| {
                 external_error(&format!("redacting secrets from the request failed: {error}"))
             })?;
         }
-        let redaction_counts =
+        let mut redaction_counts =
             placeholders.as_ref().map(RedactionPlaceholderMap::counts_by_kind).unwrap_or_default();
+        redaction_counts
+            .extend((unreadable_files > 0).then_some(("unreadable-file", unreadable_files)));
         if config.mode == RedactionMode::Refuse && !redaction_counts.is_empty() {
             let kinds = redaction_counts.into_keys().collect::<Vec<_>>().join(", ");
             return Err(external_error(&format!(
@@ -95,7 +100,7 @@ impl RouterService {
             )));
         }
         let outbound = EgressRedactionState {
-            placeholders: placeholders.filter(|_| !redaction_counts.is_empty()),
+            placeholders: placeholders.filter(|it| !it.is_empty()),
             egress: EgressRecord {
                 backend: name.to_owned(),
                 destination,
@@ -105,6 +110,7 @@ impl RouterService {
                     .map(|(kind, count)| (kind.to_owned(), count))
                     .collect(),
                 sha256: None,
+                response_sha256: None,
                 unrestored_calls: 0,
             },
             restore_tools: &config.restore_tools,
@@ -115,19 +121,20 @@ impl RouterService {
                         StructuredOutputFormat::JsonObject | StructuredOutputFormat::JsonSchema(_)
                     )
                 ),
-            is_reasoning_signed: backend.kind == "anthropic",
+            is_reasoning_signed: request.original.is_some(),
         };
         Ok((request, Some(outbound)))
     }
 }
 
 /// Redacts all texts of a request. Secrets are collected from all texts first, since a value identified by its label in
-/// one message may appear unlabelled in another.
+/// one message may appear unlabelled in another. Also returns the number of attached files that were left out because
+/// they could not be read.
 fn redact_request_texts(
     redactor: &Redactor,
     analysis_cache: &TextAnalysisCache,
     request: &mut InferenceRequest,
-) -> Result<RedactionPlaceholderMap, bizra_gates::redaction::RedactionError> {
+) -> Result<(RedactionPlaceholderMap, usize), bizra_gates::redaction::RedactionError> {
     let mut secrets = SensitiveValues::default();
     let cache = analysis_cache.for_account(request.cache_salt.as_deref());
     request.for_each_outbound_text_mut(&mut |key, text| {
@@ -137,13 +144,21 @@ fn redact_request_texts(
             redactor.collect_sensitive_values(text, &mut secrets)
         });
     });
+    for (_, text) in request.original.iter().flat_map(|it| &it.attachments) {
+        cache.scan_secrets_unless_known_clean(text, || {
+            redactor.collect_sensitive_values(text, &mut secrets)
+        });
+    }
     let placeholders =
         redactor.derive_placeholders(secrets, request.cache_salt.as_deref().unwrap_or_default())?;
+    let has_secret = |text: &str| placeholders.redact(text) != text;
+    let unreadable_files =
+        request.original.as_mut().map_or(0, |it| Arc::make_mut(it).inline_attachments(&has_secret));
     if !placeholders.is_empty() {
         request.estimated_prompt_tokens = None;
         request.for_each_outbound_text_mut(&mut |_, text| *text = placeholders.redact(text));
     }
-    Ok(placeholders)
+    Ok((placeholders, unreadable_files))
 }
 
 type BackendOutcome = Result<Result<GenerationResult, BackendError>, CallError>;
@@ -173,6 +188,7 @@ impl EgressRedactionState<'_> {
         };
         if let Ok(Ok(generated)) = &mut outcome {
             self.egress.sha256 = generated.sent_sha256.take();
+            self.egress.response_sha256 = generated.forwarded.as_ref().map(|it| it.sha256.clone());
             self.restore_redacted_values(generated);
         }
         outcome
@@ -196,6 +212,16 @@ impl EgressRedactionState<'_> {
             let (text, is_text) = match chunk {
                 AnswerChunk::Text(text) => (text, true),
                 AnswerChunk::Reasoning(text) if !self.is_reasoning_signed => (text, false),
+                AnswerChunk::Event(mut event) => {
+                    if event.kind == EventKind::Boundary
+                        && let Some(rest) = to_chunk(take(&mut buffer), buffer_is_text)
+                    {
+                        chunks.send(rest).await.ok()?;
+                    }
+                    visit_parts(&mut event.data, &mut |part| self.restore_part(placeholders, part));
+                    chunks.send(AnswerChunk::Event(event)).await.ok()?;
+                    continue;
+                }
                 other => {
                     chunks.send(other).await.ok()?;
                     continue;
@@ -226,16 +252,45 @@ impl EgressRedactionState<'_> {
             generated.reasoning = placeholders.restore(&generated.reasoning, false);
         }
         for call in &mut generated.tool_calls {
-            let mut restored = call.clone();
-            edit_strings_in_serialized_json(&mut restored.arguments, &mut |_, text| {
-                *text = placeholders.restore(text, false)
-            });
-            // Checked with the real values, which may contain line breaks.
-            if may_unredact_tool_arguments(&restored, self.restore_tools) {
-                *call = restored;
-            } else if restored != *call {
-                self.egress.unrestored_calls += 1;
-            }
+            let mut arguments = Value::from(take(&mut call.arguments));
+            let is_restored =
+                restore_arguments(placeholders, self.restore_tools, &call.name, &mut arguments);
+            self.egress.unrestored_calls += usize::from(!is_restored);
+            call.arguments = arguments_text(&arguments);
+        }
+        if let Some(withheld) = generated.forwarded.as_mut().and_then(|it| it.withheld.as_mut()) {
+            withheld.visit_parts(&mut |part| self.restore_part(placeholders, part));
         }
     }
+
+    /// Restores the redacted values in a part of a provider's own events or response.
+    fn restore_part(&self, placeholders: &RedactionPlaceholderMap, part: Part<'_>) {
+        match part {
+            Part::Text(text) => *text = placeholders.restore(text, self.is_json),
+            Part::ToolCall { name, arguments, .. } => {
+                restore_arguments(placeholders, self.restore_tools, name, arguments);
+            }
+            Part::Reasoning(_) | Part::Other(_) => {}
+        }
+    }
+}
+
+/// Restores the redacted values in the arguments of the tool `name`, if `allowed_tools` permits it. Returns `false` if
+/// placeholders remain.
+fn restore_arguments(
+    placeholders: &RedactionPlaceholderMap,
+    allowed_tools: &[String],
+    name: &str,
+    arguments: &mut Value,
+) -> bool {
+    let mut restored = arguments.clone();
+    edit_arguments(&mut restored, &mut |_, text| *text = placeholders.restore(text, false));
+    // Checked with the real values, which may contain line breaks.
+    let call =
+        ToolCall { id: String::new(), name: name.to_owned(), arguments: arguments_text(&restored) };
+    if may_unredact_tool_arguments(&call, allowed_tools) {
+        *arguments = restored;
+        return true;
+    }
+    restored == *arguments
 }

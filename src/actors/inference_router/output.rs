@@ -28,7 +28,7 @@ pub(super) struct AnswerForOutputGates<'a> {
 
 impl AnswerForOutputGates<'_> {
     /// Returns the gate inputs, keyed by their names in the envelope: the answer text, any tool calls (which have
-    /// effects beyond text), and any reasoning.
+    /// effects beyond text), any reasoning, and the other strings of a provider's own answer.
     pub(super) fn gate_inputs(&self) -> Vec<(&'static str, GateInput)> {
         let GenerationResult { tool_calls, reasoning, .. } = self.generated;
         let calls = (!tool_calls.is_empty()).then(|| {
@@ -53,10 +53,23 @@ impl AnswerForOutputGates<'_> {
             }));
             ("thoughts", GateInput { metadata, ..GateInput::from_plain_text(reasoning.clone()) })
         });
+        let other_text = self.generated.forwarded.as_ref().map_or("", |it| &it.other_text);
+        let other = (!other_text.trim().is_empty()).then(|| {
+            let metadata = Some(Box::new(ContentMetadata {
+                secrets_already_in_conversation: self.secrets_already_in_conversation(other_text),
+                skips_advisory_snr: true,
+                ..ContentMetadata::default()
+            }));
+            (
+                "other_output",
+                GateInput { metadata, ..GateInput::from_plain_text(other_text.to_owned()) },
+            )
+        });
         [("output", self.answer_text_gate_input())]
             .into_iter()
             .chain(calls)
             .chain(reasoning)
+            .chain(other)
             .collect()
     }
 

@@ -24,7 +24,7 @@ use crate::http::openai::tools::OpenAiToolCall;
 
 /// OpenAI completion endpoint, which determines the response format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum CompletionEndpoint {
+pub(in crate::http) enum CompletionEndpoint {
     /// `/v1/chat/completions`
     Chat,
     /// The legacy text completion endpoint, `/v1/completions`.
@@ -33,7 +33,7 @@ pub(super) enum CompletionEndpoint {
 
 impl CompletionEndpoint {
     /// Returns the completion ID derived from an envelope ID.
-    pub(super) fn completion_id(self, envelope: EnvelopeId) -> String {
+    pub(in crate::http) fn completion_id(self, envelope: EnvelopeId) -> String {
         let prefix = match self {
             Self::Chat => "chatcmpl",
             Self::Completion => "cmpl",
@@ -293,6 +293,12 @@ impl From<AnswerWithRequestChanges> for FinishedCompletion {
             "messages",
             finished.answer.omitted_images,
         );
+        // No limit is sent only if the client set none, or one above the provider's own.
+        for name in
+            finished.answer.generated.omitted_parameters.iter().filter(|it| *it != "max_tokens")
+        {
+            substitutions.record_substitution(name, SubstitutionAction::Omitted, name, 1);
+        }
         let answer = GeneratedAnswer::from(finished);
         Self {
             id,

@@ -49,7 +49,7 @@ impl OpenAiParameters {
     ///
     /// # Errors
     /// 400 for an invalid value, 422 for a wrong type; both name the parameter.
-    pub(super) fn from_request_body(
+    pub(in crate::http) fn from_request_body(
         body: &Value,
         endpoint: CompletionEndpoint,
     ) -> Result<Self, ApiError> {
@@ -98,7 +98,7 @@ impl OpenAiParameters {
     }
 
     /// Combines these parameters with the prompt in `raw` into a generation request.
-    pub(super) fn into_request(self, raw: RawInferenceRequest) -> ParsedGenerationRequest {
+    pub(in crate::http) fn into_request(self, raw: RawInferenceRequest) -> ParsedGenerationRequest {
         let choice_count = self.choice_count().unwrap_or(1);
         let preference_subject = self.bizra.and_then(|bizra| bizra.preferences_of);
         let preference_subject =

@@ -10,9 +10,10 @@ use bizra_domain::inference::conversation::{ChatMessage, Role};
 use bizra_domain::inference::logprobs::TokenLogprobs;
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::tools::{StructuredOutputFormat, Tool, ToolCall};
-use bizra_domain::inference::{FinishReason, estimate};
+use bizra_domain::inference::{TEMPERATURE_DEFAULT, TOP_P_DEFAULT, estimate};
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
+use bizra_protocol::Api;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
@@ -21,6 +22,7 @@ use crate::http::body::{JsonObjectBody, deserialize_value};
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::error_format;
+use crate::http::forward::ForwardableRequest;
 use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
     sse_event,
@@ -32,7 +34,9 @@ use crate::http::history::{
 use crate::http::openai::completion_response::{FinishedCompletion, now_unix_s};
 use crate::http::openai::logprobs::logprob_entries;
 use crate::http::openai::models::AUTO;
-use crate::http::openai::tools::{CUSTOM_INPUT, apply_tool_choice, parse_tool_call};
+use crate::http::openai::tools::{
+    CUSTOM_INPUT, apply_tool_choice, namespaced_tool_name, parse_tool_call,
+};
 use crate::http::parameters::GenerationParametersExt;
 
 /// Responses API request. OpenAI-only features that would affect the output cause an error that names the parameter.
@@ -133,6 +137,9 @@ pub(in crate::http) struct ResponseObject {
 ///
 /// The response has a signed proof in `bizra`. The API is stateless: each request carries the full conversation. With
 /// `"stream": true`, it sends OpenAI's events, from `response.created` to `response.completed`.
+///
+/// An external provider that has this API gets the request as it is, and its answer is returned as it came. The node's
+/// owner can then also use state that the provider stores.
 #[utoipa::path(
     post,
     path = "/v1/responses",
@@ -149,13 +156,15 @@ pub(in crate::http) async fn create(
     generation: GenerationRequestContext,
     JsonObjectBody(body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
-    let parameters = GenerationParameters::from_request_body(&body, &HANDLED_PARAMETERS)?;
-    let request: ResponsesRequest = deserialize_value(&body)?;
     let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
-    let (parsed, tool_definitions) = request.into_request(parameters, &documents)?;
-    let encoder = ResponsesEncoder::new(&body, tool_definitions);
-    drop((body, documents));
-    generation.generate_response(parsed, encoder).await
+    let (parsed, tool_definitions) = match parse_request_and_tools(&body, &documents) {
+        Ok((parsed, tools)) => (Ok(parsed), tools),
+        Err(error) => (Err(error), Vec::new()),
+    };
+    let encoder = Box::new(ResponsesEncoder::new(&body, tool_definitions));
+    let request =
+        ForwardableRequest { api: Api::Responses, body, betas: None, documents, parsed, encoder };
+    request.generate_response(generation).await
 }
 
 /// Parses a request body without serving it.
@@ -163,8 +172,15 @@ pub(in crate::http) fn parse_request(
     body: &Value,
     documents: &ExtractedPdfTexts,
 ) -> Result<ParsedGenerationRequest, ApiError> {
+    Ok(parse_request_and_tools(body, documents)?.0)
+}
+
+fn parse_request_and_tools(
+    body: &Value,
+    documents: &ExtractedPdfTexts,
+) -> Result<(ParsedGenerationRequest, Vec<NamespacedToolDefinition>), ApiError> {
     let parameters = GenerationParameters::from_request_body(body, &HANDLED_PARAMETERS)?;
-    Ok(deserialize_value::<ResponsesRequest>(body)?.into_request(parameters, documents)?.0)
+    deserialize_value::<ResponsesRequest>(body)?.into_request(parameters, documents)
 }
 
 impl ResponsesRequest {
@@ -197,10 +213,8 @@ impl ResponsesRequest {
         match self.input {
             Value::String(text) => history.push(ChatMessage::user(text)),
             Value::Array(items) => {
-                // Items without a role are tool calls, reasoning or settings. Of these, only an `item_reference` can be
-                // new user input.
+                // Items without a role are tool calls, reasoning or settings.
                 let roles = items.iter().map(|item| match item["type"].as_str() {
-                    Some("item_reference") => "user",
                     Some(kind) if kind.contains("_call") || kind.ends_with("_output") => "tool",
                     _ => item["role"].as_str().unwrap_or("system"),
                 });
@@ -305,6 +319,12 @@ fn append_input_item_to_history(
             )?;
             history.push_tool_result(take_string(&mut item, "call_id", json_path)?, output);
         }
+        // Answering without the item would silently lose a part of the conversation.
+        Some("item_reference") => {
+            let error =
+                "the node stores no items; send the item itself, as clients do with store: false";
+            return Err(invalid_field(format!("{json_path}.type"), error));
+        }
         Some(kind @ "reasoning") => {
             let join_texts = |key: &str| {
                 let parts = item[key].as_array().into_iter().flatten();
@@ -355,11 +375,6 @@ struct NamespacedToolDefinition {
     name: String,
     /// Whether this is a custom tool, which takes free-form text instead of JSON arguments.
     is_custom: bool,
-}
-
-/// Returns the tool name shown to the model: `namespace__name`, or `name` without a namespace.
-fn namespaced_tool_name(namespace: Option<&str>, name: &str) -> String {
-    namespace.map_or_else(|| name.to_owned(), |namespace| format!("{namespace}__{name}"))
 }
 
 /// A request's tools in two lists: those that the client executes, and the (JSON path, type) of those that only
@@ -523,11 +538,17 @@ impl ResponsesEncoder {
             field_or("metadata", json!({})),
             field_or("parallel_tool_calls", true.into()),
             field_or("reasoning", json!({ "effort": null, "summary": null })),
-            field_or("temperature", Value::Null),
+            field_or("temperature", TEMPERATURE_DEFAULT.into()),
             field_or("text", json!({ "format": { "type": "text" } })),
             field_or("tool_choice", "auto".into()),
             field_or("tools", json!([])),
-            field_or("top_p", Value::Null),
+            field_or("top_p", TOP_P_DEFAULT.into()),
+            field_or("top_logprobs", 0.into()),
+            field_or("frequency_penalty", 0.into()),
+            field_or("presence_penalty", 0.into()),
+            field_or("max_tool_calls", Value::Null),
+            field_or("prompt_cache_key", Value::Null),
+            field_or("safety_identifier", Value::Null),
         ];
         Self {
             id: String::new(),
@@ -544,7 +565,10 @@ impl ResponsesEncoder {
             "id": format!("resp_{}", self.id),
             "object": "response",
             "created_at": self.created_s,
+            "completed_at": (status == "completed").then(now_unix_s),
             "status": status,
+            "background": false,
+            "service_tier": "default",
             "error": null,
             "incomplete_details": null,
             "output": output,
@@ -561,8 +585,12 @@ impl ResponsesEncoder {
 
     /// Builds the final response object with all output items.
     fn final_response_json(&self, completion: FinishedCompletion) -> Value {
-        let is_complete = completion.finish_reason != FinishReason::Length.as_str();
-        let status = if is_complete { "completed" } else { "incomplete" };
+        let incomplete_reason = match completion.finish_reason {
+            "length" => Some("max_output_tokens"),
+            reason @ "content_filter" => Some(reason),
+            _ => None,
+        };
+        let status = if incomplete_reason.is_none() { "completed" } else { "incomplete" };
         let texts = self.items.iter().enumerate().map(|(index, (kind, text))| {
             let status = if index + 1 == self.items.len() { status } else { "completed" };
             self.text_output_item_json(
@@ -575,8 +603,8 @@ impl ResponsesEncoder {
         let calls = calls.map(|(index, call)| self.tool_call_item(index, call));
         let output = texts.chain(calls).collect();
         let mut object = self.response_json(status, output);
-        if !is_complete {
-            object["incomplete_details"] = json!({ "reason": "max_output_tokens" });
+        if let Some(reason) = incomplete_reason {
+            object["incomplete_details"] = json!({ "reason": reason });
         }
         object["model"] = completion.model.into();
         let (input, output) = (completion.prompt_tokens, completion.completion_tokens);
@@ -793,17 +821,23 @@ impl ResponseEncoder for ResponsesEncoder {
 
     fn encode_stream_error(&mut self, error: ApiError) -> String {
         let mut response = self.response_json("failed", Vec::new());
-        response["error"] = error_format::to_openai_json(&error)["error"].take();
-        if error.code() == "REFUSED_BY_GATES" {
-            // With any other code, Codex retries the request five times.
-            response["error"]["code"] = "invalid_prompt".into();
-        }
+        response["error"] = to_stream_error_json(&error);
         self.encode_event("response.failed", json!({ "response": response }))
     }
 
     fn map_error(&self, error: ApiError) -> ApiError {
         rewrite_error_field_path(error)
     }
+}
+
+/// Returns the field `error` of a response that failed while it was streamed.
+pub(in crate::http) fn to_stream_error_json(error: &ApiError) -> Value {
+    let mut json = error_format::to_openai_json(error)["error"].take();
+    if error.code() == "REFUSED_BY_GATES" {
+        // With any other code, Codex retries the request five times.
+        json["code"] = "invalid_prompt".into();
+    }
+    json
 }
 
 #[cfg(test)]

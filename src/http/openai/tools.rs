@@ -121,6 +121,11 @@ impl OpenAiToolOptions {
     }
 }
 
+/// Returns the tool name shown to the model: `namespace__name`, or `name` without a namespace.
+pub(super) fn namespaced_tool_name(namespace: Option<&str>, name: &str) -> String {
+    namespace.map_or_else(|| name.to_owned(), |namespace| format!("{namespace}__{name}"))
+}
+
 /// Applies `tool_choice`: selects the tools shown to the model and whether it must call one.
 ///
 /// # Errors
@@ -132,7 +137,7 @@ pub(super) fn apply_tool_choice(
     // Chat completions nest the name under `function`; the Responses API has it at the top level.
     let tool_name = |value: &Value| {
         let name = value["function"]["name"].as_str().or(value["name"].as_str());
-        name.map(str::to_owned)
+        name.map(|name| namespaced_tool_name(value["namespace"].as_str(), name))
     };
     raw.tool_choice = match (choice.as_str().or(choice["type"].as_str()), tool_name(choice)) {
         (None, _) if choice.is_null() => ToolChoice::Auto,

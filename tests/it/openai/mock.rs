@@ -1,5 +1,6 @@
 //! Test fixtures: a mock OpenAI server, and a backend that uses it.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
@@ -47,6 +48,7 @@ pub(crate) struct MockOpenAi {
     pub(crate) models: Arc<Mutex<Value>>,
     pub(crate) scripts: Arc<Mutex<Vec<Script>>>,
     pub(crate) requests: Arc<Mutex<Vec<(Value, HeaderMap)>>>,
+    pub(crate) has_responses_api: Arc<AtomicBool>,
 }
 
 pub(crate) fn event(object: &Value) -> Chunk {
@@ -116,6 +118,13 @@ pub(crate) async fn chat(
     }
 }
 
+async fn responses(State(mock): State<MockOpenAi>, headers: HeaderMap, body: Bytes) -> Response {
+    if !mock.has_responses_api.load(Ordering::Relaxed) {
+        return StatusCode::NOT_FOUND.into_response();
+    }
+    chat(State(mock), headers, body).await
+}
+
 /// Renders a chat template that leaves the last message open.
 async fn render(axum::Json(body): axum::Json<Value>) -> axum::Json<Value> {
     axum::Json(json!({ "prompt": body["messages"].as_array().unwrap().last().unwrap()["content"] }))
@@ -143,6 +152,7 @@ impl MockOpenAi {
             .route("/v1/models", get(list_models))
             .route("/v1/chat/completions", post(chat))
             .route("/v1/messages", post(chat))
+            .route("/v1/responses", post(responses))
             .route("/v1/systemone", post(chat))
             .route("/apply-template", post(render))
             .layer(axum::extract::DefaultBodyLimit::disable())

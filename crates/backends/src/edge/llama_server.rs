@@ -588,6 +588,7 @@ impl LlamaServer {
                 records_tokens: request.format.is_some(),
                 stop,
                 prefill: prefill.unwrap_or_default(),
+                omitted_parameters: Vec::new(),
             },
         ))
     }

@@ -7,6 +7,7 @@ use bizra_config::ServerTier;
 use bizra_config::secrets::register_secret;
 use bizra_domain::inference::Tier;
 use bizra_os::private_file;
+use bizra_protocol::Api;
 
 use crate::model_server::{ModelServer, ServerKind};
 use crate::upstream::{ConnectOptions, ServerTimeouts};
@@ -82,6 +83,18 @@ impl ConfiguredServer {
         let is_private =
             host.as_deref().is_some_and(bizra_domain::inference::egress::is_private_host);
         self.config.external.unwrap_or(!is_private).then(|| host.unwrap_or_default())
+    }
+
+    /// Returns the APIs in which the server gets requests as the client sent them.
+    ///
+    /// A self-hosted OpenAI-compatible server gets none: its chat template and its answers often need the repairs
+    /// that translation makes.
+    pub fn forwarded_apis(&self) -> &'static [Api] {
+        match self.kind {
+            ServerKind::Anthropic => &[Api::Messages],
+            ServerKind::OpenAi if self.external_host().is_some() => &[Api::Chat, Api::Responses],
+            ServerKind::OpenAi | ServerKind::Ollama => &[],
+        }
     }
 
     /// Returns the server's routing tier. An external server is in the pool tier, whatever is configured.

@@ -11,25 +11,22 @@ use bizra_domain::inference::{FinishReason, InferenceRequest};
 use bizra_domain::sse::{SseEvent, SseParser};
 use bizra_domain::text_stream::TextStreamDecoder;
 use bizra_engine::sampler::REPEAT_LAST_N;
-use futures_util::FutureExt;
+use bizra_protocol::tool_calls::{ToolCallAccumulator, ToolCallDelta};
 use reqwest::Response;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use crate::openai::chunk::{
-    ChunkUsage, CompletionStreamEvent, ToolCallAccumulator, parse_chunk_or_response, parse_event,
+    ChunkUsage, CompletionStreamEvent, parse_chunk_or_response, parse_event,
 };
 use crate::upstream::{
-    LOGPROBS_MAX, RESPONSE_BYTES_MAX, ServerTimeouts, TEXT_BYTES_MAX, read_body_limited,
-    root_cause_message,
+    LOGPROBS_MAX, RESPONSE_BYTES_MAX, ServerTimeouts, TEXT_BYTES_MAX, drain_in_background,
+    read_body_limited, root_cause_message,
 };
 
 /// Timeout for events after the finish reason, such as usage. The text is complete by then, so a timeout loses none of
 /// it.
 const USAGE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Timeout for draining a stream after its last event, so that the connection can be reused.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Maximum size of one event, in bytes. An event holds one token's text, or the final statistics.
 const EVENT_BYTES_MAX: usize = 256 * 1024;
@@ -76,6 +73,8 @@ pub(crate) struct ResponsePostprocessOptions {
     pub(crate) records_tokens: bool,
     /// Stop strings that the node detects itself, rather than sending them to the server.
     pub(crate) stop: Vec<String>,
+    /// Names of the request's parameters that were not sent.
+    pub(crate) omitted_parameters: Vec<String>,
 }
 
 impl OpenAiEventStream {
@@ -176,7 +175,7 @@ impl OpenAiEventStream {
                     let reason = "the response stream ended without a finish reason";
                     return Err(ServerError::InvalidResponse(reason.to_owned()));
                 };
-                self.drain_in_background();
+                drain_in_background(self.response.take());
                 return Ok(Some(self.build_end_event(finish)));
             }
             CompletionStreamEvent::Delta(delta) => delta,
@@ -191,8 +190,7 @@ impl OpenAiEventStream {
         self.model = delta.model.or(self.model.take());
         self.received_bytes += delta.text.len() + delta.reasoning.len();
         let has_call = !delta.tool_calls.is_empty();
-        self.received_bytes +=
-            delta.tool_calls.into_iter().map(|call| self.tool_calls.add(call)).sum::<usize>();
+        self.received_bytes += add_tool_calls(&mut self.tool_calls, delta.tool_calls);
         if self.received_bytes > TEXT_BYTES_MAX || self.logprobs.len() > LOGPROBS_MAX {
             return Err(answer_too_long_error());
         }
@@ -277,6 +275,7 @@ impl OpenAiEventStream {
             .tool_calls
             .take_calls()
             .into_iter()
+            .map(ToolCall::from)
             .chain(ToolCall::parse_constrained_output(&self.tool_call_text));
         let logprobs = std::mem::take(&mut self.logprobs);
         let stop_sequence = self.stop_sequence.take();
@@ -287,20 +286,20 @@ impl OpenAiEventStream {
             stop_sequence,
             token_texts,
             model,
+            omitted_parameters: std::mem::take(&mut self.options.omitted_parameters),
             ..end
         })
     }
+}
 
-    /// Discards the rest of the response in the background, so that the connection can be reused.
-    fn drain_in_background(&mut self) {
-        let Some(mut response) = self.response.take() else { return };
-        // The end has usually arrived with the last event.
-        if let Some(Ok(None)) = response.chunk().now_or_never() {
-            return;
-        }
-        let drain = async move { while let Ok(Some(_)) = response.chunk().await {} };
-        tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, drain));
+/// Adds fragments of tool calls, and returns their size in bytes.
+fn add_tool_calls(calls: &mut ToolCallAccumulator, fragments: Vec<ToolCallDelta>) -> usize {
+    let mut bytes = 0;
+    for fragment in fragments {
+        bytes += fragment.arguments.len() + fragment.name.as_ref().map_or(0, String::len);
+        calls.add(fragment);
     }
+    bytes
 }
 
 fn build_generation_end_event(
@@ -346,7 +345,7 @@ pub(super) async fn read_complete_response(
         String::from_utf8(body).map_err(|error| ServerError::InvalidResponse(error.to_string()))?;
     let delta = parse_chunk_or_response(&body)?;
     let mut calls = ToolCallAccumulator::default();
-    let tool_call_bytes: usize = delta.tool_calls.into_iter().map(|call| calls.add(call)).sum();
+    let tool_call_bytes = add_tool_calls(&mut calls, delta.tool_calls);
     if delta.text.len() + delta.reasoning.len() + tool_call_bytes > TEXT_BYTES_MAX {
         return Err(answer_too_long_error());
     }
@@ -355,7 +354,7 @@ pub(super) async fn read_complete_response(
             "the chat completion response has no finish reason".to_owned(),
         ));
     };
-    let mut calls = calls.take_calls();
+    let mut calls: Vec<_> = calls.take_calls().into_iter().map(ToolCall::from).collect();
     let (text, logprobs) = match options.is_tool_call {
         true => {
             calls.extend(ToolCall::parse_constrained_output(&delta.text));
@@ -374,6 +373,7 @@ pub(super) async fn read_complete_response(
         logprobs,
         stop_sequence: tail.stopped_by.or(delta.stop_sequence),
         model: delta.model,
+        omitted_parameters: options.omitted_parameters,
         ..end
     };
     Ok([
@@ -401,6 +401,9 @@ pub(crate) const TEMPLATE_KWARGS_FIELD: &str = "chat_template_kwargs";
 /// OpenRouter.
 const REASONING_KEYS: [&str; 2] = ["reasoning_content", "reasoning"];
 
+/// Name of `max_tokens` for OpenAI's newer models.
+pub(super) const MAX_COMPLETION_TOKENS_FIELD: &str = "max_completion_tokens";
+
 /// Minimum `top_p` sent. vLLM rejects 0; like 0, this value keeps only the most likely token.
 const TOP_P_MIN: f64 = 1e-6;
 
@@ -426,8 +429,6 @@ const OPTIONAL_FIELDS: [(&str, &[&str]); 9] = [
 /// Removes or renames the optional fields of `body` that the error `server_error` mentions. Returns whether `body`
 /// changed.
 pub(super) fn remove_rejected_fields(body: &mut Map<String, Value>, server_error: &str) -> bool {
-    // Name of `max_tokens` for OpenAI's newer models.
-    const MAX_COMPLETION_TOKENS_FIELD: &str = "max_completion_tokens";
     if server_error.contains(MAX_COMPLETION_TOKENS_FIELD)
         && let Some(max_tokens) = body.remove("max_tokens")
     {
@@ -532,11 +533,15 @@ pub(crate) fn request_body(
     let mut body = Map::new();
     let mut set = |name: &str, value: Value| body.insert(name.to_owned(), value);
     set("model", model.into());
-    set("max_tokens", request.max_tokens.into());
+    // A provider gets none of the defaults and synonyms that self-hosted servers need, since it may reject them.
+    let is_provider = request.is_outbound && !is_llama_cpp;
+    if !(is_provider && request.is_max_tokens_implicit) {
+        set("max_tokens", request.max_tokens.into());
+    }
     match request.kind {
         InferenceRequestKind::Chat => {
             set("messages", request.messages().map(|it| message_json(it, is_llama_cpp)).collect());
-            if request.prompt_role == Role::Assistant {
+            if request.prompt_role == Role::Assistant && !is_provider {
                 // vLLM and llama.cpp need these flags to continue an assistant prefill.
                 set("continue_final_message", true.into());
                 set("add_generation_prompt", false.into());
@@ -560,6 +565,9 @@ pub(crate) fn request_body(
         if name == "repeat_penalty" {
             // vLLM, SGLang and TGI use this name; llama.cpp and LM Studio use `repeat_penalty`.
             set("repetition_penalty", value.clone());
+            if is_provider {
+                continue;
+            }
         }
         set(name, value);
     }
@@ -577,7 +585,9 @@ pub(crate) fn request_body(
     if let Some(effort) = request.reasoning_effort {
         set("reasoning_effort", effort.into());
         // Most templates switch reasoning by this variable, and not every server derives it from the effort.
-        if request.kind == InferenceRequestKind::Chat && (is_llama_cpp || effort == "none") {
+        if request.kind == InferenceRequestKind::Chat
+            && (is_llama_cpp || effort == "none" && !is_provider)
+        {
             let mut arguments = json!({ "enable_thinking": effort != "none" });
             if is_llama_cpp {
                 arguments["reasoning_effort"] = effort.into();

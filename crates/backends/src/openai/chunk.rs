@@ -3,14 +3,15 @@
 use bizra_domain::inference::FinishReason;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::logprobs::{LOGPROB_MIN, TOP_LOGPROBS_MAX, TokenLogprobs};
-use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::sse::SseEvent;
+use bizra_protocol::error::ProviderError;
+use bizra_protocol::tool_calls::ToolCallDelta;
 use serde::Deserialize;
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::Value;
 use serde_json::value::RawValue;
 
-use crate::upstream::{classify_server_error, extract_error_message};
+use crate::upstream::{classify_server_error, extract_error_message, record_provider_error};
 
 /// Data of the event that terminates a stream.
 const DONE: &str = "[DONE]";
@@ -46,69 +47,6 @@ pub struct ChunkDelta {
     pub stop_sequence: Option<String>,
     /// Name of the model that answers, according to the server.
     pub model: Option<String>,
-}
-
-/// Fragment of a streamed tool call, or a complete one.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ToolCallDelta {
-    /// Index of the tool call within the answer; if absent, the fragment continues the last call.
-    pub index: Option<u64>,
-    /// Tool call id; only in the first fragment.
-    pub id: Option<String>,
-    /// Tool name; only in the first fragment.
-    pub name: Option<String>,
-    /// Next fragment of the JSON arguments.
-    pub arguments: String,
-}
-
-/// Accumulator that assembles tool calls from their fragments.
-#[derive(Debug, Default)]
-pub(super) struct ToolCallAccumulator(Vec<(Option<u64>, ToolCall)>);
-
-impl ToolCallAccumulator {
-    /// Merges a streamed fragment into its tool call, and returns the fragment's size in bytes.
-    pub(super) fn add(&mut self, delta: ToolCallDelta) -> usize {
-        let ToolCallDelta { index, id, name, arguments } = delta;
-        let bytes = arguments.len() + name.as_ref().map_or(0, String::len);
-        // Some servers use index 0 for every call, and some send no index.
-        let is_same_call = |(call_index, call): &&mut (Option<u64>, ToolCall)| match (index, &id) {
-            (_, Some(id)) if !call.id.is_empty() => call.id == *id,
-            (Some(_), _) => *call_index == index,
-            (None, Some(_)) => false,
-            (None, None) => name.is_none(),
-        };
-        let existing = self.0.iter_mut().rev().find(is_same_call).map(|(_, call)| call);
-        // Without ids, only another name or a second JSON object shows that the next call has begun.
-        let starts_new_call = |call: &ToolCall| {
-            let is_renamed =
-                name.as_ref().is_some_and(|it| !call.name.is_empty() && *it != call.name);
-            id.is_none()
-                && (is_renamed
-                    || arguments.trim_start().starts_with('{') && call.has_valid_arguments())
-        };
-        match existing {
-            Some(call) if starts_new_call(call) => {
-                let name = name.unwrap_or_else(|| call.name.clone());
-                self.0.push((index, ToolCall { id: String::new(), name, arguments }));
-            }
-            Some(call) => {
-                call.arguments.push_str(&arguments);
-                if let (true, Some(name)) = (call.name.is_empty(), name) {
-                    call.name = name;
-                }
-            }
-            None => {
-                let (id, name) = (id.unwrap_or_default(), name.unwrap_or_default());
-                self.0.push((index, ToolCall { id, name, arguments }));
-            }
-        }
-        bytes
-    }
-
-    /// Removes and returns the assembled calls, in order.
-    pub(super) fn take_calls(&mut self) -> Vec<ToolCall> {
-        std::mem::take(&mut self.0).into_iter().map(|(_, call)| call).collect()
-    }
 }
 
 /// Token usage reported by a server.
@@ -265,6 +203,7 @@ pub fn parse_event(event: &SseEvent) -> Result<CompletionStreamEvent, ServerErro
     }
     if event.name == "error" {
         let object = serde_json::from_str::<Value>(data).ok();
+        record_provider_error(ProviderError::new(None, &object.clone().unwrap_or(data.into())));
         let reason =
             object.as_ref().and_then(extract_error_message).unwrap_or_else(|| data.to_owned());
         return Err(classify_server_error(&reason));
@@ -285,6 +224,7 @@ pub fn parse_chunk_or_response(json: &str) -> Result<ChunkDelta, ServerError> {
         None => {
             let object: Value = serde_json::from_str(json).map_err(invalid_chunk)?;
             if let Some(reason) = extract_error_message(&object) {
+                record_provider_error(ProviderError::new(None, &object));
                 return Err(classify_server_error(&reason));
             }
             if object.get("choices").is_none() && object.get("usage").is_none() {
@@ -342,7 +282,7 @@ pub fn parse_chunk_or_response(json: &str) -> Result<ChunkDelta, ServerError> {
         delta.tool_calls.extend(calls.into_iter().flatten().map(ToolCallDelta::from));
         // Some servers send an empty finish reason until the last chunk.
         if let Some(reason) = choice.finish_reason.filter(|reason| !reason.is_empty()) {
-            delta.finish_reason = Some(parse_finish_reason(&reason)?);
+            delta.finish_reason = Some(parse_finish_reason(&reason));
         }
     }
     Ok(delta)
@@ -392,21 +332,19 @@ pub(crate) fn parse_logprobs(logprobs: &Value) -> Vec<TokenLogprobs> {
     tokens.into_iter().flatten().map(token).collect()
 }
 
-fn parse_finish_reason(finish_reason: &str) -> Result<FinishReason, ServerError> {
+fn parse_finish_reason(finish_reason: &str) -> FinishReason {
     match finish_reason {
-        "length" => Ok(FinishReason::Length),
-        "tool_calls" => Ok(FinishReason::ToolCalls),
-        // The provider's filter truncated the text, so it is not a valid answer.
-        "content_filter" => {
-            let reason = "the server's content filter stopped the answer";
-            Err(ServerError::Failed(reason.to_owned()))
-        }
-        _ => Ok(FinishReason::Stop),
+        "length" => FinishReason::Length,
+        "tool_calls" => FinishReason::ToolCalls,
+        "content_filter" => FinishReason::ContentFilter,
+        _ => FinishReason::Stop,
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use bizra_protocol::tool_calls::{ClientToolCall, ToolCallAccumulator};
+
     use super::*;
 
     fn parse(data: &str) -> Result<CompletionStreamEvent, ServerError> {
@@ -529,7 +467,8 @@ mod tests {
                     calls.add(call);
                 }
             }
-            let render = |call: ToolCall| format!("{}:{}{}", call.id, call.name, call.arguments);
+            let render =
+                |call: ClientToolCall| format!("{}:{}{}", call.id, call.name, call.arguments);
             calls.take_calls().into_iter().map(render).collect::<Vec<_>>()
         };
         let interleaved = [
@@ -569,8 +508,6 @@ mod tests {
         let error_event = SseEvent { name: "error".into(), data: "out\nof memory".into() };
         let reason = "out of memory".to_owned();
         assert_eq!(parse_event(&error_event), Err(ServerError::Failed(reason)));
-        let filtered = parse(r#"{"choices":[{"delta":{},"finish_reason":"content_filter"}]}"#);
-        assert!(matches!(filtered, Err(ServerError::Failed(_))));
     }
 
     #[test]

@@ -304,6 +304,14 @@ impl From<InferenceError> for PeerInferenceFailure {
             InferenceError::Rejected(_) | InferenceError::Refused { .. } => {
                 Self::Rejected { reason }
             }
+            InferenceError::Provider(error) if error.is_caused_by_request() => {
+                Self::Rejected { reason }
+            }
+            InferenceError::Provider(error) if error.is_transient() => {
+                let wait = error.retry_after.unwrap_or(Duration::from_secs(1));
+                Self::Busy { wait_ms: u64::try_from(wait.as_millis()).unwrap_or(u64::MAX) }
+            }
+            InferenceError::Provider(_) => Self::Unavailable { reason },
             InferenceError::Denied(_) => Self::Unavailable {
                 reason: format!(
                     "the peer applies API key limits to this node (its owner can change them with bizra keys): {reason}"

@@ -127,6 +127,15 @@ impl AccountAnalysisCache<'_> {
         RequestAnalysis { prompt_tokens, gate_inputs }
     }
 
+    /// Prepares for the gates the texts that only a backend to which `request` is forwarded gets to see; `None` if there
+    /// are none.
+    pub fn unread_texts_gate_input(&self, request: &InferenceRequest) -> Option<GateInput> {
+        let texts = request.original.iter().flat_map(|it| it.unread_texts());
+        let messages: Vec<_> =
+            texts.map(|it| (it.as_str(), self.get_or_insert(it).1.harm)).collect();
+        (!messages.is_empty()).then(|| GateInput::from_messages(messages, true))
+    }
+
     /// Runs the secret scan `find_secrets`, unless the cache records that `text` has no secrets. Only a negative result
     /// (`false`) is cached, so that secrets are never kept in the cache.
     pub fn scan_secrets_unless_known_clean(&self, text: &str, find_secrets: impl FnOnce() -> bool) {

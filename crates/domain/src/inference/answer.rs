@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use bizra_protocol::answer::Event;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::inference::FinishReason;
 use crate::inference::logprobs::TokenLogprobs;
 use crate::inference::task::EncoderOutputVector;
 use crate::inference::tools::ToolCall;
+use crate::inference::{FinishReason, ForwardedAnswer};
 
 /// Failure of a model server or an engine. Callers put the server's name before the message, as in "ollama cannot be
 /// reached".
@@ -48,6 +49,9 @@ pub enum ServerError {
     /// This server cannot resume an interrupted answer; holds the reason.
     #[error("{0}")]
     CannotContinue(String),
+    /// The server lacks the API of a request that cannot be translated.
+    #[error("lacks the API of the request")]
+    Untranslatable,
     /// The server rejected the request as invalid.
     #[error("rejected the request: {reason}")]
     Rejected {
@@ -69,6 +73,7 @@ pub enum ServerError {
 
 /// An event in the response stream of a model server or an engine.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "events are moved once, and never collected")]
 pub enum GenerationEvent {
     /// Number of prompt tokens. Precedes all other events, and repeats whenever the server recounts.
     Prompt(usize),
@@ -76,14 +81,15 @@ pub enum GenerationEvent {
     Prefix(usize),
     /// A chunk of reasoning; never empty.
     Reasoning(String),
-    /// A complete reasoning block signed by Anthropic's API; its text was already sent in chunks.
-    ReasoningBlock(Value),
     /// A chunk of text; never empty.
     Text(String),
     /// A token of a tool call was generated. The complete call is delivered in the `End` event.
     ToolCallToken,
     /// End of the answer.
     End(GenerationEndEvent),
+    /// An event of a provider, for a client with the same API.
+    #[serde(skip)]
+    Forwarded(Box<Event>),
 }
 
 /// Final event of an answer, with the usage that the server reported.
@@ -109,6 +115,12 @@ pub struct GenerationEndEvent {
     pub token_texts: Vec<String>,
     /// Model name in a server's response.
     pub model: Option<String>,
+    /// The rest of an answer to a forwarded request.
+    #[serde(skip)]
+    pub forwarded: Option<Box<ForwardedAnswer>>,
+    /// Names of the parameters that were left out of the request.
+    #[serde(skip)]
+    pub omitted_parameters: Vec<String>,
 }
 
 impl GenerationEndEvent {
@@ -125,6 +137,8 @@ impl GenerationEndEvent {
             vectors: Vec::new(),
             token_texts: Vec::new(),
             model: None,
+            forwarded: None,
+            omitted_parameters: Vec::new(),
         }
     }
 
@@ -139,10 +153,10 @@ impl GenerationEndEvent {
         Self { vectors, prompt_tokens, completion_tokens: Some(0), ..Self::new(reason) }
     }
 
-    /// Sets the tool calls. If the answer hit the length limit, calls whose arguments are not valid JSON are dropped.
+    /// Sets the tool calls. If the answer was cut short, calls whose arguments are not valid JSON are dropped.
     #[must_use]
     pub fn with_tool_calls(mut self, mut calls: Vec<ToolCall>) -> Self {
-        if self.finish_reason == FinishReason::Length {
+        if matches!(self.finish_reason, FinishReason::Length | FinishReason::ContentFilter) {
             calls.retain(|call| serde_json::from_str::<Value>(&call.arguments).is_ok());
         } else if !calls.is_empty() {
             // Some servers report `stop` after tool calls.

@@ -101,7 +101,8 @@ impl AnswerPrefix {
             AnswerChunk::Reasoning(reasoning) => self.reasoning.push_str(reasoning),
             AnswerChunk::Started { .. }
             | AnswerChunk::Producer(_)
-            | AnswerChunk::ReasoningBlock(_) => return,
+            | AnswerChunk::Forwarding
+            | AnswerChunk::Event(_) => return,
         }
         self.tokens = self.tokens.saturating_add(1);
     }
@@ -238,7 +239,10 @@ pub struct AnswerSegment {
 impl BackendError {
     /// Whether a streamed answer that this error interrupted may be resumed by a retry or on another backend. True if
     /// the backend failed, false if the request or the generated text caused the error.
-    pub const fn allows_stream_failover(&self) -> bool {
+    pub fn allows_stream_failover(&self) -> bool {
+        if let Self::Provider(error) = self {
+            return error.is_transient() || error.status >= 500;
+        }
         matches!(
             self,
             Self::Unavailable(_)

@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::json::{JsonError, to_canonical_bytes};
+use bizra_protocol::strings::{TextEditFn, edit_strings_in_serialized_json};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::inference::InferenceRequest;
-use crate::inference::egress::{TextEditFn, edit_strings_in_serialized_json};
 use crate::inference::image::Image;
 use crate::inference::tools::ToolCall;
 
@@ -334,6 +334,9 @@ impl InferenceRequest {
             return 0;
         }
         self.estimated_prompt_tokens = None;
+        if let Some(original) = &mut self.original {
+            Arc::make_mut(original).replace_images(PLACEHOLDER);
+        }
         let history =
             self.history.iter_mut().map(|it| (Arc::make_mut(&mut it.text), &mut it.images));
         let mut count = 0;

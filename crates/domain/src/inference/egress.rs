@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use serde_json::Value;
+use bizra_protocol::strings::{TextEditFn, edit_json_strings, edit_strings_in_serialized_json};
 
 use crate::inference::InferenceRequest;
 use crate::inference::conversation::InferenceRequestKind;
@@ -67,10 +67,6 @@ fn is_literal_apply_patch_command(command: &str) -> bool {
         && lines.all(|line| Some(line) != delimiter)
 }
 
-/// Callback that edits one string of a request in place. If the string is a value in a JSON object, the first argument
-/// is its field name.
-pub type TextEditFn<'e> = dyn FnMut(Option<&str>, &mut String) + 'e;
-
 impl InferenceRequest {
     /// Whether `value` occurs in any message, reasoning or tool call of the request.
     pub fn any_message_contains(&self, value: &str) -> bool {
@@ -79,7 +75,8 @@ impl InferenceRequest {
                 .into_iter()
                 .chain(it.tool_calls.iter().map(|call| &*call.arguments))
         });
-        texts.chain(self.suffix.as_deref()).any(|text| text.contains(value))
+        let unread = self.original.iter().flat_map(|it| it.unread_texts()).map(String::as_str);
+        texts.chain(self.suffix.as_deref()).chain(unread).any(|text| text.contains(value))
     }
 
     /// Calls `edit` on every text that would be sent to a backend, including the strings inside JSON. Skips images, ids
@@ -108,47 +105,9 @@ impl InferenceRequest {
             Some(StructuredOutputFormat::Grammar(grammar)) => edit(None, grammar),
             Some(StructuredOutputFormat::JsonObject) | None => {}
         }
-        for message in self.anthropic.iter_mut().flat_map(|it| it.messages.values_mut()) {
-            // An edit would break the signature.
-            message.reasoning_blocks.retain(|block| {
-                let mut thinking = block["thinking"].clone();
-                edit_json_strings(None, &mut thinking, edit);
-                thinking == block["thinking"]
-            });
+        if let Some(original) = &mut self.original {
+            Arc::make_mut(original).for_each_text_mut(edit);
         }
-    }
-}
-
-/// Edits the strings in a JSON text, or the whole text if it is not JSON. Unchanged JSON keeps its formatting.
-pub fn edit_strings_in_serialized_json(text: &mut String, edit: &mut TextEditFn<'_>) {
-    let Ok(before) = serde_json::from_str::<Value>(text) else { return edit(None, text) };
-    let mut after = before.clone();
-    edit_json_strings(None, &mut after, edit);
-    if after != before {
-        *text = after.to_string();
-    }
-}
-
-fn edit_json_strings(key: Option<&str>, value: &mut Value, edit: &mut TextEditFn<'_>) {
-    match value {
-        Value::String(text) => edit(key, text),
-        Value::Number(number) => {
-            let mut text = number.to_string();
-            edit(key, &mut text);
-            if text != number.to_string() {
-                *value = text.into();
-            }
-        }
-        Value::Array(values) => values.iter_mut().for_each(|it| edit_json_strings(key, it, edit)),
-        Value::Object(fields) => {
-            let edited = std::mem::take(fields).into_iter().map(|(mut key, mut value)| {
-                edit_json_strings(Some(&key), &mut value, edit);
-                edit(None, &mut key);
-                (key, value)
-            });
-            *fields = edited.collect();
-        }
-        Value::Null | Value::Bool(_) => {}
     }
 }
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bizra_proof::reject::RejectCode;
+use bizra_protocol::error::ProviderError;
 use serde_json::Value;
 
 use crate::inference::Tier;
@@ -44,6 +45,9 @@ pub const CAPABILITY_FIELDS: [&str; 11] = [
     "prefix",
     "external",
 ];
+
+/// The `field` of an `Unsupported` error for a request that can only be forwarded, to a backend that would translate it.
+pub const UNTRANSLATABLE_FIELD: &str = "request";
 
 /// Failure of a request at one backend.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -108,6 +112,9 @@ pub enum BackendError {
         /// Error message of the backend.
         reason: String,
     },
+    /// An external provider reported an error.
+    #[error("{0}")]
+    Provider(Box<ProviderError>),
     /// The request timed out.
     #[error("{backend} {stage}")]
     Timeout {
@@ -156,8 +163,9 @@ pub enum BackendHealthSignal {
 
 impl BackendError {
     /// One-word label for attempts, metrics and logs.
-    pub const fn label(&self) -> &'static str {
+    pub fn label(&self) -> &'static str {
         match self {
+            Self::Provider(error) if error.is_transient() => "busy",
             Self::Unavailable(_)
             | Self::Unusable(_)
             | Self::Unreachable(_)
@@ -172,6 +180,7 @@ impl BackendError {
             | Self::Disconnected { .. }
             | Self::PeerLeft(_)
             | Self::PeerFailed(_)
+            | Self::Provider(_)
             | Self::Failed { .. } => "failed",
         }
     }
@@ -180,8 +189,13 @@ impl BackendError {
     ///
     /// Status 429 and the caller's own deadline are not the backend's fault. Errors from a backend that is known to be
     /// down are ignored too: it is health-checked separately, and requests to it already fail fast.
-    pub const fn circuit_breaker_signal(&self) -> BackendHealthSignal {
+    pub fn circuit_breaker_signal(&self) -> BackendHealthSignal {
         match self {
+            Self::Provider(error) => match error.status {
+                429 => BackendHealthSignal::None,
+                500.. => BackendHealthSignal::Unhealthy,
+                _ => BackendHealthSignal::Healthy,
+            },
             Self::Unreachable(_)
             | Self::Disconnected { .. }
             | Self::PeerLeft(_)
@@ -209,8 +223,11 @@ impl BackendError {
     /// Whether the error is transient, so that the same backend may be retried if nothing was streamed yet.
     ///
     /// Timeouts are not retried: the backend would repeat the same work just as slowly.
-    pub const fn is_transient(&self) -> bool {
-        matches!(self, Self::Unreachable(_) | Self::RetryableStatus { .. })
+    pub fn is_transient(&self) -> bool {
+        match self {
+            Self::Provider(error) => error.is_transient(),
+            _ => matches!(self, Self::Unreachable(_) | Self::RetryableStatus { .. }),
+        }
     }
 }
 
@@ -251,6 +268,9 @@ pub enum InferenceError {
     /// The backend rejected the request as invalid, for this reason.
     #[error("{0}")]
     Rejected(String),
+    /// An external provider reported an error, which the caller gets with its status and delay.
+    #[error("{0}")]
+    Provider(Box<ProviderError>),
     /// No model has a capability that the request needs.
     #[error("{reason}")]
     Unsupported {

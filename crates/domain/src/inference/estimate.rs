@@ -130,6 +130,7 @@ pub fn prompt_tokens_upper_bound(request: &InferenceRequest) -> usize {
         + texts
             .chain(calls)
             .chain(tools)
+            .chain(request.original.iter().flat_map(|it| it.unread_texts()).map(String::len))
             .chain(request.suffix.as_ref().map(String::len))
             .chain(request.prefix.as_ref().map(|it| it.len()))
             .sum::<usize>()

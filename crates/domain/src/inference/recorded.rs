@@ -69,6 +69,7 @@ impl InferenceRequest {
             grammar,
             messages: self.messages().map(convert_message).collect(),
             parallel_tool_calls: tools.and_then(|it| it.is_parallel),
+            request_sha256: self.original.as_ref().map(|it| it.sha256().to_owned()),
             requires_tool_call: tools.is_some_and(|it| it.must_call),
             schema,
             suffix: self.suffix.clone(),
@@ -99,7 +100,7 @@ impl InferenceRequest {
             other,
             form: self.request_kind_for_envelope(),
             parameters: GenerationSettings {
-                max_tokens: self.max_tokens,
+                max_tokens: Some(self.max_tokens),
                 temperature,
                 top_k,
                 top_p,
@@ -176,6 +177,9 @@ impl InferenceRequest {
         question: &Question,
         salt: Option<Salt>,
     ) -> Result<Self, String> {
+        if question.request_sha256.is_some() {
+            return Err("the request was forwarded to a provider, with parameters that the node cannot replay".to_owned());
+        }
         let convert_message = |it: &QuestionMessage| {
             let role = Role::from_name(&it.role).ok_or("a message has an unknown role")?;
             let calls: Vec<ToolCall> = it.calls.iter().map(Into::into).collect();
@@ -205,8 +209,7 @@ impl InferenceRequest {
         let settings = payload.parameters.clone();
         // An answer that timed out is replayed only up to its length.
         let is_timed_out = payload.finish_reason.as_deref() == Some(FinishReason::Timeout.as_str());
-        let max_tokens =
-            payload.completion_tokens.filter(|_| is_timed_out).unwrap_or(settings.max_tokens);
+        let max_tokens = payload.completion_tokens.filter(|_| is_timed_out).or(settings.max_tokens);
         let raw = RawInferenceRequest {
             prompt: last.text().to_owned(),
             prompt_role: last.role(),
@@ -233,7 +236,7 @@ impl InferenceRequest {
                 Some("") => Some(StructuredOutputFormat::JsonObject),
                 Some(schema) => Some(StructuredOutputFormat::JsonSchema(parse(schema)?)),
             },
-            max_tokens: i64::try_from(max_tokens).ok(),
+            max_tokens: Some(max_tokens.and_then(|it| it.try_into().ok()).unwrap_or(-1)),
             top_logprobs: settings.top_logprobs.map(i64::from),
             has_prompt_logprobs: settings.prompt_logprobs,
             temperature: settings.temperature,
@@ -281,7 +284,12 @@ impl From<&AnswerPayload> for GenerationResult {
     /// Rebuilds a generation result from the payload of an answer's envelope, which records neither reasoning nor
     /// timings.
     fn from(payload: &AnswerPayload) -> Self {
-        let reasons = [FinishReason::Length, FinishReason::Timeout, FinishReason::ToolCalls];
+        let reasons = [
+            FinishReason::Length,
+            FinishReason::Timeout,
+            FinishReason::ToolCalls,
+            FinishReason::ContentFilter,
+        ];
         let reason =
             reasons.into_iter().find(|it| payload.finish_reason.as_deref() == Some(it.as_str()));
         Self {

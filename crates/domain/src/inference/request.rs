@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::inference::anthropic::AnthropicRequestOptions;
 use crate::inference::continuation::AnswerPrefix;
 use crate::inference::conversation::{ChatMessage, Conversation, InferenceRequestKind, Role};
 use crate::inference::image::Image;
@@ -101,9 +100,6 @@ pub struct RawInferenceRequest {
     /// setting.
     #[serde(skip)]
     pub memory: Option<bool>,
-    /// Options for a backend with Anthropic's API.
-    #[serde(skip)]
-    pub anthropic: Option<Box<AnthropicRequestOptions>>,
     /// System prompt.
     pub system: Option<String>,
     /// Messages between the system prompt and the prompt, oldest first.
@@ -412,7 +408,10 @@ impl RawInferenceRequest {
             may_omit_images: self.may_omit_images,
             never_external: self.never_external,
             is_outbound: false,
-            anthropic: self.anthropic,
+            original: None,
+            is_max_tokens_implicit: self.max_tokens.is_none_or(|it| it < 0)
+                && resolve_max_tokens(self.max_tokens, limits)?
+                    == RequestLimits::default().max_tokens_max,
             complexity,
             estimated_prompt_tokens: None,
             max_tokens: match self.max_tokens {
@@ -513,7 +512,6 @@ impl From<&InferenceRequest> for RawInferenceRequest {
             may_omit_images: false,
             never_external: request.never_external,
             memory: None,
-            anthropic: None,
             system: request.system.clone(),
             history: request.history.clone(),
             kind: request.kind,

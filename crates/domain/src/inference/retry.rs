@@ -50,6 +50,7 @@ impl RetryPolicy {
         let jitter = backoff.min(self.backoff_max).mul_f64(random_fraction.clamp(0.0, 1.0));
         let server_delay = match error {
             BackendError::RetryableStatus { retry_after, .. } => retry_after.unwrap_or_default(),
+            BackendError::Provider(error) => error.retry_after.unwrap_or_default(),
             _ => Duration::ZERO,
         };
         let exceeds_max = server_delay > self.backoff_max;

@@ -2,6 +2,7 @@
 
 use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::json::{to_canonical_bytes, to_compact_bytes};
+use bizra_protocol::tool_calls::ClientToolCall;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -85,6 +86,12 @@ pub struct ToolCall {
     pub name: String,
     /// Arguments as the model generated them; should be a JSON object.
     pub arguments: String,
+}
+
+impl From<ClientToolCall> for ToolCall {
+    fn from(ClientToolCall { id, name, arguments }: ClientToolCall) -> Self {
+        Self { id, name, arguments }
+    }
 }
 
 impl ToolCall {
@@ -246,6 +253,15 @@ pub enum StructuredOutputFormat {
     Grammar(String),
 }
 
+/// Compiles a schema of the draft that it names. One that names none may also be of draft 7, which schema generators
+/// still emit, and whose tuples are invalid in later drafts.
+fn schema_validator(
+    schema: &Value,
+) -> Result<jsonschema::Validator, jsonschema::ValidationError<'static>> {
+    jsonschema::validator_for(schema)
+        .or_else(|error| jsonschema::draft7::new(schema).map_err(|_| error))
+}
+
 impl StructuredOutputFormat {
     /// Describes why the schema is unusable, if it is too large, invalid, or refers to another document.
     pub fn schema_error(&self) -> Option<String> {
@@ -255,7 +271,7 @@ impl StructuredOutputFormat {
                 Some(format!("more than {SCHEMA_NODES_MAX} JSON nodes with references expanded"))
             }
             Self::JsonSchema(schema) => {
-                jsonschema::validator_for(schema).err().map(|error| error.to_string())
+                schema_validator(schema).err().map(|error| error.to_string())
             }
         }
     }
@@ -272,8 +288,7 @@ impl StructuredOutputFormat {
             serde_json::from_str(answer).map_err(|error| format!("not JSON: {error}"))?;
         match self {
             Self::JsonSchema(schema) => {
-                let validator =
-                    jsonschema::validator_for(schema).map_err(|error| error.to_string())?;
+                let validator = schema_validator(schema).map_err(|error| error.to_string())?;
                 let result = validator.validate(&answer);
                 result.map_err(|error| format!("{} at ${}", error.masked(), error.instance_path()))
             }

@@ -42,9 +42,14 @@ pub struct TokenReservation {
     pub input_max: usize,
     /// Maximum completion tokens: as requested, capped at the remaining budget.
     pub output_max: usize,
+    /// Whether an answer without a limit could exceed the rest of a budget.
+    pub is_budget_tight: bool,
     /// Scheduling weight in the backend queue, 1 to 10.
     pub priority: u8,
 }
+
+/// Length, in tokens, of the longest answer that current providers generate for a request without a limit.
+const UNLIMITED_ANSWER_TOKENS: u64 = 131_072;
 
 impl TokenReservation {
     pub(super) fn reserved_tokens(&self) -> u64 {
@@ -238,6 +243,7 @@ impl ApiKeyRegistry {
             model: model.map(str::to_owned),
             input_max,
             output_max,
+            is_budget_tight: false,
             priority: key_priority.map_or(priority, |it| it.min(priority)),
         };
         // The account comes last, so that it also checks the key's default or fallback model.
@@ -348,6 +354,8 @@ fn enforce_models_and_budget(
             });
         }
         remaining => {
+            let needed = UNLIMITED_ANSWER_TOKENS.saturating_add(reservation.input_max as u64);
+            reservation.is_budget_tight |= remaining - daily_usage.reserved < needed;
             reservation.output_max =
                 reservation.output_max.min(remaining.try_into().unwrap_or(usize::MAX))
         }

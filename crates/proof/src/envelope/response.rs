@@ -6,6 +6,7 @@ use serde_json::{Map, Value, json};
 
 use super::EnvelopeId;
 use super::verify::FIELDS;
+use crate::answer::response_sha256;
 use crate::bundle::ProofBundle;
 use crate::digest::domain_separated_digest;
 use crate::json::to_canonical_bytes;
@@ -96,10 +97,26 @@ pub(super) fn extract_envelopes(
         }
         Some(_) => Err("the field `envelope` is not a JSON object".to_owned()),
         None if fields.get("bizra").is_some_and(Value::is_object) => {
-            extract_api_response_envelopes(&fields.into())
+            extract_api_response_envelopes(&without_hashed_fields(fields.into()))
         }
         None => Ok(vec![EnvelopeWithUnsignedFields { envelope: fields, claims: None }]),
     }
+}
+
+/// Removes the fields of a provider's own response if the envelope has their hash. They then need no comparison, which
+/// would fail for much that providers send.
+fn without_hashed_fields(mut response: Value) -> Value {
+    let proof = &response["bizra"];
+    let is_hashed = proof["envelope"]["payload"]["response_hash"].as_str().is_some_and(|signed| {
+        let salt = Salt::deserialize(&proof["salt"]).ok();
+        let text = proof["envelope"]["payload"]["text"].as_str().unwrap_or_default();
+        salt.zip(response_sha256(&response, text)).is_some_and(|(salt, it)| salt.hash(it) == signed)
+    });
+    if !is_hashed {
+        return response;
+    }
+    let own_id = response.get("id").filter(|_| response["output"].is_null()).cloned();
+    json!({ "id": own_id, "bizra": response["bizra"].take() })
 }
 
 fn deserialize_optional_field<T: for<'de> Deserialize<'de>>(
@@ -151,8 +168,14 @@ fn extract_api_response_envelopes(
         claim("output_text", &response["output_text"]);
         // The other choices may come from other backends.
         if index == 0 {
-            claim("model", &response["model"]);
-            claim("model_digest", &response["system_fingerprint"]);
+            let payload = &proof["envelope"]["payload"];
+            // A provider's own response has its name for the model, and its own fingerprint.
+            if response["model"] != payload["served_model"] {
+                claim("model", &response["model"]);
+            }
+            if payload["response_hash"].is_null() {
+                claim("model_digest", &response["system_fingerprint"]);
+            }
             let (prompt_tokens, completion_tokens) =
                 prompt_and_completion_token_counts(response, choices);
             claim("prompt_tokens", &json!(prompt_tokens));
@@ -195,7 +218,8 @@ fn prompt_and_completion_token_counts(
         "/tokens_predicted",
     ]);
     // Anthropic's API counts cached tokens separately, and OpenAI's sums over the choices.
-    let cached = response["usage"]["cache_read_input_tokens"].as_f64().unwrap_or_default();
+    let cached = ["cache_read_input_tokens", "cache_creation_input_tokens"];
+    let cached: f64 = cached.iter().filter_map(|it| response["usage"][it].as_f64()).sum();
     let other_choice_tokens =
         choices.iter().skip(1).map(|it| &it["bizra"]["envelope"]["payload"]["completion_tokens"]);
     let other_choice_tokens: f64 = other_choice_tokens.filter_map(Value::as_f64).sum();
@@ -268,7 +292,8 @@ fn read_single_answer_fields(response: &Value) -> UnsignedResponseFields {
                 "custom_tool_call" => {
                     Some(normalize_tool_call(name, &json!({ "input": item["input"] })))
                 }
-                _ => None,
+                // A call of a built-in tool, which only the hash of the whole response can confirm.
+                _ => item.get("call_id").map(|_| item.clone()),
             }
         });
         (

@@ -1,0 +1,86 @@
+//! References to state that a provider stores. All accounts of a node share one account at the provider, so whoever
+//! knows an id could read what another person stored.
+
+use serde_json::{Value, json};
+
+use super::{ClientRequest, is_free_form};
+use crate::{Api, type_of};
+
+/// Top-level fields that name stored state.
+const STATE_FIELDS: [&str; 5] =
+    ["previous_response_id", "conversation", "prompt", "container", "cached_content"];
+
+/// Fields with which a gateway such as OpenRouter chooses other models than the one that the key was checked for.
+const ROUTING_FIELDS: [&str; 3] = ["models", "fallbacks", "preset"];
+
+impl ClientRequest {
+    /// Restricts the request to what an API key may forward. Returns `false` if it depends on state at the provider
+    /// or on a second model, and must therefore be translated.
+    #[must_use]
+    pub fn restrict_to_api_key(&mut self) -> bool {
+        let refers_to_state = STATE_FIELDS.iter().any(|it| !self.field(it).is_null())
+            || self.body.iter().any(|(key, value)| refers_to_state(key, value));
+        let mut tools = self.field("tools").as_array().into_iter().flatten();
+        if refers_to_state || tools.any(may_run_another_model) {
+            return false;
+        }
+        self.omit_fields(&ROUTING_FIELDS);
+        let mut omitted = Vec::new();
+        let is_responses = self.api == Api::Responses;
+        if let Some(items) = self.messages_mut().filter(|_| is_responses) {
+            // OpenAI fills in an item from its store if it knows the id.
+            items.retain_mut(|item| {
+                let Some(fields) = item.as_object_mut().filter(|it| it.contains_key("id")) else {
+                    return true;
+                };
+                fields.shift_remove("id");
+                let is_complete = ["role", "call_id", "encrypted_content", "content", "action"]
+                    .iter()
+                    .any(|it| item[it] != "" && item[it] != json!([]) && !item[it].is_null())
+                    && item["container_id"].is_null();
+                omitted.extend((!is_complete).then(|| type_of(item).to_owned()));
+                is_complete
+            });
+        }
+        self.omitted.append(&mut omitted);
+        true
+    }
+}
+
+/// Whether a hosted tool may run another model than the one that the key was checked for.
+fn may_run_another_model(tool: &Value) -> bool {
+    let openrouter_tool = type_of(tool).strip_prefix("openrouter:");
+    !tool["model"].is_null()
+        || openrouter_tool.is_some_and(|it| !["web_search", "web_fetch", "datetime"].contains(&it))
+}
+
+/// Whether `value`, the field `key` of its parent, makes the provider read stored state.
+fn refers_to_state(key: &str, value: &Value) -> bool {
+    match value {
+        Value::Array(items) if ["vector_store_ids", "file_ids"].contains(&key) => !items.is_empty(),
+        Value::Array(items) => items.iter().any(|it| refers_to_state(key, it)),
+        Value::String(_) => ["file_id", "container", "container_id", "skill_id"].contains(&key),
+        // The type of an item reference is optional.
+        Value::Object(fields) if key == "input" && fields.len() == 1 && value["id"].is_string() => {
+            true
+        }
+        Value::Object(_) if key == "audio" => value["id"].is_string(),
+        Value::Object(fields) => match type_of(value) {
+            "item_reference" => true,
+            // Earlier answers mention the files that they made or cited, which reads nothing.
+            kind if key == "annotations"
+                || key == "content" && kind.ends_with("code_execution_tool_result") =>
+            {
+                false
+            }
+            // They are left out, since they are incomplete without their id.
+            "code_interpreter_call" | "file_search_call"
+                if key == "input" && value["id"].is_string() =>
+            {
+                false
+            }
+            _ => fields.iter().any(|(key, it)| !is_free_form(key, it) && refers_to_state(key, it)),
+        },
+        _ => false,
+    }
+}
