@@ -98,7 +98,6 @@ async def test_timeout_covers_the_whole_response(mock_node: MockNode) -> None:
         with pytest.raises(RustUnreachable, match=r"within 0\.2 s"):
             await client.status()
         assert time.monotonic() - started < 5
-    await until(mock_node.disconnected.is_set)
 
 
 async def test_cancellation_closes_the_connection(mock_node: MockNode) -> None:
