@@ -133,8 +133,9 @@ async fn sign_in(
         read_json_body_with_limit(request, SIGN_IN_BYTES_MAX, &app.limits).await?;
     let digest = domain_separated_digest(code.as_bytes());
     let token = app.auth.redeem_sign_in_code(&digest);
-    let invited = app.handles.accounts.lock_key_registry().find_invitation(&digest);
-    // Unknown codes are not audited, or anybody could fill the log.
+    let invited =
+        app.handles.accounts.lock_key_registry().find_invitation(&digest, clock::now_ms());
+    // Unknown and expired codes are not audited, or anybody could fill the log.
     if token.is_none() && invited.is_none() {
         return Err(invalid_link_error());
     }

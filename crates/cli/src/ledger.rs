@@ -284,7 +284,7 @@ pub(super) async fn run_api_keys_command(
 }
 
 /// Returns an account as raw JSON, which preserves fields that only a newer node knows.
-async fn find_account(client: &NodeClient, name: &str) -> Result<Value, CliError> {
+pub(super) async fn find_account(client: &NodeClient, name: &str) -> Result<Value, CliError> {
     let response = client.get(&["keys"]).await?;
     let account = response["keys"].as_array().into_iter().flatten().find(|it| it["name"] == name);
     account.cloned().ok_or_else(|| CliError::Usage(ApiKeyManagementError::Unknown.to_string()))

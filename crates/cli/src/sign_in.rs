@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::client::NodeConnectionOptions;
 use crate::commands::CommandOutputStreams;
-use crate::ledger::explain_keyless_access;
+use crate::ledger::{explain_keyless_access, find_account};
 use crate::target::running_node_address;
 
 /// Name of the file in the data directory through which `bizra open` passes the link to the browser.
@@ -81,8 +81,13 @@ pub(super) async fn invite(
     };
     let url = link_url.or_else(network_url).unwrap_or_else(|| client.base_url());
     let url = format!("{}/", url.trim_end_matches('/'));
+    let account = name.split(':').next().unwrap_or_default();
+    let is_new_account = matches!(find_account(&client, account).await, Err(CliError::Usage(_)));
     let response = client.post(&["keys", name, "invite"], &json!({ "url": url })).await?;
     explain_keyless_access(&response, &client, output).await?;
+    if is_new_account {
+        writeln!(output.errors, "Created the account {account}, without limits.")?;
+    }
     let SignInLink { link, qr, .. } = client.parse(&response)?;
     if ["://127.", "://localhost", "://[::1]"].iter().any(|it| url.contains(it)) {
         writeln!(

@@ -192,11 +192,11 @@ impl ApiKeyRegistry {
         }
     }
 
-    /// Returns the name of the key whose invitation code has this digest.
-    pub fn find_invitation(&self, digest: &Digest) -> Option<KeyName> {
+    /// Returns the name of the key whose invitation code has this digest, if it can be redeemed.
+    pub fn find_invitation(&self, digest: &Digest, now_ms: i64) -> Option<KeyName> {
         let (account, key) = self.key_by_digest(digest)?;
         let name = KeyName { account: account.name.clone(), label: Some(key.label.clone()) };
-        key.invited_until_ms.map(|_| name)
+        (key.is_open_invitation(now_ms) && !account.limits.is_expired(now_ms)).then_some(name)
     }
 
     /// Whether `client` may manage the keys and export the data of the account called `name`.

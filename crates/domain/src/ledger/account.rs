@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 
 use super::key::{DEFAULT_LABEL, KEYS_PER_ACCOUNT_MAX};
 use super::{
-    ApiKey, ApiKeyLimits, ApiKeyManagementError, DAY_MS, KeyName, client_storage_id,
+    ApiKey, ApiKeyLimits, ApiKeyManagementError, DAY_MS, KeyName, OWNER_ACCOUNT, client_storage_id,
     ledger_account_name, member_account_name,
 };
 use crate::gossip::roster::public_key_from_peer_id;
@@ -183,6 +183,12 @@ impl Account {
     ) -> Result<Self, ApiKeyManagementError> {
         let mut account = match (before, change) {
             (Some(before), _) => Self { version: before.version + 1, ..before.clone() },
+            (None, KeyChange::Create(_) | KeyChange::Invite) if name.account == OWNER_ACCOUNT => {
+                return Err(ApiKeyManagementError::Invalid(
+                    "name",
+                    "owner is reserved for the node's token; choose another",
+                ));
+            }
             (None, KeyChange::Create(_) | KeyChange::Invite) => {
                 Self { keys: Vec::new(), ..Self::new(&name.account, digest, Default::default()) }
             }
@@ -225,20 +231,29 @@ impl Account {
             }
             KeyChange::Redeem(invitation) => {
                 let key = account.key_mut(&new_key.label)?;
-                let is_open = key.invited_until_ms.is_some_and(|end| now_ms < end);
-                if key.digest != *invitation || key.is_suspended || !is_open {
+                if key.digest != *invitation || !key.is_open_invitation(now_ms) {
                     return Err(ApiKeyManagementError::Unknown);
                 }
                 *key = ApiKey { limits: key.limits.clone(), ..new_key };
             }
             KeyChange::Rotate if label.is_none() && account.key(DEFAULT_LABEL).is_none() => {
-                account.add_key(new_key)?
+                let mut keys = account.keys.iter_mut().filter(|it| it.invited_until_ms.is_none());
+                let (Some(key), None) = (keys.next(), keys.next()) else {
+                    let rule = "must be ACCOUNT:LABEL, unless the account has a default key or only one; see: bizra keys";
+                    return Err(ApiKeyManagementError::Invalid("name", rule));
+                };
+                *key = ApiKey { limits: key.limits.clone(), ..ApiKey::new(&key.label, digest) };
             }
             KeyChange::Rotate => {
                 let key = account.key_mut(&new_key.label)?;
                 *key = ApiKey { limits: key.limits.clone(), ..new_key };
             }
             KeyChange::ReplaceLimits(limits) => *account.limits_mut(label)? = (**limits).clone(),
+            // Removing them from the account would report success and leave the keys mapped.
+            KeyChange::MergeLimits(patch) if label.is_none() && patch.contains_key("networks") => {
+                let rule = "belongs to a key; run: bizra keys change NAME:LABEL --networks NETWORK";
+                return Err(ApiKeyManagementError::Invalid("networks", rule));
+            }
             KeyChange::MergeLimits(patch) => {
                 let limits = account.limits_mut(label)?;
                 *limits = limits.merged(patch)?;
@@ -253,6 +268,13 @@ impl Account {
         }
         if before.is_some_and(|it| it.limits.member != account.limits.member) {
             return Err(ApiKeyManagementError::Invalid("member", "cannot be changed"));
+        }
+        let stays_expired = [before, Some(&account)]
+            .iter()
+            .all(|it| it.is_some_and(|it| it.limits.is_expired(now_ms)));
+        if change.issues_secret() && stays_expired {
+            let rule = "has passed, so a new key would not work; run: bizra keys change NAME --expires 30d";
+            return Err(ApiKeyManagementError::Invalid("expires", rule));
         }
         // A record that a stricter rule would reject must still be revocable.
         if *change != KeyChange::Revoke {

@@ -209,7 +209,7 @@ pub enum ApiKeyManagementError {
     Invalid(&'static str, &'static str),
     /// A key already exists for this name, member or network.
     #[error(
-        "an API key for this name, member or network already exists: {0}; rotate, change or revoke it"
+        "an API key for this name, member or network already exists: {0}; rotate, change or revoke it, or add another key as NAME:LABEL"
     )]
     Exists(String),
     /// No key has this name.
@@ -262,6 +262,11 @@ impl ApiKey {
     /// it could give itself a key without them.
     pub fn may_manage_account(&self) -> bool {
         self.limits == ApiKeyLimits::default()
+    }
+
+    /// Whether this is an invitation that can be redeemed.
+    pub fn is_open_invitation(&self, now_ms: i64) -> bool {
+        !self.is_suspended && self.invited_until_ms.is_some_and(|end| now_ms < end)
     }
 
     /// Whether the key or its invitation has expired.

@@ -151,13 +151,46 @@ fn an_invitation_is_no_key_and_is_redeemed_once_before_it_expires() {
     node.change(OWNER, "a", &KeyChange::Invite, "code").unwrap();
     assert_eq!(node.client("code"), None);
     let code = domain_separated_digest(b"code");
-    let name = node.0.find_invitation(&code).unwrap();
+    let name = node.0.find_invitation(&code, NOW_MS).unwrap();
+    assert_eq!(node.0.find_invitation(&code, NOW_MS + INVITATION_VALID_MS), None);
     let redeem = KeyChange::Redeem(code);
     let guest = ClientIdentity::Anonymous;
     assert!(node.0.plan_change(guest, &name, &redeem, code, NOW_MS + INVITATION_VALID_MS).is_err());
     node.change(guest, &name.to_string(), &redeem, "first").unwrap();
     assert!(node.change(guest, &name.to_string(), &redeem, "second").is_err());
     assert!(node.client("first").is_some());
+}
+
+#[test]
+fn rotating_an_account_replaces_a_key_or_fails() {
+    let mut node = Node::default();
+    node.add("a:phone", json!({ "tokens_per_day": 2 }));
+    node.change(OWNER, "a", &KeyChange::Rotate, "new").unwrap();
+    assert_eq!(node.client("a:phone"), None);
+    assert_eq!(node.spend_all(node.client("new").unwrap()), 1);
+    node.add("a:laptop", json!({}));
+    assert!(node.change(OWNER, "a", &KeyChange::Rotate, "which").is_err());
+    node.change(OWNER, "a", &KeyChange::Revoke, "").unwrap();
+    assert!(node.change(OWNER, "a", &KeyChange::Rotate, "revived").is_err());
+}
+
+#[test]
+fn a_change_that_would_not_do_what_it_says_is_refused() {
+    let mut node = Node::default();
+    node.change(OWNER, "expired", &create(json!({ "expires": "2020-01-01T00:00:00Z" })), "1")
+        .unwrap();
+    node.add("mapped", json!({ "networks": ["10.0.0.0/8"] }));
+    let unmap = KeyChange::MergeLimits(Map::from_iter([("networks".into(), json!([]))]));
+    for (name, change) in [
+        ("expired", KeyChange::Invite),
+        ("expired", KeyChange::Rotate),
+        ("expired:phone", create(json!({}))),
+        ("mapped", unmap),
+        ("owner:laptop", create(json!({}))),
+    ] {
+        let result = node.change(OWNER, name, &change, "2");
+        assert!(matches!(result, Err(ApiKeyManagementError::Invalid(..))), "{name}");
+    }
 }
 
 #[test]
