@@ -72,12 +72,22 @@ impl AuditedChange {
     }
 }
 
-/// Returns client input as printable ASCII, cut before a secret that was passed in place of a name.
+/// Length of the owner's token. Keys and invitation codes are longer, and have a prefix.
+const SECRET_CHARS: usize = 43;
+
+/// Returns client input as printable ASCII, without any secret that was passed in place of a name. Only that word is
+/// masked, or a caller could hide the rest of a change behind it.
 fn to_loggable(text: &str, chars_max: usize) -> String {
-    let start = [KEY_PREFIX, INVITATION_PREFIX].iter().filter_map(|it| text.find(it)).min();
-    let text = &text[..start.unwrap_or(text.len())];
+    let is_word_char = |it: char| it.is_ascii_alphanumeric() || "-_".contains(it);
+    let mut masked = String::new();
+    for piece in text.split_inclusive(|it| !is_word_char(it)) {
+        let word = piece.trim_end_matches(|it| !is_word_char(it));
+        let has_prefix = [KEY_PREFIX, INVITATION_PREFIX].iter().any(|it| word.contains(it));
+        let is_secret = word.len() == SECRET_CHARS || has_prefix && word.len() > SECRET_CHARS / 2;
+        masked.extend([if is_secret { "***" } else { word }, &piece[word.len()..]]);
+    }
     let printable = |it: char| if it == ' ' || it.is_ascii_graphic() { it } else { '?' };
-    text.chars().take(chars_max).map(printable).collect()
+    masked.chars().take(chars_max).map(printable).collect()
 }
 
 /// A call that is in the audit log. If dropped without [`finish`](Self::finish), its outcome is recorded as unknown.

@@ -12,6 +12,7 @@ use axum::body::Body;
 use axum::extract::{MatchedPath, Request, State};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Redirect, Response};
+use bizra_domain::ledger::ApiKeyManagementError;
 use bizra_domain::rate::ClientIdentity;
 use http_body_util::BodyExt;
 use hyper::{Method, StatusCode, Uri};
@@ -37,6 +38,7 @@ use crate::http::{
 };
 use crate::messages::addr::{ActorName, Deadline};
 use crate::messages::http::NAME;
+use crate::messages::ledger::UsageLedgerError;
 
 /// Grace period after the deadline before the router times a request out, so that the handler can return its more
 /// specific timeout error first.
@@ -335,6 +337,28 @@ fn router_with_auth_and_timeouts(app: &AppState, groups: &[RouteGroup]) -> Route
     })
 }
 
+/// Limits the audited calls of an account, in such a way that a stolen key cannot use up the call that revokes it.
+fn limit_account_changes(
+    app: &AppState,
+    client: ClientIdentity,
+    request: &Request,
+) -> Result<(), ApiError> {
+    if let Some((account, key)) = app.handles.accounts.lock_key_registry().key_for_client(client) {
+        if !key.may_manage_account() {
+            return Err(UsageLedgerError::Key(ApiKeyManagementError::Forbidden).into());
+        }
+        // There are only as many revocations as there were keys, whose creation is limited.
+        let path = request.uri().path().replace("%3A", ":");
+        let label = path.strip_prefix(&format!("/api/v1/keys/{}:", account.name));
+        if request.method() == Method::DELETE
+            && account.keys.iter().any(|it| Some(&*it.label) == label)
+        {
+            return Ok(());
+        }
+    }
+    app.rate_limiter().enforce_account_change_limit(client)
+}
+
 /// Middleware that authorizes a request and enforces its deadline.
 async fn authorize_and_enforce_deadline(
     State((app, class, audience, route_timeout)): State<(
@@ -362,7 +386,7 @@ async fn authorize_and_enforce_deadline(
         match class {
             AccessClass::Open | AccessClass::Read => {}
             AccessClass::Privileged => {
-                app.rate_limiter().enforce_account_change_limit(client)?;
+                limit_account_changes(&app, client, &request)?;
                 let (mut parts, body) = request.into_parts();
                 audited = Some(AuditedCall::begin(&app, client, &mut parts).await?);
                 request = Request::from_parts(parts, body);

@@ -138,17 +138,21 @@ async fn the_audit_log_names_caller_target_change_and_outcome_but_no_secret() {
     post_ok(&team.owner, "/keys/bob/change", json!({ "tokens_per_day": 5 })).await;
     team.alice.delete("/keys/bob").await.unwrap();
     team.owner.delete(&format!("/keys/{}", team.bob.token())).await.unwrap();
+    team.owner.delete(&format!("/keys/{}", team.owner.token())).await.unwrap();
+    post_ok(&team.owner, "/keys/bob/change", json!({ "models": ["bizra-key-"], "priority": 2 }))
+        .await;
     let long = "\"".repeat(9000);
     team.owner.post(&format!("/keys/{}", "a".repeat(5000)), &json!({ "name": long })).await;
     team.owner.post("/keys/long", &json!({ "models": [long] })).await;
     team.owner.create_envelope(json!("a private payload")).await;
     let read =
         || std::fs::read_to_string(team.dir.path().join(bizra_proof::audit::FILE_NAME)).unwrap();
-    while read().matches("\"outcome\":").count() < 8 {
+    while read().matches("\"outcome\":").count() < 10 {
         tokio::time::sleep(SECOND / 100).await;
     }
     let log = read();
     assert!(!log.contains(team.bob.token()) && !log.contains("private"), "{log}");
+    assert!(!log.contains(team.owner.token()), "{log}");
     assert!(log.lines().all(|it| it.len() < bizra_proof::audit::LINE_BYTES_MAX));
     let outcome = |line: &str| match AuditRecord::parse(line.as_bytes()).unwrap().event {
         AuditEvent::Outcome { call, change, outcome } => {
@@ -159,6 +163,7 @@ async fn the_audit_log_names_caller_target_change_and_outcome_but_no_secret() {
     let outcomes: Vec<_> = log.lines().filter_map(outcome).collect();
     for expected in [
         r#"owner POST /api/v1/keys/bob/change {"tokens_per_day":5} 200"#,
+        r#"owner POST /api/v1/keys/bob/change {"models":["bizra-key-"],"priority":2} 200"#,
         "alice:default DELETE /api/v1/keys/bob  403 NOT_FOR_KEYS",
     ] {
         assert!(outcomes.iter().any(|it| it == expected), "{outcomes:#?}");
@@ -166,10 +171,15 @@ async fn the_audit_log_names_caller_target_change_and_outcome_but_no_secret() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_holder_cannot_flood_the_audit_log() {
+async fn a_key_can_neither_flood_the_audit_log_nor_block_its_revocation() {
     let team = Team::start().await;
     let revoke = async |client: &Client| client.delete("/keys/nobody").await.unwrap().0;
-    let statuses = futures_util::future::join_all((0..110).map(|_| revoke(&team.alice))).await;
+    let limited = team.issued(&team.owner, "/keys/alice:agent", json!({ "priority": 1 })).await;
+    let statuses = futures_util::future::join_all((0..110).map(|_| revoke(&limited))).await;
+    assert!(statuses.iter().all(|it| *it == 403));
+    let stolen = team.issued(&team.alice, "/keys/alice:phone", json!({})).await;
+    let statuses = futures_util::future::join_all((0..110).map(|_| revoke(&stolen))).await;
     assert!(statuses.contains(&429));
+    assert_eq!(team.alice.delete("/keys/alice:phone").await.unwrap().0, 200);
     assert_eq!([revoke(&team.bob).await, revoke(&team.owner).await], [403, 404]);
 }
