@@ -159,10 +159,14 @@ async fn add_document(
     let (sender, progress) = watch::channel(DocumentProgress::default());
     let readiness = app.readiness.clone();
     let upload = Box::pin(async move {
-        let text = document_text(&app, client, text, data).await?;
-        let summary =
-            app.handles.pattern_memory.add_document(deadline, document, text, sender).await??;
-        Ok::<_, ApiError>(DocumentResponse::from(summary))
+        let store = async {
+            let text = document_text(&app, client, text, data).await?;
+            let summary =
+                app.handles.pattern_memory.add_document(deadline, document, text, sender).await??;
+            Ok::<_, ApiError>(DocumentResponse::from(summary))
+        };
+        // Otherwise the document could be written after its account has been removed.
+        app.handles.accounts.run_until_revoked(client, store).await
     });
     if stream != Some(true) {
         return Ok(Json(upload.await?).into_response());

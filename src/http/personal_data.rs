@@ -122,7 +122,9 @@ async fn export_account(
     ];
     let export = Export { app, client, account, pending, records: 0 };
     let lines = stream::try_unfold(export, async |mut export: Export| {
-        match CALLER.clone().run_as_caller(export.next_line()).await {
+        let (accounts, client) = (export.app.handles.accounts.clone(), export.client);
+        let line = accounts.run_until_revoked(client, export.next_line());
+        match CALLER.clone().run_as_caller(line).await {
             Ok(line) => Ok(line.map(|line| (line, export))),
             // The status has been sent, so the error can only break the connection.
             Err(error) => {

@@ -159,3 +159,24 @@ async fn a_failed_removal_can_be_repeated_and_data_without_an_account_is_removed
     assert_eq!(code, 0, "{stderr}");
     assert!(!is_in_files(dir, b"barracuda"));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn revoking_a_key_ends_its_export() {
+    let team = start().await;
+    // More than the buffers of a socket hold.
+    let content =
+        json!({ "title": "Plans", "messages": [{ "role": "user", "text": "a ".repeat(400_000) }] });
+    for number in 0..24 {
+        let chat = json!({ "revision": 0, "content": content });
+        assert_eq!(team.alice.post(&format!("/conversations/c{number}"), &chat).await.0, 200);
+    }
+    let http = reqwest::Client::builder().no_proxy().build().unwrap();
+    let url = format!("http://{}/api/v1/accounts/alice/export", team.node.address());
+    let mut download = http.get(url).bearer_auth(team.alice.token()).send().await.unwrap();
+    assert_eq!(team.owner.delete("/keys/alice").await.unwrap().0, 200);
+    let mut bytes = 0;
+    while let Ok(Some(chunk)) = download.chunk().await {
+        bytes += chunk.len();
+    }
+    assert!(bytes < 23 * 800_000, "{bytes}");
+}
