@@ -275,7 +275,7 @@ impl PatternMemoryActor {
         loop {
             ticks.tick().await;
             self.service.flush_search_hit_counts().await;
-            self.service.delete_documents_of_revoked_keys().await;
+            self.service.delete_documents_of_removed_accounts().await;
             if let Err(error) = self.service.move_guest_documents_to_owner().await
                 && !std::mem::replace(&mut has_warned, true)
             {

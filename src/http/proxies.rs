@@ -1,6 +1,6 @@
 //! Reverse proxy detection and client address resolution.
 //!
-//! Loopback clients need no token for most operations. A proxy on this machine forwards requests from anywhere, and
+//! Loopback clients may be guests or mapped to a key. A proxy on this machine forwards requests from anywhere, and
 //! many proxies add no forwarding headers by default. So any request that a local program would not send is treated as
 //! proxied.
 

@@ -4,6 +4,8 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 use bizra_domain::conversation::ConversationContent;
+use bizra_domain::pattern::document::DocumentId;
+use bizra_omega::messages::addr::Deadline;
 
 use super::data::{is_in_files, stored_bytes};
 use super::*;
@@ -179,4 +181,32 @@ async fn revoking_a_key_ends_its_export() {
         bytes += chunk.len();
     }
     assert!(bytes < 23 * 800_000, "{bytes}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn documents_of_keyless_callers_move_to_the_owner_and_replace_none() {
+    let team = start().await;
+    let memory = &team.node.handles().pattern_memory;
+    let deadline = || Deadline::after(60 * SECOND);
+    for (account, name) in [("owner", "notes"), ("owner", "notes (guest)"), ("anonymous", "notes")]
+    {
+        let id = DocumentId { account: account.into(), name: name.into() };
+        let text = format!("{account} has {name}.").into();
+        memory.add_document(deadline(), id, text, Default::default()).await.unwrap().unwrap();
+    }
+    let read = async |account: &str, name: &str| {
+        memory
+            .read_document(deadline(), account.into(), name.into())
+            .await
+            .unwrap()
+            .unwrap_or_default()
+    };
+    while read("anonymous", "notes").await.is_some() {
+        tokio::time::sleep(SECOND / 20).await;
+    }
+    for (name, text) in
+        [("notes (guest)", "owner has notes (guest)."), ("notes (guest 3)", "anonymous has notes.")]
+    {
+        assert_eq!(read("owner", name).await.as_deref(), Some(text));
+    }
 }

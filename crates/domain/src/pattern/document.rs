@@ -56,7 +56,7 @@ impl DocumentId {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemoryAccessScope {
     /// Id of the client that owns the documents, from [`client_storage_id`](crate::ledger::client_storage_id). A new
-    /// API key gets a new id even if it reuses a revoked key's name.
+    /// account gets a new id even if it reuses a removed account's name.
     pub id: String,
     /// Whether the client may also read the node's standalone patterns (stored texts outside any document). False for
     /// API keys and federation members.

@@ -43,7 +43,7 @@ const RERANK_GAP_MAX: f32 = 10.0;
 pub struct DocumentIndexingDependencies {
     /// Backend of the node's own engines, which run the embedding and rerank models.
     pub edge: Option<Addr<BackendMsg>>,
-    /// Registry of API keys, used to find and delete the documents of revoked keys.
+    /// Registry of API keys, used to find and delete the documents of removed accounts.
     pub accounts: ClientAccounts,
     /// Maximum number of document chunks that one account may store.
     pub account_chunks_max: usize,
@@ -134,7 +134,7 @@ impl PatternService {
 
     /// Deletes the documents of removed accounts. Runs periodically, so that none are left behind on a replica, or by an
     /// upload that finishes after the removal.
-    pub(crate) async fn delete_documents_of_revoked_keys(self: &Arc<Self>) {
+    pub(crate) async fn delete_documents_of_removed_accounts(self: &Arc<Self>) {
         let mut accounts: Vec<_> = self.snapshot.load().account_chunks.keys().cloned().collect();
         accounts.retain(|it| {
             self.deps.documents.accounts.lock_key_registry().is_id_of_removed_account(it)
@@ -158,16 +158,34 @@ impl PatternService {
         if !snapshot.account_chunks.contains_key(ANONYMOUS_CLIENT_ID) {
             return Ok(());
         }
-        let guest = || ANONYMOUS_CLIENT_ID.to_owned();
+        let mut result = Ok(());
         for DocumentSummary { name, .. } in snapshot.documents(ANONYMOUS_CLIENT_ID) {
-            let Some(text) = self.read_document(guest(), name.clone()).await? else { continue };
-            let mut moved = DocumentId { account: OWNER_ACCOUNT.to_owned(), name: name.clone() };
-            if !snapshot.document_chunk_ids(OWNER_ACCOUNT, &name).is_empty() {
-                moved.name = format!("{name:.100} (guest)");
-            }
-            self.add_document(moved, text.into(), &watch::Sender::default()).await?;
-            self.delete_documents(guest(), Some(name)).await?;
+            // One document that does not fit must not hold up the others.
+            result = result.and(self.move_guest_document_to_owner(name).await);
         }
+        result
+    }
+
+    async fn move_guest_document_to_owner(
+        self: &Arc<Self>,
+        name: String,
+    ) -> Result<(), PatternMemoryError> {
+        let guest = || ANONYMOUS_CLIENT_ID.to_owned();
+        let Some(text) = self.read_document(guest(), name.clone()).await? else { return Ok(()) };
+        let snapshot = self.snapshot.load_full();
+        let mut names = (1..).map(|number| match number {
+            1 => name.clone(),
+            2 => format!("{name:.100} (guest)"),
+            _ => format!("{name:.100} (guest {number})"),
+        });
+        let new_name = names.find(|it| snapshot.document_chunk_ids(OWNER_ACCOUNT, it).is_empty());
+        let moved =
+            DocumentId { account: OWNER_ACCOUNT.to_owned(), name: new_name.unwrap_or_default() };
+        self.add_document(moved, text.into(), &watch::Sender::default()).await?;
+        self.delete_documents(guest(), Some(name)).await?;
+        warn!(
+            "a document that was uploaded without a credential now belongs to the owner; review it in the web UI"
+        );
         Ok(())
     }
 
