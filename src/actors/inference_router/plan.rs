@@ -405,8 +405,22 @@ impl RouterService {
             None => self.model_lists.refresh(deadline).await,
         };
         let backends = self.pool.backends();
-        let found =
+        let mut found =
             self.resolve_model_name(&lists.concat(), model, is_pool_tier_requested).cloned();
+        // An alias takes precedence over a model of the pool tier. That holds also while its target is missing, or
+        // removing a local model would send its prompts away.
+        let aliases = self.pool.rules().aliases.iter();
+        let is_attached =
+            |alias: &String| lists.iter().flatten().any(|it| it.aliases.contains(alias));
+        let closest_alias =
+            aliases.filter_map(|it| Some((route::alias_rank(it.0, model)?, it))).min();
+        if let Some((_, (alias, target))) = closest_alias
+            && !is_pool_tier_requested
+            && !is_attached(alias)
+            && found.take_if(|it| it.tier == Tier::Pool).is_some()
+        {
+            model.clone_from(target);
+        }
         let resolved_tier = found.map(|found| {
             model.clone_from(&found.name);
             found.tier

@@ -30,7 +30,7 @@ fn request(model: Option<&str>, tier: Option<&str>, text: &str) -> Value {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_provider_gets_only_requests_that_name_its_models() {
     // The local server has `m` too.
-    let provider = MockOpenAi::new(&["big", "m", "big-embed"]);
+    let provider = MockOpenAi::new(&["big", "m", "big-embed", "gpt-x"]);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let embeddings = Router::new().route("/v1/embeddings", post(chat)).with_state(provider.clone());
@@ -45,7 +45,8 @@ async fn a_provider_gets_only_requests_that_name_its_models() {
             model: Some("big".into()),
             ..ModelServerConfig::default()
         });
-        config.inference.aliases = [("smart".into(), "big".into())].into();
+        config.inference.aliases =
+            [("smart".into(), "big".into()), ("gpt-*".into(), "removed".into())].into();
         config.inference.pool.overflow = true;
         config.inference.retry.retries_max = 0;
     })
@@ -72,6 +73,10 @@ async fn a_provider_gets_only_requests_that_name_its_models() {
         let (status, error) = client.post(CHAT, &request(model, Some(tier), &long)).await;
         assert_eq!((status, local_calls()), (expected, calls_before), "{error}");
     }
+
+    // An alias hides the provider's model even while its own target is missing.
+    let (status, error) = client.post(CHAT, &request(Some("gpt-x"), None, "Hello.")).await;
+    assert!(status == 404 && error.to_string().contains("not found: removed"), "{error}");
 
     // The default model of a key is not named by the request.
     let (_, key) = client.post("/api/v1/keys/ann", &json!({ "models": ["big"] })).await;

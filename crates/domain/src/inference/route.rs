@@ -329,17 +329,21 @@ pub fn find_model<'m>(
     models: impl IntoIterator<Item = &'m ModelInfo>,
     requested_name: &str,
 ) -> Option<&'m ModelInfo> {
-    let alias_rank = |alias: &String| match alias.strip_suffix('*') {
-        Some(prefix) => requested_name.starts_with(prefix).then(|| usize::MAX - prefix.len()),
-        None => is_same_model(alias, requested_name).then_some(2),
-    };
     let rank = |model: &ModelInfo| match model.name == requested_name {
         true => Some(0),
         false if is_same_model(&model.name, requested_name) => Some(1),
-        false => model.aliases.iter().filter_map(alias_rank).min(),
+        false => model.aliases.iter().filter_map(|it| alias_rank(it, requested_name)).min(),
     };
     let ranked = models.into_iter().filter_map(|model| Some((rank(model)?, model)));
     ranked.min_by_key(|(rank, _)| *rank).map(|(_, model)| model)
+}
+
+/// Returns how well `alias`, a name or `prefix*`, matches a requested name; lower is better. `None` if it does not match.
+pub fn alias_rank(alias: &str, requested_name: &str) -> Option<usize> {
+    match alias.strip_suffix('*') {
+        Some(prefix) => requested_name.starts_with(prefix).then(|| usize::MAX - prefix.len()),
+        None => is_same_model(alias, requested_name).then_some(2),
+    }
 }
 
 /// Whether the request was served by a lower tier than it asked for, in the order edge, local, pool.
