@@ -656,6 +656,15 @@ impl RouterService {
             output_max: request.max_tokens.saturating_mul(choice_count),
         };
         let hold = self.accounts.reserve_token_budget(client, upper_bound).await?;
+        // Like any request, this one may exceed the budget by one prompt, but not by one per choice.
+        let further_prompts = estimate::estimate_prompt_tokens(request)
+            .saturating_mul(choice_count.saturating_sub(1));
+        if further_prompts as u64 > hold.reservation.budget_left {
+            return Err(InferenceError::Rejected(format!(
+                "the {} tokens that are left of today's budget do not cover the prompt of each of {choice_count} choices; lower n",
+                hold.reservation.budget_left
+            )));
+        }
         request.never_external |= self.accounts.permissions(client).never_external;
         request.is_default_model |= request.model != hold.reservation.model;
         request.model.clone_from(&hold.reservation.model);

@@ -193,7 +193,13 @@ impl ClientAccounts {
             suspended: key.is_suspended,
             invited: key.invited_until_ms.is_some(),
             tokens_today: own_tokens(key).unwrap_or_else(|| {
-                tokens_today.saturating_sub(account.keys.iter().filter_map(own_tokens).sum())
+                if tokens_today == 0 {
+                    return 0;
+                }
+                // Only the first sum has revoked keys, and only the second has keys that other replicas alone served.
+                let all_keys = registry.spent_by_subaccounts(&account.ledger_account(), now_ms);
+                tokens_today
+                    .saturating_sub(all_keys.max(account.keys.iter().filter_map(own_tokens).sum()))
             }),
         };
         ApiKeyStatus {

@@ -118,9 +118,15 @@ async fn all_choices_of_a_request_are_served_or_none_is_charged() {
     let cases = [
         (json!({ "requests_per_minute": 1 }), 3),
         (json!({ "requests_per_minute": 1, "tokens_per_day": 100_000 }), 8),
-        (json!({ "tokens_per_day": 1 }), 3),
-        (json!({ "tokens_per_day": 10 }), 7),
     ];
+    let poor = Client::with_token(
+        node.address(),
+        &create_key(&owner, "poor", json!({ "tokens_per_day": 10 })).await,
+    );
+    let body = generate_request(json!({ "model": DEMO, "n": 7 }));
+    assert_eq!(poor.at_root().post("/v1/completions", &body).await.0, 400);
+    let (_, key) = poor.get("/key").await;
+    assert_eq!((&key["tokens_today"], &key["tokens_reserved"]), (&json!(0), &json!(0)));
     for (number, (limits, n)) in cases.into_iter().enumerate() {
         let key = create_key(&owner, &number.to_string(), limits.clone()).await;
         let client = Client::with_token(node.address(), &key);

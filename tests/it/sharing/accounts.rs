@@ -41,6 +41,8 @@ async fn data_budget_and_prompt_cache_outlive_every_key() {
     let rotated = team.issued(&team.owner, "/keys/alice/rotate", json!({})).await;
     check(&rotated, 3).await;
     assert_eq!(team.alice.get("/key").await.0, 401);
+    team.owner.delete("/keys/alice:phone").await.unwrap();
+    assert_eq!(rotated.get("/key").await.1["keys"][0]["tokens_today"], 2 * 26);
     assert_eq!(team.owner.delete("/keys/alice").await.unwrap().0, 200);
     for client in [&phone, &rotated] {
         assert_eq!(client.get("/key").await.0, 401);

@@ -42,6 +42,8 @@ pub struct TokenReservation {
     pub input_max: usize,
     /// Maximum completion tokens: as requested, capped at the remaining budget.
     pub output_max: usize,
+    /// Tokens left of the tightest daily budget before this request; `u64::MAX` or close to it without a budget.
+    pub budget_left: u64,
     /// Whether an answer without a limit could exceed the rest of a budget.
     pub is_budget_tight: bool,
     /// Scheduling weight in the backend queue, 1 to 10.
@@ -192,6 +194,13 @@ impl ApiKeyRegistry {
         (usage.spent + elsewhere, usage.reserved)
     }
 
+    /// Returns the tokens that the keys of the ledger account `account` have spent today under names of their own,
+    /// including keys that have been revoked since.
+    pub fn spent_by_subaccounts(&self, account: &str, now_ms: i64) -> u64 {
+        let names = self.today.keys().filter(|it| super::parent_account(it) == Some(account));
+        names.map(|it| self.spent_and_reserved_tokens(it, now_ms).0).sum()
+    }
+
     /// Resets the daily token usage if a new UTC day has begun, and returns the current day number.
     pub(super) fn roll_over_day(&mut self, now_ms: i64) -> u32 {
         let day = utc_days_since_epoch(now_ms);
@@ -243,6 +252,7 @@ impl ApiKeyRegistry {
             model: model.map(str::to_owned),
             input_max,
             output_max,
+            budget_left: u64::MAX,
             is_budget_tight: false,
             priority: key_priority.map_or(priority, |it| it.min(priority)),
         };
@@ -354,6 +364,7 @@ fn enforce_models_and_budget(
             });
         }
         remaining => {
+            reservation.budget_left = reservation.budget_left.min(remaining);
             let needed = UNLIMITED_ANSWER_TOKENS.saturating_add(reservation.input_max as u64);
             reservation.is_budget_tight |= remaining - daily_usage.reserved < needed;
             reservation.output_max =
