@@ -311,6 +311,9 @@ async fn start_actors<T>(
     }
     let accounts =
         ClientAccounts::new(key_registry, metrics.usage_ledger_meter(), write_ledger_entry);
+    if store.data_loss_message().is_some() {
+        accounts.lock_key_registry().refuse_guests();
+    }
 
     let (embedding_model, limits) = (config.embedding.model.clone(), GenerateLimits::default());
     let edge_backend = backend::edge::EdgeBackend::from_config(

@@ -94,6 +94,11 @@ impl ApiKeyRegistry {
         !self.has_had_accounts
     }
 
+    /// Ends the access of guests, because accounts may have been lost.
+    pub fn refuse_guests(&mut self) {
+        self.has_had_accounts = true;
+    }
+
     /// Returns the account whose limits apply to a client; `None` if it has none, or its key is revoked.
     pub fn account_for_client(&self, client: ClientIdentity) -> Option<&Account> {
         match client {
