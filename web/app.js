@@ -54,7 +54,7 @@ function App() {
   const findings = useAlerts();
   const health = error ? error.body : data;
   useEffect(() => {
-    if (user && !user.isGuest) saveUnsaved();
+    if (user?.savesChats) saveUnsaved();
   }, [user]);
   useEffect(() => {
     document.title = `${title} \u00b7 bizra`;

@@ -24,7 +24,7 @@ const chats = new Set();
 let lastOpened = null;
 
 const pathOf = (id) => `/api/v1/conversations/${encodeURIComponent(id)}`;
-const isGuest = () => account.get()?.isGuest;
+const isUnsaved = () => account.get()?.savesChats === false;
 // `crypto.randomUUID` is missing on pages that are served over plain HTTP.
 const randomId = () => [...crypto.getRandomValues(new Uint8Array(12))].map((it) => it.toString(16).padStart(2, "0")).join("");
 
@@ -78,7 +78,7 @@ function find(id) {
   const cached = [...chats].find((it) => it.get().id === id && !it.get().loadError);
   if (cached) return cached;
   // A guest's conversation ends with a reload, but its id stays in the address.
-  if (isGuest()) return create({ id: randomId() });
+  if (isUnsaved()) return create({ id: randomId() });
   const chat = create({ id, isLoading: true });
   chat.saved = load(chat);
   return chat;
@@ -118,7 +118,7 @@ async function detach(chat) {
 async function write(chat, isCopy) {
   const state = chat.get();
   if (state.isDeleted || state.messages.length === 0) return;
-  if (isGuest()) return update(chat, { saveError: new NodeError(401, { error: "Sign in to save conversations.", code: "CONVERSATIONS_DISABLED" }) });
+  if (isUnsaved()) return update(chat, { saveError: new NodeError(401, { error: "Sign in to save conversations.", code: "CONVERSATIONS_DISABLED" }) });
   try {
     const { revision } = await (await sendInteractive("POST", pathOf(state.id), { revision: state.revision, content: contentOf(state) })).json();
     update(chat, { revision, saveError: null });
@@ -202,7 +202,7 @@ export async function rename(id, title) {
 export async function remove(id) {
   const chat = [...chats].find((it) => it.get().id === id);
   await chat?.saved;
-  if (!isGuest()) await sendInteractive("DELETE", pathOf(id)).catch((error) => error.status === 404 || Promise.reject(error));
+  if (!isUnsaved()) await sendInteractive("DELETE", pathOf(id)).catch((error) => error.status === 404 || Promise.reject(error));
   listVersion.set(listVersion.get() + 1);
   if (!chat) return;
   update(chat, { isDeleted: true, saveError: null });

@@ -48,8 +48,8 @@ let credential = sessionStorage.getItem(STORAGE_KEY) ?? localStorage.getItem(STO
 const isApiKey = (secret) => Boolean(secret?.startsWith(API_KEY_PREFIX));
 
 /**
- * The current user: `{ role, isOwner, isGuest, name, keyLabel, mayManageKeys, isSignedIn, usesMemory }`, or null without
- * access. `role` is "owner", "account" or "guest", and `name` is the account's name, or else the role.
+ * The current user: `{ role, isOwner, isGuest, savesChats, name, keyLabel, mayManageKeys, isSignedIn, usesMemory }`, or
+ * null without access. `role` is "owner", "account" or "guest", and `name` is the account's name, or else the role.
  */
 export const account = createStore(null);
 
@@ -84,6 +84,8 @@ async function identify(secret) {
     role,
     isOwner: role === "owner",
     isGuest: role === "guest",
+    // Everybody on a mapped network shares its account, and would read the chats that were saved there.
+    savesChats: role === "owner" || Boolean(secret),
     name: status?.name ?? role,
     keyLabel: key,
     mayManageKeys,

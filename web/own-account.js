@@ -22,6 +22,7 @@ export function OwnAccount() {
     </div>`}
     ${data && html`<${KeyList} parent=${data} show=${show} />`}
     <h2>What the owner can read</h2>
+    ${!account.get().isSignedIn && html`<p><strong>You are not signed in, and everybody on this network shares this account.</strong></p>`}
     <p>Other accounts cannot read your data. <strong>The owner of this node can read all of it:</strong></p>
     <ul class="statement">
       <li>The answers that you get. They stay in the envelope log, also after you delete a conversation.</li>

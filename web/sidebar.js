@@ -12,11 +12,11 @@ const SEARCH_DELAY_MS = 200;
 const DAY_MS = 86_400_000;
 
 /** Returns `{ conversations, error }`, fetched again after each change and when the user returns to the page. */
-function useConversations(search, isGuest) {
+function useConversations(search, isUnsaved) {
   const version = listVersion.use();
   const [list, setList] = useState({});
   useEffect(() => {
-    if (isGuest) return;
+    if (isUnsaved) return;
     const controller = new AbortController();
     const { signal } = controller;
     const fetchList = () => send("GET", `/api/v1/conversations?search=${encodeURIComponent(search)}`, undefined, signal)
@@ -28,7 +28,7 @@ function useConversations(search, isGuest) {
       clearTimeout(timer);
       controller.abort();
     };
-  }, [search, version, isGuest]);
+  }, [search, version, isUnsaved]);
   return list;
 }
 
@@ -66,8 +66,8 @@ function ConversationDialog({ summary: { id, title }, close }) {
 export function Sidebar({ chat, openId, isOpen, close }) {
   const [search, setSearch] = useState("");
   const [selected, setSelected] = useState(null);
-  const isGuest = account.use()?.isGuest;
-  const { conversations, error } = useConversations(search.trim(), isGuest);
+  const isUnsaved = account.use()?.savesChats === false;
+  const { conversations, error } = useConversations(search.trim(), isUnsaved);
   useEffect(() => {
     if (conversations) refresh(chat, conversations);
   }, [conversations, chat]);
@@ -81,7 +81,7 @@ export function Sidebar({ chat, openId, isOpen, close }) {
       <a class="new-chat" href="#talk/new"><${Icon} name="plus" />New chat</a>
       <${IconButton} icon="close" label="Close the list" onClick=${close} />
     </div>
-    ${!isDisabled && !isGuest && html`<input type="search" aria-label="Search conversations" placeholder="Search" maxlength="200" dir="auto" value=${search} onInput=${(event) => setSearch(event.target.value)} />`}
+    ${!isDisabled && !isUnsaved && html`<input type="search" aria-label="Search conversations" placeholder="Search" maxlength="200" dir="auto" value=${search} onInput=${(event) => setSearch(event.target.value)} />`}
     <div class="sidebar-list">
       ${isDisabled ? html`<p class="quiet">This node stores no conversations. They end when you leave the page.</p>` : html`<${ErrorMessage} error=${error} />`}
       ${conversations && groups.length === 0 && html`<p class="quiet">${search.trim() ? "No conversation has these words." : "Your conversations will appear here."}</p>`}

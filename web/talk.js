@@ -99,6 +99,7 @@ function Conversation({ chat, models, openList }) {
       : html`<${Welcome} chat=${chat} models=${models} />`}
     <div class="bottom">
       ${account.get()?.isGuest && html`<p class="guest quiet">You are a guest, so this chat is not saved. To sign in, run <code>bizra open</code>.</p>`}
+      ${account.get()?.savesChats === false && !account.get().isGuest && html`<p class="guest quiet">You are not signed in, so this chat is not saved. Everybody on this network shares the account ${account.get().name}, and can read its answers.</p>`}
       ${notice && html`<p class="notice" role="status">${notice}</p>`}
       ${hasFailedToSave(chat) && html`<p class="notice actions" role="alert">
         <span class="problem">Not saved: ${saveError.message}</span>

@@ -5,6 +5,7 @@ page_accounts.py BROWSER URL TOKEN    needs a node without accounts
 
 import re
 import sys
+import urllib.request
 from io import BytesIO
 
 from chat import get_answer, wait_until_saved
@@ -22,6 +23,17 @@ def expect_user(page: Page, name: str) -> None:
 
 def session_status(page: Page, secret: str) -> int:
     return page.request.get("/api/v1/session", headers=bearer(secret)).status
+
+
+def mapped_network(browser, url: str, token: str, errors: list) -> None:
+    """A browser that is not signed in saves no chat where everybody on its network would read it."""
+    request = urllib.request.Request(f"{url}/api/v1/keys/home:lan", b'{"networks":["127.0.0.1"]}', {**bearer(token), "content-type": "application/json"})
+    client = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+    client.open(request).close()
+    page = open_page(browser, url, errors)
+    get_answer(page, "Something private")
+    expect(page.locator(".guest")).to_contain_text("Everybody on this network")
+    assert page.request.get(f"{url}/api/v1/conversations").json()["conversations"] == []
 
 
 def guest_chat(page: Page) -> None:
@@ -154,6 +166,7 @@ def test(browser: Browser, url: str, token: str) -> None:
     expect(limited.locator("main").get_by_role("button")).to_have_count(0)
     limited.close()
     link_of_another_person(page, invite(phone, "Sign in another device", "laptop"))
+    mapped_network(browser, url, token, errors)
     # The browser logs the used link, and the guest's last requests.
     assert all(re.search("status of 401|WebSocket", it) for it in errors), errors
 
