@@ -7,6 +7,7 @@ use std::path::Path;
 use std::process::Command;
 
 use bizra_api::inference::DiscoveredModel;
+use bizra_domain::ledger::KEY_PREFIX;
 use bizra_os::program::find_executable;
 use bizra_terminal::error::CliError;
 use clap::{Args, ValueEnum};
@@ -93,6 +94,12 @@ pub(super) async fn run(
     }
     let url = client.base_url();
     let token = client.inference_credential().await;
+    if token != "none" && !token.starts_with(KEY_PREFIX) {
+        writeln!(
+            output.errors,
+            "The agent gets the owner's token, with which it can manage this node. To give it a key instead, set BIZRA_TOKEN to one from: bizra keys create NAME"
+        )?;
+    }
     let endpoint = CodingAgentConnectionSettings { url: &url, token, model: name, context_length };
     let LaunchCommand { program, env, env_defaults, arguments } =
         build_coding_agent_command(args.agent, &endpoint);

@@ -31,7 +31,8 @@ pub const PARSE_REQUEST_ARGUMENT: &str = "parse-request";
 #[derive(Debug, Parser)]
 #[command(name = "bizra-api", version, after_help = EXAMPLES)]
 pub struct NodeArgs {
-    /// Share the node with the local network, over TLS with a self-signed certificate; other machines need an API key
+    /// Share the node with the local network, over TLS with a self-signed certificate; other machines need an API key.
+    /// Listens on all addresses, unless --host is one that is not loopback
     #[arg(long, conflicts_with = "insecure")]
     lan: bool,
     /// Address to listen on [default: 127.0.0.1]

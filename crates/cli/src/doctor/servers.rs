@@ -58,7 +58,7 @@ impl ProbedModelServer {
         // The unnamed server is the default one, which needs no configuration.
         let is_default = config.name.is_empty();
         let label = if is_default { kind.display_name() } else { name };
-        let url = &config.url;
+        let url = bizra_config::secrets::redact_value(&config.url);
         match &self.status {
             ServerProbeStatus::Reachable(0) => {
                 let remedy = match kind {
