@@ -341,7 +341,11 @@ pub fn find_model<'m>(
 /// Returns how well `alias`, a name or `prefix*`, matches a requested name; lower is better. `None` if it does not match.
 pub fn alias_rank(alias: &str, requested_name: &str) -> Option<usize> {
     match alias.strip_suffix('*') {
-        Some(prefix) => requested_name.starts_with(prefix).then(|| usize::MAX - prefix.len()),
+        // In any spelling, or a provider's model of that name would get what the owner keeps local.
+        Some(prefix) => {
+            let start = requested_name.get(..prefix.len())?;
+            is_same_model(prefix, start).then(|| usize::MAX - prefix.len())
+        }
         None => is_same_model(alias, requested_name).then_some(2),
     }
 }

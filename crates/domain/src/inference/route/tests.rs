@@ -309,3 +309,11 @@ fn a_model_is_found_by_all_its_names_in_any_spelling() {
         );
     }
 }
+
+#[test]
+fn a_wildcard_alias_matches_every_spelling_that_a_name_matches() {
+    for name in ["gpt-4o", "GPT-4o", "gpt_4o"] {
+        assert!(alias_rank("gpt-*", name).is_some(), "{name}");
+    }
+    assert_eq!([alias_rank("gpt-*", "gpt"), alias_rank("gpt-*", "gpt\u{e9}")], [None; 2]);
+}
