@@ -75,6 +75,16 @@ impl AuditedChange {
 /// Length of the owner's token. Keys and invitation codes are longer, and have a prefix.
 const SECRET_CHARS: usize = 43;
 
+/// Whether a word may be the owner's token, perhaps joined to other characters as in `Bearer%20TOKEN`. Digests have one
+/// case, model names many separators, and peer ids a fixed start.
+fn may_hold_token(word: &str) -> bool {
+    let is_random = word.contains(char::is_uppercase)
+        && word.contains(char::is_lowercase)
+        && word.matches(['-', '_']).count() < 7
+        && !word.starts_with("12D3Koo");
+    word.len() == SECRET_CHARS || word.len() > SECRET_CHARS && is_random
+}
+
 /// Returns client input as printable ASCII, without any secret that was passed in place of a name. Only that word is
 /// masked, or a caller could hide the rest of a change behind it.
 fn to_loggable(text: &str, chars_max: usize) -> String {
@@ -83,7 +93,7 @@ fn to_loggable(text: &str, chars_max: usize) -> String {
     for piece in text.split_inclusive(|it| !is_word_char(it)) {
         let word = piece.trim_end_matches(|it| !is_word_char(it));
         let has_prefix = [KEY_PREFIX, INVITATION_PREFIX].iter().any(|it| word.contains(it));
-        let is_secret = word.len() == SECRET_CHARS || has_prefix && word.len() > SECRET_CHARS / 2;
+        let is_secret = may_hold_token(word) || has_prefix && word.len() > SECRET_CHARS / 2;
         masked.extend([if is_secret { "***" } else { word }, &piece[word.len()..]]);
     }
     let printable = |it: char| if it == ' ' || it.is_ascii_graphic() { it } else { '?' };
@@ -180,5 +190,21 @@ async fn record(app: &AppState, event: AuditEvent) -> Result<(), String> {
         Ok(Ok(_)) => Ok(()),
         Ok(Err(error)) => Err(error.to_string()),
         Err(error) => Err(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_token_is_masked_also_when_joined_to_other_characters() {
+        let token = format!("{}a", "Zq".repeat(21));
+        for text in [format!("/Bearer%20{token}"), format!("\\n{token}"), format!("x{token}y")] {
+            assert!(!to_loggable(&text, PATH_CHARS_MAX).contains(&token), "{text}");
+        }
+        for text in ["ab".repeat(32), "Qwen3-Coder-30B-A3B-Instruct-UD-Q4_K_XL-GGUF".to_owned()] {
+            assert_eq!(to_loggable(&text, PATH_CHARS_MAX), text);
+        }
     }
 }

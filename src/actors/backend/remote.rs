@@ -13,6 +13,7 @@ use bizra_backends::model_server::{ModelServer, ServerKind};
 use bizra_backends::upstream::{Exchange, record_exchange, with_client_headers};
 use bizra_backends::upstream::{ServerModelInfo, enabled_request_kinds};
 use bizra_config::ModelServerHeaders;
+use bizra_config::secrets::redact_value;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::continuation::{AnswerPrefix, ModelAndEngineId};
 use bizra_domain::inference::conversation::InferenceRequestKind;
@@ -286,7 +287,7 @@ impl RemoteBackend {
         let probe = match self.balancer.probe(&previous.models).await {
             Ok(models) => {
                 if previous.reachability != ServerReachability::Reachable {
-                    let (url, models) = (self.server.url(), models.len());
+                    let (url, models) = (self.masked_url(), models.len());
                     info!(actor = self.name(), url, models, "model server found");
                 }
                 self.persist_models(&previous.models, &models).await;
@@ -446,8 +447,14 @@ impl RemoteBackend {
         BackendError::Unsupported { field, reason }
     }
 
+    /// Returns the server's URL without the parts that may be secret, such as a token in a gateway's path.
+    fn masked_url(&self) -> String {
+        let url = self.server.url();
+        url.strip_suffix("v1/").map_or_else(|| redact_value(url), |base| redact_value(base) + "v1/")
+    }
+
     fn server_description(&self) -> String {
-        format!("{} at {}", self.server.kind().display_name(), self.server.url())
+        format!("{} at {}", self.server.kind().display_name(), self.masked_url())
     }
 
     fn unreachable_message(&self, reason: &str) -> String {
