@@ -348,7 +348,7 @@ fn limit_account_changes(
             return Err(UsageLedgerError::Key(ApiKeyManagementError::Forbidden).into());
         }
         // There are only as many revocations as there were keys, whose creation is limited.
-        let path = request.uri().path().replace("%3A", ":");
+        let path = request.uri().path().replace("%3A", ":").replace("%3a", ":");
         let label = path.strip_prefix(&format!("/api/v1/keys/{}:", account.name));
         if request.method() == Method::DELETE
             && account.keys.iter().any(|it| Some(&*it.label) == label)

@@ -272,7 +272,11 @@ impl Account {
         let stays_expired = [before, Some(&account)]
             .iter()
             .all(|it| it.is_some_and(|it| it.limits.is_expired(now_ms)));
-        if change.issues_secret() && stays_expired {
+        let rotated =
+            account.keys.iter().find(|it| *change == KeyChange::Rotate && it.digest == digest);
+        if change.issues_secret() && stays_expired
+            || rotated.is_some_and(|it| it.is_expired(now_ms))
+        {
             let rule = "has passed, so a new key would not work; run: bizra keys change NAME --expires 30d";
             return Err(ApiKeyManagementError::Invalid("expires", rule));
         }

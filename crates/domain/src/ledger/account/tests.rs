@@ -180,12 +180,15 @@ fn a_change_that_would_not_do_what_it_says_is_refused() {
     node.change(OWNER, "expired", &create(json!({ "expires": "2020-01-01T00:00:00Z" })), "1")
         .unwrap();
     node.add("mapped", json!({ "networks": ["10.0.0.0/8"] }));
+    node.change(OWNER, "mapped:old", &create(json!({ "expires": "2020-01-01T00:00:00Z" })), "old")
+        .unwrap();
     let unmap = KeyChange::MergeLimits(Map::from_iter([("networks".into(), json!([]))]));
     for (name, change) in [
         ("expired", KeyChange::Invite),
         ("expired", KeyChange::Rotate),
         ("expired:phone", create(json!({}))),
         ("mapped", unmap),
+        ("mapped:old", KeyChange::Rotate),
         ("owner:laptop", create(json!({}))),
     ] {
         let result = node.change(OWNER, name, &change, "2");
