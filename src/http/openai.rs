@@ -64,6 +64,14 @@ pub(super) fn routes() -> Vec<RouteGroup> {
         )
         .allow_guests()
         .allow_api_keys(),
+        route_group(
+            AccessClass::Act,
+            RateLimitClass::Act,
+            RouteTimeoutKind::Act,
+            [routes!(responses::count_input_tokens)],
+        )
+        .allow_guests()
+        .allow_api_keys(),
     ]
 }
 

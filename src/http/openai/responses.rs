@@ -2,6 +2,7 @@
 //!
 //! The node stores no conversations. Each request carries the full history, which is the default of those clients.
 
+use axum::Json;
 use axum::response::Response;
 use bizra_api::agents::OpenAiFunction;
 use bizra_api::parameters::GenerationParameters;
@@ -165,6 +166,36 @@ pub(in crate::http) async fn create(
     let request =
         ForwardableRequest { api: Api::Responses, body, betas: None, documents, parsed, encoder };
     request.generate_response(generation).await
+}
+
+/// Estimated token count of a request.
+#[derive(Debug, Serialize, ToSchema)]
+#[schema(as = OpenAiInputTokenCount)]
+pub(in crate::http) struct InputTokenCount {
+    /// Always `response.input_tokens`.
+    object: &'static str,
+    /// Number of input tokens, including the instructions and tools.
+    input_tokens: usize,
+}
+
+/// Estimates the input tokens of a response (OpenAI Responses API).
+///
+/// The estimate is based on length; no model is invoked, and no provider is asked.
+#[utoipa::path(
+    post,
+    path = "/v1/responses/input_tokens",
+    request_body = ResponsesRequest,
+    responses((status = 200, body = InputTokenCount)),
+)]
+pub(in crate::http) async fn count_input_tokens(
+    generation: GenerationRequestContext,
+    JsonObjectBody(body): JsonObjectBody,
+) -> Result<Json<InputTokenCount>, ApiError> {
+    let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
+    let request = parse_request(&body, &documents)?.raw.validate(&generation.app.limits.prompts);
+    let request = request.map_err(|error| rewrite_error_field_path(error.into()))?;
+    let input_tokens = estimate::estimate_prompt_tokens(&request);
+    Ok(Json(InputTokenCount { object: "response.input_tokens", input_tokens }))
 }
 
 /// Parses a request body without serving it.

@@ -67,6 +67,8 @@ def openai_responses_streams_a_tool_call():
     result = {"type": "function_call_output", "call_id": call.call_id, "output": "5"}
     items += [item.model_dump(exclude_none=True) for item in response.output] + [result]
     assert client.responses.create(model="auto", input=items, tools=tools).output_text == EXPECTED
+    count = client.responses.input_tokens.count
+    assert count(input=items, tools=tools).input_tokens > count(input="Hi").input_tokens > 0
 
 
 def anthropic_streams_a_tool_call():
