@@ -1,7 +1,10 @@
 //! Workloads that change the metrics of pattern memory, preferences and pulls.
 
-use serde_json::json;
+use std::time::Instant;
 
+use serde_json::{Value, json};
+
+use crate::live::SECOND;
 use crate::metrics::fixture::MetricChanges;
 
 pub(super) async fn exercise_patterns(changes: &mut MetricChanges<'_>) {
@@ -13,12 +16,22 @@ pub(super) async fn exercise_patterns(changes: &mut MetricChanges<'_>) {
         "bizra_pattern_submissions_total{outcome=\"new\"}",
         "bizra_actor_handle_seconds_count{actor=\"pattern-memory\",message=\"learn\"}",
     ];
-    let (status, created) =
-        changes.assert_increase(&learned, client.post("/patterns", &request)).await;
-    assert_eq!(status, 200, "{created}");
+    // These two calls need the embedding model, whose actor accepts only one waiting message in this test.
+    let post_until_accepted = async |path: &str, body: &Value| {
+        let deadline = Instant::now() + 30 * SECOND;
+        loop {
+            let (status, response) = client.post(path, body).await;
+            if status != 503 || Instant::now() > deadline {
+                assert_eq!(status, 200, "{response}");
+                return response;
+            }
+        }
+    };
+    let created =
+        changes.assert_increase(&learned, post_until_accepted("/patterns", &request)).await;
     let path = format!("/patterns/{}", created["id"].as_str().unwrap());
     let query = json!({ "query": "ask before you act" });
-    let recall = client.post("/patterns/recall", &query);
+    let recall = post_until_accepted("/patterns/recall", &query);
     changes.assert_increase(&["bizra_pattern_recall_seconds_count"], recall).await;
     let feedbacks = ["bizra_pattern_feedbacks_total{outcome=\"positive\"}"];
     changes
