@@ -2,11 +2,14 @@
 //!
 //! Each tool has its own directory, named after it, in which `tests/it/tools.rs` finds it.
 
-use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::{env, io};
+use std::time::Duration;
+use std::{env, fs, io, thread};
 
 use crate::program;
+
+/// Delays before the further attempts of an installation. Registries drop a download now and then.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(30)];
 
 /// A pinned dependency of the tests.
 #[derive(Clone, Copy)]
@@ -132,7 +135,7 @@ impl Tool {
     /// Returns the tool's absolute directory, after installing it unless the same versions are there already.
     ///
     /// # Errors
-    /// If a download fails. The message names the log file.
+    /// If every attempt fails. The message ends with the last line of the installer.
     pub(crate) fn install(&self) -> Result<PathBuf, String> {
         let in_context = |error: io::Error| format!("cannot install {}: {error}", self.name);
         let dir = env::current_dir().map_err(in_context)?.join("target/tools").join(self.name);
@@ -155,16 +158,28 @@ impl Tool {
             Source::Browser => (Some(CLIENTS), "browser", Vec::new()),
         };
         let python = interpreter.map_or(Ok("python3".into()), |it| it.program("python"))?;
-        let log_file = dir.with_added_extension("log");
+        let run_installer = || {
+            let _ = fs::remove_dir_all(&dir);
+            fs::create_dir_all(&dir)?;
+            let mut installer = program::command(&python);
+            installer.args(["xtask/install.py", kind]).arg(&dir).args(&arguments).output()
+        };
         program::note(&format!("  Installing {}", self.name));
-        let _ = fs::remove_dir_all(&dir);
-        fs::create_dir_all(&dir).map_err(in_context)?;
-        let log = File::create(&log_file).map_err(in_context)?;
-        let mut installer = program::command(python);
-        installer.args(["xtask/install.py", kind]).arg(&dir).args(arguments);
-        installer.stdout(log.try_clone().map_err(in_context)?).stderr(log);
-        if !installer.status().map_err(in_context)?.success() {
-            return Err(format!("cannot install {}; see {}", self.name, log_file.display()));
+        let mut delays = RETRY_DELAYS.into_iter();
+        loop {
+            let output = run_installer().map_err(in_context)?;
+            if output.status.success() {
+                break;
+            }
+            // On the terminal and not in a file, which would be gone with the machine of a CI run.
+            program::note(&String::from_utf8_lossy(&output.stderr));
+            let Some(delay) = delays.next() else {
+                let cause = String::from_utf8_lossy(output.stderr.trim_ascii_end());
+                let cause = cause.lines().next_back().unwrap_or_default();
+                return Err(format!("cannot install {}: {cause}", self.name));
+            };
+            program::note(&format!("  Installing {} again in {delay:?}", self.name));
+            thread::sleep(delay);
         }
         fs::write(stamp_file, stamp).map_err(in_context)?;
         Ok(dir)
