@@ -312,7 +312,7 @@ def evaluate(kind):
     with open("capitals.jsonl", "w") as file:
         for label, country in enumerate(["France", "Italy", "Spain"]):
             file.write(json.dumps({"country": country, "label": label}) + "\\n")
-    model = "model=auto,tokenized_requests=False,tokenizer=HuggingFaceTB/SmolLM2-135M-Instruct,base_url="
+    model = "model=auto,tokenizer_backend=remote,base_url="
     command = [sys.executable, "-m", "lm_eval", "--model", "local-completions", "--include_path", ".", "--tasks",
                "capitals", "--model_args", model + V1 + "/completions", "--output_path", "results.json"]
     subprocess.run(command, check=True)

@@ -162,6 +162,7 @@ pub mod http {
     mod tlog;
     pub mod tls;
     pub mod token;
+    mod tokenizer;
     mod tool_loop;
     mod ui;
     mod ws;

@@ -170,6 +170,7 @@ impl BackendAnswer {
             model: served_model,
             forwarded,
             omitted_parameters,
+            reasoning_items: _,
         } = self.end;
         if forwarded.as_ref().is_none_or(|it| it.withheld.is_none()) {
             assign_missing_tool_call_ids(&mut tool_calls);
@@ -188,6 +189,9 @@ impl BackendAnswer {
             reasoning: self.reasoning,
             forwarded,
             omitted_parameters,
+            carried_parameters: Vec::new(),
+            carried_states: 0,
+            reasoning_state: None,
             sent_sha256: None,
             stop_sequence,
             tool_calls,

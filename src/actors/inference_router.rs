@@ -542,6 +542,16 @@ impl Actor for InferenceRouterActor {
                     })
                 });
             }
+            InferenceMsg::Tokenize { client, model, request, is_counted, reply } => {
+                let deadline = context.deadline();
+                context.spawn_reply(reply, async move {
+                    let outcome =
+                        router.run_tokenizer(client, model, request, is_counted, deadline).await;
+                    outcome.map_err(|error| {
+                        redact_error_for_client(error, "", client, &router.accounts)
+                    })
+                });
+            }
             InferenceMsg::Models { reply } => {
                 let deadline = context.deadline();
                 context.spawn(async move {
@@ -671,7 +681,11 @@ impl RouterService {
         // Rounded up, so that each choice gets a token even from the last of a budget.
         request.max_tokens = hold.reservation.output_max.div_ceil(choice_count.max(1));
         request.is_max_tokens_implicit &= !hold.reservation.is_budget_tight;
-
+        if let Some(original) =
+            request.original.as_mut().filter(|_| hold.reservation.is_budget_tight)
+        {
+            Arc::make_mut(original).omit_hosted_tools();
+        }
         Ok(hold)
     }
 
@@ -859,11 +873,15 @@ impl RouterService {
         if let Some(effective_sampling) = generated.sampling.take() {
             request.sampling = *effective_sampling;
         }
+        generated.omit_uncarried(request);
         if generated.forwarded.is_none() {
             request.original = None;
         }
+        // The gates must not hold the answer to a limit that the backend was not given.
+        if generated.omitted_parameters.iter().any(|it| it == "stop") {
+            request.stop.clear();
+        }
         if generated.omitted_parameters.iter().any(|it| it == "max_tokens") {
-            // The gates must not hold the answer to a limit that the backend was not given.
             request.max_tokens = request.max_tokens.max(generated.completion_tokens);
         }
         // A provider's own answer is for the client to judge: it may be a refusal, or a pause for a hosted tool.

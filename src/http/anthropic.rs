@@ -2,7 +2,6 @@
 
 use axum::Json;
 use axum::response::Response;
-use bizra_api::parameters::GenerationParameters;
 use bizra_api::schema::AnyJson;
 use bizra_domain::inference::conversation::{ChatMessage, Role};
 use bizra_domain::inference::estimate;
@@ -11,6 +10,7 @@ use bizra_domain::inference::tools::{StructuredOutputFormat, Tool, ToolCall, Too
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use bizra_protocol::Api;
+use bizra_protocol::opaque::ReasoningState;
 use hyper::HeaderMap;
 use hyper::header::HeaderName;
 use serde::{Deserialize, Serialize};
@@ -18,7 +18,7 @@ use serde_json::{Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::http::body::{JsonObjectBody, deserialize_value};
+use crate::http::body::{JsonObjectBody, deserialize_value, field_names};
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, invalid_field};
 use crate::http::error_format::ErrorFormat;
@@ -33,7 +33,7 @@ use crate::http::history::{
 };
 use crate::http::openai::completion_response::FinishedCompletion;
 use crate::http::openai::models::AUTO;
-use crate::http::parameters::GenerationParametersExt;
+use crate::http::parameters::RequestParameters;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -256,8 +256,9 @@ pub(super) fn parse_request(
     headers: &HeaderMap,
     documents: &ExtractedPdfTexts,
 ) -> Result<ParsedGenerationRequest, ApiError> {
-    let fields_parsed_here = ["tools", "tool_choice", "stop_sequences", "thinking"];
-    let generation_params = GenerationParameters::from_request_body(body, &fields_parsed_here)?;
+    let generation_params =
+        RequestParameters::from_request_body(body, &[field_names::<MessagesRequest>()])?
+            .without_extra();
     let request: MessagesRequest = deserialize_value(body)?;
     let (mut tools, mut server_tools) = (Vec::new(), Vec::new());
     for (index, tool) in request.tools.into_iter().flatten().enumerate() {
@@ -365,6 +366,7 @@ fn add_message(
     };
     let (mut content, mut calls, mut reasoning, mut has_results) =
         (ParsedMessageContent::default(), Vec::new(), Vec::new(), false);
+    let mut state = None;
     for (index, mut block) in blocks.into_iter().enumerate() {
         let path = format!("{json_path}.content[{index}]");
         match (block["type"].as_str(), role) {
@@ -375,6 +377,11 @@ fn add_message(
             }),
             (Some("thinking"), Role::Assistant) => {
                 reasoning.extend(take_string(&mut block, "thinking", &path))
+            }
+            (Some("redacted_thinking"), Role::Assistant)
+                if let Some(own) = ReasoningState::decode(&block["data"]) =>
+            {
+                state = Some(own);
             }
             (Some(kind @ "redacted_thinking"), _) => history.substitutions.record_substitution(
                 kind,
@@ -404,7 +411,8 @@ fn add_message(
             content
                 .into_chat_message(role)
                 .with_tool_calls(calls)
-                .with_reasoning(reasoning.join("\n\n")),
+                .with_reasoning(reasoning.join("\n\n"))
+                .with_reasoning_state(state),
         );
     }
     Ok(())
@@ -511,6 +519,11 @@ enum BlockDelta {
 /// which a client can look up the answer's signed envelope.
 const THINKING: &str = "thinking";
 
+/// Wraps the reasoning state of another API's provider in a block that clients send back unread.
+fn state_block(state: String) -> Value {
+    json!({ "type": "redacted_thinking", "data": state })
+}
+
 /// Maps the finish reason to Anthropic's `stop_reason`.
 fn stop_reason(completion: &FinishedCompletion) -> &'static str {
     match (completion.finish_reason, &completion.stop_sequence) {
@@ -549,7 +562,8 @@ impl ResponseEncoder for AnthropicEncoder {
             let input = call.arguments_object();
             json!({ "type": "tool_use", "id": call.id, "name": call.name, "input": input })
         });
-        let content = reasoning.into_iter().chain(text).chain(calls).collect();
+        let state = completion.reasoning_state.map(state_block);
+        let content = reasoning.into_iter().chain(text).chain(state).chain(calls).collect();
         let mut message = self.message_json(content, usage);
         message["stop_reason"] = stop.into();
         message["stop_sequence"] = completion.stop_sequence.into();
@@ -588,6 +602,11 @@ impl ResponseEncoder for AnthropicEncoder {
         let completion = FinishedCompletion::from(finished);
         let (usage, stop) = (token_usage_json(&completion), stop_reason(&completion));
         let mut events = self.close_block();
+        if let Some(block) = completion.reasoning_state.map(state_block) {
+            self.open_block_type = Some("redacted_thinking");
+            let start = json!({ "index": self.block_index, "content_block": block });
+            events += &(self.encode_event("content_block_start", start) + &self.close_block());
+        }
         for call in completion.tool_calls {
             let initial_block =
                 || json!({ "type": "tool_use", "id": call.id, "name": call.name, "input": {} });

@@ -25,6 +25,7 @@ use crate::http::app::AppState;
 use crate::http::audit::AuditedChange;
 use crate::http::body::budget::BodyMemoryPermit;
 use crate::http::body::strict::StrictDeserializer;
+pub(super) use crate::http::body::strict::field_names;
 use crate::http::error::ApiError;
 use crate::http::error_format::ErrorFormat;
 use crate::http::limits::HttpLimits;

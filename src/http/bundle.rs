@@ -68,7 +68,10 @@ pub(super) async fn export_bundle(
         let questions =
             reconstruct_model_inputs(&request, &response, app.pdf_reader(), client).await;
         let questions = questions.map_err(|error| error.with_details("$.request"))?;
-        let question = questions.into_iter().find(|it| it.salted_hash(salt) == payload.prompt_hash);
+        let question = questions
+            .into_iter()
+            .map(|it| it.with_signed_extra(&payload))
+            .find(|it| it.salted_hash(salt) == payload.prompt_hash);
         let question = question.ok_or_else(|| {
             invalid_field("request", "the request does not match the envelope's signed prompt hash")
         })?;

@@ -37,6 +37,7 @@ impl ErrorFormat {
         match path {
             _ if is_under("/v1/messages") => Self::Anthropic,
             _ if ["/v1", "/v2/rerank", "/infill"].into_iter().any(is_under) => Self::OpenAi,
+            _ if ["/tokenize", "/detokenize", "/tokenizer_info"].contains(&path) => Self::OpenAi,
             _ if is_under("/api") && !is_under("/api/v1") => Self::Ollama,
             _ => Self::Native,
         }

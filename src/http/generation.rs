@@ -71,6 +71,14 @@ pub(super) trait ResponseEncoder: Send + 'static {
         "text/event-stream"
     }
 
+    /// Checks that an answer which is not streamed can be returned.
+    ///
+    /// # Errors
+    /// The error that the client gets instead.
+    fn check(&self, _answer: &SignedAnswer) -> Result<(), ApiError> {
+        Ok(())
+    }
+
     /// Encodes a complete, non-streamed response.
     fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText;
 
@@ -328,6 +336,9 @@ impl GenerationRequestContext {
     ) -> Result<ValidatedGenerationRequest, ApiError> {
         let mut raw = std::mem::take(&mut parsed.raw);
         raw.never_external |= self.never_external;
+        if self.client.is_api_key_or_federation_peer() {
+            raw.extra.restrict_to_api_key();
+        }
         let runs_tools =
             tool_loop::expand_server_side_tools(self, &mut raw, parsed.choice_count).await?;
         let wants_memory = raw.memory;
@@ -383,6 +394,7 @@ impl GenerationRequestContext {
             }
         };
         let answers = answers.map_err(|error| encoder.map_error(error))?;
+        answers.iter().try_for_each(|answer| encoder.check(answer))?;
         let envelope_id = answers.first().map(|answer| answer.envelope.summary.id);
         let answers = answers.into_iter().map(|answer| {
             encoder.encode(AnswerWithRequestChanges {

@@ -8,7 +8,6 @@ use bizra_api::inference::{
     PromptWithRoutingOptions, RecommendTierRequest, RecommendTierResponse, TextDeltaEvent,
 };
 use bizra_api::memory::{MemoryPassage, RetrievedContext};
-use bizra_api::parameters::GenerationParameters;
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_gates::gate::GateCheckReceipt;
@@ -20,14 +19,14 @@ use serde_json::Value;
 use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
-use crate::http::body::{JsonBody, JsonObjectBody, deserialize_value};
+use crate::http::body::{JsonBody, JsonObjectBody, deserialize_value, field_names};
 use crate::http::error::ApiError;
 use crate::http::generation::{
     AnswerWithRequestChanges, GenerationRequestContext, ParsedGenerationRequest, ResponseEncoder,
     sse_event,
 };
 use crate::http::openapi::events;
-use crate::http::parameters::GenerationParametersExt;
+use crate::http::parameters::RequestParameters;
 use crate::http::request_id::RequestId;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
@@ -153,7 +152,9 @@ pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, Api
         memory: request.memory,
         ..RawInferenceRequest::default()
     };
-    let raw = GenerationParameters::from_request_body(body, &[])?.apply_to(raw)?;
+    let raw =
+        RequestParameters::from_request_body(body, &[field_names::<PromptWithRoutingOptions>()])?
+            .apply_to(raw)?;
     Ok(ParsedGenerationRequest {
         // Clients of the native API set `max_tokens` to the length that they actually want.
         raw: RawInferenceRequest { expected_tokens: raw.max_tokens, ..raw },

@@ -2,7 +2,6 @@
 
 use axum::Json;
 use axum::response::{IntoResponse, Response};
-use bizra_api::parameters::GenerationParameters;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_proof::envelope::EnvelopeId;
@@ -12,7 +11,7 @@ use serde_json::{Value, json};
 use utoipa::ToSchema;
 use utoipa_axum::routes;
 
-use crate::http::body::{JsonObjectBody, deserialize_value};
+use crate::http::body::{JsonObjectBody, deserialize_value, field_names};
 use crate::http::error::ApiError;
 use crate::http::error_format::ErrorFormat;
 use crate::http::generation::{
@@ -20,12 +19,15 @@ use crate::http::generation::{
     sse_event,
 };
 use crate::http::openai::completion_response::{BizraResponseMetadata, FinishedCompletion};
-use crate::http::parameters::GenerationParametersExt;
+use crate::http::parameters::RequestParameters;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 
 /// Parameters that llama.cpp's editor plugins always send and that the node ignores. The response lists those that were
 /// present.
 const IGNORED_PARAMS: [&str; 3] = ["samplers", "n_indent", "t_max_predict_ms"];
+
+/// Parameters of those plugins that do not affect the answer.
+const PLUGIN_PARAMS: [&str; 4] = ["id_slot", "cache_prompt", "t_max_prompt_ms", "response_fields"];
 
 pub(super) fn routes() -> Vec<RouteGroup> {
     vec![
@@ -125,9 +127,9 @@ pub(super) async fn infill(
 
 pub(super) fn parse_request(body: &Value) -> Result<ParsedGenerationRequest, ApiError> {
     let request: InfillRequest = deserialize_value(body)?;
-    let generation_params = GenerationParameters::from_request_body(
+    let generation_params = RequestParameters::from_request_body(
         body,
-        &[&IGNORED_PARAMS[..], &["n_predict"]].concat(),
+        &[field_names::<InfillRequest>(), &IGNORED_PARAMS, &PLUGIN_PARAMS],
     )?;
     let extra = request.input_extra.into_iter().flatten().map(|chunk| {
         format!(

@@ -10,7 +10,7 @@ use axum::Json;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use bizra_api::agents::OpenAiFunction;
-use bizra_api::parameters::{BizraRequestExtensions, GenerationParameters};
+use bizra_api::parameters::BizraRequestExtensions;
 use bizra_api::schema::AnyJson;
 use bizra_domain::inference::conversation::{InferenceRequestKind, Role};
 use bizra_domain::inference::image::Image;
@@ -51,7 +51,7 @@ use crate::http::openai::completion_response::FinishedCompletion;
 use crate::http::openai::embeddings::{EmbedOrRerankMetadata, EmbeddingOptions, parse_inputs};
 use crate::http::openai::logprobs::{ChatLogprobOptions, logprob_entries as listed_logprobs};
 use crate::http::openai::models::AUTO;
-use crate::http::parameters::GenerationParametersExt;
+use crate::http::parameters::RequestParameters;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::messages::addr::Deadline;
 
@@ -375,11 +375,23 @@ fn convert_generate_request(
     request.options.into_request_and_encoder(raw, UnreadableContentSubstitutions::default(), true)
 }
 
+/// The options with which Ollama loads a model. The node chooses these itself.
+const RUNNER_OPTIONS: [&str; 8] = [
+    "num_ctx",
+    "num_batch",
+    "num_keep",
+    "num_gpu",
+    "main_gpu",
+    "num_thread",
+    "use_mmap",
+    "use_mlock",
+];
+
 /// Parses a request, rejecting unsupported parameters that would affect the output.
 fn parse_request<T: DeserializeOwned>(body: Value) -> Result<T, ApiError> {
     let ollama_fields =
         ["tools", "format", "options", "think", "logprobs", "top_logprobs", "images", "suffix"];
-    GenerationParameters::from_request_body(&body, &ollama_fields)?;
+    RequestParameters::from_request_body(&body, &[&ollama_fields])?;
     for name in ["grammar", "response_format"] {
         if !body[name].is_null() {
             let error = "unsupported parameter; use format or options.grammar instead";
@@ -504,7 +516,10 @@ impl OllamaCommonRequestFields {
             options.insert("max_tokens".to_owned(), tokens);
         }
         options.insert("think".to_owned(), self.think);
-        let options = GenerationParameters::from_request_body(&Value::Object(options), &["think"]);
+        let options = RequestParameters::from_request_body(
+            &Value::Object(options),
+            &[&["think"], &RUNNER_OPTIONS],
+        );
         let raw = self.logprobs.apply_to(raw)?;
         let raw = options
             .and_then(|it| it.apply_to(raw))

@@ -1,16 +1,14 @@
 //! OpenAI-compatible API under `/v1`, with the same gates, routing and sealing as the native API.
 //!
-//! Unknown keys are ignored, because clients send many. An unsupported parameter that would affect the output is
-//! rejected by name, never ignored. The proof is in the vendor field `bizra`. Some clients drop that field, so the
-//! completion ID also contains the hex digits of the envelope ID.
+//! Unknown parameters go to the engine if it can take them, and are otherwise reported. The proof is in the vendor field
+//! `bizra`. Some clients drop that field, so the completion ID also contains the hex digits of the envelope ID.
 
 use axum::response::Response;
-use bizra_api::parameters::GenerationParameters;
 use bizra_protocol::Api;
 use serde_json::Value;
 use utoipa_axum::routes;
 
-use crate::http::body::{JsonObjectBody, deserialize_value};
+use crate::http::body::{JsonObjectBody, deserialize_value, field_names};
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::ApiError;
 use crate::http::forward::ForwardableRequest;
@@ -26,8 +24,9 @@ use crate::http::openai::prompt::{
 };
 use crate::http::openai::tools::OpenAiToolOptions;
 use crate::http::openapi::events;
-use crate::http::parameters::GenerationParametersExt;
+use crate::http::parameters::RequestParameters;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
+use crate::http::tokenizer;
 
 pub(super) use parameters::CHOICES_MAX;
 
@@ -59,6 +58,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
                 routes!(chat),
                 routes!(completions),
                 routes!(responses::create),
+                routes!(responses::compact),
                 routes!(embeddings::create),
             ],
         )
@@ -77,8 +77,9 @@ pub(super) fn routes() -> Vec<RouteGroup> {
 
 /// Creates a chat completion (OpenAI API).
 ///
-/// The response has a signed proof in `bizra`. Unsupported parameters that would affect the output (`guided_regex`,
-/// audio) cause an error that names them; other unknown parameters are ignored. An external OpenAI-compatible provider
+/// The response has a signed proof in `bizra`. llama.cpp and self-hosted OpenAI-compatible servers also get
+/// the parameters that the node does not know, such as `mirostat` or `guided_regex`; `bizra.substitutions` lists those
+/// that were not sent. An external OpenAI-compatible provider
 /// gets the request as it is, with every parameter, and its answer is returned as it came.
 ///
 /// With `"stream": true`, the response is server-sent events: chunks, then `[DONE]`. The chunk with a `finish_reason`
@@ -120,8 +121,13 @@ pub(super) fn parse_chat_request(
     body: &Value,
     documents: &ExtractedPdfTexts,
 ) -> Result<ParsedGenerationRequest, ApiError> {
-    let fields_parsed_here = ["tools", "tool_choice", "logprobs", "top_logprobs", "n"];
-    let generation_params = GenerationParameters::from_request_body(body, &fields_parsed_here)?;
+    let own_fields = [
+        field_names::<OpenAiParameters>(),
+        field_names::<ChatRequestMessages>(),
+        field_names::<OpenAiToolOptions>(),
+        field_names::<ChatLogprobOptions>(),
+    ];
+    let generation_params = RequestParameters::from_request_body(body, &own_fields)?;
     let parameters = OpenAiParameters::from_request_body(body, CompletionEndpoint::Chat)?;
     let (raw, substitutions) =
         ChatRequestMessages::from_request_body(body)?.into_raw_request(documents)?;
@@ -135,7 +141,7 @@ pub(super) fn parse_chat_request(
 
 /// Creates a text completion (OpenAI API).
 ///
-/// The prompt is used verbatim, without the model's chat template. Otherwise behaves like chat completions.
+/// The prompt is used verbatim, without the model's chat template. It may also be a list of token ids. Otherwise behaves like chat completions.
 #[utoipa::path(
     post,
     path = "/v1/completions",
@@ -156,8 +162,9 @@ pub(super) fn parse_chat_request(
 )]
 pub(super) async fn completions(
     generation: GenerationRequestContext,
-    JsonObjectBody(body): JsonObjectBody,
+    JsonObjectBody(mut body): JsonObjectBody,
 ) -> Result<Response, ApiError> {
+    Box::pin(tokenizer::decode_prompt(&generation, &mut body)).await?;
     let (parsed, encoder) = parse_completion_request(body)?;
     generation.generate_response(parsed, Box::new(encoder)).await
 }
@@ -165,8 +172,12 @@ pub(super) async fn completions(
 pub(super) fn parse_completion_request(
     body: Value,
 ) -> Result<(ParsedGenerationRequest, OpenAiCompletionEncoder), ApiError> {
-    let generation_params =
-        GenerationParameters::from_request_body(&body, &["logprobs", "echo", "n", "suffix"])?;
+    let own_fields = [
+        field_names::<OpenAiParameters>(),
+        field_names::<TextCompletionPrompt>(),
+        field_names::<CompletionLogprobOptions>(),
+    ];
+    let generation_params = RequestParameters::from_request_body(&body, &own_fields)?;
     let parameters = OpenAiParameters::from_request_body(&body, CompletionEndpoint::Completion)?;
     let raw = generation_params
         .apply_to(TextCompletionPrompt::from_request_body(&body)?.into_raw_request()?)?;

@@ -1,83 +1,109 @@
-//! Sampling and output parameters shared by all generation endpoints, and rejection of unsupported parameters.
+//! Sampling and output parameters shared by all generation endpoints, and the parameters that the node does not know.
 
 use std::collections::BTreeMap;
 
 use bizra_api::parameters::{GenerationParameters, ResponseFormat, StopStrings};
+use bizra_domain::inference::extra::{ExtraParameters, IGNORE_EOS};
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::tools::StructuredOutputFormat;
 use serde_json::{Value, json};
 
-use crate::http::body::deserialize_value;
-use crate::http::error::{ApiError, invalid_field};
+use crate::http::body::{deserialize_value, field_names};
+use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 
-/// Parsing and validation of [`GenerationParameters`], with HTTP errors.
-pub(super) trait GenerationParametersExt: Sized {
-    /// Parses the parameters, rejecting unsupported ones that would affect the output. Parameters in
-    /// `fields_handled_by_caller` are exempt, because the caller handles them.
+/// The sampling and output parameters of a request.
+#[derive(Debug)]
+pub(super) struct RequestParameters {
+    known: GenerationParameters,
+    extra: ExtraParameters,
+}
+
+impl RequestParameters {
+    /// Parses the parameters. `own_fields` are those that the caller reads; see [`field_names`]. Any other field that
+    /// the node does not know becomes an extra parameter.
     ///
     /// # Errors
     /// 400 for an unsupported value, 422 for a wrong type; both name the parameter.
-    fn from_request_body(body: &Value, fields_handled_by_caller: &[&str])
-    -> Result<Self, ApiError>;
-
-    /// Copies these sampling and output parameters into the inference request `raw`, which already holds the prompt.
-    ///
-    /// # Errors
-    /// 400 if two aliases of a parameter have different values.
-    fn apply_to(self, raw: RawInferenceRequest) -> Result<RawInferenceRequest, ApiError>;
-}
-
-impl GenerationParametersExt for GenerationParameters {
-    fn from_request_body(
+    pub(super) fn from_request_body(
         body: &Value,
-        fields_handled_by_caller: &[&str],
+        own_fields: &[&[&str]],
     ) -> Result<Self, ApiError> {
-        let unsupported =
-            UNSUPPORTED.iter().filter(|(name, _)| !fields_handled_by_caller.contains(name));
-        for (name, is_no_op) in unsupported {
-            let value = &body[*name];
-            if !value.is_null() && !is_no_op(value, body) {
-                let error = format!("{name} is not supported with this value; omit it");
-                let error = ApiError::bad_request("UNSUPPORTED_PARAMETER", error);
-                return Err(error.with_details(format!("$.{name}")));
+        let known_fields = [field_names::<GenerationParameters>(), IGNORED];
+        let mut extra = Vec::new();
+        for (name, value) in body.as_object().into_iter().flatten() {
+            let is_known = known_fields.iter().chain(own_fields).any(|it| it.contains(&&**name));
+            match UNSUPPORTED.iter().find(|it| it.0 == name) {
+                _ if is_known
+                    || value.is_null()
+                    || is_reasoning_switch(name, value)
+                    || is_prefill_switch(name, body) => {}
+                Some((_, is_no_op)) if is_no_op(value, body) => {}
+                Some(_) => {
+                    let error = format!("{name} is not supported with this value; omit it");
+                    return Err(bad_request_at_json_path("UNSUPPORTED_PARAMETER", name, error));
+                }
+                None => extra.push((name.clone(), value.clone())),
             }
         }
-        let parameters: Self = deserialize_value(body)?;
+        let known: GenerationParameters = deserialize_value(body)?;
+        // llama.cpp's names. The engine must not get them, since they would bypass the node's limits.
+        let schema = Some(body["json_schema"].clone()).filter(|it| !it.is_null());
+        let response_format = known
+            .response_format
+            .or(schema.map(|it| ResponseFormat::JsonObject { schema: Some(it) }));
+        let max_tokens = known.max_tokens.or(body["n_predict"].as_i64());
+        let reasoning_effort = resolve_reasoning_effort(body, known.reasoning_effort);
         Ok(Self {
-            reasoning_effort: resolve_reasoning_effort(body, parameters.reasoning_effort),
-            ..parameters
+            known: GenerationParameters { max_tokens, reasoning_effort, response_format, ..known },
+            extra: extra.into_iter().collect(),
         })
     }
 
-    fn apply_to(self, raw: RawInferenceRequest) -> Result<RawInferenceRequest, ApiError> {
+    /// Reports the extra parameters as omitted. For an API that no engine gets, so that its new fields would only make
+    /// a strict server fail.
+    pub(super) fn without_extra(mut self) -> Self {
+        // Load tests send this one in every API.
+        self.extra.retain(|name| name == IGNORE_EOS);
+        self
+    }
+
+    /// Copies the parameters into `raw`, which already holds the prompt.
+    ///
+    /// # Errors
+    /// 400 if two aliases of a parameter have different values.
+    pub(super) fn apply_to(
+        self,
+        raw: RawInferenceRequest,
+    ) -> Result<RawInferenceRequest, ApiError> {
+        let Self { known, extra } = self;
         Ok(RawInferenceRequest {
-            memory: self.bizra.as_ref().and_then(|bizra| bizra.memory).or(raw.memory),
-            tier: self.bizra.and_then(|bizra| bizra.tier).or(raw.tier),
+            memory: known.bizra.as_ref().and_then(|bizra| bizra.memory).or(raw.memory),
+            tier: known.bizra.and_then(|bizra| bizra.tier).or(raw.tier),
             max_tokens: merge_aliases(
-                ("max_tokens", self.max_tokens),
-                ("max_completion_tokens", self.max_completion_tokens),
+                ("max_tokens", known.max_tokens),
+                ("max_completion_tokens", known.max_completion_tokens),
             )?,
-            temperature: self.temperature,
-            top_p: self.top_p,
-            top_k: self.top_k,
-            min_p: self.min_p,
+            temperature: known.temperature,
+            top_p: known.top_p,
+            top_k: known.top_k,
+            min_p: known.min_p,
             repeat_penalty: merge_aliases(
-                ("repeat_penalty", self.repeat_penalty),
-                ("repetition_penalty", self.repetition_penalty),
+                ("repeat_penalty", known.repeat_penalty),
+                ("repetition_penalty", known.repetition_penalty),
             )?,
-            frequency_penalty: self.frequency_penalty,
-            presence_penalty: self.presence_penalty,
-            logit_bias: parse_logit_bias(self.logit_bias.unwrap_or_default())?,
-            seed: self.seed,
-            stop: match self.stop {
+            frequency_penalty: known.frequency_penalty,
+            presence_penalty: known.presence_penalty,
+            logit_bias: parse_logit_bias(known.logit_bias.unwrap_or_default())?,
+            seed: known.seed,
+            stop: match known.stop {
                 None => Vec::new(),
                 Some(StopStrings::One(stop)) => vec![stop],
                 Some(StopStrings::Several(stops)) => stops,
             },
-            reasoning_effort: self.reasoning_effort,
+            reasoning_effort: known.reasoning_effort,
             format: match (
-                self.response_format.and_then(ResponseFormat::into_structured_output_format),
-                self.grammar,
+                known.response_format.and_then(ResponseFormat::into_structured_output_format),
+                known.grammar,
             ) {
                 (Some(_), Some(_)) => {
                     let error = "response_format and grammar are mutually exclusive";
@@ -90,9 +116,26 @@ impl GenerationParametersExt for GenerationParameters {
                     format.or(grammar.map(StructuredOutputFormat::Grammar))
                 }
             },
+            extra,
             ..raw
         })
     }
+}
+
+/// Whether a field is one that the node sets itself, because the last message is the assistant's (a prefill).
+fn is_prefill_switch(name: &str, body: &Value) -> bool {
+    let last = || body["messages"].as_array()?.last();
+    ["continue_final_message", "add_generation_prompt"].contains(&name)
+        && last().is_some_and(|it| it["role"] == "assistant")
+}
+
+/// Whether a field only turns reasoning on or off, or sets its effort.
+fn is_reasoning_switch(name: &str, value: &Value) -> bool {
+    let is_switch = |(name, value): (&String, &Value)| match name.as_str() {
+        "enable_thinking" | "thinking" => value.is_boolean(),
+        name => name == "reasoning_effort" && value.is_string(),
+    };
+    name == "chat_template_kwargs" && value.as_object().is_some_and(|it| it.iter().all(is_switch))
 }
 
 /// Returns the reasoning effort for a request, from `explicit_effort` and the reasoning on/off switches in `body`.
@@ -148,12 +191,28 @@ fn merge_aliases<T: PartialEq>(
 /// output, so that the parameter can be ignored.
 type NoOpParameterPredicate = fn(&Value, &Value) -> bool;
 
-/// Unsupported parameters of OpenAI, vLLM, SGLang, llama.cpp, TGI and Ollama that would affect the output, each with a
-/// predicate for its no-op values. Other unknown parameters cannot affect the output (`user`, `metadata`, `store`,
-/// `service_tier`) and are ignored.
-///
-/// Sources, as of autumn 2026: OpenAI's API reference, vLLM's `ChatCompletionRequest` and `CompletionRequest`, the
-/// llama.cpp server README and Ollama's API documentation.
+/// Fields of the APIs that do not affect the answer of an engine, and other names for known parameters.
+const IGNORED: &[&str] = &[
+    "user",
+    "safety_identifier",
+    "metadata",
+    "client_metadata",
+    "store",
+    "service_tier",
+    "prompt_cache_key",
+    "prompt_cache_retention",
+    "cache_control",
+    "prediction",
+    "verbosity",
+    "stream_options",
+    "parallel_tool_calls",
+    "reasoning",
+    "n_predict",
+    "json_schema",
+];
+
+/// Parameters that cannot be passed on, because they ask for a response that the node would not return, each with a
+/// predicate for its no-op values. An endpoint that supports one lists it among its own fields.
 const UNSUPPORTED: &[(&str, NoOpParameterPredicate)] = &[
     // Tools, which have no effect if the model may not call them.
     ("tools", |value, body| is_empty_array_or_object(value, body) || body["tool_choice"] == "none"),
@@ -162,108 +221,28 @@ const UNSUPPORTED: &[(&str, NoOpParameterPredicate)] = &[
         is_empty_array_or_object(value, body) || body["function_call"] == "none"
     }),
     ("function_call", |value, _| value == "none" || value == "auto"),
-    // Structured output and output format.
-    ("structured_outputs", is_empty_array_or_object),
-    ("structural_tag", always_false),
-    ("guided_json", always_false),
-    ("guided_regex", always_false),
-    ("guided_choice", always_false),
-    ("guided_grammar", always_false),
-    ("json_schema", always_false),
-    ("regex", always_false),
-    ("ebnf", always_false),
-    ("format", is_empty_string),
+    ("web_search_options", always_false),
+    ("mcp_servers", is_empty_array_or_object),
+    // Further choices and other output.
+    ("n", is_one),
     ("modalities", |value, _| *value == json!(["text"])),
     ("audio", always_false),
-    ("verbosity", |value, _| ["low", "medium", "high"].iter().any(|level| value == level)),
-    ("guideline", is_empty_string),
-    // Multiple choices and additional output.
-    ("n", is_one),
-    ("n_cmpl", is_one),
-    ("best_of", is_one),
-    ("use_beam_search", is_false),
     ("echo", is_false),
-    ("suffix", is_empty_string),
-    ("return_full_text", is_false),
     ("include_stop_str_in_output", is_false),
     ("logprobs", is_false),
     ("top_logprobs", is_zero),
     ("prompt_logprobs", always_false),
-    ("logprob_token_ids", is_empty_array_or_object),
-    ("n_probs", is_zero),
-    ("return_tokens", is_false),
     ("return_token_ids", is_false),
-    ("web_search_options", always_false),
-    ("mcp_servers", is_empty_array_or_object),
-    // Stopping criteria.
-    ("ignore_eos", is_false),
-    ("min_tokens", is_zero),
-    ("min_new_tokens", is_zero),
-    ("stop_token_ids", is_empty_array_or_object),
-    ("stop_regex", always_false),
-    ("stop_sequences", is_empty_array_or_object),
-    ("n_predict", always_false),
-    ("max_output_tokens", always_false),
-    ("num_predict", always_false),
-    ("max_new_tokens", always_false),
-    ("n_indent", is_zero),
-    ("t_max_predict_ms", is_zero),
-    ("repetition_detection", always_false),
-    // Sampling.
-    ("logits_processors", is_empty_array_or_object),
-    ("custom_logit_processor", always_false),
-    ("allowed_token_ids", always_false),
-    ("bad_words", is_empty_array_or_object),
-    ("do_sample", |value, body| *value == json!(true) || is_zero(&body["temperature"], body)),
-    ("samplers", always_false),
-    ("min_keep", is_zero),
-    ("typical_p", is_one),
-    ("top_a", is_zero),
-    ("no_repeat_ngram_size", is_zero),
-    ("adaptive_target", is_minus_one),
-    ("top_n_sigma", |value, _| value.as_f64().is_some_and(|sigma| sigma <= 0.0)),
-    ("xtc_probability", is_zero),
-    ("dry_multiplier", is_zero),
-    ("dynatemp_range", is_zero),
-    ("mirostat", is_zero),
-    // The penalty window is irrelevant without a penalty.
-    ("repeat_last_n", |value, body| {
-        let penalties =
-            ["repeat_penalty", "repetition_penalty", "frequency_penalty", "presence_penalty"];
-        *value == json!(64) || penalties.iter().all(|name| body[*name].is_null())
-    }),
-    ("watermark", is_false),
-    ("watermarking", is_false),
-    // Prompt construction.
-    ("continue_final_message", |value, body| *value == json!(false) || has_prefill(body)),
-    ("add_generation_prompt", |value, body| *value == json!(true) || has_prefill(body)),
-    ("add_special_tokens", |value, body| *value == json!(body["messages"].is_null())),
-    ("skip_special_tokens", |value, _| *value == json!(true)),
-    ("chat_template", always_false),
-    ("chat_template_kwargs", |value, _| {
-        let is_supported = |(name, value): (&String, &Value)| match name.as_str() {
-            "enable_thinking" | "thinking" => value.is_boolean(),
-            name => name == "reasoning_effort" && value.is_string(),
-        };
-        value.as_object().is_some_and(|arguments| arguments.iter().all(is_supported))
-    }),
-    ("documents", is_empty_array_or_object),
-    ("truncate_prompt_tokens", always_false),
-    ("prompt_embeds", always_false),
+    // Input in the form of another endpoint.
+    ("suffix", is_empty_string),
     ("images", is_empty_array_or_object),
     ("options", is_empty_array_or_object),
-    // Reasoning and LoRA adapters.
+    // Reasoning switches with an unknown value.
     ("think", |value, _| value.is_boolean() || value.is_string()),
     ("thinking", |value, _| {
         ["disabled", "enabled", "adaptive"].iter().any(|it| value["type"] == *it)
     }),
     ("enable_thinking", |value, _| value.is_boolean()),
-    ("thinking_token_budget", is_minus_one),
-    ("thinking_budget_tokens", is_minus_one),
-    ("reasoning_budget", is_minus_one),
-    ("lora", is_empty_array_or_object),
-    ("lora_path", always_false),
-    ("vllm_xargs", is_empty_array_or_object),
 ];
 
 fn always_false(_parameter: &Value, _request_body: &Value) -> bool {
@@ -288,14 +267,4 @@ fn is_zero(value: &Value, _request_body: &Value) -> bool {
 
 fn is_one(value: &Value, _request_body: &Value) -> bool {
     value.as_f64() == Some(1.0)
-}
-
-fn is_minus_one(value: &Value, _request_body: &Value) -> bool {
-    value.as_f64() == Some(-1.0)
-}
-
-/// Whether the last message is from the assistant (a prefill), which the model then continues.
-fn has_prefill(body: &Value) -> bool {
-    let last = body["messages"].as_array().and_then(|messages| messages.last());
-    last.is_some_and(|message| message["role"] == "assistant")
 }

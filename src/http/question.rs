@@ -24,7 +24,8 @@ use crate::http::{anthropic, forward, inference, infill, ollama, openai};
 /// compare it with the prompt hash in a signed envelope.
 ///
 /// The API format of `body` is unknown, so this returns one candidate per format that parses. `response` is the node's
-/// response to the request, and supplies any preferences and retrieved passages that the node added.
+/// response to the request, and supplies any preferences and retrieved passages that the node added. Each candidate
+/// has all extra parameters; see [`Question::with_signed_extra`].
 ///
 /// # Errors
 /// If `body` is valid in no API format: the parse error of the likeliest format.

@@ -34,7 +34,7 @@ use crate::http::{
     actors, agents, anthropic, backends, body, bundle, chain, constitution, conversations,
     decisions, docs, envelope, envelope_search, federation, findings, gates, health, identity,
     inference, infill, ledger, mcp, memory, metrics, models, ollama, openai, patterns,
-    personal_data, preferences, rerank, sign_in, status, tlog, token, ui, ws,
+    personal_data, preferences, rerank, sign_in, status, tlog, token, tokenizer, ui, ws,
 };
 use crate::messages::addr::{ActorName, Deadline};
 use crate::messages::http::NAME;
@@ -130,6 +130,7 @@ static ROUTE_TABLE: LazyLock<RouteTable> = LazyLock::new(|| {
         anthropic::routes(),
         decisions::routes(),
         infill::routes(),
+        tokenizer::routes(),
         rerank::routes(),
         ollama::routes(),
         models::routes(),

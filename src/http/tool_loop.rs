@@ -106,8 +106,11 @@ pub(super) async fn run_tool_call_loop(
         if calls.is_empty() || is_truncated {
             break answer;
         }
-        let mut assistant_message =
-            Some(ChatMessage::assistant(answer.generated.text).with_tool_calls(calls.clone()));
+        let mut assistant_message = Some(
+            ChatMessage::assistant(answer.generated.text)
+                .with_tool_calls(calls.clone())
+                .with_reasoning_state(answer.generated.reasoning_state.map(Arc::unwrap_or_clone)),
+        );
         for call in calls {
             let (name, parent_envelope) =
                 (call.name[SERVER_TOOL_PREFIX.len()..].to_owned(), answer.envelope.clone());

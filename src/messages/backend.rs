@@ -1,6 +1,9 @@
 //! Requests common to all inference backends.
 
+use std::sync::Arc;
+
 use bizra_domain::inference::check::{ClaimedAnswer, ModelCheckEvidence};
+use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_domain::inference::{
     AnswerChunk, BackendError, GenerationResult, InferenceRequest, KeepAlive, ModelInfo,
 };
@@ -28,6 +31,8 @@ requests! {
             model: String,
             model_digest: String,
         } -> Result<ModelCheckEvidence, String>;
+        /// Runs the tokenizer of `model`, which is loaded if necessary.
+        tokenize => Tokenize { model: String, request: Arc<TokenizerRequest> } -> Result<TokenizerResponse, BackendError>;
         /// Loads a model and sets its idle timeout, or unloads it if the timeout is 0.
         keep_alive => KeepAlive { model: String, keep_alive: Option<KeepAlive> } -> Result<(), BackendError>;
         /// Lists the backend's known models; `None` if it is expected to have some but no model list has been received

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_domain::inference::{
     AnswerChunk, BackendAttempt, GenerationResult, InferenceError, InferenceRequest, KeepAlive,
     ModelInfo, Tier,
@@ -152,6 +153,14 @@ requests! {
             model: Option<String>,
             keep_alive: Option<KeepAlive>,
         } -> Result<String, InferenceError>;
+        /// Runs the tokenizer of the named model, or of the only one that `client` can use. With `is_counted`, it counts
+        /// as a request of that client.
+        tokenize => Tokenize {
+            client: ClientIdentity,
+            model: Option<String>,
+            request: Arc<TokenizerRequest>,
+            is_counted: bool,
+        } -> Result<TokenizerResponse, InferenceError>;
         /// Lists the models that backends have reported, starting with those that the node runs itself (the `edge` tier).
         models => Models {} -> Vec<ModelInfo>;
         /// Readiness check: succeeds if a working backend can serve a request that names no model, and otherwise

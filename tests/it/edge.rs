@@ -39,6 +39,7 @@ fn load_error(tiny: &TinyGguf) -> String {
 
 fn request(prompt: &str, max_tokens: usize) -> InferenceRequest {
     InferenceRequest {
+        extra: Default::default(),
         may_omit_images: false,
         never_external: false,
         is_outbound: false,

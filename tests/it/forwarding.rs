@@ -14,7 +14,7 @@ use crate::support::scripted::{
 const APIS: [&str; 3] = [CHAT, RESPONSES, MESSAGES];
 
 /// Starts a node whose model is at a provider with the API at `path`.
-async fn provider_node(path: &str) -> ScriptedNode {
+pub(crate) async fn provider_node(path: &str) -> ScriptedNode {
     let setup = scripted_node(true, |config| {
         mark_external(config);
         if path == MESSAGES {
@@ -26,11 +26,11 @@ async fn provider_node(path: &str) -> ScriptedNode {
     setup
 }
 
-fn hello(path: &str) -> Value {
+pub(crate) fn hello(path: &str) -> Value {
     body(path, json!([user("Hello.")]))
 }
 
-fn with(mut body: Value, fields: Value) -> Value {
+pub(crate) fn with(mut body: Value, fields: Value) -> Value {
     body.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
     body
 }
@@ -193,6 +193,30 @@ async fn a_provider_gets_a_limit_only_from_the_client_or_a_budget() {
         }
     }
     setup.node.shutdown().await;
+}
+
+#[tokio::test]
+async fn hosted_tools_are_left_out_when_they_could_exceed_a_budget() {
+    for (path, tool) in [(RESPONSES, "web_search"), (MESSAGES, "web_fetch_20250910")] {
+        let setup = provider_node(path).await;
+        for (name, budget, is_sent) in [("rich", 10_000_000, true), ("poor", 2_000, false)] {
+            let (_, key) = setup
+                .client
+                .post(&format!("/api/v1/keys/{name}"), &json!({ "tokens_per_day": budget }))
+                .await;
+            script_answer(&setup, path);
+            let body = with(hello(path), json!({ "stream": true, "tools": [{ "type": tool }] }));
+            let request = setup.request(path).bearer_auth(key["secret"].as_str().unwrap());
+            let stream = request.body(body.to_string()).send().await.unwrap().text().await.unwrap();
+            let sent = setup.mock.requests.lock().unwrap().pop().expect(&stream).0;
+            assert_eq!(
+                (sent.get("tools").is_some(), !stream.contains(tool)),
+                (is_sent, is_sent),
+                "{stream}"
+            );
+        }
+        setup.node.shutdown().await;
+    }
 }
 
 #[tokio::test]

@@ -61,4 +61,5 @@ mod suites;
 mod supervision;
 mod support;
 mod tools;
+mod translation;
 mod vectors;

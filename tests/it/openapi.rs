@@ -65,7 +65,10 @@ fn every_operation_has_a_unique_id_and_a_description() {
                 let schema = &response["content"]["application/json"]["schema"]["$ref"];
                 let name = match path.as_str() {
                     path if path.starts_with("/v1/messages") => "AnthropicError",
-                    path if ["/v1/", "/v2/", "/infill"].iter().any(|it| path.starts_with(it)) => {
+                    path if ["/v1/", "/v2/", "/infill", "/tokenize", "/detokenize"]
+                        .iter()
+                        .any(|it| path.starts_with(it)) =>
+                    {
                         "OpenAiError"
                     }
                     path if path.starts_with("/api/v1/") || !path.starts_with("/api/") => {

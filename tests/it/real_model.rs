@@ -22,6 +22,7 @@ use crate::{python, tools};
 
 mod checks;
 mod continuation;
+mod parameters;
 mod tasks;
 
 /// llama.cpp's server as a child process, killed when the test ends.

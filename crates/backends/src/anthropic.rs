@@ -235,5 +235,9 @@ fn content_blocks(message: &ChatMessageRef<'_>) -> Vec<Value> {
         .filter(|it| !it.trim().is_empty())
         .map(|it| json!({ "type": "text", "text": it }));
     let tool_calls = message.tool_calls.iter().map(|it| json!({ "type": "tool_use", "id": id(&it.id), "name": it.name, "input": it.arguments_object() }));
-    images.chain(text).chain(tool_calls).collect()
+    let thinking = message
+        .reasoning_state
+        .into_iter()
+        .flat_map(|it| it.items(|it| ["thinking", "redacted_thinking"].contains(&it)));
+    thinking.cloned().chain(images).chain(text).chain(tool_calls).collect()
 }

@@ -89,7 +89,12 @@ impl ProviderStream {
             timeouts: timeouts
                 .extended_for_tool_calls(request.tools.is_some() || is_client_streaming.is_some()),
             is_client_streaming,
-            omitted_parameters: Vec::new(),
+            omitted_parameters: request
+                .original
+                .iter()
+                .flat_map(|it| it.omitted_hosted_tools())
+                .cloned()
+                .collect(),
             has_started: false,
             hash: Sha256::new(),
             body_bytes: 0,
@@ -238,6 +243,7 @@ impl ProviderStream {
             completion_tokens: count(summary.output_tokens),
             stop_sequence: summary.stop_sequence,
             model: summary.model,
+            reasoning_items: summary.reasoning_items,
             omitted_parameters: std::mem::take(&mut self.omitted_parameters),
             ..GenerationEndEvent::new(match summary.stop_reason {
                 StopReason::End => FinishReason::Stop,

@@ -7,8 +7,9 @@
 pub mod chat;
 pub mod chunk;
 pub mod models;
+mod responses;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use std::time::Duration;
@@ -19,6 +20,7 @@ use bizra_domain::inference::role_order::{
     MOST_COMPATIBLE_INDEX, contains_all_messages, role_order_variants, roles_alternate,
 };
 use bizra_domain::inference::task::EmbedOrRerankInput;
+use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_domain::inference::{FinishReason, InferenceRequest};
 use bizra_proof::json::object_to_compact_bytes;
 use bizra_protocol::Api;
@@ -41,6 +43,9 @@ use crate::upstream::{
     read_body_limited, root_cause_message,
 };
 
+/// The words with which OpenAI refers to the Responses API in an error.
+pub(crate) const RESPONSES_PATH: &str = "v1/responses";
+
 /// HTTP client for one OpenAI-compatible server.
 #[derive(Clone, Debug)]
 pub struct OpenAiServer {
@@ -62,6 +67,8 @@ struct DetectedCapabilities {
     needs_max_completion_tokens: AtomicBool,
     /// Whether the server has the Responses API; unset until a request shows it.
     supports_responses: OnceLock<bool>,
+    /// The listed models for which the server has referred to the Responses API.
+    responses_models: Mutex<HashSet<String>>,
     /// Whether the server is llama.cpp.
     is_llama_cpp: AtomicBool,
     /// Cache of the message layout that the server accepts, by model name, as an index into
@@ -77,8 +84,8 @@ pub enum OpenAiStream {
     Streamed(Box<OpenAiEventStream>),
     /// Non-streaming response, with its events in reverse order so that they can be popped.
     Complete(Vec<GenerationEvent>),
-    /// Response to a forwarded request.
-    Forwarded(Box<ProviderStream>),
+    /// Response to a forwarded request, or from the Responses API.
+    Provider(Box<ProviderStream>),
 }
 
 impl OpenAiStream {
@@ -89,7 +96,7 @@ impl OpenAiStream {
     pub async fn next(&mut self) -> Result<GenerationEvent, ServerError> {
         match self {
             Self::Streamed(stream) => stream.next().await,
-            Self::Forwarded(stream) => stream.next().await,
+            Self::Provider(stream) => stream.next().await,
             Self::Complete(events) => {
                 let event = events.pop();
                 event.ok_or_else(|| {
@@ -128,6 +135,7 @@ impl OpenAiServer {
             supports_stream_usage: AtomicBool::new(true),
             needs_max_completion_tokens: AtomicBool::new(false),
             supports_responses: OnceLock::new(),
+            responses_models: Mutex::default(),
             is_llama_cpp: AtomicBool::new(false),
             message_layouts: Mutex::default(),
         };
@@ -167,11 +175,77 @@ impl OpenAiServer {
     }
 
     /// Starts a chat, completion or infill request with `model`. A request that has an original is forwarded, unless
-    /// the server lacks its API.
+    /// the server lacks its API. A chat goes to the Responses API if the server says that the model needs it.
     ///
     /// # Errors
     /// If the server is unreachable, rejects the request, or does not respond within [`ServerTimeouts::first_token`].
     pub async fn generate(
+        &self,
+        model: &str,
+        request: &InferenceRequest,
+    ) -> Result<OpenAiStream, ServerError> {
+        let known =
+            || self.capabilities.responses_models.lock().unwrap_or_else(PoisonError::into_inner);
+        // That API has none of the extra parameters that a self-hosted server would get.
+        let is_chat = request.kind == InferenceRequestKind::Chat
+            && (request.is_outbound || request.extra.values().is_empty());
+        // A chat completion of the client is always tried as it came, since translation loses some of it.
+        if is_chat
+            && request.original.is_none()
+            && request.tools.is_some()
+            && known().contains(model)
+        {
+            return Box::pin(self.translate_to_responses(model, request)).await;
+        }
+        let can_translate = is_chat
+            && request
+                .original
+                .as_ref()
+                .is_none_or(|it| it.api() == Api::Chat && it.is_translatable);
+        match self.forward_or_translate(model, request).await {
+            Err(error) if can_translate && needs_responses_api(&error) => {
+                let stream = Box::pin(self.translate_to_responses(model, request)).await;
+                // An error may only quote the request, which must not change how other people are served.
+                if stream.is_ok() && request.original.is_none() && !mentions_responses_api(request)
+                {
+                    known().insert(model.to_owned());
+                }
+                stream
+            }
+            result => result,
+        }
+    }
+
+    async fn translate_to_responses(
+        &self,
+        model: &str,
+        request: &InferenceRequest,
+    ) -> Result<OpenAiStream, ServerError> {
+        let (mut body, mut omitted) = responses::request_body(model, request);
+        body.extend(privacy_settings(request));
+        loop {
+            let bytes = object_to_compact_bytes(&body);
+            let response =
+                self.post(Api::Responses.path(), bytes, self.timeouts.first_token).await?;
+            if response.status().is_success() {
+                let request = InferenceRequest { original: None, ..request.clone() };
+                let mut stream =
+                    ProviderStream::new(Api::Responses, response, &request, self.timeouts);
+                stream.omitted_parameters = omitted;
+                return Ok(OpenAiStream::Provider(Box::new(stream)));
+            }
+            let error = error_from_response(response, model, self.timeouts.probe).await;
+            let ServerError::Rejected { status: 400, reason } = &error else { return Err(error) };
+            // Models that reason have a fixed sampler.
+            let mut names = ["temperature", "top_p"].into_iter();
+            match names.find(|it| reason.contains(it) && body.remove(*it).is_some()) {
+                Some(name) => omitted.push(name.to_owned()),
+                None => return Err(error),
+            }
+        }
+    }
+
+    async fn forward_or_translate(
         &self,
         model: &str,
         request: &InferenceRequest,
@@ -231,7 +305,7 @@ impl OpenAiServer {
                 stream
                     .omitted_parameters
                     .extend(edits.max_tokens.is_none().then(|| "max_tokens".to_owned()));
-                return Ok(OpenAiStream::Forwarded(Box::new(stream)));
+                return Ok(OpenAiStream::Provider(Box::new(stream)));
             }
             let error = error_from_response(response, model, self.timeouts.probe).await;
             let ServerError::Rejected { status: 400 | 422, reason } = &error else {
@@ -259,12 +333,7 @@ impl OpenAiServer {
         let mut body = request_body(model, request, self.is_llama_cpp());
         let omitted_parameters =
             Vec::from_iter((!body.contains_key("max_tokens")).then(|| "max_tokens".to_owned()));
-        // OpenRouter's privacy settings hold in either API.
-        if let Some(settings) =
-            request.original.as_ref().map(|it| it.field("provider")).filter(|it| !it.is_null())
-        {
-            body.insert("provider".to_owned(), settings.clone());
-        }
+        body.extend(privacy_settings(request));
         if self.is_llama_cpp() {
             self.fit_messages_to_chat_template(request, &mut body).await?;
         }
@@ -291,6 +360,7 @@ impl OpenAiServer {
             prefill,
             stop,
             omitted_parameters,
+            has_extra_parameters: !request.extra.values().is_empty(),
             ..ResponsePostprocessOptions::default()
         };
         match non_alternating_messages(request).filter(|_| !self.is_llama_cpp()) {
@@ -491,6 +561,54 @@ impl OpenAiServer {
         upstream::request_json(&self.client, url, body, "", self.timeouts.first_token).await
     }
 
+    /// Runs the tokenizer of `model`, with the endpoints of llama.cpp or vLLM.
+    ///
+    /// # Errors
+    /// As [`Self::request_json`].
+    pub async fn run_tokenizer(
+        &self,
+        model: &str,
+        request: &TokenizerRequest,
+    ) -> Result<TokenizerResponse, ServerError> {
+        let (text_key, special_key, info_path) = match self.is_llama_cpp() {
+            true => ("content", "add_special", "props"),
+            false => ("prompt", "add_special_tokens", "tokenizer_info"),
+        };
+        let string = |it: &Value| it.as_str().filter(|it| !it.is_empty()).map(str::to_owned);
+        let mut response = TokenizerResponse::default();
+        match request {
+            TokenizerRequest::Encode { text, adds_special } => {
+                let body = json!({ "model": model, text_key: text, special_key: adds_special });
+                let mut answer = self.request_json("tokenize", Some(&body)).await?;
+                let tokens = answer.get_mut("tokens").map(Value::take).unwrap_or_default();
+                response.tokens = serde_json::from_value(tokens)
+                    .map_err(|error| ServerError::InvalidResponse(error.to_string()))?;
+            }
+            TokenizerRequest::Decode(tokens) => {
+                let body = json!({ "model": model, "tokens": tokens });
+                let answer = self.request_json("detokenize", Some(&body)).await.map_err(
+                    |error| match error {
+                        // llama.cpp reports an unknown id with status 500.
+                        ServerError::Failed(reason) => {
+                            let reason = format!(
+                                "cannot decode these token ids; are they of this model? {reason}"
+                            );
+                            ServerError::Rejected { status: 400, reason }
+                        }
+                        error => error,
+                    },
+                )?;
+                response.text = string(&answer[text_key]).unwrap_or_default();
+            }
+            TokenizerRequest::Describe => {
+                let info = self.request_json(info_path, None).await?;
+                [response.bos_token, response.eos_token, response.chat_template] =
+                    ["bos_token", "eos_token", "chat_template"].map(|key| string(&info[key]));
+            }
+        }
+        Ok(response)
+    }
+
     /// Asks the classifier `model` for the probability of each possible answer to the questions in `questions_json`;
     /// see [`query_decision_model`].
     ///
@@ -540,10 +658,15 @@ impl OpenAiServer {
             let response = self.send(kind, &body, streaming).await?;
             if response.status().is_success() {
                 // Persist only after success: an error that merely quotes a prompt must not affect other requests.
-                self.capabilities.supports_streaming.fetch_and(streaming.stream, Ordering::Relaxed);
-                self.capabilities
-                    .supports_stream_usage
-                    .fetch_and(streaming.include_usage, Ordering::Relaxed);
+                // Nor may a parameter that a server accepts only without streaming.
+                if !postprocess.has_extra_parameters {
+                    self.capabilities
+                        .supports_streaming
+                        .fetch_and(streaming.stream, Ordering::Relaxed);
+                    self.capabilities
+                        .supports_stream_usage
+                        .fetch_and(streaming.include_usage, Ordering::Relaxed);
+                }
                 let is_limit_renamed = body.contains_key(MAX_COMPLETION_TOKENS_FIELD);
                 needs_max_completion_tokens.fetch_or(is_limit_renamed, Ordering::Relaxed);
                 signed_parameters.retain(|it| {
@@ -562,8 +685,10 @@ impl OpenAiServer {
             let ServerError::Rejected { status: 400 | 422, reason } = &error else {
                 return Err(error);
             };
-            if !remove_rejected_fields(&mut body, reason)
-                && !streaming.disable_rejected_option(reason)
+            // That error names `reasoning_effort`, which is no reason to go without reasoning.
+            if needs_responses_api(&error)
+                || !remove_rejected_fields(&mut body, reason)
+                    && !streaming.disable_rejected_option(reason)
             {
                 return Err(error);
             }
@@ -627,6 +752,21 @@ impl OpenAiServer {
         };
         Ok(OpenAiStream::Complete(events.filter(|event| !is_empty(event)).collect()))
     }
+}
+
+/// Whether OpenAI refused a chat completion, and refers to the Responses API.
+fn needs_responses_api(error: &ServerError) -> bool {
+    matches!(error, ServerError::Rejected { reason, .. } if reason.contains(RESPONSES_PATH))
+}
+
+fn mentions_responses_api(request: &InferenceRequest) -> bool {
+    Value::Object(request_body("", request, false)).to_string().contains(RESPONSES_PATH)
+}
+
+/// Returns OpenRouter's privacy settings, which hold in either API.
+fn privacy_settings(request: &InferenceRequest) -> Option<(String, Value)> {
+    let settings = request.original.as_ref()?.field("provider");
+    (!settings.is_null()).then(|| ("provider".to_owned(), settings.clone()))
 }
 
 /// Returns the messages of a chat if their roles do not alternate, which a strict chat template may reject.

@@ -297,8 +297,12 @@ pub(super) async fn error_from_response(
         None => format!("status {}", status.as_u16()),
     };
     match status {
-        // A wrong URL also gives 404, but without mentioning a model.
-        StatusCode::NOT_FOUND if message.is_some_and(|message| message.contains("model")) => {
+        // A wrong URL also gives 404, but without mentioning a model. So does a model that needs another API.
+        StatusCode::NOT_FOUND
+            if message.is_some_and(|it| {
+                it.contains("model") && !it.contains(crate::openai::RESPONSES_PATH)
+            }) =>
+        {
             ServerError::UnknownModel(model.to_owned())
         }
         StatusCode::TOO_MANY_REQUESTS

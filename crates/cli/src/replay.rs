@@ -210,9 +210,18 @@ impl ProvenanceChecker {
         if let Some(reason) = self.unverifiable_reason(&payload, bundle, questions) {
             return Err(inconclusive_check_error(reason));
         }
-        let requests = questions
-            .iter()
-            .map(|it| InferenceRequest::from_payload_and_question(&payload, it, bundle.salt));
+        if !payload.parameters.extra.is_empty() {
+            let names = payload.parameters.extra.join(", ");
+            let reason = format!(
+                "the engine was given parameters that cannot be replayed: {}",
+                names.escape_debug()
+            );
+            return Err(inconclusive_check_error(reason));
+        }
+        let requests = questions.iter().map(|it| {
+            let question = it.clone().with_signed_extra(&payload);
+            InferenceRequest::from_payload_and_question(&payload, &question, bundle.salt)
+        });
         let request = requests.flatten().find(|it| it.matches_answer_payload(&payload));
         let request = request.ok_or_else(|| {
             ProvenanceCheckFailure::Refuted(

@@ -11,8 +11,8 @@ pub mod conversation;
 pub mod egress;
 pub mod eligibility;
 pub mod estimate;
+pub mod extra;
 pub mod fairness;
-
 pub mod image;
 pub mod kv_cache;
 pub mod logprobs;
@@ -25,6 +25,7 @@ pub mod role_order;
 pub mod route;
 pub mod schema;
 pub mod task;
+pub mod tokenizer;
 pub mod tools;
 pub mod ttft;
 pub mod work_share;
@@ -41,6 +42,7 @@ use bizra_proof::answer::BackendAttemptSummary;
 use bizra_proof::envelope::ParentEnvelopeRef;
 use bizra_proof::question::Salt;
 use bizra_protocol::answer::{Event, Withheld};
+use bizra_protocol::opaque::ReasoningState;
 use bizra_protocol::request::ClientRequest;
 pub use error::{
     BackendError, BackendHealthSignal, CAPABILITY_FIELDS, InferenceError, TimeoutStage,
@@ -52,6 +54,7 @@ use serde_json::{Value, json};
 
 use crate::inference::continuation::{AnswerPrefix, ModelAndEngineId};
 use crate::inference::conversation::{ChatMessage, InferenceRequestKind, Role};
+use crate::inference::extra::ExtraParameters;
 use crate::inference::image::Image;
 use crate::inference::logprobs::{LogprobsOptions, TokenLogprobs};
 use crate::inference::route::PromptComplexity;
@@ -298,6 +301,9 @@ pub struct InferenceRequest {
     pub logprobs: Option<LogprobsOptions>,
     /// Sampling parameters.
     pub sampling: SamplingParams,
+    /// Parameters that the node does not know.
+    #[serde(default)]
+    pub extra: Arc<ExtraParameters>,
     /// Reasoning effort for a reasoning model: one of [`request::REASONING_EFFORTS`].
     #[serde(deserialize_with = "deserialize_effort")]
     pub reasoning_effort: Option<ReasoningEffort>,
@@ -393,6 +399,12 @@ pub struct GenerationResult {
     pub forwarded: Option<Box<ForwardedAnswer>>,
     /// Names of the request's parameters that the backend was not sent, and that are therefore not signed.
     pub omitted_parameters: Vec<String>,
+    /// Names of the [extra parameters](InferenceRequest::extra) that the backend was sent.
+    pub carried_parameters: Vec<String>,
+    /// Number of messages whose [`ReasoningState`] the backend was sent.
+    pub carried_states: usize,
+    /// State that the provider wants back with the results of the tool calls.
+    pub reasoning_state: Option<Arc<ReasoningState>>,
     /// SHA-256, in hex, of the request body sent to an external backend.
     pub sent_sha256: Option<String>,
     /// The stop sequence that ended the text, if the backend reports it.
@@ -457,6 +469,21 @@ impl GenerationResult {
     /// Whether the client gets the provider's answer as it came.
     pub fn is_passed_through(&self) -> bool {
         self.forwarded.as_ref().is_some_and(|it| it.withheld.is_some())
+    }
+
+    /// Reports what the backend was not sent as omitted, and takes it out of `request`, so that it is not signed.
+    pub fn omit_uncarried(&mut self, request: &mut InferenceRequest) {
+        let mut extra = std::mem::take(&mut request.extra);
+        let states = request.retain_reasoning_state(|_| false);
+        // A forwarded request is signed whole.
+        if self.forwarded.is_some() {
+            return;
+        }
+        Arc::make_mut(&mut extra)
+            .retain(|name| self.carried_parameters.iter().any(|it| it == name));
+        let state = (states > self.carried_states).then(|| "reasoning_state".to_owned());
+        self.omitted_parameters.extend(extra.omitted().iter().cloned().chain(state));
+        request.extra = Arc::new(extra.values().clone().into_iter().collect());
     }
 
     /// Drops tool calls that a stop sequence truncated, and all but the first if parallel calls are disabled.

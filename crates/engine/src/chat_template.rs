@@ -41,6 +41,7 @@ impl From<Error> for TemplateError {
 #[derive(Debug)]
 pub struct ChatTemplate {
     environment: Environment<'static>,
+    source: String,
     bos: String,
     eos: String,
 }
@@ -83,9 +84,20 @@ impl ChatTemplate {
             return Err(TemplateError::TooLong(source.len()));
         }
         let environment = jinja::build_jinja_environment(NAME, source)?;
-        let template = Self { environment, bos: bos.to_owned(), eos: eos.to_owned() };
+        let template = Self {
+            environment,
+            source: source.to_owned(),
+            bos: bos.to_owned(),
+            eos: eos.to_owned(),
+        };
         template.render(&[ChatMessageRef::new(Role::User, "Why?")], None, Timestamp::UNIX_EPOCH)?;
         Ok(template)
+    }
+
+    /// Returns the Jinja source.
+    #[must_use]
+    pub fn source(&self) -> &str {
+        &self.source
     }
 
     /// Renders `messages` followed by the generation prompt. `now` is the date that the template sees. `effort` is the

@@ -3,6 +3,7 @@
 use std::ops::ControlFlow;
 use std::time::Instant;
 
+use bizra_domain::inference::extra::IGNORE_EOS;
 use bizra_domain::inference::logprobs::{LOGPROB_MIN, TokenLogprobs};
 use bizra_domain::inference::tools::ToolCall;
 use bizra_domain::inference::{BackendError, FinishReason, GenerationResult, InferenceRequest};
@@ -95,9 +96,16 @@ pub fn generate(
         Some(seed) => seed,
         None => getrandom::u64().map_err(backend_failed_error)?,
     };
-    let mut sampler = Sampler::new(&request.sampling, seed);
-    sampler.accept(&prompt);
     let vocabulary = model.vocabulary();
+    let mut sampling = request.sampling.clone();
+    // A constraint allows nothing but the end once it is complete.
+    if request.extra.values().get(IGNORE_EOS).is_some_and(|it| *it == true) && constraint.is_none()
+    {
+        let end_tokens = vocabulary.end_of_generation_tokens().iter();
+        sampling.logit_bias.extend(end_tokens.map(|token| (*token, f64::NEG_INFINITY)));
+    }
+    let mut sampler = Sampler::new(&sampling, seed);
+    sampler.accept(&prompt);
     let mut session = model.new_session(prompt.len() + max_tokens).map_err(map_forward_error)?;
     let mut answer = AnswerTextAccumulator {
         decoder: TextStreamDecoder::new(&request.stop),

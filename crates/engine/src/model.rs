@@ -7,6 +7,7 @@ use std::sync::{Arc, OnceLock};
 
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::conversation::{ChatMessageRef, InferenceRequestKind, Role};
+use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::model_store::index::model_digest;
 use bizra_proof::bytes::to_hex;
@@ -268,6 +269,38 @@ impl EdgeModel {
                 self.tokenize_prompt(&InferenceRequest { prefix: None, ..request.clone() });
             total_tokens.saturating_sub(tokens_without_prefix.map_or(0, |it| it.len()))
         })
+    }
+
+    /// Answers a request to the tokenizer.
+    ///
+    /// # Errors
+    /// If a token id is not in the vocabulary.
+    pub fn run_tokenizer(&self, request: &TokenizerRequest) -> Result<TokenizerResponse, String> {
+        let (vocabulary, mut response) = (&self.vocabulary, TokenizerResponse::default());
+        match request {
+            TokenizerRequest::Encode { text, adds_special } => {
+                response.tokens = vocabulary.encode(&[PromptSegment { text, is_trusted: true }]);
+                if !adds_special && vocabulary.starts_with_auto_added_bos(&response.tokens, text) {
+                    response.tokens.remove(0);
+                }
+            }
+            TokenizerRequest::Decode(tokens) => {
+                response.text = vocabulary.decode(tokens).map_err(|token| {
+                    format!(
+                        "token id {token} is not below {}, the size of the vocabulary",
+                        vocabulary.size()
+                    )
+                })?;
+            }
+            TokenizerRequest::Describe => {
+                let text = |it: &String| (!it.is_empty()).then(|| it.clone());
+                response.bos_token = text(&vocabulary.bos_text);
+                response.eos_token = text(&vocabulary.eos_text);
+                response.chat_template =
+                    self.template.iter().flatten().next().map(|it| it.source().to_owned());
+            }
+        }
+        Ok(response)
     }
 
     /// Tokenizes `text` without chat template and without parsing control tokens.

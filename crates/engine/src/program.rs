@@ -19,6 +19,7 @@ use bizra_domain::embedding::{Embed, EmbedderId};
 use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, ServerError};
 use bizra_domain::inference::check::ClaimedAnswer;
 use bizra_domain::inference::task::EmbedOrRerankInput;
+use bizra_domain::inference::tokenizer::TokenizerRequest;
 use bizra_domain::inference::{BackendError, InferenceRequest};
 use bizra_os::program::find_sibling_binary;
 use jiff::Timestamp;
@@ -32,7 +33,7 @@ use crate::convert::convert_to_gguf;
 use crate::demo::DEMO;
 use crate::embedding::{BertEncoderModel, InProcessBertEmbedder};
 use crate::files::ModelBytes;
-use crate::generate::{GenerateLimits, generate};
+use crate::generate::{GenerateLimits, bad_request_error, generate};
 use crate::inspect::{ModelHeaderInfo, inspect_model_at_path, read_control_tokens};
 use crate::model::{EdgeModel, ModelSource};
 use crate::{build_id, threads};
@@ -393,6 +394,15 @@ fn serve_connection(
     (&*connection).write_all(b"\n")?;
     if request_line == b"\n" {
         return Ok(());
+    }
+    if let Ok(request) = serde_json::from_slice::<TokenizerRequest>(&request_line) {
+        let response = catch_panic(|| match model {
+            ServedModel::Decoder(model) => model.run_tokenizer(&request).map_err(bad_request_error),
+            ServedModel::Encoder(_) => {
+                Err(bad_request_error("only models that generate text can tokenize"))
+            }
+        });
+        return finish_response(connection, &response);
     }
     let engine_request: EngineRequest<InferenceRequest, ClaimedAnswer> =
         serde_json::from_slice(&request_line)?;

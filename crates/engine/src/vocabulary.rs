@@ -186,6 +186,27 @@ impl Vocabulary {
         self.token_bytes.get(token as usize).map_or(&[], |bytes| bytes)
     }
 
+    /// Returns the text of `tokens`, with control tokens spelled out.
+    ///
+    /// # Errors
+    /// The first id that is not in the vocabulary.
+    pub fn decode(&self, tokens: &[u32]) -> Result<String, u32> {
+        let specials = self.specials.values().flatten().map(|it| (it.token, it.text.as_bytes()));
+        let specials: HashMap<u32, &[u8]> = specials.collect();
+        let mut bytes = Vec::new();
+        for token in tokens {
+            let plain = self.token_bytes.get(*token as usize).ok_or(*token)?;
+            bytes.extend_from_slice(specials.get(token).copied().unwrap_or(plain));
+        }
+        Ok(String::from_utf8_lossy(&bytes).into_owned())
+    }
+
+    /// Returns the tokens that end generation.
+    #[must_use]
+    pub fn end_of_generation_tokens(&self) -> &[u32] {
+        &self.eog_tokens
+    }
+
     /// Whether `token` is an end-of-generation token.
     #[must_use]
     pub fn is_end_of_generation(&self, token: u32) -> bool {

@@ -224,6 +224,9 @@ pub struct GenerationSettings {
     /// Reasoning effort, from `none` to `max`.
     #[serde(skip_serializing_if = "is_default")]
     pub reasoning_effort: Option<String>,
+    /// Names of further parameters that the engine was given. Their values are part of the question.
+    #[serde(skip_serializing_if = "is_default")]
+    pub extra: Vec<String>,
 }
 
 /// A model's tool call, as recorded in a signed answer or in the chat history of its prompt.

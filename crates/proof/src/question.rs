@@ -3,11 +3,11 @@
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
-
+use serde_json::{Map, Value};
 use sha2::{Digest as _, Sha256};
 use utoipa::ToSchema;
 
-use crate::answer::SignedToolCall;
+use crate::answer::{AnswerPayload, SignedToolCall};
 use crate::bytes::{self, HexError};
 use crate::json;
 
@@ -58,6 +58,9 @@ pub struct Question {
     /// Start of the answer, which another node had generated before this one continued it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub answer_prefix: Option<QuestionMessage>,
+    /// The parameters that the node does not know and passed on to the engine, as the text of a JSON object.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub extra: Option<String>,
     /// Grammar that the answer had to match, in llama.cpp's notation (GBNF).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub grammar: Option<String>,
@@ -136,6 +139,15 @@ impl Question {
         Self { messages, ..Self::default() }
     }
 
+    /// Keeps only the extra parameters that the answer `payload` lists, since a backend may not have been given all.
+    #[must_use]
+    pub fn with_signed_extra(self, payload: &AnswerPayload) -> Self {
+        let extra = self.extra.and_then(|it| serde_json::from_str::<Map<String, Value>>(&it).ok());
+        let mut extra = extra.unwrap_or_default();
+        extra.retain(|name, _| payload.parameters.extra.contains(name));
+        Self { extra: (!extra.is_empty()).then(|| Value::Object(extra).to_string()), ..self }
+    }
+
     /// Returns the `prompt_hash` of an answer to this question: `sha256:` and the SHA-256 of the salt's hex digits
     /// followed by the question's canonical JSON (RFC 8785).
     pub fn salted_hash(&self, salt: Salt) -> String {
@@ -165,6 +177,7 @@ mod tests {
                 ..QuestionMessage::new("user", &text)
             };
             let question = Question {
+                extra: Some("{}".to_owned()),
                 answer_prefix: Some(message.clone()),
                 grammar: some(),
                 messages: vec![message],

@@ -112,6 +112,8 @@ pub struct AnswerSummary {
     pub output_tokens: Option<u64>,
     /// Calls of tools that the client runs, in order.
     pub tool_calls: Vec<ClientToolCall>,
+    /// The signed or encrypted reasoning, in the provider's form. Empty if the answer is kept for the client.
+    pub reasoning_items: Vec<Value>,
     /// End of the text, which is in the withheld events and was not returned as [`Output::Text`].
     pub withheld_text: String,
     /// All strings that are neither text, reasoning nor tool calls, such as the results of hosted tools.

@@ -16,6 +16,7 @@
 
 pub mod answer;
 pub mod error;
+pub mod opaque;
 pub mod request;
 pub mod strings;
 pub mod tool_calls;

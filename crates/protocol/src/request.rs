@@ -19,7 +19,7 @@ use crate::strings::{TextEditFn, edit_arguments, edit_json_strings, is_media_dat
 use crate::{Api, type_of};
 
 /// Fields that are never forwarded, because they would break the isolation of accounts or the metering.
-const DENIED_FIELDS: [&str; 13] = [
+pub const DENIED_FIELDS: [&str; 13] = [
     // They select or share a server's prompt cache.
     "id_slot",
     "slot_id",
@@ -45,6 +45,7 @@ pub struct ClientRequest {
     body: Map<String, Value>,
     sha256: String,
     omitted: Vec<String>,
+    omitted_hosted_tools: Vec<String>,
     /// Value of the `anthropic-beta` header, without which some fields of the body are invalid.
     pub betas: Option<String>,
     /// Whether the request can be expressed in other APIs. If not, only a server with the same API can serve it.
@@ -80,6 +81,7 @@ impl ClientRequest {
             body,
             sha256,
             omitted: Vec::new(),
+            omitted_hosted_tools: Vec::new(),
             betas: None,
             is_translatable: true,
             attachments: Vec::new(),

@@ -17,6 +17,7 @@ use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::check::{ClaimedAnswer, ModelCheckEvidence};
 use bizra_domain::inference::continuation::{AnswerPrefix, ModelAndEngineId};
 use bizra_domain::inference::conversation::InferenceRequestKind;
+use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::inference::{
     AnswerChunk, BackendError, GenerationResult, InferenceRequest, ModelInfo, ModelMemoryFootprint,
@@ -208,7 +209,16 @@ impl ModelCache {
                     let ModelAndEngineId { model, model_digest, engine } = producer;
                     let generated =
                         received.into_generation_result(&request, model, model_digest, engine);
-                    break GenerationResult { converted_from: converted_from.clone(), ..generated };
+                    let names = request.extra.values().keys();
+                    let carried_parameters = names
+                        .filter(|it| lease.model.engine.takes_extra_parameter(it))
+                        .cloned()
+                        .collect();
+                    break GenerationResult {
+                        converted_from: converted_from.clone(),
+                        carried_parameters,
+                        ..generated
+                    };
                 }
                 Err(AnswerInterruption::Cancelled) => return Err(BackendError::Cancelled),
                 Err(AnswerInterruption::TimedOut) => {
@@ -269,6 +279,20 @@ impl ModelCache {
         };
         generated.sampling = Some(Box::new(request.sampling.clone()));
         Ok(generated)
+    }
+
+    async fn run_tokenizer(
+        self: Arc<Self>,
+        model: &str,
+        request: &TokenizerRequest,
+    ) -> Result<TokenizerResponse, BackendError> {
+        let scanned = self.find_model_or_default(Some(model)).await?;
+        // Like an embedding, it is short work that must not wait behind a long generation.
+        let _permit = self.encoder_slots.acquire().await.map_err(|_| BackendError::Cancelled)?;
+        let lease = self.acquire(&scanned, None).await?;
+        lease.model.engine.run_tokenizer(request).await.map_err(|error| {
+            as_client_error(&error).unwrap_or_else(|| BackendError::Unavailable(error.to_string()))
+        })
     }
 
     /// Tests whether another member's answer came from the model with digest `model_digest`, by running that model in a
@@ -466,6 +490,12 @@ impl Actor for EdgeBackend {
                         )
                         .await
                 });
+                context.spawn_reply(reply, work);
+            }
+            BackendMsg::Tokenize { model, request, reply } => {
+                let work = Arc::clone(&cache).run_then_hang_if_closed(Box::pin(async move {
+                    cache.run_tokenizer(&model, &request).await
+                }));
                 context.spawn_reply(reply, work);
             }
             BackendMsg::Check { request, answer, model, model_digest, reply } => {

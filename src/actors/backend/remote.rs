@@ -19,6 +19,7 @@ use bizra_domain::inference::continuation::{AnswerPrefix, ModelAndEngineId};
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::egress::is_cloud_model;
 use bizra_domain::inference::route::is_same_model;
+use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::inference::{
     AnswerChunk, BackendError, GenerationResult, InferenceRequest, KeepAlive, ModelInfo, Tier,
@@ -26,6 +27,7 @@ use bizra_domain::inference::{
 };
 use bizra_os::clock;
 use bizra_protocol::error::ProviderError;
+use bizra_protocol::opaque::ReasoningState;
 use bizra_store::{KeyValueTable, Store, StoreError};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
@@ -571,7 +573,7 @@ impl RemoteBackend {
 
     async fn generate(
         self,
-        request: InferenceRequest,
+        mut request: InferenceRequest,
         chunks: Option<mpsc::Sender<AnswerChunk>>,
         deadline: Deadline,
     ) -> Result<GenerationResult, BackendError> {
@@ -579,9 +581,21 @@ impl RemoteBackend {
         let probe = self.latest_health_probe_result().await;
         let model = self.select_model(&request, &probe)?;
         self.check_capabilities(&request, model)?;
-        let result = self
-            .generate_with_failover(&request, model, chunks.as_ref(), started_at, deadline)
-            .await;
+        let issuer = self.reasoning_issuer(&model.name);
+        request.retain_reasoning_state(|it| it.issuer == issuer);
+        let result = loop {
+            let result = self
+                .generate_with_failover(&request, model, chunks.as_ref(), started_at, deadline)
+                .await;
+            // A signature may cover messages that have changed since, and history must never fail a request.
+            let is_rejected = matches!(
+                result,
+                Err(AnswerInterruption::Server(ServerError::Rejected { status: 400 | 422, .. }))
+            );
+            if request.retain_reasoning_state(|_| !is_rejected) == 0 {
+                break result;
+            }
+        };
         let no_logprobs = "does not return log probabilities";
         let is_chat_or_completion =
             matches!(request.kind, InferenceRequestKind::Chat | InferenceRequestKind::Completion);
@@ -617,7 +631,7 @@ impl RemoteBackend {
             }
             error => self.map_error(error, &probe),
         };
-        let answer = result.map_err(|interruption| match interruption {
+        let mut answer = result.map_err(|interruption| match interruption {
             AnswerInterruption::Cancelled => BackendError::Cancelled,
             AnswerInterruption::TimedOut => BackendError::Timeout {
                 backend: self.name().to_owned(),
@@ -638,7 +652,47 @@ impl RemoteBackend {
         if request.logprobs.is_some() && lacks_logprobs {
             return Err(self.unsupported_error("logprobs", model, no_logprobs));
         }
-        Ok(answer.into_generation_result(&request, model.name.clone(), model.digest.clone(), None))
+        // Providers need the state only while a turn goes on, and simple clients expect nothing but text.
+        let items = std::mem::take(&mut answer.end.reasoning_items);
+        let state =
+            ReasoningState::new(issuer, items).filter(|_| !answer.end.tool_calls.is_empty());
+        let takes_extra = self.server.kind() == ServerKind::OpenAi && !request.is_outbound;
+        let extra = request.extra.values().keys().filter(|_| takes_extra).cloned();
+        Ok(GenerationResult {
+            carried_parameters: extra.collect(),
+            carried_states: request.messages().filter(|it| it.reasoning_state.is_some()).count(),
+            reasoning_state: state.map(Arc::new),
+            ..answer.into_generation_result(
+                &request,
+                model.name.clone(),
+                model.digest.clone(),
+                None,
+            )
+        })
+    }
+
+    /// Identifies this server and `model` in the state that clients get. Not by its URL, which may hold a token.
+    fn reasoning_issuer(&self, model: &str) -> String {
+        blake3::hash(format!("{}\n{model}", self.name()).as_bytes()).to_hex()[..16].to_owned()
+    }
+
+    async fn run_tokenizer(
+        &self,
+        name: &str,
+        request: &TokenizerRequest,
+    ) -> Result<TokenizerResponse, BackendError> {
+        let probe = self.latest_health_probe_result().await;
+        let model = probe.models.iter().find(|it| it.name == name);
+        let model = model.ok_or_else(|| unknown_model_error(name, &probe))?;
+        let unsupported = || self.unsupported_error("model", model, "does not offer its tokenizer");
+        let servers = self.balancer.healthy_servers();
+        let ModelServer::OpenAi(server) = servers.first().unwrap_or(&self.server) else {
+            return Err(unsupported());
+        };
+        server.run_tokenizer(name, request).await.map_err(|error| match error {
+            ServerError::Rejected { status: 404 | 405, .. } => unsupported(),
+            error => self.map_error(error, &probe),
+        })
     }
 
     async fn set_model_keep_alive(
@@ -836,6 +890,8 @@ impl Actor for RemoteBackend {
                 .spawn_reply(reply, async move {
                     backend.set_model_keep_alive(&model, keep_alive).await
                 }),
+            BackendMsg::Tokenize { model, request, reply } => context
+                .spawn_reply(reply, async move { backend.run_tokenizer(&model, &request).await }),
             // A spot check needs the model's weights, which a model server does not expose.
             BackendMsg::Check { reply, .. } => {
                 reply

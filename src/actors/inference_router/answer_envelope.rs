@@ -148,6 +148,13 @@ impl AnswerEnvelopeInputs<'_> {
             match name.as_str() {
                 "max_tokens" => parameters.max_tokens = None,
                 "temperature" => parameters.temperature = None,
+                "top_p" => parameters.top_p = None,
+                "top_k" => parameters.top_k = None,
+                "min_p" => parameters.min_p = None,
+                "repeat_penalty" => parameters.repeat_penalty = None,
+                "frequency_penalty" => parameters.frequency_penalty = None,
+                "presence_penalty" => parameters.presence_penalty = None,
+                "logit_bias" => parameters.logit_bias.clear(),
                 "seed" => parameters.seed = None,
                 "reasoning_effort" => parameters.reasoning_effort = None,
                 _ => {}

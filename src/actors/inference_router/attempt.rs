@@ -48,6 +48,12 @@ const CHUNKS_MAX: usize = 32;
 /// envelope. The most recent request is always included.
 const EGRESS_RECORDS_MAX: usize = 32;
 
+/// Bytes per token in the result of a hosted tool, most of which is encrypted text in base64.
+const HOSTED_RESULT_BYTES_PER_TOKEN: usize = 6;
+
+/// Maximum estimate for one such result, which may hold an image.
+const HOSTED_RESULT_TOKENS_MAX: usize = 32_768;
+
 /// Timeout for the test (canary) request that checks whether a failing backend is really broken before its circuit
 /// breaker opens.
 const CANARY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -704,7 +710,13 @@ impl<'r> FailoverRunner<'r> {
                     AnswerChunk::Event(event) => {
                         (has_events, history.has_sent_event) = (true, true);
                         history.leak_guard.inspect(&event.other_text, is_known);
-                        // A hosted tool may have run, and cost money, before the first text.
+                        // A hosted tool may have run, and cost money, before the first text. The provider counts its
+                        // result as input only at the end, which a client that disconnects does not wait for.
+                        if event.kind == EventKind::Boundary && !event.other_text.is_empty() {
+                            input_tokens += (event.data.to_string().len()
+                                / HOSTED_RESULT_BYTES_PER_TOKEN)
+                                .min(HOSTED_RESULT_TOKENS_MAX);
+                        }
                         hold.record_output_sent(usage(history, input_tokens));
                     }
                     AnswerChunk::Text(text) | AnswerChunk::Reasoning(text) => {

@@ -9,6 +9,7 @@ use bizra_domain::inference::eligibility::{
     BackendScope, Exclusion, ModelChoice, ModelPresence, RequestScope, eligible_backends,
 };
 use bizra_domain::inference::route::{self, ModelAvailability, RouteCandidate, RouteStep};
+use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_domain::inference::{
     BackendError, InferenceError, InferenceRequest, KeepAlive, ModelInfo, Tier,
 };
@@ -335,13 +336,7 @@ impl RouterService {
                 available,
             });
         };
-        // Costs no tokens, but counts as a request and requires a key with budget left.
-        let upper_bound = RequestTokenUpperBound { model: None, input_max: 0, output_max: 1 };
-        self.accounts
-            .reserve_token_budget(client, upper_bound)
-            .await?
-            .create_usage_charge(LOCAL_MACHINE, &found.name, UsageCounters::default())
-            .mark_charge_persisted();
+        self.count_request_without_tokens(client, found).await?;
         let backend = self.pool.backends().iter().find(|it| it.addr.name() == found.backend);
         let outcome = match backend.map(|it| &it.addr) {
             Some(BackendAddr::Actor(addr)) => addr
@@ -357,15 +352,68 @@ impl RouterService {
             }),
             _ => Ok(()),
         };
-        outcome.map(|()| found.name.clone()).map_err(|error| match error {
-            BackendError::Unsupported { field, reason } => {
-                InferenceError::Unsupported { field, reason }
+        outcome.map(|()| found.name.clone()).map_err(map_backend_error)
+    }
+
+    /// Runs the tokenizer of `model`. The text goes to no provider and to no member.
+    pub(super) async fn run_tokenizer(
+        &self,
+        client: ClientIdentity,
+        model: Option<String>,
+        request: Arc<TokenizerRequest>,
+        is_counted: bool,
+        deadline: Deadline,
+    ) -> Result<TokenizerResponse, InferenceError> {
+        let mut models = self.model_lists.refresh(deadline).await.concat();
+        self.accounts.retain_allowed_models(client, &mut models);
+        let unsupported = |reason: String| InferenceError::Unsupported { field: "model", reason };
+        let found = match model {
+            Some(model) => self.resolve_model_name(&models, &model, false).ok_or_else(|| {
+                let available = models.iter().map(|it| it.name.clone()).collect();
+                InferenceError::UnknownModel { model, tier: None, available }
+            })?,
+            None => {
+                // Token ids mean nothing without their model, so the node must not guess.
+                let mut own: Vec<_> =
+                    models.iter().filter(|it| it.tier != Tier::Pool && !it.is_encoder()).collect();
+                if own.len() > 1 {
+                    own.retain(|it| !it.is_demo);
+                }
+                let [only] = own[..] else {
+                    return Err(unsupported("name the model whose tokenizer you want, or use an API key that is limited to one model".to_owned()));
+                };
+                only
             }
-            BackendError::Unusable(reason) => {
-                InferenceError::OutOfService { reason, retry_after: None }
-            }
-            error => InferenceError::Unavailable(error.to_string()),
-        })
+        };
+        let backend = self.pool.backends().iter().find(|it| it.addr.name() == found.backend);
+        let Some(BackendAddr::Actor(addr)) =
+            backend.filter(|_| found.tier != Tier::Pool).map(|it| &it.addr)
+        else {
+            return Err(unsupported(format!(
+                "{} runs at a provider or on a member, whose tokenizer the node cannot use",
+                found.name
+            )));
+        };
+        if is_counted {
+            self.count_request_without_tokens(client, found).await?;
+        }
+        let outcome = addr.tokenize(deadline, found.name.clone(), request).await;
+        outcome.map_err(map_call_error)?.map_err(map_backend_error)
+    }
+
+    /// Counts a request that costs no tokens. It still requires a key with budget left.
+    async fn count_request_without_tokens(
+        &self,
+        client: ClientIdentity,
+        model: &ModelInfo,
+    ) -> Result<(), InferenceError> {
+        let upper_bound = RequestTokenUpperBound { model: None, input_max: 0, output_max: 1 };
+        self.accounts
+            .reserve_token_budget(client, upper_bound)
+            .await?
+            .create_usage_charge(LOCAL_MACHINE, &model.name, UsageCounters::default())
+            .mark_charge_persisted();
+        Ok(())
     }
 
     /// Finds the model called `name`, preferring this node's own backends, then the servers of the pool tier and
@@ -573,4 +621,20 @@ fn no_model_message(unreachable_members: &[String]) -> String {
     format!(
         "{reason}. To install a model, run: bizra models pull smollm2-135m-instruct; bizra doctor recommends one for this machine"
     )
+}
+
+/// Maps the error of a backend that was called directly, without failover.
+fn map_backend_error(error: BackendError) -> InferenceError {
+    match error {
+        BackendError::Unsupported { field, reason } => {
+            InferenceError::Unsupported { field, reason }
+        }
+        BackendError::Unusable(reason) => {
+            InferenceError::OutOfService { reason, retry_after: None }
+        }
+        BackendError::Rejected { status: 400 | 413 | 422, reason, .. } => {
+            InferenceError::Rejected(reason)
+        }
+        error => InferenceError::Unavailable(error.to_string()),
+    }
 }

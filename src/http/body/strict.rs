@@ -3,7 +3,9 @@
 
 use bizra_proof::json::INTEGER_MAX;
 use serde::de::value::{MapDeserializer, SeqDeserializer};
-use serde::de::{Deserializer, Error as _, IntoDeserializer, Unexpected, Visitor};
+use serde::de::{
+    DeserializeOwned, Deserializer, Error as _, IntoDeserializer, Unexpected, Visitor,
+};
 use serde::forward_to_deserialize_any;
 use serde_json::{Error, Value};
 
@@ -120,6 +122,39 @@ impl<'de> IntoDeserializer<'de, Error> for StrictDeserializer<'de> {
     fn into_deserializer(self) -> Self {
         self
     }
+}
+
+/// Returns the JSON names of the fields of the struct `T`, which must not flatten another.
+pub(in crate::http) fn field_names<T: DeserializeOwned>() -> &'static [&'static str] {
+    struct Probe<'p>(&'p mut &'static [&'static str]);
+
+    impl<'de> Deserializer<'de> for Probe<'_> {
+        type Error = Error;
+
+        fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
+            Err(Error::custom(""))
+        }
+
+        fn deserialize_struct<V: Visitor<'de>>(
+            self,
+            _: &'static str,
+            fields: &'static [&'static str],
+            visitor: V,
+        ) -> Result<V::Value, Error> {
+            *self.0 = fields;
+            self.deserialize_any(visitor)
+        }
+
+        forward_to_deserialize_any! {
+            bool i8 i16 i32 i64 u8 u16 u32 u64 f32 f64 char str string bytes byte_buf option unit unit_struct
+            newtype_struct seq tuple tuple_struct map enum identifier ignored_any
+        }
+    }
+
+    let mut fields: &[&str] = &[];
+    let _ = T::deserialize(Probe(&mut fields));
+    debug_assert!(!fields.is_empty(), "not a plain struct");
+    fields
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use crate::http::error_format;
 use crate::http::generation::{AnswerWithRequestChanges, ResponseEncoder, sse_event};
 use crate::http::openai::completion_response::{
     BizraResponseMetadata, CompletionCommonFields, CompletionEndpoint, FinishedCompletion,
-    OpenAiUsage, build_response, now_unix_s,
+    OpenAiUsage, build_response, now_unix_s, to_reasoning_details,
 };
 use crate::http::openai::logprobs::{chat_logprobs, text_completion_logprobs};
 use crate::http::openai::parameters::OpenAiParameters;
@@ -74,6 +74,10 @@ struct OpenAiDelta {
     /// Newly generated reasoning.
     #[serde(skip_serializing_if = "Option::is_none")]
     reasoning_content: Option<String>,
+    /// State of a provider that comes with the tool calls. Send it back unchanged with this message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<AnyJson>)]
+    reasoning_details: Option<Value>,
     /// One complete tool call.
     #[serde(skip_serializing_if = "Option::is_none")]
     tool_calls: Option<Vec<OpenAiToolCallDelta>>,
@@ -233,9 +237,14 @@ impl ResponseEncoder for OpenAiCompletionEncoder {
         let usage = Some(Some(OpenAiUsage::from(&completion)));
         self.head.model = completion.model;
         let mut events = String::new();
+        let mut state = completion.reasoning_state.map(to_reasoning_details);
         for (index, call) in completion.tool_calls.into_iter().enumerate() {
             let tool_calls = Some(vec![OpenAiToolCallDelta { index, call: call.into() }]);
-            events += &self.encode_delta(OpenAiDelta { tool_calls, ..OpenAiDelta::default() });
+            events += &self.encode_delta(OpenAiDelta {
+                reasoning_details: state.take(),
+                tool_calls,
+                ..OpenAiDelta::default()
+            });
         }
         self.head.system_fingerprint = completion.fingerprint;
         let logprobs = match self.endpoint {

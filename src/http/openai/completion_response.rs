@@ -142,6 +142,10 @@ pub(in crate::http) struct OpenAiAssistantMessage {
     /// Reasoning that preceded the answer; absent if there is none.
     #[serde(skip_serializing_if = "Option::is_none")]
     reasoning_content: Option<String>,
+    /// State of a provider that came with the tool calls. Send it back unchanged with this message.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<AnyJson>)]
+    reasoning_details: Option<Value>,
     /// Tool calls; absent if there are none.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     #[schema(required = false)]
@@ -253,6 +257,11 @@ pub(in crate::http) struct BizraResponseMetadata {
     envelope: JsonText,
 }
 
+/// Wraps encoded reasoning state in OpenRouter's form, the only one that clients of chat completions send back.
+pub(super) fn to_reasoning_details(state: String) -> Value {
+    serde_json::json!([{ "type": "reasoning.encrypted", "data": state, "format": "unknown", "index": 0 }])
+}
+
 /// API-independent parts of a finished answer, from which encoders build responses.
 #[derive(Debug)]
 pub(in crate::http) struct FinishedCompletion {
@@ -260,6 +269,8 @@ pub(in crate::http) struct FinishedCompletion {
     pub(in crate::http) text: String,
     /// Reasoning that preceded the text.
     pub(in crate::http) reasoning: String,
+    /// Encoded state that the client is to send back with the results of the tool calls.
+    pub(in crate::http) reasoning_state: Option<String>,
     /// Stop sequence that ended generation, if known.
     pub(in crate::http) stop_sequence: Option<String>,
     pub(in crate::http) tool_calls: Vec<ToolCall>,
@@ -284,6 +295,7 @@ impl From<AnswerWithRequestChanges> for FinishedCompletion {
             (std::mem::take(&mut generated.tool_calls), generated.cached_tokens);
         let logprobs = std::mem::take(&mut generated.logprobs);
         let reasoning = std::mem::take(&mut generated.reasoning);
+        let reasoning_state = generated.reasoning_state.as_ref().map(|it| it.encode());
         let (stop_sequence, finish_reason) =
             (generated.stop_sequence.take(), generated.finish_reason);
         let mut substitutions = std::mem::take(&mut finished.request_changes.substitutions);
@@ -304,6 +316,7 @@ impl From<AnswerWithRequestChanges> for FinishedCompletion {
             id,
             text: answer.text,
             reasoning,
+            reasoning_state,
             stop_sequence,
             tool_calls,
             logprobs,
@@ -363,6 +376,7 @@ pub(super) fn build_response(
         id,
         text,
         reasoning,
+        reasoning_state,
         tool_calls,
         logprobs,
         model,
@@ -390,6 +404,7 @@ pub(super) fn build_response(
                 role: "assistant",
                 content,
                 reasoning_content: Some(reasoning).filter(|reasoning| !reasoning.is_empty()),
+                reasoning_details: reasoning_state.map(to_reasoning_details),
                 tool_calls,
                 refusal: None,
             };

@@ -4,6 +4,7 @@ use bizra_api::parameters::GenerationParameters;
 use bizra_api::schema::AnyJson;
 use bizra_domain::inference::conversation::{InferenceRequestKind, Role};
 use bizra_domain::inference::request::RawInferenceRequest;
+use bizra_protocol::opaque::ReasoningState;
 use serde::Deserialize;
 use serde_json::Value;
 use utoipa::ToSchema;
@@ -55,6 +56,10 @@ pub(in crate::http) struct OpenAiMessage {
     #[serde(default)]
     #[schema(value_type = Option<AnyJson>)]
     reasoning: Value,
+    /// State of a provider, as an earlier answer had it.
+    #[serde(default)]
+    #[schema(value_type = Option<AnyJson>)]
+    reasoning_details: Value,
     /// Tool calls of an assistant message, in the same format as in a chat completion response. Custom tools and
     /// unknown types are accepted too.
     #[schema(value_type = Option<Vec<AnyJson>>)]
@@ -96,7 +101,7 @@ pub(in crate::http) enum OpenAiContent {
 #[derive(Clone, Debug, Deserialize, ToSchema)]
 #[schema(as = OpenAiText)]
 pub(in crate::http) struct TextCompletionPrompt {
-    /// Prompt text, used verbatim.
+    /// Prompt text, used verbatim. A list of token ids is accepted too.
     #[schema(value_type = String, pattern = "\\S", example = "The function returns")]
     prompt: Value,
     /// Text after the completion, for fill-in-the-middle models.
@@ -248,7 +253,8 @@ impl OpenAiMessage {
             content
                 .into_chat_message(role)
                 .with_tool_calls(tool_calls)
-                .with_reasoning(reasoning.unwrap_or_default()),
+                .with_reasoning(reasoning.unwrap_or_default())
+                .with_reasoning_state(ReasoningState::decode(&self.reasoning_details[0]["data"])),
         );
         Ok(())
     }
@@ -289,7 +295,7 @@ impl TextCompletionPrompt {
             }
             _ => {
                 let error =
-                    "prompt must be a single string; batches and token IDs are not supported";
+                    "prompt must be one string or one list of token ids; batches are not supported";
                 return Err(invalid_field("prompt", error));
             }
         };

@@ -5,21 +5,24 @@
 use axum::Json;
 use axum::response::Response;
 use bizra_api::agents::OpenAiFunction;
-use bizra_api::parameters::GenerationParameters;
 use bizra_api::schema::AnyJson;
 use bizra_domain::inference::conversation::{ChatMessage, Role};
 use bizra_domain::inference::logprobs::TokenLogprobs;
 use bizra_domain::inference::request::RawInferenceRequest;
 use bizra_domain::inference::tools::{StructuredOutputFormat, Tool, ToolCall};
-use bizra_domain::inference::{TEMPERATURE_DEFAULT, TOP_P_DEFAULT, estimate};
+use bizra_domain::inference::{
+    FinishReason, GenerationResult, TEMPERATURE_DEFAULT, TOP_P_DEFAULT, estimate,
+};
 use bizra_proof::envelope::EnvelopeId;
 use bizra_proof::json::JsonText;
 use bizra_protocol::Api;
+use bizra_protocol::opaque::{self, ReasoningState};
+use hyper::StatusCode;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 use utoipa::ToSchema;
 
-use crate::http::body::{JsonObjectBody, deserialize_value};
+use crate::http::body::{JsonObjectBody, deserialize_value, field_names};
 use crate::http::documents::ExtractedPdfTexts;
 use crate::http::error::{ApiError, bad_request_at_json_path, invalid_field};
 use crate::http::error_format;
@@ -38,7 +41,8 @@ use crate::http::openai::models::AUTO;
 use crate::http::openai::tools::{
     CUSTOM_INPUT, apply_tool_choice, namespaced_tool_name, parse_tool_call,
 };
-use crate::http::parameters::GenerationParametersExt;
+use crate::http::parameters::RequestParameters;
+use crate::messages::inference_router::SignedAnswer;
 
 /// Responses API request. OpenAI-only features that would affect the output cause an error that names the parameter.
 #[derive(Debug, Deserialize, ToSchema)]
@@ -198,6 +202,71 @@ pub(in crate::http) async fn count_input_tokens(
     Ok(Json(InputTokenCount { object: "response.input_tokens", input_tokens }))
 }
 
+/// The last message of a conversation that is compacted.
+const COMPACTION_PROMPT: &str = "Summarize our conversation so that you can continue it from the summary alone. Keep the \
+    goals, decisions, constraints, names, paths, numbers and open tasks. Reply with the summary only.";
+
+/// A compacted conversation.
+#[derive(Debug, ToSchema)]
+#[schema(as = OpenAiCompaction)]
+#[expect(dead_code, reason = "schema-only type for the JSON that `ResponsesEncoder` builds")]
+pub(in crate::http) struct CompactionObject {
+    /// `resp_` followed by the 32 hex digits of the ID of the summary's envelope.
+    id: String,
+    /// Always `response.compaction`.
+    object: String,
+    /// Creation time, in Unix seconds.
+    created_at: u64,
+    /// The items with which to start the `input` of the next request: the system and developer messages, and one of the
+    /// type `compaction`.
+    #[schema(value_type = Vec<AnyJson>)]
+    output: Vec<Value>,
+    /// Token usage.
+    #[schema(value_type = AnyJson)]
+    usage: Value,
+    /// Routing details and the signed envelope.
+    #[schema(value_type = AnyJson)]
+    bizra: Value,
+}
+
+/// Compacts a conversation (OpenAI Responses API).
+///
+/// `model` is required, and writes a summary. The `encrypted_content` of the compaction item holds that summary encoded,
+/// not encrypted, so that the conversation can continue with any model of any node.
+#[utoipa::path(
+    post,
+    path = "/v1/responses/compact",
+    request_body = ResponsesRequest,
+    responses(
+        (status = 200, body = CompactionObject),
+        (status = 403, description = "The gates rejected the messages or the summary \
+                                      (`CONSTITUTION_VIOLATION`), or the host or origin is not allowed."),
+        (status = 404, description = "Model not found."),
+        (status = 507, description = "Insufficient disk space (`DISK_FULL`)."),
+    ),
+)]
+pub(in crate::http) async fn compact(
+    generation: GenerationRequestContext,
+    JsonObjectBody(mut body): JsonObjectBody,
+) -> Result<Response, ApiError> {
+    if body["model"].is_null() {
+        return Err(invalid_field("model", "name the model that is to write the summary"));
+    }
+    let user_message = |text: Value| json!({ "role": "user", "content": text });
+    let mut input = match body["input"].take() {
+        Value::Array(items) => items,
+        text @ Value::String(_) => vec![user_message(text)],
+        _ => return Err(invalid_field("input", "input must be a string or a list of items")),
+    };
+    let compacted_input = Some(input.clone());
+    input.push(user_message(COMPACTION_PROMPT.into()));
+    (body["input"], body["tool_choice"]) = (input.into(), "none".into());
+    (body["stream"], body["text"]) = (Value::Null, Value::Null);
+    let documents = ExtractedPdfTexts::extract_from_request(&body, &generation).await;
+    let encoder = ResponsesEncoder { compacted_input, ..ResponsesEncoder::new(&body, Vec::new()) };
+    generation.generate_response(parse_request(&body, &documents)?, Box::new(encoder)).await
+}
+
 /// Parses a request body without serving it.
 pub(in crate::http) fn parse_request(
     body: &Value,
@@ -210,14 +279,16 @@ fn parse_request_and_tools(
     body: &Value,
     documents: &ExtractedPdfTexts,
 ) -> Result<(ParsedGenerationRequest, Vec<NamespacedToolDefinition>), ApiError> {
-    let parameters = GenerationParameters::from_request_body(body, &HANDLED_PARAMETERS)?;
+    let parameters =
+        RequestParameters::from_request_body(body, &[field_names::<ResponsesRequest>()])?
+            .without_extra();
     deserialize_value::<ResponsesRequest>(body)?.into_request(parameters, documents)
 }
 
 impl ResponsesRequest {
     fn into_request(
         self,
-        parameters: GenerationParameters,
+        parameters: RequestParameters,
         documents: &ExtractedPdfTexts,
     ) -> Result<(ParsedGenerationRequest, Vec<NamespacedToolDefinition>), ApiError> {
         let stateless_message =
@@ -295,9 +366,6 @@ impl ResponsesRequest {
     }
 }
 
-/// Parameters that [`ResponsesRequest`] handles itself, and that the shared check for unsupported parameters must not reject.
-const HANDLED_PARAMETERS: [&str; 4] = ["tools", "tool_choice", "max_output_tokens", "top_logprobs"];
-
 /// Appends an input item to the conversation history.
 fn append_input_item_to_history(
     history: &mut ChatHistoryBuilder<'_>,
@@ -306,6 +374,7 @@ fn append_input_item_to_history(
     is_new_input: bool,
     is_last_item: bool,
 ) -> Result<(), ApiError> {
+    item = opaque::expand_compaction(&item).unwrap_or(item);
     match item["type"].as_str() {
         _ if !item.is_object() => {
             return Err(invalid_field(json_path, "input item must be an object"));
@@ -351,10 +420,16 @@ fn append_input_item_to_history(
             history.push_tool_result(take_string(&mut item, "call_id", json_path)?, output);
         }
         // Answering without the item would silently lose a part of the conversation.
-        Some("item_reference") => {
+        kind if kind.map_or(item["id"].is_string(), |it| it == "item_reference") => {
             let error =
                 "the node stores no items; send the item itself, as clients do with store: false";
             return Err(invalid_field(format!("{json_path}.type"), error));
+        }
+        Some("reasoning")
+            if let state @ Some(_) = ReasoningState::decode(&item["encrypted_content"]) =>
+        {
+            history
+                .append_to_assistant_turn(ChatMessage::assistant("").with_reasoning_state(state));
         }
         Some(kind @ "reasoning") => {
             let join_texts = |key: &str| {
@@ -528,6 +603,8 @@ struct ResponsesEncoder {
     sequence_number: u64,
     /// Reasoning and message items so far. The last one is still being streamed.
     items: Vec<(OutputTextItemKind, String)>,
+    /// If the answer is the summary of a conversation, the items of that conversation.
+    compacted_input: Option<Vec<Value>>,
 }
 
 /// Kind of Responses API output item whose text is streamed: reasoning or a message.
@@ -554,6 +631,38 @@ impl OutputTextItemKind {
         }
         part
     }
+}
+
+/// Fills in the fields that a request may leave out of its options, and a response may not.
+fn with_required_fields(mut fields: Map<String, Value>) -> Map<String, Value> {
+    let fill = |object: &mut Value, kind: Option<&str>, defaults: Value| {
+        let is_kind = kind.is_none_or(|it| object["type"] == it);
+        if let (Value::Object(object), Value::Object(defaults), true) = (object, defaults, is_kind)
+        {
+            for (key, default) in defaults {
+                let field = object.entry(key).or_insert(Value::Null);
+                *field = Some(field.take()).filter(|it| !it.is_null()).unwrap_or(default);
+            }
+        }
+    };
+    for tool in fields["tools"].as_array_mut().into_iter().flatten() {
+        fill(
+            tool,
+            Some("function"),
+            json!({ "description": null, "parameters": null, "strict": null }),
+        );
+    }
+    fill(&mut fields["reasoning"], None, json!({ "effort": null, "summary": null }));
+    fill(&mut fields["tool_choice"], Some("allowed_tools"), json!({ "mode": "auto" }));
+    fill(&mut fields["text"], None, json!({ "format": { "type": "text" } }));
+    if let Some(format) = fields["text"].get_mut("format") {
+        fill(
+            format,
+            Some("json_schema"),
+            json!({ "name": "answer", "description": null, "strict": false }),
+        );
+    }
+    fields
 }
 
 impl ResponsesEncoder {
@@ -583,11 +692,12 @@ impl ResponsesEncoder {
         ];
         Self {
             id: String::new(),
-            echoed_fields: echoed_fields.into_iter().collect(),
+            echoed_fields: with_required_fields(echoed_fields.into_iter().collect()),
             tool_definitions,
             created_s: now_unix_s(),
             sequence_number: 0,
             items: Vec::new(),
+            compacted_input: None,
         }
     }
 
@@ -632,7 +742,10 @@ impl ResponsesEncoder {
         });
         let calls = completion.tool_calls.into_iter().enumerate();
         let calls = calls.map(|(index, call)| self.tool_call_item(index, call));
-        let output = texts.chain(calls).collect();
+        let state = completion.reasoning_state.map(|state| {
+            json!({ "type": "reasoning", "id": format!("rs_{}_{}", self.items.len(), self.id), "summary": [], "encrypted_content": state })
+        });
+        let output = texts.chain(state).chain(calls).collect();
         let mut object = self.response_json(status, output);
         if let Some(reason) = incomplete_reason {
             object["incomplete_details"] = json!({ "reason": reason });
@@ -641,13 +754,28 @@ impl ResponsesEncoder {
         let (input, output) = (completion.prompt_tokens, completion.completion_tokens);
         object["usage"] = json!({
             "input_tokens": input,
-            "input_tokens_details": { "cached_tokens": completion.cached_tokens.unwrap_or(0) },
+            "input_tokens_details": { "cached_tokens": completion.cached_tokens.unwrap_or(0), "cache_write_tokens": 0 },
             "output_tokens": output,
             "output_tokens_details": { "reasoning_tokens": estimate::estimate_answer_tokens(&completion.reasoning, 0).min(output) },
             "total_tokens": input.saturating_add(output),
         });
         object["bizra"] = json!(completion.metadata);
         object
+    }
+
+    /// Returns the system and developer messages of `input`, and an item with the `summary` of the rest.
+    fn compacted_items(&self, mut input: Vec<Value>, summary: &str) -> Vec<Value> {
+        input.retain(|it| it["role"] == "system" || it["role"] == "developer");
+        for (index, message) in input.iter_mut().enumerate() {
+            let content = match message["content"].take() {
+                text @ Value::String(_) => json!([{ "type": "input_text", "text": text }]),
+                parts => parts,
+            };
+            *message = json!({ "type": "message", "id": format!("msg_{index}_{}", self.id), "status": "completed", "role": message["role"], "content": content });
+        }
+        let summary = opaque::encode_summary(summary);
+        input.push(json!({ "type": "compaction", "id": format!("cmp_{}", self.id), "encrypted_content": summary }));
+        input
     }
 
     fn output_item_id(&self, index: usize) -> String {
@@ -794,6 +922,23 @@ struct ResponsesTextDeltaEvent {
 }
 
 impl ResponseEncoder for ResponsesEncoder {
+    /// The client would replace its conversation with a summary that is cut off.
+    fn check(&self, answer: &SignedAnswer) -> Result<(), ApiError> {
+        let GenerationResult { text, finish_reason, .. } = &answer.generated;
+        if self.compacted_input.is_none()
+            || *finish_reason == FinishReason::Stop && !text.trim().is_empty()
+        {
+            return Ok(());
+        }
+        let reason = finish_reason.as_str();
+        Err(invalid_field(
+            "input",
+            format!(
+                "the model wrote no complete summary (finish reason: {reason}); raise max_output_tokens, or compact a shorter part"
+            ),
+        ))
+    }
+
     fn encode(&mut self, finished: AnswerWithRequestChanges) -> JsonText {
         self.id = finished.answer.envelope.summary.id.to_hex();
         let completion = FinishedCompletion::from(finished);
@@ -802,7 +947,16 @@ impl ResponseEncoder for ResponsesEncoder {
             (OutputTextItemKind::Message, completion.text.clone()),
         ];
         self.items = texts.into_iter().filter(|(_, text)| !text.is_empty()).collect();
-        self.final_response_json(completion).into()
+        let Some(input) = self.compacted_input.take() else {
+            return self.final_response_json(completion).into();
+        };
+        let output = self.compacted_items(input, &completion.text);
+        let response = self.final_response_json(completion);
+        let mut compaction = json!({ "object": "response.compaction", "output": output });
+        for key in ["id", "created_at", "usage", "bizra"] {
+            compaction[key] = response[key].clone();
+        }
+        compaction.into()
     }
 
     fn start(&mut self, id: EnvelopeId) -> String {
@@ -837,7 +991,12 @@ impl ResponseEncoder for ResponsesEncoder {
         let response = self.final_response_json(FinishedCompletion::from(finished));
         let mut events = String::new();
         for (index, item) in response["output"].as_array().into_iter().flatten().enumerate() {
-            if index >= self.items.len() {
+            if item["encrypted_content"].is_string() {
+                for name in ["response.output_item.added", "response.output_item.done"] {
+                    events +=
+                        &self.encode_event(name, json!({ "output_index": index, "item": item }));
+                }
+            } else if index >= self.items.len() {
                 events += &self.tool_call_events(index, item);
             } else if index + 1 == self.items.len() {
                 events += &self.encode_item_done_events(index, item);
@@ -867,6 +1026,10 @@ pub(in crate::http) fn to_stream_error_json(error: &ApiError) -> Value {
     if error.code() == "REFUSED_BY_GATES" {
         // With any other code, Codex retries the request five times.
         json["code"] = "invalid_prompt".into();
+    } else if json["code"] == error.code() {
+        // Strict clients accept only OpenAI's codes here.
+        let is_limit = error.status() == StatusCode::TOO_MANY_REQUESTS;
+        json["code"] = if is_limit { "rate_limit_exceeded" } else { "server_error" }.into();
     }
     json
 }
@@ -878,7 +1041,8 @@ mod tests {
     use super::*;
 
     fn parse(body: Value) -> Result<RawInferenceRequest, String> {
-        let parameters = GenerationParameters::from_request_body(&body, &HANDLED_PARAMETERS);
+        let parameters =
+            RequestParameters::from_request_body(&body, &[field_names::<ResponsesRequest>()]);
         let error_path = |error: ApiError| error.details().unwrap_or_default().to_owned();
         let request: ResponsesRequest = deserialize_value(&body).map_err(error_path)?;
         request

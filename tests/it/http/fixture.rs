@@ -214,7 +214,10 @@ impl TestResponse {
             assert_eq!(self.status, status, "{}", self.json);
             return assert!(error.is_string());
         }
-        if !["/v1/", "/v2/", "/infill"].iter().any(|it| path.starts_with(it)) {
+        if !["/v1/", "/v2/", "/infill", "/tokenize", "/detokenize"]
+            .iter()
+            .any(|it| path.starts_with(it))
+        {
             return self.assert_error(status, code);
         }
         assert_eq!((self.status, &error["code"]), (status, &openai_code.into()), "{}", self.json);

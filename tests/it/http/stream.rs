@@ -60,6 +60,10 @@ impl Actor for PromptScriptedActor {
             InferenceMsg::Generate { request_id, request, progress, reply, .. } => {
                 (request_id, request, progress, reply)
             }
+            InferenceMsg::Tokenize { reply, .. } => {
+                reply.send(Ok(Default::default()));
+                return Ok(());
+            }
             InferenceMsg::KeepAlive { model, reply, .. } => {
                 reply.send(Ok(model.unwrap_or_default()));
                 return Ok(());

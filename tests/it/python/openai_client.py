@@ -242,8 +242,7 @@ def errors_map_to_sdk_exceptions():
         ({"temperature": 3}, "temperature"),
         ({"response_format": {"type": "json_schema", "json_schema": {"schema": 1}}}, "response_format"),
         ({"top_logprobs": 2}, "top_logprobs"),
-        ({"extra_body": {"guided_choice": ["a", "b"]}}, "guided_choice"),
-        ({"extra_body": {"ignore_eos": True}}, "ignore_eos"),
+        ({"extra_body": {"prompt_logprobs": 1}}, "prompt_logprobs"),
         ({"messages": [{"role": "tool", "content": "a", "tool_call_id": None}]}, "messages[0].tool_call_id"),
     ]:
         body = {"model": "auto", "messages": QUESTION, **overrides}

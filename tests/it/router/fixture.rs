@@ -82,6 +82,7 @@ impl Actor for ScriptedBackend {
                     self.remaining_steps() > 0,
                 )]));
             }
+            BackendMsg::Tokenize { .. } => unreachable!("no test tokenizes with this backend"),
             BackendMsg::Check { reply, .. } => reply.send(Err(String::new())),
             BackendMsg::Generate { chunks: chunk_sender, mut reply, .. } => {
                 let step =

@@ -126,6 +126,7 @@ impl Actor for MockBackend {
                 reply.send(Ok(()));
                 return Ok(());
             }
+            BackendMsg::Tokenize { .. } => unreachable!("no test tokenizes with this backend"),
             BackendMsg::Check { reply, .. } => {
                 reply.send(Err(String::new()));
                 return Ok(());

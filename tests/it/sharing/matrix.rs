@@ -101,7 +101,9 @@ fn expected_rejection(
     let is_listed = |paths: &[&str]| match path.strip_prefix("/api/v1") {
         Some(path) => paths.contains(&path),
         None if ["/api/pull", "/api/delete"].contains(&path) => false,
-        None => ["/v1/", "/v2/", "/api/", "/infill"].iter().any(|it| path.starts_with(it)),
+        None => ["/v1/", "/v2/", "/api/", "/infill", "/tokenize", "/detokenize"]
+            .iter()
+            .any(|it| path.starts_with(it)),
     };
     match caller {
         _ if security == &json!([]) => None,

@@ -11,6 +11,8 @@ use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::{GenerationEvent, ServerError};
 use bizra_domain::inference::check::{ClaimedAnswer, ModelCheckEvidence};
 use bizra_domain::inference::continuation::AnswerPrefix;
+use bizra_domain::inference::extra::IGNORE_EOS;
+use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_engine::files::FileSetFingerprint;
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::model::ModelSource;
@@ -18,6 +20,7 @@ use bizra_engine::program::{EngineReadyMessage, EngineRequest, KEY_ENV_VAR, buil
 use bizra_proof::bytes::to_hex;
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpStream, UnixStream};
@@ -154,10 +157,7 @@ impl BuiltInEngine {
         answer: &ClaimedAnswer,
         now: Timestamp,
     ) -> Result<ModelCheckEvidence, ServerError> {
-        let mut stream = self.send_request(request, Some(answer), now).await?;
-        let evidence = stream.receive().await;
-        stream.connection = None;
-        evidence
+        self.send_request(request, Some(answer), now).await?.receive_only().await
     }
 
     async fn send_request(
@@ -166,11 +166,17 @@ impl BuiltInEngine {
         answer: Option<&ClaimedAnswer>,
         now: Timestamp,
     ) -> Result<BuiltInEngineStream, ServerError> {
-        let unreachable_error = |error: io::Error| ServerError::Unreachable(error.to_string());
         let now_ms = now.as_millisecond();
-        let request_json =
-            serde_json::to_string(&EngineRequest { request, limits: self.limits, answer, now_ms })
-                .map_err(|error| ServerError::InvalidResponse(error.to_string()))?;
+        self.send(&EngineRequest { request, limits: self.limits, answer, now_ms }).await
+    }
+
+    async fn send(
+        &self,
+        request: &(impl Serialize + Sync),
+    ) -> Result<BuiltInEngineStream, ServerError> {
+        let unreachable_error = |error: io::Error| ServerError::Unreachable(error.to_string());
+        let request_json = serde_json::to_string(request)
+            .map_err(|error| ServerError::InvalidResponse(error.to_string()))?;
         let address = EngineAddress { port: self.ready.port, key: self.key.clone() };
         let connection = address.connect().await.map_err(unreachable_error)?;
         let mut stream = BuiltInEngineStream {
@@ -225,6 +231,17 @@ impl EngineProcess for BuiltInEngine {
         request.logprobs.is_none() && prefix.reasoning.is_empty()
     }
 
+    fn takes_extra_parameter(&self, name: &str) -> bool {
+        name == IGNORE_EOS
+    }
+
+    fn run_tokenizer<'e>(
+        &'e self,
+        request: &'e TokenizerRequest,
+    ) -> BoxFuture<'e, Result<TokenizerResponse, ServerError>> {
+        Box::pin(async move { self.send(request).await?.receive_only().await })
+    }
+
     fn start_generation<'e>(
         &'e self,
         request: &'e InferenceRequest,
@@ -257,6 +274,13 @@ impl BuiltInEngineStream {
             self.connection = None;
         }
         result
+    }
+
+    /// Receives a response that is one line.
+    async fn receive_only<T: DeserializeOwned>(mut self) -> Result<T, ServerError> {
+        let response = self.receive().await;
+        self.connection = None;
+        response
     }
 
     async fn receive<T: DeserializeOwned>(&mut self) -> Result<T, ServerError> {

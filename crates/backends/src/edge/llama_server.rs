@@ -25,6 +25,7 @@ use bizra_domain::inference::conversation::{InferenceRequestKind, Role, join_mes
 use bizra_domain::inference::kv_cache::{KvAllocationRequest, KvScheduler};
 use bizra_domain::inference::schema::rewrite_schema_for_llama_cpp;
 use bizra_domain::inference::task::EmbedOrRerankInput;
+use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_domain::inference::tools::{StructuredOutputFormat, rebase_schema_refs};
 use bizra_domain::inference::{
     FinishReason, InferenceRequest, SamplingParams, estimate, seed_as_u32,
@@ -446,8 +447,9 @@ impl LlamaServer {
                 .send_and_buffer_stream(async { Ok(OpenAiStream::Complete(vec![end])) }, 1)
                 .await;
         }
-        let (kind, mut body, postprocess) =
+        let (kind, mut body, mut postprocess) =
             self.prepare_request(request, prefix_tokens, now).await?;
+        postprocess.has_extra_parameters = !request.extra.values().is_empty();
         let token_ids = self.tokenize(kind, &body, request.prefix.as_deref()).await?;
         let context = self.scheduler.borrow().capacity();
         // Otherwise the request would block others while waiting for an empty cache, only to be rejected.
@@ -572,10 +574,12 @@ impl LlamaServer {
         // Pass the request's date, so that a replay renders the same prompt. Templates that read the clock themselves
         // get today's.
         let date = strtime::format("%d %b %Y", &now.to_zoned(TimeZone::UTC)).unwrap_or_default();
-        body.entry(TEMPLATE_KWARGS_FIELD).or_insert(json!({}))["date_string"] = date.into();
+        if let Value::Object(arguments) = body.entry(TEMPLATE_KWARGS_FIELD).or_insert(json!({})) {
+            arguments.entry("date_string").or_insert(date.into());
+        }
         self.client.fit_messages_to_chat_template(&request, &mut body).await?;
         add_reasoning_prefill(&request, &mut body);
-        for key in ["messages", "tools"] {
+        for key in ["messages", "tools", TEMPLATE_KWARGS_FIELD] {
             body.get_mut(key).into_iter().for_each(|value| self.escaper.escape_json(value));
         }
         let prefill = Some(request.prompt).filter(|_| request.prompt_role == Role::Assistant);
@@ -588,7 +592,7 @@ impl LlamaServer {
                 records_tokens: request.format.is_some(),
                 stop,
                 prefill: prefill.unwrap_or_default(),
-                omitted_parameters: Vec::new(),
+                ..ResponsePostprocessOptions::default()
             },
         ))
     }
@@ -606,6 +610,17 @@ impl EngineProcess for LlamaServer {
     fn can_resume_from_prefix(&self, request: &InferenceRequest, _: &AnswerPrefix) -> bool {
         request.expects_plain_text_output()
             || self.has_template && request.is_resumable_by_prefill()
+    }
+
+    fn takes_extra_parameter(&self, _: &str) -> bool {
+        true
+    }
+
+    fn run_tokenizer<'e>(
+        &'e self,
+        request: &'e TokenizerRequest,
+    ) -> BoxFuture<'e, Result<TokenizerResponse, ServerError>> {
+        Box::pin(self.client.run_tokenizer("", request))
     }
 
     fn start_generation<'e>(

@@ -11,6 +11,7 @@ use std::time::Duration;
 use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::{GenerationEvent, ServerError};
 use bizra_domain::inference::continuation::AnswerPrefix;
+use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_os::program::describe_exit;
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
@@ -44,6 +45,15 @@ pub trait EngineProcess: std::fmt::Debug + Send + Sync {
 
     /// Whether the engine can resume an interrupted answer to `request` from its already generated part, `prefix`.
     fn can_resume_from_prefix(&self, request: &InferenceRequest, prefix: &AnswerPrefix) -> bool;
+
+    /// Whether the engine is given the [extra parameter](InferenceRequest::extra) `name`.
+    fn takes_extra_parameter(&self, name: &str) -> bool;
+
+    /// Runs the model's tokenizer. Fails with [`ServerError::Rejected`] for an unknown token id.
+    fn run_tokenizer<'e>(
+        &'e self,
+        request: &'e TokenizerRequest,
+    ) -> BoxFuture<'e, Result<TokenizerResponse, ServerError>>;
 
     /// Starts generating; `now` is passed to the chat template as the current date. Fails with
     /// [`ServerError::Rejected`] if the chat template rejects the conversation, with [`ServerError::TooLong`] if the

@@ -11,13 +11,14 @@ use bizra_domain::inference::{FinishReason, InferenceRequest};
 use bizra_domain::sse::{SseEvent, SseParser};
 use bizra_domain::text_stream::TextStreamDecoder;
 use bizra_engine::sampler::REPEAT_LAST_N;
-use bizra_protocol::tool_calls::{ToolCallAccumulator, ToolCallDelta};
+use bizra_protocol::opaque::TOOL_CALL_ITEM;
+use bizra_protocol::tool_calls::ToolCallAccumulator;
 use reqwest::Response;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use crate::openai::chunk::{
-    ChunkUsage, CompletionStreamEvent, parse_chunk_or_response, parse_event,
+    ChunkDelta, ChunkUsage, CompletionStreamEvent, parse_chunk_or_response, parse_event,
 };
 use crate::upstream::{
     LOGPROBS_MAX, RESPONSE_BYTES_MAX, ServerTimeouts, TEXT_BYTES_MAX, drain_in_background,
@@ -42,6 +43,7 @@ pub struct OpenAiEventStream {
     finish_reason: Option<FinishReason>,
     usage: ChunkUsage,
     tool_calls: ToolCallAccumulator,
+    reasoning_items: Vec<Value>,
     /// Text received so far, if the request forces a tool call and the whole text is to be parsed as that call.
     tool_call_text: String,
     /// Bytes of text, reasoning and tool calls received so far.
@@ -75,6 +77,8 @@ pub(crate) struct ResponsePostprocessOptions {
     pub(crate) stop: Vec<String>,
     /// Names of the request's parameters that were not sent.
     pub(crate) omitted_parameters: Vec<String>,
+    /// Whether the request has parameters that the node does not know.
+    pub(crate) has_extra_parameters: bool,
 }
 
 impl OpenAiEventStream {
@@ -92,6 +96,7 @@ impl OpenAiEventStream {
             finish_reason: None,
             usage: ChunkUsage::default(),
             tool_calls: ToolCallAccumulator::default(),
+            reasoning_items: Vec::new(),
             received_bytes: 0,
             logprobs: Vec::new(),
             stop_sequence: None,
@@ -167,7 +172,7 @@ impl OpenAiEventStream {
     }
 
     fn handle_event(&mut self, event: &SseEvent) -> Result<Option<GenerationEvent>, ServerError> {
-        let delta = match parse_event(event)? {
+        let mut delta = match parse_event(event)? {
             // llama-cpp-python sends only `[DONE]` when it aborts an answer for another request, so this alone does not
             // prove that the text is complete.
             CompletionStreamEvent::Done => {
@@ -181,6 +186,9 @@ impl OpenAiEventStream {
             CompletionStreamEvent::Delta(delta) => delta,
         };
         self.has_started = true;
+        let has_call = !delta.tool_calls.is_empty();
+        self.received_bytes +=
+            take_calls_and_state(&mut self.tool_calls, &mut self.reasoning_items, &mut delta);
         self.finish_reason = delta.finish_reason.or(self.finish_reason);
         if let Some(usage) = delta.usage {
             // Some servers send cumulative usage in every event; the last one wins.
@@ -189,8 +197,6 @@ impl OpenAiEventStream {
         self.stop_sequence = delta.stop_sequence.or(self.stop_sequence.take());
         self.model = delta.model.or(self.model.take());
         self.received_bytes += delta.text.len() + delta.reasoning.len();
-        let has_call = !delta.tool_calls.is_empty();
-        self.received_bytes += add_tool_calls(&mut self.tool_calls, delta.tool_calls);
         if self.received_bytes > TEXT_BYTES_MAX || self.logprobs.len() > LOGPROBS_MAX {
             return Err(answer_too_long_error());
         }
@@ -287,17 +293,55 @@ impl OpenAiEventStream {
             token_texts,
             model,
             omitted_parameters: std::mem::take(&mut self.options.omitted_parameters),
+            reasoning_items: std::mem::take(&mut self.reasoning_items),
             ..end
         })
     }
 }
 
-/// Adds fragments of tool calls, and returns their size in bytes.
-fn add_tool_calls(calls: &mut ToolCallAccumulator, fragments: Vec<ToolCallDelta>) -> usize {
+/// Takes the fragments of tool calls and of reasoning state out of `delta`, and returns their size in bytes.
+fn take_calls_and_state(
+    calls: &mut ToolCallAccumulator,
+    reasoning_items: &mut Vec<Value>,
+    delta: &mut ChunkDelta,
+) -> usize {
     let mut bytes = 0;
-    for fragment in fragments {
+    for detail in delta.reasoning_details.drain(..).filter(Value::is_object) {
+        bytes += add_reasoning_detail(reasoning_items, detail);
+    }
+    for (position, fragment) in delta.tool_calls.drain(..).enumerate() {
         bytes += fragment.arguments.len() + fragment.name.as_ref().map_or(0, String::len);
-        calls.add(fragment);
+        let index = calls.add(fragment);
+        if let Some((_, content)) = delta.extra_contents.iter().find(|it| it.0 == position) {
+            let item = json!({ "type": TOOL_CALL_ITEM, "index": index, "extra_content": content });
+            bytes += item.to_string().len();
+            reasoning_items.push(item);
+        }
+    }
+    bytes
+}
+
+/// Appends a fragment of `reasoning_details`, which continues the last item if that is the same text. Returns the
+/// number of bytes that it adds.
+fn add_reasoning_detail(items: &mut Vec<Value>, detail: Value) -> usize {
+    let continues = |last: &&mut Value| {
+        ["type", "index"].iter().all(|key| last[key] == detail[key])
+            && last["data"].is_null()
+            && last["signature"].as_str().is_none_or(str::is_empty)
+    };
+    let Some(last) = items.last_mut().filter(continues) else {
+        let bytes = detail.to_string().len();
+        items.push(detail);
+        return bytes;
+    };
+    let mut bytes = 0;
+    for key in ["text", "summary", "signature"] {
+        let Some(fragment) = detail[key].as_str() else { continue };
+        bytes += fragment.len();
+        match &mut last[key] {
+            Value::String(text) => text.push_str(fragment),
+            other => *other = fragment.into(),
+        }
     }
     bytes
 }
@@ -343,9 +387,9 @@ pub(super) async fn read_complete_response(
     let body = read_body_limited(response, RESPONSE_BYTES_MAX).await?;
     let body =
         String::from_utf8(body).map_err(|error| ServerError::InvalidResponse(error.to_string()))?;
-    let delta = parse_chunk_or_response(&body)?;
-    let mut calls = ToolCallAccumulator::default();
-    let tool_call_bytes = add_tool_calls(&mut calls, delta.tool_calls);
+    let mut delta = parse_chunk_or_response(&body)?;
+    let (mut calls, mut reasoning_items) = (ToolCallAccumulator::default(), Vec::new());
+    let tool_call_bytes = take_calls_and_state(&mut calls, &mut reasoning_items, &mut delta);
     if delta.text.len() + delta.reasoning.len() + tool_call_bytes > TEXT_BYTES_MAX {
         return Err(answer_too_long_error());
     }
@@ -374,6 +418,7 @@ pub(super) async fn read_complete_response(
         stop_sequence: tail.stopped_by.or(delta.stop_sequence),
         model: delta.model,
         omitted_parameters: options.omitted_parameters,
+        reasoning_items,
         ..end
     };
     Ok([
@@ -482,6 +527,21 @@ pub(super) fn message_json(chat_message: ChatMessageRef<'_>, is_llama_cpp: bool)
             message["content"] = Value::Null;
         }
     }
+    if let Some(state) = chat_message.reasoning_state.filter(|_| !is_llama_cpp) {
+        let details: Vec<Value> = state.items(|it| it.starts_with("reasoning.")).cloned().collect();
+        if !details.is_empty() {
+            message["reasoning_details"] = details.into();
+        }
+        for item in
+            state.items(|it| it == TOOL_CALL_ITEM).filter(|it| it["extra_content"].is_object())
+        {
+            if let Some(call) =
+                message.pointer_mut(&format!("/tool_calls/{}", item["index"].as_u64().unwrap_or(0)))
+            {
+                call["extra_content"] = item["extra_content"].clone();
+            }
+        }
+    }
     message
 }
 
@@ -497,10 +557,25 @@ pub(crate) fn add_reasoning_prefill(request: &InferenceRequest, body: &mut Map<S
 }
 
 /// Makes llama.cpp apply the same sampling steps, in the same order, as the node's built-in engine, and sets penalties
-/// missing from `body` to neutral values.
+/// missing from `body` to neutral values. Adds a further sampler, in llama.cpp's order, only if `body` sets it.
 pub(super) fn set_fixed_sampler_chain(body: &mut Map<String, Value>) {
+    let samplers = [
+        ("penalties", None),
+        ("dry", Some("dry_multiplier")),
+        ("top_n_sigma", Some("top_n_sigma")),
+        ("top_k", None),
+        ("typ_p", Some("typical_p")),
+        ("top_p", None),
+        ("min_p", None),
+        ("xtc", Some("xtc_probability")),
+        ("temperature", None),
+        ("adaptive_p", Some("adaptive_target")),
+    ];
+    let samplers =
+        samplers.iter().filter(|(_, switch)| switch.is_none_or(|it| body.contains_key(it)));
+    let samplers: Value = samplers.map(|it| it.0).collect();
     for (name, value) in [
-        ("samplers", json!(["penalties", "top_k", "top_p", "min_p", "temperature"])),
+        ("samplers", samplers),
         ("mirostat", json!(0)),
         ("dynatemp_range", json!(0)),
         ("min_keep", json!(0)),
@@ -628,6 +703,16 @@ pub(crate) fn request_body(
     }
     if !request.stop.is_empty() {
         set("stop", json!(request.stop));
+    }
+    // At an external server, they could name state that belongs to another account.
+    for (name, value) in request.extra.values().iter().filter(|_| !request.is_outbound) {
+        match (body.get_mut(name), value) {
+            (None, _) => _ = body.insert(name.clone(), value.clone()),
+            (Some(Value::Object(own)), Value::Object(given)) if name == TEMPLATE_KWARGS_FIELD => {
+                own.extend(given.clone());
+            }
+            (Some(_), _) => {}
+        }
     }
     body
 }

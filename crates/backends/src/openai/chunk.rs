@@ -41,6 +41,10 @@ pub struct ChunkDelta {
     pub logprobs: Vec<TokenLogprobs>,
     /// Reasoning text.
     pub reasoning: String,
+    /// Fragments of OpenRouter's `reasoning_details`.
+    pub reasoning_details: Vec<Value>,
+    /// Gemini's `extra_content` of the tool call fragment at each of these positions in `tool_calls`.
+    pub extra_contents: Vec<(usize, Value)>,
     /// Prompt length in tokens, from the `prompt_progress` that llama.cpp sends during prefill.
     pub prompt_tokens: Option<usize>,
     /// The stop string that ended the text, if one did.
@@ -136,6 +140,7 @@ struct ChunkMessage {
     reasoning_content: Option<String>,
     /// Reasoning text, under the field name that current vLLM and OpenRouter use.
     reasoning: Option<String>,
+    reasoning_details: Option<Value>,
     tool_calls: Option<Vec<WireToolCall>>,
 }
 
@@ -144,6 +149,7 @@ struct WireToolCall {
     index: Option<u64>,
     id: Option<String>,
     function: Option<WireFunctionCall>,
+    extra_content: Option<Value>,
 }
 
 #[derive(Deserialize)]
@@ -267,6 +273,9 @@ pub fn parse_chunk_or_response(json: &str) -> Result<ChunkDelta, ServerError> {
         let (content, calls) = match message {
             Some(message) => {
                 delta.reasoning.extend(message.reasoning_content.or(message.reasoning));
+                if let Some(Value::Array(details)) = message.reasoning_details {
+                    delta.reasoning_details.extend(details);
+                }
                 (message.content, message.tool_calls)
             }
             None => (None, None),
@@ -279,7 +288,12 @@ pub fn parse_chunk_or_response(json: &str) -> Result<ChunkDelta, ServerError> {
             delta.logprobs.extend(parse_logprobs(&logprobs));
         }
         delta.text = if delta.text.is_empty() { text } else { delta.text + &text };
-        delta.tool_calls.extend(calls.into_iter().flatten().map(ToolCallDelta::from));
+        for mut call in calls.into_iter().flatten() {
+            delta
+                .extra_contents
+                .extend(call.extra_content.take().map(|it| (delta.tool_calls.len(), it)));
+            delta.tool_calls.push(call.into());
+        }
         // Some servers send an empty finish reason until the last chunk.
         if let Some(reason) = choice.finish_reason.filter(|reason| !reason.is_empty()) {
             delta.finish_reason = Some(parse_finish_reason(&reason));

@@ -127,12 +127,17 @@ impl AccountAnalysisCache<'_> {
         RequestAnalysis { prompt_tokens, gate_inputs }
     }
 
-    /// Prepares for the gates the texts that only a backend to which `request` is forwarded gets to see; `None` if there
-    /// are none.
+    /// Prepares for the gates the texts that only some backends get to see: unknown fields and reasoning state. `None`
+    /// if there are none.
     pub fn unread_texts_gate_input(&self, request: &InferenceRequest) -> Option<GateInput> {
-        let texts = request.original.iter().flat_map(|it| it.unread_texts());
-        let messages: Vec<_> =
-            texts.map(|it| (it.as_str(), self.get_or_insert(it).1.harm)).collect();
+        let states = request.history.iter().filter_map(|it| Some(it.reasoning_state()?.text()));
+        let extra = request.original.is_none().then(|| request.extra.text());
+        let translated: Vec<String> = states.chain(extra).collect();
+        let texts = request.original.iter().flat_map(|it| it.unread_texts()).chain(&translated);
+        let messages: Vec<_> = texts
+            .filter(|it| !it.trim().is_empty())
+            .map(|it| (it.as_str(), self.get_or_insert(it).1.harm))
+            .collect();
         (!messages.is_empty()).then(|| GateInput::from_messages(messages, true))
     }
 

@@ -121,6 +121,9 @@ pub struct GenerationEndEvent {
     /// Names of the parameters that were left out of the request.
     #[serde(skip)]
     pub omitted_parameters: Vec<String>,
+    /// The signed or encrypted reasoning of a translated answer, in the provider's form.
+    #[serde(skip)]
+    pub reasoning_items: Vec<Value>,
 }
 
 impl GenerationEndEvent {
@@ -139,6 +142,7 @@ impl GenerationEndEvent {
             model: None,
             forwarded: None,
             omitted_parameters: Vec::new(),
+            reasoning_items: Vec::new(),
         }
     }
 

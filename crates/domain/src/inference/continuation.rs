@@ -116,7 +116,10 @@ impl InferenceRequest {
     pub fn expects_plain_text_output(&self) -> bool {
         let is_text =
             self.kind != InferenceRequestKind::Decision && !self.kind.is_embedding_or_rerank();
-        self.format.is_none() && self.logprobs.is_none() && is_text
+        self.format.is_none()
+            && self.logprobs.is_none()
+            && is_text
+            && !self.extra.constrains_output()
     }
 
     /// Whether an engine can resume an interrupted answer by prefilling the text generated so far. True for plain text,
@@ -125,7 +128,8 @@ impl InferenceRequest {
     /// llama.cpp can resume constrained decoding after a prefill only for a chat's JSON schema. It would apply any
     /// other grammar from its beginning.
     pub fn is_resumable_by_prefill(&self) -> bool {
-        let is_grammar = matches!(self.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)));
+        let is_grammar = matches!(self.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)))
+            || self.extra.constrains_output();
         self.expects_plain_text_output()
             || self.kind == InferenceRequestKind::Chat && !is_grammar && self.logprobs.is_none()
     }

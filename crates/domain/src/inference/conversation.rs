@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use bizra_proof::digest::{Digest, domain_separated_digest};
 use bizra_proof::json::{JsonError, to_canonical_bytes};
+use bizra_protocol::opaque::ReasoningState;
 use bizra_protocol::strings::{TextEditFn, edit_strings_in_serialized_json};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -102,6 +103,8 @@ pub struct ChatMessage {
     images: Vec<Image>,
     #[serde(default, skip_serializing_if = "String::is_empty")]
     reasoning: String,
+    #[serde(skip)]
+    reasoning_state: Option<Arc<ReasoningState>>,
 }
 
 impl ChatMessage {
@@ -143,6 +146,12 @@ impl ChatMessage {
         Self { reasoning: reasoning.into(), ..self }
     }
 
+    /// Sets the provider's state that came with an assistant message.
+    #[must_use]
+    pub fn with_reasoning_state(self, state: Option<ReasoningState>) -> Self {
+        Self { reasoning_state: state.map(Arc::new), ..self }
+    }
+
     /// Appends the text, reasoning, tool calls and images of `next`. An empty line separates two texts.
     pub fn append(&mut self, next: Self) {
         let text = Arc::make_mut(&mut self.text);
@@ -152,6 +161,7 @@ impl ChatMessage {
             }
             target.push_str(addition);
         }
+        self.reasoning_state = next.reasoning_state.or(self.reasoning_state.take());
         self.tool_calls.extend(next.tool_calls);
         self.images.extend(next.images);
     }
@@ -166,6 +176,12 @@ impl ChatMessage {
     pub(super) fn for_each_text_mut(&mut self, edit: &mut TextEditFn<'_>) {
         edit(None, Arc::make_mut(&mut self.text));
         edit(None, &mut self.reasoning);
+        // An edit would invalidate its signature.
+        self.reasoning_state.take_if(|state| {
+            let (text, mut edited) = (state.text(), state.text());
+            edit(None, &mut edited);
+            edited != text
+        });
         self.tool_calls
             .iter_mut()
             .for_each(|call| edit_strings_in_serialized_json(&mut call.arguments, edit));
@@ -180,6 +196,7 @@ impl ChatMessage {
             call_id: None,
             images,
             reasoning: String::new(),
+            reasoning_state: None,
         }
     }
 
@@ -200,6 +217,11 @@ impl ChatMessage {
     /// Reasoning of an assistant turn, as the client sent it back; otherwise empty.
     pub fn reasoning(&self) -> &str {
         &self.reasoning
+    }
+
+    /// The provider's state of an assistant turn, as the client sent it back.
+    pub fn reasoning_state(&self) -> Option<&ReasoningState> {
+        self.reasoning_state.as_deref()
     }
 
     /// The assistant's tool calls.
@@ -223,10 +245,11 @@ impl ChatMessage {
         [self.reasoning(), self.text()].into_iter().chain(arguments)
     }
 
-    /// Number of characters in the text, the reasoning and the tool calls.
+    /// Number of characters in the text, the reasoning with its state, and the tool calls.
     pub fn char_count(&self) -> usize {
         let calls = self.tool_calls.iter().flat_map(|call| [&call.name, &call.arguments]);
-        calls.chain([&*self.text, &self.reasoning]).map(|text| text.chars().count()).sum()
+        calls.chain([&*self.text, &self.reasoning]).map(|text| text.chars().count()).sum::<usize>()
+            + self.reasoning_state().map_or(0, ReasoningState::size)
     }
 }
 
@@ -245,12 +268,22 @@ pub struct ChatMessageRef<'r> {
     pub images: &'r [Image],
     /// Reasoning of an earlier assistant turn; otherwise empty.
     pub reasoning: &'r str,
+    /// The provider's state of an earlier assistant turn.
+    pub reasoning_state: Option<&'r ReasoningState>,
 }
 
 impl<'r> ChatMessageRef<'r> {
     /// Creates a text-only message.
     pub const fn new(role: Role, text: &'r str) -> Self {
-        Self { role, text, tool_calls: &[], call_id: None, images: &[], reasoning: "" }
+        Self {
+            role,
+            text,
+            tool_calls: &[],
+            call_id: None,
+            images: &[],
+            reasoning: "",
+            reasoning_state: None,
+        }
     }
 }
 
@@ -263,6 +296,7 @@ impl<'r> From<&'r ChatMessage> for ChatMessageRef<'r> {
             call_id: message.tool_call_id(),
             images: &message.images,
             reasoning: &message.reasoning,
+            reasoning_state: message.reasoning_state(),
         }
     }
 }
@@ -273,6 +307,7 @@ impl From<ChatMessageRef<'_>> for ChatMessage {
         let (tool_calls, images) = (message.tool_calls.to_vec(), message.images.to_vec());
         Self { tool_calls, call_id, images, ..Self::from_role_and_text(message.role, message.text) }
             .with_reasoning(message.reasoning)
+            .with_reasoning_state(message.reasoning_state.cloned())
     }
 }
 
@@ -319,6 +354,14 @@ impl InferenceRequest {
             ..ChatMessageRef::new(self.prompt_role, &self.prompt)
         };
         system.into_iter().chain(history).chain([prompt])
+    }
+
+    /// Removes the reasoning state for which `is_kept` is false. Returns the number of messages that lose it.
+    pub fn retain_reasoning_state(&mut self, is_kept: impl Fn(&ReasoningState) -> bool) -> usize {
+        self.history
+            .iter_mut()
+            .filter_map(|it| it.reasoning_state.take_if(|it| !is_kept(it)))
+            .count()
     }
 
     /// Whether any message has images.

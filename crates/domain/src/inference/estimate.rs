@@ -131,6 +131,8 @@ pub fn prompt_tokens_upper_bound(request: &InferenceRequest) -> usize {
             .chain(calls)
             .chain(tools)
             .chain(request.original.iter().flat_map(|it| it.unread_texts()).map(String::len))
+            .chain([request.extra.text().len()])
+            .chain(request.history.iter().filter_map(|it| Some(it.reasoning_state()?.size())))
             .chain(request.suffix.as_ref().map(String::len))
             .chain(request.prefix.as_ref().map(|it| it.len()))
             .sum::<usize>()

@@ -66,6 +66,7 @@ impl InferenceRequest {
                 reasoning: it.reasoning.clone(),
                 ..QuestionMessage::new(Role::Assistant.as_str(), &it.text)
             }),
+            extra: self.extra.to_json(),
             grammar,
             messages: self.messages().map(convert_message).collect(),
             parallel_tool_calls: tools.and_then(|it| it.is_parallel),
@@ -118,6 +119,7 @@ impl InferenceRequest {
                 top_logprobs: self.logprobs.map(|it| it.top),
                 prompt_logprobs: self.logprobs.is_some_and(|it| it.has_prompt),
                 reasoning_effort: self.reasoning_effort.map(str::to_owned),
+                extra: self.extra.values().keys().cloned().collect(),
             },
             ..AnswerPayload::default()
         }

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::inference::continuation::AnswerPrefix;
 use crate::inference::conversation::{ChatMessage, Conversation, InferenceRequestKind, Role};
+use crate::inference::extra::ExtraParameters;
 use crate::inference::image::Image;
 use crate::inference::logprobs::{LogprobsOptions, TOP_LOGPROBS_MAX};
 use crate::inference::route::PromptComplexity;
@@ -140,6 +141,9 @@ pub struct RawInferenceRequest {
     pub logit_bias: BTreeMap<u32, f64>,
     /// Random seed, for reproducible sampling; -1 means none.
     pub seed: Option<i64>,
+    /// Parameters that the node does not know. Other nodes do not get them.
+    #[serde(skip)]
+    pub extra: ExtraParameters,
     /// Stop sequences; empty ones are ignored.
     pub stop: Vec<String>,
     /// Reasoning effort for a reasoning model, from `none` to `max`; see `REASONING_EFFORTS`.
@@ -367,8 +371,9 @@ impl RawInferenceRequest {
             self.history.iter().map(ChatMessage::char_count).sum::<usize>() + prefix_chars;
         let tool_chars =
             tools.as_ref().map_or(0, |tools| tools.tool_definitions_text().chars().count());
+        let extra_chars = self.extra.text().chars().count();
         let (chars, chars_max) =
-            (prompt_chars + history_chars + tool_chars, limits.prompt_chars_max);
+            (prompt_chars + history_chars + tool_chars + extra_chars, limits.prompt_chars_max);
         // Embedding and rerank inputs are processed one by one; only the body size limits their sum.
         if chars > chars_max && !self.kind.is_embedding_or_rerank() {
             return Err(RequestError::PromptTooLong { chars, chars_max });
@@ -443,6 +448,7 @@ impl RawInferenceRequest {
                 logit_bias: validate_logit_bias(self.logit_bias)?,
             },
             reasoning_effort: validate_reasoning_effort(self.reasoning_effort)?,
+            extra: Arc::new(self.extra),
             stop: validate_stop_sequences(self.stop)?,
             tier: self.tier.as_deref().map(str::parse::<Tier>).transpose()?,
             model: self.model.map(validate_model_name).transpose()?,
@@ -532,6 +538,7 @@ impl From<&InferenceRequest> for RawInferenceRequest {
             top_logprobs: request.logprobs.map(|options| i64::from(options.top)),
             has_prompt_logprobs: request.logprobs.is_some_and(|options| options.has_prompt),
             seed: sampling.seed.and_then(|seed| i64::try_from(seed).ok()),
+            extra: ExtraParameters::default(),
             stop: request.stop.clone(),
             reasoning_effort: request.reasoning_effort.map(str::to_owned),
             tier: None,

@@ -108,6 +108,8 @@ impl AnswerReader {
             return Err(ReadError::Invalid(format!("the response has no `{field}`")));
         }
         self.read_metadata(&mut response);
+        let items = response[field].as_array().filter(|_| !is_kept).into_iter().flatten();
+        self.summary.reasoning_items.extend(items.filter(|it| is_reasoning_item(it)).cloned());
         let (mut text, mut reasoning) = (String::new(), String::new());
         visit_parts(&mut response, &mut |part| match part {
             Part::Text(it) => text.push_str(it),
@@ -143,6 +145,9 @@ impl AnswerReader {
             return Ok(false);
         }
         self.read_metadata(&mut data);
+        if !self.keeps_events {
+            self.collect_reasoning_item(&data);
+        }
         let name = if name == "message" { "" } else { name };
         let event = Event {
             name: name.to_owned(),
@@ -209,6 +214,24 @@ impl AnswerReader {
             }
         };
         summary
+    }
+
+    fn collect_reasoning_item(&mut self, event: &Value) {
+        let items = &mut self.summary.reasoning_items;
+        let item = match type_of(event) {
+            "response.output_item.done" => &event["item"],
+            "content_block_start" => &event["content_block"],
+            _ => &Value::Null,
+        };
+        items.extend(is_reasoning_item(item).then(|| item.clone()));
+        for key in ["thinking", "signature"] {
+            if let (Some(delta), Some(block)) = (event["delta"][key].as_str(), items.last_mut()) {
+                match &mut block[key] {
+                    Value::String(text) => text.push_str(delta),
+                    other => *other = delta.into(),
+                }
+            }
+        }
     }
 
     /// Reads the model, the usage and the stop reason from a response or an event.
@@ -523,6 +546,14 @@ impl AnswerReader {
             }
             tool_calls.push(call);
         });
+    }
+}
+
+/// Whether an item or a block is reasoning that the provider wants back.
+fn is_reasoning_item(item: &Value) -> bool {
+    match type_of(item) {
+        "reasoning" => item["encrypted_content"].is_string(),
+        kind => kind == "thinking" || kind == "redacted_thinking",
     }
 }
 

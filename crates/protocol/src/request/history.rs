@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use super::{ClientRequest, text_part};
-use crate::{Api, type_of};
+use crate::{Api, opaque, type_of};
 
 impl ClientRequest {
     pub(super) fn messages_mut(&mut self) -> Option<&mut Vec<Value>> {
@@ -17,9 +17,19 @@ impl ClientRequest {
         let Some(messages) = self.messages_mut() else { return };
         let mut omitted = Vec::new();
         match api {
-            Api::Chat => {}
+            Api::Chat => messages.iter_mut().filter_map(Value::as_object_mut).for_each(|message| {
+                if message.get("reasoning_details").is_some_and(|it| opaque::is_own(&it[0]["data"]))
+                {
+                    message.shift_remove("reasoning_details");
+                    omitted.push("reasoning_details".to_owned());
+                }
+            }),
             Api::Responses => messages.retain_mut(|item| {
-                let is_own = item["id"].as_str().is_some_and(is_own_item_id);
+                if let Some(message) = opaque::expand_compaction(item) {
+                    *item = message;
+                }
+                let is_own = item["id"].as_str().is_some_and(is_own_item_id)
+                    || opaque::is_own(&item["encrypted_content"]);
                 let is_own_reasoning = is_own && type_of(item) == "reasoning";
                 omitted.extend(is_own_reasoning.then(|| "reasoning".to_owned()));
                 if let Some(fields) = item.as_object_mut().filter(|_| is_own) {
@@ -139,10 +149,11 @@ fn is_own_item_id(id: &str) -> bool {
     )
 }
 
-/// Whether a block is reasoning that this node wrote, whose signature is the message id.
+/// Whether a block is reasoning that this node wrote, whose signature is the message id, or its own state.
 fn is_own_thinking(block: &Value) -> bool {
     type_of(block) == "thinking"
         && block["signature"].as_str().is_some_and(|it| it.starts_with("msg_"))
+        || type_of(block) == "redacted_thinking" && opaque::is_own(&block["data"])
 }
 
 /// Replaces the characters that other APIs allow in the id of a tool call, and Anthropic's does not.

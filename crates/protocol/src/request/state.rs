@@ -13,7 +13,49 @@ const STATE_FIELDS: [&str; 5] =
 /// Fields with which a gateway such as OpenRouter chooses other models than the one that the key was checked for.
 const ROUTING_FIELDS: [&str; 3] = ["models", "fallbacks", "preset"];
 
+/// Starts of the types of the tools that a provider runs, and whose results it bills as input.
+const HOSTED_TOOL_PREFIXES: [&str; 7] =
+    ["web_", "code_", "file_search", "image_generation", "mcp", "x_search", "openrouter:"];
+
+/// Top-level fields that turn such tools on.
+const HOSTED_TOOL_FIELDS: [&str; 4] =
+    ["mcp_servers", "web_search_options", "plugins", "search_parameters"];
+
 impl ClientRequest {
+    /// Removes the tools that the provider runs, since no limit bounds the input tokens that they add.
+    pub fn omit_hosted_tools(&mut self) {
+        let omitted = &mut self.omitted_hosted_tools;
+        for name in HOSTED_TOOL_FIELDS {
+            omitted.extend(self.body.shift_remove(name).map(|_| name.to_owned()));
+        }
+        let Some(tools) = self.body.get_mut("tools").and_then(Value::as_array_mut) else { return };
+        let is_hosted = |it: &mut Value| {
+            HOSTED_TOOL_PREFIXES.iter().any(|prefix| type_of(it).starts_with(prefix))
+        };
+        omitted.extend(tools.extract_if(.., is_hosted).map(|it| type_of(&it).to_owned()));
+        if omitted.is_empty() {
+            return;
+        }
+        let names: Vec<Value> =
+            tools.iter().map(|it| it.get("function").unwrap_or(it)["name"].clone()).collect();
+        let choice = self.field("tool_choice");
+        let chosen = &choice.get("function").unwrap_or(choice)["name"];
+        let is_mode = choice.is_string() || ["auto", "any", "none"].contains(&type_of(choice));
+        if !is_mode && !names.contains(chosen) {
+            self.body.shift_remove("tool_choice");
+        }
+        if names.is_empty() {
+            self.body.retain(|name, _| {
+                !["tools", "tool_choice", "parallel_tool_calls"].contains(&&**name)
+            });
+        }
+    }
+
+    /// The types and fields that [`Self::omit_hosted_tools`] has removed.
+    pub fn omitted_hosted_tools(&self) -> &[String] {
+        &self.omitted_hosted_tools
+    }
+
     /// Restricts the request to what an API key may forward. Returns `false` if it depends on state at the provider
     /// or on a second model, and must therefore be translated.
     #[must_use]

@@ -173,11 +173,7 @@ async fn every_api_reports_an_invalid_field_by_its_own_field_name() {
             merge(chat("a"), json!({ "options": { "temperature": "a" } })),
             "options.temperature",
         ),
-        (
-            "/api/chat",
-            merge(chat("a"), json!({ "options": { "mirostat": 2 } })),
-            "options.mirostat",
-        ),
+        ("/api/chat", merge(chat("a"), json!({ "options": { "echo": true } })), "options.echo"),
         ("/api/chat", merge(chat("a"), json!({ "grammar": "root ::= \"a\"" })), "grammar"),
         ("/api/generate", json!({ "prompt": "too long" }), "prompt"),
         ("/v1/systemone", questions(&"a".repeat((8 << 20) + 1)), "state"),
@@ -221,29 +217,16 @@ async fn typed_questions_are_forwarded_unchanged_and_answered_with_a_proof() {
     );
 }
 
-/// Covers, on every API, values that clients send as defaults and values that would change the answer.
+/// Covers, on every API, values that clients send as defaults and values that ask for another kind of response.
 #[tokio::test]
 async fn an_unsupported_parameter_is_ignored_if_harmless_and_otherwise_rejected() {
     let ScriptedApp { app, .. } = &start_scripted_app(HttpLimits::default()).await;
     let tools = json!([{ "type": "function", "function": { "name": "f" } }]);
     let cases = [
         ("functions", json!([]), json!([{ "name": "f" }])),
-        ("structured_outputs", json!({}), json!({ "choice": ["a", "b"] })),
-        ("guided_choice", json!(null), json!(["a", "b"])),
-        ("guided_json", json!(null), json!({})),
-        ("guided_regex", json!(null), json!("a")),
-        ("guided_grammar", json!(null), json!("a")),
-        ("json_schema", json!(null), json!({})),
         ("modalities", json!(["text"]), json!(["text", "audio"])),
-        ("best_of", json!(1), json!(2)),
         ("prompt_logprobs", json!(null), json!(2)),
-        ("ignore_eos", json!(false), json!(true)),
-        ("min_tokens", json!(0), json!(5)),
-        ("stop_token_ids", json!([]), json!([2])),
-        ("bad_words", json!([]), json!(["a"])),
-        ("typical_p", json!(1.0), json!(0.5)),
-        ("mirostat", json!(0), json!(2)),
-        ("chat_template_kwargs", json!({ "enable_thinking": false }), json!({ "persona": "a" })),
+        ("return_token_ids", json!(false), json!(true)),
         ("options", json!({}), json!({ "num_ctx": 4096 })),
     ];
     let native_path = "/api/v1/inference/generate";
