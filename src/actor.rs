@@ -227,7 +227,7 @@ impl ActorMessageContext {
 /// Runs CPU-bound `work` on the blocking thread pool, and propagates its panic.
 pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     let span = tracing::Span::current();
-    output_or_panic(tokio::task::spawn_blocking(move || span.in_scope(work)).await).await
+    output_or_panic(bizra_os::task::spawn_blocking(move || span.in_scope(work)).await).await
 }
 
 /// Joins the tasks of a batch and concatenates their results by index. Propagates panics. Dropping the future aborts

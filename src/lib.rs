@@ -91,7 +91,6 @@ pub mod actors {
 pub mod adapters {
     pub mod agent_io;
     pub mod constitution_file;
-    pub mod mcp;
     #[cfg(feature = "otlp")]
     pub mod otlp;
     pub mod pdf;

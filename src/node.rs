@@ -650,7 +650,7 @@ impl InProcessNode {
     pub async fn shutdown(&self) -> RootSupervisorExit {
         let exit = self.root.shutdown(self.shutdown_timeout).await;
         let store = Arc::clone(&self.store.0);
-        if tokio::task::spawn_blocking(move || store.close()).await.is_err() {
+        if bizra_os::task::spawn_blocking(move || store.close()).await.is_err() {
             warn!("failed to close the store");
         }
         exit

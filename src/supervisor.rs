@@ -226,7 +226,7 @@ impl Supervisor {
         if let Some(result) = immediate_result {
             return finish(result.map_err(|failure| root::error_message(&*failure)));
         }
-        tokio::spawn(async move {
+        bizra_os::task::spawn(async move {
             finish(match tokio::time::timeout(start_timeout, launch_future).await {
                 Ok(result) => result.map_err(|failure| root::error_message(&*failure)),
                 Err(_) => {

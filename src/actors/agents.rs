@@ -18,6 +18,7 @@ use bizra_agents::turn::{
 };
 use bizra_config::{AgentsConfig, Config};
 use bizra_domain::inference::request::RequestLimits;
+use bizra_mcp::client::McpServer;
 use bizra_os::clock;
 use bizra_os::clock::now_unsigned_ms as now_ms;
 use bizra_p2p::membership::MembershipWatchSender;
@@ -41,7 +42,6 @@ use tracing::{debug, info, warn};
 
 use crate::actor::{Actor, ActorError, ActorMessageContext, ChildProcesses, output_or_panic};
 use crate::adapters::agent_io::WebPageFetcher;
-use crate::adapters::mcp::McpServer;
 use crate::messages::addr::{ActorMessage, ActorName, Addr, Deadline, Reply, run_unless_cancelled};
 use crate::messages::agents::{AgentLaunchParams, AgentsMsg};
 use crate::messages::envelope::EnvelopeMsg;
@@ -176,7 +176,7 @@ impl Actor for AgentsActor {
             warn!(actor = NAME, %error, "sandbox unavailable; agents are paused");
         }
         let scheduler_runtime = Arc::clone(&runtime);
-        let scheduler = tokio::spawn(async move {
+        let scheduler = bizra_os::task::spawn(async move {
             tokio::join!(scheduler_runtime.run_scheduler(), scheduler_runtime.accept_migrations());
         });
         Ok(AgentsActorState { runtime, scheduler: AbortOnDropHandle::new(scheduler) })

@@ -34,7 +34,7 @@ impl Actor for AuditActor {
 
     async fn start(&self) -> Result<(), ActorError> {
         let log = Arc::clone(&self.log);
-        tokio::task::spawn_blocking(move || log.start()).await??;
+        bizra_os::task::spawn_blocking(move || log.start()).await??;
         Ok(())
     }
 
@@ -68,7 +68,7 @@ impl Actor for AuditActor {
     async fn stop(&self, (): &mut (), is_supervisor_requested: bool) {
         if is_supervisor_requested {
             let log = Arc::clone(&self.log);
-            let _ = tokio::task::spawn_blocking(move || log.close()).await;
+            let _ = bizra_os::task::spawn_blocking(move || log.close()).await;
         }
     }
 }

@@ -138,7 +138,7 @@ impl Actor for ConsensusActor {
         self.meter.record_block_height(height);
         let (commands, receiver) = mpsc::channel(Self::MAILBOX_CAPACITY);
         self.shared.commands.send_replace(commands);
-        let driver = tokio::spawn(Box::pin(ConsensusDriver::run(self.clone(), receiver)));
+        let driver = bizra_os::task::spawn(ConsensusDriver::run(self.clone(), receiver));
         Ok(ConsensusActorState {
             last_height: Arc::new(Mutex::new(height)),
             driver: AbortOnDropHandle::new(driver),

@@ -99,8 +99,8 @@ impl Actor for GossipActor {
         }));
         let (reports, answers) = PeerRoutingEntry::subscribe_to_answer_reports(&self.peer_slots);
         let tasks = [
-            tokio::spawn(Arc::clone(&service).run_gossip_loop(reports)),
-            tokio::spawn(Arc::clone(&service).spot_check_peer_answers(answers)),
+            bizra_os::task::spawn(Arc::clone(&service).run_gossip_loop(reports)),
+            bizra_os::task::spawn(Arc::clone(&service).spot_check_peer_answers(answers)),
         ];
         Ok(GossipActorState { service, tasks: tasks.map(AbortOnDropHandle::new) })
     }

@@ -92,13 +92,13 @@ impl Actor for HunterActor {
             missed_events: 0,
         }));
         let (webhook_sender, webhook_receiver) = mpsc::channel(WEBHOOK_QUEUE_MAX);
-        let sampling_task = AbortOnDropHandle::new(tokio::spawn(
+        let sampling_task = AbortOnDropHandle::new(bizra_os::task::spawn(
             self.clone().sampling_loop(Arc::clone(&detection), webhook_sender),
         ));
         Ok(HunterActorState {
             detection,
             sampling_task,
-            _webhook_task: AbortOnDropHandle::new(tokio::spawn(
+            _webhook_task: AbortOnDropHandle::new(bizra_os::task::spawn(
                 self.clone().webhook_loop(webhook_receiver),
             )),
         })

@@ -39,7 +39,7 @@ impl Actor for IdentityActor {
 
     async fn start(&self) -> Result<(), ActorError> {
         let keystore = Arc::clone(&self.keystore);
-        tokio::task::spawn_blocking(move || keystore.load_or_generate()).await??;
+        bizra_os::task::spawn_blocking(move || keystore.load_or_generate()).await??;
         Ok(())
     }
 

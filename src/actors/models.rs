@@ -151,8 +151,10 @@ impl ModelsActor {
         let task = Arc::clone(&self.tasks).run_pull(self.clone(), hub, info, plan);
         // Lock before spawning: the task removes its own handle and could finish before it is inserted.
         let mut abort_handles = self.tasks.lock_abort_handles();
-        abort_handles
-            .insert(id, tokio::spawn(shutdown.run_until_cancelled_owned(task)).abort_handle());
+        abort_handles.insert(
+            id,
+            bizra_os::task::spawn(shutdown.run_until_cancelled_owned(task)).abort_handle(),
+        );
     }
 
     fn cancel_model_pull(&self, id: &str) -> Result<PullInfo, ModelStoreOperationError> {

@@ -72,7 +72,7 @@ impl Actor for PatternMemoryActor {
 
     async fn start(&self) -> Result<Self::State, ActorError> {
         self.service.reload_from_store().await?;
-        Ok(AbortOnDropHandle::new(tokio::spawn(self.clone().maintenance_loop())))
+        Ok(AbortOnDropHandle::new(bizra_os::task::spawn(self.clone().maintenance_loop())))
     }
 
     async fn handle(

@@ -69,7 +69,7 @@ impl SandboxBinaryLocator {
             ))
         };
         let configured_path = self.configured_path.clone();
-        let file = tokio::task::spawn_blocking(move || {
+        let file = bizra_os::task::spawn_blocking(move || {
             let path = match configured_path {
                 Some(path) => program::find_executable(&path)
                     .ok_or("was not found at the path in agents.sandbox"),
@@ -190,7 +190,7 @@ impl Sandbox {
             .spawn()?;
         let shared = Arc::new(SandboxInner { control, kill: Notify::new(), exit: SetOnce::new() });
         let pid = child.id();
-        let monitor = tokio::spawn(monitor_process(child, Arc::clone(&shared)));
+        let monitor = bizra_os::task::spawn(monitor_process(child, Arc::clone(&shared)));
         Ok(Self { pid, shared, _monitor: AbortOnDropHandle::new(monitor) })
     }
 

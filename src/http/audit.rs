@@ -144,7 +144,7 @@ impl AuditedCall {
         let (outcome, ended) = oneshot::channel();
         let app = app.clone();
         let recorded = change.clone();
-        let outcome_write = tokio::spawn(async move {
+        let outcome_write = bizra_os::task::spawn(async move {
             let outcome = ended.await.unwrap_or_else(|_| "unknown: interrupted".to_owned());
             let change = recorded.0.get().cloned().unwrap_or_default();
             if let Err(reason) = record(&app, AuditEvent::Outcome { call, change, outcome }).await {

@@ -104,7 +104,7 @@ async fn read_and_parse<T: Send + 'static>(
         return parse(error_format, &bytes);
     }
     let values_max = limits.body_values_max;
-    let parse_task = tokio::task::spawn_blocking(move || {
+    let parse_task = bizra_os::task::spawn_blocking(move || {
         if json_value_count_upper_bound(&bytes) > values_max {
             let error = format!("the body has more than {values_max} JSON values");
             return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "BODY_TOO_LARGE", error));

@@ -143,7 +143,7 @@ pub(super) async fn export_conversation(
     }
     let local_keys = app.handles.identity.list(deadline).await?;
     // Verifies one signature per turn.
-    let bundles = tokio::task::spawn_blocking(move || {
+    let bundles = bizra_os::task::spawn_blocking(move || {
         let add_proof = |(bundle, proof)| add_transparency_log_proof(bundle, proof, &local_keys);
         turns.into_iter().map(add_proof).collect()
     });
@@ -188,7 +188,7 @@ async fn verify_bundle_from_response(
         bytes_max: BUNDLE_BYTES_MAX,
         ..VerifyOptions::default()
     };
-    let verify_task = tokio::task::spawn_blocking(move || {
+    let verify_task = bizra_os::task::spawn_blocking(move || {
         verify_and_extract_bundle(bytes.as_bytes(), clock::now_ms(), &options)
     });
     let (report, verified) =

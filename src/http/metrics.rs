@@ -91,7 +91,7 @@ async fn collect_and_encode(app: &AppState, deadline: Deadline) -> Result<Metric
             open_metrics: text.into(),
         })
     };
-    tokio::task::spawn_blocking(encode).await.map_err(|error| error.to_string())?
+    bizra_os::task::spawn_blocking(encode).await.map_err(|error| error.to_string())?
 }
 
 /// Whether `Accept` names OpenMetrics. Other scrapers get the Prometheus format, which all of them can read.

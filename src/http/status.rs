@@ -43,7 +43,7 @@ pub(super) async fn status(
     let deadline = deadline.capped_to_timeout(QUERY_TIMEOUT);
     let data_dir = app.data_dir.clone();
     // A hung file system must not block the runtime.
-    let free_bytes = tokio::task::spawn_blocking(move || available_disk_bytes(&data_dir));
+    let free_bytes = bizra_os::task::spawn_blocking(move || available_disk_bytes(&data_dir));
     let (identity, constitution, tree, inference, federation, free_bytes) = tokio::join!(
         app.handles.identity.active(deadline),
         app.handles.gate_chain.constitution(deadline),

@@ -196,7 +196,7 @@ fn spawn_generation(
         Ok(answer.await??)
     };
     let work = ActorName::from(NAME).run_as_caller(work);
-    GenerationTask(tokio::spawn(work.instrument(tracing::Span::current())))
+    GenerationTask(bizra_os::task::spawn(work.instrument(tracing::Span::current())))
 }
 
 impl StreamingResponseState {

@@ -60,7 +60,7 @@ pub(super) async fn rotate_token(
         cluster.rotate_token(deadline).await??;
         return Ok(Json(RotateTokenResponse { rotated: true }));
     }
-    let task = tokio::task::spawn_blocking(move || {
+    let task = bizra_os::task::spawn_blocking(move || {
         let generate = || token_file::generate_and_store_token(&app.data_dir).map(BearerToken::new);
         app.auth.replace_token(generate).inspect(|()| app.handles.accounts.notify_revocation())
     });

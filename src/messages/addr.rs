@@ -16,6 +16,7 @@ use std::time::Duration;
 use arc_swap::ArcSwapOption;
 use binding::{ActorInstanceTracker, AddrBindingState, KilledActorInstanceSet};
 use callers::PendingCallCounts;
+use futures_util::future::BoxFuture;
 use mailbox::MailboxLimiter;
 pub use mailbox::MailboxPermit;
 pub(crate) use mailbox::{MailboxItem, QueuedMessage};
@@ -294,13 +295,13 @@ impl<M: ActorMessage> Addr<M> {
                 }
                 (SendOutcome::Refused(generation), _) => generation,
                 (SendOutcome::Unbound, _) => {
-                    self.with_deadline(deadline, self.wait_until_actor_running()).await??;
+                    self.wait_for_start(deadline).await??;
                     continue;
                 }
             };
             self.mailbox.meter.retries.inc();
             permit = permit.into_retry_permit();
-            self.with_deadline(deadline, self.wait_for_restart(generation)).await?;
+            self.wait_for_next_start(deadline, generation).await?;
             if crashed_generations.len() >= CRASHES_MAX {
                 let killed = self.mailbox.killed.lock().unwrap_or_else(PoisonError::into_inner);
                 crashed_generations.retain(|generation| !killed.contains(*generation));
@@ -366,6 +367,22 @@ impl<M: ActorMessage> Addr<M> {
         let _pending_call = self.mailbox.callers.track_pending_call();
         let result = tokio::time::timeout_at(deadline.0, work).await;
         result.map_err(|_| CallError::Timeout { actor: self.mailbox.name.clone() })
+    }
+
+    // These two are boxed, or each kind of call would carry, and compile, waits that are rare.
+    fn wait_for_start(
+        &self,
+        deadline: Deadline,
+    ) -> BoxFuture<'_, Result<Result<(), CallError>, CallError>> {
+        Box::pin(self.with_deadline(deadline, self.wait_until_actor_running()))
+    }
+
+    fn wait_for_next_start(
+        &self,
+        deadline: Deadline,
+        generation: u64,
+    ) -> BoxFuture<'_, Result<(), CallError>> {
+        Box::pin(self.with_deadline(deadline, self.wait_for_restart(generation)))
     }
 
     /// Waits until an actor instance is running at this address.

@@ -39,7 +39,7 @@ pub(super) async fn open_keystore(
         active_node_id.ok_or_else(|| StartError::Actors("the keystore has no identity".into()))
     };
     let map_join_error = |error: tokio::task::JoinError| StartError::Actors(error.into());
-    let owner = tokio::task::spawn_blocking(open).await.map_err(map_join_error)??;
+    let owner = bizra_os::task::spawn_blocking(open).await.map_err(map_join_error)??;
     // The health check reports an unwritable disk.
     if let Err(error) = store.set_owner_node_id(owner).await {
         warn!(%error, "failed to record the node id in the store");

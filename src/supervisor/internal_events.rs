@@ -32,7 +32,7 @@ pub(super) fn send_to_self_after(
     event: SupervisorInternalEvent,
 ) {
     let myself = myself.clone();
-    tokio::spawn(async move {
+    bizra_os::task::spawn(async move {
         tokio::time::sleep(delay).await;
         send_to_self(&myself, event);
     });

@@ -38,7 +38,7 @@ impl Supervisor {
                 let children: Vec<_> = (0..self.children.len())
                     .map(|child| (self.child_info(child, state), self.children[child].clone()))
                     .collect();
-                tokio::spawn(async move {
+                bizra_os::task::spawn(async move {
                     let mut tree = Vec::with_capacity(children.len());
                     for (mut info, spec) in children {
                         if let Some((nested, _)) = spec.launcher.as_supervisor() {
@@ -65,7 +65,7 @@ impl Supervisor {
                 {
                     let nested = nested.clone();
                     let group = self.child_info(child, state);
-                    tokio::spawn(async move {
+                    bizra_os::task::spawn(async move {
                         let result =
                             nested.inject_fault(Deadline::after(INJECT_TIMEOUT), name, fault).await;
                         let ActorInfo { name, state, .. } = group;

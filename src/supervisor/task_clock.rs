@@ -22,7 +22,7 @@ impl PeriodicTickCounter {
         let mut interval = tokio::time::interval(tick_interval);
         // Do not catch up on missed ticks.
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let task = tokio::spawn(async move {
+        let task = bizra_os::task::spawn(async move {
             loop {
                 interval.tick().await;
                 counter.0.fetch_add(1, Ordering::Relaxed);

@@ -9,6 +9,16 @@ mod table;
 use table::{BANNED_EVERYWHERE, LAYERS, Layer};
 
 #[test]
+fn the_dist_profile_optimizes_every_crate_that_release_does_not() {
+    let manifest: toml::Table = include_str!("../../Cargo.toml").parse().unwrap();
+    let exceptions = |profile: &str| manifest["profile"][profile]["package"].as_table().unwrap();
+    for (name, _) in exceptions("release").iter().filter(|it| it.1.get("opt-level").is_some()) {
+        let level = exceptions("dist").get(name).and_then(|it| it["opt-level"].as_integer());
+        assert_eq!(level, Some(3), "add {name} to [profile.dist.package]");
+    }
+}
+
+#[test]
 fn the_sources_follow_the_architecture_rules() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut violations = Vec::new();

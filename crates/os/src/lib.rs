@@ -1,4 +1,4 @@
-//! Operating system services: clock, private files, resource limits, hardware and process statistics.
+//! Operating system services: clock, private files, resource limits, tasks, hardware and process statistics.
 //! Cgroup limits and GPUs are detected only on Linux.
 //!
 //! # Example
@@ -29,3 +29,4 @@ pub mod open_files;
 pub mod private_file;
 pub mod process;
 pub mod program;
+pub mod task;

@@ -796,7 +796,7 @@ impl Store {
         read: impl FnOnce(&Self) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let store = Arc::clone(self);
-        let result = tokio::task::spawn_blocking(move || read(&store)).await;
+        let result = bizra_os::task::spawn_blocking(move || read(&store)).await;
         result.map_err(|error| StoreError::Read(error.to_string()))?
     }
 

@@ -129,7 +129,7 @@ impl AgentJournal {
         let (batch, journal) =
             (agent_changes_to_write_batch(&cache.registry, &changes, component), Arc::clone(self));
         // Spawned, so that memory stays consistent with the disk even if the caller is cancelled.
-        let write_task = tokio::spawn(async move {
+        let write_task = bizra_os::task::spawn(async move {
             cache.is_stale = true;
             journal.store.write_rows(batch).await.map_err(|error| map_store_error(&error))?;
             cache.registry.apply_persisted_entries(changes.rows);

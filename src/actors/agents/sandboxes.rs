@@ -128,7 +128,7 @@ impl SandboxProcessCache {
         }
         let (permit, this) = (Arc::clone(&self.compile_lock).lock_owned().await, Arc::clone(self));
         // Continues if the caller is cancelled, so that a retried migration or launch finds the result.
-        let compile_task = tokio::spawn(async move {
+        let compile_task = bizra_os::task::spawn(async move {
             let _permit = permit;
             if let Some(component) = this.find(&digest) {
                 return Ok(component);

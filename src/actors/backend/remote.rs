@@ -870,7 +870,8 @@ impl Actor for RemoteBackend {
 
     async fn start(&self) -> Result<RemoteBackendState, ActorError> {
         let backend = self.clone_with_persisted_models().await?;
-        let probe_task = AbortOnDropHandle::new(tokio::spawn(backend.clone().probe_loop()));
+        let probe_task =
+            AbortOnDropHandle::new(bizra_os::task::spawn(backend.clone().probe_loop()));
         Ok(RemoteBackendState { backend, _probe_task: probe_task })
     }
 

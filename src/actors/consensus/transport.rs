@@ -126,7 +126,7 @@ impl ConsensusPeerStreams {
 }
 
 fn spawn_abort_on_drop(work: impl Future<Output = ()> + Send + 'static) -> AbortOnDropHandle<()> {
-    AbortOnDropHandle::new(tokio::spawn(work))
+    AbortOnDropHandle::new(bizra_os::task::spawn(work))
 }
 
 async fn write_loop(

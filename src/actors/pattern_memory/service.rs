@@ -137,7 +137,7 @@ impl PatternService {
             seq
         };
         let service = Arc::clone(self);
-        let task = tokio::spawn(async move {
+        let task = bizra_os::task::spawn(async move {
             let mut writer_state = service.writer_state.lock().await;
             while writer_state.last_dequeued_seq < seq {
                 service.commit_batch(&mut writer_state).await;

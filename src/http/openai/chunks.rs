@@ -13,7 +13,9 @@ use utoipa::ToSchema;
 
 use crate::http::error::ApiError;
 use crate::http::error_format;
-use crate::http::generation::{AnswerWithRequestChanges, ResponseEncoder, sse_event};
+use crate::http::generation::{
+    AnswerWithRequestChanges, ResponseEncoder, json_with_prefix_and_suffix, sse_event,
+};
 use crate::http::openai::completion_response::{
     BizraResponseMetadata, CompletionCommonFields, CompletionEndpoint, FinishedCompletion,
     OpenAiUsage, build_response, now_unix_s, to_reasoning_details,
@@ -146,6 +148,8 @@ pub(in crate::http) struct OpenAiCompletionEncoder {
     include_usage: bool,
     /// Echoed prompt that precedes the completion; empty unless `echo` is set.
     echoed_prompt: String,
+    /// The parts of a text chunk before and after the text, as long as `head` stays the same.
+    text_template: Option<(String, String)>,
 }
 
 impl OpenAiCompletionEncoder {
@@ -166,6 +170,7 @@ impl OpenAiCompletionEncoder {
             head,
             include_usage: parameters.wants_usage_chunk(),
             echoed_prompt: String::new(),
+            text_template: None,
         }
     }
 
@@ -214,7 +219,7 @@ impl ResponseEncoder for OpenAiCompletionEncoder {
     }
 
     fn record_model_and_prompt_tokens(&mut self, model: String, _prompt_tokens: usize) {
-        self.head.model = model;
+        (self.head.model, self.text_template) = (model, None);
     }
 
     fn reasoning_delta(&mut self, reasoning: String) -> String {
@@ -229,7 +234,18 @@ impl ResponseEncoder for OpenAiCompletionEncoder {
     }
 
     fn text_delta(&mut self, text: String) -> String {
-        self.encode_delta(OpenAiDelta { content: Some(text), ..OpenAiDelta::default() })
+        let (before, after) = self.text_template.take().unwrap_or_else(|| {
+            let empty = self.encode_delta(OpenAiDelta {
+                content: Some(String::new()),
+                ..OpenAiDelta::default()
+            });
+            // No string follows the text.
+            let (before, after) = empty.rsplit_once("\"\"").unwrap_or_default();
+            (before.to_owned(), after.to_owned())
+        });
+        let event = json_with_prefix_and_suffix(&[&before], &text, &after);
+        self.text_template = Some((before, after));
+        event
     }
 
     fn finish(&mut self, finished: AnswerWithRequestChanges) -> String {

@@ -176,7 +176,7 @@ fn upgrade(
         tracing::info!(peer = %peer.0, reason = close_reason.as_str(), "socket closed");
         drop((socket_permit, open_gauge));
     };
-    tokio::spawn(session.instrument(span));
+    bizra_os::task::spawn(session.instrument(span));
 
     let mut response = Response::new(Body::empty());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;

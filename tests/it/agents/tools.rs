@@ -8,7 +8,7 @@ use crate::openai::mock::{
 };
 use crate::python;
 use bizra_config::McpServerConfig;
-use bizra_omega::adapters::mcp::McpServer;
+use bizra_mcp::client::McpServer;
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 const CHAT: &str = "/../../v1/chat/completions";

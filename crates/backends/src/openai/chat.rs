@@ -18,7 +18,8 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use crate::openai::chunk::{
-    ChunkDelta, ChunkUsage, CompletionStreamEvent, parse_chunk_or_response, parse_event,
+    ChunkDelta, ChunkUsage, CompletionStreamEvent, TextChunkTemplate, parse_chunk_or_response,
+    parse_event,
 };
 use crate::upstream::{
     LOGPROBS_MAX, RESPONSE_BYTES_MAX, ServerTimeouts, TEXT_BYTES_MAX, drain_in_background,
@@ -38,6 +39,7 @@ const EVENT_BYTES_MAX: usize = 256 * 1024;
 pub struct OpenAiEventStream {
     response: Option<Response>,
     parser: SseParser,
+    template: TextChunkTemplate,
     timeouts: ServerTimeouts,
     has_started: bool,
     finish_reason: Option<FinishReason>,
@@ -91,6 +93,7 @@ impl OpenAiEventStream {
         Self {
             response: Some(response),
             parser: SseParser::new(EVENT_BYTES_MAX),
+            template: TextChunkTemplate::default(),
             timeouts,
             has_started: false,
             finish_reason: None,
@@ -172,7 +175,10 @@ impl OpenAiEventStream {
     }
 
     fn handle_event(&mut self, event: &SseEvent) -> Result<Option<GenerationEvent>, ServerError> {
-        let mut delta = match parse_event(event)? {
+        if let Some(text) = self.template.read(event) {
+            return self.handle_delta(ChunkDelta { text, ..ChunkDelta::default() });
+        }
+        let delta = match parse_event(event)? {
             // llama-cpp-python sends only `[DONE]` when it aborts an answer for another request, so this alone does not
             // prove that the text is complete.
             CompletionStreamEvent::Done => {
@@ -185,6 +191,14 @@ impl OpenAiEventStream {
             }
             CompletionStreamEvent::Delta(delta) => delta,
         };
+        self.template.learn(event, &delta);
+        self.handle_delta(delta)
+    }
+
+    fn handle_delta(
+        &mut self,
+        mut delta: ChunkDelta,
+    ) -> Result<Option<GenerationEvent>, ServerError> {
         self.has_started = true;
         let has_call = !delta.tool_calls.is_empty();
         self.received_bytes +=

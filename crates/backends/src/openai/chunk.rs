@@ -198,6 +198,45 @@ impl ChunkContent {
     }
 }
 
+/// Reads the chunks that differ from an earlier one only in their text, which is nearly all of them, without parsing
+/// the rest again.
+#[derive(Debug, Default)]
+pub struct TextChunkTemplate {
+    /// The JSON before and after the string that holds the text; empty until a chunk has shown them.
+    before: String,
+    after: String,
+}
+
+impl TextChunkTemplate {
+    /// Returns the text of `event`, if that is not empty and all else is as in the chunk that was learned.
+    pub fn read(&self, event: &SseEvent) -> Option<String> {
+        let string = event.data.strip_prefix(&self.before)?.strip_suffix(&self.after)?;
+        let is_chunk = !self.before.is_empty() && event.name != "error";
+        serde_json::from_str(string).ok().filter(|text: &String| is_chunk && !text.is_empty())
+    }
+
+    /// Learns from `event`, which was parsed as `delta`, if it has nothing but text.
+    pub fn learn(&mut self, event: &SseEvent, delta: &ChunkDelta) {
+        self.before.clear();
+        let plain = ChunkDelta {
+            text: delta.text.clone(),
+            model: delta.model.clone(),
+            ..ChunkDelta::default()
+        };
+        if delta.text.is_empty() || *delta != plain {
+            return;
+        }
+        let string = Value::from(plain.text).to_string();
+        let mut parts = event.data.split(&string);
+        if let (Some(before), Some(after), None) = (parts.next(), parts.next(), parts.next())
+            && before.trim_end().ends_with("\"content\":")
+        {
+            self.before.push_str(before);
+            after.clone_into(&mut self.after);
+        }
+    }
+}
+
 /// Parses one server-sent event.
 ///
 /// # Errors
@@ -357,6 +396,26 @@ fn parse_finish_reason(finish_reason: &str) -> FinishReason {
 
 #[cfg(test)]
 mod tests {
+    proptest::proptest! {
+        #[test]
+        fn a_template_reads_what_the_parser_reads(
+            texts in proptest::collection::vec("|m|content|[a\"\\\\,:{} ]{1,6}", 2..6),
+            // Raw JSON that follows a text, and may end its object.
+            tails in proptest::collection::vec(r#"|||,"reasoning":"r"|\},"finish_reason":"stop","x":\{"a":"b""#, 6),
+        ) {
+            let mut template = TextChunkTemplate::default();
+            for (text, tail) in texts.into_iter().zip(tails) {
+                let data = format!(r#"{{"model":"m","choices":[{{"delta":{{"content":{}{tail}}}}}]}}"#, Value::from(text));
+                let event = SseEvent { name: String::new(), data };
+                let delta = parse_chunk_or_response(&event.data).unwrap();
+                match template.read(&event) {
+                    Some(text) => assert_eq!(ChunkDelta { text, model: Some("m".to_owned()), ..ChunkDelta::default() }, delta),
+                    None => template.learn(&event, &delta),
+                }
+            }
+        }
+    }
+
     use bizra_protocol::tool_calls::{ClientToolCall, ToolCallAccumulator};
 
     use super::*;

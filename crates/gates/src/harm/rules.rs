@@ -81,6 +81,8 @@ pub struct SecretRuleSet {
     keywords: AhoCorasick,
     /// Index into `rules` of the rule that each keyword belongs to.
     keyword_rules: Vec<usize>,
+    /// Indices of the rules without keywords, which run on every text.
+    unconditional_rules: Vec<usize>,
 }
 
 /// A secret matched by a rule.
@@ -131,6 +133,9 @@ impl SecretRuleSet {
             .build(keywords);
         Ok(Self {
             keywords: keywords.map_err(|error| error.to_string())?,
+            unconditional_rules: (0..rules.len())
+                .filter(|it| rules[*it].keywords.is_empty())
+                .collect(),
             rules,
             allowlists,
             keyword_rules,
@@ -174,8 +179,8 @@ impl SecretRuleSet {
                 );
             }
         }
-        for rule in self.rules.iter().filter(|rule| rule.keywords.is_empty()) {
-            self.collect_rule_matches(rule, text, 0, &mut matches);
+        for index in &self.unconditional_rules {
+            self.collect_rule_matches(&self.rules[*index], text, 0, &mut matches);
         }
         matches
     }

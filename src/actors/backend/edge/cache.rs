@@ -290,7 +290,7 @@ impl ModelCache {
         &self,
         work: impl Future<Output = T> + Send + 'static,
     ) -> JoinHandle<Option<T>> {
-        tokio::spawn(self.shutdown.clone().run_until_cancelled_owned(work))
+        bizra_os::task::spawn(self.shutdown.clone().run_until_cancelled_owned(work))
     }
 
     /// Awaits `work`, but never returns if the cache was closed meanwhile. This hides errors caused by the shutdown, so
@@ -539,7 +539,7 @@ impl ModelCache {
                 continue;
             }
             let source = model.source.clone();
-            let digest_task = tokio::task::spawn_blocking(move || {
+            let digest_task = bizra_os::task::spawn_blocking(move || {
                 compute_model_digest(&source, cached_digest.as_ref())
             });
             let Ok(Ok(computed)) = digest_task.await else { continue };
@@ -886,7 +886,7 @@ impl ModelCache {
         };
         let cache = Arc::clone(self);
         // Every pull, import or removal changes the directory fingerprint, so it is visible immediately.
-        let scan_task = tokio::task::spawn_blocking(move || {
+        let scan_task = bizra_os::task::spawn_blocking(move || {
             let dir_fingerprint = cache.shared.scanner.directories_fingerprint();
             (cached_fingerprint != Some(dir_fingerprint)).then(|| {
                 (dir_fingerprint, cache.shared.scanner.scan(cache.find_llama_server().as_ref()))

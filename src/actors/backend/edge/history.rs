@@ -86,7 +86,7 @@ impl EngineProcessHistory {
             stats.publish_actor_event(&self.name, ActorLifecycleChange::Restarted, None);
         }
         let (name, stats) = (self.name.clone(), Arc::downgrade(&self.stats));
-        tokio::spawn(async move {
+        bizra_os::task::spawn(async move {
             let exit_reason = exit.await;
             let Some(stats) = stats.upgrade() else { return };
             warn!(actor = NAME, engine = name.as_str(), end = exit_reason, "engine exited");

@@ -1,4 +1,4 @@
-//! A client of the Model Context Protocol (<https://modelcontextprotocol.io>) for tools, over stdio or Streamable HTTP.
+//! A client for the tools of an MCP server, over stdio or Streamable HTTP.
 
 use std::io::{Error, ErrorKind, Result};
 use std::path::Path;
@@ -13,6 +13,7 @@ use bizra_config::secrets::register_secret;
 use bizra_config::{API_KEY_BYTES_MAX, McpServerConfig};
 use bizra_domain::inference::tools::Tool;
 use bizra_os::private_file;
+use futures_util::future::BoxFuture;
 use rmcp::model::{
     CallToolRequestParams, ClientConfig, ErrorCode, Implementation, ProtocolVersion,
 };
@@ -56,12 +57,14 @@ impl McpServer {
     ///
     /// # Errors
     /// When the server fails to start or is unreachable.
-    pub async fn tools(&self) -> Result<Arc<Vec<Tool>>> {
-        if self.tools.load().is_none() {
-            let mut cached_session = self.session.lock().await;
-            *cached_session = Some(self.reuse_or_connect(cached_session.take()).await?);
-        }
-        Ok(self.tools.load_full().unwrap_or_default())
+    pub fn tools(&self) -> BoxFuture<'_, Result<Arc<Vec<Tool>>>> {
+        Box::pin(async {
+            if self.tools.load().is_none() {
+                let mut cached_session = self.session.lock().await;
+                *cached_session = Some(self.reuse_or_connect(cached_session.take()).await?);
+            }
+            Ok(self.tools.load_full().unwrap_or_default())
+        })
     }
 
     /// Calls a tool and returns its result as text. Dropping the future ends the session and kills the possibly hung
@@ -69,23 +72,29 @@ impl McpServer {
     ///
     /// # Errors
     /// When the server or the tool fails.
-    pub async fn call(&self, tool: &str, arguments: &Value) -> Result<String> {
-        let mut cached_session = self.session.lock().await;
-        let session = self.reuse_or_connect(cached_session.take()).await?;
-        let mut call = CallToolRequestParams::new(tool.to_owned());
-        call.arguments = arguments.as_object().cloned();
-        let result = Box::pin(session.client.call_tool(call)).await;
-        if matches!(result, Ok(_) | Err(ServiceError::McpError(_))) {
-            *cached_session = Some(session);
-        }
-        let result = serde_json::to_value(result.map_err(to_io_error)?)?;
-        match tool_result_text(&result) {
-            text if text.len() > TEXT_BYTES_MAX => Err(Error::other(format!(
-                "tool output exceeds {TEXT_BYTES_MAX} bytes; request less data"
-            ))),
-            text if result["isError"] == true => Err(Error::other(text)),
-            text => Ok(text),
-        }
+    pub fn call<'c>(
+        &'c self,
+        tool: &'c str,
+        arguments: &'c Value,
+    ) -> BoxFuture<'c, Result<String>> {
+        Box::pin(async {
+            let mut cached_session = self.session.lock().await;
+            let session = self.reuse_or_connect(cached_session.take()).await?;
+            let mut call = CallToolRequestParams::new(tool.to_owned());
+            call.arguments = arguments.as_object().cloned();
+            let result = Box::pin(session.client.call_tool(call)).await;
+            if matches!(result, Ok(_) | Err(ServiceError::McpError(_))) {
+                *cached_session = Some(session);
+            }
+            let result = serde_json::to_value(result.map_err(to_io_error)?)?;
+            match tool_result_text(&result) {
+                text if text.len() > TEXT_BYTES_MAX => Err(Error::other(format!(
+                    "tool output exceeds {TEXT_BYTES_MAX} bytes; request less data"
+                ))),
+                text if result["isError"] == true => Err(Error::other(text)),
+                text => Ok(text),
+            }
+        })
     }
 
     async fn reuse_or_connect(&self, cached_session: Option<McpSession>) -> Result<McpSession> {
@@ -199,7 +208,7 @@ fn http_transport(
         config = config.auth_header(key.trim());
     }
     // Hosted servers take their token in any of these parts, and the SDK's errors quote the URL.
-    if let Ok(url) = reqwest::Url::parse(url) {
+    if let Ok(url) = reqwest_mcp::Url::parse(url) {
         for part in [url.username(), url.password().unwrap_or_default(), url.path()] {
             register_secret(part);
         }
