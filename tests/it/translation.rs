@@ -347,6 +347,15 @@ async fn an_api_key_can_set_samplers_but_not_name_things_at_the_server() {
         sent["top_a"] == 0.5 && sent["x_route"].is_null() && response.contains("x_route"),
         "{sent} {response}"
     );
+    // The key's prompt cache stays its own in the server's other API too.
+    setup.mock.has_responses_api.store(true, std::sync::atomic::Ordering::Relaxed);
+    setup.mock.script(refer_to_responses());
+    setup.mock.script(Script::Stream(Provider::OpenAi.answer("Hm.")));
+    let request = setup.request(CHAT).bearer_auth(key["secret"].as_str().unwrap());
+    request.body(tool_turn(CHAT, None).to_string()).send().await.unwrap();
+    let translated = last_request(&setup);
+    assert!(translated["input"].is_array() && sent["cache_salt"].is_string(), "{translated}");
+    assert_eq!(translated["cache_salt"], sent["cache_salt"]);
     setup.node.shutdown().await;
 }
 

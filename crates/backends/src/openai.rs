@@ -222,7 +222,7 @@ impl OpenAiServer {
         request: &InferenceRequest,
     ) -> Result<OpenAiStream, ServerError> {
         let (mut body, mut omitted) = responses::request_body(model, request);
-        body.extend(privacy_settings(request));
+        body.extend(privacy_settings(request).into_iter().chain(cache_salt(request)));
         loop {
             let bytes = object_to_compact_bytes(&body);
             let response =
@@ -345,10 +345,7 @@ impl OpenAiServer {
             };
             prefix.check_template_supports_prefill(rendered["prompt"].as_str())?;
         }
-        if let Some(salt) = request.cache_salt.as_ref().filter(|_| !request.is_outbound) {
-            // vLLM and SGLang partition their prefix cache by it.
-            body.insert("cache_salt".to_owned(), salt.as_str().into());
-        }
+        body.extend(cache_salt(request));
         let is_prefill =
             request.kind == InferenceRequestKind::Chat && request.prompt_role == Role::Assistant;
         let prefill = if is_prefill { request.prompt.clone() } else { String::new() };
@@ -761,6 +758,12 @@ fn needs_responses_api(error: &ServerError) -> bool {
 
 fn mentions_responses_api(request: &InferenceRequest) -> bool {
     Value::Object(request_body("", request, false)).to_string().contains(RESPONSES_PATH)
+}
+
+/// Returns the field by which a self-hosted vLLM or SGLang partitions its prefix cache.
+fn cache_salt(request: &InferenceRequest) -> Option<(String, Value)> {
+    let salt = request.cache_salt.as_deref().filter(|_| !request.is_outbound)?;
+    Some(("cache_salt".to_owned(), salt.into()))
 }
 
 /// Returns OpenRouter's privacy settings, which hold in either API.
