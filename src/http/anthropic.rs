@@ -57,7 +57,7 @@ pub(super) fn routes() -> Vec<RouteGroup> {
     ]
 }
 
-/// A Messages API request. Unsupported parameters that would affect the answer are rejected, and the error names them.
+/// A Messages API request. Unknown parameters are left out of a translated request, and reported.
 #[derive(Debug, Deserialize, ToSchema)]
 #[schema(as = AnthropicMessagesRequest, examples(json!({
     "messages": [{ "role": "user", "content": "The function returns" }], "max_tokens": 16,

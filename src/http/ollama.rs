@@ -387,7 +387,7 @@ const RUNNER_OPTIONS: [&str; 8] = [
     "use_mlock",
 ];
 
-/// Parses a request, rejecting unsupported parameters that would affect the output.
+/// Parses a request, rejecting the parameters that ask for a response that the node cannot return.
 fn parse_request<T: DeserializeOwned>(body: Value) -> Result<T, ApiError> {
     let ollama_fields =
         ["tools", "format", "options", "think", "logprobs", "top_logprobs", "images", "suffix"];
