@@ -20,6 +20,7 @@ mod models;
 mod patterns;
 mod preferences;
 mod process;
+mod prompt_cache;
 mod proofs;
 mod routing;
 mod sockets;
@@ -37,6 +38,7 @@ pub use models::ModelPullMeter;
 pub use patterns::PatternMeter;
 pub use preferences::{PreferenceMeter, PreferenceUpdateOutcomeLabel};
 pub use process::StoreStatus;
+pub use prompt_cache::PromptCacheMeter;
 pub use proofs::{
     AuditMeter, AuditOutcomeLabel, EnvelopeMeter, EnvelopeRejectionLabels,
     EnvelopeVerificationModeLabel, SealFailureLabel,
@@ -61,6 +63,7 @@ struct MetricsInner {
     ledger: UsageLedgerMeter,
     patterns: PatternMeter,
     pulls: ModelPullMeter,
+    prompt_cache: PromptCacheMeter,
     preferences: PreferenceMeter,
     proofs: proofs::EnvelopeAndAuditMetrics,
     routing: RoutingMeter,
@@ -96,6 +99,8 @@ impl Metrics {
         let preferences = preferences::register(registry);
         let proofs = proofs::EnvelopeAndAuditMetrics::register(registry);
         let pulls = ModelPullMeter::register(registry.sub_registry_with_prefix("model"));
+        let prompt_cache =
+            PromptCacheMeter::register(registry.sub_registry_with_prefix("prompt_cache"));
         let routing = RoutingMeter::register(registry.sub_registry_with_prefix("inference"));
         let sockets = sockets::SocketMetrics::register(registry.sub_registry_with_prefix("ws"));
         process::register_store_log_and_version_metrics(registry, &scrape_callbacks);
@@ -111,6 +116,7 @@ impl Metrics {
             ledger,
             patterns,
             pulls,
+            prompt_cache,
             preferences,
             proofs,
             routing,

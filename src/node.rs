@@ -316,17 +316,16 @@ async fn start_actors<T>(
     }
 
     let (embedding_model, limits) = (config.embedding.model.clone(), GenerateLimits::default());
-    let edge_backend = backend::edge::EdgeBackend::from_config(
-        &config.inference.edge,
-        Some(data_dir.clone()),
-        embedding_model,
-        limits,
-    )
-    .with_event_bus(&events);
-    let edge_concurrency = edge_backend.subscribe_concurrency_limit();
-    let parallel = *edge_concurrency.borrow();
+    let edge_backend = backend::edge::EdgeBackend::from_config(config, embedding_model, limits)
+        .with_observers(&events, &metrics);
+    let edge_load = edge_backend.subscribe_to_load();
+    let parallel = *edge_load.parallel.borrow();
+    // Requests wait inside this actor, for generation and for encoders.
+    let in_flight_max = parallel + 2 * config.inference.queue.waiting_max;
     let (edge_child, edge) =
-        specs.concurrent_actor_spec(backend::edge::NAME, parallel, move || edge_backend.clone());
+        specs.concurrent_actor_spec(backend::edge::NAME, in_flight_max, move || {
+            edge_backend.clone()
+        });
 
     let embedder: Arc<dyn Embed> = Arc::new(NodeEmbedder {
         model: embedder,
@@ -371,7 +370,7 @@ async fn start_actors<T>(
         &metrics,
         Some(events.clone()),
     )
-    .with_dynamic_concurrency_limit(edge_concurrency)
+    .with_first_backend_queue(edge_load)
     .with_redactor(redactor)
     .with_store_and_accounts(&store, &accounts);
     let (router_child, inference) =
@@ -413,7 +412,7 @@ async fn start_actors<T>(
     let (consensus_child, consensus) =
         specs.actor_spec(consensus::NAME, move || consensus_actor.clone());
     let documents = pattern_memory::DocumentIndexingDependencies {
-        edge: Some(edge),
+        edge: Some(edge.clone()),
         accounts: accounts.clone(),
         account_chunks_max: config.patterns.account_chunks_max,
     };
@@ -441,6 +440,7 @@ async fn start_actors<T>(
             identity: identity.clone(),
             gossip: gossip.clone(),
             pattern_memory: pattern_memory.clone(),
+            edge: edge.clone(),
             envelope_age_ms_max: config.store.retention().and_then(|it| it.age_ms_max),
         });
     if let Some(actor) = &cluster_actor {
@@ -520,6 +520,7 @@ async fn start_actors<T>(
         cluster,
         accounts,
         inference,
+        edge,
         gossip,
         consensus,
         models,

@@ -28,7 +28,7 @@ export function OwnAccount() {
       <li>The answers that you get. They stay in the envelope log, also after you delete a conversation.</li>
       <li>Your usage by day, model and key, and your preferences.</li>
       <li>Your saved conversations, with your questions, and your documents: by exporting your account, or by adding a key to it.</li>
-      <li>The files on the node's machine and its backups, in which your data is not encrypted.</li>
+      <li>The files on the node's machine and its backups, in which your data is not encrypted. The files include a cache of your recent prompts.</li>
     </ul>
     <p>The owner cannot look up the secrets of your keys, because the node stores only their hashes.</p>
     <h2>Your data</h2>

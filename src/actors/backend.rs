@@ -9,6 +9,7 @@ use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Duration;
 
 use bizra_domain::inference::answer::{GenerationEndEvent, ServerError};
+use bizra_domain::inference::continuation::AnswerOffset;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::MODEL_CHARS_MAX;
 use bizra_domain::inference::route::is_same_model;
@@ -110,6 +111,8 @@ struct BackendAnswer {
     /// server reports no count.
     estimated_tokens: usize,
     end: GenerationEndEvent,
+    /// Places in `text` and `reasoning` at which generation was resumed.
+    resumed_at: Vec<AnswerOffset>,
     time_to_first_token: Duration,
     duration: Duration,
 }
@@ -192,6 +195,7 @@ impl BackendAnswer {
             carried_parameters: Vec::new(),
             carried_states: 0,
             reasoning_state: None,
+            resumed_at: self.resumed_at,
             sent_sha256: None,
             stop_sequence,
             tool_calls,

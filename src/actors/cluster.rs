@@ -21,6 +21,7 @@ use tracing::{info, warn};
 use crate::actor::{Actor, ActorError, ActorMessageContext};
 use crate::messages::accounts::ClientAccounts;
 use crate::messages::addr::Addr;
+use crate::messages::backend::BackendMsg;
 use crate::messages::cluster::{ClusterError, ClusterMsg};
 use crate::messages::gossip::GossipMsg;
 use crate::messages::identity::IdentityMsg;
@@ -73,6 +74,8 @@ pub struct ClusterActor {
     pub gossip: Addr<GossipMsg>,
     /// Pattern-memory actor, which deletes the documents of a removed account.
     pub pattern_memory: Addr<PatternMemoryMsg>,
+    /// Backend actor of the node's own models, whose prompt cache holds conversations.
+    pub edge: Addr<BackendMsg>,
     /// Maximum age of archived envelopes in milliseconds; `None` for no limit.
     pub envelope_age_ms_max: Option<i64>,
 }

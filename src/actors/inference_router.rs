@@ -60,7 +60,7 @@ use crate::actors::inference_router::plan::RoutePlan;
 use crate::actors::inference_router::pool::BackendPool;
 use crate::messages::accounts::{ClientAccounts, PendingUsageCharge, TokenBudgetHold};
 use crate::messages::addr::{Addr, CallError, Deadline, run_unless_cancelled};
-use crate::messages::backend::BackendMsg;
+use crate::messages::backend::{BackendMsg, QueueLoad, QueueStatus};
 use crate::messages::envelope::EnvelopeMsg;
 use crate::messages::event::EventBus;
 use crate::messages::gate_chain::{GateBatchResult, GateChainMsg};
@@ -201,12 +201,13 @@ impl BackendAddr {
         deadline: Deadline,
         mut request: Box<InferenceRequest>,
         chunks: Option<mpsc::Sender<AnswerChunk>>,
+        queue: Option<watch::Sender<QueueStatus>>,
         generation_deadline: Deadline,
         timeouts: PeerInferenceTimeouts,
     ) -> Result<Result<GenerationResult, BackendError>, CallError> {
         match self {
             Self::Actor(addr) => {
-                addr.generate(deadline, request, chunks, generation_deadline).await
+                addr.generate(deadline, request, chunks, queue, generation_deadline).await
             }
             Self::Peer(slot) => {
                 Ok(peer::generate(slot, &mut request, chunks, generation_deadline, timeouts).await)
@@ -313,8 +314,8 @@ pub struct InferenceRouterActor {
     /// Database that holds the envelope log. Inference requests are refused while it is not writable.
     store: Option<Arc<Store>>,
     accounts: ClientAccounts,
-    /// Concurrency limit of the first backend, if it can change at runtime.
-    first_backend_limit: Option<watch::Receiver<usize>>,
+    /// Load of the first backend, if that queues requests itself.
+    first_backend_load: Option<QueueLoad>,
     /// Redacts secrets. Without it, requests that need redaction are not sent to external backends.
     redactor: Option<Arc<Redactor>>,
 }
@@ -392,7 +393,7 @@ impl InferenceRouterActor {
             events,
             store: None,
             accounts: ClientAccounts::default(),
-            first_backend_limit: None,
+            first_backend_load: None,
             redactor: None,
         }
     }
@@ -403,10 +404,10 @@ impl InferenceRouterActor {
         Self { redactor: Some(Arc::new(redactor)), ..self }
     }
 
-    /// Updates the concurrency limit of the first backend whenever the watched value `concurrency_limit` changes.
+    /// Leaves the queueing for the first backend to that backend, which publishes its `load`.
     #[must_use]
-    pub fn with_dynamic_concurrency_limit(self, concurrency_limit: watch::Receiver<usize>) -> Self {
-        Self { first_backend_limit: Some(concurrency_limit), ..self }
+    pub fn with_first_backend_queue(self, load: QueueLoad) -> Self {
+        Self { first_backend_load: Some(load), ..self }
     }
 
     /// Configures the router to enforce the budgets in `accounts`, and to reject requests while `store` cannot log
@@ -427,7 +428,8 @@ impl Actor for InferenceRouterActor {
     async fn start(&self) -> Result<Arc<RouterService>, ActorError> {
         let Self { gates, envelope, backends, rules, metrics, events, store, accounts, .. } =
             self.clone();
-        let pool = BackendPool::new(backends, rules, &metrics, events);
+        let pool =
+            BackendPool::new(backends, self.first_backend_load.clone(), rules, &metrics, events);
         Ok(Arc::new(RouterService {
             gates,
             envelope,
@@ -449,12 +451,6 @@ impl Actor for InferenceRouterActor {
         context: ActorMessageContext,
         router: &mut Arc<RouterService>,
     ) -> Result<(), ActorError> {
-        // The receiver is never marked as seen, so this stays true after the first change.
-        if let Some(parallel) =
-            self.first_backend_limit.as_ref().filter(|it| it.has_changed().unwrap_or(false))
-        {
-            router.pool.set_concurrency_limit(0, *parallel.borrow());
-        }
         let router = Arc::clone(router);
         let hold = match &message {
             InferenceMsg::GenerateChoice { choice, .. } => Some(Arc::clone(&choice.hold)),

@@ -14,8 +14,10 @@ use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::body::JsonBody;
+use crate::http::envelope::erase_prompt_cache;
 use crate::http::error::ApiError;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
+use crate::messages::backend::ConversationsToErase;
 
 /// Maximum length of a search query, in characters. Each word costs a scan of all the account's conversations.
 const SEARCH_CHARS_MAX: usize = 200;
@@ -149,6 +151,9 @@ async fn delete_conversation(
 ) -> Result<Json<ConversationSummary>, ApiError> {
     let id = conversation_id(path)?;
     let owners = app.handles.accounts.lock_key_registry().accessible_conversation_owners(client);
+    // First, so that a failure can be retried. The cache knows conversations only by their tokens.
+    let cached = ConversationsToErase::Account(app.handles.accounts.cache_salt(client));
+    erase_prompt_cache(&app, deadline, cached).await?;
     Ok(Json(app.handles.store.delete_conversation(deadline, owners, id).await??))
 }
 

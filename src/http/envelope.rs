@@ -43,6 +43,7 @@ use crate::http::request_id::random_bytes;
 use crate::http::router::{AccessClass, RateLimitClass, RouteGroup, RouteTimeoutKind, route_group};
 use crate::http::tlog::TEXT_CONTENT_TYPE;
 use crate::messages::addr::Deadline;
+use crate::messages::backend::ConversationsToErase;
 use hyper::http::request::Parts;
 
 pub(super) fn routes() -> Vec<RouteGroup> {
@@ -435,6 +436,10 @@ pub(super) async fn erase_envelopes(
             }
             _ => false,
         };
+        if !is_mistyped {
+            // The cache does not know which conversation an answer was in.
+            erase_prompt_cache(&app, deadline, ConversationsToErase::All).await?;
+        }
         erase_from_store(&app, deadline, erasure, !is_mistyped).await?
     };
     if let Some(name) =
@@ -446,6 +451,18 @@ pub(super) async fn erase_envelopes(
         return Err(ApiError::new(StatusCode::NOT_FOUND, "KEY_UNKNOWN", error));
     }
     Ok(Json(response))
+}
+
+/// Erases conversations from this node's prompt cache.
+pub(super) async fn erase_prompt_cache(
+    app: &AppState,
+    deadline: Deadline,
+    selection: ConversationsToErase,
+) -> Result<(), ApiError> {
+    let erased = app.handles.edge.erase_prompt_cache(deadline, selection).await?;
+    erased.map_err(|reason| {
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "STORE_UNAVAILABLE", reason)
+    })
 }
 
 /// Erases envelopes and their saved conversations on a node that is not a replica, and compacts its store.

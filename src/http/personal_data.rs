@@ -33,7 +33,7 @@ use utoipa_axum::routes;
 
 use crate::http::app::{AppState, IdentifiedClient, RequestDeadline};
 use crate::http::bundle::{bundle_from_log_entry, with_inclusion_proof};
-use crate::http::envelope::{erase_from_store, find_log_entry};
+use crate::http::envelope::{erase_from_store, erase_prompt_cache, find_log_entry};
 use crate::http::envelope_search::{CURSOR_MAX, run_search};
 use crate::http::error::ApiError;
 use crate::http::ledger::managed_account;
@@ -43,7 +43,7 @@ use crate::http::router::{
 };
 use crate::messages::addr::Deadline;
 use crate::messages::ledger::UsageLedgerError;
-use crate::messages::personal_data::wait_for_running_requests;
+use crate::messages::personal_data::{cached_conversations_of, wait_for_running_requests};
 
 /// Version of the export format. Adding a field or a record type does not change it.
 const EXPORT_VERSION: u32 = 1;
@@ -349,6 +349,8 @@ async fn erase_account_data(
     let response = if let Some(cluster) = &handles.cluster {
         cluster.erase_account(deadline, removed).await??
     } else {
+        let cached = cached_conversations_of(removed.storage_id.as_deref());
+        erase_prompt_cache(app, deadline, cached).await?;
         // The pattern memory deletes the documents of earlier keys by itself.
         if let Some(storage_id) = removed.storage_id {
             handles.pattern_memory.forget_all_documents(deadline, storage_id).await??;

@@ -319,6 +319,7 @@ mod tests {
                 cluster: None,
                 accounts: Default::default(),
                 inference: unbound_addr(&metrics),
+                edge: unbound_addr(&metrics),
                 gossip: unbound_addr(&metrics),
                 consensus: unbound_addr(&metrics),
                 models: unbound_addr(&metrics),

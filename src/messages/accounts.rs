@@ -172,8 +172,13 @@ impl ClientAccounts {
             return None;
         }
         let id = self.lock_key_registry().storage_id(client).unwrap_or_default();
+        Some(Self::cache_salt_of_storage_id(&id))
+    }
+
+    /// Returns the [`cache_salt`](Self::cache_salt) of the account with this storage id.
+    pub fn cache_salt_of_storage_id(storage_id: &str) -> String {
         // Hashed, because it is sent to model servers.
-        Some(domain_separated_digest(id.as_bytes()).to_hex())
+        domain_separated_digest(storage_id.as_bytes()).to_hex()
     }
 
     /// Returns the status of an account and its keys, including their usage today.

@@ -4,6 +4,7 @@ use crate::messages::accounts::ClientAccounts;
 use crate::messages::addr::Addr;
 use crate::messages::agents::AgentsMsg;
 use crate::messages::audit::AuditMsg;
+use crate::messages::backend::BackendMsg;
 use crate::messages::cluster::ClusterMsg;
 use crate::messages::consensus::ConsensusMsg;
 use crate::messages::envelope::EnvelopeMsg;
@@ -43,6 +44,8 @@ pub struct ActorHandles {
     pub accounts: ClientAccounts,
     /// Routes prompts to backends and seals the answers.
     pub inference: Addr<InferenceMsg>,
+    /// Runs the node's own models, and keeps their prompt cache.
+    pub edge: Addr<BackendMsg>,
     /// Manages federation membership and peers.
     pub gossip: Addr<GossipMsg>,
     /// Consensus actor, which runs the federation's votes on proposals.

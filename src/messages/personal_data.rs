@@ -6,6 +6,7 @@ use bizra_os::clock;
 use tokio::time::{sleep, timeout};
 
 use crate::messages::accounts::ClientAccounts;
+use crate::messages::backend::ConversationsToErase;
 
 /// Longest wait for the requests of a revoked account to end, which normally takes milliseconds.
 const REQUEST_WAIT_MAX: Duration = Duration::from_secs(5);
@@ -26,4 +27,11 @@ pub(crate) async fn wait_for_running_requests(accounts: &ClientAccounts, account
         }
     };
     let _ = timeout(REQUEST_WAIT_MAX, idle).await;
+}
+
+/// Returns the cached conversations of a removed account. Those of a key from before accounts have no storage id to
+/// find them by, so then all go.
+pub(crate) fn cached_conversations_of(storage_id: Option<&str>) -> ConversationsToErase {
+    let salt = storage_id.map(ClientAccounts::cache_salt_of_storage_id);
+    salt.map_or(ConversationsToErase::All, |salt| ConversationsToErase::Account(Some(salt)))
 }

@@ -74,8 +74,13 @@ impl NodeEmbedder {
             .map_err(|error| error.to_string())?;
         request.model = Some(model.dir.display().to_string());
         let deadline = Deadline::after(EMBED_TIMEOUT);
-        let answer =
-            self.runtime.block_on(self.edge.generate(deadline, Box::new(request), None, deadline));
+        let answer = self.runtime.block_on(self.edge.generate(
+            deadline,
+            Box::new(request),
+            None,
+            None,
+            deadline,
+        ));
         let vectors = answer.map_err(|it| it.to_string())?.map_err(|it| it.to_string())?.vectors;
         input.check_vectors(&vectors)?;
         Ok(vectors.into_iter().flat_map(|it| it.0).map(f64::from).collect())

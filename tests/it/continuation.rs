@@ -92,7 +92,7 @@ pub(crate) async fn stream_with_fault(
         stream.read(bytes).await;
         fault().await;
         let envelope = stream.end().await.unwrap();
-        if body.get("response_format").is_some() {
+        if body.get("response_format") == forced_text_request().get("response_format") {
             assert_eq!(serde_json::from_str::<Value>(&stream.text).unwrap(), FORCED_TEXT);
         }
         if let Some(parts) = envelope["payload"]["parts"].as_array() {
@@ -147,6 +147,20 @@ async fn structured_output_survives_its_engine_and_its_actors() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn continued_structured_output_can_be_checked() {
+    let dir = tempfile::tempdir().unwrap();
+    let (node, client) = start_node_with_engine(dir.path()).await;
+    let schema =
+        json!({ "type": "array", "items": { "type": "string" }, "minItems": 2, "maxItems": 2 });
+    let format = json!({ "type": "json_schema", "json_schema": { "name": "a", "schema": schema } });
+    let body = json!({ "response_format": format, "seed": 1, "max_tokens": 100 });
+    let crash = async || send_signal(Signal::KILL, &engine_pids(dir.path()));
+    let envelope = stream_with_fault(&client, &body, 10, crash).await;
+    assert_accepted(&client, dir.path(), &envelope, &body, &["check"]).await;
+    node.shutdown().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_frozen_engine_is_replaced_and_the_whole_answer_can_be_checked() {
     let dir = tempfile::tempdir().unwrap();
     let (node, client) = start_node_with_engine(dir.path()).await;
@@ -157,19 +171,30 @@ async fn a_frozen_engine_is_replaced_and_the_whole_answer_can_be_checked() {
     for key in ["prompt_tokens", "completion_tokens"] {
         assert_eq!(envelope["payload"][key], uninterrupted["payload"][key], "{key}");
     }
-    let (file, model) = (dir.path().join("answer.json"), dir.path().join("models/story.gguf"));
-    let request = json!({ "request": { "prompt": "Tell a story." } });
-    let (_, bundle) = client
-        .post(&format!("/pci/envelope/{}/bundle", envelope["id"].as_str().unwrap()), &request)
-        .await;
-    fs::write(&file, bundle.to_string()).unwrap();
-    for command in ["check", "replay"] {
-        let (file, model) = (file.to_str().unwrap(), model.to_str().unwrap());
-        let args = ["envelope", command, file, "--model", model];
-        let (code, stdout, stderr) = live::bizra(dir.path(), None, &args).await;
-        assert_eq!(code, 0, "{stdout}{stderr}");
-    }
+    assert_accepted(&client, dir.path(), &envelope, &json!({}), &["check", "replay"]).await;
     node.shutdown().await;
+}
+
+/// Asserts that `bizra envelope` accepts the answer of a [`Stream`] with these `overrides`, with each of `commands`.
+async fn assert_accepted(
+    client: &Client,
+    dir: &Path,
+    envelope: &Value,
+    overrides: &Value,
+    commands: &[&str],
+) {
+    let (file, model) = (dir.join("answer.json"), dir.join("models/story.gguf"));
+    let mut request = json!({ "prompt": "Tell a story." });
+    request.as_object_mut().unwrap().extend(overrides.as_object().unwrap().clone());
+    let export = format!("/pci/envelope/{}/bundle", envelope["id"].as_str().unwrap());
+    let (_, bundle) = client.post(&export, &json!({ "request": request })).await;
+    fs::write(&file, bundle.to_string()).unwrap();
+    for command in commands {
+        let (file, model) = (file.to_str().unwrap(), model.to_str().unwrap());
+        let (code, stdout, stderr) =
+            live::bizra(dir, None, &["envelope", command, file, "--model", model]).await;
+        assert_eq!(code, 0, "{stdout}{stderr}{bundle}");
+    }
 }
 
 /// A node backed only by a scripted model server, with an open stream that has delivered `first`.

@@ -56,6 +56,12 @@ fn weights_bytes() -> u64 {
     header.unwrap().tensors.values().map(|tensor| tensor.bytes).sum()
 }
 
+fn backend(edge: EdgeConfig, data_dir: &Path) -> EdgeBackend {
+    let mut config = crate::live::config(data_dir);
+    config.inference.edge = edge;
+    EdgeBackend::from_config(&config, None, GenerateLimits::default())
+}
+
 async fn start_backend(
     models: &[PathBuf],
     data_dir: &Path,
@@ -69,12 +75,7 @@ async fn start_backend(
         parallel: 2,
         ..EdgeConfig::default()
     };
-    let backend = EdgeBackend::from_config(
-        &config,
-        Some(data_dir.to_owned()),
-        None,
-        GenerateLimits::default(),
-    );
+    let backend = backend(config, data_dir);
     let make_actor = move || backend.clone();
     let (spec, addr) =
         ChildSpec::for_actor(NAME, permanent(), SECOND, 64, &settings.metrics, make_actor);
@@ -96,7 +97,7 @@ async fn generate_with(
     };
     let request = raw.validate(&request::RequestLimits::default()).unwrap();
     let deadline = Deadline::after(60 * SECOND);
-    addr.generate(deadline, Box::new(request), chunks, deadline).await.unwrap()
+    addr.generate(deadline, Box::new(request), chunks, None, deadline).await.unwrap()
 }
 
 async fn generate(
@@ -281,7 +282,7 @@ async fn the_least_recently_used_model_is_evicted() {
 }
 
 #[tokio::test]
-async fn a_model_in_use_is_not_evicted_and_the_next_load_waits() {
+async fn a_client_that_stops_reading_holds_no_model_and_loses_no_text() {
     let dir = ModelDirFixture::new();
     let a = dir.write_model("a.gguf", "a");
     dir.write_model("b.gguf", "b");
@@ -292,18 +293,11 @@ async fn a_model_in_use_is_not_evicted_and_the_next_load_waits() {
         async move { generate_with(&addr, None, 100, Some(sender)).await }
     });
     assert!(next_text(&mut chunks).await.is_some(), "generation should have started");
-    let other = tokio::spawn({
-        let addr = addr.clone();
-        async move { generate(&addr, Some("b")).await }
-    });
-    for _ in 0..5 {
-        assert_eq!(loaded(&addr).await, ["a"]);
-        assert!(!other.is_finished());
-    }
-    while next_text(&mut chunks).await.is_some() {}
-    assert_eq!(long.await.unwrap().unwrap().model, "a");
-    assert_eq!(other.await.unwrap().unwrap().model, "b");
+    assert_eq!(generate(&addr, Some("b")).await.unwrap().model, "b");
     assert_eq!(loaded(&addr).await, ["b"]);
+    while next_text(&mut chunks).await.is_some() {}
+    let text = long.await.unwrap().unwrap().text;
+    assert_eq!(text, generate_with(&addr, None, 100, None).await.unwrap().text);
 }
 
 #[tokio::test]
@@ -339,7 +333,7 @@ async fn auto_falls_back_to_the_built_in_engine_if_llama_cpp_does_not_start() {
             llama_server: Some("/absent/llama-server".into()),
             ..EdgeConfig::default()
         };
-        let backend = EdgeBackend::from_config(&config, None, None, GenerateLimits::default());
+        let backend = backend(config, dir.0.path());
         let settings = settings();
         let make_actor = move || backend.clone();
         let (spec, addr) =

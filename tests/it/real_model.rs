@@ -23,6 +23,7 @@ use crate::{python, tools};
 mod checks;
 mod continuation;
 mod parameters;
+mod scheduling;
 mod tasks;
 
 /// llama.cpp's server as a child process, killed when the test ends.
@@ -410,11 +411,8 @@ async fn speculation_changes_neither_text_nor_probabilities() {
     let logprobs = exact["choices"][0]["logprobs"]["token_logprobs"].as_array().unwrap();
     assert_eq!(logprobs.len(), 60);
     let tree = live::Client::new(node.address(), dir.path()).get("/actors").await.1.to_string();
-    assert_eq!(
-        tree.matches("\"name\":\"edge:").count(),
-        2,
-        "one engine runs with speculative decoding and one without: {tree}"
-    );
+    let engines = ["\"name\":\"edge:", ":logprobs\""].map(|it| tree.matches(it).count());
+    assert_eq!(engines, [1, 1], "the model was reloaded without speculative decoding: {tree}");
     assert!(logprobs.iter().all(|it| it.as_f64().unwrap() < 0.0), "{logprobs:?}");
     node.shutdown().await;
 }

@@ -128,8 +128,14 @@ pub(crate) const DEFAULT: [Tool; 13] = [
 ];
 
 /// The additional tools of `cargo xtask test-long`.
-pub(crate) const LONG: [Tool; 1] =
-    [Tool { name: "aider", suite: "aider", source: Source::Venv(&["aider-chat==0.86.2"]) }];
+pub(crate) const LONG: [Tool; 2] = [
+    Tool { name: "aider", suite: "aider", source: Source::Venv(&["aider-chat==0.86.2"]) },
+    Tool {
+        name: "lavapipe",
+        suite: "the GPU code path",
+        source: Source::Conda(&["mesa-lavapipe=26.2.3"]),
+    },
+];
 
 impl Tool {
     /// Returns the tool's absolute directory, after installing it unless the same versions are there already.

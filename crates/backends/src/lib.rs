@@ -35,9 +35,12 @@ pub mod anthropic;
 pub mod edge {
     pub mod built_in;
     pub mod checker;
+    pub mod digests;
     pub mod llama_server;
     pub mod process;
     pub mod scanner;
+    pub mod scheduler;
+    pub mod state_store;
 }
 
 mod decision;

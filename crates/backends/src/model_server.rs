@@ -5,6 +5,7 @@ use bizra_domain::inference::continuation::AnswerPrefix;
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::{InferenceRequest, KeepAlive};
+use tokio::sync::mpsc;
 
 use crate::edge::built_in::BuiltInEngineStream;
 use crate::edge::llama_server::LlamaServerStream;
@@ -72,6 +73,8 @@ pub enum ServerStream {
     LlamaServer(Box<LlamaServerStream>),
     /// Stream from the built-in engine.
     BuiltIn(BuiltInEngineStream),
+    /// Events that a task has read from one of the node's own engines.
+    Scheduled(mpsc::Receiver<Result<GenerationEvent, ServerError>>),
 }
 
 impl ServerStream {
@@ -86,6 +89,9 @@ impl ServerStream {
             Self::Anthropic(stream) => stream.next().await,
             Self::LlamaServer(stream) => stream.next().await,
             Self::BuiltIn(stream) => stream.next().await,
+            Self::Scheduled(events) => events.recv().await.unwrap_or_else(|| {
+                Err(ServerError::InvalidResponse("response stream already ended".to_owned()))
+            }),
         }
     }
 }

@@ -207,7 +207,7 @@ impl ModelStore {
             .and_then(|edge| Some(edge.memory_bytes).filter(|it| *it > 0).or(default_ram_bytes));
         let gpu_bytes = self
             .llama_server_settings()
-            .and_then(|settings| engine::gpu_memory_bytes(&settings.program));
+            .and_then(|settings| Some(settings.with_probed_devices()?.gpu_bytes));
         ModelMemoryBudget::new(ram_bytes.unwrap_or(u64::MAX), gpu_bytes.unwrap_or(0))
     }
 

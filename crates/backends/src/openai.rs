@@ -554,7 +554,9 @@ impl OpenAiServer {
         body: Option<&Value>,
     ) -> Result<Value, ServerError> {
         let mut url = self.url.clone();
+        let (path, query) = path.split_once('?').map_or((path, None), |it| (it.0, Some(it.1)));
         url.set_path(path);
+        url.set_query(query.or(self.url.query()));
         upstream::request_json(&self.client, url, body, "", self.timeouts.first_token).await
     }
 

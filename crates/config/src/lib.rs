@@ -59,7 +59,7 @@ pub use headers::ModelServerHeaders;
 pub use http::{HttpConfig, RateLimitConfig};
 pub use hunter::HunterConfig;
 pub use load::{CliConfigOverrides, ConfigError, ConfigValueSources, ValueSource};
-pub use models::{KvCacheType, ModelSettings, ModelsConfig, RedactedString};
+pub use models::{KvCacheType, ModelSettings, ModelsConfig, PromptCacheConfig, RedactedString};
 pub use patterns::PatternsConfig;
 pub use preferences::PreferencesConfig;
 pub use redaction::{RedactionConfig, RedactionMode};
@@ -423,7 +423,7 @@ pub struct EdgeConfig {
     pub llama_server: Option<PathBuf>,
     /// Memory budget for loaded models and their contexts, in bytes; 0 means most of the available RAM.
     pub memory_bytes: u64,
-    /// Maximum concurrent requests; further ones are queued. 0 selects the engine's default: 4 for llama.cpp's server,
+    /// Maximum concurrent requests per model; further ones are queued. 0 selects the default: 4 for llama.cpp's server,
     /// and 1 for the built-in engine, where a single request already uses all CPU cores.
     pub parallel: usize,
     /// Threads per request; 0 means all cores.
@@ -434,6 +434,8 @@ pub struct EdgeConfig {
     pub idle_seconds: i64,
     /// Per-model overrides.
     pub model_settings: Vec<ModelSettings>,
+    /// Limits for the conversations that are kept outside of the engines.
+    pub prompt_cache: PromptCacheConfig,
 }
 
 impl Default for EdgeConfig {
@@ -449,6 +451,7 @@ impl Default for EdgeConfig {
             speculation: SpeculativeDecoding::default(),
             idle_seconds: 300,
             model_settings: Vec::new(),
+            prompt_cache: PromptCacheConfig::default(),
         }
     }
 }

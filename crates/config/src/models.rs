@@ -52,6 +52,36 @@ impl Default for ModelsConfig {
     }
 }
 
+/// `[inference.edge.prompt_cache]`: where the KV cache of a conversation goes when it has to leave its engine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct PromptCacheConfig {
+    /// Whether conversations are saved at all.
+    pub enabled: bool,
+    /// Main memory, in bytes; 0 means half of the available RAM. They use no more than the loaded models leave of
+    /// `inference.edge.memory_bytes`.
+    pub memory_bytes: u64,
+    /// Space in the data directory, in bytes; 0 writes nothing to disk.
+    pub disk_bytes: u64,
+    /// Bytes written to disk per UTC day.
+    pub written_bytes_per_day: u64,
+    /// Days after its last use at which a conversation is deleted, 1 to 365.
+    pub days_max: u32,
+}
+
+impl Default for PromptCacheConfig {
+    /// The daily limit is about a third of what a consumer SSD of 1 TB is rated for over five years.
+    fn default() -> Self {
+        Self {
+            enabled: true,
+            memory_bytes: 0,
+            disk_bytes: 32 << 30,
+            written_bytes_per_day: 100 << 30,
+            days_max: 7,
+        }
+    }
+}
+
 /// `[[inference.edge.model_settings]]`: overrides for one model. Whatever is left out keeps its default.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]

@@ -297,6 +297,8 @@ fn validate_inference_config(config: &Config) -> Result<(), InvalidConfigValue> 
         return Err(invalid_value_error("inference.edge.models", "contains an empty path"));
     }
     check_range("inference.edge.memory_bytes", inference.edge.memory_bytes, 0..=1 << 50)?;
+    let days_max = inference.edge.prompt_cache.days_max;
+    check_range("inference.edge.prompt_cache.days_max", days_max, 1..=365)?;
     validate_servers("inference.ollama.servers", &inference.ollama.servers)?;
     validate_servers("inference.anthropic", &inference.anthropic)?;
     validate_servers("inference.openai", &inference.openai)

@@ -14,12 +14,10 @@ pub mod estimate;
 pub mod extra;
 pub mod fairness;
 pub mod image;
-pub mod kv_cache;
 pub mod logprobs;
 pub mod memory;
 pub mod recorded;
 pub mod request;
-pub mod resident;
 pub mod retry;
 pub mod role_order;
 pub mod route;
@@ -405,6 +403,8 @@ pub struct GenerationResult {
     pub carried_states: usize,
     /// State that the provider wants back with the results of the tool calls.
     pub reasoning_state: Option<Arc<ReasoningState>>,
+    /// Places at which generation was interrupted and then resumed, in order.
+    pub resumed_at: Vec<continuation::AnswerOffset>,
     /// SHA-256, in hex, of the request body sent to an external backend.
     pub sent_sha256: Option<String>,
     /// The stop sequence that ended the text, if the backend reports it.
@@ -479,11 +479,11 @@ impl GenerationResult {
         if self.forwarded.is_some() {
             return;
         }
-        Arc::make_mut(&mut extra)
-            .retain(|name| self.carried_parameters.iter().any(|it| it == name));
+        let carried = Arc::make_mut(&mut extra);
+        carried.retain(|name| self.carried_parameters.iter().any(|it| it == name));
         let state = (states > self.carried_states).then(|| "reasoning_state".to_owned());
-        self.omitted_parameters.extend(extra.omitted().iter().cloned().chain(state));
-        request.extra = Arc::new(extra.values().clone().into_iter().collect());
+        self.omitted_parameters.extend(carried.take_omitted().into_iter().chain(state));
+        request.extra = extra;
     }
 
     /// Drops tool calls that a stop sequence truncated, and all but the first if parallel calls are disabled.

@@ -1,7 +1,8 @@
 //! Incremental decoding of token bytes into streamable text, with stop string detection.
 //!
 //! A token may end inside a UTF-8 character, and a stop string may span tokens. Bytes that could still be part of
-//! either are held back, so emitted text never has to be retracted and does not depend on the token boundaries.
+//! either are held back, so emitted text never has to be retracted and does not depend on the token boundaries. The rest
+//! of their token is held back with them: an answer that is resumed from the middle of a token goes on with another word.
 
 /// Output of a [`TextStreamDecoder`]: text that is safe to emit.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -13,15 +14,15 @@ pub struct DecodedText {
 }
 
 /// Incremental UTF-8 decoder that ends at a stop string.
-///
-/// Holds back fewer bytes than the longest stop string, plus at most three of an incomplete character.
 #[derive(Clone, Debug)]
 pub struct TextStreamDecoder {
     stops: Vec<String>,
     /// Bytes of an incomplete character.
     partial_char: Vec<u8>,
-    /// Text that may be the start of a stop string.
+    /// Text of the tokens that may hold the start of a stop string or of a character.
     pending: String,
+    /// Offsets in `pending` at which a token ended between two characters, in ascending order.
+    token_ends: Vec<usize>,
     stopped_by: Option<String>,
 }
 
@@ -30,7 +31,13 @@ impl TextStreamDecoder {
     #[must_use]
     pub fn new(stops: &[String]) -> Self {
         let stops = stops.iter().filter(|stop| !stop.is_empty()).cloned().collect();
-        Self { stops, partial_char: Vec::new(), pending: String::new(), stopped_by: None }
+        Self {
+            stops,
+            partial_char: Vec::new(),
+            pending: String::new(),
+            token_ends: Vec::new(),
+            stopped_by: None,
+        }
     }
 
     /// Appends the bytes of one token and returns the text that is safe to emit. Invalid UTF-8 becomes U+FFFD.
@@ -51,7 +58,13 @@ impl TextStreamDecoder {
             return DecodedText { text, stopped_by: self.stopped_by.clone() };
         }
         let safe_len = self.pending.len() - self.partial_stop_string_match_len();
-        let rest = self.pending.split_off(safe_len);
+        if self.partial_char.is_empty() && self.pending.len() > searched {
+            self.token_ends.push(self.pending.len());
+        }
+        let safe_tokens = self.token_ends.partition_point(|end| *end <= safe_len);
+        let emitted_len = self.token_ends.drain(..safe_tokens).next_back().unwrap_or(0);
+        self.token_ends.iter_mut().for_each(|end| *end -= emitted_len);
+        let rest = self.pending.split_off(emitted_len);
         DecodedText { text: std::mem::replace(&mut self.pending, rest), stopped_by: None }
     }
 
@@ -136,13 +149,13 @@ mod tests {
     #[test]
     fn a_character_split_over_tokens_is_held_back_until_whole() {
         let (texts, _) = run(&[], &[b"a\xe2", b"\x82", b"\xacb"]);
-        assert_eq!(texts, ["a", "", "\u{20ac}b", ""]);
+        assert_eq!(texts, ["", "", "a\u{20ac}b", ""]);
     }
 
     #[test]
     fn an_unfinished_character_at_the_end_is_left_out() {
         let (texts, _) = run(&[], &[b"a\xe2\x82"]);
-        assert_eq!(texts, ["a", ""]);
+        assert_eq!(texts, ["", "a"]);
     }
 
     #[test]
@@ -159,14 +172,14 @@ mod tests {
 
     #[test]
     fn partial_stop_match_is_emitted_after_a_mismatch() {
-        let (texts, is_stopped) = run(&["END"], &[b"an E", b"N", b"emy"]);
-        assert_eq!(texts, ["an ", "", "ENemy", ""]);
+        let (texts, is_stopped) = run(&["END"], &[b"an", b" E", b"N", b"emy"]);
+        assert_eq!(texts, ["an", "", "", " ENemy", ""]);
         assert!(!is_stopped);
     }
 
     #[test]
     fn partial_stop_match_is_flushed_on_finish() {
-        assert_eq!(run(&["END"], &[b"the EN"]).0, ["the ", "EN"]);
+        assert_eq!(run(&["END"], &[b"the", b" EN"]).0, ["the", "", " EN"]);
     }
 
     #[test]
@@ -197,6 +210,11 @@ mod tests {
             let stops: Vec<&str> = stops.iter().map(String::as_str).collect();
             let (streamed, streamed_stopped) = run(&stops, &tokens);
             let (unsplit, unsplit_stopped) = run(&stops, &[&bytes]);
+            // Until the end, the text so far is that of whole tokens.
+            for count in 0..streamed.len() {
+                let text = streamed[..count].concat();
+                prop_assert!(cuts.iter().any(|cut| String::from_utf8_lossy(&bytes[..*cut]) == text));
+            }
             let streamed = streamed.concat();
             prop_assert_eq!(&streamed, &unsplit.concat());
             prop_assert_eq!(streamed_stopped, unsplit_stopped);

@@ -32,7 +32,7 @@ pub fn model_files(path: &Path) -> Vec<PathBuf> {
 
 /// Fingerprint of a set of files, from their inodes, sizes and modification times. Changes when any of them is written
 /// or replaced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileSetFingerprint {
     modified: (i64, i64),
     bytes: u64,

@@ -14,6 +14,7 @@ use crate::build_id;
 use crate::model::EdgeModel;
 use crate::sampler::Sampler;
 use crate::session::ForwardPassError;
+use crate::slot::SlotCache;
 use crate::vocabulary::Vocabulary;
 
 /// Backend name that the built-in engine reports in errors and in a request's routing history.
@@ -53,6 +54,21 @@ pub fn generate(
     model: &EdgeModel,
     request: &InferenceRequest,
     limits: GenerateLimits,
+    on_text: &mut dyn FnMut(&str) -> ControlFlow<()>,
+    should_stop: &dyn Fn() -> bool,
+) -> Result<GenerationResult, BackendError> {
+    let slot = &mut SlotCache::default();
+    generate_in_slot(model, request, limits, slot, &mut |_, _| {}, on_text, should_stop)
+}
+
+/// Generates like [`generate`], and to the same bits, but reuses and updates the prompt cache of `slot`. `on_prefill`
+/// receives the length of the prompt and the number of its tokens that are in the KV cache, first those that were reused.
+pub(crate) fn generate_in_slot(
+    model: &EdgeModel,
+    request: &InferenceRequest,
+    limits: GenerateLimits,
+    slot: &mut SlotCache,
+    on_prefill: &mut dyn FnMut(usize, usize),
     on_text: &mut dyn FnMut(&str) -> ControlFlow<()>,
     should_stop: &dyn Fn() -> bool,
 ) -> Result<GenerationResult, BackendError> {
@@ -113,13 +129,14 @@ pub fn generate(
         on_text,
     };
 
-    let mut input = prompt.as_slice();
     let compute_logprobs = |logits: &[f32], token: u32| {
         logprob_options
             .map(|options| token_logprobs(vocabulary, logits, token, options.top as usize))
     };
     let mut logprobs = Vec::new();
-    if wants_prompt_logprobs {
+    let mut cached_tokens = 0;
+    let mut input = if wants_prompt_logprobs {
+        on_prefill(prompt.len(), 0);
         let skipped = usize::from(vocabulary.starts_with_auto_added_bos(&prompt, &request.prompt));
         if let (0, Some(first)) = (skipped, prompt.first()) {
             // The first token has no context, and so no log probability.
@@ -138,8 +155,15 @@ pub fn generate(
                 .forward_all_logits(leading, chunk_tokens, should_stop, &mut on_logits)
                 .map_err(map_forward_error)?;
         }
-        input = last;
-    }
+        last
+    } else {
+        let (batch_tokens, on_progress) =
+            (limits.prefill_chunk_tokens, &mut |processed| on_prefill(prompt.len(), processed));
+        cached_tokens = slot
+            .prefill(&mut session, &prompt, batch_tokens, on_progress, should_stop)
+            .map_err(map_forward_error)?;
+        &prompt[session.cached_token_count()..]
+    };
     let mut generated_logprobs = Vec::new();
     let (mut token_texts, mut unfinished_character) = (Vec::new(), Vec::new());
     let mut token;
@@ -210,6 +234,7 @@ pub fn generate(
         model: model.properties().name.clone(),
 
         prompt_tokens: prompt.len(),
+        cached_tokens: Some(cached_tokens),
         completion_tokens,
 
         engine: Some(build_id::engine_id().to_owned()),

@@ -10,6 +10,7 @@ use crate::embedding::{self, BertEncoderModel};
 use crate::encoding::token_type;
 use crate::files::ModelBytes;
 use crate::gguf::{GgufHeader, GgufHeaderError};
+use crate::kv_layout::KvLayout;
 use crate::metadata::{GgufMetadata, require_metadata_value};
 use crate::model::{
     LoadErrorKind, file_type_name, quantization_name, sanitize_model_name, validate_header,
@@ -43,8 +44,8 @@ pub struct ModelHeaderInfo {
     pub context_length: usize,
     /// Size of the weights in bytes, which is also their memory use.
     pub weights_bytes: u64,
-    /// KV cache size per token of context in `llama-server` (f16), in bytes.
-    pub kv_bytes_per_token: u64,
+    /// Size and kind of the KV cache in `llama-server`.
+    pub kv_layout: KvLayout,
     /// Reason why the model supports only text completion, if its chat template is unusable.
     pub no_chat_reason: Option<String>,
     /// Whether the chat template mentions `tools`, which indicates tool call support.
@@ -197,18 +198,7 @@ fn describe_model(
     }
     let architecture =
         require_metadata_value(metadata.get_str("general.architecture"), "general.architecture")?;
-    // Some models store these as per-layer arrays; the fallbacks then assume a large model.
     let count = |name: &str| metadata.get_usize(&format!("{architecture}.{name}")).ok().flatten();
-    let heads = count("attention.head_count").unwrap_or(32).max(1);
-    let head_dim = count("attention.key_length")
-        .or_else(|| Some(count("embedding_length")? / heads))
-        .unwrap_or(128);
-    let kv_heads = count("attention.head_count_kv").unwrap_or(heads);
-    // Hybrid models keep keys and values in only every n-th layer.
-    let layers =
-        count("block_count").unwrap_or(32) / count("full_attention_interval").unwrap_or(1).max(1);
-    // Keys and values, two bytes per element.
-    let kv_size_factors = [layers, kv_heads, head_dim, 4].into_iter().map(|count| count as u64);
     let has_classifier =
         header.is_some_and(|it| it.tensors.keys().any(|name| name.starts_with("cls.")));
     let kind = match count("pooling_type") {
@@ -231,7 +221,7 @@ fn describe_model(
         quantization: file_type_name(metadata.get_usize("general.file_type")?).map(str::to_owned),
         context_length: count("context_length").unwrap_or(4096),
         weights_bytes: size_bytes,
-        kv_bytes_per_token: kv_size_factors.fold(1, u64::saturating_mul),
+        kv_layout: KvLayout::from_metadata(metadata, architecture),
         no_chat_reason: None,
         supports_tools: templates.iter().flatten().any(|template| template.contains("tools")),
         supports_reasoning: templates.iter().flatten().any(|template| template.contains("think")),

@@ -155,6 +155,32 @@ impl<'m> SequenceState<'m> {
         Ok(transformer.output.forward(&x)?.flatten_all()?.to_vec1()?)
     }
 
+    /// Returns the keys and values of the last `tokens` tokens, `[2, layers, kv_heads, tokens, head_dim]`.
+    pub(super) fn export_last(&self, tokens: usize) -> candle_core::Result<Vec<f32>> {
+        let mut values = Vec::new();
+        for cache in self.keys.iter().chain(&self.values) {
+            let last = cache.narrow(1, self.length.saturating_sub(tokens), tokens)?;
+            values.extend(last.flatten_all()?.to_vec1::<f32>()?);
+        }
+        Ok(values)
+    }
+
+    /// Appends `tokens` tokens whose keys and values [`Self::export_last`] returned at the same position.
+    pub(super) fn import(&mut self, tokens: usize, values: &[f32]) -> candle_core::Result<()> {
+        let Hyperparameters { layer_count, kv_heads, head_dim, .. } =
+            self.transformer.hyperparameters;
+        let layer_len = kv_heads * tokens * head_dim;
+        if layer_len == 0 || values.len() != 2 * layer_count * layer_len {
+            candle_core::bail!("the saved KV cache is of another model");
+        }
+        for (cache, layer) in self.keys.iter().chain(&self.values).zip(values.chunks(layer_len)) {
+            let layer = Tensor::from_slice(layer, (kv_heads, tokens, head_dim), &Device::Cpu)?;
+            cache.slice_set(&layer, 1, self.length)?;
+        }
+        self.length += tokens;
+        Ok(())
+    }
+
     /// Runs one decode step for `token`, and returns the logits, `[vocab_size]`.
     fn forward_single_token(
         &mut self,

@@ -1,6 +1,7 @@
 //! Child process of the built-in engine. The binary re-executes itself to inspect model files or serve a model, so a
 //! malicious or corrupt file can crash only that process.
 
+use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
@@ -12,7 +13,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 
 use bizra_domain::embedding::{Embed, EmbedderId};
@@ -33,9 +34,10 @@ use crate::convert::convert_to_gguf;
 use crate::demo::DEMO;
 use crate::embedding::{BertEncoderModel, InProcessBertEmbedder};
 use crate::files::ModelBytes;
-use crate::generate::{GenerateLimits, bad_request_error, generate};
+use crate::generate::{GenerateLimits, bad_request_error, generate_in_slot};
 use crate::inspect::{ModelHeaderInfo, inspect_model_at_path, read_control_tokens};
 use crate::model::{EdgeModel, ModelSource};
+use crate::slot::SlotCache;
 use crate::{build_id, threads};
 
 /// First command-line argument that starts this binary as an inference engine child process.
@@ -83,15 +85,53 @@ pub struct EngineReadyMessage {
     pub build: String,
 }
 
-/// Request to an engine process: generate an answer, or score whether the model generated a given one.
+/// What an engine process should do with an [`EngineRequest`].
+#[derive(Debug, Deserialize, Serialize)]
+pub enum EngineTask<A> {
+    /// Return the token ids of the prompt.
+    Tokenize,
+    /// Generate the answer.
+    Generate {
+        /// The slot whose prompt cache is used. A slot runs one request at a time.
+        slot: usize,
+        /// Whether what the slot holds may be reused; it is discarded otherwise.
+        may_reuse_cache: bool,
+    },
+    /// Score whether the model generated this answer.
+    Check(A),
+}
+
+/// What an engine should do with the KV cache of a slot.
+#[derive(Clone, Debug, PartialEq, Eq, Deserialize, Serialize)]
+pub enum SlotAction {
+    /// Write it to the file of this name in the engine's state directory.
+    Save(String),
+    /// Replace it with the contents of the file of this name.
+    Restore(String),
+    /// Empty it.
+    Erase,
+}
+
+/// Request to an engine process to act on a slot. The response is the number of tokens then in the slot.
+#[derive(Debug, Deserialize, Serialize)]
+pub struct SlotRequest {
+    /// Index of the slot.
+    pub slot: usize,
+    /// What to do.
+    pub action: SlotAction,
+    /// Directory of the saved states.
+    pub state_dir: PathBuf,
+}
+
+/// Request to an engine process about a prompt.
 #[derive(Debug, Deserialize, Serialize)]
 pub struct EngineRequest<R, A> {
     /// The prompt and its sampling parameters.
     pub request: R,
     /// Context and prefill limits.
     pub limits: GenerateLimits,
-    /// Existing answer to check for whether this model generated it; `None` to generate a new answer.
-    pub answer: Option<A>,
+    /// What to do.
+    pub task: EngineTask<A>,
     /// Request time in Unix milliseconds, for chat templates that print the date.
     pub now_ms: i64,
 }
@@ -349,6 +389,32 @@ impl ServedModel {
     }
 }
 
+/// Prompt caches of this engine process, by slot. The node limits the number of slots.
+#[derive(Default)]
+struct Slots(Mutex<BTreeMap<usize, Arc<Mutex<SlotCache>>>>);
+
+impl Slots {
+    fn get(&self, slot: usize) -> Arc<Mutex<SlotCache>> {
+        Arc::clone(lock(&self.0).entry(slot).or_default())
+    }
+
+    fn act(&self, SlotRequest { slot, action, state_dir }: SlotRequest) -> io::Result<usize> {
+        let slot = self.get(slot);
+        let mut cache = lock(&slot);
+        match action {
+            SlotAction::Save(name) => cache.save(&state_dir.join(name))?,
+            SlotAction::Restore(name) => *cache = SlotCache::restore(&state_dir.join(name))?,
+            SlotAction::Erase => *cache = SlotCache::default(),
+        }
+        Ok(cache.token_count())
+    }
+}
+
+/// A cache gains a batch only once that is complete, so a panic leaves it valid.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// Loads a model, reports the listening port, and serves requests until the node closes stdin, which is a Unix socket.
 fn serve(path: Option<PathBuf>, is_encoder: bool) -> io::Result<()> {
     let node_socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
@@ -364,10 +430,11 @@ fn serve(path: Option<PathBuf>, is_encoder: bool) -> io::Result<()> {
     };
     write_json_line(&node_socket, &Ok::<_, String>(ready))?;
     thread::Builder::new().spawn(move || {
+        let slots = Arc::new(Slots::default());
         for connection in listener.incoming().flatten() {
-            let (model, key) = (model.clone(), key.clone());
+            let (model, slots, key) = (model.clone(), Arc::clone(&slots), key.clone());
             // An I/O error means that the node has disconnected, so there is no one to report it to.
-            let handle_connection = move || _ = serve_connection(&model, &key, &connection);
+            let handle_connection = move || _ = serve_connection(&model, &slots, &key, &connection);
             let _ = thread::Builder::new().spawn(handle_connection);
         }
     })?;
@@ -378,6 +445,7 @@ fn serve(path: Option<PathBuf>, is_encoder: bool) -> io::Result<()> {
 /// Authenticates a connection and serves its one request, which is cancelled if the node closes the connection.
 fn serve_connection(
     model: &ServedModel,
+    slots: &Slots,
     auth_secret: &str,
     connection: &TcpStream,
 ) -> io::Result<()> {
@@ -404,9 +472,13 @@ fn serve_connection(
         });
         return finish_response(connection, &response);
     }
+    if let Ok(request) = serde_json::from_slice::<SlotRequest>(&request_line) {
+        let tokens = slots.act(request).map_err(|error| ServerError::Failed(error.to_string()));
+        return finish_response(connection, &tokens);
+    }
     let engine_request: EngineRequest<InferenceRequest, ClaimedAnswer> =
         serde_json::from_slice(&request_line)?;
-    let EngineRequest { request, limits, answer, now_ms } = engine_request;
+    let EngineRequest { request, limits, task, now_ms } = engine_request;
     let now = Timestamp::from_millisecond(now_ms).map_err(io::Error::other)?;
     let is_disconnected = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -428,13 +500,24 @@ fn serve_connection(
                 return finish_response(connection, &end.map(GenerationEvent::End));
             }
         };
-        if let Some(answer) = answer {
-            return finish_response(
-                connection,
-                &catch_panic(|| {
-                    collect_model_check_evidence(model, &request, &answer, limits, &should_stop)
-                }),
-            );
+        let (slot, may_reuse_cache) = match task {
+            EngineTask::Generate { slot, may_reuse_cache } => (slots.get(slot), may_reuse_cache),
+            EngineTask::Tokenize => {
+                let structured = request.required_tool_call_to_structured_output();
+                let prompt = structured.as_ref().unwrap_or(&request);
+                let tokens =
+                    catch_panic(|| model.tokenize_prompt(prompt).map_err(bad_request_error));
+                return finish_response(connection, &tokens);
+            }
+            EngineTask::Check(answer) => {
+                let check =
+                    || collect_model_check_evidence(model, &request, &answer, limits, &should_stop);
+                return finish_response(connection, &catch_panic(check));
+            }
+        };
+        let mut cache = lock(&slot);
+        if !may_reuse_cache {
+            *cache = SlotCache::default();
         }
         let mut send_text = |text: &str| {
             let event: Result<_, ServerError> = Ok(GenerationEvent::Text(text.to_owned()));
@@ -443,23 +526,23 @@ fn serve_connection(
                 Err(_) => ControlFlow::Break(()),
             }
         };
-        let work = || {
-            // Prompt errors are reported by `generate` below.
-            if let Ok(tokens) = model.tokenize_prompt(&request) {
-                let prefix = request.prefix.as_ref().map(|_| {
-                    GenerationEvent::Prefix(
-                        model.count_resumed_answer_tokens(&request, tokens.len()),
-                    )
-                });
-                for event in prefix.into_iter().chain([GenerationEvent::Prompt(tokens.len())]) {
-                    let _ = write_json_line(connection, &Ok::<_, ServerError>(event));
-                }
+        let mut has_prefix = request.prefix.is_some();
+        let mut send_progress = |tokens, processed| {
+            let prefix = std::mem::take(&mut has_prefix).then(|| {
+                GenerationEvent::Prefix(model.count_resumed_answer_tokens(&request, tokens))
+            });
+            for event in prefix.into_iter().chain([GenerationEvent::Prompt { tokens, processed }]) {
+                let _ = write_json_line(connection, &Ok::<_, ServerError>(event));
             }
-            generate(model, &request, limits, &mut send_text, &should_stop)
+        };
+        let work = || {
+            let (on_prefill, on_text) = (&mut send_progress, &mut send_text);
+            generate_in_slot(model, &request, limits, &mut cache, on_prefill, on_text, &should_stop)
         };
         let end_event = catch_panic(work).map(|generated| {
             GenerationEvent::End(GenerationEndEvent {
                 prompt_tokens: Some(generated.prompt_tokens),
+                cached_tokens: generated.cached_tokens,
                 completion_tokens: Some(generated.completion_tokens),
                 tool_calls: generated.tool_calls,
                 logprobs: generated.logprobs,

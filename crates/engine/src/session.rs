@@ -89,6 +89,16 @@ impl<'m> InferenceSession<'m> {
         self.state.forward_all_logits(tokens, batch_tokens_max, should_stop, on_logits)
     }
 
+    /// Returns the keys and values of the last `tokens` tokens, `[2, layers, kv_heads, tokens, head_dim]`.
+    pub(crate) fn export_last(&self, tokens: usize) -> Result<Vec<f32>, ForwardPassError> {
+        Ok(self.state.export_last(tokens)?)
+    }
+
+    /// Appends `tokens` tokens whose keys and values [`Self::export_last`] returned at the same position.
+    pub(crate) fn import(&mut self, tokens: usize, values: &[f32]) -> Result<(), ForwardPassError> {
+        Ok(self.state.import(tokens, values)?)
+    }
+
     fn check_capacity(&self, tokens: &[u32]) -> Result<(), ForwardPassError> {
         let total_tokens = self.cached_token_count() + tokens.len();
         if total_tokens > self.capacity {

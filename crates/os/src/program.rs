@@ -62,9 +62,16 @@ pub fn unblock_sighup() {
 /// Describes a child's exit `status`. A `SIGKILL` that this process did not send gets a hint at its usual cause.
 pub fn describe_exit(status: ExitStatus, is_killed_by_us: bool) -> String {
     if status.signal() == Some(Signal::KILL.as_raw()) && !is_killed_by_us {
-        return format!("{status}, which the system sends when memory runs out");
+        return format!("{status}{KILLED_FROM_OUTSIDE}");
     }
     status.to_string()
+}
+
+const KILLED_FROM_OUTSIDE: &str = ", which the system sends when memory runs out";
+
+/// Whether `reason`, which contains the result of [`describe_exit`], is about a `SIGKILL` of another process.
+pub fn was_killed_from_outside(reason: &str) -> bool {
+    reason.contains(KILLED_FROM_OUTSIDE)
 }
 
 #[cfg(test)]

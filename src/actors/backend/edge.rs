@@ -3,16 +3,18 @@
 
 mod cache;
 mod history;
+mod operations;
 mod settings;
 
-use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use bizra_backends::edge::checker::ModelProvenanceChecker;
 use bizra_backends::edge::scanner::{EngineProcessPurpose, ModelScanner, ScannedModel};
+use bizra_backends::edge::scheduler::{Ticket, exit_reason_after};
 use bizra_backends::models::tuning::SpeculativeDecodingAllowlist;
-use bizra_config::{EdgeConfig, EngineSelection};
+use bizra_config::Config;
 use bizra_domain::inference::answer::ServerError;
 use bizra_domain::inference::check::{ClaimedAnswer, ModelCheckEvidence};
 use bizra_domain::inference::continuation::{AnswerPrefix, ModelAndEngineId};
@@ -27,14 +29,16 @@ use bizra_engine::demo::DEMO_NOTE;
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::inspect::ModelHeaderInfo;
 use bizra_engine::model::ModelSource;
+use bizra_os::program::was_killed_from_outside;
 use bizra_os::{clock, machine};
 use jiff::Timestamp;
 use tokio::sync::{mpsc, watch};
+use tokio::time::{sleep, timeout_at};
 use tracing::{debug, info, warn};
 
 use crate::actor::{Actor, ActorError, ActorMessageContext, ChildProcesses};
 use crate::actors::backend::edge::cache::{
-    EdgeSharedState, LoadedModel, ModelCache, ModelLoadStatus,
+    EdgeSharedState, LoadedModel, ModelCache, ModelLease, ModelLoadStatus, OWNER,
 };
 use crate::actors::backend::edge::settings::{EdgeSettings, llama_cpp_settings_for_model};
 use crate::actors::backend::partial::{BUFFERED_TOKENS_MAX, PartialAnswer};
@@ -43,8 +47,9 @@ use crate::actors::backend::{
     send_started_chunk, unsupported_request_error,
 };
 use crate::messages::addr::Deadline;
-use crate::messages::backend::BackendMsg;
+use crate::messages::backend::{BackendMsg, ConversationsToErase, QueueLoad, QueueStatus};
 use crate::messages::event::EventBus;
+use crate::metrics::{Metrics, PromptCacheMeter};
 
 /// Actor name in the supervision tree.
 pub const NAME: &str = "edge";
@@ -55,6 +60,7 @@ pub const NAME: &str = "edge";
 pub struct EdgeBackend {
     shared: Arc<EdgeSharedState>,
     events: Option<EventBus>,
+    meter: PromptCacheMeter,
 }
 
 /// State of the backend that runs this node's own models, rebuilt on restart. Dropping it kills the engine processes.
@@ -68,55 +74,86 @@ impl Drop for EdgeBackendActorState {
 }
 
 impl EdgeBackend {
-    /// Creates a backend for the models in `config`, those in `data_dir`, and the embedding model in the directory
+    /// Creates a backend for the models in `config`, those in its data directory, and the embedding model in the directory
     /// `encoder_dir`.
     pub fn from_config(
-        config: &EdgeConfig,
-        data_dir: Option<PathBuf>,
+        config: &Config,
         encoder_dir: Option<PathBuf>,
         limits: GenerateLimits,
     ) -> Self {
+        let (data_dir, store) = (config.node.data_dir.clone(), config.store.clone());
+        let (queued_max, config) = (config.inference.queue.waiting_max, &config.inference.edge);
+        let available_bytes =
+            machine::detect_resources().memory_available().unwrap_or(MEMORY_BYTES_FALLBACK);
         let ram_bytes = match config.memory_bytes {
             // Leave a quarter for per-request KV caches and the rest of the system.
-            0 => machine::detect_resources()
-                .memory_available()
-                .map_or(MEMORY_BYTES_FALLBACK, |bytes| bytes / 4 * 3),
+            0 => available_bytes / 4 * 3,
             bytes => bytes,
         };
         debug!(actor = NAME, memory_bytes = ram_bytes, "model memory budget");
         let configured_sources =
             config.model.iter().chain(&config.models).cloned().map(ModelSource::Path).collect();
-        let scanner = ModelScanner::new(configured_sources, data_dir.clone())
+        let scanner = ModelScanner::new(configured_sources, Some(data_dir.clone()))
             .with_embedding_model_dir(encoder_dir);
-        let speculation_allowlist =
-            data_dir.as_deref().map(SpeculativeDecodingAllowlist::read).unwrap_or_default();
-        let settings =
-            EdgeSettings { config: config.clone(), ram_bytes, limits, speculation_allowlist };
-        Self { shared: Arc::new(EdgeSharedState::new(scanner, data_dir, settings)), events: None }
-    }
-
-    /// Creates a backend that runs the GGUF file at `path`, or the embedded model, on the built-in engine without a
-    /// memory limit. At most `parallel` requests run concurrently; the rest are queued.
-    pub fn new(path: Option<&Path>, parallel: usize, limits: GenerateLimits) -> Self {
-        let config = EdgeConfig {
-            model: path.map(Path::to_owned),
-            engine: EngineSelection::BuiltIn,
-            memory_bytes: u64::MAX,
-            parallel,
-            ..EdgeConfig::default()
+        let speculation_allowlist = SpeculativeDecodingAllowlist::read(&data_dir);
+        let settings = EdgeSettings {
+            config: config.clone(),
+            ram_bytes,
+            available_bytes,
+            store,
+            queued_max,
+            limits,
+            speculation_allowlist,
         };
-        Self::from_config(&config, None, None, limits)
+        let shared = Arc::new(EdgeSharedState::new(scanner, data_dir, settings));
+        Self { shared, events: None, meter: PromptCacheMeter::default() }
     }
 
-    /// Publishes engine failures and restarts to `events` as actor events.
+    /// Publishes engine failures and restarts to `events` as actor events, and the prompt cache's use to `metrics`.
     #[must_use]
-    pub fn with_event_bus(self, events: &EventBus) -> Self {
-        Self { events: Some(events.clone()), ..self }
+    pub fn with_observers(self, events: &EventBus, metrics: &Metrics) -> Self {
+        Self { events: Some(events.clone()), meter: metrics.prompt_cache_meter(), ..self }
     }
 
-    /// Subscribes to the maximum number of concurrent requests, which grows if llama.cpp is installed at runtime.
-    pub fn subscribe_concurrency_limit(&self) -> watch::Receiver<usize> {
-        self.shared.parallel.subscribe()
+    /// Subscribes to the load of the backend's queue.
+    pub fn subscribe_to_load(&self) -> QueueLoad {
+        QueueLoad {
+            parallel: self.shared.parallel.subscribe(),
+            queued: self.shared.queued.subscribe(),
+        }
+    }
+}
+
+/// Tells the router and the client where a request stands until it first runs.
+struct QueueReporter<'r> {
+    queue: Option<watch::Sender<QueueStatus>>,
+    chunks: Option<&'r mpsc::Sender<AnswerChunk>>,
+    submitted_at: Instant,
+    /// Time until the request first ran.
+    waited: OnceLock<Duration>,
+}
+
+impl QueueReporter<'_> {
+    /// Reports the request's position until it runs. Never returns.
+    async fn report_positions(&self, ticket: &Ticket) -> std::convert::Infallible {
+        sleep(FIRST_POSITION_DELAY).await;
+        let mut position = ticket.position();
+        while let Some(queue) = self.queue.as_ref().filter(|_| self.waited.get().is_none()) {
+            position.into_iter().for_each(|it| _ = queue.send_replace(QueueStatus::Queued(it)));
+            sleep(POSITION_INTERVAL).await;
+            // Also while its model loads, so that the client's connection does not stay silent.
+            position = ticket.position().or(Some(0));
+        }
+        std::future::pending().await
+    }
+
+    /// Reports that the request runs, unless it has run before. If the client is gone, the call is cancelled anyway.
+    async fn report_start(&self, model: &str, request: &InferenceRequest) {
+        let waited = self.submitted_at.elapsed();
+        if self.waited.set(waited).is_ok() {
+            self.queue.iter().for_each(|it| _ = it.send_replace(QueueStatus::Started(waited)));
+            let _ = send_started_chunk(model, request, self.chunks).await;
+        }
     }
 }
 
@@ -125,9 +162,9 @@ impl ModelCache {
         self: Arc<Self>,
         mut request: InferenceRequest,
         chunks: Option<mpsc::Sender<AnswerChunk>>,
+        queue: Option<watch::Sender<QueueStatus>>,
         deadline: Deadline,
     ) -> Result<GenerationResult, BackendError> {
-        let started_at = Instant::now();
         // Reject unknown models before waiting for a free slot.
         let mut scanned = self.find_model_or_default(request.model.as_deref()).await?;
         let (has_tools, has_images) = (request.tools.is_some(), request.has_images());
@@ -166,64 +203,96 @@ impl ModelCache {
         if !request.kind.is_embedding_or_rerank() && !is_decision {
             request.sampling = request.sampling.with_engine_defaults();
         }
-        scanned.purpose = self.select_engine_for_request(&scanned, &request).await;
+        scanned.purpose = self.select_engine(&scanned, Some(&request)).await;
         check_capabilities(&request, &scanned)?;
-        // Encoders run in separate processes, and pattern memory must not wait behind a long generation.
-        let slots = if request.kind.is_embedding_or_rerank() {
-            &self.encoder_slots
-        } else {
-            &self.generation_slots
+        let lease = self.lease(&scanned, Some(&request))?;
+        let (chunks, submitted_at) = (chunks.as_ref(), Instant::now());
+        let reporter = QueueReporter { queue, chunks, submitted_at, waited: OnceLock::new() };
+        let mut generated = tokio::select! {
+            biased;
+            generated = self.run_to_end(&request, &scanned, &lease, &reporter, deadline) => generated?,
+            never = reporter.report_positions(&lease.ticket) => match never {},
         };
-        let permit = slots.acquire().await;
-        let _permit = permit.map_err(|_| BackendError::Cancelled)?;
-        send_started_chunk(&scanned.name, &request, chunks.as_ref()).await?;
+        let waited = reporter.waited.get().copied().unwrap_or_default();
+        generated.duration = generated.duration.saturating_sub(waited);
+        generated.time_to_first_token = generated.time_to_first_token.saturating_sub(waited);
+        generated.sampling = Some(Box::new(request.sampling.clone()));
+        lease.record_answer_duration(generated.duration);
+        Ok(generated)
+    }
+
+    /// Runs a request whenever it has its turn, until its answer is complete. Restarts an engine that exits.
+    async fn run_to_end(
+        self: &Arc<Self>,
+        request: &InferenceRequest,
+        scanned: &ScannedModel,
+        lease: &ModelLease,
+        reporter: &QueueReporter<'_>,
+        deadline: Deadline,
+    ) -> Result<GenerationResult, BackendError> {
         let (mut crash_score, arrived_at) = (0, Timestamp::now());
-        let mut partial =
-            PartialAnswer::new(&request, chunks.as_ref(), started_at, BUFFERED_TOKENS_MAX);
-        let mut generated = loop {
-            let lease = self.acquire(&scanned, request.load.keep_alive).await?;
-            let LoadedModel { engine, digest, converted_from } = &lease.model;
-            let (model_digest, build) = (Some(digest.clone()), Some(engine.build_id().to_owned()));
+        let mut partial = PartialAnswer::new(
+            request,
+            reporter.chunks,
+            reporter.submitted_at,
+            BUFFERED_TOKENS_MAX,
+        );
+        let timed_out =
+            || BackendError::Timeout { backend: NAME.to_owned(), stage: TimeoutStage::Total };
+        let mut last_model: Option<LoadedModel> = None;
+        loop {
+            let acquired = self.acquire(lease, scanned, request.load.keep_alive);
+            let model = match timeout_at(deadline.instant(), acquired).await {
+                Ok(model) => model?,
+                // The next step sees the deadline too, and returns the text so far.
+                Err(_) => last_model.clone().ok_or_else(timed_out)?,
+            };
+            if last_model.replace(model.clone()).is_some_and(|it| it.digest != model.digest) {
+                let reason = format!("the file of {} was replaced during the answer", scanned.name);
+                return Err(BackendError::Unavailable(reason));
+            }
+            let LoadedModel { engine, digest, converted_from } = model;
+            let process = &engine.process;
+            let (model_digest, build) = (Some(digest), Some(process.build_id().to_owned()));
             let producer =
                 ModelAndEngineId { model: scanned.name.clone(), model_digest, engine: build };
             let can_resume_from_prefix = |request: &InferenceRequest, prefix: &AnswerPrefix| {
-                engine.can_resume_from_prefix(request, prefix)
+                process.can_resume_from_prefix(request, prefix)
             };
             let received = match partial
                 .build_continuation_request(producer.clone(), can_resume_from_prefix)
             {
                 Ok(next_request) => {
-                    partial
-                        .receive_and_forward_chunks(
-                            engine.start_generation(&next_request, arrived_at),
-                            &scanned.name,
-                            deadline,
-                        )
-                        .await
+                    let answer = async {
+                        let prepared =
+                            Arc::clone(process).prepare(&next_request, arrived_at).await?;
+                        let start = lease.ticket.wait_for_slot(&engine, &prepared).await?;
+                        reporter.report_start(&scanned.name, request).await;
+                        lease.ticket.run(&engine, prepared, start).await
+                    };
+                    partial.receive_and_forward_chunks(answer, &scanned.name, deadline).await
                 }
                 Err(interruption) => Err(interruption),
             };
             let error = match received {
                 Ok(received) => {
-                    lease.record_answer_duration(received.duration);
                     let ModelAndEngineId { model, model_digest, engine } = producer;
                     let generated =
-                        received.into_generation_result(&request, model, model_digest, engine);
+                        received.into_generation_result(request, model, model_digest, engine);
                     let names = request.extra.values().keys();
-                    let carried_parameters = names
-                        .filter(|it| lease.model.engine.takes_extra_parameter(it))
-                        .cloned()
-                        .collect();
-                    break GenerationResult {
-                        converted_from: converted_from.clone(),
+                    let carried_parameters =
+                        names.filter(|it| process.takes_extra_parameter(it)).cloned().collect();
+                    return Ok(GenerationResult {
+                        converted_from,
                         carried_parameters,
                         ..generated
-                    };
+                    });
                 }
                 Err(AnswerInterruption::Cancelled) => return Err(BackendError::Cancelled),
-                Err(AnswerInterruption::TimedOut) => {
-                    let (backend, stage) = (NAME.to_owned(), TimeoutStage::Total);
-                    return Err(BackendError::Timeout { backend, stage });
+                Err(AnswerInterruption::TimedOut) => return Err(timed_out()),
+                Err(AnswerInterruption::Server(ServerError::Paused)) => {
+                    debug!(actor = NAME, model = scanned.name, "request paused");
+                    continue;
                 }
                 Err(AnswerInterruption::Server(ServerError::CannotContinue(_)))
                     if partial.try_fall_back_to_regeneration() =>
@@ -233,14 +302,16 @@ impl ModelCache {
                 Err(AnswerInterruption::Server(error)) => error,
             };
             if error == ServerError::Preempted {
-                info!(actor = NAME, model = scanned.name, "KV cache is full; preempting a request");
+                info!(actor = NAME, model = scanned.name, "the engine ran out of KV cache");
                 if !partial.try_consume_preemption_retry() {
                     return Err(BackendError::Busy { backend: NAME.to_owned() });
                 }
                 continue;
             }
-            if is_decision && matches!(error, ServerError::Rejected { status: 404, .. }) {
-                let build = engine.build_id();
+            if request.kind == InferenceRequestKind::Decision
+                && matches!(error, ServerError::Rejected { status: 404, .. })
+            {
+                let build = process.build_id();
                 let reason = format!(
                     "{build} does not support typed questions (decision requests); install a newer build"
                 );
@@ -250,35 +321,24 @@ impl ModelCache {
                 return Err(error);
             }
             if matches!(error, ServerError::ResponseTimeout(_) | ServerError::Stalled(_)) {
-                // A stuck engine would block the next request too.
                 warn!(actor = NAME, model = scanned.name, %error, "engine is stuck; restarting it");
-                engine.process().kill(&error.to_string());
             }
-            let is_crash_likely = !matches!(
-                error,
-                ServerError::Failed(_)
-                    | ServerError::TemporarilyUnavailable { .. }
-                    | ServerError::InvalidResponse(_)
-            );
-            let exit_timeout = if is_crash_likely { EXIT_TIMEOUT } else { EXIT_TIMEOUT_SHORT };
-            let Some(exit_reason) = engine.process().wait_for_exit_timeout(exit_timeout).await
-            else {
+            let Some(exit_reason) = exit_reason_after(&**process, &error).await else {
                 return Err(BackendError::Failed {
                     backend: NAME.into(),
                     reason: error.to_string(),
                 });
             };
             // A request that crashes an engine usually does so before its first token, so such a crash counts double.
-            crash_score += if partial.has_first_token() { 1 } else { 2 };
+            let is_suspect = !partial.has_first_token() && !was_killed_from_outside(&exit_reason);
+            crash_score += if is_suspect { 2 } else { 1 };
             // The router resumes an answer that was already partly streamed, here or on another backend.
             if crash_score >= CRASH_SCORE_MAX || partial.has_streamed() {
                 let reason = format!("the engine of {} exited: {exit_reason}", scanned.name);
                 return Err(BackendError::Unavailable(reason));
             }
             partial.discard_generated_text();
-        };
-        generated.sampling = Some(Box::new(request.sampling.clone()));
-        Ok(generated)
+        }
     }
 
     async fn run_tokenizer(
@@ -286,11 +346,11 @@ impl ModelCache {
         model: &str,
         request: &TokenizerRequest,
     ) -> Result<TokenizerResponse, BackendError> {
-        let scanned = self.find_model_or_default(Some(model)).await?;
-        // Like an embedding, it is short work that must not wait behind a long generation.
-        let _permit = self.encoder_slots.acquire().await.map_err(|_| BackendError::Cancelled)?;
-        let lease = self.acquire(&scanned, None).await?;
-        lease.model.engine.run_tokenizer(request).await.map_err(|error| {
+        let mut scanned = self.find_model_or_default(Some(model)).await?;
+        scanned.purpose = self.select_engine(&scanned, None).await;
+        let lease = self.lease(&scanned, None)?;
+        let engine = self.acquire(&lease, &scanned, None).await?.engine;
+        engine.process.run_tokenizer(request).await.map_err(|error| {
             as_client_error(&error).unwrap_or_else(|| BackendError::Unavailable(error.to_string()))
         })
     }
@@ -332,8 +392,10 @@ impl ModelCache {
         request_kinds.retain(|kind| has_server || *kind != InferenceRequestKind::Decision);
         let bytes =
             header.as_ref().map_or(0, |header| settings.loaded_model_memory_bytes(&model, header));
-        let expires_in =
-            if let ModelLoadStatus::Loaded(expires_in) = load_status { expires_in } else { None };
+        let (expires_in, context) = match load_status {
+            ModelLoadStatus::Loaded { expires_in, context_tokens } => (expires_in, context_tokens),
+            _ => (None, None),
+        };
         let footprint = ModelMemoryFootprint {
             file_bytes: model.fingerprint.map_or(bytes, |stamp| stamp.total_bytes()),
             bytes,
@@ -342,7 +404,7 @@ impl ModelCache {
                 .map(|expires_in| clock::now_unsigned_ms() + expires_in.as_millis() as u64),
         };
         let no_chat_reason = header.as_ref().and_then(|header| header.no_chat_reason.clone());
-        let context = header.as_ref().map(|header| settings.context_tokens(&model, header));
+        let context = context.or(header.as_ref().map(|it| settings.context_tokens(&model, it)));
         ModelInfo {
             backend_parallel: None,
             name: model.name,
@@ -353,7 +415,7 @@ impl ModelCache {
             quantization: header.and_then(|header| header.quantization),
             context_length: context,
             is_available: !matches!(load_status, ModelLoadStatus::Unusable(_)),
-            is_loaded: matches!(load_status, ModelLoadStatus::Loaded(_)),
+            is_loaded: matches!(load_status, ModelLoadStatus::Loaded { .. }),
             supports_tools,
             supports_images,
             request_kinds,
@@ -427,16 +489,14 @@ fn supports_tools(scanned_model: &ScannedModel) -> bool {
 }
 
 /// Limit on retrying a request after engine crashes, in points. A crash before the request's first token counts 2,
-/// since the request probably caused it; a later crash counts 1.
+/// since the request probably caused it; a later crash, or a kill from outside, counts 1.
 const CRASH_SCORE_MAX: u32 = 4;
 
-/// Timeout for an engine to exit after it was killed or cut off its answer. It has to free gigabytes of memory,
-/// possibly on a busy machine.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after which a waiting request is first told its position. Most requests have their turn before that.
+const FIRST_POSITION_DELAY: Duration = Duration::from_millis(100);
 
-/// Time to wait for an engine process to exit after it refused a request. Short, because a refusal rarely means a
-/// crash.
-const EXIT_TIMEOUT_SHORT: Duration = Duration::from_millis(200);
+/// Interval at which a waiting request is told its position.
+const POSITION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Maps errors caused by the request itself, which would occur on any engine. Returns `None` for other errors.
 fn as_client_error(error: &ServerError) -> Option<BackendError> {
@@ -453,8 +513,8 @@ fn as_client_error(error: &ServerError) -> Option<BackendError> {
     }
 }
 
-/// Model memory budget in bytes if the OS does not report available memory: enough for a small model.
-const MEMORY_BYTES_FALLBACK: u64 = 2 << 30;
+/// Available memory in bytes if the OS does not report it: enough for a small model.
+const MEMORY_BYTES_FALLBACK: u64 = 3 << 30;
 
 impl Actor for EdgeBackend {
     type Msg = BackendMsg;
@@ -462,7 +522,14 @@ impl Actor for EdgeBackend {
     const STARTS_INLINE: bool = true;
 
     async fn start(&self) -> Result<EdgeBackendActorState, ActorError> {
-        Ok(EdgeBackendActorState(ModelCache::open(Arc::clone(&self.shared), self.events.clone())))
+        let Self { shared, events, meter } = self.clone();
+        Ok(EdgeBackendActorState(ModelCache::open(shared, events, meter)))
+    }
+
+    async fn stop(&self, state: &mut EdgeBackendActorState, is_supervisor_requested: bool) {
+        if is_supervisor_requested {
+            state.0.save_conversations().await;
+        }
     }
 
     fn child_processes(state: &EdgeBackendActorState) -> Option<Arc<dyn ChildProcesses>> {
@@ -503,8 +570,19 @@ impl Actor for EdgeBackend {
                     cache.spot_check_claimed_answer(&request, &answer, &model, &model_digest).await
                 });
             }
-            BackendMsg::Generate { request, chunks, soft_deadline: deadline, reply } => {
-                let work = Arc::clone(&cache).generate(*request, chunks.clone(), deadline);
+            BackendMsg::ErasePromptCache { selection, reply } => {
+                context.spawn_reply(reply, async move {
+                    let account = match &selection {
+                        ConversationsToErase::Account(salt) => {
+                            Some(salt.as_deref().unwrap_or(OWNER))
+                        }
+                        ConversationsToErase::All => None,
+                    };
+                    cache.erase_conversations(account).await
+                });
+            }
+            BackendMsg::Generate { request, chunks, queue, soft_deadline: deadline, reply } => {
+                let work = Arc::clone(&cache).generate(*request, chunks.clone(), queue, deadline);
                 let (work, reply_deadline) =
                     (cache.run_then_hang_if_closed(Box::pin(work)), context.deadline());
                 context.spawn(run_generation_and_reply(NAME, reply, chunks, reply_deadline, work));

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use bizra_backends::model_server::ServerStream;
 use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, ServerError};
 use bizra_domain::inference::continuation::{
-    AlreadySentTextFilter, AnswerPrefix, ModelAndEngineId, RegeneratedTextMismatch,
+    AlreadySentTextFilter, AnswerOffset, AnswerPrefix, ModelAndEngineId, RegeneratedTextMismatch,
 };
 use bizra_domain::inference::{
     AnswerChunk, FinishReason, InferenceRequest, PROGRESS_INTERVAL, estimate,
@@ -52,6 +52,10 @@ pub(super) struct PartialAnswer<'r> {
     text_overlap: AlreadySentTextFilter,
     reasoning_overlap: AlreadySentTextFilter,
     prompt_tokens: Option<usize>,
+    /// Prompt tokens that the first attempt found in the cache, and whether another attempt has begun since.
+    first_cached_tokens: Option<(usize, bool)>,
+    /// Places at which this backend resumed the answer, not counting the request's prefix.
+    resumed_at: Vec<AnswerOffset>,
     time_to_first_token: Option<Duration>,
     preemptions: u32,
     /// Model and engine of the current attempt. Not reported to the caller until the backend has accepted the request.
@@ -83,6 +87,8 @@ impl<'r> PartialAnswer<'r> {
             text_overlap: AlreadySentTextFilter::default(),
             reasoning_overlap: AlreadySentTextFilter::default(),
             prompt_tokens: None,
+            first_cached_tokens: None,
+            resumed_at: Vec::new(),
             time_to_first_token: None,
             preemptions: 0,
             producer: None,
@@ -116,6 +122,7 @@ impl<'r> PartialAnswer<'r> {
     pub(super) fn discard_generated_text(&mut self) {
         self.sent = self.request.prefix.as_deref().cloned().unwrap_or_default();
         self.time_to_first_token = None;
+        self.resumed_at.clear();
     }
 
     /// Builds the request that generates the remaining part of the answer, and records `producer` as the model and
@@ -156,7 +163,16 @@ impl<'r> PartialAnswer<'r> {
         self.buffered_chunks.clear();
         self.is_continuation = !self.sent.is_empty();
         self.producer = Some(producer);
+        self.first_cached_tokens.iter_mut().for_each(|(_, is_repeated)| *is_repeated = true);
         let AnswerPrefix { text, reasoning, tokens, .. } = &self.sent;
+        let given = request.prefix.as_deref();
+        let place = AnswerOffset {
+            text_bytes: text.len() - given.map_or(0, |it| it.text.len()),
+            reasoning_bytes: reasoning.len() - given.map_or(0, |it| it.reasoning.len()),
+        };
+        if is_prefill && place != self.resumed_at.last().copied().unwrap_or_default() {
+            self.resumed_at.push(place);
+        }
         self.prefilled_tokens = if is_prefill { (*tokens).max(1) } else { 0 };
         // Some chat templates trim trailing whitespace from a prefill, so leave it out and let the model regenerate it.
         let (prefill, whitespace) = text.split_at(text.trim_end().len());
@@ -220,7 +236,8 @@ impl<'r> PartialAnswer<'r> {
                     (self.prefilled_tokens, self.sent.tokens) = (tokens, tokens);
                     continue;
                 }
-                GenerationEvent::Prompt(tokens) => {
+                GenerationEvent::Prompt { tokens, processed } => {
+                    self.first_cached_tokens.get_or_insert((processed, false));
                     self.prompt_tokens.get_or_insert(tokens.saturating_sub(self.prefilled_tokens));
                     self.send_chunk_to_caller(self.build_started_chunk(model)).await?;
                     continue;
@@ -230,7 +247,7 @@ impl<'r> PartialAnswer<'r> {
                     self.has_sent_event = true;
                     Some(AnswerChunk::Event(event))
                 }
-                GenerationEvent::ToolCallToken => None,
+                GenerationEvent::ToolCallToken | GenerationEvent::WithheldToken => None,
                 GenerationEvent::Reasoning(reasoning) => {
                     let reasoning = self.reasoning_overlap.strip_already_sent(reasoning)?;
                     (!reasoning.is_empty()).then_some(AnswerChunk::Reasoning(reasoning))
@@ -340,11 +357,14 @@ impl<'r> PartialAnswer<'r> {
         mut end: GenerationEndEvent,
     ) -> Result<BackendAnswer, AnswerInterruption> {
         self.send_buffered_chunks(None).await?;
-        if self.preemptions > 0 || self.request.prefix.is_some() {
-            // The cache hit was the request's own earlier attempt.
-            end.cached_tokens = None;
+        // The cache hit of a later attempt is the request's own earlier work.
+        match self.first_cached_tokens {
+            _ if self.request.prefix.is_some() => end.cached_tokens = None,
+            Some((tokens, true)) => end.cached_tokens = Some(tokens),
+            _ if self.preemptions > 0 => end.cached_tokens = None,
+            _ => {}
         }
-        if self.prefilled_tokens > 0 {
+        if self.prefilled_tokens > 0 || !self.resumed_at.is_empty() {
             let prompt_tokens =
                 end.prompt_tokens.map(|it| it.saturating_sub(self.prefilled_tokens));
             end.prompt_tokens = self.prompt_tokens.or(prompt_tokens);
@@ -365,7 +385,16 @@ impl<'r> PartialAnswer<'r> {
         }
         let duration = self.started_at.elapsed();
         let time_to_first_token = self.time_to_first_token.unwrap_or(duration);
-        Ok(BackendAnswer { text, reasoning, estimated_tokens, end, time_to_first_token, duration })
+        let resumed_at = take(&mut self.resumed_at);
+        Ok(BackendAnswer {
+            text,
+            reasoning,
+            estimated_tokens,
+            end,
+            resumed_at,
+            time_to_first_token,
+            duration,
+        })
     }
 }
 

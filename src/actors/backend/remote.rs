@@ -751,7 +751,7 @@ impl RemoteBackend {
                 field: UNTRANSLATABLE_FIELD,
                 reason: format!("{backend} {error}"),
             },
-            ServerError::Preempted => BackendError::Busy { backend },
+            ServerError::Preempted | ServerError::Paused => BackendError::Busy { backend },
             ServerError::CannotContinue(_) => continuation_unsupported_error(&error),
             ServerError::ResponseTimeout(_) => {
                 BackendError::Timeout { backend, stage: TimeoutStage::FirstToken }
@@ -893,13 +893,14 @@ impl Actor for RemoteBackend {
                 }),
             BackendMsg::Tokenize { model, request, reply } => context
                 .spawn_reply(reply, async move { backend.run_tokenizer(&model, &request).await }),
+            BackendMsg::ErasePromptCache { reply, .. } => reply.send(Ok(())),
             // A spot check needs the model's weights, which a model server does not expose.
             BackendMsg::Check { reply, .. } => {
                 reply
                     .send(Err("a separate model server cannot be used to verify a peer's answer"
                         .to_owned()))
             }
-            BackendMsg::Generate { request, chunks, soft_deadline: deadline, reply } => {
+            BackendMsg::Generate { request, chunks, soft_deadline: deadline, reply, .. } => {
                 let (name, reply_deadline) = (self.name().to_owned(), context.deadline());
                 context.spawn(async move {
                     let is_outbound = request.is_outbound;

@@ -25,8 +25,9 @@ use tokio::time::Instant;
 use super::sync::SyncPhase;
 use super::{ClusterActor, ClusterService};
 use crate::messages::addr::Deadline;
+use crate::messages::backend::ConversationsToErase;
 use crate::messages::cluster::ClusterError;
-use crate::messages::personal_data::wait_for_running_requests;
+use crate::messages::personal_data::{cached_conversations_of, wait_for_running_requests};
 
 /// Timeout of calls to other actors.
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
@@ -190,9 +191,13 @@ impl UploadSession {
         let actor = &service.actor;
         // A replica that was cut off keeps the answers that it gave after the erasure was requested.
         let until_ms = clock::now_ms() - erasure.age_ms;
+        let mut cached = ConversationsToErase::All;
         if let ErasureSelection::RemovedAccount(removed) = &erasure.selection {
             delete_account_data(service, removed).await?;
+            cached = cached_conversations_of(removed.storage_id.as_deref());
         }
+        let erased = actor.edge.erase_prompt_cache(Deadline::after(CALL_TIMEOUT), cached).await?;
+        erased.map_err(ClusterError::new)?;
         let selection: EnvelopesToErase = erasure.selection.into();
         // The key's name may be mistyped, and evidence cannot be collected again.
         let may_be_in_evidence = match &selection {

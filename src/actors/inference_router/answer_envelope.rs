@@ -1,7 +1,7 @@
 //! Builds the envelopes of answers and refusals.
 
 use bizra_domain::inference::check::tokens_concatenate_to_answer;
-use bizra_domain::inference::continuation::AnswerSegment;
+use bizra_domain::inference::continuation::{AnswerOffset, AnswerSegment, SEGMENTS_MAX};
 use bizra_domain::inference::logprobs::logprobs_digest;
 use bizra_domain::inference::task::vectors_digest;
 use bizra_domain::inference::{
@@ -98,12 +98,7 @@ impl AnswerEnvelopeInputs<'_> {
             completion_tokens: Some(generated.completion_tokens),
             tokens_estimated: generated.is_estimated,
             finish_reason: Some(generated.finish_reason.as_str().to_owned()),
-            parts: route
-                .segments
-                .iter()
-                .filter(|_| route.segments.len() > 1)
-                .map(segment_to_envelope_record)
-                .collect(),
+            parts: answer_parts(route, generated),
             ..self.base_answer_payload()
         };
         let gates = receipts.map(|(name, receipt)| (*name, json!(receipt.summary()))).collect();
@@ -188,6 +183,30 @@ pub(super) fn random_bytes<const N: usize>() -> Result<[u8; N], InferenceError> 
     getrandom::fill(&mut bytes)
         .map_err(|error| InferenceError::Failed(format!("failed to get random bytes: {error}")))?;
     Ok(bytes)
+}
+
+/// Returns the parts of an answer that was interrupted. The router sees those of a stream, and the backend reports the
+/// others.
+fn answer_parts(route: &AnswerRoute<'_>, generated: &GenerationResult) -> Vec<AnswerPart> {
+    if route.segments.len() > 1 {
+        return route.segments.iter().map(segment_to_envelope_record).collect();
+    }
+    let GenerationResult { text, reasoning, resumed_at, .. } = generated;
+    let end = AnswerOffset { text_bytes: text.len(), reasoning_bytes: reasoning.len() };
+    let ends =
+        resumed_at.iter().take(SEGMENTS_MAX).chain([&end]).filter(|_| !resumed_at.is_empty());
+    let starts = [AnswerOffset::default()].into_iter().chain(resumed_at.iter().copied());
+    let to_part = |(start, end): (AnswerOffset, &AnswerOffset)| AnswerPart {
+        tier: route.tier.to_string(),
+        backend: route.attempts.last().map(|it| it.backend.clone()).unwrap_or_default(),
+        node_id: None,
+        model: generated.model.clone(),
+        model_digest: generated.model_digest.clone(),
+        engine: generated.engine.clone(),
+        text_bytes: end.text_bytes.saturating_sub(start.text_bytes),
+        reasoning_bytes: end.reasoning_bytes.saturating_sub(start.reasoning_bytes),
+    };
+    starts.zip(ends).map(to_part).collect()
 }
 
 fn segment_to_envelope_record(segment: &AnswerSegment) -> AnswerPart {

@@ -23,7 +23,7 @@ use bizra_proof::answer::EgressRecord;
 use bizra_protocol::Api;
 use bizra_protocol::answer::EventKind;
 use futures_util::FutureExt;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tracing::{Instrument, Span, debug, info};
 
@@ -34,6 +34,7 @@ use crate::actors::inference_router::pool::{
 use crate::actors::inference_router::{BackendAddr, NAME, RouterService};
 use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::addr::{CallError, Deadline};
+use crate::messages::backend::QueueStatus;
 use crate::messages::inference_router::GenerationProgress;
 use crate::metrics::InferenceMeter;
 use crate::trace;
@@ -72,6 +73,8 @@ pub(super) struct BackendAttemptHistory {
     /// Number of images in the request that were not sent to the model, but replaced by a text placeholder.
     pub(super) omitted_images: usize,
     pub(super) transcript: StreamTranscript,
+    /// The transcript's text as it was chunked, if it is structured output. Without stop strings, a chunk is a token.
+    text_chunks: Vec<String>,
     /// Holds back generated text from the caller until it has been scanned for secrets.
     pub(super) leak_guard: CredentialLeakFilter,
     /// Chunks that wait for the gates, because the leak guard has found a credential. The size of a provider's response
@@ -516,7 +519,7 @@ impl<'r> FailoverRunner<'r> {
             let (started_at, sent_tokens) =
                 (Instant::now(), self.history.transcript.sent_prefix().tokens);
             let span = trace::backend_attempt_span(backend.addr.name(), request);
-            let answer = self.call_backend_once(backend_index, &span).await;
+            let answer = self.call_backend_once(backend_index, permit.has_own_queue(), &span).await;
             let is_restarting = match &answer {
                 Err(CallError::Down { .. }) => self.progress.is_some(),
                 Ok(Err(BackendError::Unavailable(_))) => {
@@ -570,6 +573,7 @@ impl<'r> FailoverRunner<'r> {
     async fn call_backend_once(
         &mut self,
         backend_index: usize,
+        has_own_queue: bool,
         span: &Span,
     ) -> Result<Result<GenerationResult, BackendError>, CallError> {
         let tier = self.tier(backend_index);
@@ -614,11 +618,14 @@ impl<'r> FailoverRunner<'r> {
             history.egress.truncate(EGRESS_RECORDS_MAX - 1);
             history.egress.push(outbound.egress.clone());
         }
+        let (queue, queue_status) =
+            has_own_queue.then(|| watch::channel(QueueStatus::Queued(0))).unzip();
         let generate = |sender| {
             backend.addr.generate(
                 deadline,
                 next_request,
                 sender,
+                queue,
                 generation_deadline,
                 peer_timeouts,
             )
@@ -634,6 +641,7 @@ impl<'r> FailoverRunner<'r> {
         if !is_continued {
             // Drop the empty segment left by a backend that failed before its first token.
             history.transcript = StreamTranscript::default();
+            history.text_chunks.clear();
             (history.backend_index, history.machine) = (backend_index, machine.clone());
         }
         let prefix_tokens = estimate::estimate_partial_answer_tokens(request);
@@ -645,23 +653,33 @@ impl<'r> FailoverRunner<'r> {
             ),
             None => estimate::estimate_prompt_tokens(request),
         };
-        // Bill as chunks arrive, or a client that disconnects before the last token would never pay.
-        let usage = |history: &BackendAttemptHistory, input_tokens: usize| {
-            UsageCounters::for_request(
-                input_tokens + prefix_tokens,
-                0,
-                history.output_tokens,
-                started_at.elapsed(),
-            )
-        };
-        let update_charge = |history: &BackendAttemptHistory, model: &str, input_tokens: usize| {
-            hold.create_usage_charge(&history.machine, model, usage(history, input_tokens))
-                .charge_on_drop();
-        };
-        if !is_continued {
-            update_charge(history, &model, input_tokens);
-        }
         let forward_chunks = async {
+            // Nothing is billed for a request that never leaves the queue.
+            if let Some(status) = queue_status {
+                let Some(waited) = follow_queue(status, progress.as_ref()).await else {
+                    return Ok(());
+                };
+                history.queue_time += waited;
+                pool.meter().record_queue_time(backend.addr.name(), waited);
+            }
+            let started_at = if has_own_queue { Instant::now() } else { started_at };
+            // Bill as chunks arrive, or a client that disconnects before the last token would never pay.
+            let usage = |history: &BackendAttemptHistory, input_tokens: usize| {
+                UsageCounters::for_request(
+                    input_tokens + prefix_tokens,
+                    0,
+                    history.output_tokens,
+                    started_at.elapsed(),
+                )
+            };
+            let update_charge =
+                |history: &BackendAttemptHistory, model: &str, input_tokens: usize| {
+                    hold.create_usage_charge(&history.machine, model, usage(history, input_tokens))
+                        .charge_on_drop();
+                };
+            if !is_continued {
+                update_charge(history, &model, input_tokens);
+            }
             let is_known = |value: &str| request.any_message_contains(value);
             let mut has_events = false;
             // The caller of this function detects a client disconnect.
@@ -733,6 +751,7 @@ impl<'r> FailoverRunner<'r> {
                 let outgoing = match chunk {
                     AnswerChunk::Text(text) => {
                         let released = history.leak_guard.push(&text, is_known);
+                        history.text_chunks.extend(request.format.is_some().then_some(text));
                         (!released.is_empty()).then_some(AnswerChunk::Text(released))
                     }
                     // The provider's events hold it.
@@ -766,6 +785,10 @@ impl<'r> FailoverRunner<'r> {
         if let (true, Ok(generated), Some((first_call_at, time_to_first_token))) =
             (is_continued, &mut answer, history.first_chunk)
         {
+            // The engine knows only the tokens of its own part.
+            if !generated.token_texts.is_empty() && request.stop.is_empty() {
+                generated.token_texts.clone_from(&history.text_chunks);
+            }
             let sent = history.transcript.sent_prefix();
             (generated.text, generated.reasoning) = (sent.text.clone(), sent.reasoning.clone());
             (generated.time_to_first_token, generated.duration) =
@@ -785,8 +808,9 @@ impl<'r> FailoverRunner<'r> {
         // Not the caller's deadline, which the caller could make too short for any answer.
         let (addr, deadline) =
             (&self.pool.backends()[backend_index].addr, Deadline::after(CANARY_TIMEOUT));
-        let answer =
-            addr.generate(deadline, Box::new(request), None, deadline, self.peer_timeouts).await;
+        let answer = addr
+            .generate(deadline, Box::new(request), None, None, deadline, self.peer_timeouts)
+            .await;
         match answer.unwrap_or_else(|error| Err(map_call_error(error))) {
             Ok(_) => BackendHealthSignal::Healthy,
             Err(BackendError::Timeout { .. } | BackendError::Unavailable(_)) => {
@@ -982,6 +1006,24 @@ fn map_call_error(error: CallError) -> BackendError {
             BackendError::Timeout { backend: actor.to_string(), stage: TimeoutStage::Total }
         }
         CallError::Down { .. } => BackendError::Unreachable(error.to_string()),
+    }
+}
+
+/// Passes a request's position in a backend's own queue on to the caller, and returns how long it waited there. `None` if
+/// the call ended first.
+async fn follow_queue(
+    mut status: watch::Receiver<QueueStatus>,
+    progress: Option<&mpsc::Sender<GenerationProgress>>,
+) -> Option<Duration> {
+    loop {
+        status.changed().await.ok()?;
+        match *status.borrow_and_update() {
+            QueueStatus::Started(waited) => return Some(waited),
+            // Drop the update if the reader is slow.
+            QueueStatus::Queued(position) => {
+                _ = progress.map(|it| it.try_send(GenerationProgress::Queued(position)));
+            }
+        }
     }
 }
 

@@ -1,5 +1,8 @@
 //! Admission queue, circuit breakers and latency statistics of each backend. Reset when the router restarts.
 //!
+//! A request waits in one queue. That of a model server or a member is here, and the node's own models have theirs in
+//! their scheduler.
+//!
 //! The sans-I/O rules are in `bizra_domain::inference`; this module adds the clock, the lock and the waiters.
 
 use std::collections::HashMap;
@@ -25,6 +28,7 @@ use tracing::{info, warn};
 use crate::actors::inference_router::{Backend, NAME, RoutingRules};
 use crate::messages::accounts::TokenBudgetHold;
 use crate::messages::addr::Deadline;
+use crate::messages::backend::QueueLoad;
 use crate::messages::event::{Event, EventBus, InferenceEvent};
 use crate::messages::inference_router::{BackendInfo, LastBackendError};
 use crate::metrics::{GenerationStats, InferenceMeter, Metrics, RoutingMeter};
@@ -68,10 +72,31 @@ struct BackendQueueState {
     admission: AdmissionController,
     /// Wakeup channels of the queued requests, one for each ticket in `admission`.
     waiters: HashMap<QueueTicket, oneshot::Sender<QueueAdmissionResult>>,
+    /// Load of a backend that queues requests itself. `admission` then only counts them.
+    own_queue: Option<QueueLoad>,
     ttft_window: TimeToFirstTokenWindow,
     last_error: Option<(&'static str, Instant)>,
     /// Whether the backend is exported in the metrics.
     is_exported: bool,
+}
+
+impl BackendQueueState {
+    /// Returns the concurrency limit, and the numbers of running and of queued requests.
+    fn load(&self) -> (usize, usize, usize) {
+        let admitted = self.admission.running_count();
+        let Some(QueueLoad { parallel, queued }) = &self.own_queue else {
+            return (self.admission.concurrency_limit(), admitted, self.admission.queued_count());
+        };
+        // The backend hears of a request a moment after the router, which must not send it a whole burst meanwhile.
+        let queued = admitted.min(*queued.borrow());
+        (*parallel.borrow(), admitted - queued, queued)
+    }
+
+    /// Running plus queued requests, divided by the concurrency limit. At 1 or more, a new request waits.
+    fn load_factor(&self) -> f64 {
+        let (parallel, running, queued) = self.load();
+        (running + queued) as f64 / parallel.max(1) as f64
+    }
 }
 
 /// Signal that wakes a queued request.
@@ -107,18 +132,22 @@ pub(super) enum AdmissionRejection {
 impl BackendPool {
     pub(super) fn new(
         backends: Arc<[Backend]>,
+        mut first_backend_load: Option<QueueLoad>,
         rules: RoutingRules,
         metrics: &Metrics,
         events: Option<EventBus>,
     ) -> Self {
         let backend_state = |backend: &Backend| {
-            let (parallel, queued_max) = (backend.parallel, rules.queued_max);
+            let own_queue = first_backend_load.take();
+            let parallel = if own_queue.is_some() { usize::MAX } else { backend.parallel };
+            let queued_max = rules.queued_max;
             BackendQueueState {
                 admission: AdmissionController::new(admission::AdmissionLimits {
                     parallel,
                     queued_max,
                 }),
                 waiters: HashMap::new(),
+                own_queue,
                 ttft_window: TimeToFirstTokenWindow::default(),
                 last_error: None,
                 is_exported: false,
@@ -194,7 +223,7 @@ impl BackendPool {
         let last_backend = conversation.and_then(|key| state.affinity.last_backend(key));
         let to_load = |(index, backend_state): (usize, &BackendQueueState)| BackendLoad {
             is_breaker_open: !state.breakers.would_allow(index, model, now),
-            load: backend_state.admission.load_factor(),
+            load: backend_state.load_factor(),
             time_to_first_token: backend_state.ttft_window.percentile(50),
             has_cached_prefix: last_backend == Some(index),
         };
@@ -260,7 +289,10 @@ impl BackendPool {
         }
         let queue_time = arrived_at.elapsed();
         slot.holder = Some((client, hold.reservation.priority, Instant::now()));
-        self.meter().record_queue_time(self.name(backend_index), queue_time);
+        let has_own_queue = self.state().backends[backend_index].own_queue.is_some();
+        if !has_own_queue {
+            self.meter().record_queue_time(self.name(backend_index), queue_time);
+        }
         // The breaker may have opened meanwhile.
         let breaker_permit = match breaker {
             CircuitBreakerSelector::Bypass => None,
@@ -282,6 +314,7 @@ impl BackendPool {
             is_outcome_pending: true,
             started_at: Instant::now(),
             queue_time,
+            has_own_queue,
         })
     }
 
@@ -368,15 +401,16 @@ impl BackendPool {
         let state = self.state();
         let to_backend_info =
             |(index, (backend, backend_state)): (usize, (&Backend, &BackendQueueState))| {
+                let (concurrency_max, running, queued) = backend_state.load();
                 BackendInfo {
                     name: backend.addr.name().to_string(),
                     kind: backend.kind,
                     tier: backend.tier,
                     is_shared: backend.is_shared,
                     breaker: state.breakers.status(index, now).as_str(),
-                    concurrency_max: backend_state.admission.concurrency_limit(),
-                    running: backend_state.admission.running_count(),
-                    queued: backend_state.admission.queued_count(),
+                    concurrency_max,
+                    running,
+                    queued,
                     first_token_p50: backend_state.ttft_window.percentile(50),
                     first_token_p95: backend_state.ttft_window.percentile(95),
                     last_error: backend_state
@@ -402,11 +436,8 @@ impl BackendPool {
             state.is_exported |= !backend.addr.is_vacant_peer_slot();
             if state.is_exported {
                 let name = backend.addr.name();
-                self.meter().set_running_and_queued_counts(
-                    name,
-                    state.admission.running_count(),
-                    state.admission.queued_count(),
-                );
+                let (_, running, queued) = state.load();
+                self.meter().set_running_and_queued_counts(name, running, queued);
                 self.meter().set_circuit_breaker_state(
                     name,
                     breakers.status(index, self.now()).as_str(),
@@ -464,8 +495,7 @@ impl Drop for BackendSlotReservation {
         let BackendPoolMutableState { backends, client_usage, .. } = &mut *state;
         let backend_state = &mut backends[self.index];
         if let Some((client, priority, acquired_at)) = self.holder {
-            let weight =
-                backend_state.admission.concurrency_limit().max(1) as f64 * f64::from(priority);
+            let weight = backend_state.load().0.max(1) as f64 * f64::from(priority);
             client_usage.record_request_cost(
                 client,
                 self.index,
@@ -505,9 +535,15 @@ pub(super) struct BackendCallPermit {
     is_outcome_pending: bool,
     started_at: Instant,
     queue_time: Duration,
+    has_own_queue: bool,
 }
 
 impl BackendCallPermit {
+    /// Whether the request has yet to wait in a queue of the backend.
+    pub(super) fn has_own_queue(&self) -> bool {
+        self.has_own_queue
+    }
+
     /// Returns the time spent in the queue.
     pub(super) fn queue_time(&self) -> Duration {
         self.queue_time
@@ -530,6 +566,9 @@ impl BackendCallPermit {
         if let Ok(generated) = outcome {
             self.slot.duration = Some(self.started_at.elapsed());
             self.record_metrics(generated);
+        }
+        if self.has_own_queue && matches!(outcome, Err(BackendError::Busy { .. })) {
+            self.slot.pool.meter().record_load_shed(self.slot.pool.name(self.slot.index));
         }
         self.record_outcome(health_signal, outcome.map_or_else(BackendError::label, |_| "ok"));
     }

@@ -136,7 +136,7 @@ impl InstalledEncoder {
         let deadline = Deadline::after(TASK_TIMEOUT);
         match self
             .edge
-            .generate(deadline, Box::new(request), None, deadline)
+            .generate(deadline, Box::new(request), None, None, deadline)
             .await
             .map_err(unavailable_error)?
         {

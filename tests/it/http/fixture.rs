@@ -114,6 +114,7 @@ pub(crate) fn handles(metrics: &Metrics) -> ActorHandles {
         accounts: Default::default(),
         audit: spawn_stub_audit_actor(),
         inference: unserved_addr("inference-router", metrics),
+        edge: unserved_addr("edge", metrics),
         gossip: unserved_addr("gossip", metrics),
         consensus: unserved_addr("consensus", metrics),
         models: unserved_addr("models", metrics),

@@ -26,6 +26,7 @@ pub(crate) const LAYERS: &[Layer] = &[
     Layer { path: "crates/api/src", banned: IMPURE },
     Layer { path: "crates/domain/src", banned: IMPURE },
     Layer { path: "crates/gates/src", banned: IMPURE },
+    Layer { path: "crates/gateway/src", banned: IMPURE },
     Layer { path: "crates/proof/src", banned: IMPURE },
     Layer { path: "crates/protocol/src", banned: IMPURE },
     Layer { path: "crates/config/src", banned: &["std::env"] },

@@ -39,6 +39,10 @@ const UNCHANGED_FAMILIES: &[(&str, &str)] = &[
     ("bizra_actor_waiting_max", "constant"),
     ("bizra_actor_critical", "constant"),
     ("bizra_inference_queued", "transient gauge; see tests/it/router/queue.rs"),
+    ("bizra_prompt_cache_operations", "see tests/it/real_model/scheduling.rs"),
+    ("bizra_prompt_cache_bytes", "see tests/it/real_model/scheduling.rs"),
+    ("bizra_prompt_cache_written_today_bytes", "see tests/it/real_model/scheduling.rs"),
+    ("bizra_prompt_cache_dropped", "see tests/it/real_model/scheduling.rs"),
     ("bizra_inference_shed", "see tests/it/router/queue.rs"),
 ];
 

@@ -392,23 +392,22 @@ async fn auto_skips_a_slower_llama_cpp_where_both_engines_can_answer() {
     config.inference.edge.llama_server = Some(python::script("slow_server.py"));
     let short = json!({ "prompt": "Once", "max_tokens": 1 });
     let with_grammar = json!({ "prompt": "Once", "max_tokens": 1, "grammar": "root ::= \"a\"" });
-    let one_engine_bytes = MODEL.len() as u64 * 2;
-    for (engine, memory_bytes, body, expected) in [
-        (EngineSelection::Auto, 0, &short, "bizra-omega"),
-        (EngineSelection::Auto, one_engine_bytes, &short, "llama.cpp"),
-        (EngineSelection::Auto, 0, &with_grammar, "llama.cpp"),
-        (EngineSelection::LlamaServer, 0, &short, "llama.cpp"),
+    for (engine, requests) in [
+        // Once a request has needed llama.cpp, the model stays there.
+        (
+            EngineSelection::Auto,
+            &[(&short, "bizra-omega"), (&with_grammar, "llama.cpp"), (&short, "llama.cpp")][..],
+        ),
+        (EngineSelection::LlamaServer, &[(&short, "llama.cpp")]),
     ] {
-        (config.inference.edge.engine, config.inference.edge.memory_bytes) = (engine, memory_bytes);
+        config.inference.edge.engine = engine;
         let (node, client) = start(config.clone()).await;
-        let answer = post_ok(&client, "/v1/completions", body.clone()).await;
-        assert!(
-            answer["bizra"]["envelope"]["payload"]["engine"]
-                .as_str()
-                .unwrap()
-                .starts_with(expected),
-            "{answer}"
-        );
+        for (body, expected) in requests {
+            let answer = post_ok(&client, "/v1/completions", (*body).clone()).await;
+            let engine = &answer["bizra"]["envelope"]["payload"]["engine"];
+            assert!(engine.as_str().unwrap().starts_with(expected), "{answer}");
+            assert_eq!(crate::engines::engine_pids(&dir.path().join("models")).len(), 1);
+        }
         node.shutdown().await;
     }
 }

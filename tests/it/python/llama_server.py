@@ -16,6 +16,7 @@ BUILD = f"b{llama_cpp.__version__.rsplit('.', 1)[-1]} by xllamacpp"
 
 parser = argparse.ArgumentParser(allow_abbrev=False)
 parser.add_argument("--version", action="version", version=f"version: {BUILD}")
+parser.add_argument("--list-devices", action="version", version="Available devices:")
 parser.add_argument("--model", required=True)
 parser.add_argument("--host", default="127.0.0.1")
 parser.add_argument("--port", type=int, default=8080)
@@ -25,6 +26,7 @@ parser.add_argument("--parallel", type=int, default=1)
 parser.add_argument("--threads", type=int, default=0)
 parser.add_argument("--kv-unified", action="store_true")
 parser.add_argument("--no-warmup", action="store_true")
+parser.add_argument("--slot-save-path", default="")
 parser.add_argument("--chat-template-file", type=pathlib.Path)
 arguments = parser.parse_args()
 
@@ -38,6 +40,7 @@ params.port = arguments.port
 params.n_ctx = min(arguments.ctx_size, 2048)
 params.n_parallel = arguments.parallel
 params.kv_unified = arguments.kv_unified
+params.slot_save_path = arguments.slot_save_path and os.path.join(arguments.slot_save_path, "")
 params.n_batch = int(os.environ.get("LLAMA_ARG_BATCH", params.n_batch))
 params.cache_ram_mib = int(os.environ.get("LLAMA_ARG_CACHE_RAM", params.cache_ram_mib))
 params.swa_full = "LLAMA_ARG_SWA_FULL" in os.environ

@@ -7,18 +7,24 @@ use bizra_omega::actors::backend::edge::EdgeBackend;
 use bizra_omega::messages::addr::{Addr, Deadline};
 use bizra_omega::messages::backend::BackendMsg;
 use bizra_omega::supervisor::{ChildSpec, RootSupervisor};
+use tempfile::TempDir;
 
 use crate::router::fixture::raw_request;
 use crate::support::{self, SECOND, permanent, settings};
 
 /// Starts a supervised edge backend with the model at `path`, or with the embedded demo model.
-async fn start_edge(path: Option<&std::path::Path>) -> (RootSupervisor, Addr<BackendMsg>) {
-    let settings = settings();
-    let backend = EdgeBackend::new(path, 1, EngineLimits::default());
+async fn start_edge(
+    path: Option<&std::path::Path>,
+) -> ((RootSupervisor, TempDir), Addr<BackendMsg>) {
+    let (settings, dir) = (settings(), tempfile::tempdir().unwrap());
+    let mut config = crate::live::config(dir.path());
+    config.inference.edge.model = path.map(Into::into);
+    config.inference.edge.engine = bizra_config::EngineSelection::BuiltIn;
+    let backend = EdgeBackend::from_config(&config, None, EngineLimits::default());
     let make_actor = move || backend.clone();
     let (spec, addr) =
         ChildSpec::for_actor("edge", permanent(), SECOND, 8, &settings.metrics, make_actor);
-    (support::root(&settings, vec![spec]).await, addr)
+    ((support::root(&settings, vec![spec]).await, dir), addr)
 }
 
 async fn generate(
@@ -27,7 +33,7 @@ async fn generate(
 ) -> Result<GenerationResult, BackendError> {
     let request = raw.validate(&RequestLimits::default()).unwrap();
     let deadline = Deadline::after(60 * SECOND);
-    addr.generate(deadline, Box::new(request), None, deadline).await.unwrap()
+    addr.generate(deadline, Box::new(request), None, None, deadline).await.unwrap()
 }
 
 #[tokio::test]

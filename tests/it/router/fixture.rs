@@ -82,7 +82,9 @@ impl Actor for ScriptedBackend {
                     self.remaining_steps() > 0,
                 )]));
             }
-            BackendMsg::Tokenize { .. } => unreachable!("no test tokenizes with this backend"),
+            BackendMsg::Tokenize { .. } | BackendMsg::ErasePromptCache { .. } => {
+                unreachable!("no test asks this backend for that")
+            }
             BackendMsg::Check { reply, .. } => reply.send(Err(String::new())),
             BackendMsg::Generate { chunks: chunk_sender, mut reply, .. } => {
                 let step =

@@ -126,7 +126,9 @@ impl Actor for MockBackend {
                 reply.send(Ok(()));
                 return Ok(());
             }
-            BackendMsg::Tokenize { .. } => unreachable!("no test tokenizes with this backend"),
+            BackendMsg::Tokenize { .. } | BackendMsg::ErasePromptCache { .. } => {
+                unreachable!("no test asks this backend for that")
+            }
             BackendMsg::Check { reply, .. } => {
                 reply.send(Err(String::new()));
                 return Ok(());

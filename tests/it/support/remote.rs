@@ -65,7 +65,7 @@ pub(crate) async fn call_generate_until(
     deadline: Deadline,
 ) -> Result<GenerationResult, BackendError> {
     let request = raw.validate(&RequestLimits::default()).unwrap();
-    addr.generate(test_deadline(), Box::new(request), chunks, deadline).await.unwrap()
+    addr.generate(test_deadline(), Box::new(request), chunks, None, deadline).await.unwrap()
 }
 
 /// Receives the next text chunk, skipping all other chunks.

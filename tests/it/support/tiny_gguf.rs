@@ -195,16 +195,28 @@ impl TinyGguf {
                 layout.push((format!("blk.{block}.{part}"), dimensions.to_vec()));
             };
             add("attn_norm.weight", &[width]);
-            add("attn_q.weight", &[q_width, width]);
-            add("attn_k.weight", &[kv_width, width]);
-            add("attn_v.weight", &[kv_width, width]);
-            add("attn_output.weight", &[width, q_width]);
+            // Its first layer is a convolution in place of attention.
+            let is_recurrent = self.architecture == "lfm2" && block == 0;
+            if is_recurrent {
+                add("shortconv.conv.weight", &[width, 3]);
+                add("shortconv.in_proj.weight", &[3 * width, width]);
+                add("shortconv.out_proj.weight", &[width, width]);
+            } else {
+                add("attn_q.weight", &[q_width, width]);
+                add("attn_k.weight", &[kv_width, width]);
+                add("attn_v.weight", &[kv_width, width]);
+                add("attn_output.weight", &[width, q_width]);
+            }
             if self.architecture == "qwen2" {
                 add("attn_q.bias", &[q_width]);
                 add("attn_k.bias", &[kv_width]);
                 add("attn_v.bias", &[kv_width]);
             }
-            if self.architecture == "qwen3" {
+            if self.architecture == "gemma3" {
+                add("post_attention_norm.weight", &[width]);
+                add("post_ffw_norm.weight", &[width]);
+            }
+            if ["qwen3", "gemma3", "lfm2"].contains(&self.architecture) && !is_recurrent {
                 add("attn_q_norm.weight", &[self.head_width]);
                 add("attn_k_norm.weight", &[self.head_width]);
             }
@@ -213,7 +225,8 @@ impl TinyGguf {
             add("ffn_up.weight", &[feed_forward, width]);
             add("ffn_down.weight", &[width, feed_forward]);
         }
-        layout.push(("output_norm.weight".to_owned(), vec![width]));
+        let norm = if self.architecture == "lfm2" { "token_embd_norm" } else { "output_norm" };
+        layout.push((format!("{norm}.weight"), vec![width]));
         if !self.is_tied {
             layout.push(("output.weight".to_owned(), vec![vocabulary, width]));
         }

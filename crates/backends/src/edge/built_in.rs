@@ -4,7 +4,9 @@
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
+use std::path::PathBuf;
 use std::process::Stdio;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bizra_domain::inference::InferenceRequest;
@@ -16,7 +18,12 @@ use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
 use bizra_engine::files::FileSetFingerprint;
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::model::ModelSource;
-use bizra_engine::program::{EngineReadyMessage, EngineRequest, KEY_ENV_VAR, build_serve_command};
+use bizra_engine::program::{
+    EngineReadyMessage, EngineRequest, EngineTask, KEY_ENV_VAR, SlotAction, SlotRequest,
+    build_serve_command,
+};
+use bizra_engine::slot::cacheable_prefix;
+use bizra_gateway::{EngineSpec, Prompt};
 use bizra_proof::bytes::to_hex;
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
@@ -27,7 +34,8 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
 use crate::edge::process::{
-    ChildProcess, EngineProcess, KillHandle, LIVENESS_TIMEOUT, wait_until_unresponsive,
+    ChildProcess, EngineProcess, KillHandle, LIVENESS_TIMEOUT, PreparedRequest, StartInSlot,
+    interruption_of, wait_until_unresponsive,
 };
 use crate::model_server::ServerStream;
 
@@ -60,7 +68,7 @@ pub enum BuiltInEngineStartError {
 }
 
 /// Resource limits and mode of a built-in engine process.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub struct BuiltInEngineSettings {
     /// Memory limit of the process, in bytes.
     pub memory_bytes: u64,
@@ -70,6 +78,10 @@ pub struct BuiltInEngineSettings {
     pub threads: Option<usize>,
     /// Whether the model is an encoder (embedding or rerank model).
     pub is_encoder: bool,
+    /// Number of requests that run at once.
+    pub slots: usize,
+    /// Directory in which slots are saved; `None` if they are not.
+    pub state_dir: Option<PathBuf>,
 }
 
 /// Handle to a running built-in engine process with a loaded model. Dropping it kills the process.
@@ -80,7 +92,7 @@ pub struct BuiltInEngine {
     _control_socket: BufReader<UnixStream>,
     ready: EngineReadyMessage,
     key: String,
-    limits: GenerateLimits,
+    settings: BuiltInEngineSettings,
 }
 
 impl BuiltInEngine {
@@ -92,7 +104,7 @@ impl BuiltInEngine {
         source: &ModelSource,
         settings: BuiltInEngineSettings,
     ) -> Result<Self, BuiltInEngineStartError> {
-        let BuiltInEngineSettings { memory_bytes, limits, threads, is_encoder } = settings;
+        let BuiltInEngineSettings { memory_bytes, threads, is_encoder, .. } = settings;
         let start_error = |error: io::Error| BuiltInEngineStartError::Start(error.to_string());
         let path = match source {
             ModelSource::Path(path) => Some(path.as_path()),
@@ -119,7 +131,7 @@ impl BuiltInEngine {
             return Err(BuiltInEngineStartError::Exited { model, exit_reason });
         };
         let ready = ready.map_err(BuiltInEngineStartError::Model)?;
-        Ok(Self { process, _control_socket: control_socket, ready, key, limits })
+        Ok(Self { process, _control_socket: control_socket, ready, key, settings })
     }
 
     /// Starts an engine process for use without a running node, with default limits and memory for one request at a
@@ -141,6 +153,8 @@ impl BuiltInEngine {
                 limits: GenerateLimits::default(),
                 threads: None,
                 is_encoder: false,
+                slots: 1,
+                state_dir: None,
             },
         )
         .await
@@ -157,17 +171,17 @@ impl BuiltInEngine {
         answer: &ClaimedAnswer,
         now: Timestamp,
     ) -> Result<ModelCheckEvidence, ServerError> {
-        self.send_request(request, Some(answer), now).await?.receive_only().await
+        self.send_request(request, EngineTask::Check(answer), now).await?.receive_only().await
     }
 
     async fn send_request(
         &self,
         request: &InferenceRequest,
-        answer: Option<&ClaimedAnswer>,
+        task: EngineTask<&ClaimedAnswer>,
         now: Timestamp,
     ) -> Result<BuiltInEngineStream, ServerError> {
         let now_ms = now.as_millisecond();
-        self.send(&EngineRequest { request, limits: self.limits, answer, now_ms }).await
+        self.send(&EngineRequest { request, limits: self.settings.limits, task, now_ms }).await
     }
 
     async fn send(
@@ -242,14 +256,68 @@ impl EngineProcess for BuiltInEngine {
         Box::pin(async move { self.send(request).await?.receive_only().await })
     }
 
-    fn start_generation<'e>(
-        &'e self,
-        request: &'e InferenceRequest,
+    fn context_tokens(&self) -> usize {
+        self.settings.limits.context_tokens_max
+    }
+
+    fn spec(&self) -> EngineSpec {
+        let BuiltInEngineSettings { slots, limits, state_dir, .. } = &self.settings;
+        let format = format!("{} {}", self.ready.build, limits.prefill_chunk_tokens);
+        EngineSpec {
+            slots: *slots,
+            // Each slot has a whole context window.
+            capacity: slots.saturating_mul(self.context_tokens()),
+            batch_tokens: limits.prefill_chunk_tokens,
+            state_format: state_dir.as_ref().map(|_| format.into()),
+            bytes_per_token: 0,
+        }
+    }
+
+    fn prepare(
+        self: Arc<Self>,
+        request: &InferenceRequest,
         now: Timestamp,
-    ) -> BoxFuture<'e, Result<ServerStream, ServerError>> {
-        Box::pin(
-            async move { Ok(ServerStream::BuiltIn(self.send_request(request, None, now).await?)) },
-        )
+    ) -> BoxFuture<'_, Result<PreparedRequest, ServerError>> {
+        let (engine, owned_request) = (Arc::clone(&self), request.clone());
+        let start: StartInSlot = Box::new(move |slot, may_reuse_cache| {
+            Box::pin(async move {
+                let task = EngineTask::Generate { slot, may_reuse_cache };
+                Ok(ServerStream::BuiltIn(engine.send_request(&owned_request, task, now).await?))
+            })
+        });
+        Box::pin(async move {
+            if self.settings.is_encoder {
+                return Ok(PreparedRequest::without_cache(start));
+            }
+            let stream = self.send_request(request, EngineTask::Tokenize, now).await?;
+            let tokens: Vec<u32> = stream.receive_only().await?;
+            let context = self.context_tokens();
+            if tokens.len() >= context {
+                return Err(ServerError::TooLong { tokens: tokens.len(), context });
+            }
+            let prompt = Prompt {
+                tokens: cacheable_prefix(&tokens, self.settings.limits.prefill_chunk_tokens).into(),
+                length: tokens.len(),
+                max_tokens: request.max_tokens.min(context - tokens.len()),
+                interruption: interruption_of(request, true),
+            };
+            Ok(PreparedRequest { prompt, can_resume_reasoning: false, start })
+        })
+    }
+
+    fn act_on_slot(
+        &self,
+        slot: usize,
+        action: SlotAction,
+    ) -> BoxFuture<'_, Result<usize, ServerError>> {
+        let state_dir = self.settings.state_dir.clone().unwrap_or_default();
+        let request = SlotRequest { slot, action, state_dir };
+        Box::pin(async move { self.send(&request).await?.receive_only().await })
+    }
+
+    /// The engine itself makes the next user of a slot wait, and a dropped stream has its own watchdog.
+    fn wait_until_idle(&self, _: usize) -> BoxFuture<'_, ()> {
+        Box::pin(async {})
     }
 }
 

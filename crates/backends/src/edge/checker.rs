@@ -95,8 +95,11 @@ impl ModelProvenanceChecker {
                     .map_err(|error| error.to_string())?,
             ),
         };
-        engine
-            .check_answer_provenance(request, answer, now)
+        let engine = &*engine;
+        let check = |request, part| async move {
+            engine.check_answer_provenance(&request, &part, now).await
+        };
+        check_parts(request, answer, check)
             .await
             .map_err(|error| format!("the built-in engine {error}"))
     }
@@ -138,9 +141,27 @@ impl ModelProvenanceChecker {
                 ))
             }
         };
-        server.check_answer_provenance(request, answer, now).await.map_err(|error| match error {
+        let server = &*server;
+        let check = |request, part| async move {
+            server.check_answer_provenance(&request, &part, now).await
+        };
+        check_parts(request, answer, check).await.map_err(|error| match error {
             ServerError::CannotContinue(reason) => reason,
             error => format!("llama.cpp {error}"),
         })
     }
+}
+
+/// Applies `check` to each part of `answer` that was generated without interruption, and combines the evidence.
+async fn check_parts<F: Future<Output = Result<ModelCheckEvidence, ServerError>>>(
+    request: &InferenceRequest,
+    answer: &ClaimedAnswer,
+    check: impl Fn(InferenceRequest, ClaimedAnswer) -> F,
+) -> Result<ModelCheckEvidence, ServerError> {
+    let mut total: Option<ModelCheckEvidence> = None;
+    for (request, part) in answer.uninterrupted_parts(request) {
+        let evidence = Box::pin(check(request, part)).await?;
+        total = Some(total.map_or(evidence, |it| it.combine(evidence)));
+    }
+    total.ok_or_else(|| ServerError::CannotContinue("the answer has no parts".to_owned()))
 }

@@ -8,7 +8,6 @@
 
 mod check;
 mod embed_rerank;
-mod sequence;
 
 use std::io::Read;
 use std::net::{Ipv4Addr, TcpListener};
@@ -19,10 +18,10 @@ use std::time::Duration;
 
 use aho_corasick::{AhoCorasick, MatchKind};
 use bizra_config::{EdgeConfig, EngineSelection, KvCacheType, SpeculativeDecoding};
+use bizra_domain::engine_build::parse_llama_server_gpu_list;
 use bizra_domain::inference::answer::{GenerationEndEvent, GenerationEvent, ServerError};
 use bizra_domain::inference::continuation::AnswerPrefix;
 use bizra_domain::inference::conversation::{InferenceRequestKind, Role, join_message_texts};
-use bizra_domain::inference::kv_cache::{KvAllocationRequest, KvScheduler};
 use bizra_domain::inference::schema::rewrite_schema_for_llama_cpp;
 use bizra_domain::inference::task::EmbedOrRerankInput;
 use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
@@ -31,18 +30,21 @@ use bizra_domain::inference::{
     FinishReason, InferenceRequest, SamplingParams, estimate, seed_as_u32,
 };
 use bizra_engine::program::read_control_tokens_in_subprocess;
+use bizra_gateway::{EngineSpec, Prompt};
 use bizra_os::program::{find_executable, with_parent_death_signal};
 use bizra_proof::bytes::to_hex;
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
 use jiff::fmt::strtime;
 use jiff::tz::TimeZone;
-pub use sequence::LlamaServerStream;
 use serde_json::{Map, Value, json};
-use tokio::time::{sleep, timeout};
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, sleep, timeout};
 
-use crate::edge::llama_server::sequence::{InFlightLlamaRequest, SharedKvScheduler};
-use crate::edge::process::{self, ChildProcess, EngineProcess, LIVENESS_TIMEOUT};
+use crate::edge::process::{
+    self, ABORT_TIMEOUT, ChildProcess, EngineProcess, LIVENESS_TIMEOUT, PreparedRequest,
+    SlotAction, StartInSlot, interruption_of,
+};
 use crate::model_server::ServerStream;
 use crate::models::engine::installed_executable;
 use crate::openai::chat::{
@@ -63,9 +65,13 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Interval between polls of `llama-server` for its health or the state of its request slots.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Prefill batch size (`--batch-size`), in tokens. Kept small because `llama-server` checks for cancellation only
-/// between batches; it would split a larger batch into steps of this size anyway.
-const BATCH_TOKENS: &str = "512";
+/// Prefill batch size (`--batch-size`), in tokens. Kept small because `llama-server` checks for cancellation and runs other
+/// requests only between batches; it would split a larger batch into steps of this size anyway.
+const BATCH_TOKENS: usize = 512;
+
+/// Prefill batch size for llama.cpp's own CPU kernels, which take seconds for a batch and are no faster with a larger one.
+/// A BLAS library would lose 40 % of its speed.
+const CPU_BATCH_TOKENS: usize = 128;
 
 /// Timeout between two prefill progress events or generated tokens. Allows for one batch on a slow machine.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(300);
@@ -76,6 +82,13 @@ const IMAGE_TOKENS: usize = 1024;
 /// Prefix of the `build_info` of a server that was built without llama.cpp's git history.
 const UNKNOWN_BUILD_PREFIX: &str = "b0-";
 
+/// Time allowed for `llama-server` to notice that a cancelled request's connection has closed. It polls once a second.
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Earliest build that is known to save the checkpoints of sliding-window and recurrent layers with a slot. Build 9222
+/// does not, and answers wrongly after restoring such a model.
+const CHECKPOINTS_BUILD_MIN: u32 = 11549;
+
 /// Launch settings for `llama-server`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LlamaServerSettings {
@@ -83,6 +96,9 @@ pub struct LlamaServerSettings {
     pub program: PathBuf,
     /// Context window in tokens (`--ctx-size`), shared by all requests; 0 uses the model's training context.
     pub context_tokens: usize,
+    /// If set, llama.cpp chooses the context window instead: the largest that it measures to fit on the GPU, but at least
+    /// this many tokens (`--fit-ctx`).
+    pub fitted_context_min: Option<usize>,
     /// Path of the vision projector (`--mmproj`), if the model has one.
     pub projector: Option<PathBuf>,
     /// Number of slots, that is, of concurrent requests (`--parallel`).
@@ -95,6 +111,8 @@ pub struct LlamaServerSettings {
     pub falls_back_to_built_in: bool,
     /// Total memory of the GPUs in use, in bytes; 0 if there are none or they have not been listed yet.
     pub gpu_bytes: u64,
+    /// Whether the executable is known to have neither a GPU nor a BLAS library.
+    pub is_cpu_only: bool,
     /// Data type of the KV cache (`--cache-type-k`, `--cache-type-v`).
     pub kv_cache_type: KvCacheType,
     /// Extra command-line arguments.
@@ -106,6 +124,10 @@ pub struct LlamaServerSettings {
     /// Whether sliding-window layers cache the whole context (`--swa-full`). This uses more memory, but avoids
     /// recomputing the shared prefix when a prompt extends the previous one.
     pub has_full_swa_cache: bool,
+    /// Whether the model has only plain attention layers, which every build can restore.
+    pub has_plain_attention: bool,
+    /// Directory in which slots are saved (`--slot-save-path`); `None` if they are not.
+    pub state_dir: Option<PathBuf>,
 }
 
 /// Default number of concurrent requests (slots) of `llama-server`. Concurrent requests are batched into the same forward pass.
@@ -140,11 +162,50 @@ impl LlamaServerSettings {
         })
     }
 
+    /// Returns these settings with the devices that the executable lists; `None` if it fails to. Blocking.
+    #[must_use]
+    pub fn with_probed_devices(&self) -> Option<Self> {
+        let output = command_output(&self.program, "--list-devices").ok()?;
+        let gpus = parse_llama_server_gpu_list(&output);
+        let gpu_bytes = gpus.iter().filter_map(|gpu| gpu.memory).fold(0, u64::saturating_add);
+        let is_cpu_only = gpus.is_empty() && !output.contains("BLAS:");
+        Some(Self { gpu_bytes, is_cpu_only, ..self.clone() })
+    }
+
+    fn batch_tokens(&self) -> usize {
+        // An image, a typed question and the tokens or drafts of all slots must each fit in one batch.
+        let may_be_small = self.request_kind == InferenceRequestKind::Chat
+            && self.projector.is_none()
+            && self.speculation != SpeculativeDecoding::NgramMod
+            && self.parallel <= CPU_BATCH_TOKENS / 4;
+        if self.is_cpu_only && may_be_small { CPU_BATCH_TOKENS } else { BATCH_TOKENS }
+    }
+
     /// Returns launch settings for verifying which model generated an answer. Keeps the executable and thread count,
     /// runs one request at a time, and drops performance tuning.
     pub(crate) fn for_provenance_check(self) -> Self {
         let Self { program, threads, .. } = self;
         Self { program, threads, parallel: 1, has_full_swa_cache: true, ..Self::default() }
+    }
+
+    /// Returns the key of the slots that a server of `build` saves with these settings; `None` if restoring them could
+    /// change an answer.
+    fn state_format(&self, build: &str) -> Option<String> {
+        // Packagers build without the git history, which gives them the number 0 or 1.
+        let words = build.split(|it: char| !it.is_ascii_alphanumeric());
+        let mut numbers = words.map(|it| it.trim_start_matches('b')).filter(|it| it.len() == 5);
+        let saves_checkpoints =
+            numbers.any(|it| it.parse().is_ok_and(|it: u32| it >= CHECKPOINTS_BUILD_MIN));
+        // With a full cache the server assumes that it can rewind, but the file has only the last window.
+        let has_full_swa_cache = self.has_full_swa_cache
+            || self.args.iter().any(|it| it.replace('_', "-") == "--swa-full");
+        let is_safe = match self.projector {
+            None if self.has_plain_attention => true,
+            _ => saves_checkpoints && !has_full_swa_cache,
+        };
+        let Self { kv_cache_type, args, projector, speculation, .. } = self;
+        (is_safe && self.state_dir.is_some())
+            .then(|| format!("{build} {kv_cache_type:?} {speculation:?} {projector:?} {args:?}"))
     }
 }
 
@@ -153,17 +214,21 @@ impl Default for LlamaServerSettings {
         Self {
             program: PROGRAM.into(),
             context_tokens: 0,
+            fitted_context_min: None,
             projector: None,
             parallel: PARALLEL_DEFAULT,
             threads: 0,
             speculation: SpeculativeDecoding::None,
             falls_back_to_built_in: false,
             gpu_bytes: 0,
+            is_cpu_only: false,
             kv_cache_type: KvCacheType::default(),
             args: Vec::new(),
             request_kind: InferenceRequestKind::Chat,
             has_template: true,
             has_full_swa_cache: false,
+            has_plain_attention: false,
+            state_dir: None,
         }
     }
 }
@@ -251,9 +316,11 @@ pub(crate) fn command_output(program: &Path, argument: &str) -> Result<String, S
 pub struct LlamaServer {
     client: OpenAiServer,
     process: ChildProcess,
-    scheduler: SharedKvScheduler,
+    spec: EngineSpec,
     build: String,
     has_template: bool,
+    /// Whether the chat template continues a partial answer, and whether it continues partial reasoning.
+    can_prefill: OnceCell<[bool; 2]>,
     escaper: ControlTokenEscaper,
     /// Lock that runs embedding and rerank batches one at a time, since each can fill the whole context window.
     batch_lock: tokio::sync::Mutex<()>,
@@ -270,7 +337,19 @@ impl LlamaServer {
     ) -> Result<Self, LlamaServerError> {
         match Self::try_start(model, settings).await {
             // Retry once: the port may have been taken or the process killed, which rarely happens twice.
-            Err(LlamaServerError::Exited(_)) => Self::try_start(model, settings).await,
+            Err(LlamaServerError::Exited(reason)) => {
+                let mut settings = settings.clone();
+                // Measuring begins with the whole training context, at which llama.cpp aborts on some devices.
+                if let Some(context_tokens) = settings.fitted_context_min.take() {
+                    tracing::warn!(
+                        reason,
+                        context_tokens,
+                        "llama.cpp exited while fitting the model; trying a fixed context"
+                    );
+                    settings.context_tokens = context_tokens;
+                }
+                Self::try_start(model, &settings).await
+            }
             result => result,
         }
     }
@@ -297,8 +376,15 @@ impl LlamaServer {
         let mut command = Command::new(&program);
         command.arg("--model").arg(model).args(["--host", "127.0.0.1", "--port"]);
         command.arg(port.to_string());
-        command.arg("--ctx-size").arg(settings.context_tokens.to_string()).arg("--kv-unified");
-        command.arg("--parallel").arg(settings.parallel.to_string());
+        match settings.fitted_context_min {
+            // Any `--ctx-size`, even 0, would keep llama.cpp from choosing.
+            Some(tokens) => command.env("LLAMA_ARG_FIT_CTX", tokens.to_string()),
+            None => command.arg("--ctx-size").arg(settings.context_tokens.to_string()),
+        };
+        command.arg("--kv-unified").arg("--parallel").arg(settings.parallel.to_string());
+        if let Some(dir) = &settings.state_dir {
+            command.arg("--slot-save-path").arg(dir);
+        }
         if let Some(projector) = &settings.projector {
             command.arg("--mmproj").arg(projector);
         }
@@ -307,10 +393,12 @@ impl LlamaServer {
         }
         // Not as an argument, which every user of the machine could read.
         command.env("LLAMA_API_KEY", &key);
-        // Disable the host-memory prompt cache, which would use gigabytes that the node does not account for.
+        // The server's own prompt cache in host memory knows no accounts, and empties slots behind the scheduler's back.
         command.env("LLAMA_ARG_CACHE_RAM", "0");
-        command.env("LLAMA_ARG_BATCH", BATCH_TOKENS);
+        command.env("LLAMA_ARG_BATCH", settings.batch_tokens().to_string());
         if settings.request_kind.is_embedding_or_rerank() {
+            // Encoders are small, and on a full GPU each question would evict the chat model.
+            command.env("LLAMA_ARG_DEVICE", "none");
             // An encoder must read an input in one batch.
             command.envs(
                 ["LLAMA_ARG_BATCH", "LLAMA_ARG_UBATCH"]
@@ -326,9 +414,10 @@ impl LlamaServer {
             let (name, _) = settings.kv_cache_type.name_and_block_bytes();
             command.args(["--cache-type-k", name, "--cache-type-v", name]);
         }
-        if settings.has_full_swa_cache {
-            command.env("LLAMA_ARG_SWA_FULL", "1");
-        }
+        match settings.has_full_swa_cache {
+            true => command.env("LLAMA_ARG_SWA_FULL", "1"),
+            false => command.env_remove("LLAMA_ARG_SWA_FULL"),
+        };
         command.args(&settings.args);
         if settings.speculation == SpeculativeDecoding::NgramMod {
             // Older builds ignore an unknown variable, but exit on an unknown argument.
@@ -385,10 +474,18 @@ impl LlamaServer {
         let context = as_usize(&props["default_generation_settings"]["n_ctx"])
             .unwrap_or(settings.context_tokens);
         let slots = as_usize(&props["total_slots"]).unwrap_or(settings.parallel);
+        let state_format = settings.state_format(&build).map(Into::into);
         Ok(Self {
             client,
             process,
-            scheduler: SharedKvScheduler::new(KvScheduler::new(context, slots)),
+            spec: EngineSpec {
+                slots,
+                capacity: context,
+                batch_tokens: settings.batch_tokens(),
+                state_format,
+                bytes_per_token: 0,
+            },
+            can_prefill: OnceCell::new(),
             build: format!("llama.cpp {build}"),
             has_template: settings.has_template,
             batch_lock: tokio::sync::Mutex::default(),
@@ -396,43 +493,56 @@ impl LlamaServer {
         })
     }
 
-    /// Starts generating once a `llama-server` request slot and enough KV cache are available. `now` is the request's
-    /// arrival time: some chat templates print the date, and earlier requests have priority. The stream may end with
-    /// [`ServerError::Preempted`].
-    ///
-    /// # Errors
-    /// [`ServerError::Rejected`] if the chat template rejects the conversation, [`ServerError::TooLong`] if the prompt
-    /// fills the context window, and other errors if the process has exited or hangs.
-    pub async fn generate(
+    /// Awaits `work`, unless the server's health check times out first.
+    async fn while_responsive<T>(
         &self,
-        request: &InferenceRequest,
-        now: Timestamp,
-    ) -> Result<LlamaServerStream, ServerError> {
+        work: impl Future<Output = Result<T, ServerError>>,
+    ) -> Result<T, ServerError> {
         tokio::select! {
-        result = self.send_request(request, now) => result,
-        () = wait_until_unresponsive(&self.client) => Err(ServerError::ResponseTimeout(LIVENESS_TIMEOUT)),
+            result = work => result,
+            () = wait_until_unresponsive(&self.client) => Err(ServerError::ResponseTimeout(LIVENESS_TIMEOUT)),
         }
     }
 
-    async fn send_request(
-        &self,
+    /// Returns a function that starts a request with `send`, and streams its answer after a prefix of `prefix_tokens`.
+    fn starter<F>(
+        self: &Arc<Self>,
+        prefix_tokens: Option<usize>,
+        send: impl FnOnce(Arc<Self>, usize, bool) -> F + Send + Sync + 'static,
+    ) -> StartInSlot
+    where
+        F: Future<Output = Result<OpenAiStream, ServerError>> + Send + 'static,
+    {
+        let server = Arc::clone(self);
+        Box::new(move |slot, may_reuse_cache| {
+            Box::pin(async move {
+                let sent = send(Arc::clone(&server), slot, may_reuse_cache);
+                let events = server.while_responsive(sent).await?;
+                let client = server.client.clone();
+                let stream = LlamaServerStream { prefix_tokens, events, client };
+                Ok(ServerStream::LlamaServer(Box::new(stream)))
+            })
+        })
+    }
+
+    async fn prepare_for_slot(
+        self: &Arc<Self>,
         request: &InferenceRequest,
         now: Timestamp,
-    ) -> Result<LlamaServerStream, ServerError> {
-        let mut in_flight = InFlightLlamaRequest::new(&self.scheduler, &self.client, &self.process);
+    ) -> Result<PreparedRequest, ServerError> {
+        let complete = |end| OpenAiStream::Complete(vec![GenerationEvent::End(end)]);
         if request.kind == InferenceRequestKind::Decision {
-            let questions = self.escaper.escape(&request.prompt);
-            let response =
-                self.client.query_decision_model("", questions.as_ref().unwrap_or(&request.prompt));
-            return in_flight.send_and_buffer_stream(response, 1).await;
+            let questions = self.escaper.escape(&request.prompt).unwrap_or(request.prompt.clone());
+            let send = async move |server: Arc<Self>, _, _| {
+                server.client.query_decision_model("", &questions).await
+            };
+            return Ok(PreparedRequest::without_cache(self.starter(None, send)));
         }
         if let Some(task) = EmbedOrRerankInput::from_request(request) {
-            let response = async {
-                Ok(OpenAiStream::Complete(vec![GenerationEvent::End(
-                    self.embed_or_rerank(task).await?,
-                )]))
+            let send = async move |server: Arc<Self>, _, _| {
+                server.embed_or_rerank(task).await.map(complete)
             };
-            return in_flight.send_and_buffer_stream(response, 1).await;
+            return Ok(PreparedRequest::without_cache(self.starter(None, send)));
         }
         let prefix_tokens = match &request.prefix {
             Some(prefix) => {
@@ -442,47 +552,62 @@ impl LlamaServer {
         };
         if prefix_tokens > 0 && prefix_tokens >= request.max_tokens {
             // The server would generate one token even with a limit of zero.
-            let end = GenerationEvent::End(GenerationEndEvent::new(FinishReason::Length));
-            return in_flight
-                .send_and_buffer_stream(async { Ok(OpenAiStream::Complete(vec![end])) }, 1)
-                .await;
+            let send =
+                async move |_, _, _| Ok(complete(GenerationEndEvent::new(FinishReason::Length)));
+            return Ok(PreparedRequest::without_cache(self.starter(None, send)));
         }
         let (kind, mut body, mut postprocess) =
             self.prepare_request(request, prefix_tokens, now).await?;
         postprocess.has_extra_parameters = !request.extra.values().is_empty();
         let token_ids = self.tokenize(kind, &body, request.prefix.as_deref()).await?;
-        let context = self.scheduler.borrow().capacity();
+        let context = self.context_tokens();
         // Otherwise the request would block others while waiting for an empty cache, only to be rejected.
         if token_ids.len() >= context {
             return Err(ServerError::TooLong { tokens: token_ids.len(), context });
         }
-        let text_tokens = if token_ids.is_empty() {
-            estimate::estimate_prompt_tokens(request)
-        } else {
-            token_ids.len()
+        let text_tokens = match token_ids.len() {
+            0 => estimate::estimate_prompt_tokens(request).max(1),
+            tokens => tokens,
         };
         let images: usize = request.messages().map(|it| it.images.len()).sum();
-        let assignment = in_flight.wait_for_slot(KvAllocationRequest {
-            arrival: now.as_nanosecond(),
-            cache_salt: request.cache_salt.clone(),
-            token_ids,
-            prompt_tokens: text_tokens + images * IMAGE_TOKENS,
+        let [can_prefill, can_resume_reasoning] = match kind {
+            InferenceRequestKind::Chat => {
+                *self.can_prefill.get_or_init(|| self.probe_prefill()).await
+            }
+            _ => [true, false],
+        };
+        let prompt = Prompt {
+            tokens: token_ids.into(),
+            length: text_tokens + images * IMAGE_TOKENS,
             max_tokens: request.max_tokens - prefix_tokens,
-            is_preemptible: !request.is_streamed
-                || request.expects_plain_text_output()
-                || postprocess.is_tool_call,
-        });
-        let assignment = assignment.await?;
-        body.insert("id_slot".to_owned(), assignment.slot.into());
-        body.insert("cache_prompt".to_owned(), assignment.may_reuse_cache.into());
-        // There is at most one event per token and per prefill batch.
-        let stream = in_flight
-            .send_and_buffer_stream(
-                self.client.send_with_parameter_fallback("", kind, body, postprocess),
-                2 * context,
-            )
-            .await?;
-        Ok(stream.with_answer_prefix_token_count(prefix_tokens))
+            interruption: interruption_of(request, can_prefill),
+        };
+        let send = async move |server: Arc<Self>, slot: usize, may_reuse_cache: bool| {
+            body.insert("id_slot".to_owned(), slot.into());
+            body.insert("cache_prompt".to_owned(), may_reuse_cache.into());
+            server.client.send_with_parameter_fallback("", kind, body, postprocess).await
+        };
+        Ok(PreparedRequest {
+            prompt,
+            can_resume_reasoning,
+            start: self.starter(request.prefix.as_ref().map(|_| prefix_tokens), send),
+        })
+    }
+
+    /// Tries whether the chat template continues a partial answer, and partial reasoning. An answer is paused only if it
+    /// is known beforehand that it can be resumed.
+    async fn probe_prefill(&self) -> [bool; 2] {
+        let can_continue = async |text: &str, reasoning: &str| {
+            let kind = InferenceRequestKind::Chat;
+            let mut request = InferenceRequest::health_check_request(None, kind).ok()?;
+            let prefix = request.prefix.get_or_insert_default();
+            (prefix.text, prefix.reasoning) = (text.to_owned(), reasoning.to_owned());
+            let (kind, body, _) = self.prepare_request(&request, 0, Timestamp::now()).await.ok()?;
+            self.tokenize(kind, &body, request.prefix.as_deref()).await.ok()?.pop()
+        };
+        let (text, reasoning) =
+            tokio::join!(can_continue("One, two", ""), can_continue("", "One, two"));
+        [text.is_some(), reasoning.is_some()]
     }
 
     /// Returns the token ids of the prompt in `body`, without images. Empty if `llama-server` rejects the prompt, so
@@ -623,15 +748,88 @@ impl EngineProcess for LlamaServer {
         Box::pin(self.client.run_tokenizer("", request))
     }
 
-    fn start_generation<'e>(
-        &'e self,
-        request: &'e InferenceRequest,
+    fn context_tokens(&self) -> usize {
+        self.spec.capacity
+    }
+
+    fn spec(&self) -> EngineSpec {
+        self.spec.clone()
+    }
+
+    fn prepare(
+        self: Arc<Self>,
+        request: &InferenceRequest,
         now: Timestamp,
-    ) -> BoxFuture<'e, Result<ServerStream, ServerError>> {
+    ) -> BoxFuture<'_, Result<PreparedRequest, ServerError>> {
         Box::pin(async move {
-            let stream = self.generate(request, now).await?;
-            Ok(ServerStream::LlamaServer(Box::new(stream)))
+            self.while_responsive(Box::pin(self.prepare_for_slot(request, now))).await
         })
+    }
+
+    fn act_on_slot(
+        &self,
+        slot: usize,
+        action: SlotAction,
+    ) -> BoxFuture<'_, Result<usize, ServerError>> {
+        let (action, file_name) = match action {
+            SlotAction::Save(name) => ("save", Some(name)),
+            SlotAction::Restore(name) => ("restore", Some(name)),
+            SlotAction::Erase => ("erase", None),
+        };
+        Box::pin(self.while_responsive(async move {
+            let path = format!("slots/{slot}?action={action}");
+            let body = json!({ "filename": file_name });
+            let response = self.client.request_json(&path, Some(&body)).await?;
+            Ok(response["n_saved"].as_u64().and_then(|it| it.try_into().ok()).unwrap_or(0))
+        }))
+    }
+
+    fn wait_until_idle(&self, slot: usize) -> BoxFuture<'_, ()> {
+        Box::pin(wait_until_idle(&self.client, &self.process, slot))
+    }
+}
+
+/// Polls until `slot` has stopped processing, and kills the server if it does not answer.
+async fn wait_until_idle(server: &OpenAiServer, process: &ChildProcess, slot: usize) {
+    let idle = async {
+        let mut deadline = None;
+        // Unlike `health`, this endpoint is served by the inference thread.
+        while let Ok(slots) = server.request_json("slots", None).await
+            && slots[slot]["is_processing"] == true
+            && Instant::now() < *deadline.get_or_insert(Instant::now() + CANCEL_TIMEOUT)
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+    if timeout(ABORT_TIMEOUT, idle).await.is_err() {
+        tracing::warn!("engine is stuck on a cancelled request; killing it");
+        process.kill("stuck on a cancelled request");
+    }
+}
+
+/// Streaming response from `llama-server`. Dropping it cancels the request.
+#[derive(Debug)]
+pub struct LlamaServerStream {
+    /// Token count of the partial answer that this stream continues; emitted as the first event.
+    prefix_tokens: Option<usize>,
+    events: OpenAiStream,
+    client: OpenAiServer,
+}
+
+impl LlamaServerStream {
+    /// Returns the next event of the stream. [`GenerationEvent::End`] is the last.
+    ///
+    /// # Errors
+    /// As [`OpenAiStream::next`], and [`ServerError::Stalled`] if the server's health check times out.
+    pub async fn next(&mut self) -> Result<GenerationEvent, ServerError> {
+        if let Some(tokens) = self.prefix_tokens.take() {
+            return Ok(GenerationEvent::Prefix(tokens));
+        }
+        tokio::select! {
+            biased;
+            event = self.events.next() => event,
+            () = wait_until_unresponsive(&self.client) => Err(ServerError::Stalled(LIVENESS_TIMEOUT)),
+        }
     }
 }
 
@@ -743,7 +941,7 @@ mod tests {
 
     /// Cancels a request to a mock server that replies with `response`, or never if it is `None`. Returns the process
     /// that stands in for the engine.
-    async fn cancel_request_to_mock_server(response: Option<&'static str>) -> ChildProcess {
+    async fn cancel_request_to_mock_server(response: Option<&'static str>) -> Arc<ChildProcess> {
         let mut command = Command::new("sleep");
         command.arg("600");
         let process = ChildProcess::spawn(command, Stdio::null()).unwrap();
@@ -759,18 +957,54 @@ mod tests {
         });
         let server =
             OpenAiServer::new(&url, ServerTimeouts::default(), &ConnectOptions::default()).unwrap();
-        let in_flight = InFlightLlamaRequest::new(
-            &SharedKvScheduler::new(KvScheduler::new(512, 1)),
-            &server,
-            &process,
-        );
-        // Polled once, and dropped while it runs.
-        assert!(
-            timeout(Duration::ZERO, in_flight.send_and_buffer_stream(std::future::pending(), 1))
-                .await
-                .is_err()
-        );
+        let process = Arc::new(process);
+        let watched = Arc::clone(&process);
+        tokio::spawn(async move { wait_until_idle(&server, &watched, 0).await });
         process
+    }
+
+    #[test]
+    fn only_the_cpu_kernels_get_small_batches() {
+        let dir = tempfile::tempdir().unwrap();
+        for (index, (devices, batch_tokens)) in [
+            ("", CPU_BATCH_TOKENS),
+            ("  BLAS: MKL (0 MiB, 0 MiB free)", BATCH_TOKENS),
+            ("  CUDA0: NVIDIA GeForce RTX 4090 (24080 MiB, 23000 MiB free)", BATCH_TOKENS),
+        ]
+        .into_iter()
+        .enumerate()
+        {
+            let program = dir.path().join(index.to_string());
+            fs::write(&program, format!("#!/bin/sh\necho 'Available devices:\n{devices}'\n"))
+                .unwrap();
+            fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+            let settings = LlamaServerSettings { program, ..LlamaServerSettings::default() };
+            assert_eq!(
+                settings.with_probed_devices().unwrap().batch_tokens(),
+                batch_tokens,
+                "{devices}"
+            );
+        }
+    }
+
+    #[test]
+    fn slots_are_saved_only_where_a_restore_is_safe() {
+        for (build, is_plain, args, is_safe) in [
+            ("b9222-3c585b3", true, "", true),
+            ("b9222-3c585b3", false, "", false),
+            ("b1-1234567", false, "", false),
+            ("b11549-3c585b3", false, "", true),
+            ("12001 (3c585b3)", false, "", true),
+            ("b11549-3c585b3", false, "--swa-full", false),
+        ] {
+            let settings = LlamaServerSettings {
+                has_plain_attention: is_plain,
+                args: vec![args.to_owned()],
+                state_dir: Some(PathBuf::new()),
+                ..LlamaServerSettings::default()
+            };
+            assert_eq!(settings.state_format(build).is_some(), is_safe, "{build} {args}");
+        }
     }
 
     #[tokio::test]

@@ -12,6 +12,8 @@ use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::{GenerationEvent, ServerError};
 use bizra_domain::inference::continuation::AnswerPrefix;
 use bizra_domain::inference::tokenizer::{TokenizerRequest, TokenizerResponse};
+pub use bizra_engine::program::SlotAction;
+use bizra_gateway::{EngineSpec, Interruption, Prompt};
 use bizra_os::program::describe_exit;
 use futures_util::future::BoxFuture;
 use jiff::Timestamp;
@@ -30,7 +32,7 @@ const LIVENESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Time that an engine gets to abort a cancelled request. Long enough to finish processing the current batch of prompt
 /// tokens.
-const ABORT_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const ABORT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum characters of an engine's last error line that are included in its exit reason.
 const REASON_CHARS_MAX: usize = 300;
@@ -55,26 +57,87 @@ pub trait EngineProcess: std::fmt::Debug + Send + Sync {
         request: &'e TokenizerRequest,
     ) -> BoxFuture<'e, Result<TokenizerResponse, ServerError>>;
 
-    /// Starts generating; `now` is passed to the chat template as the current date. Fails with
+    /// Returns the context window of one request, in tokens.
+    fn context_tokens(&self) -> usize;
+
+    /// Returns the engine's slots and KV cache. Its `state_format` has yet to be combined with the model's digest, and its
+    /// `bytes_per_token` is 0.
+    fn spec(&self) -> EngineSpec;
+
+    /// Renders and tokenizes a request; `now` is passed to the chat template as the current date. Fails with
     /// [`ServerError::Rejected`] if the chat template rejects the conversation, with [`ServerError::TooLong`] if the
     /// prompt fills the context window, and with other errors if the process has exited or hangs.
-    fn start_generation<'e>(
-        &'e self,
-        request: &'e InferenceRequest,
+    fn prepare(
+        self: Arc<Self>,
+        request: &InferenceRequest,
         now: Timestamp,
-    ) -> BoxFuture<'e, Result<ServerStream, ServerError>>;
+    ) -> BoxFuture<'_, Result<PreparedRequest, ServerError>>;
+
+    /// Saves, restores or erases an idle slot, and returns the number of tokens that were saved.
+    fn act_on_slot(
+        &self,
+        slot: usize,
+        action: SlotAction,
+    ) -> BoxFuture<'_, Result<usize, ServerError>>;
+
+    /// Waits until `slot` can be used again after its stream was dropped. Kills an engine that does not get there.
+    fn wait_until_idle(&self, slot: usize) -> BoxFuture<'_, ()>;
 }
 
-/// Generates an answer and collects its whole text; `now` is passed to the chat template as the current date.
+/// Function that starts a request in the slot with the given index. The flag says whether it may reuse what the slot holds.
+pub type StartInSlot = Box<
+    dyn FnOnce(usize, bool) -> BoxFuture<'static, Result<ServerStream, ServerError>> + Send + Sync,
+>;
+
+/// A request that an engine can start as soon as it has a slot.
+pub struct PreparedRequest {
+    /// What the scheduler needs to know. Its length is 0 if the request needs no KV cache.
+    pub prompt: Prompt,
+    /// Whether the answer can be resumed in the middle of its reasoning.
+    pub can_resume_reasoning: bool,
+    /// Starts the request.
+    pub start: StartInSlot,
+}
+
+impl std::fmt::Debug for PreparedRequest {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        // The token ids are the client's text.
+        f.debug_struct("PreparedRequest")
+            .field("length", &self.prompt.length)
+            .finish_non_exhaustive()
+    }
+}
+
+impl PreparedRequest {
+    /// Creates a request that needs a slot but no KV cache, such as one for embeddings.
+    pub(super) fn without_cache(start: StartInSlot) -> Self {
+        let prompt = Prompt::new(Vec::new(), 0, Interruption::Never);
+        Self { prompt, can_resume_reasoning: false, start }
+    }
+}
+
+/// Returns what stopping `request` does to its answer, in an engine that `can_prefill` plain text.
+pub(super) fn interruption_of(request: &InferenceRequest, can_prefill: bool) -> Interruption {
+    // Nothing of a forced tool call is streamed before its end.
+    let is_forced_call = request.tools.as_ref().is_some_and(|it| it.must_call);
+    match request.expects_plain_text_output() {
+        true if can_prefill && !is_forced_call => Interruption::Resume,
+        false if request.is_streamed && !is_forced_call => Interruption::Never,
+        _ => Interruption::Restart,
+    }
+}
+
+/// Generates an answer in the first slot of an engine that serves nobody else, and collects its whole text. `now` is passed
+/// to the chat template as the current date.
 ///
 /// # Errors
-/// As [`EngineProcess::start_generation`], and if the stream is interrupted.
+/// As [`EngineProcess::prepare`], and if the stream is interrupted.
 pub async fn generate_text(
-    engine: &dyn EngineProcess,
+    engine: Arc<dyn EngineProcess>,
     request: &InferenceRequest,
     now: Timestamp,
 ) -> Result<String, ServerError> {
-    let mut stream = engine.start_generation(request, now).await?;
+    let mut stream = (Arc::clone(&engine).prepare(request, now).await?.start)(0, true).await?;
     let mut text = String::new();
     loop {
         match stream.next().await? {

@@ -50,9 +50,9 @@ impl ScannedModel {
     }
 }
 
-/// Purpose of an inference engine process. A model has a main process, and can have specialized ones for requests that
-/// the main one would answer incorrectly or more slowly.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// Purpose of an inference engine process. A model runs in its main process, or else in a specialized one if the main one
+/// would answer a request incorrectly or more slowly. It is never loaded twice.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum EngineProcessPurpose {
     /// Default engine process of a model, used for every request that does not need a specialized one.
     Main,

@@ -109,12 +109,6 @@ fn list_gpus(program: &Path) -> Option<Vec<Gpu>> {
         .map(|output| parse_llama_server_gpu_list(&output))
 }
 
-/// Returns the total memory of the GPUs that `executable` would use, in bytes; `None` if it fails to list them. Blocking.
-#[must_use]
-pub fn gpu_memory_bytes(executable: &Path) -> Option<u64> {
-    Some(list_gpus(executable)?.iter().filter_map(|gpu| gpu.memory).fold(0, u64::saturating_add))
-}
-
 fn probe_llama_server(program: PathBuf) -> AvailableEngineInfo {
     let version = query_version(&program);
     AvailableEngineInfo {

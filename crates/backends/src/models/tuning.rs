@@ -9,6 +9,7 @@ use std::time::Instant;
 use std::{fs, io};
 
 use bizra_config::{Config, SpeculativeDecoding};
+use bizra_domain::inference::InferenceRequest;
 use bizra_domain::inference::answer::{GenerationEvent, ServerError};
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::request::{RawInferenceRequest, RequestLimits};
@@ -19,8 +20,9 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use crate::edge::llama_server::{LlamaServer, LlamaServerSettings};
-use crate::edge::process::{EngineProcess, generate_text};
+use crate::edge::process::generate_text;
 use crate::edge::scanner::{ModelScanner, ScannedModel};
+use crate::model_server::ServerStream;
 
 const SPECULATION_FILE: &str = "speculation.json";
 
@@ -140,8 +142,7 @@ impl EngineBreakEvenTable {
 
 impl EngineTokenTimings {
     /// Returns the prompt length in tokens below which the built-in engine (`self`) finishes a typical answer sooner
-    /// than llama.cpp (`llama_cpp_timings`). The built-in engine has no prompt cache, so it prefills the whole prompt
-    /// for every request.
+    /// than llama.cpp (`llama_cpp_timings`), counting the whole prefill against it.
     pub fn break_even_prompt_tokens(self, llama_cpp_timings: Self) -> usize {
         if llama_cpp_timings.decode_secs < self.decode_secs * SPEEDUP_MIN {
             return 0;
@@ -151,13 +152,15 @@ impl EngineTokenTimings {
     }
 }
 
-/// Measures prefill and decode time with a short completion. Decode time is the median inter-token latency, which is
-/// robust to load spikes.
+/// Measures prefill and decode time with a short completion, which `start` sends to the engine. Decode time is the
+/// median inter-token latency, which is robust to load spikes.
 ///
 /// # Errors
 /// If the engine fails or the model generates too few tokens.
-pub async fn measure_prefill_and_decode_times(
-    engine: &dyn EngineProcess,
+pub async fn measure_prefill_and_decode_times<
+    F: Future<Output = Result<ServerStream, ServerError>>,
+>(
+    start: impl FnOnce(InferenceRequest) -> F,
 ) -> Result<EngineTokenTimings, ServerError> {
     let raw = RawInferenceRequest {
         prompt: code_edit_benchmark_prompt(0..2),
@@ -170,11 +173,11 @@ pub async fn measure_prefill_and_decode_times(
         .validate(&RequestLimits::default())
         .map_err(|error| ServerError::Failed(error.to_string()))?;
     let (mut last_token_at, mut latencies) = (Instant::now(), Vec::new());
-    let mut stream = engine.start_generation(&request, Timestamp::now()).await?;
+    let mut stream = start(request).await?;
     let prompt_tokens = loop {
         match stream.next().await? {
             GenerationEvent::End(end) => break end.prompt_tokens.unwrap_or(1).max(1),
-            GenerationEvent::Prompt(_) => {}
+            GenerationEvent::Prompt { .. } => {}
             _ => latencies.push(
                 std::mem::replace(&mut last_token_at, Instant::now()).elapsed().as_secs_f64(),
             ),
@@ -272,11 +275,12 @@ async fn measure_speedup(
         for speculation in [SpeculativeDecoding::None, SpeculativeDecoding::NgramMod] {
             let settings =
                 LlamaServerSettings { speculation, context_tokens: 2048, ..settings.clone() };
-            let server = LlamaServer::start(model, &settings).await?;
+            let server = Arc::new(LlamaServer::start(model, &settings).await?);
             // Warm the prompt cache, so that only decoding is timed.
-            generate_text(&server, &build_request(1)?, Timestamp::now()).await?;
+            generate_text(server.clone(), &build_request(1)?, Timestamp::now()).await?;
             let started_at = Instant::now();
-            let text = generate_text(&server, &build_request(200)?, Timestamp::now()).await?;
+            let text =
+                generate_text(server.clone(), &build_request(200)?, Timestamp::now()).await?;
             if text.len() < 200 {
                 return Err(
                     "cannot benchmark speculative decoding: the model's answer to the test prompt is too short".into()

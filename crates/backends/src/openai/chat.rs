@@ -214,8 +214,8 @@ impl OpenAiEventStream {
         if self.received_bytes > TEXT_BYTES_MAX || self.logprobs.len() > LOGPROBS_MAX {
             return Err(answer_too_long_error());
         }
-        if let Some(tokens) = delta.prompt_tokens {
-            return Ok(Some(GenerationEvent::Prompt(tokens)));
+        if let Some((tokens, processed)) = delta.prompt_progress {
+            return Ok(Some(GenerationEvent::Prompt { tokens, processed }));
         }
         if self.options.records_tokens && !delta.text.is_empty() {
             self.token_texts.push(delta.text.clone());
@@ -240,7 +240,8 @@ impl OpenAiEventStream {
         let is_withheld = has_token && self.stop_decoder.is_some();
         Ok(text
             .map(GenerationEvent::Text)
-            .or((has_call || is_withheld).then_some(GenerationEvent::ToolCallToken)))
+            .or(has_call.then_some(GenerationEvent::ToolCallToken))
+            .or(is_withheld.then_some(GenerationEvent::WithheldToken)))
     }
 
     /// Returns the part of the streamed `text` that can be emitted, holding back any suffix that might begin a stop

@@ -45,8 +45,8 @@ pub struct ChunkDelta {
     pub reasoning_details: Vec<Value>,
     /// Gemini's `extra_content` of the tool call fragment at each of these positions in `tool_calls`.
     pub extra_contents: Vec<(usize, Value)>,
-    /// Prompt length in tokens, from the `prompt_progress` that llama.cpp sends during prefill.
-    pub prompt_tokens: Option<usize>,
+    /// Prompt length in tokens and the number of them that are processed, which llama.cpp sends during prefill.
+    pub prompt_progress: Option<(usize, usize)>,
     /// The stop string that ended the text, if one did.
     pub stop_sequence: Option<String>,
     /// Name of the model that answers, according to the server.
@@ -293,13 +293,15 @@ pub fn parse_chunk_or_response(json: &str) -> Result<ChunkDelta, ServerError> {
     };
     let usage = parse_field(chunk.usage).filter(Value::is_object);
     let usage = usage.map(|it| ChunkUsage::from_json(&it)).or_else(usage_from_timings);
-    let prompt_tokens =
-        parse_field(chunk.prompt_progress).and_then(|it: Value| it["total"].as_u64());
+    let prompt_progress = parse_field(chunk.prompt_progress).and_then(|it: Value| {
+        let count = |key: &str| usize::try_from(it[key].as_u64()?).ok();
+        Some((count("total")?, count("processed").unwrap_or(0)))
+    });
     let non_empty_string = |field| parse_field(field).filter(|it: &String| !it.is_empty());
     let mut delta = ChunkDelta {
         usage,
         model: non_empty_string(chunk.model),
-        prompt_tokens: prompt_tokens.and_then(|count| count.try_into().ok()),
+        prompt_progress,
         ..ChunkDelta::default()
     };
     // Only one choice was requested.
@@ -449,9 +451,9 @@ mod tests {
                 delta("a", None, None),
             ),
             (
-                r#"{"choices":[{"delta":{"content":null}}],"prompt_progress":{"total":9}}"#,
+                r#"{"choices":[{"delta":{"content":null}}],"prompt_progress":{"total":9,"processed":4}}"#,
                 CompletionStreamEvent::Delta(ChunkDelta {
-                    prompt_tokens: Some(9),
+                    prompt_progress: Some((9, 4)),
                     ..ChunkDelta::default()
                 }),
             ),

@@ -181,14 +181,6 @@ impl AdmissionController {
         self.queued
     }
 
-    /// Returns the load: running plus queued requests, divided by the concurrency limit. At 1 or more, a new request
-    /// waits.
-    pub fn load_factor(&self) -> f64 {
-        #[expect(clippy::cast_precision_loss, reason = "queues are far shorter than 2^52")]
-        let load = (self.running + self.queued) as f64 / self.limits.parallel.max(1) as f64;
-        load
-    }
-
     /// Number of queued requests ahead of this ticket; `None` if it is not queued.
     pub fn queued_ahead_of_ticket(&self, ticket: QueueTicket) -> Option<usize> {
         self.queues.iter().enumerate().find_map(|(client_index, (_, tickets))| {
@@ -266,10 +258,7 @@ mod tests {
         let first = expect_queued(controller.admit(client(1), LONG_TIMEOUT));
         let second = expect_queued(controller.admit(client(1), LONG_TIMEOUT));
         assert_eq!(controller.admit(client(1), LONG_TIMEOUT), AdmissionOutcome::Shed);
-        assert_eq!(
-            (controller.running_count(), controller.queued_count(), controller.load_factor()),
-            (2, 2, 2.0)
-        );
+        assert_eq!((controller.running_count(), controller.queued_count()), (2, 2));
         assert_eq!(controller.release(None, &RecentClientUsage::default()), Some(first));
         assert!(controller.cancel(second));
         assert!(!controller.cancel(second) && !controller.cancel(first));

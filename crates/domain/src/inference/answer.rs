@@ -46,6 +46,9 @@ pub enum ServerError {
     /// Generation was preempted because the KV cache is full. The request can be resumed later.
     #[error("ran out of KV cache")]
     Preempted,
+    /// The node's scheduler stopped the request for another. It is resumed when it has its turn again.
+    #[error("paused the request")]
+    Paused,
     /// This server cannot resume an interrupted answer; holds the reason.
     #[error("{0}")]
     CannotContinue(String),
@@ -75,8 +78,13 @@ pub enum ServerError {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "events are moved once, and never collected")]
 pub enum GenerationEvent {
-    /// Number of prompt tokens. Precedes all other events, and repeats whenever the server recounts.
-    Prompt(usize),
+    /// Progress of the prefill, before any token is generated.
+    Prompt {
+        /// Number of prompt tokens.
+        tokens: usize,
+        /// Number of them that are in the KV cache. In the first event, those that were reused.
+        processed: usize,
+    },
     /// Number of tokens in the partial answer that the request resumes. The prompt token count includes them.
     Prefix(usize),
     /// A chunk of reasoning; never empty.
@@ -85,6 +93,8 @@ pub enum GenerationEvent {
     Text(String),
     /// A token of a tool call was generated. The complete call is delivered in the `End` event.
     ToolCallToken,
+    /// A token of text was generated, which may begin a stop string. It is part of the next chunk otherwise.
+    WithheldToken,
     /// End of the answer.
     End(GenerationEndEvent),
     /// An event of a provider, for a client with the same API.

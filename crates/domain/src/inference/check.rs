@@ -2,6 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::inference::continuation::{AnswerOffset, SEGMENTS_MAX};
 use crate::inference::conversation::InferenceRequestKind;
 use crate::inference::tools::{StructuredOutputFormat, ToolCall};
 use crate::inference::{
@@ -34,6 +35,8 @@ pub struct ClaimedAnswer {
     pub is_finished: bool,
     /// Number of prompt tokens that the backend reported with the answer; `None` if the count was only estimated.
     pub prompt_tokens: Option<usize>,
+    /// Places at which generation was interrupted and then resumed, in order.
+    pub resumed_at: Vec<AnswerOffset>,
 }
 
 impl From<&GenerationResult> for ClaimedAnswer {
@@ -48,6 +51,7 @@ impl From<&GenerationResult> for ClaimedAnswer {
                 FinishReason::Stop | FinishReason::ToolCalls
             ),
             prompt_tokens: (!result.is_estimated).then_some(result.prompt_tokens),
+            resumed_at: result.resumed_at.clone(),
         }
     }
 }
@@ -104,6 +108,66 @@ impl InferenceRequest {
 }
 
 impl ClaimedAnswer {
+    /// Splits this answer to `request` into the parts that were generated without interruption, each with the request
+    /// that produced it. An engine tokenizes the text so far anew when it resumes, and restarts its random numbers, so
+    /// the parts must be checked one by one. Places that are out of order or not in the answer are ignored.
+    pub fn uninterrupted_parts<'a>(
+        &'a self,
+        request: &'a InferenceRequest,
+    ) -> impl Iterator<Item = (InferenceRequest, Self)> + 'a {
+        let mut starts = vec![(0, 0)];
+        let token_ends = self.token_texts.iter().scan(0, |end, token| {
+            *end += token.len();
+            Some(*end)
+        });
+        let token_ends: Vec<usize> = token_ends.collect();
+        // Structured output is checked by its recorded tokens, so it can be split only between them.
+        let is_boundary = |bytes: usize| {
+            !request.uses_constrained_decoding() || token_ends.binary_search(&bytes).is_ok()
+        };
+        for place in self.resumed_at.iter().take(SEGMENTS_MAX) {
+            let text = self.text.get(..place.text_bytes);
+            let Some((text, reasoning)) = text.zip(self.reasoning.get(..place.reasoning_bytes))
+            else {
+                continue;
+            };
+            // Trailing whitespace is left out of a prefill, and generated again.
+            let start = (text.trim_end().len(), reasoning.len());
+            if starts.last().is_some_and(|last| last.0 <= start.0 && last.1 <= start.1)
+                && is_boundary(start.0)
+            {
+                starts.push(start);
+            }
+        }
+        starts.dedup();
+        let end = (self.text.len(), self.reasoning.len());
+        (0..starts.len()).map(move |index| {
+            let (text_start, reasoning_start) = starts[index];
+            let (text_end, reasoning_end) = starts.get(index + 1).copied().unwrap_or(end);
+            let mut request = request.clone();
+            if index > 0 {
+                let prefix = request.prefix.get_or_insert_default();
+                prefix.text += &self.text[..text_start];
+                prefix.reasoning += &self.reasoning[..reasoning_start];
+            }
+            let is_last = index + 1 == starts.len();
+            let rest = if is_last { self.clone() } else { Self::default() };
+            let tokens = self.token_texts.iter().zip(&token_ends);
+            let tokens = tokens.filter(|(_, end)| {
+                (index == 0 || **end > text_start) && (is_last || **end <= text_end)
+            });
+            let part = Self {
+                text: self.text[text_start..text_end].to_owned(),
+                reasoning: self.reasoning[reasoning_start..reasoning_end].to_owned(),
+                token_texts: tokens.map(|(token, _)| token.clone()).collect(),
+                prompt_tokens: self.prompt_tokens,
+                resumed_at: Vec::new(),
+                ..rest
+            };
+            (request, part)
+        })
+    }
+
     /// Returns the reason why this answer to `request` cannot be checked against its claimed model; `None` if it can be
     /// checked.
     pub fn unverifiable_reason(&self, request: &InferenceRequest) -> Option<&'static str> {
@@ -182,6 +246,22 @@ pub enum ModelCheckVerdict {
 }
 
 impl ModelCheckEvidence {
+    /// Adds the evidence of a later part of the same answer.
+    #[must_use]
+    pub fn combine(self, later: Self) -> Self {
+        let stronger =
+            if later.log_likelihood_ratio > self.log_likelihood_ratio { later } else { self };
+        Self {
+            tokens: self.tokens + later.tokens,
+            impossible_tokens: self.impossible_tokens + later.impossible_tokens,
+            log_likelihood_ratio: self.log_likelihood_ratio + later.log_likelihood_ratio,
+            discrepancy: stronger.discrepancy,
+            is_complete: self.is_complete && later.is_complete,
+            has_same_prompt: self.has_same_prompt && later.has_same_prompt,
+            has_ambiguous_tokens: self.has_ambiguous_tokens || later.has_ambiguous_tokens,
+        }
+    }
+
     /// Returns the strength of the evidence that the claimed model did not generate this answer, as a log-likelihood
     /// ratio.
     ///

@@ -17,7 +17,7 @@ pub const STALLS_MAX: usize = 4;
 
 /// Maximum number of segments in an answer that was resumed after interruptions. Each takes about 250 bytes of the
 /// envelope.
-const SEGMENTS_MAX: usize = 256;
+pub const SEGMENTS_MAX: usize = 256;
 
 /// Returns how many [heartbeats](crate::gossip::wire::INFERENCE_HEARTBEAT_INTERVAL) (3 to 50) a peer may miss while streaming an
 /// answer before the request moves to another backend.
@@ -53,6 +53,15 @@ pub struct AnswerPrefix {
     pub tokens: usize,
     /// Digest of the model that generated the prefix. No other model may continue it.
     pub model_digest: Option<String>,
+}
+
+/// A place in an answer: the lengths of the text and the reasoning before it, in UTF-8 bytes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AnswerOffset {
+    /// Length of the text.
+    pub text_bytes: usize,
+    /// Length of the reasoning.
+    pub reasoning_bytes: usize,
 }
 
 impl AnswerPrefix {

@@ -169,6 +169,11 @@ impl ExtraParameters {
         self.values.retain(|name, _| is_kept(name));
     }
 
+    /// Removes and returns the names of the parameters that are not sent.
+    pub fn take_omitted(&mut self) -> Vec<String> {
+        std::mem::take(&mut self.omitted)
+    }
+
     /// Omits what only the node's owner may set: text and structures, other than those of samplers and constraints.
     pub fn restrict_to_api_key(&mut self) {
         let values = self.values.clone();

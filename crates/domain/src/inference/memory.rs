@@ -3,8 +3,11 @@
 /// Minimum automatically chosen context length, in tokens; a shorter context is too small for practical use.
 pub const CONTEXT_MIN: usize = 4096;
 
-/// Maximum automatically chosen context length, in tokens; enough for coding agents.
+/// Maximum automatically chosen context length without a GPU, in tokens; enough for coding agents.
 pub const CONTEXT_MAX: usize = 64 << 10;
+
+/// Shortest context that a coding agent can work with, in tokens. Its tools and system prompt take half of it.
+pub const AGENT_CONTEXT_MIN: usize = 32 << 10;
 
 /// GPU memory that llama.cpp's `--fit` leaves free, in bytes.
 const GPU_MARGIN_BYTES: u64 = 1 << 30;
@@ -41,26 +44,33 @@ impl ModelMemoryBudget {
         (self.gpu_bytes / 10 * 9).saturating_sub(GPU_MARGIN_BYTES)
     }
 
-    /// Chooses a context length, in tokens, that fits in memory. `trained_context_tokens` is the model's training
-    /// context length, and `kv_bytes_per_token` the KV cache size per token.
+    /// Returns the context length, in tokens, for which layers are moved from the GPU to the CPU rather than going below
+    /// it: what an agent needs, unless that takes over half of the GPU. `kv_bytes_per_token` is the KV cache size per
+    /// token.
+    pub fn gpu_context_min(self, kv_bytes_per_token: u64) -> usize {
+        let tokens = tokens_in(self.gpu_budget_bytes() / 2, kv_bytes_per_token);
+        tokens.clamp(CONTEXT_MIN, AGENT_CONTEXT_MIN)
+    }
+
+    /// Estimates the context length, in tokens, that fits in memory beside `fixed_bytes` of weights and sliding windows.
+    /// `trained_context_tokens` is the model's training context length.
     ///
-    /// If all weights fit in GPU memory, the KV cache gets the rest of it. Otherwise the KV cache gets up to a quarter
-    /// of GPU memory (of RAM without a GPU), and llama.cpp puts as many layers on the GPU as still fit.
+    /// The KV cache gets the GPU memory that is left, but at least [`Self::gpu_context_min`]. Without a GPU it gets up to
+    /// a quarter of RAM.
     pub fn choose_context_length(
         self,
-        weights_bytes: u64,
+        fixed_bytes: u64,
         kv_bytes_per_token: u64,
         trained_context_tokens: usize,
     ) -> usize {
-        let kv_cache_bytes = match self.gpu_budget_bytes().checked_sub(weights_bytes) {
-            Some(remaining) => remaining,
-            None if self.gpu_budget_bytes() > 0 => self.gpu_budget_bytes() / 4,
-            None => self.ram_bytes.saturating_sub(weights_bytes).min(self.ram_bytes / 4),
+        let tokens = if self.gpu_budget_bytes() > 0 {
+            let bytes = self.gpu_budget_bytes().min(self.total_bytes()).saturating_sub(fixed_bytes);
+            tokens_in(bytes, kv_bytes_per_token).max(self.gpu_context_min(kv_bytes_per_token))
+        } else {
+            let bytes = self.ram_bytes.saturating_sub(fixed_bytes).min(self.ram_bytes / 4);
+            tokens_in(bytes, kv_bytes_per_token).clamp(CONTEXT_MIN, CONTEXT_MAX)
         };
-        let tokens =
-            usize::try_from(kv_cache_bytes / kv_bytes_per_token.max(1)).unwrap_or(usize::MAX);
-        // Round down to a multiple of 256 tokens, because llama.cpp would round up.
-        trained_context_tokens.min((tokens / 256 * 256).clamp(CONTEXT_MIN, CONTEXT_MAX))
+        trained_context_tokens.min(tokens)
     }
 
     /// Returns how many bytes of a model of total size `model_bytes` are placed on the GPU.
@@ -68,19 +78,20 @@ impl ModelMemoryBudget {
         model_bytes.min(self.gpu_bytes.saturating_sub(GPU_MARGIN_BYTES))
     }
 
-    /// Returns the bytes charged to the memory budget for a model of size `model_bytes`.
-    ///
-    /// The budget is counted in bytes of RAM. A model that fills a fraction of a discrete GPU is charged at least the
-    /// same fraction of RAM, so that a full GPU causes an eviction rather than slow inference on the CPU.
-    pub fn bytes_counted_against_budget(self, model_bytes: u64) -> u64 {
+    /// Returns what a model of size `model_bytes` takes: bytes of main memory, and thousandths of a discrete GPU.
+    pub fn ram_bytes_and_gpu_permille(self, model_bytes: u64) -> (u64, u64) {
         if self.is_unified {
-            return model_bytes;
+            return (model_bytes, 0);
         }
         let on_gpu = self.bytes_on_gpu(model_bytes);
-        let share =
-            u128::from(self.ram_bytes) * u128::from(on_gpu) / u128::from(self.gpu_bytes.max(1));
-        u64::try_from(share).unwrap_or(u64::MAX).max(model_bytes - on_gpu)
+        let usable = self.bytes_on_gpu(u64::MAX).max(1);
+        (model_bytes - on_gpu, on_gpu.saturating_mul(1000).div_ceil(usable))
     }
+}
+
+/// Number of tokens whose KV cache fits in `bytes`, rounded down to a multiple of 256 because llama.cpp would round up.
+fn tokens_in(bytes: u64, kv_bytes_per_token: u64) -> usize {
+    usize::try_from(bytes / kv_bytes_per_token.max(1)).unwrap_or(usize::MAX) / 256 * 256
 }
 
 #[cfg(test)]
@@ -96,10 +107,13 @@ mod tests {
     fn context_length_fills_the_memory_left_after_weights() {
         let cpu = ModelMemoryBudget { gpu_bytes: 0, ..GPU };
         for (memory, weights, trained, expected) in [
-            (GPU, 17, 1 << 18, 14_592),
-            (GPU, 2, 1 << 18, CONTEXT_MAX),
+            (GPU, 10, 1 << 18, 43_264),
+            (GPU, 2, 1 << 18, 76_032),
             (GPU, 2, 2048, 2048),
-            (GPU, 30, 1 << 18, 20_992),
+            // Layers move to the CPU, whether or not the weights alone would fit.
+            (GPU, 19, 1 << 18, AGENT_CONTEXT_MIN),
+            (GPU, 30, 1 << 18, AGENT_CONTEXT_MIN),
+            (ModelMemoryBudget { gpu_bytes: 8 * GIB, ..GPU }, 6, 1 << 18, 12_544),
             (cpu, 2, 1 << 18, 12_288),
             (cpu, 12, 1 << 18, CONTEXT_MIN),
         ] {
@@ -112,18 +126,14 @@ mod tests {
     }
 
     #[test]
-    fn models_share_the_gpu_only_if_they_fit_together() {
-        let fit = |sizes: &[u64]| {
-            sizes.iter().map(|it| GPU.bytes_counted_against_budget(it * GIB)).sum::<u64>()
-                <= GPU.ram_bytes
-        };
-        assert!(fit(&[20, 2]) && fit(&[34]));
-        assert!(!fit(&[15, 15]) && !fit(&[36]));
-        assert_eq!(ModelMemoryBudget { gpu_bytes: 0, ..GPU }.bytes_counted_against_budget(5), 5);
+    fn what_does_not_fit_on_the_gpu_takes_main_memory() {
+        assert_eq!(GPU.ram_bytes_and_gpu_permille(2 * GIB), (0, 87));
+        assert_eq!(GPU.ram_bytes_and_gpu_permille(30 * GIB), (7 * GIB, 1000));
+        assert_eq!(ModelMemoryBudget { gpu_bytes: 0, ..GPU }.ram_bytes_and_gpu_permille(5), (5, 0));
         let unified = ModelMemoryBudget { is_unified: true, ..GPU };
         assert_eq!(
-            (unified.total_bytes(), unified.bytes_counted_against_budget(GIB)),
-            (GPU.ram_bytes, GIB)
+            (unified.total_bytes(), unified.ram_bytes_and_gpu_permille(GIB)),
+            (GPU.ram_bytes, (GIB, 0))
         );
     }
 }

@@ -7,6 +7,7 @@ use bizra_proof::json::to_canonical_bytes;
 use bizra_proof::question::{Question, QuestionMessage, QuestionTool, Salt};
 use serde_json::{Map, Value, json};
 
+use crate::inference::continuation::AnswerOffset;
 use crate::inference::continuation::AnswerPrefix;
 use crate::inference::conversation::{ChatMessage, ChatMessageRef, InferenceRequestKind, Role};
 use crate::inference::request::{RawInferenceRequest, RequestLimits};
@@ -294,7 +295,14 @@ impl From<&AnswerPayload> for GenerationResult {
         ];
         let reason =
             reasons.into_iter().find(|it| payload.finish_reason.as_deref() == Some(it.as_str()));
+        let parts = payload.parts.split_last().map_or(&[][..], |(_, before)| before);
+        let ends = parts.iter().scan(AnswerOffset::default(), |end, part| {
+            end.text_bytes = end.text_bytes.saturating_add(part.text_bytes);
+            end.reasoning_bytes = end.reasoning_bytes.saturating_add(part.reasoning_bytes);
+            Some(*end)
+        });
         Self {
+            resumed_at: ends.collect(),
             text: payload.text.clone().unwrap_or_default(),
             tool_calls: payload.tool_calls.iter().map(Into::into).collect(),
             token_texts: payload.token_texts.clone(),

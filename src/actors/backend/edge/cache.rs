@@ -1,27 +1,31 @@
-//! Model cache of the edge backend: discovers model files, and loads and evicts models.
+//! Model cache of the edge backend: discovers model files, and loads and unloads models as the scheduler decides.
 
 use std::collections::BTreeMap;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bizra_backends::edge::built_in::BuiltInEngine;
+use bizra_backends::edge::digests::ModelDigests;
 use bizra_backends::edge::llama_server::{LlamaServer, LlamaServerError, LlamaServerSettings};
 use bizra_backends::edge::process::EngineProcess;
 use bizra_backends::edge::scanner::{EngineProcessPurpose, ModelScanner, ScannedModel};
+use bizra_backends::edge::scheduler::{ScheduledEngine, SharedScheduler, SharedStateStore, Ticket};
 use bizra_backends::models::tuning::{EngineBreakEvenTable, measure_prefill_and_decode_times};
-use bizra_backends::models::{ModelFileLock, ModelStore, engine, lock_model_file};
+use bizra_backends::models::{ModelFileLock, ModelStore, lock_model_file};
 use bizra_config::SpeculativeDecoding;
 use bizra_domain::inference::conversation::InferenceRequestKind;
-use bizra_domain::inference::resident::{MemoryBudgetError, ResidentModels};
+use bizra_domain::inference::memory::AGENT_CONTEXT_MIN;
 use bizra_domain::inference::route::is_same_model;
 use bizra_domain::inference::tools::StructuredOutputFormat;
 use bizra_domain::inference::{BackendError, InferenceRequest, KeepAlive, estimate};
 use bizra_engine::demo::{DEMO_MODEL_NAME, DEMO_NOTE};
 use bizra_engine::files::FileSetFingerprint;
-use bizra_engine::model::{CachedModelDigest, ModelSource, compute_model_digest};
-use tokio::sync::{Notify, Semaphore, watch};
+use bizra_engine::model::ModelSource;
+use bizra_gateway::{EngineSpec, ExceedsBudget, ModelId, ModelSpec, Scheduler, Submission};
+use tokio::sync::{Notify, SetOnce, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -33,6 +37,7 @@ use crate::actors::backend::edge::history::EngineProcessHistory;
 use crate::actors::backend::edge::settings::EdgeSettings;
 use crate::messages::event::EventBus;
 use crate::messages::supervisor::ActorInfo;
+use crate::metrics::PromptCacheMeter;
 
 /// Maximum age of the cached list of model files. A change of the model directory or a request for an unknown model
 /// triggers an earlier rescan.
@@ -53,19 +58,29 @@ const BENCHMARK_TIMEOUT: Duration = Duration::from_secs(120);
 /// Delay after a restart before the default model is reloaded, so that interrupted requests load their models first.
 const RELOAD_DELAY: Duration = Duration::from_secs(1);
 
+/// Time for an unloaded engine to exit and free its memory, before the next model is loaded regardless.
+const UNLOAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The scheduler's name for the node's owner, who has no cache salt.
+pub(super) const OWNER: &str = "owner";
+
 /// Settings and cached metadata (file headers, hashes, GPU probes) of the models that the node runs itself. Kept across
 /// actor restarts, since recomputing it is slow; only cached errors are cleared.
 #[derive(Debug)]
 pub(super) struct EdgeSharedState {
     scanner: ModelScanner,
-    data_dir: Option<PathBuf>,
+    pub(super) data_dir: PathBuf,
     settings: EdgeSettings,
     /// Launch settings and probed GPUs of the most recently found `llama-server`. The lock is held during the GPU
     /// probe.
     gpu_probe: Mutex<Option<CachedLlamaGpuProbe>>,
-    /// Maximum number of concurrent requests. Grows when llama.cpp is installed.
+    /// Maximum number of concurrent requests per model. Grows when llama.cpp is installed.
     pub(super) parallel: watch::Sender<usize>,
-    digests: Mutex<BTreeMap<FileSetFingerprint, CachedModelDigest>>,
+    /// Number of waiting requests.
+    pub(super) queued: watch::Sender<usize>,
+    /// Saved KV cache states. Each incarnation opens the store anew, after the last write of the one before.
+    pub(super) states: SharedStateStore,
+    digests: ModelDigests,
     break_even_lengths: Mutex<EngineBreakEvenTable>,
     was_opened: AtomicBool,
 }
@@ -73,23 +88,16 @@ pub(super) struct EdgeSharedState {
 impl EdgeSharedState {
     /// Creates the shared state for the models that `scanner` finds. `data_dir` holds benchmark results and the
     /// installed llama.cpp.
-    pub(super) fn new(
-        scanner: ModelScanner,
-        data_dir: Option<PathBuf>,
-        settings: EdgeSettings,
-    ) -> Self {
-        let server = LlamaServerSettings::from_config(
-            &settings.config,
-            &data_dir.clone().unwrap_or_default(),
-        );
+    pub(super) fn new(scanner: ModelScanner, data_dir: PathBuf, settings: EdgeSettings) -> Self {
+        let server = LlamaServerSettings::from_config(&settings.config, &data_dir);
         Self {
             scanner,
             gpu_probe: Mutex::default(),
             parallel: watch::Sender::new(settings.concurrency_limit(server.as_ref())),
-            digests: Mutex::default(),
-            break_even_lengths: Mutex::new(
-                data_dir.as_deref().map(EngineBreakEvenTable::read).unwrap_or_default(),
-            ),
+            queued: watch::Sender::new(0),
+            states: SharedStateStore::default(),
+            digests: ModelDigests::read(data_dir.clone()),
+            break_even_lengths: Mutex::new(EngineBreakEvenTable::read(&data_dir)),
             was_opened: AtomicBool::new(false),
             data_dir,
             settings,
@@ -100,22 +108,20 @@ impl EdgeSharedState {
 /// Cache of the available and loaded models, rebuilt each time the actor starts.
 #[derive(Debug)]
 pub(super) struct ModelCache {
-    shared: Arc<EdgeSharedState>,
-    /// Semaphore that limits concurrent generation requests to `parallel`.
-    pub(super) generation_slots: Semaphore,
-    parallel: AtomicUsize,
-    /// Permits for embedding and rerank requests.
-    pub(super) encoder_slots: Semaphore,
+    pub(super) shared: Arc<EdgeSharedState>,
+    /// Lock order: `state` first.
+    pub(super) scheduler: SharedScheduler,
+    /// Set once the saved states are indexed.
+    pub(super) states_indexed: SetOnce<()>,
+    pub(super) meter: PromptCacheMeter,
     /// Cancelled when the owning actor instance stops.
     shutdown: CancellationToken,
     /// Held while a model's engines are benchmarked.
     benchmark_lock: tokio::sync::Mutex<()>,
     state: Mutex<ModelCacheState>,
     events: Option<EventBus>,
-    /// Notified when memory may have become free: a model's use or load ends, or its keep-alive changes.
-    memory_freed: Notify,
-    /// Held while waiting for memory, so that requests are admitted in FIFO order.
-    admission_lock: tokio::sync::Mutex<()>,
+    /// Notified when a model's use or load ends, or its keep-alive changes.
+    expiry_changed: Notify,
 }
 
 #[derive(Debug)]
@@ -132,7 +138,6 @@ struct ModelCacheState {
     scanned_at: Option<Instant>,
     /// Fingerprint (inode, size, modification time) of the model directory at the last scan.
     dir_fingerprint: Option<FileSetFingerprint>,
-    residents: ResidentModels<LoadedModelKey>,
     loads: BTreeMap<LoadedModelKey, watch::Sender<ModelLoadState>>,
     /// History of each loaded or failed model, across engine restarts.
     histories: BTreeMap<LoadedModelKey, EngineProcessHistory>,
@@ -145,21 +150,13 @@ struct ModelCacheState {
 }
 
 /// Key of a loaded model in the cache: its name, the version of its file, and the purpose of its engine process.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 struct LoadedModelKey {
     name: String,
     fingerprint: Option<FileSetFingerprint>,
-    /// Purpose of the engine process. A model may be in memory once for each purpose.
     purpose: EngineProcessPurpose,
     /// Path of the llama.cpp binary at load time.
     program: Option<PathBuf>,
-}
-
-/// Evicted model. Dropping it stops the engine and releases the file.
-struct EvictedModel {
-    key: LoadedModelKey,
-    _load: Option<watch::Sender<ModelLoadState>>,
-    _file_lock: Option<ModelFileLock>,
 }
 
 /// Load progress of a model.
@@ -174,7 +171,7 @@ enum ModelLoadState {
 #[derive(Clone, Debug)]
 pub(super) struct LoadedModel {
     /// Engine process that runs the model.
-    pub(super) engine: Arc<dyn EngineProcess>,
+    pub(super) engine: ScheduledEngine,
     /// Hash of the model, which identifies it in signed answers.
     pub(super) digest: String,
     /// Hex SHA-256 of each safetensors file that the model was converted from.
@@ -184,7 +181,7 @@ pub(super) struct LoadedModel {
 /// Result of a successful model load.
 struct ModelLoadOutput {
     engine: Arc<dyn EngineProcess>,
-    digest: CachedModelDigest,
+    digest: String,
     converted_from: Vec<String>,
     /// Lock that prevents the model's file from being removed from the model store.
     file_lock: Option<ModelFileLock>,
@@ -197,16 +194,22 @@ pub(super) enum ModelLoadStatus {
     OnDisk,
     /// Being loaded into memory.
     Loading,
-    /// In memory, with the remaining keep-alive. `None` means indefinitely.
-    Loaded(Option<Duration>),
+    /// In memory.
+    Loaded {
+        /// The remaining keep-alive; `None` means indefinitely.
+        expires_in: Option<Duration>,
+        /// The context window in tokens, if llama.cpp runs it. The built-in engine hands longer requests over.
+        context_tokens: Option<usize>,
+    },
     /// Cannot be loaded, with the reason.
     Unusable(String),
 }
 
-/// Lease that keeps a model loaded until it is dropped.
+/// A request's claim on a model, which is not unloaded for being idle until the lease is dropped.
 #[derive(Debug)]
 pub(super) struct ModelLease {
-    pub(super) model: LoadedModel,
+    pub(super) ticket: Ticket,
+    // Dropped after the ticket, so that the model is idle by then.
     guard: ModelUseGuard,
 }
 
@@ -219,7 +222,16 @@ impl ModelLease {
     }
 }
 
-/// Guard that decrements the model's use count on drop.
+impl Drop for ModelLease {
+    fn drop(&mut self) {
+        let ModelUseGuard { cache, key } = &self.guard;
+        if let Some((last_used, _)) = cache.state().keep_alives.get_mut(key) {
+            *last_used = Instant::now();
+        }
+    }
+}
+
+/// Guard that has the keep-alives looked at on drop.
 #[derive(Debug)]
 struct ModelUseGuard {
     cache: Arc<ModelCache>,
@@ -228,45 +240,41 @@ struct ModelUseGuard {
 
 impl Drop for ModelUseGuard {
     fn drop(&mut self) {
-        let mut state = self.cache.state();
-        state.residents.release(&self.key);
-        state
-            .keep_alives
-            .entry(self.key.clone())
-            .and_modify(|(last_used, _)| *last_used = Instant::now());
-        drop(state);
-        self.cache.memory_freed.notify_waiters();
+        self.cache.expiry_changed.notify_waiters();
     }
 }
 
 impl ModelCache {
     /// Creates an empty cache, which preloads the default model and unloads idle models until it is closed.
-    pub(super) fn open(shared: Arc<EdgeSharedState>, events: Option<EventBus>) -> Arc<Self> {
+    pub(super) fn open(
+        shared: Arc<EdgeSharedState>,
+        events: Option<EventBus>,
+        meter: PromptCacheMeter,
+    ) -> Arc<Self> {
         shared.scanner.evict_failed_header_reads();
         let state = ModelCacheState {
             scanned: Arc::from([]),
             scanned_at: None,
             dir_fingerprint: None,
-            residents: ResidentModels::new(shared.settings.ram_bytes),
             loads: BTreeMap::new(),
             histories: BTreeMap::new(),
             file_locks: BTreeMap::new(),
             load_failures: BTreeMap::new(),
             keep_alives: BTreeMap::new(),
         };
-        let parallel = *shared.parallel.borrow();
+        let scheduler = Scheduler::new(shared.settings.scheduler_limits());
         let cache = Arc::new(Self {
+            scheduler: SharedScheduler::new(scheduler, shared.queued.clone()),
             shared,
-            generation_slots: Semaphore::new(parallel),
-            parallel: AtomicUsize::new(parallel),
-            encoder_slots: Semaphore::new(parallel),
+            states_indexed: SetOnce::new(),
+            meter,
             shutdown: CancellationToken::new(),
             benchmark_lock: tokio::sync::Mutex::default(),
             state: Mutex::new(state),
             events,
-            memory_freed: Notify::new(),
-            admission_lock: tokio::sync::Mutex::default(),
+            expiry_changed: Notify::new(),
         });
+        cache.spawn(Arc::clone(&cache).run_operations());
         cache.spawn(Arc::clone(&cache).preload());
         cache.spawn(Arc::clone(&cache).keep_alive_expiry_loop());
         cache
@@ -280,7 +288,7 @@ impl ModelCache {
         state.histories.clear();
         for load in std::mem::take(&mut state.loads).into_values() {
             if let ModelLoadState::Ready(model) = &*load.borrow() {
-                model.engine.process().kill("edge actor stopped");
+                model.engine.process.process().kill("edge actor stopped");
             }
         }
     }
@@ -312,17 +320,15 @@ impl ModelCache {
 
     /// Locates the llama.cpp executable and, on first use or after a change, probes its GPUs. Blocks during the probe.
     fn find_llama_server(&self) -> Option<Arc<LlamaServerSettings>> {
-        let configured = LlamaServerSettings::from_config(
-            &self.settings().config,
-            &self.shared.data_dir.clone().unwrap_or_default(),
-        )?;
+        let configured =
+            LlamaServerSettings::from_config(&self.settings().config, &self.shared.data_dir)?;
         let mut cached_probe = lock(&self.shared.gpu_probe);
         cached_probe.take_if(|it| {
             it.configured != configured || it.retry_at.is_some_and(|at| at < Instant::now())
         });
         let probe = cached_probe.get_or_insert_with(|| {
-            let probed = engine::gpu_memory_bytes(&configured.program);
-            let gpu_bytes = probed.unwrap_or(0);
+            let probed = configured.with_probed_devices();
+            let gpu_bytes = probed.as_ref().map_or(0, |it| it.gpu_bytes);
             info!(actor = NAME, program = %configured.program.display(), gpu_bytes, "llama.cpp found");
             self.shared.parallel.send_if_modified(|parallel| {
                 let before = std::mem::replace(parallel, configured.parallel.max(*parallel));
@@ -330,13 +336,10 @@ impl ModelCache {
             });
             CachedLlamaGpuProbe {
                 configured: configured.clone(),
-                with_gpus: Arc::new(LlamaServerSettings { gpu_bytes, ..configured }),
                 retry_at: probed.is_none().then(|| Instant::now() + PROBE_BACKOFF),
+                with_gpus: Arc::new(probed.unwrap_or(configured)),
             }
         });
-        let parallel = *self.shared.parallel.borrow();
-        self.generation_slots
-            .add_permits(parallel.saturating_sub(self.parallel.swap(parallel, Ordering::Relaxed)));
         Some(Arc::clone(&probe.with_gpus))
     }
 
@@ -357,7 +360,7 @@ impl ModelCache {
         }
         match self.find_model_or_default(None).await {
             // A request came first. Loading the default now could evict the model that it asked for.
-            Ok(_) if self.has_running_or_starting_engine() => {}
+            Ok(_) if self.has_running_or_starting_engine() || self.is_generating() => {}
             // `load` logs its own failures.
             Ok(model) => _ = self.load_with_keep_alive(model, None).await,
             Err(error) => {
@@ -370,7 +373,7 @@ impl ModelCache {
     fn has_running_or_starting_engine(&self) -> bool {
         self.state().loads.values().any(|load| match &*load.borrow() {
             ModelLoadState::Loading => true,
-            ModelLoadState::Ready(model) => model.engine.process().exit_reason().is_none(),
+            ModelLoadState::Ready(model) => model.engine.process.process().exit_reason().is_none(),
             ModelLoadState::Failed(_) => false,
         })
     }
@@ -378,7 +381,7 @@ impl ModelCache {
     /// Unloads models as their keep-alive expires. Never returns.
     async fn keep_alive_expiry_loop(self: Arc<Self>) {
         loop {
-            let mut changed = std::pin::pin!(self.memory_freed.notified());
+            let mut changed = std::pin::pin!(self.expiry_changed.notified());
             changed.as_mut().enable();
             match self.unload_expired() {
                 Some(next) => _ = timeout_at(next, changed).await,
@@ -387,21 +390,49 @@ impl ModelCache {
         }
     }
 
-    /// Unloads models whose keep-alive has expired, and returns the next expiry.
+    /// Begins to unload the models whose keep-alive has expired, whose file is gone or that failed to load, and returns the
+    /// next expiry.
     fn unload_expired(&self) -> Option<Instant> {
-        let (mut state, now) = (self.state(), Instant::now());
-        let expiries: BTreeMap<LoadedModelKey, Instant> = state
-            .keep_alives
-            .keys()
-            .filter_map(|key| Some((key.clone(), state.idle_unload_time(key)?)))
+        let (state, now) = (self.state(), Instant::now());
+        let expiries: BTreeMap<ModelId, Option<Instant>> = (state.keep_alives.keys())
+            .filter(|key| state.has_file(key))
+            .map(|key| (key.id(), self.idle_unload_time(&state, key)))
             .collect();
-        let evicted = state.residents.evict(|key| expiries.get(key).is_some_and(|at| *at <= now));
-        let evicted: Vec<_> = evicted.into_iter().map(|key| state.unload(key)).collect();
-        drop(state);
-        for EvictedModel { key, .. } in evicted {
-            info!(actor = NAME, model = key.name, "idle model unloaded");
+        let is_expired = |id| expiries.get(&id).is_none_or(|at| at.is_some_and(|at| at <= now));
+        self.scheduler.update(|it| it.unload_idle(is_expired));
+        expiries.into_values().flatten().filter(|at| *at > now).min()
+    }
+
+    /// Returns when an idle model will be unloaded, or `None` if it is in use, loading or kept indefinitely.
+    fn idle_unload_time(&self, state: &ModelCacheState, key: &LoadedModelKey) -> Option<Instant> {
+        let load = state.loads.get(key);
+        let is_loading = load.is_some_and(|it| matches!(*it.borrow(), ModelLoadState::Loading));
+        let is_idle = !is_loading && self.scheduler.read(|it| it.request_count(key.id())) == 0;
+        match state.keep_alives.get(key)? {
+            (last_used, KeepAlive::For(ms)) if is_idle => {
+                Some(*last_used + Duration::from_millis(*ms))
+            }
+            _ => None,
         }
-        expiries.into_values().filter(|at| *at > now).min()
+    }
+
+    /// Stops a model's engine, and waits until its memory is free.
+    pub(super) async fn unload(&self, model: ModelId) {
+        let (key, load, _file_lock) = {
+            let mut state = self.state();
+            let Some(key) = state.loads.keys().find(|it| it.id() == model).cloned() else { return };
+            state.keep_alives.remove(&key);
+            state.histories.remove(&key);
+            let load = state.loads.remove(&key).map(|it| it.borrow().clone());
+            let file_lock = state.file_locks.remove(&key);
+            (key, load, file_lock)
+        };
+        if let Some(ModelLoadState::Ready(model)) = load {
+            let process = model.engine.process.process();
+            process.kill("no longer needed");
+            process.wait_for_exit_timeout(UNLOAD_TIMEOUT).await;
+        }
+        info!(actor = NAME, model = key.name, "model unloaded");
     }
 
     /// Loads a model and sets its keep-alive. A keep-alive of 0 instead unloads it as soon as no request uses it.
@@ -414,25 +445,30 @@ impl ModelCache {
         keep_alive: Option<KeepAlive>,
     ) -> Result<(), BackendError> {
         if keep_alive == Some(KeepAlive::For(0)) {
-            self.set_keep_alive(&model, KeepAlive::For(0));
+            let ids = self.set_keep_alive(&model, KeepAlive::For(0));
+            // So that its file can be removed next.
+            let is_done =
+                |it: &Scheduler| (!ids.iter().any(|id| it.is_unloading(*id))).then_some(());
+            self.scheduler.wait_for(is_done).await;
             return Ok(());
         }
-        if self.break_even_prompt_tokens(&model).await > 0 {
-            model.purpose = EngineProcessPurpose::BuiltIn;
-        }
-        self.acquire(&model, keep_alive).await.map(drop)
+        model.purpose = self.select_engine(&model, None).await;
+        self.acquire(&self.lease(&model, None)?, &model, keep_alive).await.map(drop)
     }
 
-    /// Sets the keep-alive (idle time before unloading) of all engine processes of a model.
-    fn set_keep_alive(&self, model: &ScannedModel, keep_alive: KeepAlive) {
-        let name = model.source.display_name();
-        self.state()
-            .keep_alives
-            .iter_mut()
-            .filter(|(key, _)| key.name == name)
-            .for_each(|(_, (_, current))| *current = keep_alive);
+    /// Sets the keep-alive (idle time before unloading) of a model, and returns the scheduler's ids for it.
+    fn set_keep_alive(&self, model: &ScannedModel, keep_alive: KeepAlive) -> Vec<ModelId> {
+        let (name, mut ids) = (model.source.display_name(), Vec::new());
+        for (key, (_, current)) in
+            self.state().keep_alives.iter_mut().filter(|it| it.0.name == name)
+        {
+            *current = keep_alive;
+            self.scheduler.update(|it| it.set_pinned(key.id(), keep_alive == KeepAlive::Forever));
+            ids.push(key.id());
+        }
         self.unload_expired();
-        self.memory_freed.notify_waiters();
+        self.expiry_changed.notify_waiters();
+        ids
     }
 
     /// Lists all models with their status, the default first.
@@ -440,18 +476,24 @@ impl ModelCache {
         let models = self.rescan_models_if_stale(SCAN_INTERVAL).await;
         let state = self.state();
         let load_status = |key: LoadedModelKey| match &*state.loads.get(&key)?.borrow() {
-            ModelLoadState::Ready(it) if it.engine.process().exit_reason().is_some() => {
+            ModelLoadState::Ready(it)
+                if it.engine.process.process().exit_reason().is_some()
+                    || self.scheduler.read(|it| it.is_unloading(key.id())) =>
+            {
                 Some(ModelLoadStatus::OnDisk)
             }
-            ModelLoadState::Ready(_) => {
-                Some(ModelLoadStatus::Loaded(match state.keep_alives.get(&key)? {
+            ModelLoadState::Ready(it) => {
+                let expires_in = match state.keep_alives.get(&key)? {
                     (_, KeepAlive::Forever) => None,
                     (_, KeepAlive::For(ms)) => Some(
-                        state
-                            .idle_unload_time(&key)
+                        self.idle_unload_time(&state, &key)
                             .map_or(Duration::from_millis(*ms), |at| at - Instant::now()),
                     ),
-                }))
+                };
+                let is_llama_cpp =
+                    key.program.is_some() && key.purpose != EngineProcessPurpose::BuiltIn;
+                let context_tokens = is_llama_cpp.then(|| it.engine.process.context_tokens());
+                Some(ModelLoadStatus::Loaded { expires_in, context_tokens })
             }
             ModelLoadState::Loading => Some(ModelLoadStatus::Loading),
             ModelLoadState::Failed(reason) => Some(ModelLoadStatus::Unusable(reason.clone())),
@@ -475,10 +517,7 @@ impl ModelCache {
                     ModelLoadStatus::Unusable(reason.clone())
                 }
                 (Ok(_), None, None) => {
-                    match state
-                        .residents
-                        .check_fits_budget(self.settings().budgeted_ram_bytes(model))
-                    {
+                    match self.model_spec(model).check_fits(self.settings().ram_bytes) {
                         Ok(()) => ModelLoadStatus::OnDisk,
                         Err(error) => {
                             ModelLoadStatus::Unusable(model_exceeds_memory_message(model, &error))
@@ -531,162 +570,151 @@ impl ModelCache {
     ) -> Option<ScannedModel> {
         let scanned = self.rescan_models_if_stale(SCAN_INTERVAL).await;
         for model in scanned.iter().filter(|it| it.supports(InferenceRequestKind::Chat)) {
-            let cached_digest = model
-                .fingerprint
-                .and_then(|fingerprint| lock(&self.shared.digests).get(&fingerprint).cloned());
             let has_name = model.name == name || model.aliases.iter().any(|alias| alias == name);
-            if cached_digest.is_none() && !has_name {
-                continue;
-            }
-            let source = model.source.clone();
-            let digest_task = bizra_os::task::spawn_blocking(move || {
-                compute_model_digest(&source, cached_digest.as_ref())
+            let (source, shared) = (model.source.clone(), Arc::clone(&self.shared));
+            let found = bizra_os::task::spawn_blocking(move || match has_name {
+                true => shared.digests.get_or_compute(&source).ok(),
+                false => shared.digests.get(&source),
             });
-            let Ok(Ok(computed)) = digest_task.await else { continue };
-            let is_match = computed.digest == digest;
-            if let Some(fingerprint) = computed.fingerprint {
-                lock(&self.shared.digests).insert(fingerprint, computed);
-            }
-            if is_match {
+            if found.await.ok().flatten().is_some_and(|it| it.digest == digest) {
                 return Some(model.clone());
             }
         }
         None
     }
 
-    /// Acquires a lease on a model, loading it if needed and waiting for memory to become free. As in Ollama,
-    /// `keep_alive` applies until the model is unloaded or another request sets it.
+    fn model_spec(&self, model: &ScannedModel) -> ModelSpec {
+        let key = LoadedModelKey::for_model(model);
+        let (ram_bytes, gpu_permille) = self.settings().ram_bytes_and_gpu_permille(model);
+        ModelSpec {
+            id: key.id(),
+            file: hash((&key.name, key.fingerprint)),
+            ram_bytes,
+            gpu_permille,
+        }
+    }
+
+    /// Submits `request` to the scheduler. Without one, the lease is for short work of the node itself.
     ///
     /// # Errors
-    /// If the model cannot be loaded or exceeds the memory budget.
+    /// If the model exceeds the memory budget, or has just failed to load.
+    pub(super) fn lease(
+        self: &Arc<Self>,
+        model: &ScannedModel,
+        request: Option<&InferenceRequest>,
+    ) -> Result<ModelLease, BackendError> {
+        let key = LoadedModelKey::for_model(model);
+        self.state().check_load_backoff(&key)?;
+        let submission = Submission {
+            account: request.and_then(|it| it.cache_salt.as_deref()).unwrap_or(OWNER).into(),
+            weight: request.and_then(|it| it.flow.as_ref()).map_or(1, |it| it.priority),
+            model: self.model_spec(model),
+            is_generation: request.is_some_and(|it| !it.kind.is_embedding_or_rerank()),
+            // The people behind another node cannot have anything erased here.
+            may_persist: request.is_some_and(|it| !it.is_from_peer),
+        };
+        let ticket = self.scheduler.submit(submission).map_err(|error| {
+            let reason = model_exceeds_memory_message(model, &error);
+            let failure = (Instant::now(), reason.clone());
+            if self.state().load_failures.insert(key.clone(), failure).is_none() {
+                warn!(actor = NAME, reason, "model is too large for the memory budget");
+            }
+            BackendError::Unusable(reason)
+        })?;
+        Ok(ModelLease { ticket, guard: ModelUseGuard { cache: Arc::clone(self), key } })
+    }
+
+    /// Waits until the model of `lease` has its memory, and loads it if needed. As in Ollama, `keep_alive` applies until
+    /// the model is unloaded or another request sets it.
+    ///
+    /// # Errors
+    /// If the queue is full, or the model cannot be loaded.
     pub(super) async fn acquire(
         self: &Arc<Self>,
-        scanned_model: &ScannedModel,
+        lease: &ModelLease,
+        model: &ScannedModel,
         keep_alive: Option<KeepAlive>,
-    ) -> Result<ModelLease, BackendError> {
-        let key = LoadedModelKey::for_model(scanned_model);
-        let mut load = {
-            let _admission_guard = self.admission_lock.lock().await;
-            loop {
-                let mut freed = std::pin::pin!(self.memory_freed.notified());
-                // Register before checking, so that no release is missed.
-                freed.as_mut().enable();
-                match self.try_reserve_memory_and_start_load(&key, scanned_model) {
-                    Ok(load) => break load,
-                    Err(MemoryBudgetError::BudgetInUse { .. }) => freed.await,
-                    Err(error @ MemoryBudgetError::ExceedsBudget { .. }) => {
-                        let reason = model_exceeds_memory_message(scanned_model, &error);
-                        let failure = (Instant::now(), reason.clone());
-                        if self.state().load_failures.insert(key, failure).is_none() {
-                            warn!(actor = NAME, reason, "model is too large for the memory budget");
-                        }
-                        return Err(BackendError::Unusable(reason));
-                    }
-                }
-            }
-        };
-        let guard = ModelUseGuard { cache: Arc::clone(self), key };
+    ) -> Result<LoadedModel, BackendError> {
+        let busy = |_| BackendError::Busy { backend: NAME.to_owned() };
+        lease.ticket.wait_for_memory().await.map_err(busy)?;
+        let mut load = self.start_load_if_needed(&lease.guard.key, model)?;
         if let Some(keep_alive) = keep_alive {
-            self.set_keep_alive(scanned_model, keep_alive);
+            self.set_keep_alive(model, keep_alive);
         }
         let load_state = load.wait_for(|load| !matches!(load, ModelLoadState::Loading)).await;
         match load_state.as_deref() {
-            Ok(ModelLoadState::Ready(model)) => Ok(ModelLease { model: model.clone(), guard }),
+            Ok(ModelLoadState::Ready(model)) => Ok(model.clone()),
             Ok(ModelLoadState::Failed(reason)) => Err(BackendError::Unusable(reason.clone())),
             _ => Err(BackendError::Unavailable(format!(
                 "loading of model {} was interrupted",
-                scanned_model.name
+                model.name
             ))),
         }
     }
 
-    /// Reserves memory for the model, increments its use count and starts loading it if needed.
-    fn try_reserve_memory_and_start_load(
+    /// Starts loading a model that has its memory, unless its engine is running or starting.
+    fn start_load_if_needed(
         self: &Arc<Self>,
         key: &LoadedModelKey,
-        scanned_model: &ScannedModel,
-    ) -> Result<watch::Receiver<ModelLoadState>, MemoryBudgetError> {
+        model: &ScannedModel,
+    ) -> Result<watch::Receiver<ModelLoadState>, BackendError> {
         let mut state = self.state();
-        if let Some((failed_at, reason)) = state.load_failures.get(key)
-            && failed_at.elapsed() < LOAD_BACKOFF
-        {
-            return Ok(watch::Sender::new(ModelLoadState::Failed(reason.clone())).subscribe());
+        state.check_load_backoff(key)?;
+        let has_exited = |load: &watch::Sender<ModelLoadState>| matches!(&*load.borrow(), ModelLoadState::Ready(it) if it.engine.process.process().exit_reason().is_some());
+        if let Some(load) = state.loads.get(key).filter(|it| !has_exited(it)) {
+            return Ok(load.subscribe());
         }
-        let bytes = self.settings().budgeted_ram_bytes(scanned_model);
-        // Restart an exited process within its existing memory reservation.
-        if let Some(load) = state.loads.get(key)
-            && matches!(&*load.borrow(), ModelLoadState::Ready(model) if model.engine.process().exit_reason().is_some())
-        {
-            state.loads.remove(key);
-        }
-        let evicted = state.residents.insert_evicting_idle(key.clone(), bytes)?;
-        let evicted: Vec<_> = evicted.into_iter().map(|key| state.unload(key)).collect();
-        state
-            .keep_alives
-            .entry(key.clone())
-            .or_insert_with(|| (Instant::now(), self.settings().keep_alive(scanned_model)));
-        let (load, is_new) = match state.loads.get(key) {
-            Some(load) => (load.subscribe(), false),
-            None => {
-                let load = watch::Sender::new(ModelLoadState::Loading);
-                let receiver = load.subscribe();
-                state.loads.insert(key.clone(), load);
-                state
-                    .histories
-                    .entry(key.clone())
-                    .or_insert_with(|| {
-                        EngineProcessHistory::new(scanned_model, self.events.clone())
-                    })
-                    .record_starting();
-                (receiver, true)
-            }
-        };
-        drop(state);
-        for EvictedModel { key, .. } in &evicted {
-            info!(actor = NAME, model = key.name, "model unloaded to free memory");
-        }
-        // Freeing gigabytes is slow, so do it outside the lock.
-        drop(evicted);
-        if is_new {
-            let (cache, key, model) = (Arc::clone(self), key.clone(), scanned_model.clone());
-            self.spawn(cache.load(key, model));
-        }
-        Ok(load)
+        let (load, receiver) = watch::channel(ModelLoadState::Loading);
+        state.loads.insert(key.clone(), load);
+        let default = (Instant::now(), self.settings().keep_alive(model));
+        let (_, keep_alive) = *state.keep_alives.entry(key.clone()).or_insert(default);
+        let history = state.histories.entry(key.clone());
+        history
+            .or_insert_with(|| EngineProcessHistory::new(model, self.events.clone()))
+            .record_starting();
+        self.scheduler.update(|it| {
+            it.set_pinned(key.id(), keep_alive == KeepAlive::Forever);
+            it.set_loading(key.id(), true);
+        });
+        self.spawn(Arc::clone(self).load(key.clone(), model.clone()));
+        Ok(receiver)
     }
 
-    /// Selects which of the model's engines serves `request`.
-    pub(super) async fn select_engine_for_request(
+    /// Selects the engine for `request`, or for loading the model without one. A model runs in one engine at a time, and
+    /// stays there until it is unloaded or a request needs another.
+    pub(super) async fn select_engine(
         self: &Arc<Self>,
         model: &ScannedModel,
-        request: &InferenceRequest,
+        request: Option<&InferenceRequest>,
     ) -> EngineProcessPurpose {
-        let needs_server = request.tools.is_some()
-            || request.has_images()
-            || matches!(request.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)));
-        let prompt_tokens = estimate::estimate_prompt_tokens(request);
-        match request.logprobs {
-            Some(options) if options.has_prompt && model.llama_settings.is_some() => {
-                EngineProcessPurpose::BuiltIn
-            }
-            Some(_)
-                if self.settings().speculative_decoding_mode(model)
-                    != SpeculativeDecoding::None =>
-            {
-                EngineProcessPurpose::Logprobs
-            }
-            _ if needs_server
-                || !self.settings().fits_built_in_engine_context_window(
-                    model,
-                    prompt_tokens + request.max_tokens,
-                ) =>
-            {
-                EngineProcessPurpose::Main
-            }
-            _ if prompt_tokens < self.break_even_prompt_tokens(model).await => {
-                EngineProcessPurpose::BuiltIn
-            }
-            _ => EngineProcessPurpose::Main,
+        use EngineProcessPurpose::{BuiltIn, Logprobs, Main};
+        let settings = self.settings();
+        let logprobs = request.and_then(|it| it.logprobs);
+        if logprobs.is_some_and(|it| it.has_prompt) && model.llama_settings.is_some() {
+            return BuiltIn;
         }
+        let is_in_use = |purpose| {
+            let key = LoadedModelKey { purpose, ..LoadedModelKey::for_model(model) };
+            self.scheduler.read(|it| it.is_staying(key.id()))
+        };
+        let speculates = settings.speculative_decoding_mode(model) != SpeculativeDecoding::None;
+        if is_in_use(Logprobs) || logprobs.is_some() && speculates {
+            return Logprobs;
+        }
+        let prompt_tokens = request.map_or(0, estimate::estimate_prompt_tokens);
+        let needs_server = request.is_some_and(|it| {
+            it.tools.is_some()
+                || it.has_images()
+                || matches!(it.format.as_deref(), Some(StructuredOutputFormat::Grammar(_)))
+                || !settings
+                    .fits_built_in_engine_context_window(model, prompt_tokens + it.max_tokens)
+        });
+        // The benchmark loads each engine in turn, which is no choice yet.
+        let is_chosen = self.benchmark_lock.try_lock().is_ok() && is_in_use(Main);
+        if needs_server || is_chosen {
+            return Main;
+        }
+        if prompt_tokens < self.break_even_prompt_tokens(model).await { BuiltIn } else { Main }
     }
 
     /// Returns the prompt length in tokens below which the built-in engine is faster than llama.cpp, or 0 if the
@@ -709,11 +737,11 @@ impl ModelCache {
     }
 
     fn is_generating(&self) -> bool {
-        self.generation_slots.available_permits() < self.parallel.load(Ordering::Relaxed)
+        self.scheduler.read(Scheduler::is_generating)
     }
 
     /// Benchmarks the built-in engine against llama.cpp, and returns the prompt length in tokens below which the
-    /// built-in engine is faster. Leaves the faster engine loaded.
+    /// built-in engine is faster. Leaves llama.cpp loaded only if it is the faster.
     async fn benchmark_engines(self: Arc<Self>, scanned_model: ScannedModel) -> usize {
         let _benchmark_guard = self.benchmark_lock.lock().await;
         if let Some(tokens) = lock(&self.shared.break_even_lengths).get(&scanned_model) {
@@ -723,11 +751,15 @@ impl ModelCache {
             ScannedModel { purpose: EngineProcessPurpose::BuiltIn, ..scanned_model.clone() };
         let benchmark = async |model: &ScannedModel| {
             let measurement = async {
-                measure_prefill_and_decode_times(
-                    &*self.acquire(model, None).await.ok()?.model.engine,
-                )
-                .await
-                .ok()
+                let lease = self.lease(model, None).ok()?;
+                let engine = self.acquire(&lease, model, None).await.ok()?.engine;
+                let (ticket, now) = (&lease.ticket, jiff::Timestamp::now());
+                let start = |request| async move {
+                    let prepared = Arc::clone(&engine.process).prepare(&request, now).await?;
+                    let start = ticket.wait_for_slot(&engine, &prepared).await?;
+                    ticket.run(&engine, prepared, start).await
+                };
+                measure_prefill_and_decode_times(start).await.ok()
             };
             (timeout(BENCHMARK_TIMEOUT, measurement).await.ok().flatten(), self.is_generating())
         };
@@ -745,17 +777,14 @@ impl ModelCache {
             tokens,
             "engines benchmarked"
         );
-        let slower =
-            LoadedModelKey::for_model(if tokens > 0 { &scanned_model } else { &built_in_model });
         lock(&self.shared.break_even_lengths).insert(&scanned_model, tokens);
-        let mut state = self.state();
-        let evicted = state.residents.evict(|key| *key == slower);
-        let _evicted: Vec<_> = evicted.into_iter().map(|key| state.unload(key)).collect();
-        drop(state);
+        let llama_cpp_id = LoadedModelKey::for_model(&scanned_model).id();
+        self.scheduler.update(|it| it.unload_idle(|id| tokens > 0 && id == llama_cpp_id));
         // A failed benchmark, or one disturbed by other requests, is not persisted.
         let is_reliable = measured.is_some() && !was_busy && !is_busy;
-        if let Some(data_dir) = self.shared.data_dir.as_ref().filter(|_| is_reliable)
-            && let Err(error) = EngineBreakEvenTable::store(data_dir, &scanned_model, tokens)
+        if is_reliable
+            && let Err(error) =
+                EngineBreakEvenTable::store(&self.shared.data_dir, &scanned_model, tokens)
         {
             warn!(actor = NAME, %error, "failed to store engine benchmark results");
         }
@@ -766,22 +795,20 @@ impl ModelCache {
     async fn start_and_verify_model(
         &self,
         scanned_model: &ScannedModel,
-        cached_digest: Option<CachedModelDigest>,
     ) -> Result<ModelLoadOutput, String> {
-        let (source, store) = (
-            scanned_model.source.clone(),
-            self.shared.data_dir.as_ref().map(|it| ModelStore::new(it, 0)),
-        );
+        let (source, store) =
+            (scanned_model.source.clone(), ModelStore::new(&self.shared.data_dir, 0));
         let format_error = |reason: &dyn std::fmt::Display| {
             format!("model {}: {reason}", scanned_model.source.display_name())
         };
+        let shared = Arc::clone(&self.shared);
         let digest_task = run_blocking(move || {
-            let computed = compute_model_digest(&source, cached_digest.as_ref())
+            let computed = shared
+                .digests
+                .get_or_compute(&source)
                 .map_err(|error| format!("model {}: {error}", source.display_name()))?;
             let ModelSource::Path(path) = &source else { return Ok((computed, Vec::new(), None)) };
-            let converted_from = store.map_or(Ok(Vec::new()), |store| {
-                store.verify_installed_model_unchanged(path, &computed.digest)
-            })?;
+            let converted_from = store.verify_installed_model_unchanged(path, &computed.digest)?;
             Ok::<_, String>((computed, converted_from, lock_model_file(path).ok()))
         });
         let (engine, digest_result) = tokio::join!(self.start_engine(scanned_model), digest_task);
@@ -793,7 +820,7 @@ impl ModelCache {
         {
             return Err(format_error(&"file changed while it was being read"));
         }
-        Ok(ModelLoadOutput { engine, digest, converted_from, file_lock })
+        Ok(ModelLoadOutput { engine, digest: digest.digest, converted_from, file_lock })
     }
 
     async fn start_engine(
@@ -801,9 +828,11 @@ impl ModelCache {
         scanned_model: &ScannedModel,
     ) -> Result<Arc<dyn EngineProcess>, String> {
         let header = scanned_model.header.as_ref().map_err(Clone::clone)?;
-        if let (Some(settings), ModelSource::Path(path)) =
-            (self.settings().llama_server_settings(scanned_model, header), &scanned_model.source)
-        {
+        let state_dir = self.state_dir().await;
+        if let (Some(settings), ModelSource::Path(path)) = (
+            self.settings().llama_server_settings(scanned_model, header, state_dir.clone()),
+            &scanned_model.source,
+        ) {
             match LlamaServer::start(path, &settings).await {
                 Err(error @ LlamaServerError::Start { .. })
                     if settings.falls_back_to_built_in && header.needs_server.is_none() =>
@@ -811,32 +840,33 @@ impl ModelCache {
                     warn!(actor = NAME, model = scanned_model.name, %error, "failed to start llama.cpp; using the built-in engine");
                 }
                 Err(error) => return Err(format!("model {}: {error}", path.display())),
-                Ok(server) => return Ok(Arc::new(server)),
+                Ok(server) => {
+                    warn_of_limits(scanned_model, &settings, &server);
+                    return Ok(Arc::new(server));
+                }
             }
         }
         let startup = BuiltInEngine::start(
             &scanned_model.source,
-            self.settings().built_in_engine_settings(scanned_model, header),
+            self.settings().built_in_engine_settings(scanned_model, header, state_dir),
         );
         Ok(Arc::new(startup.await.map_err(|error| error.to_string())?))
     }
 
     async fn load(self: Arc<Self>, key: LoadedModelKey, scanned_model: ScannedModel) {
         let started_at = Instant::now();
-        let cached_digest = key
-            .fingerprint
-            .and_then(|fingerprint| lock(&self.shared.digests).get(&fingerprint).cloned());
-        let loaded = self.start_and_verify_model(&scanned_model, cached_digest).await;
+        let loaded = self.start_and_verify_model(&scanned_model).await;
         let mut state = self.state();
         match loaded {
             Ok(ModelLoadOutput { engine, digest, converted_from, file_lock }) => {
                 info!(
                     model = scanned_model.name,
                     engine = engine.build_id(),
-                    digest = digest.digest,
+                    digest,
                     elapsed_ms =
                         u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX),
-                    resident_bytes = state.residents.total_bytes(),
+                    context_tokens = engine.context_tokens(),
+                    resident_bytes = self.scheduler.read(Scheduler::resident_bytes),
                     "model loaded"
                 );
                 if scanned_model.name == DEMO_MODEL_NAME && key.fingerprint.is_none() {
@@ -845,24 +875,26 @@ impl ModelCache {
                 if let Some(history) = state.histories.get(&key) {
                     history.record_running(engine.process());
                 }
-                let model = LoadedModel { engine, digest: digest.digest.clone(), converted_from };
-                if let Some(fingerprint) = digest.fingerprint {
-                    lock(&self.shared.digests).insert(fingerprint, digest);
-                }
                 state.load_failures.remove(&key);
-                // The entry is missing if the model was evicted while it was loading.
-                if let Some(load) = state.loads.get(&key) {
-                    load.send_replace(ModelLoadState::Ready(model));
+                let spec = self.engine_spec(&scanned_model, &*engine, &digest);
+                // The entry is missing if the cache was closed meanwhile.
+                if let Some(load) = state.loads.get(&key)
+                    && let Some(engine) = self.scheduler.attach(key.id(), spec, engine)
+                {
+                    load.send_replace(ModelLoadState::Ready(LoadedModel {
+                        engine,
+                        digest,
+                        converted_from,
+                    }));
                     state.file_locks.extend(file_lock.map(|file_lock| (key.clone(), file_lock)));
                     state
                         .keep_alives
-                        .entry(key)
+                        .entry(key.clone())
                         .and_modify(|(last_used, _)| *last_used = Instant::now());
                 }
             }
             Err(reason) => {
                 warn!(actor = NAME, model = scanned_model.name, reason, "failed to load model");
-                state.residents.remove(&key);
                 state.keep_alives.remove(&key);
                 if let Some(history) = state.histories.get(&key) {
                     history.record_start_failure(&reason);
@@ -870,11 +902,28 @@ impl ModelCache {
                 if let Some(load) = state.loads.remove(&key) {
                     load.send_replace(ModelLoadState::Failed(reason.clone()));
                 }
-                state.load_failures.insert(key, (Instant::now(), reason));
+                state.load_failures.insert(key.clone(), (Instant::now(), reason));
             }
         }
+        self.scheduler.update(|it| it.set_loading(key.id(), false));
         drop(state);
-        self.memory_freed.notify_waiters();
+        self.expiry_changed.notify_waiters();
+    }
+
+    /// Describes a model's engine to the scheduler.
+    fn engine_spec(
+        &self,
+        model: &ScannedModel,
+        engine: &dyn EngineProcess,
+        digest: &str,
+    ) -> EngineSpec {
+        let (spec, header) = (engine.spec(), model.header.as_ref());
+        EngineSpec {
+            // An engine accepts the state of any model of the same shape, and then answers wrongly.
+            state_format: spec.state_format.map(|it| format!("{digest} {it}").into()),
+            bytes_per_token: header.map_or(0, |it| self.settings().kv_bytes_per_token(model, it)),
+            ..spec
+        }
     }
 
     /// Returns the available models, rescanning if the last scan is older than `max_age` or the directory changed.
@@ -894,28 +943,37 @@ impl ModelCache {
         });
         let scan_result = scan_task.await;
         let mut state = self.state();
-        let mut evicted = Vec::new();
         if let Ok(Some((dir_fingerprint, models))) = scan_result {
             state.scanned = models.into();
             state.scanned_at = Some(Instant::now());
             state.dir_fingerprint = dir_fingerprint;
-            evicted = state.evict_models_without_files();
-            let still_exists = |fingerprint: &FileSetFingerprint| {
-                state.scanned.iter().any(|model| model.fingerprint == Some(*fingerprint))
-            };
-            lock(&self.shared.digests).retain(|fingerprint, _| still_exists(fingerprint));
+            state.forget_models_without_files();
+            self.expiry_changed.notify_waiters();
         }
-        let models = Arc::clone(&state.scanned);
-        drop(state);
-        // Freeing gigabytes is slow, so do it outside the lock.
-        for EvictedModel { key, .. } in evicted {
-            info!(
-                actor = NAME,
-                model = key.name,
-                "model unloaded because its file or its engine was removed or replaced"
-            );
-        }
-        models
+        Arc::clone(&state.scanned)
+    }
+}
+
+/// Logs what a user should know about how llama.cpp runs a chat model.
+fn warn_of_limits(model: &ScannedModel, settings: &LlamaServerSettings, server: &LlamaServer) {
+    if settings.state_dir.is_some() && server.spec().state_format.is_none() {
+        warn!(
+            actor = NAME,
+            model = model.name,
+            "this llama.cpp cannot safely restore this model's KV cache, so evicted conversations are read \
+             again; run bizra engine install for a newer build, and do not pass --swa-full"
+        );
+    }
+    let (context_tokens, trained) =
+        (server.context_tokens(), model.header.as_ref().map_or(0, |it| it.context_length));
+    if settings.fitted_context_min.is_some() && context_tokens < trained.min(AGENT_CONTEXT_MIN) {
+        warn!(
+            actor = NAME,
+            model = model.name,
+            context_tokens,
+            "the GPU has room for less context than a coding agent needs; in inference.edge.model_settings, \
+             kv_cache_type = \"q8_0\" about doubles it, and a larger context moves layers to the slower CPU"
+        );
     }
 }
 
@@ -926,8 +984,8 @@ impl ChildProcesses for ModelCache {
         histories
             .map(|(key, it)| {
                 it.to_actor_info(
-                    state.residents.reference_count(key),
-                    self.parallel.load(Ordering::Relaxed),
+                    self.scheduler.read(|it| it.request_count(key.id())),
+                    *self.shared.parallel.borrow(),
                 )
             })
             .collect()
@@ -940,7 +998,7 @@ impl ChildProcesses for ModelCache {
             if engine_name == Some(name)
                 && let ModelLoadState::Ready(model) = &*load.borrow()
             {
-                model.engine.process().kill("injected");
+                model.engine.process.process().kill("injected");
             }
         }
     }
@@ -951,58 +1009,52 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// Formats the error for a model that exceeds the memory budget.
-fn model_exceeds_memory_message(model: &ScannedModel, error: &MemoryBudgetError) -> String {
+fn model_exceeds_memory_message(model: &ScannedModel, error: &ExceedsBudget) -> String {
     let fix = "choose a smaller model or raise inference.edge.memory_bytes";
     format!("model {}: {error}; {fix}", model.name)
 }
 
 impl ModelCacheState {
-    /// Removes a model from the cache. Its engine stops when the returned value is dropped.
-    fn unload(&mut self, key: LoadedModelKey) -> EvictedModel {
-        self.keep_alives.remove(&key);
-        self.histories.remove(&key);
-        EvictedModel {
-            _load: self.loads.remove(&key),
-            _file_lock: self.file_locks.remove(&key),
-            key,
-        }
-    }
-
-    /// Returns when an idle model will be unloaded, or `None` if it is in use, loading or kept indefinitely.
-    fn idle_unload_time(&self, key: &LoadedModelKey) -> Option<Instant> {
-        let is_loading = self
-            .loads
-            .get(key)
-            .is_some_and(|load| matches!(*load.borrow(), ModelLoadState::Loading));
-        match self.keep_alives.get(key)? {
-            (last_used, KeepAlive::For(ms))
-                if !is_loading && self.residents.reference_count(key) == 0 =>
-            {
-                Some(*last_used + Duration::from_millis(*ms))
+    /// Fails with the reason if the model has just failed to load.
+    fn check_load_backoff(&self, key: &LoadedModelKey) -> Result<(), BackendError> {
+        match self.load_failures.get(key) {
+            Some((at, reason)) if at.elapsed() < LOAD_BACKOFF => {
+                Err(BackendError::Unusable(reason.clone()))
             }
-            _ => None,
+            _ => Ok(()),
         }
     }
 
-    /// Drops cached state of files that no longer exist, and evicts their models unless they are in use.
-    fn evict_models_without_files(&mut self) -> Vec<EvictedModel> {
-        let models = Arc::clone(&self.scanned);
-        let still_exists = |key: &LoadedModelKey| {
-            models.iter().any(|model| {
-                model.header.is_ok()
-                    && LoadedModelKey { purpose: key.purpose, ..LoadedModelKey::for_model(model) }
-                        == *key
-            })
-        };
-        self.load_failures.retain(|key, _| still_exists(key));
-        // Includes models still in use, since a replacement file may have the same name.
-        self.histories.retain(|key, _| still_exists(key));
-        let evicted = self.residents.evict(|key| !still_exists(key));
-        evicted.into_iter().map(|key| self.unload(key)).collect()
+    /// Whether the last scan found the same file and engine.
+    fn has_file(&self, key: &LoadedModelKey) -> bool {
+        self.scanned.iter().any(|model| {
+            model.header.is_ok()
+                && LoadedModelKey { purpose: key.purpose, ..LoadedModelKey::for_model(model) }
+                    == *key
+        })
+    }
+
+    /// Drops the failures and histories of files that no longer exist.
+    fn forget_models_without_files(&mut self) {
+        let keys = self.load_failures.keys().chain(self.histories.keys());
+        let gone: Vec<_> = keys.filter(|it| !self.has_file(it)).cloned().collect();
+        for key in gone {
+            self.load_failures.remove(&key);
+            // Also of a model that is still in use, since a replacement file may have the same name.
+            self.histories.remove(&key);
+        }
     }
 }
 
+fn hash(value: impl Hash) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
+}
+
 impl LoadedModelKey {
+    fn id(&self) -> ModelId {
+        ModelId(hash(self))
+    }
+
     fn for_model(scanned_model: &ScannedModel) -> Self {
         let ScannedModel { source, fingerprint, purpose, .. } = scanned_model;
         Self {

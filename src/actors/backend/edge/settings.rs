@@ -1,16 +1,20 @@
 //! Derives per-model engine settings from the configuration, the GGUF header and available memory.
 
+use std::path::PathBuf;
+
 use bizra_backends::edge::built_in::BuiltInEngineSettings;
 use bizra_backends::edge::llama_server::LlamaServerSettings;
 use bizra_backends::edge::scanner::{EngineProcessPurpose, ScannedModel};
+use bizra_backends::edge::state_store::HAS_MEMORY_TIER;
 use bizra_backends::models::tuning::SpeculativeDecodingAllowlist;
-use bizra_config::{EdgeConfig, ModelSettings, SpeculativeDecoding};
+use bizra_config::{EdgeConfig, ModelSettings, SpeculativeDecoding, StoreConfig};
 use bizra_domain::inference::conversation::InferenceRequestKind;
 use bizra_domain::inference::memory::ModelMemoryBudget;
 use bizra_domain::inference::route::is_same_model;
 use bizra_domain::inference::{KeepAlive, SamplingParams};
 use bizra_engine::generate::GenerateLimits;
 use bizra_engine::inspect::ModelHeaderInfo;
+use bizra_gateway::{CacheLimits, Limits};
 
 /// Maximum input length in tokens for embedding and rerank models in llama.cpp, whose memory use grows quadratically
 /// with that length.
@@ -22,6 +26,12 @@ pub(super) struct EdgeSettings {
     pub(super) config: EdgeConfig,
     /// Main memory for all loaded models, in bytes.
     pub(super) ram_bytes: u64,
+    /// Main memory that was free at startup, in bytes.
+    pub(super) available_bytes: u64,
+    /// Settings of the store, which also bind the prompt cache.
+    pub(super) store: StoreConfig,
+    /// Maximum number of waiting requests.
+    pub(super) queued_max: usize,
     /// Per-request limits of the built-in engine.
     pub(super) limits: GenerateLimits,
     /// Benchmark results that decide which models use speculative decoding. Read only at startup, because the mode of a
@@ -45,6 +55,31 @@ fn settings_apply_to_model(settings: &ModelSettings, scanned_model: &ScannedMode
 impl EdgeSettings {
     fn overrides_for(&self, scanned_model: &ScannedModel) -> Option<&ModelSettings> {
         self.config.model_settings.iter().find(|it| settings_apply_to_model(it, scanned_model))
+    }
+
+    /// Returns the limits of the scheduler.
+    pub(super) fn scheduler_limits(&self) -> Limits {
+        let config = self.config.prompt_cache;
+        let memory_bytes = match config.memory_bytes {
+            _ if !config.enabled || !HAS_MEMORY_TIER => 0,
+            0 => self.available_bytes / 2,
+            bytes => bytes,
+        };
+        let days = match self.store.log_days_max {
+            0 => config.days_max,
+            days => days.min(config.days_max),
+        };
+        let cache = CacheLimits {
+            memory_bytes,
+            disk_bytes: if config.enabled && self.store.keep_answer_text {
+                config.disk_bytes
+            } else {
+                0
+            },
+            written_bytes_per_day: config.written_bytes_per_day,
+            age_ms: i64::from(days) * 86_400_000,
+        };
+        Limits { ram_bytes: self.ram_bytes, queued_max: self.queued_max, cache }
     }
 
     /// Returns the names in `model_settings` that match none of `models`.
@@ -117,16 +152,8 @@ impl EdgeSettings {
         let has_llama_cpp_overrides = self
             .overrides_for(scanned_model)
             .is_some_and(|it| it.kv_cache_type.is_some() || !it.engine_args.is_empty());
-        // Both engines must fit in memory, or they would evict each other.
-        let built_in_model =
-            ScannedModel { purpose: EngineProcessPurpose::BuiltIn, ..scanned_model.clone() };
-        let both_fit = self
-            .budgeted_ram_bytes(scanned_model)
-            .saturating_add(self.budgeted_ram_bytes(&built_in_model))
-            <= self.ram_bytes;
         is_plain_chat_model
             && !has_llama_cpp_overrides
-            && both_fit
             && self.speculative_decoding_mode(scanned_model) == SpeculativeDecoding::None
             && llama_cpp_settings_for_model(scanned_model)
                 .is_some_and(|it| it.falls_back_to_built_in && it.gpu_bytes == 0)
@@ -141,24 +168,41 @@ impl EdgeSettings {
     ) -> bool {
         model.header.as_ref().is_ok_and(|header| {
             tokens.min(self.context_tokens(model, header))
-                <= self.built_in_engine_settings(model, header).limits.context_tokens_max
+                <= self.built_in_engine_settings(model, header, None).limits.context_tokens_max
         })
     }
 
+    /// Returns the memory that a model may use. Encoders run on the CPU, and so does the built-in engine.
     pub(super) fn memory_budget(&self, model: &ScannedModel) -> ModelMemoryBudget {
-        ModelMemoryBudget::new(
-            self.ram_bytes,
-            llama_cpp_settings_for_model(model).map_or(0, |it| it.gpu_bytes),
-        )
+        let is_encoder = model.header.as_ref().is_ok_and(|it| it.kind.is_embedding_or_rerank());
+        let server = llama_cpp_settings_for_model(model).filter(|_| !is_encoder);
+        ModelMemoryBudget::new(self.ram_bytes, server.map_or(0, |it| it.gpu_bytes))
     }
 
-    fn kv_bytes_per_token(&self, scanned_model: &ScannedModel, header: &ModelHeaderInfo) -> u64 {
-        let (_, block_bytes) = self
-            .overrides_for(scanned_model)
-            .and_then(|it| it.kv_cache_type)
-            .unwrap_or_default()
-            .name_and_block_bytes();
-        header.kv_bytes_per_token.saturating_mul(block_bytes) / 64
+    /// Converts a size of the KV cache at two bytes per element to the model's number format in llama.cpp.
+    fn kv_bytes(&self, model: &ScannedModel, f16_bytes: u64) -> u64 {
+        let kv_cache_type = self.overrides_for(model).and_then(|it| it.kv_cache_type);
+        f16_bytes.saturating_mul(kv_cache_type.unwrap_or_default().name_and_block_bytes().1) / 64
+    }
+
+    /// Returns the bytes by which the KV cache grows with each token. That of the built-in engine is f32.
+    pub(super) fn kv_bytes_per_token(&self, model: &ScannedModel, header: &ModelHeaderInfo) -> u64 {
+        match llama_cpp_settings_for_model(model) {
+            Some(_) => self.kv_bytes(model, header.kv_layout.bytes_per_token),
+            None => header.kv_layout.bytes_per_token.saturating_mul(2),
+        }
+    }
+
+    /// Returns the bytes that hardly depend on the context window of `context_tokens`: weights and sliding windows.
+    fn fixed_bytes(
+        &self,
+        model: &ScannedModel,
+        header: &ModelHeaderInfo,
+        context_tokens: usize,
+    ) -> u64 {
+        let slots = llama_cpp_settings_for_model(model).map_or(0, |it| it.parallel);
+        let windows = self.kv_bytes(model, header.kv_layout.window_bytes(slots, context_tokens));
+        Self::weights_bytes(model, header).saturating_add(windows)
     }
 
     fn weights_bytes(scanned_model: &ScannedModel, header: &ModelHeaderInfo) -> u64 {
@@ -170,8 +214,8 @@ impl EdgeSettings {
                 .map_or(0, |it| it.bytes)
     }
 
-    /// Returns the model's context window in tokens. It covers prompt and answer for a generative model, and one input
-    /// text for an embedding or rerank model.
+    /// Returns the model's context window in tokens, which is an estimate where llama.cpp chooses it. It covers prompt
+    /// and answer for a generative model, and one input text for an embedding or rerank model.
     pub(super) fn context_tokens(
         &self,
         scanned_model: &ScannedModel,
@@ -186,7 +230,7 @@ impl EdgeSettings {
             (None, None) => self.limits.context_tokens_max,
             (None, Some(_)) if header.kind.is_embedding_or_rerank() => ENCODER_CONTEXT_MAX,
             (None, Some(_)) => self.memory_budget(scanned_model).choose_context_length(
-                Self::weights_bytes(scanned_model, header),
+                self.fixed_bytes(scanned_model, header, header.context_length),
                 self.kv_bytes_per_token(scanned_model, header),
                 header.context_length,
             ),
@@ -200,33 +244,39 @@ impl EdgeSettings {
         model: &ScannedModel,
         header: &ModelHeaderInfo,
     ) -> u64 {
-        let context = llama_cpp_settings_for_model(model)
-            .map_or(0, |_| self.context_tokens(model, header)) as u64;
-        Self::weights_bytes(model, header)
-            .saturating_add(context.saturating_mul(self.kv_bytes_per_token(model, header)))
+        let context =
+            llama_cpp_settings_for_model(model).map_or(0, |_| self.context_tokens(model, header));
+        let growing = self.kv_bytes_per_token(model, header).saturating_mul(context as u64);
+        self.fixed_bytes(model, header, context).saturating_add(growing)
     }
 
-    /// Returns the bytes of main memory that the model counts against the budget [`Self::ram_bytes`].
-    pub(super) fn budgeted_ram_bytes(&self, scanned_model: &ScannedModel) -> u64 {
-        scanned_model.header.as_ref().map_or(0, |header| {
-            self.memory_budget(scanned_model)
-                .bytes_counted_against_budget(self.loaded_model_memory_bytes(scanned_model, header))
-        })
+    /// Returns what the model takes while it is loaded: bytes of main memory, and thousandths of the GPU.
+    pub(super) fn ram_bytes_and_gpu_permille(&self, model: &ScannedModel) -> (u64, u64) {
+        let bytes = model.header.as_ref().map_or(0, |it| self.loaded_model_memory_bytes(model, it));
+        self.memory_budget(model).ram_bytes_and_gpu_permille(bytes)
     }
 
     /// Returns the `llama-server` launch settings for a model; `None` if llama.cpp does not run it.
     ///
-    /// llama.cpp offloads as many layers to the GPU as fit beside the context window chosen here.
+    /// On a discrete GPU, llama.cpp measures which context window fits, unless one is configured. It offloads as many
+    /// layers as fit beside that.
     pub(super) fn llama_server_settings(
         &self,
         model: &ScannedModel,
         header: &ModelHeaderInfo,
+        state_dir: Option<PathBuf>,
     ) -> Option<LlamaServerSettings> {
         let (server, overrides) = (
             llama_cpp_settings_for_model(model)?,
             self.overrides_for(model).cloned().unwrap_or_default(),
         );
+        let memory = self.memory_budget(model);
+        let is_fitted = memory.gpu_bytes > 0 && !memory.is_unified && overrides.context.is_none();
+        let context_min = memory.gpu_context_min(self.kv_bytes_per_token(model, header));
         Some(LlamaServerSettings {
+            fitted_context_min: is_fitted.then(|| context_min.min(header.context_length)),
+            has_plain_attention: header.kv_layout.is_plain,
+            state_dir: state_dir.filter(|_| header.kind == InferenceRequestKind::Chat),
             context_tokens: self.context_tokens(model, header),
             projector: model.projector.as_ref().map(|projector| projector.path.clone()),
             speculation: self.speculative_decoding_mode(model),
@@ -245,15 +295,19 @@ impl EdgeSettings {
         &self,
         model: &ScannedModel,
         header: &ModelHeaderInfo,
+        state_dir: Option<PathBuf>,
     ) -> BuiltInEngineSettings {
         let overrides = self.overrides_for(model);
         let context_tokens_max =
             overrides.and_then(|it| it.context).unwrap_or(self.limits.context_tokens_max);
-        let tokens = header.context_length.min(context_tokens_max)
-            * self.concurrency_limit(model.llama_settings.as_deref());
-        // The built-in engine's KV cache is f32, where llama.cpp uses f16. An encoder stores its weights as f32 too.
-        let kv_cache_bytes =
-            (tokens as u64).saturating_mul(header.kv_bytes_per_token).saturating_mul(2);
+        let context_tokens_max = context_tokens_max.min(header.context_length);
+        let slots = self.concurrency_limit(model.llama_settings.as_deref());
+        // The built-in engine's KV cache is f32, where llama.cpp uses f16, and a running request has a second copy of
+        // its prompt. An encoder stores its weights as f32 too.
+        let kv_cache_bytes = header
+            .kv_layout
+            .bytes_per_token
+            .saturating_mul(4 * (context_tokens_max * slots) as u64);
         let weights = header
             .parameters
             .filter(|_| header.kind.is_embedding_or_rerank())
@@ -266,6 +320,8 @@ impl EdgeSettings {
             limits: GenerateLimits { context_tokens_max, ..self.limits },
             threads: overrides.and_then(|it| it.threads),
             is_encoder: header.kind.is_embedding_or_rerank(),
+            slots,
+            state_dir,
         }
     }
 }

@@ -18,7 +18,7 @@ impl LlamaServer {
         &self,
         mut task: EmbedOrRerankInput,
     ) -> Result<GenerationEndEvent, ServerError> {
-        let context = self.scheduler.borrow().capacity();
+        let context = self.spec.capacity;
         let mut overhead_tokens = SPECIAL_TOKENS;
         if let Some(query) = &task.query {
             overhead_tokens += self.count_tokens(query).await?
