@@ -20,6 +20,7 @@ set its path in BIZRA_TEST_OLLAMA, BIZRA_TEST_LLAMA_SERVER, BIZRA_TEST_LITELLM a
 const BENCHMARKS: &[(&str, &str, Kind)] = &[
     ("ollama", "cold starts, decoding and embeddings, beside Ollama", Kind::Script(&[OLLAMA, LLAMA_CPP])),
     ("llama-cpp", "prefill and decoding of both engines, beside llama.cpp alone", Kind::Script(&[LLAMA_CPP, XLLAMACPP])),
+    ("agents", "four recorded agents and a chat, beside llama-server and Ollama", Kind::Script(&[OLLAMA, XLLAMACPP])),
     ("router", "CPU time, latency and memory, beside vLLM's router", Kind::Script(&[VLLM_ROUTER])),
     ("litellm", "the same, beside LiteLLM's proxy", Kind::Script(&[LITELLM])),
     ("retrieval", "search quality, beside sentence-transformers", Kind::Script(&[SENTENCE_TRANSFORMERS])),
